@@ -46,7 +46,7 @@ def test_power_k_means_finds_what_restarts_of_k_means_find():
     groups = np.repeat(RNG.uniform(-20, 20, (12, 2)), 20, axis=0) + RNG.standard_normal((240, 2))
     found = PowerKMeans(12).fit(groups + 1e5)
     best = KMeans(12, n_init=50, random_state=0).fit(groups)
-    assert found.inertia_ < 1.2 * best.inertia_ and found.transform(groups + 1e5).shape == (240, 12)
+    assert found.inertia_ < 1.01 * best.inertia_ and found.transform(groups + 1e5).shape == (240, 12)
     np.testing.assert_array_equal(found.predict(found.cluster_centers_), np.arange(12))
 
 

@@ -5,19 +5,22 @@ Distances come from one matrix product in float64 on centered points, which is e
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from itertools import islice
+from typing import NamedTuple
+
 import numpy as np
 from jaxtyping import Float
 from scipy import sparse
 from sklearn.cluster import kmeans_plusplus
 from sklearn.metrics import pairwise_distances_argmin
 
-__all__ = ["Centers", "Masses", "Points", "anneal_centers", "power_k_means_step"]
+__all__ = ["Annealing", "Centers", "Masses", "Points", "anneal_centers", "power_k_means_step"]
 
 Points = Float[np.ndarray, "n d"]
 Centers = Float[np.ndarray, "k d"]
 Masses = Float[np.ndarray, " n"]
 
-_INITIAL_POWERS = (-1.0, -3.0, -9.0)  # the paper's choices, from low to high dimension
 _LAST_POWER = -30.0  # from here on the steps are nearly Lloyd's, which are cheaper
 
 # So many sampled points locate a center to a sixteenth of its cluster's radius.
@@ -28,6 +31,20 @@ _MIN_SAMPLE_SIZE = 4096
 _MIN_SQUARED_DISTANCE = {4: 1e-30, 8: 1e-300}  # keeps the logarithm finite where a center lies on a point
 _MIN_EXPONENT = {4: -80, 8: -700}  # below it, exp returns subnormal numbers, which are slow
 _MIN_LOG_WEIGHT = -50  # relative to the largest weight; a smaller one is lost in rounding
+
+
+class Annealing(NamedTuple):
+    """The first exponent `s0` < 0 of the power mean, and the factor `eta` > 1 by which each step multiplies it."""
+
+    s0: float
+    eta: float
+
+    def exponents(self) -> Iterator[float]:
+        """Yield the exponent of each step. There is at least one, even if `s0` is already past the last exponent."""
+        s = self.s0
+        yield s
+        while (s := self.eta * s) > _LAST_POWER:
+            yield s
 
 
 def power_k_means_step(
@@ -61,16 +78,13 @@ def power_k_means_step(
 def anneal_centers(
     points: Points,
     cluster_count: int,
-    s0: float | None,
-    eta: float,
+    annealing: Annealing,
     max_steps: int,
     generator: np.random.RandomState,
     masses: Masses | None = None,
 ) -> tuple[Centers, int]:
     """Find initial centers for Lloyd's algorithm by power k-means. Return them and the number of steps taken.
 
-    The negative exponent s of the power mean starts at `s0`, and each step multiplies it by `eta`, until it passes
-    `_LAST_POWER`. For `s0=None` several initial exponents are tried. The result with the lowest k-means objective wins.
     `masses` are the positive weights of the points, by default all equal.
     """
     # Work on centered points within [−1, 1], and anneal on a sample of them.
@@ -84,20 +98,12 @@ def anneal_centers(
     # Seed by k-means++ on all points, which also reaches small, distant clusters. The sample may miss those, so the
     # unannealed seeds are a candidate too. A candidate is a pair (centers, steps taken).
     seeds, _ = kmeans_plusplus(points, cluster_count, sample_weight=masses, random_state=generator)
-    candidates = [(seeds, 0)]
+    exponents = list(islice(annealing.exponents(), max_steps))
+    centers = seeds
+    for s in exponents:
+        centers = power_k_means_step(sample, squared_norms, centers, s, sample_masses)
 
-    initial_powers = _INITIAL_POWERS if s0 is None else (s0,)
-    for s in initial_powers:
-        centers = seeds
-        steps = 0
-
-        # Take at least one step, even if the initial exponent is already past the last one.
-        while steps < max_steps and (steps == 0 or s > _LAST_POWER):
-            centers = power_k_means_step(sample, squared_norms, centers, s, sample_masses)
-            s = eta * s
-            steps += 1
-        candidates.append((centers, steps))
-
+    candidates = [(seeds, 0), (centers, len(exponents))]
     centers, steps = min(candidates, key=lambda candidate: _k_means_objective(points, candidate[0], masses))
     return centers * scale + mean, steps
 

@@ -57,8 +57,6 @@ def find_neighbors_in_cells(
         points,
         masses=None,
         cluster_count=cell_count,
-        s0=None,  # the default initial exponent of power k-means
-        eta=1.0,  # the factor by which that exponent changes in each step
         max_steps=_LLOYD_STEPS,
         generator=np.random.RandomState(0),
     )

@@ -1,4 +1,4 @@
-"""The estimator for power k-means."""
+"""The estimator for k-means."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ from sklearn.utils.validation import check_is_fitted, validate_data
 from .._deprecated import serve_old_names
 from ..core.arrays.inputs import as_float64, masked_to_nan
 from ..core.errors import InputError, check_count, warn_user
+from ..parts._threads import one_blas_thread
 from ..parts.scaling import ColumnScales
-from ._annealing import anneal_centers
+from ._annealing import Annealing, anneal_centers
+from ._breathing import relocate_centers
 from ._estimator_inputs import (
     Points,
     Seed,
@@ -26,18 +28,23 @@ from ._estimator_inputs import (
     prepare_new_points,
 )
 from ._large_k_means import is_large, run_large_k_means
-from ._relaxed_lloyd import Clustering
+from ._relaxed_lloyd import Clustering, draw_seeds
 from .power_k_means import power_k_means
 
 __all__ = ["PowerKMeans"]
 
 _LLOYD_TOLERANCE = 1e-4  # scikit-learn's default
+_DEFAULT_S0 = -3.0  # the middle one of the paper's choices
+_DEFAULT_ETA = 1.05
 
 
 class PowerKMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixin, BaseEstimator):
-    """Power k-means from seeds of k-means++, then Lloyd's algorithm. `power_k_means` says what `s0` and `eta` are.
+    """k-means that improves the seeds of k-means++ before it runs Lloyd's algorithm.
 
-    By default the k-means objective chooses `s0`. Of many points a sample is annealed; Lloyd's algorithm sees all.
+    By default it moves centers from where they help least to the clusters with the largest errors, as long as that
+    lowers the inertia (Fritzke's breathing k-means). If you set `s0` or change `eta`, it anneals by `power_k_means`
+    instead, from `s0` or else from −3. Of many points either method sees a sample; Lloyd's algorithm sees all.
+
     Where points × clusters × (columns + 64) exceeds 2·10⁷, most steps run in float32 on a sample or on 64 principal
     components, and Lloyd's algorithm ends once a step lowers the inertia by less than 0.05%.
 
@@ -52,7 +59,7 @@ class PowerKMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixi
         n_clusters: int = 8,
         *,
         s0: float | None = None,
-        eta: float = 1.05,
+        eta: float = _DEFAULT_ETA,
         max_iter: int = 1000,
         random_state: Seed = 0,
         standardize: bool = False,
@@ -76,10 +83,7 @@ class PowerKMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixi
         """
         check_count("n_clusters", self.n_clusters, 1)
         check_count("max_iter", self.max_iter, 1)
-
-        # Check the initial exponent `s0` and its growth factor `eta`, by building a solver that is discarded. For the
-        # default `s0=None`, any valid exponent will do.
-        power_k_means(-1.0 if self.s0 is None else self.s0, eta=self.eta)
+        annealing = self._choose_annealing()
         generator = as_generator(self.random_state)
         points = cast(Points, validate_data(self, masked_to_nan(X), dtype=[np.float64, np.float32]))
 
@@ -102,14 +106,22 @@ class PowerKMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixi
         # This sets `scales_`, and standardizes the points if `standardize` is set.
         points = learn_scales(self, X, points, positive_weight_rows)
 
-        # Anneal by power k-means and finish with Lloyd's algorithm; `run_large_k_means` does both.
-        settings = (int(self.n_clusters), self.s0, self.eta, self.max_iter, generator)
+        cluster_count = int(self.n_clusters)
+        annealing_steps = 0
         if is_large_problem:
-            clustering = run_large_k_means(points, weights, *settings)
-            annealing_steps = 0  # not counted in `n_iter_`, since they see only a small sample
+            relocates = annealing is None
+            clustering = run_large_k_means(
+                points, weights, cluster_count, self.max_iter, generator, annealing=annealing, relocates=relocates
+            )
         else:
-            positive_weights = None if weights is None else weights[positive_weight_rows]
-            centers, annealing_steps = anneal_centers(points[positive_weight_rows], *settings, positive_weights)
+            rows = points[positive_weight_rows]
+            masses = None if weights is None else weights[positive_weight_rows]
+            if annealing is None:
+                centers = _seed_and_relocate(rows, masses, cluster_count, generator)
+            else:
+                centers, annealing_steps = anneal_centers(
+                    rows, cluster_count, annealing, self.max_iter, generator, masses
+                )
             clustering = self._run_lloyd(points, centers, weights)
         if self.max_iter > 1 and clustering.steps == self.max_iter:
             warn_user(f"Lloyd's algorithm has not converged in max_iter={self.max_iter} steps")
@@ -121,6 +133,14 @@ class PowerKMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixi
         self.inertia_ = clustering.inertia
         self.n_iter_ = annealing_steps + clustering.steps
         return self
+
+    def _choose_annealing(self) -> Annealing | None:
+        """Check `s0` and `eta`. Return them if either asks for power k-means."""
+        s0 = _DEFAULT_S0 if self.s0 is None else self.s0
+        power_k_means(s0, eta=self.eta)  # The solver is built only for its checks.
+        if self.s0 is None and self.eta == _DEFAULT_ETA:
+            return None
+        return Annealing(float(s0), float(self.eta))
 
     def _run_lloyd(self, points: Points, centers: np.ndarray, weights: Float[np.ndarray, " n"] | None) -> Clustering:
         """Run scikit-learn's `KMeans` from these centers."""
@@ -153,6 +173,19 @@ class PowerKMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixi
         points -= centers[pairwise_distances_argmin(points, centers)]
         squared_distances = np.einsum("nd,nd->n", points, points)
         return -float(np.sum(squared_distances if weights is None else weights * squared_distances))
+
+
+@one_blas_thread()
+def _seed_and_relocate(
+    points: Points, weights: Float[np.ndarray, " n"] | None, cluster_count: int, generator: np.random.RandomState
+) -> Float[np.ndarray, "k d"]:
+    """Find initial centers for Lloyd's algorithm by breathing k-means."""
+    masses = np.ones(len(points)) if weights is None else weights
+    mean = np.average(points, axis=0, weights=masses)
+    scale = np.max(np.abs(points - mean)) or 1.0
+    centered = (points - mean) / scale
+    seeds = draw_seeds(centered, masses, cluster_count, generator)
+    return relocate_centers(centered, masses, seeds, generator) * scale + mean
 
 
 def _as_sample_weights(sample_weight: ArrayLike | None, count: int) -> Float[np.ndarray, " n"] | None:

@@ -1,6 +1,6 @@
 """k-means for many points or clusters, in about the time of a dozen of Lloyd's steps.
 
-Most of the work is done where it is cheap, in float32: centers are seeded and annealed on a sample, and refined on the
+Most of the work is done where it is cheap, in float32: centers are seeded and improved on a sample, and refined on the
 leading principal components. Only the last of Lloyd's steps see all points in all columns. Each stage ends when a step
 lowers the inertia by less than a fixed fraction, so the result is near a fixed point of Lloyd's algorithm, not at one.
 
@@ -10,7 +10,6 @@ Coresets*, 2018; from memory), which reaches small clusters far from the mean.
 
 from __future__ import annotations
 
-import math
 from typing import Any, cast
 
 import numpy as np
@@ -19,18 +18,22 @@ from sklearn.cluster import KMeans, kmeans_plusplus
 from sklearn.utils.extmath import randomized_svd
 
 from ..parts._threads import one_blas_thread
-from ._annealing import Centers, Masses, Points, power_k_means_step
-from ._relaxed_lloyd import Clustering, average_clusters, draw_seeds, draw_seeds_in_rounds, run_lloyd
+from ._annealing import Annealing, Centers, Masses, Points, power_k_means_step
+from ._breathing import relocate_centers
+from ._relaxed_lloyd import (
+    Clustering,
+    average_clusters,
+    count_step_work,
+    draw_seeds,
+    draw_seeds_in_rounds,
+    draw_weighted_rows,
+    run_lloyd,
+)
 
 __all__ = ["is_large", "run_large_k_means"]
 
 # Work is counted in multiply-adds of a matrix product.
-_MIN_LARGE_WORK = 2e7  # of one of Lloyd's steps: from here on, annealing in full and converging take a second
-_ARGMIN_WORK = 64  # for each distance, in the search for the nearest center
-_POWER_WORK = 500  # for each distance, in the logarithm and the exponentials of a step of power k-means
-_ANNEALING_BUDGET = 2  # of Lloyd's steps on all points: the gain of annealing is at most a few percent
-_MIN_ANNEALING_WORK = 2e9  # about a twentieth of a second
-_MIN_ANNEALING_STEPS = 8  # with fewer, the exponent jumps, and the centers do not follow it
+_MIN_LARGE_WORK = 2e7  # of one of Lloyd's steps: from here on, converging in float64 takes a second
 
 _COMPONENT_COUNT = 64  # with fewer, a distance costs hardly less, since the search for its minimum dominates
 _PCA_ROWS = 2048  # 32 for each component
@@ -40,22 +43,14 @@ _REFINING_ROWS_PER_CLUSTER = 1024  # and these leave the inertia about 0.1% abov
 _MIN_SAMPLE_ROWS = 4096
 _MAX_SAMPLE_FRACTION = 0.125  # of the points; a dozen steps on a larger sample cost more than they save
 _MANY_CLUSTERS = 2048  # from here on, drawing one seed at a time takes longer than all of Lloyd's steps
-_FIRST_POWER = -3.0  # the middle one of the paper's choices
-_LAST_POWER = -30.0  # from here on the steps are nearly Lloyd's
 
 _SAMPLE_STEPS = 30  # of Lloyd's, at most
 _FLOAT32_INERTIA = 1e-4  # of the total variance: below it, rounding in float32 changes a distance by a thousandth
-_FINEST_EXPONENT_FACTOR = 1.05  # by default the exponent grows by about this factor in a step, or faster
 
 
 def is_large(shape: tuple[int, ...], cluster_count: int) -> bool:
     """Return whether points of this shape are so many, for so many clusters, that `run_large_k_means` pays."""
-    return _count_step_work(shape, cluster_count) >= _MIN_LARGE_WORK
-
-
-def _count_step_work(shape: tuple[int, ...], cluster_count: int) -> float:
-    """Return the work of one of Lloyd's steps on points of this shape."""
-    return float(shape[0]) * cluster_count * (shape[1] + _ARGMIN_WORK)
+    return count_step_work(shape, cluster_count) >= _MIN_LARGE_WORK
 
 
 @one_blas_thread()
@@ -63,15 +58,16 @@ def run_large_k_means(
     points: Points,
     masses: Masses | None,
     cluster_count: int,
-    s0: float | None,
-    eta: float,
     max_steps: int,
     generator: np.random.RandomState,
+    *,
+    annealing: Annealing | None = None,
+    relocates: bool = False,
 ) -> Clustering:
     """Run k-means on many points: seed on a sample, refine on principal components, and finish on all columns.
 
-    `masses` are the points' weights, or None. `s0` is the initial exponent of power k-means (None for the default), and
-    `eta` its factor per step. `max_steps` limits each run of Lloyd's algorithm on all points.
+    `masses` are the points' weights, or None. `max_steps` limits each run of Lloyd's algorithm on all points. The seeds
+    are improved by power k-means if `annealing` is given, and by breathing k-means if `relocates` is set.
     """
     masses = np.ones(len(points)) if masses is None else masses
 
@@ -86,10 +82,7 @@ def run_large_k_means(
     reduced = _project_on_components(centered, generator)
     squared_norms = np.einsum("nd,nd->n", centered, centered).astype(np.float64)
 
-    # The start is improved by annealing, which means steps of power k-means. Its budget of multiply-adds is
-    # proportional to the cost of one Lloyd step on all points.
-    annealing_work = max(_ANNEALING_BUDGET * _count_step_work(points.shape, cluster_count), _MIN_ANNEALING_WORK)
-    centers = _start_on_sample(reduced, squared_norms, masses, cluster_count, s0, eta, annealing_work, generator)
+    centers = _start_on_sample(reduced, squared_norms, masses, cluster_count, annealing, relocates, generator)
     result = run_lloyd(reduced, masses, centers, max_steps)
 
     # Carry the clusters over to all columns.
@@ -100,16 +93,18 @@ def run_large_k_means(
     # If the inertia is a tiny fraction of the total scatter, float32 rounding distorts the distances within clusters.
     if result.inertia < _FLOAT32_INERTIA * (masses @ squared_norms):
         centered_float64 = (points.astype(np.float64) - mean) / scale
-        result = _converge_in_float64(centered_float64, masses, result.centers, max_steps, generator)
+        result = _converge_in_float64(centered_float64, masses, result.centers, max_steps, relocates, generator)
 
     return result._replace(centers=result.centers * float(scale) + mean, inertia=result.inertia * float(scale) ** 2)
 
 
 def _converge_in_float64(
-    points: Points, masses: Masses, centers: Centers, max_steps: int, generator: np.random.RandomState
+    points: Points, masses: Masses, centers: Centers, max_steps: int, relocates: bool, generator: np.random.RandomState
 ) -> Clustering:
     """Run Lloyd's algorithm to a fixed point, from `centers` and from fresh seeds, and return the better result."""
     seeds, _ = kmeans_plusplus(points, len(centers), sample_weight=masses, random_state=generator)
+    if relocates:
+        seeds = relocate_centers(points, masses, seeds, generator)
     runs = []
     for start in (centers, seeds):
         lloyd = KMeans(len(centers), init=cast(Any, start), max_iter=max_steps, tol=0.0, copy_x=False)
@@ -137,9 +132,7 @@ def _draw_coreset(
     """
     moments = masses * squared_norms
     importance = masses / masses.sum() + moments / (moments.sum() or 1.0)
-    probabilities = np.minimum(size * importance / importance.sum(), 1)
-    rows = np.flatnonzero(generator.random_sample(len(masses)) < probabilities)
-    return rows, masses[rows] / probabilities[rows]
+    return draw_weighted_rows(importance, masses, size, generator)
 
 
 def _start_on_sample(
@@ -147,20 +140,13 @@ def _start_on_sample(
     squared_norms: Float[np.ndarray, " n"],
     masses: Masses,
     cluster_count: int,
-    s0: float | None,
-    eta: float,
-    annealing_work: float,
+    annealing: Annealing | None,
+    relocates: bool,
     generator: np.random.RandomState,
 ) -> Centers:
-    """Cluster a weighted sample from k-means++ seeds, with and without annealing, and return the better centers.
+    """Cluster a weighted sample from k-means++ seeds, and return the centers.
 
-    Annealing means steps of power k-means, whose exponent starts at `s0` and is multiplied by `eta` in each step.
-
-    **Arguments:**
-    - `squared_norms`: the points' squared distances from the mean.
-    - `masses`: the points' weights.
-    - `annealing_work`: a budget of multiply-adds. For `s0=None` it sets the number of annealing steps. Annealing is
-      skipped if the budget allows too few steps.
+    `squared_norms` are the points' squared distances from the mean. See `run_large_k_means` for the other arguments.
     """
 
     def draw(rows_per_cluster: int) -> tuple[Points, Masses]:
@@ -177,22 +163,20 @@ def _start_on_sample(
     draw_initial_centers = draw_seeds_in_rounds if cluster_count >= _MANY_CLUSTERS else draw_seeds
     seeds = draw_initial_centers(seeding_sample, seeding_weights, cluster_count, generator)
     sample, weights = draw(_SAMPLE_ROWS_PER_CLUSTER)
-    sample_norms = np.einsum("nd,nd->n", sample, sample)
     starts: list[Centers] = [seeds]
 
-    exponents = _choose_exponents(s0, eta, annealing_work, distances_per_step=len(sample) * cluster_count)
-
-    if len(exponents):
+    if annealing is not None:
+        sample_norms = np.einsum("nd,nd->n", sample, sample)
         centers = seeds.astype(np.float32)
         weights_float32 = weights.astype(np.float32)
-        for exponent in exponents.tolist():
+        for exponent in annealing.exponents():
             centers = power_k_means_step(sample, sample_norms, centers, exponent, weights_float32)
         starts.append(centers)
-    elif sample is points:
-        return seeds  # There is nothing to compare, and the caller runs Lloyd's algorithm on the same points.
 
     runs = [run_lloyd(sample, weights, centers, _SAMPLE_STEPS) for centers in starts]
     centers = min(runs, key=lambda run: run.inertia).centers
+    if relocates:
+        centers = relocate_centers(points, masses, centers, generator)
 
     # If there are very many points, refine on a still larger sample. The final run on all points then needs fewer
     # steps.
@@ -202,22 +186,3 @@ def _start_on_sample(
         large_sample, large_weights = draw(_REFINING_ROWS_PER_CLUSTER)
         centers = run_lloyd(large_sample, large_weights, centers, _SAMPLE_STEPS).centers
     return centers
-
-
-def _choose_exponents(s0: float | None, eta: float, work: float, distances_per_step: int) -> np.ndarray:
-    """Return the negative exponent of each step of power k-means, in a geometric sequence down to `_LAST_POWER`.
-
-    The sequence starts at `s0` and has the factor `eta`. For `s0=None`, it has as many steps as a budget of `work`
-    multiply-adds allows. It is empty if those are too few to be useful.
-    """
-    if s0 is not None:
-        step_count = math.ceil(math.log(_LAST_POWER / s0, eta)) if eta > 1 else 1
-        return s0 * eta ** np.arange(max(step_count, 1))
-
-    work_per_step = distances_per_step * _POWER_WORK
-    affordable_steps = int(work / work_per_step)
-    useful_steps = math.ceil(math.log(_LAST_POWER / _FIRST_POWER, _FINEST_EXPONENT_FACTOR))
-    step_count = min(affordable_steps, useful_steps)
-    if step_count < _MIN_ANNEALING_STEPS:
-        return np.empty(0)
-    return np.geomspace(_FIRST_POWER, _LAST_POWER, step_count)

@@ -17,13 +17,22 @@ from scipy import sparse
 from ..parts._threads import map_in_threads
 from ._annealing import Centers, Masses, Points
 
-__all__ = ["Clustering", "average_clusters", "draw_seeds", "draw_seeds_in_rounds", "run_lloyd"]
+__all__ = [
+    "Clustering",
+    "average_clusters",
+    "count_step_work",
+    "draw_seeds",
+    "draw_seeds_in_rounds",
+    "draw_weighted_rows",
+    "run_lloyd",
+]
 
 Labels = Int[np.ndarray, " n"]
 
 _RELAXATION = 1.6  # nearer to 2, the centers of clusters that no longer change swing for many steps
 _MIN_RELATIVE_GAIN = 5e-4  # of the inertia in one step; all later steps together gain a few tenths of a percent
 _BLOCK_SIZE = 2**18  # numbers in a temporary array, which stays in the processor's cache
+_ARGMIN_WORK = 64  # multiply-adds that take as long as one distance does in the search for the nearest center
 
 _CANDIDATES_PER_SEED = 6  # compared across a whole round, these are about as good as ten for each seed in turn
 _MAX_ROUND_FRACTION = 0.125  # of the seeds so far; with more, many seeds of a round would compete for the same points
@@ -37,6 +46,20 @@ class Clustering(NamedTuple):
     labels: Labels
     inertia: float
     steps: int
+
+
+def count_step_work(shape: tuple[int, ...], cluster_count: int) -> float:
+    """Return the work of one of Lloyd's steps on points of this shape, in multiply-adds of a matrix product."""
+    return float(shape[0]) * cluster_count * (shape[1] + _ARGMIN_WORK)
+
+
+def draw_weighted_rows(
+    importance: Float[np.ndarray, " n"], masses: Masses, size: int, generator: np.random.RandomState
+) -> tuple[Int[np.ndarray, " m"], Masses]:
+    """Draw about `size` rows in proportion to `importance`, with weights that keep the expected inertia."""
+    probabilities = np.minimum(size * importance / importance.sum(), 1)
+    rows = np.flatnonzero(generator.random_sample(len(masses)) < probabilities)
+    return rows, masses[rows] / probabilities[rows]
 
 
 def draw_seeds(points: Points, masses: Masses, count: int, generator: np.random.RandomState) -> Centers:
@@ -160,9 +183,9 @@ def _assign(points: Points, centers: Centers) -> tuple[Labels, Float[np.ndarray,
         labels = partial_distances.argmin(axis=1)
         return labels, partial_distances[np.arange(len(partial_distances)), labels]
 
-    labels, least_partial_distances = zip(
-        *map_in_threads(assign_block, range(0, len(points), block_length)), strict=True
-    )
+    starts = range(0, len(points), block_length)
+    map_blocks = map_in_threads if len(starts) > 1 else map  # Starting a thread takes longer than a small step.
+    labels, least_partial_distances = zip(*map_blocks(assign_block, starts), strict=True)
     return np.concatenate(labels, dtype=np.int32), np.concatenate(least_partial_distances)
 
 
