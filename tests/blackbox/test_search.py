@@ -121,6 +121,87 @@ def test_too_few_calls_are_not_trusted():
     assert "a single run: nothing confirms it" in str(search(waves, [-2, -2], 2, runs=1, calls=500))
 
 
+def test_a_run_that_is_still_converging_takes_calls_from_the_later_ones():
+    rotation = np.linalg.qr(np.random.default_rng(0).normal(size=(4, 4)))[0]
+    found = search(lambda x: np.abs(rotation @ (x - 1)) @ [1, 10, 100, 1000], [-5] * 4, 5, calls=2500)
+    assert found.value < 1e-4
+    assert (found.calls, found.runs) == (2500, 5)
+
+
+@pytest.mark.parametrize("noise", [0, 0.1])
+def test_agreement_on_a_plateau_is_no_success(noise):
+    random = np.random.default_rng(0)
+    found = search(lambda x: 0.9 + (x[0] > 0.6) + noise * random.normal(), [0, 0], 1, calls=300)
+    assert found.on_plateau and not found.success
+    assert "may be a plateau" in str(found)
+
+
+def test_bounds_that_fix_all_variables_are_no_plateau():
+    assert search(waves, [1, 2], [1, 2]).success
+
+
+@pytest.mark.slow
+def test_the_parameters_of_a_support_vector_machine_are_found_between_wide_bounds():
+    from sklearn.datasets import load_digits
+    from sklearn.svm import SVC
+
+    X, y = load_digits(return_X_y=True)
+
+    def error(x):
+        return 1 - SVC(C=x[0], gamma=x[1]).fit(X[:150], y[:150]).score(X[150:300], y[150:300])
+
+    assert search(error, [1e-2, 1e-9], [1e4, 1e3], calls=100).value < 0.2
+
+
+def test_bounds_that_span_many_decades():
+    found = search(lambda x: np.sum((np.log10(x) - [-4, -6, 1]) ** 2), [1e-6, 1e-9, 1e-3], [1, 1e-1, 1e5], calls=500)
+    np.testing.assert_allclose(found.x, [1e-4, 1e-6, 10], rtol=1e-3)
+    assert found.success
+
+
+def test_a_tiny_lower_bound_hides_no_minimum_of_ordinary_size():
+    found = search(lambda x: (x[0] - 7) ** 2 + np.log(x[1]), [1e-300, 1e-3], 10, calls=300)
+    assert found.x[0] == pytest.approx(7, abs=1e-3)
+    assert found.x[1] == 1e-3
+
+
+@pytest.mark.parametrize(("calls", "runs", "max_cost"), [(2000, 5, 1.25), (600, 1, 1.25), (50, 5, 5)])
+def test_a_noisy_value_is_the_mean_of_new_calls(calls, runs, max_cost):
+    random = np.random.default_rng(0)
+
+    def mean_cost(x):
+        return 1 + np.sum((x - [0.3, -0.5, 0.7, 0.1]) ** 2)
+
+    found = search(lambda x: mean_cost(x) + 0.5 * random.normal(), [-2] * 4, 2, calls=calls, runs=runs)
+    assert mean_cost(found.x) < max_cost
+    assert abs(found.value - mean_cost(found.x)) < 4 * found.standard_error < 1  # It may rest on only five calls.
+    assert found.calls == calls
+    assert "noisy" in str(found)
+
+
+def test_rounding_that_depends_on_the_batch_is_no_noise():
+    found = search(lambda x: np.sum(x**2, axis=0) + 1e-6 / x.shape[1], [-1, -1], 2, calls=200, vectorized=True)
+    assert found.standard_error is None
+
+
+@pytest.mark.usefixtures("long_call")
+def test_a_noisy_search_that_was_stopped_says_so_and_resumes(tmp_path):
+    random = np.random.default_rng(0)
+    asked = []
+
+    def simulator(x):
+        asked.append(x)
+        if len(asked) == 100:
+            signal.raise_signal(signal.SIGINT)
+        return np.log(x[0]) ** 2 + 0.1 * random.normal()
+
+    stopped = search(simulator, [1e-3], 1e3, calls=400, checkpoint=tmp_path)
+    assert "ended before this value was measured" in str(stopped)
+    resumed = search(simulator, [1e-3], 1e3, calls=400, checkpoint=tmp_path)
+    assert resumed.x == pytest.approx([1], abs=0.3)
+    assert resumed.standard_error < 0.1
+
+
 @pytest.mark.parametrize(
     ("given", "words"),
     [

@@ -6,14 +6,23 @@ multistart a few wide basins, and basin hopping minima that lie close together.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import numpy as np
 
 from .descent import run_local_descent
 from .unit_cube import CubeObjective, Point, Points, Values, reflect_into_cube
 
-__all__ = ["EXPLORERS", "Explorer", "latin_hypercube", "polish_by_cma_es"]
+__all__ = [
+    "EXPLORERS",
+    "GLOBAL_DEVIATION",
+    "Explorer",
+    "converge_by_cma_es",
+    "default_population",
+    "iterate_cma_es",
+    "latin_hypercube",
+    "polish_by_cma_es",
+]
 
 Explorer = Callable[[CubeObjective, np.random.Generator, int], None]
 """Runs one episode. Its last argument is the number of earlier episodes of the same method."""
@@ -28,6 +37,7 @@ _NUM_REFINED_MINIMA = 4  # of a scan; on a coarse grid the lowest sample is ofte
 _NUM_REFINEMENTS = 4  # each halves the bracket around a minimum of a scan
 _NUM_PARENTS = 8  # the lowest local minima that are recombined
 
+GLOBAL_DEVIATION = 0.25  # of the box, as Hansen advises for a start of CMA-ES
 _POLISH_DEVIATION = 1e-3  # of the box; CMA-ES widens or narrows it within a few dozen generations
 _MAX_POPULATION_DOUBLINGS = 7  # of CMA-ES; a larger population would spend a budget in a few generations
 _MAX_OFFSET = 1e30  # of a CMA-ES whose step size has exploded; its library refuses 1e32
@@ -156,7 +166,9 @@ def _run_global_cma_es(objective: CubeObjective, random: np.random.Generator, ep
     """Run CMA-ES from a random point, with twice the population at each restart (Auger and Hansen 2005)."""
     start = random.uniform(0.2, 0.8, objective.dimension)
     growth = 2 ** min(episode, _MAX_POPULATION_DOUBLINGS)
-    run_local_descent(objective, _run_cma_es(objective, random, start, deviation=0.25, population_factor=growth))
+    run_local_descent(
+        objective, _run_cma_es(objective, random, start, deviation=GLOBAL_DEVIATION, population_factor=growth)
+    )
 
 
 def _run_local_cma_es(objective: CubeObjective, random: np.random.Generator, episode: int) -> None:
@@ -167,6 +179,21 @@ def _run_local_cma_es(objective: CubeObjective, random: np.random.Generator, epi
 def polish_by_cma_es(objective: CubeObjective, random: np.random.Generator) -> None:
     """Run CMA-ES close to the best point. It passes the kinks and jumps at which a descent stops."""
     _run_cma_es(objective, random, objective.best_point, deviation=_POLISH_DEVIATION, is_final=True)
+
+
+def converge_by_cma_es(
+    objective: CubeObjective, random: np.random.Generator, restart: int, value_to_beat: float, resolution: float
+) -> None:
+    """Run CMA-ES from a random point until its values vary by less than `resolution`, or cannot reach `value_to_beat`.
+
+    The population doubles with each `restart`.
+    """
+    n = objective.dimension
+    population = 2 ** min(restart, _MAX_POPULATION_DOUBLINGS) * default_population(n)
+    progress = _CMAProgress(n, population, value_to_beat, is_final=True, resolution=resolution)
+    for _, values in iterate_cma_es(objective, random, random.uniform(0.2, 0.8, n), GLOBAL_DEVIATION, population):
+        if progress.record_generation(values):
+            return
 
 
 def _run_cma_es(
@@ -181,40 +208,53 @@ def _run_cma_es(
     """Run CMA-ES from `start` with this initial standard deviation, and return the best point of its last generation.
 
     The population is `population_factor` times the default one. The run ends when its values stall, or when the
-    population has collapsed or drifted far from the unit cube. With `is_final` it goes on to full accuracy. If the step
-    size explodes, `start` is returned.
+    population has collapsed or drifted far from the unit cube. With `is_final` it goes on to full accuracy.
     """
-    from cmaes import CMA
+    population = population_factor * default_population(objective.dimension)
+    progress = _CMAProgress(objective.dimension, population, objective.best_value, is_final)
+    best_point = start
+    for points, values in iterate_cma_es(objective, random, start, deviation, population):
+        best_point = points[np.argmin(values)]
+        if progress.record_generation(values):
+            break
+    return best_point
 
-    n = objective.dimension
-    population = population_factor * max(6, 4 + int(3 * np.log(n)))  # Hansen's default
+
+def default_population(dimension: int) -> int:
+    """Return Hansen's population size for CMA-ES."""
+    return max(6, 4 + int(3 * np.log(dimension)))
+
+
+def iterate_cma_es(
+    objective: CubeObjective, random: np.random.Generator, start: Point, deviation: float, population: int
+) -> Iterator[tuple[Points, Values]]:
+    """Yield the generations of CMA-ES with their values, until the population collapses or drifts far away."""
+    from cmaes import CMA
 
     # `CMA` samples unbounded offsets, beginning with the mean 0 and the deviation 1. An offset stands for the point
     # start + deviation · offset, reflected into the unit cube.
-    strategy = CMA(np.zeros(n), 1.0, seed=int(random.integers(2**31)), population_size=population)
-    window = 10 + 30 * n // population  # generations; Hansen's window for a stagnating value
-    progress = _CMAProgress(window, objective.best_value, is_final)
+    strategy = CMA(np.zeros(len(start)), 1.0, seed=int(random.integers(2**31)), population_size=population)
     while True:
         offsets = np.array([strategy.ask() for _ in range(population)])
         points = reflect_into_cube(start + deviation * offsets)
         values = objective(points)
         if not np.all(np.abs(offsets) < _MAX_OFFSET):  # the step size has exploded
-            return start
+            return
         strategy.tell(list(zip(offsets, values, strict=True)))
+        yield points, values
 
-        # This call records the generation's values, and also tests whether the run has stopped making progress.
-        has_stalled = progress.record_generation(values)
         is_population_spread_out = np.ptp(points, axis=0).max() > _MIN_POPULATION_WIDTH
         is_near_cube = np.abs(offsets).max() * deviation < _MAX_DISTANCE_FROM_CUBE
-        if has_stalled or not is_population_spread_out or not is_near_cube:
-            return points[np.argmin(values)]
+        if not is_population_spread_out or not is_near_cube:
+            return
 
 
 class _CMAProgress:
     """Follows the values of a CMA-ES run, to end it once it is unlikely to lower the search's best value further."""
 
-    def __init__(self, window: int, value_to_beat: float, is_final: bool):
-        self._window = window
+    def __init__(self, dimension: int, population: int, value_to_beat: float, is_final: bool, resolution: float = 0.0):
+        self._window = 10 + 30 * dimension // population  # generations; Hansen's window for a stagnating value
+        self._resolution = resolution
         self._value_to_beat = value_to_beat
         self._is_final = is_final
         self._generation_minima: list[float] = []
@@ -242,7 +282,7 @@ class _CMAProgress:
         # A run is hopeless if its values vary far less than their distance from the best value of earlier runs.
         excess_over_earlier_best = minima[-1] - self._value_to_beat
         is_hopeless = recent_range < _HOPELESS_RANGE_FRACTION * excess_over_earlier_best
-        do_values_vary = recent_range > 0
+        do_values_vary = recent_range > self._resolution
         if is_hopeless or not do_values_vary or self._is_stagnant():
             return True
 

@@ -13,7 +13,7 @@ from .descent import run_local_descent
 from .explorers import EXPLORERS, latin_hypercube, polish_by_cma_es
 from .unit_cube import BudgetSpent, CubeObjective, Point, Points, Values
 
-__all__ = ["BoxSearchResult", "search_box"]
+__all__ = ["BoxSearchResult", "choose_sample_size", "explore_and_finish", "search_box"]
 
 _FINISH_FRACTION = 0.12  # of the calls, kept for refining the best point
 _MIN_FIRST_SAMPLE = 20  # points; fewer say little about the typical value
@@ -60,13 +60,13 @@ def search_box(
     objective = CubeObjective(values, lower, upper, calls, should_stop=lambda: stop() or time.perf_counter() > deadline)
     random = np.random.default_rng(seed)
 
-    first_points = latin_hypercube(random, _choose_sample_size(objective.dimension, calls), objective.dimension)
+    first_points = latin_hypercube(random, choose_sample_size(objective.dimension, calls), objective.dimension)
     if starts is not None:
         first_points = np.vstack([objective.from_box(starts), first_points])
     with np.errstate(all="ignore"):
         sample = objective(first_points[:calls])
         if objective.dimension > 0:  # otherwise the bounds fix every variable
-            _explore_and_finish(objective, random)
+            explore_and_finish(objective, random)
 
     candidates = [(objective.best_value, objective.best_point), *objective.local_minima]
     points, point_values = _select_distinct_minima(candidates)
@@ -75,18 +75,18 @@ def search_box(
     )
 
 
-def _choose_sample_size(dimension: int, calls: int) -> int:
+def choose_sample_size(dimension: int, calls: int) -> int:
     """Choose the size of the first sample: ten points for each free variable, but at most a quarter of the budget."""
     if dimension == 0:
         return 1
     return min(max(_MIN_FIRST_SAMPLE, 10 * dimension), max(calls // 4, 1))
 
 
-def _explore_and_finish(objective: CubeObjective, random: np.random.Generator) -> None:
+def explore_and_finish(objective: CubeObjective, random: np.random.Generator, has_descended: bool = False) -> None:
     """Share most of the calls equally among the search methods, and spend the rest on refining the best point.
 
     `objective` keeps the best point. It raises `BudgetSpent` once its calls reach `objective.max_calls`, which ends
-    each of the two endless loops.
+    each of the two endless loops. A descent from the best point comes first, unless the caller `has_descended`.
     """
     budget = objective.max_calls
     objective.max_calls = max(objective.calls, budget - int(_FINISH_FRACTION * budget))
@@ -95,7 +95,8 @@ def _explore_and_finish(objective: CubeObjective, random: np.random.Generator) -
     calls_spent = [0] * len(EXPLORERS)
     episodes = [0] * len(EXPLORERS)
     with contextlib.suppress(BudgetSpent):
-        run_local_descent(objective, objective.best_point)
+        if not has_descended:
+            run_local_descent(objective, objective.best_point)
         while True:
             index = int(np.argmin(calls_spent))
             calls_before = objective.calls

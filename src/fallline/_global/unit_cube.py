@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Generator
 
 import numpy as np
 from jaxtyping import Float
@@ -62,6 +63,16 @@ class CubeObjective:
     def machine_epsilon(self) -> float:
         """The machine epsilon of the values: that of float32 as long as all of them were exact in it."""
         return float(np.finfo(np.float32 if self._fits_float32 else np.float64).eps)
+
+    @contextlib.contextmanager
+    def stopping_when(self, condition: Callable[[], bool]) -> Generator[None]:
+        """Within this block, also raise `BudgetSpent` once `condition()` is true."""
+        should_stop = self._should_stop
+        self._should_stop = lambda: should_stop() or condition()
+        try:
+            yield
+        finally:
+            self._should_stop = should_stop
 
     def to_box(self, points: Points) -> Points:
         """Convert points of the unit cube to the caller's coordinates."""

@@ -20,7 +20,6 @@ from numpy.typing import ArrayLike
 
 from .._deprecated import serve_old_names
 from .._global.batches import BatchedFunction, Workers, compile_in_blocks
-from .._global.search import BoxSearchResult, search_box
 from .._global.unit_cube import Points, Values
 from ..core.checkpoints._identity import checkpoint_mismatch_error, reproduces_values
 from ..core.checkpoints.checkpoint import Checkpoint
@@ -30,19 +29,14 @@ from ..core.results.status import NO_STOPPING_RULE, Ending, Status
 from ..core.running._host_loop import StateLoop
 from ..core.running._job import accepts_run_options
 from ..core.running.progress import Progress
+from ._search_agreement import RunEnds, count_agreeing, is_on_plateau
+from ._search_runs import MIN_CALLS_PER_RUN, Runs
+from ._search_scale import SearchScale
 
 __all__ = ["Found", "search"]
 
 _DEFAULT_CALLS_PER_VARIABLE = 5000
-_MIN_CALLS_PER_RUN = 10  # for a sample and one gradient by differences
-
-# Two runs agree if their points differ by this fraction of the box, and their values by this fraction of the lower one.
-_AGREEMENT_TOLERANCE = 0.01
-
-# These are fractions of the decrease from a random point's value to the lowest. Within the first, runs may agree at
-# different points. Within the second, values are equal even at a minimum of 0.
-_EQUALLY_LOW_FRACTION = 1e-6
-_ROUNDING_FRACTION = 1e-12
+_SCHEDULE = 2  # numbers the rule by which calls follow each other; a checkpoint can be replayed only by its own
 
 _CHECKED_PARTS = 5  # of a stored search, whose best points are evaluated again: one for each run, by default
 _SAME_VALUE_TOLERANCE = 1e-6  # relative difference from a stored value that float32 on another machine explains
@@ -55,14 +49,17 @@ class Found(Result):
     """The lowest point that a search has seen.
 
     **Fields:**
-    - `x`, `value`: the point, float64 of shape `(d,)`, and the simulator's answer there.
+    - `x`, `value`: the point, float64 of shape `(d,)`, and the simulator's answer there. Under noise, `value` is the
+      mean of new calls at `x`.
+    - `standard_error`: that of this mean, or NaN if the search ended before it was measured. Without noise it is None.
     - `agreeing`, `runs`: how many of the independent runs, this one included, ended as low; or within 1% of the bounds'
-      distance of `x` in every variable, and within 1% of its value.
+      distance of `x` in every variable, with a similar value. Under noise, as low means within its standard deviation.
+    - `on_plateau`: whether over a quarter of the random points were as low as `x`, so that agreement shows nothing.
     - `ends`, `values`: the lowest point of each run, of shape `(runs, d)`, and its value.
     - `calls`: how often the simulator was called; `undefined`: how often it answered NaN.
     - `seconds`: the wall time.
-    - `status`: converged if most runs agree, which is `success`; `quality`: the value compared with that of a random
-      point.
+    - `status`: converged if most runs agree and `x` is on no plateau, which is `success`; `quality`: the value
+      compared with that of a random point.
     """
 
     x: Float[np.ndarray, " d"]
@@ -75,10 +72,14 @@ class Found(Result):
     seconds: float
     status: Status | None = None
     quality: Quality | None = None
+    standard_error: float | None = None
+    on_plateau: bool = False
 
     @property
     def warnings(self) -> tuple[str, ...]:
         """Why `x` may not be the lowest point."""
+        if self.on_plateau:
+            return ("many random points are as low, so this may be a plateau; narrow the bounds, or raise `calls`",)
         if self.runs == 1:
             return ("a single run: nothing confirms it",)
         most_agree = 2 * self.agreeing > self.runs
@@ -97,9 +98,19 @@ class Found(Result):
         undefined_note = f", {self.undefined} of them without a value" if self.undefined else ""
         return self.summary(
             f"value {self.value:.10g} at {point}",
+            *self._describe_noise(),
             ": ".join(remarks),
             f"{self.calls} calls{undefined_note}, {self.seconds:.2f} s",
         )
+
+    def _describe_noise(self) -> list[str]:
+        if self.standard_error is None:
+            return []
+        if np.isnan(self.standard_error):
+            return ["the function is noisy, and the search ended before this value was measured again"]
+        return [
+            f"the function is noisy: this is the mean of new calls, with the standard error {self.standard_error:.2g}"
+        ]
 
 
 @accepts_run_options
@@ -124,15 +135,19 @@ def search(
     - `value`: the function to minimize. `value(x)` returns a real number for a vector, or NaN if it is undefined at x.
       A function that returns a JAX array is compiled, and is called for many points at once. Any other function gets
       one float64 vector at a time.
-    - `lower`, `upper`: finite bounds, a number for each variable; one of them may be a single number for all.
+    - `lower`, `upper`: finite bounds, a number for each variable; one of them may be a single number for all. Positive
+      bounds that differ by a factor of 100 or more are searched on a nearly logarithmic scale.
     - `calls`: the number of points at which the function is evaluated, 5,000 for each variable by default. More calls
       find better minima.
-    - `runs`: the number of independent runs, among which the calls are divided.
+    - `runs`: the number of independent runs, among which the calls are divided. A run that is still converging may
+      take calls from the later ones.
     - `key`: the seed of the random numbers.
     - `progress`, `callback`, `checkpoint`, `seconds`: as for `minimize`. A step is a call of `value`.
     - `workers`: the number of processes that evaluate a costly function, −1 for all cores; or a function like `map`,
       such as that of an executor. The result does not depend on it.
     - `vectorized`: the function takes an array of shape `(d, m)` and returns the values of its m columns, as in SciPy.
+
+    Each run repeats one call. If its value changes, the function is noisy, and the search minimizes its mean.
 
     The first Ctrl-C ends the search with the best point so far.
 
@@ -158,11 +173,11 @@ def search(
     check_count("runs", runs, 1)
     if calls is None:
         calls = _DEFAULT_CALLS_PER_VARIABLE * len(low)
-    check_count("calls", calls, _MIN_CALLS_PER_RUN * int(runs))
+    check_count("calls", calls, MIN_CALLS_PER_RUN * int(runs))
     check_count("key", key, 0)
 
     # The loop provides the progress bar, the callback and checkpoints.
-    no_evaluations = _Evaluations(values=np.empty(0), best=(low + high) / 2, least=np.inf)
+    no_evaluations = _Evaluations(values=np.empty(0), best=(low + high) / 2, least=np.inf, schedule=np.empty(0, int))
     with StateLoop(
         "search",
         no_evaluations,
@@ -175,33 +190,34 @@ def search(
         # A checkpoint is recognized by the arguments of the call that wrote it. Leave two of them out of that test.
         ignored_arguments = {"value": None, "workers": None}
         loop.resume_from_checkpoint(identity=ignored_arguments)
+        if len(loop.state.values) == 0:
+            loop.state = loop.state._replace(schedule=np.array([_SCHEDULE]))
+        has_current_schedule = _SCHEDULE in loop.state.schedule
 
         # On a resumed search, the simulator answers from the checkpoint's values before it calls the function again.
         may_compile = not vectorized and workers == 1
         replaying_simulator = _Simulator(counted_function, value if may_compile else None, loop, (low, high))
 
-        # The runs follow one another. Each run gets an equal share of the remaining calls.
-        generator = np.random.default_rng(int(key))
-        outcomes: list[BoxSearchResult] = []
-        while len(outcomes) < runs and not loop.stop_reason:
-            remaining_calls = int(calls) - counted_function.calls
-            remaining_runs = int(runs) - len(outcomes)
-            budget = remaining_calls // remaining_runs
-            outcome = search_box(
-                replaying_simulator, low, high, calls=budget, seed=generator, stop=lambda: bool(loop.stop_reason)
-            )
-            outcomes.append(outcome)
+        scale = SearchScale(low, high, allows_logarithms=has_current_schedule)
+        all_runs = Runs(
+            lambda points: replaying_simulator(scale.to_variables(points)),
+            (scale.lower, scale.upper),
+            int(calls),
+            np.random.default_rng(int(key)),
+            should_stop=lambda: bool(loop.stop_reason),
+        )
+        ends = all_runs.run(int(runs)) if has_current_schedule else all_runs.run_with_equal_shares(int(runs))
 
         loop.report_and_check_stop(is_last=True)
         loop.report_final_progress()
 
-    return _compare_runs(outcomes, int(runs), high - low, counted_function, loop.stop_reason, start_time)
+    return _compare_runs(ends, int(runs), scale, counted_function, loop.stop_reason, start_time)
 
 
 def _compare_runs(
-    outcomes: list[BoxSearchResult],
+    ends: RunEnds,
     planned_runs: int,
-    box_widths: Float[np.ndarray, " d"],
+    scale: SearchScale,
     function: BatchedFunction,
     early_ending: Ending | None,
     start_time: float,
@@ -209,25 +225,24 @@ def _compare_runs(
     """Build the result from the best point of each run. The search has converged if most of the planned runs agree.
 
     **Arguments:**
-    - `outcomes`: the runs that took place. Each has its `points` and `values` with the best first. Its `sample_values`
-      are the values at the space-filling points with which the run began.
+    - `ends`: those of the runs that took place, in the coordinates of `scale`.
     - `function`: the user's function, with the count of its calls.
     - `early_ending`: the reason why the search was stopped from outside, such as Ctrl-C or a time limit, or None.
     """
-    best_point_by_run = np.array([outcome.points[0] for outcome in outcomes])
-    best_value_by_run = np.array([outcome.values[0] for outcome in outcomes])
-    best_run = int(np.argmin(best_value_by_run))
-    if best_value_by_run[best_run] == np.inf:
+    points = scale.to_variables(ends.points)
+    value = float(ends.values[ends.best])
+    if value == np.inf:
         expected = "a real number at one of them; are the bounds too wide?"
         raise InputError("value", got=f"NaN or infinity at all of the {function.calls} points", expected=expected)
 
-    # The baseline is the median value at the initial points. It gives the scale for comparing the runs' values.
-    initial_values = np.concatenate([outcome.sample_values for outcome in outcomes])
-    initial_values = initial_values[np.isfinite(initial_values)]
-    baseline_value = np.median(initial_values) if len(initial_values) else best_value_by_run[best_run]
-    agreeing = _count_agreeing(best_point_by_run, best_value_by_run, box_widths, baseline_value)
+    initial_values = ends.sample_values[np.isfinite(ends.sample_values)]
+    baseline_value = np.median(initial_values) if len(initial_values) else value
 
-    ending = Ending.CONVERGED if planned_runs > 1 and 2 * agreeing > planned_runs else Ending.BUDGET
+    box_widths = scale.upper - scale.lower
+    agreeing = count_agreeing(ends, box_widths)
+    on_plateau = bool(box_widths.any()) and is_on_plateau(ends)
+    most_agree = planned_runs > 1 and 2 * agreeing > planned_runs
+    ending = Ending.CONVERGED if most_agree and not on_plateau else Ending.BUDGET
 
     # `tests` names the stopping rules, here only one, and `test` is the index of the rule that was met. A stop from
     # outside is not in that list, so it gets the special index `NO_STOPPING_RULE`.
@@ -240,45 +255,36 @@ def _compare_runs(
     )
     quality = Quality(
         name="value",
-        value=float(best_value_by_run[best_run]),
+        value=value,
         baseline=float(baseline_value),
         baseline_name="a random point",
     )
     return Found(
-        x=best_point_by_run[best_run],
-        value=float(best_value_by_run[best_run]),
+        x=points[ends.best],
+        value=value,
         agreeing=agreeing,
-        ends=best_point_by_run,  # the best point of each run
-        values=best_value_by_run,
+        ends=points,
+        values=ends.values,
         calls=function.calls,
         undefined=function.num_undefined,
         seconds=time.perf_counter() - start_time,
         status=status,
         quality=quality,
+        standard_error=None if ends.noise is None else ends.noise.standard_error,
+        on_plateau=on_plateau,
     )
 
 
-def _count_agreeing(
-    points: Points, values: Values, box_widths: Float[np.ndarray, " d"], typical_value: float | np.floating
-) -> int:
-    """Count the runs that ended near the best one or equally low. `typical_value` is that of a random point."""
-    best = int(np.argmin(values))
-    decrease = typical_value - values[best]
-    excess = values - values[best]
-    is_near = np.all(np.abs(points - points[best]) <= _AGREEMENT_TOLERANCE * box_widths, axis=1)
-    is_equally_low = excess <= _EQUALLY_LOW_FRACTION * decrease
-
-    # A column in large units makes typical values huge, so runs must also agree by the size of their own values.
-    has_similar_value = excess <= max(_ROUNDING_FRACTION * decrease, _AGREEMENT_TOLERANCE * abs(values[best]))
-    return int(np.sum((is_near | is_equally_low) & has_similar_value))
-
-
 class _Evaluations(NamedTuple):
-    """What a checkpoint holds: all `values` in the order of their calls, the `best` point, and its value `least`."""
+    """What a checkpoint holds: all `values` in the order of their calls, the `best` point, and its value `least`.
+
+    `schedule` holds `_SCHEDULE`, and is empty in a checkpoint up to release 0.5.0.
+    """
 
     values: Values
     best: Float[np.ndarray, " d"]
     least: float
+    schedule: np.ndarray
 
 
 class _Simulator:
