@@ -4,9 +4,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from sklearn.datasets import load_digits
 
 import fallline as fl
 from fallline.bilevel import example_weights
+from fallline.bilevel._label_transitions import estimate_transitions
 from fallline.bilevel.example_weights import FITTING_RIDGE, _fit_weighted_softmax
 
 DRAW = np.random.default_rng(0)
@@ -126,3 +128,37 @@ def test_predictions_clip_the_outliers_that_the_fit_clipped():
     at_limit[:, 0] = found.limits[1][0]
     assert at_limit[0, 0] < 100
     np.testing.assert_array_equal(found.probabilities(spiked), found.probabilities(at_limit))
+
+
+@pytest.mark.parametrize("rate", [0.4, 0.7])
+def test_systematic_errors_are_doubted_in_a_minority_or_a_majority_of_their_classes(rate):
+    images, truth = load_digits(return_X_y=True)
+    draw = np.random.default_rng(1)
+    rows, trusted = np.split(draw.permutation(len(truth))[:860], [800])
+    habit = np.array([0, 1, 2, 8, 9, 5, 6, 1, 8, 9])
+    labels = np.where(draw.random(800) < rate, habit[truth[rows]], truth[rows])
+    is_wrong = labels != truth[rows]
+    doubted = example_weights(images[rows], labels, (images[trusted], truth[trusted])).doubted
+    assert is_wrong[doubted].sum() > 0.75 * max(is_wrong.sum(), len(doubted))
+
+
+def test_only_a_frequent_error_gets_a_rate_of_its_own():
+    counts = np.array([[590, 400, 10], [8, 980, 12], [13, 7, 980]])
+    truth, labels = np.divmod(np.repeat(np.arange(9), counts.ravel()), 3)
+    expected = [[0.59, 0.4, 0.01], [0.01, 0.98, 0.01], [0.01, 0.01, 0.98]]
+    np.testing.assert_allclose(estimate_transitions(np.eye(3)[truth], labels), expected, atol=5e-4)
+
+
+@pytest.mark.slow
+def test_the_bilevel_method_finds_labels_that_are_wrong_by_habit(x64):
+    weights = example_weights(X, SAID, trusted=FEW, method="bilevel").weights
+    assert np.mean(weights[WRONG] < 0.5) > 0.9 and np.mean(weights[~WRONG] > 0.5) > 0.9
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+def test_torch_tensors_may_require_a_gradient(dtype):
+    torch = pytest.importorskip("torch")
+    rows, few, test = (torch.tensor(a, dtype=getattr(torch, dtype), requires_grad=True) for a in (X, FEW[0], TEST))
+    found = example_weights(rows, torch.tensor(SAID), (few, torch.tensor(FEW[1])))
+    assert np.mean(found.predict(test) == RIGHT) > 0.95

@@ -1,8 +1,12 @@
-"""Weigh examples whose labels are wrong at random, by the probabilities of softmax regressions that did not see them.
+"""Weigh examples whose labels may be wrong, by the probabilities of softmax regressions that did not see them.
 
 With T[c, k] the chance that class c gets the label k, the weight of an example is the posterior chance that its label
-is right. Softmax regressions maximize the likelihood of the labels as they are, Σ log (softmax(W x) T)[label]. T has
-one rate of errors, spread evenly over the wrong labels, which is estimated from their surest predictions.
+is right. Softmax regressions maximize the likelihood of the labels as they are, Σ log (softmax(W x) T)[label].
+The first estimate of T comes from a model of the trusted rows alone, which no systematic error misleads. The later ones
+come from these regressions.
+
+A checkpoint up to release 0.5.0 has a single error rate in place of T. Its run continues with one rate, and gives way
+to the bilevel problem if the trusted rows contradict that.
 """
 
 from __future__ import annotations
@@ -15,6 +19,7 @@ from jaxtyping import Float, Int
 
 from ..core.running._host_loop import run_host_loop
 from ..core.running._job import current_stop_reason
+from ._label_transitions import count_anchor_labels, estimate_transitions
 
 __all__ = ["RandomNoise", "fit_label_noise_model"]
 
@@ -23,10 +28,12 @@ Labels = Int[np.ndarray, " n"]
 Model = Float[np.ndarray, "d+1 classes"]
 
 _NUM_FOLDS = 3
-_PENALTIES = (1.0, 0.3, 0.1, 0.03, 0.01, 0.003, 0.001)  # for columns of variance 1, tried in this order
+_PENALTIES = (0.3, 0.1, 0.03, 0.01, 0.003, 0.001, 0.0003)  # for columns of variance 1, tried in this order
 _FIXED_PENALTY = 0.01  # of the models that serve for comparison
 _LBFGS_STEPS = 40  # of L-BFGS for each fit, from the one before
-_INITIAL_ERROR_RATE = 0.1  # it is estimated anew after each penalty
+
+# For runs with a single error rate:
+_SINGLE_RATE_PENALTIES = (1.0, *_PENALTIES[:-1])
 _CONFIDENT_FRACTION = 0.3  # of the predictions, which are taken to be right
 _SYSTEMATIC_P_VALUE = 1e-3  # below which the trusted rows of a class contradict its labels
 
@@ -43,13 +50,21 @@ class RandomNoise(NamedTuple):
 
 
 class _Validated(NamedTuple):
-    """The folds' models at the best penalty so far, their error rate, and held-out probabilities and likelihood."""
+    """The folds' models at the best penalty so far, T as `rate`, and held-out probabilities and likelihood."""
 
     models: list[Model]
-    rate: float
+    rate: np.ndarray
     chances: Float[np.ndarray, "n classes"]
     likelihood: float
     steps: int
+
+    @property
+    def has_single_rate(self) -> bool:
+        return self.rate.ndim == 0
+
+    @property
+    def penalties(self) -> tuple[float, ...]:
+        return _SINGLE_RATE_PENALTIES if self.has_single_rate else _PENALTIES
 
 
 def _fit_softmax(rows: Rows, likelihoods: np.ndarray, penalty: float, start: Model) -> Model:
@@ -88,28 +103,20 @@ def _predict_classes(rows: Rows, model: Model) -> Labels:
     return np.argmax(rows @ model, axis=1)
 
 
-def _compute_likelihoods(labels: Labels, classes: int, error_rate: float) -> np.ndarray:
+def _compute_likelihoods(labels: Labels, classes: int, error_rate: np.ndarray) -> np.ndarray:
     """Compute for each example and each true class the probability of getting the example's label."""
+    if error_rate.ndim == 2:
+        return error_rate.T[labels]
     return np.where(labels[:, None] == np.arange(classes), 1 - error_rate, error_rate / (classes - 1))
 
 
-def _estimate_error_rate(probabilities: np.ndarray, labels: Labels) -> float:
-    """Estimate the fraction of wrong labels from a model's class probabilities.
-
-    The most confident predictions of each class are taken to be true. The estimate is the fraction of these predictions
-    that the labels contradict.
-    """
-    predictions = np.argmax(probabilities, axis=1)
-    confidence = np.max(probabilities, axis=1)
-    is_confident = np.zeros(len(labels), bool)
-    for predicted_class in np.unique(predictions):
-        members = predictions == predicted_class
-        is_confident[members] = confidence[members] >= np.quantile(confidence[members], 1 - _CONFIDENT_FRACTION)
-
-    error_count = np.sum(predictions[is_confident] != labels[is_confident])
-    rate = (error_count + 0.5) / (is_confident.sum() + 1)  # half an error more keeps it positive
+def _estimate_single_rate(probabilities: np.ndarray, labels: Labels) -> np.ndarray:
+    """Estimate the fraction of wrong labels as that of the surest predictions which the labels contradict."""
+    counts = count_anchor_labels(probabilities, labels, _CONFIDENT_FRACTION)
+    error_count = counts.sum() - np.trace(counts)
+    rate = (error_count + 0.5) / (counts.sum() + 1)  # half an error more keeps it positive
     classes = probabilities.shape[1]
-    return float(min(rate, 0.9 * (1 - 1 / classes)))  # at 1 − 1/classes the labels would say nothing
+    return np.array(min(rate, 0.9 * (1 - 1 / classes)))  # at 1 − 1/classes the labels would say nothing
 
 
 def fit_label_noise_model(
@@ -120,7 +127,7 @@ def fit_label_noise_model(
     trusted_folds: Labels,
     rng: np.random.Generator,
 ) -> RandomNoise | None:
-    """Weigh each example by the posterior probability that its label is right, if errors are random.
+    """Weigh each example by the posterior probability that its label is right.
 
     `rows` and `labels` are the examples, whose labels may be wrong. The probabilities come from softmax regressions
     that did not see the example. `trusted_rows` have correct labels, and `trusted_folds` splits them for
@@ -132,7 +139,7 @@ def fit_label_noise_model(
     - `plain_accuracy`: of a model that takes all labels to be right.
     - `trusted_accuracy`: of models of the other trusted rows alone.
 
-    Return None if there are too few examples, or if the trusted rows show that some labels are wrong systematically.
+    Return None if there are too few examples, or if the trusted rows contradict a single error rate.
     """
     rows = _append_ones(rows)
     trusted_rows = _append_ones(trusted_rows)
@@ -150,10 +157,10 @@ def fit_label_noise_model(
     # column for each class. Trusted labels are certain, so their likelihoods are one-hot.
     trusted_likelihoods = np.eye(class_count)[trusted_labels]
 
-    # Choose the penalty and the error rate by cross-validation.
+    # Choose the penalty and the error rates by cross-validation.
     validation = _cross_validate(rows, labels, folds, trusted_rows, trusted_likelihoods)
     penalty_index = validation.steps - 1  # Each step of the cross-validation tries the next penalty.
-    penalty = _PENALTIES[penalty_index]
+    penalty = validation.penalties[penalty_index]
     held_out_probabilities = validation.chances
     error_rate = validation.rate
     likelihoods = _compute_likelihoods(labels, class_count, error_rate)
@@ -162,7 +169,8 @@ def fit_label_noise_model(
     model_without_trusted_rows = _fit_softmax(rows, likelihoods, penalty, plain_model)
     trusted_predictions = _predict_classes(trusted_rows, model_without_trusted_rows)
     example_predictions = np.argmax(held_out_probabilities, axis=1)
-    if not current_stop_reason() and _has_systematic_errors(
+    needs_test = validation.has_single_rate and not current_stop_reason()
+    if needs_test and _has_systematic_errors(
         example_predictions, labels, trusted_predictions, trusted_labels, class_count
     ):
         return None
@@ -191,7 +199,7 @@ def _append_ones(rows: Rows) -> Rows:
 def _cross_validate(
     rows: Rows, labels: Labels, folds: Labels, trusted_rows: Rows, trusted_likelihoods: np.ndarray
 ) -> _Validated:
-    """Choose the ridge penalty of a softmax regression by cross-validation, and estimate the labels' error rate.
+    """Choose the ridge penalty of a softmax regression by cross-validation, and estimate the labels' error rates.
 
     Each step tries the next lower penalty. The search ends as soon as the mean log-probability of the held-out labels
     stops rising.
@@ -200,7 +208,7 @@ def _cross_validate(
     - `folds`: the fold of each row.
     - `trusted_likelihoods`: the one-hot labels of the trusted rows.
 
-    **Returns:** the result for the best penalty, which is `_PENALTIES[result.steps - 1]`.
+    **Returns:** the result for the best penalty, which is `result.penalties[result.steps - 1]`.
     """
     classes = trusted_likelihoods.shape[1]
 
@@ -209,7 +217,7 @@ def _cross_validate(
 
     def try_penalty(best: _Validated, step: int) -> _Validated:
         """Refit each fold's model with the next penalty, and keep the result if it is better."""
-        penalty = _PENALTIES[step - 1]  # Steps count from 1.
+        penalty = best.penalties[step - 1]  # Steps count from 1.
         old_error_rate = best.rate
         best_log_likelihood = best.likelihood
 
@@ -223,7 +231,8 @@ def _cross_validate(
             held_out_probabilities[folds == fold] = _predict_probabilities(rows[folds == fold], model)
             models.append(model)
 
-        error_rate = _estimate_error_rate(held_out_probabilities, labels)
+        estimate_rate = _estimate_single_rate if best.has_single_rate else estimate_transitions
+        error_rate = estimate_rate(held_out_probabilities, labels)
         label_probabilities = np.sum(held_out_probabilities * _compute_likelihoods(labels, classes, error_rate), axis=1)
         log_likelihood = np.mean(np.log(label_probabilities))
         if log_likelihood <= best_log_likelihood:
@@ -234,10 +243,12 @@ def _cross_validate(
         )
 
     zero_model = np.zeros((rows.shape[1], classes))
+    trusted_model = _fit_softmax(trusted_rows, trusted_likelihoods, _FIXED_PENALTY, zero_model)
+    initial_probabilities = _predict_probabilities(rows, trusted_model)
     initial_state = _Validated(
         models=[zero_model] * _NUM_FOLDS,
-        rate=_INITIAL_ERROR_RATE,
-        chances=_predict_probabilities(rows, zero_model),
+        rate=estimate_transitions(initial_probabilities, labels),
+        chances=initial_probabilities,
         likelihood=-np.inf,
         steps=0,
     )

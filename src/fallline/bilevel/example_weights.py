@@ -7,8 +7,9 @@ Each example i has a weight σ(x_i) in [0, 1], and the model is a softmax regres
 by `bo_rep`. The weights show labels that are wrong systematically, such as a 3 that somebody takes for an 8: other
 examples with the same wrong label do not confirm them, since only the trusted rows judge.
 
-A few trusted rows say little about labels that are wrong at random, which the examples themselves show. So by default a
-model of random errors comes first, and the bilevel problem is solved only where the trusted rows contradict it.
+That is `method="bilevel"`. But a few trusted rows say little about a single label, which similar examples judge better.
+So the default combines both: it learns how often each class gets each label, beginning with a model of the trusted
+rows, and weighs each example by the probability that its label is right.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from ..core.arrays import trees
 from ..core.arrays._columns import ColumnNames, column_names, reorder_columns
 from ..core.arrays.inputs import as_floats
 from ..core.errors import InputError, check_choice
+from ..core.models.tensors import without_tensors
 from ..core.results.result import Quality, Result
 from ..core.results.status import NO_STOPPING_RULE, Ending, Status
 from ..core.running._host_loop import run_host_loop
@@ -156,10 +158,10 @@ def example_weights(
     """Weigh training examples whose labels are partly wrong, by a few rows that were checked.
 
     **Arguments:**
-    - `X`, `y`: the examples, an array of shape (n, d), and their classes, numbers or text.
+    - `X`, `y`: the examples, an array or tensor of shape (n, d), and their classes, numbers or text.
     - `trusted`: a pair `(X, y)` of other rows whose labels are correct, with some of each class. 50 rows are plenty.
-    - `method`: `"bilevel"`; or `"auto"`, which weighs each example by the chance that its label is right if errors are
-      random, unless the trusted rows show systematic errors.
+    - `method`: `"bilevel"`; or `"auto"`, which weighs each example by the chance that its label is right, in a
+      model of both random and systematic errors.
     - `key`: for the folds, and for the minibatches, which are used from 2,048 examples on.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, as for `minimize`.
 
@@ -170,7 +172,7 @@ def example_weights(
     small pictures, measurements, the features of a network. Columns in different units are scaled to one size.
 
     A simple alternative is to train a model on the trusted rows, drop the examples that it contradicts, train again,
-    and repeat. On 800 digits with three classes mostly mislabeled, that was nearly as good as this function.
+    and repeat. On 800 digits with three classes mostly mislabeled, that was nearly as good as the bilevel method.
 
     **Raises:** `InputError` for arrays that do not fit together, and for classes that no trusted row has.
 
@@ -181,8 +183,7 @@ def example_weights(
     data, classes, scaling = _prepare_data(X, y, trusted)
     batch_key = as_random_key(key, "the choice of minibatches")
 
-    # Try the model of random label errors first. It gives None if it does not fit, and then the bilevel problem is
-    # solved.
+    # Where the model of label errors does not apply, the bilevel problem is solved.
     noise_fit = fit_label_noise_model(*data, generator(key, "the folds")) if method == "auto" else None
     if noise_fit is None:
         weights, (slopes, offsets), is_correct, steps = _solve_bilevel(data, batch_key, len(classes))
@@ -199,7 +200,7 @@ def example_weights(
         plain_accuracy = noise_fit.plain_accuracy
         trusted_accuracy = noise_fit.trusted_accuracy
         steps = noise_fit.steps
-        solver = "model of random errors"
+        solver = "model of label errors"
 
     # The model was fitted to the columns (X − center) · stretch. Convert it to the user's columns.
     slopes = np.asarray(slopes, np.float64) * scaling.stretch[:, None]
@@ -283,7 +284,7 @@ def _check_rows(argument: str, X: ArrayLike, columns: int | None = None) -> Floa
     """Convert rows of numbers to float64, and check their number of columns if that is given."""
     expected = "an array of shape (rows, columns)" if columns is None else f"rows of {columns} numbers, as the examples"
     with jax.enable_x64(True):
-        rows = np.asarray(as_floats(argument, X, expected, ndim=2), np.float64)
+        rows = np.asarray(as_floats(argument, without_tensors(X), expected, ndim=2), np.float64)
     if columns is not None and rows.shape[1] != columns:
         raise InputError(argument, got=f"rows of {rows.shape[1]} numbers", expected=expected)
     return rows
@@ -296,7 +297,7 @@ def _check_labels(argument: str, y: ArrayLike, num_rows: int) -> np.ndarray:
     """
     expected = f"a class for each of {num_rows} rows, whole numbers or text"
     try:
-        labels = np.asarray(y)
+        labels = np.asarray(without_tensors(y))
     except ValueError:  # rows of different lengths
         raise InputError(argument, got=type(y).__name__, expected=expected) from None
     if labels.dtype.kind == "O" and all(isinstance(name, str) for name in labels.flat):  # a column of a data frame
