@@ -80,14 +80,14 @@ def run_example_weights(instance: Instance, seed: int) -> tuple[np.ndarray, bool
     return found.doubted, found.success
 
 
-def run_cleanlab(instance: Instance, seed: int) -> tuple[np.ndarray, bool]:
+def run_cleanlab(instance: Instance, seed: int, C: float) -> tuple[np.ndarray, bool]:
     """Cross-validate a logistic regression on standardized columns. The trusted rows are further examples."""
     from cleanlab.filter import find_label_issues
 
     trusted_X, trusted_y = instance.trusted
     X = scale(np.vstack([instance.X, trusted_X], dtype=float))
     labels = np.concatenate([instance.labels, trusted_y])
-    probabilities = cross_val_predict(LogisticRegression(C=0.1, max_iter=500), X, labels, method="predict_proba")
+    probabilities = cross_val_predict(LogisticRegression(C=C, max_iter=500), X, labels, method="predict_proba")
     is_doubted = find_label_issues(labels, probabilities, n_jobs=1)
     return np.flatnonzero(is_doubted[: len(instance.labels)]), True
 
@@ -101,6 +101,10 @@ def judge(instance: Instance, answer: tuple[np.ndarray, bool]) -> Outcome:
     return Outcome(score >= MIN_F1, success, {"F1": score})
 
 
+TOOLS = {
+    "fallline": run_example_weights,
+    **{f"cleanlab, C = {C}": functools.partial(run_cleanlab, C=C) for C in (0.1, 0.01, 0.001)},
+}
 INSTANCES = {
     f"{name}, {pattern}, {rate:.0%}": functools.partial(plant_errors, name, pattern, rate)
     for name in DATA
@@ -109,4 +113,4 @@ INSTANCES = {
 }
 
 if __name__ == "__main__":
-    run_suite(INSTANCES, {"fallline": run_example_weights, "cleanlab": run_cleanlab}, judge)
+    run_suite(INSTANCES, TOOLS, judge)
