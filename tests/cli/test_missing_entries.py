@@ -6,6 +6,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
+from fallline import InputError
 from fallline.problems import missing_entries
 
 RANDOM = np.random.default_rng(0)
@@ -106,8 +107,49 @@ def test_what_is_taken_for_ratings():
     assert np.array_equal(missing_entries(write(timed)).problem.y, missing_entries(write(table)).problem.y)
 
     assert shape(numbered, False) == (len(table), 3)
-    assert shape(pd.concat([numbered, numbered]))[1] == 3
-    assert shape(numbered.assign(other=table.stars.where(table.stars > 3))) == (len(table), 4)
+    panel = numbered.set_axis(["site", "week", "rain"], axis=1)
+    assert shape(panel.assign(other=table.stars.where(table.stars > 3))) == (len(table), 4)
+    assert shape(pd.DataFrame(np.round(10 * STARS).astype(int)), header=False) == STARS.shape
+    assert shape(pd.DataFrame({"user": MOVIES, "item": np.arange(40) % 3, "score": STARS[0]})) == (40, 2)
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ("user_id", "item_id", "rating"),
+        ("ID_USER", "ID_HOTEL", "Rating (1-5)"),
+        ("User-ID", "ISBN", "Book-Rating"),
+        ("reviewerID", "asin", "overall"),
+        ("user", "item", "cnt"),
+        ("userId", "wineId", "stars"),
+    ],
+)
+def test_names_decide_among_further_columns_and_repeated_pairs(names):
+    table = listed(IS_RATED).set_axis(names, axis=1)
+    expected = missing_entries(write(table)).problem
+    table = pd.concat([table, table[:400]])[list(names[::-1])]
+    random = np.random.default_rng(0)
+    table.insert(0, "UserAge", random.integers(18, 80, len(table)))
+    table.insert(0, "date", [f"{day:02}/{month:02}/2024" for day, month in random.integers(1, 13, (len(table), 2))])
+
+    found = missing_entries(write(table)).problem
+
+    assert found.op.shape == (60, 40) and np.array_equal(found.y, expected.y)
+
+
+def test_dates_and_gaps_in_further_columns_do_not_hide_ratings():
+    table = listed(IS_RATED)
+    assert missing_entries(write(table.assign(mood=table.stars.where(table.stars > 3)))).problem.op.shape == (60, 40)
+    table.insert(0, "date", np.resize(pd.date_range("2024-01-01", periods=300).astype(str), len(table)))
+    assert missing_entries(write(table, header=False)).problem.op.shape == (60, 40)
+
+
+def test_an_ambiguous_table_is_refused_with_the_option_that_decides():
+    table = listed(IS_RATED).set_axis(["s", "d", "y"], axis=1)
+    for ambiguous, reason in [(pd.concat([table, table]), "ids in s and d"), (table.assign(age=2), "any of y, age")]:
+        with pytest.raises(InputError, match=f"{reason}.*ratings=USER,ITEM,RATING"):
+            missing_entries(write(ambiguous))
+        assert missing_entries("table.csv", ratings="s,d,y").problem.op.shape == (60, 40)
 
 
 def test_a_stored_run_keeps_its_method(run, folder):

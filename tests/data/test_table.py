@@ -330,3 +330,29 @@ def test_a_damaged_file_is_read_or_raises_input_error(name, read):
         except InputError:
             outcomes.add("refused")
     assert "refused" in outcomes
+
+
+@pytest.mark.parametrize("header", ["time signal error", "Time (s)  Signal  Error", "time,signal,error", "T U dU"])
+def test_too_many_names_above_columns_between_spaces_are_refused(tmp_path, header):
+    path = tmp_path / "table.txt"
+    path.write_text(f"\n{header}\n1 2.5\n2 3.5\n4 4.5\n")
+    with pytest.raises(InputError, match="line 2: 3 names above 2 columns.*--columns.*--header 0"):
+        read_table(path)
+    assert read_table(path, {"header": 0}).names == read_table(path, {"columns": "x,y"}).names == ["x", "y"]
+
+
+@pytest.mark.parametrize(
+    ("line", "delimiter", "names"),
+    [
+        ("t,u,v", ",", "tuv"),
+        ("# t, u, v", ",", "tuv"),
+        ("# heated, cooled, and weighed", ",", "xy"),
+        ("# raw sensor data", " ", "xy"),
+        ("Raw sensor data", " ", "xy"),
+        ("decay of the sample", " ", "xy"),
+    ],
+)
+def test_surplus_names_are_used_and_a_title_is_not(tmp_path, line, delimiter, names):
+    path = tmp_path / "table.txt"
+    path.write_text(line + "\n1 2.5\n2 3.5\n4 4.5\n".replace(" ", delimiter))
+    assert read_table(path).names == list(names)

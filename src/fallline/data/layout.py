@@ -27,6 +27,8 @@ _MAX_COMPARED_ROWS = 50  # of data, with which a row of numbers is compared to s
 _MAX_NUMERIC_HEADER_ROW = 30  # within a run of data, above which such a header is looked for
 
 _NAME_WITH_UNIT = r"[^\s(\[]+(?:\s*[(\[][^)\]]*[)\]])?"  # `time (s)` is one name, although it has a space
+_PLAIN_NAME = r"[^\W\d](?:[\w./-]*\w)?(?:\s*[(\[][^)\]]*[)\]])?"
+_FUNCTION_WORDS = {"and", "at", "by", "for", "from", "in", "is", "my", "of", "on", "the", "to", "vs", "with"}
 _CONCLUSIVE_SCORE_FRACTION = 0.9  # of the highest possible score, from which a layout fits nearly all lines
 _MIN_COMMA_SCORE_FRACTION = 0.25  # of the best score, from which commas are preferred to a single unnamed column
 _MIN_TABLE_ROWS = 3  # with numbers; fewer are too few to tell a table from a list of settings
@@ -61,6 +63,7 @@ class TableLayout:
     fit_score: float = 0.0  # the sum of the typical rows' positions, so that later rows count more
     mean_text_length: float = 0.0  # the mean number of characters in a typical row that are not part of a value
     notes: list[str] = dataclasses.field(default_factory=list)
+    long_header: Row | None = None  # too many names right above the data, which cannot be matched to the columns
 
 
 def split_into_rows(lines: Sequence[str], delimiter: str) -> list[Row]:
@@ -191,6 +194,24 @@ def _look_like_axis(cells: Sequence[str]) -> bool:
     are_years = all(1800 < number < 2200 for number in numbers)
     are_evenly_spaced = len(steps) == 1 and len(numbers) >= 4
     return is_monotonic and (are_years or are_evenly_spaced)
+
+
+def _are_plain_names(cells: Sequence[str]) -> bool:
+    """Return whether each cell is one word, perhaps with a unit, and none is a word that only a sentence has."""
+    return all(re.fullmatch(_PLAIN_NAME, cell) and cell.lower() not in _FUNCTION_WORDS for cell in cells)
+
+
+def _split_list_of_names(text: str) -> list[str]:
+    """Split a line into the names that it lists, whatever separates them. A title or a sentence gives none."""
+    names = [name.strip(' "') for name in re.split(r"[,;|\t]|\s{2,}", text.strip())]
+    if len(names) == 1:
+        names = re.findall(_NAME_WITH_UNIT, text.replace('"', ""))
+        is_sentence_case = (
+            bool(names) and names[0][1:].islower() and names[0].istitle() and any(map(str.islower, names))
+        )
+        if is_sentence_case:
+            return []
+    return names if _are_plain_names(names) else []
 
 
 def _are_row_numbers(cells: list[str]) -> bool:
@@ -448,10 +469,11 @@ class _LayoutSample:
         other_name_lists = [names for names in name_lists if len(names) != self.width]
 
         # There must be a name for every column up to the last one that holds data. More names than columns suggest a
-        # sentence. They are accepted only if the delimiter is no space, and the row is no comment.
+        # sentence. They are accepted only if the delimiter is no space, and a comment only if it lists plain names.
         min_name_count = self.filled_width
         has_real_delimiter = self.delimiter not in (" ", _NO_DELIMITER)
-        allows_surplus_names = has_real_delimiter and not is_comment
+        is_plain_list = len(row.cells) > self.width and _are_plain_names(name_lists[0])
+        allows_surplus_names = has_real_delimiter and (is_plain_list or not is_comment)
 
         for raw_names in (*exact_name_lists, *other_name_lists):
             # R and pandas may omit the name above the row labels. An empty name is then put in front.
@@ -805,9 +827,8 @@ class _LayoutSample:
     def _note_rejected_header(self, layout: TableLayout, index: int, is_adjacent: bool) -> None:
         """Record in the layout that a row above the data looks like a header, although the caller has rejected it.
 
-        If the row is clearly meant as the header, it was rejected for having too few names. It is then stored as
-        `layout.short_header`, which leads to an error unless the user names the columns. A less clear row only gets a
-        note for the user.
+        A row that is clearly meant as the header is stored as `layout.short_header` or `layout.long_header`, which
+        leads to an error unless the user names the columns. A less clear row only gets a note for the user.
 
         `is_adjacent` says that the data begin right below the row.
         """
@@ -817,6 +838,12 @@ class _LayoutSample:
         may_be_prose = self.delimiter == " " or self.is_comment(index)  # Spaces split any sentence into cells.
         if is_adjacent and has_only_text and not may_be_prose:
             layout.short_header = row
+            return
+
+        listed_names = _split_list_of_names(row.text)
+        is_skipped_by_user = self.options.skip is not None
+        if is_adjacent and len(listed_names) > self.width and not (is_skipped_by_user or self.is_comment(index)):
+            layout.long_header = row._replace(cells=listed_names)
             return
 
         # A row with a number, a date or an assignment is a setting and no header, so it needs no note.

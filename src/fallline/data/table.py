@@ -148,8 +148,14 @@ class Table:
         self.rename_columns(self._choose_names())
 
     def _check_header_width(self) -> None:
-        """Refuse a header with too few names, unless the user names the columns."""
+        """Refuse a header with names that cannot be matched to the columns, unless the user names the columns."""
         layout = self.layout
+        if layout.long_header and self.options.columns is None:
+            header = layout.long_header
+            columns = format_count(layout.width, "column")
+            got = f"{self.file}, line {header.line}: {len(header.cells)} names above {columns}"
+            expected = "as many of each; name the columns by --columns, or pass --header 0 if the line is a title"
+            raise InputError(self.argument, got, expected)
         if layout.short_header and self.options.columns is None:
             name_count = len(layout.short_header.cells)
             got = f"{self.file}, line {layout.first_data_line}: {layout.width} cells below {name_count} names"

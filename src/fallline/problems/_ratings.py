@@ -1,11 +1,9 @@
-"""Ratings in long form, a line for each (user, item, rating): how they are recognized and read, and what is written."""
+"""Ratings in long form, a line for each (user, item, rating): how they are read, and what is written."""
 
 from __future__ import annotations
 
 import dataclasses
-import itertools
-import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -14,6 +12,7 @@ from jaxtyping import Float, Int
 from ..core.errors import InputError, warn_user
 from ..data.matrices import KnownEntries
 from ..data.reading import ReadSummary, format_count
+from ._rating_columns import factorize, find_id_columns_by_name
 from .instance import OutputFile, OutputTable
 
 if TYPE_CHECKING:
@@ -22,7 +21,6 @@ if TYPE_CHECKING:
 __all__ = [
     "Ratings",
     "UserItemIds",
-    "find_rating_columns",
     "read_pairs",
     "read_ratings",
     "tabulate_predictions",
@@ -32,13 +30,6 @@ __all__ = [
 Indices = Int[np.ndarray, " m"]
 Predict = Callable[[np.ndarray, np.ndarray], Float[np.ndarray, "..."]]
 
-_USER_NAMES = re.compile(r"(?i)user|customer|client|member|person|reviewer|rater|viewer|listener|reader|student")
-_RATING_NAMES = re.compile(r"(?i)rating|score|stars")
-_LEADING_COLUMNS = 4  # The ids are sought among so many first columns, where lists of ratings have them.
-# A column that has a new value on more than this fraction of the lines labels the lines, and is no column of ids.
-_MAX_DISTINCT_FRACTION = 0.8
-# In a table without gaps, this fraction of the lines must have a new pair. It is below 1 as users may rate again.
-_MIN_UNIQUE_FRACTION = 0.9
 _PREDICTIONS_PER_BLOCK = 2**20  # This bounds the memory that the search for the best items takes.
 
 
@@ -59,129 +50,6 @@ class Ratings(NamedTuple):
     delimiter: str | None
 
 
-def find_rating_columns(table: Table, ratings_option: bool | str | Sequence[str] | None) -> tuple[str, ...] | None:
-    """Return the names of the columns of users, items and ratings, or None if the table is a matrix.
-
-    `ratings_option` is the user's option `ratings`. False means a matrix, True means ratings, and None leaves it to a
-    guess. Anything else names the three columns.
-    """
-    if ratings_option is False:
-        return None
-    if ratings_option is not None and ratings_option is not True:
-        return _find_named_columns(table, ratings_option)
-
-    # `table.index_column` names the column that only numbers the rows, if there is one.
-    names = [name for name in table.names if name != table.index_column]
-    guessed_columns = _guess_columns(table, names)
-    if guessed_columns is not None or ratings_option is None:
-        return guessed_columns
-
-    # The user has said that these are ratings, but the guess failed. Take the first three columns, counting the index
-    # only if there are too few without it.
-    if len(table.names) < 3:
-        raise InputError(
-            "--data", got=f"{table.file} with {format_count(len(table.names), 'column')}", expected="user, item, rating"
-        )
-    return tuple(names[:3] if len(names) >= 3 else table.names)
-
-
-def _find_named_columns(table: Table, ratings_option: str | Sequence[str]) -> tuple[str, ...]:
-    """Find the three different columns that the user has named, in a sequence or separated by commas."""
-    requested = ratings_option.split(",") if isinstance(ratings_option, str) else ratings_option
-    expected = "true, false, or three different columns: USER,ITEM,RATING"
-    if not isinstance(requested, list | tuple) or len(requested) != 3:
-        raise InputError("ratings", got=repr(ratings_option), expected=expected)
-
-    names = tuple(table.resolve_column_name(str(name).strip(), "ratings") for name in requested)
-    if len(set(names)) != 3:
-        raise InputError("ratings", got=repr(ratings_option), expected=expected)
-    return names
-
-
-def _guess_columns(table: Table, names: list[str]) -> tuple[str, ...] | None:
-    """Guess which of the columns `names` hold users, items and ratings, and return their names in this order.
-
-    Users and items are two columns of repeated ids. Their pairs must be unique, or nearly unique if the table has no
-    missing number. The ratings are one of the other numeric columns. Return None if no three columns qualify.
-    """
-    if len(names) < 3:
-        return None
-    line_count = len(table.lines)
-    numeric_columns = [name for name in names if table.column_kind(name) == "numbers"]
-    has_gaps = any(np.isnan(table.read_numbers(name)).any() for name in numeric_columns)
-    min_unique_pairs = line_count if has_gaps else _MIN_UNIQUE_FRACTION * line_count
-
-    # Find the leading columns that look like ids, and encode each id as an integer below `line_count`.
-    id_codes = {}
-    for name in names[:_LEADING_COLUMNS]:
-        codes = _encode_repeated_ids(table, name)
-        if codes is not None:
-            id_codes[name] = codes
-
-    for first, second in itertools.combinations(id_codes, 2):
-        value_columns = [name for name in numeric_columns if name not in (first, second)]
-
-        # Several value columns with gaps suggest a matrix to complete, such as a table by year and month.
-        is_incomplete_matrix = len(value_columns) > 1 and has_gaps
-        if not value_columns or is_incomplete_matrix:
-            continue
-
-        # Encode each pair of ids as one integer, to count the distinct pairs.
-        pair_codes = id_codes[first] * line_count + id_codes[second]
-        if len(np.unique(pair_codes)) >= min_unique_pairs:
-            return _assign_column_roles(table, first, second, value_columns)
-    return None
-
-
-def _assign_column_roles(table: Table, first: str, second: str, value_columns: list[str]) -> tuple[str, str, str]:
-    """Return the names of the columns of users, items and ratings, given two id columns and the numeric columns."""
-
-    def rank_as_rating(name: str) -> tuple[bool, bool]:
-        """Rank first a column that is named like a rating, and then a column that is no serial number or timestamp."""
-        has_other_name = not _RATING_NAMES.search(name)
-        return has_other_name, _is_serial_number_column(table, name)
-
-    rating_column = min(value_columns, key=rank_as_rating)
-
-    # The users are in the first id column, unless only the second one is named like a column of users.
-    if _USER_NAMES.search(second) and not _USER_NAMES.search(first):
-        return second, first, rating_column
-    return first, second, rating_column
-
-
-def _is_serial_number_column(table: Table, name: str) -> bool:
-    """Whether a column has whole numbers that are mostly distinct, as row numbers and timestamps are."""
-    numbers = table.read_numbers(name)
-    return bool(np.all(numbers == np.round(numbers))) and len(np.unique(numbers)) > _MAX_DISTINCT_FRACTION * len(
-        numbers
-    )
-
-
-def _encode_repeated_ids(table: Table, name: str) -> Indices | None:
-    """Return an integer code for the id on each line of a column, or None if the column does not hold ids.
-
-    A column of ids is complete, holds text or whole numbers, and repeats its values.
-    """
-    if table.column_kind(name) == "numbers":
-        numbers = table.read_numbers(name)
-        is_missing = np.isnan(numbers)
-        has_fractions = np.any(numbers[~is_missing] % 1)
-        if has_fractions or is_missing.sum() > 1:  # One line may hold units or a total.
-            return None
-
-    ids, codes = _factorize(table.read_texts(name))
-    if 1 < len(ids) <= _MAX_DISTINCT_FRACTION * len(codes):
-        return codes
-    return None
-
-
-def _factorize(cells: Sequence[str] | np.ndarray) -> tuple[np.ndarray, Indices]:
-    """Return the distinct cells in the order of their first appearance, and the index of each cell among them."""
-    index_of: dict[str, int] = {}
-    codes = np.array([index_of.setdefault(cell, len(index_of)) for cell in cells], np.int64)
-    return np.array(list(index_of), object), codes
-
-
 def read_ratings(table: Table, names: tuple[str, ...]) -> Ratings:
     """Read a table with one (user, item, rating) per line into a sparse matrix of users by items.
 
@@ -191,8 +59,8 @@ def read_ratings(table: Table, names: tuple[str, ...]) -> Ratings:
     columns, _, file_summary = table.select([rating_column], texts=[user_column, item_column])
 
     # `users` has the distinct ids, and `user_codes` has for each line the index of the line's id in `users`.
-    users, user_codes = _factorize(columns[user_column])
-    items, item_codes = _factorize(columns[item_column])
+    users, user_codes = factorize(columns[user_column])
+    items, item_codes = factorize(columns[item_column])
 
     # A pair is identified by its position in the flattened matrix of users by items.
     flat_positions, pair_of_line = np.unique(user_codes * len(items) + item_codes, return_inverse=True)
@@ -244,7 +112,7 @@ def read_pairs(
     """Read the (user, item) pairs whose ratings are to be predicted. Return them, and an account of what was read.
 
     `reader_options` has the options of the table reader, and `ratings` are the known ratings from the main file. The
-    pairs are in the columns that have the same headings as there, or else in the first two.
+    pairs are in the columns that have the same headings as there, or are named like users and items, or come first.
     """
     # Two sets: the users and the items that have ratings.
     known_ids = [set(ids) for ids in ratings.ids]
@@ -252,6 +120,8 @@ def read_pairs(
 
     names = list(ratings.header[:2])
     if not set(names) <= set(table.names):
+        names = [name for name in find_id_columns_by_name(table.names) if name]
+    if len(names) < 2:
         # A column that only numbers the lines is skipped, provided that two other columns remain.
         candidates = list(table.names)
         if len(candidates) != 2:

@@ -33,10 +33,10 @@ from ..recovery.recover import default_stopping_rule
 from ..recovery.result import Recovered, judge_recovery
 from ..recovery.starts import spectral
 from ..recovery.structures import Factors, TwoFactors
+from ._rating_columns import find_rating_columns
 from ._ratings import (
     Predict,
     Ratings,
-    find_rating_columns,
     read_pairs,
     read_ratings,
     tabulate_predictions,
@@ -81,8 +81,8 @@ def missing_entries(
     - `noise`: the largest relative misfit of the known entries with which a run counts as converged. By default 0.1;
       the default method for `data`, that of `matrix_completion`, also accepts a larger misfit that is noise.
     - `read`: options of the table reader (`fallline.data.options.TableOptions`), such as `{"decimal": "comma"}`.
-    - `ratings`: whether the table is a list of ratings, or the names of its columns, `USER,ITEM,RATING`. By default it
-      is one if it has two complete columns of repeated ids with unique pairs, and a column of values.
+    - `ratings`: whether the table is a list of ratings, or the names of its columns, `USER,ITEM,RATING`. By default the
+      names in its header decide, and then its contents. A table that stays ambiguous is refused.
     - `pairs`: a table of the (user, item) to predict. Without it they are each user's `best` unrated items.
 
     **Raises:** `InputError` for a file that cannot be used, or numbers out of range.
