@@ -5,6 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from scipy.optimize import linear_sum_assignment
+from scipy.spatial.distance import cdist
 
 from fallline import InputError
 from fallline.transport import blocks, costs, sinkhorn_newton_sparse
@@ -158,6 +159,32 @@ def test_empty_bins_get_nothing(dtype):
     plan = sinkhorn_newton_sparse(cost=C.astype(dtype), a=a, b=b)
     assert plan.success and np.max(plan.x[:10]) < 1e-12
     np.testing.assert_allclose(plan.cost, C[10:, :30][linear_sum_assignment(C[10:, :30])].mean(), rtol=0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("floor", [0, 1e-12])
+def test_short_texts_in_a_large_vocabulary(x32, floor, tmp_path):
+    random = np.random.default_rng(0)
+    words = random.normal(size=(1100, 20))
+    cost = cdist(words, words, "sqeuclidean").astype(np.float32)
+    sources, targets = (random.choice(1100, 10, replace=False) for _ in range(2))
+    a, b = (np.bincount(bins, minlength=1100) / 10 + floor for bins in (sources, targets))
+    between = cost[np.ix_(sources, targets)]
+
+    plan, resumed = (sinkhorn_newton_sparse(cost=cost, a=a, b=b, checkpoint=tmp_path) for _ in range(2))
+
+    assert plan.status.converged and np.array_equal(plan.u, resumed.u)
+    np.testing.assert_allclose(plan.cost, between[linear_sum_assignment(between)].mean(), rtol=0.01)
+
+
+@pytest.mark.slow
+def test_a_checkpoint_with_all_bins_is_resumed_with_them(x64, tmp_path, monkeypatch):
+    x, y = np.random.default_rng(0).random((2, 1100, 2))
+    options = {"a": np.arange(1100.0) % 2, "eta": 10, "checkpoint": tmp_path}
+    with monkeypatch.context() as patch:
+        patch.setattr("fallline.transport._empty_bins._MAX_KEPT_FRACTION", 0)
+        stored = sinkhorn_newton_sparse(x, y, **options)
+    assert np.array_equal(sinkhorn_newton_sparse(x, y, **options).u, stored.u)
 
 
 def test_a_large_smooth_plan_needs_no_newton_step(x64):

@@ -48,10 +48,12 @@ def _get_group_size(count: int) -> int:
     return math.ceil(count / _MAX_GROUPS)
 
 
-def _list_representatives(count: int) -> Int[Array, " groups"]:
-    """Return the index of the middle member of each group of consecutive rows or columns."""
+def _list_representatives(weights: Float[Array, " n"]) -> Int[Array, " groups"]:
+    """Return the index of the weighted median of each group of consecutive rows or columns, which is no empty bin."""
+    count = len(weights)
     size = _get_group_size(count)
-    return jnp.minimum(jnp.arange(0, count, size) + size // 2, count - 1)
+    cumulative = jnp.cumsum(jnp.pad(weights, (0, -count % size)).reshape(-1, size), axis=1)
+    return jnp.arange(0, count, size) + jnp.argmax(cumulative > cumulative[:, -1:] / 2, axis=1)
 
 
 def _sum_groups(array: Float[Array, "... m"], size: int) -> Float[Array, "... groups"]:
@@ -100,13 +102,16 @@ def order_similar_columns(cost: Cost) -> Int[Array, " m"]:
 def make_coarse_problem(cost: Cost, a: Array, b: Array) -> tuple[Cost, Array, Array]:
     """Make the coarse problem: one row and one column for each group, with the weight of the whole group."""
     n, m = cost.shape
-    coarse_cost = cost.at(_list_representatives(n)).T.at(_list_representatives(m)).T
+    coarse_cost = cost.at(_list_representatives(a)).T.at(_list_representatives(b)).T
     return coarse_cost, _sum_groups(a, _get_group_size(n)), _sum_groups(b, _get_group_size(m))
 
 
-def extend_coarse_potentials(kernel: Cost, a: Array, v: Float[Array, " groups"]) -> Float[Array, " n"]:
+def extend_coarse_potentials(
+    kernel: Cost, a: Array, v: Float[Array, " groups"], b: Array | None = None
+) -> Float[Array, " n"]:
     """Compute the potentials u of all rows from the potentials `v` of the coarse problem's columns."""
-    return jnp.log(a) - kernel.T.at(_list_representatives(kernel.shape[1])).T.log_sums(v)
+    column_weights = jnp.ones(kernel.shape[1], a.dtype) if b is None else b
+    return jnp.log(a) - kernel.T.at(_list_representatives(column_weights)).T.log_sums(v)
 
 
 class Refining(NamedTuple):

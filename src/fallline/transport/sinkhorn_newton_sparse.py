@@ -28,7 +28,7 @@ is stored, and conjugate gradients have a Cholesky factor in float32 as precondi
 of points is the initial point, and L-BFGS continues from there (`groups`); with `warm_up`, `density` or `threshold` it
 is the paper's method, with at most the largest 64 entries of each row. The paper's term for the shift of x against y is
 not needed, since conjugate gradients ignore it. A large plan that a sample shows to need few of Sinkhorn's updates gets
-only these, with a stored kernel of up to 1 GB, and no Newton step.
+only these, with a stored kernel of up to 1 GB, and no Newton step. Outside `jit`, empty bins are left out first.
 
 Use it for entropic plans and their derivatives. For the cost of transport alone, up to a few thousand points, an exact
 solver (`ot.emd2` of POT) is faster.
@@ -36,6 +36,7 @@ solver (`ot.emd2` of POT) is faster.
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable
 from typing import Any, NamedTuple, Unpack
@@ -58,9 +59,10 @@ from ..core.errors import (
     warn_user,
 )
 from ..core.running._host_loop import run_host_loop
-from ..core.running._job import accepts_run_options, stop_flags
+from ..core.running._job import accepts_run_options, stop_flags, using_point_transform
 from ..core.running.options import WatchOptions, check_options
 from ..parts._ignored import warn_of_ignored_options
+from ._empty_bins import extend_potentials, find_support, restrict_to_support
 from ._stored_scaling import solve_on_host
 from .cost import Cost, CostArgument
 from .cost_range import (
@@ -229,7 +231,7 @@ def sinkhorn_newton_sparse(
         problem = _Problem(
             solver_costs.times(inverse_unit), solver_a, solver_b, final_eta, max_error, kept, to_step_count(steps)
         )
-        result = _solve_by_groups(problem) if uses_groups else _solve_by_newton(problem, warm_up_updates)
+        result = _solve_without_empty_bins(problem) if uses_groups else _solve_by_newton(problem, warm_up_updates)
         result = _trim_records(result)
 
         u, v = (result.v, result.u) if is_transposed else (result.u, result.v)
@@ -456,6 +458,31 @@ def _collect_result(run: Run | Refining, orders: tuple[Array, Array] | None = No
     return _Result(u, v, run.steps, run.here.products, errors, values)
 
 
+def _solve_without_empty_bins(problem: _Problem) -> _Result:
+    """Solve a problem that is too large to store on the bins that have mass, whose plan may be small enough."""
+    support = find_support(problem.a, problem.b, problem.tolerance)
+    if support is None:
+        return _solve_by_groups(problem)
+
+    cost, a, b = restrict_to_support(problem.cost, problem.a, problem.b, support)
+    reduced = problem._replace(cost=cost, a=a, b=b)
+    extend = functools.partial(extend_potentials, problem.cost.times(problem.eta), problem.a, problem.b, support)
+
+    # Newton's dense system is that of the columns, so these must be the smaller side.
+    is_transposed = len(a) < len(b)
+    if is_transposed:
+        reduced = reduced._replace(cost=cost.T, a=b, b=a)
+
+    def to_all_bins(potentials: tuple[Array, Array]) -> tuple[Array, Array]:
+        u, v = (jnp.asarray(potential, a.dtype) for potential in potentials)
+        return extend((v, u) if is_transposed else (u, v))
+
+    with using_point_transform(to_all_bins):
+        result = _solve_by_newton(reduced, None) if cost.fits else _solve_by_groups(reduced)
+    u, v = to_all_bins((result.u, result.v))
+    return result._replace(u=u, v=v)
+
+
 def _solve_by_groups(problem: _Problem) -> _Result:
     """Solve a problem that is too large to store: first between groups of similar points, then whole by L-BFGS.
 
@@ -565,7 +592,7 @@ def _start_from_groups(cost: Cost, a: Array, b: Array, coarse_run: Run, eta: Arr
     """Extend the solution between groups to all rows and columns, as the start of L-BFGS."""
     kernel = cost.times(eta)
     u, v, column_sums = _run_sinkhorn(
-        kernel, a, b, extend_coarse_potentials(kernel, a, coarse_run.here.v), _UPDATES_PER_LEVEL
+        kernel, a, b, extend_coarse_potentials(kernel, a, coarse_run.here.v, b), _UPDATES_PER_LEVEL
     )
     start = coarse_run.here._replace(u=u, v=v, columns=column_sums)
     trace = jnp.full_like(coarse_run.trace, jnp.nan).at[:, 0].set(start.error_and_value(a, b))
