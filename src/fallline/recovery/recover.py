@@ -33,7 +33,7 @@ from ._gains import solve_with_row_scaling
 from ._unmeasured import flag_unmeasured_unknowns
 from .learned.plug_and_play import plug_and_play
 from .losses import Loss, as_loss
-from .operators import Operator, as_operator
+from .operators import Operator, OversampledFourier, as_operator
 from .problem import Recovery
 from .result import Recovered, judge_recovery
 from .structures import PSD, Structure, TwoFactors, Vector
@@ -56,6 +56,7 @@ __all__ = [
 ]
 
 _START_KEY_INDEX = 2**31  # folded into the key for the start; steps have smaller numbers
+_MAX_SINGLE_PATTERN_MISFIT = 1e-4  # Descent ends at wrong pictures that fit such a pattern to a percent or better.
 _TOLERANCE = 1e-8  # for the norm of the gradient, relative to the size of the signal
 _MIN_TOLERANCE_IN_EPSILONS = 8  # rounding limits the gradient's norm, which was seen to fall below 5 epsilons
 
@@ -95,7 +96,8 @@ def recover(
       each row and its datum scaled alike; `misfit` is then that of the scaled data.
     - `noise`: the largest relative misfit, ‖A(x) − y‖ / ‖y‖, with which a run counts as converged. Above it the answer
       does not explain the data, and the status is "poor fit". So it is where the misfit is above 2.5 times `noise`
-      relative to that of the mean of the data, for a matrix of the means of its columns.
+      relative to that of the mean of the data, for a matrix of the means of its columns. For intensities of
+      `OversampledFourier` it is at most 1e-4, unless `x0` is your own: use the default of `phase_retrieval` for them.
     - `stop`: a stopping rule; `"auto"` stops at a gradient norm of 1e-8 times the size of the signal (1e-6 in float32,
       because of rounding).
     - `key`: for the initial point and for random solvers.
@@ -139,8 +141,10 @@ def recover(
         start = _start_of_format_1(problem, x0) if first_format(options.get("checkpoint")) == 1 else x0
         chosen_solver = default_solver(problem) if solver is None else solver
         point = make_initial_point(problem, start, checked_key)
+        is_blind_descent = isinstance(x0, str) or getattr(x0, "__module__", None) == starts.__name__
+        max_misfit = _limit_misfit_of_single_pattern(problem, noise) if is_blind_descent else noise
         return run_recovery(
-            problem, point, chosen_solver, noise=noise, steps=steps, stop=stop, key=checked_key, **options
+            problem, point, chosen_solver, noise=max_misfit, steps=steps, stop=stop, key=checked_key, **options
         )
 
     has_defaults = isinstance(solver, StepSolver) and solver.has_defaults
@@ -162,6 +166,15 @@ def recover(
             as_operator(op), y, solve_with_scaling, options, is_phaseless=as_loss(loss).phaseless
         )
     return solve(op, y, options)
+
+
+def _limit_misfit_of_single_pattern(problem: Recovery, noise: float) -> float:
+    """Return `noise`, but demand a nearly exact fit of the magnitudes of one Fourier transform without masks."""
+    check_positive("noise", noise)
+    is_single_pattern = isinstance(problem.op, OversampledFourier) and problem.loss.phaseless
+    if not is_single_pattern or type(problem.structure) is not Vector or is_traced(noise):
+        return noise
+    return min(noise, _MAX_SINGLE_PATTERN_MISFIT)
 
 
 def run_recovery(

@@ -93,6 +93,8 @@ class Status(eqx.Module):
     @property
     def advice(self) -> str:
         """What to try if the run did not converge; empty if it did."""
+        if self.ending is Ending.STALLED and self.cause:
+            return "further steps would not help"
         return _ADVICE.get(self.ending, "")
 
     def __str__(self) -> str:

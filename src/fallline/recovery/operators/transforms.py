@@ -81,8 +81,8 @@ class CodedDiffraction(Operator):
 class OversampledFourier(Operator):
     """The Fourier transform of a signal padded with zeros to `factor` times its length on each axis.
 
-    Its magnitudes determine a signal only up to shifts and conjugate reflection. The methods of this package need masks
-    (`CodedDiffraction`), or more information about the signal.
+    Its magnitudes determine a signal only up to shifts and conjugate reflection. `phase_retrieval` finds it in two or
+    more dimensions, most reliably if it is nonnegative.
     """
 
     signal: tuple[int, ...] = eqx.field(static=True)

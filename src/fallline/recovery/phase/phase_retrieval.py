@@ -41,8 +41,9 @@ With the default method, initial point, step size and stopping rule, four or mor
 measurements in all are fitted on the host: by amplitude flow with momentum and without truncation, from the `optimal`
 start, until the gradient is far below the noise. Where that fails, the method above follows.
 
-Use it for Gaussian measurements and for Fourier transforms with masks (`CodedDiffraction`). No method here finds a
-signal from a single Fourier transform without masks, since shifts and reflections have the same magnitudes.
+Use it for Gaussian measurements and for Fourier transforms with masks (`CodedDiffraction`). These methods fail on
+a single transform without masks (`OversampledFourier`). There the default is Fienup's hybrid input-output iteration
+from six starts, a step is 180 iterations, and success means that three starts agree up to a shift and a reflection.
 """
 
 from __future__ import annotations
@@ -75,11 +76,12 @@ from ...parts.released_runs import is_legacy_checkpoint
 from .. import starts
 from .._gains import solve_with_row_scaling
 from ..losses import Amplitude, Intensity, Loss, ReweightedAmplitude, TruncatedAmplitude, TruncatedPoisson
-from ..operators import Operator, as_operator
+from ..operators import Operator, OversampledFourier, as_operator
 from ..recover import recover
 from ..result import Recovered
 from ..whitening import solve_with_orthogonal_columns
 from ._large_diffraction import retrieve_on_host
+from ._single_pattern import retrieve_from_single_pattern
 
 __all__ = ["METHODS", "Method", "phase_retrieval", "wirtinger"]
 
@@ -276,7 +278,8 @@ def phase_retrieval(
 
     has_defaults = step_size is None and isinstance(stop, str) and (x0 is None or isinstance(x0, str))
     if method == "truncated-amplitude" and has_defaults and x0 is None:
-        result = retrieve_on_host(
+        retrieve = retrieve_from_single_pattern if isinstance(op, OversampledFourier) else retrieve_on_host
+        result = retrieve(
             op, y, real=real, noise=noise, steps=steps, key=checked_key, options={**options, "stop": stop}
         )
         if result is not None:

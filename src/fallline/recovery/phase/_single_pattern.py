@@ -1,0 +1,263 @@
+"""The default of `phase_retrieval` for one oversampled Fourier transform: hybrid input-output from several starts.
+
+Descent ends at pictures that fit such data to a few percent and are wrong. With the projection P on the measured
+magnitudes, the hybrid input-output iteration (HIO) leaves these minima:
+
+    z ← P z where that is allowed, and z − β P z elsewhere, such as outside the support.
+
+The signal is first taken to be nonnegative, then real, then complex. An assumption stands if independent starts agree
+under it, and the misfit does not fall much without it. Only such agreement is a success.
+
+Source: J. R. Fienup, *Phase retrieval algorithms: a comparison*, Applied Optics 21 (1982).
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Mapping
+from typing import Literal, NamedTuple
+
+import jax
+import numpy as np
+import scipy
+from jaxtyping import Float, Inexact, PyTree
+
+from ...core.errors import check_count, check_positive, is_inside_jax_transform, is_traced
+from ...core.results.status import Ending
+from ...parts.generators import generator
+from .._sweeps import Sweeps, resumes_state_without
+from ..losses import Amplitude
+from ..operators import Operator, OversampledFourier
+from ..problem import convert_data
+from ..result import Recovered, make_recovered_result
+from ..trivial import compare_with_data_mean
+
+__all__ = ["retrieve_from_single_pattern"]
+
+Signals = Inexact[np.ndarray, "starts ..."]
+Assumption = Literal["nonnegative", "real", "complex"]
+
+_STARTS = 6
+_MIN_AGREEING_STARTS = 3  # Two may have stagnated alike.
+_FEEDBACK = 0.9  # β, at its customary value
+_MOMENTUM = 0.9  # of the descent, whose problem is badly conditioned
+
+# A sweep is HIO and then descent from its mean iterate, which averages out the oscillation that noise causes.
+_HIO_ITERATIONS = 150
+_DESCENT_ITERATIONS = 30
+_FINAL_ITERATIONS = 200
+_MAX_SWEEPS = 30  # for each assumption; HIO may wander for thousands of iterations before it finds the signal
+
+# Starts that agree go on until the misfit has not fallen by a tenth in so many sweeps, or is near the rounding error.
+_PATIENCE = 3
+_PROGRESS_RATIO = 0.9
+_EXACT_MISFIT = 1e-5
+
+# Signals agree within these fractions of the norm, and of the norm about the mean, which a bright background lacks.
+_MAX_DISTANCE = 0.05
+_MAX_DISTANCE_TO_CONTRAST = 0.25
+
+# Noise misleads all starts alike. Where they agree, the signal's relative error is typically up to so many misfits.
+_NOISE_GAIN = 3
+
+# By fitting noise alone, twice as many unknowns lower the misfit to about 0.8. A ratio below this is due to the signal.
+_REFUTING_RATIO = 0.5
+
+
+class _Search(NamedTuple):
+    """The padded iterates of HIO, and the best signal of each start with its relative misfit, the best start first."""
+
+    iterates: Signals
+    candidates: Signals
+    misfits: Float[np.ndarray, " starts"]
+    idle_sweeps: int = 0
+
+
+class _Pattern:
+    """The magnitudes of a unitary Fourier transform, with the iterations for signals of one shape and assumption."""
+
+    def __init__(self, magnitudes: np.ndarray, shape: tuple[int, ...], assumption: Assumption):
+        self.magnitudes = magnitudes
+        self.shape = shape
+        self.assumption = assumption
+        self.support = (slice(None), *map(slice, shape))
+        self.fft_options = {"s": magnitudes.shape, "axes": tuple(range(1, len(shape) + 1)), "norm": "ortho"}
+
+        # A real signal has equal magnitudes at opposite frequencies, so half of its spectrum suffices.
+        opposite = np.roll(np.flip(magnitudes), 1, axis=tuple(range(len(shape))))
+        half = ((magnitudes + opposite) / 2)[..., : magnitudes.shape[-1] // 2 + 1]
+        self.targets = magnitudes if assumption == "complex" else half
+
+    def project(self, signals: Signals) -> Signals:
+        """Return the nearest padded signals that have the measured magnitudes."""
+        fft = scipy.fft
+        forward, inverse = (fft.fftn, fft.ifftn) if self.assumption == "complex" else (fft.rfftn, fft.irfftn)
+        spectra = np.asarray(forward(signals, **self.fft_options))
+        spectra *= self.targets / np.maximum(np.abs(spectra), np.finfo(spectra.dtype).eps)
+        return np.asarray(inverse(spectra, overwrite_x=True, **self.fft_options))
+
+    def compute_residuals(self, signals: Signals) -> np.ndarray:
+        return np.abs(np.asarray(scipy.fft.fftn(signals, **self.fft_options))) - self.magnitudes
+
+    def compute_misfits(self, signals: Signals) -> Float[np.ndarray, " starts"]:
+        residuals = self.compute_residuals(signals).reshape(len(signals), -1)
+        return np.linalg.norm(residuals, axis=1) / np.linalg.norm(self.magnitudes)
+
+    def descend(self, signals: Signals, iterations: int) -> Signals:
+        """Lower the misfit by projected gradient steps with Nesterov's momentum."""
+        previous = signals
+        for _ in range(iterations):
+            extrapolated = signals + _MOMENTUM * (signals - previous)
+            previous = signals
+            signals = self.project(extrapolated)[self.support]
+            if self.assumption == "nonnegative":
+                signals = np.maximum(signals, 0)
+        return signals
+
+    def start(self, random: np.random.Generator) -> _Search:
+        noise = random.random((_STARTS, *self.shape), self.magnitudes.dtype)
+        if self.assumption == "complex":
+            noise = noise + 1j * random.random(noise.shape, noise.dtype)
+        iterates = self.project(noise)
+        candidates = self.descend(noise, 1)
+        return _Search(iterates, candidates, self.compute_misfits(candidates))
+
+    def sweep(self, search: _Search, _step: int) -> _Search:
+        """Continue HIO from all starts, and keep the best signal that each has led to."""
+        iterates = search.iterates.copy()
+        total = np.zeros_like(search.candidates)
+        for _ in range(_HIO_ITERATIONS):
+            projected = self.project(iterates)
+            inside = projected[self.support]
+            iterates -= _FEEDBACK * projected
+            np.copyto(iterates[self.support], inside, where=inside >= 0 if self.assumption == "nonnegative" else True)
+            total += inside
+
+        candidates = self.descend(total / _HIO_ITERATIONS, _DESCENT_ITERATIONS)
+        misfits = self.compute_misfits(candidates)
+        is_worse = misfits > search.misfits
+        candidates[is_worse] = search.candidates[is_worse]
+        misfits[is_worse] = search.misfits[is_worse]
+
+        has_progressed = misfits.min() < _PROGRESS_RATIO * search.misfits.min()
+        idle_sweeps = 0 if has_progressed else search.idle_sweeps + 1
+        order = np.argsort(misfits)
+        return _Search(iterates[order], candidates[order], misfits[order], idle_sweeps)
+
+    def is_confirmed(self, search: _Search) -> bool:
+        """Whether enough starts have found the best signal, up to a phase, a shift and a reflection."""
+        spectra = np.asarray(scipy.fft.fftn(search.candidates, **self.fft_options))
+        overlaps = np.zeros(_STARTS)
+        for reference in (spectra[0], spectra[0].conj()):
+            correlations = np.fft.ifftn(spectra * reference, axes=self.fft_options["axes"], norm="forward")
+            overlaps = np.maximum(overlaps, np.abs(correlations).reshape(_STARTS, -1).max(axis=1))
+        energies = np.sum(np.abs(spectra).reshape(_STARTS, -1) ** 2, axis=1)
+        squared_distances = (energies + energies[0] - 2 * overlaps) / energies[0]
+
+        best = search.candidates[0]
+        contrast = float(np.linalg.norm(best - best.mean()) / np.linalg.norm(best))
+        tolerance = min(_MAX_DISTANCE, _MAX_DISTANCE_TO_CONTRAST * contrast)
+        rounding = 16 * np.finfo(best.dtype).eps
+        return int(np.sum(squared_distances <= tolerance**2 + rounding)) >= _MIN_AGREEING_STARTS
+
+    def is_done(self, search: _Search) -> bool:
+        has_settled = search.misfits[0] <= _EXACT_MISFIT or search.idle_sweeps >= _PATIENCE
+        return has_settled and self.is_confirmed(search)
+
+
+class _Answer(NamedTuple):
+    signal: Inexact[np.ndarray, "1 ..."]
+    misfit: float
+    is_confirmed: bool
+
+
+def retrieve_from_single_pattern(
+    op: Operator, y: PyTree, *, real: bool, noise: float, steps: int, key: jax.Array, options: Mapping[str, object]
+) -> Recovered | None:
+    """Recover a signal from the intensities of `OversampledFourier`. The arguments are those of `phase_retrieval`.
+
+    Return None where the compiled method is needed: for other operators, inside `jit`, and for its checkpoints.
+    """
+    if type(op) is not OversampledFourier or is_inside_jax_transform() or is_traced((y, key, noise, steps)):
+        return None
+    if resumes_state_without("candidates"):
+        return None
+    check_positive("noise", noise)
+    check_count("steps", steps, 0)
+    sweeps = Sweeps("hybrid input-output", options)
+    intensities = np.asarray(convert_data(y, op, Amplitude()))
+    mean_intensity = float(intensities.mean(dtype=np.float64))
+    signal_unit = math.sqrt(mean_intensity / intensities.size)
+    magnitudes = np.sqrt(intensities / mean_intensity)
+
+    assumptions: list[Assumption] = ["nonnegative", "real"] if real else ["nonnegative", "real", "complex"]
+    patterns = [_Pattern(magnitudes, op.shape, assumption) for assumption in assumptions]
+    answer = _search_in_turn(patterns, sweeps, int(steps), generator(key, "the initial point"), signal_unit)
+
+    x = signal_unit * answer.signal[0]
+    has_finished = answer.is_confirmed or sweeps.steps < steps
+    solution = sweeps.solution(x if real else x.astype(complex), has_finished, intensities.dtype)
+    residuals = patterns[0].compute_residuals(answer.signal)
+    comparison = compare_with_data_mean(residuals.ravel().astype(float), magnitudes.ravel().astype(float))
+    result = make_recovered_result(solution, answer.misfit, comparison, noise)
+
+    if op.factor == 1 or sum(length > 1 for length in op.shape) < 2:
+        result = _deny_success(result, "in one dimension or without oversampling, other signals fit the data as well")
+    elif not answer.is_confirmed:
+        result = _deny_success(result, f"fewer than {_MIN_AGREEING_STARTS} of {_STARTS} starts agree on the signal")
+    elif _NOISE_GAIN * answer.misfit > noise:
+        reason = f"the signal's error may be {_NOISE_GAIN} times the misfit {answer.misfit:.2g}, above noise={noise:g}"
+        result = _deny_success(result, reason)
+    if options.get("throw"):
+        result.raise_for_status()
+    return result
+
+
+def _search_in_turn(
+    patterns: list[_Pattern], sweeps: Sweeps, steps: int, random: np.random.Generator, signal_unit: float
+) -> _Answer:
+    """Search under ever weaker assumptions, until one stands. A signal times `signal_unit` is in the user's units."""
+    weakest = patterns[-1]
+
+    def measure(signal: Signals) -> dict[str, float]:
+        """Return the value and the gradient's norm of the problem `Recovery`."""
+        residual_norm = signal_unit * float(np.linalg.norm(weakest.compute_residuals(signal)))
+        gradient_norm = signal_unit * float(np.linalg.norm(signal - weakest.descend(signal, 1)))
+        return {"value": residual_norm**2 / 2, "gradient_norm": gradient_norm}
+
+    def search_under(pattern: _Pattern) -> _Answer:
+        search = sweeps.run(
+            pattern.start(random),
+            pattern.sweep,
+            min(_MAX_SWEEPS, steps - sweeps.steps),
+            pattern.is_done,
+            measure=lambda search: measure(search.candidates[:1]),
+            point=lambda search: signal_unit * search.candidates[0],
+        )
+        if sweeps.is_cut_short or not pattern.is_done(search):
+            return _Answer(search.candidates[:1], float(search.misfits[0]), is_confirmed=False)
+        signal = pattern.descend(search.candidates[:1], _FINAL_ITERATIONS)
+        misfit = float(pattern.compute_misfits(signal)[0])
+        relaxed_misfit = weakest.compute_misfits(weakest.descend(signal, _FINAL_ITERATIONS))[0]
+        is_refuted = pattern is not weakest and misfit > _EXACT_MISFIT and relaxed_misfit < _REFUTING_RATIO * misfit
+        return _Answer(signal, misfit, is_confirmed=not is_refuted)
+
+    best = search_under(patterns[0])
+    for pattern in patterns[1:]:
+        if best.is_confirmed or sweeps.is_cut_short or sweeps.steps == steps:
+            break
+        answer = search_under(pattern)
+        required_ratio = 1 if answer.is_confirmed else _REFUTING_RATIO
+        if answer.misfit < max(required_ratio * best.misfit, _EXACT_MISFIT):
+            best = answer
+    sweeps.records[-1] = measure(best.signal)
+    return best
+
+
+def _deny_success(result: Recovered, reason: str) -> Recovered:
+    """Mark a result whose misfit may be small as not established. A run that was stopped keeps its status."""
+    status = result.status
+    if status.converged:
+        status = dataclasses.replace(status, code=np.int32(Ending.STALLED), cause=reason)
+    return dataclasses.replace(result, status=status, is_final=np.False_)

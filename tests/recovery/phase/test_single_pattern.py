@@ -1,0 +1,59 @@
+"""Signals from one oversampled diffraction pattern: they are found, or there is no success."""
+
+import numpy as np
+import pytest
+from sklearn.datasets import load_sample_image
+
+from fallline.recovery import OversampledFourier, phase_retrieval
+
+NOISE = np.random.default_rng(0).random((2, 8, 7))
+
+
+def retrieve(signal, photons=None, **options):
+    """Return the result, and its relative error up to a phase, a shift and a reflection."""
+    op = OversampledFourier(signal.shape)
+    axes = range(signal.ndim)
+    true = np.fft.fftn(signal, op.out_shape, axes)
+    y = np.abs(true) ** 2
+    if photons:
+        y = np.random.default_rng(0).poisson(photons * y / y.mean()) * y.mean() / photons
+    found = phase_retrieval(op, np.float32(y), **options)
+    ours = np.fft.fftn(np.asarray(found.x, complex), op.out_shape, axes)
+    overlap = max(np.abs(np.fft.ifftn(spectrum * true.conj())).max() for spectrum in (ours, ours.conj()))
+    energy = np.mean(np.abs(true) ** 2)
+    return found, np.sqrt(abs(np.mean(np.abs(ours) ** 2) + energy - 2 * overlap) / energy)
+
+
+def load_photograph():
+    return load_sample_image("china.jpg")[50:370, 100:420].reshape(32, 10, 32, 10, 3).mean(axis=(1, 3, 4)) / 255
+
+
+@pytest.mark.parametrize(("photons", "max_error"), [(None, 1e-3), (1e4, 0.02)])
+def test_a_photograph(photons, max_error):
+    found, error = retrieve(load_photograph(), photons)
+    assert found.success and error < max_error
+
+
+@pytest.mark.parametrize("signal", [1e-6 * (NOISE[0] - 0.1), (1 + NOISE[0]) * np.exp(0.3j * NOISE[1])])
+def test_assumptions_that_the_data_refute_are_dropped(signal):
+    found, error = retrieve(signal)
+    assert found.success and error < 1e-3
+
+
+def test_ambiguous_data_are_no_success():
+    found, _ = retrieve(NOISE[0, 0], real=True)
+    assert not found.success and "one dimension" in str(found)
+    found, _ = retrieve(NOISE[0], photons=50, real=True)
+    assert found.misfit < 0.1 and not found.success
+
+
+@pytest.mark.slow
+def test_a_wrong_picture_from_descent_is_no_success():
+    found, error = retrieve(NOISE[0], method="amplitude", x0="random")
+    assert error > 0.1 and found.misfit < 0.1 and not found.success
+
+
+def test_a_resumed_search_ends_at_the_same_signal(tmp_path):
+    signal = NOISE[0] - 0.1
+    assert not retrieve(signal, steps=1, checkpoint=tmp_path)[0].success
+    assert np.array_equal(retrieve(signal, checkpoint=tmp_path)[0].x, retrieve(signal)[0].x)
