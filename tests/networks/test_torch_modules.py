@@ -223,3 +223,15 @@ def test_match_units_takes_activations_that_require_a_gradient():
     assert str(fl.landscape.match_units(hidden, hidden)) == str(fl.landscape.match_units(plain, plain))
     maps = torch.randn(6, 3, 4, 4).bfloat16()
     assert len(fl.landscape.match_units(maps, maps[:, :2]).greedy.values) == 3
+
+
+def test_a_module_that_rounds_its_input_is_attacked_through_a_loader():
+    class Rounding(torch.nn.Module):
+        def forward(self, x):
+            brightness = (255 * x).round().mean(dim=1) / 255
+            return torch.stack([1 - brightness, brightness], dim=1)
+
+    x = torch.tensor([0.1, 0.35, 0.65, 0.68])[:, None].repeat(1, 32)
+    loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(x, torch.tensor([0, 0, 1, 1])), batch_size=3)
+    found = fl.networks.robust_accuracy(Rounding(), loader, 0.2, steps=5, lower=0, upper=1)
+    assert found.clean == 1 and found.attacked[0] == 0.25

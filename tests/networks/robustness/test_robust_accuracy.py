@@ -94,6 +94,31 @@ def test_an_attack_that_sees_nothing_says_so():
     assert "nothing is known of" in str(found)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("p", "q", "radius", "leak"), [(np.inf, 1, 0.05, -1e-3), (2, 2, 0.3, 0)])
+def test_a_masked_gradient_is_no_robustness(p, q, radius, leak):
+    random = np.random.default_rng(0)
+    images = random.uniform(-0.5, 0.5, (100, 2, 6, 6)).astype(np.float32)
+    weights = random.normal(size=72).astype(np.float32)
+    margins = images.reshape(100, -1) @ weights
+
+    def rounding(x):
+        return jnp.array([0, weights @ (jnp.round(255 * x) / 255 + leak * x).ravel()])
+
+    found = robust_accuracy(rounding, images, 1 * (margins > 0), radius, p, prove=False)
+    exact = np.mean(np.abs(margins) > radius * np.linalg.norm(weights, q))
+    assert 0.1 < exact < 0.5 and found.attacked[0] == pytest.approx(exact, abs=0.021)
+
+
+def test_batches_stand_for_inputs_and_labels():
+    pairs = [(X[:50], Y[:50]), (X[50:], Y[50:])]
+    dictionaries = ({"labels": y, "pixel_values": x} for x, y in pairs)
+    expected = str(robust_accuracy(NET, X, Y, RADII))
+    assert str(robust_accuracy(NET, pairs, RADII)) == str(robust_accuracy(NET, dictionaries, radii=RADII)) == expected
+    with pytest.raises(fl.InputError, match="X: got a batch that is no pair"):
+        robust_accuracy(NET, [X], RADII)
+
+
 def mean_and_rest(x):
     return jnp.stack([1 - jnp.mean(x), jnp.mean(x)])
 

@@ -13,7 +13,7 @@ import contextlib
 import dataclasses
 import functools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import jax
@@ -33,8 +33,10 @@ from ...core.models.torch_state import preserving_module, preserving_random_stat
 from ...core.running.setup import as_random_key
 from ...parts.attack import box_of, worst_inputs
 from ...parts.dense import as_network, model_named
+from ...parts.generators import generator
 from ...parts.layers import cut
 from ...parts.linear_bounds import linear_bounds
+from ._random_search import search_without_gradients
 from ._torch_function import as_jax_function
 
 __all__ = ["RobustAccuracy", "robust_accuracy"]
@@ -43,6 +45,14 @@ _ATTACK_BATCH_SIZE = 256  # limits the memory of an attack
 _MAX_LAYER_WIDTH = 4096  # the bounds of a layer need a square matrix of its width
 _PROBABILITY_TOLERANCE = 1e-3  # nonnegative scores whose sum is this close to 1 are taken for probabilities
 _EXPECTED_MODEL = "a model from an input to a score for each class, at least two"
+_LABEL_KEYS = ("label", "labels", "target", "targets", "y")
+
+# With true gradients, PGD mostly beats a short search without them. The trial looks for the opposite.
+_TRIAL_ROWS = 32
+_TRIAL_QUERIES_PER_STEP = 4
+_MAX_IMPROVED_FRACTION = 0.5
+_MIN_GAIN = 1e-3  # relative; a smaller gain may be due to rounding
+_QUERIES_PER_STEP = 125  # which by default gives the 5,000 queries that are customary for the Square Attack
 
 _ScoreFunction = Callable[[Array], Array]
 """A function from rows of inputs to rows of scores."""
@@ -83,9 +93,9 @@ class RobustAccuracy:
 @accepts_box
 def robust_accuracy(
     model: PyTree,
-    X: npt.ArrayLike,
-    y: npt.ArrayLike,
-    radii: npt.ArrayLike,
+    X: npt.ArrayLike | Iterable[PyTree],
+    y: npt.ArrayLike | None = None,
+    radii: npt.ArrayLike | None = None,
     p: float = math.inf,
     *,
     steps: int = 40,
@@ -97,15 +107,20 @@ def robust_accuracy(
     prove: bool = True,
     key: Array | int = 0,
 ) -> RobustAccuracy:
-    """Bound the robust accuracy of a classifier: from above by PGD attacks, and from below by certificates.
+    """Bound the robust accuracy of a classifier: from above by attacks, and from below by certificates.
+
+    PGD attacks come first. A short search without gradients then tests them on a sample of the inputs. If it mostly
+    does better, the gradients are masked, and all surviving inputs get a search of 125 times `steps` queries.
 
     **Arguments:**
     - `model`: an Equinox or Flax NNX model, or another function of JAX, from an input to a score for each class; or a
       list of `(weights, bias)` with ReLUs between. It is correct where the score of `y` is above all others. A
       `torch.nn.Module` is attacked in evaluation mode, with its own autograd.
-    - `X`, `y`: inputs, one in each row, and their labels 0, 1, 2, …
+    - `X`, `y`: inputs, one in each row, and their labels 0, 1, 2, … In place of both, pass a `DataLoader` or another
+      iterable of batches (inputs, labels), which is read once into memory.
     - `radii`: one or several, in the norm `p`, 2 or infinity.
-    - `steps`: of each attack; `restarts`: how many start at random points. With 0 one starts at the input.
+    - `steps`: of each attack; `restarts`: how many start at random points. With 0 one starts at the input, and
+      there is no search without gradients. Neither is there with a `source`.
     - `loss`: what an attack raises, `"margin"` (the best other score less that of `y`) or `"cross-entropy"`.
     - `lower`, `upper`: bounds on the inputs, such as 0 and 1 for pixels.
     - `source`: another such model, whose loss is raised in place of this one's: do its attacks transfer?
@@ -132,6 +147,9 @@ def robust_accuracy(
     check_choice("loss", loss, _ATTACK_LOSSES)
     check_flag("prove", prove)
     attack_key = as_random_key(key, "an attack from random points") if restarts else None
+    if (y is None or radii is None) and isinstance(X, Iterable) and not hasattr(X, "shape"):
+        radii = y if radii is None else radii
+        X, y = _concatenate_batches(X)
     radii = _read_radii(radii)
     x = np.asarray(inputs.as_floats("X", without_tensors(X), "inputs, one in each row"))
     if not x.ndim:
@@ -148,6 +166,12 @@ def robust_accuracy(
         is_correct = ~attack(np.arange(len(x)), radius=0.0, steps=1, num_starts=1).is_misclassified
         outcomes = [attack(np.flatnonzero(is_correct), float(radius), steps, max(restarts, 1)) for radius in radii]
 
+        box = [np.asarray(bound, x.dtype) for bound in box_of(lower, upper)]
+        if attack_key is not None and source is None:
+            objective = Partial(_attack_objective, loss, scores, None)
+            unmask = functools.partial(_attack_masked_gradients, objective, x, labels, box, p, steps, attack_key)
+            outcomes = [unmask(float(radius), outcome) for radius, outcome in zip(radii, outcomes, strict=True)]
+
     # From here on, a row is a radius and a column an input. `contains[i, j]` says that ball i contains ball j, so the
     # boolean product carries a successful attack over to all larger balls.
     contains = radii[:, None] >= radii
@@ -158,7 +182,6 @@ def robust_accuracy(
     if prove:
         # The bounds need a JAX program, so a PyTorch module is translated.
         jax_scores = Partial(_apply_to_each, as_network(model)) if is_torch_module(model) else scores
-        box = [np.asarray(bound, x.dtype) for bound in box_of(lower, upper)]
         is_proved, reason = _certify_all_radii(jax_scores, x, labels, radii, box, survives, p)
     is_proved = (contains.T @ is_proved) & survives  # a proof for a ball also covers all smaller ones
 
@@ -174,7 +197,29 @@ def robust_accuracy(
     )
 
 
-def _read_radii(radii: npt.ArrayLike) -> Float[np.ndarray, " radii"]:
+def _concatenate_batches(batches: Iterable[PyTree]) -> tuple[np.ndarray, np.ndarray]:
+    """Join the inputs and the labels of batches, which are pairs, or dictionaries of the inputs and the "labels"."""
+    expected = "batches (inputs, labels) with inputs of one shape, or an array together with `y` and `radii`"
+    input_batches = []
+    label_batches = []
+    for batch in batches:
+        parts = batch
+        if isinstance(batch, Mapping):
+            parts = [batch[name] for name in sorted(batch, key=lambda name: name in _LABEL_KEYS)]
+        if not isinstance(parts, list | tuple) or len(parts) != 2:
+            raise InputError("X", got=f"a batch that is no pair, but {type(batch).__name__}", expected=expected)
+        rows, labels = (np.array(without_tensors(part)) for part in parts)
+        has_other_shape = bool(input_batches) and rows.shape[1:] != input_batches[0].shape[1:]
+        if not rows.ndim or labels.shape != rows.shape[:1] or has_other_shape:
+            raise InputError("X", got=f"a batch of the shapes {rows.shape} and {labels.shape}", expected=expected)
+        input_batches.append(rows)
+        label_batches.append(labels)
+    if not input_batches:
+        raise InputError("X", got="no batch", expected=expected)
+    return np.concatenate(input_batches), np.concatenate(label_batches)
+
+
+def _read_radii(radii: npt.ArrayLike | None) -> Float[np.ndarray, " radii"]:
     """Convert one radius or several to a vector of nonnegative numbers."""
     expected = "a radius of at least 0, or several"
     if isinstance(radii, np.ndarray):
@@ -319,10 +364,14 @@ def _attack_objective(
 
 
 class _AttackOutcome(NamedTuple):
-    """For each input, whether an attack made the model misclassify it, and whether the attack left it unchanged."""
+    """For each input, the largest objective that an attack found, or NaN without one, and whether it did not move."""
 
-    is_misclassified: Bool[np.ndarray, " rows"]
+    objectives: Float[np.ndarray, " rows"]
     is_unmoved: Bool[np.ndarray, " rows"]
+
+    @property
+    def is_misclassified(self) -> Bool[np.ndarray, " rows"]:
+        return self.objectives == np.inf
 
 
 def _attack_in_batches(
@@ -345,10 +394,9 @@ def _attack_in_batches(
     - `scores`: the attacked classifier, as a function from inputs to class scores.
     - `source_scores`: a second such function, whose loss guides the ascent in a transfer attack, or None.
 
-    Return two masks over all rows of `x`: where the attack caused a misclassification, and where it did not move. An
-    attack that did not move, as with a zero gradient, says nothing about robustness.
+    The outcome covers all rows of `x`. An attack that did not move says nothing about robustness.
     """
-    is_misclassified = np.zeros(len(x), bool)
+    objectives = np.full(len(x), np.nan)
     is_unmoved = np.zeros(len(x), bool)
     batch_size = min(len(x), _ATTACK_BATCH_SIZE)
     for offset in range(0, len(indices), batch_size):
@@ -356,12 +404,41 @@ def _attack_in_batches(
         batch_indices = np.resize(indices[offset : offset + batch_size], batch_size)
         objective = Partial(_attack_objective, loss, scores, source_scores, labels[batch_indices])
         worst_points, max_objectives = search(objective, x[batch_indices], radius, steps=steps, starts=num_starts)
-
-        # `_attack_objective` signals success: it returns +∞ instead of the loss wherever the model is wrong.
-        is_misclassified[batch_indices] = np.asarray(max_objectives) == np.inf
+        objectives[batch_indices] = max_objectives
         is_entry_unchanged = np.asarray(worst_points) == x[batch_indices]
         is_unmoved[batch_indices] = np.all(is_entry_unchanged.reshape(batch_size, -1), axis=1)
-    return _AttackOutcome(is_misclassified, is_unmoved)
+    return _AttackOutcome(objectives, is_unmoved)
+
+
+def _attack_masked_gradients(
+    objective: Callable[[Array, Array], Array],
+    x: np.ndarray,
+    labels: np.ndarray,
+    box: Sequence[np.ndarray],
+    p: float,
+    steps: int,
+    key: Array,
+    radius: float,
+    outcome: _AttackOutcome,
+) -> _AttackOutcome:
+    """Improve the `outcome` of PGD by a search without gradients, where a short trial shows that PGD has failed."""
+    survivors = np.flatnonzero(outcome.objectives < np.inf)
+    if not radius or not len(survivors):
+        return outcome
+    random = generator(key, "an attack from random points")
+
+    def search(rows: np.ndarray, queries: int) -> Float[np.ndarray, " rows"]:
+        bounds = [np.broadcast_to(bound, x.shape)[rows] for bound in box]
+        return search_without_gradients(objective, x[rows], labels[rows], bounds, radius, p, queries, random)
+
+    objectives = outcome.objectives.copy()
+    thresholds = objectives + _MIN_GAIN * np.abs(np.nan_to_num(objectives))
+    sample = random.permutation(survivors)[:_TRIAL_ROWS]
+    is_masked = np.mean(search(sample, _TRIAL_QUERIES_PER_STEP * steps) > thresholds[sample]) > _MAX_IMPROVED_FRACTION
+
+    rows = survivors if is_masked else survivors[outcome.is_unmoved[survivors]]
+    objectives[rows] = np.maximum(objectives[rows], search(rows, _QUERIES_PER_STEP * steps))
+    return _AttackOutcome(objectives, outcome.is_unmoved & (objectives <= thresholds))
 
 
 def _certify_all_radii(
