@@ -44,9 +44,31 @@ def test_prices_over_calendar_years_with_an_automatic_guide():
 
     found = fit(model, AutoNormal(model), (years, prices))
     line = np.polyfit(years, prices, 1)
-    assert found.success
+    # Level and slope are so correlated that the best independent guide has a hundredth of their deviations.
+    assert found.success and "the guide is too narrow" in str(found)
     assert found.x["slope_auto_loc"] == pytest.approx(line[0], abs=40)  # half a standard error
     assert np.exp(found.x["noise_auto_loc"]) == pytest.approx(np.std(prices - np.polyval(line, years)), rel=0.1)
+
+
+def test_house_prices_with_a_correlated_guide(x32):
+    """Under priors this wide, least squares gives the posterior's means and deviations."""
+    from numpyro.infer.autoguide import AutoMultivariateNormal
+
+    def model(X, y):
+        b = numpyro.sample("b", laws.Normal(np.zeros(4), 1e4).to_event(1))
+        numpyro.sample("y", laws.Normal(X @ b, numpyro.sample("s", laws.HalfNormal(1e3))), obs=y)
+
+    random = np.random.default_rng(0)
+    X = np.column_stack([np.ones(60), random.normal([120, 40, 4], [30, 15, 1], (60, 3))])
+    y = X @ [100, 3, -2, 20] + random.normal(0, 50, 60)
+    means, squares = np.linalg.lstsq(X, y)[:2]
+    deviations = np.sqrt(np.diag(np.linalg.inv(X.T @ X)) * squares / 53)
+
+    found = fit(model, AutoMultivariateNormal(model), (np.float32(X), np.float32(y)))
+
+    assert found.success and found.run.value > 0 and found.pareto_k < 0.7
+    assert np.max(np.abs(found.x["auto_loc"][:4] - means) / deviations) < 0.25
+    assert np.linalg.norm(found.x["auto_scale_tril"][:4], axis=1) == pytest.approx(deviations, rel=0.3)
 
 
 def test_a_guide_without_second_derivatives():

@@ -22,6 +22,7 @@ from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_count, check_finite_number, is_traced
 from ..parts.surrogates import bernoulli_alternatives, normal_alternatives, score_surrogate
+from ._draws import draw_with_log_density
 
 if TYPE_CHECKING:
     from numpyro.distributions import Distribution
@@ -394,6 +395,12 @@ class ProgramRun:
             repetition_key = jax.random.fold_in(key, current_repetition)
             key_for_later_draws, key = jax.random.split(repetition_key)
             self.key = key_for_later_draws
+
+        if site_strategy.name in PATHWISE_STRATEGIES and not self.stops_gradients:
+            draw = draw_with_log_density(site["fn"], key, tuple(site["kwargs"]["sample_shape"]))
+            if draw is not None:
+                site["drawn_log_density"] = draw.log_density
+                return draw.value
         value, intermediates = site["fn"].sample_with_intermediates(key, site["kwargs"]["sample_shape"])
 
         if self.stops_gradients:

@@ -361,6 +361,12 @@ def _draw_particles(model: Program, guide: Program, data: tuple, particles: int)
     return get_current_run().repeat_for_particles(draw_particle, particles)
 
 
+def draw_weighted_values(model: Program, guide: Program, data: tuple) -> tuple[dict[str, Array], Array]:
+    """Draw once from the guide. Return the values and their log weight, by rows if one plate holds all sites."""
+    values, log_p, log_q = _propose_from_guide(model, guide, data)
+    return _strip_plates(values), _sum_log_weight(_log_ratio(log_p, log_q)).value
+
+
 def find_row_coupled_sites(model: Program, guide: Program, data: tuple, plate: str) -> dict[str, Array]:
     """Test whether the rows of a plate depend on each other in the model or in the guide.
 
@@ -482,7 +488,9 @@ def _strip_plates(values: Mapping[str, Term]) -> dict[str, Array]:
 
 def _log_density_term(site: Site) -> Term:
     """Compute the log density of a site, scaled up from a minibatch to all rows."""
-    if site["intermediates"]:
+    if "drawn_log_density" in site:
+        log_density = site["drawn_log_density"]
+    elif site["intermediates"]:
         log_density = site["fn"].log_prob(site["value"], site["intermediates"])
     else:
         log_density = site["fn"].log_prob(site["value"])

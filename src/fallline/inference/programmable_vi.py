@@ -64,9 +64,10 @@ from ..core.running._job import (
 from ..core.running.options import LoopOptions, check_options
 from ..core.running.setup import as_random_key
 from ..parts.released_runs import is_legacy_checkpoint
+from ._importance_check import GuideCheck, check_guide
 from .choices import ProgramRun, Site, Strategy, as_strategies, load_numpyro
 from .expected_loss import ExpectedLoss, Traced, describe_last_quarter, minimize_expected_loss
-from .objectives import Program, elbo, find_row_coupled_sites, iwelbo, resample
+from .objectives import Program, draw_weighted_values, elbo, find_row_coupled_sites, iwelbo, resample
 from .refinement import NewtonRefinement
 from .surrogate_program import expectation, list_plates_with_choices, vmap_in_batches
 
@@ -77,6 +78,10 @@ _SINGLE_SAMPLE_MIN_OBSERVATIONS = 20_000  # from which on eight estimates take l
 _INDEPENDENCE_TRIALS = 64  # of the random test that the rows of a plate are independent
 _STEPS_PER_NEWTON_STEP = 6  # so that the step limit bounds both parts of the default training
 _LEARNING_RATE = 0.01  # of Adam, for parameters of a size near 1
+
+_CHECK_DRAWS = 4000  # which give the Pareto shape of their weights to about 0.1
+_MAX_CHECKED_ENTRIES = 100  # of each site and of the rows' weights, which bounds the memory
+_MAX_CHECKED_SUBSAMPLING = 20  # With smaller minibatches, weights from all rows cost more than the whole training.
 
 Parameters = dict[str, PyTree]
 """The values of a program's `numpyro.param` sites, by name."""
@@ -190,6 +195,32 @@ class _Programs:
             return False
         return sum(observation.size for observation in observations) >= _SINGLE_SAMPLE_MIN_OBSERVATIONS
 
+    def weigh_guide(self, params: Parameters) -> GuideCheck:
+        """Judge the guide with these parameters by the importance weights of its draws, on all rows of the data."""
+        key = jax.random.key(0)
+        if not _is_evidence_bound(self.objective) or self._find_subsampling(params, key) > _MAX_CHECKED_SUBSAMPLING:
+            return GuideCheck(math.nan)
+
+        def draw(params: Parameters, key: Array) -> tuple[Array, dict[str, Array], float]:
+            program = functools.partial(draw_weighted_values, self.model, self.guide, self.data)
+            values, log_weights = ProgramRun(key, {}, uses_all_rows=True)(_with_params(program, params))
+            dimension = sum(map(jnp.size, values.values())) / log_weights.size
+            entries = {name: _thin_entries(value) for name, value in values.items() if trees.is_floating(value)}
+            return _thin_entries(log_weights), entries, dimension
+
+        def draw_repeatedly(params: Parameters, key: Array) -> PyTree:
+            return vmap_in_batches(functools.partial(draw, params), jax.random.split(key, _CHECK_DRAWS))
+
+        draws = self.trace_user_function(draw_repeatedly, params, key)(params, key)
+        log_weights, entries, dimensions = jax.tree.map(lambda array: np.asarray(array, np.float64), draws)
+        return check_guide(log_weights, entries, dimensions[0])
+
+    def _find_subsampling(self, params: Parameters, key: Array) -> float:
+        """Return how many times as many rows the data have as a minibatch."""
+        run = ProgramRun(key, {})
+        jax.eval_shape(lambda: run(_with_params(self.evaluate_objective, params)))
+        return math.prod(run.minibatch_scales.values())
+
     def evaluate_objective(self) -> Array:
         return self.objective(self.model, self.guide, *self.data)
 
@@ -207,7 +238,8 @@ class VariationalFit(Result):
     """The outcome of `fit`, a `Result` whose `x` is `params`.
 
     It is a `success` if a Newton step from there gains next to nothing or, with other objectives than `elbo` and
-    `iwelbo`, if the parameters have come to rest.
+    `iwelbo`, if the parameters have come to rest. With `elbo`, the importance weights of the guide's draws must also
+    support its means. `warnings` say if it is too narrow, also after a success; see `pareto_k`.
 
     **Fields:**
     - `params`: the parameters by name, as NumPyro's `Predictive` takes them.
@@ -232,12 +264,31 @@ class VariationalFit(Result):
 
     @property
     def success(self) -> bool:
-        """Whether there is no warning."""
-        return not self.warnings
+        """Whether the parameters are at an optimum, and nothing speaks against the guide's means."""
+        return not self._training_warnings and (not self.warnings or self._guide_check.has_reliable_means)
+
+    @property
+    def pareto_k(self) -> float:
+        """The Pareto shape k̂ of the importance weights. Above 0.7 the guide misses a part of the joint posterior.
+
+        It is NaN for other objectives than `elbo` and `iwelbo`, and for minibatches of under a twentieth of the rows.
+        """
+        return self._guide_check.pareto_k
+
+    @functools.cached_property
+    def _guide_check(self) -> GuideCheck:
+        return self._programs.weigh_guide(self.params)
 
     @functools.cached_property
     def warnings(self) -> tuple[str, ...]:
-        """Reasons why the parameters may not be at an optimum, or an empty tuple."""
+        """Reasons why the parameters may not be at an optimum, or the guide not near the posterior."""
+        # The guide of `iwelbo` is only a proposal, and need not resemble the posterior.
+        if self._training_warnings or self._programs.objective is not elbo():
+            return self._training_warnings
+        return self._guide_check.warnings
+
+    @functools.cached_property
+    def _training_warnings(self) -> tuple[str, ...]:
         # `status.test` says who ended the run: the solver itself, or a stopping rule. `Ending.BUDGET` from a stopping
         # rule is the normal limit on steps. From the solver, it means that time has run out.
         was_ended_by_solver = self.status.test == NO_STOPPING_RULE
@@ -340,6 +391,8 @@ class VariationalFit(Result):
         progress_lines = describe_last_quarter(self.run)
         if self.success:
             progress_lines = progress_lines[:1]  # without the warning that the parameters were still moving
+            if not math.isnan(self.pareto_k):
+                progress_lines.append(f"Pareto k of the importance weights: {self.pareto_k:.2f}")
         return self.summary(str(self.status), objective_line, *progress_lines, f"parameters: {', '.join(self.params)}")
 
     __str__ = __repr__
@@ -519,6 +572,11 @@ def _refuse_coupled_rows(couplings: _Couplings) -> None:
                 description = f"the site {name!r}, which depends on other rows of its plate {plate!r}"
                 expected = "independent rows: write it with `to_event`, outside the plate"
                 raise InputError("model or guide", got=description, expected=expected)
+
+
+def _thin_entries(array: Array) -> Array:
+    """Return at most `_MAX_CHECKED_ENTRIES` evenly spaced entries of an array, as a vector."""
+    return jnp.ravel(array)[:: jnp.size(array) // _MAX_CHECKED_ENTRIES + 1]
 
 
 def _perturb_deterministically(values: Array) -> Array:

@@ -35,6 +35,9 @@ _MAX_CG_STEPS = 16
 _CG_TOLERANCE = 1e-3  # of the squared residual; the noise of the gradient is larger than what is left
 _DIFFERENCE_STEP = 1e-2  # relative, where products must come from differences of noisy gradients in float32
 
+# With the whole Hessian, steps begin at this fraction of the tolerance, where a mean is about 0.25 deviations off.
+_MIN_DENSE_GAIN_FRACTION = 0.02
+
 # The steps end after so many in a row that gained less than this fraction of the tolerance.
 _PATIENCE = 3
 _SMALL_GAIN_FRACTION = 2e-3
@@ -154,7 +157,7 @@ class NewtonRefinement:
         return length, gain
 
     def take_newton_steps(self, max_steps: int) -> float:
-        """Take up to `max_steps` Newton steps, provided that the first step gains more than `gain_tolerance`.
+        """Take up to `max_steps` Newton steps, provided that the first step gains enough to matter.
 
         Each step is proposed first, together with its gain: the estimated decrease of the expected loss. The steps end
         early after several small gains in a row. They also end at an infinite gain, which stands for derivatives that
@@ -163,7 +166,9 @@ class NewtonRefinement:
         Return the gain of the next step, which was not taken.
         """
         proposal, gain = self.propose_newton_point()
-        if not self.gain_tolerance < gain < np.inf:
+        is_dense = self._flat_point.size <= _MAX_DENSE_PARAMETERS
+        min_gain = self.gain_tolerance * (_MIN_DENSE_GAIN_FRACTION if is_dense else 1)
+        if not min_gain < gain < np.inf:
             return gain
 
         # The loop can resume from a checkpoint, so `_Progress` holds everything that a step changes in this object.
