@@ -233,5 +233,7 @@ def test_a_module_that_rounds_its_input_is_attacked_through_a_loader():
 
     x = torch.tensor([0.1, 0.35, 0.65, 0.68])[:, None].repeat(1, 32)
     loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(x, torch.tensor([0, 0, 1, 1])), batch_size=3)
-    found = fl.networks.robust_accuracy(Rounding(), loader, 0.2, steps=5, lower=0, upper=1)
+    model = nn.Sequential(Rounding(), nn.Linear(2, 2, bias=False))
+    nn.init.eye_(model[1].weight)
+    found = fl.networks.robust_accuracy(model, loader, 0.2, steps=5, lower=0, upper=1)
     assert found.clean == 1 and found.attacked[0] == 0.25
