@@ -67,7 +67,7 @@ def _draw_multivariate_normal(distribution: MultivariateNormal, key: Array, samp
     noise = jax.random.normal(key, distribution.shape(sample_shape))
     factor = jnp.asarray(distribution.scale_tril)
     log_density = jax.scipy.stats.norm.logpdf(noise).sum(axis=-1) - _log_determinant(factor)
-    return Draw(distribution.loc + jnp.matvec(factor, noise), log_density)
+    return Draw(jnp.asarray(distribution.loc) + jnp.matvec(factor, noise), log_density)
 
 
 def _draw_low_rank_normal(distribution: LowRankMultivariateNormal, key: Array, sample_shape: Shape) -> Draw:
@@ -82,7 +82,7 @@ def _draw_low_rank_normal(distribution: LowRankMultivariateNormal, key: Array, s
     factor_key, diagonal_key = jax.random.split(key)
     factor_noise = jax.random.normal(factor_key, (*sample_shape, *distribution.batch_shape, rank))
     diagonal_noise = jax.random.normal(diagonal_key, distribution.shape(sample_shape))
-    value = distribution.loc + jnp.matvec(W, factor_noise) + deviations * diagonal_noise
+    value = jnp.asarray(distribution.loc) + jnp.matvec(W, factor_noise) + deviations * diagonal_noise
 
     A = W / deviations[..., None]
     identity = jnp.broadcast_to(jnp.eye(rank, dtype=A.dtype), (*A.shape[:-2], rank, rank))

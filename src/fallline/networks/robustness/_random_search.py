@@ -117,4 +117,4 @@ def _try_steps(
         offsets = jnp.where(jnp.expand_dims(is_accepted, row_axes), proposal, offsets)
         return (offsets, jnp.fmax(values, new_values)), None
 
-    return jax.lax.scan(query, jax.tree.map(jnp.asarray, state), steps)[0]
+    return jax.lax.scan(query, jax.tree.map(jnp.asarray, state), jnp.asarray(steps))[0]

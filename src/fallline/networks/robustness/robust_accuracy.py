@@ -147,11 +147,12 @@ def robust_accuracy(
     check_choice("loss", loss, _ATTACK_LOSSES)
     check_flag("prove", prove)
     attack_key = as_random_key(key, "an attack from random points") if restarts else None
+    examples = X
     if (y is None or radii is None) and isinstance(X, Iterable) and not hasattr(X, "shape"):
         radii = y if radii is None else radii
-        X, y = _concatenate_batches(X)
+        examples, y = _concatenate_batches(X)
     radii = _read_radii(radii)
-    x = np.asarray(inputs.as_floats("X", without_tensors(X), "inputs, one in each row"))
+    x = np.asarray(inputs.as_floats("X", without_tensors(examples), "inputs, one in each row"))
     if not x.ndim:
         raise InputError("X", got=trees.describe_array(x), expected="inputs, one in each row")
 

@@ -150,7 +150,7 @@ class _Pattern:
         spectra = np.asarray(scipy.fft.fftn(search.candidates, **self.fft_options))
         overlaps = np.zeros(_STARTS)
         for reference in (spectra[0], spectra[0].conj()):
-            correlations = np.fft.ifftn(spectra * reference, axes=self.fft_options["axes"], norm="forward")
+            correlations = np.fft.ifftn(spectra * reference, axes=range(1, spectra.ndim), norm="forward")
             overlaps = np.maximum(overlaps, np.abs(correlations).reshape(_STARTS, -1).max(axis=1))
         energies = np.sum(np.abs(spectra).reshape(_STARTS, -1) ** 2, axis=1)
         squared_distances = (energies + energies[0] - 2 * overlaps) / energies[0]
