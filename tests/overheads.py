@@ -29,7 +29,7 @@ def share_mlir_contexts():
     """Let calls of jitted functions share an MLIR context: to make one takes longer than to lower a small program.
 
     No context may be used by two threads at once. So an explicit `lower`, whose result may be compiled on another
-    thread, still gets its own. This replaces private functions of JAX 0.10.
+    thread, still gets its own. This replaces private functions of JAX 0.10; JAX 0.12 shares contexts by itself.
     """
     from jax._src import pjit
     from jax._src.interpreters import mlir

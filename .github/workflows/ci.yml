@@ -29,4 +29,5 @@ jobs:
           path: ~/.cache/fallline
           key: programs-${{ github.sha }}
           restore-keys: programs-
+      - run: sudo apt-get update -qq && sudo apt-get install -qq libmimalloc-dev
       - run: bash .ci/run

@@ -180,7 +180,8 @@ def state_is_stable(case: Case) -> None:
 
 def dtypes_are_kept(case: Case) -> None:
     for dtype in case.dtypes:
-        solution = case.run(dtype=dtype, every=1 if dtype == "float32" else None)  # as `no_parameter_sized_copy`
+        # `every=1` is the plan of `no_parameter_sized_copy`. A plan keeps the compiler's effort of its first run.
+        solution = case.run(dtype=dtype, every=None if dtype == "float64" else 1)
         for leaf in jax.tree.leaves(solution.x):
             if str(leaf.dtype) != dtype:
                 raise Failure(f"a point in {dtype} came back in {leaf.dtype}: cast the update to the leaf's dtype")

@@ -138,6 +138,7 @@ def test_gaussian_critic_distance(variant):
 
 
 @pytest.mark.parametrize("method", [fi.alice, fi.symmetric_vae], ids=lambda method: method.__name__)
+@pytest.mark.optimized
 def test_a_generator_with_an_encoder(variant, method):
     def is_right(found):
         made = variant.restore(found.sample(1000))
@@ -155,6 +156,7 @@ def regression(rows, y, widths):
     numpyro.sample("y", numpyro.distributions.Normal(rows @ weights[:3] + weights[3], 0.3), obs=y)
 
 
+@pytest.mark.optimized
 def test_fit(variant):
     y = REAL[:100] @ [1, -2, 1.5] + 0.3 * OTHER[:100, 0]
     rows = variant.values(REAL[:100])
