@@ -105,7 +105,7 @@ compare: .venv/dev.stamp  ## Whether results equal those of BASE=commit to the b
 
 # Sphinx does not read unchanged pages again. After a warning it must, or the next build would not see the warning.
 define SPHINX
-env -u MPLBACKEND $(ALLOCATOR) $(BIN)/python -m sphinx -q -j $(JOBS) -W --keep-going -D nb_execution_mode=$(1) \
+env -u MPLBACKEND $(BIN)/python -m sphinx -q -j $(JOBS) -W --keep-going -D nb_execution_mode=$(1) \
     -d docs/_build/doctrees docs docs/_build/html || { rm -rf docs/_build/doctrees; exit 1; }
 endef
 

@@ -24,6 +24,8 @@ import overheads
 
 # Importing and tracing make many objects, and with its usual thresholds the collector scans them again and again.
 gc.set_threshold(50_000, 20, 50)
+_CHILD_STARTUP = str(Path(__file__).with_name("child_startup"))
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), _CHILD_STARTUP]))
 
 if jax.__version__.startswith("0.10."):
     overheads.share_mlir_contexts()

@@ -7,6 +7,7 @@ from flower_machines import Machines
 from fallline.federated import train
 
 APP = """
+import gc
 import time
 from pathlib import Path
 import numpy as np
@@ -29,6 +30,7 @@ apps = fl.compat.flower.apps(
     method, loss, start, lambda context: clients[context.node_config["partition-id"]], key=0, timeout=120, {options},
     callback=after, on_server=lambda context, fit: (folder / "result").write_text(str(fit)), cache=folder / "cache",
 )
+gc.freeze()  # each message gets a new process, which would scan all modules when it ends
 """
 
 
