@@ -65,6 +65,7 @@ class Repository:
         self.cache = folder / "cache"
         for name in ("src", "tests/conformance"):
             shutil.copytree(ROOT / name, self.root / name, ignore=shutil.ignore_patterns("__pycache__"))
+        (self.root / ".gitignore").write_text("__pycache__/\n")
         self.git("init")
 
     def git(self, *arguments):
@@ -81,11 +82,12 @@ class Repository:
         source = file.read_text("utf-8")
         assert old in source
         file.write_text(source.replace(old, new), "utf-8")
+        # Python would miss a change within one second that keeps the file's size.
+        shutil.rmtree(file.with_name("__pycache__"), ignore_errors=True)
 
     def run(self, *arguments):
         variables = {
             "PYTHONPATH": os.pathsep.join([str(ROOT), str(self.root / "src")]),
-            "PYTHONDONTWRITEBYTECODE": "1",
             "FALLLINE_COMPARE_CACHE": str(self.cache),
         }
         command = [sys.executable, "-m", *arguments]
