@@ -16,7 +16,7 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from .._deprecated import serve_old_names
-from .._engine.certificate.examine import certify_point
+from .._engine.certificate.examine import certify_module_by_spectrum, certify_point
 from .._engine.certificate.large_models import (
     certify_by_gradient_step,
     evaluate_jax_gradient,
@@ -28,8 +28,6 @@ from .._engine.certificate.large_models import (
 from .._engine.certificate.limits import CertificateLimits
 from .._engine.certificate.module_curvature import certify_module, is_large_module
 from .._engine.certificate.rule import check_lower_bound
-from .._engine.certificate.spectral import certify_by_spectrum
-from .._engine.certificate.value_check import check_module_by_values
 from .._engine.plan import MAX_DENSE_SPECTRUM_SIZE
 from .._engine.problem.specification import ProblemSpec, full_precision, open_host_problem
 from ..core.arrays import inputs, trees
@@ -221,16 +219,7 @@ def _certify_module(
     with full_precision(), keep_module_precision(problem):
         prepared = spec.prepare_for_jax()
         _, lower, upper = spec.clipped_point_and_bounds(prepared.x)  # as flat vectors, or both None
-        certificate = certify_by_spectrum(prepared, lower, upper, limits, start_time).certificate
-
-        # Without bounds or constraints, `certify_by_spectrum` has already tested a minimum by the values around it.
-        # With them, that test follows here.
-        if _is_unconstrained(spec) or not certificate.is_minimum:
-            return certificate
-        if lower is None:
-            upper = np.full(trees.flat_size(prepared.x), np.inf)
-            lower = -upper
-        return check_module_by_values(prepared, np.asarray(lower, float), np.asarray(upper, float), certificate)
+        return certify_module_by_spectrum(prepared, lower, upper, limits, start_time)
 
 
 def _try_low_memory_tests(

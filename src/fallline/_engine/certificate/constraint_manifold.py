@@ -23,6 +23,8 @@ from ...core.compilation.compiling import jit_with_problem
 from ...core.objectives.constrained import Constrained, describe_dependent_constraints
 from ...core.objectives.problem import Problem
 from ...core.tracing._affine import has_constant_derivative
+from ..constrained.multipliers import fit_multipliers
+from ..problem.linearization import Slacks
 
 __all__ = ["ConstraintSurface"]
 
@@ -283,13 +285,19 @@ def _find_active_bounds(
     is_near_lower = is_near_bound & (to_lower <= to_upper)
     is_near_upper = is_near_bound & (to_upper <= to_lower)
 
-    v_gradient = np.concatenate([gradient, np.zeros(len(inequalities))])  # The objective does not depend on slacks.
-    multipliers, bound_multipliers = _estimate_multipliers(jacobian, v_gradient, is_near_lower, is_near_upper)
+    # A slack's bounds are the limits of its constraint, and an equation is at both of its limits.
+    below = np.where(is_near_lower, to_lower, np.inf)
+    above = np.where(is_near_upper, to_upper, np.inf)
+    constraint_slacks = Slacks(np.zeros(len(jacobian)), np.zeros(len(jacobian)))
+    constraint_slacks.below[inequalities] = below[n:]
+    constraint_slacks.above[inequalities] = above[n:]
+    multipliers, of_bounds = fit_multipliers(gradient, jacobian[:, :n], constraint_slacks, Slacks(below[:n], above[:n]))
+    bound_multipliers = -np.concatenate([of_bounds, multipliers[inequalities]])
 
     # A multiplier is nonzero if multiplier · ‖normal‖ exceeds the gradient's error. The normal of a variable's bound
     # has the length 1, and the normal of a slack's bound is the gradient of its constraint.
     normal_lengths = np.concatenate([np.ones(n), np.linalg.norm(jacobian[inequalities, :n], axis=1)])
-    gradient_error = _GRADIENT_ERROR_IN_EPSILONS * eps * np.max(np.abs(v_gradient), initial=np.finfo(float).tiny)
+    gradient_error = _GRADIENT_ERROR_IN_EPSILONS * eps * np.max(np.abs(gradient), initial=np.finfo(float).tiny)
     has_nonzero_multiplier = np.abs(bound_multipliers) * normal_lengths > gradient_error
 
     snapped_v = np.where(is_near_lower, lower, np.where(is_near_upper, upper, v))
@@ -330,31 +338,6 @@ def _coordinate_sizes(flat_point: np.ndarray, dtype: np.dtype) -> np.ndarray:
     """The size of each coordinate, at least 1. Far from the origin only as much of it counts as rounding requires."""
     sizes = np.abs(flat_point)
     return np.maximum(np.clip(sizes, 1, _MAX_COUNTED_SIZE), sizes * min(1.0, 1e8 * float(np.finfo(dtype).eps)))
-
-
-def _estimate_multipliers(
-    jacobian: np.ndarray, gradient: np.ndarray, at_lower: np.ndarray, at_upper: np.ndarray
-) -> tuple[np.ndarray, np.ndarray]:
-    """Return the constraints' multipliers λ, and bound multipliers z of the right signs, that minimize ‖∇f + Jᵀλ − z‖.
-
-    The masks `at_lower` and `at_upper` mark the variables at their bounds, and z is 0 for all others. This is a linear
-    least-squares problem with bounds in (λ, z).
-    """
-    from scipy.optimize import lsq_linear  # takes as long to import as all of fallline
-
-    m, n = jacobian.shape
-    bounded = np.flatnonzero(at_lower | at_upper)
-    bound_columns = np.zeros((n, len(bounded)))
-    bound_columns[bounded, np.arange(len(bounded))] = -1
-
-    # z ≥ 0 at a lower bound, and z ≤ 0 at an upper one. A fixed variable is at both, and its z has any sign.
-    lower = np.concatenate([np.full(m, -np.inf), np.where(at_upper, -np.inf, 0)[bounded]])
-    upper = np.concatenate([np.full(m, np.inf), np.where(at_lower, np.inf, 0)[bounded]])
-    solution = lsq_linear(np.concatenate([jacobian.T, bound_columns], 1), -gradient, (lower, upper)).x
-
-    bound_multipliers = np.zeros(n)
-    bound_multipliers[bounded] = solution[m:]
-    return solution[:m], bound_multipliers
 
 
 @jit_with_problem

@@ -17,7 +17,7 @@ from ...core.results.calls import Calls
 from ...core.results.certificate import Verdict
 from ...parts.kinks import Kinks
 from .newton_step import shifted_value_and_gradient
-from .rule import Finding
+from .rule import AT_LOWER_BOUND, Finding
 from .spectrum import ProgressCallback, Spectrum, draw_unit_vectors, projected_hessian_product
 from .value_search import DescentStep, evaluate_along_rays, find_endless_descent, search_rays_for_descent
 
@@ -282,7 +282,7 @@ class Examination:
         """Return the verdict where derivatives prove nothing, for this `reason`, after a search for lower values."""
         lower = self.find_lower_point_nearby()
         if self.lower_bound is not None and self.value <= self.lower_bound and lower is None:
-            return Finding(Verdict.GLOBAL_MINIMUM, "the value is the declared lower bound")
+            return AT_LOWER_BOUND
         return Finding(Verdict.INCONCLUSIVE, reason + self.record_descent(lower))
 
 

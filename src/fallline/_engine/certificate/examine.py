@@ -11,6 +11,7 @@ import numpy as np
 
 from ...core.errors import InputError
 from ...core.objectives._plain_calls import TraceMismatch
+from ...core.objectives.prepared import PreparedProblem
 from ...core.results.calls import Calls
 from ...core.results.certificate import Certificate, Verdict
 from ...parts.kinks import nearest_kinks
@@ -22,13 +23,14 @@ from ..problem.compiled import Compiled
 from ..problem.problem import HostProblem
 from ..problem.programs import NO_DERIVATIVE_ERRORS
 from .factorization import certify_by_factorization, note_dependent_constraints
+from .gate import pass_through_gate
 from .limits import CertificateLimits
 from .on_kinks import certify_on_kinks
 from .plateau import check_discontinuity
 from .spectral import certify_by_spectrum
-from .value_check import check_by_values
+from .value_check import check_by_values, module_as_host_problem
 
-__all__ = ["CertificateWithModel", "certify_point", "is_factorized_minimum"]
+__all__ = ["CertificateWithModel", "certify_module_by_spectrum", "certify_point", "is_factorized_minimum"]
 
 _TRACING_MISMATCH_REASON = f"here a function {TraceMismatch.TRACING}; start again from this point"
 
@@ -66,9 +68,31 @@ def certify_point(
 
     comes_from_kink_test = certificate is kink_certificate
     with np.errstate(all="ignore"):
+        if not comes_from_kink_test:  # That test has put the relaxation through the gate.
+            certificate = pass_through_gate(problem, x, certificate, model)
         checked = _cross_check_with_values(problem, x, certificate, model, has_tested_kinks=comes_from_kink_test)
     calls = Calls(**(problem.objective.calls - previous_calls))
     return CertificateWithModel(dataclasses.replace(checked, calls=calls), model)
+
+
+def certify_module_by_spectrum(
+    prepared: PreparedProblem,
+    lower: np.ndarray | None,
+    upper: np.ndarray | None,
+    limits: CertificateLimits,
+    start_time: float,
+) -> Certificate:
+    """Certify the parameters of a PyTorch module, within flat bounds or None."""
+    certificate = certify_by_spectrum(prepared, lower, upper, limits, start_time).certificate
+    problem = module_as_host_problem(prepared, lower, upper)
+    x = problem.form.flatten(prepared.x).astype(np.float64)
+    with np.errstate(all="ignore"):
+        checked = pass_through_gate(problem, x, certificate)
+
+        # JAX cannot see the kinks inside a module, and the spectral test has compared values only along the limits.
+        if checked.is_minimum and (problem.is_bounded or problem.constraints is not None):
+            checked = check_by_values(problem, x, checked, model=None, has_tested_kinks=False)
+    return dataclasses.replace(checked, calls=certificate.calls + problem.calls())
 
 
 def _keep_if_conclusive(result: CertificateWithModel, fallback: Certificate) -> CertificateWithModel:
@@ -174,9 +198,9 @@ def is_factorized_minimum(
     """Whether a factorization alone proves a minimum: a quick test that compiles nothing more, and explains nothing."""
     if not problem.objective.function.has_matrices(x):
         return False
-    return _examine_by_factorization(
-        problem, x, multipliers, CertificateLimits(tolerance=tolerance)
-    ).certificate.is_minimum
+    certificate, model = _examine_by_factorization(problem, x, multipliers, CertificateLimits(tolerance=tolerance))
+    with np.errstate(all="ignore"):
+        return certificate.is_minimum and pass_through_gate(problem, x, certificate, model).is_minimum
 
 
 def _agrees_with_plain_calls(problem: HostProblem, x: np.ndarray) -> bool:

@@ -22,6 +22,7 @@ from ..problem.factor import Factor
 from ..problem.functions import MAX_DENSE_VARIABLES
 from ..problem.matrices import Matrix, dense, submatrix
 from .rule import (
+    AT_LOWER_BOUND,
     CurvatureDescent,
     CurvatureSign,
     Evidence,
@@ -69,6 +70,7 @@ _MIN_GAIN_FRACTION = 0.1  # of the value; toward the minimum of |x|ᵖ, Newton's
 _KANTOROVICH_FACTOR = 1.2  # bounds the distance to the minimum in Newton steps, if the Hessian changes by at most ¼
 _LINE_SEARCH_STEPS = [4.0**-k for k in range(16)]  # from 1 down to a billionth
 _MAX_RELATIVE_VIOLATION = 1e-9  # of a constraint at a trial point that counts as feasible
+_SIZE_OF_ZERO = 1e-6  # in that test, which then allows a variable at 0 a few rounding errors of a variable at 1
 
 
 def certify_by_factorization(
@@ -243,7 +245,7 @@ class _FactorizationEvidence(Evidence):
     def _judge_without_derivatives(self, reason: str) -> Finding:
         """The finding where the derivatives are of no use: only a declared lower bound can decide."""
         if self.model.value == self.problem.lower_bound:
-            return Finding(Verdict.GLOBAL_MINIMUM, "the value meets the declared lower bound")
+            return AT_LOWER_BOUND
         return Finding(Verdict.INCONCLUSIVE, reason)
 
     # ---- curvature ---------------------------------------------------------------------------------
@@ -578,9 +580,10 @@ class _FactorizationEvidence(Evidence):
 
         With a positive definite Hessian, the decrease (gain) that Newton's step predicts decides.
         """
+        predicted_gain = self._newton_step.predicted_decrease
+        self.certificate_fields["predicted_decrease"] = predicted_gain
         if not self._is_positive_definite:
             return self._check_decrease_with_singular_hessian()
-        predicted_gain = self._newton_step.predicted_decrease
         return self._report_gain(predicted_gain) if self._has_significant_gain() else None
 
     def _check_decrease_with_singular_hessian(self) -> Finding | None:
@@ -879,7 +882,8 @@ class _FactorizationEvidence(Evidence):
                 x = clip_to_bounds(x + correction)
 
         # Compare each violation with the change of its constraint when all variables move by their own sizes.
-        typical_changes = abs(model.constraint_jacobian) @ variable_sizes_of(x)
+        sizes = np.abs(x) + np.abs(model.x) + _SIZE_OF_ZERO
+        typical_changes = abs(model.constraint_jacobian) @ sizes
         violations = np.abs(constraints.excess(x))
         return x if np.all(violations <= _MAX_RELATIVE_VIOLATION * typical_changes) else None
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 from typing import NamedTuple
 
@@ -13,7 +14,7 @@ from ..problem.least_norm import LeastNormSolver
 from ..problem.matrices import Matrix, entries, scaled, submatrix
 from ..problem.problem import HostProblem, relative_violations_of
 
-__all__ = ["FeasibleRay", "LowerPoint", "Neighborhood"]
+__all__ = ["FeasibleRay", "LowerPoint", "Neighborhood", "read_multipliers", "with_lower_point"]
 
 _ROUNDING_ERROR_IN_EPSILONS = 100  # machine epsilons, as the error of a long sum
 _NEGLIGIBLE_VARIABLE_SIZE = 1e-9  # a smaller variable may be 0 up to a solver's accuracy, so its magnitude is no length
@@ -32,6 +33,17 @@ class LowerPoint(NamedTuple):
 
     x: np.ndarray
     decrease: float
+
+
+def with_lower_point(certificate: Certificate, problem: HostProblem, move: np.ndarray, decrease: float) -> Certificate:
+    """Return the certificate with the move to a point whose value is lower by `decrease`."""
+    step = float(np.linalg.norm(move))
+    return dataclasses.replace(certificate, direction=problem.tree(move / step), step=step, decrease=decrease)
+
+
+def read_multipliers(certificate: Certificate, num_constraints: int) -> np.ndarray:
+    """Return a certificate's multipliers of the constraints as the vector λ of the Lagrangian f + λᵀc."""
+    return -np.array([certificate.multipliers.get(f"constraint {row}", 0.0) for row in range(num_constraints)])
 
 
 class Neighborhood:
@@ -144,8 +156,7 @@ class Neighborhood:
     @functools.cached_property
     def _multipliers(self) -> np.ndarray:
         """The multipliers λ of the Lagrangian f + λᵀc."""
-        named = self._certificate.multipliers
-        return -np.array([named.get(f"constraint {row}", 0.0) for row in range(len(self.constraint_values))])
+        return read_multipliers(self._certificate, len(self.constraint_values))
 
     # ---- which decreases count ---------------------------------------------------------------------
 

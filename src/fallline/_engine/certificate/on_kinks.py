@@ -18,8 +18,9 @@ from ..problem.matrices import Matrix, as_csr, dense, submatrix
 from ..problem.objectives import Scalar
 from ..problem.problem import Constraints, HostProblem
 from .factorization import certify_by_factorization
+from .gate import pass_through_gate
 from .limits import CertificateLimits
-from .rule import check_lower_bound
+from .rule import AT_LOWER_BOUND, check_lower_bound
 
 __all__ = ["certify_on_kinks"]
 
@@ -71,6 +72,7 @@ def certify_on_kinks(relaxation: Relaxation, x: np.ndarray, limits: CertificateL
         num_kink_equations = num_constraints - len(solution.multipliers)
         model = ActiveSetModel(restricted_problem, x, np.pad(solution.multipliers, (0, num_kink_equations)))
         certificate = certify_by_factorization(model, limits.tolerance, limits.curvature_tolerance)
+        certificate = pass_through_gate(restricted_problem, x, certificate, model)
         if not _holds_for_problem(certificate, relaxation, model, solution, tolerance):
             return None
 
@@ -120,8 +122,7 @@ def _restate_for_problem(
     if problem.lower_bound is not None and value <= problem.lower_bound + value_error:
         # This raises an error if the value is clearly below the bound.
         check_lower_bound(value, problem.lower_bound, tolerance, value_error)
-        verdict = Verdict.GLOBAL_MINIMUM
-        reason = "the value meets the declared lower bound"
+        verdict, reason, _ = AT_LOWER_BOUND
 
     # The multipliers of the equations for kinks are not reported.
     num_user_constraints = len(kink_solution.multipliers)

@@ -9,7 +9,7 @@ import numpy as np
 from ...core.results.certificate import Certificate, Verdict
 from ..problem.active_set import variable_sizes_of
 from ..problem.problem import HostProblem
-from .value_check import with_lower_point
+from .neighborhood import with_lower_point
 
 __all__ = ["check_discontinuity", "check_plateau"]
 

@@ -25,6 +25,9 @@ from ...core.results.certificate import Verdict
 from ...parts.backends import backend_of
 
 __all__ = [
+    "AT_LOWER_BOUND",
+    "AT_VERTEX",
+    "PROVED_LOWEST",
     "MAX_CONTRACTION",
     "MAX_HESSIAN_CHANGE",
     "MINIMUM_VERDICTS",
@@ -114,6 +117,12 @@ class Finding(NamedTuple):
     rests_on_values: bool = False
 
 
+# These findings need no curvature.
+AT_VERTEX = Finding(Verdict.LOCAL_MINIMUM, "every variable is fixed by an active bound or constraint")
+AT_LOWER_BOUND = Finding(Verdict.GLOBAL_MINIMUM, "the value meets the declared lower bound")
+PROVED_LOWEST = Finding(Verdict.GLOBAL_MINIMUM, "interval arithmetic excludes a lower value, up to the gap")
+
+
 class CurvatureSign(enum.Enum):
     """What is proved about the least eigenvalue of the Hessian along the active constraints."""
 
@@ -137,7 +146,7 @@ class Evidence(abc.ABC):
     has_symmetry = False  # whether directions of a symmetry were left out
     confidence_text = ""  # words that qualify a statement on the curvature, such as its probability
     flat_reason = "no curvature is negative; higher derivatives decide along the flat directions"
-    vertex_reason = "every variable is fixed by an active bound or constraint"
+    vertex_reason = AT_VERTEX.reason
 
     @abc.abstractmethod
     def check_first_order(self) -> Finding | None:
@@ -201,9 +210,8 @@ def decide_verdict(evidence: Evidence) -> Finding:
         return evidence.confirm_by_values(Finding(minimum_verdict, why_no_direction))
 
     # The strict test of the declared lower bound: a value at the bound is a global minimum, whatever the gradient.
-    global_minimum = Finding(Verdict.GLOBAL_MINIMUM, "the value meets the declared lower bound")
     if evidence.is_at_lower_bound():
-        return evidence.confirm_by_values(global_minimum)
+        return evidence.confirm_by_values(AT_LOWER_BOUND)
 
     # Any other point must be stationary: Newton's step may not promise a significant decrease.
     if finding := evidence.check_remaining_decrease():
@@ -211,7 +219,7 @@ def decide_verdict(evidence: Evidence) -> Finding:
 
     # The lenient test of the lower bound: at a stationary point, the value may miss the bound by its errors.
     if evidence.meets_lower_bound():
-        return evidence.confirm_by_values(global_minimum)
+        return evidence.confirm_by_values(AT_LOWER_BOUND)
     if sign_or_finding is CurvatureSign.FLAT:
         return evidence.confirm_by_values(Finding(Verdict.SECOND_ORDER_STATIONARY, evidence.flat_reason))
 

@@ -48,7 +48,7 @@ from .free_variables import FreeVariables
 from .held_kinks import check_kinks_at_active_limits
 from .large_models import is_large_network
 from .limits import CertificateLimits
-from .rule import MINIMUM_VERDICTS, Finding
+from .rule import AT_VERTEX, MINIMUM_VERDICTS, Finding
 from .scaling import Rescaled, convert_fields_to_user_units, find_equilibrating_units
 from .stages import hessian_if_cheap, judge_by_spectrum
 
@@ -237,8 +237,7 @@ def _examine_reduced(
     """
     reduced_point = reduced.start  # the point to be certified, in the reduced variables
     if not reduced_point.size:
-        reason = "every variable is fixed by an active bound or constraint"
-        return _ExaminationResult(Finding(Verdict.LOCAL_MINIMUM, reason), certificate_fields={})
+        return _ExaminationResult(AT_VERTEX, certificate_fields={})
 
     # The reduced point is one anonymous vector, so messages cannot name the user's arrays.
     examined = ExaminedProblem(

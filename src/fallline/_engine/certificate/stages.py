@@ -335,6 +335,7 @@ class _SpectralEvidence(Evidence):
         """
         examination = self.examination
         newton = self._newton_step
+        examination.certificate_fields.update(predicted_decrease=newton.predicted_decrease)
 
         # Later tests need this result too. It is a reason to ignore the gain, or None if the gain is significant.
         self._why_gain_is_negligible = explain_negligible_gain(examination, newton)

@@ -6,13 +6,14 @@ import numpy as np
 
 from ..loop import RunOptions, run_on_host
 from ..problem.active_set import ActiveSetModel, snap_to_nearby_bounds, variable_sizes_of
-from ..problem.functions import Function, Linear
-from ..problem.matrices import Matrix, entries, plus_diagonal, scaled, submatrix, summed
+from ..problem.functions import MAX_DENSE_VARIABLES, Function, Linear
+from ..problem.linearization import Slacks
+from ..problem.matrices import Matrix, dense, entries, plus_diagonal, scaled, submatrix, summed
 from ..problem.objectives import Scalar
 from ..problem.problem import Constraints, HostProblem
 from .barrier import barrier_on_host
 
-__all__ = ["estimate_multipliers", "move_onto_nearby_bounds", "refine_multipliers"]
+__all__ = ["estimate_multipliers", "fit_multipliers", "move_onto_nearby_bounds", "refine_multipliers"]
 
 _MAX_STEPS = 200  # a convex quadratic program takes a few dozen
 
@@ -39,11 +40,21 @@ def estimate_multipliers(problem: HostProblem, x: np.ndarray, tolerance: float) 
     multipliers = np.zeros(len(is_active))
 
     # Measure each variable relative to its size: multiply the gradient and the Jacobian's columns by the sizes.
-    variable_sizes = variable_sizes_of(x)
+    variable_sizes = np.minimum(variable_sizes_of(x), problem.upper - problem.lower)
     gradient = np.nan_to_num(problem.objective.gradient(x) * variable_sizes, posinf=0, neginf=0)
     active_jacobian = scaled(submatrix(jacobian, rows=is_active, columns=None), right=variable_sizes)
     gradient_norm = float(np.max(np.abs(gradient)))
     if not is_active.any() or gradient_norm == 0 or not np.isfinite(entries(active_jacobian)).all():
+        return multipliers
+
+    if len(x) <= MAX_DENSE_VARIABLES:
+        values = constraints.function.values(x)
+        slacks = Slacks(
+            below=np.where(at_lower, values - constraints.least, np.inf)[is_active],
+            above=np.where(at_upper, constraints.most - values, np.inf)[is_active],
+        )
+        bound_slacks = Slacks(np.where(x <= problem.lower, 0, np.inf), np.where(x >= problem.upper, 0, np.inf))
+        multipliers[is_active], _ = fit_multipliers(gradient, dense(active_jacobian), slacks, bound_slacks)
         return multipliers
 
     # Describe the cone. A direction d must not lower a constraint that is at its lower limit, nor raise a constraint
@@ -57,6 +68,33 @@ def estimate_multipliers(problem: HostProblem, x: np.ndarray, tolerance: float) 
     unit_multipliers = _find_projection_multipliers(-gradient / gradient_norm, cone, problem, x)
     multipliers[is_active] = gradient_norm * unit_multipliers
     return multipliers
+
+
+def fit_multipliers(
+    gradient: np.ndarray, jacobian: np.ndarray, constraint_slacks: Slacks, bound_slacks: Slacks
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return the multipliers λ of the constraints and z of the bounds that minimize ‖∇f + Jᵀλ + z‖² + gap².
+
+    The gap is the sum of each multiplier times the slack of its limit. A limit with an infinite slack gets none. The
+    method of Lawson and Hanson leaves the other unneeded multipliers at exactly 0, which a barrier method does not.
+    """
+    from scipy.optimize import nnls  # takes as long to import as all of fallline
+
+    normals = np.vstack([jacobian, np.eye(len(gradient))])
+    slacks = np.concatenate([constraint_slacks.above, bound_slacks.above, constraint_slacks.below, bound_slacks.below])
+    columns = np.vstack([np.hstack([normals.T, -normals.T]), slacks.clip(0)])
+    norms = np.linalg.norm(columns, axis=0)
+    is_used = np.isfinite(norms) & (norms > 0)
+    gradient_norm = np.linalg.norm(gradient)
+
+    weights = np.zeros(len(slacks))
+    if is_used.any() and 0 < gradient_norm < np.inf:
+        target = np.append(-gradient / gradient_norm, 0)
+        solution, _ = nnls(columns[:, is_used] / norms[is_used], target, maxiter=_MAX_STEPS * len(slacks))
+        weights[is_used] = gradient_norm * solution / norms[is_used]
+    of_upper_limits, of_lower_limits = np.split(weights, 2)
+    of_constraints, of_bounds = np.split(of_upper_limits - of_lower_limits, [len(jacobian)])
+    return of_constraints, of_bounds
 
 
 def _find_projection_multipliers(

@@ -9,7 +9,7 @@ import numpy as np
 from ...core.results._proof import Proof
 from ...core.results.certificate import Certificate, Verdict
 from ...core.results.status import NO_STOPPING_RULE, Ending
-from ..certificate.rule import default_tolerance
+from ..certificate.rule import PROVED_LOWEST, default_tolerance
 from ..solver import DefaultSolver, Solved
 
 __all__ = ["conclude_run"]
@@ -78,8 +78,8 @@ def _with_proof(solver: DefaultSolver, best_result: Solved, proof: Proof) -> Sol
     assert best_result.certificate is not None
     certificate = dataclasses.replace(
         best_result.certificate,
-        verdict=Verdict.GLOBAL_MINIMUM,
-        reason="interval arithmetic excludes a lower value, up to the gap",
+        verdict=PROVED_LOWEST.verdict,
+        reason=PROVED_LOWEST.reason,
         lower_bound=proof.lower_bound,
         value_tolerance=proof.tolerance,
         direction=None,

@@ -37,7 +37,8 @@ class Certificate:
     differences or the values around the point have shown one, and it has prevented a verdict.
 
     **First order:** `value`; `gradient_norm`; `gradient_scale`: the gradient counts as zero at
-    `tolerance` times this, which is at most ‖H‖ · max(‖x‖, 1).
+    `tolerance` times this, which is at most ‖H‖ · max(‖x‖, 1). `predicted_decrease`: what Newton's step would
+    still gain; None where it was not computed.
 
     **Second order** (on the complement of the declared symmetry, dimension `dimension`):
     - `rayleigh`: vᵀHv for the unit vector `direction`, and `residual` = ‖Hv − (vᵀHv)v‖: the point has
@@ -100,6 +101,7 @@ class Certificate:
     calls: Calls = dataclasses.field(default_factory=Calls)
     seconds: float = 0.0
     obstacle: Literal["kink", "plateau"] | None = None
+    predicted_decrease: float | None = None
 
     @property
     def is_minimum(self) -> bool:

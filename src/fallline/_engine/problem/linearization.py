@@ -1,0 +1,108 @@
+"""`Linearization`: the values and first derivatives of a problem at one point."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+
+from .matrices import Matrix, as_csr, dense, equilibrated, is_dense, saddle_matrix, scaled, stacked, summed
+from .problem import HostProblem
+
+__all__ = ["ActiveLimits", "Linearization", "Slacks", "linearize"]
+
+
+class Slacks(NamedTuple):
+    """How far quantities may fall and rise within their limits. A slack is negative where its limit is violated."""
+
+    below: np.ndarray
+    above: np.ndarray
+
+    @property
+    def violations(self) -> np.ndarray:
+        """How far each quantity is beyond its limits."""
+        return np.maximum(-np.minimum(self.below, self.above), 0)
+
+    def toward(self, changes: np.ndarray) -> np.ndarray:
+        """Return the distances to the limits that these changes point at, and 0 where nothing changes."""
+        return np.select([changes < 0, changes > 0], [self.below, self.above]).clip(0)
+
+
+class ActiveLimits(NamedTuple):
+    """The bounds and constraints that a point is on. `indices` counts the variables first, and then the constraints."""
+
+    indices: np.ndarray
+    normals: np.ndarray  # as rows, which point into the feasible set
+    is_equation: np.ndarray
+
+
+class Linearization(NamedTuple):
+    """The objective's value and gradient at `x`, the constraints' values and Jacobian, and the slacks of all limits."""
+
+    x: np.ndarray
+    value: float
+    gradient: np.ndarray
+    constraint_values: np.ndarray
+    jacobian: Matrix
+    bound_slacks: Slacks
+    constraint_slacks: Slacks
+
+    def choose_lengths(self, gradient: np.ndarray) -> np.ndarray:
+        """Return a length for each variable, over which `gradient` and the Jacobian have entries of similar sizes.
+
+        Over its length, the steepest variable changes the value by about the size of the value's terms.
+        """
+        n = len(self.x)
+        sizes = np.minimum(np.maximum(np.abs(self.x), 1), self.bound_slacks.below + self.bound_slacks.above)
+        rows = scaled(stacked([gradient[None], self.jacobian]), right=sizes)
+        row_sums = abs(rows) @ np.ones(n)
+        rows = scaled(rows, 1 / np.where(row_sums > 0, row_sums, 1))
+        lengths = sizes * equilibrated(saddle_matrix(summed([], n), rows))[:n]
+
+        term_size = abs(self.value) + np.abs(self.gradient) @ np.abs(self.x)
+        largest_change = np.max(np.abs(gradient) * lengths)
+        return lengths * term_size / largest_change if term_size > 0 and largest_change > 0 else lengths
+
+    def find_active_limits(self, lengths: np.ndarray, tolerance: float) -> ActiveLimits:
+        """Return the limits within `tolerance` times the `lengths`, with dense normals in units of these lengths."""
+        normals = np.vstack([np.diag(lengths), dense(self.jacobian) * lengths])
+        max_slacks = tolerance * np.abs(normals).sum(axis=1)
+        is_at_lower = np.concatenate([self.bound_slacks.below, self.constraint_slacks.below]) <= max_slacks
+        is_at_upper = np.concatenate([self.bound_slacks.above, self.constraint_slacks.above]) <= max_slacks
+        indices = np.flatnonzero((is_at_lower | is_at_upper) & normals.any(axis=1))
+        inward_normals = np.where(is_at_lower[:, None], normals, -normals)
+        return ActiveLimits(indices, inward_normals[indices], (is_at_lower & is_at_upper)[indices])
+
+
+def linearize(problem: HostProblem, x: np.ndarray, gradient: np.ndarray, jacobian: Matrix | None) -> Linearization:
+    """Evaluate a problem at `x`, where its objective has this `gradient`. A `jacobian` of None is computed.
+
+    Derivatives that are not finite, such as that of √x at 0, become 0. Only values can judge such a variable.
+    """
+    constraints = problem.constraints
+    if constraints is None:
+        values = np.zeros(0)
+        slacks = Slacks(values, values)
+        jacobian = np.zeros((0, len(x)))
+    else:
+        values = constraints.function.values(x)
+        slacks = Slacks(values - constraints.least, constraints.most - values)
+        if jacobian is None:
+            jacobian = constraints.function.jacobian(x)
+    return Linearization(
+        x=x,
+        value=problem.objective.uncounted_value(x),
+        gradient=_keep_finite(gradient),
+        constraint_values=values,
+        jacobian=_keep_finite(jacobian),
+        bound_slacks=Slacks(x - problem.lower, problem.upper - x),
+        constraint_slacks=slacks,
+    )
+
+
+def _keep_finite(derivatives: Matrix) -> Matrix:
+    if is_dense(derivatives):
+        return np.where(np.isfinite(derivatives), derivatives, 0)
+    matrix = as_csr(derivatives).copy()
+    matrix.data = _keep_finite(matrix.data)
+    return matrix
