@@ -7,8 +7,9 @@ from pathlib import Path
 
 import jax
 import jax.numpy as jnp
-from jaxtyping import ArrayLike, PyTree
+from jaxtyping import Array, ArrayLike, PyTree
 
+from ..core.arrays import trees
 from ..core.checkpoints.checkpoint import Checkpoint
 from ..core.checkpoints.saved_run import SavedRun
 from ..core.errors import is_inside_jax_transform, is_traced
@@ -18,6 +19,7 @@ from ..core.objectives.problem import Problem
 from ..core.results.solution import Solution
 from ..core.results.status import NO_STOPPING_RULE, Ending
 from ..core.running import loop
+from .certificate.compiled_check import meets_first_order_conditions
 from .constrained.interior_point import InteriorPoint
 from .implicit_derivatives import attach_implicit_derivatives
 from .loop import RunOptions
@@ -94,15 +96,21 @@ class CompiledSolver:
         """Correct the status of a solution by cheap tests, since no full certificate can run in traced code."""
         method = self.method
         if isinstance(method, InteriorPoint):
-            return _mark_infeasible(solution)
-
-        has_converged = solution.status.code == Ending.CONVERGED
-        ended_by_own_test = solution.status.test == NO_STOPPING_RULE  # and not by a stopping rule of the user's
+            solution = _mark_infeasible(solution)
+            assert isinstance(problem, Constrained)
+            bounds = jax.lax.stop_gradient(method.bounds(problem, trees.flatten(solution.state.x)))
+            is_refuted = _has_converged_by_own_test(solution) & ~meets_first_order_conditions(solution.state, *bounds)
+            return _set_termination_where(solution, is_refuted, Ending.UNCERTIFIED)
 
         # If the value keeps falling beyond Newton's step, the point is no minimum. It may be an inflection point.
         keeps_falling = method.falls_beyond_newton_step(problem, solution.state)
-        is_false_minimum = has_converged & ended_by_own_test & keeps_falling
+        is_false_minimum = _has_converged_by_own_test(solution) & keeps_falling
         return _set_termination_where(solution, is_false_minimum, Ending.UNCERTIFIED)
+
+
+def _has_converged_by_own_test(solution: Solution) -> Array:
+    """Return whether the method has converged by its own test, and not by a stopping rule of the user's."""
+    return jnp.logical_and(solution.status.code == Ending.CONVERGED, solution.status.test == NO_STOPPING_RULE)
 
 
 def _stop_gradient_if_traced(leaf: PyTree) -> PyTree:

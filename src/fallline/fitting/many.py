@@ -13,9 +13,9 @@ import numpy as np
 from jaxtyping import PyTree
 
 from .._deprecated import serve_old_names
+from .._engine.certificate.rule import NONDEGENERATE_MINIMUM
 from ..core.errors import InputError
 from ..core.objectives.losses import deviance_residuals
-from ..core.results.certificate import Verdict
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending
 from ..core.running._host_loop import HostLoop, ProgressView
@@ -466,7 +466,7 @@ def _fit_in_batch(
     fits.points[solved_in_fits] = point_counts[is_solved]
     fits.omitted[solved_in_fits] = (data_sets.lengths[indices] - point_counts)[is_solved]
     fits.status[solved_in_fits] = "converged"
-    fits.verdict[solved_in_fits] = Verdict.LOCAL_MINIMUM
+    fits.verdict[solved_in_fits] = NONDEGENERATE_MINIMUM.verdict
 
     # Test the residuals of the solved fits, a chunk of rows at a time, and store any warnings.
     has_suspect_residuals = np.zeros(len(indices), bool)

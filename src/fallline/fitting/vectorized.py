@@ -20,6 +20,7 @@ from .._deprecated import serve_old_names
 from .._engine.certificate.rule import default_tolerance, is_nondegenerate_minimum
 from .._engine.problem.objectives import GEODESIC_PROBE_FRACTION, MIN_ENTRIES_FOR_GRAM
 from .._engine.trust_region.batched import NormalEquations, trust_region_in_batch
+from .._engine.trust_region.step import Box
 from ..core.compilation._bounded_jit import BoundedCacheJit
 from ..core.errors import InputError
 from ..core.objectives.residuals import Residuals
@@ -257,7 +258,7 @@ class BatchFitter:
         curvature is NaN for parameters that are fixed or at a bound.
         """
         # The free variables are scaled so that JᵀJ has a unit diagonal. All other variables get the scale 0.
-        is_free = self._find_free_parameters(x, normal_equations.gradient)
+        is_free = Box(self.task.lower, self.task.upper).is_free(x, normal_equations.gradient)
         gram_diagonal = np.einsum("kii->ki", normal_equations.gram)
         column_norms = np.sqrt(np.where(is_free, gram_diagonal, 1))
         scales = np.where(is_free, 1 / column_norms, 0.0)
@@ -308,14 +309,6 @@ class BatchFitter:
         all_indices = np.arange(len(p))
         upper_triangles = self.map_over_data_sets(_compute_hessian, block, all_indices, p)
         return _unpack_symmetric(upper_triangles, p.shape[1])
-
-    def _find_free_parameters(self, x: np.ndarray, gradient: np.ndarray) -> np.ndarray:
-        """Mark the parameters that are neither fixed by equal bounds nor pushed against a bound by the gradient."""
-        lower = self.task.lower
-        upper = self.task.upper
-        is_held_at_lower = (x <= lower) & (gradient > 0)
-        is_held_at_upper = (x >= upper) & (gradient < 0)
-        return ~(is_held_at_lower | is_held_at_upper) & (lower < upper)
 
     @staticmethod
     def _solve_newton_systems(hessian: np.ndarray, gradient: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:

@@ -20,6 +20,7 @@ MAX_ENUMERATED_EDGES = 10  # whose 1,023 faces take about as many calls as a few
 _MAX_RANDOM_FACES = 256  # beside the small ones, at a corner with more edges
 _MAX_BASES = 64  # that are tried at a degenerate corner; each yields some of its edges
 _ZERO = 1e-8  # of a product of unit vectors; finite differences are no more accurate
+_ROUNDING_ERROR = 1e-14  # of an entry of a unit vector, by which no variable should leave its bound
 _MAX_SHORTENING_RATIO = 1e6  # of a steep edge; beyond it the other slopes may be mere errors
 
 
@@ -49,7 +50,8 @@ def _find_unit_edges(limits: ActiveLimits, random: np.random.Generator) -> np.nd
             if np.all(normals @ edge >= -_ZERO):
                 limits_left = normals @ edge > _ZERO
                 edges[limits_left.tobytes()] = tangents @ edge
-    return np.reshape(list(edges.values()), (len(edges), len(tangents)))
+    rows = np.reshape(list(edges.values()), (len(edges), len(tangents)))
+    return np.where(np.abs(rows) > _ROUNDING_ERROR, rows, 0)
 
 
 def list_faces(num_edges: int, random: np.random.Generator) -> Iterator[np.ndarray]:

@@ -84,7 +84,7 @@ def _search_at_distance(neighborhood: Neighborhood, distance: float, random: np.
     else:
         scales = neighborhood.length_scales
 
-    directions = list(_draw_directions(neighborhood, scales, random))
+    directions = [direction for direction in _draw_directions(neighborhood, scales, random) if direction.any()]
     changes = np.array([_feasible_change(neighborhood, direction, distance) for direction in directions])
 
     # If the point lies slightly beside a kink, a step onto the kink lowers the value a little. Store the size of this

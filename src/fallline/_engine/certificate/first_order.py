@@ -23,7 +23,7 @@ from ..problem.functions import MAX_DENSE_VARIABLES
 from ..problem.linearization import Linearization
 from ..problem.matrices import dense
 from ..problem.problem import HostProblem, relative_violations_of
-from .rule import is_gain_negligible
+from .rule import is_gain_negligible, is_violation_small
 
 __all__ = ["FirstOrderCheck", "Residuals"]
 
@@ -65,8 +65,7 @@ class FirstOrderCheck:
 
         # That measure takes each variable's size to be at least 1. A violation that is large beside the constraint's
         # own terms may be a solver's error at 0, or a real one in small units. Only the latter changes the value.
-        relative_to_terms = np.nan_to_num(violations / (abs(point.jacobian) @ np.abs(point.x)))
-        is_doubtful = relative_to_terms > self.tolerance**0.5
+        is_doubtful = ~is_violation_small(violations, abs(point.jacobian) @ np.abs(point.x), self.tolerance)
         for row in np.flatnonzero(is_doubtful)[:MAX_DENSE_VARIABLES]:
             normal = dense(point.jacobian[[row]])[0]
             is_violated[row] |= self._does_correction_count(normal, row)

@@ -8,7 +8,8 @@ all of:
 3. the Hessian hardly changes along that step, so that a minimum is near (Kantorovich 1948);
 4. no measured value contradicts the derivatives.
 
-The thresholds are functions of arrays, so that batches of fits and compiled code apply the same ones.
+The verdict must then pass the check in `first_order.py`, which does not rely on any source's choice of active
+constraints. The thresholds are functions of arrays, so that batches of fits and compiled code apply the same ones.
 """
 
 from __future__ import annotations
@@ -39,7 +40,9 @@ __all__ = [
     "decide_verdict",
     "default_tolerance",
     "is_gain_negligible",
+    "is_violation_small",
     "is_nondegenerate_minimum",
+    "NONDEGENERATE_MINIMUM",
     "is_step_short",
     "judge_curvature_descent",
     "length_scales",
@@ -64,6 +67,12 @@ def is_gain_negligible(gain: Numbers, value: Numbers, tolerance: float, errors: 
     """Whether a promised decrease is small beside the value, or within its `errors`."""
     xp = backend_of(gain, value).xp
     return gain <= tolerance * xp.abs(value) + errors
+
+
+def is_violation_small(violation: Numbers, terms: Numbers, tolerance: float) -> np.ndarray | Array:
+    """Whether a step that is short beside the variables removes a violation. `terms` is |∇c|ᵀ|x|."""
+    xp = backend_of(violation, terms).xp
+    return xp.abs(violation) <= tolerance**0.5 * terms
 
 
 def is_step_short(step: Numbers, x: Numbers, tolerance: float, unit: Numbers = 1.0) -> np.ndarray | Array:
@@ -93,7 +102,11 @@ def length_scales(
 def is_nondegenerate_minimum(
     x: np.ndarray, value: np.ndarray, step: np.ndarray, gain: np.ndarray, hessian_change: np.ndarray, tolerance: float
 ) -> np.ndarray:
-    """Conditions 2 and 3 for a batch of points. Their Newton steps are NaN where condition 1 fails."""
+    """Apply conditions 2 and 3 to a batch of points. Their Newton steps are NaN where condition 1 fails.
+
+    The points may have bounds, but no constraints. So the multipliers are entries of the gradient, and the first-order
+    conditions hold if the step moves every variable that `Box.is_free` marks.
+    """
     is_stationary = is_gain_negligible(gain, value, tolerance) & is_step_short(step, x, tolerance)
     return np.asarray(is_stationary & (hessian_change <= MAX_HESSIAN_CHANGE))
 
@@ -117,7 +130,8 @@ class Finding(NamedTuple):
     rests_on_values: bool = False
 
 
-# These findings need no curvature.
+# The findings that need no `Evidence`.
+NONDEGENERATE_MINIMUM = Finding(Verdict.LOCAL_MINIMUM, "all curvature is positive")
 AT_VERTEX = Finding(Verdict.LOCAL_MINIMUM, "every variable is fixed by an active bound or constraint")
 AT_LOWER_BOUND = Finding(Verdict.GLOBAL_MINIMUM, "the value meets the declared lower bound")
 PROVED_LOWEST = Finding(Verdict.GLOBAL_MINIMUM, "interval arithmetic excludes a lower value, up to the gap")

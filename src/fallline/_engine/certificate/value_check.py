@@ -223,8 +223,10 @@ def _search_face(ray: FeasibleRay, certificate: Certificate, random: np.random.G
     neighborhood = ray.neighborhood
     problem = neighborhood.problem
     x = neighborhood.x
-    is_moved = np.abs(ray.direction) > neighborhood.relative_rounding_error * neighborhood.length_scales
+    is_moved = ray.direction != 0
     is_fixed = (neighborhood.inward_signs != 0) & ~is_moved
+    if not is_fixed.any() or np.count_nonzero(~is_fixed) < 2:  # The search of all directions or the ray covers it.
+        return None
     face = dataclasses.replace(
         problem, lower=np.where(is_fixed, x, problem.lower), upper=np.where(is_fixed, x, problem.upper)
     )

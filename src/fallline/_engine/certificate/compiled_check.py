@@ -1,0 +1,70 @@
+"""The inequalities of `first_order.py` inside `jit` and `vmap`, where no value is probed and no program is solved.
+
+They are applied to v = (x, slacks), in which all constraints are equations. The signs of the multipliers and
+complementarity are then part of the test of the slacks against their bounds.
+"""
+
+from __future__ import annotations
+
+import jax
+import jax.numpy as jnp
+from jaxtyping import Array
+
+from ...core.arrays import trees
+from ..constrained.interior_point import InteriorPointState
+from .rule import default_tolerance, is_gain_negligible, is_violation_small
+
+__all__ = ["meets_first_order_conditions"]
+
+_MAX_REFITS = 20  # of the multipliers; each one adds or drops some bounds, and a few suffice at a degenerate vertex
+
+
+def meets_first_order_conditions(state: InteriorPointState, lower: Array, upper: Array) -> Array:
+    """Return whether the last point of a run is feasible and stationary within these bounds of v."""
+    point = state.here
+    tolerance = default_tolerance(float(jnp.finfo(point.v.dtype).eps))
+    loose_tolerance = tolerance**0.5  # since no Newton step has polished the barrier method's last point
+    value_size = jnp.abs(point.value) + jnp.abs(point.gradient) @ jnp.abs(point.v)
+    error_beside_zero = tolerance * (jnp.abs(state.first_value) + state.first_barrier)
+    magnitudes = jnp.abs(point.jacobian)
+    constraint_terms = magnitudes @ jnp.abs(point.v)
+
+    # A slope counts over the size of its variable, which is at least 1 where a bound may hold the variable at 0.
+    n = trees.flat_size(state.x)
+    has_bound = jnp.isfinite(lower) | jnp.isfinite(upper)
+    sizes = jnp.maximum(jnp.abs(point.v), has_bound).at[n:].set(constraint_terms @ magnitudes[:, n:])
+
+    def is_negligible(decrease: Array) -> Array:
+        return jnp.asarray(is_gain_negligible(decrease, value_size, loose_tolerance, error_beside_zero))
+
+    def measure_slopes(multipliers: Array) -> tuple[Array, Array]:
+        """Return the gradient of the Lagrangian, and how far each variable may move against it."""
+        slopes = point.gradient + multipliers @ point.jacobian
+        return slopes, jnp.minimum(jnp.where(slopes > 0, point.v - lower, upper - point.v), sizes)
+
+    def is_stationary(multipliers: Array) -> Array:
+        slopes, distances = measure_slopes(multipliers)
+        terms = jnp.abs(point.gradient) + jnp.abs(multipliers) @ magnitudes
+        is_canceled = jnp.abs(slopes) <= loose_tolerance * terms
+        return jnp.all(is_canceled | is_negligible(jnp.abs(slopes) * distances))
+
+    def needs_refit(carry: tuple[Array, Array]) -> Array:
+        count, multipliers = carry
+        return (count < _MAX_REFITS) & ~is_stationary(multipliers)
+
+    def refit(carry: tuple[Array, Array]) -> tuple[Array, Array]:
+        """Take a damped Newton step on the squared decreases. At a degenerate point a run's multipliers are poor."""
+        count, multipliers = carry
+        slopes, distances = measure_slopes(multipliers)
+        row_sizes = magnitudes @ sizes
+        row_sizes = jnp.where(row_sizes > 0, row_sizes, 1)
+        rows = point.jacobian * distances / row_sizes[:, None]
+        gram = rows @ rows.T + tolerance * jnp.eye(len(rows), dtype=rows.dtype)
+        return count + 1, multipliers - jnp.linalg.solve(gram, rows @ (slopes * distances)) / row_sizes
+
+    _, multipliers = jax.lax.while_loop(needs_refit, refit, (jnp.int32(0), state.multipliers))
+
+    # A constraint whose terms all go to 0 has only its effect on the value as a scale.
+    is_feasible = is_violation_small(point.violation, constraint_terms, tolerance)
+    is_feasible |= is_negligible(jnp.abs(multipliers * point.violation))
+    return jnp.all(is_feasible) & is_stationary(multipliers)
