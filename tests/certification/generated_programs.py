@@ -128,7 +128,7 @@ def classify(program, x):
 
 
 def state_in_other_units(program, random, decades, library):
-    """Return the objective, the other arguments of `certify`, and the factors from the program's variables to theirs."""
+    """Return the objective, the other arguments of `certify`, and the factors of the variables."""
     units = 10 ** random.uniform(-decades, decades, len(program.costs))
     value_unit = 10 ** random.uniform(-decades, decades)
     row_units = 10 ** random.uniform(-decades, decades, len(program.targets) + len(program.limits))
@@ -155,13 +155,16 @@ def state_in_other_units(program, random, decades, library):
     return objective, arguments, units
 
 
+def decades_of(seed):
+    return DECADES[seed // 3 % 3]
+
+
 def judge_program(seed, library, sizes=(2, 3, 5)):
     """Certify the points of one program. Return counts of the outcomes, and a description of each false statement."""
     random = np.random.default_rng(seed)
     kind = KINDS[seed % 3]
-    decades = DECADES[seed // 3 % 3]
     program, stationary_point = draw_program(random, kind, random.choice(sizes), is_degenerate=seed // 9 % 2)
-    objective, arguments, units = state_in_other_units(program, random, decades, library)
+    objective, arguments, units = state_in_other_units(program, random, decades_of(seed), library)
 
     counts = Counter(programs=1)
     false_statements = []

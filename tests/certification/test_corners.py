@@ -105,7 +105,33 @@ def test_a_smooth_minimum_takes_few_calls_to_check(bounds, monkeypatch):
 
     with_check = count_calls()
     monkeypatch.setattr("fallline._engine.certificate.examine.check_by_values", lambda *given, **_: given[2])
-    assert 4 <= with_check - count_calls() <= 8
+    num_faces = 3 if bounds else 0
+    assert 4 <= with_check - count_calls() - num_faces <= 8
+
+
+@pytest.mark.parametrize(("size", "others"), [(2, 1), (3, 4), (2, 14)])
+def test_making_nothing_is_no_minimum_if_sets_sell_at_a_profit(size, others):
+    def cost(amounts):
+        spoiled, parts = np.split(np.asarray(amounts), [others])
+        return float(parts.sum() + spoiled.sum() - 6 * max(parts.min() - spoiled.sum(), 0))
+
+    assert fl.certify(cost, np.zeros(size + others), lower=0, upper=1).verdict is fl.Verdict.NOT_STATIONARY
+    if others == 1:
+        solution = fl.minimize(cost, np.zeros(3), lower=0, upper=1)
+        assert not solution.success or float(solution.value) == pytest.approx(-4, abs=1e-3)
+
+
+@pytest.mark.parametrize("price", [1.5, 6])
+def test_the_faces_of_a_degenerate_corner_of_constraints_are_searched(price):
+    normals = np.array([[1.0, 2, 0], [0, 1, -1], [3, 0, 1], [1, 3, -1]])
+
+    def cost(x):
+        left, right, spoiled = normals[:3] @ np.asarray(x)
+        return float(left + right + spoiled - price * max(min(left, right) - 5 * abs(spoiled), 0))
+
+    certificate = fl.certify(cost, np.zeros(3), constraints=scipy.optimize.LinearConstraint(normals, lb=0))
+    assert (certificate.step is not None) == (price > 2)
+    assert not (certificate.is_minimum and price > 2)
 
 
 def test_the_search_keeps_the_limit_on_calls():

@@ -29,10 +29,12 @@ def meets_first_order_conditions(state: InteriorPointState, lower: Array, upper:
     magnitudes = jnp.abs(point.jacobian)
     constraint_terms = magnitudes @ jnp.abs(point.v)
 
-    # A slope counts over the size of its variable, which is at least 1 where a bound may hold the variable at 0.
+    # A slope counts over the size of its variable. One that a bound holds at 0 takes its size from the value.
     n = trees.flat_size(state.x)
     has_bound = jnp.isfinite(lower) | jnp.isfinite(upper)
-    sizes = jnp.maximum(jnp.abs(point.v), has_bound).at[n:].set(constraint_terms @ magnitudes[:, n:])
+    slope_sizes = jnp.abs(point.gradient) + jnp.abs(state.multipliers) @ magnitudes
+    sizes_at_zero = jnp.where(has_bound, jnp.fmin(value_size / slope_sizes, 1), 0)
+    sizes = jnp.maximum(jnp.abs(point.v), sizes_at_zero).at[n:].set(constraint_terms @ magnitudes[:, n:])
 
     def is_negligible(decrease: Array) -> Array:
         return jnp.asarray(is_gain_negligible(decrease, value_size, loose_tolerance, error_beside_zero))

@@ -1,4 +1,4 @@
-"""Directions along the edges and faces of the feasible set, at a corner where several limits meet.
+"""The search for kinks on the edges and faces of the feasible set, at a corner where several limits meet.
 
 A function can be linear in nearly all directions from a corner, and still fall along one face. For example,
 x + y + z − 6·max(min(x, y) − z, 0) falls from the origin only near the face z = 0.
@@ -6,25 +6,69 @@ x + y + z − 6·max(min(x, y) − z, 0) falls from the origin only near the fac
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 from collections.abc import Iterator
+from typing import NamedTuple
 
 import numpy as np
 
-from ..problem.linearization import ActiveLimits, Linearization
+from ...core.results.certificate import Certificate
+from ..problem.differences import Numerical
+from ..problem.functions import MAX_DENSE_VARIABLES
+from ..problem.linearization import ActiveLimits, Linearization, linearize
 from .cones import null_space
+from .differentiability import PROBE_DISTANCES, is_differentiable_along
+from .direction_search import search_descent_directions
+from .neighborhood import FeasibleRay, LowerPoint, Neighborhood
 
-__all__ = ["MAX_ENUMERATED_EDGES", "find_edges", "list_faces"]
+__all__ = ["FaceSearch", "search_faces"]
 
-MAX_ENUMERATED_EDGES = 10  # whose 1,023 faces take about as many calls as a few Hessians by differences
+_MAX_ENUMERATED_EDGES = 10  # whose 1,023 faces take about as many calls as a few Hessians by differences
 _MAX_RANDOM_FACES = 256  # beside the small ones, at a corner with more edges
 _MAX_BASES = 64  # that are tried at a degenerate corner; each yields some of its edges
 _ZERO = 1e-8  # of a product of unit vectors; finite differences are no more accurate
 _ROUNDING_ERROR = 1e-14  # of an entry of a unit vector, by which no variable should leave its bound
 _MAX_SHORTENING_RATIO = 1e6  # of a steep edge; beyond it the other slopes may be mere errors
+_MIN_RELATIVE_SHORTFALL = 0.01  # of a face's value below its linear model; curvature explains less at so short a step
+_MAX_SEARCHED_FACES = 3  # each search takes hundreds of calls
 
 
-def find_edges(point: Linearization, lengths: np.ndarray, tolerance: float, random: np.random.Generator) -> np.ndarray:
+class FaceSearch(NamedTuple):
+    """Whether all faces were tested, whether one of them has a kink, and a lower point on it."""
+
+    is_complete: bool
+    has_kinks: bool = False
+    lower_point: LowerPoint | None = None
+
+
+def search_faces(
+    neighborhood: Neighborhood, gradient: np.ndarray, certificate: Certificate, random: np.random.Generator
+) -> FaceSearch:
+    """Search the faces at the point of a certificate, unless JAX has traced all functions and so knows their kinks."""
+    problem = neighborhood.problem
+    is_untraced = any(isinstance(part, Numerical) or part.is_approximate for part in problem.unstacked_functions)
+    is_at_limit = neighborhood.inward_signs.any()
+    if problem.constraints is not None:
+        is_inequality = problem.constraints.least < problem.constraints.most
+        is_at_limit |= np.any(neighborhood.is_constraint_active & is_inequality)
+    if not (is_untraced and is_at_limit):
+        return FaceSearch(is_complete=True)
+    if len(neighborhood.x) > MAX_DENSE_VARIABLES:
+        return FaceSearch(is_complete=False)
+
+    jacobian = None if problem.constraints is None else neighborhood.constraint_jacobian
+    point = linearize(problem, neighborhood.x, gradient, jacobian)
+    edges = _find_edges(point, neighborhood.length_scales, certificate.tolerance, random)
+    is_complete = len(edges) <= _MAX_ENUMERATED_EDGES
+    rays = _find_faces_with_kinks(neighborhood, point.gradient, edges, random)
+    for ray in rays:
+        if lower_point := ray.follow_descent() or _search_face(ray, certificate, random):
+            return FaceSearch(is_complete, has_kinks=True, lower_point=lower_point)
+    return FaceSearch(is_complete, has_kinks=bool(rays))
+
+
+def _find_edges(point: Linearization, lengths: np.ndarray, tolerance: float, random: np.random.Generator) -> np.ndarray:
     """Return the edges of the cone of feasible directions as rows, with lengths over which the value rises equally."""
     edges = _find_unit_edges(point.find_active_limits(lengths, tolerance), random) * lengths
     rises = np.abs(edges @ point.gradient)
@@ -54,12 +98,45 @@ def _find_unit_edges(limits: ActiveLimits, random: np.random.Generator) -> np.nd
     return np.where(np.abs(rows) > _ROUNDING_ERROR, rows, 0)
 
 
-def list_faces(num_edges: int, random: np.random.Generator) -> Iterator[np.ndarray]:
-    """Yield the indices of the edges of each face. Of many edges, yield all pairs, some triples and a random sample."""
+def _list_faces(num_edges: int, random: np.random.Generator) -> Iterator[np.ndarray]:
+    """Yield the indices of the edges of each face. Of many edges, yield the smallest faces and a random sample."""
     by_size = (itertools.combinations(range(num_edges), size) for size in range(1, num_edges + 1))
-    num_edges_and_pairs = num_edges * (num_edges + 1) // 2
-    for face in itertools.islice(itertools.chain(*by_size), 2**MAX_ENUMERATED_EDGES + num_edges_and_pairs):
+    for face in itertools.islice(itertools.chain(*by_size), 2**_MAX_ENUMERATED_EDGES - 1):
         yield np.array(face)
-    if num_edges > MAX_ENUMERATED_EDGES:
+    if num_edges > _MAX_ENUMERATED_EDGES:
         for size in random.integers(3, num_edges, _MAX_RANDOM_FACES):
             yield random.permutation(num_edges)[:size]
+
+
+def _find_faces_with_kinks(
+    neighborhood: Neighborhood, gradient: np.ndarray, edges: np.ndarray, random: np.random.Generator
+) -> list[FeasibleRay]:
+    """Return rays into the faces on which the value is below its linear model because of a kink, the lowest first."""
+    suspects: list[tuple[float, FeasibleRay]] = []
+    for face in _list_faces(len(edges), random):
+        ray = FeasibleRay(neighborhood, edges[face].sum(axis=0))
+        point = ray.point_in_bounds(PROBE_DISTANCES[0])
+        predicted_change = float(gradient @ (point - neighborhood.x))
+        shortfall = predicted_change - neighborhood.value_change_at(point)
+        if shortfall > _MIN_RELATIVE_SHORTFALL * abs(predicted_change) + neighborhood.value_rounding_error:
+            suspects.append((shortfall / (abs(predicted_change) + shortfall), ray))
+
+    suspects.sort(key=lambda suspect: suspect[0], reverse=True)
+    with_kinks = (ray for _, ray in suspects if not is_differentiable_along(ray, gradient))
+    return list(itertools.islice(with_kinks, _MAX_SEARCHED_FACES))
+
+
+def _search_face(ray: FeasibleRay, certificate: Certificate, random: np.random.Generator) -> LowerPoint | None:
+    """Search for a direction of descent in which the variables that the `ray` leaves on their bounds stay there."""
+    neighborhood = ray.neighborhood
+    problem = neighborhood.problem
+    x = neighborhood.x
+    is_moved = ray.direction != 0
+    is_fixed = (neighborhood.inward_signs != 0) & ~is_moved
+    if not is_fixed.any() or np.count_nonzero(~is_fixed) < 2:  # The search of all directions or the ray covers it.
+        return None
+    face = dataclasses.replace(
+        problem, lower=np.where(is_fixed, x, problem.lower), upper=np.where(is_fixed, x, problem.upper)
+    )
+    jacobian = None if problem.constraints is None else neighborhood.constraint_jacobian
+    return search_descent_directions(Neighborhood(face, x, neighborhood.value, certificate, jacobian), random)

@@ -14,11 +14,9 @@ from ...core.results.certificate import Verdict
 from ...parts.kinks import nearest_kinks
 from .adjacent_pieces import AdjacentPieces, KinkSelection, PieceShape
 from .examination import ExaminationSettings
-from .rule import Finding
+from .rule import MINIMUM_VERDICTS, Finding
 
 __all__ = ["check_kinks_at_active_limits"]
-
-_VERDICTS_WITHOUT_DESCENT = (Verdict.LOCAL_MINIMUM, Verdict.MINIMUM_MODULO_SYMMETRY, Verdict.SECOND_ORDER_STATIONARY)
 
 
 class _WithSlacks(Problem):
@@ -62,7 +60,8 @@ def check_kinks_at_active_limits(
 
     Return `finding`, weakened if a piece fails the test, and the count of evaluations.
     """
-    if finding.verdict not in _VERDICTS_WITHOUT_DESCENT or not problem.kinks(point):
+    has_no_descent = finding.verdict in (*MINIMUM_VERDICTS, Verdict.SECOND_ORDER_STATIONARY)
+    if not has_no_descent or finding.verdict is Verdict.GLOBAL_MINIMUM or not problem.kinks(point):
         return finding, Calls()
 
     # To locate the active bounds and constraints with the search for kinks, add the term 0 · |slack| for each of them.

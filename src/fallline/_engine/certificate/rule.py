@@ -129,6 +129,11 @@ class Finding(NamedTuple):
     reason: str
     rests_on_values: bool = False
 
+    @property
+    def is_decided(self) -> bool:
+        """Whether the verdict is a minimum or a strict saddle."""
+        return self.verdict in (Verdict.STRICT_SADDLE, *MINIMUM_VERDICTS)
+
 
 # The findings that need no `Evidence`.
 NONDEGENERATE_MINIMUM = Finding(Verdict.LOCAL_MINIMUM, "all curvature is positive")

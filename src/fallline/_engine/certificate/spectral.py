@@ -54,7 +54,6 @@ from .stages import hessian_if_cheap, judge_by_spectrum
 
 __all__ = ["SpectralCertificate", "certify_by_spectrum"]
 
-_DECIDED_VERDICTS = (Verdict.STRICT_SADDLE, *MINIMUM_VERDICTS)
 # The ratio of the variables' units from which the tests run again, after a decided verdict and after any other.
 _RESCALE_RATIO_IF_DECIDED = 100.0
 _RESCALE_RATIO_IF_UNDECIDED = 4.0
@@ -348,7 +347,7 @@ def _is_badly_scaled(examination: Examination, finding: Finding, units: np.ndarr
 
     A clear verdict, which is a minimum or a strict saddle, is checked only for a larger spread of the factors.
     """
-    is_clear = finding.verdict in _DECIDED_VERDICTS
+    is_clear = finding.is_decided
     max_spread = _RESCALE_RATIO_IF_DECIDED if is_clear else _RESCALE_RATIO_IF_UNDECIDED
     has_uneven_curvatures = units.max() >= max_spread
 
@@ -365,7 +364,7 @@ def _overrules(second: Finding, first: Finding) -> bool:
     """
     are_both_minima = second.verdict in MINIMUM_VERDICTS and first.verdict in MINIMUM_VERDICTS
     is_different = second.verdict is not first.verdict and not are_both_minima
-    is_reliable = second.rests_on_values or second.verdict in _DECIDED_VERDICTS
+    is_reliable = second.rests_on_values or second.is_decided
     return is_different and is_reliable
 
 

@@ -7,7 +7,6 @@ derivatives are no evidence, and the verdict stands only after a search over the
 from __future__ import annotations
 
 import dataclasses
-import itertools
 
 import numpy as np
 from jaxtyping import PyTree
@@ -20,10 +19,9 @@ from ..problem.active_set import ActiveSetModel
 from ..problem.compiled import Compiled
 from ..problem.differences import Numerical
 from ..problem.functions import MAX_DENSE_VARIABLES
-from ..problem.linearization import linearize
 from ..problem.objectives import Scalar
 from ..problem.problem import Constraints, HostProblem
-from .corner_faces import MAX_ENUMERATED_EDGES, find_edges, list_faces
+from .corner_faces import search_faces
 from .differentiability import PROBE_DISTANCES, is_differentiable_along
 from .direction_search import search_descent_directions
 from .neighborhood import FeasibleRay, LowerPoint, Neighborhood, with_lower_point
@@ -36,8 +34,6 @@ _NUM_RAYS_ON_KINKS = 8  # where an exact test has covered the kinks, values only
 _MAX_RELATIVE_REMAINDER = 0.1
 # by which a step is shortened for a steep variable; beyond it the other slopes may be mere errors
 _MAX_SHORTENING_RATIO = 1e6
-_MIN_RELATIVE_SHORTFALL = 0.01  # of a face's value below its linear model; curvature explains less at so short a step
-_MAX_SEARCHED_FACES = 3  # each search takes hundreds of calls
 
 
 def check_by_values(
@@ -83,13 +79,12 @@ def check_by_values(
         # Where bounds meet, a slope into the feasible region may be so small that higher-order terms overturn it.
         are_derivatives_trusted = is_differentiable and not _is_degenerate_corner(ray_off_bounds, gradient)
 
-        edges = _find_edges_of_untraced_problem(neighborhood, gradient, certificate.tolerance, random)
-        for ray in _find_faces_with_kinks(neighborhood, gradient, edges, random):
-            are_derivatives_trusted = False
-            if better_point := _probe_rays([ray]) or _search_face(ray, certificate, random):
-                return _refute_minimum(certificate, problem, x, better_point)
-        if len(edges) > MAX_ENUMERATED_EDGES:
-            reason = f"{certificate.reason}; only some faces of the {len(edges)} edges here were tested for kinks"
+        faces = search_faces(neighborhood, gradient, certificate, random)
+        if faces.lower_point is not None:
+            return _refute_minimum(certificate, problem, x, faces.lower_point)
+        are_derivatives_trusted &= not faces.has_kinks
+        if not faces.is_complete:
+            reason = f"{certificate.reason}; this corner has too many faces to test them all for kinks"
             certificate = dataclasses.replace(certificate, reason=reason)
 
     better_point = _probe_rays(rays) if are_derivatives_trusted else search_descent_directions(neighborhood, random)
@@ -183,55 +178,6 @@ def _is_degenerate_corner(ray: FeasibleRay, gradient: np.ndarray) -> bool:
         return True
     remainder = abs(neighborhood.value_change_at(point) - predicted_change)
     return remainder > max_remainder + neighborhood.value_rounding_error
-
-
-def _find_edges_of_untraced_problem(
-    neighborhood: Neighborhood, gradient: np.ndarray, tolerance: float, random: np.random.Generator
-) -> np.ndarray:
-    """Return the edges of a corner as rows, if the problem is small and has a function whose kinks cannot be seen."""
-    problem = neighborhood.problem
-    n = len(neighborhood.x)
-    is_untraced = any(isinstance(part, Numerical) or part.is_approximate for part in problem.unstacked_functions)
-    may_be_corner = problem.constraints is not None or neighborhood.inward_signs.any()
-    if not (is_untraced and may_be_corner) or n > MAX_DENSE_VARIABLES:
-        return np.zeros((0, n))
-    jacobian = None if problem.constraints is None else neighborhood.constraint_jacobian
-    point = linearize(problem, neighborhood.x, gradient, jacobian)
-    return find_edges(point, neighborhood.length_scales, tolerance, random)
-
-
-def _find_faces_with_kinks(
-    neighborhood: Neighborhood, gradient: np.ndarray, edges: np.ndarray, random: np.random.Generator
-) -> list[FeasibleRay]:
-    """Return rays into the faces on which the value is below its linear model because of a kink, the lowest first."""
-    suspects: list[tuple[float, FeasibleRay]] = []
-    for face in list_faces(len(edges), random):
-        ray = FeasibleRay(neighborhood, edges[face].sum(axis=0))
-        point = ray.point_in_bounds(PROBE_DISTANCES[0])
-        predicted_change = float(gradient @ (point - neighborhood.x))
-        shortfall = predicted_change - neighborhood.value_change_at(point)
-        if shortfall > _MIN_RELATIVE_SHORTFALL * abs(predicted_change) + neighborhood.value_rounding_error:
-            suspects.append((shortfall / (abs(predicted_change) + shortfall), ray))
-
-    suspects.sort(key=lambda suspect: suspect[0], reverse=True)
-    with_kinks = (ray for _, ray in suspects if not is_differentiable_along(ray, gradient))
-    return list(itertools.islice(with_kinks, _MAX_SEARCHED_FACES))
-
-
-def _search_face(ray: FeasibleRay, certificate: Certificate, random: np.random.Generator) -> LowerPoint | None:
-    """Search for a direction of descent in which the variables that the `ray` leaves on their bounds stay there."""
-    neighborhood = ray.neighborhood
-    problem = neighborhood.problem
-    x = neighborhood.x
-    is_moved = ray.direction != 0
-    is_fixed = (neighborhood.inward_signs != 0) & ~is_moved
-    if not is_fixed.any() or np.count_nonzero(~is_fixed) < 2:  # The search of all directions or the ray covers it.
-        return None
-    face = dataclasses.replace(
-        problem, lower=np.where(is_fixed, x, problem.lower), upper=np.where(is_fixed, x, problem.upper)
-    )
-    jacobian = None if problem.constraints is None else neighborhood.constraint_jacobian
-    return search_descent_directions(Neighborhood(face, x, neighborhood.value, certificate, jacobian), random)
 
 
 def _probe_rays(rays: list[FeasibleRay]) -> LowerPoint | None:

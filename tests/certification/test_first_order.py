@@ -1,0 +1,182 @@
+"""The check of the first-order conditions, and that no verdict of a minimum gets around it."""
+
+import ast
+import dataclasses
+import runpy
+from collections import Counter
+from pathlib import Path
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from scipy.optimize import LinearConstraint
+
+import fallline as fl
+from fallline._engine.certificate import examine
+from fallline._engine.certificate.first_order import FirstOrderCheck
+from fallline.compat import scipy as fs
+
+GENERATOR = runpy.run_path(str(Path(__file__).with_name("generated_programs.py")))
+SOURCE = Path(fl.__file__).parent
+ORDERED = {"type": "ineq", "fun": lambda x: x[1] - x[0]}
+
+
+def lower_point(certificate):
+    return np.asarray(certificate.x) + certificate.step * np.asarray(certificate.direction)
+
+
+def test_the_origin_is_no_minimum_of_a_quadratic_with_ordered_variables():
+    def loss(x):
+        return (x[0] + 1) ** 2 + (x[1] - 0.1) ** 2
+
+    certificate = fl.certify(loss, np.zeros(2), lower=0, constraints=[ORDERED])
+    assert certificate.verdict is fl.Verdict.NOT_STATIONARY
+    x = lower_point(certificate)
+    assert 0 <= x[0] <= x[1]
+    assert loss(x) < 1.005
+    assert fl.certify(loss, np.array([0, 0.1]), lower=0, constraints=[ORDERED]).is_minimum
+
+
+def test_a_budget_that_is_not_used_up_changes_no_verdict(x64):
+    def loss(x):
+        return (x[0] + 1) ** 2 + (x[1] - 0.01) ** 2
+
+    budget = {"type": "ineq", "fun": lambda x: 1 - x[0] - x[1]}
+    assert not fl.certify(loss, np.zeros(2), lower=0).is_minimum
+    assert not fl.certify(loss, np.zeros(2), lower=0, constraints=[budget]).is_minimum
+
+
+def test_only_the_best_asset_is_an_optimum_of_a_linear_program():
+    def loss(shares, returns):
+        return -jnp.dot(returns, shares)
+
+    invested = [{"type": "eq", "fun": lambda shares: shares.sum() - 1}]
+    for returns in np.random.default_rng(0).uniform(0.01, 0.1, (10, 6)):
+        second_best, best = np.eye(6)[np.argsort(returns)[-2:]]
+        assert not fl.certify(loss, second_best, args=(returns,), lower=0, constraints=invested).is_minimum
+        assert fl.certify(loss, best, args=(returns,), lower=0, constraints=invested).is_minimum
+
+
+@pytest.mark.parametrize(("library", "seeds"), [("NumPy", range(18)), ("JAX", range(9, 15))])
+def test_generated_programs_agree_with_highs_and_enumeration(library, seeds):
+    counts = Counter()
+    for seed in seeds:
+        of_program, false_statements = GENERATOR["judge_program"](seed, library, sizes=[3])
+        assert not false_statements
+        counts += of_program
+    assert counts["strict minimum, certified"] >= 0.9 * counts["strict minimum"] > 0
+    assert counts["slope, left"] >= 0.9 * counts["slope"] > 0
+
+
+@pytest.mark.parametrize("unit", [1e-7, 1.0, 1e7])
+@pytest.mark.parametrize(
+    ("x", "multiplier", "is_minimum"),
+    [
+        pytest.param([0, 1], 2, True, id="optimum"),
+        pytest.param([0, 1], -7, True, id="optimum with a wrong multiplier"),
+        pytest.param([1, 0], 1, False, id="wrong sign at a bound"),
+        pytest.param([0, 0.9], 2, False, id="no complementarity"),
+        pytest.param([0.5, 0.5], 1.5, False, id="not stationary"),
+        pytest.param([0, 1.1], 2, False, id="infeasible"),
+    ],
+)
+def test_the_gate_trusts_neither_the_verdict_nor_the_multipliers(x, multiplier, is_minimum, unit, monkeypatch):
+    """Maximize x + 2y with x + y ≤ 1, while the tests of curvature and of nearby values accept everything."""
+    examine_by_plan = examine._examine_by_plan
+
+    def accept(*arguments):
+        claim = {"verdict": fl.Verdict.LOCAL_MINIMUM, "multipliers": {"constraint 0": -multiplier}, "step": None}
+        certificate = examine_by_plan(*arguments).certificate
+        return examine.CertificateWithModel(dataclasses.replace(certificate, **claim))
+
+    monkeypatch.setattr(examine, "_examine_by_plan", accept)
+    monkeypatch.setattr(examine, "check_by_values", lambda problem, x, certificate, *_, **__: certificate)
+    budget = LinearConstraint(np.ones(2) / unit, ub=1)
+    certificate = fl.certify(lambda x: -np.asarray(x) @ [1, 2] / unit, unit * np.array(x), lower=0, constraints=budget)
+    assert certificate.is_minimum == is_minimum
+
+
+def test_a_point_in_small_units_is_not_taken_for_the_origin():
+    def loss(x):
+        return float(np.sum((np.asarray(x) / 1e-5) ** 2)) + 0.3
+
+    assert fl.certify(loss, np.array([1e-5])).verdict is fl.Verdict.NOT_STATIONARY
+    assert fl.certify(loss, np.array([0.0])).is_minimum
+
+
+def test_negative_curvature_between_limits_without_multipliers_is_a_saddle():
+    """The direction of least curvature, (0, 1, −1), is infeasible. The value falls along (1, 1, 0)."""
+
+    def loss(point):
+        x, y, z = np.asarray(point)
+        return 1 + x**2 + y**2 + z**2 - 2.1 * x * y + 20 * y * z
+
+    certificate = fl.certify(loss, np.zeros(3), constraints=LinearConstraint(np.eye(3), lb=0))
+    assert certificate.verdict is fl.Verdict.STRICT_SADDLE
+    assert lower_point(certificate).min() > -1e-12
+    assert loss(lower_point(certificate)) < 1
+
+
+def test_compiled_code_reports_no_success_beyond_a_constraint_in_small_units():
+    def solve(unit):
+        total = {"type": "eq", "fun": lambda x: x.sum() / unit - 3}
+        solution = fl.minimize(lambda x: x[0] / unit, jnp.full(2, unit / 2), lower=0, upper=unit, constraints=total)
+        return solution.success
+
+    assert not jax.vmap(solve)(jnp.array([1.0, 1e-3, 1e-5, 1e-6])).any()
+
+
+# ---- no other code gives the verdict of a minimum
+
+
+def bowl(x):
+    return jnp.sum((x - 1) ** 2) + 1
+
+
+CERTIFICATES = {
+    "factorization": lambda: fl.certify(bowl, np.ones(2)),
+    "spectrum": lambda: fl.certify(bowl, jnp.ones(2)),
+    "vertex": lambda: fl.certify(bowl, jnp.zeros(2), upper=0),
+    "kinks": lambda: fl.certify(lambda x: bowl(x) + 3 * jnp.abs(x).sum(), np.zeros(2)),
+    "lower bound": lambda: fl.certify(fl.Objective(bowl, lower_bound=1), np.ones(2)),
+    "minimize": lambda: fl.minimize(bowl, np.zeros(2)).certificate,
+    "SciPy": lambda: fs.minimize(lambda x: np.sum((x - 1) ** 2) + 1, np.zeros(2)).certificate,
+}
+
+
+@pytest.mark.parametrize("path", CERTIFICATES)
+def test_each_path_to_a_minimum_leads_through_the_check(path, monkeypatch):
+    assert CERTIFICATES[path]().is_minimum
+    monkeypatch.setattr(FirstOrderCheck, "describe_violation", lambda self: "refused")
+    assert not CERTIFICATES[path]().is_minimum
+
+
+def find_users(*names):
+    """Return the files that use one of these names or texts, other than to compare with it."""
+    users = set()
+    for file in SOURCE.rglob("*.py"):
+        text = file.read_text("utf-8")
+        if "_deprecated" in file.parts or not any(name in text for name in names):
+            continue
+        nodes = list(ast.walk(ast.parse(text)))
+        compared = {part for node in nodes if isinstance(node, ast.Compare) for part in ast.walk(node)}
+        for node in set(nodes) - compared:
+            is_text = isinstance(node, ast.Constant) and " " in str(node.value)
+            if (node.value if is_text else getattr(node, "attr", getattr(node, "id", None))) in names:
+                users.add(file.name)
+    return users
+
+
+def test_only_the_rule_makes_the_verdict_of_a_minimum():
+    minima = (fl.Verdict.LOCAL_MINIMUM, fl.Verdict.MINIMUM_MODULO_SYMMETRY, fl.Verdict.GLOBAL_MINIMUM)
+    spellings = [text for verdict in minima for text in (verdict.name, verdict.value)]
+    assert find_users(*spellings, "MINIMUM_VERDICTS") == {"rule.py", "certificate.py"}
+
+
+def test_only_code_before_the_gate_asks_the_rule():
+    sources = {"factorization.py", "spectral.py", "stages.py", "examination.py", "on_kinks.py"}
+    without_minima = {"module_curvature.py"}
+    assert find_users("decide_verdict", "AT_VERTEX", "AT_LOWER_BOUND") == {"rule.py"} | sources | without_minima
+    assert find_users("certify_by_factorization", "certify_by_spectrum") == find_users("pass_through_gate")
+    assert find_users("NONDEGENERATE_MINIMUM", "PROVED_LOWEST") == {"rule.py", "many.py", "outcome.py"}
