@@ -129,9 +129,10 @@ def test_the_faces_of_a_degenerate_corner_of_constraints_are_searched(price):
         left, right, spoiled = normals[:3] @ np.asarray(x)
         return float(left + right + spoiled - price * max(min(left, right) - 5 * abs(spoiled), 0))
 
-    certificate = fl.certify(cost, np.zeros(3), constraints=scipy.optimize.LinearConstraint(normals, lb=0))
+    problem = fl.Oracles(cost, lambda x: normals[:3].sum(axis=0))
+    certificate = fl.certify(problem, np.zeros(3), constraints=scipy.optimize.LinearConstraint(normals, lb=0))
     assert (certificate.step is not None) == (price > 2)
-    assert not (certificate.is_minimum and price > 2)
+    assert certificate.is_minimum == (price < 2)
 
 
 def test_the_search_keeps_the_limit_on_calls():

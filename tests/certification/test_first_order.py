@@ -34,7 +34,8 @@ def test_the_origin_is_no_minimum_of_a_quadratic_with_ordered_variables():
     assert certificate.verdict is fl.Verdict.NOT_STATIONARY
     x = lower_point(certificate)
     assert 0 <= x[0] <= x[1]
-    assert loss(x) < 1.005
+    assert loss(x) == pytest.approx(1.01 - certificate.decrease)
+    assert certificate.decrease > 1e-3
     assert fl.certify(loss, np.array([0, 0.1]), lower=0, constraints=[ORDERED]).is_minimum
 
 
@@ -175,7 +176,7 @@ def test_only_the_rule_makes_the_verdict_of_a_minimum():
 
 
 def test_only_code_before_the_gate_asks_the_rule():
-    sources = {"factorization.py", "spectral.py", "stages.py", "examination.py", "on_kinks.py"}
+    sources = {"factorization.py", "spectral.py", "stages.py", "examination.py", "on_kinks.py", "examine.py"}
     without_minima = {"module_curvature.py"}
     assert find_users("decide_verdict", "AT_VERTEX", "AT_LOWER_BOUND") == {"rule.py"} | sources | without_minima
     assert find_users("certify_by_factorization", "certify_by_spectrum") == find_users("pass_through_gate")

@@ -7,50 +7,105 @@ tests along the active limits see only one face (Nocedal and Wright, *Numerical 
 from __future__ import annotations
 
 import dataclasses
+from typing import NamedTuple
 
 import numpy as np
 
 from ...core.results.certificate import Certificate, Verdict
 from ..problem.functions import MAX_DENSE_VARIABLES
 from ..problem.linearization import Linearization
-from ..problem.matrices import dense, summed
+from ..problem.matrices import dense, equilibrated, summed
 from ..problem.problem import HostProblem
 from .cones import find_min_curvature_in_cone, null_space
 from .neighborhood import FeasibleRay, Neighborhood, with_lower_point
 from .rule import CurvatureDescent, judge_curvature_descent
 
-__all__ = ["check_critical_cone"]
+__all__ = ["check_critical_cone", "is_vertex"]
+
+_MAX_RESIDUAL = 1e-8  # of a positive combination of unit normals that counts as 0
+
+
+class _Cone(NamedTuple):
+    """The directions d = lengths · z with z in the span of `basis` and normals · z ≥ 0, and the Hessian in z."""
+
+    lengths: np.ndarray
+    basis: np.ndarray
+    normals: np.ndarray
+    hessian: np.ndarray
+    negligible_change: float
+
+
+def _find_cone(problem: HostProblem, point: Linearization, multipliers: np.ndarray, tolerance: float) -> _Cone | None:
+    """Return the critical cone of a small smooth problem, or None if no bound or inequality is active."""
+    n = len(point.x)
+    has_limits = problem.is_bounded or problem.constraints is not None
+    is_smooth = all(function.is_smooth for function in problem.functions)
+    if not (has_limits and is_smooth) or n > MAX_DENSE_VARIABLES:
+        return None
+    lengths = point.choose_lengths(point.gradient)
+    if not np.isfinite(lengths).all() or point.find_active_limits(lengths, tolerance).is_equation.all():
+        return None
+    constraint_curvature = problem.constraints and problem.constraints.function.curvature(point.x, multipliers)
+    hessian = dense(summed([problem.objective.hessian(point.x), constraint_curvature], n))
+    if not np.isfinite(hessian).all():
+        return None
+
+    # A slope that is only an error gives its variable a huge length. The curvature then gives the true one.
+    magnitudes = np.abs(point.x)
+    term_size = abs(point.value) + (np.abs(point.gradient) + np.abs(hessian) @ magnitudes) @ magnitudes
+    if term_size > 0:
+        rises = np.abs(hessian) * np.outer(lengths, lengths) / term_size
+        lengths = lengths * np.minimum(equilibrated(rises), 1)
+    hessian = hessian * np.outer(lengths, lengths)
+    negligible_change = tolerance * float(np.max(np.abs(point.gradient) * lengths) + np.abs(hessian).max())
+
+    limits = point.find_active_limits(lengths, tolerance)
+    bound_multipliers = point.gradient + multipliers @ point.jacobian
+    active_multipliers = np.concatenate([bound_multipliers, multipliers])[limits.indices]
+    changes = np.abs(active_multipliers) * np.abs(limits.normals).sum(axis=1)
+    is_weak = ~limits.is_equation & (changes <= negligible_change)
+    basis = null_space(np.vstack([limits.normals[~is_weak], np.eye(n)[lengths == 0]]))
+    return _Cone(lengths, basis, limits.normals[is_weak], hessian, negligible_change)
+
+
+def is_vertex(problem: HostProblem, point: Linearization, multipliers: np.ndarray, tolerance: float) -> bool:
+    """Return whether the critical cone of a stationary point is {0}, so that every feasible direction has a slope.
+
+    That is so if the normals span the space, and a combination with positive weights is 0 (Stiemke's lemma).
+    """
+    from scipy.optimize import nnls
+
+    cone = _find_cone(problem, point, multipliers, tolerance)
+    if cone is None:
+        return False
+    dimension = cone.basis.shape[1]
+    if dimension == 0:
+        return True
+    normals = cone.normals / np.linalg.norm(cone.normals, axis=1, keepdims=True) @ cone.basis
+    normals = normals[np.linalg.norm(normals, axis=1) > tolerance]
+    if len(normals) <= dimension or np.linalg.matrix_rank(normals, tolerance) < dimension:
+        return False
+    weights, residual = nnls(normals.T, -normals.sum(axis=0), maxiter=100 * len(normals))
+    return bool(residual <= _MAX_RESIDUAL and tolerance * weights.max() < 1)
 
 
 def check_critical_cone(
     problem: HostProblem, point: Linearization, multipliers: np.ndarray, certificate: Certificate
 ) -> Certificate:
-    """Return the certificate of a stationary point of a small smooth problem, unless the value falls in its cone."""
-    n = len(point.x)
-    has_limits = problem.is_bounded or problem.constraints is not None
-    is_smooth = all(function.is_smooth for function in problem.functions)
-    if not (has_limits and is_smooth) or n > MAX_DENSE_VARIABLES:
+    """Return the certificate of a stationary point, unless the value falls along negative curvature in its cone."""
+    cone = _find_cone(problem, point, multipliers, certificate.tolerance)
+    if cone is None or not len(cone.normals) or not cone.hessian.any():
         return certificate
-
-    lengths = point.choose_lengths(point.gradient)
-    weak_normals, strong_normals = _split_active_limits(point, multipliers, lengths, certificate.tolerance)
-    if not len(weak_normals):
-        return certificate
-
-    constraint_curvature = problem.constraints and problem.constraints.function.curvature(point.x, multipliers)
-    hessian = dense(summed([problem.objective.hessian(point.x), constraint_curvature], n)) * np.outer(lengths, lengths)
-    if not np.isfinite(hessian).all():
-        return certificate
-    min_curvature = -certificate.tolerance * float(np.abs(hessian).max() + abs(point.value))
-    ray = find_min_curvature_in_cone(hessian, weak_normals, null_space(strong_normals), min_curvature)
+    min_curvature = -cone.negligible_change
+    ray = find_min_curvature_in_cone(cone.hessian, cone.normals, cone.basis, min_curvature)
     if ray.curvature >= min_curvature:
         return certificate
     if ray.direction is None:
-        reason = f"the curvature is negative beside {len(weak_normals)} limits without multipliers, too many to test"
-        return dataclasses.replace(certificate, verdict=Verdict.INCONCLUSIVE, reason=reason, distance=None)
+        reason = f"the curvature may be negative beside {len(cone.normals)} limits that have no multipliers"
+        return dataclasses.replace(certificate, verdict=Verdict.SECOND_ORDER_STATIONARY, reason=reason, distance=None)
 
     # A small multiplier may be real. Then the value rises before it falls, and the point is a minimum after all.
-    direction = lengths * ray.direction
+    direction = cone.lengths * ray.direction
     neighborhood = Neighborhood(problem, point.x, point.value, certificate, point.jacobian)
     lower_point = FeasibleRay(neighborhood, direction).follow_descent()
     if lower_point is None:
@@ -59,15 +114,3 @@ def check_critical_cone(
     verdict, reason, _ = judge_curvature_descent(CurvatureDescent(curvature, has_lower_value=True))
     saddle = dataclasses.replace(certificate, verdict=verdict, reason=reason, rayleigh=None, lower=None, distance=None)
     return with_lower_point(saddle, problem, lower_point.x - point.x, lower_point.decrease)
-
-
-def _split_active_limits(
-    point: Linearization, multipliers: np.ndarray, lengths: np.ndarray, tolerance: float
-) -> tuple[np.ndarray, np.ndarray]:
-    """Return the inward normals of the active limits with negligible multipliers, and the normals of the others."""
-    limits = point.find_active_limits(lengths, tolerance)
-    bound_multipliers = point.gradient + multipliers @ point.jacobian
-    all_multipliers = np.concatenate([bound_multipliers, multipliers])[limits.indices]
-    changes = np.abs(all_multipliers) * np.abs(limits.normals).sum(axis=1)
-    is_weak = ~limits.is_equation & (changes <= tolerance * (abs(point.value) + np.abs(point.gradient) @ lengths))
-    return limits.normals[is_weak], limits.normals[~is_weak]

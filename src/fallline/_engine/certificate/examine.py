@@ -20,13 +20,16 @@ from ..kinks.relaxation import Relaxation
 from ..plan import MAX_DENSE_SPECTRUM_SIZE, CurvatureSource, ProblemTraits, choose_plan
 from ..problem.active_set import ActiveSetModel
 from ..problem.compiled import Compiled
+from ..problem.linearization import linearize
 from ..problem.problem import HostProblem
 from ..problem.programs import NO_DERIVATIVE_ERRORS
+from .critical_cone import is_vertex
 from .factorization import certify_by_factorization, note_dependent_constraints
 from .gate import pass_through_gate
 from .limits import CertificateLimits
 from .on_kinks import certify_on_kinks
 from .plateau import check_discontinuity
+from .rule import AT_VERTEX
 from .spectral import certify_by_spectrum
 from .value_check import check_by_values, module_as_host_problem
 
@@ -248,7 +251,20 @@ def _examine_by_factorization(
             refined_result = _prove_minimum_with_refined_multipliers(model, limits)
             if refined_result is not None:
                 return refined_result
+        certificate = _recognize_vertex(certificate, model)
         return CertificateWithModel(note_dependent_constraints(certificate, model), model)
+
+
+def _recognize_vertex(certificate: Certificate, model: ActiveSetModel) -> Certificate:
+    """Make a flat point a minimum if its flat directions are all infeasible, as at a degenerate vertex."""
+    problem = model.problem
+    is_flat = certificate.verdict is Verdict.SECOND_ORDER_STATIONARY and certificate.step is None
+    if not is_flat or problem.constraints is None:
+        return certificate
+    point = linearize(problem, model.x, model.objective_gradient, model.constraint_jacobian)
+    if not is_vertex(problem, point, model.multipliers, certificate.tolerance):
+        return certificate
+    return dataclasses.replace(certificate, verdict=AT_VERTEX.verdict, reason=AT_VERTEX.reason, dimension=0)
 
 
 def _reset_difference_steps(problem: HostProblem, x: np.ndarray) -> None:
@@ -375,6 +391,13 @@ def _examine_by_spectrum(
         return CertificateWithModel(certificate)
     earlier_certificate, quadratic_model = factorization_result
     if quadratic_model is not None and _has_missed_descent(certificate, earlier_certificate, quadratic_model):
+        return factorization_result
+
+    # Without curvature along the constraints, even a rounding error is a large gradient beside it. The gate decides.
+    has_judged_gradient_alone = certificate.verdict is Verdict.NOT_STATIONARY and certificate.method is None
+    is_flat = earlier_certificate.verdict is Verdict.SECOND_ORDER_STATIONARY
+    is_smooth = all(function.is_smooth for function in problem.functions)
+    if has_judged_gradient_alone and is_flat and is_smooth and problem.constraints is not None:
         return factorization_result
     return CertificateWithModel(certificate, quadratic_model)
 

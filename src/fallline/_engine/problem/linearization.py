@@ -11,6 +11,8 @@ from .problem import HostProblem
 
 __all__ = ["ActiveLimits", "Linearization", "Slacks", "linearize"]
 
+_SCALING_SWEEPS = 10  # one is exact for a full matrix, and a sparse one only needs the orders of magnitude
+
 
 class Slacks(NamedTuple):
     """How far quantities may fall and rise within their limits. A slack is negative where its limit is violated."""
@@ -54,6 +56,7 @@ class Linearization(NamedTuple):
         """
         n = len(self.x)
         sizes = np.minimum(np.maximum(np.abs(self.x), 1), self.bound_slacks.below + self.bound_slacks.above)
+        sizes = sizes * _geometric_column_scales(scaled(self.jacobian, right=sizes))
         rows = scaled(stacked([gradient[None], self.jacobian]), right=sizes)
         row_sums = abs(rows) @ np.ones(n)
         rows = scaled(rows, 1 / np.where(row_sums > 0, row_sums, 1))
@@ -66,7 +69,8 @@ class Linearization(NamedTuple):
     def find_active_limits(self, lengths: np.ndarray, tolerance: float) -> ActiveLimits:
         """Return the limits within `tolerance` times the `lengths`, with dense normals in units of these lengths."""
         normals = np.vstack([np.diag(lengths), dense(self.jacobian) * lengths])
-        max_slacks = tolerance * np.abs(normals).sum(axis=1)
+        distances = tolerance * np.minimum(lengths, np.maximum(np.abs(self.x), 1))
+        max_slacks = np.concatenate([distances, abs(self.jacobian) @ distances])
         is_at_lower = np.concatenate([self.bound_slacks.below, self.constraint_slacks.below]) <= max_slacks
         is_at_upper = np.concatenate([self.bound_slacks.above, self.constraint_slacks.above]) <= max_slacks
         indices = np.flatnonzero((is_at_lower | is_at_upper) & normals.any(axis=1))
@@ -98,6 +102,25 @@ def linearize(problem: HostProblem, x: np.ndarray, gradient: np.ndarray, jacobia
         bound_slacks=Slacks(x - problem.lower, problem.upper - x),
         constraint_slacks=slacks,
     )
+
+
+def _geometric_column_scales(matrix: Matrix) -> np.ndarray:
+    """Return the factors of the columns that, with factors of the rows, bring the nonzero entries nearest to ±1.
+
+    Unlike the equilibration of the largest entries, this has one solution in all units (Curtis and Reid 1972).
+    """
+    m, n = matrix.shape
+    rows, columns = matrix.nonzero()
+    if not len(rows):
+        return np.ones(n)
+    logarithms = np.log(np.abs(matrix[rows, columns]))
+    row_counts = np.bincount(rows, minlength=m).clip(1)
+    column_counts = np.bincount(columns, minlength=n).clip(1)
+    column_means = np.zeros(n)
+    for _ in range(_SCALING_SWEEPS):
+        row_means = np.bincount(rows, logarithms - column_means[columns], m) / row_counts
+        column_means = np.bincount(columns, logarithms - row_means[rows], n) / column_counts
+    return np.exp(-column_means)
 
 
 def _keep_finite(derivatives: Matrix) -> Matrix:
