@@ -15,6 +15,8 @@ from scipy.optimize import LinearConstraint
 import fallline as fl
 from fallline._engine.certificate import examine
 from fallline._engine.certificate.first_order import FirstOrderCheck
+from fallline._engine.problem.linearization import linearize
+from fallline._engine.problem.specification import ProblemSpec
 from fallline.compat import scipy as fs
 
 GENERATOR = runpy.run_path(str(Path(__file__).with_name("generated_programs.py")))
@@ -96,6 +98,17 @@ def test_the_gate_trusts_neither_the_verdict_nor_the_multipliers(x, multiplier, 
     budget = LinearConstraint(np.ones(2) / unit, ub=1)
     certificate = fl.certify(lambda x: -np.asarray(x) @ [1, 2] / unit, unit * np.array(x), lower=0, constraints=budget)
     assert certificate.is_minimum == is_minimum
+
+
+@pytest.mark.parametrize("size", [1e4, 1e7, 1e18])
+def test_huge_multipliers_that_cancel_hide_no_slope(size):
+    twice = LinearConstraint([[1, -1], [-1, 1]], lb=0)
+    x = np.zeros(2)
+    problem = ProblemSpec(lambda x: 1 + np.asarray(x) @ [1, -1.001], x, constraints=twice).to_host_problem()
+    with np.errstate(all="ignore"):
+        point = linearize(problem, x, problem.objective.gradient(x), None)
+        check = FirstOrderCheck(problem, point, tolerance=1e-6, accepted_decrease=0)
+        assert check.measure_residuals(-np.array([size + 1, size])).failure
 
 
 def test_a_point_in_small_units_is_not_taken_for_the_origin():

@@ -94,6 +94,14 @@ class FirstOrderCheck:
         terms = np.abs(point.gradient) + np.abs(multipliers) @ abs(point.jacobian)
         distances = point.bound_slacks.toward(-slopes)
 
+        # Huge multipliers of dependent constraints can cancel each other. They must not widen the tolerance.
+        if multipliers.any():
+            lengths = point.choose_lengths(point.gradient)
+            max_terms = _MARGIN * np.max(np.abs(point.gradient) * lengths) / lengths
+            if np.any(self.problem.rounding**0.5 * terms > max_terms):  # Half of the digits of ∇L are lost.
+                return self.measure_residuals(np.zeros_like(multipliers))
+            terms = np.fmin(terms, max_terms)
+
         # Values are measured only along the variables for which the derivatives leave a doubt.
         largest_decreases = np.abs(slopes) * distances
         is_blocked = is_gain_negligible(largest_decreases, point.value, self.tolerance, self.value_error)

@@ -16,6 +16,7 @@ from .barrier import barrier_on_host
 __all__ = ["estimate_multipliers", "fit_multipliers", "move_onto_nearby_bounds", "refine_multipliers"]
 
 _MAX_STEPS = 200  # a convex quadratic program takes a few dozen
+_RIDGE = 1e-10  # keeps huge multipliers from fitting the gradient with the rounding errors of dependent normals
 
 
 def move_onto_nearby_bounds(problem: HostProblem, x: np.ndarray) -> np.ndarray:
@@ -47,7 +48,7 @@ def estimate_multipliers(problem: HostProblem, x: np.ndarray, tolerance: float) 
     if not is_active.any() or gradient_norm == 0 or not np.isfinite(entries(active_jacobian)).all():
         return multipliers
 
-    if len(x) <= MAX_DENSE_VARIABLES:
+    if max(active_jacobian.shape) <= MAX_DENSE_VARIABLES:
         values = constraints.function.values(x)
         slacks = Slacks(
             below=np.where(at_lower, values - constraints.least, np.inf)[is_active],
@@ -89,8 +90,9 @@ def fit_multipliers(
 
     weights = np.zeros(len(slacks))
     if is_used.any() and 0 < gradient_norm < np.inf:
-        target = np.append(-gradient / gradient_norm, 0)
-        solution, _ = nnls(columns[:, is_used] / norms[is_used], target, maxiter=_MAX_STEPS * len(slacks))
+        matrix = np.vstack([columns[:, is_used] / norms[is_used], _RIDGE * np.eye(np.count_nonzero(is_used))])
+        target = np.pad(-gradient / gradient_norm, (0, len(matrix) - len(gradient)))
+        solution, _ = nnls(matrix, target, maxiter=_MAX_STEPS * len(slacks))
         weights[is_used] = gradient_norm * solution / norms[is_used]
     of_upper_limits, of_lower_limits = np.split(weights, 2)
     of_constraints, of_bounds = np.split(of_upper_limits - of_lower_limits, [len(jacobian)])
