@@ -17,12 +17,14 @@ from ..problem.linearization import Linearization
 from ..problem.matrices import dense, equilibrated, summed
 from ..problem.problem import HostProblem
 from .cones import find_min_curvature_in_cone, null_space
+from .differentiability import is_differentiable_along
 from .neighborhood import FeasibleRay, Neighborhood, with_lower_point
 from .rule import CurvatureDescent, judge_curvature_descent
 
 __all__ = ["check_critical_cone", "is_vertex"]
 
 _MAX_RESIDUAL = 1e-8  # of a positive combination of unit normals that counts as 0
+_MARGIN_FOR_DIFFERENCES = 100  # on the tolerance; one-sided differences can leave errors of 1e-5 in a multiplier
 
 
 class _Cone(NamedTuple):
@@ -63,7 +65,9 @@ def _find_cone(problem: HostProblem, point: Linearization, multipliers: np.ndarr
     bound_multipliers = point.gradient + multipliers @ point.jacobian
     active_multipliers = np.concatenate([bound_multipliers, multipliers])[limits.indices]
     changes = np.abs(active_multipliers) * np.abs(limits.normals).sum(axis=1)
-    is_weak = ~limits.is_equation & (changes <= negligible_change)
+    uses_differences = any(function.is_approximate for function in problem.functions)
+    margin = _MARGIN_FOR_DIFFERENCES if uses_differences else 1
+    is_weak = ~limits.is_equation & (changes <= margin * negligible_change)
     basis = null_space(np.vstack([limits.normals[~is_weak], np.eye(n)[lengths == 0]]))
     return _Cone(lengths, basis, limits.normals[is_weak], hessian, negligible_change)
 
@@ -89,6 +93,14 @@ def is_vertex(problem: HostProblem, point: Linearization, multipliers: np.ndarra
     return bool(residual <= _MAX_RESIDUAL and tolerance * weights.max() < 1)
 
 
+def _is_kink_by_differences(problem: HostProblem, ray: FeasibleRay, gradient: np.ndarray) -> bool:
+    """Return whether second differences have met a kink. They then mean nothing, and the search by values decides."""
+    if not any(function.is_approximate for function in problem.functions):
+        return False
+    relative_length = np.nanmax(np.abs(ray.direction) / ray.neighborhood.length_scales)
+    return not is_differentiable_along(FeasibleRay(ray.neighborhood, ray.direction / min(relative_length, 1)), gradient)
+
+
 def check_critical_cone(
     problem: HostProblem, point: Linearization, multipliers: np.ndarray, certificate: Certificate
 ) -> Certificate:
@@ -100,16 +112,20 @@ def check_critical_cone(
     ray = find_min_curvature_in_cone(cone.hessian, cone.normals, cone.basis, min_curvature)
     if ray.curvature >= min_curvature:
         return certificate
+    reason = "the curvature may be negative beside bounds or constraints whose multipliers are negligible"
+    undecided = dataclasses.replace(certificate, verdict=Verdict.SECOND_ORDER_STATIONARY, reason=reason, distance=None)
     if ray.direction is None:
-        reason = f"the curvature may be negative beside {len(cone.normals)} limits that have no multipliers"
-        return dataclasses.replace(certificate, verdict=Verdict.SECOND_ORDER_STATIONARY, reason=reason, distance=None)
+        return undecided
 
-    # A small multiplier may be real. Then the value rises before it falls, and the point is a minimum after all.
+    # The gradient's norm mixes the units of all variables, so it may excuse no decrease.
     direction = cone.lengths * ray.direction
-    neighborhood = Neighborhood(problem, point.x, point.value, certificate, point.jacobian)
-    lower_point = FeasibleRay(neighborhood, direction).follow_descent()
-    if lower_point is None:
+    without_excuses = dataclasses.replace(certificate, gradient_norm=0.0, gradient_error=0.0)
+    feasible_ray = FeasibleRay(Neighborhood(problem, point.x, point.value, without_excuses, point.jacobian), direction)
+    if _is_kink_by_differences(problem, feasible_ray, point.gradient):
         return certificate
+    lower_point = feasible_ray.follow_descent()
+    if lower_point is None:
+        return undecided
     curvature = ray.curvature / float(direction @ direction)
     verdict, reason, _ = judge_curvature_descent(CurvatureDescent(curvature, has_lower_value=True))
     saddle = dataclasses.replace(certificate, verdict=verdict, reason=reason, rayleigh=None, lower=None, distance=None)
