@@ -93,14 +93,6 @@ def is_vertex(problem: HostProblem, point: Linearization, multipliers: np.ndarra
     return bool(residual <= _MAX_RESIDUAL and tolerance * weights.max() < 1)
 
 
-def _is_kink_by_differences(problem: HostProblem, ray: FeasibleRay, gradient: np.ndarray) -> bool:
-    """Return whether second differences have met a kink. They then mean nothing, and the search by values decides."""
-    if not any(function.is_approximate for function in problem.functions):
-        return False
-    relative_length = np.nanmax(np.abs(ray.direction) / ray.neighborhood.length_scales)
-    return not is_differentiable_along(FeasibleRay(ray.neighborhood, ray.direction / min(relative_length, 1)), gradient)
-
-
 def check_critical_cone(
     problem: HostProblem, point: Linearization, multipliers: np.ndarray, certificate: Certificate
 ) -> Certificate:
@@ -120,12 +112,17 @@ def check_critical_cone(
     # The gradient's norm mixes the units of all variables, so it may excuse no decrease.
     direction = cone.lengths * ray.direction
     without_excuses = dataclasses.replace(certificate, gradient_norm=0.0, gradient_error=0.0)
-    feasible_ray = FeasibleRay(Neighborhood(problem, point.x, point.value, without_excuses, point.jacobian), direction)
-    if _is_kink_by_differences(problem, feasible_ray, point.gradient):
+    neighborhood = Neighborhood(problem, point.x, point.value, without_excuses, point.jacobian)
+    feasible_ray = FeasibleRay(neighborhood, direction)
+
+    # At a kink or in noise, second differences show a curvature that does not exist. The search by values then decides.
+    uses_differences = any(function.is_approximate for function in problem.functions)
+    if uses_differences and not is_differentiable_along(feasible_ray, point.gradient):
         return certificate
     lower_point = feasible_ray.follow_descent()
     if lower_point is None:
-        return undecided
+        is_spurious = uses_differences and neighborhood.value_change_at(feasible_ray.point_in_bounds(1.0)) > 0
+        return certificate if is_spurious else undecided
     curvature = ray.curvature / float(direction @ direction)
     verdict, reason, _ = judge_curvature_descent(CurvatureDescent(curvature, has_lower_value=True))
     saddle = dataclasses.replace(certificate, verdict=verdict, reason=reason, rayleigh=None, lower=None, distance=None)
