@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import jax
 import numpy as np
+from jaxtyping import ArrayLike
 
 from ...core.errors import InputError
 from ...core.objectives._plain_calls import TraceMismatch
@@ -80,8 +81,8 @@ def certify_point(
 
 def certify_module_by_spectrum(
     prepared: PreparedProblem,
-    lower: np.ndarray | None,
-    upper: np.ndarray | None,
+    lower: ArrayLike | None,
+    upper: ArrayLike | None,
     limits: CertificateLimits,
     start_time: float,
 ) -> Certificate:

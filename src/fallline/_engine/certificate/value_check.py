@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 
 import numpy as np
-from jaxtyping import PyTree
+from jaxtyping import ArrayLike, PyTree
 
 from ...core.objectives.constrained import Constrained
 from ...core.objectives.host_functions import Flattener
@@ -95,9 +95,7 @@ def check_by_values(
     return certificate if are_derivatives_trusted else _base_verdict_on_search(certificate, problem)
 
 
-def module_as_host_problem(
-    prepared: PreparedProblem, lower: np.ndarray | None, upper: np.ndarray | None
-) -> HostProblem:
+def module_as_host_problem(prepared: PreparedProblem, lower: ArrayLike | None, upper: ArrayLike | None) -> HostProblem:
     """Wrap the problem of a PyTorch module as functions of flat float64 vectors, with flat bounds or None."""
     module_problem = prepared.problem
     flattener = Flattener(prepared.x)

@@ -26,7 +26,7 @@ def find_accepted_decrease(
     gap = float(np.abs(slopes[is_blocked]) @ distances[is_blocked] + np.abs(multipliers[is_near]) @ slacks[is_near])
 
     # Newton's step must be short beside the variables. Where both they and the value go to 0, only limits have a size.
-    newton_decrease = certificate.predicted_decrease or 0.0
+    newton_decrease = float(np.fmax(certificate.predicted_decrease or 0.0, 0.0))
     sizes = np.maximum(np.abs(point.x), resolution)
     if _is_whole_value(newton_decrease, point.value) or not certificate.is_minimum:
         sizes = np.maximum(sizes, _distances_of_limits_from_origin(point, resolution))

@@ -90,7 +90,7 @@ def fit_multipliers(
 
     weights = np.zeros(len(slacks))
     if is_used.any() and 0 < gradient_norm < np.inf:
-        matrix = np.vstack([columns[:, is_used] / norms[is_used], _RIDGE * np.eye(np.count_nonzero(is_used))])
+        matrix = np.vstack([columns[:, is_used] / norms[is_used], _RIDGE * np.eye(len(norms[is_used]))])
         target = np.pad(-gradient / gradient_norm, (0, len(matrix) - len(gradient)))
         solution, _ = nnls(matrix, target, maxiter=_MAX_STEPS * len(slacks))
         weights[is_used] = gradient_norm * solution / norms[is_used]
