@@ -79,7 +79,7 @@ NOW_IN_ENGINE = tuple(f"certification.certify:{name}" for name in ("Certified", 
 BY_KEYWORD = {"1e5e96e": {":Certificate"}, "52d5664": {"federated.fed_loge:FedLoGe"}}
 
 # Modules that import PyTorch as they load. They are a group of their own, since only the slow tests have PyTorch.
-NEED_TORCH = {"compat.torch_optimizers", "compat.torch_trainer"}
+NEED_TORCH = {"compat._optimizers.native", "compat.torch_optimizers", "compat.torch_trainer"}
 SLOW_GROUPS = {"claims", "torch"}
 
 
@@ -247,8 +247,9 @@ def test_the_comparison_of_signatures(old, new, expected):
 
 
 @pytest.mark.filterwarnings("error")
-def test_every_old_name_warns_and_is_todays_object():
-    for old in NAMES:
+@pytest.mark.parametrize("needs_torch", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_every_old_name_warns_and_is_todays_object(needs_torch):
+    for old in (old for old in NAMES if (old.partition(":")[0] in NEED_TORCH) == needs_torch):
         path, _, name = old.partition(":")
         module = importlib.import_module(absolute(current_module(path)))
         if name in vars(module):  # a module that still uses the name has imported it
