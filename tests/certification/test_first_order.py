@@ -111,6 +111,15 @@ def test_huge_multipliers_that_cancel_hide_no_slope(size):
         assert check.measure_residuals(-np.array([size + 1, size])).failure
 
 
+def test_a_large_constant_makes_no_minimum_of_a_vertex():
+    def loss(shares):
+        return 1e4 - shares @ np.array([0.05, 0.099, 0.1])
+
+    invested = LinearConstraint(np.ones(3), 1, 1)
+    verdicts = [fl.certify(loss, vertex, lower=0, constraints=invested).is_minimum for vertex in np.eye(3)]
+    assert verdicts == [False, False, True]
+
+
 def test_a_point_in_small_units_is_not_taken_for_the_origin():
     def loss(x):
         return float(np.sum((np.asarray(x) / 1e-5) ** 2)) + 0.3

@@ -62,9 +62,10 @@ def _find_cone(problem: HostProblem, point: Linearization, multipliers: np.ndarr
     negligible_change = tolerance * float(np.max(np.abs(point.gradient) * lengths) + np.abs(hessian).max())
 
     limits = point.find_active_limits(lengths, tolerance)
-    bound_multipliers = point.gradient + multipliers @ point.jacobian
-    active_multipliers = np.concatenate([bound_multipliers, multipliers])[limits.indices]
-    changes = np.abs(active_multipliers) * np.abs(limits.normals).sum(axis=1)
+    inward_signs = np.where(point.bound_slacks.below <= point.bound_slacks.above, 1, -1)
+    bound_multipliers = inward_signs * (point.gradient + multipliers @ point.jacobian)
+    active_multipliers = np.concatenate([bound_multipliers, np.abs(multipliers)])[limits.indices]
+    changes = active_multipliers * np.abs(limits.normals).sum(axis=1)
     uses_differences = any(function.is_approximate for function in problem.functions)
     margin = _MARGIN_FOR_DIFFERENCES if uses_differences else 1
     is_weak = ~limits.is_equation & (changes <= margin * negligible_change)
