@@ -178,6 +178,21 @@ def test_short_texts_in_a_large_vocabulary(x32, floor, tmp_path):
 
 
 @pytest.mark.slow
+def test_empty_and_nearly_empty_bins_inside_jit(x32, monkeypatch):
+    """In 20 dimensions no points are alike, so that the groups fail."""
+    monkeypatch.setattr("fallline.transport.groups._MAX_GROUPS", 10)
+    monkeypatch.setattr("fallline.transport.cost.MAX_SINGLE_BLOCK_ENTRIES", 100)
+    random = np.random.default_rng(0)
+    cost = cdist(*random.normal(size=(2, 101, 20)), "sqeuclidean").astype(np.float32)
+    solve = jax.jit(lambda weights: sinkhorn_newton_sparse(cost=cost, a=weights, b=weights))
+    exact = cost[linear_sum_assignment(cost[:30, :30])].mean()
+    for floor in (0, 1e-5):
+        plan = solve(np.where(np.arange(101) < 30, 1 / 30, floor).astype(np.float32))
+        assert plan.success
+        np.testing.assert_allclose(plan.cost, exact, rtol=0.01)
+
+
+@pytest.mark.slow
 def test_a_checkpoint_with_all_bins_is_resumed_with_them(x64, tmp_path, monkeypatch):
     x, y = np.random.default_rng(0).random((2, 1100, 2))
     options = {"a": np.arange(1100.0) % 2, "eta": 10, "checkpoint": tmp_path}

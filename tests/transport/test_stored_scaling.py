@@ -1,4 +1,4 @@
-"""Sinkhorn's updates on the host, which solve large plans that are smooth."""
+"""Sinkhorn's updates on the host, which solve plans that are smooth."""
 
 import numpy as np
 import pytest
@@ -9,7 +9,6 @@ from fallline.transport import _stored_scaling, sinkhorn_newton_sparse
 
 @pytest.mark.parametrize("is_matrix", [False, True])
 def test_a_smooth_plan_meets_its_marginals_without_newton_steps(is_matrix, monkeypatch):
-    monkeypatch.setattr("fallline.transport.cost.MAX_SINGLE_BLOCK_ENTRIES", 1)
     monkeypatch.setattr(_stored_scaling, "_SAMPLE_SIZE", 30)
     random = np.random.default_rng(0)
     x, y = np.float32(random.normal(size=(71, 5))), np.float32(random.normal(size=(93, 5)))

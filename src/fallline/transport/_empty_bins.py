@@ -1,4 +1,4 @@
-"""Leave the empty bins out of a large transport problem, and give them potentials afterward."""
+"""Leave the empty bins out of a transport problem, and give them potentials afterward."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ def find_support(a: Array, b: Array, tolerance: Array) -> Support | None:
         return None
     marginals = [np.asarray(weights, np.float64) for weights in (a, b)]
     counts = [_count_needed_bins(weights, float(tolerance)) for weights in marginals]
-    if math.prod(counts) > _MAX_KEPT_FRACTION * len(a) * len(b) or _resumes_with_all_bins(a, b):
-        return None
 
     # Powers of two let similar histograms share compiled code. Only a stored plan is unharmed by the added empty bins.
     rounded_counts = [max(2 ** (count - 1).bit_length(), _MIN_BINS) for count in counts]
     if math.prod(rounded_counts) <= MAX_SINGLE_BLOCK_ENTRIES:
-        counts = rounded_counts
+        counts = list(map(min, rounded_counts, (len(a), len(b))))
+    if math.prod(counts) > _MAX_KEPT_FRACTION * len(a) * len(b) or _resumes_with_all_bins(a, b):
+        return None
     return Support(*map(_list_heaviest_bins, marginals, counts))
 
 

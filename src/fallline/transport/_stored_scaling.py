@@ -1,4 +1,4 @@
-"""Sinkhorn's updates with a stored kernel on the host, for large plans that are smooth enough to need few of them.
+"""Sinkhorn's updates with a stored kernel on the host, for plans that are smooth enough to need few of them.
 
 An update is then two products of a matrix with a vector, and nothing is compiled. Anderson's extrapolation from the
 last updates shortens the iteration. A sample of the problem tells beforehand whether it will be short.
@@ -182,7 +182,8 @@ def _run_sinkhorn(costs: np.ndarray, a: Vector, b: Vector, tolerance: float, max
             column_sums = np.exp(v) * largest_factor * ((row_factors / largest_factor).astype(kernel.dtype) @ kernel)
 
             error = float(np.abs(column_sums - b).sum() / b.sum())
-            if not math.isfinite(error):
+            update = np.log(b / column_sums)
+            if not np.isfinite(update).all():
                 break
             if error < best.error:
                 best = _Solution(np.log(row_factors) + row_minima, v + column_minima, error, updates)
@@ -194,7 +195,7 @@ def _run_sinkhorn(costs: np.ndarray, a: Vector, b: Vector, tolerance: float, max
                 max_mass_from_floor = np.exp(log_floor) * row_factors.sum() * np.exp(v).sum() / b.sum()
                 has_succeeded = max_mass_from_floor <= tolerance / 4
                 break
-            v = anderson.extrapolate(v, np.log(b / column_sums), error)
+            v = anderson.extrapolate(v, update, error)
     return best if has_succeeded else best._replace(error=math.inf, updates=updates)
 
 

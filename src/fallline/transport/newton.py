@@ -23,6 +23,7 @@ __all__ = ["Iterate", "Kept", "factor_newton_matrix", "newton_step", "search_asc
 
 _MAX_ENTRIES_PER_ROW = 64  # that are kept where the plan is not stored, to bound the memory
 _RIDGE = 3e-5  # added to the unit diagonal of the system, so that its Cholesky factor exists in float32
+_DAMPING = 0.1  # of a column's error is added to its diagonal, so that an isolated column moves by at most 10
 _MAX_CG_STEPS = 200  # an inexact direction still raises the dual value
 _MAX_STEP = 100.0  # by which an entry of v may change, which already multiplies its column by e¹⁰⁰
 _MAX_TRIALS = 5  # step lengths, each a quarter of the one before
@@ -159,6 +160,8 @@ def _solve_newton_system(
         largest_entries = jnp.exp(scores + iterate.u[:, None])
         entries = _sparsify(largest_entries, a, plan_size=n * m, growth=density_growth, sparsity_rule=sparsity_rule)
         preconditioner = None
+        if sparsity_rule.density is None and sparsity_rule.threshold is None:
+            column_sums = column_sums + _DAMPING * jnp.abs(gradient)
 
         def times_plan(w: Array) -> Array:
             return jnp.sum(entries * w[indices], axis=1)

@@ -25,10 +25,10 @@ Departures: by default η grows by factors of 4 from 10, with a few steps at eac
 single start, which stalls on many point clouds. Each Newton step ends by scaling the rows, so that P1 = a: that leaves
 a system for y alone, and f cannot fall by overflow. No step is longer than 100/η. Up to a million entries (n·m ≤ 2²⁰) P
 is stored, and conjugate gradients have a Cholesky factor in float32 as preconditioner. Above, the plan between groups
-of points is the initial point, and L-BFGS continues from there (`groups`); with `warm_up`, `density` or `threshold` it
-is the paper's method, with at most the largest 64 entries of each row. The paper's term for the shift of x against y is
-not needed, since conjugate gradients ignore it. A large plan that a sample shows to need few of Sinkhorn's updates gets
-only these, with a stored kernel of up to 1 GB, and no Newton step. Outside `jit`, empty bins are left out first.
+of points is the initial point, and L-BFGS continues from there (`groups`). If that fails, or with `warm_up`, `density`
+or `threshold`, Newton's system has at most the largest 64 entries of each row. The paper's term for the shift of x
+against y is not needed, since conjugate gradients ignore it. Outside `jit` and without these three options, empty bins
+are left out first, and a plan that needs few of Sinkhorn's updates gets only these, with a stored kernel of up to 1 GB.
 
 Use it for entropic plans and their derivatives. For the cost of transport alone, up to a few thousand points, an exact
 solver (`ot.emd2` of POT) is faster.
@@ -48,6 +48,7 @@ import numpy as np
 from jaxtyping import Array, Float, Int
 from numpy.typing import ArrayLike
 
+from ..core.checkpoints._state_files import stored_arrays
 from ..core.compilation.compiling import jit_adaptive_effort, jit_run_once
 from ..core.errors import (
     InputError,
@@ -59,7 +60,7 @@ from ..core.errors import (
     warn_user,
 )
 from ..core.running._host_loop import run_host_loop
-from ..core.running._job import accepts_run_options, stop_flags, using_point_transform
+from ..core.running._job import accepts_run_options, current_job, current_stop_reason, stop_flags, using_point_transform
 from ..core.running.options import WatchOptions, check_options
 from ..parts._ignored import warn_of_ignored_options
 from ._empty_bins import extend_potentials, find_support, restrict_to_support
@@ -101,6 +102,8 @@ _ETA_FACTOR = 4.0
 _LEVEL_TOLERANCE = 0.01
 _MAX_LEVEL_STEPS = 20
 _UPDATES_PER_LEVEL = 2  # of Sinkhorn's
+
+_MAX_GROUPED_ERROR = 5e-4  # a plan with this marginal error is safely a success, and not worth a second method
 
 _UNLIMITED_STEPS = 2**31 - 1  # steps
 _RECORDED_STEPS = 1000  # whose errors are kept
@@ -220,7 +223,7 @@ def sinkhorn_newton_sparse(
         growing=jnp.asarray(growing),
     )
     warm_up_updates = None if warm_up is None else to_step_count(warm_up)
-    uses_groups = not costs.fits and warm_up is None and density is None and threshold is None
+    chooses_method = warm_up is None and density is None and threshold is None
 
     def solve(cost_unit: float | Array, eta: float, min_tolerance: float = 0.0) -> NewtonPlan:
         """Compute the plan at this η for the costs divided by `cost_unit`."""
@@ -231,7 +234,7 @@ def sinkhorn_newton_sparse(
         problem = _Problem(
             solver_costs.times(inverse_unit), solver_a, solver_b, final_eta, max_error, kept, to_step_count(steps)
         )
-        result = _solve_without_empty_bins(problem) if uses_groups else _solve_by_newton(problem, warm_up_updates)
+        result = _solve_without_empty_bins(problem) if chooses_method else _solve_by_newton(problem, warm_up_updates)
         result = _trim_records(result)
 
         u, v = (result.v, result.u) if is_transposed else (result.u, result.v)
@@ -357,6 +360,10 @@ class _Result(NamedTuple):
     errors: Array
     values: Array
 
+    @property
+    def last_error(self) -> Array:
+        return self.errors[jnp.minimum(self.steps, _RECORDED_STEPS)]
+
 
 class Run(NamedTuple):
     """The state of Newton's method with growing η."""
@@ -459,10 +466,13 @@ def _collect_result(run: Run | Refining, orders: tuple[Array, Array] | None = No
 
 
 def _solve_without_empty_bins(problem: _Problem) -> _Result:
-    """Solve a problem that is too large to store on the bins that have mass, whose plan may be small enough."""
+    """Solve a problem on the bins that have mass, and extend the potentials to the others."""
+    if _resumes_newton_run():
+        return _solve_by_newton(problem, None)
+
     support = find_support(problem.a, problem.b, problem.tolerance)
     if support is None:
-        return _solve_by_groups(problem)
+        return _solve_by_fastest_method(problem)
 
     cost, a, b = restrict_to_support(problem.cost, problem.a, problem.b, support)
     reduced = problem._replace(cost=cost, a=a, b=b)
@@ -478,21 +488,47 @@ def _solve_without_empty_bins(problem: _Problem) -> _Result:
         return extend((v, u) if is_transposed else (u, v))
 
     with using_point_transform(to_all_bins):
-        result = _solve_by_newton(reduced, None) if cost.fits else _solve_by_groups(reduced)
+        result = _solve_by_fastest_method(reduced)
     u, v = to_all_bins((result.u, result.v))
     return result._replace(u=u, v=v)
+
+
+def _resumes_newton_run() -> bool:
+    """Whether the call continues a checkpoint that begins with Newton's method, as small plans did up to 0.5.0."""
+    with current_job() as job:
+        saved = job.checkpoint and job.checkpoint.load()
+    return saved is not None and any(name.endswith(".level") for name in stored_arrays(saved))
+
+
+def _solve_by_fastest_method(problem: _Problem) -> _Result:
+    """Try Sinkhorn's updates, then groups if the plan cannot be stored, and last Newton's method."""
+    smooth = _try_sinkhorn_on_host(problem)
+    if smooth is not None:
+        return smooth
+    if problem.cost.fits:
+        return _solve_by_newton(problem, None)
+
+    # Groups fail where no points are alike, as in many dimensions. Such a plan is sparse, which suits Newton's method.
+    grouped = _solve_by_groups(problem)
+    has_failed = grouped.last_error > jnp.maximum(problem.tolerance, _MAX_GROUPED_ERROR)
+    if is_inside_jax_transform():
+        # Under `vmap` a branch would always run, whereas a loop without iterations costs nothing.
+        start = _start_run(problem.a, problem.b, problem.eta, None)
+        run, _ = _advance_run(problem, None, start, jnp.where(has_failed, _UNLIMITED_STEPS, 0))
+        sparse = _collect_result(run)
+    elif has_failed and current_stop_reason() is None:
+        sparse = _solve_by_newton(problem, None)
+    else:
+        return grouped
+    is_better = has_failed & (sparse.last_error < grouped.last_error)
+    return jax.tree.map(functools.partial(jnp.where, is_better), sparse, grouped)
 
 
 def _solve_by_groups(problem: _Problem) -> _Result:
     """Solve a problem that is too large to store: first between groups of similar points, then whole by L-BFGS.
 
-    A problem that Sinkhorn's updates in NumPy solve quickly needs neither stage. The stages are separate compiled
-    programs, since compiling them as one takes 160 MB more.
+    The stages are separate compiled programs, since compiling them as one takes 160 MB more.
     """
-    result = _try_sinkhorn_on_host(problem)
-    if result is not None:
-        return result
-
     # Sort similar rows and columns together. The coarse problem has one row and one column for each group, and Newton's
     # method solves it roughly. `orders` are the two permutations, which `_collect_result` undoes.
     eta = problem.eta
