@@ -135,6 +135,33 @@ def test_the_faces_of_a_degenerate_corner_of_constraints_are_searched(price):
     assert certificate.is_minimum == (price < 2)
 
 
+def test_a_kink_of_a_constraint_on_a_face_is_found():
+    def budget_left(x):
+        budget, left, right, spoiled = np.asarray(x)
+        return budget - left - right - spoiled + 6 * max(min(left, right) - 3 * spoiled, 0)
+
+    limits = {"lower": np.array([-9.0, 0, 0, 0]), "upper": 1, "constraints": {"type": "ineq", "fun": budget_left}}
+    assert fl.certify(lambda x: x[0], np.zeros(4), **limits).verdict is fl.Verdict.NOT_STATIONARY
+
+
+def test_a_corner_with_untested_faces_is_no_certified_minimum():
+    def cost(amounts):
+        spoiled, parts = np.split(np.asarray(amounts), [11])
+        return float(parts.sum() + spoiled.sum() - 9 * max(parts.min() - 3 * spoiled.sum(), 0))
+
+    assert not fl.certify(cost, np.zeros(16), lower=0).is_minimum
+
+
+def test_a_smooth_function_at_such_a_corner_is_solved_and_can_be_declared_smooth():
+    def distance(x):
+        return float(np.sum((np.asarray(x) + 1) ** 2))
+
+    solution = fl.minimize(distance, np.ones(12), lower=0)
+    assert solution.success
+    assert solution.certificate.obstacle == "corner"
+    assert fl.certify(fl.Objective(distance, smooth=True), solution.x, lower=0).is_minimum
+
+
 def test_the_search_keeps_the_limit_on_calls():
     def cost(x):
         return float(x[0] + x[1] - 1.9 * min(x[0], x[1]))

@@ -120,6 +120,18 @@ def test_a_large_constant_makes_no_minimum_of_a_vertex():
     assert verdicts == [False, False, True]
 
 
+def test_rounding_along_an_optimal_edge_of_value_0_is_no_descent():
+    counts, _ = GENERATOR["judge_program"](1094, "NumPy")
+    assert (counts["minimum"], counts["minimum, left"]) == (2, 0)
+
+
+def test_the_rounding_of_large_float32_variables_is_no_violation():
+    targets = np.array([1.23456e7, 2.34567e7, 3.45678e7], np.float32)
+    total = {"type": "eq", "fun": lambda x: x.sum() - 6e7}
+    optimum = np.nextafter(targets - (targets.sum() - 6e7) / 3, np.inf)
+    assert fl.certify(lambda x: jnp.sum((x - targets) ** 2), jnp.asarray(optimum), constraints=total).is_minimum
+
+
 def test_a_point_in_small_units_is_not_taken_for_the_origin():
     def loss(x):
         return float(np.sum((np.asarray(x) / 1e-5) ** 2)) + 0.3
@@ -142,12 +154,13 @@ def test_negative_curvature_between_limits_without_multipliers_is_a_saddle():
 
 
 def test_compiled_code_reports_no_success_beyond_a_constraint_in_small_units():
-    def solve(unit):
-        total = {"type": "eq", "fun": lambda x: x.sum() / unit - 3}
+    def solve(unit, target):
+        total = {"type": "eq", "fun": lambda x: x.sum() / unit - target}
         solution = fl.minimize(lambda x: x[0] / unit, jnp.full(2, unit / 2), lower=0, upper=unit, constraints=total)
         return solution.success
 
-    assert not jax.vmap(solve)(jnp.array([1.0, 1e-3, 1e-5, 1e-6])).any()
+    units, targets = jnp.meshgrid(jnp.array([1.0, 1e-3, 1e-5, 1e-6]), jnp.array([2.01, 3]))
+    assert not jax.vmap(solve)(units.ravel(), targets.ravel()).any()
 
 
 # ---- no other code gives the verdict of a minimum

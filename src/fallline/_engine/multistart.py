@@ -116,8 +116,7 @@ def list_minima(
 
     minima: list[Solved] = []
     for candidate in solutions:
-        certificate = candidate.certificate
-        is_minimum = candidate.is_flat_minimum or (certificate is not None and certificate.is_minimum)
+        is_minimum = candidate.is_flat_minimum or candidate.passes_tests_of_minimum
         if is_minimum and not any(repeats(candidate, known) for known in minima):
             minima.append(candidate)
     return tuple(minimum.certificate for minimum in minima[:MAX_MINIMA] if minimum.certificate is not None)

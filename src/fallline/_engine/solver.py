@@ -80,9 +80,16 @@ class Solved(NamedTuple):
         return self.run.status.ending
 
     @property
+    def passes_tests_of_minimum(self) -> bool:
+        """Whether the point has passed every test of a minimum that could be made, so that no restart would help."""
+        return self.certificate is not None and (self.certificate.is_minimum or self.certificate.obstacle == "corner")
+
+    @property
     def is_flat_minimum(self) -> bool:
         """Whether the run has converged at a point with flat directions, as a continuous symmetry has them."""
-        return self.termination is Ending.CONVERGED and self.certificate is not None and not self.certificate.is_minimum
+        return (
+            self.termination is Ending.CONVERGED and self.certificate is not None and not self.passes_tests_of_minimum
+        )
 
     def is_flat_minimum_with_value(self, value: float) -> bool:
         """Whether this is a minimum with flat directions and with this value.
@@ -235,7 +242,7 @@ class DefaultSolver:
         limits = CertificateLimits(key=0, progress=self.options.progress)
         certificate, model = certify_point(self.problem, run.x, run.multipliers, limits, time.perf_counter())
         is_flat = certificate.verdict is Verdict.SECOND_ORDER_STATIONARY or certificate.obstacle == "plateau"
-        if is_flat and certificate.step is None:
+        if is_flat and certificate.step is None and certificate.obstacle != "corner":
             with np.errstate(all="ignore"):
                 certificate = check_plateau(self.problem, run.x, run.first_value, certificate, run.start)
         return Solved(run, certificate, model)
@@ -260,7 +267,7 @@ class DefaultSolver:
             certificate = solved.certificate
             assert certificate is not None
             remaining_steps = step_limit - run.steps
-            if remaining_steps <= 0 or num_escapes == _MAX_ESCAPES or certificate.is_minimum:
+            if remaining_steps <= 0 or num_escapes == _MAX_ESCAPES or solved.passes_tests_of_minimum:
                 break
 
             has_converged = _has_converged_by_own_test(run)
@@ -455,7 +462,7 @@ def _match_status_to_certificate(solved: Solved, problem: HostProblem) -> Solved
 
     ending = status.ending
     cause = status.cause
-    if certificate.is_minimum or is_flat_minimum:
+    if solved.passes_tests_of_minimum or is_flat_minimum:
         ending = Ending.CONVERGED
     elif is_infeasible and not _began_feasible(solved.run, problem):
         ending = Ending.INFEASIBLE

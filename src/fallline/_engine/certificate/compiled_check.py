@@ -17,6 +17,7 @@ from .rule import default_tolerance, is_gain_negligible, is_violation_small
 __all__ = ["meets_first_order_conditions"]
 
 _MAX_REFITS = 20  # of the multipliers; each one adds or drops some bounds, and a few suffice at a degenerate vertex
+_MIN_SHARE_OF_VANISHING_TERMS = 0.2  # a constraint c of degree k with the limit 0 has c = ∇cᵀx / k
 
 
 def meets_first_order_conditions(state: InteriorPointState, lower: Array, upper: Array) -> Array:
@@ -66,7 +67,14 @@ def meets_first_order_conditions(state: InteriorPointState, lower: Array, upper:
 
     _, multipliers = jax.lax.while_loop(needs_refit, refit, (jnp.int32(0), state.multipliers))
 
+    # An inequality may differ from its slack, as long as it is within the slack's bounds.
+    slack_columns = magnitudes[:, n:]
+    inequality_values = point.v[n:] + point.violation @ slack_columns
+    excess = point.violation - slack_columns @ (jnp.clip(inequality_values, lower[n:], upper[n:]) - point.v[n:])
+    is_feasible = is_violation_small(excess, constraint_terms)
+
     # A constraint whose terms all go to 0 has only its effect on the value as a scale.
-    is_feasible = is_violation_small(point.violation, constraint_terms, tolerance)
-    is_feasible |= is_negligible(jnp.abs(multipliers * point.violation))
+    linear_parts = point.jacobian[:, :n] @ point.v[:n]
+    has_vanishing_terms = jnp.abs(excess) >= _MIN_SHARE_OF_VANISHING_TERMS * jnp.abs(linear_parts)
+    is_feasible |= has_vanishing_terms & is_negligible(jnp.abs(multipliers * excess))
     return jnp.all(is_feasible) & is_stationary(multipliers)

@@ -20,11 +20,13 @@ from jaxtyping import Array, PyTree
 from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.compilation.compiling import jit_with_problem
-from ...core.objectives.constrained import Constrained, describe_dependent_constraints
+from ...core.objectives.constrained import Constrained
 from ...core.objectives.problem import Problem
 from ...core.tracing._affine import has_constant_derivative
 from ..constrained.multipliers import fit_multipliers
 from ..problem.linearization import Slacks
+from ..problem.problem import counted_sizes_of
+from .feasibility import Feasibility
 
 __all__ = ["ConstraintSurface"]
 
@@ -36,7 +38,6 @@ _LENGTH_POWERS_BY_FIELD = {
     **dict.fromkeys(("rayleigh", "residual", "lower", "largest", "spread", "curvature_tolerance"), -2),
     **dict.fromkeys(("distance", "smooth_radius"), 1),
 }
-_MAX_COUNTED_SIZE = 1e3  # a variable of a larger size may only have a far origin, and loosens no constraint
 _ON_BOUND_EXPONENT = 0.5  # a coordinate is at its bound within eps to this power, relative to its size
 # The same where the objective pushes it there. With little force, a barrier leaves it so far away.
 _NEAR_BOUND_EXPONENT = 1 / 3
@@ -50,10 +51,7 @@ class ConstraintSurface:
     These coordinates are 0 at `start`, and have the length `length_unit`, which is the size of the point.
 
     **Attributes:**
-    - `max_relative_violation`: the largest violation, relative to its constraint's change when each variable moves by
-      its own size.
-    - `violation_text`: a sentence that names that constraint.
-    - `dependent_constraints_note`: a sentence that names the equations that depend on each other, if some do.
+    - `feasibility`: how well the constraints hold at the point.
     - `multipliers`: those of the active bounds and constraints, by name.
     - `sizes`: for each coordinate, the shortest step that changes a variable by its own size, at least 1.
     - `bound_distance`: for each coordinate, a lower bound on its distance from the inactive bounds.
@@ -83,11 +81,9 @@ class ConstraintSurface:
         is_equation = constraint_lower == constraint_upper
         feasible_values = np.clip(constraint_values, constraint_lower, constraint_upper)
 
-        # The typical change of a constraint is its change when each variable moves by its own size.
-        x_jacobian = jacobian[:, :n]
-        typical_changes = np.linalg.norm(x_jacobian * _coordinate_sizes(self.flat_point, dtype), axis=1)
-        # Store the constraints' violations and related measures as attributes.
-        self._describe_constraints(constraint_values - feasible_values, typical_changes, x_jacobian, is_equation)
+        slacks = Slacks(constraint_values - constraint_lower, constraint_upper - constraint_values)
+        machine_epsilon = float(np.finfo(dtype).eps)
+        self.feasibility = Feasibility(slacks, jacobian[:, :n], self.flat_point, machine_epsilon)
 
         # The slack of an inequality has the limits of that inequality as its bounds.
         inequalities = np.asarray(problem.inequalities, int)
@@ -101,6 +97,7 @@ class ConstraintSurface:
         # Build the unconstrained problem in coordinates of the tangent plane. The point x has the coordinates 0.
         normal_basis, tangent_basis = self._set_up_tangent_coordinates(active_bounds, v_lower, v_upper, jacobian)
         self.start = np.zeros(tangent_basis.shape[1], dtype)
+        typical_changes = np.linalg.norm(jacobian[:, :n] * counted_sizes_of(self.flat_point, machine_epsilon), axis=1)
         constraint_scales = np.maximum(typical_changes, np.abs(constraint_values))
         self.problem = OnSurface(
             inner=problem,
@@ -120,22 +117,6 @@ class ConstraintSurface:
             correction = normal_basis @ np.linalg.lstsq(jacobian @ normal_basis, violation, rcond=None)[0]
             origin = (active_bounds.v - correction).astype(dtype)
             self.problem = dataclasses.replace(self.problem, origin=origin, is_plane=True)
-
-    def _describe_constraints(
-        self, violations: np.ndarray, typical_changes: np.ndarray, jacobian: np.ndarray, is_equation: np.ndarray
-    ) -> None:
-        """Store the largest relative violation, and sentences about that violation and about redundant equations.
-
-        The arrays have an entry or a row for each constraint. Each violation is relative to its `typical_changes`.
-        """
-        self.max_relative_violation, self.violation_text = _describe_violations(
-            violations, typical_changes, jacobian, is_equation
-        )
-
-        # Without violations, dependent equations are described as redundant, and not as contradictory.
-        equations = np.flatnonzero(is_equation)
-        no_violations = np.zeros(len(equations))
-        self.dependent_constraints_note = describe_dependent_constraints(jacobian[equations], no_violations, equations)
 
     def _set_up_tangent_coordinates(
         self, active_bounds: _ActiveBounds, v_lower: np.ndarray, v_upper: np.ndarray, jacobian: np.ndarray
@@ -219,27 +200,6 @@ def _has_linear_constraints(problem: Constrained, x: PyTree) -> bool:
     return has_constant_derivative(lambda flat: problem.constraint(trees.unflatten(flat, x)), flat_template)
 
 
-def _describe_violations(
-    violations: np.ndarray, changes: np.ndarray, jacobian: np.ndarray, is_equation: np.ndarray
-) -> tuple[float, str]:
-    """Return the largest relative violation of the constraints, and a sentence that describes it.
-
-    Each violation is divided by the typical change of its constraint, which `changes` holds. If constraints
-    contradict each other, the sentence names them.
-    """
-    relative_violations = np.abs(violations) / np.maximum(changes, np.finfo(float).tiny)
-    worst = int(np.argmax(relative_violations))
-    sentence = f"constraint {worst} is off by {abs(violations[worst]):.2g}"
-
-    is_binding = is_equation | (violations != 0)
-    contradiction = describe_dependent_constraints(
-        jacobian[is_binding], violations[is_binding], np.flatnonzero(is_binding)
-    )
-    if contradiction:
-        sentence += f", since {contradiction}"
-    return float(np.max(relative_violations, initial=0)), sentence
-
-
 class _ActiveBounds(NamedTuple):
     """The bounds of v = (x, slacks) at a point."""
 
@@ -272,7 +232,7 @@ def _find_active_bounds(
     """
     n = len(gradient)
     eps = np.finfo(dtype).eps
-    sizes = _coordinate_sizes(v, dtype)
+    sizes = counted_sizes_of(v, float(np.finfo(dtype).eps))
     to_lower = v - lower
     to_upper = upper - v
     distance = np.minimum(to_lower, to_upper)
@@ -332,12 +292,6 @@ def _align_with_axes(rows: np.ndarray) -> np.ndarray:
         return rows
     triangle, order = cast("tuple[np.ndarray, np.ndarray]", qr(rows, mode="r", pivoting=True))
     return triangle[:, np.argsort(order)]
-
-
-def _coordinate_sizes(flat_point: np.ndarray, dtype: np.dtype) -> np.ndarray:
-    """The size of each coordinate, at least 1. Far from the origin only as much of it counts as rounding requires."""
-    sizes = np.abs(flat_point)
-    return np.maximum(np.clip(sizes, 1, _MAX_COUNTED_SIZE), sizes * min(1.0, 1e8 * float(np.finfo(dtype).eps)))
 
 
 @jit_with_problem

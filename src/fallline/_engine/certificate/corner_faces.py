@@ -6,6 +6,7 @@ x + y + z − 6·max(min(x, y) − z, 0) falls from the origin only near the fac
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import itertools
 from collections.abc import Iterator
@@ -22,10 +23,10 @@ from .differentiability import PROBE_DISTANCES, is_differentiable_along
 from .direction_search import search_descent_directions
 from .neighborhood import FeasibleRay, LowerPoint, Neighborhood
 
-__all__ = ["FaceSearch", "search_faces"]
+__all__ = ["FaceSearch", "find_shortening_ratios", "search_faces"]
 
-_MAX_ENUMERATED_EDGES = 10  # whose 1,023 faces take about as many calls as a few Hessians by differences
-_MAX_RANDOM_FACES = 256  # beside the small ones, at a corner with more edges
+_MAX_LISTED_FACES = 1023  # those of ten bounds, which take about as many calls as a few Hessians by differences
+_MAX_RANDOM_FACES = 256  # beside the smallest ones, at a corner with more faces
 _MAX_BASES = 64  # that are tried at a degenerate corner; each yields some of its edges
 _ZERO = 1e-8  # of a product of unit vectors; finite differences are no more accurate
 _ROUNDING_ERROR = 1e-14  # of an entry of a unit vector, by which no variable should leave its bound
@@ -52,31 +53,45 @@ def search_faces(
     if problem.constraints is not None:
         is_inequality = problem.constraints.least < problem.constraints.most
         is_at_limit |= np.any(neighborhood.is_constraint_active & is_inequality)
-    if not (is_untraced and is_at_limit):
+    if problem.is_declared_smooth or not (is_untraced and is_at_limit):
         return FaceSearch(is_complete=True)
     if len(neighborhood.x) > MAX_DENSE_VARIABLES:
         return FaceSearch(is_complete=False)
 
     jacobian = None if problem.constraints is None else neighborhood.constraint_jacobian
     point = linearize(problem, neighborhood.x, gradient, jacobian)
-    edges = _find_edges(point, neighborhood.length_scales, certificate.tolerance, random)
-    is_complete = len(edges) <= _MAX_ENUMERATED_EDGES
-    rays = _find_faces_with_kinks(neighborhood, point.gradient, edges, random)
+    lengths = neighborhood.length_scales
+    edges = _find_edges(point.find_active_limits(lengths, certificate.tolerance), random)
+    directions = edges.directions * lengths
+    directions /= find_shortening_ratios(np.abs(directions @ point.gradient))[:, None]
+
+    faces = list(itertools.islice(_list_faces(edges.limits_left), _MAX_LISTED_FACES + 1))
+    is_complete = len(faces) <= _MAX_LISTED_FACES
+    if not is_complete:
+        sizes = random.integers(3, len(directions), _MAX_RANDOM_FACES)
+        faces[_MAX_LISTED_FACES:] = [random.permutation(len(directions)) < size for size in sizes]
+    rays = _find_rays_with_kinks(neighborhood, point, [directions[face].sum(axis=0) for face in faces])
     for ray in rays:
         if lower_point := ray.follow_descent() or _search_face(ray, certificate, random):
             return FaceSearch(is_complete, has_kinks=True, lower_point=lower_point)
     return FaceSearch(is_complete, has_kinks=bool(rays))
 
 
-def _find_edges(point: Linearization, lengths: np.ndarray, tolerance: float, random: np.random.Generator) -> np.ndarray:
-    """Return the edges of the cone of feasible directions as rows, with lengths over which the value rises equally."""
-    edges = _find_unit_edges(point.find_active_limits(lengths, tolerance), random) * lengths
-    rises = np.abs(edges @ point.gradient)
-    least_rise = np.min(rises[rises > 0], initial=np.inf)
-    return edges / np.clip(rises / least_rise, 1, _MAX_SHORTENING_RATIO)[:, None]
+def find_shortening_ratios(rises: np.ndarray) -> np.ndarray:
+    """Return the divisors of steps with these rises of the value, after which all rise as little as the gentlest."""
+    is_rising = (rises > 0) & np.isfinite(rises)
+    least_rise = np.min(rises[is_rising], initial=np.inf)
+    return np.where(is_rising, np.minimum(rises / least_rise, _MAX_SHORTENING_RATIO), 1)
 
 
-def _find_unit_edges(limits: ActiveLimits, random: np.random.Generator) -> np.ndarray:
+class _Edges(NamedTuple):
+    """For each edge of the cone of feasible directions, a unit vector and the mask of the limits that it leaves."""
+
+    directions: np.ndarray
+    limits_left: np.ndarray
+
+
+def _find_edges(limits: ActiveLimits, random: np.random.Generator) -> _Edges:
     """Return the directions that leave one of a set of independent limits, stay on the others, and violate none."""
     from scipy.linalg import qr
 
@@ -95,34 +110,41 @@ def _find_unit_edges(limits: ActiveLimits, random: np.random.Generator) -> np.nd
                 limits_left = normals @ edge > _ZERO
                 edges[limits_left.tobytes()] = tangents @ edge
     rows = np.reshape(list(edges.values()), (len(edges), len(tangents)))
-    return np.where(np.abs(rows) > _ROUNDING_ERROR, rows, 0)
+    return _Edges(np.where(np.abs(rows) > _ROUNDING_ERROR, rows, 0), rows @ tangents @ normals.T > _ZERO)
 
 
-def _list_faces(num_edges: int, random: np.random.Generator) -> Iterator[np.ndarray]:
-    """Yield the indices of the edges of each face. Of many edges, yield the smallest faces and a random sample."""
-    by_size = (itertools.combinations(range(num_edges), size) for size in range(1, num_edges + 1))
-    for face in itertools.islice(itertools.chain(*by_size), 2**_MAX_ENUMERATED_EDGES - 1):
-        yield np.array(face)
-    if num_edges > _MAX_ENUMERATED_EDGES:
-        for size in random.integers(3, num_edges, _MAX_RANDOM_FACES):
-            yield random.permutation(num_edges)[:size]
+def _list_faces(limits_left: np.ndarray) -> Iterator[np.ndarray]:
+    """Yield the mask of the edges of each face, from the smallest up. A face is known by the limits that it leaves."""
+    queue = collections.deque([np.zeros(limits_left.shape[1], bool)])
+    seen: set[bytes] = set()
+    while queue:
+        for left_by_face in queue.popleft() | limits_left:
+            if left_by_face.tobytes() not in seen:
+                seen.add(left_by_face.tobytes())
+                queue.append(left_by_face)
+                yield np.all(limits_left <= left_by_face, axis=1)
 
 
-def _find_faces_with_kinks(
-    neighborhood: Neighborhood, gradient: np.ndarray, edges: np.ndarray, random: np.random.Generator
+def _find_rays_with_kinks(
+    neighborhood: Neighborhood, corner: Linearization, directions: list[np.ndarray]
 ) -> list[FeasibleRay]:
-    """Return rays into the faces on which the value is below its linear model because of a kink, the lowest first."""
+    """Return the rays on which the Lagrangian is below its linear model because of a kink, the lowest first."""
+    constraints = neighborhood.problem.constraints
     suspects: list[tuple[float, FeasibleRay]] = []
-    for face in _list_faces(len(edges), random):
-        ray = FeasibleRay(neighborhood, edges[face].sum(axis=0))
+    for direction in directions:
+        ray = FeasibleRay(neighborhood, direction)
         point = ray.point_in_bounds(PROBE_DISTANCES[0])
-        predicted_change = float(gradient @ (point - neighborhood.x))
+        step = point - corner.x
+        predicted_change = float(corner.gradient @ step)
         shortfall = predicted_change - neighborhood.value_change_at(point)
+        if constraints is not None and not constraints.function.is_linear:
+            remainders = constraints.function.values(point) - corner.constraint_values - corner.jacobian @ step
+            shortfall -= float(neighborhood.multipliers @ remainders)
         if shortfall > _MIN_RELATIVE_SHORTFALL * abs(predicted_change) + neighborhood.value_rounding_error:
             suspects.append((shortfall / (abs(predicted_change) + shortfall), ray))
 
     suspects.sort(key=lambda suspect: suspect[0], reverse=True)
-    with_kinks = (ray for _, ray in suspects if not is_differentiable_along(ray, gradient))
+    with_kinks = (ray for _, ray in suspects if not is_differentiable_along(ray, corner.gradient))
     return list(itertools.islice(with_kinks, _MAX_SEARCHED_FACES))
 
 

@@ -14,13 +14,14 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ..._deprecated import serve_old_names
-from ...core.objectives.constrained import describe_dependent_constraints
 from ...core.results.calls import Calls
 from ...core.results.certificate import Certificate, Verdict
 from ..problem.active_set import ActiveSetModel, max_absolute_row_sum, variable_sizes_of
 from ..problem.factor import Factor
 from ..problem.functions import MAX_DENSE_VARIABLES
-from ..problem.matrices import Matrix, dense, submatrix
+from ..problem.linearization import Slacks
+from ..problem.matrices import Matrix, dense
+from .feasibility import Feasibility
 from .rule import (
     AT_LOWER_BOUND,
     CurvatureDescent,
@@ -165,23 +166,20 @@ def _named_multipliers(model: ActiveSetModel) -> dict[str, float]:
 
 def note_dependent_constraints(certificate: Certificate, model: ActiveSetModel) -> Certificate:
     """Add to the reason at a feasible point which of its constraints repeat each other."""
-    if model.problem.constraints is None or not model.infeasibility <= certificate.tolerance:
+    feasibility = _measure_feasibility(model)
+    if feasibility is None or not feasibility.infeasibility <= certificate.tolerance:
         return certificate
-    repeated = _describe_dependent_constraints(model)
+    repeated = feasibility.describe_dependence()
     return dataclasses.replace(certificate, reason=f"{certificate.reason}; {repeated}") if repeated else certificate
 
 
-def _describe_dependent_constraints(model: ActiveSetModel) -> str:
-    """Which constraints repeat or contradict each other, in words, where they are few enough to find out."""
+def _measure_feasibility(model: ActiveSetModel) -> Feasibility | None:
     constraints = model.problem.constraints
-    assert constraints is not None
-    excess = constraints.excess(model.x) * (model.relative_violations > 1e-6)
-    is_binding = (constraints.least == constraints.most) | (excess != 0)
-    if np.count_nonzero(is_binding) > MAX_DENSE_VARIABLES or len(model.x) > MAX_DENSE_VARIABLES:
-        return ""
-    return describe_dependent_constraints(
-        dense(submatrix(model.constraint_jacobian, is_binding, None)), excess[is_binding], np.flatnonzero(is_binding)
-    )
+    if constraints is None:
+        return None
+    values = constraints.function.values(model.x)
+    slacks = Slacks(values - constraints.least, constraints.most - values)
+    return Feasibility(slacks, model.constraint_jacobian, model.x, model.problem.rounding)
 
 
 class _NewtonStep(NamedTuple):
@@ -205,6 +203,7 @@ class _FactorizationEvidence(Evidence):
         self.problem = model.problem
         self.tolerance = tolerance
         self.curvature_tolerance = curvature_tolerance
+        self._feasibility = _measure_feasibility(model)
         self.certificate_fields: dict[str, Any] = {
             "value": model.value,
             "lower_bound": self.problem.lower_bound,
@@ -212,7 +211,7 @@ class _FactorizationEvidence(Evidence):
             "gradient_norm": float(np.linalg.norm(model.lagrangian_gradient[model.is_free])),
             "gradient_scale": np.nan,  # This is unknown until the Hessian's norm is measured.
             "dimension": max(model.num_free - model.num_active, 0),
-            "infeasibility": model.infeasibility if self.problem.constraints else None,
+            "infeasibility": self._feasibility.infeasibility if self._feasibility else None,
         }
 
         # `classify_curvature` sets a positive lower bound on the curvature, if it can prove one. It then also sets the
@@ -230,13 +229,8 @@ class _FactorizationEvidence(Evidence):
         if not np.isfinite(model.value):
             return Finding(Verdict.NOT_STATIONARY, "the value is not finite here")
 
-        if model.infeasibility > self.tolerance:
-            assert self.problem.constraints is not None
-            contradiction = _describe_dependent_constraints(model)  # a sentence about conflicting constraints, or empty
-            worst = int(np.argmax(model.relative_violations))
-            violation = abs(self.problem.constraints.excess(model.x)[worst])
-            reason = f"constraint {worst} is off by {violation:.2g}"
-            return Finding(Verdict.NOT_STATIONARY, f"{reason}, since {contradiction}" if contradiction else reason)
+        if self._feasibility and self._feasibility.infeasibility > self.tolerance:
+            return Finding(Verdict.NOT_STATIONARY, self._feasibility.describe_violation(self.tolerance))
 
         if model.num_free and not model.is_finite:
             return self._judge_without_derivatives("the derivatives are not finite here")
@@ -339,7 +333,12 @@ class _FactorizationEvidence(Evidence):
         variable_errors = _POINT_ERROR_IN_EPSILONS * machine_epsilon * np.abs(model.x[model.is_free])
         self._error_from_rounding_x = 0.5 * float(np.abs(hessian.diagonal()) @ variable_errors**2)
         rounding_error = _VALUE_ERROR_IN_EPSILONS * machine_epsilon * abs(model.value)
-        self._value_noise = self.problem.objective.noise(model.x) + rounding_error
+        self._value_noise = self.problem.objective.noise(model.x) + rounding_error + self._cancellation_over(model.x)
+
+    def _cancellation_over(self, step: np.ndarray) -> float:
+        """Return the rounding error of the value's change over a step along the constraints, where slopes cancel."""
+        balanced_slopes = np.abs(self.model.objective_gradient - self.model.lagrangian_gradient)
+        return self.problem.rounding * float(np.nan_to_num(balanced_slopes, posinf=0) @ np.abs(step))
 
     def _record_derivative_errors(self, hessian_norm: float) -> None:
         """Record the errors of finite differences, and the scales against which gradient and curvature are judged."""
@@ -847,6 +846,7 @@ class _FactorizationEvidence(Evidence):
                 # larger of the two. The offset makes the Lagrangian equal to the objective at `model.x`.
                 if problem.constraints is not None:
                     merit = max(merit, model.lagrangian(x) + lagrangian_offset)
+                    merit += _NOISE_MARGIN_FOR_SEARCHES * self._cancellation_over(direction * step_length)
                 if merit < merit_to_beat:
                     best_point = x
                     merit_to_beat = merit

@@ -22,7 +22,8 @@ from ..problem.active_set import variable_sizes_of
 from ..problem.functions import MAX_DENSE_VARIABLES
 from ..problem.linearization import Linearization
 from ..problem.matrices import dense
-from ..problem.problem import HostProblem, relative_violations_of
+from ..problem.problem import HostProblem
+from .feasibility import Feasibility
 from .rule import is_gain_negligible, is_violation_small
 
 __all__ = ["FirstOrderCheck", "Residuals"]
@@ -57,22 +58,26 @@ class FirstOrderCheck:
         self.value_error += _MARGIN * (problem.objective.noise(point.x) + accepted_decrease)
         self.negligible_decrease = tolerance * abs(point.value) + self.value_error
 
+    def is_significant(self, linear_decrease: float) -> bool:
+        """Return whether a decrease of the linear model counts. Curvature may take half of it away."""
+        return linear_decrease > 2 * self.negligible_decrease
+
     def describe_violation(self) -> str:
         """Test condition 1. Return a phrase that names a violated constraint, or an empty string."""
         point = self.point
-        violations = point.constraint_slacks.violations
-        is_violated = ~(relative_violations_of(violations, point.jacobian, point.x) <= self.tolerance)
+        feasibility = Feasibility(point.constraint_slacks, point.jacobian, point.x, self.problem.rounding)
+        if violation := feasibility.describe_violation(self.tolerance):
+            return violation
 
         # That measure takes each variable's size to be at least 1. A violation that is large beside the constraint's
         # own terms may be a solver's error at 0, or a real one in small units. Only the latter changes the value.
-        is_doubtful = ~is_violation_small(violations, abs(point.jacobian) @ np.abs(point.x), self.tolerance)
+        violations = point.constraint_slacks.violations
+        is_doubtful = ~is_violation_small(violations, abs(point.jacobian) @ np.abs(point.x))
         for row in np.flatnonzero(is_doubtful)[:MAX_DENSE_VARIABLES]:
             normal = dense(point.jacobian[[row]])[0]
-            is_violated[row] |= self._does_correction_count(normal, row)
-        if not is_violated.any():
-            return ""
-        row = int(np.argmax(is_violated))
-        return f"constraint {row} is off by {violations[row]:.2g}"
+            if self._does_correction_count(normal, row):
+                return feasibility.describe_row(row)
+        return ""
 
     def _does_correction_count(self, normal: np.ndarray, row: int) -> bool:
         """Return whether the shortest step onto a violated constraint raises the value by much of its size."""

@@ -50,13 +50,19 @@ def pass_through_gate(
     failure, negligible_slopes = check.measure_residuals(multipliers)
     if failure:
         # Either the multipliers are poor, or a feasible direction leads down (Farkas' lemma).
+        steps = []
         for step in solve_descent_programs(point, negligible_slopes):
             if step is None:
                 return _withdraw(certificate, Verdict.INCONCLUSIVE, failure) if claims_stationarity else certificate
-            multipliers = step.multipliers
-            is_significant = step.decrease > 2 * check.negligible_decrease
-            if is_significant and check.falls_along(step.change, point.gradient, multipliers):
+            if check.is_significant(step.decrease) and check.falls_along(step.change, point.gradient, step.multipliers):
                 return _report_descent(problem, point, certificate, step.change)
+            steps.append(step)
+        multipliers = steps[-1].multipliers
+
+        # Curvature has stopped the fall in the programs' directions, which proves nothing about other directions.
+        is_doubtful = claims_stationarity and any(check.is_significant(step.decrease) for step in steps)
+        if is_doubtful and all(check.measure_residuals(step.multipliers).failure for step in steps):
+            return _withdraw(certificate, Verdict.INCONCLUSIVE, failure)
     return check_critical_cone(problem, point, multipliers, certificate) if claims_stationarity else certificate
 
 

@@ -154,7 +154,7 @@ class Neighborhood:
         )
 
     @functools.cached_property
-    def _multipliers(self) -> np.ndarray:
+    def multipliers(self) -> np.ndarray:
         """The multipliers λ of the Lagrangian f + λᵀc."""
         return read_multipliers(self._certificate, len(self.constraint_values))
 
@@ -185,8 +185,8 @@ class Neighborhood:
         if constraints is None:
             return 0.0
         constraint_changes = constraints.function.values(point) - self.constraint_values
-        gain = max(float(self._multipliers @ constraint_changes), 0)
-        return gain + float(np.abs(self._multipliers) @ self.constraint_rounding_errors)
+        gain = max(float(self.multipliers @ constraint_changes), 0)
+        return gain + float(np.abs(self.multipliers) @ self.constraint_rounding_errors)
 
     def _gain_from_gradient(self, point: np.ndarray) -> float:
         """Bound the decrease from `x` to `point` that comes from the small gradient which the certificate accepted."""

@@ -89,7 +89,7 @@ def certify_by_spectrum(
     # Reduce the problem: to the surface of the active constraints, or else to the variables that no bound blocks.
     # Without constraints and bounds, `reduced_problem` is None.
     surface = ConstraintSurface(problem, parameters, lower, upper) if isinstance(problem, Constrained) else None
-    if surface is not None and surface.max_relative_violation > tolerance:
+    if surface is not None and surface.feasibility.infeasibility > tolerance:
         return SpectralCertificate(_certify_infeasible_point(surface, user_point, tolerance))
     reduced_problem = surface
     if surface is None and lower is not None:  # There are bounds, but no constraints.
@@ -125,14 +125,14 @@ def _certify_infeasible_point(surface: ConstraintSurface, x: PyTree, tolerance: 
     """Return the certificate of a point `x` that violates its constraints. Its gradient is not examined."""
     return Certificate(
         verdict=Verdict.NOT_STATIONARY,
-        reason=surface.violation_text,
+        reason=surface.feasibility.describe_violation(tolerance),
         x=x,
         value=surface.value,
         gradient_norm=float("nan"),
         gradient_scale=float("nan"),
         tolerance=tolerance,
         dimension=len(surface.start),
-        infeasibility=surface.max_relative_violation,
+        infeasibility=surface.feasibility.infeasibility,
     )
 
 
@@ -153,9 +153,9 @@ def _assemble_certificate(
 
     reason = result.finding.reason
     if isinstance(reduced, ConstraintSurface):
-        fields["infeasibility"] = reduced.max_relative_violation
-        if reduced.dependent_constraints_note:
-            reason += f"; {reduced.dependent_constraints_note}"
+        fields["infeasibility"] = reduced.feasibility.infeasibility
+        if dependence := reduced.feasibility.describe_dependence():
+            reason += f"; {dependence}"
     seconds = time.perf_counter() - start_time
     return Certificate(result.finding.verdict, reason, x, calls=result.calls, seconds=seconds, **fields)
 

@@ -21,7 +21,7 @@ from ..problem.differences import Numerical
 from ..problem.functions import MAX_DENSE_VARIABLES
 from ..problem.objectives import Scalar
 from ..problem.problem import Constraints, HostProblem
-from .corner_faces import search_faces
+from .corner_faces import find_shortening_ratios, search_faces
 from .differentiability import PROBE_DISTANCES, is_differentiable_along
 from .direction_search import search_descent_directions
 from .neighborhood import FeasibleRay, LowerPoint, Neighborhood, with_lower_point
@@ -32,8 +32,6 @@ _PROBED_DISTANCES = PROBE_DISTANCES[:2]  # the test of differentiability needs t
 _NUM_RAYS_ON_KINKS = 8  # where an exact test has covered the kinks, values only guard against a fault of that test
 # fraction of the predicted change by which the true one differs where the slopes nearly vanish
 _MAX_RELATIVE_REMAINDER = 0.1
-# by which a step is shortened for a steep variable; beyond it the other slopes may be mere errors
-_MAX_SHORTENING_RATIO = 1e6
 
 
 def check_by_values(
@@ -67,6 +65,7 @@ def check_by_values(
     if has_tested_kinks:
         rays = [FeasibleRay(neighborhood, neighborhood.draw_direction(random)) for _ in range(_NUM_RAYS_ON_KINKS)]
         are_derivatives_trusted = True
+        has_untested_faces = False
     else:
         gradient = _objective_gradient(neighborhood, model)
 
@@ -83,16 +82,16 @@ def check_by_values(
         if faces.lower_point is not None:
             return _refute_minimum(certificate, problem, x, faces.lower_point)
         are_derivatives_trusted &= not faces.has_kinks
-        if not faces.is_complete:
-            reason = f"{certificate.reason}; this corner has too many faces to test them all for kinks"
-            certificate = dataclasses.replace(certificate, reason=reason)
+        has_untested_faces = not faces.is_complete
 
     better_point = _probe_rays(rays) if are_derivatives_trusted else search_descent_directions(neighborhood, random)
     if better_point is not None:
         return _refute_minimum(certificate, problem, x, better_point)
 
     # Nothing lower was found. Without trusted derivatives, the certificate must say that it rests on the search.
-    return certificate if are_derivatives_trusted else _base_verdict_on_search(certificate, problem)
+    if not are_derivatives_trusted:
+        certificate = _base_verdict_on_search(certificate, problem)
+    return _weaken_for_untested_faces(certificate) if has_untested_faces else certificate
 
 
 def module_as_host_problem(prepared: PreparedProblem, lower: ArrayLike | None, upper: ArrayLike | None) -> HostProblem:
@@ -143,11 +142,8 @@ def _draw_two_directions(
     balanced = neighborhood.draw_direction(random)
     if np.count_nonzero(neighborhood.inward_signs) > 1:
         balanced *= neighborhood.inward_signs != 0
-    rises = np.abs(gradient * balanced)
-    is_held = (neighborhood.inward_signs != 0) & (rises > 0) & np.isfinite(rises)
-    if is_held.any():
-        balanced[is_held] /= np.minimum(rises[is_held] / rises[is_held].min(), _MAX_SHORTENING_RATIO)
-    return [plain, balanced]
+    rises_off_bounds = np.abs(gradient * balanced * neighborhood.inward_signs)
+    return [plain, balanced / find_shortening_ratios(rises_off_bounds)]
 
 
 def _is_degenerate_corner(ray: FeasibleRay, gradient: np.ndarray) -> bool:
@@ -199,6 +195,18 @@ def _refute_minimum(
     )
     refuted = dataclasses.replace(certificate, verdict=Verdict.NOT_STATIONARY, reason=reason, distance=None)
     return with_lower_point(refuted, problem, lower_point.x - x, lower_point.decrease)
+
+
+def _weaken_for_untested_faces(certificate: Certificate) -> Certificate:
+    """Withdraw the verdict of a local minimum, since the value may fall along a kink on a face that was not tested."""
+    if not certificate.is_minimum or certificate.verdict is Verdict.GLOBAL_MINIMUM:
+        return certificate
+    reason = (
+        f"{certificate.reason}; this is a minimum unless a kink hides on one of the corner's many faces: write the "
+        "functions with jax.numpy, or declare Objective(fn, smooth=True)"
+    )
+    verdict = Verdict.SECOND_ORDER_STATIONARY
+    return dataclasses.replace(certificate, verdict=verdict, reason=reason, obstacle="corner", distance=None)
 
 
 def _base_verdict_on_search(certificate: Certificate, problem: HostProblem) -> Certificate:

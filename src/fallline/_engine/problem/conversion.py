@@ -100,6 +100,7 @@ def host_problem(
         traced=lambda: prepared,
         aux=compute_aux,
         data=data,
+        is_declared_smooth=isinstance(problem, Objective) and problem.smooth,
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import sys
 from collections.abc import Callable
 
 import jax
@@ -20,17 +21,23 @@ from .functions import Function, Stacked
 from .matrices import Matrix
 from .objectives import Scalar
 
-__all__ = ["Constraints", "HostProblem", "Statistics", "relative_violations_of"]
+__all__ = ["Constraints", "HostProblem", "Statistics", "counted_sizes_of", "relative_violations_of"]
 
 _MAX_COUNTED_SIZE = 1e3  # a variable of a larger size may only have a far origin, and loosens no constraint
+_FAR_SIZE_IN_EPSILONS = 1e8  # so that a tolerance of 1e-6 allows such a variable 100 rounding errors
 
 
-def relative_violations_of(excess: np.ndarray, jacobian: Matrix, x: np.ndarray) -> np.ndarray:
+def counted_sizes_of(x: np.ndarray, machine_epsilon: float) -> np.ndarray:
+    """The size of each variable, at least 1. Far from the origin only as much of it counts as rounding requires."""
+    sizes = np.abs(x)
+    return np.maximum(np.clip(sizes, 1, _MAX_COUNTED_SIZE), sizes * min(1.0, _FAR_SIZE_IN_EPSILONS * machine_epsilon))
+
+
+def relative_violations_of(
+    excess: np.ndarray, jacobian: Matrix, x: np.ndarray, machine_epsilon: float = sys.float_info.epsilon
+) -> np.ndarray:
     """Violations relative to the change of each constraint when every variable moves by its own size, at least 1."""
-    lengths = np.maximum(
-        np.clip(np.abs(x), 1, _MAX_COUNTED_SIZE), 2e-8 * np.abs(x)
-    )  # far out, as much as rounding requires
-    changes = abs(jacobian) @ lengths
+    changes = abs(jacobian) @ counted_sizes_of(x, machine_epsilon)
     return np.abs(excess) / np.where(changes > 0, np.minimum(changes, 1e300), np.finfo(float).tiny)
 
 
@@ -85,6 +92,7 @@ class HostProblem:
     - `traced()`: the same problem for JAX, or None.
     - `aux(x)`: the auxiliary output of the user's function.
     - `data`: what the user has passed to a function that is not traced. It identifies the checkpoints.
+    - `is_declared_smooth`: whether the user vouches that there are no kinks.
     """
 
     objective: Scalar
@@ -99,6 +107,7 @@ class HostProblem:
     aux: Callable[[np.ndarray], PyTree] = lambda x: None
     given_names: tuple[str, ...] | None = None
     data: PyTree = None
+    is_declared_smooth: bool = False
 
     @functools.cached_property
     def dtype(self) -> np.dtype:

@@ -34,7 +34,8 @@ class Certificate:
     """What kind of point `x` is, and the numbers that show it.
 
     **The verdict and its reason:** `verdict`, `reason` (one sentence); `obstacle`: "kink" or "plateau" where finite
-    differences or the values around the point have shown one, and it has prevented a verdict.
+    differences or the values around the point have shown one, and it has prevented a verdict; "corner" where only
+    the untested faces of a corner keep the point from being a local minimum.
 
     **First order:** `value`; `gradient_norm`; `gradient_scale`: the gradient counts as zero at
     `tolerance` times this, which is at most ‖H‖ · max(‖x‖, 1). `predicted_decrease`: what Newton's step would
@@ -100,7 +101,7 @@ class Certificate:
     decrease: float | None = None
     calls: Calls = dataclasses.field(default_factory=Calls)
     seconds: float = 0.0
-    obstacle: Literal["kink", "plateau"] | None = None
+    obstacle: Literal["kink", "plateau", "corner"] | None = None
     predicted_decrease: float | None = None
 
     @property
