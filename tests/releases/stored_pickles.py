@@ -3,7 +3,8 @@
     PYTHONPATH=<a checkout>/src python tests/releases/stored_pickles.py tests/releases/files/<commit>_pickles.zip
 
 The objects come from the calls in that checkout's conformance suite. Beside each pickle it stores the numbers that the
-release read from the object's attributes. It prints what the release could not make or pickle.
+release read from the object's attributes. It prints what the release could not make or pickle. Names of
+`FURTHER_CALLS` after the file add only these to it.
 """
 
 import contextlib
@@ -58,6 +59,10 @@ def fit(**options):
     return fl.fit("a*exp(-b*x)", TIMES, DECAY, **options)
 
 
+def subpackage(name):
+    return importlib.import_module(f"fallline.{name}")
+
+
 FURTHER_CALLS = {
     "sgd": sgd,
     "sequence": lambda: fl.sequence((sgd(), 1), sgd()),
@@ -74,6 +79,11 @@ FURTHER_CALLS = {
     "fit_with_weights": lambda: fit(sigma=np.full(20, 0.01), loss="huber", fixed={"a": 2.0}),
     "grouped_fits": lambda: fit(by=np.arange(20) % 2),
     "shared_fit": lambda: fit(by=np.arange(20) % 2, shared=["b"]),
+    "forecast": lambda: subpackage("inference").forecast(ROWS[:, 3].cumsum(), 2, draws=100),
+    "backtest": lambda: subpackage("inference").backtest(ROWS[:, 3].cumsum()),
+    "generalization_bound": lambda: subpackage("inference").sgld_generalization(
+        0.1, 0.5, clip=1.0, dimension=3, examples=50, steps=4
+    ),
 }
 
 
@@ -145,7 +155,7 @@ def read_numbers(name, value):
 def fit_estimator(name):
     package, _, cls = name.partition(".")
     options = {"measurements": 10, "levels": 2} if cls == "SimpleBinaryClassifier" else {}  # for a small file
-    return getattr(importlib.import_module(f"fallline.{package}"), cls)(**options).fit(*ESTIMATORS[name][0])
+    return getattr(subpackage(package), cls)(**options).fit(*ESTIMATORS[name][0])
 
 
 def blank_state(case):
@@ -184,10 +194,18 @@ def list_calls():
     return calls
 
 
-def write(file):
-    numbers = {}
+def write(file, *names):
+    """Store the results of all calls, or add those of these names to the file."""
+    kept = {}
+    if names:
+        with zipfile.ZipFile(file) as archive:
+            kept = {name: archive.read(name) for name in archive.namelist() if name not in names}
+    numbers = json.loads(kept.pop("numbers.json", "{}"))
+    calls = {name: FURTHER_CALLS[name] for name in names} or list_calls()
     with zipfile.ZipFile(file, "w", zipfile.ZIP_DEFLATED) as archive:
-        for name, call in list_calls().items():
+        for name, content in kept.items():
+            archive.writestr(name, content)
+        for name, call in calls.items():
             try:
                 Pickler(stream := io.BytesIO()).dump(call())
                 content = stream.getvalue()
@@ -202,4 +220,4 @@ def write(file):
 
 if __name__ == "__main__":
     warnings.simplefilter("ignore")
-    write(sys.argv[1])
+    write(*sys.argv[1:])

@@ -75,6 +75,11 @@ def _add_search_status(state: State) -> State:
     return state
 
 
+def _add_forecast_terms(state: State) -> State:
+    """The first forecasts had no trend, no season and no backtest."""
+    return {"terms": sys.modules[absolute("inference.forecasting")].Terms(), "backtest": None, **state}
+
+
 def _build_released_ferret_tuple(name: str, /, *fields: object, **named_fields: object) -> object:
     """Build a part of the state of Ferret as it was up to 0.3.0. The first form of `Server` lacked the last fields."""
     cls = getattr(sys.modules[absolute("federated._released_ferret")], name)
@@ -95,6 +100,7 @@ CONVERSIONS: dict[str, dict[str, Callable[..., PyTree]]] = {
     "descent.target_surrogate": {"TargetState": _count_target_gradients},
     "distributed.byzantine_pgd": {"EscapeState": lambda state: {"batch_value": state["round"].batch_value, **state}},
     "federated.ferret": {name: functools.partial(_build_released_ferret_tuple, name) for name in ("Server", "Update")},
+    "inference.forecasting": {"Forecast": _add_forecast_terms},
     "recovery.deconvolution.bilinear": {
         "Convolutions": lambda state: {"window": ((0, 0),) * len(state["grid"]), **state}
     },
