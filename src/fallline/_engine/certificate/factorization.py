@@ -34,6 +34,7 @@ from .rule import (
     is_step_short,
     length_scales,
 )
+from .zero_minimum import NEGLIGIBLE_VALUE
 
 __all__ = ["certify_by_factorization", "note_dependent_constraints"]
 
@@ -65,7 +66,6 @@ _MAX_TANGENT_RESIDUAL = 1e-4  # ‖Jacobian · v‖ up to which a unit vector v 
 
 # Near a minimum of value 0.
 _NEGLIGIBLE_STEP = 1e-9  # absolute
-_NEGLIGIBLE_VALUE = 1e-16  # absolute
 _MIN_GAIN_FRACTION = 0.1  # of the value; toward the minimum of |x|ᵖ, Newton's step predicts at least half
 
 _KANTOROVICH_FACTOR = 1.2  # bounds the distance to the minimum in Newton steps, if the Hessian changes by at most ¼
@@ -499,6 +499,7 @@ class _FactorizationEvidence(Evidence):
         model = self.model
         gain = self._newton_step.predicted_decrease
         errors = self._error_from_rounding_x + _NOISE_MARGIN_FOR_PREDICTIONS * self._value_noise
+        errors += _NOISE_MARGIN_FOR_PREDICTIONS * self._cancellation_over(self._newton_step.change)
 
         # An inexact gradient predicts a gain even at a minimum. Allow for this spurious gain, but only up to a cap, so
         # that a very inexact gradient cannot make every point pass.
@@ -531,7 +532,7 @@ class _FactorizationEvidence(Evidence):
 
         # Accept if both the step and the value are negligible.
         step_sizes = np.abs(self._newton_step.change)
-        if np.max(step_sizes) <= _NEGLIGIBLE_STEP and abs(model.value) <= _NEGLIGIBLE_VALUE:
+        if np.max(step_sizes) <= _NEGLIGIBLE_STEP and abs(model.value) <= NEGLIGIBLE_VALUE:
             return True
 
         # Reject if the step removes only a small part of the value, since the value at the minimum is then not 0.

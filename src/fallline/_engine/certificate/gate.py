@@ -15,7 +15,7 @@ from .critical_cone import check_critical_cone
 from .descent_program import solve_descent_programs
 from .first_order import FirstOrderCheck
 from .neighborhood import FeasibleRay, Neighborhood, read_multipliers, with_lower_point
-from .zero_minimum import find_accepted_decrease
+from .zero_minimum import NEGLIGIBLE_VALUE, find_accepted_decrease
 
 __all__ = ["pass_through_gate"]
 
@@ -60,7 +60,8 @@ def pass_through_gate(
         multipliers = steps[-1].multipliers
 
         # Curvature has stopped the fall in the programs' directions, which proves nothing about other directions.
-        is_doubtful = claims_stationarity and any(check.is_significant(step.decrease) for step in steps)
+        promised = max(step.decrease for step in steps)
+        is_doubtful = claims_stationarity and check.is_significant(promised) and promised > NEGLIGIBLE_VALUE
         if is_doubtful and all(check.measure_residuals(step.multipliers).failure for step in steps):
             return _withdraw(certificate, Verdict.INCONCLUSIVE, failure)
     return check_critical_cone(problem, point, multipliers, certificate) if claims_stationarity else certificate

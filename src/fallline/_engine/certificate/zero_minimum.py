@@ -8,8 +8,9 @@ from ...core.results.certificate import Certificate
 from ..problem.linearization import Linearization
 from ..problem.problem import relative_violations_of
 
-__all__ = ["find_accepted_decrease"]
+__all__ = ["NEGLIGIBLE_VALUE", "find_accepted_decrease"]
 
+NEGLIGIBLE_VALUE = 1e-16  # of a sum of squares whose variables are as near to 0 as a barrier method takes them
 _MAX_RELATIVE_REST = 0.02  # of a decrease that takes the value to 0: the accuracy of the quadratic model there
 
 
