@@ -477,6 +477,17 @@ def lanczos_gap(n: int, steps: int, failure_probability: float) -> float:
     return float((np.log(1.648 * np.sqrt(n) / failure_probability) / (2 * steps - 1)) ** 2)
 
 
+def max_ritz_error(run: Lanczos, ritz_values: np.ndarray, n: int, failure_probability: float) -> float:
+    """Bound the distance of each extreme Ritz value from its eigenvalue. The bound is infinite after too few steps.
+
+    Each is off by at most ε times the spectrum's width. So that width is at most the Ritz values' range / (1 − 2ε).
+    """
+    if not run.alive:  # After a breakdown, the Ritz values are exact.
+        return 0.0
+    epsilon = lanczos_gap(n, int(run.steps), failure_probability)
+    return epsilon * float(np.ptp(ritz_values)) / (1 - 2 * epsilon) if epsilon < 0.5 else np.inf
+
+
 def orthonormal_rows(vectors: Float[Array, "m n"], tolerance: float) -> Float[Array, "r n"]:
     """Return an orthonormal basis of the row space, without singular values below `tolerance` × the largest."""
     _, singular_values, basis = jnp.linalg.svd(vectors, full_matrices=False)

@@ -19,7 +19,7 @@ from ...core.results.calls import Calls
 from ...core.results.certificate import Certificate, Verdict
 from ...core.running.progress import ProgressBar, deferring_interrupts
 from ...parts.lanczos_in_place import combination, follow_in_place, inner, start_in_place
-from ...parts.linalg import Lanczos, lanczos_gap, tridiagonal_eigh
+from ...parts.linalg import Lanczos, max_ritz_error, tridiagonal_eigh
 from .large_models import is_value_near_zero
 from .limits import CertificateLimits
 from .rule import CurvatureDescent, CurvatureSign, Evidence, Finding, decide_verdict
@@ -241,8 +241,6 @@ class _ModuleEvidence(Evidence):
         eps = self.model.machine_epsilon
         max_steps = max(1, min(_MAX_KRYLOV_DIMENSION, self.limits.max_hvp // _NEWTON_BUDGET_DIVISOR))
 
-        # Run Lanczos' iteration from the gradient: `start_in_place` creates its state, and `follow_in_place` takes one
-        # step in the same memory. `alive` turns False on a breakdown.
         lanczos: PyTree = start_in_place(self._compute_gradient(), max_steps)
         with self._hessian_product() as hessian_times:
             while lanczos.steps < max_steps and lanczos.alive:
@@ -265,7 +263,6 @@ class _ModuleEvidence(Evidence):
             if predicted_decrease <= min_decrease:
                 return 0.0
 
-            # `combination` computes the Lanczos vectors again, and sums them with these coefficients.
             coefficients = -self.gradient_norm * ritz_vectors @ (gradient_coordinates / curvatures)
             step = combination(hessian_times, self._compute_gradient(), coefficients)
 
@@ -326,7 +323,6 @@ class _ModuleEvidence(Evidence):
         self.calls += derivative_errors.calls
         hvp_error = derivative_errors.product  # the error of one Hessian–vector product
 
-        # `start_in_place` creates the state of Lanczos' iteration, and `follow_in_place` takes one step.
         lanczos: PyTree = start_in_place(self._draw_lanczos_start(), max_steps)
         while True:
             lanczos = follow_in_place(lanczos, product(lanczos.current))
@@ -354,11 +350,7 @@ class _ModuleEvidence(Evidence):
         spread = float(np.ptp(ritz_values))
         residual = last_off_diagonal * abs(float(coefficients[-1]))  # ‖Hv − θv‖ of the lowest Ritz pair (θ, v)
 
-        # Each extreme Ritz value is off by at most ε · width, where width = λ_max − λ_min (Kuczyński and Woźniakowski).
-        # So width ≤ spread / (1 − 2ε). After a breakdown, the Ritz values are exact.
-        has_broken_down = not lanczos.alive
-        epsilon = 0.0 if has_broken_down else lanczos_gap(self.model.size, steps, failure_per_check)
-        lanczos_error = epsilon * spread / (1 - 2 * epsilon) if epsilon < 0.5 else np.inf
+        lanczos_error = max_ritz_error(lanczos, ritz_values, self.model.size, failure_per_check)
         rounding_error = _LANCZOS_STEP_ERROR_IN_EPSILONS * steps * self.model.machine_epsilon * self.hessian_norm
         lower_bound = least_ritz_value - lanczos_error - hvp_error - rounding_error
         tolerance = self.limits.curvature_tolerance * self.hessian_norm + hvp_error

@@ -21,7 +21,14 @@ from ...core.arrays import trees
 from ...core.compilation.compiling import jit_with_problem
 from ...core.objectives.problem import Problem
 from ...core.results.calls import Calls
-from ...parts.linalg import Lanczos, extend_lanczos, lanczos_gap, ritz_vector, start_lanczos, tridiagonal_eigh
+from ...parts.linalg import (
+    Lanczos,
+    extend_lanczos,
+    max_ritz_error,
+    ritz_vector,
+    start_lanczos,
+    tridiagonal_eigh,
+)
 
 __all__ = [
     "ProgressCallback",
@@ -330,13 +337,9 @@ def _ritz_spectrum(
     updated_hessian_norm = max(abs(least_ritz_value), abs(greatest_ritz_value), hessian_norm)
     ritz_range = float(greatest_ritz_value - least_ritz_value)
 
-    # Each extreme Ritz value is off by at most ε · width, where width = λ_max − λ_min (Kuczyński and Woźniakowski).
-    # So width ≤ ritz_range + 2ε · width, which bounds the width. After a breakdown, the Ritz values are exact.
-    has_broken_down = not lanczos_state.alive
-    epsilon = 0.0 if has_broken_down else lanczos_gap(dimension, steps, failure_probability)
-    max_width = ritz_range / (1 - 2 * epsilon) if epsilon < 0.5 else np.inf
+    lanczos_error = max_ritz_error(lanczos_state, ritz_values, dimension, failure_probability)
     rounding_error = _LANCZOS_STEP_ERROR_IN_EPSILONS * steps * float(np.finfo(dtype).eps) * updated_hessian_norm
-    eigenvalue_lower_bound = float(least_ritz_value - epsilon * max_width - rounding_error)
+    eigenvalue_lower_bound = float(least_ritz_value - lanczos_error - rounding_error)
 
     spectrum = Spectrum(
         rayleigh=float(least_ritz_value),

@@ -19,7 +19,7 @@ from jaxtyping import Array, Float, Inexact
 from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.compilation.compiling import QuickCompileJit
-from ...parts.linalg import Lanczos, extend_lanczos, lanczos_gap, tridiagonal_eigh
+from ...parts.linalg import Lanczos, extend_lanczos, max_ritz_error, tridiagonal_eigh
 
 __all__ = ["compute_dual_bound"]
 
@@ -30,7 +30,6 @@ _MAX_RELATIVE_SLACK = 0.1  # a negative bound proves nothing, so it need not be 
 
 _Blocks = Inexact[Array, "n d d"]
 _Product = Callable[[Array], Array]
-_MIN_COVERED_FRACTION = 1e-3  # keeps the estimate of the spectrum's width finite after few steps
 
 
 def compute_dual_bound(matrix: _Product, x: _Blocks, rng: np.random.Generator) -> tuple[float, float]:
@@ -69,20 +68,11 @@ def _bound_on_complement(matrix: _Product, x: _Blocks, rng: np.random.Generator)
         ritz_values, _, _ = tridiagonal_eigh(lanczos)
         least_ritz_value = float(ritz_values[0])
 
-        # An extreme Ritz value is off by at most `error_fraction` times the spectrum's width. It is exact once the
-        # Krylov space is exhausted.
-        can_extend_krylov_space = bool(lanczos.alive)
-        is_exact = not can_extend_krylov_space
-        error_fraction = 0.0 if is_exact else lanczos_gap(vector_length, int(lanczos.steps), _FAILURE_PROBABILITY)
+        error = max_ritz_error(lanczos, ritz_values, vector_length, _FAILURE_PROBABILITY)
+        bound = least_ritz_value - error
 
-        # With that error at both ends, the width is at most ritz_range / (1 − 2 · error_fraction).
-        ritz_range = float(ritz_values[-1] - ritz_values[0])
-        covered_fraction = max(1 - 2 * error_fraction, _MIN_COVERED_FRACTION)
-        max_ritz_error = error_fraction * ritz_range / covered_fraction
-        bound = least_ritz_value - max_ritz_error
-
-        is_good_enough = bound > 0 or max_ritz_error <= _MAX_RELATIVE_SLACK * abs(least_ritz_value)
-        if is_exact or is_good_enough or steps >= max_steps:
+        is_good_enough = bound > 0 or error <= _MAX_RELATIVE_SLACK * abs(least_ritz_value)
+        if is_good_enough or steps >= max_steps:
             return bound, float(value), float(residual)
         steps *= 2
 
