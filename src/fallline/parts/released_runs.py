@@ -27,6 +27,20 @@ def stored_step_size(checkpoint: Checkpoint | str | Path | None) -> float | None
     return None
 
 
+def stored_start_norm(checkpoint: Checkpoint | str | Path | None) -> float:
+    """Read the norm of the first array of a stored run's initial point: 0 for a new run, and ∞ if it was not stored."""
+    saved = None if checkpoint is None else Checkpoint.of(checkpoint).load()
+    if saved is None:
+        return 0.0
+    return next((norm for _, norm, _ in saved.about.get("summaries", {}).get("x0", ())), float("inf"))
+
+
+def has_stored_field(checkpoint: Checkpoint | str | Path | None, field: str) -> bool:
+    """Tell whether the newest checkpoint of a folder has an array in a field of this name."""
+    saved = None if checkpoint is None else Checkpoint.of(checkpoint).load()
+    return saved is not None and any(f".{field}" in path for path in saved.arrays)
+
+
 def is_legacy_checkpoint(checkpoint: Checkpoint | str | Path | None) -> bool:
     """Tell whether the run began in a release up to 0.3.0, whose drivers made one attempt in the user's variables."""
     saved = None if checkpoint is None else Checkpoint.of(checkpoint).load()

@@ -70,7 +70,7 @@ from ...core.running.options import RecordOptions
 from ...core.running.setup import as_random_key
 from ...core.running.stopping import StoppingRule
 from ...parts._number_types import Scalar
-from ...parts.released_runs import is_legacy_checkpoint
+from ...parts.released_runs import is_legacy_checkpoint, stored_start_norm
 from ..losses import Absolute
 from ..operators import Operator, as_operator
 from ..problem import Recovery, check_problem
@@ -86,6 +86,8 @@ __all__ = ["check_schedule", "sign_rip", "small_signs", "subgm_robust_recovery",
 _SCHEDULES = ("geometric", "spectral", "loss", "constant")
 _DEFAULT_STEP_SIZE = 0.3
 _DEFAULT_DECAY = 0.99
+_DEFAULT_ALPHA = 1e-6  # so that the spare columns stay small while a weak component grows
+_RELEASED_ALPHA = 1e-4  # the default up to release 0.5.0, which its stored runs keep
 _SUFFICIENT_MISFIT = 1e-3  # a misfit that is small enough: no longer schedule is tried
 _DECAYING_SCHEDULES = ("geometric", "spectral")
 
@@ -355,7 +357,7 @@ def subgm_robust_recovery(
     y: Array,
     rank: int,
     *,
-    alpha: float = 1e-4,
+    alpha: float | None = None,
     step_size: float | None = None,
     decay: float | None = None,
     noise: float = 0.1,
@@ -370,7 +372,7 @@ def subgm_robust_recovery(
     - `op`: an `Operator` on square matrices, or the measurement matrices as an array of shape (m, n, n).
     - `y`: the measurements. Fewer than half of them may be outliers of any size.
     - `rank`: at least the rank of the matrix.
-    - `alpha`: the size of the initial point relative to the signal. A smaller one gives a smaller error.
+    - `alpha`: the size of the initial point relative to the signal, by default 1e-6. The error falls with it.
     - `step_size`, `decay`: see `subgradient`. The default decay is 0.99, or slower if the signal needs more steps to
       grow. If the fit is still poor, further runs take twice and four times as many steps, as long as that halves the
       misfit.
@@ -400,7 +402,7 @@ def subgm_robust_recovery(
     ```
     """
     problem = Recovery(op, y, PSD(rank), Absolute())
-    start = small_signs(alpha)  # the rule that computes a small initial point
+    start = _default_start(stored_start_norm(options.get("checkpoint"))) if alpha is None else small_signs(alpha)
     checked_key = as_random_key(key, "the initial point")
     has_default_stop = isinstance(stop, str)  # the only valid string is "auto"
     should_preprocess = step_size is None and decay is None and has_default_stop
@@ -425,6 +427,17 @@ def subgm_robust_recovery(
     if throw:
         result.raise_for_status()
     return result
+
+
+def _default_start(stored_norm: float) -> Start:
+    """Return the start with the default α, or with the released one if that is nearer to a stored run's norm."""
+
+    def start(problem: Recovery, key: Array) -> PyTree:
+        point = signs(problem, key)
+        is_released = stored_norm and stored_norm > math.sqrt(_DEFAULT_ALPHA * _RELEASED_ALPHA) * trees.norm(point)
+        return (_RELEASED_ALPHA if is_released else _DEFAULT_ALPHA) * point
+
+    return start
 
 
 def _solve_preprocessed(problem: Recovery, solve: Callable[[Recovery], Recovered], noise: float) -> Recovered:
