@@ -122,6 +122,7 @@ BY_FUNCTION = {
     **dict.fromkeys(
         ("adversarial", "fed_adversarial", "fzoos", "robust_accuracy"), {"lower": NUMBER, "upper": NUMBER | {"inf"}}
     ),
+    "plug_and_play": {"lower": {"negative"}, "upper": NUMBER | {"inf"}},
     "deep_conjugate_direction": {"b": NUMBER},
     "piecewise_linear_network": dict.fromkeys(("left_slope", "right_slope"), NUMBER),
     "learned_proximal_networks": {"gammas": {"list"}},

@@ -78,26 +78,27 @@ class ConvNet(eqx.Module):
     It has no biases, so f(c r) = c f(r) for c > 0.
 
     **Arguments:** `key` — draws the initial weights; `dimensions` — the axes of the grid; `channels` — those of each
-    of the `hidden` layers.
+    of the `hidden` layers; `colors` — the length of a last axis beyond those of the grid, if there is one.
     """
 
     kernels: list[Array]
 
-    def __init__(self, key: Array, dimensions: int = 2, channels: int = 16, hidden: int = 2):
+    def __init__(self, key: Array, dimensions: int = 2, channels: int = 16, hidden: int = 2, colors: int = 1):
         window = (3,) * dimensions
         kernels = []
-        in_channels = 1
+        in_channels = colors
         for layer_key in jax.random.split(key, hidden):
             deviation = math.sqrt(2 / in_channels / 3**dimensions)  # He's initialization
             kernels.append(jax.random.normal(layer_key, (*window, in_channels, channels)) * deviation)
             in_channels = channels
-        self.kernels = [*kernels, jnp.zeros((*window, channels, 1))]
+        self.kernels = [*kernels, jnp.zeros((*window, channels, colors))]
 
     def __call__(self, grid: Float[Array, ...]) -> Float[Array, ...]:
-        x = convolve(grid[..., None], self.kernels[0])
+        has_colors = grid.ndim == self.kernels[0].ndim - 1
+        x = convolve(grid if has_colors else grid[..., None], self.kernels[0])
         for kernel in self.kernels[1:]:
             x = convolve(jax.nn.relu(x), kernel)
-        return x[..., 0]
+        return x if has_colors else x[..., 0]
 
 
 class UNet(eqx.Module):

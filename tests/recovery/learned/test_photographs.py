@@ -1,6 +1,7 @@
 """Signals that are photographs: the stationary Wiener filter, the ridge denoiser, and the default networks."""
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import pytest
 
@@ -8,7 +9,7 @@ from fallline import InputError
 from fallline.claims.recovery.photographs import NOISE, deblurring, psnr
 from fallline.parts.nets import ConvNet
 from fallline.recovery import FromFunctions, learned_proximal_networks, neumann_networks, plug_and_play
-from fallline.recovery.learned.convex_potentials import RidgePotential
+from fallline.recovery.learned.convex_potentials import ColorPotential, RidgePotential
 from fallline.recovery.learned.wiener import StationaryWiener
 
 DRAW = np.random.default_rng(0)
@@ -38,6 +39,27 @@ def test_the_ridge_denoiser_is_nonexpansive_for_any_filters(x64):
     potential = jax.tree.map(lambda a: a + (a.ndim > 1) * DRAW.normal(size=a.shape), RidgePotential(2, 5, 0.1, 0.01))
     values = np.linalg.eigvalsh(jax.jit(jax.hessian(potential))(DRAW.normal(size=(6, 7))).reshape(42, 42))
     assert values[0] >= 0.02 - 1e-9 and 0.5 < values[-1] <= 1 + 1e-9
+
+
+@pytest.mark.parametrize(("shape", "axis"), [((7, 6, 3), 2), ((3, 7, 6), 0)])
+def test_without_thresholds_the_denoiser_of_colors_is_the_identity(x64, shape, axis):
+    potential = ColorPotential([RidgePotential(2, 3, 1e-12, 0.01)] * 3, axis)
+    image = np.random.default_rng(0).normal(size=shape)
+    np.testing.assert_allclose(jax.jit(jax.grad(potential))(image), image, atol=1e-9)
+
+
+@pytest.mark.slow
+def test_color_images_get_convolutional_networks_in_both_tools(x32):
+    gray = deblurring(64).training[1][:6]
+    images = np.stack([gray, 0.8 * gray, 0.6 * gray], axis=1)
+    assert learned_proximal_networks(images, 0.1, gammas=(), steps=2).error < 0.07
+
+    def blur(image):
+        return (jnp.roll(image, 1, -1) + 2 * image + jnp.roll(image, -1, -1)) / 4
+
+    restore = neumann_networks(FromFunctions(blur, blur, images.shape[1:]), blur(images), images, blocks=1, steps=1)
+    assert isinstance(restore.training.x.network.network, ConvNet)
+    assert restore.wiener_error < 0.02
 
 
 def test_too_few_tiles_are_named():

@@ -3,6 +3,7 @@
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from scipy.optimize import lsq_linear
 
 from fallline import InputError
 from fallline.recovery import coded_diffraction, plug_and_play, recover
@@ -38,6 +39,23 @@ def test_ridge_regression(method, x64):
         run.x, np.linalg.solve(GRAM / GAIN + WEIGHTS[method] * np.eye(6), BACK / GAIN), rtol=1e-6
     )
     np.testing.assert_allclose(run.misfit, np.linalg.norm(A @ run.x - Y) / np.linalg.norm(Y), rtol=1e-6)
+
+
+@pytest.mark.parametrize("method", WEIGHTS)
+def test_bounds_are_constraints_and_no_clipping_of_the_denoiser(method, x64):
+    """The denoiser is the proximal map of ½xᵀPx, which couples neighboring entries."""
+    differences = np.diff(np.eye(6), axis=0)
+    penalty = differences.T @ differences
+    smoother = np.linalg.inv(np.eye(6) + penalty)
+    prior = 0.2 * (np.eye(6) - smoother) if method == "red" else 2 * WEIGHTS[method] * penalty
+    root = np.linalg.cholesky(GRAM / GAIN + prior)
+    best = lsq_linear(root.T, np.linalg.solve(root, BACK / GAIN), (-0.1, 0.3), "bvls")
+    assert 0 < np.count_nonzero(best.active_mask) < 6
+
+    options = {"strength": 0.2, "tolerance": 1e-10, "noise": 1, "steps": 2000}
+    run = plug_and_play(A, Y, lambda v: v @ smoother, method, lower=-0.1, upper=0.3, **options)
+    np.testing.assert_allclose(run.x, best.x, atol=1e-7)
+    assert run.steps < 2000
 
 
 @pytest.mark.parametrize("method", WEIGHTS)

@@ -150,7 +150,23 @@ class RidgePotential(eqx.Module):
         return jnp.sum(jax.nn.relu(excess) ** 2) / 2 + self.convexity * jnp.sum(u**2)
 
 
-Potential = ConvexPotential | RidgePotential
+class ColorPotential(eqx.Module):
+    """A sum of potentials, one for the brightness of an image and one for each difference of its colors.
+
+    These planes are the cosine transform along `color_axis`. It is orthogonal, so ∇ψ stays nonexpansive.
+    """
+
+    planes: list[RidgePotential]
+    color_axis: int = eqx.field(static=True)
+    is_dense: ClassVar[bool] = False
+
+    def __call__(self, u: Float[Array, ...]) -> Float[Array, ""]:
+        cosines = np.asarray(scipy.fft.dct(np.eye(len(self.planes)), norm="ortho"), u.dtype)
+        planes = jnp.tensordot(cosines, u, (0, self.color_axis))
+        return jnp.sum(jnp.stack([potential(plane) for potential, plane in zip(self.planes, planes, strict=True)]))
+
+
+Potential = ConvexPotential | RidgePotential | ColorPotential
 
 
 @jax.custom_jvp

@@ -93,20 +93,19 @@ class Gram(eqx.Module):
         if spectrum is None:
             return None
         clean_tiles = cut_into_tiles(images)
-        side = clean_tiles.shape[1]
 
         # Crop the convolution's kernel to the size of a tile, and give up if that loses too much of its norm.
-        kernel = np.fft.irfft2(spectrum, images.shape[1:])
+        kernel = np.fft.irfftn(spectrum, images.shape[1:], range(spectrum.ndim))
         # The kernel is centered at index 0 and wraps around. For the side 4, the offsets are 0, 1, −2, −1.
-        offsets = np.concatenate([np.arange(side // 2), np.arange(-side // 2, 0)])
-        tile_kernel = kernel[np.ix_(offsets, offsets)]
+        offsets = [np.fft.ifftshift(np.arange(side) - side // 2) for side in clean_tiles.shape[1:]]
+        tile_kernel = kernel[np.ix_(*offsets)]
 
         # The squared norms of the kept part and of the cut part add up to that of the kernel.
         if np.sum(tile_kernel**2) < (1 - _MAX_CUT_FRACTION**2) * np.sum(kernel**2):
             return None
 
         # Copy this frozen module, with the cropped kernel's spectrum.
-        tile_spectrum = np.maximum(np.fft.rfft2(tile_kernel).real, 0)
+        tile_spectrum = np.maximum(np.fft.rfftn(tile_kernel).real, 0)
         tile_gram = copy.copy(self)
         object.__setattr__(tile_gram, "gains", tile_spectrum)
 
@@ -128,7 +127,7 @@ class Gram(eqx.Module):
     def __call__(self, v: Signal) -> Signal:
         """Return XᵀX v / ‖X‖², in a form that JAX can differentiate."""
         if self.gains is not None:
-            return jnp.fft.irfft2(jnp.fft.rfft2(v) * self.gains, v.shape)
+            return jnp.fft.irfftn(jnp.fft.rfftn(v) * self.gains, v.shape)
         if self.op is None:
             return self._scale_eigencomponents(v, self.values)
         # Declared as the solution of a symmetric system, the product is its own derivative, and the operator needs
@@ -139,7 +138,7 @@ class Gram(eqx.Module):
         """Return (XᵀX / ‖X‖² + shift I)⁻¹ v: exactly if the spectrum is known, else by conjugate gradients."""
         # A circular convolution is diagonal in the Fourier basis, with the eigenvalues `gains`.
         if self.gains is not None:
-            return jnp.fft.irfft2(jnp.fft.rfft2(v) * (1 / (self.gains + shift)), v.shape)
+            return jnp.fft.irfftn(jnp.fft.rfftn(v) * (1 / (self.gains + shift)), v.shape)
 
         # For small signals, the eigenvalues `values` and their eigenvectors are stored instead of the operator.
         if self.op is None:
@@ -166,7 +165,8 @@ class Gram(eqx.Module):
 
 def _filter_images(images: np.ndarray, gains: np.ndarray) -> np.ndarray:
     """Multiply each frequency of the images by its gain, which is a circular convolution."""
-    return np.fft.irfft2(np.fft.rfft2(images) * gains, images.shape[-2:])
+    axes = range(-gains.ndim, 0)
+    return np.fft.irfftn(np.fft.rfftn(images, axes=axes) * gains, images.shape[-gains.ndim :], axes)
 
 
 def _find_gains(gram: Gram, dtype: np.dtype) -> np.ndarray | None:
@@ -176,8 +176,8 @@ def _find_gains(gram: Gram, dtype: np.dtype) -> np.ndarray | None:
     """
     probe = np.random.default_rng(0).standard_normal(gram.op.shape).astype(dtype)
     pixel = np.zeros_like(probe)
-    pixel[0, 0] = 1
-    gains = np.maximum(np.fft.rfft2(np.asarray(_product(gram, pixel))).real, 0)
+    pixel.flat[0] = 1
+    gains = np.maximum(np.fft.rfftn(np.asarray(_product(gram, pixel))).real, 0)
     response = np.asarray(_product(gram, probe))
     error = np.linalg.norm(_filter_images(probe, gains) - response)
     return gains if error <= _ROUNDING_LEVEL * np.linalg.norm(response) else None

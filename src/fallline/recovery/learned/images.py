@@ -1,4 +1,4 @@
-"""Signals that are photographs: too large for dense networks, and alike in all places."""
+"""Signals that are photographs, gray or in color: too large for dense networks, and alike in all places."""
 
 from __future__ import annotations
 
@@ -7,20 +7,36 @@ from jaxtyping import Float
 
 from ..._deprecated import serve_old_names
 
-__all__ = ["cut_into_tiles", "is_image"]
+__all__ = ["cut_into_tiles", "find_color_axis", "is_image", "list_pixel_axes"]
 
 _TILE_SIDE = 32
+_MAX_COLORS = 4  # red, green, blue and opacity
+
+
+def find_color_axis(shape: tuple[int, ...]) -> int | None:
+    """Return the last or else the first of three axes, if it is short enough to hold the colors of an image."""
+    if len(shape) != 3:
+        return None
+    return next((axis for axis in (2, 0) if shape[axis] <= _MAX_COLORS), None)
+
+
+def list_pixel_axes(shape: tuple[int, ...]) -> list[int]:
+    """Return all axes of a signal but that of its colors."""
+    return [axis for axis in range(len(shape)) if axis != find_color_axis(shape)]
 
 
 def is_image(shape: tuple[int, ...]) -> bool:
-    """Return whether a signal of this shape has two axes of at least 32 entries."""
-    return len(shape) == 2 and min(shape) >= _TILE_SIDE
+    """Return whether a signal of this shape has two axes of at least 32 entries, and at most an axis of colors more."""
+    sides = [shape[axis] for axis in list_pixel_axes(shape)]
+    return len(sides) == 2 and min(sides) >= _TILE_SIDE
 
 
-def cut_into_tiles(images: Float[np.ndarray, "n height width"]) -> Float[np.ndarray, "tiles 32 32"]:
+def cut_into_tiles(images: Float[np.ndarray, "n ..."]) -> Float[np.ndarray, "tiles ..."]:
     """Cut the images into squares that do not overlap, and drop what is left at the edges."""
-    windows = np.lib.stride_tricks.sliding_window_view(images, (_TILE_SIDE, _TILE_SIDE), axis=(1, 2))
-    return windows[:, ::_TILE_SIDE, ::_TILE_SIDE].reshape(-1, _TILE_SIDE, _TILE_SIDE)
+    tile_shape = np.minimum(images.shape[1:], _TILE_SIDE).tolist()
+    windows = np.lib.stride_tricks.sliding_window_view(images, (1, *tile_shape))
+    without_overlap = [slice(None, None, side) for side in tile_shape]
+    return windows[:, *without_overlap].reshape(-1, *tile_shape)
 
 
 serve_old_names(__name__)

@@ -72,9 +72,17 @@ from ...core.running.setup import as_random_key
 from ...parts._ignored import differs_from_default, warn_of_ignored_options
 from ...parts.balancing import balance
 from ...parts.endings import ended
+from ...parts.released_runs import has_stored_field
 from ...parts.scaling import column_scales
-from .convex_potentials import ConvexPotential, Potential, RidgePotential, adam_within_convex, compute_convex_conjugates
-from .images import cut_into_tiles, is_image
+from .convex_potentials import (
+    ColorPotential,
+    ConvexPotential,
+    Potential,
+    RidgePotential,
+    adam_within_convex,
+    compute_convex_conjugates,
+)
+from .images import cut_into_tiles, find_color_axis, is_image
 
 __all__ = ["LearnedProximal", "learned_proximal_networks"]
 
@@ -214,6 +222,8 @@ class LearnedProximal(eqx.Module, Result):
         leading_axes = np.ndim(signals) - len(self.shape)
         # A convolutional network takes grids of any size.
         fits = np.shape(signals)[max(leading_axes, 0) :] == self.shape or not self.potential.is_dense
+        if isinstance(self.potential, ColorPotential) and leading_axes >= 0:
+            fits = np.shape(signals)[leading_axes + self.potential.color_axis] == len(self.potential.planes)
         if leading_axes not in (0, 1) or not fits:
             raise InputError(name, got=trees.describe_array(signals), expected=expected)
         is_single = leading_axes == 0
@@ -262,7 +272,7 @@ def learned_proximal_networks(
       for a dense network that of each entry, if the entries have different units.
     - `kind`: `"dense"`; `"convolutional"` for grids, also of other sizes than the samples'; or `"ridge"`, a single
       convolutional layer for photographs, which trains on tiles of 32 × 32 pixels and takes no `hidden`, `layers` or
-      `sharpness`. The default is `"ridge"` for images of that size or more, else `"dense"`.
+      `sharpness`. The default is `"ridge"` for gray or color images of that size or more, else `"dense"`.
     - `hidden`: the width of a layer, 64 by default; or its channels, 16. `layers`: K, at least 1.
     - `sharpness`: β, of the softplus; `convexity`: α; both see signals in units of the samples' standard deviation.
     - `gammas`: γ of each stage of matching, falling, in units of σ√n; by default 0.5, 0.4, 0.3, 0.2, 0.1 for single
@@ -288,6 +298,8 @@ def learned_proximal_networks(
     ```
     """
     check_options(options, WatchOptions)
+    if kind is None and has_stored_field(options.get("checkpoint"), "skips"):
+        kind = "dense"  # which color images got up to release 0.5.0
     data, kind = _convert_samples(samples, kind)
     is_ridge = kind == "ridge"
     if steps is None:
@@ -341,7 +353,11 @@ def learned_proximal_networks(
     test_clean, test_noisy = pairs[:, : len(data) // 10]
     training_pairs = pairs[:, len(data) // 10 :]
 
-    if is_ridge:
+    color_axis = find_color_axis(shape)
+    if is_ridge and is_image(shape) and color_axis is not None:
+        plane = RidgePotential(2, _RIDGE_KERNEL_WIDTH, sigma, convexity)
+        network = ColorPotential([plane] * shape[color_axis], color_axis)
+    elif is_ridge:
         network = RidgePotential(len(shape), _RIDGE_KERNEL_WIDTH, sigma, convexity)
     else:
         network = ConvexPotential(rng, shape, int(hidden), int(layers), kernel, sharpness, convexity)

@@ -45,6 +45,7 @@ about a quarter of a second on a CPU.
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Callable
 from typing import Any, ClassVar, Unpack
 
@@ -76,10 +77,11 @@ from ...core.running.setup import as_random_key
 from ...parts.adam import decaying_adam
 from ...parts.balancing import balance
 from ...parts.nets import ConvNet, Perceptron
+from ...parts.released_runs import has_stored_field
 from .._unmeasured import find_unmeasured_coordinates
 from ..operators import Dense, Operator, as_operator
 from .gram import SIGNALS_PER_BATCH, Gram, measure_signals
-from .images import is_image
+from .images import find_color_axis, is_image
 from .wiener import StationaryWiener, Wiener, to_real_rows
 
 __all__ = ["Restorer", "Unrolled", "neumann_networks"]
@@ -306,8 +308,9 @@ def neumann_networks(
     - `y`, `signals`: the measurements of each example, of shape (examples, *out_shape), and the real signals, of shape
       (examples, *shape). A fifth of them, drawn at random, is held out to test the answer.
     - `network`: R, any Equinox module or function from a signal to an array of its shape. It sees signals of root mean
-      square 1. By default three convolutions for images of 32 × 32 pixels or more, and else a dense network with two
-      hidden layers of 128; if the entries have different units and `op` is a matrix, that sees each in its own.
+      square 1. By default three convolutions for gray or color images of 32 × 32 pixels or more, and else a dense
+      network with two hidden layers of 128; if the entries have different units and `op` is a matrix, that sees each in
+      its own.
     - `form`: `"neumann"`, `"preconditioned"`, `"gradient descent"` or `"modl"`; `blocks`: B.
     - `steps`, `learning_rate`: of Adam. By default 2,000 steps with 32 examples each; for images 300, with 8,192
       pixels or one image, and with 4,096 pixels for a circular blur. `key`: for the network and the minibatches.
@@ -334,7 +337,9 @@ def neumann_networks(
     check_choice("form", form, _INITIAL_RATES)
     check_count("blocks", blocks, 0)
     op = as_operator(op)
-    are_images = is_image(op.shape)
+    # Up to release 0.5.0, color images got a dense network.
+    resumes_dense_network = network is None and has_stored_field(options.get("checkpoint"), "network.layers")
+    are_images = is_image(op.shape) and not resumes_dense_network
     if steps is None:
         steps = 300 if are_images else 2000
     check_count("steps", steps, 0)
@@ -347,7 +352,7 @@ def neumann_networks(
     units = _find_entry_units(op, signals[train]) if network is None and not are_images else 1.0
     is_convolutional = network is None and are_images
     if network is None:
-        network = _default_network(network_key, are_images, op.size)
+        network = _default_network(network_key, are_images, op.shape)
     _check_network(network, op.shape, signals.dtype)
 
     clean = np.asarray(measure_signals(op, signals))
@@ -426,9 +431,22 @@ def _add_test_errors(restorer: Restorer, y: np.ndarray, signals: np.ndarray) -> 
     return dataclasses.replace(restorer, error=float(error), wiener_error=float(wiener_error))
 
 
+class _ColorsFirst(eqx.Module):
+    """A network for images of shape (height, width, colors), applied to those of shape (colors, height, width)."""
+
+    network: ConvNet
+
+    def __call__(self, image: Signal) -> Signal:
+        return jnp.moveaxis(self.network(jnp.moveaxis(image, 0, -1)), -1, 0)
+
+
 @jit_run_once
-def _default_network(key: Array, are_images: bool, size: int) -> ConvNet | Perceptron:
-    return ConvNet(key) if are_images else Perceptron(key, size, _HIDDEN_WIDTH)
+def _default_network(key: Array, are_images: bool, shape: tuple[int, ...]) -> Callable[[Signal], Signal]:
+    if not are_images:
+        return Perceptron(key, math.prod(shape), _HIDDEN_WIDTH)
+    color_axis = find_color_axis(shape)
+    network = ConvNet(key, colors=1 if color_axis is None else shape[color_axis])
+    return _ColorsFirst(network) if color_axis == 0 else network
 
 
 def _find_entry_units(op: Operator, signals: np.ndarray) -> np.ndarray | float:

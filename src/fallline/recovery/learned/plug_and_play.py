@@ -15,6 +15,9 @@ denoisers have none: then the steps still have fixed points, but minimize nothin
 
 In `"pgd"` the weight of the prior is tied to η and cannot be chosen; it is often too large.
 
+Bounds on x are a third term of the sum, since a clipped denoiser need not be a proximal map. In F they are a further
+block of ADMM, and `"pgd"` becomes the three-operator splitting of Davis and Yin (2017).
+
 Sources: S. V. Venkatakrishnan, C. A. Bouman and B. Wohlberg, *Plug-and-Play Priors for Model Based Reconstruction*,
 GlobalSIP 2013 (ADMM); U. S. Kamilov, H. Mansour and B. Wohlberg, *A Plug-and-Play Priors Approach for Solving Nonlinear
 Imaging Inverse Problems*, 2017 (proximal gradients); Y. Romano, M. Elad and P. Milanfar, *The Little Engine That Could:
@@ -27,6 +30,7 @@ Guarantee: ADMM with large ρ and proximal gradients converge to critical points
 from __future__ import annotations
 
 import dataclasses
+import sys
 from collections.abc import Callable
 from typing import Any, ClassVar, Unpack
 
@@ -41,6 +45,7 @@ from ...core.algorithms.solver import Solver, State, evaluate
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
 from ...core.errors import InputError, check_choice, check_positive, is_traced, summarize_error
+from ...core.models.tensors import is_torch_module
 from ...core.objectives.problem import Problem
 from ...core.results.calls import Calls
 from ...core.results.result import suppress_divergence_warnings
@@ -51,11 +56,13 @@ from ...core.running.stopping import StoppingRule
 from ...core.tracing.program import Program, trace_to_program
 from ...parts._number_types import Scalar
 from ...parts.linalg import conjugate_gradient, leading_eigenvector
+from ...parts.prox import Box
 from ...parts.scaling import unscaled
 from .._unmeasured import flag_unmeasured_unknowns
 from ..operators import Dense, Operator, as_operator, on_host
 from ..result import Recovered, judge_recovery
 from ..trivial import BesideMean, compare_with_data_mean
+from ._torch_denoiser import list_layouts
 from .learned_proximal_networks import LearnedProximal
 
 __all__ = ["plug_and_play"]
@@ -106,13 +113,15 @@ class PlugAndPlayState(State):
     """The state of `PlugAndPlay`.
 
     `moved` is the length of the last step, and `dual` the dual variable of ADMM. A value above `limit` counts as
-    divergence. `largest` is the largest curvature of the data term, which only `"pgd"` estimates.
+    divergence. `largest` is the largest curvature of the data term, which only `"pgd"` estimates. With bounds,
+    `unclipped` is the bounded copy of x plus its dual variable, so that clipping separates the two.
     """
 
     moved: Float[Array, ""]
     dual: Array
     limit: Float[Array, ""]
     largest: Float[Array, ""]
+    unclipped: Array | None = None
 
 
 class PlugAndPlay(Solver):
@@ -124,16 +133,13 @@ class PlugAndPlay(Solver):
     strength: Scalar
     tolerance: Scalar
     method: str = eqx.field(static=True)
+    bounds: Box | None = None
 
     def stopping(self) -> StoppingRule | None:
         return None  # `done`: the last step was small
 
     def init(self, problem: Problem, x: Array, *, key: Array | None) -> PlugAndPlayState:
-        """Start at `x`. For proximal gradients ("pgd"), estimate the largest curvature, which sets the step size.
-
-        In the state, `moved` is the length of the last step, `dual` the dual variable of ADMM, `limit` the value above
-        which the run counts as diverged, and `largest` that curvature.
-        """
+        """Start at `x`. For proximal gradients ("pgd"), estimate the largest curvature, which sets the step size."""
         largest_curvature = jnp.ones((), x.dtype)
         hvp_count = 0
         if self.method == "pgd":
@@ -155,6 +161,7 @@ class PlugAndPlay(Solver):
             dual=zeros,
             limit=divergence_limit,
             largest=largest_curvature,
+            unclipped=None if self.bounds is None else x,
             done=jnp.bool_(False),
         )
 
@@ -169,20 +176,28 @@ class PlugAndPlay(Solver):
         divergence_limit = state.limit
         previous_step_length = state.moved
 
-        # `_fit_data` is the proximal map. It also returns its number of Hessian-vector products.
         x = state.x
         dual = state.dual
         hvp_count = jnp.int32(0)
         primal_residual = jnp.zeros((), x.dtype)
         if self.method == "pgd":
-            next_x = self.denoiser(x - _STEP_SAFETY_FACTOR / largest_curvature * state.gradient)
+            denoised = self.denoiser(x - dual - _STEP_SAFETY_FACTOR / largest_curvature * state.gradient)
+            next_x = fitted = self.clip(denoised + dual)
+            dual = dual + denoised - next_x
+            primal_residual = trees.norm(denoised - next_x)
         elif self.method == "red":
-            next_x, hvp_count = self._fit_data(problem, state, self.denoiser(x))
+            fitted, hvp_count = self._fit_data(problem, state, self.denoiser(x))
+            next_x = fitted
         else:  # ADMM
             fitted, hvp_count = self._fit_data(problem, state, x - dual)
             next_x = self.denoiser(fitted + dual)
             dual = dual + fitted - next_x
             primal_residual = trees.norm(fitted - next_x)
+
+        unclipped = state.unclipped
+        if unclipped is not None:
+            unclipped = fitted + unclipped - self.clip(unclipped)
+            primal_residual += trees.norm(fitted - self.clip(unclipped))
 
         # The loop recognizes divergence by NaN in the point.
         next_x = jnp.where(state.value > divergence_limit, jnp.nan, next_x.astype(x.dtype))
@@ -201,11 +216,16 @@ class PlugAndPlay(Solver):
             **evaluate(problem, next_x),
             calls=calls,
             moved=step_length,
-            dual=dual,
+            dual=dual.astype(x.dtype),
             limit=divergence_limit,
             largest=largest_curvature,
+            unclipped=unclipped,
             done=is_done,
         )
+
+    def clip(self, x: Array) -> Array:
+        """Return the nearest signal within the bounds."""
+        return x if self.bounds is None else self.bounds.project(x)
 
     def cause(self, problem: Problem, state: PlugAndPlayState, *, key: Array | None) -> str:
         return "this denoiser drives the steps away from the data; a larger strength or another method may help"
@@ -213,13 +233,17 @@ class PlugAndPlay(Solver):
     def _fit_data(self, problem: Problem, state: PlugAndPlayState, v: Array) -> tuple[Array, Int[Array, ""]]:
         """Minimize the data term plus (strength/2) ‖x − v‖² by conjugate gradients.
 
-        Return x and the number of products.
+        With bounds, a second such term draws x to its bounded copy. Return x and the number of products.
         """
+        weight = self.strength
+        if state.unclipped is not None:
+            v = (v + 2 * self.clip(state.unclipped) - state.unclipped) / 2
+            weight = 2 * weight
 
         def apply_hessian(direction: Array) -> Array:
-            return problem.hvp(state.x, direction) + self.strength * direction
+            return problem.hvp(state.x, direction) + weight * direction
 
-        residual = self.strength * (v - state.x) - state.gradient
+        residual = weight * (v - state.x) - state.gradient
         return conjugate_gradient(apply_hessian, state.x, residual, _CG_TOLERANCE, _CG_STEPS)
 
 
@@ -230,6 +254,8 @@ def plug_and_play(
     denoiser: Callable[[Any], npt.ArrayLike],
     method: str = "admm",
     *,
+    lower: npt.ArrayLike | None = None,
+    upper: npt.ArrayLike | None = None,
     strength: float | None = None,
     tolerance: float = 1e-4,
     noise: float = 0.1,
@@ -240,9 +266,10 @@ def plug_and_play(
 
     **Arguments:**
     - `op`: an `Operator`, a matrix of shape (m, n), or a Lineax operator; `y`: the measurements.
-    - `denoiser`: a function from a signal to one of the same shape, in JAX or NumPy: a `LearnedProximal`, a network, a
-      median filter.
+    - `denoiser`: a function from a signal to one of the same shape, in JAX, NumPy or PyTorch: a `LearnedProximal`, a
+      network, a median filter. A module runs in evaluation mode, and gets an image as (1, colors, height, width).
     - `method`: `"admm"`, `"pgd"` or `"red"`; see the module.
+    - `lower`, `upper`: bounds on the signal's entries, such as 0 and 1 for pixels.
     - `strength`: ρ, the weight of the prior, which `"pgd"` does not use. Ideally ρ = s² / (g σ²). Here s² is the
       variance of the measurement noise, g is the mean eigenvalue of AᴴA, and σ² is the variance of the noise that the
       denoiser removes. With a `LearnedProximal`, the default is estimated from the residual in four more runs, and is
@@ -281,16 +308,34 @@ def plug_and_play(
 
     problem = Measured(op, jnp.asarray(y), gain)
     start = jnp.real(op.adjoint(problem.y)) / gain
-    solver = PlugAndPlay(_make_traceable(denoiser, start), strength, tolerance, method)
+    bounds = None
+    if lower is not None or upper is not None:
+        bounds = Box(_convert_bound("lower", lower, -np.inf, start), _convert_bound("upper", upper, np.inf, start))
+    solver = PlugAndPlay(_make_traceable(denoiser, start), strength, tolerance, method, bounds)
+    start = solver.clip(start)
     if estimates_strength and not is_traced((problem, solver)):
         with suppress_divergence_warnings():
             solver, start = _estimate_strength(problem, start, solver, steps, options)
 
-    result = judge_recovery(problem, loop.run(problem, start, solver, steps=steps, **options), noise)
+    run = loop.run(problem, start, solver, steps=steps, **options)
+    result = judge_recovery(problem, dataclasses.replace(run, x=solver.clip(run.x)), noise)
     result = flag_unmeasured_unknowns(result, op, has_prior=True)
     if is_traced(result.status) or result.success:
         return result
     return _add_scaling_warnings(result, op)
+
+
+def _convert_bound(name: str, bound: npt.ArrayLike | None, no_bound: float, signal: Array) -> np.ndarray:
+    """Return a bound as an array like the `signal`. `no_bound` is the infinity that stands for None."""
+    expected = f"a number, or an array that broadcasts to the signal's shape {signal.shape}"
+    try:
+        with np.errstate(over="ignore"):
+            entries = np.broadcast_to(np.asarray(no_bound if bound is None else bound, signal.dtype), signal.shape)
+    except (TypeError, ValueError) as error:
+        raise InputError(name, trees.describe_array(bound), expected) from error
+    if np.any(entries == -no_bound):
+        raise InputError(name, got=-no_bound, expected="a bound that a signal can meet")
+    return entries
 
 
 def _add_scaling_warnings(result: Recovered, op: Operator) -> Recovered:
@@ -354,28 +399,40 @@ def _make_traceable(denoiser: Callable[[Any], Any], signal: Array) -> Callable[[
     """Return the denoiser in a form that compiled code can call, after checking its output for an example `signal`.
 
     An Equinox module is returned as it is. Another JAX function is split into its program and its captured arrays
-    (`Traced`). A denoiser that JAX cannot trace is taken to be a function of NumPy arrays, and is called back on the
-    host (`OnHost`).
+    (`Traced`). A denoiser that JAX cannot trace is taken to be a function of arrays or tensors, and is called back on
+    the host (`OnHost`).
     """
     expected = f"a function from an array of shape {signal.shape} to one of that shape"
     if not callable(denoiser):
         raise InputError("denoiser", got=repr(denoiser), expected=expected)
 
+    if is_torch_module(denoiser):
+        return _find_host_form(denoiser, np.ones(signal.shape), expected)[0]
+
     try:
         output = jax.eval_shape(denoiser, signal)
         traceable = denoiser if issubclass(type(denoiser), eqx.Module) else Traced(*trace_to_program(denoiser, signal))
     except Exception:
-        try:
-            output = np.asarray(denoiser(np.array(signal, np.float64)))
-        except Exception as error:
-            raise InputError(
-                "denoiser", got=f"a function that fails with {summarize_error(error)}", expected=expected
-            ) from error
-        traceable = OnHost(denoiser)
+        traceable, output = _find_host_form(denoiser, np.array(signal, np.float64), expected)
 
     if getattr(output, "shape", None) != signal.shape or not jnp.issubdtype(output.dtype, jnp.floating):
         raise InputError("denoiser", got=f"a function that returns {trees.describe_array(output)}", expected=expected)
     return traceable
+
+
+def _find_host_form(denoiser: Callable, signal: np.ndarray, expected: str) -> tuple[OnHost, np.ndarray]:
+    """Return the first way to call a denoiser that works, with an array or else with a tensor, and its output."""
+    candidates: list[Callable] = [] if is_torch_module(denoiser) else [denoiser]
+    if sys.modules.get("torch") is not None:
+        candidates += list_layouts(denoiser, signal.shape)
+
+    errors = []
+    for candidate in candidates:
+        try:
+            return OnHost(candidate), np.asarray(candidate(signal))
+        except Exception as error:
+            errors.append(error)
+    raise InputError("denoiser", f"a function that fails with {summarize_error(errors[0])}", expected) from errors[0]
 
 
 class Traced(eqx.Module):

@@ -23,6 +23,7 @@ from ...core.compilation.compiling import jit_run_once
 from ...core.errors import InputError
 from ...parts.linalg import conjugate_gradient
 from ..operators import Operator
+from .images import list_pixel_axes
 
 __all__ = ["StationaryWiener", "Wiener"]
 
@@ -109,8 +110,10 @@ class StationaryWiener(Wiener):
         self.measured = clean[0]
         self.op = op
         self.mean = np.mean(signals, dtype=np.float64)
-        power = np.mean(np.abs(np.fft.fft2(signals - self.mean, norm="ortho")) ** 2, axis=0)
-        self.root = np.sqrt(scipy.ndimage.uniform_filter(power, 3, mode="wrap").clip(0))
+        spectra = np.fft.fftn(signals - self.mean, axes=range(1, signals.ndim), norm="ortho")
+        power = np.mean(np.abs(spectra) ** 2, axis=0)
+        smoothed = scipy.ndimage.uniform_filter(power, 3, mode="wrap", axes=list_pixel_axes(self.shape))
+        self.root = np.sqrt(smoothed.clip(0))
         self.variance = max(variance, _RELATIVE_ROUNDING * float(np.var(to_real_rows(clean))))
 
     def _restore(self, y: PyTree) -> Float[np.ndarray, "n ..."]:
@@ -129,7 +132,7 @@ def _posterior_means(op: Operator, mean: Array, root: Array, variance: Array, y:
 
     def apply_root(z: Array) -> Array:
         """Return L z."""
-        return jnp.real(jnp.fft.ifft2(root * jnp.fft.fft2(z)))
+        return jnp.real(jnp.fft.ifftn(root * jnp.fft.fftn(z)))
 
     def back_project(measurements: Array) -> Array:
         """Return L Xᵀ times the measurements."""
