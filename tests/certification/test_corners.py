@@ -135,6 +135,15 @@ def test_the_faces_of_a_degenerate_corner_of_constraints_are_searched(price):
     assert certificate.is_minimum == (price < 2)
 
 
+@pytest.mark.parametrize("price", [0.8, 1.1])
+def test_the_apex_of_a_cone_in_a_corner_of_bounds(price):
+    def cost(x):
+        return x[2] - price * (0.6 * x[0] + 0.8 * x[1])
+
+    cone = {"type": "ineq", "fun": lambda x: x[2] - jnp.sqrt(x[0] ** 2 + x[1] ** 2)}
+    assert fl.certify(cost, np.zeros(3), lower=0, constraints=cone).is_minimum == (price < 1)
+
+
 def test_a_kink_of_a_constraint_on_a_face_is_found():
     def budget_left(x):
         budget, left, right, spoiled = np.asarray(x)

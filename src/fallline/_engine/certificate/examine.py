@@ -36,6 +36,7 @@ from .value_check import check_by_values, module_as_host_problem
 
 __all__ = ["CertificateWithModel", "certify_module_by_spectrum", "certify_point", "is_factorized_minimum"]
 
+_MULTIPLIER_GROWTH = 1.001  # far above the errors of multipliers, and within most ranges of those that are not unique
 _TRACING_MISMATCH_REASON = f"here a function {TraceMismatch.TRACING}; start again from this point"
 
 
@@ -244,14 +245,8 @@ def _examine_by_factorization(
         model = ActiveSetModel(problem, x, multipliers)
         certificate = certify_by_factorization(model, limits.tolerance, limits.curvature_tolerance)
 
-        # Errors of estimated multipliers can make a minimum look nonstationary, if the variables have very different
-        # units. So if no step to a lower point confirms this verdict, try again with refined multipliers.
-        has_lower_point = certificate.step is not None
-        is_nonstationarity_unconfirmed = certificate.verdict is Verdict.NOT_STATIONARY and not has_lower_point
-        if lacks_multipliers and is_nonstationarity_unconfirmed:
-            refined_result = _prove_minimum_with_refined_multipliers(model, limits)
-            if refined_result is not None:
-                return refined_result
+        if lacks_multipliers and (second_result := _prove_minimum_with_other_multipliers(certificate, model, limits)):
+            return second_result
         certificate = _recognize_vertex(certificate, model)
         return CertificateWithModel(note_dependent_constraints(certificate, model), model)
 
@@ -276,11 +271,18 @@ def _reset_difference_steps(problem: HostProblem, x: np.ndarray) -> None:
     problem.objective.function.noise(x)
 
 
-def _prove_minimum_with_refined_multipliers(
-    model: ActiveSetModel, limits: CertificateLimits
+def _prove_minimum_with_other_multipliers(
+    first_certificate: Certificate, model: ActiveSetModel, limits: CertificateLimits
 ) -> CertificateWithModel | None:
-    """Certify the point of `model` again with more accurate multipliers. Return None unless that proves a minimum."""
-    multipliers = refine_multipliers(model)
+    """Certify a point again if its estimated multipliers may be at fault. Return None unless that proves a minimum."""
+    multipliers = None
+    if first_certificate.verdict is Verdict.NOT_STATIONARY and first_certificate.step is None:
+        # With variables in very different units, errors of the multipliers look like a slope.
+        multipliers = refine_multipliers(model)
+    elif first_certificate.verdict is Verdict.INCONCLUSIVE and model.problem.is_bounded and model.multipliers.any():
+        # At a degenerate corner, the least multipliers leave a bound without one, and the curvature off that bound may
+        # not exist, as at the apex of a cone. Slightly larger multipliers press the point against all bounds.
+        multipliers = _MULTIPLIER_GROWTH * model.multipliers
     if multipliers is None:
         return None
     new_model = ActiveSetModel(model.problem, model.x, multipliers)
