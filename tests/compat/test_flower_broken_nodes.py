@@ -101,6 +101,21 @@ def test_a_number_that_no_float_holds_is_no_loss(federate):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("step_size", "succeeds"), [(0.1, True), (100.0, False)])
+def test_the_huge_gain_of_one_node_does_not_decide_the_success(federate, step_size, succeeds):
+    def loss(x, rows):
+        return (rows[:, :2] @ x - rows[:, 0]) ** 2
+
+    def run(kind, reported):
+        method = fl.federated.fed_avg(step_size, local_steps=1)
+        return federate(lambda k, words, _: words.update({"loss": reported} if k == kind else {}), loss, method)
+
+    for kind, reported in [("start", np.inf), ("start", 1e308), ("end", -np.inf), ("end", -1e30)]:
+        assert run(kind, reported).success == succeeds
+    assert not run("end", np.nan).success
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("broken", [10, 12])
 @pytest.mark.parametrize("form", [[[10**15], "float32"], [[0, 10**15], "float32"], [[3], "object"], [[], "float32"]])
 def test_a_form_that_cannot_be_used_does_not_become_the_servers(federate, form, broken):

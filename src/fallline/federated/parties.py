@@ -63,6 +63,9 @@ __all__ = ["Agreement", "NodeMessage", "Server", "handle_message"]
 
 _POLL_SECONDS = 0.5  # seconds between two looks for nodes
 
+# A compromise between unlike clients can raise the losses of most, but a rise by more than this factor is a failure.
+_MAX_OUTWEIGHED_RISE = 10.0
+
 
 class Server:
     """Runs the rounds.
@@ -541,8 +544,15 @@ class Server:
         answers = self.send_to_clients(final_message)
         initial_losses = np.array(self.initial_losses, float)
         final_losses = self._read_final_losses(answers)
+
+        # A NaN that a node has reported is a diverged loss, unlike the NaN that stands for a missing answer.
+        judged_losses = final_losses.copy()
+        for client, answer in answers.items():
+            if as_number(answer.header.get("loss")) is not None and np.isnan(final_losses[client]):
+                judged_losses[client] = np.inf
+
         failure_reasons = [cause] if cause else []
-        if run_settings.is_evaluated and not _has_improved(initial_losses, final_losses):
+        if run_settings.is_evaluated and not _has_improved(initial_losses, judged_losses):
             failure_reasons.append("the nodes report no lower loss than at the start")
 
         statistics_mode = run_settings.statistics
@@ -697,10 +707,20 @@ class Server:
 
 
 def _has_improved(before: np.ndarray, after: np.ndarray) -> bool:
-    """Whether the mean loss has fallen, among the clients for whom both losses are known."""
-    gains = before - after
-    gains = gains[~np.isnan(gains)]
-    return len(gains) > 0 and bool(gains.mean() > 0)
+    """Whether the mean loss has fallen, among the clients with a finite initial loss and a known final one.
+
+    One client's gain counts only up to a multiple of the others' initial losses, so that it cannot hide a divergence.
+    """
+    is_known = np.isfinite(before) & (after > -np.inf)
+    if not is_known.any():
+        return False
+    before = before[is_known]
+    with np.errstate(over="ignore", invalid="ignore"):  # a node may report any float
+        gains = before - after[is_known]
+        best = np.argmax(gains)
+        others_rise = -np.delete(gains, best).sum()
+        max_rise = _MAX_OUTWEIGHED_RISE * np.abs(np.delete(before, best)).sum()
+    return bool(others_rise < gains[best] and others_rise <= max_rise)
 
 
 def _fits_parameters(layer: Mapping[str, PyTree], shapes: Sequence[Sequence[int]]) -> bool:
