@@ -1,4 +1,4 @@
-"""CO2 on Gloo processes: its codecs against the simulation, skipped steps, and sharded workers."""
+"""CO2 on Gloo processes: its codecs against the simulation, skipped steps, sharded and lost workers, frameworks."""
 
 import functools
 import json
@@ -26,22 +26,31 @@ ROWS = np.random.default_rng(0).normal(size=(4, 64, SIZE + 1)).astype(np.float32
 SCHEMES = ["averaging", "codec", "outer step"]
 
 
-def run_processes(count, folder, environment):
+@pytest.fixture(scope="module")
+def results_of(tmp_path_factory, child_environment):
+    """Run all jobs after one import, and return a function that gives the result of each process of a job."""
+    folder = tmp_path_factory.mktemp("co2")
     np.save(folder / "rows.npy", ROWS)
-    command = [sys.executable, Path(__file__).with_name("scripts") / "co2_processes.py", folder, str(count)]
-    loopback = {"GLOO_SOCKET_IFNAME": "lo0" if sys.platform == "darwin" else "lo"}
-    subprocess.run(command, env=environment | loopback, check=True)
-    return [json.loads((folder / f"{rank}.json").read_text()) for rank in range(count)]
+    command = [sys.executable, Path(__file__).with_name("scripts") / "co2_processes.py", folder]
+    loopback = {"GLOO_SOCKET_IFNAME": "lo0" if sys.platform == "darwin" else "lo", "MASTER_ADDR": "127.0.0.1"}
+    subprocess.run(command, env=child_environment | loopback | {"HF_HUB_OFFLINE": "1"}, check=True)
+
+    def read(job, count):
+        errors = "\n".join(file.read_text() for file in folder.glob(f"{job}.*.error"))
+        assert not errors, errors
+        return [json.loads((folder / f"{job}.{rank}.json").read_text()) for rank in range(count)]
+
+    return read
 
 
 @pytest.fixture(scope="module")
-def two(tmp_path_factory, child_environment):
-    return run_processes(2, tmp_path_factory.mktemp("two"), child_environment)
+def two(results_of):
+    return results_of("two", 2)
 
 
 @pytest.fixture(scope="module")
-def four(tmp_path_factory, child_environment):
-    return run_processes(4, tmp_path_factory.mktemp("four"), child_environment)
+def four(results_of):
+    return results_of("four", 4)
 
 
 def agreed(results, name):
@@ -125,8 +134,20 @@ def test_a_sharded_model_has_the_common_parameters_after_an_evaluation(four, sch
     assert np.isfinite(agreed(four, f"evaluated, {scheme}")).all()
 
 
-def test_sharded_workers_start_when_some_processes_are_in_one_more_group(four, tmp_path, child_environment):
+def test_sharded_workers_start_when_some_processes_are_in_one_more_group(four, results_of):
     assert np.isfinite(agreed(four, "beside another group")).all()
-    *training, outside = run_processes(5, tmp_path, child_environment)
+    *training, outside = results_of("five", 5)
     assert training == [training[0]] * 4
     assert outside is None
+
+
+def test_trainer_accelerate_and_lightning_take_the_steps_of_a_plain_loop(results_of):
+    assert results_of("frameworks", 2) == ["passed"] * 2
+
+
+@pytest.mark.parametrize(
+    ("job", "count"),
+    [("lost workers", 3), ("lost shards", 4), ("one worker", 1), ("fewer workers", 2), ("more workers", 4)],
+)
+def test_a_run_continues_from_the_checkpoint_of_any_worker(results_of, job, count):
+    assert results_of(job, count) == ["passed"] * count

@@ -41,8 +41,9 @@ class ParameterPart:
     def __init__(self, optimizer: PyTree):
         self.optimizer = optimizer
         self.parameters = [p for p in _list_parameters(optimizer) if p.requires_grad]
-        self._identities = set(map(id, self.parameters))
+        self.identities = set(map(id, self.parameters))
         self.shard_coordinates: list[int] = []
+        self._worker_groups: list[ProcessGroup] = []  # one for each axis along which the worker is sharded
 
     def local_tensors(self) -> list[Tensor]:
         """Return what this process holds of each parameter, as tensors that share its memory."""
@@ -55,7 +56,7 @@ class ParameterPart:
     def check_covers_parameters(self) -> None:
         """Raise `InputError` if the optimizer is about to train a parameter that does not belong to the part."""
         for parameter in _list_parameters(self.optimizer):
-            if parameter.requires_grad and parameter.grad is not None and id(parameter) not in self._identities:
+            if parameter.requires_grad and parameter.grad is not None and id(parameter) not in self.identities:
                 got = "parameters that were unfrozen or added after CO2 was made, and that no other worker receives"
                 expected = "the same parameters throughout: call `finish`, and wrap the optimizer in a new CO2"
                 raise InputError("optimizer", got, expected)
@@ -80,6 +81,16 @@ class ParameterPart:
     def norm(self, part: Tensor) -> Tensor:
         """Return the norm of the worker's whole vector, of which this process has `part`."""
         return part.norm()
+
+    def holds_in_any_shard(self, condition: bool) -> bool:
+        """Return whether a condition holds in any process of this worker. All of them call this together."""
+        if not self._worker_groups:
+            return condition
+        torch = import_torch()
+        count = torch.tensor(int(condition), device=self.parameters[0].device)
+        for group in self._worker_groups:
+            torch.distributed.all_reduce(count, group=group)
+        return bool(count)
 
     def save_optimizer(self) -> dict[str, PyTree]:
         """Return the optimizer's state in this process."""
@@ -133,6 +144,7 @@ class ZeroSlice(ParameterPart):
         self._total_size = sum(p.numel() for p in self.parameters)
         self._slice_size = -(-self._total_size // self._group.size())
         self.shard_coordinates = [self._group.rank()]
+        self._worker_groups = [self._group]
 
     def select(self, flat: Tensor) -> Tensor:
         """Return this process's slice of all parameters, padded with zeros where they end before it does."""
@@ -177,6 +189,7 @@ class FsdpShard(ParameterPart):
         self._mesh = max(meshes, key=lambda mesh: mesh.size())
         self._modules = _find_sharded_modules(self.parameters)
         self.shard_coordinates = list(self._mesh.get_coordinate())
+        self._worker_groups = self._mesh.get_all_groups()
 
     def write_vector(self, part: Tensor) -> None:
         """Set the shards. A module keeps gathered copies after an evaluation, which must not outlive them."""
@@ -190,9 +203,18 @@ class FsdpShard(ParameterPart):
         squared_norm = part.new_zeros(())
         for parameter, piece in zip(self.parameters, pieces, strict=True):
             squared_norm += piece.norm() ** 2 * (_count_shards(parameter) / self._mesh.size())
-        for group in self._mesh.get_all_groups():
+        for group in self._worker_groups:
             import_torch().distributed.all_reduce(squared_norm, group=group)
         return squared_norm.sqrt()
+
+    def load_optimizer(self, state: Mapping[str, PyTree]) -> None:
+        """Continue from `save_optimizer` of any worker, whose tensors still refer to that worker's mesh."""
+        indices = [index for group in state["param_groups"] for index in group["params"]]
+        moved = dict(state["state"])
+        for index, parameter in zip(indices, _list_parameters(self.optimizer), strict=False):
+            if index in moved:
+                moved[index] = {name: _move_to_mesh_of(parameter, entry) for name, entry in moved[index].items()}
+        super().load_optimizer({**state, "state": moved})
 
 
 def find_parameter_part(optimizer: PyTree, group: ProcessGroup | None) -> ParameterPart:
@@ -255,6 +277,14 @@ def _local_tensor(parameter: PyTree) -> Tensor:
     """Return this process's shard of a parameter, or all of an ordinary one, as a tensor that shares its memory."""
     with import_torch().no_grad():
         return (parameter.to_local() if _is_sharded(parameter) else parameter).detach()
+
+
+def _move_to_mesh_of(parameter: PyTree, entry: PyTree) -> PyTree:
+    """Return a `DTensor` with the same local shard on a parameter's mesh, and any other entry as it is."""
+    if not _is_sharded(entry):
+        return entry
+    shard = _local_tensor(entry)
+    return entry.from_local(shard, parameter.device_mesh, entry.placements, shape=entry.shape, stride=entry.stride())
 
 
 def _is_sharded(parameter: Tensor) -> bool:

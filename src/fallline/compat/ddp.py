@@ -23,6 +23,7 @@ and its own k. A bucket is encoded on its device and sent as soon as it is full,
 from __future__ import annotations
 
 import bisect
+import importlib
 import itertools
 import math
 import zlib
@@ -40,7 +41,6 @@ from ..distributed.codecs import Codec, Signs, TopK
 from ..distributed.feedback import ErrorFeedback
 from ._hooks.segment import ExchangeMethod, GradientSegment, Link, segment_sizes
 from ._hooks.vote_check import VoteCheck
-from .local_steps import CO2
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
@@ -50,10 +50,31 @@ if TYPE_CHECKING:
     from torch.futures import Future  # pyright: ignore[reportMissingImports]
     from torch.nn.parallel import DistributedDataParallel  # pyright: ignore[reportMissingImports]
 
+    from ._co2.lightning_callback import LightningCO2Callback as LightningCO2Callback
+    from ._co2.trainer_callback import CO2Callback as CO2Callback
+    from .local_steps import CO2
+
 __all__ = ["CO2", "CompressionHook", "double_squeeze", "majority_vote", "top_k"]
+
+# Subclasses of the classes of PyTorch, Hugging Face and Lightning, which can be defined only after importing those.
+_MODULE_OF_CLASS = {
+    "CO2": "local_steps",
+    "CO2Callback": "_co2.trainer_callback",
+    "LightningCO2Callback": "_co2.lightning_callback",
+}
 
 _FIRST_BUCKET_BYTES = 2**20  # DDP's own, unless `bucket_cap_mb` is given
 _BYTES_PER_ENTRY = 4  # the memories are in float32, whatever the model's dtype
+
+
+if not TYPE_CHECKING:  # or a type checker would accept any name
+
+    def __getattr__(name: str) -> type:
+        """Import `CO2` or one of its callbacks at its first use."""
+        if name not in _MODULE_OF_CLASS:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        module = importlib.import_module(f".{_MODULE_OF_CLASS[name]}", __package__)
+        return getattr(module, name)
 
 
 class _BackwardPass:

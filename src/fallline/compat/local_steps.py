@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import functools
+import os
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 from jaxtyping import PyTree
 
@@ -15,23 +16,40 @@ from ..distributed.codecs import Codec, Plain
 from ._co2.averaging import AveragingRounds
 from ._co2.outer_momentum import OuterMomentumRounds
 from ._co2.peers import PeerGroup
-from ._shards import find_parameter_part
+from ._co2.worker import Rounds, Worker
+from ._shards import ParameterPart, find_parameter_part
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
     from torch.distributed import ProcessGroup  # pyright: ignore[reportMissingImports]
     from torch.optim import Optimizer  # pyright: ignore[reportMissingImports]
+else:
+    try:
+        Optimizer = import_torch().optim.Optimizer
+    except ImportError:  # the class can be imported and documented without PyTorch
+        Optimizer = object
 
 __all__ = ["CO2"]
 
 
-class CO2:
+def _inner_attribute(name: str) -> PyTree:
+    """Make a property for an attribute of the inner optimizer, which replaces the object when it loads a state."""
+    return property(
+        lambda self: getattr(self.optimizer, name),
+        lambda self, value: setattr(self.optimizer, name, value),
+        doc=f"The inner optimizer's `{name}`.",
+    )
+
+
+class CO2(Optimizer):  # pyright: ignore[reportUntypedBaseClass]
     """Local steps on each process, whose changes are sent during the next ones and applied one round late.
 
-    Use it in the place of the optimizer, on a module that is not wrapped in `DistributedDataParallel`, and call
-    `finish` at the end. All processes begin with the first one's values of the optimizer's parameters, frozen ones too.
-    Other parameters and buffers stay local. Give a learning rate scheduler the inner optimizer, and a `GradScaler` this
-    one. To unfreeze or add parameters, call `finish` and make a new `CO2`.
+    Use it in the place of the optimizer, also for a scheduler, a `GradScaler` and Accelerate, and call `finish` at the
+    end. In a `Trainer`, `CO2Callback` or `LightningCO2Callback` calls it. Until then, a `DistributedDataParallel` over
+    the same processes exchanges nothing.
+
+    All processes begin with the first one's values of the optimizer's parameters, frozen ones too. Other parameters and
+    buffers stay local. To unfreeze or add parameters, call `finish` and make a new `CO2`.
 
     A step that a `GradScaler` skips still counts toward the round. Workers may also take different numbers of steps,
     since `finish` answers the rounds of the others. Then call no other collective on `group`, and no `state_dict`,
@@ -52,8 +70,9 @@ class CO2:
       worse with Adam. Its step size γ is the learning rate of the optimizer's first group.
     - `group`: the processes of all workers, by default all.
 
-    **Raises:** `InputError` for a number out of range, for a codec together with an outer step, and before
-    `torch.distributed.init_process_group`.
+    **Raises:** `InputError` for a number out of range, for a codec together with an outer step, for workers with
+    different models or codecs, and without a process group. Under `torchrun` the group is not needed before the first
+    step.
     """
 
     # With this flag a `GradScaler` calls `step` even after an overflow, and leaves `found_inf` and `grad_scale` here.
@@ -83,54 +102,68 @@ class CO2:
 
         # Build the JAX solver `fallline.distributed.co2`, only to check the options and fill in their defaults. The
         # partial omits `lookahead` and `codec`, since a checkpoint may later supply other values for them.
-        self._make_method = functools.partial(
+        make_method = functools.partial(
             co2, local_steps=local_steps, momentum=momentum, outer_step_size=outer_step_size, penalty=penalty, clip=clip
         )
-        checked_options = self._make_method(lookahead=lookahead, codec=codec)
-        if not torch.distributed.is_initialized():
-            raise InputError(
-                "group", got="none", expected="one from torch.distributed.init_process_group, called before"
-            )
-
-        self.optimizer = optimizer
-        self._codec = Plain() if codec is None else codec
-        self._local_steps = checked_options.local_steps
-
-        # A worker's model may be split over several processes. `_shard` is this process's part of the parameters, and
-        # `_peers` are the processes that hold the same part in the other workers.
-        self._shard = find_parameter_part(optimizer, group)
-        self._peers = PeerGroup(self._shard.find_peers(group))
-
-        # All workers begin with the first one's parameters. Frozen ones are sent only if they differ.
-        common_start = self._peers.broadcast(self._shard.read_vector())
-        self._shard.write_vector(common_start)
-        self._peers.broadcast_differing(self._shard.frozen_tensors())
-
-        # The outer step is used only if the user has set at least one of its options.
+        method = make_method(lookahead=lookahead, codec=codec)
         requested_outer_options = list_outer_step_options(
             momentum=momentum, outer_step_size=outer_step_size, penalty=penalty, clip=clip, lookahead=lookahead
         )
+        chosen_codec = Plain() if codec is None else codec
 
-        # This object carries out the exchange at the end of each round.
-        self._rounds: AveragingRounds | OuterMomentumRounds
-        if requested_outer_options:
-            self._rounds = OuterMomentumRounds(self._shard, self._peers, checked_options)
-        else:
-            self._rounds = AveragingRounds(self._shard, self._peers, self._codec)
+        def make_rounds(part: ParameterPart, peers: PeerGroup, saved: Mapping[str, PyTree] | None) -> Rounds:
+            """Make the kind of rounds that the keys of a saved state tell, or else the one that the options select."""
+            if saved is None and requested_outer_options:
+                return OuterMomentumRounds(part, peers, method)
+            if saved is None or "codec" in saved:
+                return AveragingRounds(part, peers, chosen_codec)
+            if type(chosen_codec) is not Plain:
+                raise InputError("state", "that of a run without a codec", expected="that of one with this CO2's codec")
+            return OuterMomentumRounds(part, peers, make_method(lookahead="start" in saved))
+
+        # `Optimizer.__init__` would make global hooks see each step twice. The inner optimizer runs all hooks instead.
+        self._optimizer = optimizer
+        for name, hooks in vars(optimizer).items():
+            if name.endswith("_hooks"):
+                setattr(self, name, hooks)
+
+        part = find_parameter_part(optimizer, group)
+        self._worker = Worker(part, PeerGroup(part, group), make_rounds, method.local_steps)
+        if not _awaits_framework(part, group):
+            self._worker.agree()
+
+        from ._co2.ddp_bypass import bypass_ddp  # it needs PyTorch as it loads
+
+        bypass_ddp(self._worker)
+
+    def __getstate__(self) -> NoReturn:
+        raise TypeError("A CO2 belongs to its process group, and cannot be copied or pickled. Save its `state_dict()`.")
 
     @property
-    def param_groups(self) -> list[dict[str, PyTree]]:
-        """The parameter groups of the inner optimizer."""
-        return self.optimizer.param_groups
+    def optimizer(self) -> Optimizer:
+        """The inner optimizer, which takes the local steps."""
+        return self._optimizer
+
+    @optimizer.setter
+    def optimizer(self, optimizer: Optimizer) -> None:
+        self._optimizer = optimizer
+
+    param_groups = _inner_attribute("param_groups")
+    state = _inner_attribute("state")
+    defaults = _inner_attribute("defaults")
 
     @property
     def bytes_sent(self) -> int:
-        """What this process has sent to other workers since the initial broadcast, without the link's own headers."""
-        return self._peers.bytes_sent
+        """What this process has sent in its rounds and in `finish`, without the link's own headers."""
+        return self._worker.peers.bytes_sent
 
     @bytes_sent.setter
     def bytes_sent(self, count: int) -> None:
-        self._peers.bytes_sent = count
+        self._worker.peers.bytes_sent = count
+
+    def add_param_group(self, param_group: dict[str, PyTree]) -> None:
+        """Add a group to the inner optimizer. To train it, call `finish` and make a new `CO2`."""
+        self.optimizer.add_param_group(param_group)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Reset the gradients, as the inner optimizer does."""
@@ -141,9 +174,15 @@ class CO2:
 
         After every `local_steps` steps a round ends, and the workers exchange their progress.
 
-        **Raises:** `InputError` for a parameter that was unfrozen or added after this `CO2` was made.
+        **Raises:** `InputError` for a parameter that was unfrozen or added after this `CO2` was made. `RunError` if a
+        worker is lost; the model and `state_dict` can then still be saved.
         """
-        self._shard.check_covers_parameters()
+        # An inner optimizer that Accelerate has prepared takes no step while gradients accumulate.
+        accumulation = getattr(self.optimizer, "gradient_state", None)
+        if accumulation is not None and not accumulation.sync_gradients:
+            return None
+
+        self._worker.begin_step()
 
         # PyTorch's `GradScaler` sets the attributes `found_inf` and `grad_scale`. A step that overflows is skipped.
         loss = None
@@ -152,10 +191,7 @@ class CO2:
             self._unscale_gradients(getattr(self, "grad_scale", None))
             loss = self.optimizer.step(closure)
 
-        learning_rate = float(self.param_groups[0]["lr"])
-        self._rounds.count_step(learning_rate)
-        if self._rounds.steps >= self._local_steps:
-            self._rounds.end_round()
+        self._worker.end_step(learning_rate=float(self.param_groups[0]["lr"]))
         return loss
 
     def _unscale_gradients(self, scale: Tensor | None) -> None:
@@ -171,64 +207,39 @@ class CO2:
     def finish(self) -> None:
         """Complete the exchanges, so that all processes have the same parameters. Training may go on afterward.
 
-        It sends the whole model once more, without compression.
+        It sends the whole model once more, without compression, unless no worker has taken a step since the last call.
+
+        **Raises:** `RunError` if a worker is lost.
         """
-        self._rounds.finish()
+        self._worker.finish()
 
     def state_dict(self) -> dict[str, PyTree]:
-        """Return the state of this process, with the inner optimizer's. It waits for the exchange that is under way."""
-        return {
-            "outer": self._rounds.save(),
-            "inner": self._shard.save_optimizer(),
-            "place": self._shard.shard_coordinates,
-        }
+        """Return the state of this process, with the inner optimizer's. It waits for the exchange that is under way.
+
+        One worker may call it alone, also after another one is lost.
+        """
+        return self._worker.save()
 
     def load_state_dict(self, state: Mapping[str, PyTree]) -> None:
-        """Restore the state that `state_dict` has saved in this process.
+        """Restore the `state_dict` of any worker, from a run with any number of them, or that of a plain optimizer.
 
         First construct the `CO2`, and only then load the module's weights. The constructor would overwrite the loaded
-        weights with those of the first process.
+        weights with those of the first process. Between the first step and `finish`, all workers must load together.
+
+        At the next step the workers compare what they have. If each has its own checkpoint of the same step, the run
+        continues exactly. If they disagree, all take the weights of the worker that has taken the most steps.
 
         The saved state decides whether the workers average their models or take the paper's outer step with momentum.
         It also decides the option `lookahead`. All runs before release 0.5.0 were saved with the outer step.
 
         **Raises:** `InputError` for the state of another shard, or of a run with another codec.
         """
-        self._peers.wait()  # Let any communication that is under way finish first.
+        self._worker.load(state)
 
-        # A process may hold only a shard of the model. "place" identifies the shard that the saving process held.
-        shard_coordinates = self._shard.shard_coordinates
-        saved_coordinates = state.get("place", shard_coordinates)
-        if saved_coordinates != shard_coordinates:
-            raise InputError(
-                "state", got=f"that of shard {saved_coordinates}", expected=f"this process's own, {shard_coordinates}"
-            )
 
-        # "outer" is the state of the exchange between the workers, and "inner" is the state of the wrapped optimizer.
-        exchange_state = dict(state["outer"])
-
-        # Up to release 0.3.0 every process stored the vectors of the whole model, so cut out this process's shard.
-        is_old_format = "place" not in state
-        if is_old_format:
-            for name, entry in state["outer"].items():
-                is_vector = getattr(entry, "ndim", 0) > 0
-                if is_vector:
-                    exchange_state[name] = self._shard.select(entry)
-
-        # Build the object that runs the rounds. The saved keys tell whether it averages or takes outer steps.
-        round_runner = self._make_rounds_for_saved_state(exchange_state)
-        round_runner.load(exchange_state)
-        self._shard.load_optimizer(state["inner"])
-        self._rounds = round_runner
-
-    def _make_rounds_for_saved_state(self, saved: Mapping[str, PyTree]) -> AveragingRounds | OuterMomentumRounds:
-        """Make the kind of rounds that has saved this state, which is told by its keys.
-
-        **Raises:** `InputError` for the state of the paper's outer step, if this `CO2` has a codec.
-        """
-        if "codec" in saved:
-            return AveragingRounds(self._shard, self._peers, self._codec)
-        if type(self._codec) is not Plain:
-            raise InputError("state", got="that of a run without a codec", expected="that of one with this CO2's codec")
-        has_lookahead = "start" in saved
-        return OuterMomentumRounds(self._shard, self._peers, self._make_method(lookahead=has_lookahead))
+def _awaits_framework(part: ParameterPart, group: ProcessGroup | None) -> bool:
+    """Whether a framework has yet to make a launched job's process group, or to move the parameters to their GPU."""
+    distributed = import_torch().distributed
+    if not distributed.is_initialized():
+        return "WORLD_SIZE" in os.environ
+    return distributed.get_backend(group) == "nccl" and part.parameters[0].is_cpu

@@ -1,20 +1,27 @@
-"""Runs of CO2 on Gloo processes: `co2_processes.py FOLDER COUNT`. Each process writes its results to `RANK.json`.
+"""Runs of CO2 on Gloo processes: `co2_processes.py FOLDER [JOB ...]`.
 
-The processes are forked, so that PyTorch is imported only once.
+The processes are forked, so that PyTorch is imported only once. Each writes its results to `JOB.RANK.json`, or its
+exception to `JOB.RANK.error`.
 """
 
 import copy
 import datetime
 import functools
+import gc
 import json
 import multiprocessing
+import os
 import sys
+import traceback
 from pathlib import Path
 
+import co2_frameworks
+import co2_restarts
 import numpy as np
 import pytest
 import torch
 import torch._dynamo  # the optimizers import it
+from co2_restarts import SCHEMES
 from torch import distributed, nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -29,7 +36,6 @@ from fallline.compat import ddp
 FOLDER = Path(sys.argv[1])
 TIMEOUT = datetime.timedelta(seconds=300)
 CODECS = {"default": None, "compact": fd.TopK(density=0.1), "exact": fd.TopK(density=0.5), "signs": fd.Signs()}
-SCHEMES = {"averaging": {}, "codec": {"codec": fd.TopK(density=0.1)}, "outer step": {"penalty": "norm"}}
 
 
 def weights(model):
@@ -224,20 +230,46 @@ def on_four_processes(rank):
     return results
 
 
-def work(rank, count):
+def run_checks(checks, rank):
+    torch.manual_seed(rank)
+    for check in checks:
+        check(rank, FOLDER)
+    return "passed"
+
+
+CHECKS = {"frameworks": (2, co2_frameworks.CHECKS), **co2_restarts.JOBS}
+JOBS = {
+    "two": (2, on_two_processes),
+    "four": (4, on_four_processes),
+    "five": (5, on_a_part_of_the_world),
+    **{job: (count, functools.partial(run_checks, checks)) for job, (count, checks) in CHECKS.items()},
+}
+
+
+def work(job, rank):
+    count, run = JOBS[job]
     torch.set_num_threads(1)
+    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(count), LOCAL_WORLD_SIZE=str(count))
     distributed.distributed_c10d.default_pg_timeout = TIMEOUT  # for the groups that are made later
-    distributed.init_process_group("gloo", f"file://{FOLDER}/store", rank=rank, world_size=count, timeout=TIMEOUT)
-    results = {2: on_two_processes, 4: on_four_processes, 5: on_a_part_of_the_world}[count](rank)
-    (FOLDER / f"{rank}.json").write_text(json.dumps(results))
-    distributed.barrier()
+    if count > 1:  # the frameworks make no group for one process
+        store = FOLDER / job.replace(" ", "_")
+        distributed.init_process_group("gloo", f"file://{store}", rank=rank, world_size=count, timeout=TIMEOUT)
+    try:
+        (FOLDER / f"{job}.{rank}.json").write_text(json.dumps(run(rank)))
+    except (Exception, pytest.fail.Exception):
+        (FOLDER / f"{job}.{rank}.error").write_text(traceback.format_exc())
+        return
+    if count > 1 and not job.startswith("lost"):
+        distributed.barrier()
 
 
 if __name__ == "__main__":
-    count = int(sys.argv[2])
-    processes = [multiprocessing.get_context("fork").Process(target=work, args=(rank, count)) for rank in range(count)]
-    for process in processes:
-        process.start()
-    for process in processes:
-        process.join()
-    sys.exit(any(process.exitcode for process in processes))
+    gc.freeze()  # or each process would copy the memory of all imports as it collects garbage
+    fork = multiprocessing.get_context("fork")
+    for job in sys.argv[2:] or JOBS:
+        count, _ = JOBS[job]
+        processes = [fork.Process(target=work, args=(job, rank)) for rank in range(count)]
+        for process in processes:
+            process.start()
+        for process in processes:
+            process.join()

@@ -1,1 +1,1 @@
-"""The two ways in which the workers of `fallline.compat.ddp.CO2` end a round. PyTorch is imported at the first call."""
+"""The parts of `fallline.compat.ddp.CO2`: a worker's state, its two kinds of rounds, and what frameworks need."""

@@ -26,7 +26,7 @@ class AveragingRounds:
     The last entry of a message is 1 while its sender trains, and 0 once that waits in `finish`. Uncompressed messages
     are summed by an all-reduce. Compressed ones are gathered as words, since their sum is no longer compressed.
 
-    **Attributes:** `steps`, the local steps since the last round ended.
+    **Attributes:** `steps`, the local steps since the last round ended; `message_format`, which all must share.
     """
 
     def __init__(self, part: ParameterPart, peers: PeerGroup, codec: Codec):
@@ -56,6 +56,7 @@ class AveragingRounds:
         # A checkpoint stores this description, so that a run cannot resume with another codec.
         message_bytes = chosen_codec.nbytes(size) if size else 0
         self._codec_name = f"{type(chosen_codec).__name__} of {message_bytes} bytes"
+        self.message_format = f"{self._codec_name} for {size} parameters"
 
         # Every round reuses this vector for encoding and decoding.
         message_dtype = self._torch.float32 if is_compressed else self._common_model.dtype
@@ -64,6 +65,7 @@ class AveragingRounds:
         # The messages of the exchange that is under way, or None.
         self._sent: Tensor | None = None
         self._received: Tensor | None = None
+        self._sender_count = 0  # a resumed run may have another number of workers than its pending exchange
         self._rounds_sent = 0
         self.steps = 0  # the local optimizer steps within the current round
 
@@ -138,6 +140,7 @@ class AveragingRounds:
             message = append_flag(self._codec.encode(difference, seed))
             self._received = self._peers.start_all_gather(message)
         self._sent = message
+        self._sender_count = self._peers.world_size
 
     def _apply_messages(self, model: Tensor) -> bool:
         """Wait for the workers' messages, and apply them in place to the common model and to this worker's `model`.
@@ -160,7 +163,7 @@ class AveragingRounds:
 
         # During training, a weight above 1 lengthens the step. After training, the plain mean is used.
         mean_weight = self._mean_weight if is_anyone_training else 1.0
-        message_weight = mean_weight / self._peers.world_size
+        message_weight = mean_weight / self._sender_count
 
         if self._codec is None:
             # Uncompressed messages arrive as their sum.
@@ -180,14 +183,22 @@ class AveragingRounds:
         self._received = None
         return is_anyone_training
 
+    def common_tensors(self) -> list[Tensor]:
+        """Return the part of the state that must be the same in all workers."""
+        return [self._common_model] if self._received is None else [self._common_model, self._received]
+
     def save(self) -> dict[str, PyTree]:
-        """Copy the state, after the exchange that is under way has arrived."""
-        self._peers.wait()
+        """Copy the state, after the exchange that is under way has arrived or failed."""
+        if not self._peers.try_wait():
+            # This worker loses none of its own progress, which stays in its model until a message is applied.
+            self._sent = None
+            self._received = None
         return {
             "codec": self._codec_name,
             "x": self._common_model.clone(),
             "sent": None if self._sent is None else self._sent.clone(),
             "received": None if self._received is None else self._received.clone(),
+            "senders": self._sender_count,
             "rounds": self._rounds_sent,
             "steps": self.steps,
         }
@@ -198,13 +209,15 @@ class AveragingRounds:
         **Raises:** `InputError` if the stored messages are those of another codec or model.
         """
         saved = f"{state['codec']} for {len(state['x'])} parameters"
-        expected = f"{self._codec_name} for {len(self._common_model)} parameters"
-        if saved != expected:
-            raise InputError("state", got=f"that of a run with {saved}", expected=f"that of one with {expected}")
+        if saved != self.message_format:
+            raise InputError("state", f"that of a run with {saved}", expected=f"that of one with {self.message_format}")
 
         device = self._common_model.device
         self._common_model.copy_(state["x"])
         self._sent = None if state["sent"] is None else state["sent"].to(device, copy=True)
         self._received = None if state["received"] is None else state["received"].to(device, copy=True)
+        if self._received is not None:
+            # Release 0.5.0 stored no count, but each sender has contributed a flag of 1.
+            self._sender_count = state.get("senders", int(self._received[..., -1].sum().real))
         self._rounds_sent = state["rounds"]
         self.steps = state["steps"]

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 class OuterMomentumRounds:
     """The state of one process in `fallline.distributed.co2` without a codec, whose docstring has the update.
 
-    **Attributes:** `steps`, the local steps since the last round ended.
+    **Attributes:** `steps`, the local steps since the last round ended; `message_format`, which all must share.
     """
 
     def __init__(self, part: ParameterPart, peers: PeerGroup, method: CO2):
@@ -43,6 +43,7 @@ class OuterMomentumRounds:
         self._round_start = self._common_model.clone() if method.lookahead else self._common_model
         self._momentum = self._torch.zeros_like(self._common_model)
         self._mean_change = self._torch.zeros_like(self._common_model)
+        self.message_format = f"outer steps for {len(self._common_model)} parameters"
 
         # The mean change arrives one round late, and is penalized for that. The penalty compares the length of the last
         # outer step with the running mean of these lengths, either for each coordinate or as a norm.
@@ -154,6 +155,10 @@ class OuterMomentumRounds:
         move = options.outer_step_size * self._local_step_size * new_momentum
         return move, new_momentum, average_length
 
+    def common_tensors(self) -> list[Tensor]:
+        """Return the part of the state that must be the same in all workers."""
+        return [self._common_model, self._momentum, self._mean_change]
+
     def save(self) -> dict[str, PyTree]:
         """Return a copy of the state for a checkpoint, after waiting for the exchange that is under way.
 
@@ -164,7 +169,8 @@ class OuterMomentumRounds:
         - "steps", "step_size": the number of local steps in this round, and their learning rate.
         - "start": the point at which these local steps began. It differs from "x" only with the option `lookahead`.
         """
-        self._peers.wait()
+        if not self._peers.try_wait():
+            self._mean_change = self._torch.zeros_like(self._common_model)  # a failed exchange leaves a partial sum
         state = {
             "x": self._common_model.clone(),
             "momentum": self._momentum.clone(),
