@@ -23,13 +23,16 @@ if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
     from torch.distributed import ProcessGroup  # pyright: ignore[reportMissingImports]
     from torch.optim import Optimizer  # pyright: ignore[reportMissingImports]
-else:
-    try:
-        Optimizer = import_torch().optim.Optimizer
-    except ImportError:  # the class can be imported and documented without PyTorch
-        Optimizer = object
 
 __all__ = ["CO2"]
+
+
+def _find_base_class() -> type:
+    """Return PyTorch's `Optimizer`, or `object` without PyTorch, so that `CO2` can still be imported and documented."""
+    try:
+        return import_torch().optim.Optimizer
+    except ImportError:
+        return object
 
 
 def _inner_attribute(name: str) -> PyTree:
@@ -41,7 +44,7 @@ def _inner_attribute(name: str) -> PyTree:
     )
 
 
-class CO2(Optimizer):  # pyright: ignore[reportUntypedBaseClass]
+class CO2(_find_base_class()):
     """Local steps on each process, whose changes are sent during the next ones and applied one round late.
 
     Use it in the place of the optimizer, also for a scheduler, a `GradScaler` and Accelerate, and call `finish` at the
