@@ -44,7 +44,7 @@ def _inner_attribute(name: str) -> PyTree:
     )
 
 
-class CO2(_find_base_class()):
+class CO2(_find_base_class()):  # pyright: ignore[reportUntypedBaseClass]
     """Local steps on each process, whose changes are sent during the next ones and applied one round late.
 
     Use it in the place of the optimizer, also for a scheduler, a `GradScaler` and Accelerate, and call `finish` at the
