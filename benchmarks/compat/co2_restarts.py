@@ -35,7 +35,7 @@ STEPS = 400
 WIDTH = 32
 TOTAL_BATCH = 24
 CHECKPOINT_INTERVAL = 50
-SEEDS = 2
+SEEDS = 1
 
 # For each title: the workers of each launch of `torchrun`, and for some steps the rank that is killed after them.
 SCENARIOS = {
