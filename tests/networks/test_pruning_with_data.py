@@ -109,3 +109,16 @@ def test_the_patches_times_the_matrix_are_the_convolution():
     np.testing.assert_allclose(
         product.swapaxes(0, 1).ravel(), np.moveaxis(jax.vmap(model)(x), 1, -1).ravel(), atol=1e-5
     )
+
+
+@pytest.mark.slow
+def test_every_output_of_a_jax_model_counts():
+    class Towers(eqx.Module):
+        towers: dict
+
+        def __call__(self, x):
+            return {name: tower(x) for name, tower in self.towers.items()}
+
+    tower = eqx.nn.MLP(8, 3, 16, 1, key=jax.random.key(0))
+    with pytest.warns(UserWarning, match="may be ruined: .* in 'sizes'"):
+        prune(Towers({"logits": tower, "sizes": tower}), 0.95, data=normal(256, 8), where=lambda name: "sizes" in name)

@@ -63,28 +63,25 @@ def test_a_refit_that_loses_on_the_held_out_rows_is_dropped():
 # ---- the verdict
 
 
+def judge(dense, pruned, role):
+    return judge_fidelity([({"": ModelOutput(dense, role, dense)}, {"": ModelOutput(pruned, role, pruned)})])
+
+
 def test_predictions_next_tokens_and_embeddings_are_judged_as_such():
     logits = 5 * torch.eye(4).repeat(10, 1)
-    sharper = judge_fidelity([(ModelOutput(logits, OutputRole.CLASSES), ModelOutput(3 * logits, OutputRole.CLASSES))])
+    sharper = judge(logits, 3 * logits, OutputRole.CLASSES)
     assert sharper.relative_output_change > 1 and sharper.failing_metric is None
     assert (sharper.quality.value, sharper.quality.baseline) == (1, 0.25)
 
     # The likely token changes, which the hundreds of unlikely ones hide from the change of the logits.
     dense = torch.cat([2 * logits, 10 * torch.randn(40, 400) - 60], 1)
     pruned = torch.cat([2 * logits.roll(1, 1), dense[:, 4:]], 1)
-    verdict = judge_fidelity([(ModelOutput(dense, OutputRole.TOKENS), ModelOutput(pruned, OutputRole.TOKENS))])
+    verdict = judge(dense, pruned, OutputRole.TOKENS)
     assert verdict.relative_output_change < 0.1 and verdict.failing_metric == verdict.quality
     assert verdict.quality.value == pytest.approx(10, abs=0.01)
     assert verdict.quality.baseline == pytest.approx(np.log(4), abs=0.01)
 
-    longer = judge_fidelity(
-        [
-            (
-                ModelOutput(logits, OutputRole.EMBEDDINGS, logits),
-                ModelOutput(3 * logits, OutputRole.EMBEDDINGS, 3 * logits),
-            )
-        ]
-    )
+    longer = judge(logits, 3 * logits, OutputRole.EMBEDDINGS)
     assert longer.failing_metric is None and (longer.quality.value, longer.quality.baseline) == pytest.approx((1, 0.5))
 
 

@@ -11,6 +11,7 @@ import fallline as fl
 from fallline.networks import prune
 from fallline.networks._pruning import timing
 from fallline.networks._pruning.allocation import TradeoffCurve, TradeoffModel, choose_pruning_levels
+from fallline.networks._pruning.block_references import find_block_references
 from fallline.networks._pruning.network import OutputRole
 from fallline.networks._pruning.torch_runner import BatchRunner
 from tiny_torch_models import gpt2, seeded, simulated_clock, torch, transformers  # noqa: F401
@@ -145,6 +146,74 @@ def test_a_t5_whose_encoder_alone_loses_blocks_still_generates(tmp_path):
         assert torch.equal(smaller.generate(**prompt), smaller.generate(**prompt, use_cache=False))
 
 
+def delete_block(model, path, batches):
+    """Prune as much as possible where only one block may change."""
+    with pytest.warns(UserWarning, match="was not reached|may be ruined|alignment_heads"):
+        pruned = prune(model.eval(), speedup=1000, data=batches, distill=False, where=lambda name: f"{path}." in name)
+    assert len(pruned.removed) == 1
+    return pruned
+
+
+@simulated
+@pytest.mark.parametrize(
+    ("heads", "new_heads"), [([[0, 1], [1, 1], [2, 0]], [[0, 1], [1, 0]]), ([[1, 0]], [[1, 0], [1, 1]])]
+)
+def test_whisper_gives_the_times_of_words_after_a_block_is_deleted(heads, new_heads, tmp_path):
+    kind = transformers.WhisperForConditionalGeneration
+    changes = {"num_hidden_layers": 1, "decoder_layers": 3, "begin_suppress_tokens": None}
+    model = kind(kind.config_class(**ARCHITECTURES[kind.__name__][0] | changes))
+    model.generation_config.alignment_heads = heads
+    model.generation_config._from_model_config = False
+    batches = [make_batch(model, 8) for _ in range(2)]
+    pruned = delete_block(model, "decoder.layers.1", batches)
+    assert "alignment_heads" in pruned.warnings[0] and model.generation_config.alignment_heads == heads
+
+    pruned.model.save_pretrained(tmp_path)
+    assert transformers.GenerationConfig.from_pretrained(tmp_path).alignment_heads == new_heads
+    options = {"return_token_timestamps": True, "min_new_tokens": 4, "max_new_tokens": 4}
+    assert pruned.model.generate(batches[0]["input_features"][:1], **options)["token_timestamps"].isfinite().all()
+
+
+@simulated
+@may_be_ruined
+def test_a_backbone_keeps_its_feature_maps(tmp_path):
+    config = transformers.Dinov2Config(**IMAGES | {"num_hidden_layers": 4}, out_indices=[2, 4])
+    model = transformers.Dinov2Backbone(config).eval()
+    batches = [make_batch(model, 8) for _ in range(2)]
+    with pytest.warns(UserWarning, match="was not reached"):
+        pruned = prune(model, speedup=1000, data=batches, distill=2)
+    assert [path[-1] for path in pruned.removed] == ["1", "3"] and pruned.model.out_features == ["stage1", "stage2"]
+    pruned.model.save_pretrained(tmp_path)
+    torch.testing.assert_close(type(model).from_pretrained(tmp_path)(**batches[0])[0], pruned.model(**batches[0])[0])
+
+
+@pytest.mark.parametrize(
+    ("name", "before", "after"),
+    [
+        ("mlp_only_layers", [0, 1, 5], [0, 3]),
+        ("moe_layers", [0, 1, 2, 3, 4, 5], [0, 1, 2, 3]),
+        ("global_attn_indexes", (2, 5), (1, 3)),
+        ("backbone_out_indices", [1, 2, 5], [0, 1, 3]),
+        ("vision_feature_layer", [-4, -2, 2], [-3, -2, 1]),
+        ("max_window_layers", 4, 3),
+        ("num_kv_shared_layers", 2, 1),
+    ],
+)
+def test_numbers_of_blocks_follow_a_deletion(name, before, after):
+    config = types.SimpleNamespace(**{name: before}, eos_token_id=[2, 5], mtp_local_layer_ids=[2])
+    assert find_block_references(config, ("num_hidden_layers",), 6).renumber([1, 4]) == {(name,): after}
+
+
+@simulated
+def test_adapters_follow_their_blocks():
+    peft = pytest.importorskip("peft")
+    config = peft.LoraConfig(target_modules=["q_proj"], layers_to_transform=[2], rank_pattern={"2.self_attn.q_proj": 3})
+    model = peft.get_peft_model(transformers.LlamaForCausalLM(transformers.LlamaConfig(**GROUPED)), config)
+    pruned = delete_block(model, "layers.1", [make_batch(model, 8) for _ in range(2)])
+    blocks = pruned.model.get_base_model().model.layers
+    assert [getattr(block.self_attn.q_proj, "r", None) for block in blocks] == [None, {"default": 3}]
+
+
 @simulated
 def test_a_model_that_was_made_in_inference_mode_is_pruned_and_distilled():
     with torch.inference_mode():
@@ -206,6 +275,7 @@ def test_a_run_that_is_stopped_after_each_step_ends_with_the_same_bits(tmp_path)
     assert_same(pruned.model, expected.model)
 
 
+@may_be_ruined
 @pytest.mark.parametrize("pattern", ["weights", "2:4", "units"])
 def test_distillation_lowers_the_error_and_keeps_the_zeros(pattern):
     model = residual_network(3, 3)

@@ -110,7 +110,7 @@ def list_config_entries(config: object) -> dict[ConfigPath, Any]:
     """Return the public entries of a configuration and of those nested in it."""
     entries = {}
     for name, value in vars(config).items():
-        if name.startswith("_"):
+        if name.startswith("_") and name != "_out_indices":  # a backbone saves this one as `out_indices`
             continue
         if hasattr(value, "to_dict"):
             entries |= {(name, *path): inner for path, inner in list_config_entries(value).items()}

@@ -10,6 +10,7 @@ import math
 from collections.abc import Collection, Iterator, Sequence
 
 from ...core.errors import InputError
+from .block_references import BlockReferences, find_block_references
 from .blocks import delete_blocks, find_residual_stacks, is_inside_submodules, path_after_deletion
 from .configuration import (
     ConfigChange,
@@ -66,7 +67,7 @@ class BlockStack:
     """The `blocks` in one container, which has `length` children, and the paths of those that are `removable`.
 
     In the configuration of the submodule with the prefix `owner`, `depth_entry` has that length. `block_lists` are the
-    lists with an item for each block, and `derived_entries` must be unset for another depth.
+    lists with an item for each block, and `references` the entries that hold numbers of blocks.
     """
 
     blocks: tuple[SubmoduleCall, ...]
@@ -75,15 +76,23 @@ class BlockStack:
     owner: str = ""
     depth_entry: ConfigPath = ()
     block_lists: dict[ConfigPath, Sequence[object]] = dataclasses.field(default_factory=dict)
-    derived_entries: tuple[ConfigPath, ...] = ()
+    references: BlockReferences = dataclasses.field(default_factory=BlockReferences)
+
+    @property
+    def pinned(self) -> set[str]:
+        """The paths of the blocks without which the `references` would lose their meaning."""
+        return {self.blocks[position].name for position in self.references.find_pinned_positions()}
+
+    def find_positions(self, paths: Collection[str]) -> list[int]:
+        """Return the positions of this stack's blocks that are among `paths`."""
+        return [position for position, block in enumerate(self.blocks) if block.name in paths]
 
     def make_config_changes(self, removed_blocks: Collection[str]) -> list[ConfigChange]:
         """Return the changes of the configuration that describe this stack without the `removed_blocks`."""
-        positions = [position for position, block in enumerate(self.blocks) if block.name in removed_blocks]
+        positions = self.find_positions(removed_blocks)
         if not (self.depth_entry and positions):
             return []
-        entries: dict[ConfigPath, object] = {}
-        entries.update(dict.fromkeys(self.derived_entries))
+        entries = dict(self.references.renumber(positions))
         entries[self.depth_entry] = self.length - len(positions)
         for path, items in self.block_lists.items():
             entries[path] = [item for position, item in enumerate(items) if position not in positions]
@@ -235,7 +244,7 @@ def find_removable_stacks(network: TorchNetwork, layers: Collection[Layer]) -> l
     run when one of the blocks is deleted. Only blocks that consist of the selected `layers` are considered.
     """
     # If models are compared by the output of an inner layer, a deletion could remove or rename that layer.
-    if network.runner.output_layer_override is not None:
+    if network.runner.substitute_layers:
         return []
 
     transformers_by_prefix = dict(find_transformers_models(network.module))
@@ -273,7 +282,7 @@ def _can_run_without_block(network: TorchNetwork, block: str) -> bool:
     module = make_traceable(network.copy_sharing_weights({}))
     delete_blocks(module, [block])
     try:
-        network.runner.read_output(module, 0)
+        network.runner.read_outputs(module, 0)
     except InputError:
         return False
     return True
@@ -294,7 +303,6 @@ def _find_depth_entry(model: Model, stack: BlockStack) -> BlockStack | None:
         return None
     unpruned_shapes = list_parameter_shapes(unpruned_model)
     model_prefix = stack.owner  # the path of `model` inside the user's module
-    last_block = stack.removable[-1]
 
     def predict_shapes_without(block: str) -> dict[str | None, tuple[int, ...]]:
         """Return the shapes of the parameters by name, as they are after deleting the block with this path."""
@@ -305,8 +313,12 @@ def _find_depth_entry(model: Model, stack: BlockStack) -> BlockStack | None:
 
     # Each candidate is a copy of `stack` with one guess for the entry.
     for stack_with_entry in _list_depth_candidates(model.config, stack):
+        unpinned = [block for block in stack.removable if block not in stack_with_entry.pinned]
+        if not unpinned:
+            continue
+
         # Deleting one block takes exactly one change of the configuration.
-        (depth_change,) = stack_with_entry.make_config_changes(removed_blocks=(last_block,))
+        (depth_change,) = stack_with_entry.make_config_changes(removed_blocks=unpinned[-1:])
         shorter_model = build_meta_model(model, depth_change.entries)
         if shorter_model is None:  # Transformers refuses this configuration.
             continue
@@ -330,23 +342,18 @@ def _list_depth_candidates(config: object, stack: BlockStack) -> Iterator[BlockS
     depth_paths = [path for path, value in entries.items() if type(value) is int and value == stack.length]
 
     for depth_path in depth_paths:
+        references = find_block_references(config, depth_path, stack.length)
+
         # The same configuration may have lists with one item per block, which must shrink with the stack. A list with
         # "token" in its name holds token IDs, so its length matches only by chance.
         config_path = depth_path[:-1]
         per_block_lists = {}
         for path, items in lists_by_path.items():
             is_in_same_config = path[:-1] == config_path
-            if is_in_same_config and len(items) == stack.length and "token" not in str(path[-1]):
+            has_other_meaning = path in references.entries or "token" in str(path[-1])
+            if is_in_same_config and len(items) == stack.length and not has_other_meaning:
                 per_block_lists[path] = items
-
-        # A configuration with `stage_names` also lists which of these stages the model outputs, in `_out_features` and
-        # `_out_indices`. Both lists must be unset when blocks are deleted.
-        entries_to_unset = ()
-        if (*config_path, "stage_names") in lists_by_path:
-            entries_to_unset = ((*config_path, "_out_features"), (*config_path, "_out_indices"))
-        yield dataclasses.replace(
-            stack, depth_entry=depth_path, block_lists=per_block_lists, derived_entries=entries_to_unset
-        )
+        yield dataclasses.replace(stack, depth_entry=depth_path, block_lists=per_block_lists, references=references)
 
     # A model with several stacks may list their lengths in one entry, such as depths = [2, 2, 6, 2].
     for path, items in lists_by_path.items():

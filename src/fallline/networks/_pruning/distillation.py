@@ -17,7 +17,8 @@ from ...core.models._torch_copy import copy_module
 from ...core.models.tensors import arrays_by_path, as_tensor, import_torch
 from ...core.running._host_loop import run_host_loop
 from .blocks import find_residual_stacks, is_inside_submodules, map_to_last_replaced_block, path_after_deletion
-from .network import Model, ModelOutput, OutputRole, Tensor, promote_to_float32
+from .network import Model, OutputRole, OutputsByName, Tensor, promote_to_float32
+from .output_loss import OutputLoss, compute_relative_row_errors
 from .torch_graph import SubmoduleCall
 from .torch_network import TorchNetwork, make_traceable
 from .torch_runner import find_token_mask
@@ -32,6 +33,8 @@ _MAX_TEACHER_CACHE_BYTES = 2**30
 # The gradient of logits is noisy: four times this step size left DistilBERT worse than its refit alone.
 _RELATIVE_RATES = {
     OutputRole.CLASSES: 1e-3,
+    OutputRole.LABELS: 1e-3,
+    OutputRole.POSITIONS: 1e-3,
     OutputRole.TOKENS: 1.5e-3,
     OutputRole.EMBEDDINGS: 1e-2,
     OutputRole.VALUES: 4e-3,
@@ -39,16 +42,17 @@ _RELATIVE_RATES = {
 _MIN_VECTOR_SCALE = 0.05  # a bias may be 0, so its own size is no scale for its steps
 _WARMUP_FRACTION = 0.08  # of the steps, in which the step size rises; it then falls linearly to 0
 _ADAM_BETAS = (0.9, 0.99)  # the second is below Adam's usual 0.999, since a run has only hundreds of steps
-_CLASS_TEMPERATURE = 2.0  # softens a classifier's nearly certain predictions, which would give no gradient
+_NUM_SCALE_BATCHES = 16  # on which the frequencies of classes and the variances of columns are estimated
 
 # A classifier's few logits say little about an example, so the errors of its blocks count so many times as much.
 _BLOCK_WEIGHT_FOR_CLASSES = 5.0
+_CLASSIFIER_ROLES = {OutputRole.CLASSES, OutputRole.LABELS, OutputRole.POSITIONS}
 
 
 class _Activations(NamedTuple):
-    """What is compared of one forward pass: the model's `output`, and the rows of each block's output."""
+    """What is compared of one forward pass: the model's `outputs`, and the rows of each block's output."""
 
-    output: ModelOutput
+    outputs: OutputsByName
     block_outputs: list[Tensor]
 
 
@@ -86,7 +90,7 @@ def distill_model(
     steps = _choose_default_steps(batch_count) if uses_default_steps else int(length)
 
     # The student is a trainable copy of the pruned model. Its teacher is the unpruned network.
-    student = _Student(network=network, pruned_model=model, removed_blocks=removed_blocks, mask=mask, where=where)
+    student = _Student(network, model, removed_blocks, mask, calibration_batches, where)
     if not student.parameters:
         return 0
     initial_loss = student.evaluate(held_out_batches)
@@ -120,52 +124,6 @@ def _choose_default_steps(batch_count: int) -> int:
     return min(steps, _MAX_DEFAULT_STEPS)
 
 
-def compute_distillation_loss(dense: ModelOutput, pruned: ModelOutput) -> Tensor:
-    """Return a differentiable distance between the outputs of the unpruned and the pruned model on one batch.
-
-    An output has `rows`, one for each example or token, and a `role` that selects the distance:
-    - Embeddings: the relative squared error of each example's pooled vector, plus that of the rows.
-    - Plain values: the mean squared error divided by the variance.
-    - Logits of tokens or classes: the Kullback–Leibler divergence.
-    """
-    functional = import_torch().nn.functional
-
-    # Outputs that cannot be compared, such as different numbers of detections, give a 0 that is still differentiable.
-    if dense.rows.shape != pruned.rows.shape or not len(dense.rows):
-        return 0 * pruned.rows.sum()
-
-    if dense.role is OutputRole.EMBEDDINGS:
-        pooled_error = _compute_relative_row_error(dense.embeddings, pruned.embeddings)
-        row_error = _compute_relative_row_error(dense.rows, pruned.rows)
-        return pooled_error + row_error
-
-    if dense.role is OutputRole.VALUES:
-        # A single row has no variance, so its mean square serves as the scale.
-        deviations = dense.rows - dense.rows.mean(0) if len(dense.rows) > 1 else dense.rows
-        return functional.mse_loss(pruned.rows, dense.rows) / deviations.square().mean().clamp(min=1e-12)
-
-    if dense.role is OutputRole.TOKENS:
-        return _compute_kl_divergence(dense.rows, pruned.rows)
-
-    # Class logits are softened by a temperature T. The factor T² keeps the size of the gradient independent of T.
-    divergence = _compute_kl_divergence(dense.rows / _CLASS_TEMPERATURE, pruned.rows / _CLASS_TEMPERATURE)
-    return _CLASS_TEMPERATURE**2 * divergence
-
-
-def _compute_kl_divergence(dense_logits: Tensor, pruned_logits: Tensor) -> Tensor:
-    """Return the Kullback–Leibler divergence of the pruned model's distribution, averaged over the rows."""
-    target = dense_logits.log_softmax(1)
-    prediction = pruned_logits.log_softmax(1)
-    return import_torch().nn.functional.kl_div(prediction, target, reduction="batchmean", log_target=True)
-
-
-def _compute_relative_row_error(dense: Tensor, pruned: Tensor) -> Tensor:
-    """Return the mean relative squared error of the rows, in which a huge row counts no more than another."""
-    squares = dense.square().sum(1)
-    scales = squares.maximum(squares.median()).clamp(min=1e-12)  # nor must a row near 0 count more
-    return ((pruned - dense).square().sum(1) / scales).mean()
-
-
 def _pair_student_teacher_blocks(
     network: TorchNetwork, removed_blocks: Collection[str]
 ) -> list[tuple[SubmoduleCall, SubmoduleCall]]:
@@ -194,6 +152,7 @@ class _Student:
         pruned_model: Model,
         removed_blocks: Collection[str],
         mask: Mapping[str, np.ndarray],
+        calibration_batches: Sequence[int],
         where: Callable[[str], bool] | None,
     ):
         """Copy the pruned model as the student, and the unpruned `network` as the teacher.
@@ -201,6 +160,7 @@ class _Student:
         **Arguments:**
         - `removed_blocks`: the paths of the blocks that the pruning has deleted. A deletion renumbers the later blocks.
         - `mask`: a boolean array for each parameter, which is False for the pruned weights.
+        - `calibration_batches`: the indices of the batches, a few of which give the loss its scales.
         - `where`: a predicate on a layer's path, which tells whether to train that layer.
         """
         self._network = network
@@ -224,8 +184,14 @@ class _Student:
             self._teacher_blocks.append(teacher_block.name)
             self._is_in_decoder.append(output_node in network.decoder_nodes)
 
-        # The output's `role` says whether it holds logits, embeddings or plain values.
-        self.output_role = self._get_teacher_activations(batch_index=0).output.role
+        first_outputs = self._get_teacher_activations(batch_index=0).outputs.values()
+        self.output_roles = {output.role for output in first_outputs}
+
+        # The sample is spread over the batches, since the data may be sorted.
+        needs_sample = any(output.has_classes or output.has_separate_columns for output in first_outputs)
+        stride = math.ceil(len(calibration_batches) / _NUM_SCALE_BATCHES)
+        sample = calibration_batches[::stride] if needs_sample else ()
+        self._output_loss = OutputLoss(self._get_teacher_activations(batch).outputs for batch in sample)
 
         # Make the student, in which only the selected parameters require a gradient.
         trained_names_before_deletion = self._select_trained_parameters(where)
@@ -244,21 +210,22 @@ class _Student:
         """Return the distance from the teacher on the batch with this number, for differentiation."""
         targets = self._get_teacher_activations(batch_index)
         activations = self._compute_activations(self._module, self._student_blocks, batch_index, with_gradient=True)
-        pairs = zip(targets.block_outputs, activations.block_outputs, strict=True)
-        block_errors = [
-            _compute_relative_row_error(dense, pruned) for dense, pruned in pairs if dense.shape == pruned.shape
-        ]
+        block_errors = []
+        for dense, pruned in zip(targets.block_outputs, activations.block_outputs, strict=True):
+            if dense.shape == pruned.shape and len(dense):
+                weights = self._output_loss.weigh_rows(targets.outputs, len(dense))
+                block_errors.append((weights * compute_relative_row_errors(dense, pruned)).mean())
         mean_block_error = sum(block_errors) / max(len(block_errors), 1)
-        block_weight = _BLOCK_WEIGHT_FOR_CLASSES if self.output_role is OutputRole.CLASSES else 1.0
-        return compute_distillation_loss(targets.output, activations.output) + block_weight * mean_block_error
+        block_weight = _BLOCK_WEIGHT_FOR_CLASSES if self.output_roles <= _CLASSIFIER_ROLES else 1.0
+        return self._output_loss.compute(targets.outputs, activations.outputs) + block_weight * mean_block_error
 
     def evaluate(self, batches: Sequence[int]) -> float:
         """Return the mean distance between the outputs of student and teacher on the batches with these numbers."""
         outputs = (
-            (self._get_teacher_activations(b).output, self._network.runner.read_output(self._module, b))
+            (self._get_teacher_activations(b).outputs, self._network.runner.read_outputs(self._module, b))
             for b in batches
         )
-        return float(np.mean([float(compute_distillation_loss(dense, pruned)) for dense, pruned in outputs]))
+        return float(np.mean([float(self._output_loss.compute(dense, pruned)) for dense, pruned in outputs]))
 
     def restore_zeros(self) -> None:
         """Set the pruned weights back to 0."""
@@ -274,7 +241,7 @@ class _Student:
         frozen = graph.find_embeddings() | graph.router_weight_names
 
         # A language model's output layer has a row for each token, and most tokens never occur in the batches.
-        if self.output_role is OutputRole.TOKENS:
+        if OutputRole.TOKENS in self.output_roles:
             frozen |= graph.find_output_layer_weights()
         if where is not None:
             rejected_layers = [layer for layer in graph.nodes_by_layer if not where(layer.weight)]
@@ -333,8 +300,8 @@ class _Student:
                 hooks.enter_context(module.get_submodule(path).register_forward_hook(hook))
 
             # This call runs the module, and the hooks fill `block_outputs` meanwhile.
-            output = runner.read_output(module, batch_index, with_gradient=with_gradient)
-        return _Activations(output, block_outputs)
+            outputs = runner.read_outputs(module, batch_index, with_gradient=with_gradient)
+        return _Activations(outputs, block_outputs)
 
 
 class _Trainer:
@@ -346,12 +313,13 @@ class _Trainer:
         self._batches = batches
         self._total_steps = steps
         self._peak_learning_rates = []
+        relative_rate = min(_RELATIVE_RATES[role] for role in student.output_roles)
         for parameter in student.parameters.values():
             scale = float(parameter.detach().square().mean().sqrt())
 
             # A vector such as a bias may be 0, so its scale has a floor.
             scale = scale if parameter.ndim > 1 else max(scale, _MIN_VECTOR_SCALE)
-            self._peak_learning_rates.append(_RELATIVE_RATES[student.output_role] * scale)
+            self._peak_learning_rates.append(relative_rate * scale)
 
         # Each parameter is a group of its own, so that `step` can set its step size.
         parameter_groups = [{"params": [parameter]} for parameter in student.parameters.values()]

@@ -1,29 +1,19 @@
-"""Judge a pruned model as its users would: by its predictions, next tokens or embeddings, beside the dense model's."""
+"""Judge a pruned model as its users would: by the worst of its outputs, and by the worst class or column of each."""
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Iterable
 from typing import NamedTuple
 
-import numpy as np
-
-from ...core.models import without_tensors
-from ...core.models.tensors import import_torch
 from ...core.results.result import Quality
-from .network import ModelOutput, OutputRole, Tensor
-
-_BASELINE_NAME = "constant outputs"
-_MAX_RELATIVE_OUTPUT_CHANGE = math.sqrt(
-    0.5
-)  # beyond it, the pruned model explains less than half of the variance of the outputs
-_MAX_RELATIVE_LOSS = 0.4  # of the loss of constant outputs; for two balanced classes, one prediction in five changes
-_MAX_DIVERGENCE = math.log(3)  # nats a token, at which the perplexity has about tripled
-_MIN_EXAMPLES = 8  # that differ from the constant answer; with fewer, chance decides a comparison with it
+from .metrics import METRIC_BY_OUTPUT_ROLE, ClassScoreMetric, Figure, OutputChangeMetric
+from .network import ModelOutput, OutputRole, OutputsByName, have_same_shapes
 
 
 class FidelityVerdict(NamedTuple):
-    """The `quality` of a pruned model in its users' terms, and the relative `relative_output_change` of its outputs.
+    """The `quality` of a pruned model's worst output, and the largest `relative_output_change` of any output.
 
     `failing_metric` is the figure by which the model looks ruined, or None. It is the change where `quality` cannot
     decide.
@@ -35,164 +25,79 @@ class FidelityVerdict(NamedTuple):
 
 
 class ShapeMismatch(Exception):
-    """The pruned model's output has another shape than the dense model's."""
+    """The pruned model's outputs have other shapes than the dense model's."""
 
 
-def judge_fidelity(output_pairs: Iterable[tuple[ModelOutput, ModelOutput]]) -> FidelityVerdict:
-    """Measure how well a pruned model reproduces the unpruned model, and decide whether the pruning ruined it.
+def judge_fidelity(
+    held_out_pairs: Iterable[tuple[OutputsByName, OutputsByName]],
+    calibration_pairs: Iterable[tuple[OutputsByName, OutputsByName]] = (),
+) -> FidelityVerdict:
+    """Measure how well a pruned model reproduces the dense model, and decide whether the pruning ruined it.
 
-    `output_pairs` has the outputs (unpruned, pruned) for each held-out batch. The model is judged by a task metric: the
-    agreement of classes, the divergence of next tokens, or the cosine of embeddings. If no task metric can decide, the
-    model is judged by the relative change of its outputs.
-
-    Return the metric to report, the relative change, and `failing_metric`, which is None if the model passes.
+    A pair has the outputs (dense, pruned) for one batch. The `calibration_pairs` are read only for the classes that
+    have too few held-out examples. They flatter the pruned model, so a class that fails on them is really lost.
     """
-    # Accumulate both measures over the batches. An output's `role`, such as logits, selects the task metric.
-    change_accumulator = _OutputChangeMetric()
-    task_accumulator = None
-    for unpruned, pruned in output_pairs:
-        if unpruned.rows.shape != pruned.rows.shape:
+    judges: dict[str, _OutputJudge] = {}
+    for dense, pruned in held_out_pairs:
+        if not have_same_shapes(dense, pruned):
             raise ShapeMismatch
-        change_accumulator.add(unpruned, pruned)
-        if unpruned.role in _METRIC_BY_OUTPUT_ROLE:
-            task_accumulator = task_accumulator or _METRIC_BY_OUTPUT_ROLE[unpruned.role]()
-            task_accumulator.add(unpruned, pruned)
+        for name, output in dense.items():
+            judges.setdefault(name, _OutputJudge(output.role)).add(output, pruned[name])
 
-    relative_change = change_accumulator.compute()
-    change_metric = describe_output_change(relative_change)
-    change_metric_if_failed = None if relative_change < _MAX_RELATIVE_OUTPUT_CHANGE else change_metric
+    further_pairs = iter(calibration_pairs)
+    while names := [name for name, judge in judges.items() if judge.classes.needs_examples]:
+        dense, pruned = next(further_pairs, ({}, {}))
+        if not dense or not have_same_shapes(dense, pruned):
+            break
+        for name in dense.keys() & names:
+            judges[name].classes.add(dense[name], pruned[name], only_rare=True)
 
-    # Without a task metric, the relative change decides.
-    if task_accumulator is None:
-        return FidelityVerdict(change_metric, relative_change, failing_metric=change_metric_if_failed)
+    conclusions = {name: judge.conclude() for name, judge in judges.items()}
+    worst_name = max(conclusions, key=lambda name: _rank(conclusions[name][1].severity))
+    quality, deciding = conclusions[worst_name]
 
-    # The relative change also decides if the task metric has too few examples, or if the change is NaN (a failure).
-    task_metric, is_faithful = task_accumulator.conclude()
-    has_too_few_examples = is_faithful is None
-    if has_too_few_examples or math.isnan(relative_change):
-        return FidelityVerdict(task_metric, relative_change, failing_metric=change_metric_if_failed)
+    def name_output(quality: Quality) -> Quality:
+        return dataclasses.replace(quality, name=f"{quality.name} in {worst_name!r}") if len(judges) > 1 else quality
 
-    # Otherwise the task metric decides.
-    return FidelityVerdict(task_metric, relative_change, failing_metric=None if is_faithful else task_metric)
-
-
-def describe_output_change(change: float) -> Quality:
-    """Return the relative change of the outputs beside that of constant outputs."""
-    return Quality("change of the held-out outputs", change, 1.0, _BASELINE_NAME)
+    change = max((judge.change.conclude().quality.value for judge in judges.values()), key=_rank)
+    failing_metric = None if deciding.severity <= 1 else name_output(deciding.quality)
+    return FidelityVerdict(name_output(quality), change, failing_metric)
 
 
-class _OutputChangeMetric:
-    """The root mean square change of the outputs, relative to the standard deviation of the dense model's."""
+class _OutputJudge:
+    """Accumulates the metrics of one output over the batches."""
 
-    def __init__(self) -> None:
-        self._squared_error = 0.0
-        self._scatter_within_batches = 0.0
-        self._means: dict[int, list[tuple[int, Tensor]]] = {}  # by the width, which may be a sequence's length
+    def __init__(self, role: OutputRole):
+        self.change = OutputChangeMetric()
+        self.classes = ClassScoreMetric()
+        self._task = METRIC_BY_OUTPUT_ROLE[role]() if role in METRIC_BY_OUTPUT_ROLE else None
+        self._has_rows = False
 
     def add(self, dense: ModelOutput, pruned: ModelOutput) -> None:
         """Count one batch."""
-        if len(dense.rows):
-            mean = dense.rows.mean(0)
-            self._means.setdefault(len(mean), []).append((len(dense.rows), mean))
-            self._squared_error += float(((pruned.rows - dense.rows) ** 2).sum())
-            self._scatter_within_batches += float(((dense.rows - mean) ** 2).sum())
+        if not len(dense.rows):
+            return
+        self._has_rows = True
+        self.change.add(dense, pruned)
+        if self._task is not None:
+            self._task.add(dense, pruned)
+        if dense.has_classes or dense.role is OutputRole.POSITIONS:
+            self.classes.add(dense, pruned)
 
-    def compute(self) -> float:
-        """Return the relative change over all batches."""
-        scatter = self._scatter_within_batches
-        for batches in self._means.values():
-            rows = sum(count for count, _ in batches)
-            center = sum(count * mean for count, mean in batches) / rows if rows > 1 else 0  # one row has no variance
-            scatter += sum(count * float(((mean - center) ** 2).sum()) for count, mean in batches)
-        if not scatter:
-            return math.inf if self._squared_error else 0.0
-        return math.sqrt(self._squared_error / scatter)
+    def conclude(self) -> tuple[Quality, Figure]:
+        """Return the quality to report, and the figure that decides. A class or column is reported if it fails."""
+        change = self.change.conclude()
+        overall = self._task.conclude() if self._task is not None and self._has_rows else change
+        if math.isnan(change.severity):
+            return overall.quality, change
 
-
-class _ClassAgreementMetric:
-    """The fraction of the examples for which both models predict the same class."""
-
-    def __init__(self) -> None:
-        self._predictions: list[np.ndarray] = []
-        self._num_disagreements = 0
-
-    def add(self, dense: ModelOutput, pruned: ModelOutput) -> None:
-        """Count one batch."""
-        predictions = dense.rows.argmax(1)
-        self._predictions.append(without_tensors(predictions))
-        self._num_disagreements += int((pruned.rows.argmax(1) != predictions).sum())
-
-    def conclude(self) -> tuple[Quality, bool | None]:
-        """Return the figure and whether it is good enough, or None where nearly all examples have one class."""
-        class_sizes = np.bincount(np.concatenate(self._predictions))
-        examples = int(class_sizes.sum())
-        minority = examples - int(class_sizes.max())
-        agreement = 1 - self._num_disagreements / examples
-        name = "agreement of the held-out predictions"
-        quality = Quality(name, agreement, 1 - minority / examples, _BASELINE_NAME, higher_is_better=True)
-        if minority < _MIN_EXAMPLES:
-            return quality, None
-        return quality, self._num_disagreements <= _MAX_RELATIVE_LOSS * minority
+        failing_parts = [part for part in self.change.list_columns() + self.classes.list_classes() if part.severity > 1]
+        if failing_parts:
+            worst = max(failing_parts, key=lambda part: part.severity)
+            return worst.quality, worst
+        return overall.quality, overall if overall.has_enough_examples else change
 
 
-class _TokenDivergenceMetric:
-    """The mean Kullback–Leibler divergence of the pruned model's next token from the dense model's, in nats."""
-
-    def __init__(self) -> None:
-        self._num_tokens = 0
-        self._divergence_sum = 0.0
-        self._entropy_sum = 0.0
-        self._probability_sums: Tensor = 0.0
-
-    def add(self, dense: ModelOutput, pruned: ModelOutput) -> None:
-        """Count one batch."""
-        log_probabilities = dense.rows.log_softmax(1)
-        probabilities = log_probabilities.exp()
-        self._num_tokens += len(probabilities)
-        self._divergence_sum += float((probabilities * (log_probabilities - pruned.rows.log_softmax(1))).sum())
-        self._entropy_sum -= float((probabilities * log_probabilities).sum())
-        self._probability_sums = self._probability_sums + probabilities.sum(0)
-
-    def conclude(self) -> tuple[Quality, bool | None]:
-        """Return the figure and whether it is good enough, or None for too few tokens."""
-        # The best constant prediction is the mean distribution. Its divergence is the excess of its entropy.
-        marginal = self._probability_sums / self._num_tokens
-        baseline = -float(marginal.xlogy(marginal).sum()) - self._entropy_sum / self._num_tokens
-        divergence = self._divergence_sum / self._num_tokens
-        quality = Quality("divergence of the held-out next tokens", divergence, baseline, _BASELINE_NAME)
-        if self._num_tokens < _MIN_EXAMPLES:
-            return quality, None
-        return quality, divergence <= min(_MAX_DIVERGENCE, _MAX_RELATIVE_LOSS * baseline)
-
-
-class _EmbeddingCosineMetric:
-    """The mean cosine between the two models' embeddings of an example."""
-
-    def __init__(self) -> None:
-        self._num_examples = 0
-        self._cosine_sum = 0.0
-        self._direction_sum: Tensor = 0.0
-
-    def add(self, dense: ModelOutput, pruned: ModelOutput) -> None:
-        """Count one batch."""
-        normalize = import_torch().nn.functional.normalize
-        directions = normalize(dense.embeddings)
-        self._num_examples += len(directions)
-        self._cosine_sum += float((directions * normalize(pruned.embeddings)).sum())
-        self._direction_sum = self._direction_sum + directions.sum(0)
-
-    def conclude(self) -> tuple[Quality, bool | None]:
-        """Return the figure and whether it is good enough, or None for too few examples."""
-        cosine = self._cosine_sum / self._num_examples
-        baseline = float(self._direction_sum.norm()) / self._num_examples  # the mean cosine with the mean direction
-        quality = Quality("cosine of the held-out embeddings", cosine, baseline, _BASELINE_NAME, higher_is_better=True)
-        if self._num_examples < _MIN_EXAMPLES:
-            return quality, None
-        return quality, 1 - cosine <= _MAX_RELATIVE_LOSS * (1 - baseline)
-
-
-_METRIC_BY_OUTPUT_ROLE = {
-    OutputRole.CLASSES: _ClassAgreementMetric,
-    OutputRole.TOKENS: _TokenDivergenceMetric,
-    OutputRole.EMBEDDINGS: _EmbeddingCosineMetric,
-}
+def _rank(error: float) -> tuple[bool, float]:
+    """Return a key for sorting by which NaN is the largest error."""
+    return math.isnan(error), error

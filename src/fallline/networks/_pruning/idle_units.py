@@ -72,7 +72,7 @@ def _check_same_outputs(network: TorchNetwork, changed_arrays: dict[str, Tensor]
     """Raise `InputError` if replacing the network's arrays by `changed_arrays` changes its output on batch 0."""
     new_output = network.make_output_function(changed_arrays)(0)
     old_output = network.make_output_function({})(0)
-    if not are_outputs_close(network, new_output.rows, old_output.rows):
+    if not are_outputs_close(network, new_output, old_output):
         raise InputError(
             "model", got="one whose outputs change without its idle units", expected="finite, repeatable outputs"
         )

@@ -22,7 +22,19 @@ from ...core.models import without_tensors
 from ...core.tracing.marks import Operation, follow_marks
 from ...parts.dense import as_network
 from .batches import batch_to_call_arguments
-from .network import ArraysByName, Batch, Graph, Layer, Model, ModelOutput, Tensor, promote_to_float32
+from .network import (
+    ArraysByName,
+    Batch,
+    Graph,
+    Layer,
+    Model,
+    ModelOutput,
+    OutputRole,
+    OutputsByName,
+    Tensor,
+    promote_to_float32,
+)
+from .outputs import infer_role_from_name, infer_roles_from_labels
 
 _CAST_OPS = ("convert_element_type", "copy", "copy_p")
 _RESHAPE_OPS = (*_CAST_OPS, "transpose", "reshape", "squeeze", "broadcast_in_dim")
@@ -80,7 +92,7 @@ class JaxNetwork:
         self.arrays: dict[str, Tensor] = {name: np.asarray(leaf) for name, leaf in self._leaves.items()}
         self.machine_epsilon = max(float(jnp.finfo(jnp.result_type(a)).eps) for a in self.arrays.values())
 
-        numpy_batches = (without_tensors(batch) for batch in batches)  # A loader may yield PyTorch tensors.
+        numpy_batches = [without_tensors(batch) for batch in batches]  # A loader may yield PyTorch tensors.
         self._batches = [batch_to_call_arguments(as_network(model), batch) for batch in numpy_batches]
         self._jaxpr_cache = {}  # jaxprs, by the shapes and types of their arguments
 
@@ -88,13 +100,19 @@ class JaxNetwork:
         # convention, so the other way is tried if the usual way fails.
         self._is_vmapped = not inputs.is_nnx_module(model)
         try:
-            self.graph, _ = self._run_and_record_graph(changed_arrays={}, batch=0)
+            self.graph, outputs = self._run_and_record_graph(changed_arrays={}, batch=0)
         except InputError as first_error:
             self._is_vmapped = not self._is_vmapped
             try:
-                self.graph, _ = self._run_and_record_graph(changed_arrays={}, batch=0)
+                self.graph, outputs = self._run_and_record_graph(changed_arrays={}, batch=0)
             except InputError:
                 raise first_error from None
+
+        # The rules for feature maps assume PyTorch's order of the axes, so maps count as plain values here.
+        tables = {name: output for name, output in outputs.items() if output.ndim <= 3}
+        roles = {name: infer_role_from_name(name, output.shape) for name, output in tables.items()}
+        roles |= infer_roles_from_labels(tables, numpy_batches[0], self._batches[0])
+        self._roles = {name: role for name, role in roles.items() if role in (OutputRole.CLASSES, OutputRole.LABELS)}
 
     def read_layer_inputs(
         self, changed_arrays: ArraysByName | None, batch: int, layer: Layer, first_changeable_node: int
@@ -124,15 +142,18 @@ class JaxNetwork:
             self._run_and_record_graph(changed_arrays or {}, batch, observe)
         return iter(layer_inputs)
 
-    def make_output_function(self, changed_arrays: ArraysByName) -> Callable[[int], ModelOutput]:
-        """Return a function from the number of a batch to the output of the model with the `changed_arrays` arrays."""
+    def make_output_function(self, changed_arrays: ArraysByName) -> Callable[[int], OutputsByName]:
+        """Return a function from the number of a batch to the outputs of the model with the `changed_arrays`."""
 
-        def read_output(batch: int) -> ModelOutput:
+        def read_outputs(batch: int) -> OutputsByName:
             _, results = self._run_and_record_graph(changed_arrays, batch)
-            output = promote_to_float32(np, np.array(results[0]))
-            return ModelOutput(output.reshape(-1, output.shape[-1] if output.ndim > 1 else 1))
+            outputs = {}
+            for name, result in results.items():
+                rows = promote_to_float32(np, np.array(result)).reshape(-1, result.shape[-1] if result.ndim > 1 else 1)
+                outputs[name] = ModelOutput(rows, self._roles.get(name, OutputRole.VALUES))
+            return outputs
 
-        return read_output
+        return read_outputs
 
     def build_model(self, changed_arrays: ArraysByName) -> Model:
         leaves = [jnp.asarray(changed_arrays.get(name, leaf)) for name, leaf in self._leaves.items()]
@@ -141,11 +162,12 @@ class JaxNetwork:
     def close(self) -> None:
         self._jaxpr_cache.clear()
 
-    def _trace_to_jaxpr(self, leaves: list[Tensor], batch: Batch) -> object:
+    def _trace_to_jaxpr(self, leaves: list[Tensor], batch: Batch) -> tuple[object, PyTree]:
         """Return the jaxpr of the model in inference mode, as a function of its floating arrays and those of a batch.
 
         `leaves` are the model's floating arrays, in the order of `_leaves`. `batch` is a pair of positional and keyword
-        arguments. The jaxpr is cached in `_jaxpr_cache` by the shapes, types and static arguments.
+        arguments. The jaxpr is cached in `_jaxpr_cache` by the shapes, types and static arguments. It comes with the
+        shapes of the model's result.
         """
         data, static_arguments = eqx.partition(batch, eqx.is_array)
 
@@ -162,7 +184,7 @@ class JaxNetwork:
             # A model that takes a single example is mapped over the batch.
             function = jax.vmap(forward, (None, 0)) if self._is_vmapped else forward
             try:
-                self._jaxpr_cache[cache_key] = jax.make_jaxpr(function)(leaves, data)
+                self._jaxpr_cache[cache_key] = jax.make_jaxpr(function, return_shape=True)(leaves, data)
             except Exception as error:
                 got = f"a batch for which the model fails with {summarize_error(error)}"
                 raise InputError("data", got, expected="the model's inputs, with a leading axis of examples") from error
@@ -170,8 +192,8 @@ class JaxNetwork:
 
     def _run_and_record_graph(
         self, changed_arrays: ArraysByName, batch: int, observe: _LayerObserver | None = None
-    ) -> tuple[Graph, list[Array]]:
-        """Run the model with `changed_arrays` on the batch with this number. Return its graph and its results."""
+    ) -> tuple[Graph, dict[str, Array]]:
+        """Run the model with `changed_arrays` on the batch with this number. Return its graph and its outputs."""
         recorder = _GraphRecorder(self.arrays, observe)
         leaves = [jnp.asarray(changed_arrays.get(name, leaf)) for name, leaf in self._leaves.items()]
         data = [jnp.asarray(a) for a in jax.tree.leaves(self._batches[batch]) if eqx.is_array(a)]
@@ -179,9 +201,12 @@ class JaxNetwork:
         # Each operand carries a mark through the program: a model's array its name, and data their node in the graph.
         marks: list[_Mark] = [_WeightMark((name,), True, tuple(range(a.ndim))) for name, a in self.arrays.items()]
         marks += [recorder.graph.add_node("input") for _ in data]
-        program = self._trace_to_jaxpr(leaves, self._batches[batch])
+        program, result_shapes = self._trace_to_jaxpr(leaves, self._batches[batch])
         results, result_marks = follow_marks(program, leaves + data, marks, recorder.mark_result)
-        return recorder.finish(result_marks), results
+
+        arrays = get_leaves_by_path(jax.tree.unflatten(jax.tree.structure(result_shapes), map(jnp.asarray, results)))
+        names = [name for name, array in arrays.items() if eqx.is_inexact_array(array) and array.ndim]
+        return recorder.finish(result_marks), {name: arrays[name] for name in names or list(arrays)[:1]}
 
 
 class _GraphRecorder:

@@ -7,11 +7,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import ModuleType
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
+import numpy as np
+
 from ...core.models._layer import Layer, promote_to_float32
-from ...core.models.tensors import Tensor
+from ...core.models.tensors import Tensor, import_torch, is_tensor
 
 __all__ = [
     "ADDITION_OPS",
+    "MIN_ROWS_PER_COLUMN",
     "ArraysByName",
     "Batch",
     "Graph",
@@ -21,7 +24,9 @@ __all__ = [
     "Network",
     "Node",
     "OutputRole",
+    "OutputsByName",
     "Tensor",
+    "have_same_shapes",
     "promote_to_float32",
 ]
 
@@ -32,25 +37,59 @@ ArraysByName: TypeAlias = Mapping[str, Tensor]
 ADDITION_OPS = ("add", "iadd", "radd", "sub")
 _LOOKUP_OPS = ("embedding", "embedding_bag", "gather")
 
+_MAX_SEPARATE_COLUMNS = 32  # a wider output holds features or pixels, which matter only together
+MIN_ROWS_PER_COLUMN = 32  # with fewer, the variance of a single column is too uncertain to serve as its scale
+
 
 class OutputRole(enum.Enum):
     """What the output of a model means to its users."""
 
     TOKENS = "the logits of a token out of a vocabulary"
     CLASSES = "the logits of classes"
+    LABELS = "the logits of labels, each of which is present or absent"
+    POSITIONS = "the logits of a position in the input, such as the start of an answer"
     EMBEDDINGS = "vectors that are compared by their cosine"
     VALUES = "any other numbers"
 
 
 class ModelOutput(NamedTuple):
-    """The output of a model for one batch: `rows` has a row for each example, or for each token but padding.
+    """One output of a model for one batch: `rows` has a row for each example, or for each token but padding.
 
-    `embeddings` has one vector for each example, where the `role` is `EMBEDDINGS`.
+    `embeddings` has one vector for each example, where the `role` is `EMBEDDINGS`. For `POSITIONS`, `position_logits`
+    is a table of examples by positions, in which padding has no probability.
     """
 
     rows: Tensor
     role: OutputRole = OutputRole.VALUES
     embeddings: Tensor = None
+    position_logits: Tensor = None
+    class_names: Mapping[int, str] = {}
+
+    @property
+    def has_classes(self) -> bool:
+        """Whether each column is the logit of a class or a label."""
+        return self.role in (OutputRole.CLASSES, OutputRole.LABELS)
+
+    @property
+    def has_separate_columns(self) -> bool:
+        """Whether the columns are a few quantities, each of which may have its own unit."""
+        return self.role is OutputRole.VALUES and 1 < self.rows.shape[1] <= _MAX_SEPARATE_COLUMNS
+
+    def stack_logits(self) -> Tensor:
+        """Return logits of the shape (rows, decisions, classes). A label is a decision between absent and present."""
+        if self.role is OutputRole.LABELS:
+            xp = import_torch() if is_tensor(self.rows) else np
+            return xp.stack([-self.rows / 2, self.rows / 2], 2)
+        logits = self.position_logits if self.role is OutputRole.POSITIONS else self.rows
+        return logits[:, None]
+
+
+OutputsByName: TypeAlias = Mapping[str, ModelOutput]  # the main output comes first
+
+
+def have_same_shapes(first: OutputsByName, second: OutputsByName) -> bool:
+    """Whether two models have returned the same outputs, with the same shapes."""
+    return first.keys() == second.keys() and all(first[name].rows.shape == second[name].rows.shape for name in first)
 
 
 class Node(NamedTuple):
@@ -164,8 +203,8 @@ class Network(Protocol):
         """
         ...
 
-    def make_output_function(self, changed_arrays: ArraysByName) -> Callable[[int], ModelOutput]:
-        """Return a function from the number of a batch to the output of the model with these arrays."""
+    def make_output_function(self, changed_arrays: ArraysByName) -> Callable[[int], OutputsByName]:
+        """Return a function from the number of a batch to the outputs of the model with these arrays."""
         ...
 
     def build_model(self, changed_arrays: ArraysByName) -> Model:

@@ -19,12 +19,15 @@ from ...core.running._job import current_stop_reason
 from ...parts._heap import trim_heap
 from .cost import build_mask, count_nonzero, get_float_parameters, measure_size
 from .distillation import distill_model
-from .fidelity import FidelityVerdict, ShapeMismatch, describe_output_change, judge_fidelity
+from .fidelity import FidelityVerdict, ShapeMismatch, judge_fidelity
 from .jax_network import get_leaves_by_path
-from .network import Batch, Model, ModelOutput, Network
+from .metrics import describe_output_change
+from .network import Batch, Model, Network, OutputsByName
 from .result import PrunedLayer, PrunedModel
 from .steps import Pruner, State
 from .torch_network import TorchNetwork
+
+_MAX_RARE_CLASS_BATCHES = 64  # of the calibration, on which rare classes are judged; each costs a pass of both models
 
 
 class UndistilledModel(NamedTuple):
@@ -117,7 +120,8 @@ def finish_pruning(
         if current_stop_reason():
             notes.append("the distillation was stopped early: the model is pruned, but could recover more")
 
-    verdict = _judge_model(network, pruned_model, held_out_batches)
+    stride = math.ceil(len(calibration_batches) / _MAX_RARE_CLASS_BATCHES)
+    verdict = _judge_model(network, pruned_model, held_out_batches, calibration_batches[::stride])
     is_ruined = verdict.failing_metric is not None
     if is_ruined:
         notes.append(f"the pruned model may be ruined: {verdict.failing_metric}. Prune less, or give more data")
@@ -149,27 +153,32 @@ def _ensure_comparable_outputs(network: TorchNetwork, pruned_model: Model, batch
     _judge_model(network, pruned_model, batches[:1])
 
 
-def _judge_model(network: Network, model: Model, batches: Sequence[int]) -> FidelityVerdict:
+def _judge_model(
+    network: Network, model: Model, batches: Sequence[int], rare_class_batches: Sequence[int] = ()
+) -> FidelityVerdict:
     """Compare the outputs of the pruned `model` and the unpruned `network`, and return the verdict.
 
-    `batches` has the indices of the batches to use. The outputs of two PyTorch models may differ in shape, as when two
-    object detectors find different numbers of boxes. Then `network` is permanently switched to reporting the output of
-    an inner layer, whose shape does not depend on such choices.
+    `batches` has the indices of the batches to use. `rare_class_batches` add examples of the classes that are rare in
+    these. The outputs of two PyTorch models may differ in shape, as when two object detectors find different numbers of
+    boxes. Then `network` is permanently switched to reporting the outputs of inner layers, whose shapes are fixed.
     """
     read_unpruned_output = network.make_output_function(changed_arrays={})
 
-    def compare_with(read_pruned_output: Callable[[int], ModelOutput]) -> FidelityVerdict:
-        return judge_fidelity((read_unpruned_output(batch), read_pruned_output(batch)) for batch in batches)
+    def compare_with(read_pruned_output: Callable[[int], OutputsByName]) -> FidelityVerdict:
+        def read_pair(batch: int) -> tuple[OutputsByName, OutputsByName]:
+            return read_unpruned_output(batch), read_pruned_output(batch)
+
+        return judge_fidelity(map(read_pair, batches), map(read_pair, rare_class_batches))
 
     if not isinstance(network, TorchNetwork):
         pruned_arrays = get_leaves_by_path(eqx.filter(model, eqx.is_inexact_array))
         return compare_with(network.make_output_function(pruned_arrays))
 
-    read_pruned_output = functools.partial(network.runner.read_output, copy_for_evaluation(model))
+    read_pruned_output = functools.partial(network.runner.read_outputs, copy_for_evaluation(model))
     try:
         return compare_with(read_pruned_output)
     except ShapeMismatch:
-        network.use_last_layer_as_output()
+        network.use_last_layers_as_outputs()
     try:
         return compare_with(read_pruned_output)
     except ShapeMismatch:

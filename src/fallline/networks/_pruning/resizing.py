@@ -17,6 +17,7 @@ from .dimensions import BlockStack, PrunableWidth, list_parameter_shapes
 from .network import Model
 
 _SCALAR_TYPES = (bool, int, float, str, type(None))
+_BACKBONE_ATTRIBUTES = ("_out_features", "_out_indices")  # they hold the values of public properties
 _MODE_ATTRIBUTES = (
     "training",
     "gradient_checkpointing",
@@ -115,9 +116,10 @@ def _copy_scalars(source: object, target: object, *, only_sizes: bool) -> None:
     With `only_sizes`, a single scalar is copied only if it is an integer. `_MODE_ATTRIBUTES` are never copied.
     """
     for name, value in vars(source).items():
-        if name.startswith("_") or name in _MODE_ATTRIBUTES or name not in vars(target):
+        is_private = name.startswith("_") and name not in _BACKBONE_ATTRIBUTES
+        if is_private or name in _MODE_ATTRIBUTES or name not in vars(target):
             continue
-        is_sequence = type(value) in (list, tuple) and all(type(item) in _SCALAR_TYPES for item in value)
+        is_sequence = type(value) in (list, tuple, set) and all(type(item) in _SCALAR_TYPES for item in value)
         is_scalar = type(value) is int or (type(value) in _SCALAR_TYPES and not only_sizes)
         if is_scalar or is_sequence:
             vars(target)[name] = value

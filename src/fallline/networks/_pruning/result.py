@@ -10,7 +10,7 @@ from jaxtyping import PyTree
 from ...core.arrays.memory import format_bytes
 from ...core.results.result import Quality, Result
 from ...core.results.status import NO_STOPPING_RULE, Ending, Status
-from .fidelity import describe_output_change
+from .metrics import describe_output_change
 from .network import Model
 
 
@@ -47,7 +47,8 @@ class PrunedModel(Result):
     root mean square change of the outputs on the held-out batches, divided by the standard deviation of the dense
     model's outputs: constant outputs would give 1. `fidelity` compares the two models as their users would: by the
     agreement of predictions, the divergence of next tokens, or the cosine of embeddings, and otherwise by `change`.
-    Both are None without `data`.
+    Of several outputs, both describe the worst. If a single class, label or column fails, `fidelity` names it and has
+    its figure. Both are None without `data`.
 
     If a speed was asked for, `speedup` is the measured one, and `removed` has the paths of the deleted blocks.
     """

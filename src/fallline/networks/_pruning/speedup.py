@@ -11,6 +11,7 @@ from ...core.models.tensors import arrays_by_path
 from ...core.results.status import Ending
 from ...core.running._job import current_stop_reason
 from .batches import collect_batches
+from .block_references import update_generation_config
 from .blocks import path_after_deletion
 from .dimensions import find_prunable_widths, find_removable_stacks
 from .network import Batch, Layer, Model
@@ -119,6 +120,11 @@ def _build_and_refit(
 
         # The blocks are already gone, so only write the new widths (`counts`) into the configuration.
         apply_architecture(model, Architecture(counts=architecture.counts), trials.stacks)
+
+    for stack in trials.stacks:
+        if stack.depth_entry:
+            owner = model.get_submodule(stack.owner.rstrip("."))
+            notes += update_generation_config(owner, stack.depth_entry, stack.find_positions(architecture.removed))
 
     unpruned_module = trials.network.module
     new_names = {

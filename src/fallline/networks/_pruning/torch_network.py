@@ -18,7 +18,7 @@ from ...core.models._torch_products import (
 )
 from ...core.models.tensors import import_torch, is_tensor
 from ...core.models.torch_model import trainable_parameters
-from .network import ArraysByName, Batch, Layer, Model, ModelOutput, Tensor
+from .network import ArraysByName, Batch, Layer, Model, OutputsByName, Tensor
 from .replay import ActivationCache
 from .torch_graph import TorchGraph
 from .torch_runner import BatchRunner, find_token_mask
@@ -163,8 +163,8 @@ class TorchNetwork:
         stream_rows = self.runner.flatten_to_token_rows(path_results[-1], token_mask)
         return input_rows[None], stream_rows[None]
 
-    def make_output_function(self, changed_arrays: ArraysByName) -> Callable[[int], ModelOutput]:
-        return functools.partial(self.runner.read_output, make_traceable(self.copy_sharing_weights(changed_arrays)))
+    def make_output_function(self, changed_arrays: ArraysByName) -> Callable[[int], OutputsByName]:
+        return functools.partial(self.runner.read_outputs, make_traceable(self.copy_sharing_weights(changed_arrays)))
 
     def build_model(self, changed_arrays: ArraysByName) -> Model:
         return self.copy_sharing_weights(
@@ -196,18 +196,28 @@ class TorchNetwork:
         self._dense_cache.clear()
         self._pruned_cache.clear()
 
-    def use_last_layer_as_output(self) -> None:
-        """From now on, read the output of the last layer with a fixed number of rows in the place of the model's."""
-        nodes = enumerate(self.graph.nodes)
-        layers = [node.layer for number, node in nodes if node.layer and number not in self.graph.row_selection_nodes]
-        self.runner.output_layer_override = layers[-1] if layers else None
+    def use_last_layers_as_outputs(self) -> None:
+        """From now on, replace the model's outputs by the last layer of each branch that has a fixed number of rows."""
+        graph = self.graph
+        layers = {
+            i: node.layer for i, node in enumerate(graph.nodes) if node.layer and i not in graph.row_selection_nodes
+        }
+        inner_nodes = graph.find_ancestors(operand for i in layers for operand in graph.nodes[i].inputs)
+        self.runner.substitute_layers = {layer for i, layer in layers.items() if i not in inner_nodes}
 
     def _record_graph(self, module: Model) -> TorchGraph:
         """Record a copy of the module on the first batch, and check that it does not call the original."""
         args, kwargs = self.runner.make_call_arguments(module, 0)
+        results = []
+
+        def run() -> object:
+            results.append(self.runner.call_seeded(module, args, kwargs))
+            return results[0]
+
         with forbid_original_weights(self.module):
-            inputs = self.runner.get_arguments_by_name(args, kwargs)
-            return TorchGraph(module, inputs, lambda: self.runner.call_seeded(module, args, kwargs))
+            graph = TorchGraph(module, self.runner.get_arguments_by_name(args, kwargs), run)
+        self.runner.learn_output_roles(results.pop(), batch_index=0)
+        return graph
 
     def _find_decoder_nodes(self) -> set[int]:
         """Return the nodes that depend on the inputs of a decoder, whose rows have another padding."""
@@ -234,14 +244,14 @@ class TorchNetwork:
             )
 
         # Find the outputs that depend on some layer. In two cases, both typical of object detectors, the model's output
-        # cannot be compared, and the last layer's output is used instead.
+        # cannot be compared, and the outputs of the last layers are used instead.
         outputs_from_layers = [index for index in graph.output_nodes if graph.nodes[index].upstream_layer_nodes]
         if not outputs_from_layers:
             # No output can be traced back to a layer, as when the results pass through NumPy.
-            self.use_last_layer_as_output()
-        elif outputs_from_layers[0] in graph.row_selection_nodes:
-            # The main output is filtered by value, as in detections[scores > 0.5]. Pruning can change its rows.
-            self.use_last_layer_as_output()
+            self.use_last_layers_as_outputs()
+        elif any(index in graph.row_selection_nodes and graph.shapes.get(index) for index in outputs_from_layers):
+            # An output is filtered by value, as in detections[scores > 0.5]. Pruning can change its rows.
+            self.use_last_layers_as_outputs()
 
     def _run_until_layer(
         self,

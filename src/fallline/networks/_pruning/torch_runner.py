@@ -4,30 +4,32 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from ...core.errors import InputError, summarize_error
 from ...core.models._torch_products import find_layer_calls, intercept_torch_calls
 from ...core.models.tensors import arrays_by_path, as_tensor, import_torch, is_tensor, map_arrays
 from ...core.models.torch_state import preserving_random_state
 from .batches import batch_to_call_arguments
-from .network import Batch, Layer, Model, ModelOutput, OutputRole, Tensor, promote_to_float32
+from .network import Batch, Layer, Model, ModelOutput, OutputRole, OutputsByName, Tensor, promote_to_float32
+from .outputs import infer_role_from_name, infer_roles_from_labels, select_task_outputs
+
+_PADDING_LOGIT = -1e4  # has the probability 0, without the NaN that an infinity would put into a divergence
 
 
 class BatchRunner:
     """Runs `module`, and pruned copies of it, on `batches`. `argument` names the batches in messages.
 
-    Three attributes are set once the module's graph is known: whether it `has_decoder`; the size of its
-    `vocabulary_size`,
-    if it predicts tokens; and a layer as the `output_layer_override` whose output stands for that of the model, if that
-    is unusable.
+    Three attributes are set once the module's graph is known: whether it `has_decoder`; its `vocabulary_size`, if it
+    predicts tokens; and the `substitute_layers`, whose outputs stand for those of the model if these are unusable.
     """
 
     def __init__(self, module: Model, batches: Sequence[Batch], argument_name: str = "data"):
         self.batches = batches
         self.has_decoder = False
         self.vocabulary_size = 0
-        self.output_layer_override: Layer | None = None
+        self.substitute_layers: Collection[Layer] = ()
+        self._roles_from_labels: dict[str, OutputRole] = {}
         self._forward = module.forward
         self._config = getattr(module, "config", None)
         self._argument_name = argument_name
@@ -43,10 +45,7 @@ class BatchRunner:
             tensor = array if is_tensor(array) else as_tensor(array)
             return tensor.to(device, float_dtype if tensor.is_floating_point() else None, copy=True)
 
-        # An encoder–decoder model needs the labels, since they are the input of its decoder.
-        needs_labels = getattr(self._config, "is_encoder_decoder", False)
-        arguments = batch_to_call_arguments(self._forward, self.batches[batch_index], needs_labels=needs_labels)
-        args, kwargs = map_arrays(convert, arguments)
+        args, kwargs = map_arrays(convert, self._select_inputs(batch_index))
 
         # Turn off the key-value cache of a Transformers model, which only the generation of text needs.
         names_not_passed_by_position = self._forward_argument_names[len(args) :]
@@ -81,30 +80,39 @@ class BatchRunner:
                 expected = "a mapping with the encoder's input, and `decoder_input_ids` or `labels`"
             raise InputError(self._argument_name, got, expected) from error
 
-    def read_output(self, module: Model, batch_index: int, *, with_gradient: bool = False) -> ModelOutput:
-        """Run a module on one batch, and return its main output as rows, without padding tokens.
+    def learn_output_roles(self, dense_result: object, batch_index: int) -> None:
+        """Note which outputs of the dense model predict the labels of this batch, if it has any."""
+        if any(is_tensor(array) and array.is_floating_point() for array in arrays_by_path(dense_result).values()):
+            outputs = select_task_outputs(dense_result)
+            inputs = self._select_inputs(batch_index)
+            self._roles_from_labels = infer_roles_from_labels(outputs, self.batches[batch_index], inputs)
 
-        If `self.output_layer_override` is set to a layer, the output of that layer replaces the module's output.
-        """
+    def read_outputs(self, module: Model, batch_index: int, *, with_gradient: bool = False) -> OutputsByName:
+        """Run a module on one batch, and return the outputs of its task as rows, without padding tokens."""
         args, kwargs = self.make_call_arguments(module, batch_index)
-        override = self.output_layer_override
-        name_by_id = {id(parameter): name for name, parameter in module.named_parameters()} if override else {}
-        override_outputs = []
+        parameters = module.named_parameters() if self.substitute_layers else ()
+        name_by_id = {id(parameter): name for name, parameter in parameters}
+        layer_outputs = {}
 
         def observe(function: Callable, args: tuple, kwargs: dict) -> object:
-            """Call a PyTorch function, and keep its first result if the call belongs to the override layer."""
+            """Call a PyTorch function, and keep its first result if this is the first call of a substitute layer."""
             result = function(*args, **kwargs)
             layer_calls = find_layer_calls(function, args, kwargs, name_by_id) if name_by_id else []
-            if any(call.layer == override for call in layer_calls):
-                first_tensor = next(iter(arrays_by_path(result).values()))
-                override_outputs.append(first_tensor.clone())
+            for call in layer_calls:
+                if call.layer in self.substitute_layers and call.layer.weight not in layer_outputs:
+                    layer_outputs[call.layer.weight] = next(iter(arrays_by_path(result).values())).clone()
             return result
 
-        # Calls are intercepted even without an override, so that the module runs as it did when its graph was recorded.
+        # Calls are intercepted even without substitutes, so that the module runs as it did when its graph was recorded.
         with intercept_torch_calls(observe):
             module_output = self.call_seeded(module, args, kwargs, with_gradient=with_gradient)
         is_token = find_token_mask(self.get_arguments_by_name(args, kwargs), in_decoder=self.has_decoder)
-        return self._interpret_output(override_outputs[0] if override_outputs else module_output, is_token)
+        if layer_outputs:
+            return {
+                name: ModelOutput(self.flatten_features(output, is_token)) for name, output in layer_outputs.items()
+            }
+        tensors = select_task_outputs(module_output)
+        return {name: self._interpret_output(name, tensor, is_token) for name, tensor in tensors.items()}
 
     def flatten_to_token_rows(
         self, tensor: Tensor, is_token: Tensor | None, *, is_sequence_first: bool = False
@@ -131,43 +139,52 @@ class BatchRunner:
             tensor = tensor.movedim(1, -1)
         return promote_to_float32(import_torch(), self.flatten_to_token_rows(tensor, is_token).clone())
 
-    def _interpret_output(self, result: object, token_mask: Tensor | None) -> ModelOutput:
-        """Flatten a model's main output to rows, and classify it as embeddings, token logits, class logits or values.
+    def _select_inputs(self, batch_index: int) -> tuple[tuple, dict[str, Tensor]]:
+        """Return the entries of a batch that the module gets, as positional and keyword arguments."""
+        # An encoder–decoder model needs the labels, since they are the input of its decoder.
+        needs_labels = getattr(self._config, "is_encoder_decoder", False)
+        return batch_to_call_arguments(self._forward, self.batches[batch_index], needs_labels=needs_labels)
 
-        The kind is told from the names that Transformers gives its outputs. `token_mask` is False for padding tokens,
-        which are left out of the rows.
-        """
-        # A model may return its outputs as the entries of a mapping, or as attributes.
-        outputs_by_name = result if isinstance(result, Mapping) else {}
-        logits = getattr(result, "logits", outputs_by_name.get("logits"))
-        sentence_embeddings = outputs_by_name.get("sentence_embedding")
-
-        # The main tensor is the logits, else the sentence embeddings, else the first floating tensor with an axis.
-        candidates: list[Tensor] = [logits, sentence_embeddings, *arrays_by_path(result).values()]
-        tensors = [candidate for candidate in candidates if is_tensor(candidate) and candidate.is_floating_point()]
-        if not tensors:
-            raise InputError(
-                "model", got=f"one that returns {type(result).__name__}", expected="floating tensors as outputs"
-            )
-        main_tensor = next((tensor for tensor in tensors if tensor.ndim), tensors[0])
-        rows = self.flatten_features(main_tensor, token_mask)
+    def _interpret_output(self, name: str, tensor: Tensor, token_mask: Tensor | None) -> ModelOutput:
+        """Flatten one output to rows, and give it its role. `token_mask` is False for padding, which is left out."""
+        tensor = _clamp_masked_entries(tensor)
+        role = infer_role_from_name(name, tensor.shape, self._config)
+        if role is OutputRole.POSITIONS:
+            return _read_positions(promote_to_float32(import_torch(), tensor), token_mask)
+        role = self._roles_from_labels.get(name, role)
+        rows = self.flatten_features(tensor, token_mask)
 
         # `embeddings` needs one vector for each example. Hidden states have one for each token, so they are averaged.
-        if main_tensor is sentence_embeddings:
-            return ModelOutput(rows, OutputRole.EMBEDDINGS, embeddings=rows)
-        if main_tensor is outputs_by_name.get("last_hidden_state"):
-            hidden_states = promote_to_float32(import_torch(), main_tensor)
-            return ModelOutput(rows, OutputRole.EMBEDDINGS, embeddings=_mean_pool(hidden_states, token_mask))
-
-        is_regression = rows.shape[1] == 1 or getattr(self._config, "problem_type", None) == "regression"
-        has_logits = main_tensor is logits and not is_regression
-        if has_logits:  # a common shift of logits changes no probability
+        if role is OutputRole.EMBEDDINGS:
+            return ModelOutput(rows, role, _mean_pool(promote_to_float32(import_torch(), tensor), token_mask))
+        if role is OutputRole.CLASSES:  # a common shift of logits changes no probability
             rows = rows - rows.mean(1, keepdim=True)
 
         # The shape (examples, tokens, vocabulary) identifies a language model.
-        if main_tensor.ndim == 3 and rows.shape[1] == self.vocabulary_size:
+        if tensor.ndim == 3 and rows.shape[1] == self.vocabulary_size:
             return ModelOutput(rows, OutputRole.TOKENS)
-        return ModelOutput(rows, OutputRole.CLASSES if has_logits else OutputRole.VALUES)
+        class_names = getattr(self._config, "id2label", None) if name == "logits" else None
+        return ModelOutput(rows, role, class_names=class_names or {})
+
+
+def _clamp_masked_entries(tensor: Tensor) -> Tensor:
+    """Move the infinite entries, by which a model masks impossible answers, to the range of the others."""
+    if tensor.detach().sum().isfinite():
+        return tensor
+
+    # Some models mask by the largest finite number.
+    ordinary = tensor.detach()[tensor.abs() < import_torch().finfo(tensor.dtype).max]
+    return tensor.clamp(*ordinary.aminmax()) if len(ordinary) else tensor
+
+
+def _read_positions(logits: Tensor, is_token: Tensor | None) -> ModelOutput:
+    """Return the output for a table of logits of examples by positions. Its rows have the logit of one token each."""
+    has_mask = is_token is not None and is_token.shape == logits.shape
+    mask: Tensor = is_token if has_mask else import_torch().ones_like(logits).bool()
+    mask = mask.to(logits.device)
+    centered = logits - _mean_pool(logits[..., None], mask)
+    table = centered.masked_fill(~mask, _PADDING_LOGIT)
+    return ModelOutput(centered[mask][:, None], OutputRole.POSITIONS, position_logits=table)
 
 
 def find_token_mask(inputs: Mapping[str, Tensor], *, in_decoder: bool) -> Tensor | None:

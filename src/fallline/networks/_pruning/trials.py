@@ -14,8 +14,8 @@ from ...core.models.tensors import arrays_by_path
 from . import timing
 from .batches import count_examples, take_examples
 from .dimensions import BlockStack, PrunableWidth
-from .distillation import compute_distillation_loss
-from .network import ArraysByName, Batch, Layer, Model, ModelOutput, OutputRole
+from .network import ArraysByName, Batch, Layer, Model, OutputRole, OutputsByName, have_same_shapes
+from .output_loss import OutputLoss
 from .resizing import Architecture, apply_architecture
 from .survey import TrialRefits, refit_at_trial_widths
 from .torch_network import TorchNetwork
@@ -61,8 +61,8 @@ class ArchitectureTrials:
 
     @property
     def predicts_tokens(self) -> bool:
-        """Whether the model's outputs are the logits of tokens."""
-        return self._sample_outputs[0].role is OutputRole.TOKENS
+        """Whether an output of the model has the logits of tokens."""
+        return any(output.role is OutputRole.TOKENS for output in self._sample_outputs[0].values())
 
     def measure_output_error(self, architecture: Architecture) -> float:
         """Return the distillation loss of a smaller architecture against the dense model, on a few sample batches.
@@ -70,6 +70,9 @@ class ArchitectureTrials:
         The result is infinite if the architecture cannot be built, fails to run, or gives outputs that cannot be
         compared.
         """
+        if any(block in architecture.removed for stack in self.stacks for block in stack.pinned):
+            return math.inf
+
         # `architecture.counts` gives the new number of units for each set of layers that shrink together. `self.survey`
         # holds precomputed weights and kept units for each such set and number.
         refitted_arrays = {}
@@ -84,16 +87,16 @@ class ArchitectureTrials:
             return math.inf
 
         losses = []
-        for batch_index, unpruned_output in enumerate(self._sample_outputs):
+        for batch_index, unpruned_outputs in enumerate(self._sample_outputs):
             try:
-                pruned_output = self._sample_runner.read_output(model, batch_index)
+                pruned_outputs = self._sample_runner.read_outputs(model, batch_index)
             except InputError:
                 return math.inf
-
-            # `rows` is the output as a matrix, with a row for each example or token.
-            if unpruned_output.rows.shape != pruned_output.rows.shape:
+            if not have_same_shapes(unpruned_outputs, pruned_outputs):
                 return math.inf
-            losses.append(float(compute_distillation_loss(unpruned_output, pruned_output)))
+
+            # The divergence of a classifier would be dominated by the few examples near a class boundary.
+            losses.append(float(self._output_loss.compute(unpruned_outputs, pruned_outputs, squares_logits=True)))
         return math.inf if np.isnan(losses).any() else float(np.mean(losses))
 
     def measure_speedup(self, architecture: Architecture, *, is_rough: bool = False) -> float:
@@ -108,7 +111,7 @@ class ArchitectureTrials:
         # One call on the first sample batch shows whether the model runs.
         sample_batch_count = self._prepare_sample_batches()
         try:
-            self._sample_runner.read_output(model, batch_index=0)
+            self._sample_runner.read_outputs(model, batch_index=0)
         except InputError:
             return math.nan
 
@@ -173,48 +176,48 @@ class ArchitectureTrials:
         return model if apply_architecture(model, architecture, self.stacks) else None
 
     @functools.cached_property
-    def _sample_outputs(self) -> list[ModelOutput]:
+    def _output_loss(self) -> OutputLoss:
+        return OutputLoss(self._sample_outputs)
+
+    @functools.cached_property
+    def _sample_outputs(self) -> list[OutputsByName]:
         """The unpruned model's outputs on the few sample batches on which the error of an architecture is measured.
 
-        The first access chooses these batches, and stores them in `_sample_runner`. Batches are read until the outputs
-        have `_MIN_SAMPLE_OUTPUT_ROWS` rows.
+        The first access chooses these batches, and stores them in `_sample_runner`. Batches are read until the main
+        output has `_MIN_SAMPLE_OUTPUT_ROWS` rows. A classifier gets all sample batches, for its rare classes.
         """
         # Take the batches from the end of the shuffled order. The trial weights are fitted on batches from its start.
         all_batches = self.network.runner.batches
         last_to_first = self._shuffled_batch_indices[::-1]
         self._sample_runner.batches = [all_batches[index] for index in last_to_first[:_MAX_SAMPLE_BATCHES]]
 
-        outputs = []
+        samples = []
         row_count = 0
         for batch_index in range(len(self._sample_runner.batches)):
-            if row_count >= _MIN_SAMPLE_OUTPUT_ROWS:
+            samples.append(self._shorten_and_read_sample_batch(batch_index))
+            outputs = list(samples[-1].values())
+            row_count += len(outputs[0].rows)
+            if row_count >= _MIN_SAMPLE_OUTPUT_ROWS and not any(output.has_classes for output in outputs):
                 break
+        return samples
 
-            # For a language model, a batch with far more tokens than needed is cut down to fewer examples.
-            output = self._shorten_and_read_sample_batch(batch_index)
-            row_count += len(output.rows)
-
-            # An output's `role` selects the loss. Give class logits the role of plain values, to get the squared error.
-            # The usual Kullback–Leibler divergence would be dominated by the few examples near a class boundary.
-            outputs.append(output._replace(role=OutputRole.VALUES) if output.role is OutputRole.CLASSES else output)
-        return outputs
-
-    def _shorten_and_read_sample_batch(self, batch_index: int) -> ModelOutput:
+    def _shorten_and_read_sample_batch(self, batch_index: int) -> OutputsByName:
         """Return the unpruned model's output on a sample batch. A needlessly long batch is shortened for good.
 
         A language model has an output row for each token, so a few of the batch's examples may give enough rows.
         """
         runner = self._sample_runner
-        output = runner.read_output(self._dense_model, batch_index)
+        outputs = runner.read_outputs(self._dense_model, batch_index)
+        output, *_ = outputs.values()
         is_too_long = output.role is OutputRole.TOKENS and len(output.rows) > 2 * _MIN_SAMPLE_OUTPUT_ROWS
         if not is_too_long:
-            return output
+            return outputs
 
         batches = list(runner.batches)
         example_count = math.ceil(count_examples(batches[batch_index]) * _MIN_SAMPLE_OUTPUT_ROWS / len(output.rows))
         batches[batch_index] = take_examples(batches[batch_index], start=0, stop=example_count)
         runner.batches = batches
-        return runner.read_output(self._dense_model, batch_index)
+        return runner.read_outputs(self._dense_model, batch_index)
 
 
 def _count_batch_entries(batch: Batch) -> int:

@@ -16,7 +16,7 @@ import numpy as np
 import scipy
 
 from ...core.errors import InputError
-from .network import ADDITION_OPS, ArraysByName, Graph, Layer, Network, Tensor
+from .network import ADDITION_OPS, ArraysByName, Graph, Layer, Network, OutputsByName, Tensor, have_same_shapes
 
 WIDTH_MULTIPLE = 8  # fast matrix products need such widths, and the kernels for stacked experts accept no others
 
@@ -171,11 +171,14 @@ def zero_outgoing_weights(network: Network, kept_units: Mapping[UnitGroup, np.nd
     return arrays
 
 
-def are_outputs_close(network: Network, actual: Tensor, expected: Tensor) -> bool:
-    """Whether two outputs agree to half of the model's digits."""
-    if actual.shape != expected.shape:
-        return False
-    return float(((actual - expected) ** 2).sum()) <= network.machine_epsilon * float((expected**2).sum())
+def are_outputs_close(network: Network, actual: OutputsByName, expected: OutputsByName) -> bool:
+    """Whether all outputs agree to half of the model's digits."""
+
+    def is_close(name: str) -> bool:
+        squared_error = float(((actual[name].rows - expected[name].rows) ** 2).sum())
+        return squared_error <= network.machine_epsilon * float((expected[name].rows ** 2).sum())
+
+    return have_same_shapes(actual, expected) and all(map(is_close, expected))
 
 
 def _take(array: Tensor, axis: int, positions: np.ndarray) -> Tensor:
@@ -312,6 +315,4 @@ def _is_removable(network: Network, groups: Sequence[UnitGroup]) -> bool:
         output = network.make_output_function(remove_units(network, {}, kept))(0)
     except (InputError, IndexError):  # the model's code relies on the number of units
         return False
-    return are_outputs_close(
-        network, output.rows, network.make_output_function(zero_outgoing_weights(network, kept))(0).rows
-    )
+    return are_outputs_close(network, output, network.make_output_function(zero_outgoing_weights(network, kept))(0))

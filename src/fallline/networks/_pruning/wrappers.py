@@ -9,12 +9,13 @@ import functools
 import importlib
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from ...core.errors import InputError, summarize_error, warn_user
 from ...core.models._torch_copy import copy_module
 from ...core.models.tensors import import_torch
 from ...core.models.torch_state import preserving_random_state
+from .blocks import path_after_deletion
 from .network import Model, Tensor
 from .result import PrunedModel
 
@@ -193,6 +194,8 @@ def _add_identity_adapters(result: PrunedModel, original: Model, wrapper_paths: 
     for name in vars(config):
         if name in ("init_lora_weights", "init_weights", "init_ia3_weights"):
             setattr(config, name, True)
+    if result.removed:
+        vars(config).update(_renumber_adapter_settings(original, result.removed))
     with preserving_random_state(0):
         model = peft.get_peft_model(result.model, config, original.active_adapters[0])
     model.train(original.training)
@@ -207,6 +210,30 @@ def _add_identity_adapters(result: PrunedModel, original: Model, wrapper_paths: 
     layers = tuple(layer._replace(name=wrapper_paths.get(layer.name, layer.name)) for layer in result.layers)
     removed = tuple(_PEFT_PREFIX + path for path in result.removed)
     return dataclasses.replace(result, model=model, mask=mask, layers=layers, removed=removed)
+
+
+def _renumber_adapter_settings(original: Model, removed_blocks: Collection[str]) -> dict[str, object]:
+    """Return the settings with which PEFT adapts the same layers as in `original`, once some blocks are deleted."""
+    settings = vars(original.active_peft_config)
+    base = original.get_base_model()
+    paths = {path: path_after_deletion(path, base, removed_blocks) for path, _ in base.named_modules()}
+    new_paths = {old: new for old, new in paths.items() if new}
+
+    def find_new_paths(pattern: str) -> list[str]:
+        return [new for old, new in new_paths.items() if re.fullmatch(rf"(.*\.)?({pattern})", old)]
+
+    # Whole paths take the place of all other ways to select layers. If none is left, every block gets adapters.
+    targets = original.base_model.targeted_module_names
+    remaining_targets = {new_paths[path] for path in targets if path in new_paths}
+    changes: dict[str, object] = {"target_modules": remaining_targets or {path.split(".")[-1] for path in targets}}
+    for name, value in settings.items():
+        if name in ("layers_to_transform", "layers_pattern", "layer_replication", "exclude_modules"):
+            changes[name] = None
+        elif name in ("rank_pattern", "alpha_pattern") and value:
+            changes[name] = {path: value[pattern] for pattern in reversed(value) for path in find_new_paths(pattern)}
+        elif name == "modules_to_save" and value:
+            changes[name] = [path for pattern in value for path in find_new_paths(pattern)]
+    return changes
 
 
 def _save_merged(model: Model, save_directory: str | os.PathLike, *args: object, **options: object) -> None:
