@@ -73,7 +73,9 @@ def load_tagger(name: str = "dslim/bert-base-NER") -> Task:
     tokenizer = transformers.AutoTokenizer.from_pretrained(name)
     articles = []
     for article in read_text("wikigold/wikigold.conll.txt").split("-DOCSTART- O"):
-        articles.append([[line.split() for line in lines.split("\n")] for lines in article.split("\n\n") if lines.strip()])
+        articles.append(
+            [[line.split() for line in lines.split("\n")] for lines in article.split("\n\n") if lines.strip()]
+        )
     calibration, development = split_articles(articles)
 
     development.sort(key=len)
@@ -119,7 +121,9 @@ def load_reader(name: str = "distilbert/distilbert-base-cased-distilled-squad") 
     )
 
     def group_questions(paragraphs: list[dict]) -> list[list[dict]]:
-        questions = [entry | {"context": paragraph["context"]} for paragraph in paragraphs for entry in paragraph["qas"]]
+        questions = [
+            entry | {"context": paragraph["context"]} for paragraph in paragraphs for entry in paragraph["qas"]
+        ]
         return cut(sorted(questions, key=lambda entry: len(entry["question"] + entry["context"])), QUESTION_BATCH_SIZE)
 
     def encode(group: list[dict]) -> transformers.BatchEncoding:

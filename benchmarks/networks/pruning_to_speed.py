@@ -1,10 +1,10 @@
-"""`prune(speedup=)` on four pretrained text models, beside PyTorch's int8 and `torch-pruning` with our distillation.
+"""`prune(speedup=)` on six pretrained text models, beside PyTorch's int8 and `torch-pruning` with our distillation.
 
     python -m benchmarks.networks.pruning_to_speed [MODEL [ROW ...]]
     python -m benchmarks.networks.pruning_to_speed --time [MODEL]
     python -m benchmarks.networks.pruning_to_speed --score MODEL ROW
 
-The first command prunes and scores, in about 70 minutes on one core for all. A ROW is a row's title. The calibration
+The first command prunes and scores, in about two hours on one core for all. A ROW is a row's title. The calibration
 batches and the pruned models stay in `~/.cache/fallline/pruning_to_speed`: delete a model's folder after changing its
 task. The second command times the stored models, by the CPU time of its one thread. Each row is recorded when it ends,
 beside those of earlier runs. The third command scores a stored model whose run was cut short.
@@ -29,6 +29,7 @@ import fallline as fl
 from benchmarks import speedup_tasks as tasks
 from benchmarks.recording import RESULTS, record
 from benchmarks.speedup_peers import prune_by_torch_pruning
+from benchmarks.speedup_span_tasks import load_reader, load_tagger
 
 FILE = RESULTS / "networks" / "pruning_to_speed.json"
 MODELS = Path.home() / ".cache" / "fallline" / "pruning_to_speed"
@@ -84,6 +85,8 @@ SUITE: dict[str, tuple[Callable[[], tasks.Task], str, dict[str, Method]]] = {
         "perplexity",
         {"units alone": prune_units(2 / 3, 12), "prune to 1.5": prune_to(1.5), "torch-pruning to 1.5": peer(1.5)},
     ),
+    "NER": (load_tagger, "F1", {"prune to 2": prune_to(2)}),
+    "SQuAD": (load_reader, "F1", {"prune to 2": prune_to(2)}),
 }
 
 
@@ -128,6 +131,12 @@ def calibrate(name: str, task: tasks.Task) -> tuple[list[tasks.Batch], float]:
     return torch.load(file)
 
 
+def measure_scores(task: tasks.Task, model: Module, score_name: str) -> dict[str, float]:
+    """Return a model's scores by the titles of their columns."""
+    scores = task.score(model)
+    return scores if isinstance(scores, dict) else {score_name: scores}
+
+
 def prune_and_score(name: str, wanted: Sequence[str]) -> None:
     load_task, score_name, methods = SUITE[name]
     task = load_task()
@@ -143,7 +152,7 @@ def prune_and_score(name: str, wanted: Sequence[str]) -> None:
                 torch.save(model, MODELS / name / title)
             else:
                 model.save_pretrained(MODELS / name / title)
-        update(name, title, {score_name: task.score(load_model(name, title, task)), **details}, replace=True)
+        update(name, title, measure_scores(task, load_model(name, title, task), score_name) | details, replace=True)
 
 
 def score_stored(name: str, title: str) -> None:
@@ -151,7 +160,7 @@ def score_stored(name: str, title: str) -> None:
     load_task, score_name, _ = SUITE[name]
     task = load_task()
     model = load_model(name, title, task)
-    figures = {score_name: task.score(model), "architecture": describe_architecture(task.model, model)}
+    figures = measure_scores(task, model, score_name) | {"architecture": describe_architecture(task.model, model)}
     update(name, title, figures, replace=True)
 
 

@@ -123,9 +123,9 @@ def prune(
     - `sparsity`: κ, the fraction to remove, from 0 to below 1.
     - `speedup`: in its place, how many times as fast a PyTorch module is to be, on its device and on `data`. It loses
       hidden units, attention heads and whole blocks; a model of Transformers only what its configuration can describe.
-    - `data`: calibration batches: a list or loader of tensors, tuples or mappings of keyword arguments. Labels are
-      ignored, and every 16th batch is held out. Each dense or convolutional layer but embeddings, routers and the
-      head then loses the fraction κ, and its other weights and its bias are fitted anew.
+    - `data`: calibration batches: a list or loader of tensors, tuples or mappings of keyword arguments. Labels just
+      identify logits, and every 16th batch is held out. Each dense or convolutional layer but embeddings, routers
+      and the head then loses the fraction κ, and its other weights and its bias are fitted anew.
     - `distill`: whether a PyTorch module is then trained to imitate the dense one, keeping its zeros. An integer gives
       the steps, of one batch each. True, the default with `speedup`, takes one pass over `data`: at most 1,000 steps,
       and at least 64 or two passes.
@@ -144,8 +144,8 @@ def prune(
       each measurement, and the distillation after it. Without `data` there is one step, whose point has the masks.
 
     **Returns:** a `PrunedModel` with the pruned copy, its mask, the sizes `before` and `after`, and with `data` its
-    `quality` on the held-out batches and its measured `speedup`. A model that looks ruined, or is slower than was asked
-    for, comes with a warning and without `success`.
+    `quality` on the held-out batches and its measured `speedup`. A model that looks ruined in any output or class, or
+    is slower than was asked for, comes with a warning and without `success`.
 
     **Raises:** `InputError` for numbers out of range, for a `minimum` that needs more weights than are to be left, for
     a quantized or offloaded model, and where there is nothing to prune.
