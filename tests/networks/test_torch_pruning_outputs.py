@@ -90,6 +90,7 @@ def test_only_the_answers_of_a_model_count():
     assert list(select_task_outputs(bert()(**sentences(), output_hidden_states=True))) == ["logits"]
     assert list(select_task_outputs(bert().bert(sentences()["input_ids"]))) == ["last_hidden_state", "pooler_output"]
     x = torch.ones(2, 2)
+    assert list(select_task_outputs({"logits": x, "image_outputs": {"pooler_output": [x]}})) == ["logits"]
     result = collections.namedtuple("Result", "maps ids logits penalty")([x, x], x.long(), x, x.sum())
     assert list(select_task_outputs(result)) == ["logits", "maps.0", "maps.1"]
 
@@ -153,7 +154,7 @@ def test_the_distillation_protects_a_rare_class(classifier, monkeypatch):
         return (model(rare_examples)["logits"].argmax(1) == 3).float().mean()
 
     recall = measure_recall()
-    monkeypatch.setattr(output_loss, "_BALANCING_POWER", 0)
+    monkeypatch.setattr(output_loss, "_MAX_WEIGHT_RATIO", 1)
     assert recall > 1.1 * measure_recall()
 
 

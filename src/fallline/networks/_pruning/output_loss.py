@@ -13,8 +13,8 @@ from .network import MIN_ROWS_PER_COLUMN, ModelOutput, OutputRole, OutputsByName
 
 _TEMPERATURE = 2.0  # softens a classifier's nearly certain predictions, which would give no gradient
 
-# A class is weighted by this power of its inverse frequency. The full inverse would trade precision for recall.
-_BALANCING_POWER = 0.5
+# A class is weighted by its inverse frequency, up to this ratio. Beyond it, single examples would dominate the loss.
+_MAX_WEIGHT_RATIO = 100.0
 _PRIOR_COUNT = 4  # added to each class, so that one which the sample lacks by chance gets no huge weight
 _MIN_VARIANCE = 1e-12
 
@@ -97,7 +97,7 @@ class OutputLoss:
         probabilities = dense.stack_logits().softmax(2)
         counts = self._class_counts.get((name, dense.rows.shape[1]), probabilities.new_ones(probabilities.shape[1:]))
         frequencies = counts / counts.sum(1, keepdim=True)
-        weights = frequencies**-_BALANCING_POWER
+        weights = (counts.amax(1, keepdim=True) / counts).clamp(max=_MAX_WEIGHT_RATIO)
         return (probabilities * weights).sum(2) / (frequencies * weights).sum(1)
 
 

@@ -14,7 +14,8 @@ from .network import Batch, OutputRole, Tensor
 
 # Transformers returns these beside the answers. They describe the inside of the model, which pruning is free to change.
 _INTERNAL_OUTPUT = re.compile(
-    r"(hidden_states|attentions|_last_hidden_state|past_key_values|router_logits|router_probs|_model_output)\b"
+    r"(hidden_states|attentions|_last_hidden_state|past_key_values|router_logits|router_probs|_model_outputs?)\b"
+    r"|_outputs?\.(last_hidden_state|pooler_output|deepstack_features)"
     r"|\b(loss|losses|mems|cache|cache_params|extract_features|auxiliary_outputs|all_layer_embeddings)\b"
     r"|\b(intermediate_|enc_outputs|enc_topk|init_reference|initial_reference)"
 )
