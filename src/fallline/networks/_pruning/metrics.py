@@ -140,7 +140,7 @@ class ClassScoreMetric:
         self._tallies[:, :width] += tallies
 
     def list_classes(self) -> list[Figure]:
-        """Return the figure of each class that has enough examples."""
+        """Return the figure of each class with enough examples that the dense model finds better than a constant."""
         judged = np.flatnonzero(self._tallies[0] >= _MIN_EXAMPLES).tolist()
         figures = []
         for index in judged:
@@ -148,6 +148,8 @@ class ClassScoreMetric:
             dense_score = 2 * dense_hits / (true_count + dense_count)
             relative_score = 2 * pruned_hits / (true_count + pruned_count) / dense_score
             baseline = 2 * true_count / (true_count + rows) / dense_score
+            if baseline >= 1:
+                continue
             quality = Quality(self._name_figure(index), relative_score, baseline, _BASELINE_NAME, higher_is_better=True)
 
             # By chance alone, the worst of k scores lies up to √(2 ln k) standard errors below its expectation.
