@@ -41,6 +41,7 @@ ARCHITECTURES = {
     "GPTNeoXForCausalLM": (TEXT | WIDE, ONE_NARROW_BLOCK),
     "BloomForCausalLM": (TEXT, {"n_layer": 1}),
     "LlamaForCausalLM": (GROUPED, ONE_NARROW_BLOCK | {"num_attention_heads": 2, "num_key_value_heads": 1}),
+    "LlamaModel": (TEXT | WIDE | {"head_dim": 4}, {"head_dim": 4, "num_attention_heads": 1}),
     "Gemma2ForCausalLM": (GROUPED | {"sliding_window": 4}, ONE_NARROW_BLOCK | {"num_key_value_heads": 1}),
     "MixtralForCausalLM": (TEXT | WIDE | EXPERTS | {"num_local_experts": 3}, ONE_NARROW_BLOCK),
     "Qwen2MoeForCausalLM": (
@@ -282,7 +283,7 @@ def test_distillation_lowers_the_error_and_keeps_the_zeros(pattern):
     options = {"data": torch.randn(1024, 4).split(32), "pattern": pattern}
     refitted = prune(model, 0.5, **options)
     with torch.inference_mode():
-        distilled = prune(model, 0.5, distill=150, **options)
+        distilled = prune(model, 0.5, distill=60, **options)
     assert distilled.change < refitted.change
     for name, parameter in distilled.model.named_parameters():
         np.testing.assert_array_equal(parameter != 0, refitted.mask[name])

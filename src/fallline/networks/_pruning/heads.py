@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
+import re
 from collections.abc import Collection, Iterator, Sequence
 
 import numpy as np
@@ -18,6 +19,9 @@ from .unit_groups import UnitAxis, UnitGroup
 
 _ATTENTION_OPS = ("scaled_dot_product_attention", "softmax")  # their results have the axes (examples, heads, tokens, …)
 _NUM_QKV_PROJECTIONS = 3  # of queries, keys and values; where one matrix holds them all, its layout is unknown
+
+# Where the size of a head equals the number of heads, lowering either gives the same shapes. Only the name tells.
+_SIZE_ENTRY = re.compile(r"^d_|dim|size|channels")
 
 
 def find_head_config_changes(network: TorchNetwork, layers: Collection[Layer]) -> list[ConfigChange]:
@@ -170,7 +174,8 @@ def _list_inner_nodes(network: TorchNetwork, layer: Layer) -> list[int]:
 
 def _list_head_entry_candidates(config: object, num_query_heads: int, num_kv_heads: int) -> Iterator[ConfigEntries]:
     """Yield the entries that may reduce `num_query_heads` query heads in `num_kv_heads` groups to one group."""
-    integers = {path: value for path, value in list_config_entries(config).items() if type(value) is int}
+    entries = list_config_entries(config).items()
+    integers = {path: value for path, value in entries if type(value) is int and not _SIZE_ENTRY.search(str(path[-1]))}
     head_paths = [path for path, value in integers.items() if value == num_query_heads]
     unit_paths = [path for path, value in integers.items() if value == num_kv_heads]
     if num_query_heads == num_kv_heads:
