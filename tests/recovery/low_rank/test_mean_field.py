@@ -1,19 +1,14 @@
-"""Matrix completion of many sparse entries, which begins with diagonal covariances."""
+"""Matrix completion of sparse entries, which begins with diagonal covariances."""
 
 import numpy as np
 import pytest
 
 import fallline as fl
-from fallline.recovery.low_rank import _completion, _mean_field, _rating_predictor
+from fallline.recovery.low_rank import _completion, _rating_predictor
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*degrees of freedom")
 
 SHAPE = (400, 200)
-
-
-@pytest.fixture(autouse=True)
-def small_threshold(monkeypatch):
-    monkeypatch.setattr(_mean_field, "_MIN_ENTRIES", 1000)
 
 
 def sparse_entries(noise, offsets=1.0, rank=2):
@@ -68,7 +63,7 @@ def test_a_run_resumes(tmp_path):
 def test_a_checkpoint_with_full_covariances_continues_with_them(tmp_path, monkeypatch):
     _, entries = sparse_entries(noise=0.5)
     with monkeypatch.context() as patch:
-        patch.setattr(_mean_field, "_MIN_ENTRIES", 10**9)
+        patch.setattr(_completion, "resumes_state_without", lambda field: True)
         unbroken = fl.recovery.matrix_completion(*entries, SHAPE, 4)
         fl.recovery.matrix_completion(*entries, SHAPE, 4, steps=4, checkpoint=tmp_path)
     resumed = fl.recovery.matrix_completion(*entries, SHAPE, 4, checkpoint=tmp_path)

@@ -1,7 +1,7 @@
 """The default of `matrix_completion`: fit models on the host, and choose among them by held-out entries.
 
 The factor model suits any matrix. A table with few columns is often predicted better from its full covariance; then the
-answer is the matrix of the rank asked for that is nearest to those predictions. Many sparse entries are first fitted
+answer is the matrix of the rank asked for that is nearest to those predictions. Sparse entries are first fitted
 with diagonal covariances, which is far faster, and enough where the residuals are then noise.
 """
 
@@ -33,7 +33,7 @@ from ._factor_model import (
     try_exact_fit,
 )
 from ._held_out import NO_BETTER_THAN_MEANS, HeldOut
-from ._mean_field import MeanFieldModel, fit_mean_field, leaves_only_noise, suits_mean_field
+from ._mean_field import MeanFieldModel, fit_mean_field, leaves_only_noise
 from ._normal_table import NormalModel, fill_conditional_means, fit_normal_model, is_em_affordable
 from ._regressions import solve_weighted_rows
 
@@ -146,9 +146,15 @@ class NormalTrial(NamedTuple):
 def select_normal_model(training: KnownEntries, held_out: KnownEntries) -> NormalTrial | None:
     """Fit normal models with less and less shrinkage to `training`, and return the one that predicts `held_out` best.
 
-    The result is None if the fits would take too long.
+    The result is None if the entries are too sparse to determine a covariance, or if the fits would take too long.
     """
-    if not is_em_affordable(np.bincount(training.rows, minlength=training.shape[0]), training.shape[1]):
+    width = training.shape[1]
+    row_counts, _ = training.count_entries()
+
+    # A covariance needs as many rows as it has columns, and a row counts only for the pairs of its known entries.
+    rows_per_pair = np.sum((row_counts / width) ** 2)
+    is_too_sparse = not training.is_dense and rows_per_pair < width
+    if is_too_sparse or not is_em_affordable(row_counts, width):
         return None
     table = training.to_dense_table()
     best = None
@@ -177,8 +183,8 @@ def complete_matrix(
     A factor model is fitted without some held-out entries, which measure its error, and then to all entries. An exact
     fit or the predictions of a normal model replace it where they are better.
     """
-    # Releases before 0.5.0 began with full covariances at every size, and their checkpoints go on with these.
-    tries_mean_field = suits_mean_field(observed_entries) and not resumes_state_without("prior_variance")
+    # A checkpoint of an earlier release may have begun with full covariances, and then goes on with these.
+    tries_mean_field = not observed_entries.is_dense and not resumes_state_without("prior_variance")
     if tries_mean_field and standardize is None and _has_one_unit(observed_entries):
         standardize = False
     scales, is_scaled = choose_column_scales(observed_entries, standardize)
@@ -277,7 +283,7 @@ def complete_matrix(
 def _try_mean_field(
     training: KnownEntries, rank: int, steps: int, rng: np.random.Generator, run: Sweeps
 ) -> MeanFieldModel | None:
-    """Fit many sparse entries with diagonal covariances. Return None where full covariances are needed."""
+    """Fit sparse entries with diagonal covariances. Return None where full covariances are needed."""
     model = fit_mean_field(training, rank, min(steps, _MEAN_FIELD_SWEEPS), rng, run)
     return model if run.is_cut_short or leaves_only_noise(training, model, rng) else None
 

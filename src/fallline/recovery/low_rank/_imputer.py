@@ -15,6 +15,7 @@ from ._completion import choose_column_scales, draw_held_out_mask, select_normal
 from ._factor_model import FactorModel, KnownEntries, column_means, compute_row_posteriors, fit_factors
 from ._held_out import HeldOut
 from ._model_choice import (
+    MAX_RANK,
     Seed,
     best_factor_model,
     check_settings_and_seed,
@@ -37,10 +38,13 @@ _MIN_SIGNED_ENTRIES = 20  # known entries of one sign, after which the next has 
 _SAMPLE_ENTRIES = 100_000
 _SAMPLE_ROWS_PER_COLUMN = 25
 
-# On a table of this length and size a factor model gains 2% at most, and choosing its rank takes seconds.
+# On a table of this length a factor model gains 2% at most, and choosing its rank takes seconds.
 _LONG_ROWS_PER_COLUMN = 15
-_MIN_LONG_ENTRIES = 20_000
 _NEARLY_EXACT = 0.02  # held-out error in standard deviations; the smallest shrinkage alone causes about a tenth of this
+
+# With fewer columns for each factor, the model saves few parameters over the full covariance, and is slow to fit.
+_COLUMNS_PER_FACTOR = 4
+_CHEAP_RANK = 8
 
 
 class LowRankImputer(TableTransformer):
@@ -118,7 +122,7 @@ class LowRankImputer(TableTransformer):
         """
         width = standardized.shape[1]
         sample = sample_rows(standardized, max(_SAMPLE_ENTRIES // width, _SAMPLE_ROWS_PER_COLUMN * width), random)
-        has_many_rows = len(sample) >= _LONG_ROWS_PER_COLUMN * width and standardized.size >= _MIN_LONG_ENTRIES
+        has_many_rows = len(sample) >= _LONG_ROWS_PER_COLUMN * width
         known = KnownEntries.from_table(sample)
         is_held_out = draw_held_out_mask(known, random)
         training = known.subset(~is_held_out)
@@ -140,12 +144,14 @@ class LowRankImputer(TableTransformer):
 
         # With many rows, a factor model can win only if the data have almost exactly a low rank. A sizable error of the
         # normal model rules that out.
-        can_skip_factor_model = normal_trial and has_many_rows and normal_trial.error > _NEARLY_EXACT
+        is_noisy = normal_trial is not None and normal_trial.error > _NEARLY_EXACT
         factor_model = None
-        if not can_skip_factor_model:
+        if not (is_noisy and has_many_rows):
+            max_rank = min(max(width // _COLUMNS_PER_FACTOR, _CHEAP_RANK), MAX_RANK) if is_noisy else MAX_RANK
+
             # Until the winner is known, `held_out_error_` is the error of the factor model.
             factor_model, self.held_out_error_ = best_factor_model(
-                functools.partial(fit, training), held_out, self.rank
+                functools.partial(fit, training), held_out, self.rank, max_rank
             )
 
         if normal_trial and (factor_model is None or normal_trial.error <= self.held_out_error_):

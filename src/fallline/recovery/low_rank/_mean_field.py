@@ -1,4 +1,4 @@
-"""The factor model of `_factor_model` for many sparse and noisy entries, such as ratings, one component at a time.
+"""The factor model of `_factor_model` for sparse and noisy entries, such as ratings, one component at a time.
 
 Here the priors and the posteriors of the rows have diagonal covariances (mean-field variational Bayes). With the
 residuals e, the noise variance σ², the prior N(m, c) of the k-th component of L, and the variances v of that of R, each
@@ -25,9 +25,8 @@ from ...parts._threads import map_in_threads, one_blas_thread
 from .._sweeps import Sweeps
 from ._factor_model import KnownEntries, column_means, residual_structure_ratio
 
-__all__ = ["MeanFieldModel", "fit_mean_field", "leaves_only_noise", "suits_mean_field"]
+__all__ = ["MeanFieldModel", "fit_mean_field", "leaves_only_noise"]
 
-_MIN_ENTRIES = 50_000  # with fewer, full covariances take about half a second
 _SETTLED_CHANGE = 0.02  # of the fit in a sweep, relative to the residual; later sweeps change predictions by about 0.1%
 _NEARLY_EXACT = 0.1  # residual, relative to that of the columns' means, below which full covariances converge faster
 _MAX_STRUCTURE = 1.15  # of `residual_structure_ratio`; adequate fits stay below 1.05, and poor ones were above 1.2
@@ -83,11 +82,6 @@ class _Layout(NamedTuple):
         """Return a sparse matrix that shares `values`, and so follows their changes."""
         pattern = self.pattern
         return type(pattern)((values, pattern.indices, pattern.indptr), pattern.shape, copy=False)
-
-
-def suits_mean_field(known: KnownEntries) -> bool:
-    """Return whether the entries are many, and a small part of the matrix."""
-    return len(known.values) >= _MIN_ENTRIES and not known.is_dense
 
 
 def leaves_only_noise(known: KnownEntries, model: MeanFieldModel, random: np.random.Generator) -> bool:

@@ -14,7 +14,7 @@ from ...core.errors import InputError, check_flag, warn_user
 from ._completion import draw_held_out_mask
 from ._factor_model import FactorModel, KnownEntries, column_means, fit_factors
 from ._held_out import Compression, HeldOut, choose_compression
-from ._mean_field import MeanFieldModel, fit_mean_field, leaves_only_noise, suits_mean_field
+from ._mean_field import MeanFieldModel, fit_mean_field, leaves_only_noise
 from ._model_choice import (
     MAX_RANK,
     Seed,
@@ -195,7 +195,7 @@ class RatingPredictor(RegressorMixin, BaseEstimator):
     ) -> FactorModel | MeanFieldModel:
         """Fit the given rank, or the one that predicts `held` best; with diagonal covariances where these suffice."""
         steps = int(self.max_iter)
-        if suits_mean_field(training):
+        if not training.is_dense:
             model, _ = best_factor_model(
                 lambda rank: fit_mean_field(training, rank, steps, random), held, self.rank, max_rank
             )

@@ -38,8 +38,8 @@ and 0.81 from the spectral initialization).
 The default, `"auto"`, is alternating least squares on the host, in which the ridge, the offsets of rows and columns and
 the noise are estimated from the data; for exact data the ridge falls to 0. Where held-out entries show that the full
 covariance of a table predicts them better, the answer is the matrix of the given rank nearest to those predictions.
-From 50,000 sparse entries on, as of ratings, a faster fit of one component at a time comes first. It is the answer if
-its residuals are noise.
+If at most a quarter of the entries is known, as of ratings, a faster fit of one component at a time comes first. It is
+the answer if its residuals are noise.
 
 Alternating least squares takes the fewest steps; with a ridge it also works with noise and with rows that have few
 entries. Use scaled gradient descent where the singular values differ much. How many entries are needed was measured on

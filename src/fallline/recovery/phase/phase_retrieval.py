@@ -37,9 +37,9 @@ Initializations use Lanczos' method instead of power iteration, and are normaliz
 complex signals `reweighted-amplitude` has the step size 4: the paper's, 6 as recalled, succeeds less often (at n = 128,
 m = 4n in six of eight trials instead of all).
 
-With the default method, initial point, step size and stopping rule, four or more coded diffraction patterns of 2¹⁸
-measurements in all are fitted on the host: by amplitude flow with momentum and without truncation, from the `optimal`
-start, until the gradient is far below the noise. Where that fails, the method above follows.
+With the default method, initial point, step size and stopping rule, four or more coded diffraction patterns are fitted
+on the host: by amplitude flow with momentum and without truncation, from the `optimal` start, until the gradient is far
+below the noise. Where that fails, the method above follows.
 
 Use it for Gaussian measurements and for Fourier transforms with masks (`CodedDiffraction`). These methods fail on
 a single transform without masks (`OversampledFourier`). There the default is Fienup's hybrid input-output iteration
@@ -80,7 +80,7 @@ from ..operators import Operator, OversampledFourier, as_operator
 from ..recover import recover
 from ..result import Recovered
 from ..whitening import solve_with_orthogonal_columns
-from ._large_diffraction import retrieve_on_host
+from ._coded_patterns import retrieve_on_host
 from ._single_pattern import retrieve_from_single_pattern
 
 __all__ = ["METHODS", "Method", "phase_retrieval", "wirtinger"]

@@ -1,4 +1,4 @@
-"""The default of `phase_retrieval` for large coded diffraction patterns: amplitude flow with momentum, on the host.
+"""The default of `phase_retrieval` for coded diffraction patterns: amplitude flow with momentum, on the host.
 
 Nothing is compiled, and each mask is handled by itself, so that no temporary array has the size of all data. The signal
 is scaled so that the operator A has orthonormal columns. From the start `optimal` of `starts.py`, the iteration is
@@ -12,7 +12,7 @@ need it, so they are left to the compiled method.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, cast
 
 import jax
@@ -24,7 +24,7 @@ from ...core.errors import check_count, check_positive, is_inside_jax_transform,
 from ...core.running._job import using_point_transform
 from ...parts._threads import map_in_threads, one_blas_thread
 from ...parts.generators import generator
-from .._sweeps import Sweeps, resumes_state_without
+from .._sweeps import Sweeps, UnrecordedSweeps, resumes_state_without
 from .._unmeasured import flag_unmeasured_unknowns
 from ..losses import Amplitude
 from ..operators import CodedDiffraction, Operator
@@ -36,7 +36,6 @@ __all__ = ["retrieve_on_host"]
 
 Signal = Inexact[np.ndarray, "..."]
 
-_MIN_MEASUREMENTS = 2**18  # with fewer, a compiled run takes about as long as its compiling
 _MIN_MASKS = 4
 
 # The curvature of the loss is at most 1, and near the solution above 0.1. These are the heavy ball's best values there.
@@ -55,6 +54,12 @@ _MAX_NOISY_MISFIT = 0.2  # that of six photons a pixel; a larger one may be that
 # Noise has a kurtosis near 3, and a few hot pixels give thousands. Below this misfit the residuals are rounding errors.
 _MAX_NOISE_KURTOSIS = 10.0
 _EXACT_MISFIT = 1e-4
+
+# Only a short signal has spurious minima whose misfit is as small as that of noise, and there restarts cost little.
+_RESTART_BUDGET = 2**14  # measurements of all restarts together
+_MAX_RESTARTS = 12
+_CONFIRMATIONS = 3
+_SAME_RESIDUAL = 0.01  # relative; two runs that have settled in one minimum differ by far less
 
 _JUDGED_MEASUREMENTS = 100_000  # which tell the misfit of their mean to a fraction of a percent
 _ROUNDING_EPSILONS = 8  # a relative gradient of so many machine epsilons is a rounding error
@@ -98,7 +103,7 @@ class _Descent(NamedTuple):
 def retrieve_on_host(
     op: Operator, y: PyTree, *, real: bool, noise: float, steps: int, key: jax.Array, options: Mapping[str, object]
 ) -> Recovered | None:
-    """Recover a signal from large coded diffraction patterns. The arguments are those of `phase_retrieval`.
+    """Recover a signal from coded diffraction patterns. The arguments are those of `phase_retrieval`.
 
     Return None for other measurements, and where the run may have failed, so that the compiled method is needed.
     """
@@ -112,7 +117,8 @@ def retrieve_on_host(
     # `patterns` has the masks and the measured magnitudes in normalized units. `loss_unit` converts their loss to the
     # user's units, and `patterns.signal_units` converts each pixel of a signal.
     patterns, loss_unit = _normalize(np.asarray(op.masks), intensities, real)
-    start = _find_start(patterns, generator(key, "the initial point"))
+    random = generator(key, "the initial point")
+    start = _find_start(patterns, random)
     if start is None:
         return None
 
@@ -137,34 +143,60 @@ def retrieve_on_host(
         gradient_norm = loss_unit * _norm(inverse_units * state.gradient)
         return {"value": loss_unit * state.residual_norm**2 / 2, "gradient_norm": gradient_norm}
 
-    first = _evaluate(patterns, start, patterns.zeros())
-    with using_point_transform(lambda signal: patterns.signal_units * signal):
-        last = sweeps.run(first, descend, min(int(steps), _MAX_STEPS), has_settled, measure, lambda state: state.signal)
+    def run_from(signal: Signal, driver: Sweeps) -> _Descent:
+        first = _evaluate(patterns, signal, patterns.zeros())
+        return driver.run(first, descend, min(int(steps), _MAX_STEPS), has_settled, measure, lambda state: state.signal)
 
+    with using_point_transform(lambda signal: patterns.signal_units * signal):
+        last = run_from(start, sweeps)
+    is_stopped = sweeps.is_cut_short or sweeps.steps == steps
+    if not is_stopped:
+        last = _try_random_starts(patterns, last, lambda signal: run_from(signal, UnrecordedSweeps()), random)
+        sweeps.records[-1] = measure(last)
     misfit = last.residual_norm / data_norm
 
     # A run that ended by itself must have settled at a small misfit, with residuals that look like noise.
-    is_stopped = sweeps.is_cut_short or sweeps.steps == steps
     if not is_stopped:
         has_good_fit = has_settled(last) and misfit <= max(noise, _MAX_NOISY_MISFIT)
         if not has_good_fit:
             return None
-        has_outliers = misfit > _EXACT_MISFIT and _measure_kurtosis(patterns, last) > _MAX_NOISE_KURTOSIS
-        if has_outliers:
-            return None
+
+    comparison_with_mean, kurtosis = _examine_residuals(patterns, last)
+    if not is_stopped and misfit > _EXACT_MISFIT and kurtosis > _MAX_NOISE_KURTOSIS:
+        return None
 
     solution = sweeps.solution(patterns.signal_units * last.signal, has_settled(last), intensities.dtype)
     result = flag_unmeasured_unknowns(
-        make_recovered_result(solution, misfit, _compare_with_mean(patterns, last.signal), noise), op
+        make_recovered_result(solution, misfit, comparison_with_mean, noise), op
     )
     if options.get("throw"):
         result.raise_for_status()
     return result
 
 
+def _try_random_starts(
+    patterns: _Patterns, best: _Descent, run_from: Callable[[Signal], _Descent], random: np.random.Generator
+) -> _Descent:
+    """Return the best of a run and some from random signals. They end once the best is exact or has been confirmed."""
+    confirmations = 0
+    for _ in range(min(_RESTART_BUDGET // patterns.magnitudes.size, _MAX_RESTARTS)):
+        if confirmations == _CONFIRMATIONS or best.residual_norm <= _EXACT_MISFIT * _norm(patterns.magnitudes):
+            break
+        signal = patterns.zeros()
+        real_parts = signal.view(patterns.magnitudes.dtype)
+        real_parts[...] = random.standard_normal(real_parts.shape)
+        trial = run_from(signal)
+        if math.isclose(trial.residual_norm, best.residual_norm, rel_tol=_SAME_RESIDUAL):
+            confirmations += 1
+        elif trial.residual_norm < best.residual_norm:
+            best = trial
+            confirmations = 0
+    return best
+
+
 def _suits_host(op: CodedDiffraction, *arguments: object) -> bool:
-    """Return whether the patterns are large, enough and concrete, and no checkpoint of the compiled method goes on."""
-    if math.prod(op.out_shape) < _MIN_MEASUREMENTS or len(op.masks) < _MIN_MASKS:
+    """Return whether the patterns are enough and concrete, and no checkpoint of the compiled method goes on."""
+    if len(op.masks) < _MIN_MASKS:
         return False
     is_concrete = not (is_inside_jax_transform() or is_traced((op, arguments)))
     return is_concrete and jax.default_backend() == "cpu" and not resumes_state_without("velocity")
@@ -237,6 +269,8 @@ def _find_start(patterns: _Patterns, random: np.random.Generator) -> Signal | No
         return as_real_vector(product)
 
     guess = random.standard_normal(as_real_vector(template).shape).astype(real_dtype)
+    if len(guess) <= _LANCZOS_VECTORS:  # ARPACK needs more unknowns than vectors.
+        return None
     covariance = cast(Any, LinearOperator)((len(guess), len(guess)), matvec=apply_covariance, dtype=real_dtype)
     try:
         _, vectors = cast(Any, eigsh)(
@@ -287,26 +321,22 @@ def _evaluate(patterns: _Patterns, signal: Signal, velocity: Signal) -> _Descent
     return _Descent(signal, velocity, gradient, math.sqrt(squared_residual))
 
 
-def _measure_kurtosis(patterns: _Patterns, state: _Descent) -> float:
-    """Return the mean fourth power of the residuals |A z| − √y over the square of their mean square."""
-    root_mean_square = state.residual_norm / math.sqrt(patterns.magnitudes.size)
+def _examine_residuals(patterns: _Patterns, state: _Descent) -> tuple[BesideMean, float]:
+    """Compare the fit with the mean on a sample of the magnitudes, and compute the kurtosis of all residuals."""
+    count = patterns.magnitudes.size
+    root_mean_square = state.residual_norm / math.sqrt(count) or 1.0
+    stride = count // _JUDGED_MEASUREMENTS | 1
 
-    def sum_fourth_powers(index: int) -> float:
+    def examine_mask(index: int) -> tuple[np.ndarray, float]:
         residuals = np.abs(patterns.measure(index, state.signal)) - patterns.magnitudes[index]
-        return _norm((residuals / root_mean_square) ** 2) ** 2
+        return residuals.ravel()[::stride].astype(np.float64), _norm((residuals / root_mean_square) ** 2) ** 2
 
-    return sum(map_in_threads(sum_fourth_powers, range(len(patterns.masks)))) / patterns.magnitudes.size
+    samples, fourth_powers = zip(*map_in_threads(examine_mask, range(len(patterns.masks))), strict=True)
+    measured = patterns.magnitudes.reshape(len(samples), -1)[:, ::stride].astype(np.float64)
+    return compare_with_data_mean(np.array(samples), measured), sum(fourth_powers) / count
 
 
 def _norm(array: np.ndarray) -> float:
     """Return the Euclidean norm. Unlike `np.linalg.norm` it sums pairwise, which keeps the digits of float32."""
     parts = np.ascontiguousarray(array).view(np.finfo(array.dtype).dtype)
     return math.sqrt(np.sum(parts * parts))
-
-
-def _compare_with_mean(patterns: _Patterns, signal: Signal) -> BesideMean:
-    """Compare the fit with the mean of the magnitudes, on an evenly spaced sample of them."""
-    stride = patterns.magnitudes.size // _JUDGED_MEASUREMENTS | 1
-    fitted = [np.abs(patterns.measure(index, signal).ravel()[::stride]) for index in range(len(patterns.masks))]
-    measured = patterns.magnitudes.reshape(len(fitted), -1)[:, ::stride].astype(np.float64)
-    return compare_with_data_mean(np.array(fitted) - measured, measured)

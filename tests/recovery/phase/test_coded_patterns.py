@@ -1,4 +1,4 @@
-"""Phase retrieval from coded diffraction patterns above the size from which it runs on the host."""
+"""Phase retrieval from coded diffraction patterns, which runs on the host."""
 
 import jax
 import numpy as np
@@ -7,12 +7,7 @@ import pytest
 import fallline as fl
 from fallline.parts import _threads
 from fallline.recovery import Amplitude, CodedDiffraction, Recovery
-from fallline.recovery.phase import _large_diffraction
-
-
-@pytest.fixture(autouse=True)
-def small_threshold(monkeypatch):
-    monkeypatch.setattr(_large_diffraction, "_MIN_MEASUREMENTS", 1000)
+from fallline.recovery.phase import _coded_patterns
 
 
 def patterns(shape=(24, 20), real=False, photons=None):
@@ -91,7 +86,7 @@ def test_a_checkpoint_of_the_compiled_method_continues_with_it(tmp_path, monkeyp
     _, masks, y = patterns()
     op = CodedDiffraction(masks)
     with monkeypatch.context() as patch:
-        patch.setattr(_large_diffraction, "_MIN_MEASUREMENTS", 10**9)
+        patch.setattr(_coded_patterns, "_MIN_MASKS", 10**9)
         unbroken = fl.recovery.phase_retrieval(op, y)
         fl.recovery.phase_retrieval(op, y, steps=3, checkpoint=tmp_path)
     np.testing.assert_array_equal(fl.recovery.phase_retrieval(op, y, checkpoint=tmp_path).x, unbroken.x)
@@ -102,6 +97,6 @@ def test_the_compiled_method_follows_a_failure_and_runs_inside_jit(monkeypatch):
     signal, masks, y = patterns()
     op = CodedDiffraction(masks)
     assert error_of(jax.jit(lambda y: fl.recovery.phase_retrieval(op, y).x)(y), signal) < 1e-4
-    monkeypatch.setattr(_large_diffraction, "_MAX_STEPS", 2)
+    monkeypatch.setattr(_coded_patterns, "_MAX_STEPS", 2)
     result = fl.recovery.phase_retrieval(op, y)
     assert result.success and error_of(result.x, signal) < 1e-4
