@@ -6,7 +6,7 @@ import pytest
 import fallline as fl
 from fallline.clustering import _cell_neighbors, _large_k_means, _relaxed_lloyd
 from fallline.parts import _threads
-from fallline.recovery.low_rank import _robust_blocks
+from fallline.recovery.low_rank import _gross_errors
 
 RANDOM = np.random.default_rng(0)
 TABLE = np.float32(RANDOM.normal(size=(1500, 2)) @ RANDOM.normal(size=(2, 40)) + 0.1 * RANDOM.normal(size=(1500, 40)))
@@ -24,8 +24,7 @@ CALLS = {
 def test_three_threads_give_the_answer_of_one(name, monkeypatch):
     monkeypatch.setattr(_large_k_means, "_MIN_LARGE_WORK", 0)
     monkeypatch.setattr(_relaxed_lloyd, "_BLOCK_SIZE", 1)
-    monkeypatch.setattr(_robust_blocks, "_MIN_ENTRIES", 0)
-    monkeypatch.setattr(_robust_blocks, "_BLOCK_SIZE", 2**13)
+    monkeypatch.setattr(_gross_errors, "_BLOCK_SIZE", 2**13)
     answers = []
     for count in (1, 3):
         monkeypatch.setattr(_threads, "count_threads", lambda count=count: count)

@@ -4,16 +4,15 @@ import numpy as np
 import pytest
 
 import fallline as fl
-from fallline.recovery.low_rank import _imputer, _robust_blocks, _robust_factors
-from fallline.recovery.low_rank._regressions import form_normal_equations, solve_small_rows
+from fallline.recovery.low_rank import _gross_errors, _imputer, _robust_factors
+from fallline.recovery.low_rank._regressions import form_normal_equations, solve_rows
 from fallline.recovery.low_rank._row_samples import sample_rows
 
 
 @pytest.fixture
 def small_thresholds(monkeypatch):
-    monkeypatch.setattr(_robust_blocks, "_MIN_ENTRIES", 10_000)
-    monkeypatch.setattr(_robust_blocks, "_SAMPLE_ENTRIES", 10_000)
-    monkeypatch.setattr(_robust_blocks, "_BLOCK_SIZE", 2**13)
+    monkeypatch.setattr(_robust_factors, "_SAMPLE_ENTRIES", 10_000)
+    monkeypatch.setattr(_gross_errors, "_BLOCK_SIZE", 2**13)
     monkeypatch.setattr(_imputer, "_SAMPLE_ENTRIES", 4000)
 
 
@@ -33,8 +32,7 @@ def relative_error(result, clean):
 @pytest.mark.parametrize("shape", [(1500, 80), (80, 1500)])
 @pytest.mark.parametrize("error_size", [5, 1e5])
 @pytest.mark.parametrize("seen_fraction", [1, 0.8])
-def test_blocks_recover_a_matrix_to_rounding(shape, error_size, seen_fraction, monkeypatch):
-    monkeypatch.delattr("fallline.recovery.low_rank._robust_factors.Sweeps")  # no sweeps on the whole matrix
+def test_blocks_recover_a_matrix_to_rounding(shape, error_size, seen_fraction):
     clean, y = corrupted(shape, 3, error_size)
     observed = None if seen_fraction == 1 else np.random.default_rng(1).random(shape) < seen_fraction
     result = fl.recovery.robust_pca(np.float32(y), 3, observed=observed)
@@ -45,40 +43,37 @@ def test_blocks_recover_a_matrix_to_rounding(shape, error_size, seen_fraction, m
 @pytest.mark.usefixtures("small_thresholds")
 @pytest.mark.parametrize("shape", [(6000, 20), (20, 6000)])
 @pytest.mark.parametrize("error_size", [5, 1e5])
-def test_blocks_recover_short_rows_to_rounding(shape, error_size, monkeypatch):
-    monkeypatch.delattr("fallline.recovery.low_rank._robust_factors.Sweeps")  # no sweeps on the whole matrix
-    monkeypatch.setattr(_robust_blocks, "_SHORT_SAMPLE_ROWS", 1000)
+def test_blocks_recover_short_rows_to_rounding(shape, error_size):
     clean, y = corrupted(shape, 2, error_size)
     result = fl.recovery.robust_pca(np.float32(y), 2)
     assert result.success, result.status
     assert relative_error(result, clean) < 1e-5
 
 
-@pytest.mark.parametrize("rank", [1, 2, 6])
+@pytest.mark.parametrize("rank", [1, 2, 6, 7])
 def test_small_systems_have_their_known_solutions(rank):
     random = np.random.default_rng(0)
     left = random.normal(size=(50, rank))
     right = random.normal(size=(20, rank))
     weights = random.random((50, 20))
     equations = form_normal_equations(weights, weights * (left @ right.T), right)
-    np.testing.assert_allclose(solve_small_rows(*equations), left, atol=1e-10)
+    np.testing.assert_allclose(solve_rows(*equations), left, atol=1e-10)
 
 
-def test_blocks_are_as_accurate_on_noisy_data_as_whole_sweeps(monkeypatch):
+def test_the_start_from_a_sample_saves_sweeps_and_loses_no_accuracy(monkeypatch):
     clean, y = corrupted((1500, 80), 2, 5, noise=0.02)
     whole = fl.recovery.robust_pca(np.float32(y), 2)
-    monkeypatch.setattr(_robust_blocks, "_MIN_ENTRIES", 10_000)
-    monkeypatch.setattr(_robust_blocks, "_SAMPLE_ENTRIES", 10_000)
-    in_blocks = fl.recovery.robust_pca(np.float32(y), 2)
-    assert in_blocks.success and in_blocks.steps < whole.steps
-    assert relative_error(in_blocks, clean) < 1.02 * relative_error(whole, clean)
-    assert in_blocks.misfit == pytest.approx(whole.misfit, rel=0.02)
+    monkeypatch.setattr(_robust_factors, "_SAMPLE_ENTRIES", 10_000)
+    from_sample = fl.recovery.robust_pca(np.float32(y), 2)
+    assert from_sample.success and from_sample.steps < whole.steps
+    assert relative_error(from_sample, clean) < 1.02 * relative_error(whole, clean)
+    assert from_sample.misfit == pytest.approx(whole.misfit, rel=0.02)
 
 
-@pytest.mark.parametrize("min_entries", [10_000, 10**9], ids=["blocks", "whole"])
-def test_a_ridge_keeps_spare_components_from_fitting_the_noise(min_entries, monkeypatch):
-    monkeypatch.setattr(_robust_blocks, "_MIN_ENTRIES", min_entries)
-    monkeypatch.setattr(_robust_blocks, "_SAMPLE_ENTRIES", 10_000)
+@pytest.mark.parametrize("sample_rows", [120, 600], ids=["sample", "whole"])
+def test_a_ridge_keeps_spare_components_from_fitting_the_noise(sample_rows, monkeypatch):
+    monkeypatch.setattr(_robust_factors, "_MIN_SAMPLE_ROWS", sample_rows)
+    monkeypatch.setattr(_robust_factors, "_MAX_SAMPLE_ROWS", sample_rows)
     clean, y = corrupted((600, 80), 2, 5, noise=0.05)
 
     # Least squares leaves about 0.05 √(r (n1 + n2)) at the true rank r, and 1.7 times as much at twice the rank.
@@ -103,12 +98,19 @@ def test_callbacks_see_factors_of_the_whole_matrix_and_a_run_resumes(tmp_path):
     np.testing.assert_array_equal(fl.recovery.robust_pca(y, 2, checkpoint=tmp_path).x.left, unbroken.x.left)
 
 
-def test_a_checkpoint_of_whole_sweeps_continues_with_them(tmp_path, monkeypatch):
-    y = np.float32(corrupted((1500, 80), 2, 5)[1])
-    unbroken = fl.recovery.robust_pca(y, 2)
-    fl.recovery.robust_pca(y, 2, steps=2, checkpoint=tmp_path)
-    monkeypatch.setattr(_robust_blocks, "_MIN_ENTRIES", 10_000)
-    np.testing.assert_array_equal(fl.recovery.robust_pca(y, 2, checkpoint=tmp_path).x.left, unbroken.x.left)
+@pytest.mark.parametrize("rare_count", [100, 5])
+def test_a_component_in_few_rows_is_found(rare_count):
+    random = np.random.default_rng(0)
+    right = random.normal(size=(3, 100))
+    left = random.normal(size=(20_000, 3))
+    left[rare_count:, 2] = 0
+    left[:rare_count, 2] = 3 * random.choice([-1, 1], rare_count)
+    clean = left @ right
+    y = clean + 0.01 * random.normal(size=clean.shape) + 20 * (random.random(clean.shape) < 0.02)
+    result = fl.recovery.robust_pca(np.float32(y), rank=3, steps=20)
+    errors = np.asarray(result.x.left)[:rare_count] @ np.asarray(result.x.right).T - clean[:rare_count]
+    assert result.success
+    assert np.sqrt(np.mean(errors**2)) < 0.08
 
 
 @pytest.mark.usefixtures("small_thresholds")

@@ -45,6 +45,14 @@ def robust_pca(**options):
     return left @ right.T
 
 
+def large_robust_pca(**options):
+    clean = draw_exact(1400, 1) @ draw_exact(1, 1500)
+    left, right = fl.recovery.robust_pca(
+        np.float32(clean + 10 * (np.arange(clean.size).reshape(clean.shape) % 17 == 0)), 1, **options
+    ).x
+    return left[:10] @ right[:10].T
+
+
 def matrix_completion(**options):
     rows, columns = np.nonzero(np.arange(600).reshape(30, 20) % 3)
     values = (LOW_RANK + 0.05 * draw_exact(30, 20))[rows, columns]
@@ -126,6 +134,7 @@ TORCH_RUNS = {
     "federated_batch_norm": federated_batch_norm,
 }
 SINCE_FA6809C = {
+    "large_robust_pca": large_robust_pca,
     "distill_weights": lambda **options: prune("weights", distill=12, **options),
     "distill_units": lambda **options: prune("units", distill=12, **options),
 }
@@ -152,9 +161,9 @@ def run_until_killed(run, folder, stage=""):
 
 
 def write(folder):
-    distillations = SINCE_FA6809C if Version(fl.__version__) >= Version("0.5.0") else {}
-    for name, run in (RUNS | TORCH_RUNS | distillations).items():
-        run_until_killed(run, folder / name, "distill" if name in distillations else "")
+    newer_runs = SINCE_FA6809C if Version(fl.__version__) >= Version("0.5.0") else {}
+    for name, run in (RUNS | TORCH_RUNS | newer_runs).items():
+        run_until_killed(run, folder / name, "distill" if name.startswith("distill") else "")
         np.save(folder / f"{name}.npy", np.asarray(run()))
 
 

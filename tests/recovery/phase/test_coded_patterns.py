@@ -100,3 +100,12 @@ def test_the_compiled_method_follows_a_failure_and_runs_inside_jit(monkeypatch):
     monkeypatch.setattr(_coded_patterns, "_MAX_STEPS", 2)
     result = fl.recovery.phase_retrieval(op, y)
     assert result.success and error_of(result.x, signal) < 1e-4
+
+
+def test_short_signals_end_in_no_spurious_minimum():
+    random = np.random.default_rng(0)
+    for _ in range(20):
+        signal = random.normal(size=8) + 1j * random.normal(size=8)
+        masks = np.complex64(np.exp(2j * np.pi * random.random((4, 8))))
+        y = np.float32(np.abs(np.fft.fft(masks.conj() * signal)) ** 2)
+        assert error_of(fl.recovery.phase_retrieval(CodedDiffraction(masks), y).x, signal) < 1e-3

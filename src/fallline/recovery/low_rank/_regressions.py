@@ -11,9 +11,10 @@ from scipy import sparse
 
 __all__ = [
     "Matrix",
+    "Ridges",
     "form_normal_equations",
+    "orthonormalize",
     "solve_rows",
-    "solve_small_rows",
     "solve_weighted_rows",
     "unpack_triangles",
 ]
@@ -23,6 +24,7 @@ Factor = Float[np.ndarray, "n r"]
 Triangles = Float[np.ndarray, "n r*(r+1)/2"]
 Ridges = Float[np.ndarray, " r"] | float
 
+_MAX_ELIMINATED_RANK = 6  # with more unknowns, a call of LAPACK for each row is worth its overhead
 _NEGLIGIBLE = 1e-14  # relative size that the rounding errors of float64 reach in a sum of many terms
 
 
@@ -31,13 +33,19 @@ def solve_weighted_rows(weights: Matrix, targets: Matrix, other: Factor, ridges:
 
     `ridges` penalize the squared norm of the fit along each singular vector of `other`, the strongest first.
     """
-    # An orthonormal basis does not square the condition number. Directions that `other` lacks get the coefficient 0.
+    basis, to_factor = orthonormalize(other)  # An orthonormal basis does not square the condition number.
+    return solve_rows(*form_normal_equations(weights, targets, basis), ridges) @ to_factor
+
+
+def orthonormalize(other: Factor) -> tuple[Factor, Float[np.ndarray, "r r"]]:
+    """Return the singular vectors of `other`, and the matrix that turns their coefficients into those of its columns.
+
+    Directions that `other` lacks get the coefficient 0.
+    """
     basis, singular_values, rotation = np.linalg.svd(other, full_matrices=False)
     is_nonzero = singular_values > _NEGLIGIBLE * singular_values[0]
     inverse_values = np.divide(1, singular_values, out=np.zeros_like(singular_values), where=is_nonzero)
-
-    coefficients = solve_rows(*form_normal_equations(weights, targets, basis), ridges)
-    return coefficients * inverse_values @ rotation
+    return basis, inverse_values[:, None] * rotation
 
 
 def form_normal_equations(weights: Matrix, targets: Matrix, other: Factor) -> tuple[Triangles, Factor]:
@@ -48,18 +56,14 @@ def form_normal_equations(weights: Matrix, targets: Matrix, other: Factor) -> tu
 
 def solve_rows(grams: Triangles, targets: Factor, ridges: Ridges = 0.0) -> Factor:
     """Solve the normal equations of each row in float64, with `ridges` added to the diagonal."""
-    matrices = _add_ridges(grams, targets.shape[1], ridges)
-    return np.linalg.solve(matrices, targets[..., None])[..., 0]
-
-
-def solve_small_rows(grams: Triangles, targets: Factor, ridges: Ridges = 0.0) -> Factor:
-    """Do the same as `solve_rows`, faster for thousands of rows with a few unknowns each.
-
-    Gauss–Jordan elimination runs on all rows at once. The matrices are positive definite, and so need no pivoting.
-    """
     rank = targets.shape[1]
+    matrices = _add_ridges(grams, rank, ridges)
+    if rank > _MAX_ELIMINATED_RANK:
+        return np.linalg.solve(matrices, targets[..., None])[..., 0]
+
+    # Gauss–Jordan elimination runs on all rows at once. The matrices are positive definite, and so need no pivoting.
     systems = np.empty((rank, rank + 1, len(targets)))  # each matrix, with its right side as a last column
-    systems[:, :rank] = _add_ridges(grams, rank, ridges).transpose(1, 2, 0)
+    systems[:, :rank] = matrices.transpose(1, 2, 0)
     systems[:, rank] = targets.T
     for k in range(rank):
         pivot_equation = systems[k, k:] / systems[k, k]

@@ -4,7 +4,8 @@ Each sweep marks the errors in the residual and then solves for both factors, so
 with the condition number. The start is the truncated SVD of the data clipped around their medians: setting the largest
 entries to 0, as the paper does, would remove the brightest pixels of a video. Weak components join later, from the
 residual without its errors: at the start they would fit the errors. Once the fit has settled, further
-sweeps with a ridge shrink the components that are not far above the noise.
+sweeps with a ridge shrink the components that are not far above the noise. A long matrix starts from the same fit of a
+sample of its rows.
 """
 
 from __future__ import annotations
@@ -17,120 +18,150 @@ from typing import NamedTuple
 import jax.numpy as jnp
 import numpy as np
 from jax.typing import DTypeLike
-from jaxtyping import Bool, Float, PyTree
+from jaxtyping import Float, PyTree
 
+from ...core.checkpoints._state_files import stored_arrays
 from ...core.errors import check_count
-from ...core.running._job import using_point_transform
-from .._sweeps import Sweeps, resumes_state_without
+from ...core.running._job import current_job, using_point_transform
+from ...parts._threads import map_in_threads, one_blas_thread
+from .._sweeps import Sweeps, UnrecordedSweeps, resumes_state_without
 from ..result import Recovered, make_recovered_result
 from ..structures import Factors
 from ..trivial import BesideMean, compare_with_data_mean
 from ._clean_rows import find_trimmed_subspace, is_narrow, refit_rows_on_subsets
 from ._factor_model import balance_factors, truncated_svd
+from ._gross_errors import (
+    OUTLIER_CUTOFF,
+    OUTLIER_WEIGHT,
+    Mask,
+    Matrix,
+    ScaledMatrix,
+    line_quantiles,
+    mark_gross_errors,
+    refit_factors,
+    weigh_entries,
+)
 from ._regressions import solve_weighted_rows
 
 __all__ = [
-    "OUTLIER_CUTOFF",
-    "OUTLIER_WEIGHT",
-    "SETTLED_CHANGE",
     "ColumnSpreads",
     "compute_column_spreads",
     "compute_robust_residuals",
-    "find_gross_errors",
-    "find_ridges",
     "fit_robust_factors",
     "fit_rows_robustly",
-    "has_uneven_rows",
-    "line_quantiles",
     "median_deviations",
     "median_magnitudes_by_column",
-    "product_distance",
     "run_robust_recovery",
 ]
 
-Matrix = Float[np.ndarray, "n1 n2"]
-Mask = Bool[np.ndarray, "n1 n2"]
-
-OUTLIER_CUTOFF = 4.5  # median absolute residuals: three standard deviations of normal noise
-SETTLED_CHANGE = 0.01  # of the fit in a sweep, relative to the residual; this is far below the statistical error
+_SETTLED_CHANGE = 0.01  # of the fit in a sweep, relative to the residual; this is far below the statistical error
 # Further components join at such a change, or after so many sweeps.
 _READY_CHANGE = 0.2
 _STAGE_LENGTH = 30
 _CYCLE_TOLERANCE = 1e-3  # relative difference of two residuals with the same errors that shows a cycle
-_SAMPLE_SIZE = 512  # entries of a line that tell its median, to about 5%
 _SWEEPS_PER_STAGE = 8  # in each of the two stages for new rows; one of the second gains a factor of about 50
 _UNEVEN_ROW_RATIO = 20.0  # ratio of the upper to the lower decile of their sizes; multiples of normal numbers have 13
 _MAX_SHORT_LINE = 40  # entries; in a longer row, a few errors do not draw the fit away from all others
-OUTLIER_WEIGHT = 0.02  # weight that ties an error to the present fit; it keeps the regressions of short rows regular
 
 # A singular value s is lowered by the lesser of these multiples of τ and of τ² / s, where τ is the spectral norm of the
 # noise. About τ² / s is best for independent noise; more pays where the residuals are correlated, as in real spectra.
 _MAX_SHRINKAGE = 0.5
 _SHRINKAGE = 3.0
-_COUNT_TOLERANCE = 1e-6  # a count that exceeds an integer only by rounding errors is not rounded up
-_SPREAD_SAMPLE_ROWS = 4 * _SAMPLE_SIZE  # evenly spaced rows from which the spreads of the columns are estimated
-_GOOD_MISFIT = SETTLED_CHANGE  # a fit whose rows have a smaller relative residual needs no second attempt
+_SPREAD_SAMPLE_ROWS = 2048  # evenly spaced rows from which the spreads of the columns are estimated
+_MIN_SPREAD_ROWS = 64  # of a very wide matrix, whose many columns make up for them
+_GOOD_MISFIT = _SETTLED_CHANGE  # a fit whose rows have a smaller relative residual needs no second attempt
 _UNIT_SAMPLE_SIZE = 100_000  # about so many entries tell the size of a typical entry
 
+# A sample of this size nearly determines the right factor, so that a few sweeps over all rows suffice.
+_SAMPLE_ENTRIES = 400_000
+_MIN_SAMPLE_ROWS = 200
+_MAX_SAMPLE_ROWS = 4000
+_SAMPLE_ROWS_PER_RANK = 30
+_MAX_SAMPLE_FRACTION = 0.2  # of the rows; a larger sample saves too little
+_SAMPLE_SWEEPS = 100  # a sample that has not settled by then is no good start
+_CLEAR_SIGNAL_RATIO = 1.5  # of a singular value to the spectral norm of the noise, which a fit of noise does not reach
 
-def line_quantiles(
-    magnitudes: np.ndarray, is_observed: Mask | None, axis: int, fraction: float | None = None
-) -> np.ndarray:
-    """Return the median, or an upper quantile, of each column (axis 0) or each row (axis 1) of `magnitudes`.
+# In rows with fewer entries, all components together would fit the errors, so that they must join one after another.
+_MIN_SAMPLE_WIDTH = 16
+_MIN_ENTRIES_PER_RANK = 5
+_FIRST_HUBER_LIMIT = 1 / 16  # of a column's range, which is about the error of a fit to clipped entries
+_HUBER_STEPS = 8  # each halves the limit, until it is that of the noise
 
-    `fraction` is the fraction of entries above the result: 0.1 gives the 90% quantile. None gives the median, which for
-    long, fully observed rows or columns comes from a sample. Only the entries marked in `is_observed` count, or all if
-    that is None. A row or column without entries gives 0.
 
-    The result keeps the reduced axis, with the length 1.
+def _start_from_sample(
+    data: ScaledMatrix, rank: int, floor: float, rng: np.random.Generator
+) -> tuple[Matrix, Matrix] | None:
+    """Return initial factors from the fit of a sample of the rows, or of the columns if these are more.
+
+    The result is None if a sample would save little, or may not stand for the whole matrix.
     """
-    if fraction is None and is_observed is None and magnitudes.shape[axis] > 2 * _SAMPLE_SIZE:
-        sample = np.random.default_rng(0).choice(magnitudes.shape[axis], _SAMPLE_SIZE, replace=False)
-        magnitudes = np.take(magnitudes, np.sort(sample), axis)
+    length, width = data.y.shape
+    if length < width:
+        factors = _start_from_sample(data.T, rank, floor, rng)
+        return factors and (factors[1], factors[0])
 
-    # From here on, each row of `lines` is one of the rows or columns to reduce.
-    lines = magnitudes if axis == 1 else magnitudes.T
-    line_length = lines.shape[1]
-    last_position = line_length - 1
+    count = max(min(_SAMPLE_ENTRIES // width, _MAX_SAMPLE_ROWS), _MIN_SAMPLE_ROWS, _SAMPLE_ROWS_PER_RANK * rank)
+    if count > _MAX_SAMPLE_FRACTION * length or width < max(_MIN_SAMPLE_WIDTH, _MIN_ENTRIES_PER_RANK * rank):
+        return None
+    sample = data.at(np.sort(rng.permutation(length)[:count]))
+    is_observed = np.ones(sample.y.shape, bool) if sample.is_observed is None else sample.is_observed
+    is_too_sparse = not sample.y.any() or is_observed.sum(axis=0).min() < 2 * rank
+    if is_too_sparse or _has_uneven_rows(sample) or _has_uneven_rows(sample.T):
+        return None
+    fit = fit_robust_factors(sample, rank, None, _SAMPLE_SWEEPS, rng, UnrecordedSweeps(), floor)
 
-    # Count the observed entries of each line. If all are observed, one count holds for all lines.
-    counts = np.array([line_length]) if is_observed is None else np.maximum(is_observed.sum(axis=axis), 1)
-
-    # In a sorted line, the quantile is followed by the entries above it.
-    positions = last_position - _count_entries_above(counts, fraction)
-
-    # If all entries are seen, all lines share one position, and a partial sort suffices.
-    if is_observed is None:
-        partitioned = np.partition(np.ascontiguousarray(lines), positions[0], axis=1)
-        return np.expand_dims(partitioned[:, positions[0]], axis)
-
-    # Unseen entries become −∞, so that they sort to the front and do not shift a position counted from the end.
-    ascending = np.sort(np.where(is_observed if axis == 1 else is_observed.T, lines, -np.inf), axis=1)
-    quantiles = ascending[np.arange(len(lines)), positions]
-    return np.expand_dims(np.where(np.isfinite(quantiles), quantiles, 0), axis)
-
-
-def _count_entries_above(counts: np.ndarray, fraction: float | None) -> np.ndarray:
-    """Return how many of `counts` entries lie above their median, or how many make up the top `fraction` of them.
-
-    The fraction is rounded up to whole entries, but at least one entry remains to serve as the quantile.
-    """
-    if fraction is None:
-        return (counts - 1) // 2
-    rounded_up = np.ceil(fraction * counts - _COUNT_TOLERANCE).astype(int)
-    return np.minimum(rounded_up, counts - 1)
+    # A component near the sample's noise may have taken the place of one in rare rows, so all rows must decide it.
+    noise_norm = fit.residual_norm * (count**-0.5 + width**-0.5) / is_observed.mean()
+    is_clear = np.sum(fit.right**2, axis=0) > _CLEAR_SIGNAL_RATIO * noise_norm
+    if not fit.has_settled or not is_clear.any():
+        return None
+    basis = np.linalg.qr(fit.right[:, is_clear])[0]
+    spreads = compute_column_spreads(sample.read(), is_observed, fit.left @ fit.right.T)
+    blocks = map_in_threads(lambda block: _project_rows(data.at(block), basis, spreads), data.list_blocks())
+    return balance_factors(np.concatenate(list(blocks)), basis)
 
 
-def find_gross_errors(residuals: Matrix, is_observed: Mask | None, fraction: float | None, floor: float = 0.0) -> Mask:
-    """Mark as gross errors the residuals that stand out in their row and in their column, and are above `floor`.
+def _project_rows(data: ScaledMatrix, basis: Matrix, spreads: ColumnSpreads) -> Matrix:
+    """Return rough coefficients of the rows in an orthonormal `basis`, on which gross errors have little effect."""
+    clipped = np.clip(data.read(), spreads.low, spreads.high)
+    if data.is_observed is None:
+        coefficients = clipped @ basis
+    else:
+        coefficients = solve_weighted_rows(data.is_observed.astype(float), data.is_observed * clipped, basis)
 
-    These are among the largest `fraction` of both, or without a fraction, far above the medians of both.
-    """
-    sizes = np.abs(residuals)
-    factor = OUTLIER_CUTOFF if fraction is None else 1.0
-    row_limits = factor * line_quantiles(sizes, is_observed, 1, fraction)
-    column_limits = factor * line_quantiles(sizes, is_observed, 0, fraction)
-    return (sizes > np.maximum(row_limits, floor)) & (sizes > column_limits)
+    # Even a clipped error misleads a short row. Gradient steps on Huber's loss with a falling limit free it.
+    limits = _FIRST_HUBER_LIMIT * (spreads.high - spreads.low)
+    for _ in range(_HUBER_STEPS if len(basis) <= _MAX_SHORT_LINE else 0):
+        coefficients += np.clip(data.compute_residuals(coefficients, basis), -limits, limits) @ basis
+        limits = np.maximum(limits / 2, OUTLIER_CUTOFF * spreads.residual)
+    return coefficients
+
+
+def _read_released_factors(data: ScaledMatrix) -> tuple[Matrix, Matrix] | None:
+    """Return the factors in a checkpoint that 0.5.0 wrote for a large matrix, or None without such a checkpoint."""
+    with current_job() as job:
+        checkpoint = job.next_checkpoint()
+    saved = checkpoint and checkpoint.load()
+    arrays = stored_arrays(saved) if saved else {}
+    if ".fit.next_left" not in arrays:
+        return None
+
+    # They belong to the transpose of a wide matrix, and have another unit.
+    left, right = (np.asarray(arrays[name]) for name in (".fit.left", ".fit.right"))
+    if len(data.y) < data.y.shape[1]:
+        left, right = right, left
+    if (len(left), len(right)) != data.y.shape:
+        return None
+    rows = _space_rows(data)
+    values = data.at(rows).read()
+    ratios = (left[rows] @ right.T)[values != 0] / values[values != 0]
+    return balance_factors(left / (np.median(ratios) or 1.0), right)
+
+
+def _space_rows(data: ScaledMatrix) -> slice:
+    """Select evenly spaced rows, enough to tell the spread of a column."""
+    count = min(_SPREAD_SAMPLE_ROWS, max(_SAMPLE_ENTRIES // data.y.shape[1], _MIN_SPREAD_ROWS))
+    return slice(None, None, max(len(data.y) // count, 1))
 
 
 def _initial_factors(y: Matrix, is_observed: Mask | None, rank: int, rng: np.random.Generator) -> tuple[Matrix, Matrix]:
@@ -156,13 +187,7 @@ def _strong_components(matrix: Matrix, max_rank: int, rng: np.random.Generator) 
     return (u * np.sqrt(values))[:, :count], (v * np.sqrt(values))[:, :count]
 
 
-def _weigh_entries(y: Matrix, residuals: Matrix, errors: Mask, is_observed: Mask | None) -> tuple[Matrix, Matrix]:
-    """Return the weights and the weighted targets of the next regressions, in which the fit replaces gross errors."""
-    weights = np.where(errors, OUTLIER_WEIGHT, 1.0 if is_observed is None else is_observed)
-    return weights, weights * np.where(errors, y - residuals, y)
-
-
-def find_ridges(left: Matrix, right: Matrix, residual_norm: float, seen_fraction: float) -> Float[np.ndarray, " r"]:
+def _find_ridges(left: Matrix, right: Matrix, residual_norm: float, seen_fraction: float) -> Float[np.ndarray, " r"]:
     """Return the ridges that keep the weak components of two balanced factors from fitting noise.
 
     `residual_norm` leaves out the gross errors. The ridges vanish with it, so that exact data are still fitted exactly.
@@ -174,25 +199,24 @@ def find_ridges(left: Matrix, right: Matrix, residual_norm: float, seen_fraction
 
 
 class RobustFit(NamedTuple):
-    """The result of `fit_robust_factors`. `errors` marks gross errors, and `trusted` has the other residuals."""
+    """The result of `fit_robust_factors`. `errors` marks gross errors, and `residual_norm` leaves them out."""
 
     left: Matrix
     right: Matrix
-    trusted: Matrix
+    residual_norm: float
     errors: Mask
     has_settled: bool
     steps: int
 
 
 class _Sweep(NamedTuple):
-    """The factors after a sweep, with their residuals and errors, and whether to add components or to stop.
+    """The factors after a sweep, with their errors, and whether to add components or to stop.
 
     `visits` has a row for each point so far: a checksum of its errors, and the norm of the other residuals.
     """
 
     left: Matrix
     right: Matrix
-    residuals: Matrix
     errors: Mask
     measures: dict[str, float]
     visits: Float[np.ndarray, "points 2"]
@@ -220,23 +244,25 @@ def _closes_cycle(visits: Float[np.ndarray, "points 2"]) -> bool:
     return bool(abs(earlier_norms[-1] - norms[-1]) <= _CYCLE_TOLERANCE * norms[-1])
 
 
+@one_blas_thread()
 def fit_robust_factors(
-    y: Matrix,
-    is_observed: Mask | None,
+    data: ScaledMatrix,
     rank: int,
     fraction: float | None,
     steps: int,
     rng: np.random.Generator,
     sweeps: Sweeps | None = None,
     floor: float = 1e-12,
+    released_factors: tuple[Matrix, Matrix] | None = None,
 ) -> RobustFit:
-    """Fit low-rank factors to `y` by alternating least squares, while leaving out the entries that are gross errors.
+    """Fit low-rank factors by alternating least squares, while leaving out the entries that are gross errors.
 
-    The typical entry of `y` is 1, and `y` is 0 where it is not `is_observed`. The fit starts with the strong components
-    and adds weaker ones up to `rank`. A residual is a gross error if it is above `floor`, and among the largest
-    `fraction` of its row and its column, or without a fraction far above their medians. `sweeps` records the measures
-    of each of the at most `steps` sweeps.
+    The fit starts with the strong components and adds weaker ones up to `rank`. A residual is a gross error if it is
+    above `floor`, and among the largest `fraction` of its row and its column, or without a fraction far above their
+    medians. `sweeps` records the measures of each of the at most `steps` sweeps. `released_factors` replace the state
+    in a checkpoint of another format.
     """
+    is_observed = data.is_observed
     seen_fraction = 1.0 if is_observed is None else float(is_observed.mean())
 
     def assess(left: Matrix, right: Matrix, change: float, visits: np.ndarray) -> _Sweep:
@@ -245,53 +271,42 @@ def fit_robust_factors(
         `change` is the distance that the product moved in the last sweep. `visits` has a row for each sweep so far,
         with a checksum of its set of errors and the norm of its other residuals.
         """
-        residuals = y - left @ right.T
-        if is_observed is not None:
-            residuals *= is_observed
-        is_error = find_gross_errors(residuals, is_observed, fraction, floor)
-        trusted_residuals = np.where(is_error, 0, residuals)
-        residual_norm = float(np.linalg.norm(trusted_residuals))
-        gradient_norm = float(
-            np.hypot(np.linalg.norm(trusted_residuals @ right), np.linalg.norm(trusted_residuals.T @ left))
-        )
+        is_error, residual_norm, gradient_norm = mark_gross_errors(data, left, right, fraction, floor)
 
         # The factors are balanced, so this is the Frobenius norm of their product.
         fit_norm = float(np.linalg.norm(right.T @ right))
 
         # The fit has settled if it hardly changes, or if its set of errors cycles while it changes little.
-        has_settled = change <= max(SETTLED_CHANGE * residual_norm, 1e-13 * fit_norm)
+        has_settled = change <= max(_SETTLED_CHANGE * residual_norm, 1e-13 * fit_norm)
         visits = np.vstack([visits, [zlib.crc32(np.packbits(is_error).tobytes()), residual_norm]])
         has_settled |= _closes_cycle(visits) and change <= _READY_CHANGE * residual_norm
         is_exact = residual_norm <= max(floor, 1e-11) * fit_norm
         is_done = has_settled and (is_exact or left.shape[1] == rank)
         is_ready = has_settled or change <= _READY_CHANGE * residual_norm
         measures = {"value": residual_norm**2 / 2 / seen_fraction, "gradient_norm": gradient_norm / seen_fraction}
-        return _Sweep(left, right, residuals, is_error, measures, visits, is_ready, is_done, rng)
+        return _Sweep(left, right, is_error, measures, visits, is_ready, is_done, rng)
 
     def sweep(state: _Sweep, step: int) -> _Sweep:
         """Add the strong components of the residuals if it is time to, then solve for each factor in turn."""
         left, right = state[:2]
         missing_rank = rank - left.shape[1]
         if missing_rank and (state.is_ready or step % _STAGE_LENGTH == 0):
-            _, new_columns = _strong_components(np.where(state.errors, 0, state.residuals), missing_rank, rng)
+            residuals = data.compute_residuals(left, right)
+            residuals[state.errors] = 0
+            _, new_columns = _strong_components(residuals, missing_rank, rng)
             right = np.hstack([right, new_columns])
             left = np.pad(left, [(0, 0), (0, right.shape[1] - left.shape[1])])
-        weights, targets = _weigh_entries(y, state.residuals, state.errors, is_observed)
-        new_left = solve_weighted_rows(weights, targets, right)
-        new_factors = balance_factors(new_left, solve_weighted_rows(weights.T, targets.T, new_left))
-        change = product_distance((left, right), new_factors)
+        new_factors = balance_factors(*refit_factors(data, left, right, state.errors))
+        change = _product_distance((left, right), new_factors)
         return assess(*new_factors, change, state.visits)
 
     def ridges_of(state: _Sweep) -> np.ndarray:
-        return find_ridges(state.left, state.right, state.visits[-1, 1], seen_fraction)
+        return _find_ridges(state.left, state.right, state.visits[-1, 1], seen_fraction)
 
     def sweep_with_ridge(stage: _RidgeStage, _: int) -> _RidgeStage:
         state = stage.with_ridge
-        weights, targets = _weigh_entries(y, state.residuals, state.errors, is_observed)
-        ridges = ridges_of(state)
-        new_left = solve_weighted_rows(weights, targets, state.right, ridges)
-        new_factors = balance_factors(new_left, solve_weighted_rows(weights.T, targets.T, new_left, ridges))
-        return _RidgeStage(assess(*new_factors, product_distance(state[:2], new_factors), state.visits))
+        new_factors = balance_factors(*refit_factors(data, state.left, state.right, state.errors, ridges_of(state)))
+        return _RidgeStage(assess(*new_factors, _product_distance(state[:2], new_factors), state.visits))
 
     def needs_ridge(state: _Sweep) -> bool:
         """Return whether the fit is not exact, and a ridge would move it by more than a settled fit moves."""
@@ -299,32 +314,52 @@ def fit_robust_factors(
         residual_norm = state.visits[-1, 1]
         is_exact = residual_norm <= max(floor, 1e-11) * np.linalg.norm(singular_values)
         shrinkage = np.linalg.norm(ridges_of(state) * singular_values) / seen_fraction
-        return bool(not is_exact and shrinkage > SETTLED_CHANGE * residual_norm)
+        return bool(not is_exact and shrinkage > _SETTLED_CHANGE * residual_norm)
 
     def pad_factors(state: _Sweep) -> tuple[Matrix, Matrix]:
         """Return the factors with columns of zeros for the components that have not been added."""
         widths = [(0, 0), (0, rank - state.left.shape[1])]
         return np.pad(state.left, widths), np.pad(state.right, widths)
 
+    def resumes_other_stage() -> bool:
+        return not isinstance(sweeps, UnrecordedSweeps) and resumes_state_without("with_ridge")
+
     sweeps = sweeps or Sweeps()
-    first = assess(*_initial_factors(y, is_observed, rank, rng), math.inf, np.empty((0, 2)))
-    last = sweeps.run(first, sweep, steps, lambda state: state.is_done, lambda state: state.measures, pad_factors)
+    start = released_factors or (_start_from_sample(data, rank, floor, rng) if fraction is None else None)
+    start = start or _initial_factors(data.read(), is_observed, rank, rng)
+    first = assess(*start, math.inf, np.empty((0, 2)))
+
+    # The state None stands for `first`, and takes only the history from a checkpoint.
+    last = sweeps.run(
+        None if released_factors else first,
+        lambda state, step: sweep(state or first, step),
+        steps,
+        is_done=lambda state: (state or first).is_done,
+        measure=lambda state: (state or first).measures,
+        point=lambda state: pad_factors(state or first),
+    )
+    last = last or first
     steps_taken = len(last.visits) - 1
 
     # After a full run, try two refits: from the rows without errors, and with all rows scaled to one size. Each returns
     # None unless it is clearly better.
     may_refit = not sweeps.is_cut_short and (last.is_done or steps_taken >= _STAGE_LENGTH)
-    better_factors = _refit_from_clean_rows(y, is_observed, *pad_factors(last)) if may_refit else None
+    better_factors = _refit_from_clean_rows(data, *pad_factors(last)) if may_refit else None
     if may_refit:
         better_factors = (
-            _refit_with_scaled_rows(y, is_observed, *(better_factors or pad_factors(last)), fraction, steps)
-            or better_factors
+            _refit_with_scaled_rows(data, *(better_factors or pad_factors(last)), fraction, steps) or better_factors
         )
     if better_factors:
         last = assess(*balance_factors(*better_factors), 0.0, last.visits)
         sweeps.records[-1] = last.measures
-    elif last.is_done and steps_taken < steps and not (sweeps.is_cut_short or resumes_state_without("with_ridge")):
-        repaired = _repair_short_lines(y, is_observed, last.left, last.right, last.residuals)
+
+    # Misled rows hide smaller errors in others, so the repair is repeated while it halves the residual.
+    previous_norm = math.inf
+    while not better_factors and last.visits[-1, 1] < previous_norm / 2:
+        if not last.is_done or steps_taken >= steps or sweeps.is_cut_short or resumes_other_stage():
+            break
+        previous_norm = last.visits[-1, 1]
+        repaired = _repair_short_lines(data, last.left, last.right)
         if repaired:
             last = assess(*balance_factors(*repaired), 0.0, last.visits[:-1])
         if repaired or needs_ridge(last):
@@ -339,31 +374,24 @@ def fit_robust_factors(
             ).with_ridge
             steps_taken = len(last.visits) - 1
 
-    trusted_residuals = np.where(last.errors, 0, last.residuals)
-    return RobustFit(*pad_factors(last), trusted_residuals, last.errors, last.is_done, steps_taken)
+    return RobustFit(*pad_factors(last), last.visits[-1, 1], last.errors, last.is_done, steps_taken)
 
 
-def _refit_from_clean_rows(
-    y: Matrix, is_observed: Mask | None, left: Matrix, right: Matrix
-) -> tuple[Matrix, Matrix] | None:
-    """Refit y ≈ left rightᵀ from those rows of `y` that have no outliers, and return the new factors.
+def _refit_from_clean_rows(data: ScaledMatrix, left: Matrix, right: Matrix) -> tuple[Matrix, Matrix] | None:
+    """Refit data ≈ left rightᵀ from the rows that have no outliers, and return the new factors.
 
-    A table with more columns than rows is treated as its transpose, and only then is `left` needed. `is_observed` marks
-    the observed entries (None for all).
+    A table with more columns than rows is treated as its transpose, and only then is `left` needed.
 
     Return None if there are too many columns, or if no subspace is clearly better than the span of `right`.
     """
-    if len(y) < y.shape[1]:
-        transposed_factors = _refit_from_clean_rows(y.T, None if is_observed is None else is_observed.T, right, left)
+    if len(left) < len(right):
+        factors = _refit_from_clean_rows(data.T, right, left)
+        return factors and (factors[1], factors[0])
 
-        if transposed_factors is None:
-            return None
-        new_right, new_left = transposed_factors
-        return new_left, new_right
-
-    if not is_narrow(y.shape, right.shape[1]):
+    if not is_narrow(data.y.shape, right.shape[1]):
         return None
-    is_observed = np.ones(y.shape, bool) if is_observed is None else is_observed
+    y = data.read()
+    is_observed = np.ones(y.shape, bool) if data.is_observed is None else data.is_observed
     better_right = find_trimmed_subspace(y, is_observed, right)
     if better_right is None:
         return None
@@ -378,38 +406,30 @@ def _refit_from_clean_rows(
     return left, better_right
 
 
-def _repair_short_lines(
-    y: Matrix, is_observed: Mask | None, left: Matrix, right: Matrix, residuals: Matrix
-) -> tuple[Matrix, Matrix] | None:
+def _repair_short_lines(data: ScaledMatrix, left: Matrix, right: Matrix) -> tuple[Matrix, Matrix] | None:
     """Refit the short rows that gross errors have misled. Return the new factors, or None if no row improves.
 
     In a row with few entries, gross errors can pull the fit away from the other entries. All residuals of the row are
     then large, so the errors do not stand out, and further sweeps do not help. A table with more columns than rows is
     treated as its transpose.
     """
-    if len(y) < y.shape[1]:
-        transposed_factors = _repair_short_lines(
-            y.T, None if is_observed is None else is_observed.T, right, left, residuals.T
-        )
-        if transposed_factors is None:
-            return None
-        new_right, new_left = transposed_factors
-        return new_left, new_right
-
-    # Only short rows, with few columns, are repaired.
-    if y.shape[1] > _MAX_SHORT_LINE:
+    if len(left) < len(right):
+        factors = _repair_short_lines(data.T, right, left)
+        return factors and (factors[1], factors[0])
+    if len(right) > _MAX_SHORT_LINE:
         return None
 
     # A row is suspect if its median residual is far above that of a typical row, and above rounding errors.
-    medians = _median_magnitudes_by_row(residuals, is_observed)
+    medians = _median_magnitudes_by_row(data.compute_residuals(left, right), data.is_observed)
     suspect_rows = np.flatnonzero(medians > OUTLIER_CUTOFF * max(float(np.median(medians)), 1e-9))
     if not len(suspect_rows):
         return None
-    is_observed = np.ones(y.shape, bool) if is_observed is None else is_observed
+    y = data.read()
+    is_observed = np.ones(y.shape, bool) if data.is_observed is None else data.is_observed
 
     # Estimate each column's typical residual and range from evenly spaced rows, and refit the suspect rows robustly.
-    stride = max(len(y) // _SPREAD_SAMPLE_ROWS, 1)
-    spreads = compute_column_spreads(y[::stride], is_observed[::stride], left[::stride] @ right.T)
+    rows = _space_rows(data)
+    spreads = compute_column_spreads(y[rows], is_observed[rows], left[rows] @ right.T)
     new_rows = fit_rows_robustly(y[suspect_rows], is_observed[suspect_rows], right, spreads)
 
     # Keep a refit only if it halves the row's median residual.
@@ -427,26 +447,28 @@ def _median_magnitudes_by_row(table: Matrix, is_observed: Mask | None) -> np.nda
     return line_quantiles(np.abs(table), is_observed, axis=1)[:, 0]
 
 
-def has_uneven_rows(y: Matrix, is_observed: Mask | None) -> bool:
+def _has_uneven_rows(data: ScaledMatrix) -> bool:
     """Return whether the median magnitudes of the rows are all positive, and differ by orders of magnitude."""
-    sizes = line_quantiles(np.abs(y), is_observed, axis=1)
+    sizes = _median_magnitudes_by_row(data.y, data.is_observed)
     small, large = np.quantile(sizes, [0.1, 0.9])
     return bool(sizes.min() > 0 and large >= _UNEVEN_ROW_RATIO * small)
 
 
 def _refit_with_scaled_rows(
-    y: Matrix, seen: Mask | None, left: Matrix, right: Matrix, fraction: float | None, steps: int
+    data: ScaledMatrix, left: Matrix, right: Matrix, fraction: float | None, steps: int
 ) -> tuple[Matrix, Matrix] | None:
     """Refit a table whose rows differ much in size, with each row divided by its median magnitude.
 
     Least squares favors the largest rows, and an error in a small row then looks like an ordinary entry. The refit
     takes at most `steps` sweeps. `fraction` bounds the fraction of gross errors in each row and column, if it is given.
 
-    Return the new left and right factor, in the units of `y`. Return None if the rows are of similar size, if the fit
+    Return the new left and right factor, in the scaled units. Return None if the rows are of similar size, if the fit
     `left`, `right` is good already, or if the new fit does not halve its misfit.
     """
-    if not has_uneven_rows(y, seen):
+    if not (_has_uneven_rows(data.at(_space_rows(data))) and _has_uneven_rows(data)):
         return None
+    y = data.read()
+    seen = data.is_observed
     sizes = _median_magnitudes_by_row(y, seen)[:, None]
 
     def relative_misfit(left: Matrix, right: Matrix) -> float:
@@ -459,19 +481,23 @@ def _refit_with_scaled_rows(
         return None
 
     rank = right.shape[1]
-    fit = fit_robust_factors(y / sizes, seen, rank, fraction, steps, rng=np.random.default_rng(0))
+    fit = fit_robust_factors(ScaledMatrix(y / sizes, seen), rank, fraction, steps, rng=np.random.default_rng(0))
     new_left = fit.left * sizes
     halves_misfit = relative_misfit(new_left, fit.right) < current_misfit / 2
     return (new_left, fit.right) if halves_misfit else None
 
 
-def compute_robust_residuals(y: Matrix, is_observed: Mask | None, fit: RobustFit) -> tuple[float, BesideMean]:
+def compute_robust_residuals(data: ScaledMatrix, fit: RobustFit) -> tuple[float, BesideMean]:
     """Return the relative misfit of the entries without gross errors, and its comparison with the columns' means."""
-    kept = ~fit.errors if is_observed is None else is_observed & ~fit.errors
-    size = float(np.linalg.norm(y[kept]))
-    misfit = float(np.linalg.norm(fit.trusted)) / size if size else 1.0  # 1 if only zeros are left to compare
-    rows = slice(None, None, max(len(y) // (4 * _SAMPLE_SIZE), 1))  # a sample tells the variation of a column
-    return misfit, compare_with_data_mean(fit.trusted[rows], y[rows], kept[rows], np.arange(y.shape[1]), y.shape[1])
+    kept = ~fit.errors if data.is_observed is None else data.is_observed & ~fit.errors
+    size = math.hypot(*(np.linalg.norm(data.at(block).read() * kept[block]) for block in data.list_blocks()))
+    misfit = fit.residual_norm / size if size else 1.0  # 1 if only zeros are left to compare
+
+    rows = _space_rows(data)
+    sample = data.at(rows)
+    residuals = kept[rows] * sample.compute_residuals(fit.left[rows], fit.right)
+    width = len(fit.right)
+    return misfit, compare_with_data_mean(residuals, sample.read(), kept[rows], np.arange(width), width)
 
 
 def run_robust_recovery(
@@ -495,9 +521,9 @@ def run_robust_recovery(
     stride = max(y.size // _UNIT_SAMPLE_SIZE, 1)
     if stride % 2 == 0:
         stride += 1  # an even stride could skip every second column
-    nonzero_entries = y[y != 0]
-    unit = float(np.median(np.abs(nonzero_entries[::stride])))
-    y = y / unit
+    nonzero_entries = y.flat if y.all() else y[y != 0]
+    unit = float(np.median(np.abs(nonzero_entries[::stride], dtype=float)))
+    data = ScaledMatrix(y, is_observed, unit)
 
     floor = 4 * float(jnp.finfo(dtype).eps)  # smaller residuals are the rounding errors of the data
     check_count("steps", steps, 0)
@@ -509,13 +535,13 @@ def run_robust_recovery(
 
     # Callbacks see the factors in the user's units.
     with using_point_transform(restore_units):
-        fit = fit_robust_factors(y, is_observed, rank, fraction, steps=int(steps), rng=rng, sweeps=sweeps, floor=floor)
+        fit = fit_robust_factors(data, rank, fraction, int(steps), rng, sweeps, floor, _read_released_factors(data))
     solution = sweeps.solution(restore_units(fit), fit.has_settled, dtype)
-    misfit, comparison_with_column_means = compute_robust_residuals(y, is_observed, fit)
+    misfit, comparison_with_column_means = compute_robust_residuals(data, fit)
     return make_recovered_result(solution, misfit, comparison_with_column_means, noise)
 
 
-def product_distance(a: tuple[Matrix, Matrix], b: tuple[Matrix, Matrix]) -> float:
+def _product_distance(a: tuple[Matrix, Matrix], b: tuple[Matrix, Matrix]) -> float:
     """Return the Frobenius distance between two products L Rᵀ, each given by its factors (L, R)."""
     left = np.hstack([a[0], -b[0]])
     right = np.hstack([a[1], b[1]])
@@ -585,6 +611,6 @@ def fit_rows_robustly(y: Matrix, is_observed: Mask, right: Matrix, spreads: Colu
         absolute_residuals = np.abs(residuals)
         row_medians = line_quantiles(absolute_residuals, is_observed, axis=1)
         is_error = absolute_residuals > OUTLIER_CUTOFF * np.maximum(spreads.residual, row_medians)
-        weights, weighted_targets = _weigh_entries(y, residuals, is_error, is_observed)
+        weights, weighted_targets = weigh_entries(ScaledMatrix(y, is_observed), left, right, is_error)
         left = solve_weighted_rows(weights, weighted_targets, right)
     return left

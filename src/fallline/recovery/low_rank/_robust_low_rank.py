@@ -9,6 +9,7 @@ from sklearn.utils.validation import check_is_fitted
 
 from ...core.errors import InputError, check_count, check_flag, check_positive, warn_user
 from ..result import explain_poor_fit
+from ._gross_errors import ScaledMatrix
 from ._model_choice import (
     Seed,
     check_settings_and_seed,
@@ -90,9 +91,9 @@ class RobustLowRank(TableTransformer):
         self._scales = self._choose_scales(table, is_observed)
         table = table / self._scales
 
+        data = ScaledMatrix(table, None if is_observed.all() else is_observed)
         fit = fit_robust_factors(
-            table,
-            None if is_observed.all() else is_observed,
+            data,
             int(self.rank),
             fraction=None,  # no fixed fraction of gross errors: the size of the residuals decides
             steps=self.max_iter,
@@ -101,7 +102,7 @@ class RobustLowRank(TableTransformer):
         warn_if_unsettled(fit.has_settled, self.max_iter)
 
         # Warn if the entries without gross errors are fitted poorly, or hardly better than by the columns' means.
-        misfit, comparison_with_column_means = compute_robust_residuals(table, is_observed, fit)
+        misfit, comparison_with_column_means = compute_robust_residuals(data, fit)
         ratio_to_misfit_of_means = float(comparison_with_column_means.share)
         cause = explain_poor_fit(misfit, ratio_to_misfit_of_means, self.noise)
         if cause:

@@ -40,8 +40,7 @@ found by bisection instead of sorting (`parts.selection`).
 By default `robust_pca` runs on the host. It starts from the data clipped around their medians, solves for each factor
 by least squares in place of a gradient step, and takes as errors the residuals above 4.5 times the medians of their row
 and their column, so that it needs no α. In its last sweeps a ridge shrinks the components that are not far above the
-noise; for exact data it is 0. From two million entries on, a sample of the rows gives the start, and the sweeps run in
-blocks, in the precision of the data.
+noise; for exact data it is 0. A long matrix starts from the fit of a sample of its rows.
 
 Use it where few entries are wrong, at any place and by any amount. A given α must be at least the *largest* fraction of
 errors in any row or column, not the average one. For gradient descent a single row with more large errors spoils the
@@ -86,7 +85,6 @@ from ..problem import Recovery
 from ..recover import make_initial_point, run_recovery
 from ..result import Recovered
 from ..structures import Factors, TwoFactors
-from ._robust_blocks import recover_in_blocks
 from ._robust_factors import run_robust_recovery
 from .column_units import restore_column_units, solve_or_retry_standardized
 
@@ -563,19 +561,9 @@ def _solve_on_host(
         """Fit the matrix, with each column divided by its typical entry if `is_standardized`."""
         scaled = matrix / column_divisors if is_standardized else matrix
         settings: dict[str, Any] = {"noise": noise, "steps": steps, "dtype": rounded.dtype, "options": run_options}
-
-        # Without `alpha`, a large matrix is fitted in blocks of rows. That returns None where it does not apply.
-        result = None
-        if alpha is None:
-            result = recover_in_blocks(
-                scaled, is_observed, int(rank), rng=generator(key, "the initial point"), **settings
-            )
-        if result is None:
-            error_fraction = None if alpha is None else gamma * alpha
-            random = generator(key, "the initial point")
-            result = run_robust_recovery(
-                np.asarray(scaled, np.float64), is_observed, int(rank), error_fraction, rng=random, **settings
-            )
+        error_fraction = None if alpha is None else gamma * alpha
+        random = generator(key, "the initial point")
+        result = run_robust_recovery(scaled, is_observed, int(rank), error_fraction, rng=random, **settings)
 
         # Convert the factors back to the given units, with a warning about columns whose variation the fit misses.
         if is_standardized:

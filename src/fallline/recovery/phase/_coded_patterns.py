@@ -166,9 +166,7 @@ def retrieve_on_host(
         return None
 
     solution = sweeps.solution(patterns.signal_units * last.signal, has_settled(last), intensities.dtype)
-    result = flag_unmeasured_unknowns(
-        make_recovered_result(solution, misfit, comparison_with_mean, noise), op
-    )
+    result = flag_unmeasured_unknowns(make_recovered_result(solution, misfit, comparison_with_mean, noise), op)
     if options.get("throw"):
         result.raise_for_status()
     return result
