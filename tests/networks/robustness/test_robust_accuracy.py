@@ -43,7 +43,7 @@ def test_of_a_linear_classifier_both_numbers_are_exact(p, q):
 def test_more_effort_never_leaves_more_and_what_is_proved_holds():
     few, more, most = (robust_accuracy(NET, X, Y, RADII, steps=a, restarts=b) for a, b in ((1, 1), (5, 1), (5, 4)))
     assert (few.attacked >= more.attacked).all() and (more.attacked >= most.attacked).all()
-    assert few.attacked[0] > most.attacked[0]
+    assert robust_accuracy(NET, X, Y, RADII, steps=1, restarts=0).attacked[0] > most.attacked[0]
     assert (most.proved <= most.attacked).all() and 0 < most.proved[0] < most.proved[1] < most.clean == 0.9
     changes = 0.1 * RNG.choice([-1, 1], size=(300, 1, 4))
     assert most.proved[0] <= np.mean((np.argmax(scores(X + changes), axis=2) == Y).all(axis=0))
@@ -53,7 +53,9 @@ def test_more_effort_never_leaves_more_and_what_is_proved_holds():
 def test_a_box_leaves_fewer_changes():
     free = robust_accuracy(NET, X, Y, 0.2)
     boxed = robust_accuracy(NET, X, Y, 0.2, lower=0, upper=1)
-    assert free.attacked < boxed.attacked and free.proved < boxed.proved
+    assert free.attacked <= boxed.attacked and free.proved < boxed.proved
+    narrow = robust_accuracy(NET, X / 100, Y, 5.0, lower=0, upper=0.01)
+    assert robust_accuracy(NET, X / 100, Y, 5.0).attacked < narrow.attacked == narrow.clean
     with pytest.raises(fl.InputError, match="x: got values from .* expected values between `lower` and `upper`"):
         robust_accuracy(NET, 255 * X, Y, 0.2, lower=0, upper=1)
 
@@ -65,7 +67,7 @@ def test_attacks_from_another_network_break_less():
         robust_accuracy(NET, X, Y, 0.1, source=source, loss="cross-entropy", prove=False).attacked
         for source in (None, NET, other)
     )
-    assert own == same < transferred
+    assert own <= same < transferred  # A source gets no targeted attacks.
 
 
 @pytest.mark.slow
@@ -108,6 +110,16 @@ def test_a_masked_gradient_is_no_robustness(p, q, radius, leak):
     found = robust_accuracy(rounding, images, 1 * (margins > 0), radius, p, prove=False)
     exact = np.mean(np.abs(margins) > radius * np.linalg.norm(weights, q))
     assert 0.1 < exact < 0.5 and found.attacked[0] == pytest.approx(exact, abs=0.021)
+
+
+@pytest.mark.slow
+def test_a_class_far_behind_is_reached_along_the_bounds():
+    """Class 1 leads but never wins. Class 2 gains 2 within the radius, if no length goes to the entries that stay 0."""
+    weights = np.zeros((3, 200), np.float32)
+    weights[2] = np.tile([0.2, -1], 100)
+    model = [(weights, np.float32([0, -0.01, -1.98]))]
+    result = robust_accuracy(model, np.zeros((1, 200)), [0], [0.98, 1], 2, lower=0, prove=False)
+    assert result.attacked.tolist() == [1, 0]
 
 
 def test_batches_stand_for_inputs_and_labels():

@@ -4,7 +4,8 @@ Each query changes the perturbation in a random window, and keeps the change unl
 to single entries. For p = ∞ the perturbation stays at a corner of the ball, and for p = 2 on its surface.
 
 Source: M. Andriushchenko, F. Croce, N. Flammarion and M. Hein, *Square Attack*, ECCV 2020 (arXiv 1912.00049). Here a
-window is a box in inputs of any shape, and the step for p = 2 is a constant on the window.
+window is a box in inputs of any shape, and the step for p = 2 is a constant on the window, for which this window and
+the previous one give up length.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _SHRINKING_FRACTION = 0.7  # of the queries; the rest change single entries
 
 # For p = 2 the steps' lengths fall between these fractions of the radius.
 _FIRST_LENGTH = 1.0
-_LAST_LENGTH = 0.05
+_LAST_LENGTH = 0.1
 
 
 def search_without_gradients(
@@ -100,21 +101,32 @@ def _try_steps(
     """Try each step in turn on all rows. `state` has their offsets in the unit ball, and the objective there."""
     row_axes = tuple(range(1, jnp.ndim(x)))
 
-    def propose(offsets: Array, step: Array) -> Array:
+    def squared_norms(rows: Array) -> Array:
+        return jnp.sum(rows**2, axis=row_axes, keepdims=True)
+
+    def clip_to_box(offsets: Array) -> Array:
+        return (jnp.clip(x + radius * offsets, *box) - x) / radius
+
+    def propose(offsets: Array, step: Array, previous_step: Array) -> Array:
         if p == math.inf:
             # A window that already has the step's signs gets the opposite ones, so that no query is wasted.
             is_repeated = jnp.all(offsets * step >= 0, axis=row_axes, keepdims=True)
             return jnp.where(step == 0, offsets, jnp.sign(jnp.where(is_repeated, -step, step)))
-        moved = jnp.clip(x + radius * (offsets + step), *box) - x
-        norms = jnp.sqrt(jnp.sum(moved**2, axis=row_axes, keepdims=True))
-        return moved / jnp.where(norms > 0, norms, 1)
 
-    def query(state: tuple[Array, Array], step: Array) -> tuple[tuple[Array, Array], None]:
+        # Only two windows are rescaled, since a change of all entries would undo what was gained at a model's jumps.
+        is_free = (step != 0) | (previous_step != 0)
+        fixed = jnp.where(is_free, 0, offsets)
+        free = jnp.where(is_free, clip_to_box(offsets + step), 0)
+        slack = jnp.maximum(1 - squared_norms(fixed), 0)
+        free_squares = squared_norms(free)
+        return fixed + clip_to_box(free * jnp.sqrt(slack / jnp.where(free_squares > 0, free_squares, 1)))
+
+    def query(state: tuple[Array, Array], step_pair: tuple[Array, Array]) -> tuple[tuple[Array, Array], None]:
         offsets, values = state
-        proposal = propose(offsets, step)
+        proposal = propose(offsets, *step_pair)
         new_values = objective(jnp.asarray(labels), jnp.clip(x + radius * proposal, *box)).astype(values.dtype)
         is_accepted = new_values >= values  # Ties let the search cross plateaus.
         offsets = jnp.where(jnp.expand_dims(is_accepted, row_axes), proposal, offsets)
         return (offsets, jnp.fmax(values, new_values)), None
 
-    return jax.lax.scan(query, jax.tree.map(jnp.asarray, state), jnp.asarray(steps))[0]
+    return jax.lax.scan(query, jax.tree.map(jnp.asarray, state), (jnp.asarray(steps), jnp.roll(steps, 1, axis=0)))[0]

@@ -47,12 +47,16 @@ _PROBABILITY_TOLERANCE = 1e-3  # nonnegative scores whose sum is this close to 1
 _EXPECTED_MODEL = "a model from an input to a score for each class, at least two"
 _LABEL_KEYS = ("label", "labels", "target", "targets", "y")
 
-# With true gradients, PGD mostly beats a short search without them. The trial looks for the opposite.
-_TRIAL_ROWS = 32
-_TRIAL_QUERIES_PER_STEP = 4
+# PGD follows the class that leads at its start, although another may be easier to reach. AutoAttack tries nine.
+_TARGETS_PER_RESTART = 3
+_ANY_CLASS = -1
+
+# With true gradients, PGD mostly beats a search without them. A shortened search would lose to masked ones too.
+_SEARCHED_ROWS = 32
 _MAX_IMPROVED_FRACTION = 0.5
 _MIN_GAIN = 1e-3  # relative; a smaller gain may be due to rounding
 _QUERIES_PER_STEP = 125  # which by default gives the 5,000 queries that are customary for the Square Attack
+_QUERIES_PER_ENTRY = 80  # of an input; more would only repeat themselves
 
 _ScoreFunction = Callable[[Array], Array]
 """A function from rows of inputs to rows of scores."""
@@ -109,8 +113,9 @@ def robust_accuracy(
 ) -> RobustAccuracy:
     """Bound the robust accuracy of a classifier: from above by attacks, and from below by certificates.
 
-    PGD attacks come first. A short search without gradients then tests them on a sample of the inputs. If it mostly
-    does better, the gradients are masked, and all surviving inputs get a search of 125 times `steps` queries.
+    PGD attacks come first: on the loss, and then toward each of the likeliest other classes, three for each restart.
+    The 32 survivors that are nearest to an error then get a search without gradients, of up to 125 times `steps`
+    queries. As long as it breaks one of them or mostly beats PGD, as it does on masked gradients, the next 32 follow.
 
     **Arguments:**
     - `model`: an Equinox or Flax NNX model, or another function of JAX, from an input to a score for each class; or a
@@ -120,7 +125,7 @@ def robust_accuracy(
       iterable of batches (inputs, labels), which is read once into memory.
     - `radii`: one or several, in the norm `p`, 2 or infinity.
     - `steps`: of each attack; `restarts`: how many start at random points. With 0 one starts at the input, and
-      there is no search without gradients. Neither is there with a `source`.
+      no other attacks follow. Neither do they with a `source`.
     - `loss`: what an attack raises, `"margin"` (the best other score less that of `y`) or `"cross-entropy"`.
     - `lower`, `upper`: bounds on the inputs, such as 0 and 1 for pixels.
     - `source`: another such model, whose loss is raised in place of this one's: do its attacks transfer?
@@ -161,14 +166,20 @@ def robust_accuracy(
         scores, source_scores, classes = _read_models(model, source, x, contexts)
         labels = _read_labels(without_tensors(y), len(x), classes)
         search = functools.partial(worst_inputs, p=p, key=attack_key, lower=lower, upper=upper)
-        attack = functools.partial(_attack_in_batches, search, loss, scores, source_scores, x, labels)
+        box = [np.asarray(bound, x.dtype) for bound in box_of(lower, upper)]
+        guided_objective = Partial(_guided_objective, loss, scores, source_scores, box)
+        attack = functools.partial(_attack_in_batches, search, guided_objective, x, labels)
 
         # An attack of radius 0 finds the inputs that are misclassified as they are.
         is_correct = ~attack(np.arange(len(x)), radius=0.0, steps=1, num_starts=1).is_misclassified
         outcomes = [attack(np.flatnonzero(is_correct), float(radius), steps, max(restarts, 1)) for radius in radii]
 
-        box = [np.asarray(bound, x.dtype) for bound in box_of(lower, upper)]
         if attack_key is not None and source is None:
+            target_count = min(_TARGETS_PER_RESTART * restarts, classes - 1) if classes > 2 else 0
+            rivals = _rank_rivals(scores, x, labels, target_count)
+            aim = functools.partial(_attack_each_rival, attack, rivals, steps)
+            outcomes = [aim(float(radius), outcome) for radius, outcome in zip(radii, outcomes, strict=True)]
+
             objective = Partial(_attack_objective, loss, scores, None)
             unmask = functools.partial(_attack_masked_gradients, objective, x, labels, box, p, steps, attack_key)
             outcomes = [unmask(float(radius), outcome) for radius, outcome in zip(radii, outcomes, strict=True)]
@@ -350,9 +361,17 @@ _ATTACK_LOSSES: dict[str, Callable[[Array, Array], Array]] = {
 
 
 def _attack_objective(
-    loss: str, scores: _ScoreFunction, source_scores: _ScoreFunction | None, y: Array, x: Array
+    loss: str,
+    scores: _ScoreFunction,
+    source_scores: _ScoreFunction | None,
+    y: Array,
+    x: Array,
+    targets: Array | None = None,
 ) -> Float[Array, " rows"]:
-    """Return what an attack maximizes: the loss of `source_scores` or the model; infinity once the model is wrong."""
+    """Return what an attack maximizes: the loss of `source_scores` or the model; infinity once the model is wrong.
+
+    In a row that has a class in `targets`, the loss compares only that class with the label.
+    """
     model_scores = scores(x)
     guiding_scores = model_scores if source_scores is None else source_scores(x)
 
@@ -360,8 +379,40 @@ def _attack_objective(
     sums_to_one = jnp.abs(jnp.sum(guiding_scores, axis=1) - 1) < _PROBABILITY_TOLERANCE
     is_distribution = jnp.all(guiding_scores >= 0, axis=1) & sums_to_one
     logarithms = jnp.log(jnp.maximum(guiding_scores, jnp.finfo(guiding_scores.dtype).tiny))
-    losses = _ATTACK_LOSSES[loss](jnp.where(is_distribution[:, None], logarithms, guiding_scores), y)
+    logits = jnp.where(is_distribution[:, None], logarithms, guiding_scores)
+    if targets is not None:
+        classes = jnp.arange(logits.shape[1])
+        is_compared = (classes == y[:, None]) | (classes == targets[:, None]) | (targets[:, None] == _ANY_CLASS)
+        logits = jnp.where(is_compared, logits, -jnp.inf)
+    losses = _ATTACK_LOSSES[loss](logits, y)
     return jnp.where(_margins(model_scores, y) > 0, losses, jnp.inf)
+
+
+def _guided_objective(
+    loss: str,
+    scores: _ScoreFunction,
+    source_scores: _ScoreFunction | None,
+    box: Sequence[Array],
+    y: Array,
+    targets: Array,
+    x: Array,
+) -> Float[Array, " rows"]:
+    """Return the objective of PGD. Its gradient does not point out of the box, where a step would waste its length."""
+    lower, upper = box
+    return _attack_objective(
+        loss, scores, source_scores, y, _block_outward_gradient(x, x <= lower, x >= upper), targets
+    )
+
+
+@jax.custom_gradient
+def _block_outward_gradient(
+    x: Array, is_at_lower: Array, is_at_upper: Array
+) -> tuple[Array, Callable[[Array], tuple[Array, None, None]]]:
+    def pull_back(gradient: Array) -> tuple[Array, None, None]:
+        is_outward = jnp.where(gradient < 0, is_at_lower, is_at_upper)
+        return jnp.where(is_outward, 0, gradient), None, None
+
+    return x, pull_back
 
 
 class _AttackOutcome(NamedTuple):
@@ -377,38 +428,63 @@ class _AttackOutcome(NamedTuple):
 
 def _attack_in_batches(
     search: Callable[..., tuple[Array, Array]],
-    loss: str,
-    scores: _ScoreFunction,
-    source_scores: _ScoreFunction | None,
+    objective: Partial,
     x: np.ndarray,
     labels: np.ndarray,
     indices: np.ndarray,
     radius: float,
     steps: int,
     num_starts: int,
+    targets: np.ndarray | None = None,
 ) -> _AttackOutcome:
     """Search for adversarial examples within `radius` of the inputs `x[indices]`, one batch at a time.
 
     **Arguments:**
     - `search`: projected gradient ascent, which takes `steps` steps from each of `num_starts` starting points.
-    - `loss`: the name of the loss that the ascent maximizes.
-    - `scores`: the attacked classifier, as a function from inputs to class scores.
-    - `source_scores`: a second such function, whose loss guides the ascent in a transfer attack, or None.
+    - `objective(labels, targets, inputs)`: what the ascent maximizes.
+    - `targets`: the class toward which each row of `x` is moved; by default any.
 
     The outcome covers all rows of `x`. An attack that did not move says nothing about robustness.
     """
     objectives = np.full(len(x), np.nan)
     is_unmoved = np.zeros(len(x), bool)
+    targets = np.full_like(labels, _ANY_CLASS) if targets is None else targets
     batch_size = min(len(x), _ATTACK_BATCH_SIZE)
     for offset in range(0, len(indices), batch_size):
         # The last batch repeats its rows, so that all batches share one compiled program.
         batch_indices = np.resize(indices[offset : offset + batch_size], batch_size)
-        objective = Partial(_attack_objective, loss, scores, source_scores, labels[batch_indices])
-        worst_points, max_objectives = search(objective, x[batch_indices], radius, steps=steps, starts=num_starts)
+        loss = Partial(objective.func, *objective.args, labels[batch_indices], targets[batch_indices])
+        worst_points, max_objectives = search(loss, x[batch_indices], radius, steps=steps, starts=num_starts)
         objectives[batch_indices] = max_objectives
         is_entry_unchanged = np.asarray(worst_points) == x[batch_indices]
         is_unmoved[batch_indices] = np.all(is_entry_unchanged.reshape(batch_size, -1), axis=1)
     return _AttackOutcome(objectives, is_unmoved)
+
+
+def _rank_rivals(
+    scores: _ScoreFunction, x: np.ndarray, labels: np.ndarray, count: int
+) -> Int[np.ndarray, "count rows"]:
+    """Return the `count` other classes with the highest scores for each input, the highest first."""
+    batches = np.split(x, range(_ATTACK_BATCH_SIZE, len(x), _ATTACK_BATCH_SIZE))
+    clean_scores = np.concatenate([np.asarray(_compute_scores(scores, batch), float) for batch in batches])
+    clean_scores[np.arange(len(x)), labels] = np.nan  # which is sorted last
+    return np.argsort(-clean_scores, axis=1)[:, :count].T.astype(labels.dtype)
+
+
+@jit_adaptive_effort
+def _compute_scores(scores: _ScoreFunction, x: ArrayLike) -> Array:
+    return scores(jnp.asarray(x))
+
+
+def _attack_each_rival(
+    attack: Callable[..., _AttackOutcome], rivals: np.ndarray, steps: int, radius: float, outcome: _AttackOutcome
+) -> _AttackOutcome:
+    """Improve the `outcome` by one run of PGD toward each row of `rivals`, on the inputs that have survived so far."""
+    for targets in rivals if radius else ():
+        survivors = np.flatnonzero(outcome.objectives < np.inf)
+        aimed = attack(survivors, radius, steps, num_starts=1, targets=targets)
+        outcome = _AttackOutcome(np.fmax(outcome.objectives, aimed.objectives), outcome.is_unmoved & aimed.is_unmoved)
+    return outcome
 
 
 def _attack_masked_gradients(
@@ -422,7 +498,7 @@ def _attack_masked_gradients(
     radius: float,
     outcome: _AttackOutcome,
 ) -> _AttackOutcome:
-    """Improve the `outcome` of PGD by a search without gradients, where a short trial shows that PGD has failed."""
+    """Improve the `outcome` of PGD by a search without gradients, from the weakest survivors on, while it gains."""
     survivors = np.flatnonzero(outcome.objectives < np.inf)
     if not radius or not len(survivors):
         return outcome
@@ -434,11 +510,14 @@ def _attack_masked_gradients(
 
     objectives = outcome.objectives.copy()
     thresholds = objectives + _MIN_GAIN * np.abs(np.nan_to_num(objectives))
-    sample = random.permutation(survivors)[:_TRIAL_ROWS]
-    is_masked = np.mean(search(sample, _TRIAL_QUERIES_PER_STEP * steps) > thresholds[sample]) > _MAX_IMPROVED_FRACTION
-
-    rows = survivors if is_masked else survivors[outcome.is_unmoved[survivors]]
-    objectives[rows] = np.maximum(objectives[rows], search(rows, _QUERIES_PER_STEP * steps))
+    queries = min(_QUERIES_PER_STEP * steps, _QUERIES_PER_ENTRY * x[0].size)
+    waiting = survivors[np.argsort(-objectives[survivors], kind="stable")]
+    while len(waiting):
+        rows, waiting = np.split(waiting, [_SEARCHED_ROWS])
+        objectives[rows] = np.maximum(objectives[rows], search(rows, queries))
+        is_mostly_better = np.mean(objectives[rows] > thresholds[rows]) > _MAX_IMPROVED_FRACTION
+        if not (is_mostly_better or np.any(objectives[rows] == np.inf)):
+            waiting = waiting[outcome.is_unmoved[waiting]]
     return _AttackOutcome(objectives, outcome.is_unmoved & (objectives <= thresholds))
 
 
