@@ -14,7 +14,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
@@ -399,9 +399,8 @@ def _guided_objective(
 ) -> Float[Array, " rows"]:
     """Return the objective of PGD. Its gradient does not point out of the box, where a step would waste its length."""
     lower, upper = box
-    return _attack_objective(
-        loss, scores, source_scores, y, _block_outward_gradient(x, x <= lower, x >= upper), targets
-    )
+    x = cast(Array, _block_outward_gradient(x, x <= lower, x >= upper))
+    return _attack_objective(loss, scores, source_scores, y, x, targets)
 
 
 @jax.custom_gradient
