@@ -1,6 +1,7 @@
 """DIFF2: its iterates without noise against NumPy, and its noise against what the account assumes."""
 
 import dataclasses
+import sys
 
 import jax
 import jax.numpy as jnp
@@ -126,3 +127,29 @@ def test_the_local_steps_are_left_to_a_client_who_has_replied():
     solver = AbsentFromWalks(**vars(diff2(0.1, local_steps=2, sampled=0.5)), absent=1)
     run = minimize(Clients(flat, [np.zeros(4), np.zeros(4)]), np.zeros(2), solver, steps=8, key=0)
     assert run.state.missed.tolist() == [0, 8]
+
+
+def test_a_poisson_sample_has_each_row_independently_however_large_it_is(monkeypatch):
+    monkeypatch.setattr(sys.modules[diff2.__module__], "_BLOCK_MARGIN", -2)  # so that most samples take several blocks
+    problem = Clients(lambda x, places: x[places], [np.arange(32), np.arange(40)])
+    solver = diff2(1.0, sample_rate=0.25, noise_by="each")
+    client = make_client(problem, 0, jnp.int32(0))
+    x = np.zeros(40, np.float32)
+    keys = jax.random.split(jax.random.key(0), 2000)
+    work = jax.jit(jax.vmap(lambda solver, key: solver.work(client, None, (x, x, 0.0), key), (None, 0)))
+
+    exact = work(silent(solver), keys)
+    is_drawn = 8 * np.asarray(exact.message)
+    assert set(is_drawn.ravel()) == {0, 1} and not is_drawn[:, 32:].any()
+    np.testing.assert_allclose(is_drawn[:, :32].mean(0), 0.25, atol=0.04)
+    assert is_drawn.sum(1).var() == pytest.approx(32 * 0.25 * 0.75, rel=0.1)
+    assert np.ptp(exact.calls.local_gradient) == 0
+    noise = np.asarray(work(solver, keys).message) - is_drawn / 8
+    assert noise.std() == pytest.approx(solver.plan.of_restarts * 2 / 8, rel=0.02)
+
+
+@pytest.mark.parametrize(("stored", "restart"), [(None, 1), ({".has_network_defaults": "1.0"}, 1), ({}, 25)])
+def test_a_network_restarts_in_every_round_unless_its_run_began_otherwise(stored, restart, monkeypatch):
+    monkeypatch.setattr(sys.modules[diff2.__module__], "resumed_settings", lambda: stored)
+    solver = diff2().for_model([np.ones((2, 2)), np.zeros(2)])
+    assert solver.plan.restart == restart and solver.spent(100) == pytest.approx(3)

@@ -90,3 +90,12 @@ def test_dense_layers_are_clipped_by_their_factors(is_difference, clips_each):
     flat = np.concatenate([np.ravel(a) for a in jax.tree.leaves(found)])
     np.testing.assert_allclose(flat, np.minimum(1, radius / norms) @ gradients / 9, atol=1e-5 * radius)
     assert FactoredGradient(jax.grad(lambda x, row: losses(x, row)[0]), x, rows[:1]).size == 130 + 140 + 6400 + 60
+
+
+@pytest.mark.parametrize(("noise", "rate"), [(0.8, 0.02), (3.0, 0.3), (0.3, 0.5)])
+def test_the_divergence_of_a_poisson_sample_is_its_integral(noise, rate):
+    def density(x, mean):
+        return ((1 - rate) * np.exp(-(x**2) / 2) + rate * np.exp(-((x - mean / noise) ** 2) / 2)) / np.sqrt(2 * np.pi)
+
+    integral, _ = scipy.integrate.quad(lambda x: density(x, 1) * (density(x, 1) / density(x, -1)) ** 2, -12, 25)
+    assert privacy._poisson_divergences(noise / 2, rate)[1] == pytest.approx(np.log(integral) / 2, rel=1e-6)

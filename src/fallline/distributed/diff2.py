@@ -6,7 +6,8 @@
 
 The means are over all examples of all clients, and the noise is in proportion to the radius of the clip. T = 1 is
 private gradient descent (DP-GD). With K > 1 one random client takes K − 1 further steps from there, and updates its
-copy of v by the second line on samples of its own rows (the subroutine BVR-L-SGD).
+copy of v by the second line on samples of its own rows (the subroutine BVR-L-SGD). With `sample_rate` < 1 the means
+are over a Poisson sample of the examples, and T = 1 is DP-SGD.
 
 | paper      | here                      |
 |------------|---------------------------|
@@ -28,15 +29,16 @@ is asked for. The privacy does not cover:
   one, and the proof is for real numbers, not for floating-point ones;
 - losses that you ask for, the `value` of a result of `minimize`, and checkpoints, which are as secret as the data;
 - tuning: every further run on the same data spends its own ε;
-- the clients' sizes, and whether their data are finite;
+- the clients' sizes, whether their data are finite, and the time that a round takes;
 - the server, unless `noise_by="each"`, which is the default on real machines. A node then answers each round of a run
   once, but it joins any new run that the server begins.
 
-Departures: the result is the last iterate. The accounting is exact for K = 1. The noise of the local steps is a
-reconstruction; they clip with C₂, and their ε assumes that the same client is chosen every time. The gradients of
-single examples count as `local_gradient`s, one for as many rows as a batch has. For a network of 10,000 or more
-parameters, both gradients of a difference are first clipped to C₁. That changes nothing under the paper's hypothesis
-G ≤ C₁, nor the privacy. But a network's gradients are far longer, and v would add their changes to clipped ones.
+Departures: the result is the last iterate. The accounting is exact for K = 1 without sampling, and otherwise a Rényi
+bound. The noise of the local steps is a reconstruction; they clip with C₂, and their ε assumes that the same client is
+chosen every time. The gradients of single examples count as `local_gradient`s, one for as many rows as a batch has.
+For a network in `train`, and elsewhere for one of 10,000 or more parameters, both gradients of a difference are first
+clipped to C₁. That changes nothing under the paper's hypothesis G ≤ C₁, nor the privacy. But a network's gradients are
+far longer, and v would add their changes to clipped ones.
 
 Use it for tens of thousands of noisy examples and a small model, and try `restart=1` first: in our experiment DIFF2
 lowered the squared gradient norm by a sixth to a third, and its loss was no lower. Keep `difference_clip` above the
@@ -47,7 +49,8 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from typing import ClassVar, NamedTuple, cast
+from collections.abc import Callable
+from typing import ClassVar, NamedTuple, Protocol, cast, runtime_checkable
 
 import equinox as eqx
 import jax
@@ -64,12 +67,13 @@ from ..core.results.calls import Calls
 from ..core.running.stopping import RunObservation, StoppingRule
 from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts._number_types import Count, Scalar
+from ..parts.released_runs import resumed_settings
 from ..parts.tuning._step_trial import MIN_WIDE_NETWORK_PARAMETERS
 from ..parts.tuning.tuned import Default, are_defaults
 from ._schedules import ScalarOrSchedule
 from .client import Client, check_step_size, evaluate_schedule
 from .federation import Federation, FederationState, Method, Network, Reply
-from .privacy import Releases, calibrate, clipped_gradient, epsilon_of
+from .privacy import PoissonReleases, Releases, calibrate, clipped_gradient, epsilon_of
 from .sharded import Batch, Sharded
 
 __all__ = ["Diff2", "diff2"]
@@ -85,6 +89,14 @@ _MAX_STEP_TIMES_CLIP = 3.0
 # The noise of a whole run may move a weight by this fraction of the size of a typical initial weight.
 _MAX_RELATIVE_DRIFT = 0.5
 
+# Long steps along clipped gradients oscillate about a minimum, so a network's default step falls linearly to 0 over
+# this last part of the run. It may then start twice as long.
+_DECAY_FRACTION = 0.5
+_MAX_RELATIVE_DRIFT_WITH_DECAY = 1.0
+
+# A block has room for a sample that is so many standard deviations above its mean. A larger one takes more blocks.
+_BLOCK_MARGIN = 3
+
 # If there are local steps, the rounds alone may spend this fraction of ε.
 _EPSILON_FRACTION_OF_ROUNDS = 0.8
 
@@ -92,6 +104,16 @@ _EPSILON_FRACTION_OF_ROUNDS = 0.8
 def _add_gaussian_noise(vector: Array, std: Array, key: Array) -> Array:
     """Add independent normal noise with the standard deviation `std` to each entry, in the vector's dtype."""
     return vector + std.astype(vector.dtype) * jax.random.normal(key, vector.shape, vector.dtype)
+
+
+@runtime_checkable
+class _ClippingLoss(Protocol):
+    """A loss that clips its examples' gradients itself, because JAX cannot vectorize them."""
+
+    def sum_clipped_gradients(
+        self, x: PyTree, batch: Batch, radius: Scalar, minus: PyTree, each_radius: Scalar | None
+    ) -> PyTree:
+        """Compute what `privacy.clipped_gradient` does."""
 
 
 class Plan(NamedTuple):
@@ -141,6 +163,9 @@ class Diff2(Federation):
     noise_by: str | None = eqx.field(static=True)
     accountant: str = eqx.field(static=True)
     plan: Plan = cast(Plan, None)  # `planned` sets it before any run
+    sample_rate: float = eqx.field(static=True, default=1.0, kw_only=True)
+    has_network_defaults: bool = eqx.field(static=True, default=False, kw_only=True)
+    has_decaying_step: bool = eqx.field(static=True, default=False, kw_only=True)
 
     # ---- the server
 
@@ -206,8 +231,12 @@ class Diff2(Federation):
         return round_ % self.plan.restart == 0
 
     def _noise_scale(self, is_restart: Array, difference_radius: Array) -> Float[Array, ""]:
-        """Return the noise multiplier of a round times the radius to which its examples are clipped."""
-        return jnp.where(is_restart, self.plan.of_restarts * self.clip, self.plan.of_differences * difference_radius)
+        """Return the noise multiplier of a round times the largest norm of an example's term.
+
+        That norm is the clipping radius. In a sample it is larger, since each term is divided by the sample rate.
+        """
+        scale = jnp.where(is_restart, self.plan.of_restarts * self.clip, self.plan.of_differences * difference_radius)
+        return scale / self.sample_rate
 
     def _difference_radius(self, x: PyTree, previous_x: PyTree) -> Float[Array, ""]:
         """Return the norm to which the difference of an example's gradients at two points is clipped."""
@@ -215,10 +244,14 @@ class Diff2(Federation):
 
     def _gradient_radius(self, x: PyTree) -> float | None:
         """Return the norm to which both gradients of a difference are clipped first, or None if they are not."""
-        return self.clip if _is_wide_network(x) else None
+        return self.clip if self.has_network_defaults or _is_wide_network(x) else None
 
     def _descend(self, x: PyTree, estimate: Array, round_: Array) -> PyTree:
-        return trees.unflatten(trees.flatten(x) - evaluate_schedule(self.step_size, round_) * estimate, x)
+        step_size = evaluate_schedule(self.step_size, round_)
+        if self.has_decaying_step:
+            remaining_fraction = 1 - round_ / self.plan.rounds
+            step_size = step_size * jnp.minimum(remaining_fraction / _DECAY_FRACTION, 1).astype(estimate.dtype)
+        return trees.unflatten(trees.flatten(x) - step_size * estimate, x)
 
     # ---- a client: it reports no loss, and after round R it does not look at its data
 
@@ -233,19 +266,26 @@ class Diff2(Federation):
         whose standard deviation is in the `message`. With "each" it adds enough noise to make its own reply private.
         """
         x, previous_x, noise_share_std = message
-        batch = client.full_batch()._replace(key=client.problem.dropout_key(key))
         difference_radius = self._difference_radius(x, previous_x)
+        batch_key, noise_key = (key, key) if self.sample_rate == 1 else jax.random.split(key)
 
         def send_zeros() -> Array:
             return jnp.zeros_like(trees.flatten(x))
 
+        def average(weighted_sum: Callable[[Batch], Array]) -> Array:
+            if self.sample_rate == 1:
+                return weighted_sum(client.full_batch()._replace(key=client.problem.dropout_key(batch_key)))
+            return _average_poisson_sample(weighted_sum, send_zeros(), client, self.sample_rate, batch_key)
+
         def send_gradients() -> Array:
             # `self.clip` bounds the norm of a gradient, and `difference_radius` bounds the norm of a difference.
-            return _mean_clipped_gradient(client, batch, x, reference_x=None, radius=self.clip)
+            return average(lambda batch: _mean_clipped_gradient(client, batch, x, reference_x=None, radius=self.clip))
 
         def send_differences() -> Array:
             gradient_radius = self._gradient_radius(x)  # If it is not None, both gradients are clipped to it first.
-            return _mean_clipped_gradient(client, batch, x, previous_x, difference_radius, each_radius=gradient_radius)
+            return average(
+                lambda batch: _mean_clipped_gradient(client, batch, x, previous_x, difference_radius, gradient_radius)
+            )
 
         # An example needs 0 gradients once the privacy budget is spent, 1 at a restart, and 2 for a difference. This
         # count also serves as the index of the function that computes the reply.
@@ -255,15 +295,17 @@ class Diff2(Federation):
         clipped_mean = jax.lax.switch(gradients_per_example, senders_by_gradient_count)
 
         if self.noise_by == "clients":
-            clipped_mean = _add_gaussian_noise(clipped_mean, noise_share_std, key)
+            clipped_mean = _add_gaussian_noise(clipped_mean, noise_share_std, noise_key)
         elif self.noise_by == "each":
             # Replacing one example changes the client's mean by at most 2 · radius / size, for the clipping radius.
             # `_noise_scale` gives that radius times the noise multiplier.
             is_restart = self._is_restart(client.round) & has_budget
             own_noise_std = 2 * self._noise_scale(is_restart, difference_radius) / client.size
-            clipped_mean = _add_gaussian_noise(clipped_mean, own_noise_std, key)
+            clipped_mean = _add_gaussian_noise(clipped_mean, own_noise_std, noise_key)
 
-        calls = _count_calls(client, rows=gradients_per_example * client.size)
+        # The true size of a sample is a secret, on which the account relies.
+        expected_rows = jnp.ceil(self.sample_rate * client.size).astype(jnp.int32)
+        calls = _count_calls(client, rows=gradients_per_example * expected_rows)
         return Reply(clipped_mean, memory=None, value=jnp.zeros(()), calls=calls)
 
     def walk(self, client: Client, memory: None, message: PyTree, key: Array) -> Reply:
@@ -371,8 +413,8 @@ class Diff2(Federation):
         rounds = min(int(rounds), int(plan.rounds))
         restarts = math.ceil(rounds / int(plan.restart))
         return [
-            Releases(float(plan.of_restarts), restarts),
-            Releases(float(plan.of_differences), rounds - restarts),
+            PoissonReleases(float(plan.of_restarts), restarts, self.sample_rate),
+            PoissonReleases(float(plan.of_differences), rounds - restarts, self.sample_rate),
             Releases(float(plan.of_local_steps), rounds * (self.local_steps - 1), self.sampled),
         ]
 
@@ -380,20 +422,32 @@ class Diff2(Federation):
         """Compute the ε of the first so many rounds, `"exact"` or by the bound `"zcdp"`; see `epsilon_of`."""
         return epsilon_of(self._list_noisy_releases(self.plan, rounds), float(self.delta), accountant)
 
+    def for_model(self, x: PyTree) -> Diff2:
+        """Give a network its defaults: a restart in every round, and a step that is long at first and then decays."""
+        # A stored run keeps its plan. The halves of two plans could together spend more than ε.
+        stored_settings = resumed_settings()
+        began_without = stored_settings is not None and not float(stored_settings.get(".has_network_defaults", 0))
+        if began_without or not _is_network(x):
+            return self
+        method = dataclasses.replace(
+            self, restart=self.restart or 1, has_network_defaults=True, has_decaying_step=are_defaults(self.step_size)
+        )
+        return method if method.restart == self.restart else method.planned(self.plan.rounds)
+
     def prepare_run(self, problem: Sharded, x: PyTree, rounds: int) -> tuple[Problem, PyTree, Method]:
         return problem, x, self.planned(int(rounds)) if self.rounds is None else self
 
     def public_step_size(self, problem: Sharded, x: PyTree) -> float | None:
-        """Choose the step size for a wide network from public figures only, so that the choice costs no privacy.
+        """Choose the step size for a network from public figures only, so that the choice costs no privacy.
 
         The step size is limited in two ways. The noise of the whole run may move a weight by only a fraction of a
         typical initial weight. The product of the step size and the clipping radius is bounded too. The result is never
         below the default step size.
 
-        Return None if the user has set the step size, or if the model is no wide network. A wide network has many
-        parameters in more than one matrix.
+        Return None if the user has set the step size, or if the model is no network.
         """
-        if not (_is_wide_network(x) and are_defaults(self.step_size)):
+        is_network = self.has_network_defaults or _is_wide_network(x)
+        if not (is_network and are_defaults(self.step_size)):
             return None
 
         # Every T rounds, the gradient estimate restarts from a new noisy mean, whose noise then enters T steps. A run
@@ -402,7 +456,8 @@ class Diff2(Federation):
         restart_period = self.plan.restart
         drift = self._compute_restart_noise_std(problem) * math.sqrt(self.plan.rounds * restart_period)
         typical_parameter = float(trees.norm(x)) / math.sqrt(trees.flat_size(x))
-        noise_limit = _MAX_RELATIVE_DRIFT * typical_parameter / drift
+        max_drift = _MAX_RELATIVE_DRIFT_WITH_DECAY if self.has_decaying_step else _MAX_RELATIVE_DRIFT
+        noise_limit = max_drift * typical_parameter / drift
         clip_limit = _MAX_STEP_TIMES_CLIP / float(self.clip)
 
         # Both limits apply to a whole round, which consists of `local_steps` steps.
@@ -419,7 +474,7 @@ class Diff2(Federation):
         # Usually the noise must hide only the example with the largest weight. But if each client hides its own
         # examples, independent noises add up, and the total is in proportion to √(Σ example_weights²).
         effective_weight = np.linalg.norm(example_weights) if self.noise_by == "each" else example_weights.max()
-        sensitivity = 2 * float(self.clip) * effective_weight
+        sensitivity = 2 * float(self.clip) * effective_weight / self.sample_rate
         noise_multiplier = self.plan.of_restarts
         return sensitivity * noise_multiplier
 
@@ -445,7 +500,7 @@ class Diff2(Federation):
     def remarks(self, problem: Sharded, state: FederationState) -> tuple[str, ...]:
         epsilon = self.spent(int(state.rounds), "exact")
         privacy = f"privacy of the model for each example: ε = {epsilon:.3g}"
-        if self.local_steps == 1:
+        if self.local_steps == 1 and self.sample_rate == 1:
             privacy += f" (the zCDP bound is {self.spent(int(state.rounds), 'zcdp'):.3g})"
         privacy += f" at δ = {float(self.delta):.2g}"
 
@@ -454,9 +509,45 @@ class Diff2(Federation):
         return privacy, "this assumes a trusted server"
 
 
+def _is_network(x: PyTree) -> bool:
+    """Whether the model has several arrays, among them a matrix whose initial weights set a scale for the steps."""
+    leaves = jax.tree.leaves(x)
+    return len(leaves) > 1 and any(np.ndim(leaf) > 1 and np.any(np.asarray(leaf)) for leaf in leaves)
+
+
 def _is_wide_network(x: PyTree) -> bool:
     """Whether the model is a wide network: it has many parameters, and more than one matrix of them."""
     return trees.flat_size(x) >= MIN_WIDE_NETWORK_PARAMETERS and sum(np.ndim(a) > 1 for a in jax.tree.leaves(x)) > 1
+
+
+def _average_poisson_sample(
+    weighted_sum: Callable[[Batch], Array], zeros: Array, client: Client, rate: float, key: Array
+) -> Float[Array, " d"]:
+    """Estimate a mean over a client's examples from a sample that has each of them with the probability `rate`.
+
+    `weighted_sum` adds the terms of a batch, to a vector like `zeros`. No sample is cut short, however large it is.
+    """
+    problem = client.problem
+    sample_key, block_key = jax.random.split(key)
+
+    # A comparison of random floats would round the probability up, beyond what the account assumes.
+    is_drawn = jax.random.bits(sample_key, (problem.largest,), jnp.uint32) < np.uint32(rate * 2**32)
+    is_drawn &= jnp.arange(problem.largest) < client.size
+    drawn_so_far = jnp.cumsum(is_drawn)
+    sample_size = drawn_so_far[-1]
+
+    max_expected_size = rate * problem.largest
+    block_size = math.ceil(max_expected_size + _BLOCK_MARGIN * math.sqrt(max_expected_size * (1 - rate)))
+
+    def add_block(block: Array, total: Array) -> Array:
+        positions = block * block_size + jnp.arange(block_size)
+        indices = jnp.minimum(jnp.searchsorted(drawn_so_far, positions + 1), client.size - 1)
+        weights = (positions < sample_size) / jnp.asarray(rate * client.size, zeros.dtype)
+        dropout_key = problem.dropout_key(jax.random.fold_in(block_key, block))
+        return total + weighted_sum(Batch(problem.rows_of(client.own, indices), weights, dropout_key))
+
+    block_count = -(-sample_size // block_size)
+    return jax.lax.fori_loop(0, block_count, add_block, zeros)
 
 
 def _mean_clipped_gradient(
@@ -471,6 +562,10 @@ def _mean_clipped_gradient(
 
     If `each_radius` is given, both gradients of a difference are first clipped to that norm.
     """
+    loss = client.problem.loss
+    if isinstance(loss, _ClippingLoss):
+        return trees.flatten(loss.sum_clipped_gradients(x, batch, radius, reference_x, each_radius))
+
     # Each example gets its own dropout key. As plain integers, the keys can be padded and sliced with the rows.
     key_data = None
     if batch.key is not None:
@@ -514,26 +609,28 @@ def diff2(
     sampled: float = _DEFAULT_SAMPLED,
     noise_by: str | None = None,
     accountant: str = "exact",
+    sample_rate: float = 1.0,
 ) -> Diff2:
     """DIFF2 (Murata and Suzuki 2023), for `fallline.federated.train` and `Sharded` problems.
 
     This is differentially private gradient descent. Every T rounds, the gradient estimate restarts from a noisy mean of
     clipped gradients. In between, it is updated by clipped differences of gradients, which need less noise.
 
-    Every round reads all rows, whatever the batch size. The module's docstring says what the privacy does not cover.
+    A round reads all rows, or the fraction `sample_rate`, whatever the batch size. The module's docstring says what the
+    privacy does not cover.
 
     **Arguments:**
     - `step_size`: η, a number or a schedule `round -> number`. It is not measured from the data, since that would spend
-      privacy. So standardize the columns yourself, by figures that are public. For a network of 10,000 or more
-      parameters, `train` raises the default to at most 3/C₁. It does so only while the accumulated noise stays small
-      compared with the initial weights.
+      privacy. So standardize the columns yourself, by figures that are public. For a network, `train` raises the
+      default to at most 3/C₁, as far as the accumulated noise stays below the initial weights, and lowers it to 0 over
+      the second half of the run. A network is a model of several arrays with a matrix that does not start at 0.
     - `epsilon`, `delta`: the privacy of the whole run; δ should be well below one over the number of examples.
     - `clip`: C₁, the norm to which an example's gradient is clipped. Choose about the norm of such a gradient.
     - `difference_clip`: C₂. A difference of gradients is clipped to C₂ times the distance between their points. Choose
       about the curvature of an example's loss.
     - `rounds`: R, the number of rounds over which ε is spread. Later rounds do not change the model. The default is the
       number of rounds of `train`, or 100 outside of `train`.
-    - `restart`: T, by default R/4.
+    - `restart`: T, by default R/4, and 1 for a network in `train`.
     - `restart_share`: the fraction of the privacy budget that the restarts spend, in (0, 1). The budget is Σ 1/z² over
       all noisy means, where z is the noise's standard deviation divided by the sensitivity of the mean.
     - `local_steps`: K. If K > 1, one random client takes K − 1 further steps in each round. The noise of the rounds is
@@ -543,6 +640,8 @@ def diff2(
       share of the noise. With `"each"`, the default on Flower, every client adds enough noise to make its own reply
       private. For P equal clients that is √P times as much noise.
     - `accountant`: `"exact"`, or `"zcdp"`, which adds more noise than ε needs.
+    - `sample_rate`: the probability, in (0, 1], with which an example takes part in a round. The run then makes
+      `rounds · sample_rate` passes over the data. Choose it so that all clients together draw about a thousand rows.
 
     **Returns:** a solver of a `Sharded` problem for `minimize`, and a method for `federated.train`.
 
@@ -568,6 +667,9 @@ def diff2(
     for name, fraction in {"delta": delta, "restart_share": restart_share, "sampled": sampled}.items():
         check_positive(name, fraction)
         check_fraction(name, fraction)
+    check_positive("sample_rate", sample_rate)
+    if sample_rate > 1:
+        raise InputError("sample_rate", got=sample_rate, expected="a probability of at most 1")
     if rounds is not None:
         check_count("rounds", rounds, 1)
         rounds = int(rounds)
@@ -594,6 +696,7 @@ def diff2(
         sampled=float(sampled),
         noise_by=noise_by,
         accountant=accountant,
+        sample_rate=float(sample_rate),
     )
 
     # Calibrate the noise now, so that the method is ready for `minimize`. If `rounds` is None, `train` calibrates it

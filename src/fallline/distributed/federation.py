@@ -162,6 +162,10 @@ class Method(Solver):
         """Return the change of variables of an earlier training that this one continues, or None."""
         return None
 
+    def for_model(self, x: PyTree) -> Method:
+        """Return the method with the defaults that suit this initial model. It sees no data."""
+        return self
+
     def prepare_run(self, problem: Sharded, x: PyTree, rounds: int) -> tuple[Problem, PyTree, Method]:
         """Return the problem, the initial point and the solver with which `minimize` takes so many rounds."""
         return problem, x, self

@@ -178,6 +178,13 @@ class Releases(NamedTuple):
     sampled: float = 1.0
 
 
+class PoissonReleases(Releases):
+    """Releases of a sum that includes each example independently with the probability `sampled`.
+
+    The size of the sample must stay secret, so a mean divides by the expected size.
+    """
+
+
 def epsilon_of(releases: Sequence[Releases], delta: float = 1e-5, accountant: str = "exact") -> float:
     """Compute the ε for which all these Gaussian releases together are (ε, δ)-private.
 
@@ -228,7 +235,11 @@ def _find_renyi_epsilon(releases: Sequence[Releases], delta: float) -> float:
     The divergences of the releases add up. Each order gives a bound on ε (Canonne et al., Proposition 12), and the
     result is the smallest of these bounds.
     """
-    divergences = sum(times * _renyi_divergences(multiplier, sampled) for multiplier, times, sampled in releases)
+    divergences = np.zeros(len(_RENYI_ORDERS))
+    for release in releases:
+        bound = _poisson_divergences if isinstance(release, PoissonReleases) else _renyi_divergences
+        if release.times > 0:
+            divergences += release.times * bound(release.multiplier, release.sampled)
     bounds = divergences + np.log1p(-1 / _RENYI_ORDERS) - np.log(delta * _RENYI_ORDERS) / (_RENYI_ORDERS - 1)
     return max(float(bounds.min()), 0.0)
 
@@ -280,6 +291,38 @@ def _bisect(holds: Callable[[float], bool], low: float, high: float) -> float:
         else:
             low = middle
     return high
+
+
+def _poisson_divergences(multiplier: float, rate: float) -> np.ndarray:
+    """Compute the Rényi divergences of one Gaussian release on a Poisson sample, for all `_RENYI_ORDERS`.
+
+    At worst, the replaced example and its replacement have opposite gradients of the full norm. In units of the noise
+    that norm is a = 1 / (2 multiplier), and for q = `rate` the two releases have the distributions
+
+        P = (1 − q) N(0, 1) + q N(a, 1),    Q = (1 − q) N(0, 1) + q N(−a, 1).
+
+    The divergence log(∫ P^α Q^(1−α)) / (α − 1) is computed by the trapezoidal rule. An order that the grid does not
+    cover gets the divergence without sampling, which is larger.
+    """
+    from scipy.special import logsumexp
+
+    shift = 0.5 / multiplier
+    without_sampling = 2 * shift**2 * _RENYI_ORDERS
+    if rate == 1:
+        return without_sampling
+
+    # The integrand's peaks lie between 0 and (2α − 1) a. Fifteen standard deviations further out it is negligible.
+    grid, spacing = np.linspace(-15, 60, 2001, retstep=True)
+    is_inside_grid = (2 * _RENYI_ORDERS - 1) * shift <= 45
+
+    def log_density(mean: float) -> np.ndarray:
+        log_mixture = np.logaddexp(math.log1p(-rate) - grid**2 / 2, math.log(rate) - (grid - mean) ** 2 / 2)
+        return log_mixture - math.log(2 * math.pi) / 2
+
+    orders = _RENYI_ORDERS[:, None]
+    log_integrands = orders * log_density(shift) + (1 - orders) * log_density(-shift)
+    log_integrals = np.asarray(logsumexp(log_integrands, axis=1)) + math.log(spacing)
+    return np.where(is_inside_grid, log_integrals / (_RENYI_ORDERS - 1), without_sampling)
 
 
 def _renyi_divergences(multiplier: float, sampled: float) -> np.ndarray:

@@ -16,6 +16,7 @@ from ..core.arrays import inputs
 from ..core.checkpoints.checkpoint import Checkpoint
 from ..core.errors import InputError
 from ..distributed.federation import Federation, Method
+from ._private_loaders import read_examples_once
 from .clients import convert_client_data, count_examples, is_finite, normalize_client_weights, split_train_test
 from .streams import Loaders, has_loaders
 
@@ -66,6 +67,13 @@ def read_clients(
 
     **Raises:** `InputError` for data that are not finite, unless a server can leave out the clients who have them.
     """
+    if method.is_private and has_loaders(clients):
+        clients = read_examples_once("clients", clients)
+        if isinstance(held_out, list | tuple):
+            held_out = read_examples_once("held_out", held_out)
+        elif held_out is None:
+            held_out = 0
+
     if has_loaders(clients):
         # Only the training rounds read whole loaders. All other steps use `sample`, each loader's first batches.
         loaders = Loaders(clients, method, checkpoint)

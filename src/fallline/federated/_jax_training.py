@@ -205,7 +205,7 @@ def _plan_run(problem: Clients, x: PyTree, method: Solver, rounds: int, options:
         return _Plan(conditioning.problem, conditioning.start, conditioned_solver, conditioning, sample)
     if isinstance(conditioned_solver, NetworkLasso) and is_from_first_release:
         conditioned_solver = dataclasses.replace(conditioned_solver, preconditions=False)
-    prepared_problem, start, prepared_solver = conditioned_solver.prepare_run(
+    prepared_problem, start, prepared_solver = conditioned_solver.for_model(x).prepare_run(
         conditioning.problem, conditioning.start, rounds
     )
 

@@ -25,7 +25,10 @@ from ..core.models.torch_model import copy_with_parameters, trainable_parameters
 from ..core.models.torch_state import preserving_module, preserving_random_state
 from ..core.objectives.host_calls import pure_host_callback, recording_callback_error
 from ..core.objectives.model_state import Buffers
+from ..distributed.sharded import Batch
+from ..parts._number_types import Scalar
 from ._modules.buffers import CarriedBuffers as CarriedBuffers
+from ._torch_clipping import GradientClipper
 
 __all__ = ["TorchLoss", "TorchWeights"]
 
@@ -135,7 +138,7 @@ class TorchLoss:
                 perturbed_weights[name] = self._to_tensor(np.asarray(array * factors), self._first_parameter.dtype)
 
             # The losses are not needed. The forward pass runs only so that it updates the buffers.
-            self._losses(perturbed_weights, batch)
+            self._call_loss(perturbed_weights, self._to_tensors(batch))
             changed_indices = tracker.read_changes(self._module)
 
         changed_names = [tracker.names[index] for index in changed_indices]
@@ -164,7 +167,8 @@ class TorchLoss:
         # stores the graph of the forward pass, which the backward pass then uses up.
         def forward(parameters: PyTree, constants: PyTree, keeps_graph: bool) -> PyTree:
             results_like = np.empty(row_count), statistics  # only their shapes matter
-            return _call_on_host(_Callback(self, mode, keeps_graph), results_like, parameters, constants)
+            callback = _Callback(self, mode, functools.partial(self.run, mode, keeps_graph))
+            return _call_on_host(callback, results_like, parameters, constants)
 
         def forward_for_gradient(parameters: PyTree, constants: PyTree) -> tuple[PyTree, PyTree]:
             return forward(parameters, constants, keeps_graph=True), (parameters, constants)
@@ -174,13 +178,47 @@ class TorchLoss:
             parameters, constants = residuals
             loss_cotangent, _statistics_cotangent = cotangents
             gradient_like = parameters  # only their shapes matter
-            callback = _Callback(self, mode, keeps_graph=False)
+            callback = _Callback(self, mode, functools.partial(self.run, mode, False))
             return _call_on_host(callback, gradient_like, parameters, constants, loss_cotangent), None
 
         differentiable_forward = jax.custom_vjp(functools.partial(forward, keeps_graph=False))
         differentiable_forward.defvjp(forward_for_gradient, backward)
         losses, new_statistics = differentiable_forward(weights.parameters, (statistics, batch, seed))
         return losses, Buffers(new_statistics)
+
+    def sum_clipped_gradients(
+        self, x: PyTree, batch: Batch, radius: Scalar, minus: PyTree, each_radius: Scalar | None
+    ) -> PyTree:
+        """Compute `privacy.clipped_gradient` for a module without running statistics, in one callback for all rows."""
+        mode = _MODE_WITHOUT_DROPOUT if batch.key is None else "training"
+        seed = jnp.uint32(0) if batch.key is None else jax.random.bits(batch.key, (), jnp.uint32)
+        points = [x.parameters] if minus is None else [x.parameters, minus.parameters]
+        radii = jnp.array([radius, jnp.inf if each_radius is None else each_radius])
+        arguments = jax.tree.map(_narrow_to_32_bits, (points, batch.rows, batch.weights, radii, seed))
+        callback = _Callback(self, mode, functools.partial(self._sum_clipped_on_host, mode))
+        return _call_on_host(callback, x.parameters, *arguments)
+
+    def _sum_clipped_on_host(self, mode: str, *arguments: PyTree) -> dict[str, np.ndarray]:
+        points, rows, weights, (radius, each_radius), seed = jax.tree.map(np.asarray, arguments)
+        tensor_points = [
+            {name: self._to_tensor(point[name], original.dtype) for name, original in self._parameters.items()}
+            for point in points
+        ]
+        is_example = weights != 0  # and not padding
+        examples = self._to_tensors(jax.tree.map(lambda a: a[is_example], rows))
+        example_weights = self._to_tensor(weights[is_example], import_torch().float32)
+
+        clipper = GradientClipper(self._example_loss, tensor_points, float(radius), float(each_radius))
+        with self._borrow_module(mode, {}, int(seed)):
+            return jax.tree.map(_as_float32, clipper.weighted_sum(examples, example_weights))
+
+    def _example_loss(self, parameters: dict[str, Tensor], example: PyTree) -> Tensor:
+        """Compute the loss of one example as a batch of its own, so that no other example can affect its gradient."""
+        loss = self._call_loss(parameters, jax.tree.map(lambda tensor: tensor[None], example))
+        if not is_tensor(loss) or loss.numel() != 1:
+            got = f"shape {tuple(loss.shape)}" if is_tensor(loss) else type(loss).__name__
+            raise InputError("loss", got=f"{got} from one row", expected=_EXPECTED_LOSS)
+        return loss.sum()
 
     def run(
         self, mode: str, keeps_graph: bool, parameters: PyTree, inputs: PyTree, cotangent: np.ndarray | None = None
@@ -266,10 +304,12 @@ class TorchLoss:
             dtype = import_torch().int64
         return import_torch().tensor(array, dtype=dtype, device=self._first_parameter.device)
 
-    def _losses(self, parameters: dict[str, Tensor], batch: PyTree) -> Tensor:
-        """Call the user's loss with these tensors in place of the module's parameters, and check what it returns."""
+    def _to_tensors(self, batch: PyTree) -> PyTree:
+        return jax.tree.map(lambda a: self._to_tensor(a, self._first_parameter.dtype), batch)
+
+    def _call_loss(self, parameters: dict[str, Tensor], tensors: PyTree) -> Tensor:
+        """Call the user's loss on a batch of `tensors`, with these `parameters` in the place of the module's own."""
         torch = import_torch()
-        tensors = jax.tree.map(lambda a: self._to_tensor(a, self._first_parameter.dtype), batch)
 
         # `functional_call` can only call a module. So the loss becomes the `forward` of one whose child "0" is the
         # user's.
@@ -277,12 +317,15 @@ class TorchLoss:
         wrapper.forward = lambda batch: self._loss(self._module, batch)
         wrapped_parameters = {f"0.{name}": tensor for name, tensor in parameters.items()}
         try:
-            losses = torch.func.functional_call(wrapper, wrapped_parameters, (tensors,))
+            return torch.func.functional_call(wrapper, wrapped_parameters, (tensors,))
         except Exception as error:
             raise InputError(
                 "loss", got=f"a function that fails with {summarize_error(error)}", expected=_EXPECTED_LOSS
             ) from error
 
+    def _losses(self, parameters: dict[str, Tensor], batch: PyTree) -> Tensor:
+        """Call the user's loss on a batch of arrays, and check that it returns one loss for each row."""
+        losses = self._call_loss(parameters, self._to_tensors(batch))
         row_count = len(jax.tree.leaves(batch)[0])
         if not is_tensor(losses) or tuple(losses.shape) != (row_count,):
             got = f"shape {tuple(losses.shape)}" if is_tensor(losses) else type(losses).__name__
@@ -294,8 +337,8 @@ class TorchLoss:
 class _Callback:
     """What JAX calls. A checkpoint's fingerprint of the run covers `__wrapped__`."""
 
-    def __init__(self, loss: TorchLoss, mode: str, keeps_graph: bool):
-        self._run = functools.partial(loss.run, mode, keeps_graph)
+    def __init__(self, loss: TorchLoss, mode: str, run: Callable[..., PyTree]):
+        self._run = run
         self.__wrapped__ = (loss._loss, str(loss._module), mode)  # pyright: ignore[reportPrivateUsage]
 
     def __call__(self, *arguments: PyTree) -> PyTree:

@@ -80,6 +80,8 @@ def _count_batches_per_round(method: Solver) -> int:
     if is_ordinary_solver or isinstance(method, UnreliableNetwork):
         return 1
     expected = "one that needs only batches, such as fed_avg, for clients with loaders; or clients with arrays"
+    if method.is_private:
+        expected += " or PyTorch DataLoaders"
     raise InputError("method", got=f"{method.name}, which reads all rows of a client", expected=expected)
 
 

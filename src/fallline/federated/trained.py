@@ -119,7 +119,9 @@ class Trained(Result):
     def _describe_losses(self) -> list[str]:
         """Return the summary's lines on the clients' losses: their mean and the worst, and which clients have none."""
         if not self.is_evaluated:
-            return ["no losses were computed: evaluate=True asks for them"]
+            return [
+                "the model was not measured, so it may be poor: no losses were computed; evaluate=True asks for them"
+            ]
 
         # `is_tested` says that rows were held out for testing. `is_personal` says that each client has its own model.
         loss_name = "held-out loss" if self.is_tested else "training loss"

@@ -53,12 +53,17 @@ def is_resuming_legacy_run() -> bool:
         return is_legacy_checkpoint(job.options.get("checkpoint"))
 
 
-def resumed_solver_name() -> str | None:
-    """Read the name of the solver that wrote the checkpoint of the current call. Return None for a new run."""
+def resumed_settings() -> dict[str, str] | None:
+    """Read the solver's settings from the checkpoint of the current call, as texts. Return None for a new run."""
     with current_job() as job:
         checkpoint = job.options.get("checkpoint")
     saved = None if checkpoint is None else Checkpoint.of(checkpoint).load()
-    return None if saved is None else saved.about.get("settings", {}).get(".name")
+    return None if saved is None else saved.about.get("settings", {})
+
+
+def resumed_solver_name() -> str | None:
+    """Read the name of the solver that wrote the checkpoint of the current call. Return None for a new run."""
+    return (resumed_settings() or {}).get(".name")
 
 
 def first_format(checkpoint: Checkpoint | str | Path | None) -> int | None:

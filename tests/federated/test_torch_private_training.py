@@ -1,0 +1,66 @@
+"""Private training of a PyTorch module: its clipped gradients, its defaults, and its loaders."""
+
+import numpy as np
+import pytest
+from sklearn.datasets import load_digits
+
+import fallline as fl
+from fallline.federated._private_loaders import read_examples_once
+from fallline.federated._torch_clipping import GradientClipper
+
+torch = pytest.importorskip("torch")
+data = torch.utils.data
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize(("form", "options"), [("tensors", {}), ("loaders", {"sample_rate": 0.2, "restart": 2})])
+def test_a_small_network_learns_when_the_noise_is_slight(form, options):
+    torch.manual_seed(0)
+    pixels, labels = map(torch.tensor, load_digits(return_X_y=True))
+    pixels = pixels.float() / 16
+    clients = [(pixels[part::3], labels[part::3]) for part in range(2)]
+    if form == "loaders":
+        clients = [data.DataLoader(data.TensorDataset(*rows), batch_size=64) for rows in clients]
+    model = torch.nn.Sequential(torch.nn.Linear(64, 32), torch.nn.ReLU(), torch.nn.Linear(32, 10))
+
+    def loss(model, batch):
+        return torch.nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+    trained = fl.federated.train(loss, model, clients, fl.distributed.diff2(epsilon=50, **options), rounds=60, key=0)
+    assert (trained.x(pixels[2::3]).argmax(1) == labels[2::3]).float().mean() > 0.85
+    assert "not measured" in str(trained) and "ε = 50 " in str(trained)
+
+
+@pytest.mark.parametrize("has_branch", [False, True])
+@pytest.mark.parametrize("point_count", [1, 2])
+def test_each_example_is_clipped_alone_and_one_with_nan_counts_as_zero(has_branch, point_count):
+    def loss(parameters, row):
+        residual = row[:2] @ parameters["w"] + row[2] * parameters["b"]
+        return (-residual if has_branch and residual < 0 else residual) ** 2 / 2
+
+    def clip(gradients, radius):
+        return gradients / np.maximum(1, np.linalg.norm(gradients, axis=1, keepdims=True) / radius)
+
+    rows = np.random.default_rng(0).normal(size=(260, 3)).astype(np.float32)
+    points = np.float32([[0, 1, 2], [1, 1, 1]])
+    new, old = (rows * (rows @ point)[:, None] for point in points)
+    expected = clip(new if point_count == 1 else clip(new, 2) - clip(old, 2), 0.7)[1:].sum(0) / 2
+    rows[0, 1] = np.nan
+    parameters = [{"w": point[:2], "b": point[2]} for point in torch.tensor(points[:point_count])]
+    total = GradientClipper(loss, parameters, 0.7, 2).weighted_sum(torch.tensor(rows), torch.full((260,), 0.5))
+    np.testing.assert_allclose([*total["w"], total["b"]], expected, atol=1e-4)
+
+
+def test_a_loader_neither_repeats_nor_mixes_examples():
+    rows = torch.arange(5.0)
+
+    def read(**options):
+        return read_examples_once("clients", [data.DataLoader(rows, batch_size=2, **options)])[0].tolist()
+
+    assert read(sampler=data.RandomSampler(rows, replacement=True, num_samples=50)) == rows.tolist()
+    assert read(collate_fn=lambda batch: torch.stack(batch).cumsum(0), shuffle=True, drop_last=True) == rows.tolist()
+    assert read(sampler=data.SubsetRandomSampler([3, 1, 3])) == [1, 3]
+    with pytest.raises(fl.InputError, match="WeightedRandomSampler"):
+        read(sampler=data.WeightedRandomSampler(rows, 5))
+    with pytest.raises(fl.InputError, match="changes the number of rows"):
+        read(collate_fn=lambda batch: torch.stack(2 * batch))
