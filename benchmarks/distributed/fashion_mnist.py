@@ -77,7 +77,7 @@ CASES = {
     "median of momenta, sign flip": case(aggregated(fd.Median(), ATTACK, fd.Momentum()), 0.1, 2, workers=10),
     "private gradient descent, 20 rounds": (functools.partial(private, rounds=20, restart=1), 0.1, 1),
     "private gradient descent, 12 rounds": (functools.partial(private, rounds=12, restart=1), 0.1, RUNS, 2),
-    "DIFF2, 12 rounds": (functools.partial(private, rounds=12), 0.1, RUNS, 2),
+    "DIFF2, 12 rounds": (functools.partial(private, rounds=12, restart=3), 0.1, RUNS, 2),
 }
 
 if __name__ == "__main__":

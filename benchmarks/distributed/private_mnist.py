@@ -7,10 +7,11 @@ The four uncompressed idx files of MNIST (Y. LeCun, C. Cortes and C. Burges) are
 
 Both sides take 240 Poisson samples of 1,000 rows on average and clip at 1, with ε = 3 and δ = 1e-5 for the replacement
 of an example. Opacus accounts only for removal, so it gets its noise from the PLD accountant of `dp_accounting`, which
-also gives the column ε of both sides. Its step decays as ours does.
+also gives the column ε of both sides. Like ours, its step decays, and it divides a sample into blocks.
 """
 
 import functools
+import itertools
 import os
 import time
 from pathlib import Path
@@ -19,6 +20,7 @@ import dp_accounting
 import numpy as np
 import opacus
 import torch
+from opacus.utils.batch_memory_manager import BatchMemoryManager
 from torch import nn
 
 import fallline as fl
@@ -75,13 +77,18 @@ def train_opacus(step_size, loader):
         noise_multiplier=noise,
         max_grad_norm=1.0,
     )
-    schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: min(2 * (1 - step / ROUNDS), 1))
-    for _ in range(round(ROUNDS * RATE)):
-        for batch in loader:
-            optimizer.zero_grad()
-            loss(network, batch).backward()
-            optimizer.step()
-            schedule.step()
+    steps = itertools.count()
+
+    def set_step_size(optimizer):
+        optimizer.param_groups[0]["lr"] = step_size * min(2 * (1 - next(steps) / ROUNDS), 1)
+
+    optimizer.attach_step_hook(set_step_size)  # It runs once for each whole sample.
+    with BatchMemoryManager(data_loader=loader, max_physical_batch_size=128, optimizer=optimizer) as blocks:
+        for _ in range(round(ROUNDS * RATE)):
+            for block in blocks:
+                optimizer.zero_grad()
+                loss(network, block).backward()
+                optimizer.step()
     return network, noise
 
 

@@ -171,7 +171,7 @@ compare_errors(
     "privacy at ε = 3",
     "private gradient descent, `diff2(restart=1)`",
     clients_job,
-    fd.diff2,
+    lambda: fd.diff2(restart=13),  # DIFF2 proper, with four restarts; a network's default is the peer
     lambda: fd.diff2(restart=1),
 )
 # FedSpeed takes two gradients in each of its 10 local steps.

@@ -9,6 +9,7 @@ import fallline.compat.torch as ft
 optimizer = ft.DiffGrad(module.parameters(), lr=1e-3)  # also PSGD, MFAC, AdaGradNorm, and any Optax transformation
 trainer.add_callback(ft.MonitorCallback(trainer))  # `Monitor` in the Hugging Face Trainer
 trainer.add_callback(ft.WatchCallback())  # `watch` there; `ft.LightningWatchCallback` in Lightning
+ft.transport_loss(module(inputs), targets, epsilon=0.1).backward()  # also `monge_gap` and `expert_router`
 
 problem, x0 = ft.problem(module, lambda module: loss(module(inputs), targets))  # for `minimize` and `sweep`
 ft.assign(module, fl.minimize(problem, x0).x)
@@ -34,6 +35,8 @@ from ..core.models.torch_problem import TorchProblem
 from ..core.objectives.oracles import Oracles
 from ..diagnosis.diagnose import Diagnosis
 from ..diagnosis.diagnose import diagnose as diagnose_any
+from ._transport.losses import monge_gap, transport_loss
+from ._transport.router import expert_router
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
@@ -52,7 +55,7 @@ if TYPE_CHECKING:
     from .torch_trainer import MonitorCallback as MonitorCallback
     from .torch_trainer import WatchCallback as WatchCallback
 
-__all__ = ["assign", "diagnose", "keep_pruned", "problem"]
+__all__ = ["assign", "diagnose", "expert_router", "keep_pruned", "monge_gap", "problem", "transport_loss"]
 
 # Subclasses of the classes of PyTorch, Hugging Face and Lightning, which can be defined only after importing those.
 _MODULE_OF_CLASS = {

@@ -16,6 +16,7 @@ import numpy as np
 import scipy
 from jaxtyping import Float
 
+from ._scaling import scale_kernel
 from .cost import Cost, Matrix, SquaredDistances
 
 __all__ = ["solve_on_host"]
@@ -31,8 +32,6 @@ _MIN_UPDATE_LIMIT = 120
 _MAX_UPDATE_LIMIT = 1000
 
 _MAX_ROUNDS = 4  # each computes the kernel, which costs as much as 20 updates
-_ANDERSON_MEMORY = 8
-_RESTART_RATIO = 3  # an error of so many times the best shows that the extrapolation has overshot
 _BLOCK_ROWS = 256  # so that a block stays in the cache
 _FLOOR_EXPONENT = 0.7  # kernel entries are at least the smallest normal number to this power, which leaves room
 
@@ -153,50 +152,24 @@ def _compute_costs(cost: Cost, rows: np.ndarray, columns: np.ndarray, dtype: np.
 def _run_sinkhorn(costs: np.ndarray, a: Vector, b: Vector, tolerance: float, max_updates: int) -> _Solution:
     """Run at most `max_updates` of Sinkhorn's updates with Anderson's extrapolation.
 
-    The plan is P_ij = exp(u_i + v_j − costs_ij), with the target row sums `a` and column sums `b`. Each update chooses
-    the `row_factors` exp(u) that make the row sums exact, and then corrects v by the error of the column sums. To save
-    memory, `costs` is overwritten.
+    The plan is P_ij = exp(u_i + v_j − costs_ij), with the target row sums `a` and column sums `b`. To save memory,
+    `costs` is overwritten.
 
     Return the best iterate. Its `error` is set to infinity if the run has failed to reach the `tolerance`.
     """
-    # The kernel is exp(−costs), after the minima of the rows and columns were subtracted from the costs. The loop finds
-    # the potentials for these reduced costs, and adds the minima back in `best`.
+    # The kernel is exp(−costs), after the minima of the rows and columns were subtracted from the costs.
     # Tiny kernel entries are raised to a floor, so that no product is a subnormal number, which would be slow.
     log_floor = _FLOOR_EXPONENT * float(np.log(np.finfo(costs.dtype).tiny))
     kernel, row_minima, column_minima = _exponentiate_in_place(costs, log_floor)
 
-    v = np.zeros(len(b))
-    anderson = _Anderson(weights=np.sqrt(b))
-    best = _Solution(u=row_minima, v=v, error=math.inf, updates=0)
-    updates = 0
-    has_succeeded = False
-    with np.errstate(all="ignore"):
-        while updates < max_updates:
-            updates += 1
-            v = v - (v.max() + v.min()) / 2  # a shift changes no plan, and this one keeps exp(v) in range
-            row_factors = a / (kernel @ np.exp(v).astype(kernel.dtype))
+    # Aim at half the tolerance, to leave room for rounding errors when the plan is computed from u and v.
+    u, v, error, updates = scale_kernel(kernel, a, b, tolerance / 2, max_updates)
 
-            # The column sums are exp(v) · (row_factors @ kernel). Dividing by the largest factor keeps the product in
-            # range.
-            largest_factor = row_factors.max()
-            column_sums = np.exp(v) * largest_factor * ((row_factors / largest_factor).astype(kernel.dtype) @ kernel)
-
-            error = float(np.abs(column_sums - b).sum() / b.sum())
-            update = np.log(b / column_sums)
-            if not np.isfinite(update).all():
-                break
-            if error < best.error:
-                best = _Solution(np.log(row_factors) + row_minima, v + column_minima, error, updates)
-
-            # Aim at half the tolerance, to leave room for rounding errors when the plan is computed from u and v.
-            if error <= tolerance / 2:
-                # Raising entries to the floor has added mass. Accept the solution only if a bound on that mass is
-                # negligible.
-                max_mass_from_floor = np.exp(log_floor) * row_factors.sum() * np.exp(v).sum() / b.sum()
-                has_succeeded = max_mass_from_floor <= tolerance / 4
-                break
-            v = anderson.extrapolate(v, update, error)
-    return best if has_succeeded else best._replace(error=math.inf, updates=updates)
+    # Raising entries to the floor has added mass. Accept the solution only if a bound on that mass is negligible.
+    with np.errstate(over="ignore"):
+        max_mass_from_floor = np.exp(log_floor) * np.exp(u).sum() * np.exp(v).sum() / b.sum()
+    has_succeeded = error <= tolerance / 2 and max_mass_from_floor <= tolerance / 4
+    return _Solution(u + row_minima, v + column_minima, float(error) if has_succeeded else math.inf, updates)
 
 
 def _exponentiate_in_place(costs: np.ndarray, log_floor: float) -> tuple[np.ndarray, Vector, Vector]:
@@ -211,36 +184,3 @@ def _exponentiate_in_place(costs: np.ndarray, log_floor: float) -> tuple[np.ndar
     np.subtract(column_minima, costs, out=costs)
     np.maximum(costs, log_floor, out=costs)
     return np.exp(costs, out=costs), row_minima, column_minima
-
-
-class _Anderson:
-    """Anderson's acceleration of a fixed-point iteration, in a weighted norm, with restarts."""
-
-    def __init__(self, weights: Vector):
-        self.weights = weights
-        self.best_error = np.inf
-        self.images: list[Vector] = []
-        self.updates: list[Vector] = []
-
-    def extrapolate(self, point: Vector, update: Vector, error: float) -> Vector:
-        """Return the next iterate of the fixed-point iteration point ← point + update, by Anderson's extrapolation.
-
-        The object remembers the last few updates and their `images`, point + update; this call adds the new ones. The
-        result combines the images with the coefficients for which the combined update is smallest in the weighted norm.
-        `error` measures the quality of `point`.
-        """
-        # An error far above the best one shows that the extrapolation has overshot, so forget the history.
-        if error > _RESTART_RATIO * self.best_error:
-            self.images = []
-            self.updates = []
-            self.best_error = error
-        self.best_error = min(self.best_error, error)
-
-        self.images = [*self.images[-_ANDERSON_MEMORY:], point + update]
-        self.updates = [*self.updates[-_ANDERSON_MEMORY:], update]
-        if len(self.images) == 1:
-            return self.images[-1]
-
-        update_differences = np.diff(self.updates, axis=0) * self.weights
-        coefficients = np.linalg.lstsq(update_differences.T, update * self.weights, rcond=1e-6)[0]
-        return self.images[-1] - coefficients @ np.diff(self.images, axis=0)

@@ -10,10 +10,10 @@ import jax.numpy as jnp
 from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
-from ..core.arrays.inputs import as_floats
 from ..core.errors import InputError, check_count, check_positive, is_traced
 from ..core.running._job import accepts_run_options, stop_flags
 from ..core.running.options import WatchOptions, check_options
+from ._tensors import as_floats_without_gradient
 from .cost import costs
 from .inputs import to_real_like, to_step_count
 from .sparse_dual import Dual
@@ -52,19 +52,13 @@ def expert_router(
     **Raises:** `InputError` for scores and numbers that cannot be used, and a capacity that is too small.
     """
     check_options(options, WatchOptions)
-    scores = jnp.asarray(as_floats("scores", scores, "a real array of shape (tokens, experts)", ndim=2))
+    scores = jnp.asarray(
+        as_floats_without_gradient("scores", scores, "a real array of shape (tokens, experts)", ndim=2)
+    )
     tokens, experts = scores.shape
-    k = math.ceil(_CAPACITY_FACTOR * tokens / experts) if k is None else k
-    check_count("k", k, 1)
+    k = read_capacity(k, tokens, experts)
     check_positive("gamma", gamma)
     check_count("steps", steps, 1)
-    if is_traced(k) or k * experts < tokens:
-        raise InputError(
-            "k",
-            got=trees.describe_array(k) if is_traced(k) else k,
-            expected=f"a number of at least {tokens / experts:g}",
-        )
-    k = min(int(k), tokens)
 
     # Routing is a transport problem with a row of costs for each expert, of which at most k entries may be used. Each
     # token has the mass 1, and the experts share the total equally.
@@ -97,6 +91,16 @@ def expert_router(
 
     # The plan has a column for each expert, so its columns are sparse and not its rows.
     return SparsePlan(lines=expert_costs, prices=chosen_costs, by_rows=False, **plan_fields, **stop_flags())
+
+
+def read_capacity(k: int | None, tokens: int, experts: int) -> int:
+    """Check that experts with the capacity k have room for all tokens, and return k or its default."""
+    k = math.ceil(_CAPACITY_FACTOR * tokens / experts) if k is None else k
+    check_count("k", k, 1)
+    if is_traced(k) or k * experts < tokens:
+        got = trees.describe_array(k) if is_traced(k) else k
+        raise InputError("k", got, expected=f"a number of at least {tokens / experts:g}")
+    return min(int(k), tokens)
 
 
 def _make_weights_differentiable(

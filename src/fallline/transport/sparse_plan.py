@@ -14,6 +14,7 @@ from numpy.typing import ArrayLike
 
 from .._deprecated import serve_old_names
 from ..core.arrays import trees
+from ..core.arrays._arrays import array_namespace
 from ..core.arrays.memory import check_fits_in_memory
 from ..core.compilation.compiling import jit_run_once
 from ..core.errors import InputError, is_traced
@@ -47,11 +48,13 @@ def distribute_masses(
     """Divide each mass by its row of descending scores s: maximize s·t − (γ/2)‖t‖² over t ≥ 0 that add up to it.
 
     t = max(s − τ, 0)/γ, and τ is the largest of the thresholds that the first 1, 2, … scores alone would have.
+    The arguments may also be tensors of PyTorch.
     """
     scores = scores - scores[:, :1]  # smaller numbers, smaller rounding errors
-    sizes = jnp.arange(1, scores.shape[1] + 1, dtype=scores.dtype)
-    thresholds = (jnp.cumsum(scores, axis=1) - gamma * masses[:, None]) / sizes
-    return jnp.maximum(scores - jnp.max(thresholds, axis=1, keepdims=True), 0) / gamma
+    xp = array_namespace(scores)
+    sizes = xp.arange(1, scores.shape[1] + 1, dtype=scores.dtype, device=None if xp is jnp else scores.device)
+    thresholds = (xp.cumsum(scores, axis=1) - gamma * masses[:, None]) / sizes
+    return xp.clip(scores - xp.amax(thresholds, axis=1, keepdims=True), min=0) / gamma
 
 
 @jit_run_once

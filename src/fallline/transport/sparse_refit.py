@@ -87,6 +87,12 @@ def _reorder(chosen: SparseSupport, positions: Array) -> SparseSupport:
     return SparseSupport(*(jnp.take_along_axis(field, positions, axis=1) for field in chosen))
 
 
+def sweep_penalty(gamma: float | Array, sweep_index: int | Array) -> float | Array:
+    """Return the penalty ρ of a sweep. For Python's numbers it does not call JAX."""
+    unit = max(gamma, _MIN_GAMMA) if isinstance(gamma, float) else jnp.maximum(gamma, _MIN_GAMMA)
+    return unit * _FIRST_PENALTY * _PENALTY_GROWTH**sweep_index
+
+
 def _run_sweeps(
     candidates: SparseSupport,
     alpha: Array,
@@ -113,7 +119,7 @@ def _run_sweeps(
     def sweep(sweep_index: Array, state: tuple[Array, Array]) -> tuple[Array, Array]:
         """Update all rows in order, and then move α by ρ times the remaining error of the column sums."""
         alpha, entries = state
-        rho = jnp.maximum(gamma, _MIN_GAMMA) * _FIRST_PENALTY * _PENALTY_GROWTH**sweep_index
+        rho = sweep_penalty(gamma, sweep_index)
 
         def update_row(column_sums: Array, row: tuple[Array, Array, Array, Array]) -> tuple[Array, Array]:
             """Give one row its best k entries while the others stay fixed. Return the column sums and the entries."""

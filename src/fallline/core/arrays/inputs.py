@@ -46,6 +46,7 @@ _MIN_SPACINGS = 1000
 # A smaller range, in the same unit, is rounding noise of a constant column.
 _CONSTANT_SPACINGS = 1e-5
 _64_BIT_FLOATS = (np.float64, np.complex128)
+_JAX_MODEL = "a model of JAX: its arrays, such as a list of (weights, bias), or a module of Equinox or Flax NNX"
 _NARROWING_WARNING = (
     "64-bit numbers are converted to 32 bits, the default of JAX; "
     "jax.config.update('jax_enable_x64', True) at the start of a program keeps 64 bits"
@@ -184,10 +185,14 @@ def cast_to_run_precision(tree: PyTree) -> PyTree:
 
 
 def as_numpy(value: Any) -> np.ndarray:
-    """Any array-like as a NumPy array, without loss. Masked and missing entries become NaN.
+    """Any array-like as a NumPy array, without loss. Masked and missing entries become NaN, and tensors are detached.
 
     **Raises:** `ValueError` or `TypeError` for rows of different lengths, and for a tracer.
     """
+    from ..models.tensors import is_tensor, without_tensors  # `models` imports this module
+
+    if is_tensor(value) or (isinstance(value, list | tuple) and any(map(is_tensor, value))):
+        value = without_tensors(value)
     if np.ma.is_masked(value) and value.dtype.kind in "biufc":
         return np.ma.filled(value.astype(np.result_type(value.dtype, np.float32)), np.nan)
     array = np.asarray(value)
@@ -317,10 +322,19 @@ def _refuse_masked(argument: str, value: Any) -> None:
 
 def check_numeric_leaves(name: str, tree: PyTree) -> None:
     """Refuse a pytree with a leaf that is no number or array of numbers, that is empty, or that has NaN."""
+    refuse_torch_modules(name, tree)
     for leaf in jax.tree.leaves(tree):
         if not eqx.is_array_like(leaf) or not np.size(leaf):
             raise InputError(name, got=trees.describe_array(leaf), expected="numbers, or a pytree of arrays")
     check_no_nan(name, tree)
+
+
+def refuse_torch_modules(name: str, tree: PyTree, expected: str = _JAX_MODEL) -> None:
+    """Raise `InputError` if a tool that computes in JAX gets a PyTorch module, alone or in a container."""
+    for leaf in jax.tree.leaves(tree):
+        description = trees.describe_torch_module(leaf)
+        if description:
+            raise InputError(name, got=f"{description}, which this tool cannot take", expected=expected)
 
 
 def check_no_nan(name: str, tree: PyTree) -> None:
@@ -388,6 +402,7 @@ def split_parameters(
     **Raises:** `InputError` if there is nothing to optimize, if a plain container has a leaf that cannot be optimized,
     if an entry is not finite, or if a Flax model is in training mode although `training` is false.
     """
+    refuse_torch_modules(name, x0)
     if is_nnx_module(x0):
         from flax import nnx  # the user's own installation
 

@@ -33,7 +33,16 @@ def describe_array(leaf: Any) -> str:
     """``float32[3,4]`` for an array, the type's name for anything else."""
     if hasattr(leaf, "dtype") and hasattr(leaf, "shape"):
         return f"{leaf.dtype}[{','.join(map(str, leaf.shape))}]"
-    return type(leaf).__name__
+    return describe_torch_module(leaf) or type(leaf).__name__
+
+
+def describe_torch_module(leaf: object) -> str | None:
+    """Name a PyTorch module for a message, also if it is wrapped for JAX. Return None for anything else."""
+    from ..models.tensors import is_torch_module  # `models` imports this module
+    from ..models.torch_translation import TranslatedModule
+
+    module = leaf.module if isinstance(leaf, TranslatedModule) else leaf
+    return f"a PyTorch module ({type(module).__name__})" if is_torch_module(module) else None
 
 
 def is_floating(leaf: Any) -> bool:

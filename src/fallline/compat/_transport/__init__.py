@@ -1,0 +1,1 @@
+"""Optimal transport as losses and layers of PyTorch."""

@@ -1,0 +1,81 @@
+"""The router of `fallline.transport.expert_router` as a layer of PyTorch, by the sweeps of `transport.sparse_refit`."""
+
+from __future__ import annotations
+
+from ...core.errors import check_count, check_positive, warn_user
+from ...core.models.tensors import Tensor, import_torch, is_tensor
+from ...transport.expert_router import read_capacity
+from ...transport.sparse_plan import distribute_masses
+from ...transport.sparse_refit import NUM_PENALTY_SWEEPS, sweep_penalty
+from .arguments import as_result, read_tensor
+
+
+def expert_router(
+    scores: Tensor, k: int | None = None, *, gamma: float = 0.1, tolerance: float = 0.01, steps: int = 100
+) -> Tensor:
+    """Assign tokens to experts with high scores, so that each expert gets at most k tokens (Liu et al. 2023).
+
+    **Arguments:**
+    - `scores`, of shape (tokens, experts): how well each expert suits each token. Higher is better. With a leading
+      batch axis, each group of tokens is routed on its own.
+    - `k`: the capacity of an expert. The default is 1.25 times the mean number of tokens per expert.
+    - `gamma`: the strength of the regularization, relative to the range of the scores. A larger value divides a token's
+      weight among more experts.
+    - `tolerance`: the mean deviation of a token's total weight from 1. There is a warning if it is not reached.
+    - `steps`: the limit on the number of sweeps over the experts.
+
+    **Returns:** weights with the shape, dtype and device of `scores`. Each expert has the same total weight, on at most
+    k tokens. As in `fallline.transport.expert_router`, the gradient shifts an expert's weight among its chosen tokens,
+    and holds the tokens' dual potentials fixed.
+
+    **Raises:** `InputError` for scores and numbers that cannot be used, and a capacity that is too small.
+    """
+    torch = import_torch()
+    gains = read_tensor(
+        "scores", scores, (2, 3), "a real tensor of shape (tokens, experts) or (batch, tokens, experts)"
+    )
+    tokens, experts = gains.shape[-2:]
+    k = read_capacity(k, tokens, experts)
+    check_positive("gamma", gamma)
+    check_positive("tolerance", tolerance)
+    check_count("steps", steps, 1)
+
+    gains = gains.reshape(-1, tokens, experts)
+    ranges = (gains.amax((1, 2), keepdim=True) - gains.amin((1, 2), keepdim=True)).detach()
+    gains = gains / torch.where(ranges > 0, ranges, 1)
+    weights = _route(gains.detach(), k, float(gamma), tolerance, steps)
+
+    # A chosen token has the weight (gain − threshold) / γ, and the threshold keeps the expert's total fixed.
+    is_chosen = weights > 0
+    gain_change = is_chosen * (gains - gains.detach())
+    threshold_change = gain_change.sum(1, keepdim=True) / is_chosen.sum(1, keepdim=True)
+    result = as_result(weights + is_chosen * (gain_change - threshold_change) / gamma, scores)
+    return result.to(scores.dtype) if is_tensor(scores) and scores.is_floating_point() else result
+
+
+def _route(gains: Tensor, k: int, gamma: float, tolerance: float, max_sweeps: int) -> Tensor:
+    """Let the experts choose their k tokens in turn, with a growing penalty on the tokens' deficits of weight."""
+    torch = import_torch()
+    groups, tokens, experts = gains.shape
+    masses = gains.new_full((groups,), tokens / experts)
+
+    # At first each token is equally attractive to its best expert, if no expert is preferred on average.
+    potentials = -(gains - gains.mean(1, keepdim=True)).amax(-1)
+    weights = [torch.zeros_like(potentials) for _ in range(experts)]
+    deficits = torch.ones_like(potentials)
+    for sweep in range(max_sweeps):
+        penalty = sweep_penalty(gamma, min(sweep, NUM_PENALTY_SWEEPS))
+        for expert, expert_weights in enumerate(weights):
+            deficits += expert_weights
+            best_scores, chosen = (gains[..., expert] + potentials + penalty * deficits).topk(k)
+            expert_weights.zero_().scatter_(1, chosen, distribute_masses(best_scores, masses, gamma + penalty))
+            deficits -= expert_weights
+        if deficits.abs().mean(-1).max() <= tolerance:
+            break
+        potentials += penalty * deficits
+    else:
+        warn_user(
+            f"expert_router did not converge: the tokens' total weights differ from 1 by more than {tolerance:g} on "
+            "average; raise `k`, `steps` or `tolerance`"
+        )
+    return torch.stack(weights, -1)
