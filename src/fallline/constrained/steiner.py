@@ -29,6 +29,7 @@ from numpy.typing import ArrayLike
 
 from .._deprecated import serve_old_names
 from ..core.arrays import trees
+from ..core.arrays.inputs import detached
 from ..core.errors import InputError, check_choice, check_count
 
 __all__ = ["Forest", "Graph", "GraphProjection"]
@@ -549,7 +550,7 @@ def _as_nonnegative(argument: str, values: ArrayLike, size: int) -> Float[np.nda
     """Convert the user's `values` to a vector of `size` finite floats of at least 0. Errors name them as `argument`."""
     expected = f"{size} finite numbers of at least 0"
     try:
-        array = np.asarray(values)
+        array = np.asarray(detached(values))
     except Exception:  # NumPy refuses rows of different lengths, and JAX's tracers
         raise InputError(argument, got=trees.describe_array(values), expected=expected) from None
     if array.shape != (size,) or array.dtype.kind not in "iuf":

@@ -20,6 +20,7 @@ from jaxtyping import Float, Int
 from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
+from ..core.arrays.inputs import detached
 from ..core.errors import InputError, check_choice, check_count, check_flag
 
 __all__ = ["Graph", "as_graph", "components", "gossip_rates", "graph_for", "named_graph"]
@@ -107,7 +108,7 @@ def _check_weights(weights: ArrayLike | None, edge_count: int) -> np.ndarray:
 def _as_nonnegative_array(argument: str, value: ArrayLike, kinds: str, expected: str) -> np.ndarray:
     """Convert an argument to a nonempty array of finite numbers ≥ 0, whose `dtype.kind` is among `kinds`."""
     try:
-        array = np.asarray(value)
+        array = np.asarray(detached(value))
     except ValueError:
         raise InputError(argument, got="rows of different lengths", expected=expected) from None
     has_numbers = array.dtype.kind in kinds and array.size > 0

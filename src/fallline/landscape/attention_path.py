@@ -22,6 +22,7 @@ from jaxtyping import Array, Float
 from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
+from ..core.arrays.inputs import detached
 from ..core.errors import InputError, call_or_raise_input_error, check_choice, check_flag, check_positive
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending, Status
@@ -105,7 +106,7 @@ class AttentionPath(Result):
 
     def correlations(self, W: ArrayLike) -> Float[np.ndarray, " r"]:
         """Compute the cosine of the angle between each matrix and `W`, such as that of a `TokenSVM`."""
-        reference = np.asarray(W, float)
+        reference = np.asarray(detached(W), float)
         norm_products = np.linalg.norm(self.weights, axis=(1, 2)) * np.linalg.norm(reference)
         return np.sum(self.weights * reference, axis=(1, 2)) / norm_products
 
@@ -301,7 +302,7 @@ def _coordinate_deviations(tokens: Float[np.ndarray, "tokens d"]) -> Float[np.nd
 def _read_head_vector(head: ArrayLike, size: int) -> Float[np.ndarray, " d"]:
     expected = f"a finite vector of length {size}, or a function of such vectors"
     try:
-        vector = np.asarray(head, float)
+        vector = np.asarray(detached(head), float)
     except (TypeError, ValueError):
         raise InputError("head", got=trees.describe_array(head), expected=expected) from None
     if vector.shape != (size,) or not np.all(np.isfinite(vector)):

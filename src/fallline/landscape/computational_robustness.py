@@ -44,7 +44,7 @@ from jaxtyping import Array, Float, Int, PRNGKeyArray
 from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
-from ..core.arrays.inputs import as_floats
+from ..core.arrays.inputs import as_floats, detached
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive
 from ..core.running.setup import as_random_key
 from ._hermite import orthonormal_hermite
@@ -222,7 +222,7 @@ def _gauss_hermite(nodes: int) -> tuple[np.ndarray, np.ndarray]:
 
 
 def _as_probabilities(weights: ArrayLike) -> np.ndarray:
-    weights = np.asarray(weights, np.float64)
+    weights = np.asarray(detached(weights), np.float64)
     return weights / np.sum(weights)
 
 

@@ -26,7 +26,7 @@ from scipy.linalg import expm
 
 from .._deprecated import serve_old_names
 from ..core.arrays import trees
-from ..core.arrays.inputs import check_finite
+from ..core.arrays.inputs import check_finite, detached
 from ..core.errors import InputError, check_choice
 
 __all__ = ["Acyclicity", "Repaired", "acyclicity", "acyclicity_gradient", "kkt_residual", "repair"]
@@ -201,7 +201,7 @@ def as_weights(argument: str, weights: ArrayLike) -> Float[np.ndarray, "d d"]:
     """Convert the user's weights to a finite square matrix in float64. Errors name them as `argument`."""
     expected = "a matrix of real numbers of shape (d, d)"
     try:
-        matrix = np.asarray(weights)
+        matrix = np.asarray(detached(weights))
     except Exception:  # NumPy refuses rows of different lengths, and JAX's tracers
         raise InputError(argument, got=trees.describe_array(weights), expected=expected) from None
 

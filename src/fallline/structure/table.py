@@ -11,7 +11,7 @@ from numpy.typing import ArrayLike
 
 from .._deprecated import serve_old_names
 from ..core.arrays import trees
-from ..core.arrays.inputs import check_finite
+from ..core.arrays.inputs import check_finite, detached
 from ..core.errors import InputError
 from .order import find_dependent_variables
 
@@ -100,7 +100,7 @@ def _read_columns(X: ArrayLike) -> tuple[Float[np.ndarray, "n d"], tuple[Hashabl
     """Convert a table to finite float64 numbers. Return them with the names of the columns, or else their indices."""
     expected = "a table of real numbers, of shape (n, d)"
     try:
-        array = np.asarray(X)
+        array = np.asarray(detached(X))
     except Exception:  # NumPy refuses rows of different lengths, and JAX's tracers
         raise InputError("X", got=trees.describe_array(X), expected=expected) from None
 

@@ -20,10 +20,11 @@ from numpy.typing import ArrayLike
 from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays._columns import ColumnNames, column_names, reorder_columns
+from ..core.arrays.inputs import as_floats
 from ..core.compilation.compiling import jit_run_once
 from ..core.errors import InputError, call_or_raise_input_error
 from ..parts._ignored import warn_of_ignored_options
-from ._tensors import as_floats_without_gradient
+from ._tensors import refuses_torch_gradients
 from .blocks import MAX_SINGLE_BLOCK_ENTRIES, dot, map_score_blocks, row_sums, top_k_by_row
 
 __all__ = ["Cost", "Distances", "Matrix", "PointCosts", "SquaredDistances", "costs"]
@@ -179,7 +180,7 @@ class Distances(Cost):
     def with_sources(self, x: ArrayLike) -> Distances:
         """Return the costs from other points `x` to the same targets."""
         expected = f"points of shape (n, {self.x.shape[1]})"
-        points = as_floats_without_gradient("x", reorder_columns("x", x, self.names), expected, ndim=2)
+        points = as_floats("x", reorder_columns("x", x, self.names), expected, ndim=2)
         if points.shape[1] != self.x.shape[1]:
             raise InputError("x", got=trees.describe_array(points), expected=expected)
         return eqx.tree_at(lambda cost: cost.x, self, jnp.asarray(points, self.x.dtype))
@@ -263,6 +264,7 @@ class Matrix(Cost):
         return v - self.scale * (rows.T if self.turned else rows)
 
 
+@refuses_torch_gradients
 def costs(x: ArrayLike, y: ArrayLike | None = None, function: Pair | None = None) -> Cost:
     """Make the costs between two clouds of points, or wrap a matrix of costs.
 
@@ -275,14 +277,14 @@ def costs(x: ArrayLike, y: ArrayLike | None = None, function: Pair | None = None
     """
     if y is None:
         warn_of_ignored_options("on a matrix of costs", function=function is not None)
-        entries = jnp.asarray(as_floats_without_gradient("cost", x, "a real matrix of shape (n, m)", ndim=2))
+        entries = jnp.asarray(as_floats("cost", x, "a real matrix of shape (n, m)", ndim=2))
         return Matrix(jnp.ones((), entries.dtype), entries)
 
     # If the points are data frames, the columns of `y` are matched to those of `x` by name.
     names = column_names(x) or column_names(y)
     y = reorder_columns("y", y, names)
-    sources = as_floats_without_gradient("x", x, "points of shape (n, d)", ndim=2)
-    targets = as_floats_without_gradient("y", y, "points of shape (n, d)", ndim=2)
+    sources = as_floats("x", x, "points of shape (n, d)", ndim=2)
+    targets = as_floats("y", y, "points of shape (n, d)", ndim=2)
     if sources.shape[1] != targets.shape[1]:
         raise InputError(
             "y", got=trees.describe_array(targets), expected=f"points of {sources.shape[1]} coordinates, as x has"

@@ -10,10 +10,11 @@ import jax.numpy as jnp
 from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
+from ..core.arrays.inputs import as_floats
 from ..core.errors import InputError, check_count, check_positive, is_traced
 from ..core.running._job import accepts_run_options, stop_flags
 from ..core.running.options import WatchOptions, check_options
-from ._tensors import as_floats_without_gradient
+from ._tensors import refuses_torch_gradients
 from .cost import costs
 from .inputs import to_real_like, to_step_count
 from .sparse_dual import Dual
@@ -27,6 +28,7 @@ _SWEEPS = 5  # in which the experts choose again; few, since routing runs in eve
 _TOLERANCE = 1e-6  # of the marginal error, about what float32 allows
 
 
+@refuses_torch_gradients
 @accepts_run_options
 def expert_router(
     scores: ArrayLike, k: int | None = None, *, gamma: float = 0.1, steps: int = 10, **options: Unpack[WatchOptions]
@@ -52,9 +54,7 @@ def expert_router(
     **Raises:** `InputError` for scores and numbers that cannot be used, and a capacity that is too small.
     """
     check_options(options, WatchOptions)
-    scores = jnp.asarray(
-        as_floats_without_gradient("scores", scores, "a real array of shape (tokens, experts)", ndim=2)
-    )
+    scores = jnp.asarray(as_floats("scores", scores, "a real array of shape (tokens, experts)", ndim=2))
     tokens, experts = scores.shape
     k = read_capacity(k, tokens, experts)
     check_positive("gamma", gamma)

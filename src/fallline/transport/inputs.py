@@ -11,10 +11,10 @@ from numpy import typing as npt
 
 from .._deprecated import serve_old_names
 from ..core.arrays import trees
+from ..core.arrays.inputs import as_floats
 from ..core.compilation.compiling import jit_run_once
 from ..core.errors import InputError, check_flag, is_traced
 from ..parts.scaling import column_scales, warn_if_unscaled
-from ._tensors import as_floats_without_gradient
 from .cost import Cost, CostArgument, SquaredDistances, costs
 
 __all__ = ["check_marginals", "make_costs", "standardize_costs", "to_real_like", "to_step_count"]
@@ -113,7 +113,7 @@ def _check_weights(argument: str, value: npt.ArrayLike | None, size: int, dtype:
         return None
 
     expected = f"numbers of at least 0, not all 0, of shape ({size},)"
-    array = as_floats_without_gradient(argument, value, expected, ndim=1)
+    array = as_floats(argument, value, expected, ndim=1)
     if array.shape != (size,):
         raise InputError(argument, got=trees.describe_array(array), expected=expected)
     if not is_traced(array) and (np.min(array) < 0 or not np.any(array)):

@@ -69,6 +69,7 @@ from ..parts.adam import decaying_adam
 from ..parts.nets import Perceptron
 from ..parts.scaling import column_scales, unscaled, warn_if_unscaled
 from ._matched_pairs import PairFitting, has_dense_clouds, match_points
+from ._tensors import refuses_torch_gradients
 from .cost import Cost, Pair, costs
 from .map_fitting import FIT_KINDS, MapFitting, entropic_gap
 from .monge_map import Frame, MongeMap, check_points, make_cost_function, read_cost_power
@@ -84,6 +85,7 @@ _MAX_MISFIT = 0.03
 _CHANCE_MISFIT = 3.0
 
 
+@refuses_torch_gradients
 def gap(
     x: ArrayLike,
     moved: ArrayLike,
@@ -151,6 +153,7 @@ def _compute_exact_gap(x: Array, moved: Array, function: Pair) -> tuple[float, f
     return map_cost, max(map_cost - optimal_cost, 0.0)
 
 
+@refuses_torch_gradients
 @accepts_run_options
 def monge_gap(
     x: ArrayLike,

@@ -15,13 +15,13 @@ from numpy.typing import ArrayLike
 from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays._columns import ColumnNames, reorder_columns
+from ..core.arrays.inputs import as_floats
 from ..core.compilation.compiling import jit_adaptive_effort
 from ..core.errors import InputError, check_finite_number, is_traced
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending, Status
 from ..parts.endings import ended
 from ..parts.nets import Perceptron
-from ._tensors import as_floats_without_gradient
 from .cost import Pair
 
 __all__ = ["Frame", "MongeMap", "check_points", "make_cost_function", "read_cost_power"]
@@ -76,7 +76,7 @@ def read_cost_power(cost: float | str) -> float:
 def check_points(argument: str, x: ArrayLike, cost: object, columns: int | None = None) -> Any:
     """Convert points of shape (n, d), with d equal to `columns` if given. For the cost "sphere" they have length 1."""
     expected = f"points of shape (n, {'d' if columns is None else columns})"
-    points = as_floats_without_gradient(argument, x, expected, ndim=2)
+    points = as_floats(argument, x, expected, ndim=2)
     if columns not in (None, points.shape[1]):
         raise InputError(argument, got=trees.describe_array(points), expected=expected)
     if isinstance(cost, str) and not is_traced(points):

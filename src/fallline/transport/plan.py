@@ -23,6 +23,7 @@ from numpy.typing import ArrayLike
 
 from .._deprecated import serve_old_names
 from ..core.arrays import trees
+from ..core.arrays.inputs import as_floats
 from ..core.arrays.memory import check_fits_in_memory
 from ..core.errors import InputError, check_count, is_traced
 from ..core.results.result import Quality, Result
@@ -30,7 +31,6 @@ from ..core.results.status import Ending, Status
 from ..core.running._job import termination_from_flags
 from ..parts.endings import converged_if, flag
 from ..parts.linalg import conjugate_gradient
-from ._tensors import as_floats_without_gradient
 from .cost import Cost, Distances
 from .cost_range import independent_plan_cost, is_concrete
 
@@ -241,7 +241,7 @@ class Plan(eqx.Module, Result):
 def check_per_target(argument: str, value: ArrayLike | None, target_count: int, dtype: np.dtype) -> Array:
     """Convert an argument that has a number, or a row of numbers, for each target of a plan."""
     expected = f"a real array of shape ({target_count}, ...)"
-    array = as_floats_without_gradient(argument, value, expected)
+    array = as_floats(argument, value, expected)
     if np.ndim(array) == 0 or len(array) != target_count:
         raise InputError(argument, got=trees.describe_array(array), expected=expected)
     return jnp.asarray(array, dtype)

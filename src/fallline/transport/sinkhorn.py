@@ -23,6 +23,7 @@ from ..core.errors import InputError, check_count, check_positive, is_inside_jax
 from ..core.running._host_loop import run_host_loop
 from ..core.running._job import accepts_run_options, stop_flags
 from ..core.running.options import WatchOptions, check_options
+from ._tensors import refuses_torch_gradients
 from .cost import Cost
 from .inputs import check_marginals, to_real_like, to_step_count
 from .plan import Plan, attach_implicit_derivatives
@@ -35,6 +36,7 @@ _UNSTORED_CHUNK_UPDATES = 5  # updates between two checks for Ctrl-C, if the cos
 
 
 @renamed_keywords(start="x0")
+@refuses_torch_gradients
 @accepts_run_options
 def sinkhorn(
     costs: Cost,

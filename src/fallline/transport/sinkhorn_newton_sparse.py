@@ -65,6 +65,7 @@ from ..core.running.options import WatchOptions, check_options
 from ..parts._ignored import warn_of_ignored_options
 from ._empty_bins import extend_potentials, find_support, restrict_to_support
 from ._stored_scaling import solve_on_host
+from ._tensors import refuses_torch_gradients
 from .cost import Cost, CostArgument
 from .cost_range import (
     BLURRED_PLAN_WARNING,
@@ -144,6 +145,7 @@ class NewtonPlan(Plan):
         return f"{super()._headline()} after {int(self.newton_steps)} Newton steps"
 
 
+@refuses_torch_gradients
 @accepts_run_options
 def sinkhorn_newton_sparse(
     x: ArrayLike | None = None,

@@ -55,6 +55,7 @@ from ..core.errors import (
 from ..core.running._job import accepts_run_options, stop_flags
 from ..core.running.options import WatchOptions, check_options
 from ..core.running.setup import as_random_key
+from ._tensors import refuses_torch_gradients
 from .cost import CostArgument
 from .cost_range import EXTREME_RANGE_RATIO, estimate_typical_range
 from .inputs import check_marginals, make_costs, standardize_costs, to_real_like, to_step_count
@@ -67,6 +68,7 @@ __all__ = ["sparsity_constrained_ot"]
 _DEFAULT_K = 10  # entries in a line; with fewer, scores are often tied
 
 
+@refuses_torch_gradients
 @accepts_run_options
 def sparsity_constrained_ot(
     x: ArrayLike | None = None,

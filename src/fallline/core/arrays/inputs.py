@@ -184,15 +184,26 @@ def cast_to_run_precision(tree: PyTree) -> PyTree:
     return jax.tree.map(lambda leaf: to_32_bits(leaf) if _needs_64_bits(leaf) else leaf, tree)
 
 
+def detached(value: PyTree) -> PyTree:
+    """Detach a tensor that requires a gradient, or those in a list or tuple, so that NumPy can read them.
+
+    Anything else is returned as the same object.
+    """
+
+    def has_gradient(item: PyTree) -> bool:
+        return hasattr(type(item), "detach") and getattr(item, "requires_grad", False)
+
+    if type(value) in (list, tuple) and any(map(has_gradient, value)):
+        return type(value)(map(detached, value))
+    return value.detach() if has_gradient(value) else value
+
+
 def as_numpy(value: Any) -> np.ndarray:
     """Any array-like as a NumPy array, without loss. Masked and missing entries become NaN, and tensors are detached.
 
     **Raises:** `ValueError` or `TypeError` for rows of different lengths, and for a tracer.
     """
-    from ..models.tensors import is_tensor, without_tensors  # `models` imports this module
-
-    if is_tensor(value) or (isinstance(value, list | tuple) and any(map(is_tensor, value))):
-        value = without_tensors(value)
+    value = detached(value)
     if np.ma.is_masked(value) and value.dtype.kind in "biufc":
         return np.ma.filled(value.astype(np.result_type(value.dtype, np.float32)), np.nan)
     array = np.asarray(value)
@@ -205,8 +216,8 @@ def as_numpy(value: Any) -> np.ndarray:
 
 
 def masked_to_nan(value: PyTree) -> PyTree:
-    """A masked array with NaN for its masked entries, for a library that ignores masks; anything else as it is."""
-    return as_numpy(value) if isinstance(value, np.ma.MaskedArray) else value
+    """Prepare data for another library: masked entries become NaN, and a tensor is detached."""
+    return as_numpy(value) if isinstance(value, np.ma.MaskedArray) else detached(value)
 
 
 def as_unrounded_arrays(tree: PyTree, *, converts_pandas: bool = True) -> PyTree:
@@ -329,12 +340,12 @@ def check_numeric_leaves(name: str, tree: PyTree) -> None:
     check_no_nan(name, tree)
 
 
-def refuse_torch_modules(name: str, tree: PyTree, expected: str = _JAX_MODEL) -> None:
+def refuse_torch_modules(name: str, tree: PyTree) -> None:
     """Raise `InputError` if a tool that computes in JAX gets a PyTorch module, alone or in a container."""
     for leaf in jax.tree.leaves(tree):
         description = trees.describe_torch_module(leaf)
         if description:
-            raise InputError(name, got=f"{description}, which this tool cannot take", expected=expected)
+            raise InputError(name, got=f"{description}, which this tool cannot take", expected=_JAX_MODEL)
 
 
 def check_no_nan(name: str, tree: PyTree) -> None:

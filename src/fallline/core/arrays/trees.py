@@ -42,7 +42,7 @@ def describe_torch_module(leaf: object) -> str | None:
     from ..models.torch_translation import TranslatedModule
 
     module = leaf.module if isinstance(leaf, TranslatedModule) else leaf
-    return f"a PyTorch module ({type(module).__name__})" if is_torch_module(module) else None
+    return f"{type(module).__name__}, a PyTorch module" if is_torch_module(module) else None
 
 
 def is_floating(leaf: Any) -> bool:

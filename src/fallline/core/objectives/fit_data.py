@@ -12,7 +12,7 @@ from jaxtyping import PyTree
 
 from ..._deprecated import serve_old_names
 from ..arrays import trees
-from ..arrays.inputs import as_numpy, as_unrounded_arrays
+from ..arrays.inputs import as_numpy, as_unrounded_arrays, detached
 from ..errors import InputError, is_traced
 
 __all__ = ["FitData", "as_days", "as_numeric_array", "prepare_fit_data", "whitening_matrix"]
@@ -51,7 +51,7 @@ def as_days(value: object, origin: np.datetime64 | None = None) -> tuple[np.ndar
     """
     if isinstance(value, jax.Array):
         return None
-    array = _parse_time_objects(np.asarray(value))
+    array = _parse_time_objects(np.asarray(detached(value)))
     one_day = np.timedelta64(1, "D")
     one_microsecond = np.timedelta64(1, "us")
 
@@ -302,7 +302,7 @@ def whitening_matrix(covariance: Any) -> Any:
     if is_traced(covariance):
         return jax.numpy.linalg.inv(jax.numpy.linalg.cholesky(covariance))
 
-    covariance = np.asarray(covariance)
+    covariance = np.asarray(detached(covariance))
 
     # Symmetry is judged relative to the products of the standard deviations, that is, on the correlation matrix.
     deviations = np.sqrt(np.abs(np.diagonal(covariance)))

@@ -21,6 +21,7 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
+from ..arrays.inputs import detached
 from ..checkpoints.checkpoint import Checkpoint, checkpoint_for_stage
 from ..errors import InputError, check_positive, is_inside_jax_transform
 from ..results.solution import Solution
@@ -159,13 +160,15 @@ def accepts_run_options(function: Callable[_P, _T]) -> Callable[_P, _T]:
     """Decorate a function so that its keywords `progress`, `callback`, `checkpoint` and `seconds` govern all its loops.
 
     Each call runs as a `Job`, which holds these options in a context variable, where the loops find them.
+    Tensors among the arguments are data, so they are detached.
     """
 
     @functools.wraps(function)
     def run_job(*args: _P.args, **kwargs: _P.kwargs) -> _T:
         options = {name: kwargs.get(name, default) for name, default in _DEFAULT_OPTIONS.items()}
+        call = functools.partial(function, *map(detached, args), **{name: detached(a) for name, a in kwargs.items()})
         if _continues_current_job(options):
-            return function(*args, **kwargs)
+            return call()
 
         def read_arguments() -> Mapping[str, object]:
             """Return the call's other arguments by name, with defaults filled in. They identify its checkpoints."""
@@ -182,7 +185,7 @@ def accepts_run_options(function: Callable[_P, _T]) -> Callable[_P, _T]:
 
         # Steps mix integer counters with real numbers, which JAX's strict promotion would refuse.
         with _start(job), jax.numpy_dtype_promotion("standard"):
-            return function(*args, **kwargs)
+            return call()
 
     return run_job
 

@@ -47,7 +47,7 @@ from ..._deprecated import serve_old_names
 from ...core.algorithms.optimizer import Optimizer, optimizer
 from ...core.algorithms.solver import Solver, State
 from ...core.arrays import trees
-from ...core.arrays.inputs import check_finite
+from ...core.arrays.inputs import check_finite, detached
 from ...core.errors import InputError, check_count, check_fraction
 from ...core.objectives.problem import Problem
 from ...core.results.calls import Calls, counts_as_int32
@@ -359,7 +359,7 @@ def _read_pixels(image: npt.ArrayLike) -> Float[np.ndarray, "height width bands"
     """Convert the user's image to finite numbers of float64."""
     expected = "real numbers of shape (height, width, bands)"
     try:
-        pixels = np.asarray(image)
+        pixels = np.asarray(detached(image))
     except ValueError:  # rows of different lengths
         raise InputError("image", got=trees.describe_array(image), expected=expected) from None
     if pixels.ndim != 3 or pixels.dtype.kind not in "iuf" or not pixels.size:
