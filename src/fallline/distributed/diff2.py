@@ -36,9 +36,9 @@ is asked for. The privacy does not cover:
 Departures: the result is the last iterate. The accounting is exact for K = 1 without sampling, and otherwise a Rényi
 bound. The noise of the local steps is a reconstruction; they clip with C₂, and their ε assumes that the same client is
 chosen every time. The gradients of single examples count as `local_gradient`s, one for as many rows as a batch has.
-For a network in `train`, and elsewhere for one of 10,000 or more parameters, both gradients of a difference are first
-clipped to C₁. That changes nothing under the paper's hypothesis G ≤ C₁, nor the privacy. But a network's gradients are
-far longer, and v would add their changes to clipped ones.
+For a network (in `minimize`, for one of 10,000 or more parameters), both gradients of a difference are first clipped
+to C₁. That changes nothing under the paper's hypothesis G ≤ C₁, nor the privacy. But a network's gradients are far
+longer, and v would add their changes to clipped ones.
 
 Use it for tens of thousands of noisy examples and a small model, and try `restart=1` first: in our experiment DIFF2
 lowered the squared gradient norm by a sixth to a third, and its loss was no lower. Keep `difference_clip` above the
@@ -163,9 +163,14 @@ class Diff2(Federation):
     noise_by: str | None = eqx.field(static=True)
     accountant: str = eqx.field(static=True)
     plan: Plan = cast(Plan, None)  # `planned` sets it before any run
-    sample_rate: float = eqx.field(static=True, default=1.0, kw_only=True)
+    sample_rate: float | None = eqx.field(static=True, default=None, kw_only=True)
     has_network_defaults: bool = eqx.field(static=True, default=False, kw_only=True)
     has_decaying_step: bool = eqx.field(static=True, default=False, kw_only=True)
+
+    @property
+    def _rate(self) -> float:
+        """The probability with which an example takes part in a round."""
+        return self.sample_rate or 1.0
 
     # ---- the server
 
@@ -236,7 +241,7 @@ class Diff2(Federation):
         That norm is the clipping radius. In a sample it is larger, since each term is divided by the sample rate.
         """
         scale = jnp.where(is_restart, self.plan.of_restarts * self.clip, self.plan.of_differences * difference_radius)
-        return scale / self.sample_rate
+        return scale / self._rate
 
     def _difference_radius(self, x: PyTree, previous_x: PyTree) -> Float[Array, ""]:
         """Return the norm to which the difference of an example's gradients at two points is clipped."""
@@ -267,15 +272,15 @@ class Diff2(Federation):
         """
         x, previous_x, noise_share_std = message
         difference_radius = self._difference_radius(x, previous_x)
-        batch_key, noise_key = (key, key) if self.sample_rate == 1 else jax.random.split(key)
+        batch_key, noise_key = (key, key) if self._rate == 1 else jax.random.split(key)
 
         def send_zeros() -> Array:
             return jnp.zeros_like(trees.flatten(x))
 
         def average(weighted_sum: Callable[[Batch], Array]) -> Array:
-            if self.sample_rate == 1:
+            if self._rate == 1:
                 return weighted_sum(client.full_batch()._replace(key=client.problem.dropout_key(batch_key)))
-            return _average_poisson_sample(weighted_sum, send_zeros(), client, self.sample_rate, batch_key)
+            return _average_poisson_sample(weighted_sum, send_zeros(), client, self._rate, batch_key)
 
         def send_gradients() -> Array:
             # `self.clip` bounds the norm of a gradient, and `difference_radius` bounds the norm of a difference.
@@ -304,7 +309,7 @@ class Diff2(Federation):
             clipped_mean = _add_gaussian_noise(clipped_mean, own_noise_std, noise_key)
 
         # The true size of a sample is a secret, on which the account relies.
-        expected_rows = jnp.ceil(self.sample_rate * client.size).astype(jnp.int32)
+        expected_rows = jnp.ceil(self._rate * client.size).astype(jnp.int32)
         calls = _count_calls(client, rows=gradients_per_example * expected_rows)
         return Reply(clipped_mean, memory=None, value=jnp.zeros(()), calls=calls)
 
@@ -413,8 +418,8 @@ class Diff2(Federation):
         rounds = min(int(rounds), int(plan.rounds))
         restarts = math.ceil(rounds / int(plan.restart))
         return [
-            PoissonReleases(float(plan.of_restarts), restarts, self.sample_rate),
-            PoissonReleases(float(plan.of_differences), rounds - restarts, self.sample_rate),
+            PoissonReleases(float(plan.of_restarts), restarts, self._rate),
+            PoissonReleases(float(plan.of_differences), rounds - restarts, self._rate),
             Releases(float(plan.of_local_steps), rounds * (self.local_steps - 1), self.sampled),
         ]
 
@@ -474,7 +479,7 @@ class Diff2(Federation):
         # Usually the noise must hide only the example with the largest weight. But if each client hides its own
         # examples, independent noises add up, and the total is in proportion to √(Σ example_weights²).
         effective_weight = np.linalg.norm(example_weights) if self.noise_by == "each" else example_weights.max()
-        sensitivity = 2 * float(self.clip) * effective_weight / self.sample_rate
+        sensitivity = 2 * float(self.clip) * effective_weight / self._rate
         noise_multiplier = self.plan.of_restarts
         return sensitivity * noise_multiplier
 
@@ -500,7 +505,7 @@ class Diff2(Federation):
     def remarks(self, problem: Sharded, state: FederationState) -> tuple[str, ...]:
         epsilon = self.spent(int(state.rounds), "exact")
         privacy = f"privacy of the model for each example: ε = {epsilon:.3g}"
-        if self.local_steps == 1 and self.sample_rate == 1:
+        if self.local_steps == 1 and self._rate == 1:
             privacy += f" (the zCDP bound is {self.spent(int(state.rounds), 'zcdp'):.3g})"
         privacy += f" at δ = {float(self.delta):.2g}"
 
@@ -630,7 +635,7 @@ def diff2(
       about the curvature of an example's loss.
     - `rounds`: R, the number of rounds over which ε is spread. Later rounds do not change the model. The default is the
       number of rounds of `train`, or 100 outside of `train`.
-    - `restart`: T, by default R/4, and 1 for a network in `train`.
+    - `restart`: T, by default R/4, and 1 for a network in `train` and on Flower.
     - `restart_share`: the fraction of the privacy budget that the restarts spend, in (0, 1). The budget is Σ 1/z² over
       all noisy means, where z is the noise's standard deviation divided by the sensitivity of the mean.
     - `local_steps`: K. If K > 1, one random client takes K − 1 further steps in each round. The noise of the rounds is
@@ -696,7 +701,7 @@ def diff2(
         sampled=float(sampled),
         noise_by=noise_by,
         accountant=accountant,
-        sample_rate=float(sample_rate),
+        sample_rate=float(sample_rate) if sample_rate < 1 else None,
     )
 
     # Calibrate the noise now, so that the method is ready for `minimize`. If `rounds` is None, `train` calibrates it

@@ -166,6 +166,8 @@ class Agreement:
 
         # A PyTorch module is trained on tensors if the method allows it. Any other model is trained in JAX.
         self._set_user_model(ModuleLoss(loss, x0) if runs_in_pytorch(x0, method) else UserModel(loss, x0, method))
+        self.has_model_defaults = True
+        self.method = cast(Federation, self.method.for_model(self.x))
         self.held_out = held_out
         self.weights = resolve_client_weights(method, weights)
         self.key = None if key is None else as_random_key(key, "a federation")
@@ -183,8 +185,17 @@ class Agreement:
         method, loss, x0 = self._arguments
         agreement = copy.copy(self)
         agreement.is_legacy_run = True
+        agreement.has_model_defaults = False
         agreement.method = cast(Federation, method.as_released()).for_deployment()
         agreement._set_user_model(UserModel(loss, x0, agreement.method))
+        return agreement
+
+    def without_model_defaults(self) -> Agreement:
+        """Return the agreement of a stored run of release 0.4.0 or 0.5.0, whose defaults ignored the model."""
+        method, _, _ = self._arguments
+        agreement = copy.copy(self)
+        agreement.has_model_defaults = False
+        agreement.method = method.for_deployment()
         return agreement
 
     def for_one_party(self) -> Agreement:
@@ -251,6 +262,9 @@ class Party:
         self.problem = _OneOfMany(agreement, rows, sizes)
         self.key = agreement.key_for_step(0)
         _, _, method = agreement.method.prepare_run(self.problem, agreement.x, agreement.rounds)
+        step_size = method.public_step_size(self.problem, agreement.x) if agreement.has_model_defaults else None
+        if step_size is not None:
+            method = method.with_step_size(step_size)
         self.method: Federation = numbers_as_arrays(method, trees.real_dtype(agreement.x))
         self.method.check(self.problem, agreement.x)
         self.state_template: FederationState = eqx.filter_eval_shape(

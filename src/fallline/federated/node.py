@@ -95,6 +95,8 @@ def _choose_agreement(agreement: Agreement, header: dict[str, Any]) -> Agreement
     began_in_old_release = header.get("is_released")  # A run of release 0.3.0 or earlier keeps that release's method.
     if began_in_old_release:
         return agreement.for_legacy_run
+    if not header.get("has_model_defaults"):
+        agreement = agreement.without_model_defaults()
 
     # The server and several nodes may share a process. So each gets a copy with its own buffers of a PyTorch module.
     return agreement.for_one_party()

@@ -438,8 +438,8 @@ class Server:
         return {client: answers_by_node.get(self.nodes[client], NO_ANSWER) for client in messages_by_client}
 
     def _deliver_with_legacy_flag(self, node_messages: Mapping[int, NodeMessage]) -> Mapping[int, NodeMessage]:
-        """Post letters by node, each marked with whether the run began in release 0.3.0 or earlier."""
-        mark = {"is_released": self.agreement.is_legacy_run}
+        """Post letters by node, each marked with whether the run keeps the settings of an earlier release."""
+        mark = {"is_released": self.agreement.is_legacy_run, "has_model_defaults": self.agreement.has_model_defaults}
         return self.deliver_messages(
             {node: letter._replace(header=letter.header | mark) for node, letter in node_messages.items()}
         )
@@ -665,6 +665,7 @@ class Server:
         return {
             "kind": "federation",
             "identity": self._checkpoint_identity,  # the settings that a resumed run must share
+            "has_model_defaults": self.agreement.has_model_defaults,
             "is_open": begins_private_round,
             "run": self.run_id,
             "seats": self.roster.client_identities,  # each client's place in the order, and its number of rows
@@ -692,6 +693,8 @@ class Server:
         arrays, header = read_arrays(latest)
         if not header.get(STAGED_HEADER_FIELD):  # This flag marks a run that began after release 0.3.0.
             self.agreement = self.agreement.for_legacy_run
+        elif not header.get("has_model_defaults"):
+            self.agreement = self.agreement.without_model_defaults()
 
         with reporting_damaged_file(latest):
             differing_settings = [

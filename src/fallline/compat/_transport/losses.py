@@ -57,7 +57,7 @@ def transport_loss(
 
     template = as_result(a, x, y)
     costs = _compute_costs(sources, targets, cost, template)
-    unit = _DIVERGENCE_EPSILON * _mean_cost(costs, a, b) if epsilon is None else a.new_full((1,), float(epsilon))
+    unit = _DIVERGENCE_EPSILON * _mean_cost(costs, a, b) if epsilon is None else costs.new_full((1,), float(epsilon))
 
     divergence, error = entropic_value(costs / unit[:, None, None], a, b, tolerance, steps)
     for cloud, weights in (sources, a), (targets, b):

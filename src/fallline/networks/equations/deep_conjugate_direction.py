@@ -47,7 +47,7 @@ from jaxtyping import Array, Float, PyTree
 from ...core.algorithms.optimizer import optimizer
 from ...core.algorithms.solver import Solver, State, evaluate
 from ...core.arrays import trees
-from ...core.arrays.inputs import as_floats
+from ...core.arrays.inputs import as_floats, refuse_torch_modules
 from ...core.errors import InputError, check_count, check_counts, check_positive, summarize_error
 from ...core.objectives.problem import EmpiricalRisk, Problem
 from ...core.results.calls import Calls
@@ -201,6 +201,7 @@ def conjugate_directions(
 
     **Raises:** `InputError` for what is no function, and numbers out of range.
     """
+    refuse_torch_modules("network", network)
     if not callable(network):
         raise InputError(
             "network", got=type(network).__name__, expected="a function from a grid to a grid of the same shape"
