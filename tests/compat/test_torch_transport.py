@@ -80,7 +80,7 @@ def test_the_router_keeps_the_capacity_and_is_near_the_best_assignment(scale):
 def test_a_solver_that_stops_early_warns():
     x, y = torch.randn(2, 40, 4)
     with pytest.warns(UserWarning, match="transport_loss did not converge"):
-        ft.transport_loss(x, y, 1e-3, steps=1)
+        ft.transport_loss(x, y, 0.1, tolerance=1e-14, steps=1)
     with pytest.warns(UserWarning, match="expert_router did not converge"):
         ft.expert_router(x, steps=1)
 

@@ -60,6 +60,7 @@ from ..core.errors import (
     is_traced,
     warn_user,
 )
+from ..core.models.tensors import without_tensors
 from ..core.objectives.problem import Problem
 from ..core.results.status import Ending
 from ..core.running.setup import as_random_key
@@ -458,7 +459,8 @@ def _as_matrix(name: str, value: ArrayLike) -> Float[np.ndarray, "rows columns"]
     if is_traced(value):
         raise InputError(name, got="a traced value", expected="a concrete array, whose rank can be computed")
     matrix = as_floats(name, value, "a real array of two axes, a column for each example", ndim=2)
-    return np.asarray(value if trees.is_floating(value) else matrix)
+    original = without_tensors(value)
+    return np.asarray(original if trees.is_floating(original) else matrix)
 
 
 def _check_weights(x: object, d_in: int, d_out: int) -> None:

@@ -48,7 +48,7 @@ from jaxtyping import Array, Float, PyTree, Scalar
 
 from .._deprecated import serve_old_names
 from ..core.arrays import trees
-from ..core.arrays.inputs import as_arrays, as_floats
+from ..core.arrays.inputs import as_arrays, as_floats, refuse_torch_modules
 from ..core.compilation.compiling import jit_run_once
 from ..core.errors import (
     InputError,
@@ -59,6 +59,7 @@ from ..core.errors import (
     is_traced,
     warn_user,
 )
+from ..core.models.tensors import without_tensors
 from ..core.running.setup import as_random_key
 from ..core.tracing.example_gradients import example_gradients
 from ..parts._ignored import differs_from_default, warn_of_ignored_options
@@ -209,6 +210,9 @@ def dynamical_stability(
     """
     check_flag("replacement", replacement)
     check_positive("step_size", step_size)
+    refuse_torch_modules("predict", predict)
+    refuse_torch_modules("params", params)
+    params = without_tensors(params)
     inputs = as_arrays(inputs)
     targets = as_arrays(targets)
     example_count = _check_model_and_data(predict, params, inputs, targets)

@@ -46,7 +46,7 @@ from scipy.optimize import linprog, nnls
 
 from .._deprecated import renamed_keywords
 from ..core.arrays import trees
-from ..core.arrays.inputs import as_float64, as_floats
+from ..core.arrays.inputs import as_float64, as_floats, detached
 from ..core.errors import InputError, check_choice, check_flag, check_rate_or_schedule, is_traced
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending, Status
@@ -336,7 +336,7 @@ def _minimize_l2_norm_by_active_set(signed_features: Float[np.ndarray, "n d"]) -
 def _labels_as_signs(labels: ArrayLike) -> np.ndarray:
     """Convert labels with two different values to −1 for the smaller one and 1 for the larger."""
     try:
-        classes, class_indices = np.unique(np.asarray(labels), return_inverse=True)
+        classes, class_indices = np.unique(np.asarray(detached(labels)), return_inverse=True)
     except (TypeError, ValueError):  # rows of different lengths, or objects without an order
         raise InputError(
             "labels", got=trees.describe_array(labels), expected="an array with two different values"

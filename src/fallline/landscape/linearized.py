@@ -15,7 +15,7 @@ from numpy.typing import ArrayLike
 
 from .._deprecated import serve_old_names
 from ..core.arrays import trees
-from ..core.arrays.inputs import as_arrays, as_float64, check_finite, split_parameters
+from ..core.arrays.inputs import as_arrays, as_float64, check_finite, refuse_torch_modules, split_parameters
 from ..core.errors import InputError, call_or_raise_input_error, warn_user
 from ..core.tracing.example_gradients import example_gradients, gradient_gram
 
@@ -56,6 +56,7 @@ def linearize(predict: Predict, model: PyTree, inputs: PyTree) -> Linearization:
     **Raises:** `InputError` for more predictions than parameters, or more than 8,192, and where `predict` fails, is
     not finite, or lets the examples depend on each other.
     """
+    refuse_torch_modules("predict", predict)
     if not callable(predict):
         raise InputError("predict", got=repr(predict), expected="a function predict(model, inputs)")
 

@@ -21,7 +21,7 @@ from jaxtyping import Array, Float
 from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
-from ..core.arrays.inputs import as_floats
+from ..core.arrays.inputs import as_floats, as_numpy
 from ..core.errors import InputError, check_nonnegative, summarize_error
 from ..core.running.progress import check_progress_option, iterate_with_progress
 from ..parts.attack import worst_inputs
@@ -260,7 +260,7 @@ def _read_examples(argument: str, data: LabeledData) -> tuple[Array, Array]:
 
     expected = f"a label for each of the {len(x)} inputs: 0, 1, 2, …, or −1 and 1" if x.ndim > 0 else "several inputs"
     try:
-        y = np.asarray(labels).astype(float)
+        y = as_numpy(labels).astype(float)
     except (ValueError, TypeError):  # names, or rows of different lengths
         raise InputError(f"{argument}[1]", got=trees.describe_array(labels), expected=expected) from None
     if np.isin(y, (-1, 1)).all():

@@ -9,6 +9,7 @@ from typing import cast
 import numpy as np
 from numpy.typing import ArrayLike
 
+from ..core.arrays.inputs import detached
 from ..core.errors import join_first_names, warn_user
 
 __all__ = ["UNEVEN_RANGES", "ColumnScales", "column_names", "column_scales", "unscaled", "warn_if_unscaled"]
@@ -126,7 +127,7 @@ def unscaled(table: ArrayLike, *, origin_matters: bool = False) -> tuple[str, ..
 
 def _sample_table(table: ArrayLike) -> np.ndarray:
     """Return the rows of a table as a float64 matrix. A large table is reduced to a fixed random sample of its rows."""
-    array = np.asarray(table)
+    array = np.asarray(detached(table))
     rows = array.reshape(len(array), -1)
     sample_length = max(_SAMPLE_ENTRIES // max(rows.shape[1], 1), _MIN_SAMPLE_ROWS)
     if len(rows) <= sample_length:

@@ -25,6 +25,7 @@ from numpy.typing import ArrayLike
 from ..core.algorithms.optimizer import optimizer
 from ..core.algorithms.solver import Solver, State, label_solvers
 from ..core.arrays import inputs
+from ..core.arrays.inputs import refuse_torch_modules
 from ..core.compilation.debugging import allows_nonfinite
 from ..core.errors import InputError, check_positive, is_inside_jit, is_traced
 from ..core.objectives.problem import Problem
@@ -352,6 +353,8 @@ def race(
     entrants, groups = _expand_solvers(_default_solvers() if solvers is None else solvers)
     if stop is not None and not isinstance(stop, StoppingRule):
         raise InputError("stop", got=repr(stop), expected="a stopping rule, or None")
+
+    refuse_torch_modules("x0", x0)
 
     # All solvers are prepared before the first one runs, so that bad arguments raise before anything is compiled.
     random_keys = [as_random_key(key, "the benchmark") for key in checked_keys]

@@ -29,7 +29,7 @@ from scipy.special import stdtr
 
 from .._deprecated import serve_old_names
 from ..core.arrays import trees
-from ..core.arrays.inputs import check_finite
+from ..core.arrays.inputs import check_finite, detached
 from ..core.errors import InputError
 
 __all__ = ["Move", "OrderLoss", "as_order", "find_dependent_variables"]
@@ -65,7 +65,7 @@ class OrderLoss:
         """Check that the covariance is a finite, symmetric and positive definite matrix, and store it in float64."""
         expected = "a covariance matrix of shape (d, d)"
         try:
-            matrix = np.asarray(covariance, float)
+            matrix = np.asarray(detached(covariance), float)
         except Exception:  # NumPy refuses rows of different lengths, text, and JAX's tracers
             raise InputError("covariance", got=trees.describe_array(covariance), expected=expected) from None
 

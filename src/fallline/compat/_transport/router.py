@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from ...core.errors import check_count, check_positive, warn_user
 from ...core.models.tensors import Tensor, import_torch, is_tensor
 from ...transport.expert_router import read_capacity
@@ -11,7 +13,7 @@ from .arguments import as_result, read_tensor
 
 
 def expert_router(
-    scores: Tensor, k: int | None = None, *, gamma: float = 0.1, tolerance: float = 0.01, steps: int = 100
+    scores: Tensor, k: int | None = None, *, gamma: float = 0.1, tolerance: float = 0.01, steps: int = 50
 ) -> Tensor:
     """Assign tokens to experts with high scores, so that each expert gets at most k tokens (Liu et al. 2023).
 
@@ -22,7 +24,7 @@ def expert_router(
     - `gamma`: the strength of the regularization, relative to the range of the scores. A larger value divides a token's
       weight among more experts.
     - `tolerance`: the mean deviation of a token's total weight from 1. There is a warning if it is not reached.
-    - `steps`: the limit on the number of sweeps over the experts.
+    - `steps`: the limit on the number of sweeps over the experts, in each of at most two attempts.
 
     **Returns:** weights with the shape, dtype and device of `scores`. Each expert has the same total weight, on at most
     k tokens. As in `fallline.transport.expert_router`, the gradient shifts an expert's weight among its chosen tokens,
@@ -45,12 +47,27 @@ def expert_router(
     gains = gains / torch.where(ranges > 0, ranges, 1)
     weights = _route(gains.detach(), k, float(gamma), tolerance, steps)
 
+    # With tied scores, the first experts can fill their spare places so that no single expert can restore the balance.
+    tight_capacity = math.ceil(tokens / experts) + (tokens % experts > 0)
+    if _imbalance(weights) > tolerance and tight_capacity < k:
+        weights = min(weights, _route(gains.detach(), tight_capacity, float(gamma), tolerance, steps), key=_imbalance)
+    if _imbalance(weights) > tolerance:
+        warn_user(
+            f"expert_router did not converge: the tokens' total weights differ from 1 by more than {tolerance:g} on "
+            "average; raise `k`, `steps` or `tolerance`"
+        )
+
     # A chosen token has the weight (gain − threshold) / γ, and the threshold keeps the expert's total fixed.
     is_chosen = weights > 0
     gain_change = is_chosen * (gains - gains.detach())
     threshold_change = gain_change.sum(1, keepdim=True) / is_chosen.sum(1, keepdim=True)
     result = as_result(weights + is_chosen * (gain_change - threshold_change) / gamma, scores)
     return result.to(scores.dtype) if is_tensor(scores) and scores.is_floating_point() else result
+
+
+def _imbalance(weights: Tensor) -> float:
+    """Return the mean deviation of a token's total weight from 1, in the worst group."""
+    return float((weights.sum(-1) - 1).abs().mean(-1).max())
 
 
 def _route(gains: Tensor, k: int, gamma: float, tolerance: float, max_sweeps: int) -> Tensor:
@@ -73,9 +90,4 @@ def _route(gains: Tensor, k: int, gamma: float, tolerance: float, max_sweeps: in
         if deficits.abs().mean(-1).max() <= tolerance:
             break
         potentials += penalty * deficits
-    else:
-        warn_user(
-            f"expert_router did not converge: the tokens' total weights differ from 1 by more than {tolerance:g} on "
-            "average; raise `k`, `steps` or `tolerance`"
-        )
     return torch.stack(weights, -1)

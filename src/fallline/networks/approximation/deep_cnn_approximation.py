@@ -39,6 +39,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Complex, Float, PyTree
 
+from ...core.arrays.inputs import refuse_torch_modules
 from ...core.errors import InputError, call_or_raise_input_error, check_count, check_positive
 from ...core.running.setup import as_random_key
 from ...parts.dense import DenseNetwork, as_network, dense_network
@@ -189,6 +190,7 @@ def ridge_network(
 
 def _read_shallow_network(model: PyTree) -> DenseNetwork:
     """Return the layers of the user's model, which must have one hidden layer of ReLUs."""
+    refuse_torch_modules("model", model)
     network = as_network(model)
     if not isinstance(network, DenseNetwork):
         network = dense_layers(network, _find_example_input(network))
