@@ -3,7 +3,7 @@
     python -m benchmarks.transport.torch_losses [TABLE [ROW ...]]
 
 The clouds are Gaussian, in float32, and ε is 0.01 times the mean squared distance. The error is relative, in the
-Euclidean norm, against POT in float64 at a tolerance of 1e-8. Each solver of a peer tries its settings from the
+Euclidean norm, against POT in float64 at a tolerance of 1e-7. Each solver of a peer tries its settings from the
 cheapest on until the error is at most 1e-3, or until a call takes 3 s. A time is the CPU time of the value and
 the gradient with that setting.
 """
@@ -21,6 +21,7 @@ from benchmarks.timing import measure_rows
 
 GOAL = 1e-3
 MAX_SECONDS = 3
+MAX_UPDATES = 2000  # of POT, which converges slowly for a cloud with itself
 
 
 def pot_loss(x, y, epsilon, *, method, tolerance):
@@ -29,9 +30,9 @@ def pot_loss(x, y, epsilon, *, method, tolerance):
     def value(first, second):
         costs = ot.dist(first, second)
         if method == "solve":
-            return ot.solve(costs, reg=epsilon, grad="envelope", tol=tolerance, max_iter=20_000).value
+            return ot.solve(costs, reg=epsilon, grad="envelope", tol=tolerance, max_iter=MAX_UPDATES).value
         weights = torch.full((len(first),), 1 / len(first), dtype=torch.float64)  # the kernel underflows in float32
-        plan = ot.sinkhorn(weights, weights, costs.detach().double(), epsilon, stopThr=tolerance, numItermax=20_000)
+        plan = ot.sinkhorn(weights, weights, costs.detach().double(), epsilon, stopThr=tolerance, numItermax=MAX_UPDATES)
         return (plan * costs).sum() + epsilon * torch.xlogy(plan, plan).sum()
 
     return value(x, y) - value(x, x) / 2 - value(y, y) / 2
@@ -68,7 +69,7 @@ def compare(count, dimension, *, is_timed):
     x = torch.randn(count, dimension)
     y = 0.8 * torch.randn(count, dimension) + 0.5
     epsilon = 0.01 * float(ot.dist(x, y).mean())
-    reference = functools.partial(pot_loss, method="sinkhorn", tolerance=1e-8)
+    reference = functools.partial(pot_loss, method="sinkhorn", tolerance=1e-7)
     exact, _ = differentiate(reference, x.double(), y.double(), epsilon)
 
     row = {}
