@@ -32,7 +32,9 @@ def pot_loss(x, y, epsilon, *, method, tolerance):
         if method == "solve":
             return ot.solve(costs, reg=epsilon, grad="envelope", tol=tolerance, max_iter=MAX_UPDATES).value
         weights = torch.full((len(first),), 1 / len(first), dtype=torch.float64)  # the kernel underflows in float32
-        plan = ot.sinkhorn(weights, weights, costs.detach().double(), epsilon, stopThr=tolerance, numItermax=MAX_UPDATES)
+        plan = ot.sinkhorn(
+            weights, weights, costs.detach().double(), epsilon, stopThr=tolerance, numItermax=MAX_UPDATES
+        )
         return (plan * costs).sum() + epsilon * torch.xlogy(plan, plan).sum()
 
     return value(x, y) - value(x, x) / 2 - value(y, y) / 2
