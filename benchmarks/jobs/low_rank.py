@@ -3,7 +3,7 @@
 import numpy as np
 
 import fallline as fl
-from benchmarks.jobs.data import indian_pines, package_folder, personality_answers, r_table, retina
+from benchmarks.jobs.data import indian_pines, package_folder, r_table, retina
 from benchmarks.jobs.registry import compare
 
 
@@ -38,16 +38,6 @@ def ratings_job(users, items, stars):
         return np.sqrt(np.mean((np.clip(guess, stars.min(), stars.max()) - stars[scored]) ** 2))
 
     return ours, peer, rmse
-
-
-def films_job():
-    table = r_table("dslabs", "movielens")
-    return ratings_job(*(table[column].to_numpy() for column in ("userId", "movieId", "rating")))
-
-
-def answers_job(_scale):
-    table = personality_answers(2800)
-    return ratings_job(table["person"].to_numpy(), table["question"].factorize()[0], table["answer"].to_numpy())
 
 
 def missing_values_job(table, rank):
@@ -200,15 +190,6 @@ def numbers(package, name):
 
 compare(
     "matrix-completion",
-    "ratings",
-    "held-out RMSE",
-    "Surprise",
-    development=("MovieLens", films_job),
-    new=("answers of 2,800 people", answers_job),
-    imports="surprise",
-)
-compare(
-    "matrix-completion",
     "missing values",
     "RMSE in deviations",
     "IterativeImputer",
@@ -218,20 +199,6 @@ compare(
         lambda _scale: missing_values_job(numbers("modeldata", "Chicago")[-1000:, :33], 10),
     ),
     imports="sklearn.impute",
-)
-compare(
-    "matrix-completion",
-    "`LowRankImputer`",
-    "RMSE in deviations",
-    "IterativeImputer",
-    development=("2,930 houses in Ames", lambda: missing_values_job(numbers("modeldata", "ames"), None)),
-    new=(
-        "figures of 6,259 schools in Michigan",
-        lambda _scale: missing_values_job(
-            numbers("wooldridge", "school93_98")[:, [2, 3, 4, 5, 6, 13, 14, 15, 16, 17]], None
-        ),
-    ),
-    imports="sklearn.impute fallline.recovery.low_rank.estimators",
 )
 compare(
     "robust-pca",
