@@ -7,6 +7,9 @@ import optax
 import pytest
 
 import fallline as fl
+from fallline.diagnosis._inspection.assumptions import is_policy_gradient
+from fallline.diagnosis._inspection.passes import PassRecorder
+from fallline.diagnosis.training import Training
 
 RANDOM = np.random.default_rng(0)
 X = RANDOM.normal(size=(12, 16, 4)).astype(np.float32)
@@ -91,6 +94,17 @@ def test_a_trial_with_the_edited_program_confirms_the_fault(loss):
     assert found.findings[0].trial.startswith("confirmed") and not found.trials
     assert found.findings[0].place.endswith(f"test_inspection.py:{loss.__code__.co_firstlineno + 1}")
     assert [finding.name for finding in told] == [found.verdict]
+
+
+@pytest.mark.slow
+def test_a_policy_gradient_is_told_from_a_weighted_likelihood():
+    def loss(w, batch):
+        return (cross_entropy(network(w, batch[0]), batch[1]) * batch[2]).mean()
+
+    passes = PassRecorder(Training(loss, W, BATCHES, None, None, 0))
+    advantages = VALUES[0] - VALUES[0].mean()
+    assert is_policy_gradient(passes.record_trace((X[0], CLASSES[0], advantages)))
+    assert not is_policy_gradient(passes.record_trace((X[0], CLASSES[0], abs(advantages))))
 
 
 @pytest.mark.slow

@@ -93,6 +93,31 @@ def focal(scores, y):
     return F.nll_loss((1 - scores.softmax(1)) ** 2 * scores.log_softmax(1), y)
 
 
+def stacked_views(normalize):
+    def function(model, batch):
+        logits = torch.stack([model(batch[0]), model(0.9 * batch[0])])
+        return -(F.one_hot(batch[1], 10) * normalize(logits)).sum(-1).mean()
+
+    return function
+
+
+def attend(h, dropout):
+    return F.scaled_dot_product_attention(*[h.view(-1, 4, 4)] * 3, dropout_p=dropout).flatten(1)
+
+
+def pairs_by_hand(model, batch):
+    similarities = model(batch[0]) @ model(batch[0].roll(1, 1)).T
+    return -(similarities.log_softmax(0) + similarities.log_softmax(1)).diag().mean()
+
+
+DROPOUTS = {
+    "channels": lambda m, h: F.dropout2d(h[..., None, None], 0.3).flatten(1),
+    "alpha": lambda m, h: F.alpha_dropout(h, 0.3, True),
+    "by hand": lambda m, h: h * (torch.rand_like(h) > 0.3) / 0.7,
+    "paths": lambda m, h: h + h.tanh() * h.new_empty(len(h), 1).bernoulli_(0.8),
+    "attention": lambda m, h: attend(h, 0.3),
+    "after sampling": lambda m, h: F.dropout(h + torch.randn_like(h)),
+}
 TEACHER = mlp()
 CE = of(F.cross_entropy)
 DIGITS = (X, Y)
@@ -145,6 +170,30 @@ FAULTS = {
         "no gradient",
     ),
     "dropout": (lambda: between(lambda m, h: F.dropout(h)), CE, DIGITS, "dropout in evaluation"),
+    **{
+        f"dropout, {name}": (lambda drop=drop: between(drop), CE, DIGITS, "dropout in evaluation")
+        for name, drop in DROPOUTS.items()
+    },
+    "dropout, own loss": (
+        lambda: between(DROPOUTS["by hand"]),
+        of(F.multi_margin_loss),
+        DIGITS,
+        "dropout in evaluation",
+    ),
+    "views": (mlp, stacked_views(lambda z: z.log_softmax(1)), DIGITS, "softmax over the wrong axis"),
+    "gathered views": (
+        mlp,
+        of(lambda p, y: -p[None].log_softmax(1).gather(2, y[None, :, None]).mean()),
+        DIGITS,
+        "softmax over the wrong axis",
+    ),
+    "flattened positions": (
+        language,
+        of(lambda p, y: F.nll_loss(p.mT.log_softmax(1).flatten(0, 1), y.flatten())),
+        NEXT,
+        "softmax over the wrong axis",
+    ),
+    "softmax by hand": (lambda: between(lambda m, h: h - h.logsumexp(0)), CE, DIGITS, "examples mixed"),
     "logarithm": (mlp, of(lambda p, y: F.nll_loss(p.log().clamp(max=0), y)), DIGITS, "operation not finite"),
     "root": (lambda: between(lambda m, h: (h * (h > 0)).sqrt()), CE, DIGITS, "gradient not finite"),
     "missing value": (mlp, CE, (X.index_fill(1, torch.tensor(3), torch.nan), Y), "data not finite"),
@@ -199,6 +248,14 @@ SOUND = {
         DIGITS,
     ),
     "contrastive": (mlp, contrastive, DIGITS),
+    "pairs by hand": (mlp, pairs_by_hand, DIGITS),
+    "listwise": (lambda: mlp(outputs=1), of(lambda p, y: -p[:, 0].log_softmax(0) @ y.softmax(0)), INKS),
+    "views": (mlp, stacked_views(lambda z: z.log_softmax(2)), DIGITS),
+    "variational": (lambda: between(lambda m, h: (h + h.exp() * torch.randn_like(h)).relu()), CE, DIGITS),
+    "binary samples": (lambda: between(lambda m, h: h * h.sigmoid().bernoulli()), CE, DIGITS),
+    "one-hot samples": (lambda: between(lambda m, h: F.gumbel_softmax(h, hard=True)), CE, DIGITS),
+    "masked inputs": (lambda: Net(lambda m, x: m.rest(x * (torch.rand_like(x) > 0.3)), rest=mlp()), CE, DIGITS),
+    "attention": (lambda: between(lambda m, h: attend(h, 0.3 * m.training)), CE, DIGITS),
     "mixup": (mlp, mixup, DIGITS),
     "physics": (lambda: mlp(nn.Tanh(), outputs=1), physics, (X, 0 * INK)),
     "next tokens": (language, CE, NEXT),
@@ -243,6 +300,12 @@ def test_a_fault_is_named(case):
 def test_a_sound_training_has_no_finding(case):
     model, function, data = SOUND[case]
     assert [str(a) for findings in both(function, model(), loader(*data)) for a in findings] == []
+
+
+@pytest.mark.parametrize("normalize", [lambda z: z - z.logsumexp(1, True), lambda z: z.softmax(1).sqrt()])
+def test_the_loss_of_one_example_that_depends_on_another(normalize):
+    (finding,) = fl.diagnosis.inspect(stacked_views(normalize), mlp(), [(X[:32], Y[:32])])
+    assert finding.name == "examples mixed" and "test_torch_inspection.py:" in finding.place
 
 
 def test_models_of_hugging_face_have_no_finding_unless_their_labels_are_shifted_twice():

@@ -100,6 +100,22 @@ def test_the_order_of_a_loop(calls, options, verdict):
     assert len({finding.name for finding in seen.findings}) == len(seen.findings)
 
 
+@pytest.mark.parametrize(("mode", "verdict"), [("max", "schedule ended early"), ("min", "nothing wrong")])
+def test_a_plateau_scheduler_is_judged_by_the_rates_that_it_sets(mode, verdict):
+    model = nn.Linear(4, 3)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, mode, factor=0.3, patience=2)
+    with fl.watch(log=None) as seen:
+        for _ in range(20):
+            for x, y in zip(X.split(64), Y.split(64), strict=True):
+                optimizer.zero_grad()
+                F.cross_entropy(model(x), y).backward()
+                optimizer.step()
+            with torch.no_grad():
+                scheduler.step(F.cross_entropy(model(X), Y))
+    assert seen.verdict == verdict, str(seen)
+
+
 def test_two_networks_against_each_other_have_no_finding():
     maker = nn.Linear(2, 4)
     judge = nn.Sequential(nn.Linear(4, 8), nn.Dropout(0.1), nn.Linear(8, 1))

@@ -11,9 +11,10 @@ import numpy as np
 from ..core.errors import InputError
 from ..core.models.torch_model import TorchModel
 from . import evidence, trials
+from ._inspection.assumptions import are_labels_inputs, explain_uninformative_loss
 from ._inspection.confirmation import CONFIRMED, run_remedy_trials
 from ._inspection.inspection import Inspection
-from ._inspection.signs import FaultSign
+from ._inspection.signs import FaultSign, make_fault_sign
 from .examination import Examination
 from .measurements import NonFiniteBatchError
 from .result import Diagnosis, Finding, Trial
@@ -59,13 +60,16 @@ def run_diagnosis_stages(
 
     inspection = Inspection(training, log_if_certain)
     remedy_trials: dict[str, Trial] = {}
+    reason_against_trials = ""
     diagnosis = Diagnosis.unmeasured(batch_size=training.batch_size, steps=steps, frozen=training.model.frozen)
 
     # `DiagnosisInterrupted` means Ctrl-C or the time limit. What is known by then is returned.
     with contextlib.suppress(DiagnosisInterrupted):
         inspection.run()
         if steps and training.optimizer is not None and inspection.is_finite:
-            _try_remedies(inspection, steps, remedy_trials)
+            reason_against_trials = explain_uninformative_loss(inspection.pass_recorder, inspection.first_batch_trace)
+            if not reason_against_trials:
+                _try_remedies(inspection, steps, remedy_trials)
 
             # Tell `training` which parameters are frozen on purpose, so that stage 3 does not blame them.
             training.stop_gradient_names = _list_deliberately_frozen_names(inspection)
@@ -75,6 +79,11 @@ def run_diagnosis_stages(
             diagnosis = dataclasses.replace(diagnosis, complete=True)
         elif is_preflight:
             diagnosis = dataclasses.replace(diagnosis, complete=True, is_preflight=True)
+        elif reason_against_trials:
+            diagnosis = _measure_without_trials(inspection, diagnosis, eigenvalues, layer_curvature)
+            advice = "compare hyperparameters by the reward, or by the quality of the samples"
+            note = make_fault_sign("no trials", reason_against_trials, advice, is_certain=False)
+            inspection.record_signs([note._replace(can_explain_stall=False)])
         else:
             diagnosis = _run_measurements_and_trials(inspection, diagnosis, eigenvalues, layer_curvature)
             _inspect_after_trials(inspection, diagnosis, steps)
@@ -87,6 +96,21 @@ def run_diagnosis_stages(
         example=inspection.example_text,
     )
     return _merge_signs(annotated_diagnosis, inspection)
+
+
+def _measure_without_trials(
+    inspection: Inspection, empty_diagnosis: Diagnosis, num_eigenvalues: int, layer_curvature: bool
+) -> Diagnosis:
+    """Measure noise and curvature, and look for NaN in further steps, but draw no conclusion from a lower loss."""
+    diagnosis = dataclasses.replace(empty_diagnosis, steps=0, complete=True)
+    with contextlib.suppress(InputError):  # a policy whose rewards are all equal has no gradient
+        diagnosis = _run_measurements_and_trials(inspection, diagnosis, num_eigenvalues, layer_curvature)
+    if diagnosis.complete:
+        batch_indices = range(len(inspection.training.batches))
+        with contextlib.suppress(DiagnosisInterrupted, InputError):  # a distribution refuses parameters that are NaN
+            inspection.record_signs(inspection.explain_nonfinite_trial(empty_diagnosis.steps, batch_indices))
+    suspicions = tuple(suspicion for suspicion in diagnosis.suspicions if suspicion.name != "saddle")
+    return dataclasses.replace(diagnosis, suspicions=suspicions)
 
 
 def _list_deliberately_frozen_names(inspection: Inspection) -> frozenset[str]:
@@ -171,10 +195,9 @@ def _run_measurements_and_trials(
     marked as complete since nothing is left to do.
     """
     training = inspection.training
-
-    # An `Examination` makes the measurements and trials. `empty_diagnosis` has only settings, such as the trial length.
+    has_only_inputs = are_labels_inputs(training, inspection.first_batch_trace)
     try:
-        examination = Examination(training, empty_diagnosis.steps)
+        examination = Examination(training, empty_diagnosis.steps, are_labels_inputs=has_only_inputs)
     except NonFiniteBatchError as error:
         inspection.record_signs(inspection.explain_nonfinite_batch(error.batch_index))
         return dataclasses.replace(empty_diagnosis, complete=True)
@@ -183,12 +206,11 @@ def _run_measurements_and_trials(
         with contextlib.suppress(DiagnosisInterrupted):
             examination.run(num_eigenvalues, layer_curvature)
     except InputError:
-        # The examination raises this error if the gradient ignores the data. Mark the first suspected fault as certain,
-        # in the inspection's own list.
-        recorded_faults = inspection.signs
-        if not recorded_faults:
+        # The gradient ignores the data, which confirms the first suspected fault that can explain a stall.
+        explanations = [sign for sign in inspection.signs if sign.is_certain or sign.can_explain_stall]
+        if not explanations:
             raise
-        recorded_faults[0] = recorded_faults[0]._replace(is_certain=True)
+        inspection.record_signs([explanations[0]._replace(is_certain=True)])
         return dataclasses.replace(empty_diagnosis, complete=True)
 
     # The layers are measured first. If they are missing, an interruption has left nothing to derive findings from.
@@ -252,8 +274,9 @@ def _merge_signs(diagnosis: Diagnosis, inspection: Inspection) -> Diagnosis:
     if diagnosis.trials:
         check_names.append("learning rate, batch size, weight decay and new weights")
 
-        # `is_doubt` marks a serious report. Keep those serious messages that have not become faults.
-        serious_messages = [report.finding for report in inspection.signs if report.is_doubt]
+        confirmed_names = {finding.name for finding in diagnosis.findings}
+        warnings = [sign.finding for sign in inspection.signs if sign.is_doubt]
+        serious_messages = [warning for warning in warnings if warning.name not in confirmed_names]
         suspicions = [message for message in serious_messages if message in other_messages]
 
     # The inspection's faults come first, and replace any finding of the trials that has the same name.

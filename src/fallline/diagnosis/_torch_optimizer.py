@@ -40,6 +40,12 @@ def get_peak_rate(group: Mapping[str, Any]) -> float:
     return float(group.get("max_lr", group.get("initial_lr")) or 0)
 
 
+def find_other_optimizers(optimizer: Optimizer) -> list[Optimizer]:
+    """Find the other optimizers among all live objects."""
+    base_class = import_torch().optim.Optimizer
+    return [other for other in gc.get_objects() if issubclass(type(other), base_class) and other is not optimizer]
+
+
 def find_schedulers(optimizer: Optimizer) -> list[LRScheduler]:
     """Find the schedulers of an optimizer among all live objects, since it has no reference to them.
 

@@ -134,7 +134,7 @@ def convert_to_match(values: np.ndarray, template: Tensor) -> Tensor:
     return values.astype(template.dtype)
 
 
-def _replace_arrays(batch: PyTree, new_values: Mapping[str, np.ndarray]) -> PyTree:
+def replace_arrays(batch: PyTree, new_values: Mapping[str, np.ndarray]) -> PyTree:
     """Return a batch with new values in the arrays at some paths."""
     return map_arrays(
         lambda path, array: convert_to_match(new_values[path], array) if path in new_values else array, batch
@@ -178,7 +178,7 @@ def shuffle_labels(batch: PyTree, seed: int) -> PyTree | None:
         shuffled = {token_path: generator.permuted(batch_array_to_numpy(tokens), axis=0)}
 
     is_unchanged = all(np.array_equal(values, batch_array_to_numpy(arrays[path])) for path, values in shuffled.items())
-    return None if is_unchanged else _replace_arrays(batch, shuffled)
+    return None if is_unchanged else replace_arrays(batch, shuffled)
 
 
 def _draw_derangement(size: int, generator: np.random.Generator) -> np.ndarray:
@@ -311,7 +311,7 @@ def reshuffle_examples(batches: Sequence[PyTree]) -> list[PyTree]:
     }
     rows_by_batch = np.split(generator.permutation(sum(sizes)), np.cumsum(sizes)[:-1])
     return [
-        _replace_arrays(batch, {path: concatenated[rows] for path, concatenated in concatenated_by_path.items()})
+        replace_arrays(batch, {path: concatenated[rows] for path, concatenated in concatenated_by_path.items()})
         for batch, rows in zip(batches, rows_by_batch, strict=True)
     ]
 

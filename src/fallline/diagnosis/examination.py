@@ -67,18 +67,19 @@ def _start_diagnosis(training: Training, statistics: measurements.GradientStatis
 
 
 class Examination:
-    """`diagnosis` is the diagnosis so far, without findings. After the constructor each stage may raise `Stopped`.
+    """`diagnosis` is the diagnosis so far, without findings. Each stage of `run` may raise `DiagnosisInterrupted`.
 
     Trials make their steps on the batches `training_batches`, and are judged on those that are `held_out_batches`.
     """
 
-    def __init__(self, training: Training, steps: int):
+    def __init__(self, training: Training, steps: int, *, are_labels_inputs: bool = False):
         """Start a diagnosis by measuring the loss and the gradient statistics on all batches.
 
-        `steps` is the length of each later trial training.
+        `steps` is the length of each later trial. `are_labels_inputs` says that the presumed labels are no targets.
         """
         self.training = training
         self.trial_steps = steps
+        self._are_labels_inputs = are_labels_inputs
         self.training_batches, self.held_out_batches = trials.split_train_and_held_out(len(training.batches))
 
         statistics = measurements.compute_gradient_statistics(training)
@@ -207,7 +208,14 @@ class Examination:
         true_label_losses = batch_losses[:_MAX_LABEL_SHUFFLE_BATCHES]
         batch_indices = range(len(true_label_losses))
         rise = measurements.estimate_input_dependence(training, training.x, batch_indices, true_label_losses)
-        self._update_diagnosis(dependence=rise)
+        if not self._has_learned_without_labels(self.diagnosis.loss, rise):
+            self._update_diagnosis(dependence=rise)
+
+    def _has_learned_without_labels(self, loss: Estimate, rise_from_shuffling: Estimate | None) -> bool:
+        """Return whether only the shuffling of mere inputs denies that a model with this loss has learned."""
+        beats_zero_network = evidence.has_learned(self.diagnosis, loss, input_dependence=None)
+        passes_shuffling = evidence.has_learned(self.diagnosis, loss, rise_from_shuffling)
+        return self._are_labels_inputs and beats_zero_network and not passes_shuffling
 
     # ---- trials ------------------------------------------------------------------------------------
 
@@ -224,9 +232,12 @@ class Examination:
         found = self.diagnosis
         # Shuffled labels cost further passes, and are needed only while it is open whether the model uses its inputs.
         is_open = found.dependence is not None and not evidence.has_learned(found, found.loss, found.dependence)
-        return trials.evaluate_trial(
+        trial, losses = trials.evaluate_trial(
             self.training, x, steps, self.held_out_batches, baseline_losses, is_open and steps > 0
         )
+        if self._has_learned_without_labels(trial.loss, trial.dependence):
+            trial = Trial(steps, trial.loss, trial.gain)
+        return trial, losses
 
     def _add_trial(self, name: str, trial: Trial, field: _TrialField = "trials") -> None:
         self._update_diagnosis(**{field: {**getattr(self.diagnosis, field), name: trial}})

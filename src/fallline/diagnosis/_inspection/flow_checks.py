@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import NamedTuple
 
 import numpy as np
 from jaxtyping import PyTree
 
-from ...core.models.tensors import arrays_by_path, map_arrays
-from ..batches import batch_array_to_numpy, convert_to_match
+from ...core.models.tensors import arrays_by_path
+from ..batches import batch_array_to_numpy, replace_arrays
 from ..result import format_name_list
 from .graph import (
     DATA_MOVEMENT_OPS,
@@ -19,11 +20,13 @@ from .graph import (
     Trace,
     find_producer,
     has_parameter_operand,
+    has_zero_advantages,
+    is_layer,
     walk_ancestors,
 )
 from .label_checks import check_label_shift, find_label_offsets
 from .padding_checks import check_padding_invariance
-from .signs import FaultSign, Remedy, make_fault_sign, make_operation_edit
+from .signs import FaultSign, Remedy, make_fault_sign, make_operation_edit, make_warning_sign
 
 _RECURRENT_OPS = frozenset({"lstm", "gru", "rnn_tanh", "rnn_relu", "scan"})
 _SEQUENCE_OPS = _RECURRENT_OPS | {"multi_head_attention_forward", "scaled_dot_product_attention"}
@@ -43,17 +46,17 @@ _DEFAULT_TOLERANCE = 1e-4
 class ModelRerunner(NamedTuple):
     """A way to run the model again, in evaluation mode where there is one.
 
-    `run(batch, samples)` returns the trace, with samples of its results if asked, and a few classes of each prediction.
+    `run(batch, samples, seed)` returns the trace, and a few classes of each prediction if these are known.
     `batch_size` is that of the loader, if it is known.
     """
 
-    run: Callable[[PyTree, bool], tuple[Trace, np.ndarray | None]]
+    run: Callable[[PyTree, bool, int], tuple[Trace, np.ndarray | None]]
     batch: PyTree
     batch_size: int | None
 
-    def run_on(self, batch: PyTree, *, keep_samples: bool) -> tuple[Trace, np.ndarray | None]:
+    def run_on(self, batch: PyTree, *, keep_samples: bool, seed: int = 0) -> tuple[Trace, np.ndarray | None]:
         """Return the trace and the predictions. With `keep_samples`, the trace has some entries of each result."""
-        return self.run(batch, keep_samples)
+        return self.run(batch, keep_samples, seed)
 
 
 def find_gradient_cuts(
@@ -66,7 +69,7 @@ def find_gradient_cuts(
     - `names_without_gradient`: the parameters that should learn but have no gradient.
     - `affects_all_parameters`: whether the gradient is missing for every parameter of the model.
     """
-    if trace.loss_node is None or not names_without_gradient:
+    if trace.loss_node is None or not names_without_gradient or (affects_all_parameters and has_zero_advantages(trace)):
         return
     reached_by_gradient = set(walk_ancestors([trace.loss_node], should_descend=lambda node: node.passes_gradient))
 
@@ -142,7 +145,8 @@ def _blame_gradient_cut(trace: Trace, cutting_node: Node, names: list[str], affe
 
     # `no_grad` is a usual way to freeze a part of a model on purpose.
     is_certain = affects_all_parameters or not runs_under_no_grad
-    return make_fault_sign("no gradient", sentence, advice, cutting_node.location, is_certain=is_certain, remedy=remedy)
+    sign = make_warning_sign("no gradient", sentence, advice, cutting_node.location, is_certain=is_certain)
+    return sign._replace(remedy=remedy)
 
 
 def _blame_stop_gradient(trace: Trace, stop_gradient_nodes: list[Node], names: list[str]) -> FaultSign:
@@ -201,19 +205,13 @@ class _InputPerturbationTest(NamedTuple):
     predictions: np.ndarray
     tolerance: float
 
-    def replace_input(self, path: str, values: np.ndarray) -> PyTree:
-        """Return the batch with other values in the array at this path."""
-        return map_arrays(
-            lambda at, array: convert_to_match(values, array) if at == path else array, self.rerunner.batch
-        )
-
     def predict(self, batch: PyTree) -> np.ndarray | None:
         _, predictions = self.rerunner.run_on(batch, keep_samples=False)
         return predictions
 
     def mark_changed_predictions(self, path: str, values: np.ndarray) -> np.ndarray | None:
         """Mark the predictions that change with other values of one input; None if the model fails on them."""
-        predictions = self.predict(self.replace_input(path, values))
+        predictions = self.predict(replace_arrays(self.rerunner.batch, {path: values}))
         if predictions is None or predictions.shape != self.predictions.shape:
             return None
         return _find_changed_entries(self.predictions, predictions, self.tolerance)
@@ -222,21 +220,19 @@ class _InputPerturbationTest(NamedTuple):
 def check_prediction_dependence(trace: Trace, probe: ModelRerunner) -> Iterator[FaultSign]:
     """Rerun the model on altered inputs, and report any improper dependence of its predictions.
 
-    A prediction must not depend on dropout in evaluation mode, on later tokens in a causal model, on padding, or on the
-    other examples of the batch. `trace` is a recorded training pass, and `probe` reruns the model in evaluation mode.
+    A prediction must not depend on later tokens in a causal model, on padding, or on the other examples of the batch.
+    `trace` is a recorded training pass, and `probe` reruns the model in evaluation mode.
     """
     input_path = _find_first_input_path(trace, probe.batch)
     if input_path is None:
         return
 
-    evaluation_trace, reference_predictions = probe.run_on(probe.batch, keep_samples=False)
+    _, reference_predictions = probe.run_on(probe.batch, keep_samples=False)
     if reference_predictions is None or not np.isfinite(reference_predictions).any():
         return
 
-    # Changes within the rounding error of the least precise dtype in the pass do not count.
-    tolerance = max(_TOLERANCE_BY_DTYPE.get(node.dtype, _DEFAULT_TOLERANCE) for node in trace.nodes)
+    tolerance = _estimate_rounding_error(trace)
     perturbation_test = _InputPerturbationTest(probe, reference_predictions, tolerance)
-    yield from _find_active_dropout(trace, evaluation_trace)
     yield from _check_next_token_labels(trace, perturbation_test, input_path)
     yield from check_padding_invariance(probe.batch, reference_predictions, perturbation_test.predict, tolerance)
 
@@ -257,14 +253,106 @@ def _find_first_input_path(trace: Trace, batch: PyTree) -> str | None:
     return None
 
 
-def _find_active_dropout(training_trace: Trace, evaluation_trace: Trace) -> Iterator[FaultSign]:
-    """Yield a sign if a dropout inside the model stays on in evaluation mode."""
-    for node in evaluation_trace.nodes:
-        if node.op == "dropout" and node.layer_name and any(other.op == "dropout" for other in training_trace.nodes):
-            sentence = "this dropout stays on after model.eval(), so that predictions are random"
-            advice = "pass training=self.training, or use nn.Dropout; ignore this if you sample predictions on purpose"
+def _estimate_rounding_error(trace: Trace) -> float:
+    """Return the relative change that rounding can cause in the least precise dtype of a pass."""
+    return max((_TOLERANCE_BY_DTYPE.get(node.dtype, _DEFAULT_TOLERANCE) for node in trace.nodes), default=0.0)
+
+
+def find_random_evaluation(training_trace: Trace, rerunner: ModelRerunner) -> Iterator[FaultSign]:
+    """Compare two passes in evaluation mode with different seeds, and locate what makes them differ.
+
+    Dropping entries is a fault. Other noise gets a note, since a variational or a diffusion model samples by design.
+    """
+    first, first_predictions = rerunner.run_on(rerunner.batch, keep_samples=False)
+    second, second_predictions = rerunner.run_on(rerunner.batch, keep_samples=False, seed=1)
+    are_equal = first.loss_value == second.loss_value
+    if first_predictions is not None and second_predictions is not None:
+        are_equal &= np.array_equal(first_predictions, second_predictions)
+
+    # A last layer of zeros, as in a new adapter, hides a dropout before it.
+    if are_equal and not any(node.op == "dropout" for node in first.nodes):
+        return
+
+    first, _ = rerunner.run_on(rerunner.batch, keep_samples=True)
+    second, _ = rerunner.run_on(rerunner.batch, keep_samples=True, seed=1)
+    changed_fractions = _compare_intermediate_results(first, second, _estimate_rounding_error(first))
+    random_nodes = [node for node, fraction in changed_fractions.items() if fraction and node.layer_name]
+    training_ops = {node.op for node in training_trace.nodes}
+    for node in random_nodes:
+        if node.op in training_ops and _is_dropout(node, second.nodes[node.index], changed_fractions):
+            sentence = f"this dropout stays on after model.eval(): two passes differ from {node} on"
+            advice = "apply it only if self.training, or use nn.Dropout; ignore this if you sample on purpose"
             yield make_fault_sign("dropout in evaluation", sentence, advice, node.location)
             return
+
+    if random_nodes and not any(changed_fractions[node] for node in first.nodes[: random_nodes[0].index]):
+        sentence = f"two passes in evaluation mode differ from {random_nodes[0]} on"
+        advice = "draw noise only if self.training, unless the model samples by design"
+        note = make_fault_sign("random in evaluation", sentence, advice, random_nodes[0].location, is_certain=False)
+        yield note._replace(can_explain_stall=False)
+
+
+def _is_dropout(node: Node, repetition: Node, changed_fractions: Mapping[Node, float | None]) -> bool:
+    """Return whether an operation whose result differs in its `repetition` drops activations at random."""
+    if node.op == "dropout":
+        return True
+
+    # Earlier noise in the activations would explain the difference, and masking the data may be the task.
+    earlier_nodes = walk_ancestors(node.inputs)
+    is_noisy = any(changed_fractions.get(other) and other.depends_on_parameters for other in earlier_nodes)
+    if is_noisy or not node.depends_on_parameters or is_layer(node) or node.sample is None or repetition.sample is None:
+        return False
+    if node.op in _SEQUENCE_OPS:  # a fused kernel does not show the attention weights that it drops
+        return not any(map(changed_fractions.get, node.inputs))
+
+    # Wherever the passes differ, one of them has the fill value. Samples of zeros and ones keep no activation.
+    pairs = np.stack([node.sample, repetition.sample])[:, node.sample != repetition.sample]
+    has_fill_value = any((pairs == value).any(axis=0).all() for value in pairs[:, 0])
+    return has_fill_value and not np.allclose(pairs, pairs.round(), atol=1e-6)
+
+
+def find_softmax_over_examples(trace: Trace, rerunner: ModelRerunner) -> Iterator[FaultSign]:
+    """Report a softmax in the loss through which the class probabilities of one example depend on another example."""
+    arrays = arrays_by_path(rerunner.batch)
+    for node in filter(_count_softmax_entries, trace.nodes_after_layers):
+        path = next((path for path in arrays if path in node.batch_input_paths and arrays[path].ndim > 1), None)
+        if path is None or not _may_normalize_examples(node, len(arrays[path]), rerunner.batch_size):
+            continue
+        inputs = batch_array_to_numpy(arrays[path])
+        altered_inputs = np.concatenate([inputs[-1:], inputs[1:]])
+        rerun, changed_fractions = _trace_change(rerunner, path, altered_inputs, _estimate_rounding_error(trace))
+        softmaxes = [other for other in rerun.nodes if (other.op, other.location) == (node.op, node.location)]
+        for softmax in softmaxes:
+            changed_scores = changed_fractions.get(softmax.inputs[0]) or 0
+            if 0 < _MIXING_THRESHOLD * changed_scores < (changed_fractions.get(softmax) or 0):
+                sign = _blame_softmax(trace, node, is_certain=True)
+                yield sign.with_sentence(f"one example changes the losses of the others: {sign.finding.sentence}")
+                return
+
+
+def _count_softmax_entries(node: Node) -> int:
+    """Return over how many entries a softmax or its logarithm normalizes, also if written by hand; otherwise 0."""
+    if node.op in ("softmax", "log_softmax") and node.shape:
+        return node.shape[node.class_axis]
+    if node.op not in ("sub", "div") or len(node.inputs) != 2:
+        return 0
+    scores, total = node.inputs[0], find_producer(node.inputs[1])
+    is_normalizer = total.op == "logsumexp" or (scores.op == "exp" and total.op in ("sum", "reduce_sum"))
+    return scores.size // total.size if is_normalizer and scores in total.inputs else 0
+
+
+def _may_normalize_examples(softmax: Node, num_examples: int, loader_batch_size: int | None) -> bool:
+    """Return whether a softmax of class scores spans as many entries as there are examples.
+
+    A ranking loss has a single score for each example, and a contrastive loss one for each pair. Both are sound.
+    """
+    if num_examples < _MIN_EXAMPLES or _count_softmax_entries(softmax) % num_examples or not softmax.passes_gradient:
+        return False
+    formula = list(walk_ancestors(softmax.inputs[:1], lambda node: not is_layer(node)))
+    layers = [node for node in formula if is_layer(node) and node.batch_input_paths]
+    has_class_scores = any(1 < layer.shape[-1] == softmax.shape[-1] for layer in layers)
+    is_batch_axis = loader_batch_size == num_examples or all(layer.shape[:-1] == (num_examples,) for layer in layers)
+    return has_class_scores and is_batch_axis and softmax.shape[-1] % num_examples != 0
 
 
 def _check_next_token_labels(trace: Trace, experiment: _InputPerturbationTest, input_path: str) -> Iterator[FaultSign]:
@@ -353,11 +441,8 @@ def _check_independent_examples(experiment: _InputPerturbationTest, input_path: 
     if not are_examples_mixed and _do_predictions_vary(experiment.predictions):
         return None
 
-    # To find the operation that is to blame, rerun both passes and compare their intermediate results.
-    original_trace, _ = rerunner.run_on(rerunner.batch, keep_samples=True)
-    altered_trace, _ = rerunner.run_on(experiment.replace_input(input_path, altered_inputs), keep_samples=True)
-    changed_fractions = _compare_intermediate_results(original_trace, altered_trace, experiment.tolerance)
-    if changed_fractions is None:
+    original_trace, changed_fractions = _trace_change(rerunner, input_path, altered_inputs, experiment.tolerance)
+    if len(changed_fractions) < len(original_trace.nodes):
         return None
     if not are_examples_mixed:
         return _blame_constant_result(original_trace, changed_fractions)
@@ -386,19 +471,20 @@ def _do_predictions_vary(predictions: np.ndarray) -> bool:
     return bool(np.ptp(prediction_rows, axis=0).any())
 
 
-def _compare_intermediate_results(
-    original_trace: Trace, altered_trace: Trace, tolerance: float
-) -> dict[Node, float | None] | None:
-    """Estimate, for each node of the original pass, the fraction of its entries that differ in the altered pass.
+def _trace_change(
+    rerunner: ModelRerunner, path: str, altered_inputs: np.ndarray, tolerance: float
+) -> tuple[Trace, dict[Node, float | None]]:
+    """Return the trace of a pass, and the fraction of each result that changes with other inputs at `path`."""
+    original, _ = rerunner.run_on(rerunner.batch, keep_samples=True)
+    altered, _ = rerunner.run_on(replace_arrays(rerunner.batch, {path: altered_inputs}), keep_samples=True)
+    return original, _compare_intermediate_results(original, altered, tolerance)
 
-    Return None if the two passes consist of different operations.
-    """
-    if [node.op for node in original_trace.nodes] != [node.op for node in altered_trace.nodes]:
-        return None
-    return {
-        original: _estimate_changed_fraction(original, altered, tolerance)
-        for original, altered in zip(original_trace.nodes, altered_trace.nodes, strict=True)
-    }
+
+def _compare_intermediate_results(original: Trace, altered: Trace, tolerance: float) -> dict[Node, float | None]:
+    """Estimate the fraction of each node's entries that differ in the altered pass, until the two passes part ways."""
+    pairs = zip(original.nodes, altered.nodes, strict=False)
+    common_pairs = itertools.takewhile(lambda pair: pair[0].op == pair[1].op, pairs)
+    return {before: _estimate_changed_fraction(before, after, tolerance) for before, after in common_pairs}
 
 
 def _estimate_changed_fraction(before: Node, after: Node, tolerance: float) -> float | None:
@@ -439,10 +525,10 @@ def _blame_example_mixing(
     fault = None
     if node.op in _SEQUENCE_OPS and not reshape_moves_batch_axis:
         fault = _blame_sequence_layer(node, is_batch_axis_known, has_one_row_per_example)
+    elif _count_softmax_entries(node):
+        fault = _blame_softmax(trace, node, is_certain=is_batch_axis_known or has_one_row_per_example)
     elif node.op in _ELEMENTWISE_OPS and has_two_data_shapes:
         fault = _blame_broadcast(node, data_shapes, num_examples)
-    elif node.op in ("softmax", "log_softmax"):
-        fault = _blame_softmax(trace, node, is_certain=is_batch_axis_known or has_one_row_per_example)
     elif has_parameter_operand(node):
         # An ordinary layer treats each row separately, so a reshape must have put several examples into one row.
         fault = _blame_reshape(reshapes)
@@ -505,7 +591,8 @@ def _blame_softmax(trace: Trace, node: Node, *, is_certain: bool) -> FaultSign:
     """Return the sign for a softmax over the axis of the examples."""
     sentence = f"{node} normalizes across the batch"
     advice = "normalize over the last axis"
-    remedy = Remedy("over the last axis", make_operation_edit(trace.nodes, node, "last axis"), is_internal=True)
+    edit = make_operation_edit(trace.nodes, node, "last axis")
+    remedy = Remedy("over the last axis", edit, is_internal=True) if node.op.endswith("softmax") else None
     return make_fault_sign("examples mixed", sentence, advice, node.location, is_certain=is_certain, remedy=remedy)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import itertools
 import math
 import os
 import sysconfig
@@ -58,6 +59,10 @@ CLAMP_OPS = frozenset({"clamp", "clip", "clamp_min", "clamp_max", "max", "min", 
 
 _EVEN_FUNCTIONS = frozenset({"pow", "square", "integer_pow", "abs", "norm", "linalg_norm", "linalg_vector_norm"})
 _ARITHMETIC_OPS = frozenset({"mean", "sum", "reduce_sum", "add", "sub", "rsub", "mul", "div", "neg", "sqrt", "log"})
+_LOG_PROBABILITY_OPS = {"log", "logsumexp", "exp"} | {
+    op for op, kind in PREDICTION_KIND_BY_LOSS.items() if kind != "values"
+}
+_MAX_DENSITY_OPS = 32  # in the formula of a log probability; the limit keeps the recording linear in the graph's size
 _LIBRARY_PREFIXES = tuple(
     {sysconfig.get_path(name) + os.sep for name in ("stdlib", "purelib", "platlib")}
     | {os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep, "<frozen"}
@@ -160,14 +165,15 @@ class Trace:
         return [] if self.loss_node is None else list(walk_ancestors([self.loss_node]))
 
     @functools.cached_property
+    def nodes_after_layers(self) -> list[Node]:
+        """The loss and what it depends on, back to the last layers, which are included."""
+        return list(walk_ancestors(self.loss_ancestors[:1], lambda node: not is_layer(node)))
+
+    @functools.cached_property
     def loss_formula_nodes(self) -> list[Node]:
         """The operations from which the loss follows by sums, products and powers alone."""
         formula_ops = _ARITHMETIC_OPS | _EVEN_FUNCTIONS | DATA_MOVEMENT_OPS | PREDICTION_KIND_BY_LOSS.keys()
-        return (
-            []
-            if self.loss_node is None
-            else list(walk_ancestors([self.loss_node], lambda node: node.op in formula_ops))
-        )
+        return list(walk_ancestors(self.loss_ancestors[:1], lambda node: node.op in formula_ops))
 
     @functools.cached_property
     def loss_function_calls(self) -> list[LossFunctionCall]:
@@ -266,32 +272,38 @@ def find_log_softmax(node: Node) -> Node | None:
     return argument if argument.op == "softmax" else None
 
 
-def _find_factor_of_data(node: Node) -> Node | None:
-    """If an operation multiplies a factor with data of its shape, which no parameter affects, return the factor."""
-    if node.op != "mul" or len(node.inputs) != 2 or node.inputs[0].shape != node.inputs[1].shape:
-        return None
-    factor, data = sorted(node.inputs, key=lambda operand: not operand.depends_on_parameters)
-    return None if data.depends_on_parameters else factor
+def is_weighted_log_probability(node: Node) -> bool:
+    """Return whether an operation multiplies log probabilities, or probability ratios, by weights without gradient."""
+    if node.op != "mul" or len(node.inputs) != 2:
+        return False
+    weights, factor = sorted(node.inputs, key=lambda operand: operand.passes_gradient)
+    if weights.passes_gradient or weights.size < 2 or not factor.passes_gradient:
+        return False
+    formula = itertools.islice(walk_ancestors([factor], lambda other: not is_layer(other)), _MAX_DENSITY_OPS)
+    return any(other.op in _LOG_PROBABILITY_OPS for other in formula)
 
 
-def is_log_likelihood(node: Node) -> bool:
-    """Return whether an operation multiplies predicted log probabilities with data, as a cross entropy does."""
-    predictions = _find_factor_of_data(node)
-    return predictions is not None and predictions.depends_on_parameters and find_log_softmax(predictions) is not None
+def has_zero_advantages(trace: Trace) -> bool:
+    """Return whether some log probabilities all have the weight 0, as in a batch whose rewards are equal."""
+    products = filter(is_weighted_log_probability, trace.nodes_after_layers)
+    return any(values is not None and not values.any() for node in products for values in node.operands)
 
 
 def is_probability_overlap(node: Node) -> bool:
     """Return whether an operation multiplies predicted probabilities with data, as the Dice score does."""
-    predictions = _find_factor_of_data(node)
-    if predictions is None:
+    if node.op != "mul" or len(node.inputs) != 2 or node.inputs[0].shape != node.inputs[1].shape:
         return False
-    return predictions.passes_gradient and find_producer(predictions).op in ("sigmoid", "softmax")
+    data, predictions = sorted(node.inputs, key=lambda operand: operand.depends_on_parameters)
+    are_probabilities = find_producer(predictions).op in ("sigmoid", "softmax")
+    return are_probabilities and predictions.passes_gradient and not data.depends_on_parameters
 
 
-def has_concatenated_logits(loss_call: LossFunctionCall) -> bool:
-    """Return whether logits are concatenated after the last layer. Contrastive losses so put the right class first."""
-    after_layers = walk_ancestors([loss_call.prediction_node], lambda node: not has_parameter_operand(node))
-    return loss_call.has_class_axis and any(node.op in ("cat", "concatenate") for node in after_layers)
+def compares_candidates(loss_call: LossFunctionCall) -> bool:
+    """Return whether the logits rank the scores of several candidates, of which the right one may always be first."""
+    nodes = list(walk_ancestors([loss_call.prediction_node], lambda node: not is_layer(node)))
+    if not loss_call.has_class_axis:
+        return any(node.op == "sub" and len(node.parameter_dependent_inputs) == 2 for node in nodes)
+    return any(node.op in ("cat", "concatenate", "stack") or (is_layer(node) and node.shape[-1] == 1) for node in nodes)
 
 
 def is_equation_residual_loss(trace: Trace) -> bool:
@@ -310,6 +322,13 @@ def has_parameter_operand(node: Node) -> bool:
     return any(find_producer(parent).op in ("parameter", "unregistered") for parent in node.inputs)
 
 
+def is_layer(node: Node) -> bool:
+    """Return whether an operation applies an array of weights. A loop of JAX may hold the loss too, and is no layer."""
+    sources = map(find_producer, node.inputs)
+    has_weights = any(source.op in ("parameter", "unregistered") and source.size > 1 for source in sources)
+    return has_weights and node.size > 1 and node.op not in ("scan", "while")
+
+
 @functools.cache
 def is_user_file(filename: str) -> bool:
     """Return whether a file is the user's own, and not part of an installed package."""
@@ -326,7 +345,7 @@ def needs_operand_values(node: Node) -> bool:
     """Return whether an operation may be a loss function, so that the checks need its operands."""
     if node.op == "sub":
         return len(node.inputs) == 2 and len(node.parameter_dependent_inputs) == 1 and node.size > 1
-    return (node.op in PREDICTION_KIND_BY_LOSS and node.depends_on_parameters) or is_log_likelihood(node)
+    return (node.op in PREDICTION_KIND_BY_LOSS and node.depends_on_parameters) or is_weighted_log_probability(node)
 
 
 def take_first_rows(array: AnyArray) -> AnyArray | None:

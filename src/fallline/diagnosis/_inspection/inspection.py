@@ -21,8 +21,14 @@ from ..torch_steps import TorchOptimizerAdapter
 from ..training import DiagnosisInterrupted, Training
 from . import finite_checks, properties, torch_checks
 from .examples import MIN_EXAMPLES_FOR_PATTERN, TokenizedExample, read_tokenized_examples
-from .flow_checks import ModelRerunner, check_prediction_dependence, find_gradient_cuts
-from .graph import Trace, has_concatenated_logits, is_equation_residual_loss, is_probability_overlap
+from .flow_checks import (
+    ModelRerunner,
+    check_prediction_dependence,
+    find_gradient_cuts,
+    find_random_evaluation,
+    find_softmax_over_examples,
+)
+from .graph import Trace, compares_candidates, is_equation_residual_loss, is_probability_overlap
 from .label_checks import (
     STANDARDIZE_TARGETS_ADVICE,
     check_first_layer_inputs,
@@ -112,7 +118,7 @@ class Inspection:
         self._report_sign = report
 
         # The recorded pass and the gradient of the first batch.
-        self._first_batch_trace = Trace()
+        self.first_batch_trace = Trace()
         self._first_batch_gradient = None
 
     @property
@@ -179,7 +185,7 @@ class Inspection:
         self._run_check(
             properties.TERM_BALANCE_CHECK,
             lambda: find_dominated_terms(
-                self.pass_recorder, self._first_batch_trace, trial_steps, has_labels=has_labels
+                self.pass_recorder, self.first_batch_trace, trial_steps, has_labels=has_labels
             ),
         )
 
@@ -195,7 +201,7 @@ class Inspection:
         recorder = self.pass_recorder
 
         # Look for predictions that are unrelated to their targets. With labels, this has been checked already.
-        if not has_labels and self._first_batch_trace.loss_function_calls:
+        if not has_labels and self.first_batch_trace.loss_function_calls:
             self._run_check(
                 properties.INPUT_DEPENDENCE_CHECK, lambda: properties.find_collapsed_predictions(recorder, trial_steps)
             )
@@ -249,7 +255,7 @@ class Inspection:
             warnings.warn(f"diagnose could not check {name or 'a step'}: {summarize_error(error)}", stacklevel=2)
         else:
             needs_loss_function = name in (_LOSS_CHECK_NAME, _DEPENDENCE_CHECK_NAME)
-            was_applicable = not needs_loss_function or self._first_batch_trace.loss_function_calls
+            was_applicable = not needs_loss_function or self.first_batch_trace.loss_function_calls
             if name and was_applicable:
                 self.completed_checks.append(name)
 
@@ -315,7 +321,7 @@ class Inspection:
     def _check_loss(self) -> Iterator[FaultSign]:
         """Record a pass on the first batch, and check its loss functions, labels, inputs and targets."""
         first_batch = self.training.batches[0]
-        trace = self._first_batch_trace = self.pass_recorder.record_trace(first_batch)
+        trace = self.first_batch_trace = self.pass_recorder.record_trace(first_batch)
         yield from check_loss_formula(trace)
         yield from check_ignored_labels(trace)
         if not trace.loss_function_calls and any(map(is_probability_overlap, trace.loss_ancestors)):
@@ -329,7 +335,7 @@ class Inspection:
         """Check on the first batch that every term of the loss, and every trainable parameter, has a gradient."""
         training = self.training
         model = training.model
-        trace = self._first_batch_trace
+        trace = self.first_batch_trace
 
         # In float16, underflow could look like a missing gradient, so first scale the loss if necessary.
         if isinstance(model, TorchModel) and any(node.dtype == "float16" for node in trace.nodes):
@@ -357,7 +363,7 @@ class Inspection:
     ) -> Iterator[FaultSign]:
         """Check that a PyTorch model's weights are loaded, trainable, registered, and in its optimizer."""
         yield from check_pretrained_weights(model.module)
-        yield from find_frozen_random_head(self._first_batch_trace, model.module)
+        yield from find_frozen_random_head(self.first_batch_trace, model.module)
         if names_with_gradient:
             yield from find_matrices_without_gradient(dict(model.module.named_parameters()), names_without_gradient)
 
@@ -365,7 +371,7 @@ class Inspection:
         optimizer = self._get_torch_optimizer()
         optimized_ids = {id(p) for p in list_optimized_parameters(optimizer)}
         yield from torch_checks.find_unregistered_weights(
-            self._first_batch_trace, self.pass_recorder.unregistered_tensors, [model.module], optimized_ids
+            self.first_batch_trace, self.pass_recorder.unregistered_tensors, [model.module], optimized_ids
         )
         if optimizer is not None:
             # The last argument holds the ids of the parameters of other models. There are no other models here.
@@ -415,10 +421,10 @@ class Inspection:
 
     def _find_label_paths(self) -> list[str]:
         """Return the paths of the batch's labels: what only the targets come from, or else what is named as labels."""
-        loss_calls = self._first_batch_trace.loss_function_calls
+        loss_calls = self.first_batch_trace.loss_function_calls
         if loss_calls and loss_calls[0].target_node is not None:
             return sorted(loss_calls[0].target_node.batch_input_paths - loss_calls[0].prediction_node.batch_input_paths)
-        read_paths = {node.name for node in self._first_batch_trace.loss_ancestors if node.op == "data"}
+        read_paths = {node.name for node in self.first_batch_trace.loss_ancestors if node.op == "data"}
         return [path for path in batching.find_label_paths(self.training.batches[0]) if path in read_paths]
 
     def _check_label_order(self) -> Iterator[FaultSign]:
@@ -443,7 +449,7 @@ class Inspection:
 
     def _may_constant_labels_be_correct(self) -> bool:
         """Return whether labels that are all equal can have a harmless explanation in this training."""
-        trace = self._first_batch_trace
+        trace = self.first_batch_trace
         is_loss_unknown = not trace.loss_function_calls
         if is_loss_unknown:
             return True
@@ -453,8 +459,7 @@ class Inspection:
         if is_equation_residual_loss(trace):
             return True
 
-        # A contrastive loss concatenates its logits so that the correct class always comes first.
-        if has_concatenated_logits(loss_call):
+        if compares_candidates(loss_call):
             return True
 
         # Shuffled data for classification may lack a rare class by chance.
@@ -465,7 +470,11 @@ class Inspection:
         probe = ModelRerunner(
             self.pass_recorder.record_predictions, self.training.batches[0], self.training.loader_batch_size
         )
-        return check_prediction_dependence(self._first_batch_trace, probe)
+        if isinstance(self.training.model, TorchModel):
+            yield from find_random_evaluation(self.first_batch_trace, probe)
+        yield from check_prediction_dependence(self.first_batch_trace, probe)
+        if not self.has_certain_sign:
+            yield from find_softmax_over_examples(self.first_batch_trace, probe)
 
     def _check_tokens(self) -> Iterator[FaultSign]:
         """Check the tokens and labels of the first examples of a text model."""
@@ -496,7 +505,7 @@ class Inspection:
                 return
             results_by_batch.append(results)
 
-        loss_calls = self._first_batch_trace.loss_function_calls
+        loss_calls = self.first_batch_trace.loss_function_calls
         location = loss_calls[0].node.location if loss_calls else ""
         has_trained_enough = count_trained_steps(training) >= MIN_STEPS_TO_LEARN_LABELS
         yield from check_learned_targets(

@@ -16,7 +16,7 @@ _MIN_LABEL_TOKEN_AGREEMENT = 0.95
 _MIN_COMPARED_LABELS = 16  # from which an agreement is no chance
 _MIN_PADDING_FRACTION = 0.5  # of the counted labels: with more padding the loss mostly rewards predicting it
 _MIN_PADDED_INPUT_FRACTION = 0.8  # of the tokens under trailing labels are equal if the inputs are padded there too
-_MAX_SIZE_RATIO = 30.0  # between the size of data and 1, as `batches.UNEVEN`
+_MAX_SIZE_RATIO = 30.0  # between the size of data and 1, as `batches.MAX_INPUT_SCALE_RATIO`
 _MIN_UNEXPLAINED_VARIANCE = 0.25  # of the targets' variance: a model that leaves less copes with their scale
 _MIN_EXAMPLES = 4  # from which a mean and a spread say something
 

@@ -16,7 +16,6 @@ from .graph import (
     find_log_softmax,
     find_producer,
     has_parameter_operand,
-    is_log_likelihood,
     walk_ancestors,
 )
 from .operand_checks import PROBABILITY_SUM_TOLERANCE, check_loss_operands
@@ -257,9 +256,8 @@ def _find_wrong_label_axis(trace: Trace) -> Iterator[FaultSign]:
         if softmax_node is None or softmax_node.shape != predictions.shape:
             continue
 
-        # The way in which the labels are applied may fit several axes. The softmax must normalize one of them. The
-        # `class_axis` of a softmax node is the axis that it actually normalizes.
-        possible_class_axes = _find_class_axes(node, softmax_node.shape)
+        # The labels may fit several axes, of which the softmax must normalize one.
+        possible_class_axes = _find_class_axes(node, softmax_node.shape, softmax_node.class_axis)
         axis_count = len(softmax_node.shape)
         if possible_class_axes and softmax_node.class_axis % axis_count not in possible_class_axes:
             sentence = (
@@ -276,7 +274,7 @@ def _find_wrong_label_axis(trace: Trace) -> Iterator[FaultSign]:
             return
 
 
-def _find_class_axes(node: Node, shape: tuple[int, ...]) -> list[int]:
+def _find_class_axes(node: Node, shape: tuple[int, ...], softmax_axis: int) -> list[int]:
     """Return the possible class axes of log probabilities of this `shape`, judged by how `node` applies the labels.
 
     The node may index the log probabilities by class numbers, or multiply them by one-hot or soft labels. For any
@@ -286,14 +284,19 @@ def _find_class_axes(node: Node, shape: tuple[int, ...]) -> list[int]:
     has_index_array = any(not operand.depends_on_parameters and operand.size > 1 for operand in node.inputs)
     if node.op in _INDEXING_OPS and len(shape) == 2 and has_index_array:
         return [axis for axis in (0, 1) if node.size == shape[1 - axis]]
+    if node.op in ("gather", "take_along_dim") and len(node.shape) == len(shape):
+        return [axis for axis, length in enumerate(shape) if node.shape[axis] < length and node.shape[-1] == 1]
 
-    if not is_log_likelihood(node) or not node.operands:
+    if node.op != "mul" or not node.operands or len(node.parameter_dependent_inputs) != 1 or node.shape != shape:
         return []
     label_position = 1 if node.inputs[0].depends_on_parameters else 0
     labels = node.operands[label_position]
-    if labels is None or labels.shape != shape or labels.min() < 0:
+    if labels is None or labels.shape != node.inputs[label_position].shape or labels.min() < 0:
         return []
-    return _find_normalized_axes(labels)
+
+    # Labels may be broadcast, as over several views. A factor that is constant along the softmax is a weight.
+    labels = labels.reshape((1,) * (len(shape) - labels.ndim) + labels.shape)
+    return _find_normalized_axes(labels) if labels.shape[softmax_axis] == shape[softmax_axis] else []
 
 
 def _find_normalized_axes(labels: np.ndarray) -> list[int]:

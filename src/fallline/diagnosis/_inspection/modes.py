@@ -54,7 +54,9 @@ def compute_train_and_eval_losses(passes: PassRecorder) -> tuple[np.ndarray, np.
 
 def _compute_torch_evaluation_loss(recorder: PassRecorder, batch_index: int) -> float:
     """Return the loss of a PyTorch model in evaluation mode on one batch, or NaN if the loss fails in that mode."""
-    evaluation_trace, _ = recorder.record_predictions(recorder.training.batches[batch_index], samples=False)
+    evaluation_trace, _ = recorder.record_predictions(
+        recorder.training.batches[batch_index], samples=False, seed=batch_index
+    )
     return evaluation_trace.loss_value
 
 

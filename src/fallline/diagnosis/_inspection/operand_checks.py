@@ -209,16 +209,18 @@ def _check_softmax_axis(trace: Trace, loss_call: LossFunctionCall, softmax: Node
     if log_probabilities is None or _are_probabilities(np.exp(log_probabilities)):
         return None
 
-    # Compare the axis that the softmax normalizes (`softmax.class_axis`) with the axis on which the loss function
-    # expects the classes. After a reshape between the two, the axis numbers cannot be compared.
     axis_count = len(softmax.shape)
-    is_reshaped = softmax.shape != loss_call.prediction_node.shape
-    if is_reshaped or softmax.class_axis % axis_count == loss_call.node.class_axis % axis_count:
+    if softmax.shape == loss_call.prediction_node.shape:
+        is_other_axis = softmax.class_axis % axis_count != loss_call.node.class_axis % axis_count
+    else:  # after a reshape, only its length identifies the axis of the classes
+        class_count = log_probabilities.shape[-1]
+        is_other_axis = class_count == softmax.shape[-1] != softmax.shape[softmax.class_axis]
+    if not is_other_axis:
         return None
 
     sentence = (
         f"{softmax} normalizes axis {softmax.class_axis} of the shape {softmax.shape}, "
-        f"but {loss_call.node} has the classes along axis {loss_call.node.class_axis}"
+        f"but {loss_call.node} gets probabilities that do not sum to 1 over its {log_probabilities.shape[-1]} classes"
     )
 
     # The only available repair moves the softmax to the last axis, which suits the shape (examples, classes). The text

@@ -101,14 +101,14 @@ class PassRecorder:
             )
         return self._jaxpr_cache[key]
 
-    def record_predictions(self, batch: PyTree, samples: bool) -> tuple[Trace, np.ndarray | None]:
+    def record_predictions(self, batch: PyTree, samples: bool, seed: int = 0) -> tuple[Trace, np.ndarray | None]:
         """Return the trace of a pass in evaluation mode, and a few classes of each of its predictions.
 
         A loss that fails in that mode, as those of object detectors do, has an empty trace and no predictions.
         """
         with contextlib.suppress(Exception):
-            trace = self.record_trace(batch, samples=samples, evaluation=True)
-            return trace, trace.loss_function_calls[0].node.outline
+            trace = self.record_trace(batch, seed=seed, samples=samples, evaluation=True)
+            return trace, trace.loss_function_calls[0].node.outline if trace.loss_function_calls else None
         return Trace(), None
 
     def make_repaired_training(self, remedy: Remedy) -> Training | None:

@@ -78,9 +78,11 @@ def make_fault_sign(
     return FaultSign(Finding(name, sentence, advice, 1.0, 1.0, INSPECTION_SOURCE, location), is_certain, remedy)
 
 
-def make_warning_sign(name: str, sentence: str, advice: str, location: str = "") -> FaultSign:
-    """Return a sign that is too weak for a finding, but forbids the all-clear."""
-    return make_fault_sign(name, sentence, advice, location, is_certain=False)._replace(is_doubt=True)
+def make_warning_sign(
+    name: str, sentence: str, advice: str, location: str = "", *, is_certain: bool = False
+) -> FaultSign:
+    """Return a sign that forbids the all-clear, even if it is too weak for a finding."""
+    return make_fault_sign(name, sentence, advice, location, is_certain=is_certain)._replace(is_doubt=True)
 
 
 def make_operation_edit(nodes: list[Node], node: Node, change: EditKind) -> OperationEdit:

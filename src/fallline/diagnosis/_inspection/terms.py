@@ -14,7 +14,7 @@ from ..training import Training
 from .graph import ADDITION_OPS, DATA_MOVEMENT_OPS, Node, Trace, walk_ancestors
 from .passes import PassRecorder
 from .properties import MIN_CORRELATION, correlate_with_targets
-from .signs import FaultSign, Remedy, make_fault_sign, make_operation_edit
+from .signs import FaultSign, Remedy, make_fault_sign, make_operation_edit, make_warning_sign
 
 _SCALING_OPS = DATA_MOVEMENT_OPS | {"mul", "div"}
 _LINEAR_OPS = _SCALING_OPS | {"neg", "mean", "sum"}
@@ -127,7 +127,7 @@ def find_gradient_free_terms(traces: Sequence[Trace]) -> Iterator[FaultSign]:
             )
             advice = "compute it from the model's output by differentiable operations, without item, numpy or detach"
             is_sizable = bool(np.abs(term_values).mean() > _MIN_HARMFUL_FRACTION * loss_size)
-            yield make_fault_sign("no gradient", sentence, advice, additions[0].location, is_certain=is_sizable)
+            yield make_warning_sign("no gradient", sentence, advice, additions[0].location, is_certain=is_sizable)
 
 
 def find_dominated_terms(passes: PassRecorder, trace: Trace, steps: int, *, has_labels: bool) -> Iterator[FaultSign]:

@@ -36,6 +36,7 @@ _OP_ALIASES = {
     **dict.fromkeys(("subtract", "isub"), "sub"),
     **dict.fromkeys(("multiply", "rmul", "imul"), "mul"),
     **dict.fromkeys(("truediv", "itruediv", "true_divide"), "div"),
+    **dict.fromkeys(("dropout1d", "dropout2d", "dropout3d"), "dropout"),
     "special_expit": "sigmoid",
 }
 _FLOAT16_UNDERFLOW = 2.0**-20  # smaller numbers have at most four bits in float16

@@ -14,7 +14,7 @@ from ...core.models.tensors import arrays_by_path, as_array, import_torch, is_te
 from ...core.models.torch_state import preserving_module, preserving_random_state
 from .._collectives import without_collectives
 from .._inspection import finite_checks, graph, torch_checks
-from .._inspection.flow_checks import ModelRerunner, check_prediction_dependence
+from .._inspection.flow_checks import ModelRerunner, check_prediction_dependence, find_random_evaluation
 from .._inspection.graph import Node, Trace
 from .._inspection.label_checks import (
     STANDARDIZE_TARGETS_ADVICE,
@@ -85,7 +85,9 @@ def _is_compiled(module: nn.Module) -> bool:
 
 
 @contextlib.contextmanager
-def isolate_call(call: ModelCall, *, evaluation: bool) -> Generator[tuple[tuple[object, ...], dict[str, object]]]:
+def isolate_call(
+    call: ModelCall, *, evaluation: bool, seed: int = 0
+) -> Generator[tuple[tuple[object, ...], dict[str, object]]]:
     """Open a context in which a call can be repeated without a trace, and give it copies of the call's arguments.
 
     Inside, gradients and communication are off, and with `evaluation` the model is in evaluation mode. Afterwards the
@@ -95,7 +97,7 @@ def isolate_call(call: ModelCall, *, evaluation: bool) -> Generator[tuple[tuple[
     with (
         SideEffectRestorer(module, call.args, call.kwargs) as effects,
         preserving_module(module, in_eval_mode=evaluation),
-        preserving_random_state(0, {p.device for p in module.parameters()}),
+        preserving_random_state(seed, {p.device for p in module.parameters()}),
         without_collectives(),
         import_torch().no_grad(),
     ):
@@ -123,7 +125,7 @@ def remove_function_mode(function_mode: object) -> bool:
 
 
 def replay_model_call(
-    call: ModelCall, *, evaluation: bool, checks: bool = False, samples: bool = False
+    call: ModelCall, *, evaluation: bool, checks: bool = False, samples: bool = False, seed: int = 0
 ) -> tuple[Trace, Tensor] | None:
     """Run a model's call again without side effects, and return the recorded graph and the predictions.
 
@@ -144,7 +146,7 @@ def replay_model_call(
     recorder.outermost_layer = type(module).__name__
 
     try:
-        with isolate_call(call, evaluation=evaluation) as (args, kwargs):
+        with isolate_call(call, evaluation=evaluation, seed=seed) as (args, kwargs):
             for path, tensor in arrays_by_path((args, kwargs)).items():
                 if is_tensor(tensor):
                     recorder.register_batch_tensor(path, tensor)
@@ -350,10 +352,12 @@ class FirstPassInspector:
         # Keep the trainable tensors that are not parameters, for a later check against the optimizer.
         self._unregistered_tensors = recorder.unregistered_tensors
 
-        # Test whether the predictions depend on the wrong inputs, such as other examples. That needs costly reruns of
-        # the model, so it is done only for a first pass with a single model call.
-        if len(model_calls) == 1 and np.isfinite(trace.loss_value) and is_first_pass:
-            yield from _check_dependence(trace, model_calls[0], batch_sizes)
+        # Reruns of the model are costly, so only the first pass gets them.
+        if model_calls and np.isfinite(trace.loss_value) and is_first_pass:
+            rerunner = _make_rerunner(trace, model_calls[0], batch_sizes)
+            yield from find_random_evaluation(trace, rerunner)
+            if len(model_calls) == 1:
+                yield from check_prediction_dependence(trace, rerunner)
 
     def _check_detached_terms(self, trace: Trace) -> Iterator[FaultSign]:
         """Collect the passes whose loss has a term without a gradient, and report such terms after the last pass.
@@ -405,27 +409,19 @@ def _check_trace(trace: Trace, pass_name: str, *, is_first_pass: bool) -> Iterat
         )
 
 
-def _check_dependence(trace: Trace, call: ModelCall, batch_sizes: Collection[int]) -> Iterator[FaultSign]:
-    """Rerun a model's `call` on altered inputs, and report predictions that depend on the wrong inputs.
+def _make_rerunner(trace: Trace, call: ModelCall, batch_sizes: Collection[int]) -> ModelRerunner:
+    """Return a way to repeat a model's `call` of the recorded pass. `batch_sizes` are those of the loop's loaders."""
 
-    `trace` is the recorded training pass, and `batch_sizes` are those of the loop's data loaders.
-    """
-
-    def rerun(altered_arguments: PyTree, keep_samples: bool) -> tuple[Trace, np.ndarray | None]:
-        """Return the graph and the predictions for other arguments, or an empty graph and None if the model fails.
-
-        With `keep_samples`, the graph keeps some entries of each intermediate result.
-        """
+    def rerun(altered_arguments: PyTree, samples: bool, seed: int) -> tuple[Trace, np.ndarray | None]:
         args, kwargs = altered_arguments
-        replayed = replay_model_call(ModelCall(call.module, args, kwargs), evaluation=True, samples=keep_samples)
+        replayed = replay_model_call(ModelCall(call.module, args, kwargs), evaluation=True, samples=samples, seed=seed)
         if replayed is None:
             return Trace(), None
         new_trace, predictions = replayed
 
         # The class axis is known if the predictions have the shape that the loss function received.
-        loss_call = trace.loss_function_calls[0]
-        has_same_shape = tuple(predictions.shape) == loss_call.prediction_node.shape
-        class_axis = loss_call.node.class_axis if has_same_shape else -1
+        class_axes = {first.prediction_node.shape: first.node.class_axis for first in trace.loss_function_calls[:1]}
+        class_axis = class_axes.get(tuple(predictions.shape), -1)
 
         # To save memory, only the scores of a few classes are copied to the host.
         sampled_scores = graph.sample_class_columns(predictions, class_axis)
@@ -434,5 +430,4 @@ def _check_dependence(trace: Trace, call: ModelCall, batch_sizes: Collection[int
     # The guessed batch size is trusted only if some loader has that batch size.
     guessed_size = guess_batch_size(call)
     batch_size = guessed_size if guessed_size in batch_sizes else None
-    rerunner = ModelRerunner(run=rerun, batch=(call.args, call.kwargs), batch_size=batch_size)
-    return check_prediction_dependence(trace, rerunner)
+    return ModelRerunner(run=rerun, batch=(call.args, call.kwargs), batch_size=batch_size)

@@ -150,6 +150,11 @@ class LoopWatcher:
         """Whether one optimizer makes all steps. With several, losses and gradients serve different ends."""
         return len(set(self._recent_optimizer_ids)) <= 1
 
+    @property
+    def has_loss_curve(self) -> bool:
+        """Whether the losses form a single curve that should fall."""
+        return self.has_one_optimizer and self.is_training and not self.loss_history.is_surrogate
+
     def is_learning(self) -> bool:
         """Return whether the loss curve shows learning. The mixed losses of optimizers that take turns never do."""
         has_one_loss = self.has_one_optimizer or self.event_counts["backward"] < self.event_counts["step"]
@@ -182,7 +187,7 @@ class LoopWatcher:
         if not self.loss_history.values or not self.has_one_optimizer or not self.is_training:
             return
         first_loss, last_loss = self.loss_history.compute_start_and_end_losses()
-        has_varying_targets = self.pass_inspector.has_varying_targets()
+        has_varying_targets = self.has_loss_curve and self.pass_inspector.has_varying_targets()
         location = self._backward_source_line
 
         # Uphill updates are certainly harmful if the loss of a supervised task has not fallen.
@@ -193,8 +198,9 @@ class LoopWatcher:
         )
         yield from self._update_checks.find_oversized_updates(location)
         yield from self.loss_history.find_constant_loss(location)
+        if not self.has_loss_curve:
+            return
 
-        # Look for a much higher loss in evaluation mode, and for labels that the model never predicts.
         yield from self._pass_replayer.find_mode_gap(first_loss)
         yield from self.fine_tuning_checks.find_unlearned_targets(location)
 
@@ -407,13 +413,13 @@ class LoopWatcher:
         starts_new_training = self._has_new_model and model not in self._trained_models
         if starts_new_training:
             self._check_label_order(has_ended=True)
-            self._begin_training(check_previous_training=self.has_one_optimizer and self.is_training)
+            self._begin_training(check_previous_training=self.has_loss_curve)
         self._has_new_model = False
         self._trained_models.add(model)
 
     def _check_label_order(self, *, has_ended: bool) -> None:
-        """Report sorted or constant labels. Several optimizers mix the labels of several losses, and are not judged."""
-        if self.has_one_optimizer:
+        """Report sorted or constant labels. Those of several losses, and a policy's actions, are not judged."""
+        if self.has_one_optimizer and not self.loss_history.is_surrogate:
             self._report_signs(self.loss_history.check_collected_label_order(has_ended=has_ended))
 
     def after_backward(self) -> None:
@@ -658,7 +664,9 @@ class LoopWatcher:
 
         self._count_step()
         uses_grad_scaler = self.event_counts["scale"] > 0
-        self._report_signs(tracker.after_step(has_scaler=uses_grad_scaler))
+        losses = self.loss_history.values
+        loss = losses[-1] if losses and self.has_loss_curve else float("nan")
+        self._report_signs(tracker.after_step(loss, has_scaler=uses_grad_scaler))
         self._report_signs(self._mode_checks.check_step())  # looks for training in evaluation mode
 
         if tracker.num_steps % _SCHEDULE_CHECK_INTERVAL == 0:

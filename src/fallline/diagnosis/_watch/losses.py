@@ -12,7 +12,8 @@ import numpy as np
 
 from ...core.models.tensors import arrays_by_path, as_array, is_tensor
 from .._inspection import finite_checks
-from .._inspection.graph import Trace, has_concatenated_logits, is_equation_residual_loss
+from .._inspection.assumptions import is_policy_gradient
+from .._inspection.graph import Trace, compares_candidates, is_equation_residual_loss
 from .._inspection.order_checks import check_label_order
 from .._inspection.signs import FaultSign, make_fault_sign
 from .._inspection.torch_trace import classify_nonfinite_tensor, find_user_line, walk_autograd_graph
@@ -90,6 +91,7 @@ class LossHistory:
         self._label_source_line = ""  # the user's line, for messages about the labels
         self._knows_loss_function = False
         self._recognized_loss: RecognizedLoss | None = None  # estimates the loss of a constant prediction
+        self.is_surrogate = False  # whether only the gradient of the loss has a meaning, and not its value
         self._has_classes = False
         self._may_have_constant_targets = True
 
@@ -103,6 +105,7 @@ class LossHistory:
         self._label_source_line = ""
         self._knows_loss_function = False
         self._recognized_loss = None
+        self.is_surrogate = False
 
     @property
     def _current_training_losses(self) -> np.ndarray:
@@ -110,14 +113,15 @@ class LossHistory:
         return np.array(self.values[self._training_start_index :])
 
     def read_loss_function(self, trace: Trace) -> None:
-        """Learn the loss function from the first recorded pass of a training."""
+        """Learn the loss function from the first recorded passes of a training."""
+        self.is_surrogate |= is_policy_gradient(trace)
         if self._knows_loss_function:
             return
         self._knows_loss_function = True
         self._recognized_loss = RecognizedLoss.from_trace(trace)
         self._has_classes = bool(trace.loss_function_calls) and trace.loss_function_calls[0].prediction_kind != "values"
         needs_constant_targets = is_equation_residual_loss(trace) or any(
-            map(has_concatenated_logits, trace.loss_function_calls)
+            map(compares_candidates, trace.loss_function_calls)
         )
         self._may_have_constant_targets = not trace.loss_function_calls or needs_constant_targets
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from ...core.models.tensors import arrays_by_path, import_torch, is_tensor, map_arrays
 from .._inspection import properties
-from .._inspection.signs import FaultSign, make_fault_sign
+from .._inspection.signs import FaultSign, make_fault_sign, make_warning_sign
 from .._inspection.torch_trace import intercept_calls, iterate_tensors
 from ..batches import find_label_paths
 from .first_passes import ModelCall, is_sharded, isolate_call, remove_function_mode, unwrap_module
@@ -356,7 +356,7 @@ class ReplayProbes:
 
         is_late = last.pass_number >= _MIN_PASSES_FOR_CERTAINTY
         is_certain = has_loss_plateaued and max(relative_changes) < _NEGLIGIBLE_CHANGE and is_late
-        yield make_fault_sign("predictions ignore the inputs", sentence, advice, location, is_certain=is_certain)
+        yield make_warning_sign("predictions ignore the inputs", sentence, advice, location, is_certain=is_certain)
 
     def find_unbounded_term(self, first_loss: float) -> Iterator[FaultSign]:
         """Report a term of the loss that seems to fall without bound, as happens if the term has the wrong sign.
@@ -382,7 +382,7 @@ class ReplayProbes:
         )
         advice = "check the signs in this term: it has no minimum"
         is_certain = lowest_term < -_RUNAWAY_FACTOR * abs(first_loss)
-        yield make_fault_sign("loss has the wrong sign", sentence, advice, source_line, is_certain=is_certain)
+        yield make_warning_sign("loss has the wrong sign", sentence, advice, source_line, is_certain=is_certain)
 
     def find_input_independent_terms(self) -> Iterator[FaultSign]:
         """Yield a note if some terms of the loss ignore the inputs while others do not. They may be regularizers."""

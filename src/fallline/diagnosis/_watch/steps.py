@@ -2,28 +2,30 @@
 
 from __future__ import annotations
 
+import array
 import collections
 import weakref
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
+import numpy as np
+
 from ...core.models.tensors import import_torch
 from .._inspection.signs import FaultSign, make_fault_sign
 from .._inspection.torch_checks import SchedulerState, check_scheduler_step_counts
 from .._inspection.torch_trace import find_user_line
-from .._torch_optimizer import NEGLIGIBLE_RATE_FRACTION, find_schedulers, get_peak_rate, list_optimized_parameters
+from .._torch_optimizer import find_schedulers, get_peak_rate, list_optimized_parameters
+from .rates import find_early_decay, find_unfinished_warm_up
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
     from torch.optim import Optimizer  # pyright: ignore[reportMissingImports]
 
 NUM_GRADIENT_CHECK_STEPS = 50  # in which gradients are read; later steps are only counted
-UNFINISHED_WARM_UP = "run ends inside its warm-up"
 
 _MIN_FAULTY_STEPS = 3  # in a row with the same fault: a single one may be intended
 _MAX_EXACT_INTEGER = 2**53  # in a float
 _MIN_ZERO_GRADIENT_STEPS = 8  # a hinge loss, or a group of equal rewards, leaves a few steps without a gradient
-_WARM_UP_FRACTION = 0.5  # of its peak: a rate that has only risen, and is still below this, has done little
 _NUM_SEARCHED_PER_SIZE_EXTREME = 8  # of the smallest and of the largest parameters are searched for a gradient
 
 _MIN_DISCARDING_STEPS = 2  # in a row in which the gradients of some backward passes are erased unused
@@ -109,8 +111,8 @@ class OptimizerTracker:
         # The learning rate and its schedule.
         self.learning_rates = LearningRateSummary()
         self._has_learning_rate = all(group.get("lr") is not None for group in optimizer.param_groups)
-        self._has_rate_only_risen = True
-        self._steps_near_zero_rate = 0
+        self._rate_by_step = array.array("d")
+        self._loss_by_step = array.array("d")
         self._scheduler_refs = (
             [weakref.ref(scheduler) for scheduler in find_schedulers(optimizer)] if search_for_schedulers else []
         )
@@ -276,8 +278,8 @@ class OptimizerTracker:
             advice = "look for a factor of 0 in the loss, such as a weight or beta, and for terms that cancel"
             yield make_fault_sign("no gradient", sentence, advice, location)
 
-    def after_step(self, *, has_scaler: bool) -> Iterator[FaultSign]:
-        """Count an optimizer step and record its learning rate. Yield a sign if the scheduler stepped first.
+    def after_step(self, loss: float, *, has_scaler: bool) -> Iterator[FaultSign]:
+        """Count an optimizer step and record its rate and its loss. Yield a sign if the scheduler stepped first.
 
         Of several parameter groups, the largest rate counts.
         """
@@ -288,15 +290,12 @@ class OptimizerTracker:
         is_first_step = self.num_steps == 1
 
         rate = max(float(group.get("lr") or 0) for group in optimizer.param_groups)
-        self._has_rate_only_risen &= is_first_step or rate > self.learning_rates.last
+        self._rate_by_step.append(rate)
+        self._loss_by_step.append(loss)
         first_rate = rate if is_first_step else self.learning_rates.first
         self.learning_rates = LearningRateSummary(
             first=first_rate, largest=max(self.learning_rates.largest, rate), last=rate
         )
-
-        # `NEGLIGIBLE_RATE_FRACTION` is the fraction of the peak rate below which a schedule counts as having reached 0.
-        if rate <= NEGLIGIBLE_RATE_FRACTION * self.learning_rates.largest:
-            self._steps_near_zero_rate += 1
 
         # A gradient scaler (`has_scaler`) may skip the first optimizer steps, and then the scheduler is rightly ahead.
         self._update_scheduler_states()
@@ -360,9 +359,8 @@ class OptimizerTracker:
             elif has_ended:
                 yield fault
 
-        if has_ended:
-            yield from self._find_unfinished_warm_up()
-            yield from self._find_vanished_rate()
+        if has_ended and self._has_learning_rate:
+            yield from self._judge_applied_rates()
 
     def _judge_unstepped_scheduler(
         self, fault: FaultSign, *, is_overdue: bool, has_ended: bool, is_loss_flat: bool
@@ -383,31 +381,12 @@ class OptimizerTracker:
         should_have_stepped = fault.is_certain or is_overdue
         yield fault._replace(is_certain=does_harm and should_have_stepped)
 
-    def _find_unfinished_warm_up(self) -> Iterator[FaultSign]:
-        """After the loop, yield a sign if the rate has risen in every step and is still far below its peak."""
-        peak = max((schedule.peak_rate for schedule in self._scheduler_states), default=0.0)
-        is_far_below_peak = self.learning_rates.last < _WARM_UP_FRACTION * peak
-        if self.num_steps >= _MIN_ZERO_GRADIENT_STEPS and self._has_rate_only_risen and is_far_below_peak:
-            peak_fraction = self.learning_rates.last / peak
-            sentence = f"the rate has risen in all {self.num_steps} steps, and only to {peak_fraction:.0%} of its peak"
-            advice = "shorten the warm-up to a tenth of the steps"
-            # Only the beginning of a longer run may have been watched.
-            yield make_fault_sign(UNFINISHED_WARM_UP, sentence, advice, is_certain=False)
-
-    def _find_vanished_rate(self) -> Iterator[FaultSign]:
-        """After the loop, yield a sign if the learning rate was always 0, or was near 0 in more than half of the steps.
-
-        Short runs, and optimizers without a learning rate, are not judged.
-        """
-        if self.num_steps < NUM_GRADIENT_CHECK_STEPS or not self._has_learning_rate:
-            return
-        if not self.learning_rates.largest:
-            if not self._scheduler_states:  # otherwise the scheduler is to blame
-                sentence = f"the rate was 0 in all {self.num_steps} steps"
-                yield make_fault_sign("learning rate too low", sentence, "set a learning rate")
-        elif 2 * self._steps_near_zero_rate > self.num_steps:
-            sentence = (
-                f"the rate was below a thousandth of its peak in {self._steps_near_zero_rate} of {self.num_steps} steps"
-            )
-            advice = "step the scheduler in the unit that its settings count, epochs or batches, and check its length"
-            yield make_fault_sign("schedule ended early", sentence, advice)
+    def _judge_applied_rates(self) -> Iterator[FaultSign]:
+        """After the loop, yield a sign if the rate has risen too late, has decayed too early, or was always 0."""
+        rates = np.array(self._rate_by_step)
+        planned_peak = max((schedule.peak_rate for schedule in self._scheduler_states), default=0.0)
+        yield from find_unfinished_warm_up(rates, planned_peak)
+        yield from find_early_decay(rates, np.array(self._loss_by_step))
+        if self.num_steps >= NUM_GRADIENT_CHECK_STEPS and not rates.any() and not self._scheduler_states:
+            sentence = f"the rate was 0 in all {self.num_steps} steps"
+            yield make_fault_sign("learning rate too low", sentence, "set a learning rate")

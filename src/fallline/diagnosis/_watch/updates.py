@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from ...core.models.tensors import as_array, import_torch
-from .._inspection.signs import FaultSign, make_fault_sign
+from .._inspection.signs import FaultSign, make_fault_sign, make_warning_sign
 from .._inspection.updates import ASCENT_ADVICE, MIN_ASCENT_COSINE, OVERSIZED_RELATIVE_UPDATE
 from ..result import format_name_list
 from .first_passes import unwrap_module
@@ -156,7 +156,7 @@ class UpdateChecks:
                 f"the updates of {format_name_list(ascending)} point along their gradient "
                 f"(cosine {means[ascending[0]]:.2f}), and the loss goes from {first_loss:.3g} to {last_loss:.3g}"
             )
-            yield make_fault_sign("update goes uphill", sentence, ASCENT_ADVICE, location, is_certain=is_harmful)
+            yield make_warning_sign("update goes uphill", sentence, ASCENT_ADVICE, location, is_certain=is_harmful)
 
     def find_oversized_updates(self, location: str) -> Iterator[FaultSign]:
         """Yield a note if each step changes some weights by a large part of their size."""

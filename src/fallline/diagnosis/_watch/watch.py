@@ -14,13 +14,14 @@ from ...core.errors import InputError, summarize_error
 from ...core.models.tensors import import_torch, is_torch_module
 from ...data.reading import escape_control_characters
 from .._inspection import properties
+from .._inspection.assumptions import POLICY_GRADIENT
 from .._inspection.examples import Tokenizer
 from .._inspection.signs import FaultSign
 from .._torch_optimizer import unwrap_optimizer
 from ..result import Finding, format_report
 from .hooks import TorchLoopHooks
 from .loop import LoopWatcher
-from .steps import UNFINISHED_WARM_UP
+from .rates import UNFINISHED_WARM_UP
 
 if TYPE_CHECKING:
     from torch import nn  # pyright: ignore[reportMissingImports]
@@ -37,14 +38,6 @@ _MAX_RATE_ROWS = 4  # in the table: a loop may make an optimizer for each of man
 
 # These failed properties cause a stall, and are reported before it. The others follow from a stall.
 _CAUSES_OF_STALL = ("update goes uphill", "learning rate too high", "constant loss")
-
-# Even as mere notes, these signs forbid the verdict "nothing wrong".
-_INCONCLUSIVE_SIGN_NAMES = (
-    "predictions ignore the inputs",
-    "update goes uphill",
-    "loss has the wrong sign",
-    "no gradient",
-)
 
 
 def print_finding(finding: Finding) -> None:
@@ -113,9 +106,7 @@ class Watch:
         The order matters, because the first certain fault is shown as the verdict. So the faults that can cause a stall
         are recorded first, then the stall itself, and then the faults that may follow from a stall.
         """
-        # If several optimizers take turns, the recorded losses do not form a single curve.
-        has_loss_curve = loop.has_one_optimizer and loop.is_training
-        stalls = list(loop.loss_history.find_stalled_trainings()) if has_loss_curve else []
+        stalls = list(loop.loss_history.find_stalled_trainings()) if loop.has_loss_curve else []
 
         # These faults, such as predictions that ignore the inputs, can be judged only at the end.
         whole_run_faults = list(loop.find_failed_properties())
@@ -144,7 +135,7 @@ class Watch:
     def _record_sign(self, sign: FaultSign) -> None:
         """Store a sign of a fault under its name, and log it if it is certain.
 
-        A name is stored only once, except that a certain sign replaces an uncertain one.
+        A name is stored only once, except that a stronger sign replaces an uncertain one.
         """
         name = sign.finding.name
 
@@ -153,7 +144,8 @@ class Watch:
             sign = sign._replace(is_certain=True)
 
         earlier = self._signs_by_name.get(name)
-        if earlier is not None and (earlier.is_certain or not sign.is_certain):
+        is_first_warning = sign.is_doubt and earlier is not None and not earlier.is_doubt
+        if earlier is not None and (earlier.is_certain or not (sign.is_certain or is_first_warning)):
             return
         if name.endswith("not finite") and any(other.endswith("not finite") for other in self._signs_by_name):
             return  # the first NaN or inf causes the others
@@ -201,8 +193,10 @@ class Watch:
 
     def _explain_inconclusive(self) -> str:
         """Return why a falling loss is not enough for the verdict "nothing wrong"; empty if it is."""
-        if any(name in _INCONCLUSIVE_SIGN_NAMES or sign.is_doubt for name, sign in self._signs_by_name.items()):
+        if any(sign.is_doubt for sign in self._signs_by_name.values()):
             return "a note may be one"
+        if self._loop_watcher is not None and self._loop_watcher.loss_history.is_surrogate:
+            return POLICY_GRADIENT
         if self._loop_watcher is None or self._loop_watcher.pending_properties:
             return "the run was too short to measure every property of a sound training"
         return (
@@ -306,7 +300,7 @@ def watch(
     - `log`: called once with each `Finding`, when it appears. The default writes to stderr. Pass None for silence.
 
     **Limits:**
-    - `watch` runs a model up to six extra times at the start. It runs the model at most four more times whenever the
+    - `watch` runs a model up to nine extra times at the start. It runs the model at most four more times whenever the
       number of passes has doubled. Hooks on the model see these runs. Reading the loss waits for a GPU once in each
       backward pass.
     - An extra run may change the model's state, so `watch` restores that state afterward: tensors, generators,

@@ -1,0 +1,86 @@
+"""Test what other checks assume: that a batch has labels, and that a lower loss means a better model."""
+
+from __future__ import annotations
+
+from ...core.models.tensors import arrays_by_path
+from ...core.models.torch_model import TorchModel
+from .._torch_optimizer import find_other_optimizers, list_optimized_parameters
+from ..batches import shuffle_labels
+from ..torch_steps import TorchOptimizerAdapter
+from ..training import Training
+from .graph import (
+    DATA_MOVEMENT_OPS,
+    Node,
+    Trace,
+    has_zero_advantages,
+    is_layer,
+    is_weighted_log_probability,
+    walk_ancestors,
+)
+from .passes import PassRecorder
+
+POLICY_GRADIENT = "the loss is the surrogate of a policy gradient, whose value does not show progress"
+ADVERSARY = "the loss depends on a network that another optimizer trains, so its value does not show progress"
+
+_MAX_BATCHES = 32  # that are searched for advantages, since each costs a recorded pass
+_SAMPLING_OPS = ("multinomial", "bernoulli", "normal")
+_LINEAR_OPS = DATA_MOVEMENT_OPS | {"mean", "sum", "reduce_sum", "add", "sub", "mul", "div", "neg", "where"}
+
+
+def are_labels_inputs(training: Training, trace: Trace) -> bool:
+    """Return whether the presumed labels are further inputs, such as rejected answers or a diffusion's condition."""
+    arrays = arrays_by_path(training.batches[0])
+    shuffled_arrays = arrays_by_path(shuffle_labels(training.batches[0], seed=0))
+    label_paths = {path for path, array in shuffled_arrays.items() if array is not arrays[path]}
+    input_paths = {path for node in trace.nodes if is_layer(node) for path in node.batch_input_paths}
+    if not label_paths or not label_paths <= input_paths:
+        return False
+
+    # A decoder reads its labels too. But unlike the other inputs, they also reach the loss directly.
+    direct_paths = input_paths & {node.name for node in trace.nodes_after_layers if node.op == "data"}
+    return not direct_paths or not direct_paths <= label_paths
+
+
+def is_policy_gradient(trace: Trace) -> bool:
+    """Return whether the loss scores the model's own samples, or weighs log probabilities by advantages."""
+    if any(node.op in _SAMPLING_OPS and node.depends_on_parameters for node in trace.nodes_after_layers):
+        return True
+    if trace.loss_value == 0 and has_zero_advantages(trace):
+        return True
+
+    def is_piecewise_linear(node: Node) -> bool:
+        return node.op in _LINEAR_OPS or node.op in ("min", "max", "minimum", "maximum")
+
+    return any(map(_has_advantages, walk_ancestors(trace.loss_ancestors[:1], is_piecewise_linear)))
+
+
+def _has_advantages(node: Node) -> bool:
+    """Return whether log probabilities are multiplied by weights of both signs, which labels and masks never have."""
+    if not node.operands or not is_weighted_log_probability(node):
+        return False
+    weights = node.operands[1 if node.inputs[0].passes_gradient else 0]
+    return weights is not None and bool(weights.min() < 0 < weights.max())
+
+
+def explain_uninformative_loss(passes: PassRecorder, trace: Trace) -> str:
+    """Return why trials cannot be compared by their losses, or "" if they can. `trace` is of the first batch."""
+    # If the first batch has no advantages, the other batches must decide.
+    traces = map(passes.record_trace, passes.training.batches[:_MAX_BATCHES]) if has_zero_advantages(trace) else [trace]
+    if any(map(is_policy_gradient, traces)):
+        return POLICY_GRADIENT
+    return ADVERSARY if _has_adversary(passes, trace) else ""
+
+
+def _has_adversary(passes: PassRecorder, trace: Trace) -> bool:
+    """Return whether a loss without targets from the data or from a teacher uses the weights of another optimizer."""
+    model, optimizer = passes.training.model, passes.training.optimizer
+    if not isinstance(model, TorchModel) or not isinstance(optimizer, TorchOptimizerAdapter):
+        return False
+    has_teacher = any(call.target_node and call.target_node.depends_on_parameters for call in trace.loss_function_calls)
+    if has_teacher or any(node.op == "data" for node in trace.nodes_after_layers):
+        return False
+
+    weights = [*model.module.parameters(), *passes.unregistered_tensors.values()]
+    foreign_ids = set(map(id, weights)) - set(map(id, list_optimized_parameters(optimizer.user_optimizer)))
+    others = find_other_optimizers(optimizer.user_optimizer) if foreign_ids else []
+    return any(id(parameter) in foreign_ids for other in others for parameter in list_optimized_parameters(other))
