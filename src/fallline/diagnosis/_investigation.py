@@ -53,7 +53,6 @@ def run_diagnosis_stages(
     - `is_preflight`: whether this is only a check before the training, which skips stage 3.
     """
 
-    # A `FaultSign` reports a certain or a suspected fault. Its `finding` is the message for the user.
     def log_if_certain(fault: FaultSign) -> None:
         if fault.is_certain:
             log(fault.finding)
@@ -74,8 +73,7 @@ def run_diagnosis_stages(
             # Tell `training` which parameters are frozen on purpose, so that stage 3 does not blame them.
             training.stop_gradient_names = _list_deliberately_frozen_names(inspection)
 
-        has_certain_fault = inspection.has_certain_sign
-        if not inspection.is_finite or (has_certain_fault and not thorough):
+        if not inspection.is_finite or (inspection.has_certain_sign and not thorough):
             diagnosis = dataclasses.replace(diagnosis, complete=True)
         elif is_preflight:
             diagnosis = dataclasses.replace(diagnosis, complete=True, is_preflight=True)
@@ -133,9 +131,7 @@ def _inspect_after_trials(inspection: Inspection, diagnosis: Diagnosis, steps: i
     training = inspection.training
     loss_magnitude = evidence.compute_loss_magnitude(diagnosis)
 
-    # The effect of shuffling the labels has been measured only if the batches have labels.
-    rise_with_shuffled_labels = diagnosis.dependence
-    has_labels = rise_with_shuffled_labels is not None
+    has_labels = diagnosis.dependence is not None
 
     if not np.isfinite(baseline_trial.loss.value):
         training_batches, _ = trials.split_train_and_held_out(len(training.batches))
@@ -147,10 +143,7 @@ def _inspect_after_trials(inspection: Inspection, diagnosis: Diagnosis, steps: i
 
     # Look for subtler faults only in a trained model in which neither the trials nor the inspection have found a fault.
     has_fault = bool(diagnosis.findings) or inspection.has_certain_sign
-    if has_fault:
-        return
-    has_optimizer_stepped = not training.is_fresh
-    if has_optimizer_stepped:
+    if not has_fault and not training.is_fresh:
         inspection.check_health_properties(steps, loss_magnitude, has_labels=has_labels)
 
 
@@ -160,12 +153,10 @@ def _try_remedies(inspection: Inspection, steps: int, remedy_trials: dict[str, T
     The list `inspection.signs` of fault reports is updated in place with the outcomes. The trials for certain faults
     are added to `remedy_trials` in place, so that an interruption does not lose them.
     """
-    recorded_faults = inspection.signs
     training_batches, held_out_batches = trials.split_train_and_held_out(len(inspection.training.batches))
 
-    # Certain faults are tested before suspected faults.
-    certain = [(i, fault) for i, fault in enumerate(recorded_faults) if fault.remedy and fault.is_certain]
-    suspected = [(i, fault) for i, fault in enumerate(recorded_faults) if fault.remedy and not fault.is_certain]
+    certain = [(i, fault) for i, fault in enumerate(inspection.signs) if fault.remedy and fault.is_certain]
+    suspected = [(i, fault) for i, fault in enumerate(inspection.signs) if fault.remedy and not fault.is_certain]
     for i, fault in (certain + suspected)[:_MAX_TRIED_REMEDIES]:
         try:
             outcome = run_remedy_trials(inspection.pass_recorder, fault, steps, training_batches, held_out_batches)
@@ -180,8 +171,7 @@ def _try_remedies(inspection: Inspection, steps: int, remedy_trials: dict[str, T
         # edit may help without there being a bug.
         changes_architecture = fault.remedy is not None and fault.remedy.is_internal
         is_now_certain = fault.is_certain or (outcome.does_remedy_help and not changes_architecture)
-        fault_with_outcome = outcome.sign
-        recorded_faults[i] = fault_with_outcome._replace(is_certain=is_now_certain)
+        inspection.signs[i] = outcome.sign._replace(is_certain=is_now_certain)
         if is_now_certain:
             remedy_trials.update(outcome.trials)
 
@@ -258,13 +248,12 @@ def _merge_signs(diagnosis: Diagnosis, inspection: Inspection) -> Diagnosis:
     - `notes` gets all remaining messages.
     """
     # A hint to raise the learning rate is given only if the trials have found no fault.
-    speed_hints: list[Finding] = []
-    if not diagnosis.findings:
-        speed_hints = suggest_higher_rate(diagnosis)
+    speed_hints = [] if diagnosis.findings else suggest_higher_rate(diagnosis)
     inspected_faults = _select_causes(diagnosis, inspection, is_slow=bool(speed_hints))
 
     # Collect the messages that are not faults. The hint is added only if the inspection has found no fault either.
-    other_messages = _list_remarks(inspection, inspected_faults)
+    notes = [sign.finding for sign in inspection.signs if sign.is_note and not sign.is_certain]
+    other_messages = [note for note in notes if note not in inspected_faults]
     if not inspected_faults:
         other_messages += speed_hints
 
@@ -303,14 +292,6 @@ def _select_causes(diagnosis: Diagnosis, inspection: Inspection, *, is_slow: boo
         suspected = [report.finding for report in inspection.signs]
         return _select_likely_causes(suspected, diagnosis, inspection)
     return []
-
-
-def _list_remarks(inspection: Inspection, causes: list[Finding]) -> list[Finding]:
-    """Return the inspection's suspected faults that are not among the `causes`, but are worth a note to the user."""
-    suspected = [report.finding for report in inspection.signs if not report.is_certain]
-    not_worth_a_note = [report.finding for report in inspection.signs if not report.is_note]
-    excluded = causes + not_worth_a_note
-    return [finding for finding in suspected if finding not in excluded]
 
 
 def _select_likely_causes(uncertain: list[Finding], diagnosis: Diagnosis, inspection: Inspection) -> list[Finding]:

@@ -80,7 +80,6 @@ def _copy_first_batches(
     loader: Iterable[PyTree], model: Model, max_batches: int, is_out_of_time: Callable[[], bool]
 ) -> list[PyTree]:
     """Copy batches from `loader` until there are enough, or until the memory or the time for them is used up."""
-    # `copy_batch(batch, name)` returns a copy. The context manager restores the random generators when it exits.
     copy_batch, preserving_random_state = model.kept, model.random_state_kept
     copies: list[PyTree] = []
     byte_count = 0

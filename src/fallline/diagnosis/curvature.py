@@ -44,7 +44,7 @@ def _choose_start_vector(training: Training, batch: int, sqrt_rates: Vector | No
     """
     start = training.random(seed=0)
     _, gradient = training.gradient(training.x, batch)
-    gradient = training.own(gradient)  # converts to the model's array type
+    gradient = training.to_device(gradient)  # converts to the model's array type
     if sqrt_rates is not None:
         gradient = gradient * sqrt_rates
         start *= sqrt_rates > 0
@@ -84,7 +84,7 @@ def compute_hessian_extremes(
 
         def preconditioned_product(v: Vector) -> Vector:
             """Multiply by S H S. `own` converts a vector to the model's array type."""
-            image = product(training.own(v) * sqrt_rates)
+            image = product(training.to_device(v) * sqrt_rates)
             image *= sqrt_rates
             return image
 
@@ -137,7 +137,9 @@ def measure_extreme_curvatures(
 
 def _measure_curvature_along(training: Training, v: Vector, batches: Sequence[int]) -> Estimate:
     """Estimate the curvature ⟨v, Hv⟩ from the Hessians H of some batches."""
-    return estimate_mean([float(training.own(v) @ training.own(training.product(training.x, v, i))) for i in batches])
+    return estimate_mean(
+        [float(training.to_device(v) @ training.to_device(training.product(training.x, v, i))) for i in batches]
+    )
 
 
 def estimate_layer_curvature_range(
@@ -148,18 +150,16 @@ def estimate_layer_curvature_range(
     A few Lanczos steps on `batches` give the two extreme directions, and the curvature along them is measured on
     `held_out_batches`.
     """
-    layer_slice = layer.place  # the layer's entries in the flat vector of all parameters
-    to_device = training.own
 
     def pad_with_zeros(layer_vector: Vector) -> Vector:
         full_vector = training.zeros()
-        full_vector[layer_slice] = layer_vector
+        full_vector[layer.place] = layer_vector
         return full_vector
 
     def extract_layer(full_vector: Vector) -> Vector:
         """Copy the layer's entries, so that the full vector can be freed."""
         # A slice is only a view. Multiplying by 1 makes a copy, in NumPy and in PyTorch alike.
-        return 1 * full_vector[layer_slice]
+        return 1 * full_vector[layer.place]
 
     random_start = extract_layer(training.random(seed=0))
     are_vectors_mutable = isinstance(training.model, TorchModel)
@@ -167,7 +167,7 @@ def estimate_layer_curvature_range(
 
         def block_product(layer_vector: Vector) -> Vector:
             """Multiply by the layer's diagonal block: pad with zeros, apply the Hessian, and cut the layer out."""
-            return extract_layer(to_device(hessian_product(pad_with_zeros(layer_vector))))
+            return extract_layer(training.to_device(hessian_product(pad_with_zeros(layer_vector))))
 
         # Compute the largest eigenpair and one smallest eigenpair. `most` limits the number of products.
         spectrum = extreme_eigenvalues(
@@ -197,7 +197,7 @@ def estimate_hessian_traces(
     with training.hessian(batches) as product:
         for k in range(num_probes):
             v = training.random(k, signs=True)
-            image = training.own(product(v))
+            image = training.to_device(product(v))
             samples[k] = [float(v[layer.place] @ image[layer.place]) for layer in training.layers]
     return estimate_mean(samples.sum(axis=1)), [estimate_mean(column) for column in samples.T]
 
@@ -224,9 +224,8 @@ def estimate_preconditioned_sharpness(
     if spectrum.vectors is None:
         return Estimate(top_eigenvalue, error=float(spectrum.largest_errors[0]))
 
-    to_device = training.own
     top_eigenvector, _bottom_eigenvector = spectrum.vectors
-    direction = sqrt_rates * to_device(top_eigenvector)
+    direction = sqrt_rates * training.to_device(top_eigenvector)
     held_out_curvature = _measure_curvature_along(training, direction, held_out_batches)
 
     # Convert the standard error of a mean over `held_out_batches` to that of a mean over `batches`.
@@ -245,7 +244,7 @@ def estimate_curvature_decrease(
 
     The step length t is chosen on `batches`, and the decrease is measured on `held_out_batches`. Both hold indices.
     """
-    add_to_parameters, to_device = training.moved, training.own
+    add_to_parameters, to_device = training.moved, training.to_device
 
     def average_both_sides(length: float, batch_indices: Sequence[int]) -> np.ndarray:
         """Return (L(x + t d) + L(x − t d)) / 2 for each of the indexed batches, with t = `length`. NaN becomes inf."""
@@ -258,8 +257,7 @@ def estimate_curvature_decrease(
 
     # With n parameters, a step of length √n changes each parameter by about 1. Try that length, and then shorter ones,
     # each a quarter of the previous length.
-    parameter_count = training.size
-    longest_length = parameter_count**0.5
+    longest_length = training.size**0.5
     lengths = [longest_length / 4**k for k in range(_NUM_STEP_LENGTHS)]
     best_length = min(lengths, key=lambda length: average_both_sides(length, batches).mean())
 

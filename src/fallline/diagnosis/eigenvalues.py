@@ -88,5 +88,4 @@ def _compute_sqrt_rates(training: Training, optimizer_name: str) -> Vector | Non
     if not step_model.is_linear:
         expected = "one with a rate for each coordinate, such as SGD or Adam, after at least one step"
         raise InputError("optimizer", got=optimizer_name, expected=expected)
-    to_device = training.own
-    return to_device(step_model.rates) ** 0.5
+    return training.to_device(step_model.rates) ** 0.5

@@ -52,10 +52,9 @@ def _start_diagnosis(training: Training, statistics: measurements.GradientStatis
     """Return a diagnosis with the training's settings and gradient statistics. All else is still unmeasured."""
     # `uninformed` is the loss of a network whose weights are all 0, which is measured later. Until then the field holds
     # the current loss, so that an interrupted diagnosis still has a value there.
-    provisional_zero_network_loss = statistics.loss.value
     return Diagnosis.unmeasured(
         loss=statistics.loss,
-        uninformed=provisional_zero_network_loss,
+        uninformed=statistics.loss.value,
         signal=statistics.signal,  # the squared norm of the mean gradient
         noise=statistics.noise,  # the variance of the gradient
         batch_size=training.batch_size,
@@ -87,7 +86,6 @@ class Examination:
         self._data_dependent_mask = statistics.data_dependent_mask
         self.diagnosis = _start_diagnosis(training, statistics, steps)
 
-        # These two arrays are filled later.
         self._dead_parameter_bits = np.zeros(0, bool)  # the mask of the dead units' parameters, from `np.packbits`
         self._unchanged_trial_losses = np.zeros(0)  # the held-out losses after the trial with the user's own settings
 
@@ -102,7 +100,6 @@ class Examination:
         """
         self._measure_layers()
 
-        # With an optimizer, this runs the trials with other hyperparameters, and stores them in `diagnosis.trials`.
         if self.training.optimizer is not None:
             self._examine_optimizer()
 
@@ -129,8 +126,6 @@ class Examination:
         if training.is_fresh:
             trials.warm_up_optimizer(training, self.training_batches[: training.budget.trial_steps // 2])
 
-        # The weight decay can be measured only if the step is a linear function of the gradients, as for SGD. The
-        # method returns whether that is so. The stability ratio needs the same property.
         is_step_linear = self._measure_weight_decay()
         if self.trial_steps:
             self._run_hyperparameter_trials()
@@ -155,9 +150,10 @@ class Examination:
 
     def _run_hyperparameter_trials(self) -> None:
         """Continue the training with the user's own settings as a baseline, and then with each change that may help."""
-        current_state = self.training.run
-        self._unchanged_trial_losses = self._run_baseline_and_less_noisy_trials(current_state, _FROM_CURRENT_WEIGHTS)
-        self._evaluate_and_add_trial(HIGHER_RATE_TRIAL, self._run_trial(current_state, rate_factor=10.0))
+        self._unchanged_trial_losses = self._run_baseline_and_less_noisy_trials(
+            self.training.run, _FROM_CURRENT_WEIGHTS
+        )
+        self._evaluate_and_add_trial(HIGHER_RATE_TRIAL, self._run_trial(self.training.run, rate_factor=10.0))
         self._try_suspected_remedies()
         self._try_remedies_for_stall()
 
@@ -171,7 +167,6 @@ class Examination:
         self._gradient_statistics = None  # no later step needs them, so their memory is freed on return
         assert statistics is not None
 
-        # Measure the loss with shuffled labels, which rises if the model uses its inputs, and with all weights at 0.
         self._measure_reference_losses(statistics.batch_losses)
 
         # A parameter is revivable if its gradient depends on the data for some weights. It is dead if it is revivable,
@@ -309,25 +304,21 @@ class Examination:
         if any(layer.idle for layer in self.diagnosis.layers):
             self._try_updating_idle_layers()
 
-        # The weight decay is strong. Continue without it from `training.run`, the current state.
         if has_heavy_decay(self.diagnosis):
             self._evaluate_and_add_trial(evidence.NO_DECAY_TRIAL, self._run_trial(training.run, use_weight_decay=False))
 
-        # Some weights are far larger or smaller than usual. `begun` starts a new training state at rescaled weights.
         if evidence.find_unusually_sized_weights(self.diagnosis.layers):
             self._evaluate_and_add_trial(
                 evidence.RESCALED_WEIGHTS_TRIAL,
-                self._run_trial(training.begun(layers.rescale_unusual_weights(training))),
+                self._run_trial(training.start_run(layers.rescale_unusual_weights(training))),
             )
 
-        # The input features have very different scales.
         input_scale_ratio, _ = measure_input_scale_ratio(training.batches)
         if input_scale_ratio >= MAX_INPUT_SCALE_RATIO:
             self._try_standardizing()
 
     def _try_remedies_for_stall(self) -> None:
         """Run further trial trainings for a model that does not learn, or that has many dead units."""
-        # Continue from the current state, `training.run`, with a hundred times the learning rate.
         if not self._has_confirmed_cause() and not evidence.is_learning(self.diagnosis):
             self._evaluate_and_add_trial(
                 evidence.HIGHEST_RATE_TRIAL, self._run_trial(self.training.run, rate_factor=100.0)
@@ -339,7 +330,6 @@ class Examination:
             if find_blocking_dead_layer(self.diagnosis):
                 self._try_reinitializing_dead_units()
         elif evidence.is_stuck(self.diagnosis):
-            # The loss rests at a high level. Try new weights, and then possibly training on a single batch.
             self._try_remedies_for_stuck_model()
         elif find_blocking_dead_layer(self.diagnosis) or self._has_many_dead_units():
             self._try_reinitializing_dead_units()
@@ -365,8 +355,7 @@ class Examination:
 
     def _try_reinitializing_dead_units(self) -> None:
         """Run trials in which the dead units get new weights, while all other weights stay as they are."""
-        parameter_count = self.training.size
-        is_dead = np.unpackbits(self._dead_parameter_bits, count=parameter_count).view(bool)
+        is_dead = np.unpackbits(self._dead_parameter_bits, count=self.training.size).view(bool)
         self._try_new_weights(layers.reinitialize_parameters(self.training, is_dead))
 
     def _try_memorizing_one_batch(self) -> None:
@@ -382,7 +371,7 @@ class Examination:
 
     def _try_new_weights(self, x: PyTree) -> None:
         """Train from the new weights x. If they do not learn either, try without decay, which may shrink them first."""
-        start = self.training.begun(x)
+        start = self.training.start_run(x)
         usual_losses = self._run_baseline_and_less_noisy_trials(start, "revived")
         if (self.diagnosis.penalty or 0) > 0 and not evidence.has_learned_in_trial(
             self.diagnosis, self.diagnosis.revived[UNCHANGED_TRIAL]
@@ -416,21 +405,19 @@ class Examination:
 
     def _try_perturbing_weights(self) -> None:
         """Run a trial that starts with noise on the weights, which may move the model off a saddle point."""
-        current_state = self.training.run
         noisy_weights = layers.perturb_weights(self.training, self.diagnosis.layers)
-        noisy_start = current_state._replace(x=noisy_weights)
+        noisy_start = self.training.run._replace(x=noisy_weights)
         self._evaluate_and_add_trial(evidence.PERTURBED_WEIGHTS_TRIAL, self._run_trial(noisy_start))
 
     def _make_fresh_start(self) -> Run:
         """Return the start of a training from scratch: newly initialized weights, and a new optimizer state."""
-        start_new_run = self.training.begun
-        return start_new_run(layers.reinitialize_parameters(self.training))
+        return self.training.start_run(layers.reinitialize_parameters(self.training))
 
     def _try_training_from_scratch(self) -> None:
         """Train from new weights with the user's settings, and record the gain over the current model as `anew`."""
         training = self.training
         current_losses = measurements.compute_batch_losses(training, training.x, self.held_out_batches)
-        x = self._run_trial(training.begun(layers.reinitialize_parameters(training)))
+        x = self._run_trial(self._make_fresh_start())
         trial, _ = trials.evaluate_trial(
             training, x, self.trial_steps, self.held_out_batches, current_losses, measure_dependence=False
         )
@@ -478,7 +465,6 @@ class Examination:
         start = self._make_fresh_start()
 
         def train_and_evaluate(training: Training) -> np.ndarray:
-            # `self.training_batches` and `self.held_out_batches` are indices into the batches of `training`.
             final_weights = trials.run_trial(training, start, self.trial_steps, self.training_batches)
             return measurements.compute_batch_losses(training, final_weights, self.held_out_batches)
 
@@ -528,7 +514,6 @@ class Examination:
         stability_ratio = Estimate(
             value=sharpness.value * momentum_factor / 2, error=sharpness.error * momentum_factor / 2
         )
-        # The diagnosis names these two after the preconditioned Hessian and the edge of stability.
         self._update_diagnosis(preconditioned=sharpness, edge=stability_ratio)
 
     def _compute_sqrt_rates_and_momentum_factor(self) -> tuple[Vector, float]:
@@ -539,8 +524,9 @@ class Examination:
         """
         assert self.training.optimizer is not None
         step_model = self.training.optimizer.compute_response()
-        to_device = self.training.own
-        sqrt_rates = to_device(step_model.rates) ** 0.5 * to_device(self._data_dependent_mask)
+        sqrt_rates = self.training.to_device(step_model.rates) ** 0.5 * self.training.to_device(
+            self._data_dependent_mask
+        )
         return sqrt_rates, float(step_model.alternating)
 
     def _measure_curvature(self, eigenvalue_count: int) -> None:
@@ -549,13 +535,11 @@ class Examination:
         batches = self.training_batches[: training.budget.num_curvature_batches]
         held_out_batches = self.held_out_batches[:_MAX_CURVATURE_BATCHES]
 
-        # Find both ends of the spectrum.
         spectrum, largest, smallest = curvature.measure_extreme_curvatures(
             training, batches, held_out_batches, eigenvalue_count
         )
         self._update_diagnosis(largest=largest, smallest=smallest, eigenvalues=tuple(map(float, spectrum.largest)))
 
-        # Measure how far the loss falls along the direction of the lowest curvature.
         if spectrum.vectors is not None:
             _, lowest_direction = spectrum.vectors
             descent = curvature.estimate_curvature_decrease(training, lowest_direction, batches, self.held_out_batches)
@@ -564,7 +548,6 @@ class Examination:
         # Count the units on a kink, such as a ReLU at 0, since the Hessian does not describe them.
         self._update_diagnosis(kinks=curvature.count_units_on_kinks(training, batches))
 
-        # Estimate the trace of the whole Hessian and of each layer's diagonal block.
         trace, layer_traces = curvature.estimate_hessian_traces(training, batches[:1], training.budget.num_trace_probes)
         reports = tuple(
             dataclasses.replace(report, trace=layer_trace)

@@ -112,13 +112,11 @@ def _copy_with_usual_scales(training: Training) -> np.ndarray:
     Weights that are too large or too small are scaled to PyTorch's default, and all-zero weights are drawn anew. Biases
     far from 0 and normalization scales far from 1 are reset.
     """
-    flatten = training.model.flat
-    parameters = flatten(training.x).copy()
+    parameters = training.model.flat(training.x).copy()
     generator = np.random.default_rng(0)
     min_usual_scale, max_usual_scale = _USUAL_WEIGHT_SIZE_RANGE
     for layer in training.layers:
-        layer_slice = layer.place
-        values = parameters[layer_slice]  # a view, so changes go into `parameters`
+        values = parameters[layer.place]  # a view, so changes go into `parameters`
 
         if not _is_matrix(layer):
             neutral_value = _get_neutral_value(layer)
@@ -239,7 +237,6 @@ def build_layer_reports(
     for layer, is_revivable, is_data_dependent in zip(
         training.layers, revivable_units, data_dependent_units, strict=True
     ):
-        # `layer.place` is the layer's slice of the flat arrays.
         weights = _reshape_to_unit_rows(layer, flat_weights[layer.place])
         gradients = _reshape_to_unit_rows(layer, mean_gradient[layer.place])
         report = LayerReport(
@@ -266,8 +263,7 @@ def flag_blocked_layers(
     """
 
     def can_get_gradient(array: Layer) -> bool:
-        array_slice = array.place
-        return bool(revivable_mask[array_slice].any())
+        return bool(revivable_mask[array.place].any())
 
     arrays_without_gradient = [array for array in training.layers if not can_get_gradient(array)]
     if not arrays_without_gradient:
@@ -326,8 +322,6 @@ def add_movement_to_reports(
     end = training.model.flat(x)
     updated_reports: list[LayerReport] = []
     for report, layer in zip(reports, training.layers, strict=True):
-        # `layer.place` is the layer's slice of the flat vectors. Within that slice, keep only the entries whose
-        # gradient depends on the data.
         with np.errstate(over="ignore", invalid="ignore"):
             change = (end[layer.place] - start[layer.place])[data_dependent_mask[layer.place]]
         rms_change = _rms(change) if change.size else 0.0

@@ -30,11 +30,8 @@ __all__ = [
     "mark_varying_gradient_entries",
 ]
 
-_SMALL_SAMPLE_ERROR_FACTORS = {
-    2: 24.7,
-    3: 3.85,
-    4: 2.27,
-}  # errors from so few batches are widened by Student's t over z, at 99.5%
+# Errors from so few batches are widened by Student's t over z, at 99.5%.
+_SMALL_SAMPLE_ERROR_FACTORS = {2: 24.7, 3: 3.85, 4: 2.27}
 _TINY_WEIGHT = 1e-3  # that a normalization can divide by, also in 16 bits
 _SKETCH_SIZE = 8191  # entries of the sketch of a gradient; a prime, so that the rows of no matrix line up
 
@@ -110,8 +107,8 @@ def compute_gradient_statistics(training: Training) -> GradientStatistics:
 
     **Raises:** `NonFiniteBatchError` for a loss or a gradient that is not finite.
     """
-    to_device, to_numpy = training.own, training.host
-    sketch_signs = to_device(_draw_sketch_signs(training))
+    to_numpy = training.host
+    sketch_signs = training.to_device(_draw_sketch_signs(training))
     gradient_sum = training.zeros()
     differs_from_first = gradient_sum != 0  # all False, and on the same device as the gradients
     first_gradient: Vector = None
@@ -164,8 +161,7 @@ def _compute_batch_gradient(training: Training, batch_index: int) -> tuple[float
             raise
         # Unlike `training.gradient`, the model's own method does not check for an interruption.
         loss, gradient = training.model.gradient(training.x, training.batches[batch_index], batch_index)
-    to_device = training.own
-    return float(loss), to_device(gradient)
+    return float(loss), training.to_device(gradient)
 
 
 def _draw_sketch_signs(training: Training) -> np.ndarray:
@@ -203,10 +199,10 @@ def _separate_signal_and_noise(
 
 def mark_varying_gradient_entries(training: Training, x: PyTree, batches: Sequence[int]) -> Bool[np.ndarray, " n"]:
     """Mark the coordinates whose gradient at `x` is finite and differs between some batches."""
-    first = training.own(training.gradient(x, batches[0])[1])
+    first = training.to_device(training.gradient(x, batches[0])[1])
     differs = training.zeros() != 0
     for i in batches[1:]:
-        gradient = training.own(training.gradient(x, i)[1])
+        gradient = training.to_device(training.gradient(x, i)[1])
         differs |= (gradient != first) & (abs(gradient) < np.inf)
     return training.host(differs & (abs(first) < np.inf))
 
@@ -276,7 +272,6 @@ def estimate_input_dependence(
     `batches` are indices, and `true_label_losses` has their losses with the true labels. Return None if too few of them
     have labels that can be shuffled.
     """
-    # `shuffle_labels` returns None for a batch without labels. Such batches are left out.
     batch_indices = batches
     shuffled_or_none = {i: shuffle_labels(training.batches[i], seed=i) for i in batch_indices}
     shuffled_by_index = {i: batch for i, batch in shuffled_or_none.items() if batch is not None}

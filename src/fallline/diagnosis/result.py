@@ -121,7 +121,7 @@ class Diagnosis:
     An `Estimate` has a `value` and its standard `error`. Curvatures are eigenvalues of the Hessian of the loss.
     - `loss`; `uninformed`: that of a network whose weights are all 0, a scale for gains.
     - `dependence`: how much higher the loss is with shuffled labels; 0 for a model that does not use its inputs. None
-      where the batches have no labels that could be told from their inputs.
+      where the batches have no labels that could be told from their inputs, as with pairs of preferences.
     - `signal`: the squared norm of the expected gradient; `noise`: the mean squared distance of the gradient of one
       batch from it.
     - `largest`, `smallest`: curvature along the two extreme directions, measured on batches that did not determine
@@ -266,16 +266,14 @@ class Diagnosis:
             rows.append(("not measured", unmeasured_text))
 
         # The general limits of a diagnosis matter if it gives the impression that all is well.
-        is_check_before_training = self.is_preflight
-        if is_check_before_training or not self.findings:
-            hint = " (use `watch`)" if self.is_pytorch or is_check_before_training else ""
+        if self.is_preflight or not self.findings:
+            hint = " (use `watch`)" if self.is_pytorch or self.is_preflight else ""
             rows.append(("cannot be seen", _NOT_CHECKED_TEXT.format(hint=hint)))
         return rows
 
     def _describe_unmeasured(self) -> str:
         """Return the text on what a completed diagnosis has left unmeasured, or "" if there is nothing to say."""
-        is_check_before_training = self.is_preflight
-        if is_check_before_training:
+        if self.is_preflight:
             return "noise, curvature and hyperparameters, before training: pass thorough=True"
         if not self.findings:
             return "; ".join(self.not_measured)
@@ -291,8 +289,6 @@ class Diagnosis:
         if rise_with_shuffled_labels is not None:
             rows.append(("with shuffled labels", f"{rise_with_shuffled_labels} higher"))
 
-        # The ratio is (variance of the gradient) / (squared mean gradient). It is infinite if no mean gradient can be
-        # detected above the noise.
         ratio = self.noise_ratio
         does_noise_hide_gradient = np.isinf(ratio)
         noise = "no gradient left above it" if does_noise_hide_gradient else f"{ratio:.3g} times the squared gradient"
@@ -321,11 +317,10 @@ class Diagnosis:
 
         # A kink is a point at which an activation is not differentiable, such as 0 for a ReLU. The Hessian says nothing
         # about a unit on its kink. The count is of pairs (unit, example), and is None if it is unknown.
-        kink_count = self.kinks
-        if kink_count == 0:
+        if self.kinks == 0:
             rows.append(("units on their kink", "none: the curvature is valid"))
-        elif kink_count is not None:
-            kink_text = f"{kink_count:,}, each counted once for each example: the curvature does not describe them"
+        elif self.kinks is not None:
+            kink_text = f"{self.kinks:,}, each counted once for each example: the curvature does not describe them"
             rows.append(("units on their kink", kink_text))
         return rows
 
@@ -334,8 +329,7 @@ class Diagnosis:
         rows: list[tuple[str, str]] = []
 
         # If the schedule's rate is 0, the diagnosis has used half of the schedule's peak rate instead.
-        was_schedule_restarted = self.restarted
-        if was_schedule_restarted:
+        if self.restarted:
             rows.append(("schedule", "its rate is 0 now: half of its peak rate is used below"))
 
         # The ratio is (learning rate) / (largest stable rate). The sharpness is the largest eigenvalue of the Hessian
@@ -370,7 +364,6 @@ class Diagnosis:
         """Return the table's (name, text) rows with the final loss of each trial training, and with remarks on them."""
         rows: list[tuple[str, str]] = []
         for name, trial in self.trials.items():
-            # The labels read "50 steps, a tenth of the rate", or "loss now" for the entry "now", which has no steps.
             label = f"{trial.steps} steps, {name}" if trial.steps > 0 else f"loss {name}"
             rows.append((label, str(trial.loss)))
 
@@ -385,10 +378,9 @@ class Diagnosis:
 
         if self.accumulation > 1:
             rows.append(("accumulation", f"each step takes the mean gradient of {self.accumulation} batches"))
-        is_model_unchanged_by_steps = self.stands_still
         if not self.trials:
             rows.append(("trials", "none were made: pass the optimizer, and steps above 0"))
-        elif is_model_unchanged_by_steps:
+        elif self.stands_still:
             rows.append(("trials", "the steps change nothing: set the learning rate that the training had"))
         return rows
 

@@ -107,8 +107,7 @@ def _explain_poor_progress(diagnosis: Diagnosis, training: Training) -> list[Fin
 
     # A schedule that has decayed to 0 may have ended too early. The trials show this, because they have replaced the
     # rate 0 by half of the schedule's peak rate.
-    did_trials_restart_schedule = diagnosis.restarted
-    if did_trials_restart_schedule and training.has_schedule_ended:
+    if diagnosis.restarted and training.has_schedule_ended:
         return find_schedule_ended_early(diagnosis)
     return []
 
@@ -140,18 +139,10 @@ def _find_divergence(diagnosis: Diagnosis) -> list[Finding]:
     if not diagnosis.trials or np.isfinite(diagnosis.trials[UNCHANGED_TRIAL].loss.value):
         return []
 
-    # A finding normally compares a measured `value` with a `threshold`. There is no such comparison here, so both are
-    # infinite. The caller uses this rule only if no other finding, such as a rate that is too high, explains the
-    # divergence. The text of `source` refers to that.
-    divergence = Finding(
-        name="divergence",
-        sentence="the unchanged trial ends with a loss that is not finite",
-        advice="look for logarithms and quotients at 0",
-        value=np.inf,
-        threshold=np.inf,
-        source="no smaller rate kept the loss finite",
-    )
-    return [divergence]
+    sentence = "the unchanged trial ends with a loss that is not finite"
+    advice = "look for logarithms and quotients at 0"
+    source = "no smaller rate kept the loss finite"
+    return [Finding("divergence", sentence, advice, value=np.inf, threshold=np.inf, source=source)]
 
 
 def find_confirmed_causes(diagnosis: Diagnosis, training: Training) -> list[Finding]:
@@ -239,8 +230,7 @@ def _find_blocked_gradients(diagnosis: Diagnosis, training: Training) -> list[Fi
 def _find_missing_updates(diagnosis: Diagnosis, training: Training) -> list[Finding]:
     """Return a finding if some layers get a gradient but no update, and a trial that trains them lowers the loss."""
     # If no parameter moves at all, the learning rate is to blame, and another rule reports that.
-    does_nothing_move = diagnosis.stands_still
-    if does_nothing_move or not has_trial_helped(diagnosis, UPDATE_ALL_WEIGHTS_TRIAL):
+    if diagnosis.stands_still or not has_trial_helped(diagnosis, UPDATE_ALL_WEIGHTS_TRIAL):
         return []
     names_without_update = [layer.name for layer in diagnosis.layers if layer.idle]
     gain = diagnosis.trials[UPDATE_ALL_WEIGHTS_TRIAL].gain
@@ -263,11 +253,8 @@ def _find_uneven_inputs(training: Training) -> list[Finding]:
     ratio, sentence = measure_input_scale_ratio(training.batches)
     advice = "subtract the mean of each input and divide it by its standard deviation"
     source = "Y. LeCun et al., Efficient BackProp, 1998, section 4.3"
-    return (
-        [Finding("badly scaled inputs", sentence, advice, ratio, MAX_INPUT_SCALE_RATIO, source)]
-        if ratio >= MAX_INPUT_SCALE_RATIO
-        else []
-    )
+    finding = Finding("badly scaled inputs", sentence, advice, ratio, MAX_INPUT_SCALE_RATIO, source)
+    return [finding] if ratio >= MAX_INPUT_SCALE_RATIO else []
 
 
 def _confirm_uneven_inputs(diagnosis: Diagnosis, training: Training) -> list[Finding]:
@@ -333,7 +320,6 @@ def _find_bad_initialization(diagnosis: Diagnosis, min_gain_fraction: float) -> 
     Both trials use the user's own hyperparameters. The difference of their losses must be at least `min_gain_fraction`
     of the loss's magnitude, and at least two standard errors.
     """
-    # Among the trials that start from newly initialized weights, take the one with unchanged hyperparameters.
     trials_from_new_weights = diagnosis.revived
     new_weights_trial = trials_from_new_weights.get(UNCHANGED_TRIAL)
     if new_weights_trial is None or not has_learned_in_trial(diagnosis, new_weights_trial):
@@ -386,7 +372,6 @@ def _describe_not_trained(diagnosis: Diagnosis, training: Training, outcome_text
 
     A short trial has beaten the model's loss by `gain`. `outcome_text` is a clause such as "new weights reach 0.3".
     """
-    # The trial with zero steps holds the model's present loss.
     current_loss = diagnosis.trials[ZERO_STEP_TRIAL].loss
     evidence = f"the loss is {current_loss}, but {outcome_text} in {diagnosis.steps} steps"
     threshold = MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis)
@@ -400,8 +385,7 @@ def _describe_not_trained(diagnosis: Diagnosis, training: Training, outcome_text
         return make_finding("scheduler not stepped", sentence, advice, value=gain, threshold=threshold)
 
     is_torch = isinstance(training.model, TorchModel)
-    has_optimizer_never_stepped = training.is_fresh
-    if is_torch and has_optimizer_never_stepped:
+    if is_torch and training.is_fresh:
         sentence = f"{evidence}, and the optimizer has never made a step"
         advice = (
             "before training this is as it should be; after it, your loop lacks loss.backward() or optimizer.step()"
@@ -468,7 +452,6 @@ def _find_unrelated_labels(diagnosis: Diagnosis) -> list[Finding]:
     if rise_with_shuffled_labels is None or not _has_memorized_one_batch(diagnosis):
         return []
 
-    # The model uses its inputs if shuffling the labels raises the loss, either now or after one of the trials.
     if _has_shown_input_dependence(diagnosis, current_rise=rise_with_shuffled_labels):
         return []
 
@@ -480,7 +463,6 @@ def _find_unrelated_labels(diagnosis: Diagnosis) -> list[Finding]:
     )
     advice = "print some examples with their labels, and check that both are shuffled, filtered and shifted together"
 
-    # The threshold is only stored in the finding. `_has_memorized_one_batch` has already judged the gain.
     threshold = MIN_CLEAR_GAIN * compute_loss_magnitude(diagnosis)
     return [make_finding("labels unrelated to inputs", sentence, advice, value=gain, threshold=threshold)]
 

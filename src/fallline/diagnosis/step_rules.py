@@ -193,7 +193,6 @@ def _find_units_killed_by_steps(diagnosis: Diagnosis) -> list[Finding]:
     Steps that are too large can kill units. So a small gain and many dead units together show that the steps are too
     large, even if the gain alone would not.
     """
-    # A trial's gain is how much lower its loss is than with the user's settings. An insignificant gain is set to 0.
     gain_by_trial = _measure_rate_and_batch_gains(diagnosis, trials=diagnosis.trials)
     blames_batch = _is_batch_to_blame(diagnosis) and gain_by_trial[LARGER_BATCH_TRIAL] != 0
     trial_name = LARGER_BATCH_TRIAL if blames_batch else LOWER_RATE_TRIAL  # a phrase such as "a tenth of the rate"
@@ -290,7 +289,6 @@ def _find_large_steps(
     if divergence_findings:
         return divergence_findings
 
-    # A trial's gain is how much lower its final loss is than the baseline's. An insignificant gain is set to 0.
     baseline_loss = trials[UNCHANGED_TRIAL].loss  # after as many steps with the user's own settings
     min_gain = _compute_clear_gain(diagnosis, baseline_loss.value)
     gain_by_trial = _measure_rate_and_batch_gains(diagnosis, trials)
@@ -312,15 +310,12 @@ def _find_large_steps(
 
 def _find_divergent_rate(diagnosis: Diagnosis, trials: Mapping[str, Trial], prefix: str) -> list[Finding]:
     """Return a finding if the training diverges unless its rate is far smaller. `prefix` begins the message."""
-    # Three rates are tried: the user's rate, a tenth of it (`LOWER_RATE_TRIAL`), and a far smaller one
-    # (`LOWEST_RATE_TRIAL`). The last is tried only if the tenth has diverged. The finding requires that the user's rate
-    # diverges, and that the lowest rate does not.
+    # The lowest rate is tried only if a tenth of the rate has diverged.
     lowest_rate_trial = trials.get(LOWEST_RATE_TRIAL)
     does_usual_rate_diverge = not np.isfinite(trials[UNCHANGED_TRIAL].loss.value)
     if lowest_rate_trial is None or not np.isfinite(lowest_rate_trial.loss.value) or not does_usual_rate_diverge:
         return []
 
-    # The names of the trials are phrases such as "a tenth of the rate".
     sentence = (
         f"{prefix}the loss diverges, also with {LOWER_RATE_TRIAL}; "
         f"with {LOWEST_RATE_TRIAL} it is {lowest_rate_trial.loss}"
@@ -508,8 +503,6 @@ def _is_rate_adequate(diagnosis: Diagnosis) -> bool:
 def suggest_higher_rate(diagnosis: Diagnosis) -> list[Finding]:
     """Return a list with a hint to raise the learning rate, if the training is healthy but could be faster."""
     if not has_trial_helped(diagnosis, HIGHER_RATE_TRIAL):
-        # The arguments are the name, the message, the advice, the measured value, its threshold, and the threshold's
-        # source. The advice is more cautious than the trial, which used ten times the rate.
         return []
     speedup = _measure_higher_rate_speedup(diagnosis)
 
@@ -519,16 +512,8 @@ def suggest_higher_rate(diagnosis: Diagnosis) -> list[Finding]:
     sentence = (
         f"the training is well under way; ten times the rate would lower the loss {speedup:.2g} times as fast for now"
     )
-    return [
-        Finding(
-            "learning rate could be higher",
-            sentence,
-            "try three times the rate",
-            speedup,
-            MIN_SPEEDUP,
-            EMPIRICAL_THRESHOLD_SOURCE,
-        )
-    ]
+    advice = "try three times the rate"
+    return [make_finding("learning rate could be higher", sentence, advice, value=speedup, threshold=MIN_SPEEDUP)]
 
 
 def find_rate_too_low(diagnosis: Diagnosis) -> list[Finding]:
@@ -540,8 +525,9 @@ def find_rate_too_low(diagnosis: Diagnosis) -> list[Finding]:
 
 def _find_zero_rate(diagnosis: Diagnosis) -> list[Finding]:
     """Return a finding if the optimizer moves nothing, but a trial with Adam on all weights lowers the loss."""
-    does_nothing_move = diagnosis.stands_still
-    if not does_nothing_move or not has_trial_helped(diagnosis, UPDATE_ALL_WEIGHTS_TRIAL, _MIN_GAIN_OVER_STANDSTILL):
+    if not diagnosis.stands_still or not has_trial_helped(
+        diagnosis, UPDATE_ALL_WEIGHTS_TRIAL, _MIN_GAIN_OVER_STANDSTILL
+    ):
         return []
     gain = diagnosis.trials[UPDATE_ALL_WEIGHTS_TRIAL].gain
     sentence = f"the rate is 0 or next to it, as at the end of a schedule; small steps of Adam lower the loss by {gain}"
@@ -604,12 +590,14 @@ def _is_higher_rate_gain_within_noise(diagnosis: Diagnosis) -> bool:
     """Return whether chance could explain the result of the trial with ten times the learning rate."""
     gain_over_usual_rate = diagnosis.trials[HIGHER_RATE_TRIAL].gain
     decrease_from_start = _compute_trial_decrease(diagnosis, HIGHER_RATE_TRIAL)
-    standard_error = gain_over_usual_rate.error
 
     # The noise ratio is infinite if noise hides the gradient. Then the test is stricter.
     is_gradient_measurable = diagnosis.noise_ratio < np.inf
     min_standard_errors = 2 if is_gradient_measurable else 3
-    return gain_over_usual_rate.value <= min_standard_errors * standard_error or decrease_from_start <= standard_error
+    return (
+        gain_over_usual_rate.value <= min_standard_errors * gain_over_usual_rate.error
+        or decrease_from_start <= gain_over_usual_rate.error
+    )
 
 
 def _does_higher_rate_make_real_progress(diagnosis: Diagnosis) -> bool:

@@ -226,8 +226,7 @@ class TorchOptimizerAdapter:
         changes: dict[str, float] = {}
 
         # If a schedule has decayed to 0, a substitute rate is used, so that the steps still move the weights.
-        uses_substitute_rate = self.is_schedule_restarted
-        if rate_factor != 1 or uses_substitute_rate:
+        if rate_factor != 1 or self.is_schedule_restarted:
             changes["lr"] = self._get_group_rate(group) * rate_factor
         if not use_weight_decay and "weight_decay" in group:
             changes["weight_decay"] = 0.0
@@ -328,7 +327,6 @@ class TorchOptimizerAdapter:
 
         def divide_by_root(rate: float, squares: Tensor, bias_correction: float = 1.0) -> Vector:
             """Return rate / (√(squares / bias_correction) + eps) as a flat vector, with 0 where `squares` is 0."""
-            # `.to` converts to the device and dtype of the model's parameters.
             roots = (squares.to(self._model.x).reshape(-1) / bias_correction).sqrt_()
             return (rate / (roots + group["eps"])).masked_fill_(roots == 0, 0)
 

@@ -60,12 +60,12 @@ class Training:
     """The loss of a model on some batches.
 
     `x` is the present point. `loss(x, i)`, `gradient(x, i)` and `product(x, v, i)` are of batch `i`. `run` is the state
-    of the training now, and `follow` makes one step from it. Each of these first calls `before_each_pass`, which may
+    of the training now, and `take_step` makes one step from it. Each of these first calls `before_each_pass`, which may
     raise
     `DiagnosisInterrupted`. Gradients are clipped to `max_grad_norm` before a step. With `restarts`, a PyTorch schedule
     whose rate is 0 continues at half of its peak rate. A step takes the mean gradient of `batches_per_step` batches.
 
-    Vectors are tensors on the model's device in PyTorch. `own` and `host` convert between them and NumPy.
+    Vectors are tensors on the model's device in PyTorch. `to_device` and `host` convert between them and NumPy.
     """
 
     def __init__(
@@ -90,7 +90,6 @@ class Training:
         - `restarts`: whether to replace a learning rate of 0 from a PyTorch schedule by half of the schedule's peak
           rate.
         """
-        # `self.model` is an adapter with the same interface for both libraries. `self.user_model` is the original.
         is_pytorch = is_torch_module(model) and callable(loss)
         adapter = DeviceModel(model, loss, key) if is_pytorch else adapt(model, loss, key)
         self.model = adapter
@@ -102,7 +101,6 @@ class Training:
         self.size = adapter.size
         self.dtype = adapter.dtype
 
-        # The budget limits the batches, steps and Hessian products of the measurements. Large models get fewer.
         self.budget = _FULL_BUDGET if adapter.size <= _MAX_SMALL_MODEL_PARAMETERS else _REDUCED_BUDGET
 
         # A caller may replace these three defaults.
@@ -170,7 +168,7 @@ class Training:
         training.batches_per_step = self.batches_per_step
         return training
 
-    def own(self, vector: Vector) -> Vector:
+    def to_device(self, vector: Vector) -> Vector:
         """Bring a vector or a mask to where arithmetic on it is done: the device in PyTorch, and NumPy for JAX."""
         if not is_tensor(self.x):
             return np.asarray(vector)
@@ -180,7 +178,7 @@ class Training:
         """Convert a vector or a mask to NumPy."""
         return as_array(vector) if is_tensor(vector) else np.asarray(vector)
 
-    def vector(self, x: PyTree) -> Vector:
+    def flatten(self, x: PyTree) -> Vector:
         """Return parameters as a flat vector for arithmetic, which must not be written to."""
         return x if is_tensor(x) else self.model.flat(x)
 
@@ -208,7 +206,7 @@ class Training:
 
     def is_finite(self, vector: Vector) -> bool:
         """Return whether all entries of a vector are finite, without allocating another one."""
-        vector = self.own(vector)
+        vector = self.to_device(vector)
         return bool(np.isfinite([float(vector.min()), float(vector.max())]).all())
 
     def loss(self, x: PyTree, i: int) -> float:
@@ -257,7 +255,7 @@ class Training:
         """The present parameters and the present state of the optimizer."""
         return Run(self.x, None) if self.optimizer is None else self.optimizer.current_run
 
-    def follow(self, run: Run, gradient: Vector, scale: float = 1, decays: bool = True) -> Run:
+    def take_step(self, run: Run, gradient: Vector, scale: float = 1, decays: bool = True) -> Run:
         """Clip the gradient, and make one step with `scale` times the learning rate; with weight decay if `decays`.
 
         The step may overwrite `gradient`, and any run that an earlier step has returned.
@@ -270,7 +268,7 @@ class Training:
                 gradient *= self._max_grad_norm / norm
         return self.optimizer.take_step(run, gradient, scale, decays)
 
-    def begun(self, x: PyTree) -> Run:
+    def start_run(self, x: PyTree) -> Run:
         """Return the start of a new training at `x`, with a new state of the optimizer."""
         assert self.optimizer is not None
         return self.optimizer.start_new_run(x)

@@ -51,7 +51,7 @@ def warm_up_optimizer(training: Training, batches: Sequence[int]) -> None:
     assert training.optimizer is not None
     run = training.run
     for i in batches:
-        run = Run(training.x, training.follow(run, training.gradient(training.x, i)[1]).state)
+        run = Run(training.x, training.take_step(run, training.gradient(training.x, i)[1]).state)
     training.optimizer.current_run = run
 
 
@@ -69,7 +69,6 @@ def run_trial(
     The steps cycle through the batch indices in `batches`. Each step uses `rate_factor` times the usual learning rate,
     and averages `batch_factor` times the usual number of batches. A NaN loss ends the trial early.
     """
-    take_step = training.follow
     batches_per_step = batch_factor * training.batches_per_step
     batch_indices = itertools.cycle(batches)
 
@@ -77,7 +76,7 @@ def run_trial(
         indices_of_step = list(itertools.islice(batch_indices, batches_per_step))
         with np.errstate(over="ignore", invalid="ignore"):
             last_loss, mean_gradient = _average_gradients(training, run.x, indices_of_step)
-            run = take_step(run, mean_gradient, rate_factor, use_weight_decay)
+            run = training.take_step(run, mean_gradient, rate_factor, use_weight_decay)
         del mean_gradient  # it is as large as the model
         if np.isnan(float(last_loss)):
             break
@@ -108,11 +107,9 @@ def run_trial_updating_idle(
     `idle_mask` marks the idle coordinates, and the steps cycle through the batch indices in `batches`. Return the
     effective parameters after `steps` steps.
     """
-    # `take_step(state, gradient)` makes a step of the user's optimizer, `add_to_parameters(x, v)` adds a flat vector to
-    # the parameters, and `to_device` moves a vector to the model's device.
-    take_step, add_to_parameters, to_device = training.follow, training.moved, training.own
+    add_to_parameters = training.moved
     state = training.run  # the current parameters `x`, with the optimizer's state
-    is_idle = to_device(idle_mask)
+    is_idle = training.to_device(idle_mask)
     offset = training.zeros()
     first_moment = training.zeros()
     second_moment = training.zeros()
@@ -121,11 +118,11 @@ def run_trial_updating_idle(
         batch_index = batches[step % len(batches)]
         _, gradient = training.gradient(add_to_parameters(state.x, offset), batch_index)
         with np.errstate(over="ignore", invalid="ignore"):
-            idle_gradient = to_device(gradient) * is_idle
+            idle_gradient = training.to_device(gradient) * is_idle
             first_moment += (1 - _BETA1) * (idle_gradient - first_moment)
             second_moment += (1 - _BETA2) * (idle_gradient * idle_gradient - second_moment)
             offset -= _compute_adam_step(first_moment, second_moment, adam_rate, step_number=step + 1)
-        state = take_step(state, gradient)
+        state = training.take_step(state, gradient)
     return add_to_parameters(state.x, offset)
 
 
@@ -178,9 +175,8 @@ def estimate_decay_penalty(training: Training, response: Response) -> float:
 
     The step d is measured as the difference between steps with and without weight decay.
     """
-    flatten, to_device = training.vector, training.own
-    x = flatten(training.x)
-    x_over_rates = _divide_by_rates(training, x, to_device(response.rates))
+    x = training.flatten(training.x)
+    x_over_rates = _divide_by_rates(training, x, training.to_device(response.rates))
     momentum_coefficient_sum = float(response.total)
     del response  # it is as large as the model
 
@@ -208,13 +204,12 @@ def _measure_zero_gradient_steps(
 
     `x` is the current parameters, `training.x`, as a flat vector. Every step starts from these parameters.
     """
-    take_step, flatten = training.follow, training.vector
     layer_slices = [layer.place for layer in training.layers]
     training_state = training.run  # the current parameters, with the optimizer's state
     inner_products: list[float] = []
     for _ in range(step_count):
-        training_state = take_step(training_state, training.zeros(), decays=use_weight_decay)
-        new_x = flatten(training_state.x)
+        training_state = training.take_step(training_state, training.zeros(), decays=use_weight_decay)
+        new_x = training.flatten(training_state.x)
 
         # Summing layer by layer avoids a temporary vector of the model's size.
         inner_products.append(

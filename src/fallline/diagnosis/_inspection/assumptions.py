@@ -8,15 +8,8 @@ from .._torch_optimizer import find_other_optimizers, list_optimized_parameters
 from ..batches import shuffle_labels
 from ..torch_steps import TorchOptimizerAdapter
 from ..training import Training
-from .graph import (
-    DATA_MOVEMENT_OPS,
-    Node,
-    Trace,
-    has_zero_advantages,
-    is_layer,
-    is_weighted_log_probability,
-    walk_ancestors,
-)
+from . import graph
+from .graph import ADDITION_OPS, CLAMP_OPS, DATA_MOVEMENT_OPS, Node, Trace, has_zero_advantages, walk_ancestors
 from .passes import PassRecorder
 
 POLICY_GRADIENT = "the loss is the surrogate of a policy gradient, whose value does not show progress"
@@ -24,7 +17,7 @@ ADVERSARY = "the loss depends on a network that another optimizer trains, so its
 
 _MAX_BATCHES = 32  # that are searched for advantages, since each costs a recorded pass
 _SAMPLING_OPS = ("multinomial", "bernoulli", "normal")
-_LINEAR_OPS = DATA_MOVEMENT_OPS | {"mean", "sum", "reduce_sum", "add", "sub", "mul", "div", "neg", "where"}
+_PIECEWISE_LINEAR_OPS = DATA_MOVEMENT_OPS | ADDITION_OPS | CLAMP_OPS | {"mean", "sum", "reduce_sum", "neg", "where"}
 
 
 def are_labels_inputs(training: Training, trace: Trace) -> bool:
@@ -32,7 +25,7 @@ def are_labels_inputs(training: Training, trace: Trace) -> bool:
     arrays = arrays_by_path(training.batches[0])
     shuffled_arrays = arrays_by_path(shuffle_labels(training.batches[0], seed=0))
     label_paths = {path for path, array in shuffled_arrays.items() if array is not arrays[path]}
-    input_paths = {path for node in trace.nodes if is_layer(node) for path in node.batch_input_paths}
+    input_paths = {path for node in trace.nodes if graph.is_layer(node) for path in node.batch_input_paths}
     if not label_paths or not label_paths <= input_paths:
         return False
 
@@ -49,14 +42,15 @@ def is_policy_gradient(trace: Trace) -> bool:
         return True
 
     def is_piecewise_linear(node: Node) -> bool:
-        return node.op in _LINEAR_OPS or node.op in ("min", "max", "minimum", "maximum")
+        is_scaling = node.op in ("mul", "div") and sum(operand.passes_gradient for operand in node.inputs) == 1
+        return is_scaling or node.op in _PIECEWISE_LINEAR_OPS
 
     return any(map(_has_advantages, walk_ancestors(trace.loss_ancestors[:1], is_piecewise_linear)))
 
 
 def _has_advantages(node: Node) -> bool:
     """Return whether log probabilities are multiplied by weights of both signs, which labels and masks never have."""
-    if not node.operands or not is_weighted_log_probability(node):
+    if not node.operands or not graph.is_weighted_log_probability(node):
         return False
     weights = node.operands[1 if node.inputs[0].passes_gradient else 0]
     return weights is not None and bool(weights.min() < 0 < weights.max())

@@ -54,8 +54,7 @@ def run_remedy_trials(
         return _judge_remedy(sign, remedy, usual_losses, repaired_losses, steps, from_new_weights=from_new_weights)
 
     # The current weights do not fit rescaled targets.
-    rescales_targets = remedy.changes_loss_unit
-    if rescales_targets:
+    if remedy.changes_loss_unit:
         return compare_trials(from_new_weights=True)
 
     # Frozen weights may be pretrained, so they must not be replaced by new weights.
@@ -72,12 +71,10 @@ def _run_remedy_trial(
     training: Training, remedy: Remedy, steps: int, training_batches: range, *, from_new_weights: bool
 ) -> PyTree:
     """Train for `steps` steps, from the current weights or from new weights, and return the final parameters."""
-    start_new_run = training.begun
-    start = start_new_run(layers.reinitialize_parameters(training)) if from_new_weights else training.run
+    start = training.start_run(layers.reinitialize_parameters(training)) if from_new_weights else training.run
 
     # A remedy that transforms the batches either rescales the targets or shuffles the examples.
-    rescales_targets = remedy.changes_loss_unit
-    shuffles_examples = remedy.transform_batches is not None and not rescales_targets
+    shuffles_examples = remedy.transform_batches is not None and not remedy.changes_loss_unit
 
     # In sorted data, some labels occur only in the held-out batches. So a test of shuffling trains on all batches.
     batch_indices = range(len(training.batches)) if shuffles_examples else training_batches
@@ -120,19 +117,16 @@ def _judge_remedy(
     repaired = _summarize_trial(steps, repaired_losses, baseline_losses=usual_losses)
     helps = _is_gain_convincing(sign, repaired.gain, usual.loss.value)
 
-    # The sentence reads "...: after 50 steps the loss is 0.3 with shuffled examples, and otherwise 0.9".
     opening = CONFIRMED if helps else "a trial does not show a gain yet"
     start = " from new weights" if from_new_weights else ""
 
     # Rescaling the targets changes the unit of the loss. Such trials were scored by a measure without a unit.
-    is_loss_incomparable = remedy.changes_loss_unit
-    measure = "the unexplained fraction of the variance" if is_loss_incomparable else "the loss"
-    with_remedy = remedy.name  # a phrase such as "with shuffled examples"
+    measure = "the unexplained fraction of the variance" if remedy.changes_loss_unit else "the loss"
     sentence = (
-        f"{opening}: after {steps} steps{start} {measure} is {repaired.loss} {with_remedy}, and otherwise {usual.loss}"
+        f"{opening}: after {steps} steps{start} {measure} is {repaired.loss} {remedy.name}, and otherwise {usual.loss}"
     )
     finding = dataclasses.replace(sign.finding, trial=sentence)
-    trials_by_name = {f"{sign.finding.name}, as it is": usual, with_remedy: repaired}
+    trials_by_name = {f"{sign.finding.name}, as it is": usual, remedy.name: repaired}
     return RemedyTestResult(sign._replace(finding=finding), does_remedy_help=helps, trials=trials_by_name)
 
 

@@ -91,26 +91,25 @@ def _explain_nonfinite_value(node: Node, batch_name: str) -> FaultSign:
     """
     backward_chain = _trace_nonfinite_to_origin(node)
     origin = backward_chain[-1]  # the first value that was not finite
-    nan_or_inf = origin.flaw  # the text "NaN" or "inf"
     is_origin_read = len(backward_chain) > 1
     reader_of_origin = backward_chain[-2] if is_origin_read else origin
 
     if origin.op == "data":
-        sentence = f"the data are not finite: {batch_name}{origin.name} has {nan_or_inf}"
+        sentence = f"the data are not finite: {batch_name}{origin.name} has {origin.flaw}"
         return make_fault_sign("data not finite", sentence, "drop or fill in missing values", reader_of_origin.location)
 
     # An "unregistered" array requires a gradient, but is not a parameter of the model.
     is_trainable_array = origin.op in ("parameter", "unregistered")
     if is_trainable_array:
         array_name = origin.name or "outside the model"
-        return make_nonfinite_weights_sign({array_name: nan_or_inf})
+        return make_nonfinite_weights_sign({array_name: origin.flaw})
 
     # Neither the batch nor the weights are at fault, so choose a node of the chain. A node without inputs is a constant
     # array, such as a mask. The message identifies such an array by the operation that reads it.
     node_to_blame = _choose_culprit(backward_chain)
     is_constant_array = not node_to_blame.inputs
     if is_constant_array and is_origin_read:
-        sentence = f"an array that enters {reader_of_origin} has {nan_or_inf}, on {batch_name}"
+        sentence = f"an array that enters {reader_of_origin} has {origin.flaw}, on {batch_name}"
         advice = "check the targets, masks and buffers there"
         return make_fault_sign("data not finite", sentence, advice, reader_of_origin.location)
     return _blame_nonfinite_operation(node_to_blame, origin, batch_name)
@@ -131,10 +130,9 @@ def _choose_culprit(backward_chain: Sequence[Node]) -> Node:
 
 def _blame_nonfinite_operation(culprit: Node, origin: Node, batch_name: str) -> FaultSign:
     """Report that the operation `culprit` returns NaN or inf. `origin` is the first node that was not finite."""
-    nan_or_inf = culprit.flaw
     operands = "finite operands" if culprit is origin else f"the {origin.flaw} of {origin}"
-    sentence = f"{culprit} makes {nan_or_inf} from {operands}, on {batch_name}"
-    if culprit.dtype == "float16" and nan_or_inf == "inf":
+    sentence = f"{culprit} makes {culprit.flaw} from {operands}, on {batch_name}"
+    if culprit.dtype == "float16" and culprit.flaw == "inf":
         advice = "float16 ends at 65504: compute this in float32 or bfloat16"
     else:
         default_advice = "look at the size of its operands: the weights or the inputs may be too large"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import NamedTuple
@@ -88,14 +89,13 @@ def find_gradient_cuts(
     possibly_intended_cuts = [cut for cut in all_cuts if cut.op == "stop_gradient" and may_be_partly_frozen]
     suspicious_cuts = [cut for cut in all_cuts if cut not in possibly_intended_cuts]
 
-    # Report the most suspicious cut that blocks a parameter.
-    for cut in _sort_by_suspicion(suspicious_cuts, trace):
+    # The likeliest culprit is the last cut among the ancestors of the loss.
+    for cut in sorted(suspicious_cuts, key=lambda cut: (cut in trace.loss_ancestors, cut.index), reverse=True):
         names = list_parameters_behind([cut])
         if names:
             yield _blame_gradient_cut(trace, cut, names, affects_all_parameters)
             return
 
-    # Otherwise report the `stop_gradient` calls that freeze a parameter.
     stopped_names = list_parameters_behind(possibly_intended_cuts)
     if stopped_names:
         freezing_cuts = [node for node in possibly_intended_cuts if list_parameters_behind([node])]
@@ -105,14 +105,6 @@ def find_gradient_cuts(
         sentence = "the loss is not connected with any parameter of the model, so none gets a gradient"
         advice = "do not wrap the output or the loss in a new tensor or Variable, and check which model the loss calls"
         yield make_fault_sign("no gradient", sentence, advice, trace.loss_node.location)
-
-
-def _sort_by_suspicion(cuts: list[Node], trace: Trace) -> list[Node]:
-    """Sort gradient cuts: the ancestors of the loss come first, and within each group the latest cut is first."""
-    latest_first = sorted(cuts, key=lambda cut: cut.index, reverse=True)
-    loss_ancestors = [cut for cut in latest_first if cut in trace.loss_ancestors]
-    other_cuts = [cut for cut in latest_first if cut not in trace.loss_ancestors]
-    return loss_ancestors + other_cuts
 
 
 def _list_cuts(trace: Trace, *, includes_python_conversions: bool) -> list[Node]:
@@ -362,7 +354,6 @@ def _check_next_token_labels(trace: Trace, experiment: _InputPerturbationTest, i
     `experiment` reruns the model on altered copies of one batch. `input_path`, such as "input_ids", names the array of
     that batch which is taken for the tokens if the embedding's own input is not found.
     """
-    # This dictionary maps each shift between the labels and the tokens to the graph node that embeds those tokens.
     embedding_nodes = list(find_label_offsets(trace, trace.loss_function_calls[0]).values())
     if not embedding_nodes:
         return
@@ -375,11 +366,8 @@ def _check_next_token_labels(trace: Trace, experiment: _InputPerturbationTest, i
     token_path = token_paths[0] if token_paths else input_path
     tokens = batch_array_to_numpy(arrays[token_path])
 
-    def find_changes(other_tokens: np.ndarray) -> np.ndarray | None:
-        """Rerun the model on other tokens, and mark the predictions that change."""
-        return experiment.mark_changed_predictions(token_path, other_tokens)
-
     # Causality can be tested only with integer tokens. None stands for unknown.
+    find_changes = functools.partial(experiment.mark_changed_predictions, token_path)
     has_integer_tokens = tokens.dtype.kind in "iu"
     is_causal = _is_causal(tokens, find_changes) if has_integer_tokens else None
     yield from check_label_shift(trace, is_causal)
@@ -429,14 +417,12 @@ def _check_independent_examples(experiment: _InputPerturbationTest, input_path: 
     if other_example is None or tested_example_count < _MIN_EXAMPLES:
         return None
 
-    # Mark the class scores that the replacement changes. A prediction has changed if any of its scores has.
     altered_inputs = np.concatenate([other_example[None], inputs[1:]])
     changed_by_class = experiment.mark_changed_predictions(input_path, altered_inputs)
     if changed_by_class is None:
         return None
     changed_by_prediction = np.asarray(changed_by_class.any(axis=-1))
 
-    # All is well if the change stays within the first example, and the examples get different predictions.
     are_examples_mixed = _has_change_spread(changed_by_prediction, tested_example_count)
     if not are_examples_mixed and _do_predictions_vary(experiment.predictions):
         return None
@@ -447,11 +433,7 @@ def _check_independent_examples(experiment: _InputPerturbationTest, input_path: 
     if not are_examples_mixed:
         return _blame_constant_result(original_trace, changed_fractions)
     return _blame_example_mixing(
-        original_trace,
-        changed_fractions,
-        changed_by_prediction,
-        tested_example_count,
-        loader_batch_size=rerunner.batch_size,
+        original_trace, changed_fractions, changed_by_prediction, tested_example_count, rerunner.batch_size
     )
 
 

@@ -188,10 +188,8 @@ class Trace:
         candidates = walk_ancestors([self.loss_node], should_descend=lambda node: not has_parameter_operand(node))
         loss_functions = [node for node in candidates if self._is_loss_function(node)]
 
-        latest_first = sorted(loss_functions, key=lambda node: node.index, reverse=True)
-        log_softmaxes = [node for node in latest_first if node.op == "log_softmax"]
-        other_functions = [node for node in latest_first if node.op != "log_softmax"]
-        return [_read_loss_function_call(node) for node in other_functions + log_softmaxes]
+        loss_functions.sort(key=lambda node: (node.op == "log_softmax", -node.index))
+        return [_read_loss_function_call(node) for node in loss_functions]
 
     def _is_loss_function(self, node: Node) -> bool:
         """Return whether a node is a known loss function, and the values of its operands were recorded."""
@@ -298,7 +296,7 @@ def is_probability_overlap(node: Node) -> bool:
     return are_probabilities and predictions.passes_gradient and not data.depends_on_parameters
 
 
-def compares_candidates(loss_call: LossFunctionCall) -> bool:
+def _compares_candidates(loss_call: LossFunctionCall) -> bool:
     """Return whether the logits rank the scores of several candidates, of which the right one may always be first."""
     nodes = list(walk_ancestors([loss_call.prediction_node], lambda node: not is_layer(node)))
     if not loss_call.has_class_axis:
@@ -306,14 +304,15 @@ def compares_candidates(loss_call: LossFunctionCall) -> bool:
     return any(node.op in ("cat", "concatenate", "stack") or (is_layer(node) and node.shape[-1] == 1) for node in nodes)
 
 
-def is_equation_residual_loss(trace: Trace) -> bool:
-    """Return whether a regression may compare the residual of an equation with zeros, so that its targets are equal.
-
-    Such a loss has several terms, or predictions that are computed further after the last layer.
-    """
+def may_have_constant_targets(trace: Trace) -> bool:
+    """Return whether the loss is unknown, ranks candidates, or may compare the residual of an equation with zeros."""
     loss_calls = trace.loss_function_calls
-    if not loss_calls or loss_calls[0].prediction_kind != "values":
+    if not loss_calls or any(map(_compares_candidates, loss_calls)):
+        return True
+    if loss_calls[0].prediction_kind != "values":
         return False
+
+    # The loss of an equation has several terms, or predictions that are computed further after the last layer.
     return len(loss_calls) > 1 or not has_parameter_operand(find_producer(loss_calls[0].prediction_node))
 
 

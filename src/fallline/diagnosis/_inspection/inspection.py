@@ -28,7 +28,7 @@ from .flow_checks import (
     find_random_evaluation,
     find_softmax_over_examples,
 )
-from .graph import Trace, compares_candidates, is_equation_residual_loss, is_probability_overlap
+from .graph import Trace, is_probability_overlap, may_have_constant_targets
 from .label_checks import (
     STANDARDIZE_TARGETS_ADVICE,
     check_first_layer_inputs,
@@ -117,7 +117,6 @@ class Inspection:
         self.example_text = ""  # the first one as text, where a tokenizer is at hand
         self._report_sign = report
 
-        # The recorded pass and the gradient of the first batch.
         self.first_batch_trace = Trace()
         self._first_batch_gradient = None
 
@@ -142,8 +141,6 @@ class Inspection:
         """
         self._run_check("numbers that are not finite", self._check_finite)
 
-        # Each check comes with the name under which it is listed in `completed_checks`. One with an empty name is not
-        # listed.
         checks: list[tuple[str, Callable[[], Iterable[FaultSign]]]] = [
             (_LOSS_CHECK_NAME, self._check_loss),
             ("the gradient's path", self._check_gradient_path),
@@ -154,7 +151,7 @@ class Inspection:
             checks.append(("modes, precision, the scheduler and leftover gradients", self._check_torch_setup))
             if read_tokenized_examples(self.training.batches[0]):
                 checks.append(("the tokens and their labels", self._check_tokens))
-        checks.append(("", self._check_one_step))
+        checks.append((_UNLISTED_CHECK, self._check_one_step))
 
         for name, check in checks:
             if self.is_finite:
@@ -192,37 +189,27 @@ class Inspection:
     def check_health_properties(self, trial_steps: int, loss_magnitude: float, *, has_labels: bool) -> None:
         """Look for subtler faults in a trained model in which no fault has been found so far.
 
-        **Arguments:**
-        - `trial_steps`: the length of the short trial trainings that test a suspicion.
-        - `loss_magnitude`: the scale against which changes of the loss are judged.
-        - `has_labels`: whether the batches have labels that can be shuffled. If so, earlier stages have already checked
-          the dependence on the inputs and the balance of the loss's terms, and these two checks are skipped.
+        The arguments are those of `check_hidden_causes`. With labels, earlier stages have already checked the
+        dependence on the inputs and the balance of the terms.
         """
         recorder = self.pass_recorder
 
-        # Look for predictions that are unrelated to their targets. With labels, this has been checked already.
         if not has_labels and self.first_batch_trace.loss_function_calls:
             self._run_check(
                 properties.INPUT_DEPENDENCE_CHECK, lambda: properties.find_collapsed_predictions(recorder, trial_steps)
             )
 
-        # Look for bounded logits, which keep the model from fitting even a single batch.
         self._run_check(
             properties.SINGLE_BATCH_FIT_CHECK,
             lambda: properties.find_bounded_logits(recorder, trial_steps, loss_magnitude),
         )
 
-        # Look for a term of the loss that the other terms drown. With labels, this too has been checked already.
-        has_certain_fault = self.has_certain_sign
-        if not has_labels and not has_certain_fault:
+        if not has_labels and not self.has_certain_sign:
             self._check_term_balance(trial_steps, has_labels=False)
 
-        # Look for labels and sequence positions that stay unlearned. The user's list of completed checks omits this
-        # one.
         if isinstance(self.training.model, TorchModel):
             self._run_check(_UNLISTED_CHECK, self._check_learned_targets)
 
-        # Look for a loss that is much higher in evaluation mode than in training mode.
         losses_by_mode = compute_train_and_eval_losses(recorder)
         if losses_by_mode is not None:
             self._run_check(
@@ -233,14 +220,7 @@ class Inspection:
     @property
     def unmeasured_properties(self) -> tuple[str, ...]:
         """The properties of a sound training that were not measured."""
-        names = (
-            properties.INPUT_DEPENDENCE_CHECK,
-            properties.EVALUATION_MODE_CHECK,
-            properties.TERM_BALANCE_CHECK,
-            properties.UPDATE_CHECK,
-            properties.SINGLE_BATCH_FIT_CHECK,
-        )
-        return tuple(name for name in names if name not in self.completed_checks)
+        return tuple(name for name in properties.ALL_CHECKS if name not in self.completed_checks)
 
     def _run_check(self, name: str, check: Callable[[], Iterable[FaultSign]]) -> None:
         """Run a check, record its signs, and add its `name` to `completed_checks`, unless the name is empty.
@@ -268,7 +248,6 @@ class Inspection:
         batch_name = f"batches[{batch_index}]"
         self.is_finite = False
 
-        # With `checks`, the recorded graph marks every result and gradient that is not finite.
         trace = self.pass_recorder.record_trace(batch, seed=batch_index, checks=True)
         traced_fault = next(iter(finite_checks.find_nonfinite_operation(trace, batch_name)), None)
 
@@ -290,7 +269,7 @@ class Inspection:
         """Return whether the loss and the gradient of batch `batch_index` are finite. Keep batch 0's gradient."""
         loss, gradient = self.training.gradient(self.training.x, batch_index)
         if batch_index == 0:
-            self._first_batch_gradient = self.training.own(gradient)
+            self._first_batch_gradient = self.training.to_device(gradient)
         return bool(np.isfinite(float(loss)) and self.training.is_finite(gradient))
 
     def _check_finite(self) -> Iterator[FaultSign]:
@@ -367,14 +346,12 @@ class Inspection:
         if names_with_gradient:
             yield from find_matrices_without_gradient(dict(model.module.named_parameters()), names_without_gradient)
 
-        # Without an optimizer, `optimizer` is None and the set of ids is empty.
         optimizer = self._get_torch_optimizer()
         optimized_ids = {id(p) for p in list_optimized_parameters(optimizer)}
         yield from torch_checks.find_unregistered_weights(
             self.first_batch_trace, self.pass_recorder.unregistered_tensors, [model.module], optimized_ids
         )
         if optimizer is not None:
-            # The last argument holds the ids of the parameters of other models. There are no other models here.
             faults = torch_checks.find_unoptimized_parameters(
                 model.parameters, optimizer, names_with_gradient, optimized_ids, ()
             )
@@ -393,8 +370,6 @@ class Inspection:
         unscaled_nonzero_count = int((unscaled_gradient != 0).sum())
 
         for scale in _LOSS_SCALES:
-            # `_has_finite_gradient` runs a backward pass with this scale, and stores the result in
-            # `_first_batch_gradient`. A scale at which the gradient overflows is skipped.
             model.loss_scale = scale
             is_finite = self._has_finite_gradient(batch_index=0)
             if not is_finite:
@@ -403,7 +378,6 @@ class Inspection:
             scaled_nonzero_count = int((self._first_batch_gradient != 0).sum())
             underflows_without_scale = unscaled_nonzero_count < _MIN_NONZERO_FRACTION * scaled_nonzero_count
             if underflows_without_scale:
-                # Tell the user of the underflow. With `is_certain=False` it is shown as a note, and not as a fault.
                 sentence = "gradients underflow in float16 without a loss scale, so all measurements use one"
                 advice = "use torch.amp.GradScaler, or bfloat16"
                 self.record_signs([make_fault_sign("underflow", sentence, advice, is_certain=False)])
@@ -413,11 +387,8 @@ class Inspection:
         self._first_batch_gradient = unscaled_gradient
 
     def _get_torch_optimizer(self) -> Optimizer | None:
-        return (
-            self.training.optimizer.user_optimizer
-            if isinstance(self.training.optimizer, TorchOptimizerAdapter)
-            else None
-        )
+        adapter = self.training.optimizer
+        return adapter.user_optimizer if isinstance(adapter, TorchOptimizerAdapter) else None
 
     def _find_label_paths(self) -> list[str]:
         """Return the paths of the batch's labels: what only the targets come from, or else what is named as labels."""
@@ -450,20 +421,11 @@ class Inspection:
     def _may_constant_labels_be_correct(self) -> bool:
         """Return whether labels that are all equal can have a harmless explanation in this training."""
         trace = self.first_batch_trace
-        is_loss_unknown = not trace.loss_function_calls
-        if is_loss_unknown:
-            return True
-        loss_call = trace.loss_function_calls[0]
-
-        # The residual of an equation is compared with targets that are all 0.
-        if is_equation_residual_loss(trace):
-            return True
-
-        if compares_candidates(loss_call):
+        if may_have_constant_targets(trace):
             return True
 
         # Shuffled data for classification may lack a rare class by chance.
-        is_regression = loss_call.prediction_kind == "values"
+        is_regression = trace.loss_function_calls[0].prediction_kind == "values"
         return self.training.is_shuffled and not is_regression
 
     def _check_prediction_dependence(self) -> Iterator[FaultSign]:
@@ -556,17 +518,12 @@ class Inspection:
         training = self.training
         gradient = self._first_batch_gradient
         self._first_batch_gradient = None  # the step may overwrite it, and no later check needs it
-        has_certain_fault = self.has_certain_sign
-        if training.optimizer is None or gradient is None or has_certain_fault:
+        if training.optimizer is None or gradient is None or self.has_certain_sign:
             return
 
-        # `take_step(state, gradient)` returns the next state, whose `x` are the weights. `flatten` joins them in a
-        # vector.
-        take_step, flatten = training.follow, training.vector
-        current_state = training.run
         with np.errstate(all="ignore"):
-            new_weights = take_step(current_state, gradient).x
-        if training.is_finite(flatten(new_weights)):
+            new_weights = training.take_step(training.run, gradient).x
+        if training.is_finite(training.flatten(new_weights)):
             return
 
         # Record that the inspection has met NaN or inf, so that it runs no further checks.
@@ -582,7 +539,6 @@ class Inspection:
         the failure does not recur, or if the training diverged first, since the learning rate is then to blame.
         """
         training = self.training
-        take_step = training.follow  # (state, gradient) ↦ the state after one optimizer step
         state = training.run  # the current weights `x`, with the optimizer's state
         losses: list[float] = []
         for step in range(trial_steps):
@@ -597,7 +553,7 @@ class Inspection:
 
             losses.append(float(loss))
             with np.errstate(all="ignore"):
-                state = take_step(state, gradient)
+                state = training.take_step(state, gradient)
         return []
 
     def _find_failing_operation(self, x: PyTree, batch_index: int, step: int) -> list[FaultSign]:
@@ -610,8 +566,8 @@ class Inspection:
 
     def _has_exploded(self, losses: list[float], x: PyTree) -> bool:
         """Return whether the losses of a trial, or its largest weight at the point x, have grown a hundredfold."""
-        largest_before = float(abs(self.training.vector(self.training.x)).max())
-        largest_after = float(abs(self.training.vector(x)).max())
+        largest_before = float(abs(self.training.flatten(self.training.x)).max())
+        largest_after = float(abs(self.training.flatten(x)).max())
         has_loss_exploded = max(map(abs, losses)) > _EXPLOSION_FACTOR * abs(losses[0])
         return has_loss_exploded or not largest_after < _EXPLOSION_FACTOR * largest_before
 

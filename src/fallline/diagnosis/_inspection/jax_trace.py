@@ -67,13 +67,11 @@ class LossJaxpr:
             list(group) for _, group in itertools.groupby(program.steps, key=lambda step: step.origin.call_id)
         ]
 
-        # Make a graph node for each argument: first for the parameters, and then for the arrays of the batch.
         self._leaf_nodes = [
             Node("parameter", name=name, depends_on_parameters=True, passes_gradient=True) for name in parameter_names
         ]
         self._leaf_nodes += [Node("data", name=path, batch_input_paths=frozenset({path})) for path in array_paths]
 
-        # Find all variables that depend on the parameters.
         self._parameter_dependent_variables = set(self._argument_variables[: len(parameter_names)])
         for step in program.steps:
             if self._parameter_dependent_variables.intersection(step.inputs):
@@ -132,11 +130,9 @@ class LossJaxpr:
         origin = primitives[-1].origin  # the operation's name, and the user's line that calls it
         node = Node(origin.op, inputs, source_line=origin.source_line, index=index)
 
-        # The node depends on all parameters and all arrays of the batch that any of its operands depends on.
         node.depends_on_parameters = any(parent.depends_on_parameters for parent in inputs)
         node.batch_input_paths = frozenset[str]().union(*(parent.batch_input_paths for parent in inputs))
 
-        # A gradient flows through the node if the operation is differentiable, and a gradient flows through an operand.
         has_float_result = any(_is_floating(self._variable_types[variable]) for variable in primitives[-1].outputs)
         is_differentiable = has_float_result and origin.op not in _ZERO_DERIVATIVE_OPS
         node.passes_gradient = is_differentiable and any(parent.passes_gradient for parent in inputs)
@@ -276,7 +272,6 @@ class LossJaxpr:
         Each variable of the jaxpr is an integer, and `nodes` maps it to its graph node. `arrays` are the arrays of the
         batch. Intermediate values through which no gradient flows are left out.
         """
-        # An operation, such as a softmax, is a list of primitives. Its last primitive gives the operation's outputs.
         intermediate_variables = [
             variable for primitives in self._primitives_by_operation for variable in primitives[-1].outputs
         ]
@@ -445,8 +440,6 @@ def _read_operands(node: Node, operands: list[Array]) -> _NodeFieldValues:
     if not may_be_loss_function:
         return {}
 
-    # The first two operands are the predictions and the targets, in either order. The predictions are the operand that
-    # depends on the parameters.
     predictions = next(
         operand for operand, parent in zip(operands, node.inputs, strict=True) if parent.depends_on_parameters
     )

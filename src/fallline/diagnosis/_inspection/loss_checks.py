@@ -153,14 +153,15 @@ def _find_unbounded_loss(trace: Trace) -> Iterator[FaultSign]:
     node = trace.loss_node
     selection = None
     while not has_parameter_operand(node):
-        parameter_dependent_inputs = node.parameter_dependent_inputs
-        if len(parameter_dependent_inputs) != 1 or node.op not in _LINEAR_OPS:
+        if len(node.parameter_dependent_inputs) != 1 or node.op not in _LINEAR_OPS:
             return
-        if node.op == "div" and parameter_dependent_inputs[0] is not node.inputs[0]:  # the scores are the denominator
+        if (
+            node.op == "div" and node.parameter_dependent_inputs[0] is not node.inputs[0]
+        ):  # the scores are the denominator
             return
         if node.op in _SELECTING_OPS and _has_label_operand(node):
             selection = node
-        node = parameter_dependent_inputs[0]
+        node = node.parameter_dependent_inputs[0]
 
     if selection is not None and node.op in ("linear", "add", "matmul", "dot_general"):
         sentence = f"the loss is linear in the raw scores from {node} that the labels select, so it falls without bound"
@@ -183,7 +184,6 @@ def _find_term_without_gradient(trace: Trace) -> Iterator[FaultSign]:
     if trace.loss_node is None or not _has_gradient_path(trace.loss_node):
         return
 
-    # Visit the nodes from which the loss follows by sums, products and powers alone.
     for term in trace.loss_formula_nodes:
         # Consider known loss functions, except `sub` and `log_softmax`, which may be only parts of a formula.
         is_loss_function = term.op in PREDICTION_KIND_BY_LOSS and term.op not in _FORMULA_PART_OPS
@@ -236,7 +236,6 @@ def _find_hidden_softmax(trace: Trace) -> Iterator[FaultSign]:
             sentence = f"the inputs of {node} come from a softmax, so they are small and sum to 1"
             advice = "use an activation such as ReLU there"
 
-            # `is_internal` says that the remedy changes the model itself, and not its loss function.
             skip_softmax = make_operation_edit(trace.nodes, activation, change="skip")
             remedy = Remedy("without the softmax", edit=skip_softmax, is_internal=True)
             yield make_fault_sign(
@@ -247,7 +246,6 @@ def _find_hidden_softmax(trace: Trace) -> Iterator[FaultSign]:
 
 def _find_wrong_label_axis(trace: Trace) -> Iterator[FaultSign]:
     """Report a hand-written cross entropy that takes its softmax along another axis than that of the classes."""
-    # Look for an operation that applies labels to the logarithm of a softmax.
     for node in trace.loss_ancestors:
         if not node.parameter_dependent_inputs:
             continue
@@ -309,12 +307,8 @@ def _find_normalized_axes(labels: np.ndarray) -> list[int]:
     if not has_normalized_axis:
         return []
 
-    axes: list[int] = []
-    for axis, sums in sums_by_axis.items():
-        distances_to_0_or_1 = np.minimum(sums, np.abs(sums - 1))
-        if distances_to_0_or_1.max() < PROBABILITY_SUM_TOLERANCE:
-            axes.append(axis)
-    return axes
+    distances_to_0_or_1 = {axis: np.minimum(sums, np.abs(sums - 1)).max() for axis, sums in sums_by_axis.items()}
+    return [axis for axis, distance in distances_to_0_or_1.items() if distance < PROBABILITY_SUM_TOLERANCE]
 
 
 def _find_unnormalized_ctc(trace: Trace) -> Iterator[FaultSign]:

@@ -99,7 +99,6 @@ def _check_logits(trace: Trace, loss_call: LossFunctionCall) -> FaultSign | None
         return None
     values = loss_call.predicted_values
 
-    # Find the operation that computed the predictions, looking past reshapes, casts and clamps.
     source = find_producer_before_clamps(loss_call.prediction_node)
 
     # Log probabilities are valid logits, provided that they are normalized over the class axis.
@@ -125,7 +124,6 @@ def _blame_probabilities(loss_function: Node, source: Node) -> FaultSign:
     """Return the sign for a loss function that expects logits, but gets probabilities from the operation `source`."""
     sentence = f"{loss_function} expects logits, but gets probabilities: each row is positive and sums to 1"
 
-    # Blame an activation after the last layer with parameters, if there is one.
     after_layers = walk_ancestors([source], should_descend=lambda node: not has_parameter_operand(node))
     activation = next((node for node in after_layers if node.op in ACTIVATION_RANGES), None)
     if activation is not None:
@@ -223,8 +221,7 @@ def _check_softmax_axis(trace: Trace, loss_call: LossFunctionCall, softmax: Node
         f"but {loss_call.node} gets probabilities that do not sum to 1 over its {log_probabilities.shape[-1]} classes"
     )
 
-    # The only available repair moves the softmax to the last axis, which suits the shape (examples, classes). The text
-    # "over the classes" names the repair in messages.
+    # The only available repair moves the softmax to the last axis, which suits the shape (examples, classes).
     remedy = (
         Remedy("over the classes", make_operation_edit(trace.nodes, softmax, "last axis")) if axis_count == 2 else None
     )
@@ -346,14 +343,13 @@ def _check_target_probabilities(loss_call: LossFunctionCall, targets: np.ndarray
     """Report targets that must be probabilities, but lie outside [0, 1] or sum to more than 1 over the classes."""
     loss_function = loss_call.node
     location = loss_function.location
-    is_softmax_loss = loss_call.has_class_axis  # otherwise the loss is binary
     if targets.min() < -_ROUNDING_TOLERANCE or targets.max() > 1 + _ROUNDING_TOLERANCE:
         sentence = f"the targets of {loss_function} must be probabilities, but are not{_describe_range(targets)}"
         advice = "scale them to [0, 1]"
-        if is_softmax_loss:
+        if loss_call.has_class_axis:
             advice += "; pass class numbers as integers, without a class axis"
         return make_fault_sign("targets out of range", sentence, advice, location)
-    if not is_softmax_loss:
+    if not loss_call.has_class_axis:
         return None
 
     # A softmax loss reads a vector of targets as one distribution over classes. If the vector sums to more than 1, it

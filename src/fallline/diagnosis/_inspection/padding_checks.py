@@ -38,7 +38,6 @@ def check_padding_invariance(
     - `predict`: computes the predictions for another batch.
     - `tolerance`: the relative change that rounding can cause.
     """
-    # This record has the row of the shortest text, and the positions of its tokens and of its padding in that row.
     shortest = _find_shortest_padded_text(batch, predictions)
     if shortest is None:
         return

@@ -73,7 +73,6 @@ class PassRecorder:
             with intercept_calls(recorder):
                 return model.loss_function(module, device_batch)
 
-        # Load the parameters `x` into the module for the duration of the pass.
         with model.using_parameters(x, seed):
             if evaluation:
                 model.module.eval()

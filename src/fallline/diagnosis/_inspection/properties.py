@@ -19,6 +19,8 @@ EVALUATION_MODE_CHECK = "the loss in evaluation mode"
 TERM_BALANCE_CHECK = "the balance of the loss's terms"
 UPDATE_CHECK = "the direction and size of the updates"
 SINGLE_BATCH_FIT_CHECK = "the fit of one batch"
+LOOP_CHECKS = (INPUT_DEPENDENCE_CHECK, EVALUATION_MODE_CHECK, TERM_BALANCE_CHECK, UPDATE_CHECK)
+ALL_CHECKS = (*LOOP_CHECKS, SINGLE_BATCH_FIT_CHECK)
 MODE_GAP_ADVICE = "check the momentum of batch normalization, that batches are alike, and code that depends on the mode"
 
 MIN_CORRELATION = 0.1  # of predictions and targets: a smaller one explains less than a hundredth of their variance
@@ -60,7 +62,6 @@ def find_collapsed_predictions(passes: PassRecorder, steps: int) -> Iterator[Fau
     if find_uncorrelated_loss_call(training.x) is None:
         return
 
-    # Train for some more steps from `training.run`, the current weights and optimizer state, and test again.
     x_after_trial = trials.run_trial(training, training.run, steps, training_batches)
     loss_call = find_uncorrelated_loss_call(x_after_trial)
     if loss_call is not None:
@@ -166,7 +167,9 @@ def _fit_first_batch(training: Training, steps: int, target_loss: float) -> tupl
     for factor in _RATE_FACTORS:
         if best_loss < target_loss:
             break
-        x = trials.run_trial(training, training.begun(best_x), steps, [0], rate_factor=factor, use_weight_decay=False)
+        x = trials.run_trial(
+            training, training.start_run(best_x), steps, [0], rate_factor=factor, use_weight_decay=False
+        )
         loss = training.loss(x, 0)
         if loss < best_loss:
             best_x, best_loss = x, loss

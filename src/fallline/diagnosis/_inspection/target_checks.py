@@ -184,7 +184,6 @@ def _find_absent_classes(targets: PerTargetResults, location: str) -> Iterator[F
     if absent_classes.size == 0:
         return
 
-    # For example, 2 of 10 classes occur in none of 500 labels.
     sentence = (
         f"{absent_classes.size} of {class_count} classes are none of {label_count} labels, "
         f"the first of them class {absent_classes[0]}"
@@ -212,7 +211,6 @@ def _find_unlearned_label(
     The label's mean loss must exceed −log(its frequency), which a model that only knows the frequencies would reach.
     The warning becomes a certain fault if the excess is large and the training has been long enough.
     """
-    # For each label, count its occurrences and its correct predictions.
     counts = np.bincount(targets.labels)
     correct_counts = np.bincount(targets.labels, targets.is_predicted_correctly)
     always_missed_labels = np.flatnonzero((counts >= _MIN_TARGETS) & (correct_counts == 0))
@@ -221,7 +219,6 @@ def _find_unlearned_label(
     mean_losses = np.bincount(targets.labels, targets.losses)[always_missed_labels] / counts[always_missed_labels]
     excess_losses = mean_losses - np.log(len(targets.labels) / counts[always_missed_labels])
 
-    # This mask has an entry for each target. It marks the targets whose label has an excess loss.
     is_suspect = np.isin(targets.labels, always_missed_labels[excess_losses > 0])
     if not is_suspect.any() or not _are_other_targets_learned(targets, is_suspect):
         return

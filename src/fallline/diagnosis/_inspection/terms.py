@@ -78,7 +78,6 @@ def list_gradient_free_terms(trace: Trace) -> list[Node]:
         if not adds_term_without_gradient:
             continue
 
-        # Collect the summand without a gradient, and all nodes from which it was computed.
         term_ancestors = list(walk_ancestors(operand for operand in node.inputs if not operand.passes_gradient))
 
         # If that summand was computed from the differentiable loss, as in `loss + (value - loss).detach()`, the user
@@ -102,8 +101,9 @@ def _has_lost_gradient(term_ancestors: list[Node], addition: Node, trace: Trace)
 
     # The graph does not show where a plain number comes from. It may be the result of any earlier call like `item`.
     is_plain_number = not any(node.depends_on_parameters or node.batch_input_paths for node in term_ancestors)
-    item_calls = trace.escaping_nodes
-    follows_item_call = any(call.depends_on_parameters and call.index <= addition.index for call in item_calls)
+    follows_item_call = any(
+        call.depends_on_parameters and call.index <= addition.index for call in trace.escaping_nodes
+    )
     return is_plain_number and follows_item_call
 
 
@@ -149,15 +149,15 @@ def find_dominated_terms(passes: PassRecorder, trace: Trace, steps: int, *, has_
 
     def is_learned(term: Node, term_training: Training, x: PyTree, min_rise: float) -> bool:
         """Return whether the model with the parameters `x` has learned the term."""
-        # A learned term rises by `min_rise` or more when the labels are shuffled.
         if has_labels:
             return _is_input_dependent(term_training, x, held_out, min_rise)
 
         # Without labels, a term is learned if its predictions correlate with its targets.
         return _is_correlated_with_targets(passes, trace, term, x, held_out)
 
-    # Test the terms that depend on the batch, which leaves out regularizers.
-    for term in _select_data_terms(terms):
+    # Regularizers of the weights do not depend on the batch, and have nothing to learn.
+    data_terms = [term for term in terms if term.batch_input_paths and term.shape == ()]
+    for term in data_terms[:_MAX_TERMS]:
         term_training = _isolate_term(passes, trace, term, has_labels=has_labels)
         if term_training is None:
             continue
@@ -171,9 +171,7 @@ def find_dominated_terms(passes: PassRecorder, trace: Trace, steps: int, *, has_
         if is_learned(term, term_training, train_on_total_loss(), lenient_threshold):
             continue
 
-        # Test whether training on the term alone clearly lowers the term, and learns it.
-        make_initial_state = term_training.begun
-        x_alone = trials.run_trial(term_training, make_initial_state(training.x), trial_steps, training_batches)
+        x_alone = trials.run_trial(term_training, term_training.start_run(training.x), trial_steps, training_batches)
         usual_losses = measurements.compute_batch_losses(term_training, train_on_total_loss(), held_out)
         losses_alone = measurements.compute_batch_losses(term_training, x_alone, held_out)
         gain = measurements.estimate_loss_gain(losses_alone, usual_losses)
@@ -186,12 +184,6 @@ def find_dominated_terms(passes: PassRecorder, trace: Trace, steps: int, *, has_
             )
             yield _blame_dominated_term(term, terms, outcome, has_labels=has_labels)
             return
-
-
-def _select_data_terms(terms: Sequence[Node]) -> list[Node]:
-    """Return the first few scalar terms that depend on the batch. This leaves out regularizers of the weights."""
-    data_terms = [term for term in terms if term.batch_input_paths and term.shape == ()]
-    return data_terms[:_MAX_TERMS]
 
 
 def _isolate_term(passes: PassRecorder, trace: Trace, term: Node, *, has_labels: bool) -> Training | None:

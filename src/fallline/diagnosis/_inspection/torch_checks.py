@@ -90,7 +90,6 @@ def find_unregistered_weights(
     if not tensor_by_untrained_leaf:
         return
 
-    # For the messages, find the attribute that holds each tensor.
     path_by_id: dict[int, str] = {}
     for module in modules:
         path_by_id.update(_find_attribute_tensors(module))
@@ -104,7 +103,6 @@ def find_unregistered_weights(
     }
     used_leaves = [leaf for leaf in tensor_by_untrained_leaf if leaf in consumer_of]
 
-    # The first fault is weights that a module stores in a plain attribute or container.
     attribute_leaves = [leaf for leaf in used_leaves if id(tensor_by_untrained_leaf[leaf]) in path_by_id]
     if attribute_leaves:
         tensors = tuple(tensor_by_untrained_leaf[leaf] for leaf in attribute_leaves)
@@ -112,13 +110,11 @@ def find_unregistered_weights(
         sentence = f"{names} get gradients, but are not registered in the module, so nothing trains them"
         advice = "keep layers in an nn.Module, nn.ModuleList or nn.ModuleDict, and tensors in nn.Parameter"
 
-        # A trial can train these tensors too. The text completes the message "the loss is lower ...".
         remedy = Remedy("with them trained", extra_parameters=tensors)
         location = consumer_of[attribute_leaves[0]].location
         yield make_fault_sign("parameters not registered", sentence, advice, location, remedy=remedy)
         return
 
-    # The second fault is weights that are created during the forward pass.
     initializer_inputs = {leaf for node in trace.nodes if node.op in _INITIALIZERS for leaf in node.inputs}
     created_leaves = [leaf for leaf in used_leaves if leaf in initializer_inputs]
     if created_leaves:

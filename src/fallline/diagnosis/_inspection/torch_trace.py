@@ -26,9 +26,7 @@ if TYPE_CHECKING:
 
 _TENSOR_TO_PYTHON_OPS = frozenset({"item", "numpy", "tolist", "array", "float", "int"})  # their result is no tensor
 _SHAPE_ONLY_OP_PREFIXES = ("new_", "zeros_like", "ones_like", "empty_like", "full_like", "rand_like", "randn_like")
-_FIRST_OPERAND_ONLY_OPS = frozenset(
-    {"type_as", "to", "view_as", "expand_as", "reshape_as"}
-)  # others give a shape or a dtype
+_FIRST_OPERAND_ONLY_OPS = ("type_as", "to", "view_as", "expand_as", "reshape_as")  # others give a shape or a dtype
 _PIECEWISE_CONSTANT_OPS = frozenset({"round", "floor", "ceil", "sign", "trunc", "heaviside"})  # their derivative is 0
 _INPUT_LAYER_OPS = ("linear", "conv1d", "conv2d", "conv3d", "lstm", "gru")
 _OP_ALIASES = {
@@ -108,9 +106,9 @@ def _search_tensors(items: Iterable[object], tensor_class: type[Tensor]) -> Iter
             yield from _search_tensors(item.values(), tensor_class)
 
 
-def classify_nonfinite_tensor(tensor: Tensor) -> str:
+def classify_nonfinite_tensor(tensor: Tensor | None) -> str:
     """Return "NaN" if a tensor has such an entry, else "inf" if it has one, else "". No array is allocated."""
-    if not tensor.is_floating_point() or not tensor.numel() or tensor.is_meta or tensor.is_nested:
+    if tensor is None or not tensor.is_floating_point() or not tensor.numel() or tensor.is_meta or tensor.is_nested:
         return ""
     tensor = tensor.detach()
     entries = tensor.coalesce().values() if tensor.is_sparse else tensor
@@ -354,8 +352,6 @@ class TraceRecorder:
         `trace.nonfinite_gradient_node` becomes the operation that made the gradient of a parameter NaN or inf.
         `trace.underflow_node` becomes the first operation whose gradient underflows.
         """
-        # Autograd numbers its backward functions in the order of the forward pass. This table of pairs (autograd's
-        # number, index of a node) leads from a backward function to its operation in the trace.
         sequence_number_table = sorted(self._autograd_order)
         latest_suspect: Node | None = None  # the last operation that turned a finite gradient into NaN or inf
 
@@ -371,8 +367,9 @@ class TraceRecorder:
                 return
             node = self._find_node_by_sequence_number(sequence_number_table, sequence_number)
             with contextlib.suppress(RuntimeError):  # some kinds of tensor cannot be tested for NaN and inf
-                nonfinite_indices = [i for i, gradient in enumerate(outgoing_gradients) if _has_nan_or_inf(gradient)]
-                if nonfinite_indices and not any(map(_has_nan_or_inf, iterate_tensors(incoming_gradients))):
+                kinds = map(classify_nonfinite_tensor, outgoing_gradients)
+                nonfinite_indices = [i for i, kind in enumerate(kinds) if kind]
+                if nonfinite_indices and not any(map(classify_nonfinite_tensor, incoming_gradients)):
                     latest_suspect = node
 
                 # NaN or inf counts only once it reaches a parameter, since a ReLU on the way may set it to 0.
@@ -486,10 +483,6 @@ def _make_output_node(node: Node, shape: tuple[int, ...]) -> Node:
     The new node inherits the properties of `node`, except for the recorded values in `operands` and `outline`.
     """
     return dataclasses.replace(node, op="getitem", inputs=(node,), shape=shape, operands=(), outline=None)
-
-
-def _has_nan_or_inf(tensor: Tensor | None) -> bool:
-    return tensor is not None and classify_nonfinite_tensor(tensor) in ("NaN", "inf")
 
 
 def _find_parameter_gradient_indices(next_functions: Sequence[tuple[object, int]]) -> set[int]:

@@ -48,7 +48,6 @@ def find_bad_updates(training: Training, steps: int, loss_magnitude: float, *, i
     def evaluate(x: PyTree) -> np.ndarray:
         return measurements.compute_batch_losses(training, x, held_out_batches)
 
-    # Both trials start from `training.run`, the current weights and optimizer state.
     usual_losses = evaluate(trials.run_trial(training, training.run, steps, training_batches))
     frozen_losses = evaluate(_train_with_frozen_layers(training, suspects, steps, training_batches))
     gain_from_freezing = measurements.estimate_loss_gain(frozen_losses, usual_losses)
@@ -86,19 +85,11 @@ def _measure_updates(training: Training, batches: Sequence[int]) -> tuple[np.nda
 
     Here x is a layer's weights, g their gradient, and d their update. `batches` holds batch indices.
     """
-    take_step, flatten, to_device = training.follow, training.vector, training.own
 
-    # Each layer's `place` is its slice of the flat parameter vector.
     layer_slices = [layer.place for layer in training.layers]
 
-    # These arrays hold the inner products ⟨d, g⟩, ⟨d, d⟩, ⟨g, g⟩ and ⟨x, x⟩ for each step and layer.
-    shape = (_NUM_MEASURED_STEPS, len(layer_slices))
-    update_dot_gradient, update_squared, gradient_squared, weights_squared = (
-        np.zeros(shape),
-        np.zeros(shape),
-        np.zeros(shape),
-        np.zeros(shape),
-    )
+    # This array holds the inner products ⟨d, g⟩, ⟨d, d⟩, ⟨g, g⟩ and ⟨x, x⟩ for each step and layer.
+    products = np.zeros((4, _NUM_MEASURED_STEPS, len(layer_slices)))
 
     state = training.run  # the current weights `x`, with the optimizer's state
     with np.errstate(all="ignore"):
@@ -106,19 +97,17 @@ def _measure_updates(training: Training, batches: Sequence[int]) -> tuple[np.nda
             _, gradient = training.gradient(state.x, batches[step % len(batches)])
 
             # The step may overwrite the gradient and the weights, so both are copied first.
-            gradient_copy = _copy_vector(to_device(gradient))
-            weights_before = _copy_vector(flatten(state.x))
-            state = take_step(state, gradient)
-            weights_after = flatten(state.x)
+            gradient_copy = _copy_vector(training.to_device(gradient))
+            weights_before = _copy_vector(training.flatten(state.x))
+            state = training.take_step(state, gradient)
+            weights_after = training.flatten(state.x)
 
             for i, layer_slice in enumerate(layer_slices):
                 x = weights_before[layer_slice]
                 g = gradient_copy[layer_slice]
                 d = weights_after[layer_slice] - x
-                update_dot_gradient[step, i] = float(d @ g)
-                update_squared[step, i] = float(d @ d)
-                gradient_squared[step, i] = float(g @ g)
-                weights_squared[step, i] = float(x @ x)
+                products[:, step, i] = float(d @ g), float(d @ d), float(g @ g), float(x @ x)
+        update_dot_gradient, update_squared, gradient_squared, weights_squared = products
 
         # A step that has diverged gets the cosine 0, and is left out of the count by which the sum is divided.
         norm_products = np.sqrt(update_squared * gradient_squared)
@@ -139,12 +128,12 @@ def _train_with_frozen_layers(
 ) -> PyTree:
     """Return the parameters after a trial in which some layers are reset to their present values after each step."""
     run = training.run
-    start = training.vector(training.x)
+    start = training.flatten(training.x)
     for step in range(steps):
         with np.errstate(all="ignore"):
             _, gradient = training.gradient(run.x, batches[step % len(batches)])
-            run = training.follow(run, gradient)
-            vector = training.vector(run.x) + 0  # a copy
+            run = training.take_step(run, gradient)
+            vector = training.flatten(run.x) + 0  # a copy
         for layer in fixed_layers:
             vector[layer.place] = start[layer.place]
         run = Run(training.model.point(vector), run.state)

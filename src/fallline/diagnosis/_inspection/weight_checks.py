@@ -142,7 +142,6 @@ def _find_linear_head(trace: Trace) -> Node | None:
     if not trace.loss_function_calls:
         return None
 
-    # Walk back from the predictions, and stop at each operation with parameters.
     predictions = trace.loss_function_calls[0].prediction_node
     visited_nodes = walk_ancestors([predictions], should_descend=lambda node: not has_parameter_operand(node))
     last_layers = [node for node in visited_nodes if has_parameter_operand(node)]

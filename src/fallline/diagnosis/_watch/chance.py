@@ -79,8 +79,7 @@ class RecognizedLoss(NamedTuple):
             return ConstantPredictionLoss()  # unknown
 
         # The user's loss is a multiple of the mean per entry, since it may be a sum or have a weight.
-        users_loss = self.loss_value
-        factor = users_loss / model_loss_per_entry
+        factor = self.loss_value / model_loss_per_entry
 
         # A sum grows with the number of entries. So convert from the recorded first batch to an average batch.
         if labels and _indicates_sum(factor, batch_size=len(labels[0])):
@@ -110,8 +109,7 @@ class RecognizedLoss(NamedTuple):
         recorded_rows = all_recorded_targets[:row_count]
 
         # With integer class labels, the best constant loss is their entropy.
-        is_softmax_loss = loss_call.has_class_axis
-        has_integer_labels = is_softmax_loss and recorded_rows.shape == predictions.shape[:-1]
+        has_integer_labels = loss_call.has_class_axis and recorded_rows.shape == predictions.shape[:-1]
         if has_integer_labels:
             return _compute_entropies(
                 predictions, recorded_rows, target_batches or [recorded_rows], loss_call.node.ignore_index
@@ -128,10 +126,14 @@ class RecognizedLoss(NamedTuple):
         # Fit the constant to all batches whose rows have the same shape as the recorded rows. A softmax loss is an
         # exception: it needs the classes on the last axis, and only the recorded batch has been arranged so.
         matching_batches = (
-            [] if is_softmax_loss else [batch for batch in target_batches if batch.shape[1:] == recorded_rows.shape[1:]]
+            []
+            if loss_call.has_class_axis
+            else [batch for batch in target_batches if batch.shape[1:] == recorded_rows.shape[1:]]
         )
         pooled_targets = np.concatenate(matching_batches or [recorded_rows]).astype(float)
-        return mean_loss, _estimate_constant_loss(entry_loss, pooled_targets, are_distributions=is_softmax_loss)
+        return mean_loss, _estimate_constant_loss(
+            entry_loss, pooled_targets, are_distributions=loss_call.has_class_axis
+        )
 
     def _choose_entry_loss(self, targets: np.ndarray) -> _EntryLoss | None:
         """Return the loss of each entry as a function of predictions p and targets y; None for an unknown formula."""

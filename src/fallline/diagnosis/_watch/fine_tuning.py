@@ -65,7 +65,6 @@ class FineTuningChecks:
         self._num_passes += 1
         model = unwrap_module(call.module)
 
-        # At the first pass, check the initial weights.
         if self._model is None:
             self._model = weakref.ref(model)
             yield from check_pretrained_weights(model)
@@ -98,7 +97,6 @@ class FineTuningChecks:
         self._num_steps += 1
         model = self._find_model()
 
-        # A parameter is reported after `_MIN_STEPS_WITHOUT_GRADIENT` steps without a gradient. Later steps are ignored.
         if model is None or self._num_steps > _MIN_STEPS_WITHOUT_GRADIENT:
             return
 
@@ -106,7 +104,6 @@ class FineTuningChecks:
         if self._names_without_gradient is None:
             self._names_without_gradient = {name for name, parameter in parameters.items() if parameter.requires_grad}
 
-        # Drop the names that the model no longer has, and then the names that have a nonzero gradient in this step.
         self._names_without_gradient &= parameters.keys()
         self._names_without_gradient -= _find_nonzero_gradients(
             {name: parameters[name] for name in self._names_without_gradient}

@@ -129,12 +129,7 @@ def replay_model_call(
 ) -> tuple[Trace, Tensor] | None:
     """Run a model's call again without side effects, and return the recorded graph and the predictions.
 
-    Return None if the call fails or the model is sharded.
-
-    **Arguments:**
-    - `evaluation`: whether to run the model in evaluation mode.
-    - `checks`: whether the graph marks the intermediate results that contain NaN or inf.
-    - `samples`: whether the graph keeps some entries of each intermediate result.
+    Return None if the call fails or the model is sharded. The options are those of `PassRecorder.record_trace`.
     """
     if is_sharded(call.module):
         return None
@@ -183,7 +178,6 @@ class FirstPassInspector:
     """
 
     def __init__(self) -> None:
-        """Start with no recording under way."""
         self.last_trace: Trace | None = None
 
         # Recording is costly, so it is limited. The first two limits are renewed when the loop trains another model,
@@ -235,13 +229,12 @@ class FirstPassInspector:
         model has uninitialized lazy parameters.
         """
         torch = import_torch()
-        called_module = call.module
         is_limit_reached = self._backward_passes_left <= 0 or self._model_calls_left <= 0
         if is_limit_reached or any(map(torch.nn.parameter.is_lazy, model.parameters())):
             self.discard_recording()
             return
         if not torch.is_grad_enabled():
-            self.pause_inside_module(called_module)
+            self.pause_inside_module(call.module)
             return
 
         # Stop intercepting for a moment, so that the recorder's own PyTorch calls are not recorded.
@@ -250,8 +243,8 @@ class FirstPassInspector:
         self._register_model_call(convert_args_to_keywords(call), unwrap_module(model))
 
         # Intercepting would force a compiled module to recompile, so it stays off until that module returns.
-        if _is_compiled(called_module):
-            self._paused_inside = called_module
+        if _is_compiled(call.module):
+            self._paused_inside = call.module
         else:
             self._start_intercepting()
 

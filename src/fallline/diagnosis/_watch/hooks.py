@@ -15,39 +15,21 @@ import threading
 import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from types import FrameType, ModuleType
-from typing import TYPE_CHECKING, Protocol, SupportsFloat, cast
+from typing import TYPE_CHECKING, SupportsFloat, cast
 
 from ...core.models.tensors import import_torch
 from ...core.models.torch_state import is_in_library_call
 from .._inspection.graph import is_user_file
 from .._inspection.torch_trace import is_inside_torch_transform, iterate_tensors
+from .loop import LoopWatcher
 
 if TYPE_CHECKING:
     from torch import Tensor, nn  # pyright: ignore[reportMissingImports]
     from torch.amp.grad_scaler import GradScaler  # pyright: ignore[reportMissingImports]
     from torch.optim import Optimizer  # pyright: ignore[reportMissingImports]
-    from torch.utils.data import DataLoader  # pyright: ignore[reportMissingImports]
 
 _CLIP_FUNCTIONS = ("clip_grad_norm_", "clip_grad_value_", "clip_grads_with_norm_")
 _AUTOGRAD_GRAD_ARGUMENTS = ("outputs", "inputs", "grad_outputs", "retain_graph", "create_graph")  # of `autograd.grad`
-
-
-class LoopEventListener(Protocol):
-    """An object that is notified of the events of a loop."""
-
-    def on_module_enter(self, module: nn.Module, args: tuple[object, ...], frame: FrameType) -> None: ...
-    def on_module_exit(self, module: nn.Module, output: object) -> None: ...
-    def before_backward(self, loss: Tensor) -> None: ...
-    def after_backward(self) -> None: ...
-    def before_gradient(self, loss: Tensor) -> None: ...
-    def after_gradient(self, gradients: Mapping[int, Tensor | None]) -> None: ...
-    def before_step(self, optimizer: Optimizer, has_closure: bool) -> None: ...
-    def after_step(self, optimizer: Optimizer, has_closure: bool) -> None: ...
-    def on_gradient_clip(self) -> None: ...
-    def on_scaler_call(self, method: str, argument: object) -> None: ...
-    def on_epoch_start(self, loader: DataLoader[object]) -> None: ...
-    def on_load_state_dict(self, module: nn.Module, state: Mapping[str, object]) -> None: ...
-    def on_check_error(self, error: Exception) -> None: ...
 
 
 def _remove_warning_filter(entry: object, original_filters: object) -> None:
@@ -66,9 +48,9 @@ def _find_imported_aliases(functions: Collection[object]) -> Iterator[tuple[Modu
 
 
 class TorchLoopHooks:
-    """Notifies a listener of the events of this thread until `remove`. Its exceptions go to its method `failed`."""
+    """Notifies a listener of the events of this thread until `remove`. Its exceptions go to `on_check_error`."""
 
-    def __init__(self, listener: LoopEventListener):
+    def __init__(self, listener: LoopWatcher):
         self._torch = import_torch()
         self._listener = listener
         self._process_and_thread = (os.getpid(), threading.get_ident())
@@ -97,12 +79,7 @@ class TorchLoopHooks:
             self._cleanup_stack.callback(handle.remove)
 
     def _wrap_functions(self) -> None:
-        """Wrap the PyTorch functions that have no hooks, so that their calls are reported to the listener.
-
-        These are `backward`, `autograd.grad`, the clipping functions, the methods of `GradScaler`, the start of an
-        iteration over a loader, and `load_state_dict`. `_find_imported_aliases` lists the (module, name) under which
-        the user's modules have imported a function, so that those references are wrapped too.
-        """
+        """Wrap the PyTorch functions that have no hooks, so that their calls are reported to the listener."""
         torch = self._torch
         self._patch_function(torch.autograd, "backward", self._around_backward)
         for owner, name in ((torch.autograd, "grad"), *_find_imported_aliases([torch.autograd.grad])):
@@ -229,7 +206,6 @@ class TorchLoopHooks:
         if isinstance(named_inputs, Iterator):
             kwargs["inputs"] = tuple(named_inputs)
 
-        # Give the positional arguments their names, to classify the call.
         arguments = dict(zip(_AUTOGRAD_GRAD_ARGUMENTS, args, strict=False)) | kwargs
         losses = list(iterate_tensors([arguments.get("outputs")]))
         inputs = list(iterate_tensors([arguments.get("inputs")]))

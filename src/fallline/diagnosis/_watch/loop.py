@@ -76,11 +76,6 @@ class LoopWatcher:
         warn: Callable[[Exception], None],
         tokenizer: Tokenizer | None,
     ):
-        """Set up the checks, and the records of events, models, optimizers, loaders and the gradient scaler.
-
-        `report` receives each fault, and `warn` the exception of a check that fails. If `models` or `optimizers` is
-        empty, every model or optimizer that runs is watched.
-        """
         self._report_sign = report  # a "sign" is the report of a certain or suspected fault
         self._warn_of_check_error = warn
 
@@ -204,7 +199,6 @@ class LoopWatcher:
         yield from self._pass_replayer.find_mode_gap(first_loss)
         yield from self.fine_tuning_checks.find_unlearned_targets(location)
 
-        # In a supervised task, look for a loss that ignores the inputs, or that has a term without a lower bound.
         if has_varying_targets:
             yield from self._pass_replayer.find_ignored_inputs(has_loss_plateaued=self.loss_history.has_plateaued())
             yield from self._pass_replayer.find_unbounded_term(first_loss)
@@ -229,7 +223,6 @@ class LoopWatcher:
 
         `frame` is the stack frame in which PyTorch calls the module.
         """
-        # The inspector records the first passes as graphs, and notes which layer runs each operation.
         if self.pass_inspector.is_recording:
             self.pass_inspector.on_module_enter(module)
         is_nested_call = self._running_model is not None
@@ -248,7 +241,6 @@ class LoopWatcher:
         # The called module may be only a part of a model, such as its encoder.
         whole_model = self._find_whole_model(module)
 
-        # If this is a new trainable model, its first passes are inspected too.
         has_inspection_restarted = self.pass_inspector.restart_for_new_model(whole_model)
         if has_inspection_restarted:
             self._has_new_model = True
@@ -259,7 +251,6 @@ class LoopWatcher:
             self._record_event("forward")
             self._look_for_manual_updates()  # the loop may change the weights without an optimizer
 
-        # Report a call in the wrong mode, such as an evaluation without `model.eval()`.
         self._report_signs(self._mode_checks.check_call(module, self.event_counts["step"], self.has_one_optimizer))
 
     def _find_whole_model(self, module: nn.Module) -> nn.Module:
@@ -308,7 +299,6 @@ class LoopWatcher:
         self._last_call = None
         self._running_model = None
 
-        # With a gradient scaler, use the loss from before it was scaled.
         unscaled_loss = loss if self._unscaled_loss is None else self._unscaled_loss
         self._unscaled_loss = None
 
@@ -371,7 +361,6 @@ class LoopWatcher:
             return
         self._is_autograd_grad_running = False
 
-        # Run the checks that follow a backward pass, and collect the faults in the recorded graph.
         self._pass_replayer.after_backward()
         self._update_checks.sample_weights_and_gradients(self._called_models, gradients)
         if self.pass_inspector.is_recording:
@@ -581,7 +570,6 @@ class LoopWatcher:
             self._detect_manual_clipping()
         self._clipping_detector.forget_gradient_norms()
 
-        # Each watched optimizer has a tracker, which checks the order of `zero_grad`, `backward` and `step`.
         tracker = self._tracker_by_optimizer.get(optimizer)
         if tracker is None:  # the user has not asked to watch this optimizer
             return
@@ -695,8 +683,7 @@ class LoopWatcher:
         self._events_since_step = []
         self._num_skipped_steps = 0
 
-        # Each `for batch in loader` begins an epoch. `_last_loader` is a weak reference to the loader that was used
-        # last, so calling it returns that loader, or None if the loader has been freed.
+        # Each `for batch in loader` begins an epoch.
         loader = None if self._last_loader is None else self._last_loader()
         if loader is not None:
             self._epoch = max(self._epoch, self._epochs_by_loader[loader])
@@ -730,10 +717,7 @@ class LoopWatcher:
             self._check_label_order(has_ended=True)
 
     def _check_missing_backward(self) -> None:
-        """Report a loop that made many forward passes with gradients, but never changed the weights.
-
-        `counts` has the number of each event; "grad" counts the calls of `autograd.grad`, which may replace `backward`.
-        """
+        """Report a loop that made many forward passes with gradients, but never changed the weights."""
         counts = self.event_counts
         has_trained = counts["step"] or counts["backward"] or self._weight_change_detector.has_any_weight_changed
         if has_trained or counts["forward"] < _MIN_PASSES_TO_EXPECT_STEP:

@@ -13,7 +13,7 @@ import numpy as np
 from ...core.models.tensors import arrays_by_path, as_array, is_tensor
 from .._inspection import finite_checks
 from .._inspection.assumptions import is_policy_gradient
-from .._inspection.graph import Trace, compares_candidates, is_equation_residual_loss
+from .._inspection.graph import Trace, may_have_constant_targets
 from .._inspection.order_checks import check_label_order
 from .._inspection.signs import FaultSign, make_fault_sign
 from .._inspection.torch_trace import classify_nonfinite_tensor, find_user_line, walk_autograd_graph
@@ -79,13 +79,16 @@ class LossHistory:
     """`values` has the loss of each backward pass. Of several trainings in a row, each is judged by itself."""
 
     def __init__(self) -> None:
-        """Start with no losses. A loop may train several models in a row, and each training is judged separately."""
         self.values = array.array("d")
         self._has_nonfinite_loss = False
         self._earlier_stalls: list[FaultSign] = []
+        self.begin_training(check_previous_training=False)
 
-        # The present training.
-        self._training_start_index = 0  # where its losses begin in `values`
+    def begin_training(self, check_previous_training: bool) -> None:
+        """Begin the losses of another model. With `check_previous_training`, remember whether the last one stalled."""
+        if check_previous_training:
+            self._earlier_stalls = list(self.find_stalled_trainings())
+        self._training_start_index = len(self.values)  # where its losses begin in `values`
         self._labels: list[np.ndarray] = []  # the targets of each batch, while `_is_collecting_labels`
         self._is_collecting_labels = True
         self._label_source_line = ""  # the user's line, for messages about the labels
@@ -94,18 +97,6 @@ class LossHistory:
         self.is_surrogate = False  # whether only the gradient of the loss has a meaning, and not its value
         self._has_classes = False
         self._may_have_constant_targets = True
-
-    def begin_training(self, check_previous_training: bool) -> None:
-        """Begin the losses of another model. With `check_previous_training`, remember whether the last one stalled."""
-        if check_previous_training:
-            self._earlier_stalls = list(self.find_stalled_trainings())
-        self._training_start_index = len(self.values)
-        self._labels = []
-        self._is_collecting_labels = True
-        self._label_source_line = ""
-        self._knows_loss_function = False
-        self._recognized_loss = None
-        self.is_surrogate = False
 
     @property
     def _current_training_losses(self) -> np.ndarray:
@@ -120,10 +111,7 @@ class LossHistory:
         self._knows_loss_function = True
         self._recognized_loss = RecognizedLoss.from_trace(trace)
         self._has_classes = bool(trace.loss_function_calls) and trace.loss_function_calls[0].prediction_kind != "values"
-        needs_constant_targets = is_equation_residual_loss(trace) or any(
-            map(compares_candidates, trace.loss_function_calls)
-        )
-        self._may_have_constant_targets = not trace.loss_function_calls or needs_constant_targets
+        self._may_have_constant_targets = may_have_constant_targets(trace)
 
     def record_loss(self, loss: Tensor, call: ModelCall, trace: Trace | None, is_recorded: bool) -> Iterator[FaultSign]:
         """Store a loss and its labels before the backward pass, and explain the first loss that is not finite.
@@ -181,7 +169,6 @@ class LossHistory:
         if divergence_fault is not None:
             return divergence_fault
 
-        # These operations are not finite for some arguments, like the logarithm of 0.
         risky_operations = _list_singular_operations(trace)
         guard_advice = f"guard the arguments of {risky_operations}" if risky_operations else ""
         if nonfinite_weights:
@@ -191,7 +178,6 @@ class LossHistory:
             advice = guard_advice or "lower the learning rate, or clip the gradients"
             return make_fault_sign("gradient not finite", sentence, advice, location)
 
-        # Rerun the model, and check every intermediate result.
         replayed = replay_model_call(call, evaluation=False, checks=True)
         if replayed is not None:
             replayed_trace, _ = replayed
@@ -270,12 +256,10 @@ class LossHistory:
 
     def _estimate_best_constant_loss(self) -> ConstantPredictionLoss:
         """Estimate the loss of the best constant prediction."""
+        if self._recognized_loss is None:
+            return ConstantPredictionLoss()
         with np.errstate(all="ignore"):
-            return (
-                ConstantPredictionLoss()
-                if self._recognized_loss is None
-                else self._recognized_loss.estimate_best_constant_loss(self._labels)
-            )
+            return self._recognized_loss.estimate_best_constant_loss(self._labels)
 
     def is_still_falling(self) -> bool:
         """Return whether the last quarter of the losses is below the one before, by more than two standard errors."""

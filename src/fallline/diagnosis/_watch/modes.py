@@ -134,7 +134,6 @@ class TrainEvalModeChecks:
 
             has_reached_limit = history.steps_in_evaluation_mode == _MIN_STEPS_IN_EVALUATION
             if has_reached_limit and any(p.requires_grad for p in module.parameters()):
-                # The message names a layer that evaluation mode switches off, such as a dropout layer.
                 sentence = f"the model is trained in evaluation mode, so that {history.mode_dependent_layer} is off"
                 if history.was_trained:
                     sentence += "; earlier steps were in training mode"

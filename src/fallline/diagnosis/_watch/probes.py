@@ -108,7 +108,6 @@ class _RecordedPass:
         """
         assert self.loss is not None
 
-        # `_first_call` is the first call of a model in the pass, with its arguments.
         plain_replay = self._replay_pass(self._first_call, evaluation=False)
         original_value = float(self.loss.detach().mean())
         is_reproduced = abs(plain_replay.value - original_value) <= _REPLAY_TOLERANCE * abs(plain_replay.value)
@@ -262,7 +261,6 @@ class ReplayProbes:
         # Stop recording, so that the rerun itself is not recorded. `on_model_return` resumes in a later pass.
         self.pause()
 
-        # A recording is complete once it has its loss.
         recorded_pass = self._recorded_pass
         if recorded_pass is not None and recorded_pass.loss is not None:
             with contextlib.suppress(Exception):  # if the model cannot be rerun, this result is left out
@@ -292,11 +290,7 @@ class ReplayProbes:
     def pending_properties(self) -> set[str]:
         """The properties that a longer run would measure. After two attempts the others count as out of reach."""
         has_tried_twice = self._next_replayed_pass > 2 * _FIRST_PROBED_PASS
-        return (
-            set()
-            if has_tried_twice
-            else {properties.EVALUATION_MODE_CHECK, properties.INPUT_DEPENDENCE_CHECK, properties.TERM_BALANCE_CHECK}
-        )
+        return set() if has_tried_twice else set(properties.LOOP_CHECKS) - {properties.UPDATE_CHECK}
 
     def find_mode_gap(self, first_loss: float) -> Iterator[FaultSign]:
         """Report a loss that is clearly higher in evaluation mode than in training mode, in the last two replays.
@@ -308,7 +302,6 @@ class ReplayProbes:
         if len(last_two_replays) < 2:
             return
 
-        # `replay.loss.value` is the loss in training mode.
         for replay in last_two_replays:
             if not properties.is_harmful_mode_gap(
                 replay.evaluation_loss - replay.loss.value, replay.loss.value, first_loss

@@ -165,7 +165,7 @@ class OptimizerTracker:
         """Count a backward pass, and note whether it gave a gradient to the optimizer's parameters."""
         self._num_passes_since_step += 1
         if self.num_steps <= NUM_GRADIENT_CHECK_STEPS:
-            witness = None if self._sample_parameter_ref is None else self._sample_parameter_ref()
+            witness = self._get_sample_parameter()
             self._has_unused_gradient &= witness is not None and _has_nonzero_gradient(witness)
             self._last_pass_gave_gradient = find_parameter_with_gradient(self.parameters) is not None
 
@@ -190,11 +190,8 @@ class OptimizerTracker:
             has_closure=has_closure,
         )
 
-        # Note whether any gradient has been nonzero yet. This call does not block.
         self._wait_for_nonzero_gradient(parameters)
 
-        # Reset the records for the next step. To save time, the next backward passes read the gradient of only one
-        # parameter, which stands for all.
         self._sample_parameter_ref = None if parameter_with_gradient is None else weakref.ref(parameter_with_gradient)
         self._was_gradient_cleared = False
         self._has_unused_gradient = False
@@ -226,14 +223,12 @@ class OptimizerTracker:
         parameters = self.parameters
         line = find_user_line()
         has_backward = self._num_passes_since_step > 0
-        backward_gave_gradient = self._last_pass_gave_gradient
 
         # A sample parameter is stored at each step in which some parameter has a gradient.
         previous_step_had_gradient = self._sample_parameter_ref is not None
         is_zero_grad_missing = previous_step_had_gradient and not self._was_gradient_cleared
         adds_to_old_gradient = has_backward and has_gradient and is_zero_grad_missing
 
-        # `_has_fault_recurred(name, condition)` counts, under `name`, the steps in a row in which the condition holds.
         if self._has_fault_recurred("stale", adds_to_old_gradient):
             sentence = "the gradients of each step are still there at the next backward pass, so they add up"
             advice = "call optimizer.zero_grad() before each backward pass"
@@ -245,14 +240,14 @@ class OptimizerTracker:
             advice = "call loss.backward(), with its parentheses, before the step"
             yield make_fault_sign("missing backward", sentence, advice, line)
 
-        is_gradient_erased = has_backward and backward_gave_gradient and not has_gradient
+        is_gradient_erased = has_backward and self._last_pass_gave_gradient and not has_gradient
         if self._has_fault_recurred("erased", is_gradient_erased):
             sentence = "the gradients are set to 0 between the backward pass and the step"
             advice = "call zero_grad() after the step, or before backward()"
             yield make_fault_sign("zero_grad before step", sentence, advice, line)
 
         are_all_gradients_none = all(p.grad is None for p in parameters)
-        backward_misses_parameters = has_backward and not backward_gave_gradient and are_all_gradients_none
+        backward_misses_parameters = has_backward and not self._last_pass_gave_gradient and are_all_gradients_none
         if self._has_fault_recurred("absent", backward_misses_parameters):
             sentence = f"none of the {len(parameters)} arrays of the optimizer gets a gradient from the backward pass"
             advice = "make the optimizer from the model that is trained, after it was copied, reloaded or unfrozen"
@@ -335,8 +330,7 @@ class OptimizerTracker:
         is_below_half_of_peak = 2 * rates.last < peak_rate
         if not is_rate_constant or not is_below_half_of_peak:
             return []
-        unknown_name = ""
-        return [SchedulerState(class_name=unknown_name, num_steps=0, learning_rate=rates.last, peak_rate=peak_rate)]
+        return [SchedulerState(class_name="", num_steps=0, learning_rate=rates.last, peak_rate=peak_rate)]
 
     def check_schedule(self, epochs: int, *, has_ended: bool, is_loss_flat: bool) -> Iterator[FaultSign]:
         """Report the faults of the learning rate schedule.

@@ -102,9 +102,7 @@ class LossTape:
     def __init__(self, outputs: Sequence[Tensor]):
         self.is_recording = True
         self._model_outputs = list(outputs)
-        self._output_dependent_ids = {
-            id(output) for output in outputs
-        }  # of the outputs and all that is computed from them
+        self._output_dependent_ids = set(map(id, outputs))  # of the outputs and all that is computed from them
         self._operations: list[_Operation] = []
 
     def __call__(self, function: Callable[..., object], args: tuple[object, ...], kwargs: dict[str, object]) -> object:

@@ -119,8 +119,6 @@ class UpdateChecks:
         For each parameter that has changed, record the cosine between its change and its gradient, and for a weight
         matrix also ‖change‖ / ‖weights‖.
         """
-        # Each sample is a named tuple (name, parameter, some of its old entries, their gradient). Meta tensors and
-        # empty tensors have no entries to read.
         old_samples = [
             sample for sample in self._parameter_samples if not sample.parameter.is_meta and sample.parameter.numel()
         ]
@@ -136,7 +134,6 @@ class UpdateChecks:
                 if not np.isfinite(cosine):  # there was no step, or no gradient
                     continue
 
-                # This dictionary lists, for each parameter, the cosines between its updates and its gradients.
                 self._update_gradient_cosines[name].append(float(cosine))
                 if parameter.ndim > 1 and old_weights.any():  # biases begin near 0, so their relative change is large
                     self._relative_changes[name].append(float(np.linalg.norm(change) / np.linalg.norm(old_weights)))

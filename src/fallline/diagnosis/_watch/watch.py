@@ -28,12 +28,6 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer  # pyright: ignore[reportMissingImports]
 
 _NOT_CHECKED_TEXT = "whether other hyperparameters would do better (use `diagnose`), your metrics, and overfitting"
-_HEALTH_PROPERTIES = (
-    properties.INPUT_DEPENDENCE_CHECK,
-    properties.EVALUATION_MODE_CHECK,
-    properties.TERM_BALANCE_CHECK,
-    properties.UPDATE_CHECK,
-)
 _MAX_RATE_ROWS = 4  # in the table: a loop may make an optimizer for each of many folds
 
 # These failed properties cause a stall, and are reported before it. The others follow from a stall.
@@ -199,11 +193,8 @@ class Watch:
             return POLICY_GRADIENT
         if self._loop_watcher is None or self._loop_watcher.pending_properties:
             return "the run was too short to measure every property of a sound training"
-        return (
-            ""
-            if self._loop_watcher.measured_properties
-            else "no property of a sound training can be measured in this loop"
-        )
+        is_any_measured = bool(self._loop_watcher.measured_properties)
+        return "" if is_any_measured else "no property of a sound training can be measured in this loop"
 
     def table(self) -> list[tuple[str, str]]:
         """Return what was seen and what was checked, as rows of a name and a value in words."""
@@ -218,7 +209,6 @@ class Watch:
             first_loss, last_loss = loop.loss_history.compute_start_and_end_losses()
             rows.append(("loss", f"from {first_loss:.3g} to {last_loss:.3g}"))
 
-        # `loop.optimizer_trackers` has a record for each optimizer. Show equal rates only once.
         distinct_rates = list(
             dict.fromkeys(tracker.learning_rates for tracker in loop.optimizer_trackers if tracker.num_steps)
         )
@@ -233,26 +223,23 @@ class Watch:
 
     def _describe_coverage(self, loop: LoopWatcher) -> list[tuple[str, str]]:
         """Return the summary table's (label, text) rows on the checks that were made and the checks that were not."""
-        # These checks always run. "modes" are training and evaluation mode, and "the rates" are the learning rates.
         checked = ["the order of the calls", "modes", "the rates", "numbers that are not finite"]
 
-        # Add the inspection of the first passes, and the properties of a healthy training that could be measured.
         trace = loop.pass_inspector.last_trace
         if trace is not None:
             checked.append(
                 "the first passes and their loss function" if trace.loss_function_calls else "the first passes"
             )
-        checked += [name for name in _HEALTH_PROPERTIES if name in loop.measured_properties]
+        checked += [name for name in properties.LOOP_CHECKS if name in loop.measured_properties]
         rows = [("checked", "; ".join(checked))]
 
         # The limits of the checks matter only if no fault was found, since they then qualify the good result.
-        unmeasured = [name for name in _HEALTH_PROPERTIES if name not in loop.measured_properties]
+        unmeasured = [name for name in properties.LOOP_CHECKS if name not in loop.measured_properties]
         if unmeasured and not self.findings:
             rows.append(("not measured", "; ".join(unmeasured)))
         if self._check_failure_text:
             rows.append(("left out", f"a check that failed with {self._check_failure_text}"))
         if self.verdict == "inconclusive" and not self._check_failure_text:
-            # Explain why the verdict is not "nothing wrong" (the all-clear).
             doubt = self._explain_inconclusive() or "the loss does not show that the model learns"
             rows.append(("no all-clear", f"no fault was found, but {doubt}"))
         if not self.findings:
@@ -339,7 +326,6 @@ def watch(
                 "model", got=type(module).__name__, expected="a torch.nn.Module; for JAX, use `diagnose` and `Monitor`"
             )
 
-    # `unwrap_optimizer` takes the optimizer out of a wrapper, such as that of Accelerate.
     optimizers = [unwrap_optimizer(wrapper) for wrapper in _as_list(optimizer)]
     for candidate in optimizers:
         if not isinstance(candidate, import_torch().optim.Optimizer):
