@@ -26,7 +26,7 @@ from benchmarks.timing import versioned
 objectives = SimpleNamespace(**load_generator("diagnosis/objectives.py"))
 recipes = SimpleNamespace(**load_generator("diagnosis/recipes.py"))
 
-SEEDS = (1, 2)  # the tests use 0
+SEED = 1  # the tests use 0
 STEPS = 64
 TRIAL_STEPS = 10
 BATCHES = 12
@@ -111,9 +111,9 @@ def main() -> None:
     huggingface_hub.constants.HF_HUB_DISABLE_TELEMETRY = True  # each trainer would report its use
     datasets.disable_progress_bars()
     results = []
-    for objective, seed in itertools.product(objectives.OBJECTIVES, SEEDS):
-        seen, diagnosis = objectives.watch_and_diagnose(objective, seed)
-        print(objective.__name__, seed, *seen.findings, *diagnosis.findings, flush=True)
+    for objective in objectives.OBJECTIVES:
+        seen, diagnosis = objectives.watch_and_diagnose(objective, SEED)
+        print(objective.__name__, *seen.findings, *diagnosis.findings, flush=True)
         results.append((seen, diagnosis))
     watched, diagnosed = zip(*results, strict=True)
     record("plain loops", {"watch": count_verdicts(watched), "diagnose": count_verdicts(diagnosed)})

@@ -379,7 +379,9 @@ class Diagnosis:
         if self.accumulation > 1:
             rows.append(("accumulation", f"each step takes the mean gradient of {self.accumulation} batches"))
         if not self.trials:
-            rows.append(("trials", "none were made: pass the optimizer, and steps above 0"))
+            is_explained = any(note.name == "no trials" for note in self.notes)
+            advice = "see the note" if is_explained else "pass the optimizer, and steps above 0"
+            rows.append(("trials", f"none were made: {advice}"))
         elif self.stands_still:
             rows.append(("trials", "the steps change nothing: set the learning rate that the training had"))
         return rows

@@ -290,7 +290,7 @@ class ReplayProbes:
     def pending_properties(self) -> set[str]:
         """The properties that a longer run would measure. After two attempts the others count as out of reach."""
         has_tried_twice = self._next_replayed_pass > 2 * _FIRST_PROBED_PASS
-        return set() if has_tried_twice else set(properties.LOOP_CHECKS) - {properties.UPDATE_CHECK}
+        return set() if has_tried_twice else set[str](properties.LOOP_CHECKS) - {properties.UPDATE_CHECK}
 
     def find_mode_gap(self, first_loss: float) -> Iterator[FaultSign]:
         """Report a loss that is clearly higher in evaluation mode than in training mode, in the last two replays.
