@@ -33,6 +33,9 @@ def compute_train_and_eval_losses(passes: PassRecorder) -> tuple[np.ndarray, np.
     batch_indices = range(min(_NUM_BATCHES, len(training.batches)))
 
     if isinstance(training.model, TorchModel):
+        # If the mode changes no bit of the first loss, further passes would only cost time.
+        if _compute_torch_evaluation_loss(passes, 0) == training.loss(training.x, 0) != 0:
+            batch_indices = range(1)
         evaluation_losses = np.array([_compute_torch_evaluation_loss(passes, i) for i in batch_indices])
         training_losses = measurements.compute_batch_losses(training, training.x, batch_indices)
     elif _has_evaluation_mode(training.user_model):
