@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import functools
 from collections.abc import Callable
@@ -16,7 +15,7 @@ from ...core.arrays import trees
 from ...core.models.pytree_model import PytreeModel
 from ...core.models.tensors import arrays_by_path, import_torch, is_tensor
 from ...core.models.torch_model import TorchModel
-from ..training import Training
+from ..training import DiagnosisInterrupted, Training
 from .graph import Node, Trace
 from .jax_trace import LossJaxpr
 from .signs import OperationEdit, Remedy
@@ -57,6 +56,7 @@ class PassRecorder:
         - `samples`: whether each node keeps a few entries of its array, so that two passes can be compared.
         - `evaluation`: whether to put a PyTorch model in evaluation mode.
         """
+        self.training.before_each_pass()
         model = self.training.model
         x = self.training.x if x is None else x
         if not isinstance(model, TorchModel):
@@ -105,10 +105,13 @@ class PassRecorder:
 
         A loss that fails in that mode, as those of object detectors do, has an empty trace and no predictions.
         """
-        with contextlib.suppress(Exception):
+        try:
             trace = self.record_trace(batch, seed=seed, samples=samples, evaluation=True)
-            return trace, trace.loss_function_calls[0].node.outline if trace.loss_function_calls else None
-        return Trace(), None
+        except DiagnosisInterrupted:
+            raise
+        except Exception:
+            return Trace(), None
+        return trace, trace.loss_function_calls[0].node.outline if trace.loss_function_calls else None
 
     def make_repaired_training(self, remedy: Remedy) -> Training | None:
         """Return a copy of the training with a remedy applied, or None if that is impossible.
