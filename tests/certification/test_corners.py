@@ -105,8 +105,8 @@ def test_a_smooth_minimum_takes_few_calls_to_check(bounds, monkeypatch):
 
     with_check = count_calls()
     monkeypatch.setattr("fallline._engine.certificate.examine.check_by_values", lambda *given, **_: given[2])
-    num_faces = 3 if bounds else 0
-    assert 4 <= with_check - count_calls() - num_faces <= 8
+    num_face_rays = 3 + 14 if bounds else 0
+    assert 4 <= with_check - count_calls() - num_face_rays <= 8
 
 
 @pytest.mark.parametrize(("size", "others"), [(2, 1), (3, 4), (2, 14)])
@@ -142,6 +142,15 @@ def test_the_apex_of_a_cone_in_a_corner_of_bounds(price):
 
     cone = {"type": "ineq", "fun": lambda x: x[2] - jnp.sqrt(x[0] ** 2 + x[1] ** 2)}
     assert fl.certify(cost, np.zeros(3), lower=0, constraints=cone).is_minimum == (price < 1)
+
+
+@pytest.mark.parametrize("order", [[0, 1], [1, 0]])
+def test_a_descent_off_the_middle_of_a_face_is_found(order):
+    def cost(amounts):
+        x, y = np.asarray(amounts)[order]
+        return x + y - 20 * max(0, min(x - 2 * y, y))
+
+    assert fl.certify(cost, np.zeros(2), lower=0).verdict is fl.Verdict.NOT_STATIONARY
 
 
 def test_a_kink_of_a_constraint_on_a_face_is_found():

@@ -132,6 +132,19 @@ def test_the_rounding_of_large_float32_variables_is_no_violation():
     assert fl.certify(lambda x: jnp.sum((x - targets) ** 2), jnp.asarray(optimum), constraints=total).is_minimum
 
 
+def test_a_far_origin_hides_no_violation_in_float32():
+    pressures = np.float32([101_340, 101_325])
+    rising = LinearConstraint([-1, 1], lb=0)
+    assert not fl.certify(lambda x: jnp.sum((x - pressures) ** 2), pressures, constraints=rising).is_minimum
+
+
+def test_a_slope_beside_a_constraint_without_a_gradient_is_not_stationary():
+    wedge = {"type": "ineq", "fun": lambda x: np.asarray(x) ** 2 @ [-1, 1]}
+    lower = np.array([-np.inf, 0])
+    certificate = fl.certify(lambda x: np.asarray(x) @ [1, 0.5], np.zeros(2), lower=lower, constraints=wedge)
+    assert certificate.verdict is fl.Verdict.NOT_STATIONARY
+
+
 def test_a_point_in_small_units_is_not_taken_for_the_origin():
     def loss(x):
         return float(np.sum((np.asarray(x) / 1e-5) ** 2)) + 0.3

@@ -17,6 +17,7 @@ from .rule import default_tolerance, is_gain_negligible, is_violation_small
 __all__ = ["meets_first_order_conditions"]
 
 _MAX_REFITS = 20  # of the multipliers; each one adds or drops some bounds, and a few suffice at a degenerate vertex
+_MAX_RELATIVE_VIOLATION = 1e-3  # of a constraint's terms; a barrier method reaches a tenth of this in float32
 _MIN_SHARE_OF_VANISHING_TERMS = 0.2  # a constraint c of degree k with the limit 0 has c = ∇cᵀx / k
 
 
@@ -71,7 +72,7 @@ def meets_first_order_conditions(state: InteriorPointState, lower: Array, upper:
     slack_columns = magnitudes[:, n:]
     inequality_values = point.v[n:] + point.violation @ slack_columns
     excess = point.violation - slack_columns @ (jnp.clip(inequality_values, lower[n:], upper[n:]) - point.v[n:])
-    is_feasible = is_violation_small(excess, constraint_terms)
+    is_feasible = is_violation_small(excess, constraint_terms, _MAX_RELATIVE_VIOLATION)
 
     # A constraint whose terms all go to 0 has only its effect on the value as a scale.
     linear_parts = point.jacobian[:, :n] @ point.v[:n]

@@ -26,7 +26,9 @@ from .neighborhood import FeasibleRay, LowerPoint, Neighborhood
 __all__ = ["FaceSearch", "find_shortening_ratios", "search_faces"]
 
 _MAX_LISTED_FACES = 1023  # those of ten bounds, which take about as many calls as a few Hessians by differences
-_MAX_RANDOM_FACES = 256  # beside the smallest ones, at a corner with more faces
+_MAX_FURTHER_RAYS = 256  # off the middles of these faces, or else into a sample of the unlisted faces
+_MAX_FAN_SIZE = 14  # rays in one face, between which the ratio of two edges then changes by a factor of 1.6
+_MAX_FAN_RATIO = 30.0  # a ray with a larger ratio is within two degrees of an edge
 _MAX_BASES = 64  # that are tried at a degenerate corner; each yields some of its edges
 _ZERO = 1e-8  # of a product of unit vectors; finite differences are no more accurate
 _ROUNDING_ERROR = 1e-14  # of an entry of a unit vector, by which no variable should leave its bound
@@ -67,10 +69,12 @@ def search_faces(
 
     faces = list(itertools.islice(_list_faces(edges.limits_left), _MAX_LISTED_FACES + 1))
     is_complete = len(faces) <= _MAX_LISTED_FACES
-    if not is_complete:
-        sizes = random.integers(3, len(directions), _MAX_RANDOM_FACES)
-        faces[_MAX_LISTED_FACES:] = [random.permutation(len(directions)) < size for size in sizes]
-    rays = _find_rays_with_kinks(neighborhood, point, [directions[face].sum(axis=0) for face in faces])
+    if is_complete:
+        mixtures = faces + _fan_out(faces, random)
+    else:
+        sizes = random.integers(3, len(directions), _MAX_FURTHER_RAYS)
+        mixtures = faces[:_MAX_LISTED_FACES] + [random.permutation(len(directions)) < size for size in sizes]
+    rays = _find_rays_with_kinks(neighborhood, point, [weights @ directions for weights in mixtures])
     for ray in rays:
         if lower_point := ray.follow_descent() or _search_face(ray, certificate, random):
             return FaceSearch(is_complete, has_kinks=True, lower_point=lower_point)
@@ -123,6 +127,20 @@ def _list_faces(limits_left: np.ndarray) -> Iterator[np.ndarray]:
                 seen.add(left_by_face.tobytes())
                 queue.append(left_by_face)
                 yield np.all(limits_left <= left_by_face, axis=1)
+
+
+def _fan_out(faces: list[np.ndarray], random: np.random.Generator) -> list[np.ndarray]:
+    """Return unequal weights for the edges of the smallest faces. Each face gets a Latin hypercube of ratios."""
+    mixed_faces = [face for face in faces if face.sum() > 1]
+    fan_size = int(np.clip(_MAX_FURTHER_RAYS // max(len(mixed_faces), 1), 2, _MAX_FAN_SIZE))
+    ratios = np.geomspace(1 / _MAX_FAN_RATIO, _MAX_FAN_RATIO, fan_size + 2)[1:-1]
+
+    mixtures = []
+    for face in mixed_faces[: _MAX_FURTHER_RAYS // fan_size]:
+        weights = random.permuted(np.outer(ratios, face), axis=0)
+        weights[:, np.argmax(face)] = 1
+        mixtures += list(weights / weights.max(axis=1, keepdims=True))
+    return mixtures
 
 
 def _find_rays_with_kinks(

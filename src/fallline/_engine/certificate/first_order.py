@@ -30,6 +30,7 @@ __all__ = ["FirstOrderCheck", "Residuals"]
 
 _ERROR_IN_EPSILONS = 100  # the relative error of a long sum, and of a point that a solver has found
 _MARGIN = 10  # on estimated errors and decreases, so that a point which just meets the tolerance passes
+_HARMLESS_VIOLATION = 1e-5  # of a constraint's terms: about a hundred rounding errors in float32
 _STEP_GROWTH = 32.0  # of a probe, which starts near the point so that it leaves no valley unnoticed
 _MAX_RELATIVE_STEP = 1e12  # a variable at 0 has no size, and its unit may be this far from 1
 _CONFIRMING_FRACTIONS = (0.5, 0.25, 0.125)  # of a step; rounding errors do not follow a slope over all of them
@@ -69,10 +70,10 @@ class FirstOrderCheck:
         if violation := feasibility.describe_violation(self.tolerance):
             return violation
 
-        # That measure takes each variable's size to be at least 1. A violation that is large beside the constraint's
-        # own terms may be a solver's error at 0, or a real one in small units. Only the latter changes the value.
+        # That measure depends on units and origins. A violation beyond the rounding of the constraint's own terms may
+        # be a solver's error at 0, or a real one. Only the latter changes the value.
         violations = point.constraint_slacks.violations
-        is_doubtful = ~is_violation_small(violations, abs(point.jacobian) @ np.abs(point.x))
+        is_doubtful = ~is_violation_small(violations, abs(point.jacobian) @ np.abs(point.x), _HARMLESS_VIOLATION)
         for row in np.flatnonzero(is_doubtful)[:MAX_DENSE_VARIABLES]:
             normal = dense(point.jacobian[[row]])[0]
             if self._does_correction_count(normal, row):

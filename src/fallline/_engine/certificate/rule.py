@@ -51,7 +51,6 @@ __all__ = [
 MINIMUM_VERDICTS = (Verdict.LOCAL_MINIMUM, Verdict.MINIMUM_MODULO_SYMMETRY, Verdict.GLOBAL_MINIMUM)
 MAX_HESSIAN_CHANGE = 0.25  # half of Kantorovich's limit, since the change is measured at the step's end only
 MAX_CONTRACTION = 0.25  # of the second Newton step over the first; beside x⁴ the ratio is 8/27
-_MAX_RELATIVE_VIOLATION = 1e-3  # of a constraint's terms; a barrier method reaches a tenth of this in float32
 
 Numbers = np.ndarray | Array | float
 
@@ -70,10 +69,10 @@ def is_gain_negligible(gain: Numbers, value: Numbers, tolerance: float, errors: 
     return gain <= tolerance * xp.abs(value) + errors
 
 
-def is_violation_small(violation: Numbers, terms: Numbers) -> np.ndarray | Array:
+def is_violation_small(violation: Numbers, terms: Numbers, tolerance: float) -> np.ndarray | Array:
     """Whether a step that is short beside the variables removes a violation. `terms` is |∇c|ᵀ|x|."""
     xp = backend_of(violation, terms).xp
-    return xp.abs(violation) <= _MAX_RELATIVE_VIOLATION * terms
+    return xp.abs(violation) <= tolerance * terms
 
 
 def is_step_short(step: Numbers, x: Numbers, tolerance: float, unit: Numbers = 1.0) -> np.ndarray | Array:

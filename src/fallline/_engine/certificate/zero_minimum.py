@@ -29,8 +29,10 @@ def find_accepted_decrease(
     # Newton's step must be short beside the variables. Where both they and the value go to 0, only limits have a size.
     newton_decrease = float(np.fmax(certificate.predicted_decrease or 0.0, 0.0))
     sizes = np.maximum(np.abs(point.x), resolution)
-    if _is_whole_value(newton_decrease, point.value) or not certificate.is_minimum:
+    if _is_whole_value(newton_decrease, point.value):
         sizes = np.maximum(sizes, _distances_of_limits_from_origin(point, resolution))
+    elif not certificate.is_minimum:  # A singular Hessian can predict any decrease, so these sizes need a cap.
+        sizes = np.maximum(sizes, np.minimum(_distances_of_limits_from_origin(point, resolution), 1))
     max_decrease = certificate.tolerance**0.5 * float(np.abs(slopes[~is_blocked]) @ sizes[~is_blocked])
     return min(newton_decrease, max_decrease) + (gap if _is_whole_value(gap, point.value) else 0.0)
 
