@@ -32,14 +32,14 @@ nearest neighbors in the same bits are more accurate, but they need all training
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import ArrayLike
 
 from .._deprecated import serve_old_names
 from ..core.arrays import trees
-from ..core.arrays.inputs import as_float64, check_finite
+from ..core.arrays.inputs import as_float64, check_finite, detached
 from ..core.errors import InputError, check_flag
 from ..parts.balancing import balance
 
@@ -107,7 +107,7 @@ def simple_binary_classification(
     scaling = balance(points, standardize)
     column_factors = scaling.stretch
     model.fit(scaling(points), labels)
-    validate_data(model, cast(Any, X))  # records the names of the columns
+    validate_data(model, detached(X))  # records the names of the columns
 
     # A bit is (x − center) · direction ≥ threshold. Fold the scaling into the first stage's centers and directions, so
     # that the model takes points in the units of X.

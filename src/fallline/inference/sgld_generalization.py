@@ -55,6 +55,7 @@ from numpy.typing import ArrayLike
 from .._deprecated import renamed_hyperparameters, serve_old_names
 from ..core.algorithms.extra_arguments import check_extra_arguments
 from ..core.arrays import trees
+from ..core.arrays.inputs import detached
 from ..core.errors import InputError, check_count, check_fraction, check_nonnegative, check_positive, is_traced
 from ..parts.sampling import key_of
 
@@ -487,7 +488,7 @@ def _read_per_step_values(name: str, numbers: ArrayLike) -> Float[np.ndarray, ..
     if callable(numbers):
         raise InputError(name, got="a schedule", expected="its values: [schedule(t) for t in range(steps)]")
     try:
-        values = np.asarray(numbers, np.float64)
+        values = np.asarray(detached(numbers), np.float64)
     except (TypeError, ValueError, OverflowError):
         raise InputError(
             name, got=trees.describe_array(numbers), expected="a number above 0, or one for each step"

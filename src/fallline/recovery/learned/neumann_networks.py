@@ -62,7 +62,7 @@ from ..._deprecated import serve_old_names
 from ...core.algorithms.optimizer import optimizer
 from ...core.arrays import trees
 from ...core.arrays._keys import split_keys
-from ...core.arrays.inputs import as_floats
+from ...core.arrays.inputs import as_floats, refuse_torch_modules
 from ...core.compilation.compiling import jit_adaptive_effort, jit_run_once
 from ...core.errors import InputError, check_choice, check_count, check_positive, summarize_error, warn_user
 from ...core.objectives.problem import EmpiricalRisk, Problem
@@ -470,6 +470,7 @@ def _convert_examples(
 def _check_network(network: Callable[[Signal], Signal], shape: tuple[int, ...], dtype: DTypeLike) -> None:
     """Raise `InputError` unless the network maps a signal of this shape and dtype to an array of the same shape."""
     expected = f"a function from a signal to an array of its shape, {shape}"
+    refuse_torch_modules("network", network)
     if not callable(network):
         raise InputError("network", got=type(network).__name__, expected=expected)
     try:
