@@ -58,7 +58,7 @@ DATA = {
 def plant_errors(name: str, pattern: str, rate: float) -> Instance:
     X, y = DATA[name]()
     classes = y.max() + 1
-    random = np.random.default_rng([list(ERRORS).index(pattern), round(100 * rate)])
+    random = np.random.default_rng([list(ERRORS).index(pattern), round(100 * rate), 1])
     order = random.permutation(len(y))
     trusted = np.concatenate([order[y[order] == label][:TRUSTED_PER_CLASS] for label in range(classes)])
     rows = order[~np.isin(order, trusted)][:MAX_ROWS]

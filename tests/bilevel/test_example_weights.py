@@ -5,10 +5,12 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from sklearn.datasets import load_digits
+from sklearn.kernel_ridge import KernelRidge
 
 import fallline as fl
 from fallline.bilevel import example_weights
 from fallline.bilevel._label_transitions import estimate_transitions
+from fallline.bilevel._similar_examples import _predict_left_out
 from fallline.bilevel.example_weights import FITTING_RIDGE, _fit_weighted_softmax
 
 DRAW = np.random.default_rng(0)
@@ -140,6 +142,24 @@ def test_systematic_errors_are_doubted_in_a_minority_or_a_majority_of_their_clas
     is_wrong = labels != truth[rows]
     doubted = example_weights(images[rows], labels, (images[trusted], truth[trusted])).doubted
     assert is_wrong[doubted].sum() > 0.75 * max(is_wrong.sum(), len(doubted))
+
+
+def test_a_list_of_doubts_among_overlapping_classes_is_no_success(found):
+    draw = np.random.default_rng(0)
+    truth = np.arange(460) % 2
+    rows = draw.standard_normal((460, 2)) + 0.8 * truth[:, None]
+    labels = truth[:400] ^ (draw.random(400) < 0.15)
+    overlapping = example_weights(rows[:400], labels, trusted=(rows[400:], truth[400:]))
+    assert not overlapping.success and "overlap too much" in str(overlapping)
+    assert found.success and found.expected_f1 > 0.9
+
+
+def test_similar_examples_predict_a_label_as_a_kernel_regression_without_it(monkeypatch):
+    monkeypatch.setattr("fallline.bilevel._similar_examples._BLOCK_ROWS", 40)
+    targets = np.eye(3)[SAID] - np.eye(3)[SAID].mean(axis=0)
+    reference = KernelRidge(kernel="rbf", gamma=1 / X.var(axis=0).sum()).fit(X[:-1], targets[:-1])
+    predicted = _predict_left_out(X, targets, np.random.default_rng(0))
+    np.testing.assert_allclose(predicted[-1:], reference.predict(X[-1:]), atol=1e-3)
 
 
 def test_only_a_frequent_error_gets_a_rate_of_its_own():

@@ -35,9 +35,11 @@ def count_anchor_labels(probabilities: Probabilities, labels: Labels, fraction: 
     return counts
 
 
-def estimate_transitions(probabilities: Probabilities, labels: Labels) -> Float[np.ndarray, "c c"]:
+def estimate_transitions(
+    probabilities: Probabilities, labels: Labels, fraction: float = _ANCHOR_FRACTION
+) -> Float[np.ndarray, "c c"]:
     """Estimate T from the class probabilities of models that have not seen these examples."""
-    counts = count_anchor_labels(probabilities, labels, _ANCHOR_FRACTION)
+    counts = count_anchor_labels(probabilities, labels, fraction)
     classes = len(counts)
     totals = np.broadcast_to(counts.sum(axis=1, keepdims=True), counts.shape)
     is_error = ~np.eye(classes, dtype=bool)

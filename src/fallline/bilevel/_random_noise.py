@@ -3,7 +3,7 @@
 With T[c, k] the chance that class c gets the label k, the weight of an example is the posterior chance that its label
 is right. Softmax regressions maximize the likelihood of the labels as they are, Σ log (softmax(W x) T)[label].
 The first estimate of T comes from a model of the trusted rows alone, which no systematic error misleads. The later ones
-come from these regressions.
+come from these regressions, and the last also from the labels of similar examples.
 
 A checkpoint up to release 0.5.0 has a single error rate in place of T. Its run continues with one rate, and gives way
 to the bilevel problem if the trusted rows contradict that.
@@ -20,6 +20,7 @@ from jaxtyping import Float, Int
 from ..core.running._host_loop import run_host_loop
 from ..core.running._job import current_stop_reason
 from ._label_transitions import count_anchor_labels, estimate_transitions
+from ._similar_examples import combine_with_similar_examples
 
 __all__ = ["RandomNoise", "fit_label_noise_model"]
 
@@ -31,10 +32,10 @@ _NUM_FOLDS = 3
 _PENALTIES = (0.3, 0.1, 0.03, 0.01, 0.003, 0.001, 0.0003)  # for columns of variance 1, tried in this order
 _FIXED_PENALTY = 0.01  # of the models that serve for comparison
 _LBFGS_STEPS = 40  # of L-BFGS for each fit, from the one before
+_CONFIDENT_FRACTION = 0.3  # of the final predictions are taken to be right; more would inflate the error rates
 
 # For runs with a single error rate:
 _SINGLE_RATE_PENALTIES = (1.0, *_PENALTIES[:-1])
-_CONFIDENT_FRACTION = 0.3  # of the predictions, which are taken to be right
 _SYSTEMATIC_P_VALUE = 1e-3  # below which the trusted rows of a class contradict its labels
 
 
@@ -163,6 +164,9 @@ def fit_label_noise_model(
     penalty = validation.penalties[penalty_index]
     held_out_probabilities = validation.chances
     error_rate = validation.rate
+    if not validation.has_single_rate and not current_stop_reason():
+        held_out_probabilities = combine_with_similar_examples(held_out_probabilities, rows, labels, error_rate, rng)
+        error_rate = estimate_transitions(held_out_probabilities, labels, _CONFIDENT_FRACTION)
     likelihoods = _compute_likelihoods(labels, class_count, error_rate)
 
     # Fit a model without the trusted rows, so that they can test it. Skip the test if the user has stopped the run.

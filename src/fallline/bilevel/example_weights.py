@@ -56,6 +56,11 @@ _REFINEMENT_STEPS = 200  # steps of the model before the first weights move
 _NUM_FOLDS = 5
 _CHUNK_STEPS = 10  # of all folds; with 2,048 rows of 784 columns they take about a second
 
+# People err most on examples that the model also finds hard, so the true F1 score may be 0.1 below the expected one.
+_MIN_EXPECTED_F1 = 0.8
+_FEW_ERRORS = 0.05  # of the labels; overlapping classes let so many look wrong even if none is
+_MIN_ERRORS_TO_JUDGE = 10  # With fewer, chance moves the F1 score by about 0.2.
+
 Model = tuple[Float[Array, "d classes"], Float[Array, " classes"]]  # the slopes and offsets of a softmax regression
 
 
@@ -80,7 +85,12 @@ class ExampleWeights(Result):
       them.
     - `plain_accuracy`: the same for a model of all examples without weights, which does not see the trusted rows.
     - `trusted_accuracy`: the same for models of the other trusted rows alone.
-    - `x`: the weights; `success`: whether `accuracy` is above `guessed`, that of the commonest class for all rows.
+    - `expected_f1`: the F1 score of `doubted` as a list of the wrong labels, if the weights are true probabilities.
+      It is None for the bilevel method.
+    - `x`: the weights.
+    - `success`: whether `accuracy` is above `guessed`, that of the commonest class for all rows, and `doubted` is
+      reliable: `expected_f1` is at least 0.8, or at most 5% of the labels seem wrong. If fewer than ten do, a low
+      `expected_f1` is only a warning.
     """
 
     weights: Float[np.ndarray, " n"]
@@ -96,12 +106,19 @@ class ExampleWeights(Result):
 
     # Columns with extreme outliers were clipped to these lower and upper limits for the fit, so new rows are too.
     limits: tuple[np.ndarray | float, np.ndarray | float] = dataclasses.field(default=(-np.inf, np.inf), repr=False)
+    expected_f1: float | None = None
 
     x = property(lambda self: self.weights)
 
     @property
     def success(self) -> bool:
-        return self.accuracy > self.guessed
+        can_judge_list = np.sum(1 - self.weights) >= _MIN_ERRORS_TO_JUDGE
+        return self.accuracy > self.guessed and (self._is_list_reliable or not can_judge_list)
+
+    @property
+    def _is_list_reliable(self) -> bool:
+        has_few_errors = bool(np.mean(1 - self.weights) <= _FEW_ERRORS)
+        return has_few_errors or self.expected_f1 is None or self.expected_f1 >= _MIN_EXPECTED_F1
 
     @property
     def quality(self) -> Quality:
@@ -112,8 +129,13 @@ class ExampleWeights(Result):
     def warnings(self) -> tuple[str, ...]:
         """Why the weights may be of no use."""
         warnings = []
-        if not self.success:
+        if self.accuracy <= self.guessed:
             warnings.append("the model is no better than guessing, so that it cannot judge labels")
+        elif not self._is_list_reliable:
+            warnings.append(
+                f"the classes overlap too much to tell which labels are wrong (expected F1 {self.expected_f1:.2f}); "
+                "check the doubted examples before you drop them, or use better features"
+            )
         if self.accuracy <= max(self.plain_accuracy, self.trusted_accuracy):
             warnings.append("the weights gain nothing on these rows")
         return tuple(warnings)
@@ -221,7 +243,16 @@ def example_weights(
         status=Status(code=ending, step=steps, test=no_stopping_rule, solver=solver),
         names=column_names(X),
         limits=(scaling.low, scaling.high),
+        expected_f1=None if noise_fit is None else _estimate_f1(noise_fit.weights),
     )
+
+
+def _estimate_f1(weights: Float[np.ndarray, " n"]) -> float:
+    """Estimate the F1 score of the doubted examples, from the probability that each label is right."""
+    error_probabilities = 1 - weights
+    is_doubted = weights < 0.5
+    doubted_plus_wrong = is_doubted.sum() + error_probabilities.sum()
+    return float(2 * error_probabilities[is_doubted].sum() / doubted_plus_wrong) if doubted_plus_wrong else 1.0
 
 
 def _prepare_data(
