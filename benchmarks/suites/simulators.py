@@ -25,9 +25,10 @@ class Instance(NamedTuple):
     dimension: int
     noise: float = 0.0
     tolerance: float = 1e-3
+    variant: int = 3  # BBOB's "instance", which sets the shift and the rotation
 
     def load_exact(self) -> ioh.problem.BBOB:
-        return ioh.get_problem(self.number, instance=3, dimension=self.dimension)
+        return ioh.get_problem(self.number, instance=self.variant, dimension=self.dimension)
 
     def load_simulator(self, seed: int) -> Callable[[np.ndarray], float]:
         function = self.load_exact()
@@ -80,14 +81,10 @@ def judge(instance: Instance, answer: tuple[np.ndarray, bool]) -> Outcome:
     return Outcome(excess <= instance.tolerance, success, {"log₁₀ of the excess": log_excess})
 
 
-def run_bbob(numbers: range | tuple[int, ...], peers: dict[str, Callable], **settings: float) -> None:
+if __name__ == "__main__":
     instances = {
-        f"f{number} in {dimension} variables": functools.partial(Instance, number, dimension, **settings)
-        for number in numbers
+        f"f{number} in {dimension} variables": functools.partial(Instance, number, dimension)
+        for number in range(1, 25)
         for dimension in (2, 5, 10)
     }
-    run_suite(instances, {"fallline": run_search, **peers}, judge)
-
-
-if __name__ == "__main__":
-    run_bbob(range(1, 25), {"CMA-ES with restarts": run_cma_es})
+    run_suite(instances, {"fallline": run_search, "CMA-ES with restarts": run_cma_es}, judge)

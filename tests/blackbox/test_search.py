@@ -179,6 +179,14 @@ def test_a_noisy_value_is_the_mean_of_new_calls(calls, runs, max_cost):
     assert "noisy" in str(found)
 
 
+def test_a_noisy_curved_valley_is_followed_to_the_level_of_the_noise():
+    from scipy.optimize import rosen
+
+    random = np.random.default_rng(0)
+    found = search(lambda x: rosen(x) + 0.1 * random.normal(), [-5] * 4, 5, calls=4000)
+    assert rosen(found.x) < 0.1
+
+
 def test_rounding_that_depends_on_the_batch_is_no_noise():
     found = search(lambda x: np.sum(x**2, axis=0) + 1e-6 / x.shape[1], [-1, -1], 2, calls=200, vectorized=True)
     assert found.standard_error is None

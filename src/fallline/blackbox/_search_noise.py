@@ -19,6 +19,8 @@ _COMPARING_FRACTION = 0.7  # of those; the winner of five runs then gets twice a
 # CMA-ES takes about so many generations for each variable to reach the level of the noise. Further calls are better
 # spent on a larger population, which averages the noise.
 _GENERATIONS_PER_VARIABLE = 15
+_VALLEY_GENERATIONS_PER_VARIABLE = 25  # it takes so many in a narrow valley
+_ROBUST_POPULATION_FACTOR = 4  # smaller populations stall in the noise, so one such run finds more than five of theirs
 _STALL_GENERATIONS_PER_VARIABLE = 4  # and 10 more; it may take so many to learn the direction of a valley
 _AVERAGED_GENERATIONS = 5  # the mean of more would lag behind, or leave a curved valley
 
@@ -32,7 +34,7 @@ def count_measuring_calls(remaining_calls: int, runs: int) -> int:
 def minimize_mean(objective: CubeObjective, random: np.random.Generator, share: int) -> tuple[Point, float]:
     """Run CMA-ES for `share` calls, and further while its values fall. Return its center and its typical value."""
     n = objective.dimension
-    population = max(default_population(n), share // (_GENERATIONS_PER_VARIABLE * n))
+    population = _choose_population(n, share, objective.max_calls)
     window = 10 + _STALL_GENERATIONS_PER_VARIABLE * n
     centers: list[Point] = []
     medians: list[float] = []
@@ -50,6 +52,14 @@ def minimize_mean(objective: CubeObjective, random: np.random.Generator, share: 
         return objective.best_point, objective.best_value
     count = 1 if _is_falling(medians[-window:]) else _AVERAGED_GENERATIONS
     return np.mean(centers[-count:], axis=0), float(np.mean(medians[-count:]))
+
+
+def _choose_population(dimension: int, share: int, max_calls: int) -> int:
+    """Choose a population that spends the run's `share`, or a larger one if it can converge within `max_calls`."""
+    default = default_population(dimension)
+    affordable = max_calls // (_VALLEY_GENERATIONS_PER_VARIABLE * dimension)
+    robust = min(_ROBUST_POPULATION_FACTOR * default, affordable)
+    return max(default, robust, share // (_GENERATIONS_PER_VARIABLE * dimension))
 
 
 def _is_falling(values: list[float]) -> bool:
