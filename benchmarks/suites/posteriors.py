@@ -156,9 +156,13 @@ def run_fallline(instance: Instance, seed: int) -> Answer:
 
 
 def run_svi(instance: Instance, seed: int) -> Answer:
-    """Run NumPyro's SVI with five times the steps of `fit`, as many particles, and a falling learning rate."""
-    guide = AutoMultivariateNormal(instance.model)
-    svi = infer.SVI(instance.model, guide, optax.adam(optax.cosine_decay_schedule(0.05, 10_000)), infer.Trace_ELBO(8))
+    """Run NumPyro's SVI with five times the steps of `fit`, as many particles, and a falling learning rate.
+
+    Without the clipping of NumPyro's `ClippedAdam`, the huge first gradients of raw data would stall Adam.
+    """
+    guide = AutoMultivariateNormal(instance.model, init_loc_fn=infer.init_to_median)
+    optimizer = optax.chain(optax.clip(10.0), optax.adam(optax.cosine_decay_schedule(0.3, 10_000)))
+    svi = infer.SVI(instance.model, guide, optimizer, infer.Trace_ELBO(8))
     params = svi.run(jax.random.key(seed), 10_000, progress_bar=False, stable_update=True).params
     return guide.sample_posterior(jax.random.key(seed + 1), params, sample_shape=(DRAWS,)), True
 

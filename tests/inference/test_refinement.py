@@ -27,7 +27,7 @@ def test_a_mean_and_its_deviation_in_any_units(scale):
     error = scale / np.sqrt(60)
     found = fit(model, guide, y)
     assert found.success and not found.warnings and found.quality.beats_baseline and "success: True" in str(found)
-    assert found.x["center"] == pytest.approx(y.mean(), abs=0.3 * error)
+    assert found.x["center"] == pytest.approx(y.mean(), abs=0.1 * error)
     assert found.x["deviation"] == pytest.approx(error, rel=0.2)
 
 

@@ -530,10 +530,13 @@ def _refine_by_newton(
     known_gain = None
     if may_continue:
         # This takes steps while they gain enough, and returns the gain of the first step that it did not take.
-        known_gain = newton.take_newton_steps(steps // _STEPS_PER_NEWTON_STEP)
+        max_steps = steps // _STEPS_PER_NEWTON_STEP
+        known_gain = newton.take_newton_steps(max_steps)
 
         # Record in the run's status if the user has stopped the refinement.
         run = mark_if_stopped(run)
+        if run.status.ending is Ending.STEP_LIMIT and known_gain <= newton.gain_tolerance:
+            newton.take_final_steps(max_steps - newton.num_steps)
         if newton.num_steps > 0:
             run = dataclasses.replace(
                 run,

@@ -38,6 +38,12 @@ _DIFFERENCE_STEP = 1e-2  # relative, where products must come from differences o
 # With the whole Hessian, steps begin at this fraction of the tolerance, where a mean is about 0.25 deviations off.
 _MIN_DENSE_GAIN_FRACTION = 0.02
 
+# The noise of a step costs about 1 / (2 · draws) for each parameter. With 8 calls, that hides a mean which is 0.4
+# deviations off among 50 parameters.
+_CALLS_PER_FINAL_GRADIENT = 64
+_CALLS_PER_FINAL_VALUE = 16
+_MAX_FINAL_STEPS = 2  # two half steps leave a quarter of the jitter
+
 # The steps end after so many in a row that gained less than this fraction of the tolerance.
 _PATIENCE = 3
 _SMALL_GAIN_FRACTION = 2e-3
@@ -104,7 +110,7 @@ class NewtonRefinement:
         change.
         """
         with np.errstate(all="ignore"):
-            direction = self._newton_direction()
+            direction = self._newton_direction(_CALLS_PER_MEAN)
 
             # All trial points share these seeds, so that their differences have little noise. The direction came from
             # other seeds, so the step cannot fit the noise.
@@ -202,6 +208,22 @@ class NewtonRefinement:
         self.num_steps = loop.step
         return loop.state.gain
 
+    def take_final_steps(self, max_steps: int) -> None:
+        """Remove the jitter of earlier steps by a few with precise gradients, if the whole Hessian is affordable."""
+        if self._flat_point.size > _MAX_DENSE_PARAMETERS:
+            return
+        for _ in range(min(max_steps, _MAX_FINAL_STEPS)):
+            with np.errstate(all="ignore"):
+                direction = self._newton_direction(_CALLS_PER_FINAL_GRADIENT).astype(self._flat_point.dtype)
+                points = [self._flat_point, self._flat_point + direction / 2, self._flat_point + direction]
+                seeds = self._new_seeds(_CALLS_PER_FINAL_VALUE)
+                losses = [self._estimate_losses(point, seeds).mean() for point in points]
+            best = int(np.argmin(np.nan_to_num(losses, nan=np.inf)))
+            if best == 0:
+                return
+            self._flat_point = points[best]
+            self.num_steps += 1
+
     def _save_progress(self, proposal: np.ndarray, gain: float, small_gains_in_a_row: int) -> _Progress:
         """Record the current point and counters, together with the proposed next point and its gain."""
         return _Progress(
@@ -218,7 +240,7 @@ class NewtonRefinement:
         self._seeds_used = state.drawn
         self.oracle_calls = Calls(minibatch=state.estimates)
 
-    def _newton_direction(self) -> np.ndarray:
+    def _newton_direction(self, gradient_calls: int) -> np.ndarray:
         """Compute Newton's direction from a mean gradient, with the absolute values of the Hessian's eigenvalues.
 
         A seed fixes the random numbers of an estimate. The gradient is averaged over several seeds, but the Hessian
@@ -226,7 +248,7 @@ class NewtonRefinement:
         the Hessian.
         """
         size = self._flat_point.size
-        seeds = self._new_seeds(_CALLS_PER_MEAN)
+        seeds = self._new_seeds(gradient_calls)
 
         # Each estimate also computes a Hessian-vector product. That product is not needed here, so the vector is 0.
         gradient = np.mean(
