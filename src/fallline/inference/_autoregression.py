@@ -88,8 +88,21 @@ class Autoregression(NamedTuple):
         """The place of the coefficients φ of the lags in β."""
         return slice(1, 1 + len(self.lags))
 
+    @property
+    def has_noise(self) -> bool:
+        """Whether the residuals are more than rounding errors."""
+        return bool(self.fit.sigma > _NEGLIGIBLE_NOISE * np.abs(self.y).max())
+
+    @property
+    def is_identified(self) -> bool:
+        """Whether the series determines the noise level and all coefficients."""
+        rank = len(self.fit.root)
+        return self.has_noise and rank > len(self.lags) + self.terms.num_coefficients
+
     def growth_z_score(self) -> float:
-        """Return the number of standard errors by which φ₁ is above 1."""
+        """Return the number of standard errors by which φ₁ is above 1, or 0 if the series does not determine it."""
+        if not self.is_identified:
+            return 0.0
         standard_error = self.fit.sigma * np.linalg.norm(self.fit.root[:, 1])
         return float((self.fit.beta[1] - 1) / standard_error)
 
@@ -132,17 +145,20 @@ class Autoregression(NamedTuple):
         return Futures(means[stable_draw_rows], responses[stable_draw_rows]), Futures(means[:1], responses[:1])
 
 
-def fit_autoregression(y: Series, lags: Lags, terms: Terms) -> Autoregression:
-    """Fit an autoregression by least squares. Raise an `InputError` if the series has too little noise for that."""
-    fit = _regress_on_past(y, lags, terms)
-    if fit.sigma <= _NEGLIGIBLE_NOISE * np.abs(y).max():
+def fit_autoregression(y: Series, lags: Lags, terms: Terms, *, is_preliminary: bool = False) -> Autoregression:
+    """Fit an autoregression by least squares. Raise an `InputError` if the series has too little noise for that.
+
+    A preliminary fit makes no forecast, so it need not be identified. A single jump is then noise enough.
+    """
+    model = Autoregression(y, lags, terms, _regress_on_past(y, lags, terms))
+    has_single_jump = np.count_nonzero(np.diff(y)) == 1
+    if model.is_identified or (is_preliminary and (model.has_noise or has_single_jump)):
+        return model
+    if not model.has_noise:
         raise InputError("y", got="a series that its own past explains exactly", expected="one with some noise")
-    rank = len(fit.root)
-    if rank <= len(lags) + terms.num_coefficients:
-        raise InputError(
-            "y", got="a series whose earlier values are constant or repeat exactly", expected="one with more noise"
-        )
-    return Autoregression(y, lags, terms, fit)
+    raise InputError(
+        "y", got="a series whose earlier values are constant or repeat exactly", expected="one with more noise"
+    )
 
 
 def _regress_on_past(y: Series, lags: Lags, terms: Terms) -> Regression:

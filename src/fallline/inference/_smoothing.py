@@ -23,7 +23,13 @@ from jaxtyping import Float
 
 from .calendar_terms import Terms
 
-__all__ = ["Smoothing", "compute_model_posterior", "find_likely_period", "sample_model_forecasts"]
+__all__ = [
+    "Smoothing",
+    "compute_model_posterior",
+    "favor_walks_with_drift",
+    "find_likely_period",
+    "sample_model_forecasts",
+]
 Series = Float[np.ndarray, " n"]
 
 _CALENDAR_PERIODS = (4, 7, 12, 24, 52)  # These are tried even where they are too weak to be found among all periods.
@@ -42,6 +48,10 @@ _NEGLIGIBLE_LOG_EVIDENCE = 15.0  # A model that is this far below the best would
 
 _FORGETTING_FACTORS = (1.0, 0.97, 0.93, 0.87)  # factors by which a squared residual may lose weight in each step
 _VARIANCE_PRIOR_WEIGHT = 4.0  # At the start of the series, the overall variance counts as this many residuals.
+
+# Real series follow none of the models, so their likelihoods are overconfident. Exponential smoothing with a drift is
+# hard to beat on them. It gets half of the weight times this power of its probability: a quarter at odds of 1 to 1,000.
+_DRIFT_EVIDENCE_POWER = 0.1
 
 # These grids of parameters define the ARMA processes that the errors of a regression may follow.
 _AR1_COEFFICIENTS = (-0.6, -0.3, 0.0, 0.3, 0.5, 0.7, 0.85)
@@ -77,6 +87,11 @@ class Smoothing(NamedTuple):
         has_wandering_season = len(self.a) > 3  # Without a seasonal factor, the degree of a is at most 2.
         has_season = self.season_size > 0 or has_wandering_season
         return Terms(trend=self.trend_size > 0, season=self.period if has_season else None)
+
+    @property
+    def is_walk_with_drift(self) -> bool:
+        """Whether the level wanders, as in simple exponential smoothing, about a slope that is hardly shrunk."""
+        return self.a[1] == -1 and self.trend_size >= _TREND_PRIOR_SCALES[-1]
 
 
 class _ErrorModel(NamedTuple):
@@ -248,6 +263,16 @@ def compute_model_posterior(
     best_model = models[int(np.argmax(weights))]
     forgetting_factor = _choose_forgetting_factor(_fit_model(y, best_model, steps=0).residuals)
     return [model._replace(memory=forgetting_factor) for model in models], weights
+
+
+def favor_walks_with_drift(models: list[Smoothing], probabilities: np.ndarray) -> np.ndarray:
+    """Return weights that mix the models' posterior with its part on the walks with a drift."""
+    walk_probabilities = probabilities * [model.is_walk_with_drift for model in models]
+    total = walk_probabilities.sum()
+    if total == 0:
+        return probabilities
+    fraction = total**_DRIFT_EVIDENCE_POWER / 2
+    return (1 - fraction) * probabilities + fraction * walk_probabilities / total
 
 
 def _search_season_growth(

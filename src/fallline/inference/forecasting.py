@@ -3,8 +3,8 @@
     yₜ = c + b t + sₜ + Σₖ φₖ yₜ₋ₖ + σ εₜ,   k in `lags`,  εₜ standard normal
 
 The trend b t and the season sₜ, which repeats, are there if the time series clearly has them. Without `lags`, the
-forecast of a longer series is an average over such models and over those whose level, slope or season wanders, as in
-exponential smoothing, each weighted by its marginal likelihood.
+forecast is usually an average over such models and over those whose level, slope or season wanders, as in
+exponential smoothing, each weighted by its marginal likelihood. Walks with a drift get extra weight.
 
 For given parameters and the time series's last values, each future value is normal, and so is their total. The means
 follow the recursion without noise; the variance of step h is σ² Σ_{j<h} ψⱼ², where ψ is the response to one shock.
@@ -42,7 +42,14 @@ from ._autoregression import (
     min_series_length,
     suggest_lags,
 )
-from ._smoothing import Series, Smoothing, compute_model_posterior, find_likely_period, sample_model_forecasts
+from ._smoothing import (
+    Series,
+    Smoothing,
+    compute_model_posterior,
+    favor_walks_with_drift,
+    find_likely_period,
+    sample_model_forecasts,
+)
 from .calendar_terms import Terms
 from .predictive import FrozenDistribution, Predictive, check_num_draws, compute_interval_tails
 
@@ -62,7 +69,8 @@ _BACKTEST_P_VALUE = 0.005  # A backtest has failed if correct intervals would co
 _GROWTH_Z_THRESHOLD = 4
 _EXPONENTIAL_Z_THRESHOLD = 100
 
-_MIN_LENGTH_TO_AVERAGE = 24  # Fewer values cannot tell models apart.
+_SHORT_SERIES_LENGTH = 24  # Fewer values can hardly refute a drift, even if they show no sign of one.
+_MAX_REVERTING_COEFFICIENT = 0.3  # The estimate of φ₁ is biased downward, but is seldom so low for a short random walk.
 _MAX_SAMPLED_MODELS = 100  # The draws of an average come from at most this many models.
 
 _MIN_REPORTED_EXPLODING_FRACTION = 0.001  # A smaller fraction of exploding samples gets no note.
@@ -184,7 +192,7 @@ def forecast(
     - `steps`: the number of values to forecast.
     - `lags`: the order of the autoregression, or its lags, such as `(1, 12, 13)` for months whose season drifts.
       `"auto"` averages over many smoothing models instead. It means the order 1 with `bootstrap`, for fewer than 24
-      values, and for a series that is almost exactly exponential.
+      values that scatter about a constant level, and for a series that is almost exactly exponential.
     - `trend`: whether the model has a linear trend. With `"auto"` and given `lags`, a trend is included if its p-value
       is below 0.002.
     - `season`: the period of a pattern that repeats, such as 12 for months, or None. `"auto"` looks for a period of up
@@ -219,13 +227,11 @@ def forecast(
 
     # An autoregression is always fitted. Even the average over models uses it to find a season and to detect problems.
     terms, trend_notes = choose_trend_and_season(series, lag_array, trend, season)
-    model = fit_autoregression(series, lag_array, terms)
+    may_average = chooses_lags and not bootstrap
+    model = fit_autoregression(series, lag_array, terms, is_preliminary=may_average)
     rng = generator(key, "forecast")
 
-    # The growth score counts the standard errors by which the first lag's coefficient exceeds 1. A series that is
-    # clearly exponential keeps the autoregression.
-    may_average = chooses_lags and not bootstrap and len(series) >= _MIN_LENGTH_TO_AVERAGE
-    if may_average and model.growth_z_score() <= _EXPONENTIAL_Z_THRESHOLD:
+    if may_average and not _is_autoregression_enough(model):
         prediction = _predict_by_model_average(model, steps, trend, season, int(draws), rng)
     else:
         prediction = _predict_by_autoregression(model, steps, bootstrap, trend_notes, int(draws), rng)
@@ -243,6 +249,15 @@ def forecast(
         terms=prediction.terms,
         backtest=prediction.backtest,
     )
+
+
+def _is_autoregression_enough(model: Autoregression) -> bool:
+    """Return whether the series is clearly exponential, or is short and scatters about a constant level."""
+    if not model.is_identified:
+        return False
+    reverts_to_mean = not model.terms.trend and -1 < model.fit.beta[1] < _MAX_REVERTING_COEFFICIENT
+    is_short = len(model.y) < _SHORT_SERIES_LENGTH
+    return (is_short and reverts_to_mean) or model.growth_z_score() > _EXPONENTIAL_Z_THRESHOLD
 
 
 def _predict_by_autoregression(
@@ -317,7 +332,7 @@ def _predict_by_model_average(
     has_trend = None if is_auto(trend) else bool(trend)
     models, weights = compute_model_posterior(y, has_trend, periods, is_season_given)
 
-    sampled_forecasts = _sample_model_average(y, steps, models, weights, num_draws, rng)
+    sampled_forecasts = _sample_model_average(y, steps, models, favor_walks_with_drift(models, weights), num_draws, rng)
     best_model = models[int(np.argmax(weights))]
 
     # With no draws, `sample_model_forecasts` returns only the forecast at the estimates. `Futures` makes it a
@@ -383,7 +398,7 @@ def _collect_forecast_notes(model: Autoregression, prediction: _Prediction) -> l
     robust_deviation = column_scales(residuals).scale  # an estimate of the standard deviation that resists outliers
 
     # Outliers inflate the standard deviation above its robust estimate.
-    if residuals.std() > _OUTLIER_DEVIATION_RATIO * robust_deviation:
+    if model.has_noise and residuals.std() > _OUTLIER_DEVIATION_RATIO * robust_deviation:
         # With the largest lag p, residual i belongs to y[p + i].
         outlier_index = model.lags[-1] + np.argmax(np.abs(residuals))
         notes.append(
