@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 
 import fallline as fl
-from fallline.policy import as_environment, normalized_policy_gradient
+from fallline.policy import as_environment, normalized_policy_gradient, policy_gradient
+from fallline.policy._solved import read_required_reward
 from fallline.policy.rollout import roll_out
 
 gym = pytest.importorskip("gymnasium")
@@ -76,13 +77,30 @@ def test_the_time_limit_of_an_unregistered_environment_is_the_horizon():
 @pytest.mark.slow
 def test_a_policy_learns_and_resumes(tmp_path):
     def train(steps, **options):
-        return normalized_policy_gradient(gym.make("CartPole-v1", max_episode_steps=60), steps=steps, **options)
+        return normalized_policy_gradient(
+            gym.make("CartPole-v1", max_episode_steps=60), steps=steps, every=30, **options
+        )
 
-    train(100, checkpoint=tmp_path)
-    resumed = train(200, checkpoint=tmp_path)
-    whole = train(200)
+    train(30, checkpoint=tmp_path)
+    resumed = train(60, checkpoint=tmp_path)
+    whole = train(60)
     assert whole.success
     np.testing.assert_array_equal(resumed.history["total_reward"], whole.history["total_reward"])
+
+
+@pytest.mark.slow
+def test_a_stored_run_with_shorter_steps_resumes_and_is_no_success_below_the_threshold(tmp_path):
+    env = gym.make("CartPole-v1")
+    stored = policy_gradient(env, solver=policy_gradient(0.05), steps=100, checkpoint=tmp_path)
+    resumed = policy_gradient(env, checkpoint=tmp_path, callback=lambda progress: True)
+    assert stored.success and resumed.status.step >= 100
+    assert not resumed.success and "the reward threshold is 475" in str(resumed)
+
+
+def test_a_changed_environment_need_not_reach_the_threshold():
+    assert read_required_reward(gym.make("Acrobot-v1")) == -100
+    assert read_required_reward(gym.make("CartPole-v1", max_episode_steps=60)) is None
+    assert read_required_reward(gym.wrappers.ClipReward(gym.make("CartPole-v1"), 0, 0.5)) is None
 
 
 @pytest.mark.parametrize(

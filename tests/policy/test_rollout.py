@@ -6,6 +6,7 @@ import pytest
 
 from fallline import minimize
 from fallline.policy import Environment, Policy, PolicyProblem, policy_gradient
+from fallline.policy.rollout import roll_out
 
 
 @pytest.mark.slow
@@ -38,3 +39,31 @@ def test_gaussian_actions_have_the_law_of_their_log_probabilities(x32):
     assert actions.std() == pytest.approx(0.5, abs=0.02)
     expected = np.sum(-2 * actions**2 - np.log(np.pi / 2) / 2, axis=-1)
     np.testing.assert_allclose(eqx.filter_jit(problem.log_probabilities)(policy, played), expected, rtol=1e-5)
+
+
+def test_the_simulator_rests_once_the_episodes_of_all_runs_have_ended():
+    calls = []
+
+    def step(key, total, action):
+        jax.debug.callback(lambda: calls.append(1))
+        return total, total + action[0], 1.0, total + action[0] >= 6
+
+    counter = Environment(lambda key: (0.0, 0.0), step, (1,), 50)
+
+    def play(speed):
+        actions = jnp.full((50, 1, 1), speed)
+        return roll_out(counter, lambda observation, state, action: (action, None), actions, jax.random.key(0))
+
+    episodes = jax.jit(jax.vmap(play))(np.array([2.0, 3.0]))
+    np.testing.assert_array_equal(np.asarray(episodes.rewards).sum(axis=(1, 2)), [3, 2])
+    assert len(calls) == 3
+
+
+@pytest.mark.slow
+def test_a_goal_that_random_actions_do_not_reach_is_found(x32):
+    def step(key, position, action):
+        return jnp.ones(1), position + action, -1.0, position + action == 32
+
+    corridor = Environment(lambda key: (jnp.ones(1), 0), step, 2, 40)
+    run = policy_gradient(corridor, steps=100)
+    assert run.success and run.measures["total_reward"] > -34

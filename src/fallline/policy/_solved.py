@@ -10,7 +10,7 @@ from jaxtyping import Array
 from ..core.checkpoints.checkpoint import Checkpoint
 from ..core.running.stopping import RunObservation, StoppingRule
 
-__all__ = ["make_reward_threshold_rule"]
+__all__ = ["make_reward_threshold_rule", "read_required_reward"]
 
 
 class _Solved(StoppingRule):
@@ -43,3 +43,16 @@ def make_reward_threshold_rule(environment: object, checkpoint: Checkpoint | str
     if saved_run is not None and rule.describe() not in saved_run.about["stop"]:
         return None
     return rule
+
+
+def read_required_reward(environment: object) -> float | None:
+    """Return the reward threshold, unless a wrapper or another time limit may have put it out of reach."""
+    spec = getattr(environment, "spec", None)
+    if spec is None or getattr(spec, "reward_threshold", None) is None:
+        return None
+
+    import gymnasium
+
+    registered = gymnasium.registry.get(spec.id, spec)
+    is_changed = spec.additional_wrappers or spec.max_episode_steps != registered.max_episode_steps
+    return None if is_changed else float(spec.reward_threshold)

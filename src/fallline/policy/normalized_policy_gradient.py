@@ -42,9 +42,11 @@ It learns from each episode only once, which wastes a slow simulator. Prefer N-P
 
 from __future__ import annotations
 
+import dataclasses
+import functools
 import math
 from collections.abc import Callable
-from typing import ClassVar, NamedTuple, Unpack, cast
+from typing import ClassVar, NamedTuple, ParamSpec, Protocol, Unpack, cast, overload
 
 import equinox as eqx
 import jax
@@ -59,10 +61,11 @@ from ..core.errors import InputError, check_choice, check_count, check_flag, che
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..core.running._job import accepts_run_options
+from ..core.running.chunk import select_tree
 from ..core.running.options import StopOptions
 from ..core.running.setup import as_random_key
 from ..parts.surrogates import score_surrogate
-from ._solved import make_reward_threshold_rule
+from ._solved import make_reward_threshold_rule, read_required_reward
 from .baseline import (
     build_normal_equations,
     compute_action_weights,
@@ -73,6 +76,7 @@ from .environment import EnvironmentLike
 from .networks import DEFAULT_ACTION_DEVIATION, Policy
 from .rollout import Episodes, EpisodeSolver, PolicyProblem
 from .training import Training, train_policy
+from .units import measure_flat_reward
 
 __all__ = ["normalized_policy_gradient", "policy_gradient", "tracked_gradient"]
 
@@ -101,6 +105,9 @@ _SLOW_STEP_EXPONENT = 1 / 4
 _SLOW_MIN_WEIGHT = 0.1
 
 _FIRST_STEP_LENGTH = 0.05  # by default; much longer steps can make a policy collapse to one action
+_LINEAR_STEP_LENGTH = 0.2  # a linear softmax policy needs large weights before it stops taking random actions
+_FLAT_REWARD_STEP_LENGTH = 0.1  # longer steps can lose the goal again, and with it the gradient
+_DEFAULT_STEPS = 2000
 _CALIBRATION_EPISODES = 16  # enough for the rough size of the gradients and of the observations
 _BASELINE_DECAY = 0.95  # the baseline's regression follows the changing policy over about 20 steps
 
@@ -241,7 +248,11 @@ class PolicyGradientState(State):
 
 
 class PolicyGradient(EpisodeSolver):
-    """The solver that `policy_gradient` builds and describes."""
+    """The solver that `policy_gradient` builds and describes.
+
+    Episodes in which every step earns `flat_reward` have no gradient, and normalized steps would follow their noise.
+    Until the first other episode, each step therefore draws new standard normal weights.
+    """
 
     needs: ClassVar[frozenset[str]] = frozenset({"episodes"})
 
@@ -250,6 +261,7 @@ class PolicyGradient(EpisodeSolver):
     schedule: str = eqx.field(static=True)
     baseline: bool = eqx.field(static=True)
     gae_lambda: float | None = None
+    flat_reward: float | None = None
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> PolicyGradientState:
         """Build the initial state for the policy `x`.
@@ -361,7 +373,14 @@ class PolicyGradient(EpisodeSolver):
                 problem, episodes, observation_statistics
             )
 
-        common_fields = self.make_next_state_fields(problem, state, optax.apply_updates(state.x, update), *all_episodes)
+        x = optax.apply_updates(state.x, update)
+        if self.flat_reward is not None:
+            is_flat = jnp.all(episodes.alive & (episodes.rewards == self.flat_reward))
+            is_exploring = is_flat & (optimizer_state.steps == 0)
+            x = select_tree(is_exploring, optax.tree_utils.tree_random_like(query_key, x), x)
+            new_optimizer_state = select_tree(is_exploring, optimizer_state, new_optimizer_state)
+
+        common_fields = self.make_next_state_fields(problem, state, x, *all_episodes)
         return PolicyGradientState(
             **common_fields,
             tracked=cast(TrackedState, new_optimizer_state),
@@ -395,6 +414,41 @@ def make_gradient_estimator(
     return lambda policy: jax.grad(surrogate_loss)(policy, policy)
 
 
+_P = ParamSpec("_P")
+
+
+class _SolverFactoryOrTraining(Protocol[_P]):
+    @overload
+    def __call__(self, environment: EnvironmentLike, *args: PyTree, **options: PyTree) -> Training: ...
+
+    @overload
+    def __call__(self, *args: _P.args, **options: _P.kwargs) -> PolicyGradient: ...
+
+
+def _trains_in_an_environment(make_solver: Callable[_P, PolicyGradient]) -> _SolverFactoryOrTraining[_P]:
+    """Hand a call that begins with an environment on to `normalized_policy_gradient`."""
+
+    @functools.wraps(make_solver)
+    def dispatch(*args: PyTree, **options: PyTree) -> PolicyGradient | Training:
+        first = args[0] if args else options.get("environment")
+        function: Callable[..., PolicyGradient | Training] = (
+            normalized_policy_gradient if _is_environment(first) else make_solver
+        )
+        return function(*args, **options)
+
+    return cast(_SolverFactoryOrTraining[_P], dispatch)
+
+
+def _is_environment(argument: object) -> bool:
+    """Tell an environment, its name, or gymnax's pair from a step size or a misplaced method."""
+    if isinstance(argument, str):
+        return argument[:1].isupper()
+    if isinstance(argument, tuple) and argument:
+        argument = argument[0]
+    return hasattr(argument, "reset")
+
+
+@_trains_in_an_environment
 def policy_gradient(
     step_size: float | None = None,
     method: str = "n-pg-igt",
@@ -405,6 +459,8 @@ def policy_gradient(
     gae_lambda: float | None = None,
 ) -> PolicyGradient:
     """Build a policy gradient method as a solver of a `PolicyProblem`, for `minimize` and `sweep`.
+
+    `policy_gradient(environment, ...)` trains a policy at once: it is short for `normalized_policy_gradient`.
 
     **Arguments:**
     - `step_size`: the length of the first step. Long steps learn sooner, but can make a policy collapse to a poor
@@ -464,7 +520,7 @@ def normalized_policy_gradient(
     solver: Solver | None = None,
     *,
     discount: float = 0.99,
-    steps: int = 2000,
+    steps: int | None = None,
     every: int = 100,
     key: Array | int = 0,
     **options: Unpack[StopOptions],
@@ -478,16 +534,19 @@ def normalized_policy_gradient(
       `(mean, standard deviation)`. The default is a `Policy`: linear for discrete actions, and with
       `hidden=(32,)` and `deviation=1` for continuous ones.
     - `solver`: a `policy_gradient(...)`; the default takes normalized steps with implicit gradient transport
-      (N-PG-IGT) and a baseline. For continuous actions it has `episodes=8` and `gae_lambda=0.9`.
+      (N-PG-IGT) and a baseline. For continuous actions it has `episodes=8` and `gae_lambda=0.9`. For the default
+      linear policy it has `step_size=0.2`. If random actions seldom reach a goal, it has 0.1, and first tries random
+      weights until one episode does.
     - `discount`: the discount factor per step, in [0, 1).
-    - `steps`, `every`, `key`, and `options` such as `checkpoint`: as for `minimize`.
+    - `steps`, `every`, `key`, and `options` such as `checkpoint`: as for `minimize`. `steps` is 2,000 by default.
 
     **Returns:** a `Training`, which is a `Solution` whose `x` is the policy. `history["total_reward"]` is the learning
     curve, and `calls.environment_step` counts the steps of the environment.
 
     A run ends at its step limit, since no test can tell that a policy is the best. Without `stop`, a run in a Gymnasium
     environment also ends at that environment's `reward_threshold`. The run is a `success` if the total reward has risen
-    by more than two standard errors. Otherwise its status says "no clear gain".
+    by more than two standard errors. Otherwise its status says "no clear gain". With neither `steps` nor `stop`,
+    success means reaching the threshold, if the environment has one and no wrapper or time limit of your own.
 
     **Raises:** `InputError` for a discount outside [0, 1), a policy that does not fit, or rewards that are not finite
     from the start. A later reward that is not finite ends the run as diverged, and an earlier policy is returned.
@@ -506,7 +565,7 @@ def normalized_policy_gradient(
     """
     problem = PolicyProblem(environment, discount)
 
-    def setup(uses_current_defaults: bool) -> tuple[PyTree, Solver]:
+    def setup(discrete_solver: Solver, uses_current_defaults: bool) -> tuple[PyTree, Solver]:
         """Return the initial policy and the solver, with defaults for whichever the user has not given.
 
         `uses_current_defaults` is False only to resume a checkpoint of an earlier release. Those releases did not
@@ -520,7 +579,7 @@ def normalized_policy_gradient(
         else:
             hidden = ()
             deviation = DEFAULT_ACTION_DEVIATION
-            default_solver = policy_gradient()
+            default_solver = discrete_solver
 
         initial_policy = policy
         if initial_policy is None:
@@ -529,12 +588,35 @@ def normalized_policy_gradient(
             )
         return initial_policy, default_solver if solver is None else solver
 
+    # A run to a limit of the user's choice is not expected to solve the task.
+    required_reward = read_required_reward(environment) if steps is None and "stop" not in options else None
+
     # Unless the user gives a stopping rule, stop at the environment's reward threshold, if it declares one.
     if "stop" not in options:
         stopping_rule = make_reward_threshold_rule(environment, options.get("checkpoint"))
         if stopping_rule is not None:
             options["stop"] = stopping_rule
-    return train_policy(problem, setup, steps=steps, every=every, key=key, **options)
+
+    def train(discrete_solver: Solver) -> Training:
+        return train_policy(
+            problem,
+            functools.partial(setup, discrete_solver),
+            required_reward=required_reward,
+            steps=_DEFAULT_STEPS if steps is None else steps,
+            every=every,
+            key=key,
+            **options,
+        )
+
+    if policy is None and solver is None and problem.environment.is_discrete:
+        flat_reward = measure_flat_reward(problem.environment)
+        step_size = _LINEAR_STEP_LENGTH if flat_reward is None else _FLAT_REWARD_STEP_LENGTH
+        try:
+            return train(dataclasses.replace(policy_gradient(step_size), flat_reward=flat_reward))
+        except InputError as error:
+            if error.argument != "checkpoint":  # One of a release up to 0.5.0 has the shorter steps.
+                raise
+    return train(policy_gradient())
 
 
 serve_old_names(__name__)

@@ -11,6 +11,7 @@ from typing import ClassVar, NamedTuple, cast
 import equinox as eqx
 import jax
 import jax.numpy as jnp
+from equinox.internal import unvmap_any
 from jax.typing import DTypeLike
 from jaxtyping import Array, Bool, Float, PyTree
 
@@ -91,7 +92,8 @@ def roll_out(environment: Environment, act: ChooseAction, noise: PyTree, key: Ar
         def skip() -> PyTree:
             return state, jax.tree.map(jnp.zeros_like, output_types)
 
-        next_state, (actions, rewards, notes) = jax.lax.cond(jnp.any(state.is_alive), simulate, skip)
+        # Under `vmap`, as in a sweep, a condition that differs between runs would execute both branches.
+        next_state, (actions, rewards, notes) = jax.lax.cond(unvmap_any(state.is_alive), simulate, skip)
         return next_state, Episodes(state.observation, actions, rewards, alive=state.is_alive, notes=notes)
 
     _, episodes = jax.lax.scan(step, trees.cast_like(initial, state_types), (keys[1:], noise))

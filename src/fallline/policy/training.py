@@ -34,14 +34,19 @@ class Training(Solution, Result):
     """A `Solution` whose `x` is a policy.
 
     It is a `success` if the total reward rose by more than two standard errors and the run did not diverge. `quality`
-    compares that reward with the first policy's.
+    compares that reward with the first policy's. With a `required_reward`, success means reaching that instead.
     """
 
     warnings: tuple[str, ...] = eqx.field(static=True, default=())
+    required_reward: float | None = eqx.field(static=True, default=None)
 
     @property
     def success(self) -> Any:  # a bool, but an array inside `jit` or `vmap`
-        succeeded = (self.status.code != Ending.DIVERGED) & self._has_reward_risen
+        if self.required_reward is None:
+            has_learned = self._has_reward_risen
+        else:
+            has_learned = self.measures["total_reward"] >= self.required_reward
+        succeeded = (self.status.code != Ending.DIVERGED) & has_learned
         return succeeded if self._is_traced else bool(succeeded)
 
     @property
@@ -81,7 +86,13 @@ _CURRENT_DEFAULTS = True
 _EARLIER_DEFAULTS = False
 
 
-def train_policy(problem: EpisodeProblem, make_policy_and_solver: PolicyAndSolverFactory, **options: Any) -> Training:
+def train_policy(
+    problem: EpisodeProblem,
+    make_policy_and_solver: PolicyAndSolverFactory,
+    *,
+    required_reward: float | None = None,
+    **options: Any,
+) -> Training:
     """Train a policy, and add a warning to the result if the reward has not clearly risen.
 
     `make_policy_and_solver` returns the initial policy and the solver. It takes a flag, which is False only to get the
@@ -90,7 +101,8 @@ def train_policy(problem: EpisodeProblem, make_policy_and_solver: PolicyAndSolve
     Raise an `InputError` if even the initial policy's return is not finite.
     """
     solution = _run_or_resume(problem, make_policy_and_solver, **options)
-    result = Training(**{field.name: getattr(solution, field.name) for field in dataclasses.fields(solution)})
+    fields = {field.name: getattr(solution, field.name) for field in dataclasses.fields(solution)}
+    result = Training(**fields, required_reward=required_reward)
     if is_traced(result.value):
         return result
 
@@ -101,10 +113,12 @@ def train_policy(problem: EpisodeProblem, make_policy_and_solver: PolicyAndSolve
             "environment", got=f"rewards that sum to {total_reward} before any training", expected="finite rewards"
         )
 
-    # A training counts as a success if the reward has clearly risen. A failure may already have an explanation.
-    has_reward_risen = result.success
-    is_failure_explained = bool(result.status.cause)
-    if has_reward_risen or is_failure_explained:
+    if result.success:
+        return result
+    if required_reward is not None:
+        warning = f"not solved: the reward threshold is {required_reward:g}; train longer, or add hidden layers"
+        return dataclasses.replace(result, warnings=(*result.warnings, warning))
+    if result.status.cause:
         return result
 
     quality = result.quality  # compares the final reward with the initial one, if both were recorded

@@ -18,7 +18,7 @@ from ..parts.scaling import column_scales
 from .environment import Environment
 from .rollout import roll_out
 
-__all__ = ["Units", "measure_observation_scaling", "measure_reward_offset"]
+__all__ = ["Units", "measure_flat_reward", "measure_observation_scaling", "measure_reward_offset"]
 
 # So many random episodes, of at most so many steps, tell the order of magnitude.
 _NUM_PROBE_EPISODES = 32
@@ -34,6 +34,7 @@ _MAX_CENTER = 3.0
 _MAX_STANDARDIZED_VALUE = 5.0
 _MAX_SCALE_WIDENING = 5.0  # the largest factor by which such a scale may exceed the usual one
 _MAX_REWARD_OFFSET = 10.0  # standard deviations; a larger mean hides how the rewards vary
+_MIN_FLAT_FRACTION = 0.75  # of the random episodes; the others are then too rare to guide steps of one episode
 
 
 @dataclasses.dataclass(frozen=True)
@@ -106,6 +107,19 @@ def measure_reward_offset(environment: Environment) -> float | None:
     deviation = float(rewards.std(dtype=np.float64))
     hides_variation = deviation > 0 and abs(mean) > _MAX_REWARD_OFFSET * deviation
     return mean if hides_variation else None
+
+
+def measure_flat_reward(environment: Environment) -> float | None:
+    """Return the reward of every step if random actions seldom reach a goal before the time limit, and else None."""
+    if is_traced(environment):
+        return None
+    with jax.core.eval_context():
+        _, rewards, alive = map(np.asarray, _play_random_episodes(environment))
+    lowest = float(rewards.min())
+    is_flat = np.all(alive & (rewards == lowest), axis=0)
+
+    # A positive reward is a bonus for survival, so that these episodes are the best ones.
+    return lowest if lowest <= 0 and is_flat.mean() >= _MIN_FLAT_FRACTION else None
 
 
 @jit_run_once
