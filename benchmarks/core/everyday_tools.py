@@ -20,9 +20,18 @@ from pathlib import Path
 
 import fallline
 from benchmarks.jobs.registry import Job, Sides, load_jobs
-from benchmarks.jobs.running import OURS, PEER, import_modules, measure_side, read_tables, run_in_fork, use_one_core
-from benchmarks.recording import record
-from fallline.claims._standing import STANDINGS, Row, judge, summarize
+from benchmarks.jobs.running import (
+    OURS,
+    PEER,
+    drop_deleted_jobs,
+    import_modules,
+    measure_side,
+    read_tables,
+    run_in_fork,
+    use_one_core,
+)
+from benchmarks.recording import RESULTS, record
+from fallline.claims._standing import STANDINGS, Row, judge, summarize, summarize_suites
 
 MAX_SECONDS = 120.0
 DECIDING = "jobs that decide"
@@ -57,7 +66,12 @@ def save(tables: dict[str, dict[str, Row]]) -> None:
     tables = {title: dict(sorted(rows.items())) for title, rows in tables.items()}
     for title, rows in tables.items():
         record(title, rows)
-    standings = json.dumps(summarize(tables[DECIDING]), indent=1, ensure_ascii=False)
+    save_standings(tables[DECIDING])
+
+
+def save_standings(rows: dict[str, Row]) -> None:
+    """Write the standings that follow from these jobs and from the recorded suites."""
+    standings = json.dumps(summarize(rows) | summarize_suites(RESULTS / "suites"), indent=1, ensure_ascii=False)
     Path(str(STANDINGS)).write_text(standings + "\n", "utf-8")
 
 
@@ -69,8 +83,10 @@ def main() -> int:
     options = parser.parse_args()
     use_one_core()
 
+    drop_deleted_jobs("everyday_tools")
     recorded = read_tables("everyday_tools")
     tables = {title: recorded.get(title, {}) for title in (DECIDING, LIMITS)}
+    save_standings(tables[DECIDING])
     has_failed = False
     for job in load_jobs(options.tools):
         is_new = options.data == "new"

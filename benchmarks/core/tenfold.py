@@ -14,7 +14,15 @@ import math
 import sys
 
 from benchmarks.jobs.registry import Job, load_jobs
-from benchmarks.jobs.running import OURS, import_modules, measure_side, read_tables, run_in_fork, use_one_core
+from benchmarks.jobs.running import (
+    OURS,
+    drop_deleted_jobs,
+    import_modules,
+    measure_side,
+    read_tables,
+    run_in_fork,
+    use_one_core,
+)
 from benchmarks.recording import record
 
 SCALE = 10
@@ -48,6 +56,7 @@ def main() -> int:
     options = parser.parse_args()
     use_one_core()
 
+    drop_deleted_jobs("tenfold")
     rows = read_tables("tenfold").get(TITLE, {})
     has_failed = False
     for job in load_jobs(options.tools):

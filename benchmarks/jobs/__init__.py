@@ -1,4 +1,4 @@
-"""A job for each tool of the catalog, beside its everyday alternative.
+"""A job for each tool of the catalog that has no public suite, beside its everyday alternative.
 
 `benchmarks.core.everyday_tools` runs them, and `benchmarks.core.tenfold` runs them at ten times their size.
 

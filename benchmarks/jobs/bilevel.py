@@ -1,4 +1,4 @@
-"""Hyperparameters and weights of examples."""
+"""Hyperparameters."""
 
 import time
 
@@ -6,7 +6,7 @@ import jax.numpy as jnp
 import numpy as np
 
 import fallline as fl
-from benchmarks.jobs.data import TEST_SIZE, on_images, on_regressions, r_table, regression_table, shuffled, standardized
+from benchmarks.jobs.data import on_regressions, r_table, regression_table, shuffled, standardized
 from benchmarks.jobs.registry import compare
 
 
@@ -53,29 +53,6 @@ def penalties_job(solver, X, y, kinds):
         return list(study.best_params.values())
 
     return ours, peer if count <= 2 else search, checked
-
-
-def label_noise_job(X, y):
-    """Of the training examples, 30% have a random wrong label. 50 of the test's rows are given as trusted instead."""
-    draw = np.random.default_rng(0)
-    n = len(y) - TEST_SIZE
-    labels = np.where(draw.random(n) < 0.3, (y[:n] + draw.integers(1, 10, n)) % 10, y[:n])
-    trusted = n + np.concatenate([np.flatnonzero(y[n:] == k)[:5] for k in range(10)])
-    tested = np.setdiff1d(np.arange(n, len(y)), trusted)
-
-    def ours():
-        from fallline.bilevel import example_weights
-
-        return example_weights(X[:n], labels, (X[trusted], y[trusted])).predict(X[tested])
-
-    def peer():
-        from cleanlab.classification import CleanLearning
-        from sklearn.linear_model import LogisticRegression
-
-        cleaner = CleanLearning(LogisticRegression(C=0.1, max_iter=200), seed=0, find_label_issues_kwargs={"n_jobs": 1})
-        return cleaner.fit(np.r_[X[:n], X[trusted]], np.r_[labels, y[trusted]]).predict(X[tested])
-
-    return ours, peer, lambda predicted: np.mean(predicted != y[tested])
 
 
 def grouped_job(solver, X, y, count):
@@ -157,16 +134,6 @@ def compare_penalties(solver, task, count, peer, imports=""):
 compare_penalties("bilevel_penalty", "two ridge penalties", 2, "a grid")
 compare_penalties("bo_rep", "two ridge penalties", 2, "a grid")
 compare_penalties("bo_rep", "50 ridge penalties", 50, "Optuna", imports="optuna")
-compare(
-    "bo-rep",
-    "random label noise",
-    "error rate",
-    "cleanlab",
-    **on_images(label_noise_job),
-    size="images",
-    test_size=TEST_SIZE,
-    imports="cleanlab.classification",
-)
 compare(
     "multi-block-bilevel",
     "a penalty for many regressions",

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from benchmarks.jobs.data import TEST_SIZE, TRAINING_SIZE, on_images, package_folder, photograph
+from benchmarks.jobs.data import TEST_SIZE, TRAINING_SIZE, on_images, package_folder
 from benchmarks.jobs.registry import compare
 
 
@@ -24,19 +24,6 @@ def k_means_job(X, k):
         return np.sum(pairwise_distances_argmin_min(np.float64(X), np.float64(centers))[1] ** 2)
 
     return ours, peer, inertia
-
-
-def patches_job(picture):
-    from sklearn.feature_extraction.image import extract_patches_2d
-
-    patches = extract_patches_2d(picture, (4, 4), max_patches=100_000, random_state=0)
-    return k_means_job(patches.reshape(len(patches), -1), 32)
-
-
-def galaxies_job(_scale):
-    from skimage.data import hubble_deep_field
-
-    return patches_job(hubble_deep_field() / 255)
 
 
 def link_neighbors(points, _):
@@ -94,15 +81,6 @@ def proteins_job():
     return dag_job(np.log(table.to_numpy()), truth)
 
 
-compare(
-    "power-k-means",
-    "k-means",
-    "inertia",
-    "scikit-learn",
-    development=("100,000 patches of a temple", lambda: patches_job(photograph("china"))),
-    new=("100,000 patches of the Hubble Deep Field", galaxies_job),
-    imports="fallline.clustering.estimators sklearn.cluster",
-)
 compare(
     "transductive-few-shot",
     "five labels a class",

@@ -86,34 +86,6 @@ def queries_job(X, y, radius, count):
     return lambda: attacked(by_ours), lambda: attacked(by_blocks), np.mean
 
 
-def black_box_job(function, lower, upper, calls):
-    """The median of three seeds. CMA-ES restarts with a doubled population while it has calls left."""
-
-    def ours():
-        from fallline.blackbox import search
-
-        return [search(function, lower, upper, calls=calls, key=seed).value for seed in range(3)]
-
-    def peer():
-        import cma
-
-        def run(seed):
-            draw = np.random.default_rng(seed)
-            options = {"bounds": [0, 1], "maxfevals": calls, "seed": seed + 1, "verbose": -9}
-            values = []
-
-            def evaluate(unit_point):
-                values.append(function(lower + unit_point * (upper - lower)))
-                return values[-1]
-
-            cma.fmin2(evaluate, lambda: draw.random(len(lower)), 0.25, options, restarts=9)
-            return min(values)  # of all restarts
-
-        return [run(seed) for seed in range(3)]
-
-    return ours, peer, np.median
-
-
 def flights_job():
     table = r_table("nycflights13", "flights").dropna(subset="dep_delay").iloc[:50_000]
     X = standardized(table[["hour", "distance", "day", "sched_arr_time", "origin", "carrier"]])
@@ -130,18 +102,6 @@ def repeated_pixels_job(scale):
     """Two attacks on images whose pixels are repeated `scale` times. Only our side can run."""
     X, y = not_mnist(TRAINING_SIZE + 20)
     return queries_job(np.tile(X, scale), y, 0.1, 2)
-
-
-def periods_job(name, count):
-    """The `count` frequencies whose sinusoids leave the least of the variance of a series' last 300 values."""
-    y = standardized(r_table("datasets", name)[["value"]].iloc[-300:])[:, 0]
-
-    def misfit(frequencies):
-        angles = np.outer(np.arange(len(y)), frequencies)
-        waves = np.c_[np.sin(angles), np.cos(angles)]
-        return np.mean((waves @ np.linalg.lstsq(waves, y)[0] - y) ** 2)
-
-    return black_box_job(misfit, np.zeros(count), np.full(count, np.pi), 3000)
 
 
 compare(
@@ -162,15 +122,4 @@ compare(
     **on_images(queries_job, 0.1, 10),
     size="pixels",
     scaled=repeated_pixels_job,
-)
-compare(
-    "consensus-based-optimization",
-    "four periods by `search`",
-    "variance left",
-    "CMA-ES",
-    development=("sunspots", lambda: periods_job("sunspot.year", 4)),
-    new=("tree rings", lambda scale: periods_job("treering", 4 * scale)),
-    size="variables",
-    order=2,
-    imports="cma",
 )

@@ -19,7 +19,7 @@ from typing import NamedTuple
 import jax
 from threadpoolctl import threadpool_limits
 
-from benchmarks.jobs.registry import Job, Sides
+from benchmarks.jobs.registry import Job, Sides, load_jobs
 from benchmarks.recording import RESULTS
 from fallline.claims.registry import catalog
 
@@ -50,6 +50,18 @@ def read_tables(name: str) -> dict[str, dict[str, dict[str, str | float]]]:
     """Return the recorded tables of a benchmark in `benchmarks.core`, or none."""
     file = RESULTS / "core" / f"{name}.json"
     return json.loads(file.read_text("utf-8"))["tables"] if file.exists() else {}
+
+
+def drop_deleted_jobs(name: str) -> None:
+    """Remove the recorded rows of jobs that no longer exist, and keep the date and the hardware of the others."""
+    file = RESULTS / "core" / f"{name}.json"
+    if not file.exists():
+        return
+    content = json.loads(file.read_text("utf-8"))
+    jobs = {f"{job.tool}, {job.task}" for job in load_jobs([])}
+    for title, rows in content["tables"].items():
+        content["tables"][title] = {heading: row for heading, row in rows.items() if heading.partition(":")[0] in jobs}
+    file.write_text(json.dumps(content, indent=1, ensure_ascii=False) + "\n", "utf-8")
 
 
 def import_modules(job: Job) -> None:

@@ -90,6 +90,6 @@ def judge(instance: Instance, answer: Answer) -> Outcome:
 if __name__ == "__main__":
     gymnasium.spec("Pendulum-v1").reward_threshold = -200
     instances = {
-        f"{name}, seed {seed}": functools.partial(Instance, name, seed) for name in PPO_SETTINGS for seed in (0, 10)
+        f"{name}, seed {seed}": functools.partial(Instance, name, seed) for name in PPO_SETTINGS for seed in (0, 20)
     }
     run_suite(instances, {"fallline": run_policy_gradient, "PPO": run_ppo}, judge)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from fallline.claims._standing import STANDINGS, judge, standing, summarize
+from fallline.claims._standing import STANDINGS, judge, standing, summarize, summarize_suites
 from fallline.claims.registry import catalog, entry
 
 
@@ -54,5 +54,6 @@ def test_without_a_result_a_tool_is_not_measured(monkeypatch):
 def test_the_package_carries_the_recorded_standings():
     results = Path(__file__).parents[2] / "benchmarks" / "results" / "core" / "everyday_tools.json"
     carried = json.loads(STANDINGS.read_text("utf-8"))
-    assert carried == summarize(json.loads(results.read_text("utf-8"))["tables"]["jobs that decide"])
+    of_jobs = summarize(json.loads(results.read_text("utf-8"))["tables"]["jobs that decide"])
+    assert carried == of_jobs | summarize_suites(results.parents[1] / "suites")
     assert carried.keys() <= catalog().keys()

@@ -1,4 +1,4 @@
-"""How each tool stands against its everyday alternative, as `benchmarks.core.everyday_tools` has measured it."""
+"""How each tool stands against its everyday alternative, as measured by its jobs or by its public suite."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ import json
 import math
 from collections.abc import Mapping
 from importlib import resources
+from pathlib import Path
 
 from .registry import Entry
 
-__all__ = ["STANDINGS", "judge", "standing", "summarize"]
+__all__ = ["STANDINGS", "judge", "standing", "summarize", "summarize_suites"]
 
 STANDINGS = resources.files("fallline").joinpath("claims", "standings.json")
 
@@ -22,6 +23,15 @@ _MAX_EXCESS = 0.01
 _MIN_LEAD = 0.05
 
 _COMPILING_SECONDS = 5.0  # that a first call may take beyond twice the peer's time
+
+# The tools that have a public suite in place of jobs, with the suite and its strongest peer of the same kind.
+_SUITES = {
+    "confidence-distributions": ("forecasts", "AutoETS"),
+    "consensus-based-optimization": ("simulators", "CMA-ES with restarts"),
+    "normalized-policy-gradient": ("agents", "PPO"),
+    "power-k-means": ("clusters", "scikit-learn, ten starts"),
+    "programmable-vi": ("posteriors", "NumPyro's SVI"),
+}
 
 Row = Mapping[str, str | float]
 
@@ -67,6 +77,21 @@ def summarize(rows: Mapping[str, Row]) -> dict[str, str]:
         description = f"{row['verdict']}{link} {row['peer']} ({task}, {time_ratio:,g} times its time)"
         standings.setdefault(tool, description)
     return dict(sorted(standings.items()))
+
+
+def summarize_suites(folder: Path) -> dict[str, str]:
+    """Compare the numbers of right answers in the suites whose results are in `folder`."""
+    standings = {}
+    for tool, (suite, peer) in _SUITES.items():
+        file = folder / f"{suite}.json"
+        if not file.exists():
+            continue
+        table = json.loads(file.read_text("utf-8"))["tables"]["tool"]
+        ours = table["fallline"]["right"]
+        theirs = table[peer]["right"]
+        verdict = "ahead of" if ours > theirs else "level with" if ours == theirs else "behind in quality: use"
+        standings[tool] = f"{verdict} {peer} (the suite of {suite}, {ours} right against {theirs})"
+    return standings
 
 
 def standing(row: Entry) -> str:

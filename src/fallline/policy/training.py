@@ -34,7 +34,7 @@ class Training(Solution, Result):
     """A `Solution` whose `x` is a policy.
 
     It is a `success` if the total reward rose by more than two standard errors and the run did not diverge. `quality`
-    compares that reward with the first policy's. With a `required_reward`, success means reaching that instead.
+    compares that reward with the first policy's. With a `required_reward`, it must exceed that by this margin instead.
     """
 
     warnings: tuple[str, ...] = eqx.field(static=True, default=())
@@ -45,7 +45,8 @@ class Training(Solution, Result):
         if self.required_reward is None:
             has_learned = self._has_reward_risen
         else:
-            has_learned = self.measures["total_reward"] >= self.required_reward
+            margin = _MIN_GAIN_IN_STANDARD_ERRORS * self.measures["uncertainty"]
+            has_learned = self.measures["total_reward"] - margin >= self.required_reward
         succeeded = (self.status.code != Ending.DIVERGED) & has_learned
         return succeeded if self._is_traced else bool(succeeded)
 
@@ -116,7 +117,7 @@ def train_policy(
     if result.success:
         return result
     if required_reward is not None:
-        warning = f"not solved: the reward threshold is {required_reward:g}; train longer, or add hidden layers"
+        warning = f"not clearly solved: the reward threshold is {required_reward:g}; train longer, or add hidden layers"
         return dataclasses.replace(result, warnings=(*result.warnings, warning))
     if result.status.cause:
         return result
