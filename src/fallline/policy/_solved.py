@@ -53,6 +53,6 @@ def read_required_reward(environment: object) -> float | None:
 
     import gymnasium
 
-    registered = gymnasium.registry.get(spec.id, spec)
+    registered = gymnasium.registry.get(spec.id) or spec
     is_changed = spec.additional_wrappers or spec.max_episode_steps != registered.max_episode_steps
     return None if is_changed else float(spec.reward_threshold)
