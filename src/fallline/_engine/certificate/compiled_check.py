@@ -69,9 +69,12 @@ def meets_first_order_conditions(state: InteriorPointState, lower: Array, upper:
     _, multipliers = jax.lax.while_loop(needs_refit, refit, (jnp.int32(0), state.multipliers))
 
     # An inequality may differ from its slack, as long as it is within the slack's bounds.
-    slack_columns = magnitudes[:, n:]
-    inequality_values = point.v[n:] + point.violation @ slack_columns
-    excess = point.violation - slack_columns @ (jnp.clip(inequality_values, lower[n:], upper[n:]) - point.v[n:])
+    excess = point.violation
+    if len(point.v) > n:  # With empty slacks in these products, XLA fails to compile the solver.
+        slacks = point.v[n:]
+        slack_columns = magnitudes[:, n:]
+        inequality_values = slacks + point.violation @ slack_columns
+        excess -= slack_columns @ (jnp.clip(inequality_values, lower[n:], upper[n:]) - slacks)
     is_feasible = is_violation_small(excess, constraint_terms, _MAX_RELATIVE_VIOLATION)
 
     # A constraint whose terms all go to 0 has only its effect on the value as a scale.
