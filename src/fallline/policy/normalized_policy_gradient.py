@@ -535,8 +535,8 @@ def normalized_policy_gradient(
       `hidden=(32,)` and `deviation=1` for continuous ones.
     - `solver`: a `policy_gradient(...)`; the default takes normalized steps with implicit gradient transport
       (N-PG-IGT) and a baseline. For continuous actions it has `episodes=8` and `gae_lambda=0.9`. For the default
-      linear policy it has `step_size=0.2`. If random actions seldom reach a goal, it has 0.1, and first tries random
-      weights until one episode does.
+      linear policy and a reward threshold it has `step_size=0.2`. If random actions seldom reach a goal, it has 0.1,
+      and first tries random weights until one episode does.
     - `discount`: the discount factor per step, in [0, 1).
     - `steps`, `every`, `key`, and `options` such as `checkpoint`: as for `minimize`. `steps` is 2,000 by default.
 
@@ -610,7 +610,10 @@ def normalized_policy_gradient(
 
     if policy is None and solver is None and problem.environment.is_discrete:
         flat_reward = measure_flat_reward(problem.environment)
-        step_size = _LINEAR_STEP_LENGTH if flat_reward is None else _FLAT_REWARD_STEP_LENGTH
+        if flat_reward is not None:
+            step_size = _FLAT_REWARD_STEP_LENGTH
+        else:  # Long steps may collapse to a poor action, which only a reward threshold would reveal.
+            step_size = None if read_required_reward(environment) is None else _LINEAR_STEP_LENGTH
         try:
             return train(dataclasses.replace(policy_gradient(step_size), flat_reward=flat_reward))
         except InputError as error:
