@@ -110,8 +110,8 @@ def classify_nonfinite_tensor(tensor: Tensor | None) -> str:
     """Return "NaN" if a tensor has such an entry, else "inf" if it has one, else "". No array is allocated."""
     if tensor is None or not tensor.is_floating_point() or not tensor.numel() or tensor.is_meta or tensor.is_nested:
         return ""
-    tensor = tensor.detach()
-    entries = tensor.coalesce().values() if tensor.is_sparse else tensor
+    detached = tensor.detach()
+    entries = detached.coalesce().values() if detached.is_sparse else detached
     extremes = [float(extreme) for extreme in entries.aminmax()]
     if any(map(math.isnan, extremes)):
         return "NaN"
