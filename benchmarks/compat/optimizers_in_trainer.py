@@ -2,9 +2,10 @@
 
     python -m benchmarks.compat.optimizers_in_trainer [--journal FILE] [--steps N] [task ...]
 
-A task's budget is the CPU time of 500 steps of AdamW on one thread, extrapolated from a short run. Each optimizer
-trains for that time, and PSGD also for 0.6 of it. Gradients are clipped to the norm 1, and there is no weight decay.
-The learning rate rises for a tenth of the time, and then falls linearly to 0.
+A task's budget is the CPU time of 500 steps of AdamW on one thread. Each optimizer gets the steps that it takes in that
+time, and PSGD also those of 0.6 of it. All times are taken first, so the machine need only be idle for some minutes.
+Gradients are clipped to the norm 1, and there is no weight decay. The learning rate rises for a tenth of the steps, and
+then falls linearly to 0.
 
 Each of the four is tuned alike, at its own length with seed 0: from a first guess, the learning rate moves by factors
 of 2 until it is better than both neighbors. The best rate then runs with three other seeds, which alone are reported.
@@ -13,8 +14,10 @@ of 2 until it is better than both neighbors. The best rate then runs with three 
 from __future__ import annotations
 
 import argparse
+import bisect
 import functools
 import json
+import math
 import os
 import statistics
 import tempfile
@@ -33,7 +36,6 @@ from benchmarks import training_tasks as tasks
 from benchmarks.timing import report
 
 SEEDS = (1, 2, 3)
-CALIBRATION_STEPS = 20
 LAYERS = {"num_hidden_layers": 2, "num_attention_heads": 4}
 
 
@@ -124,20 +126,14 @@ TASKS = {
 
 
 class Clock(transformers.TrainerCallback):
-    """Schedule and stop a training by its CPU time. `times` has the seconds at the end of each step."""
+    """Stop a training at a limit on its CPU time. `times` has the seconds at the end of each step."""
 
-    def __init__(self, seconds, rate):
+    def __init__(self, seconds):
         self.seconds = seconds
-        self.rate = rate
         self.times = []
 
     def on_train_begin(self, args, state, control, **_):
         self.began = time.process_time()
-
-    def on_pre_optimizer_step(self, args, state, control, optimizer, **_):
-        spent = min((time.process_time() - self.began) / self.seconds, 1.0)
-        for group in optimizer.param_groups:
-            group["lr"] = self.rate * min(spent / tasks.WARMUP, (1 - spent) / (1 - tasks.WARMUP))
 
     def on_step_end(self, args, state, control, **_):
         self.times.append(time.process_time() - self.began)
@@ -150,17 +146,18 @@ class TaskTrainer(transformers.Trainer):
         return model(*inputs["batch"])
 
 
-def train(task, make_optimizer, rate, seed, seconds, max_steps=10**6):
-    """Return the held-out loss, the number of steps, and the median CPU seconds of a step."""
+def train(task, make_optimizer, rate, seed, steps, seconds=math.inf):
+    """Return the held-out loss, and the CPU seconds at the end of each step."""
     torch.manual_seed(seed)
     model = task.model()
-    clock = Clock(seconds, rate)
+    clock = Clock(seconds)
     with tempfile.TemporaryDirectory() as folder:
         arguments = transformers.TrainingArguments(
             folder,
             use_cpu=True,
             seed=seed,
-            max_steps=max_steps,
+            max_steps=steps,
+            warmup_steps=round(tasks.WARMUP * steps),
             max_grad_norm=1.0,
             per_device_train_batch_size=task.batch_size,
             dataloader_drop_last=True,
@@ -180,8 +177,7 @@ def train(task, make_optimizer, rate, seed, seconds, max_steps=10**6):
         )
         trainer.remove_callback(transformers.PrinterCallback)
         trainer.train()
-    step_seconds = float(torch.tensor([0.0, *clock.times]).diff().median())
-    return {"loss": tasks.held_out_loss(model, task), "steps": len(clock.times), "step seconds": step_seconds}
+    return tasks.held_out_loss(model, task), clock.times
 
 
 class Runs:
@@ -195,28 +191,35 @@ class Runs:
     def _ensure(self, key, run):
         if key not in self.finished:
             self.finished[key] = run()
-            print(key, self.finished[key], flush=True)
+            print(key, flush=True)
             if self.file:
                 partial = self.file.with_suffix(".partial")
                 partial.write_text(json.dumps(self.finished, indent=1))
                 partial.replace(self.file)
         return self.finished[key]
 
-    def budget(self, task):
+    def _times(self, task, make_optimizer, seconds=math.inf):
         make_task, rate = TASKS[task]
-        calibration = self._ensure(task, lambda: train(make_task(), adamw, rate, 0, 60, CALIBRATION_STEPS))
-        return self.steps * calibration["step seconds"]
+        key = f"{task}, times of {make_optimizer.__name__}, budget of {self.steps} steps"
+        return self._ensure(key, lambda: train(make_task(), make_optimizer, rate, 0, self.steps, seconds)[1])
 
-    def result(self, task, contestant, rate, seed):
-        make_task, _ = TASKS[task]
+    def budget(self, task):
+        return self._times(task, adamw)[-1]
+
+    def count_steps(self, task, contestant):
         make_optimizer, fraction = CONTESTANTS[contestant]
-        key = f"{task}, {contestant}, rate {rate:g}, seed {seed}, budget of {self.steps} steps"
-        return self._ensure(key, lambda: train(make_task(), make_optimizer, rate, seed, fraction * self.budget(task)))
+        budget = self.budget(task)
+        return bisect.bisect_right(self._times(task, make_optimizer, budget), fraction * budget)
+
+    def loss(self, task, contestant, rate, seed):
+        make_task, _ = TASKS[task]
+        make_optimizer, _ = CONTESTANTS[contestant]
+        steps = self.count_steps(task, contestant)
+        key = f"{task}, {contestant}, rate {rate:g}, seed {seed}, {steps} steps"
+        return self._ensure(key, lambda: train(make_task(), make_optimizer, rate, seed, steps)[0])
 
     def tune_rate(self, task, contestant):
-        def loss(rate):
-            return self.result(task, contestant, rate, seed=0)["loss"]
-
+        loss = functools.partial(self.loss, task, contestant, seed=0)
         _, rate = TASKS[task]
         for factor in (2, 0.5):
             while loss(factor * rate) < loss(rate):
@@ -228,12 +231,12 @@ def compare(runs, task):
     rows = {}
     for contestant in CONTESTANTS:
         rate = runs.tune_rate(task, contestant)
-        results = [runs.result(task, contestant, rate, seed) for seed in SEEDS]
+        losses = [runs.loss(task, contestant, rate, seed) for seed in SEEDS]
         rows[contestant] = {
-            "mean held-out loss": f"{statistics.mean(result['loss'] for result in results):.3f}",
-            "by seed": ", ".join(f"{result['loss']:.3f}" for result in results),
+            "mean held-out loss": f"{statistics.mean(losses):.3f}",
+            "by seed": ", ".join(f"{loss:.3f}" for loss in losses),
             "learning rate": rate,
-            "steps": round(statistics.mean(result["steps"] for result in results)),
+            "steps": runs.count_steps(task, contestant),
         }
     goal = "AdamW's loss in 0.6 of the time, and no worse than Muon"
     report(f"{task}, {runs.budget(task):.0f} s", rows, limit=goal)
@@ -248,6 +251,9 @@ def main():
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
     runs = Runs(options.journal, options.steps)
+    for task in options.tasks:
+        print(task, {contestant: runs.count_steps(task, contestant) for contestant in CONTESTANTS})
+    print("All times are taken.", flush=True)
     for task in options.tasks:
         compare(runs, task)
 
