@@ -14,10 +14,10 @@ of 2 until it is better than both neighbors. The best rate then runs with three 
 from __future__ import annotations
 
 import argparse
-import bisect
+import copy
 import functools
+import itertools
 import json
-import math
 import os
 import statistics
 import tempfile
@@ -109,13 +109,9 @@ def llama(batch_size):
     return tasks.text_task(Llama, Path(os.__file__).parent, batch_size)
 
 
-# Each contestant with its fraction of the budget.
-CONTESTANTS = {
-    "AdamW": (adamw, 1.0),
-    "Muon": (MuonWithAdamW, 1.0),
-    "PSGD": (psgd, 1.0),
-    "PSGD in 0.6 of the time": (psgd, 0.6),
-}
+OPTIMIZERS = {"AdamW": adamw, "Muon": MuonWithAdamW, "PSGD": psgd}
+# Each contestant with its optimizer and its fraction of the budget.
+CONTESTANTS = {name: (name, 1.0) for name in OPTIMIZERS} | {"PSGD in 0.6 of the time": ("PSGD", 0.6)}
 # Each task with the first guess of all learning rates.
 TASKS = {
     "Llama": (lambda: llama(64), 6e-3),
@@ -126,19 +122,32 @@ TASKS = {
 
 
 class Clock(transformers.TrainerCallback):
-    """Stop a training at a limit on its CPU time. `times` has the seconds at the end of each step."""
+    """Time the steps that a training would take with each optimizer, as `seconds[name]`.
 
-    def __init__(self, seconds):
-        self.seconds = seconds
-        self.times = []
+    A machine's speed drifts by more than the optimizers differ. So all get the gradients of one training, and take
+    turns at updating copies of its model. The rest of the `Trainer`'s step counts for each of them.
+    """
 
-    def on_train_begin(self, args, state, control, **_):
-        self.began = time.process_time()
+    def __init__(self, rate):
+        self.rate = rate
+        self.seconds = {name: [] for name in OPTIMIZERS}
 
-    def on_step_end(self, args, state, control, **_):
-        self.times.append(time.process_time() - self.began)
-        if self.times[-1] >= self.seconds:
-            control.should_training_stop = True
+    def on_train_begin(self, args, state, control, model, **_):
+        self.copies = {name: copy.deepcopy(model) for name in OPTIMIZERS}
+        self.optimizers = {name: make(self.copies[name], self.rate) for name, make in OPTIMIZERS.items()}
+        self.last_update = time.process_time()
+
+    def on_pre_optimizer_step(self, args, state, control, model, **_):
+        common_seconds = time.process_time() - self.last_update
+        for name, optimizer in self.optimizers.items():
+            for copied, original in zip(self.copies[name].parameters(), model.parameters(), strict=True):
+                copied.grad = original.grad.clone()
+            began = time.process_time()
+            optimizer.step()
+            self.seconds[name].append(common_seconds + time.process_time() - began)
+
+    def on_optimizer_step(self, args, state, control, **_):
+        self.last_update = time.process_time()
 
 
 class TaskTrainer(transformers.Trainer):
@@ -146,11 +155,10 @@ class TaskTrainer(transformers.Trainer):
         return model(*inputs["batch"])
 
 
-def train(task, make_optimizer, rate, seed, steps, seconds=math.inf):
-    """Return the held-out loss, and the CPU seconds at the end of each step."""
+def train(task, make_optimizer, rate, seed, steps, callbacks=None):
+    """Return the held-out loss."""
     torch.manual_seed(seed)
     model = task.model()
-    clock = Clock(seconds)
     with tempfile.TemporaryDirectory() as folder:
         arguments = transformers.TrainingArguments(
             folder,
@@ -173,11 +181,11 @@ def train(task, make_optimizer, rate, seed, steps, seconds=math.inf):
             train_dataset=range(len(task.training[0])),
             data_collator=lambda rows: {"batch": [array[rows] for array in task.training]},
             optimizers=(make_optimizer(model, rate), None),
-            callbacks=[clock],
+            callbacks=callbacks,
         )
         trainer.remove_callback(transformers.PrinterCallback)
         trainer.train()
-    return tasks.held_out_loss(model, task), clock.times
+    return tasks.held_out_loss(model, task)
 
 
 class Runs:
@@ -198,25 +206,31 @@ class Runs:
                 partial.replace(self.file)
         return self.finished[key]
 
-    def _times(self, task, make_optimizer, seconds=math.inf):
-        make_task, rate = TASKS[task]
-        key = f"{task}, times of {make_optimizer.__name__}, budget of {self.steps} steps"
-        return self._ensure(key, lambda: train(make_task(), make_optimizer, rate, 0, self.steps, seconds)[1])
+    def _step_seconds(self, task):
+        def measure():
+            make_task, rate = TASKS[task]
+            clock = Clock(rate)
+            train(make_task(), adamw, rate, 0, self.steps, [clock])
+            return clock.seconds
+
+        return self._ensure(f"{task}, times of {self.steps} steps", measure)
 
     def budget(self, task):
-        return self._times(task, adamw)[-1]
+        return sum(self._step_seconds(task)["AdamW"])
 
     def count_steps(self, task, contestant):
-        make_optimizer, fraction = CONTESTANTS[contestant]
-        budget = self.budget(task)
-        return bisect.bisect_right(self._times(task, make_optimizer, budget), fraction * budget)
+        optimizer, fraction = CONTESTANTS[contestant]
+        seconds = self._step_seconds(task)
+        ends = {name: list(itertools.accumulate(seconds[name])) for name in (optimizer, "AdamW")}
+        limit = ends["AdamW"][round(fraction * self.steps) - 1]
+        return sum(end <= limit for end in ends[optimizer])
 
     def loss(self, task, contestant, rate, seed):
         make_task, _ = TASKS[task]
-        make_optimizer, _ = CONTESTANTS[contestant]
+        optimizer, _ = CONTESTANTS[contestant]
         steps = self.count_steps(task, contestant)
         key = f"{task}, {contestant}, rate {rate:g}, seed {seed}, {steps} steps"
-        return self._ensure(key, lambda: train(make_task(), make_optimizer, rate, seed, steps)[0])
+        return self._ensure(key, lambda: train(make_task(), OPTIMIZERS[optimizer], rate, seed, steps))
 
     def tune_rate(self, task, contestant):
         loss = functools.partial(self.loss, task, contestant, seed=0)
