@@ -49,7 +49,8 @@ def test_chunks(run, monkeypatch):
 
 
 def newton():
-    return transport.sinkhorn_newton_sparse(*POINTS)
+    # Without `density`, Sinkhorn's updates alone would solve this problem.
+    return transport.sinkhorn_newton_sparse(*POINTS, density=1.0)
 
 
 def sparse():
