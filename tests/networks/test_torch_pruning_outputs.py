@@ -9,7 +9,7 @@ from fallline.networks import prune
 from fallline.networks._pruning import output_loss
 from fallline.networks._pruning.fidelity import judge_fidelity
 from fallline.networks._pruning.network import ModelOutput, OutputRole
-from fallline.networks._pruning.outputs import select_task_outputs
+from fallline.networks._pruning.outputs import infer_roles_from_data, select_task_outputs
 from fallline.networks._pruning.torch_network import TorchNetwork
 from tiny_torch_models import bert, seeded, sentences, simulated_clock, torch, train, transformers  # noqa: F401
 
@@ -86,6 +86,27 @@ def test_a_column_in_small_units_counts_as_much_as_another():
     assert output_loss.OutputLoss(outputs[:1]).compute(*outputs) == pytest.approx(63 / 64 / 3)
 
 
+@pytest.mark.parametrize("width", [1, 4])
+def test_a_regression_that_loses_a_third_of_its_variance_fails(width):
+    dense = torch.randn(1000, width)
+    assert judge_fidelity([pair(dense, dense + 0.6 * torch.randn_like(dense), OutputRole.VALUES)]).failing_metric
+    assert not judge_fidelity([pair(dense, dense + 0.3 * torch.randn_like(dense), OutputRole.VALUES)]).failing_metric
+
+
+def test_labels_belong_to_the_output_that_predicts_them_best():
+    labels = (torch.arange(64) < 8).long()
+    outputs = {"kind": 8.0 * functional.one_hot(labels) - 4, "position": torch.randn(64, 2) + torch.tensor([9, -9])}
+    for encoded in labels, labels[:, None], functional.one_hot(labels):
+        roles = infer_roles_from_data(outputs, (encoded, outputs["position"]), ())
+        assert roles == {"kind": OutputRole.CLASSES, "position": OutputRole.VALUES}
+
+
+def test_a_head_that_returns_integers_counts():
+    model = Towers(price=1, kind=4)
+    model["kind"].register_forward_hook(lambda _, __, logits: logits.argmax(1))
+    assert len(read_outputs(model, torch.randn(8, 16))) == 2
+
+
 def test_only_the_answers_of_a_model_count():
     assert list(select_task_outputs(bert()(**sentences(), output_hidden_states=True))) == ["logits"]
     assert list(select_task_outputs(bert().bert(sentences()["input_ids"]))) == ["last_hidden_state", "pooler_output"]
@@ -142,6 +163,15 @@ def test_a_lost_rare_class_is_named(classifier):
     # The labels show that a bare tensor holds logits.
     labeled = [(x, label_with_rare_class(x)) for x in batches]
     assert prune(classifier["logits"], 0.94, data=labeled, pattern="units").quality == pruned.quality
+
+
+@pytest.mark.parametrize("ending", [nn.Identity(), nn.Softmax(1), nn.LogSoftmax(1)])
+def test_a_rare_class_is_judged_without_names_or_labels(classifier, ending):
+    model = nn.Sequential(classifier["logits"], ending)
+    batches = make_batches()[:8]
+    pruned = prune(model, 0.9, data=batches, pattern="units")
+    assert not pruned.success and "class 3" in pruned.quality.name
+    assert prune(model, 0.1, data=batches, pattern="units").success
 
 
 def test_the_distillation_protects_a_rare_class(classifier, monkeypatch):

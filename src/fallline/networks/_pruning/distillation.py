@@ -38,7 +38,13 @@ _RELATIVE_RATES = {
     OutputRole.TOKENS: 1.5e-3,
     OutputRole.EMBEDDINGS: 1e-2,
     OutputRole.VALUES: 4e-3,
+    OutputRole.VALUES_OR_CLASSES: 4e-3,
 }
+
+# The steps of a unit's weights add up, so a narrower classifier needs longer ones to recover its rare classes.
+_TUNED_WIDTH = 384
+_MAX_RATE_FACTOR = 16.0  # keeps a step below 2% of a weight
+
 _MIN_VECTOR_SCALE = 0.05  # a bias may be 0, so its own size is no scale for its steps
 _WARMUP_FRACTION = 0.08  # of the steps, in which the step size rises; it then falls linearly to 0
 _ADAM_BETAS = (0.9, 0.99)  # the second is below Adam's usual 0.999, since a run has only hundreds of steps
@@ -206,6 +212,12 @@ class _Student:
             name: as_tensor(~mask[name]).to(p.device) for name, p in self.parameters.items() if not mask[name].all()
         }
 
+    @property
+    def dense_width(self) -> int:
+        """The largest rank that a layer of the dense model can have, which in a transformer is its hidden size."""
+        weights = [self._network.arrays[layer.weight] for layer in self._network.graph.nodes_by_layer]
+        return max(min(len(weight), weight[0].numel()) for weight in weights)
+
     def compute_loss(self, batch_index: int) -> Tensor:
         """Return the distance from the teacher on the batch with this number, for differentiation."""
         targets = self._get_teacher_activations(batch_index)
@@ -304,6 +316,12 @@ class _Student:
         return _Activations(outputs, block_outputs)
 
 
+def _choose_relative_rate(student: _Student) -> float:
+    """Return the peak step size as a fraction of the weights: the smallest that any output asks for."""
+    factor = min(max(_TUNED_WIDTH / student.dense_width, 1.0), _MAX_RATE_FACTOR)
+    return min(_RELATIVE_RATES[role] * (factor if role in _CLASSIFIER_ROLES else 1.0) for role in student.output_roles)
+
+
 class _Trainer:
     """Takes `steps` steps of Adam on a student. Each pass visits the `batches` in another order."""
 
@@ -313,7 +331,7 @@ class _Trainer:
         self._batches = batches
         self._total_steps = steps
         self._peak_learning_rates = []
-        relative_rate = min(_RELATIVE_RATES[role] for role in student.output_roles)
+        relative_rate = _choose_relative_rate(student)
         for parameter in student.parameters.values():
             scale = float(parameter.detach().square().mean().sqrt())
 

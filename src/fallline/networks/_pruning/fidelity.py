@@ -81,7 +81,7 @@ class _OutputJudge:
         self.change.add(dense, pruned)
         if self._task is not None:
             self._task.add(dense, pruned)
-        if dense.has_classes or dense.role is OutputRole.POSITIONS:
+        if dense.has_classes or dense.role in (OutputRole.POSITIONS, OutputRole.VALUES_OR_CLASSES):
             self.classes.add(dense, pruned)
 
     def conclude(self) -> tuple[Quality, Figure]:

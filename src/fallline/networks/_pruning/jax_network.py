@@ -34,7 +34,7 @@ from .network import (
     Tensor,
     promote_to_float32,
 )
-from .outputs import infer_role_from_name, infer_roles_from_labels
+from .outputs import convert_probabilities, infer_role_from_name, infer_roles_from_data
 
 _CAST_OPS = ("convert_element_type", "copy", "copy_p")
 _RESHAPE_OPS = (*_CAST_OPS, "transpose", "reshape", "squeeze", "broadcast_in_dim")
@@ -111,8 +111,8 @@ class JaxNetwork:
         # The rules for feature maps assume PyTorch's order of the axes, so maps count as plain values here.
         tables = {name: output for name, output in outputs.items() if output.ndim <= 3}
         roles = {name: infer_role_from_name(name, output.shape) for name, output in tables.items()}
-        roles |= infer_roles_from_labels(tables, numpy_batches[0], self._batches[0])
         self._roles = {name: role for name, role in roles.items() if role in (OutputRole.CLASSES, OutputRole.LABELS)}
+        self._roles |= infer_roles_from_data(tables, numpy_batches[0], self._batches[0])
 
     def read_layer_inputs(
         self, changed_arrays: ArraysByName | None, batch: int, layer: Layer, first_changeable_node: int
@@ -150,7 +150,7 @@ class JaxNetwork:
             outputs = {}
             for name, result in results.items():
                 rows = promote_to_float32(np, np.array(result)).reshape(-1, result.shape[-1] if result.ndim > 1 else 1)
-                outputs[name] = ModelOutput(rows, self._roles.get(name, OutputRole.VALUES))
+                outputs[name] = ModelOutput(*convert_probabilities(rows, self._roles.get(name, OutputRole.VALUES)))
             return outputs
 
         return read_outputs

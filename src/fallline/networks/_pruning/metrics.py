@@ -17,6 +17,7 @@ from .network import MIN_ROWS_PER_COLUMN, ModelOutput, OutputRole, Tensor
 
 _BASELINE_NAME = "constant outputs"
 _MAX_RELATIVE_OUTPUT_CHANGE = math.sqrt(0.5)  # beyond it, the pruned model explains less than half of the variance
+_MAX_COLUMN_CHANGE = math.sqrt(0.2)  # a predicted quantity is used as it is, and its R² would fall by more than a fifth
 _MAX_RELATIVE_LOSS = 0.4  # of the loss of constant outputs; for two balanced classes, one prediction in five changes
 _MAX_DIVERGENCE = math.log(3)  # nats a token, at which the perplexity has about tripled
 _MIN_EXAMPLES = 8  # that differ from the constant answer; with fewer, chance decides a comparison with it
@@ -71,7 +72,7 @@ class OutputChangeMetric:
             _, scatters, errors = self._pool_batches(width)
             squared_error += float(errors.sum())
             total_scatter += float(scatters.sum())
-        return self._describe(squared_error, total_scatter)
+        return self._describe(squared_error, total_scatter, _MAX_RELATIVE_OUTPUT_CHANGE)
 
     def list_columns(self) -> list[Figure]:
         """Return the change of each column that varies, if the columns are separate quantities with enough rows."""
@@ -82,7 +83,13 @@ class OutputChangeMetric:
             return []
         means, scatters, errors = self._pool_batches(width)
         varying = np.flatnonzero(scatters / sum(counts) > (_MIN_RELATIVE_DEVIATION * means) ** 2)
-        return [self._describe(errors[column], scatters[column], f" (column {column})") for column in varying]
+
+        # As with classes, the worst of k columns is up to √(2 ln k) standard errors too large by chance.
+        max_change = _MAX_COLUMN_CHANGE * (1 + math.sqrt(2 * math.log(width) / sum(counts)))
+        return [
+            self._describe(errors[column], scatters[column], max_change, f" (column {column})" if width > 1 else "")
+            for column in varying
+        ]
 
     def _pool_batches(self, width: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         """Return the mean, the scatter and the squared error of each column, over the batches of this width."""
@@ -92,9 +99,9 @@ class OutputChangeMetric:
         return center, scatters.sum(0) + counts @ (means - center) ** 2, errors.sum(0)
 
     @staticmethod
-    def _describe(squared_error: float, scatter: float, part: str = "") -> Figure:
+    def _describe(squared_error: float, scatter: float, max_change: float, part: str = "") -> Figure:
         change = math.sqrt(_divide_loss(squared_error, scatter))
-        return Figure(describe_output_change(change, part), (change / _MAX_RELATIVE_OUTPUT_CHANGE) ** 2)
+        return Figure(describe_output_change(change, part), (change / max_change) ** 2)
 
 
 class ClassScoreMetric:
@@ -163,6 +170,8 @@ class ClassScoreMetric:
             return "relative accuracy of the positions"
         if self._role is OutputRole.CLASSES:
             return f"relative F1 score (class {self._class_names.get(index, index)})"
+        if self._role is OutputRole.VALUES_OR_CLASSES:
+            return f"relative F1 score (class {index}, if the outputs are logits)"
         label, is_present = divmod(index, 2)
         return f"relative F1 score ({'' if is_present else 'absence of '}label {self._class_names.get(label, label)})"
 

@@ -49,6 +49,8 @@ class OutputRole(enum.Enum):
     LABELS = "the logits of labels, each of which is present or absent"
     POSITIONS = "the logits of a position in the input, such as the start of an answer"
     EMBEDDINGS = "vectors that are compared by their cosine"
+    PROBABILITIES = "the probabilities of classes, which are read as logits"
+    VALUES_OR_CLASSES = "numbers that look like a classifier's logits, and are judged both ways"
     VALUES = "any other numbers"
 
 
@@ -71,9 +73,14 @@ class ModelOutput(NamedTuple):
         return self.role in (OutputRole.CLASSES, OutputRole.LABELS)
 
     @property
+    def has_values(self) -> bool:
+        """Whether the numbers themselves may be the answer."""
+        return self.role in (OutputRole.VALUES, OutputRole.VALUES_OR_CLASSES)
+
+    @property
     def has_separate_columns(self) -> bool:
         """Whether the columns are a few quantities, each of which may have its own unit."""
-        return self.role is OutputRole.VALUES and 1 < self.rows.shape[1] <= _MAX_SEPARATE_COLUMNS
+        return self.has_values and self.rows.shape[1] <= _MAX_SEPARATE_COLUMNS
 
     def stack_logits(self) -> Tensor:
         """Return logits of the shape (rows, decisions, classes). A label is a decision between absent and present."""

@@ -75,7 +75,7 @@ class OutputLoss:
             return _compute_divergences(dense.rows, pruned.rows).mean()
 
         weights = self._weigh_decisions(name, dense) if dense.has_classes else 1.0
-        if dense.role is OutputRole.VALUES or squares_logits:
+        if dense.has_values or squares_logits:
             variances = self._estimate_variances(name, dense.rows).clamp(min=_MIN_VARIANCE)
             return (weights * (pruned.rows - dense.rows).square() / variances).mean()
 

@@ -1,4 +1,4 @@
-"""Find the outputs of a model's task in its result, and tell what each means from its name or from the labels."""
+"""Find the outputs of a model's task, and tell what each means from its name, numbers or labels."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import numpy as np
 
 from ...core.errors import InputError
 from ...core.models import without_tensors
-from ...core.models.tensors import arrays_by_path, is_tensor
+from ...core.models.tensors import arrays_by_path, import_torch, is_tensor
 from .network import Batch, OutputRole, Tensor
 
 # Transformers returns these beside the answers. They describe the inside of the model, which pruning is free to change.
@@ -27,6 +27,14 @@ _EMBEDDING_SUFFIXES = ("last_hidden_state", "pooler_output", "sentence_embedding
 _MIN_CLASS_ACCURACY = 0.5
 _MIN_BINARY_ACCURACY = 0.75
 _NEGATIVE_LOGIT = -1.0  # probabilities, and regressions on targets of 0 and 1, never fall so low
+
+_SUM_TOLERANCE = 0.01  # of probabilities, which allows for bfloat16
+_MIN_PROBABILITY = 1e-7  # smaller ones underflow in float16, and decide nothing
+
+# A trained classifier is this sure of most examples. The softmax of standardized targets or of features is not.
+_MIN_CONFIDENCE = 0.8
+_MAX_LOGIT = 200.0  # larger numbers are quantities in their own units
+_MAX_CLASSES_PER_POSITION = 32  # a wider vector for each token or pixel holds features or a vocabulary
 
 
 def select_task_outputs(result: object) -> dict[str, Tensor]:
@@ -79,41 +87,82 @@ def infer_role_from_name(name: str, shape: tuple[int, ...], config: object = Non
     return OutputRole.CLASSES
 
 
-def infer_roles_from_labels(outputs: Mapping[str, Tensor], batch: Batch, arguments: object) -> dict[str, OutputRole]:
-    """Return the roles of the outputs that predict a batch's labels: its arrays beside the model's `arguments`."""
+def infer_roles_from_data(outputs: Mapping[str, Tensor], batch: Batch, arguments: object) -> dict[str, OutputRole]:
+    """Return the roles that the outputs show on a batch. Its labels are its arrays beside the model's `arguments`."""
     input_ids = {id(array) for array in arrays_by_path(arguments).values()}
-    label_arrays = [array for array in arrays_by_path(batch).values() if id(array) not in input_ids]
+    label_arrays = [_as_numpy(array) for array in arrays_by_path(batch).values() if id(array) not in input_ids]
+    arrays = {name: _as_numpy(output) for name, output in outputs.items() if output.ndim and 0 not in output.shape}
 
-    roles = {}
-    for labels in map(_as_numpy, label_arrays):
-        for name, output in outputs.items():
-            logits = _as_numpy(output)
-            if not (logits.ndim and (logits < _NEGATIVE_LOGIT).any()):
-                continue
-            if _predicts_classes(logits, labels):
-                roles[name] = OutputRole.CLASSES
-            elif _predicts_binary_labels(logits, labels):
-                roles[name] = OutputRole.LABELS
+    roles = {
+        name: _infer_role_from_values(array, label_arrays)
+        for name, array in arrays.items()
+        if "logits" not in name and not name.endswith(_EMBEDDING_SUFFIXES)
+    }
+
+    # Labels belong to the output that predicts them best. Another may get most of them right by chance.
+    for labels in label_arrays:
+        matches = {name: match for name, array in arrays.items() if (match := _match_labels(array, labels))}
+        best_accuracy = max((accuracy for _, accuracy in matches.values()), default=0)
+        roles |= {name: role for name, (role, accuracy) in matches.items() if accuracy == best_accuracy}
     return roles
 
 
-def _predicts_classes(logits: np.ndarray, labels: np.ndarray) -> bool:
-    """Whether `labels` are numbers of classes, most of which have the largest logit. Negative ones mark padding."""
-    class_axis = 1 if logits.ndim > 3 else -1
-    predictions = logits.argmax(class_axis)
-    if logits.shape[class_axis] < 2 or labels.dtype.kind not in "iu" or labels.shape != predictions.shape:
-        return False
-    return bool((predictions == labels).sum() > _MIN_CLASS_ACCURACY * (labels >= 0).sum())
+def convert_probabilities(rows: Tensor, role: OutputRole) -> tuple[Tensor, OutputRole]:
+    """Turn the rows of an output into logits of classes if they are probabilities, and return them with their role."""
+    if role is not OutputRole.PROBABILITIES:
+        return rows, role
+    xp = import_torch() if is_tensor(rows) else np
+    return xp.log(rows.clip(_MIN_PROBABILITY)), OutputRole.CLASSES
 
 
-def _predicts_binary_labels(logits: np.ndarray, labels: np.ndarray) -> bool:
-    """Whether `labels` has a 0 or 1 for each logit, which is mostly told by its sign, and is no one-hot encoding."""
-    if logits.ndim > 2 or labels.squeeze().shape != logits.squeeze().shape or not np.isin(labels, (0, 1)).all():
-        return False
-    table = labels.reshape(len(logits), -1)
-    is_one_hot = table.shape[1] > 1 and (table.sum(1) == 1).all()
-    accuracy = np.mean((logits.reshape(table.shape) > 0) == table)
-    return bool(accuracy > _MIN_BINARY_ACCURACY and not is_one_hot)
+def _infer_role_from_values(output: np.ndarray, label_arrays: list[np.ndarray]) -> OutputRole:
+    """Recognize the probabilities of classes, their logarithms, and what may be logits."""
+    class_axis = _find_class_axis(output)
+    width = output.shape[class_axis]
+    if output.ndim < 2 or width < 2 or (output.ndim > 2 and width > _MAX_CLASSES_PER_POSITION):
+        return OutputRole.VALUES
+    largest = output.max(class_axis)
+    if not (abs(largest) < _MAX_LOGIT).all():
+        return OutputRole.VALUES
+
+    if output.min() >= 0 and np.allclose(output.sum(class_axis), 1, atol=_SUM_TOLERANCE):
+        return OutputRole.PROBABILITIES
+    log_sums = np.logaddexp.reduce(output, class_axis)
+    if np.allclose(log_sums, 0, atol=_SUM_TOLERANCE):
+        return OutputRole.CLASSES
+
+    has_targets = any(labels.shape == output.shape for labels in label_arrays)
+    is_confident = np.median(np.exp(largest - log_sums)) > _MIN_CONFIDENCE
+    may_be_logits = is_confident and output.min() < _NEGATIVE_LOGIT and not has_targets
+    return OutputRole.VALUES_OR_CLASSES if may_be_logits else OutputRole.VALUES
+
+
+def _match_labels(logits: np.ndarray, labels: np.ndarray) -> tuple[OutputRole, float] | None:
+    """Return the role in which an output predicts the labels, with its accuracy, or None if it does not."""
+    if not (logits < _NEGATIVE_LOGIT).any():
+        return None
+
+    if logits.ndim <= 2 and labels.squeeze().shape == logits.squeeze().shape and np.isin(labels, (0, 1)).all():
+        table = labels.reshape(len(logits), -1)
+        is_one_hot = table.shape[1] > 1 and (table.sum(1) == 1).all()
+        if not is_one_hot:
+            accuracy = float(np.mean((logits.reshape(table.shape) > 0) == table))
+            return (OutputRole.LABELS, accuracy) if accuracy > _MIN_BINARY_ACCURACY else None
+        labels = table.argmax(1)
+
+    class_axis = _find_class_axis(logits)
+    predictions = logits.argmax(class_axis).squeeze()
+    labels = labels.squeeze()
+    if logits.shape[class_axis] < 2 or labels.dtype.kind not in "iub" or labels.shape != predictions.shape:
+        return None
+
+    # Negative labels mark padding.
+    accuracy = int((predictions == labels).sum()) / max(int((labels >= 0).sum()), 1)
+    return (OutputRole.CLASSES, accuracy) if accuracy > _MIN_CLASS_ACCURACY else None
+
+
+def _find_class_axis(output: np.ndarray) -> int:
+    return 1 if output.ndim > 3 else -1
 
 
 def _as_numpy(array: Tensor) -> np.ndarray:

@@ -80,6 +80,8 @@ class TorchGraph(Graph):
             with intercept_torch_calls(self._record_operation):
                 outputs = run()
                 self.output_nodes = self._find_producer_nodes(outputs)
+            floating_outputs = [tensor for tensor in _list_tensors(outputs) if tensor.is_floating_point()]
+            self.floating_output_nodes = self._find_producer_nodes(floating_outputs)
 
         # A later pass can replace these calls of submodules by their cached results.
         self._skippable_calls = self._select_skippable()

@@ -243,7 +243,7 @@ class TorchNetwork:
                 configured_size if configured_size in table_lengths else max(table_lengths, default=0)
             )
 
-        # Find the outputs that depend on some layer. In two cases, both typical of object detectors, the model's output
+        # Find the outputs that depend on some layer. In three cases, typical of object detectors, the model's output
         # cannot be compared, and the outputs of the last layers are used instead.
         outputs_from_layers = [index for index in graph.output_nodes if graph.nodes[index].upstream_layer_nodes]
         if not outputs_from_layers:
@@ -252,6 +252,11 @@ class TorchNetwork:
         elif any(index in graph.row_selection_nodes and graph.shapes.get(index) for index in outputs_from_layers):
             # An output is filtered by value, as in detections[scores > 0.5]. Pruning can change its rows.
             self.use_last_layers_as_outputs()
+        elif graph.floating_output_nodes:
+            # A head may show only in an integer output, as in logits.argmax(1).
+            hidden_nodes = graph.find_ancestors(graph.output_nodes) - graph.find_ancestors(graph.floating_output_nodes)
+            if any(graph.nodes[index].layer for index in hidden_nodes):
+                self.use_last_layers_as_outputs()
 
     def _run_until_layer(
         self,

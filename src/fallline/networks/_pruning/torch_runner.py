@@ -12,7 +12,7 @@ from ...core.models.tensors import arrays_by_path, as_tensor, import_torch, is_t
 from ...core.models.torch_state import preserving_random_state
 from .batches import batch_to_call_arguments
 from .network import Batch, Layer, Model, ModelOutput, OutputRole, OutputsByName, Tensor, promote_to_float32
-from .outputs import infer_role_from_name, infer_roles_from_labels, select_task_outputs
+from .outputs import convert_probabilities, infer_role_from_name, infer_roles_from_data, select_task_outputs
 
 _PADDING_LOGIT = -1e4  # has the probability 0, without the NaN that an infinity would put into a divergence
 
@@ -29,7 +29,7 @@ class BatchRunner:
         self.has_decoder = False
         self.vocabulary_size = 0
         self.substitute_layers: Collection[Layer] = ()
-        self._roles_from_labels: dict[str, OutputRole] = {}
+        self._roles_from_data: dict[str, OutputRole] = {}
         self._forward = module.forward
         self._config = getattr(module, "config", None)
         self._argument_name = argument_name
@@ -81,11 +81,11 @@ class BatchRunner:
             raise InputError(self._argument_name, got, expected) from error
 
     def learn_output_roles(self, dense_result: object, batch_index: int) -> None:
-        """Note which outputs of the dense model predict the labels of this batch, if it has any."""
+        """Note the roles that the dense model's outputs show on this batch."""
         if any(is_tensor(array) and array.is_floating_point() for array in arrays_by_path(dense_result).values()):
             outputs = select_task_outputs(dense_result)
             inputs = self._select_inputs(batch_index)
-            self._roles_from_labels = infer_roles_from_labels(outputs, self.batches[batch_index], inputs)
+            self._roles_from_data = infer_roles_from_data(outputs, self.batches[batch_index], inputs)
 
     def read_outputs(self, module: Model, batch_index: int, *, with_gradient: bool = False) -> OutputsByName:
         """Run a module on one batch, and return the outputs of its task as rows, without padding tokens."""
@@ -151,8 +151,8 @@ class BatchRunner:
         role = infer_role_from_name(name, tensor.shape, self._config)
         if role is OutputRole.POSITIONS:
             return _read_positions(promote_to_float32(import_torch(), tensor), token_mask)
-        role = self._roles_from_labels.get(name, role)
-        rows = self.flatten_features(tensor, token_mask)
+        role = self._roles_from_data.get(name, role)
+        rows, role = convert_probabilities(self.flatten_features(tensor, token_mask), role)
 
         # `embeddings` needs one vector for each example. Hidden states have one for each token, so they are averaged.
         if role is OutputRole.EMBEDDINGS:
