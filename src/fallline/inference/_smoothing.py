@@ -7,7 +7,8 @@ does (a damped trend), and a season that does. Filtering y and the regressors by
 and s have normal priors of several sizes, among them 0. Its marginal likelihood is the weight of the model, and its
 posterior gives the samples of the parameters. The season may grow linearly with the level, as in a multiplicative
 model whose origin is estimated too, and the noise wₜ with its square root, as that of counts does. Where σ
-has drifted, or grows faster, old residuals count less for its future value.
+has drifted, or grows faster, old residuals count less for its future value. A steep trend may break, so the forecast
+of a series with one is less certain than its model says, the more so the further it looks beyond the series' length.
 """
 
 from __future__ import annotations
@@ -52,6 +53,12 @@ _VARIANCE_PRIOR_WEIGHT = 4.0  # At the start of the series, the overall variance
 # Real series follow none of the models, so their likelihoods are overconfident. Exponential smoothing with a drift is
 # hard to beat on them. It gets half of the weight times this power of its probability: a quarter at odds of 1 to 1,000.
 _DRIFT_EVIDENCE_POWER = 0.1
+
+# The effect of a shock grows by this factor times the drift, in units of σ, times its age over the series' length.
+# That about maximizes the predictive likelihood on half of M1, M3 and Tourism, whose range ends at the two limits.
+_TREND_BREAK_GROWTH = 8.0
+_MAX_RELATIVE_DRIFT = 2.0
+_MAX_RELATIVE_AGE = 0.5
 
 # These grids of parameters define the ARMA processes that the errors of a regression may follow.
 _AR1_COEFFICIENTS = (-0.6, -0.3, 0.0, 0.3, 0.5, 0.7, 0.85)
@@ -540,7 +547,18 @@ def sample_model_forecasts(
     means = continued_series + betas @ (fit.design[n:] - continued_design).T
 
     # The fit was for the standardized series, so restore the units.
-    return y.mean() + y.std() * means, y.std() * fit.noise[-1] * sigmas[:, None] * response
+    responses = y.std() * fit.noise[-1] * sigmas[:, None] * response
+    responses[1:] = _allow_for_trend_breaks(y, responses[1:])
+    return y.mean() + y.std() * means, responses
+
+
+def _allow_for_trend_breaks(y: Series, responses: Float[np.ndarray, "draws steps"]) -> Float[np.ndarray, "draws steps"]:
+    """Let the lasting part of each response to a shock grow, as if the shock had also changed the recent drift."""
+    half = len(y) // 2
+    drift = abs(y[-1] - y[-1 - half]) / half
+    relative_drifts = np.minimum(drift / responses[:, :1], _MAX_RELATIVE_DRIFT)
+    relative_ages = np.minimum(np.arange(responses.shape[1]) / len(y), _MAX_RELATIVE_AGE)
+    return responses * (1 + _TREND_BREAK_GROWTH * relative_drifts * relative_ages)
 
 
 def _continue_arma_filter(
