@@ -106,7 +106,7 @@ INSTANCES = {
     f"{defense}, {norm}, network {seed}": functools.partial(load, defense, norm, seed)
     for defense in DEFENSES
     for norm in RADII
-    for seed in range(2)
+    for seed in (1, 2)
 }
 
 if __name__ == "__main__":

@@ -122,6 +122,18 @@ def test_a_class_far_behind_is_reached_along_the_bounds():
     assert result.attacked.tolist() == [1, 0]
 
 
+@pytest.mark.slow
+def test_the_length_goes_to_the_entries_that_are_nearest_to_a_threshold():
+    """Twelve of 64 entries must pass 0.5. Sixteen are 0.1 below it, so that this takes a length of 0.346."""
+    rows = np.random.default_rng(0).permuted(np.tile([0.4, 0.2, 0.2, 0.2], (8, 16)), axis=1)
+
+    def counting(x):
+        return jnp.stack([11.5, jnp.sum(x > 0.5)])
+
+    result = robust_accuracy(counting, rows, np.zeros(8), [0.34, 0.38], 2, prove=False)
+    assert result.attacked.tolist() == [1, 0]
+
+
 def test_batches_stand_for_inputs_and_labels():
     pairs = [(X[:50], Y[:50]), (X[50:], Y[50:])]
     dictionaries = ({"labels": y, "pixel_values": x} for x, y in pairs)
