@@ -97,25 +97,20 @@ def measure(train, *, is_timed):
     began = time.process_time()
     network, noise = train(torch.utils.data.DataLoader(data, batch_size=round(RATE * len(data))))
     seconds = time.process_time() - began
-    print(f"{seconds:.0f} CPU seconds")
-    if is_timed:
-        return {"CPU s": seconds}
 
     images, labels = read_digits("t10k")
     with torch.no_grad():
         accuracy = 100 * float((network.eval()(images).argmax(1) == labels).float().mean())
     epsilon = make_accountant().compose(describe_run(noise)).get_epsilon(DELTA)
-    return {"accuracy, %": accuracy, "noise / clipping norm": noise, "ε": epsilon}
+    row = {"accuracy, %": accuracy, "noise / clipping norm": noise, "ε": epsilon}
+    return row | {"CPU s": seconds} if is_timed else row
 
 
-RUNS = {"diff2, default step": train_ours} | {
-    f"Opacus, step {step}": functools.partial(train_opacus, step) for step in (1.5, 3, 6)
-}
-TIMED = "diff2, default step", "Opacus, step 3"
-TABLES = {
-    "MNIST": {name: functools.partial(measure, train, is_timed=False) for name, train in RUNS.items()},
-    "time": {name: functools.partial(measure, RUNS[name], is_timed=True) for name in TIMED},
+# The step size does not change the time, so the machine need only be idle for two rows.
+ROWS = {"diff2, default step": functools.partial(measure, train_ours, is_timed=True)} | {
+    f"Opacus, step {step}": functools.partial(measure, functools.partial(train_opacus, step), is_timed=step == 3)
+    for step in (1.5, 3, 6)
 }
 
 if __name__ == "__main__":
-    measure_rows(TABLES)
+    measure_rows({"MNIST": ROWS})
