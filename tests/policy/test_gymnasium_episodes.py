@@ -97,6 +97,32 @@ def test_a_stored_run_with_shorter_steps_resumes_and_is_no_success_below_the_thr
     assert not resumed.success and "the reward threshold is 475" in str(resumed)
 
 
+class Alternating(gym.Env):
+    """Each change of the action earns 1, and the agent observes nothing."""
+
+    observation_space = gym.spaces.Box(0, 1, (1,))
+    action_space = gym.spaces.Discrete(2)
+
+    def reset(self, *, seed=None, options=None):
+        super().reset(seed=seed)
+        self.last_action = 0
+        return np.ones(1, np.float32), {}
+
+    def step(self, action):
+        reward = float(action != self.last_action)
+        self.last_action = action
+        return np.ones(1, np.float32), reward, False, False, {}
+
+
+@pytest.mark.slow
+def test_a_policy_that_needs_its_random_actions_is_no_success():
+    spec = gym.envs.registration.EnvSpec("Alternating-v0", Alternating, reward_threshold=3, max_episode_steps=20)
+    run = policy_gradient(gym.make(spec))
+    assert run.measures["total_reward"] > 3
+    assert not run.success
+    assert "the most likely actions earn only" in str(run)
+
+
 def test_a_changed_environment_need_not_reach_the_threshold():
     assert read_required_reward(gym.make("Acrobot-v1")) == -100
     assert read_required_reward(gym.make("CartPole-v1", max_episode_steps=60)) is None

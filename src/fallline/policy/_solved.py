@@ -12,16 +12,19 @@ from ..core.running.stopping import RunObservation, StoppingRule
 
 __all__ = ["make_reward_threshold_rule", "read_required_reward"]
 
+# The test is repeated and the rewards have heavy tails, so the usual two would stop at a lucky evaluation.
+_STANDARD_ERRORS = 4
+
 
 class _Solved(StoppingRule):
-    """Stop when the total reward is above the threshold by two standard errors."""
+    """Stop when the total reward is clearly above the threshold."""
 
     needs: ClassVar[frozenset[str]] = frozenset({"total_reward", "uncertainty"})
 
     threshold: float
 
     def __call__(self, seen: RunObservation, memory: tuple[()]) -> tuple[Array, tuple[()]]:
-        lower_bound = seen.measures["total_reward"] - 2 * seen.measures["uncertainty"]
+        lower_bound = seen.measures["total_reward"] - _STANDARD_ERRORS * seen.measures["uncertainty"]
         return lower_bound >= self.threshold, memory
 
     def describe(self) -> str:

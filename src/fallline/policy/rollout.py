@@ -19,6 +19,7 @@ from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.arrays.memory import check_fits_in_memory
+from ..core.compilation.compiling import jit_run_once
 from ..core.errors import InputError, check_count, check_fraction
 from ..core.objectives.problem import Problem
 from ..core.results.calls import DEFAULT_ORACLE_COSTS, Calls, counts_as_int32
@@ -28,6 +29,7 @@ from .environment import Environment, EnvironmentLike, as_environment, describe_
 __all__ = ["EpisodeProblem", "EpisodeSolver", "Episodes", "PolicyProblem"]
 
 _EVALUATION_SEED = 0x6576616C  # "eval" in ASCII, a seed that no user is likely to train with
+_GREEDY_EPISODES = 100  # Gymnasium's reward thresholds are means of so many
 _BYTES_PER_NUMBER = 4  # of an observation in float32
 
 
@@ -272,6 +274,9 @@ class PolicyProblem(EpisodeProblem):
 
     def episodes(self, x: PyTree, key: Array, count: int) -> Episodes:
         """Play `count` episodes with the policy whose parameters are `x`. Actions come from a softmax or a Gaussian."""
+        return self._play(x, key, count, is_greedy=False)
+
+    def _play(self, x: PyTree, key: Array, count: int, *, is_greedy: bool) -> Episodes:
         environment = self.environment
         policy_key, environment_key = jax.random.split(key)
         dtype = trees.real_dtype(eqx.filter(x, eqx.is_inexact_array))
@@ -298,7 +303,7 @@ class PolicyProblem(EpisodeProblem):
             standardized_observation = None if standardize is None else standardize(jnp.ravel(observation))
             return action, standardized_observation
 
-        return roll_out(environment, act, noise, environment_key)
+        return roll_out(environment, act, jnp.zeros_like(noise) if is_greedy else noise, environment_key)
 
     def log_probabilities(self, x: PyTree, episodes: Episodes) -> Float[Array, "horizon episodes"]:
         """Compute log π(action | observation) of each step under the policy `x`. It is 0 after an episode's end."""
@@ -312,6 +317,13 @@ class PolicyProblem(EpisodeProblem):
 
         log_probabilities = jax.vmap(jax.vmap(log_probability))(episodes.observations, episodes.actions)
         return jnp.where(episodes.alive, log_probabilities, 0)
+
+
+@jit_run_once
+def measure_greedy_reward(problem: PolicyProblem, policy: PyTree) -> Float[Array, ""]:
+    """Return the mean total reward of a policy's most likely actions, in episodes that no evaluation has seen."""
+    episodes = problem._play(policy, jax.random.key(_EVALUATION_SEED + 1), _GREEDY_EPISODES, is_greedy=True)
+    return problem.judge(episodes)["total_reward"]
 
 
 class EpisodeSolver(Solver):

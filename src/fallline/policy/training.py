@@ -18,7 +18,7 @@ from ..core.results.result import Quality, Result
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
 from ..core.running import loop
-from .rollout import EpisodeProblem
+from .rollout import EpisodeProblem, PolicyProblem, measure_greedy_reward
 from .units import measure_reward_offset
 
 __all__ = ["Training", "train_policy"]
@@ -34,11 +34,13 @@ class Training(Solution, Result):
     """A `Solution` whose `x` is a policy.
 
     It is a `success` if the total reward rose by more than two standard errors and the run did not diverge. `quality`
-    compares that reward with the first policy's. With a `required_reward`, it must exceed that by this margin instead.
+    compares that reward with the first policy's. With a `required_reward`, it must exceed that by this margin instead,
+    and the policy's most likely actions must reach it too, in 100 new episodes.
     """
 
     warnings: tuple[str, ...] = eqx.field(static=True, default=())
     required_reward: float | None = eqx.field(static=True, default=None)
+    _fails_when_greedy: bool = eqx.field(static=True, default=False)
 
     @property
     def success(self) -> Any:  # a bool, but an array inside `jit` or `vmap`
@@ -47,7 +49,7 @@ class Training(Solution, Result):
         else:
             margin = _MIN_GAIN_IN_STANDARD_ERRORS * self.measures["uncertainty"]
             has_learned = self.measures["total_reward"] - margin >= self.required_reward
-        succeeded = (self.status.code != Ending.DIVERGED) & has_learned
+        succeeded = (self.status.code != Ending.DIVERGED) & has_learned & (not self._fails_when_greedy)
         return succeeded if self._is_traced else bool(succeeded)
 
     @property
@@ -115,7 +117,7 @@ def train_policy(
         )
 
     if result.success:
-        return result
+        return _check_greedy_actions(problem, result)
     if required_reward is not None:
         warning = f"not clearly solved: the reward threshold is {required_reward:g}; train longer, or add hidden layers"
         return dataclasses.replace(result, warnings=(*result.warnings, warning))
@@ -132,6 +134,17 @@ def train_policy(
     warning = f"no clear gain, {change}; try a smaller step size, or more episodes"
     explained_status = dataclasses.replace(result.status, cause=warning)
     return dataclasses.replace(result, status=explained_status, warnings=(*result.warnings, warning))
+
+
+def _check_greedy_actions(problem: EpisodeProblem, result: Training) -> Training:
+    """Withdraw the success of a policy that needs its random actions to reach the required reward."""
+    if result.required_reward is None or not isinstance(problem, PolicyProblem):
+        return result
+    reward = float(measure_greedy_reward(problem, result.x))
+    if reward >= result.required_reward:
+        return result
+    warning = f"the most likely actions earn only {reward:.4g}; sample the actions, or train longer with `stop=None`"
+    return dataclasses.replace(result, warnings=(*result.warnings, warning), _fails_when_greedy=True)
 
 
 def _run_or_resume(problem: EpisodeProblem, make_policy_and_solver: PolicyAndSolverFactory, **options: Any) -> Solution:
