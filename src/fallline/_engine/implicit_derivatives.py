@@ -66,13 +66,12 @@ def _conditions_with_constraints(
     flat_x = trees.flatten(solution.x)
     tolerance = jnp.finfo(flat_x.dtype).eps ** 0.5
 
-    # Take the solver's last iterate as a constant, without derivatives.
     final_v, final_multipliers, final_bound_multipliers = solution.state.at_end
     v = jax.lax.stop_gradient(final_v)
     multipliers = jax.lax.stop_gradient(final_multipliers)
     bound_multipliers = jax.lax.stop_gradient(final_bound_multipliers)
 
-    # Find the active bounds. A multiplier counts as 0 if it is tiny relative to the objective's initial value.
+    # A multiplier counts as 0 if it is tiny relative to the objective's initial value.
     lower, upper = solver.bounds(solved_problem, flat_x)
     is_active, is_weakly_active = _classify_bounds(
         v, lower, upper, bound_multipliers, initial_objective=solution.state.first_value, tolerance=tolerance
@@ -81,7 +80,6 @@ def _conditions_with_constraints(
     def equations(z: Array, problem: Constrained) -> Array:
         trial_v, trial_multipliers = z[: v.size], z[v.size :]
 
-        # `template` supplies the pytree structure of x.
         gradient, violation = solver.lagrangian_gradient_and_violation(
             problem, trial_v, trial_multipliers, template=solution.x
         )

@@ -35,7 +35,6 @@ def solution_of(
     - `equations`: F, with one value for each entry of z. Dependent equations give a derivative that is not finite.
     - `is_one_sided`: whether the equations hold on only one side of the data. A derivative then gives a warning.
     """
-    # Only the floating arrays among the data can have a derivative.
     float_data, other_data = eqx.partition(data, eqx.is_inexact_array)
 
     def residual(z: Array, float_data: PyTree) -> Array:

@@ -95,7 +95,7 @@ class Journal:
         """
         self._problem = problem
         self._folder = Path(checkpoint.folder)
-        self._record_interval = options.every or 1  # the number of iterations between two rows of the history
+        self._record_interval = options.every or 1
         self._start_time = time.perf_counter()
         self._start = start
 
@@ -214,13 +214,11 @@ class Journal:
         if run.status.ending is Ending.DIVERGED:
             return
 
-        # Collect a section of arrays for each run, and a section "identity" by which the problem is recognized.
         calls = self._problem.calls()
         identity = self._build_identity(run.x)
         sections = {str(index): _entry_arrays(entry) for index, entry in enumerate(self._entries)}
         journal_arrays = join_sections({**sections, "identity": identity})
 
-        # The history keeps the columns that the user records, and every `interval`-th row.
         interval = self._record_interval
         recorded_names = self._writer.run_header["record"]
         history = {name: run.history[name][::interval] for name in recorded_names}

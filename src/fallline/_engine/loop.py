@@ -221,7 +221,6 @@ class IterationMonitor:
         self.method_scalars = dict[str, Scalar]()  # the extras that the method has reported last
         self.start_time = time.perf_counter()
 
-        # The loop shows the progress, calls the user's callback, and watches for interrupts and the time limit.
         self.loop = HostLoop(
             "minimize",
             max_steps,
@@ -273,7 +272,6 @@ class IterationMonitor:
         if self.stopping_rules and self._meets_stopping_rule():
             return  # A rule that is met sets `termination` itself.
 
-        # The loop shows the progress, and checks for an interrupt, the user's callback and the time limit.
         is_stop_requested = self._may_stop() and self.loop.report_and_check_stop()
         if is_stop_requested:
             self.termination = self.loop.stop_reason or Ending.INTERRUPTED
@@ -325,8 +323,6 @@ class IterationMonitor:
 
         `multipliers` are those of the constraints, if the method knows them.
         """
-        # The table has a row for each iteration. Its columns are the standard metrics, such as the value, and then any
-        # extra scalars. The history gets only the columns that the user has asked for.
         table = np.array(self.history_rows, self.problem.dtype)
         column_names = (*self.metric_names, *self.extra_names)
         history = {name: table[:, column_names.index(name)] for name in self.recorded_names}
@@ -364,7 +360,6 @@ class IterationMonitor:
         if self.restart_store is None:
             return
 
-        # Collect the states of the stopping rules, of this monitor, of the method, and of the problem.
         rule_arrays = {str(i): leaf for i, leaf in enumerate(jax.tree.leaves(self.rule_states))}
         monitor_arrays = {"x": self.x, "seconds": time.perf_counter() - self.start_time}
         sections = {

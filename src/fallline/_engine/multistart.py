@@ -45,18 +45,17 @@ def solve_from_starts(solver: DefaultSolver, starts: np.ndarray) -> tuple[Solved
     """
     is_same_point = _make_point_comparison(starts)
 
-    # Many short runs are quicker as one compiled sweep, which returns None if JAX cannot trace the problem.
+    # Many short runs are quicker as one compiled sweep.
     endpoints = _explore_in_one_sweep(solver, starts) if len(starts) >= _MIN_STARTS_FOR_SWEEP else None
     if endpoints is None:
         endpoints = _explore_one_by_one(solver, starts)
 
     solutions = _finish_distinct_endpoints(solver, endpoints, is_same_point)
-    if not solutions:  # No endpoint has a finite value.
+    if not solutions:
         solutions = [solver.solve(starts[0])]
     solutions.sort(key=lambda solved: (solved.termination is Ending.INFEASIBLE, solved.run.value))
     minima = list_minima(solutions, is_same_point)
 
-    # Among the solutions that tie with the lowest, prefer a solution that has converged.
     lowest = solutions[0]
     max_tied_value = lowest.run.value + MIN_RELATIVE_DECREASE * abs(lowest.run.value)
     for solved in solutions:
@@ -164,7 +163,6 @@ def flatten_starts(point: PyTree, starts: PyTree) -> np.ndarray:
     shapes = [np.shape(leaf) for leaf in jax.tree.leaves(batch)]
     expected = [np.shape(leaf) for leaf in jax.tree.leaves(point)]
 
-    # The leading axis of the first leaf gives the number of starts.
     first_shape = shapes[0] if shapes else ()
     count = first_shape[0] if first_shape else 0
     if not count or shapes != [(count, *shape) for shape in expected]:
@@ -186,7 +184,6 @@ def _explore_one_by_one(solver: DefaultSolver, starts: np.ndarray) -> _Endpoints
         """Run from the first start that has no run yet."""
         runs.append(quiet_solver.run_algorithm(starts[len(runs)], min(solver.steps, SHORT_RUN_STEPS)))
 
-    # `HostLoop` shows a progress bar with the number of finished runs, and stops on an interruption.
     with HostLoop(
         "starts", len(starts), lambda: ProgressView(len(runs)), display_options={"progress": solver.options.progress}
     ) as loop:

@@ -109,8 +109,6 @@ class _PenaltyBFGS:
         floored_sensitivities = np.maximum(sensitivities, merit_scale / _MAX_UNIT)
         self.units = current_sizes * merit_scale / floored_sensitivities * is_free
 
-        # Choose the steps of finite differences: a small fraction of the unit or of |x|, whichever is larger. Store
-        # them relative to the sizes.
         absolute_steps = _DIFFERENCE_STEP * np.maximum(self.units, np.abs(x))
         self.difference_steps = absolute_steps / current_sizes
 
@@ -272,7 +270,7 @@ def nonsmooth_search(problem: HostProblem, x: np.ndarray, monitor: IterationMoni
 
     for round_index in range(_MAX_ROUNDS):
         previous_merit = search.best_merit
-        gradient_norm = search.run_round(seed=round_index)  # the norm of the round's last gradient
+        gradient_norm = search.run_round(seed=round_index)
         if monitor.has_ended:
             return
 

@@ -138,7 +138,7 @@ class DefaultSolver:
         algorithms = choose_plan(self.problem, run.x).algorithms
         remaining_steps = self.steps - solved.run.steps
         stopping_test_index = int(solved.run.status.test)
-        has_met_user_rule = stopping_test_index != NO_STOPPING_RULE  # A rule of the user has ended the run.
+        has_met_user_rule = stopping_test_index != NO_STOPPING_RULE
         is_converged_or_stopped = solved.termination in _FINAL_TERMINATIONS
         if is_converged_or_stopped or remaining_steps <= 0 or has_met_user_rule:
             return solved
@@ -147,8 +147,6 @@ class DefaultSolver:
             if solved.termination is Ending.INFEASIBLE and _has_empty_polyhedron(self.problem, run.x):
                 return solved
 
-            # Try the second algorithm from the initial point `run.start`. Keep its result only if it converges or is
-            # stopped.
             retry = self.run_algorithm(run.start, remaining_steps, previous_run=solved.run, algorithm=algorithms[1])
             solved_again = self._certify_and_escape(retry)
             return solved_again if solved_again.termination in _FINAL_TERMINATIONS else solved

@@ -191,7 +191,6 @@ class AdjacentPieces:
 
         Return the smaller selection. Return `selection` itself if the reduction is too small or is not safe.
         """
-        # Sample the arguments (gaps) of the kinks on the piece that contains the point.
         steps = [self.draw_random_step(distance * (np.abs(self.flat_point) + 1)) for distance in _PROBE_DISTANCES]
         sides_at_point = self.gaps > 0
         reference_samples = self._sample_gaps(sides_at_point, steps)
@@ -261,7 +260,6 @@ class AdjacentPieces:
         """
         num_variables = len(self.flat_point)
 
-        # The selection lists the slack of each active constraint as a kink of which only the positive side is tested.
         slack_indices = selection.positive_side_indices
         has_constraints = len(slack_indices) > 0
 
@@ -414,7 +412,6 @@ class _PieceClassifier:
         if step is None:
             step = 0 * pieces.flat_point
 
-        # The list of constraints is padded to one of a few lengths, so that JAX compiles only a few programs.
         _, padded_indices, padded_multipliers = self._lagrangian_fields(sides, multipliers)
         arrays = _compute_piece_expansion(pieces.problem, pieces.point, step, sides, padded_indices, padded_multipliers)
         pieces.calls += Calls(gradient=1, hvp=len(step))
@@ -449,7 +446,6 @@ class _PieceClassifier:
 
         `sides` selects the piece. It is True for each kink whose argument is positive on the piece.
         """
-        # The expansion holds the piece's value, gradient and Hessian at the point.
         expansion = self._expand_piece(sides)
 
         # The point is known only up to `_point_error`. To estimate the errors of the derivatives, compute them again
@@ -536,7 +532,6 @@ class _PieceClassifier:
         tangent_basis = null_space(held_normals)
         norms = np.linalg.norm(normals, axis=1)
         norms[norms == 0] = 1
-        # Normalize each normal, and project it onto the tangent space of the equality constraints.
         projected_normals = normals @ tangent_basis / norms[:, None]
 
         if projected_normals.size:
@@ -544,7 +539,6 @@ class _PieceClassifier:
                 projected_normals.T, gradient @ tangent_basis, maxiter=100 * len(projected_normals)
             )
         else:
-            # There is nothing to fit, so all multipliers are 0.
             multipliers_times_norms = 0 * norms
         return multipliers_times_norms / norms, multipliers_times_norms
 
@@ -610,7 +604,6 @@ class _PieceClassifier:
         """
 
         def find_lowest_ray(matrix: np.ndarray) -> CurvatureRay:
-            # The cone is the part of the span of `cone.basis` where the weakly active inequalities hold.
             return find_min_curvature_in_cone(matrix, cone.weak_normals, cone.basis, tolerance)
 
         ray = find_lowest_ray(lagrangian_hessian)

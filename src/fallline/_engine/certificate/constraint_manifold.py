@@ -91,7 +91,7 @@ class ConstraintSurface:
         v_lower = np.concatenate([np.full(n, -np.inf) if lower is None else lower, constraint_lower[inequalities]])
         v_upper = np.concatenate([np.full(n, np.inf) if upper is None else upper, constraint_upper[inequalities]])
         active_bounds = _find_active_bounds(v, v_lower, v_upper, gradient, jacobian, inequalities, dtype)
-        # Sort the multipliers by the kind of their constraint. `v_lower < v_upper` is False for a fixed variable.
+        # `v_lower < v_upper` is False for a fixed variable.
         self.multipliers = self._name_multipliers(active_bounds, v_lower < v_upper, is_equation, inequalities)
 
         # Build the unconstrained problem in coordinates of the tangent plane. The point x has the coordinates 0.
@@ -102,7 +102,6 @@ class ConstraintSurface:
         self.problem = OnSurface(
             inner=problem,
             full_point=x,
-            # `active_bounds.v` is v, moved exactly onto its active bounds.
             origin=active_bounds.v.astype(dtype),
             tangent=tangent_basis.astype(dtype),
             normals=normal_basis.astype(dtype),
@@ -236,7 +235,6 @@ def _find_active_bounds(
     to_lower = v - lower
     to_upper = upper - v
     distance = np.minimum(to_lower, to_upper)
-    # A coordinate lies on its bound if their distance is negligible, relative to the size of the coordinate.
     is_on_bound = distance <= eps**_ON_BOUND_EXPONENT * sizes
 
     # A barrier method ends slightly inside of its bounds, so a bound that is only near may have a multiplier too.
@@ -333,7 +331,7 @@ class OnSurface(Problem):
         if self.is_plane:
             return jnp.matmul(self.tangent, u) + self.origin
         constrained_problem = self.inner
-        x_template = self.full_point  # gives the pytree structure of x
+        x_template = self.full_point
 
         # `violation` is the residual of the constraints, written as equations in v. `slack_jacobian` is its Jacobian.
         def newton_step(_: int, v: Array) -> Array:

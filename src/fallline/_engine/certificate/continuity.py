@@ -44,7 +44,6 @@ def _are_hinges_continuous(problem: Problem, x: PyTree, steps: Array) -> Array:
     def flat_objective(vector: Array) -> Array:
         return problem.value(trees.unflatten(vector, x))
 
-    # Trace the objective to a list of operations, and look for hinges in that list.
     flat_x = trees.flatten(x)
     jaxpr, constants = trace_inlined(flat_objective, flat_x)
     operations = FlatProgram(jaxpr)

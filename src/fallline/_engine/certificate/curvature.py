@@ -60,7 +60,6 @@ def search_negative_curvature(
     v_in_user_units = v / examination.examined.user_unit
     user_curvature = curvature / float(np.sum(v_in_user_units**2))
 
-    # `has_line_minimum` is True if the best step ends at a minimum along the line.
     descent, has_line_minimum = _search_both_ways(examination, v)
     rounding_error = _VALUE_ERROR_IN_EPSILONS * examination.machine_epsilon * abs(examination.value)
     is_significant = descent.decrease > rounding_error

@@ -21,7 +21,7 @@ PROBE_DISTANCES = 1e-3 / _DISTANCE_RATIO ** np.arange(
     5
 )  # down to 1e-9, for variables whose own scale is far below their length
 
-# Between two distances, the remainder of a smooth function falls by the factor _SHRINK² and that at a kink by _SHRINK.
+# Between two distances, a smooth remainder falls by `_DISTANCE_RATIO` squared, and one at a kink by that ratio.
 _MIN_SMOOTH_DECAY = _DISTANCE_RATIO**1.75
 _RELATIVE_DERIVATIVE_ERROR = 1e-5  # relative; differences at a bound are one-sided, and no more accurate than this
 _MAX_LINEAR_DECAY = 3 * _DISTANCE_RATIO  # the most by which the remainder at a kink falls between two distances
@@ -36,7 +36,6 @@ def is_differentiable_along(ray: FeasibleRay, gradient: np.ndarray) -> bool:
     neighborhood = ray.neighborhood
     if neighborhood.problem.constraints is not None and not _constraints_follow_linear_model(ray):
         return False
-    # `PROBE_DISTANCES` decrease, so the first distance gives the farthest point of the test.
     if not neighborhood.may_evaluate(ray.point_in_bounds(PROBE_DISTANCES[0])):
         # The ray violates a constraint that the user has marked `keep_feasible`, so the objective cannot be tested.
         return True

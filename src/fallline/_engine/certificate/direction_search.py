@@ -75,8 +75,6 @@ def _search_at_distance(neighborhood: Neighborhood, distance: float, random: np.
 
     Return the lower point, or None.
     """
-    # Choose a scale for each variable. In a small problem, make all variables change the objective about equally, and
-    # then adjust the scales so that steps can satisfy the equality constraints.
     is_small = len(neighborhood.x) <= MAX_DENSE_VARIABLES
     if is_small:
         scales_for_objective = _balance_lengths(neighborhood, distance)
@@ -102,7 +100,6 @@ def _search_at_distance(neighborhood: Neighborhood, distance: float, random: np.
     if not is_small or must_stay_feasible:
         return None
 
-    # Run SLSQP on two hyperplanes of directions.
     return _search_two_hyperplanes(
         neighborhood, scales, random_direction=directions[0], best_direction=ranked_directions[0], distance=distance
     )
@@ -175,7 +172,6 @@ def _balance_lengths(neighborhood: Neighborhood, distance: float) -> np.ndarray:
     Each variable is moved alone, by `distance` times its scale in `neighborhood.length_scales`. The smallest change of
     the value is the target. The scales of the variables with larger changes are reduced to meet the target.
     """
-    # Make one ray along each coordinate axis. At a bound, the ray points inward. Elsewhere the inward sign is 0.
     scales = neighborhood.length_scales
     is_at_bound = neighborhood.inward_signs != 0
     signs = np.where(is_at_bound, neighborhood.inward_signs, 1)
@@ -217,11 +213,9 @@ def _adapt_units_to_equations(neighborhood: Neighborhood, scales: np.ndarray, di
     if constraints is None:
         return scales
 
-    # The inward sign is ±1 for a variable at a bound, and otherwise 0.
     is_at_bound = neighborhood.inward_signs != 0
     is_free = ~is_at_bound
 
-    # Estimate how much each of these two groups of variables can change each constraint.
     absolute_jacobian = abs(neighborhood.constraint_jacobian)
     change_by_free = absolute_jacobian @ (scales * is_free)
     change_by_bounded = absolute_jacobian @ (scales * is_at_bound)
@@ -253,7 +247,7 @@ def _draw_directions(
     - "log-normal, original scales": as the second kind, but with `neighborhood.length_scales` in place of `units`.
     """
     n = len(neighborhood.x)
-    inward_signs = neighborhood.inward_signs  # +1 at a lower bound, −1 at an upper bound, and otherwise 0
+    inward_signs = neighborhood.inward_signs
     is_at_bound = inward_signs != 0
     num_samples = min(_MIN_SAMPLES + _SAMPLES_PER_VARIABLE * n, _MAX_SAMPLES)
     kinds = itertools.cycle(["even", "log-normal", "sparse", "log-normal, original scales"])
@@ -318,14 +312,12 @@ def _minimize_over_directions(
         penalty = _NONFINITE_PENALTY
         return float(np.nan_to_num(change, nan=penalty, posinf=penalty, neginf=-penalty))
 
-    # The solver must stay on the hyperplane, and within the user's constraints.
     slsqp_constraints = [{"type": "eq", "fun": lambda z: free_normal @ (z - z0), "jac": lambda z: free_normal}]
     if problem.constraints is not None:
         equations, inequalities = _scaled_constraints(neighborhood, distance * scales)
         slsqp_constraints.append({"type": "eq", "fun": lambda z: equations(point_of(z))})
         slsqp_constraints.append({"type": "ineq", "fun": lambda z: inequalities(point_of(z)) - _INEQUALITY_MARGIN})
 
-    # Convert the bounds on x to bounds on z.
     box = Bounds(*_limits_of_directions(neighborhood, distance * scales, is_free))  # pyright: ignore[reportArgumentType]
     iterates = [z0]
     options = {"maxiter": _MAX_SLSQP_ITERATIONS, "eps": _DIFFERENCE_STEP, "ftol": 1e-8}

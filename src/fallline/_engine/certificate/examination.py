@@ -113,7 +113,6 @@ class Examination:
         self.derivative_errors = DerivativeErrors()  # nonzero only for finite differences
         self.reason_suffix = ""  # text to append to the explanation of the verdict
 
-        # The compiled function evaluates at point + shift. It also returns the point as one vector.
         no_shift = np.zeros(self.n, self.dtype)
         value, gradient, flat_point = shifted_value_and_gradient(self.problem, self.point, no_shift)
         self.calls = Calls(gradient=1)
@@ -127,10 +126,9 @@ class Examination:
         self.point_scale = max(self.point_norm, 1.0)
         self.lower_bound = None if self.problem.lower_bound is None else float(self.problem.lower_bound)
 
-        # The fields of the certificate are collected here.
         self.certificate_fields: dict[str, Any] = {
             "value": self.value,
-            "gradient_norm": self.gradient_norm,  # a property, computed from `self.gradient`
+            "gradient_norm": self.gradient_norm,
             "lower_bound": self.lower_bound,
         }
 

@@ -59,13 +59,10 @@ def certify_point(
     """
     previous_calls = problem.objective.calls.copy()
 
-    # The test for points on kinks comes first, and returns None if it does not apply. Unless it proves a minimum, the
-    # general test `_examine_by_plan` runs too.
     kink_certificate = _certify_if_on_kinks(problem, x, limits, start_time)
     if kink_certificate is None:
         certificate, model = _examine_by_plan(problem, x, multipliers, limits, start_time)
     elif kink_certificate.is_minimum:
-        # The kink test builds no quadratic model, so `model` gets the default None.
         certificate, model = CertificateWithModel(kink_certificate)
     else:
         general_result = _examine_by_plan(problem, x, multipliers, limits, start_time)
@@ -118,7 +115,7 @@ def _certify_if_on_kinks(
     if _factorization_exceeds_budget(problem, limits, start_time):
         return None
     relaxation = Relaxation.from_problem(problem, x)
-    if relaxation is None:  # The problem has no kinks that can be smoothed.
+    if relaxation is None:
         return None
     return certify_on_kinks(relaxation, x, limits)
 
@@ -236,7 +233,6 @@ def _examine_by_factorization(
     Return the certificate and the quadratic model at the point.
     """
     with np.errstate(all="ignore"):
-        # Choose the step lengths of any finite differences anew for this point.
         _reset_difference_steps(problem, x)
         lacks_multipliers = problem.constraints is not None and multipliers is None
         if lacks_multipliers:

@@ -260,7 +260,6 @@ class _FactorizationEvidence(Evidence):
         if self._prove_positive_definite():
             return CurvatureSign.POSITIVE
         if model.eigenvalue_error > _MAX_HESSIAN_ERROR:
-            # The Hessian comes from finite differences, and its estimated error is too large.
             reason = "second differences do not agree: a kink at this point, or a function too inexact for them"
             fields["obstacle"] = "kink"  # This field names what has prevented a verdict.
             return self._judge_without_derivatives(reason)
@@ -306,7 +305,6 @@ class _FactorizationEvidence(Evidence):
         norm_bound = max_absolute_row_sum(hessian)
         fields.update(rayleigh=norm_bound, residual=2 * norm_bound, largest=norm_bound, method="factorization")
 
-        # For a small Hessian, overwrite all three fields with exact values.
         if self.model.num_free <= MAX_DENSE_VARIABLES:
             self._record_eigenvalues(hessian)
         self._record_derivative_errors(hessian_norm=fields["largest"])
@@ -413,7 +411,6 @@ class _FactorizationEvidence(Evidence):
             self._withdraw_curvature_bound()
             return False
 
-        # Copy the bound into the certificate, in the user's units.
         self._record_curvature_bound()
         return True
 
@@ -703,7 +700,6 @@ class _FactorizationEvidence(Evidence):
         if finding.verdict is not Verdict.LOCAL_MINIMUM:
             return finding
 
-        # The bound is a multiple of the length of Newton's step, with an allowance for rounding errors.
         step_length = float(np.linalg.norm(self._newton_step_plus_rounding))
         self.certificate_fields["distance"] = _KANTOROVICH_FACTOR * step_length
 
@@ -785,7 +781,6 @@ class _FactorizationEvidence(Evidence):
         model = self.model
         fields = self.certificate_fields
 
-        # For a small Hessian, exact eigenvalues are known, and give a lower bound for the certificate.
         has_exact_eigenvalues = model.num_free <= MAX_DENSE_VARIABLES
         if has_exact_eigenvalues:
             self._bound_least_eigenvalue()
@@ -805,7 +800,6 @@ class _FactorizationEvidence(Evidence):
         direction /= np.max(np.abs(direction) / variable_sizes_of(model.x))
         has_lower_value = scaled_curvature < 0 and self._find_lower_value([direction, -direction], tolerance=0.0)
 
-        # A stationary point may be a saddle. Any other point is reported as not stationary.
         if not self._has_significant_gain():
             return CurvatureDescent(curvature, has_lower_value)
         predicted_decrease = self._newton_step.predicted_decrease
@@ -826,10 +820,9 @@ class _FactorizationEvidence(Evidence):
         The decrease must exceed `tolerance` · |value| plus the errors of the value. The lowest point is recorded in the
         fields of the certificate, as a unit `direction`, the length of the `step`, and the `decrease`.
         """
-        model = self.model  # the quadratic model at the certified point
+        model = self.model
         problem = self.problem
 
-        # Subtract the tolerance, the noise of the value, and the effect of rounding x on the value.
         noise_allowance = _NOISE_MARGIN_FOR_SEARCHES * self._value_noise
         merit_to_beat = model.value - tolerance * abs(model.value) - noise_allowance - self._error_from_rounding_x
         lagrangian_offset = model.value - model.lagrangian(model.x)

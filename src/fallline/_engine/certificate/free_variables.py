@@ -33,7 +33,6 @@ class FreeVariables:
         self.lower = lower
         self.upper = upper
 
-        # Evaluate at `x` itself (a shift of 0), which also yields `x` as one vector.
         value, gradient, flat_x = shifted_value_and_gradient(problem, x, np.zeros_like(lower))
         self.value = float(value)
         self.flat_point = np.asarray(flat_x)

@@ -129,7 +129,7 @@ def _test_feasible_pieces(
         positive_side_indices=indices[is_constraint],
     )
     outcome = pieces.find_worst_outcome(selection)
-    if outcome.shape is PieceShape.FLAT:  # Some feasible direction has neither slope nor curvature.
+    if outcome.shape is PieceShape.FLAT:
         return Finding(Verdict.SECOND_ORDER_STATIONARY, f"{situation}, beside which higher derivatives decide")
     if outcome.shape in (PieceShape.UNKNOWN, PieceShape.CURVES_DOWN):
         return Finding(Verdict.INCONCLUSIVE, f"{situation}, and {outcome.reason}")

@@ -180,7 +180,6 @@ def certify_by_gradient_step(
             return conclude(Verdict.NOT_STATIONARY, f"{reason}: keep minimizing", gradient_scale)
         relative_decrease *= _STEP_FACTOR
 
-    # Half precision (16-bit floats) is too coarse for a test of the Hessian.
     if is_half_precision:
         reason = "no step against the gradient lowers the value by more than 16 bits resolve: call module.float() first"
         return conclude(Verdict.INCONCLUSIVE, reason)

@@ -96,7 +96,6 @@ def certify_module(
             if limits.seconds is not None and time.perf_counter() - start_time > limits.seconds:
                 raise _ExaminationStopped(f"the time limit of {limits.seconds:g} s was reached")
 
-        # `decide_verdict` calls the methods of `measurements` one by one, until the verdict is clear.
         seed = int(random.integers(2**62))
         measurements = _ModuleEvidence(problem, point, limits, seed, check_progress)
         try:
@@ -379,7 +378,7 @@ class _ModuleEvidence(Evidence):
         direction = self.negative_curvature_direction
         direction /= inner(direction, direction) ** 0.5  # in place, to save memory
         slope = inner(direction, self._compute_gradient())
-        least_ritz_value = self.certificate_fields["rayleigh"]  # recorded by Lanczos' method
+        least_ritz_value = self.certificate_fields["rayleigh"]
 
         downhill_sign = -1 if slope > 0 else 1
         trial_steps = [float(step) for step in downhill_sign * self.point_scale * _LINE_SEARCH_STEPS]

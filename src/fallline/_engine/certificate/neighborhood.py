@@ -235,7 +235,6 @@ class FeasibleRay:
             if not np.isfinite(violation).all():
                 return None
 
-            # Give up if the violated constraint is not part of the Jacobian, or if there is no solver for the Jacobian.
             is_active = neighborhood.is_constraint_active
             violates_inactive_constraint = np.any(~is_met & ~is_active)
             if violates_inactive_constraint or self._chord_solver is None:
@@ -274,7 +273,6 @@ class FeasibleRay:
         lowest_change = 0.0  # Each change is the value at a point minus the value at the ray's origin.
         is_still_falling = False
         for distance in _WALK_DISTANCES:
-            # Go beyond the near range only while the value is still falling but is not yet clearly lower.
             if distance > _NEAR_DISTANCE:
                 if lowest_point is None or not is_still_falling:
                     break

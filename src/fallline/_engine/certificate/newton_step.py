@@ -336,7 +336,6 @@ def _newton_by_products(
         contraction=contraction,
         distance_to_minimum=_kantorovich_factor(relative_hessian_change) * (step_length + step_error),
         min_curvature=min_curvature,
-        # The valley is the region in which the quadratic model is no higher than at `x`.
         valley_widths=_radius_of_sublevel_set(predicted_decrease, min_curvature, hessian_norm=spectrum.largest),
         is_determined=is_positive_definite,  # Without flat directions, the minimum determines every variable.
     )

@@ -203,7 +203,6 @@ def _find_descent_across_kinks(
         return conditions, run_line_search(conditions.descent)
 
     second_conditions = _recheck_close_case(examination, kinks, conditions, slope_tolerance)
-    # Accept the second result if it shows no descent, or a descent that a line search confirms.
     if second_conditions is not None:
         if second_conditions.descent is None:
             return second_conditions, None
@@ -302,7 +301,6 @@ def judge_nonstationary_point(examination: Examination, kinks: Kinks) -> Finding
         location = f"at the point ({kink_names})" if kink_names else f"about {distance_to_next_kink:.1e} away"
         return examination.judge_by_values(f"no step along −∇f lowers the value: there is a kink {location}")
 
-    # The point is not stationary. Add advice on how to go on.
     reason = f"the gradient norm is {examination.gradient_norm:.2e}"
     why_no_finite_minimum = examination.describe_endless_descent()
     if why_no_finite_minimum:
@@ -368,7 +366,6 @@ def check_adjacent_pieces(
         curvature_tolerance,
     )
 
-    # Test the pieces on which the first-order conditions do not already prove a rise.
     worst_outcome = _test_uncovered_pieces(examination, pieces, symmetries)
     examination.calls += pieces.calls
 
@@ -399,7 +396,6 @@ def _judge_failed_piece(examination: Examination, outcome: PieceOutcome) -> Find
     if ray is not None and ray.direction is not None and _is_first_change_a_decrease(examination, ray.direction):
         return judge_negative_curvature(examination, ray.direction.astype(examination.dtype), ray.curvature)
 
-    # FLAT and LEVEL both mean that the least curvature is 0. A LEVEL piece is also exactly quadratic.
     has_zero_curvature = outcome.shape in (PieceShape.FLAT, PieceShape.LEVEL)
     if has_zero_curvature:
         reason = "no curvature is negative, but beside a kink the value is flat; higher derivatives decide"
@@ -410,7 +406,6 @@ def _judge_failed_piece(examination: Examination, outcome: PieceOutcome) -> Find
     why_undecided = why_first_order_failed or outcome.reason
     reason = f"the point is on kinks ({_describe_kinks(examination.kinks)}), and {why_undecided}"
 
-    # Search for lower values. A network with units whose weights are all 0 has a specialized search.
     return judge_zero_weight_units(examination) or examination.judge_by_values(reason)
 
 
@@ -430,7 +425,6 @@ def _test_uncovered_pieces(examination: Examination, pieces: AdjacentPieces, sym
     """
     conditions = examination.kink_conditions
 
-    # Collect the indices of all kinks at the point: the known ones, and any that the first search has missed.
     known_kinks = examination.kinks.places
     assert known_kinks is not None
     hidden_kinks = pieces.find_hidden_kinks(known_kinks)
@@ -446,7 +440,6 @@ def _test_uncovered_pieces(examination: Examination, pieces: AdjacentPieces, sym
     held_kinks = used_kinks[is_held]
     unheld_kinks = np.setdiff1d(all_kinks, held_kinks)
 
-    # Test both sides of the held kinks too, if the conditions are unreliable or if that is cheaper.
     if _should_test_all_sides(examination, num_kinks=len(all_kinks), are_all_held=len(unheld_kinks) == 0):
         return pieces.find_worst_outcome(KinkSelection(all_kinks, symmetries))
     if not len(unheld_kinks):
@@ -548,7 +541,6 @@ def _are_variables_without_effect(examination: Examination, is_unused: np.ndarra
     if gradient_change[is_unused].any():
         return False
 
-    # Project the change of the gradient onto the complement of the kinks' normals. This part must be negligible.
     if examination.kink_conditions is None:
         orthonormal_normals = np.zeros((0, examination.n))
     else:
@@ -583,7 +575,6 @@ def find_relu_symmetries(examination: Examination, hessian: np.ndarray) -> np.nd
         return no_directions
     from ...landscape.unit_scalings import find_rescaling_directions, name_unused_slices
 
-    # A variable is unused if it appears neither in the gradient, nor in the Hessian, nor in the normal of a kink.
     conditions = examination.kink_conditions
     # Away from kinks, a row of zeros stands in for the normals.
     normals = np.zeros((1, examination.n)) if conditions is None else conditions.normals
@@ -594,7 +585,6 @@ def find_relu_symmetries(examination: Examination, hessian: np.ndarray) -> np.nd
     if is_unused.any() and not _are_variables_without_effect(examination, is_unused):
         return no_directions
 
-    # The variables have names only if the point still consists of the user's own arrays.
     names = name_unused_slices(examination.point, is_unused) if examination.examined.has_named_arrays else None
     if names:
         listed_names = join_first_names(names, _MAX_NAMES_SHOWN)
@@ -630,7 +620,6 @@ def find_duplicate_unit_symmetries(examination: Examination, spectrum: Spectrum)
 
     def measure_rises(displacements: np.ndarray) -> np.ndarray:
         """Return f(x + d) − f(x) for each row d, and exactly 0 for a rounding error."""
-        # `measure_decreases` returns f(x) − f(x + step · d) for each step and each direction d.
         full_step = np.ones(1)
         rises = -examination.measure_decreases(directions=displacements, steps=full_step).ravel()
         return np.where(np.abs(rises) <= _SAME_VALUE_TOLERANCE * abs(examination.value), 0, rises)
@@ -658,7 +647,6 @@ def judge_zero_weight_units(examination: Examination) -> Finding | None:
         return None
     from ...landscape.unit_scalings import name_unused_slices
 
-    # Search over the weights that are practically 0.
     is_zero = np.abs(examination.flat_point) <= _ZERO_WEIGHT_SIZE * examination.point_scale
     if not is_zero.any():
         return None
@@ -672,7 +660,6 @@ def judge_zero_weight_units(examination: Examination) -> Finding | None:
     )
     examination.calls += calls
 
-    # List the zero weights by name, for the explanation.
     names = join_first_names(name_unused_slices(examination.point, is_zero), _MAX_NAMES_SHOWN)
 
     if descent is not None:
@@ -681,7 +668,6 @@ def judge_zero_weight_units(examination: Examination) -> Finding | None:
         reason = f"units have no weights, {names} are 0, but small ones lower the value: {finding.reason}"
         return Finding(finding.verdict, reason)
 
-    # `reason_suffix` holds remarks that earlier tests have added to the explanation, such as on symmetries.
     earlier_remarks = examination.reason_suffix
     reason = (
         f"without the units that have no weights, {names}, this is a local minimum{earlier_remarks}; a search found "

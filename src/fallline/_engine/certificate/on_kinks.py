@@ -48,7 +48,6 @@ def certify_on_kinks(relaxation: Relaxation, x: np.ndarray, limits: CertificateL
         if problem.constraints is not None:
             x = move_onto_nearby_bounds(problem, x)
 
-        # Find the kinks at the point. Solve the first-order conditions for the subgradients and the user's multipliers.
         location = locate_kinks(relaxation, x)
         # `term_sizes` is 0 for an argument z that does not vary with x. Such a kink does not count.
         has_varying_argument = location.term_sizes > 0
@@ -58,7 +57,6 @@ def certify_on_kinks(relaxation: Relaxation, x: np.ndarray, limits: CertificateL
             return None
 
         smooth_problem = relaxation.relaxed_problem(solution.relaxation_state)
-        # The smooth problem must agree with the user's problem around `x`.
         if not _piece_matches_problem(problem, smooth_problem, x, solution, tolerance):
             return None
         restricted_problem = _restrict_to_kinks(smooth_problem, x, solution)
@@ -117,7 +115,7 @@ def _restate_for_problem(
     elif certificate.is_minimum or num_kinks_with_rising_sides > 0:
         reason += ", and the value rises across the kinks at this point"
 
-    value = problem.objective.uncounted_value(model.x)  # This evaluation is not added to the count of calls.
+    value = problem.objective.uncounted_value(model.x)
     value_error = kink_solution.value_rounding_error
     if problem.lower_bound is not None and value <= problem.lower_bound + value_error:
         # This raises an error if the value is clearly below the bound.
@@ -171,14 +169,12 @@ def _restrict_to_kinks(smooth_problem: HostProblem, x: np.ndarray, kink_solution
     entries_per_row = np.diff(normals.indptr)
     row_starts = normals.indptr[:-1]
 
-    # In the CSR format, `indices[row_start]` is the column of the row's first entry.
     fixed_variables = normals.indices[row_starts[entries_per_row == 1]]
     is_fixed = np.isin(np.arange(len(x)), fixed_variables)
     lower = np.where(is_fixed, x, smooth_problem.lower)
     upper = np.where(is_fixed, x, smooth_problem.upper)
     remaining_normals = submatrix(normals, entries_per_row > 1, None)
 
-    # If the objective offers only Hessian products, build its Hessian from one product for each free variable.
     objective = smooth_problem.objective
     offers_hessian_matrix = objective.function.has_matrices(x)
     if not offers_hessian_matrix:
@@ -189,7 +185,6 @@ def _restrict_to_kinks(smooth_problem: HostProblem, x: np.ndarray, kink_solution
         objective = Scalar(function_with_hessian)
         objective.calls = smooth_problem.objective.calls  # Both objectives share one counter.
 
-    # The kinks in several variables become linear equations.
     constraints = smooth_problem.constraints
     if remaining_normals.shape[0]:
         equations = _make_tangent_equations(remaining_normals, x)
@@ -293,7 +288,6 @@ def _holds_after_newton_step(
     problem = relaxation.problem
     machine_epsilon = problem.rounding
 
-    # Factorize the Hessian, with a tiny multiple of the identity added.
     factor = model.factorize_shifted(machine_epsilon) if model.num_free else None
     if factor is None:
         return True
@@ -306,7 +300,6 @@ def _holds_after_newton_step(
     if np.all(np.abs(step) <= relative_accuracy * variable_sizes):
         return True
 
-    # The new point must still lie on kinks, and the conditions must have a solution there.
     new_x = problem.inside(model.x + step)  # `inside` clips to the bounds.
     location = locate_kinks(relaxation, new_x)
     if not location.is_on_kink.any():

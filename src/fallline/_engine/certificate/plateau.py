@@ -47,10 +47,9 @@ def check_discontinuity(problem: HostProblem, x: np.ndarray, certificate: Certif
     In both cases, finite differences report a slope or a curvature that does not exist. A jump shows as a change of the
     value that stays the same as the distance shrinks.
     """
-    value = problem.objective.uncounted_value(x)  # This evaluation is not added to the count of calls.
+    value = problem.objective.uncounted_value(x)
 
-    # Make two directions from one random vector, with the signs +1 and −1. A variable at a bound moves inward in both
-    # directions.
+    # A variable at a bound moves inward in both directions.
     inward_signs = np.select([x <= problem.lower, x >= problem.upper], [1, -1], default=0)
     random_offsets = np.random.default_rng(0).uniform(0.5, 1, len(x)) * variable_sizes_of(x)
     directions = [np.where(inward_signs != 0, inward_signs, sign) * random_offsets for sign in (1, -1)]
@@ -67,12 +66,10 @@ def check_discontinuity(problem: HostProblem, x: np.ndarray, certificate: Certif
     is_same_at_all_distances = np.ptp(changes, axis=0) < _MAX_JUMP_VARIATION * nearest_changes
     is_jump = is_same_at_all_distances & (nearest_changes > certificate.tolerance * abs(value))
     if is_jump.any():
-        # Recommend the derivative-free solver. Clear any earlier diagnosis (`obstacle`), such as "kink".
         height = nearest_changes[is_jump].max()
         reason = f"the objective jumps by {height:.2g} at this point; global_minimize needs no slope"
         return dataclasses.replace(certificate, verdict=Verdict.INCONCLUSIVE, reason=reason, obstacle=None)
 
-    # The objective is constant on one side if, in some direction, the change is 0 at all distances.
     is_constant_on_one_side = (changes == 0).all(axis=0).any()
     return _mark_plateau(certificate) if is_constant_on_one_side else certificate
 
@@ -94,7 +91,7 @@ def check_plateau(
     - The run has brought a positive value down to 0, as with a hinge loss.
     - The objective is constant everywhere, because the user only wants a feasible point.
     """
-    value = problem.objective.uncounted_value(x)  # This evaluation is not added to the count of calls.
+    value = problem.objective.uncounted_value(x)
     forward = np.random.default_rng(0).standard_normal((_NUM_RANDOM_DIRECTIONS, len(x))) * variable_sizes_of(x)
     directions = np.concatenate([forward, -forward])
 

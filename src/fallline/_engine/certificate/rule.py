@@ -217,7 +217,7 @@ def decide_verdict(evidence: Evidence) -> Finding:
         return finding
 
     sign_or_finding = evidence.classify_curvature()
-    if isinstance(sign_or_finding, Finding):  # The sign of the curvature is not known.
+    if isinstance(sign_or_finding, Finding):
         return sign_or_finding
     if sign_or_finding is CurvatureSign.NEGATIVE:
         return judge_curvature_descent(evidence.search_curvature_descent())

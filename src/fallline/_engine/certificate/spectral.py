@@ -86,13 +86,11 @@ def certify_by_spectrum(
     user_point = prepared.rebuild(parameters)  # with the user's own structure around the parameters
     tolerance = limits.tolerance_for_dtype(trees.real_dtype(parameters))
 
-    # Reduce the problem: to the surface of the active constraints, or else to the variables that no bound blocks.
-    # Without constraints and bounds, `reduced_problem` is None.
     surface = ConstraintSurface(problem, parameters, lower, upper) if isinstance(problem, Constrained) else None
     if surface is not None and surface.feasibility.infeasibility > tolerance:
         return SpectralCertificate(_certify_infeasible_point(surface, user_point, tolerance))
     reduced_problem = surface
-    if surface is None and lower is not None:  # There are bounds, but no constraints.
+    if surface is None and lower is not None:
         reduced_problem = FreeVariables(problem, parameters, lower, upper)
     dimension = trees.flat_size(parameters if reduced_problem is None else reduced_problem.start)
     is_nothing_eliminated = surface is None and dimension == trees.flat_size(parameters)
@@ -283,7 +281,6 @@ def _examine_unconstrained(
     with jax.enable_x64(True):
         result = examine(float64_version)
 
-    # Return the direction to a lower point in the user's precision.
     fields = result.certificate_fields
     if fields.get("direction") is not None:
         fields["direction"] = trees.cast_like(fields["direction"], point)

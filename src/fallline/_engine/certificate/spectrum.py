@@ -54,7 +54,7 @@ _CHECKED_STEPS = (
 )  # numbers of Lanczos steps after which it is tested whether they are enough
 _NUM_SYMMETRY_PROBES = 8  # random tangents along which the curvature must vanish; a wrong one spoils nearly each
 _HESSIAN_ROWS_PER_BLOCK = 64  # rows of a dense Hessian that are computed at once
-_REPORT_SECONDS = 0.5  # of work between two calls of `report`
+_REPORT_SECONDS = 0.5  # of work between two calls of `report_progress`
 _FIRST_STEPS_PER_REPORT = 16  # until the time of a step has been measured
 _MAX_RELATIVE_RESIDUAL = 1e-2  # of a Ritz value that counts as converged
 _LANCZOS_STEP_ERROR_IN_EPSILONS = 10  # the rounding error that each step adds to a Ritz value, relative to ‖H‖
@@ -283,7 +283,6 @@ def lanczos_spectrum(
             break
     calls += Calls(hvp=spectrum.steps)
 
-    # If the least Ritz value is negative, run the second pass.
     least_ritz_value = spectrum.rayleigh
     updated_hessian_norm = spectrum.largest
     if least_ritz_value < -tolerance * updated_hessian_norm:

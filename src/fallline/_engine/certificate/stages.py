@@ -69,7 +69,7 @@ class _SpectralEvidence(Evidence):
             # `rests_on_values` marks the verdict as final, so that the test is not repeated in rescaled variables.
             return Finding(Verdict.NOT_STATIONARY, "the value is not finite here", rests_on_values=True)
         if not np.isfinite(examination.gradient_norm):
-            return examination.judge_by_values(reason="the gradient is not finite here")  # a derivative-free search
+            return examination.judge_by_values(reason="the gradient is not finite here")
         _record_finite_difference_errors(examination)
 
         kinks = nonsmooth.locate_nearby_kinks(examination)
@@ -112,7 +112,6 @@ class _SpectralEvidence(Evidence):
         if not mismatch_text:
             return None
 
-        # The Hessian disagrees with differences of the gradient. Report a kink as the likely cause.
         examination.certificate_fields.update(obstacle="kink")
         lower_point = examination.find_lower_point_nearby()
         lower_point_text = examination.record_descent(lower_point)  # empty if there is no lower point
@@ -138,7 +137,6 @@ class _SpectralEvidence(Evidence):
         """
         examination = self.examination
 
-        # The certificate states the probability with which the bound on the curvature may be wrong.
         examination.certificate_fields.update(failure_probability=examination.settings.failure_probability)
 
         # Deflate (leave out) the declared symmetries.
@@ -157,13 +155,11 @@ class _SpectralEvidence(Evidence):
                 reason = "the value rises across kinks in all directions"
                 return self._report_no_direction(reason, is_modulo_symmetry=False)
 
-        # The dense method also looks for undeclared symmetries of a ReLU network. It returns None if these leave no
-        # direction to test.
         result = self._lanczos_spectrum() if examination.hessian is None else self._dense_spectrum(examination.hessian)
         if result is None:
             reason = "every direction is a symmetry, or the value rises across a kink"
             return self._report_no_direction(reason, is_modulo_symmetry=True)
-        spectrum, deflated_curvature = result  # The second entry is the curvature along the deflated directions.
+        spectrum, deflated_curvature = result
         return self._classify_spectrum(spectrum, deflated_curvature)
 
     def _report_no_direction(self, reason: str, *, is_modulo_symmetry: bool) -> CurvatureSign:
@@ -183,7 +179,6 @@ class _SpectralEvidence(Evidence):
             return _NONFINITE_HESSIAN_FINDING
         self._spectrum = spectrum
 
-        # Recording the spectrum in the certificate also yields the threshold below which a curvature counts as 0.
         zero_threshold = _record_spectrum(examination, spectrum)
         least_curvature_found = spectrum.rayleigh
         lower_bound = spectrum.lower  # on the least eigenvalue
@@ -201,7 +196,6 @@ class _SpectralEvidence(Evidence):
             reason = f"no negative curvature was found, but λ_min may be as low as {lower_bound:.2e}; raise max_hvp"
             return Finding(Verdict.INCONCLUSIVE, reason)
 
-        # Store the sentences with which a later verdict will describe the curvature.
         self._prepare_reason_texts(zero_threshold)
         return CurvatureSign.POSITIVE if lower_bound > 0 else CurvatureSign.FLAT
 
@@ -245,7 +239,7 @@ class _SpectralEvidence(Evidence):
         Return the spectrum and the largest curvature along the deflated directions, or None if no direction is left.
         """
         examination = self.examination
-        if self._full_spectrum is not None and not len(self._deflated_rows):  # Reuse the earlier decomposition.
+        if self._full_spectrum is not None and not len(self._deflated_rows):
             spectrum, deflated_curvature = self._full_spectrum, 0.0
         else:
             spectrum, deflated_curvature = dense_spectrum(hessian, self._deflated_rows)
@@ -337,7 +331,7 @@ class _SpectralEvidence(Evidence):
         newton = self._newton_step
         examination.certificate_fields.update(predicted_decrease=newton.predicted_decrease)
 
-        # Later tests need this result too. It is a reason to ignore the gain, or None if the gain is significant.
+        # Later tests need this result too.
         self._why_gain_is_negligible = explain_negligible_gain(examination, newton)
         is_gain_significant = self._why_gain_is_negligible is None
 
@@ -365,7 +359,6 @@ class _SpectralEvidence(Evidence):
         examination = self.examination
         newton = self._newton_step
 
-        # First look for signs that the value falls forever. Each method returns a sentence, or an empty string.
         why_there_may_be_no_minimum = examination.describe_endless_descent() or describe_falling_variable(examination)
         if why_there_may_be_no_minimum:
             return Finding(Verdict.NOT_STATIONARY, why_there_may_be_no_minimum)
@@ -376,7 +369,6 @@ class _SpectralEvidence(Evidence):
             examination.record_descent(lower_point)
             return report_remaining_gain(examination, lower_point.decrease)
 
-        # Accept the full Newton step if its decrease is significant, and is more than half of the predicted decrease.
         error_from_rounding_x = examination.rise_from_rounding(num_epsilons=_POINT_ERROR_IN_EPSILONS)
         min_decrease = examination.settings.tolerance * abs(examination.value) + error_from_rounding_x
         measured_decrease = examination.value - newton.value_after_step
@@ -407,7 +399,6 @@ class _SpectralEvidence(Evidence):
         if bound is None:
             return False
 
-        # Allow for rounding errors, and for the error of the predicted decrease, up to a cap from the settings.
         prediction_error = _RELATIVE_GAIN_ERROR * newton.predicted_decrease
         estimated_error = examination.value_rounding_error(bound) + prediction_error
         allowed_error = min(estimated_error, examination.settings.max_excess_over_bound)
@@ -444,7 +435,6 @@ class _SpectralEvidence(Evidence):
 
         is_local_minimum = finding.verdict in (Verdict.LOCAL_MINIMUM, Verdict.MINIMUM_MODULO_SYMMETRY)
         if is_local_minimum and newton_step is not None and newton_step.distance_to_minimum > self._kink_distance:
-            # `confidence_text` qualifies the claim, for example by its probability.
             reason = (
                 f"all curvature is positive{self.confidence_text}, "
                 "but there is a kink closer than the predicted minimum"

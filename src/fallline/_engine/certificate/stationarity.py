@@ -119,8 +119,7 @@ def explain_negligible_gain(
         if _is_within_step_tolerance(examination, newton, uncertainty):
             return NegligibleGainReason.STEP
 
-    # `rise_from_rounding(k)` is the rise of the value if each variable is off by k machine epsilons. The measured
-    # decrease must pass with a smaller k than the predicted decrease.
+    # The measured decrease must pass with fewer machine epsilons than the predicted decrease.
     measured_decrease = examination.value - newton.value_after_step
     is_prediction_tiny = predicted_decrease <= examination.rise_from_rounding(_POINT_ERROR_IN_EPSILONS)
     if is_prediction_tiny and measured_decrease <= examination.rise_from_rounding(_SMALL_POINT_ERROR_IN_EPSILONS):
@@ -211,7 +210,6 @@ def find_first_order_descent(
     if newton is not None:
         directions = [*directions, *_flat_directions(examination, newton)]
 
-    # A decrease must exceed the tolerance, the effect of rounding the point, and the noise of the value.
     min_decrease = (
         examination.settings.tolerance * abs(examination.value)
         + examination.rise_from_rounding(num_epsilons=_POINT_ERROR_IN_EPSILONS)
@@ -230,13 +228,12 @@ def find_first_order_descent(
         step, decrease = result
 
         if newton is not None:
-            # Filter 1: ignore a tiny step toward a minimum of value 0. Its decrease is at most about |f|, and the
-            # factor 2 is a margin.
+            # Ignore a tiny step toward a minimum of value 0. Its decrease is at most about |f|, and the factor 2 is a
+            # margin.
             may_end_at_zero = not has_scale and decrease <= 2 * abs(examination.value)
             if may_end_at_zero and _is_within_step_tolerance(examination, newton, step * direction):
                 continue
 
-            # Filter 2: ignore a decrease that is too large to come from the gradient.
             if _exceeds_gradient_prediction(examination, direction, step, decrease):
                 continue
         if best is None or decrease > best.decrease:
@@ -323,7 +320,7 @@ def describe_falling_variable(examination: Examination) -> str:
         return ""
     unit_lengths = examination.examined.user_unit  # the user's length 1, in the examined variables
 
-    # A variable's size is its magnitude, but at least the user's length 1. `_PATH_LENGTH` is a tenth.
+    # A variable's size is its magnitude, but at least the user's length 1.
     lengths = _PATH_LENGTH * np.maximum(np.abs(examination.flat_point), unit_lengths)
     downhill_steps = np.diag(-np.sign(examination.gradient) * lengths)
 
@@ -332,7 +329,6 @@ def describe_falling_variable(examination: Examination) -> str:
     decreases = np.nan_to_num(examination.measure_decreases(downhill_steps, _PATH_FRACTIONS), neginf=0)
     total_decreases = decreases[:, -1]
 
-    # The total decrease must exceed rounding errors, and must be a fair part of the linear prediction.
     is_measurable = total_decreases > _MIN_FALL_IN_EPSILONS * examination.machine_epsilon * abs(examination.value)
     follows_gradient = total_decreases > _MIN_FRACTION_OF_PREDICTED_FALL * np.abs(examination.gradient) * lengths
 
@@ -343,7 +339,6 @@ def describe_falling_variable(examination: Examination) -> str:
     if not is_steady.any():
         return ""
 
-    # Report the variable with the largest fall, in the user's units.
     index = int(np.argmax(np.where(is_steady, total_decreases, 0)))
     name = trees.coordinate_names(examination.point)[index]
     coordinate = (examination.flat_point / unit_lengths)[index]

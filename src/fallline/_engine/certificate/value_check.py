@@ -54,7 +54,7 @@ def check_by_values(
     - `has_tested_kinks`: whether the verdict already accounts for kinks at `x`, and so can be trusted. Otherwise it is
       trusted only if the function is differentiable along the rays.
     """
-    if np.all(problem.lower == problem.upper):  # Every variable is fixed.
+    if np.all(problem.lower == problem.upper):
         return certificate
     if model is None:
         neighborhood = Neighborhood(problem, x, problem.objective.value(x), certificate, jacobian=None)
@@ -69,7 +69,6 @@ def check_by_values(
     else:
         gradient = _objective_gradient(neighborhood, model)
 
-        # Test a generic direction, and a direction that leaves the active bounds.
         generic_direction, direction_off_bounds = _draw_two_directions(neighborhood, gradient, random)
         ray_off_bounds = FeasibleRay(neighborhood, direction_off_bounds)
         rays = [FeasibleRay(neighborhood, generic_direction), ray_off_bounds]

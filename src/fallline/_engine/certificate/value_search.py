@@ -128,7 +128,6 @@ def search_rays_for_descent(
     if not is_falling_ray.any():
         return None, calls
 
-    # Take the lowest point on all falling rays.
     lowest_index = np.unravel_index(np.argmin(np.where(is_falling_ray, changes, np.inf)), changes.shape)
     direction_index, sign_index, distance_index = lowest_index
     step = ray_signs[int(sign_index)] * float(distances[distance_index])
@@ -235,7 +234,6 @@ def search_zero_weights_for_descent(
         for iteration in range(_SPHERE_STEPS):
             v /= np.linalg.norm(v)
 
-            # Evaluate at x + distance · v.
             trial_value, gradient, _ = shifted_value_and_gradient(problem, x, (distance * v).astype(dtype))
             if float(trial_value) < best_value:
                 best_direction = v.copy()

@@ -132,7 +132,7 @@ def barrier_on_host(problem: HostProblem, x: np.ndarray, monitor: IterationMonit
             break
         run = _BarrierMethod.start_at(problem, next_start, monitor, attempt=attempt + 1)
 
-    # Newton's method on the active constraints gives the last digits. The monitor records the result.
+    # Newton's method on the active constraints gives the last digits.
     polished_x, polished_multipliers = polish_by_newton(problem, final_x, multipliers)
     value, stationarity, infeasibility = _compute_metrics(problem, polished_x, polished_multipliers)
     monitor(polished_x, value, stationarity, infeasibility, done=True)
@@ -212,7 +212,6 @@ class _BarrierMethod:
         # Each entry of the filter is a pair (norm of the violation, value of the barrier function).
         self.filter: list[tuple[float, float]] = []
 
-        # This list records the violation after each of the latest restoration phases.
         self.violations_after_restoration: list[float] = []
 
         # Each entry is an earlier barrier parameter, with the last Hessian of the barrier term for that parameter.
@@ -269,7 +268,6 @@ class _BarrierMethod:
         run.filter = list(map(tuple, state["filter"]))
         run.violations_after_restoration = list(state["restored_violations"])
 
-        # Each past barrier parameter was stored with the Hessian of its barrier term.
         for i, barrier in enumerate(state["barriers"]):
             hessian = state[_HESSIAN_KEY.format(i)]
             run.past_barriers_and_hessians.append((float(barrier), hessian))
@@ -293,7 +291,6 @@ class _BarrierMethod:
 
     def _restart_state(self) -> dict[str, np.ndarray | float]:
         """Return the named arrays from which `resume` can continue this run bit for bit."""
-        # The past barrier parameters form one array, and each of their Hessians gets a numbered key.
         past_barriers = []
         past_hessians = {}
         for i, (barrier, hessian) in enumerate(self.past_barriers_and_hessians):
@@ -354,7 +351,6 @@ class _BarrierMethod:
 
             has_ended = self._report_iteration()
             if has_moved and not has_ended:
-                # Pass the method itself, so that the monitor can collect the state if it needs it.
                 self.monitor.mark_restart_point(self._restart_state)
         return False
 
@@ -377,7 +373,6 @@ class _BarrierMethod:
         step = solve_newton_system(lagrangian_gradient, point.violation)
         self._adapt_dual_regularization(step)
 
-        # The noise of the value is 10 rounding errors, plus the noise of the user's function.
         infeasibility = slack_problem.infeasibility(point)
         value_noise = 10 * machine_epsilon * max(abs(point.value), 1e-16) + slack_problem.value_noise(point)
         is_near_solution, is_solution = self._test_convergence(
@@ -385,7 +380,6 @@ class _BarrierMethod:
         )
         self._record_convergence(is_near_solution=is_near_solution, is_solution=is_solution)
 
-        # Skip the line search if the violation has stopped falling over the last iterations.
         is_stagnant = self._update_violation_stagnation(infeasibility)
         has_moved = not is_stagnant and self._line_search(
             solve_newton_system, step, barrier_function_gradient, value_noise
@@ -425,7 +419,6 @@ class _BarrierMethod:
         while controls.barrier > _FINAL_BARRIER_MARGIN * final_mu:
             mu = controls.barrier
 
-            # The barrier problem is solved if the last iteration has said so, or if the KKT error is of order μ.
             was_declared_solved = controls.is_settled
             is_solved = was_declared_solved or self._optimality_error() <= _SOLVED_ERROR_FACTOR * mu
             if not is_solved:
@@ -617,7 +610,6 @@ class _BarrierMethod:
             first_shift = 1e-4
             growth_factor = 100
 
-        # Try the shifts 0, first_shift, first_shift · growth, and so on, up to a huge limit.
         trial_shift = 0.0
         while trial_shift < _DIVERGENCE_THRESHOLD:
             solve = self._factorize(kkt, diagonal + trial_shift + _REGULARIZATION, controls.dual_regularization)
@@ -653,7 +645,6 @@ class _BarrierMethod:
         """
         point = self.current
 
-        # `step.v` is the step of the variables v = (x, slacks).
         slope = float(gradient @ step.v)
         if not np.isfinite(slope):
             return False
@@ -672,7 +663,6 @@ class _BarrierMethod:
             trial = self.slack_problem.evaluate(point.v + fraction * step.v)
             is_acceptable = self._test_and_update_filter(trial, fraction, slope, barrier_noise)
 
-            # `_accept_trial` moves to the trial point, but fails if the derivatives there are not finite.
             if is_acceptable and self._accept_trial(trial, step, fraction):
                 return True
 
@@ -851,7 +841,7 @@ class _BarrierMethod:
         num_slow_steps = 0
         for _ in range(_MAX_RESTORATION_STEPS):
             trial = self._restoration_step(damping)
-            if trial is None:  # The step did not lower the violation.
+            if trial is None:
                 damping *= _DAMPING_FACTOR
                 if damping > _MAX_DAMPING:
                     break
@@ -880,7 +870,6 @@ class _BarrierMethod:
         """Adapt the filter and all multipliers to the point that the restoration phase has found."""
         point = self.current
 
-        # Drop the filter's entries that would reject the point.
         barrier_value = self._barrier_value(point)
         self.filter = [
             (violation, value)

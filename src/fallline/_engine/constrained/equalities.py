@@ -100,7 +100,6 @@ class Equations(Solver):
             # The initial value and the initial norm of x are scales for the test of convergence.
             first_value=lagrangian_state.value,
             first_norm=trees.norm(x),
-            # Copy the fields that the loop reports to the user, such as x and the value.
             **_reported_fields(lagrangian_state),
         )
 

@@ -255,7 +255,6 @@ class InteriorPoint(Solver):
         constraint_values = problem.constraint(x).astype(flat_x.dtype)
         inequality_indices = jnp.asarray(problem.inequalities, jnp.int32)
 
-        # Each constraint is weighted by 1 / (its typical size).
         constraint_weights = _violation_weights(problem, flat_x, constraint_values, problem.jacobian(x))
 
         v = jnp.concatenate([flat_x, constraint_values[inequality_indices]])
@@ -291,10 +290,9 @@ class InteriorPoint(Solver):
         point = state.here  # the current point, with its values and derivatives
         n = trees.flat_size(state.x)
 
-        # The stationarity is the norm of the Lagrangian's gradient. `forces` are the multipliers of the bounds.
+        # `forces` are the multipliers of the bounds.
         dual_residual = _dual_residual(point, state.multipliers, state.forces)
 
-        # The infeasibility is the distance of c(x) from the interval lower ≤ c(x) ≤ upper.
         constraint_values = _constraint_values(problem, point)
         lower, upper = (jnp.asarray(limit, constraint_values.dtype) for limit in (problem.least, problem.most))
         return dataclasses.replace(
@@ -402,7 +400,6 @@ class InteriorPoint(Solver):
         fraction = _fraction_to_boundary(distances, step, margin)
         prediction = _predict_merit_reduction(model, scaled_solution, fraction, state.penalty, _value_scale(state))
 
-        # Evaluate the end of the step, where a second-order correction may help.
         merit = _MeritFunction(problem, state, bounds, prediction.penalty)
         old_merit = merit.combine(point.v, point.value, model.violation)
         uncorrected_v = point.v + fraction * step
@@ -424,7 +421,7 @@ class InteriorPoint(Solver):
             on_boundary=scaled_solution.on_boundary,
             ratio=jnp.where(is_accepted, reduction_ratio, _REJECTED_RATIO),
             slope=fraction * prediction.directional_derivative,
-            change=new_merit - old_merit,  # the change of the merit function
+            change=new_merit - old_merit,
         )
 
         # The model's multipliers belong to the scaled constraints, and are converted back.
@@ -653,7 +650,6 @@ def _update_barrier(
     value_error = _VALUE_ROUNDINGS * eps * value_size
     min_mu = value_error / jnp.maximum(num_bounds, 1)
 
-    # `_barrier_progress` is √(μ / μ₀), with the initial parameter μ₀. So the factor shrinks as μ falls.
     reduction_factor = jnp.minimum(_BARRIER_FACTOR, _barrier_progress(state))
     smaller_mu = jnp.maximum(reduction_factor * mu, min_mu)
     is_lowered = is_solved & (mu > min_mu)
@@ -718,7 +714,6 @@ def _predict_merit_reduction(
     min_penalty = -value_reduction / usable_reduction
     raised_penalty = jnp.where(min_penalty > penalty, 2 * min_penalty, penalty)
 
-    # A penalty that is still 0 is replaced by the objective's magnitude.
     new_penalty = jnp.where(raised_penalty > 0, raised_penalty, jnp.where(value_scale > 0, value_scale, 1))
     merit_reduction = value_reduction + new_penalty * violation_reduction
     return _Prediction(directional_derivative=slope, penalty=new_penalty, reduction=merit_reduction)
@@ -815,8 +810,7 @@ def _composite_step(model: BarrierModel, radius: Array) -> CompositeStep:
     # through rounding errors.
     is_newton_step_valid = jnp.isfinite(length) & jnp.all(jnp.isfinite(right_inverse)) & jnp.any(hessian != 0)
 
-    # Return `newton_step` if it is valid, and else `_byrd_omojokun_step(model, radius)`. `rarely` is a conditional that
-    # stays cheap under `vmap`.
+    # `rarely` is a conditional that stays cheap under `vmap`.
     return rarely(~is_newton_step_valid, _byrd_omojokun_step, newton_step, model, radius)
 
 
@@ -876,7 +870,6 @@ def _solve_tangential_subproblem(
     eigenvalues, eigenvectors = jnp.linalg.eigh(reduced_hessian)
     eigenvalue_error = n * jnp.finfo(gradient.dtype).eps * jnp.max(jnp.abs(eigenvalues))
 
-    # Solve the trust-region subproblem in the eigenbasis.
     reduced_gradient = eigenvectors.T @ (onto_tangents @ (gradient + hessian @ normal_step))
     remaining_radius = jnp.sqrt(radius**2 - jnp.sum(normal_step**2))
     coordinates, shift = boundary_step(eigenvalues, reduced_gradient, remaining_radius, eigenvalue_error)

@@ -49,7 +49,6 @@ def interior_point_on_host(problem: HostProblem, x: np.ndarray, monitor: Iterati
     if saved_arrays is None:
         _report_state(problem, monitor, state, previous_calls={})
     else:
-        # Fill the structure of the initial state with the checkpoint's arrays.
         structure = jax.tree.structure(state)
         state = structure.unflatten([saved_arrays[str(index)] for index in range(structure.num_leaves)])
 

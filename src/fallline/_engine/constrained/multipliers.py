@@ -40,7 +40,6 @@ def estimate_multipliers(problem: HostProblem, x: np.ndarray, tolerance: float) 
     jacobian = constraints.function.jacobian(x)
     multipliers = np.zeros(len(is_active))
 
-    # Measure each variable relative to its size: multiply the gradient and the Jacobian's columns by the sizes.
     variable_sizes = np.minimum(variable_sizes_of(x), problem.upper - problem.lower)
     gradient = np.nan_to_num(problem.objective.gradient(x) * variable_sizes, posinf=0, neginf=0)
     active_jacobian = scaled(submatrix(jacobian, rows=is_active, columns=None), right=variable_sizes)

@@ -62,7 +62,6 @@ def choose_scaling(problem: HostProblem, x: np.ndarray) -> Scaling:
     # A derivative in the scaled variables is the change of a function when a variable moves by its size.
     objective_change = _estimate_objective_change(problem, start, sizes)
 
-    # Find the largest magnitude in each row of the scaled Jacobian. Replace NaN and infinity by 0.
     scaled_jacobian = scaled(constraints.function.jacobian(start), right=sizes)
     largest_derivatives = np.nan_to_num(dense(abs(scaled_jacobian).max(axis=1)), posinf=0).ravel()
 
@@ -136,7 +135,6 @@ class SlackProblem:
         self.units = np.where(scaling.sizes > 0, scaling.sizes, 1)
         slack_units = 1 / constraint_factors[inequality_indices]
 
-        # A slack is bounded by the limits of its inequality.
         lower = np.concatenate([problem.lower, lower_limits[inequality_indices]])
         upper = np.concatenate([problem.upper, upper_limits[inequality_indices]])
         self.bounds = np.array([lower, upper]) / np.concatenate([self.units, slack_units])

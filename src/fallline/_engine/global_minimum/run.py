@@ -116,7 +116,7 @@ class _GlobalRun:
         self._evaluator = BatchEvaluator(
             problem, None if objective is None else functools.partial(self._evaluate, objective)
         )
-        self._incumbent = Incumbent(DefaultSolver(problem))  # the best feasible point so far
+        self._incumbent = Incumbent(DefaultSolver(problem))
         self._random = np.random.default_rng(options.seed)
         self._search_calls = 0
         self._best_of_first_search: np.ndarray | None = None  # the best point of the first search, feasible or not
@@ -125,7 +125,7 @@ class _GlobalRun:
         self._gap_tolerance = GapTolerance(options.gap, options.absolute_gap, problem, self._evaluator)
         self._gap_measured_at: np.ndarray | None = None  # the point to which that tolerance was last adapted
         self._lower_bound = -np.inf
-        self._num_boxes_examined = 0  # how many branch and bound has examined
+        self._num_boxes_examined = 0
         self._history: list[tuple[float, float, float]] = []  # seconds, best value and lower bound
 
     def solve(self, known_point: Solved | None) -> GlobalResult:
@@ -242,7 +242,7 @@ class _GlobalRun:
         The run from the best point may take `main_run_seconds`. The other runs start from the rows of `starts`, and
         from points where the search has earlier cut off a local run after a few steps.
         """
-        incumbent = self._incumbent  # This object tracks the best feasible point `x`, and can run the local solver.
+        incumbent = self._incumbent
         if incumbent.x is not None:
             incumbent.run_and_certify(incumbent.x, main_run_seconds)
 
@@ -283,7 +283,6 @@ class _GlobalRun:
             remaining_seconds = options.seconds - self._elapsed_seconds
             self._find_local_minima(starts, max(remaining_seconds, _OVERTIME_SECONDS))
 
-        # Lift the meter's limits again.
         if meter is not None:
             meter.max_calls = math.inf
             meter.should_stop = lambda: False
@@ -327,7 +326,6 @@ class _GlobalRun:
             if why_stopped_early or self._is_gap_closed:
                 break
 
-        # Run the local solver to convergence from the best point and from other starts, even if time is up.
         self._find_local_minima(starts, main_run_seconds=_OVERTIME_SECONDS)
         self._record_history()
         if why_stopped_early and not self._is_gap_closed:
@@ -479,9 +477,8 @@ class _GlobalRun:
         `no_proof_reason` is a sentence that says why the proof is incomplete, or is empty. Raise an `InputError` if no
         point had a finite value.
         """
-        incumbent = self._incumbent  # This object tracks the best feasible point, and the local minima.
+        incumbent = self._incumbent
 
-        # Report the best result of the local solver, or a fallback if there is no such result.
         best_solution = self._best_result() or self._make_last_resort_solution()
         has_feasible_point = incumbent.x is not None
         value = best_solution.run.value if has_feasible_point else np.inf

@@ -125,7 +125,6 @@ class GapTolerance:
         problem = self._problem
         min_value, max_value = bounder.value_range(x)
 
-        # Take the first of the nearby points. `np.ptp` of its pair (min, max) is the width of its interval.
         tiny_steps = _LOCAL_SOLVER_ACCURACY * (problem.upper - problem.lower)
         nearby_point, *_ = self._points_around(x, tiny_steps)
         nearby_width = np.ptp(bounder.value_range(nearby_point))

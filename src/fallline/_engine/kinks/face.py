@@ -268,8 +268,7 @@ def _are_kinks_convex(
     if (stays_positive | stays_zero)[is_on_kink].all():
         return True
 
-    # Case 3: no argument of the kink changes under the larger perturbation. `offset_gaps` evaluates the arguments with
-    # the given offsets. `max_per_kink` takes the maximum over the arguments of each kink, such as a and b in max(a, b).
+    # Case 3: no argument of the kink changes under the larger perturbation.
     far_arguments = relaxation.offset_gaps(far_point, state, far_argument_offsets)
     arguments_at_x = relaxation.offset_gaps(x, state, offsets=0 * far_argument_offsets)
     is_constant = relaxation.layout.max_per_kink(np.abs(far_arguments - arguments_at_x)) == 0
@@ -420,9 +419,8 @@ class _StationarityEquations:
         upper_limits = np.where(may_be_positive[self.is_active], np.inf, 0)
         self.multiplier_limits = lower_limits, upper_limits
 
-        # Drop the kinks that have no unknown θ, but keep all arguments of the other kinks. `max_per_kink` marks a whole
-        # kink if any of its arguments is marked. Among the kept arguments, `is_free` marks the unknown θ: in max(a, b,
-        # c) with a = b > c, all three are kept, and a and b are free.
+        # Drop the kinks that have no unknown θ, but keep all arguments of the other kinks. Among the kept arguments,
+        # `is_free` marks the unknown θ: in max(a, b, c) with a = b > c, all three are kept, and a and b are free.
         is_kept_argument = layout.max_per_kink(is_on_kink)
         self.layout = _restrict_layout(layout, is_kept_argument)
         self.is_free = is_on_kink[is_kept_argument]
@@ -433,7 +431,6 @@ class _StationarityEquations:
         self.unknown_scales = self._choose_unknown_scales(transposed_jacobian)
         jacobian = scaled(transposed_jacobian, left=1 / self.unknown_scales).T
 
-        # Append the equations which say that the subgradients of each maximum sum to 1.
         self.matrix = stacked([jacobian, self._build_simplex_sums()])
         self.least_norm_solver = LeastNormSolver(self.matrix)
 
@@ -619,7 +616,6 @@ class _StationarityEquations:
                 if is_far_outside and self._is_separated(solution, margin=0.0):
                     break  # Even the whole of C contains no solution.
 
-                # Restart the iteration with a much smaller margin.
                 margin /= _MARGIN_DIVISOR
                 iterate = solution
             elif iteration % _MARGIN_HALVING_INTERVAL == 0:

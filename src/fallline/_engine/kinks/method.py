@@ -81,7 +81,7 @@ def solve_with_kinks(
     Return the Lagrange multipliers of the constraints, or None if they are not known.
     """
     relaxation = Relaxation.from_problem(problem, x)
-    if relaxation is None:  # The problem has no kinks that can be smoothed.
+    if relaxation is None:
         return smooth_method(problem, x, monitor)
 
     # Resume the method for kinks if it wrote the checkpoint. Only that method stores "slopes" (subgradients).
@@ -89,7 +89,6 @@ def solve_with_kinks(
     if checkpoint is not None and "slopes" in checkpoint:
         return _MethodOfMultipliers(relaxation, monitor, SmoothingStage.from_checkpoint(checkpoint)).solve()
 
-    # In some problems, it is better to skip the smooth method.
     if _should_start_relaxed(relaxation, x):
         return _run_kink_method(relaxation, x, monitor)
 
@@ -119,7 +118,6 @@ def _run_until_near_kink(
         is_check_due = (monitor.step + 1) % _KINK_CHECK_INTERVAL == 0
         return is_check_due and _has_met_kink(relaxation, x0, monitor.x, fraction=_APPROACHED_KINK_FRACTION)
 
-    # The monitor ends the method as soon as `should_hand_over` returns True.
     monitor.should_hand_over = periodic_check_finds_kink
     multipliers = smooth_method(problem, x0, monitor)
     monitor.should_hand_over = lambda: False
@@ -239,11 +237,9 @@ class _MethodOfMultipliers:
         """Minimize one smoothed problem, and update `self.stage` for the next. Return whether the method has ended."""
         stage = self.stage
 
-        # The inner run calls `update_curvature` after each accepted step.
         smoothed_problem, update_curvature = self._smooth_kinks()
         unconstrained_problem = move_constraints_to_objective(smoothed_problem, stage.multipliers, stage.penalties)
 
-        # Add a proximal term, which keeps the solution near the stage's starting point.
         proximal_weight = stage.anchor
         proximal_stiffness = proximal_weight / variable_sizes_of(stage.x) ** 2
         subproblem = add_proximal_term(unconstrained_problem, center=stage.x, stiffness=proximal_stiffness)
@@ -256,10 +252,9 @@ class _MethodOfMultipliers:
         ended_before_step_limit = inner_run.step < _MAX_STAGE_STEPS
         has_moved = not np.array_equal(x, stage.x)
 
-        # Update the parameters in `stage`. Each method also returns whether its parameters have converged.
         have_parameters_converged, has_narrowed = self._update_slopes_and_widths(x, ended_before_step_limit)
         if proximal_weight != 0:
-            smoothed_value = smoothed_problem.objective.uncounted_value(x)  # This adds nothing to the count of calls.
+            smoothed_value = smoothed_problem.objective.uncounted_value(x)
             have_parameters_converged &= self._update_proximal_weight(x, smoothed_value)
 
         # The objective has become an augmented Lagrangian only if the problem has constraints.
@@ -363,8 +358,8 @@ class _MethodOfMultipliers:
         layout = self.relaxation.layout
         machine_epsilon = self.problem.rounding
 
-        # `map_blocks` applies a function to each kink. `ascent_direction` subtracts the largest argument from the
-        # arguments of a maximum, and leaves other arguments unchanged.
+        # `ascent_direction` subtracts the largest argument from the arguments of a maximum, and leaves other arguments
+        # unchanged.
         raw_arguments = self.relaxation.gaps(x, stage.relaxation_state)
         arguments = layout.map_blocks(SubgradientSet.ascent_direction, raw_arguments)
         new_subgradients = layout.map_blocks(SubgradientSet.project, stage.slopes + arguments / stage.widths)
@@ -417,7 +412,7 @@ class _MethodOfMultipliers:
         If an earlier point is better, the method starts again from that point with a narrower smoothing. After
         `_MAX_RETRIES` such attempts, the run ends at the earlier point.
         """
-        stage = self.stage  # the current state of the method
+        stage = self.stage
         best_point = stage.best
         projected_point = project_onto_kinks(self.relaxation, stage, self.constraint_tolerance)
 
@@ -427,7 +422,6 @@ class _MethodOfMultipliers:
         elif stage.retries >= _MAX_RETRIES:
             self._report_iteration(best_point, self._last_gradient_norm(), done=True)
         else:
-            # Reset the state, but carry over the best value and the number of retries.
             retries = stage.retries + 1
             fresh_stage = SmoothingStage.initial(self.relaxation, best_point, width_factor=_RETRY_WIDTH_FACTOR**retries)
             self.stage = dataclasses.replace(fresh_stage, best_value=stage.best_value, retries=retries)

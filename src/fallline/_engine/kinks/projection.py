@@ -50,7 +50,6 @@ def project_onto_kinks(relaxation: Relaxation, stage: SmoothingStage, tolerance:
         residuals, jacobian = _append_active_constraints(relaxation, stage, tolerance, kink_residuals, kink_jacobian)
     solution = _solve_with_fixed_jacobian(problem, x, residuals, jacobian)
 
-    # If a kink involves a single variable, such as |xᵢ| in a lasso, set that variable exactly onto the kink.
     return _snap_single_variables(problem, solution, kink_jacobian, kink_residuals(solution))
 
 

@@ -170,7 +170,7 @@ def _trace_function_kinks(function: Function, problem: HostProblem, x: np.ndarra
     if not (isinstance(function, Compiled) and _may_have_kinks(function)):
         return None
 
-    # Get the list of the function's operations. Functions with equal signatures and types share this trace.
+    # Functions with equal signatures and types share this trace.
     data_types = tuple(map(jax.typeof, function.data))
     point_type = jax.ShapeDtypeStruct((function.n,), function.dtype)
     trace = _shared_trace(function.signature, data_types, point_type)
@@ -229,7 +229,6 @@ def _sample_hinges(function: Compiled, trace: FlatTrace, problem: HostProblem, x
         size=_NUM_HINGE_OUTPUTS * sum(array_sizes),
     )
 
-    # Evaluate that function at each point, and cut the columns into one matrix for each hinge.
     points = draw_nearby_points(problem, x, lengths=_HINGE_STEP * (np.abs(x) + 1))
     samples = np.array([compute_hinge_vectors.values_without_derivatives(point) for point in points])
     split_indices = _NUM_HINGE_OUTPUTS * np.cumsum(array_sizes)[:-1]
@@ -287,7 +286,7 @@ class Relaxation:
         """
         if not Relaxation._supports(problem):
             return None
-        if not any(map(_may_have_kinks, problem.unstacked_functions)):  # the objective and each constraint function
+        if not any(map(_may_have_kinks, problem.unstacked_functions)):
             return None
 
         # A sum of squares may also be available as one scalar function, whose gradient is cheaper to compute.
@@ -346,14 +345,12 @@ class Relaxation:
         """
         problem = self.problem
 
-        # This dictionary maps each function with kinks to its smoothed version.
         smoothed_versions = self._smooth_functions(state)
 
         def smooth(function: Function) -> Function:
             return _substitute_parts(function, substitute=smoothed_versions.get)
 
-        # Duplicate the objective, and then swap in the smoothed function. A shallow copy of a sum of squares would keep
-        # cached factorizations of the original residuals, so construct a new one instead.
+        # A shallow copy of a sum of squares would keep cached factorizations of the original residuals.
         original_objective = problem.objective
         if isinstance(original_objective, Squares) and original_objective.function in smoothed_versions:
             objective = Squares(original_objective.function, original_objective.loss, original_objective.magnitude)
@@ -417,7 +414,6 @@ class Relaxation:
         An argument may contain another kink, as in ||x| − 1|. `state` says how such a nested kink is smoothed. The
         last result is cached.
         """
-        # The cache is a pair (key, result).
         key = x.tobytes(), is_selected.tobytes(), self._fingerprint_gaps(x, state)
         cached_key, cached_gradients = self._cached_gradients
         if key == cached_key:
@@ -502,7 +498,7 @@ class Relaxation:
         holds the subgradients of the smoothed kinks.
         """
         distance = np.inf
-        for function in self.problem.unstacked_functions:  # the objective and each constraint function
+        for function in self.problem.unstacked_functions:
             # Only a function that JAX has compiled can be searched for kinks.
             if function.is_smooth or not isinstance(function, Compiled):
                 continue
@@ -531,7 +527,6 @@ class Relaxation:
                 linearized_outputs = _ProgramMethod(linearized_program, name="values")
                 return _Sum(output=linearized_outputs, parameters=function_with_kinks.program_parameters(own_state))
 
-        # The function has no smoothed kinks, so it is evaluated as it is.
         original_outputs = _ProgramMethod(function.signature, name="call")
         return _Sum(output=original_outputs, parameters=function.data)
 

@@ -60,7 +60,6 @@ class SmoothingStage:
         penalties = _first_penalties(problem, x) / width_factor
         subgradients = relaxation.layout.map_blocks(SubgradientSet.subgradient, arguments)
 
-        # So far, `x` is also the best point.
         stage = SmoothingStage(
             x=x, slopes=subgradients, widths=widths, multipliers=np.zeros(len(penalties)), penalties=penalties, best=x
         )

@@ -180,10 +180,8 @@ class ActiveSetModel:
         if not problem.is_bounded:
             return False
 
-        # Move each variable that is within a small threshold of a bound onto that bound.
         snapped_x, thresholds = snap_to_nearby_bounds(problem, x)
 
-        # Stop if no variable has moved.
         if not np.sign(x - snapped_x).any():
             return False
 
@@ -260,7 +258,6 @@ class ActiveSetModel:
 
         A variable with the curvature c gets a scale of about 1/√c.
         """
-        # Find factors s for which each row of diag(s) H diag(s) has a largest entry near 1.
         scales = equilibrated(self.unscaled_hessian)
 
         # Finite differences cannot resolve a curvature below c = _NEGLIGIBLE_CHANGE · |value| / max(|xᵢ|, 1)². Cap each
@@ -299,7 +296,6 @@ class ActiveSetModel:
         has_curvature = hessian_row_sums > 1e-12 * typical_row_sum
         scales = sizes / np.sqrt(np.where(has_curvature, hessian_row_sums, typical_row_sum))
 
-        # `scaled(..., right=scales)` multiplies the columns of the Jacobian by the scales.
         row_norms = _absolute_row_sums(scaled(jacobian, right=scales))
         return scales, 1 / np.where(row_norms > 0, row_norms, 1)
 
@@ -511,7 +507,6 @@ def polish_by_newton(problem: HostProblem, x: np.ndarray, multipliers: np.ndarra
         if relative_length > 1e-2:
             break
 
-        # Update the multipliers. An inequality whose multiplier would change its sign gets the multiplier 0.
         has_changed_sign = new_multipliers * multipliers <= 0
         multipliers = np.where(is_inequality & has_changed_sign, 0, new_multipliers)
 

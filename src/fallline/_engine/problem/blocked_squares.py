@@ -117,8 +117,7 @@ class BlockedSquares(Squares):
             """Compile x ↦ blocked_sum(blocks, x), which returns `size` numbers."""
             return function.derive_function(Compiled, output=blocked_sum, problem=blocks, size=size, template=template)
 
-        # The normal equations are the Gram matrix of [J, r], which has one column more than the n parameters. The
-        # dictionary maps each Python function to its compiled version.
+        # The normal equations are the Gram matrix of [J, r], which has one column more than the n parameters.
         n = function.n
         self._programs = {
             _blocked_value: compile_sum(_blocked_value, size=1),

@@ -94,7 +94,6 @@ def _flatten_argument(name: str, argument: PyTree, x: PyTree, default: float, dt
     if any(jnp.iscomplexobj(leaf) for leaf in jax.tree.leaves(x)):
         raise InputError(name, got="a bound of complex numbers", expected="None: only real numbers have bounds")
 
-    # Match the argument's leaves to those of `x` by their paths in the pytree.
     leaves = dict(jax.tree_util.tree_leaves_with_path(x))
     if isinstance(argument, int | float | np.number):  # a flag is an int too
         given: dict[tuple, PyTree] = dict.fromkeys(leaves, argument)

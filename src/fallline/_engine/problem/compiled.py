@@ -141,7 +141,7 @@ class Compiled(Function):
 
         # The colorings of the Jacobian and of the Hessian are found on demand.
         self._colorings: tuple[VerifiedColoring | None, VerifiedColoring | None] | None = None
-        self._clear_point_caches()  # creates the empty caches
+        self._clear_point_caches()
 
     def _clear_point_caches(self) -> None:
         """Clear all that was cached or measured at earlier points."""
@@ -292,7 +292,6 @@ class Compiled(Function):
         product_blocks = []
         for block_start in range(0, len(padded_seeds), block_size):
             result = self._run_mode(mode, x, padded_seeds[block_start : block_start + block_size], *weights)
-            # None means that JAX lacks this mode.
             if result is None:
                 return None
             values, products = result
@@ -335,17 +334,14 @@ class Compiled(Function):
 
         Finite differences are used if JAX cannot compute the Jacobian, or gives NaN although the values are finite.
         """
-        # The cache is a triple: the bytes of the point, the values, and the Jacobian or None.
         point_bytes = x.tobytes()
         cached_bytes, _, _ = self._cached_linearization
         if cached_bytes != point_bytes:
             self._linearize(x)  # This fills the cache, and sets `_may_have_nan` to True.
         _, values, jacobian = self._cached_linearization
 
-        # `_may_have_nan` means that the cached Jacobian has not yet been searched for NaN.
         is_missing = jacobian is None
         if is_missing or (self._may_have_nan and _has_spurious_nan(jacobian, values)):
-            # Note the method for the run's report, and differentiate the values numerically.
             self._note_method("finite differences" if is_missing else "finite differences where automatic ones are NaN")
             differences = self._value_differences.jacobian(x)
 
@@ -354,7 +350,6 @@ class Compiled(Function):
             self._cached_linearization = (point_bytes, values, jacobian)
             self._has_differenced_jacobian = True
 
-        # Later calls at this point need not search for NaN again.
         self._may_have_nan = False
         return jacobian
 
@@ -399,8 +394,6 @@ class Compiled(Function):
 
         self._note_method("automatic differentiation, sparse")
 
-        # Assemble the matrix from the products. A row with an entry that the pattern has missed is computed again by a
-        # transposed product.
         padded_jacobian = coloring.recover_matrix(products, multiply_transposed)
 
         # The output has `size` entries, of which only the first `num_outputs` count. Drop the rows of the padding.
@@ -429,7 +422,7 @@ class Compiled(Function):
                 return None
 
             result = self._run_in_blocks(mode, x, _identity(num_columns if mode is forward_mode else num_rows))
-            if result is None:  # JAX lacks this mode.
+            if result is None:
                 continue
 
             direction = "forward" if mode is forward_mode else "reverse"
@@ -462,7 +455,7 @@ class Compiled(Function):
             seeds = np.zeros((num_blocks * _MAX_PRODUCTS_PER_BLOCK, self.size), self.dtype)
             seeds[np.arange(len(rows)), rows] = 1
             result = self.with_data(problem)._run_in_blocks(reverse_mode, x, seeds)
-            if result is not None:  # None means that JAX lacks reverse mode.
+            if result is not None:
                 _, products = result
                 return as_csr(products[: len(rows)])
 
@@ -493,8 +486,6 @@ class Compiled(Function):
         if forward_mode in self._missing_modes and self._prefers_differences:
             return None
 
-        # Give the weight 0 to any padding at the end of the output. `_run_in_blocks` returns the pair (values,
-        # products), or None if JAX lacks the mode.
         padded_weights = self._pad_weights(weights)
         result = self._run_in_blocks(forward_over_reverse, x, seeds, padded_weights)
         self.num_products += len(seeds)
@@ -526,7 +517,6 @@ class Compiled(Function):
         if coloring is not None:
             return coloring.recover_matrix(multiply(coloring.seeds), multiply)
 
-        # Otherwise take one product for each variable, unless the matrix would not fit into memory.
         if self.n > MAX_DENSE_VARIABLES:
             needed_bytes = _BYTES_PER_HESSIAN_ENTRY * self.n**2
             check_fits_in_memory("x0", f"a dense Hessian of {self.n} variables", needed_bytes, "fewer variables")

@@ -44,8 +44,7 @@ def host_constraints(problem: HostProblem, constraints: object, args: tuple, *, 
     specs = parse_constraints(constraints, len(flat_start))
     converted = [_convert_constraint(spec, problem, args, len(flat_start), traces=traces) for spec in specs]
 
-    # Concatenate the converted constraints. Each has its limits, `least` ≤ c(x) ≤ `most`, and its mask `kept` of the
-    # entries with `keep_feasible`.
+    # Each constraint has its limits, `least` ≤ c(x) ≤ `most`, and its mask `kept` of the entries with `keep_feasible`.
     functions = [constraint.function for constraint in converted]
     sizes = [len(constraint.least) for constraint in converted]
     function = functions[0] if len(functions) == 1 else Stacked(functions, sizes)
@@ -72,7 +71,6 @@ def _convert_constraint(
     else:
         function, shapes = _numerical_constraint(constraint, problem, args)
 
-    # Check the shapes of the results, and broadcast the limits to these shapes.
     lower, upper = check_constraint_output(
         constraint.name, constraint.function, shapes, constraint.lower, constraint.upper
     )
@@ -145,7 +143,6 @@ def _compile_constraint(
     if not compiled.size or any(shape.dtype == bool for shape in result_shapes):
         return compiled, result_shapes
 
-    # Compare the compiled function with direct calls of the user's function, near the initial point.
     def call_plainly(x: PyTree) -> np.ndarray:
         return real_vector(constraint.evaluate(problem.rebuild(x), *args))
 
@@ -187,7 +184,6 @@ def _numerical_constraint(constraint: ConstraintSpec, problem: HostProblem, args
     def flat_values(x: np.ndarray) -> np.ndarray:
         return real_vector(constraint.evaluate(to_user_point(x), *args))
 
-    # Wrap the derivatives that the user has given. `None and ...` leaves a missing derivative as None.
     flat_jacobian = jacobian and (lambda x: as_matrix(jacobian(to_user_point(x)), n))
     flat_hessian = hessian and (lambda x, weights: as_matrix(hessian(to_user_point(x), weights), n))
 

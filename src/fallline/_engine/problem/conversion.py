@@ -82,7 +82,7 @@ def host_problem(
     else:
         jax_problem, objective, compute_aux = _compile_or_difference(problem, x, rebuild, lower, upper, needs_factor)
     prepared = None if jax_problem is None else PreparedProblem(jax_problem, x, rebuild, declared=problem)
-    statistics = _describe_statistics(problem)  # None unless the problem is a statistical fit
+    statistics = _describe_statistics(problem)
 
     # Checkpoints identify a problem by its data. Unless a compiled function exposes the data, they are listed here.
     data = None
@@ -170,13 +170,11 @@ def _compile_or_difference(
                 return use_differences(problem, error.argument)
         raise
 
-    # A trace whose values differ from those of plain calls is discarded.
     if isinstance(problem, Objective | Residuals) and not _matches_plain_calls(
         problem, objective, x, rebuild, (lower, upper)
     ):
         return use_differences(problem, "problem")
 
-    # Tracing has succeeded.
     if not getattr(traced, "has_aux", False):
         return traced, objective, _no_aux
     return traced, objective, lambda flat: traced.aux(Flattener(x).unflatten(flat, keeps_dtypes=True))
@@ -201,7 +199,6 @@ def _matches_plain_calls(
     compiled = objective.function
     assert isinstance(compiled, Compiled)
 
-    # Fix the arguments that both comparisons share. `retrace` lets the comparison trace the function again.
     compare = functools.partial(
         trace_matches_plain_calls,
         compiled,
@@ -220,7 +217,6 @@ def _matches_plain_calls(
         def plain_residuals(point: PyTree) -> np.ndarray:
             return real_vector(padded_residuals(rebuild(point)))[: compiled.num_outputs]
 
-        # `compiled.probe` evaluates the compiled residuals.
         return compare(evaluate_traced=compiled.probe, evaluate_plain=plain_residuals)
 
     def traced_value(flat_x: np.ndarray) -> np.ndarray:
@@ -331,7 +327,6 @@ def _compile_objective(
     elif not factor_fills_in:
         squares = _compile_unweighted_squares(traced_problem, x, lower, upper, compile_value)
 
-    # Use the sum of squares only if its Jacobian can be stored.
     if squares is not None and squares.function.has_matrices(start):
         objective = squares
     else:
@@ -365,12 +360,11 @@ def _compile_fit(
         size=_count_residuals(padded_problem),  # with the padding
         lower=lower,
         upper=upper,
-        kept=_count_residuals(traced_problem),  # the residuals that are not padding  # without the padding
+        kept=_count_residuals(traced_problem),  # without the padding
         magnitude=traced_problem.magnitude,  # the size of the data, which sets the rounding error of the residuals
     )
 
-    # A fit of very many points computes its sums block by block, without storing its Jacobian. For any other fit,
-    # `_blocked_objective` returns None, and the ordinary objective is used.
+    # A fit of very many points computes its sums block by block, without storing its Jacobian.
     blocked_squares = _blocked_objective(declared_problem, traced_problem, residual_function, x, rebuild)
     return blocked_squares or _make_squares_objective(traced_problem, residual_function)
 
@@ -524,18 +518,16 @@ def _numerical_objective(
         # the first variant that works.
         for variant in problem.variants():
             try:
-                # Convert the variant's JAX arrays to NumPy, and make a test call.
                 variant = jax.tree.map(lambda leaf: np.asarray(leaf) if isinstance(leaf, jax.Array) else leaf, variant)
                 predicted = inputs.as_unrounded_arrays(variant.predicted(to_point(start), variant.inputs))
             except Exception as error:
                 errors.append(error)
                 continue
 
-            # Check the predictions' shapes. The factor 1.0 turns integers into floats.
+            # The factor 1.0 turns integers into floats.
             variant.check_predictions([np.asarray(leaf) * 1.0 for leaf in jax.tree.leaves(predicted)], x)
             return _numerical_squares(variant, to_point, lower, upper), _no_aux
 
-    # Every test call has failed. Report the first error.
     got = f"{problem.label}, which fails at x0 with {summarize_error(errors[0])}"
     raise InputError(argument_name, got, expected="a function that accepts x0") from errors[0]
 

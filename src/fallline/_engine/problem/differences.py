@@ -362,7 +362,6 @@ class Numerical(Function):
         if basis is None and len(x) <= MAX_DENSE_VARIABLES and not weights.any():  # as for inactive constraints
             return np.zeros((len(x), len(x)))
 
-        # The Jacobian is cheap if the user has given it, or has given its sparsity pattern.
         has_cheap_jacobian = self.given_jacobian is not None or self.pattern is not None
         if not has_cheap_jacobian:
             return self._hessian_from_values(x, weights, basis, step_factor)

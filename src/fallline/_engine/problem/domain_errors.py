@@ -33,7 +33,6 @@ def is_domain_error(error: BaseException) -> bool:
     if type(error) is not ValueError or error.__traceback__ is None:
         return False
 
-    # Find the frame in which the error was raised.
     innermost = error.__traceback__
     while innermost.tb_next is not None:
         innermost = innermost.tb_next

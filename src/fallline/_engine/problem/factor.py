@@ -189,12 +189,10 @@ class Factor:
         b_norm = float(np.max(np.abs(b), initial=0))
         x, residual_norm = self._solve_and_refine(b, tolerance=_MAX_RESIDUAL * b_norm)
 
-        # Accept the solution if it is accurate, or if pivoting could not improve it.
         has_used_pivoting = is_dense(self.matrix) or self._pivoted_solve is not None
         if residual_norm <= _MAX_RESIDUAL * b_norm or has_used_pivoting:
             return x
 
-        # Also accept a residual that is small compared with the terms of the equations.
         is_backward_stable = residual_norm <= _MAX_RESIDUAL * float(np.max(abs(self.matrix) @ np.abs(x)))
         if is_backward_stable and residual_norm <= 1e-4 * b_norm:
             return x

@@ -182,7 +182,6 @@ class Stacked(Function):
         part_basis = basis if self.places is None else None
         blocks = []
 
-        # `_split_point` pairs each part with its variables, and `part_ends` marks where the outputs of each part end.
         for (part, part_x), part_weights in zip(self._split_point(x), np.split(weights, self.part_ends), strict=True):
             compute_block = getattr(part, method_name)
             blocks.append(compute_block(part_x, part_weights, part_basis))
@@ -193,7 +192,6 @@ class Stacked(Function):
         if self.places is None:
             return summed(blocks, len(x))  # All blocks have the same shape.
 
-        # Add each block into the rows and columns of its variables.
         nonzero_blocks = [blocks[i] for i in nonzero_parts]
         indices = [self.places[i] for i in nonzero_parts]
         matrix = _assemble_blocks(nonzero_blocks, rows=indices, columns=indices, shape=(len(x), len(x)))

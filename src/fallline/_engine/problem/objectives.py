@@ -238,14 +238,14 @@ class Squares(Scalar):
 
         short_step = GEODESIC_PROBE_FRACTION * change
         linear_change = jacobian @ short_step
-        loss_curvature = self._loss_curvature(x)  # None without a robust loss
+        loss_curvature = self._loss_curvature(x)
 
         # The rounding error of r has three sources: the size of the data (`magnitude`), r itself, and the rounding of
         # x. The third is ε ‖J diag(x)‖, for which the factor R of J = QR can replace J. `triangle` returns [R, Qᵀr].
         r_factor = self.triangle(x)[:, :-1]
         rounding_error = _EPS * (self.magnitude + np.sqrt(residuals @ residuals) + np.linalg.norm(r_factor * x))
 
-        # Evaluate r at the short step. The remainder of the linear model is about ½ t² r''.
+        # The remainder of the linear model is about ½ t² r''.
         self.calls["value"] += 1
         remainder = self.function.probe(x + short_step) - residuals - linear_change
 

@@ -62,7 +62,6 @@ class Coloring:
         self.pattern.sum_duplicates()
         num_rows, num_columns = pattern.shape
 
-        # List the row and the column of each stored entry.
         entry_rows = np.repeat(np.arange(num_rows, dtype=np.int32), np.diff(self.pattern.indptr))
         entry_columns = self.pattern.indices.astype(np.int32)
 
@@ -75,7 +74,6 @@ class Coloring:
         color_indices = np.asarray(asdex_coloring.colors)[:-1]  # without the extra row or column
         self.seeds = (color_indices == np.arange(num_colors)[:, None]).astype(np.float64)
 
-        # For each entry of the matrix, store where it is found in the products.
         product_length = num_rows if self.by_columns else num_columns
         self._sources = self._locate_entries(asdex_coloring, num_colors, product_length)
 
@@ -164,7 +162,6 @@ class VerifiedColoring:
         repaired_operator = _with_exact_rows(operator.tocsr(), wrong_rows, transposed_product)
         repaired_matrix = repaired_operator if self.by_columns else repaired_operator.T.tocsr()
 
-        # Form the union of the old pattern and the repaired entries, as a matrix of floats 0 and 1.
         united_pattern = 1.0 * ((self.coloring.pattern + abs(repaired_matrix)) != 0)
         if united_pattern.nnz > self.coloring.pattern.nnz:
             # The old pattern has missed entries, so later products need a new coloring.

@@ -73,7 +73,7 @@ class ProblemSpec:
         # `x` holds the arrays of the initial point, and `rebuild` gives such a pytree the user's form again.
         x, rebuild = inputs.split_parameters(inputs.integers_to_floats(self.x0))
 
-        # Move x into its bounds. The bounds also express which variables are fixed.
+        # The bounds also express which variables are fixed.
         x, lower, upper = self.clipped_point_and_bounds(x)
         if lower is None:
             upper = np.broadcast_to(np.inf, trees.flat_size(x))  # takes no memory
@@ -90,7 +90,6 @@ class ProblemSpec:
         @functools.cache
         def traced() -> PreparedProblem | None:
             """Trace the objective together with the constraints, on demand; None if JAX cannot."""
-            # Both the objective and the constraints must be traceable.
             if unconstrained_problem.traced() is None or not _can_be_compiled(flat_constraints):
                 return None
             try:
@@ -109,7 +108,6 @@ class ProblemSpec:
         problem = self.problem
         constraints = self.constraints
         if isinstance(problem, Constrained):
-            # The list is empty if the user has passed no constraints.
             if list_named_constraints(constraints):
                 raise InputError(
                     "constraints", got="given twice", expected=f"None with {problem.label}, which has its own"

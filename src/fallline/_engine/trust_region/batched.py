@@ -209,7 +209,6 @@ def _propose_steps(
     x = fits.x[indices]
     value = fits.equations.value[indices]
 
-    # Before its first step, a fit has the placeholder `_UNSET_RADIUS`, and needs a first radius.
     has_radius = fits.radii[indices] > _UNSET_RADIUS
     radius = np.where(has_radius, fits.radii[indices], _first_radii(x, value, models))
 
@@ -221,7 +220,6 @@ def _propose_steps(
     value_error = _VALUE_ROUNDINGS * _EPS * value
     is_measurable = models.predicted_reduction(eigen_coordinates) > value_error
 
-    # Convert the steps from the eigenbasis to the original variables.
     if geodesic_term is None:
         step = models.to_steps(eigen_coordinates)
     else:
@@ -285,7 +283,6 @@ def _next_radii(
     multiplier = proposal.shift
     on_boundary = multiplier > 0
 
-    # Apply the usual rule for a single step, which works on arrays too.
     usual_radius = next_radius(proposal.radius, step_length, on_boundary, ratio, slope, value_change)  # pyright: ignore[reportArgumentType]
 
     # After an accepted step that the radius has not limited, cap the radius at a small multiple of the step's length.
@@ -367,7 +364,6 @@ def _solve_subproblems(models: _DiagonalizedModels, radius: np.ndarray) -> tuple
     needs_shift = np.linalg.norm(slopes / (eigenvalues + low[:, None]), axis=1) > radius
     shift = np.where(needs_shift, np.maximum(low, high - eigenvalues[:, -1]), low)
 
-    # Iterate only on the fits whose step still misses the radius.
     unsolved = np.flatnonzero(needs_shift)
     for _ in range(_MAX_ROOT_STEPS):
         shifted = eigenvalues[unsolved] + shift[unsolved, None]
@@ -464,7 +460,6 @@ def _project_steps_into_bounds(
     if not selected.size:
         return steps
 
-    # Search along three directions: the step itself, the step corrected for the bounds, and the negative gradient.
     selected_models = models.take(selected)
     downhill = _steepest_descent_steps(selected_models, is_free[selected], radius[selected])
     corrected = _steps_without_overshoot(

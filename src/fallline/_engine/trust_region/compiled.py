@@ -193,7 +193,7 @@ class TrustRegion(Solver):
         points = self._project(flat_x + multiples[:, None] * step)
         values = jax.vmap(lambda point: problem.value(oracle.unflatten(point)))(points)
 
-        # Both decreases must exceed a few rounding errors. `oracle.rounding` is the machine epsilon.
+        # `oracle.rounding` is the machine epsilon.
         value_error = _VALUE_ROUNDINGS * oracle.rounding * jnp.abs(state.value)
         return jnp.all(values < state.value - value_error)
 
@@ -229,7 +229,7 @@ class TrustRegion(Solver):
         values = jax.lax.map(lambda length: oracle.problem.value(oracle.unflatten(point_at(length))), lengths)
         lowest_point = point_at(lengths[jnp.nanargmin(values)])
 
-        # The decrease must exceed several rounding errors. `oracle.rounding` is the machine epsilon.
+        # `oracle.rounding` is the machine epsilon.
         value, gradient = oracle.first_order(lowest_point)
         min_decrease = _ESCAPE_ROUNDINGS * oracle.rounding * jnp.abs(current.value)
         has_succeeded = (value < current.value - min_decrease) & jnp.all(jnp.isfinite(gradient))

@@ -65,7 +65,6 @@ class FactorizedModel:
         # only the sparse ordering is reused.
         self.shifted_factor: Factor | None = None if previous is None else previous.shifted_factor
 
-        # The descent step is Newton's step for a convex model, and otherwise the negative gradient.
         self.descent_step = -self.hessian_factor.solve(self.gradient) if self.is_convex else -self.gradient
 
         # For a convex model, this is the decrease ½ gᵀH⁻¹g that Newton's step predicts. Otherwise it is ½‖g‖².
@@ -90,8 +89,7 @@ class FactorizedModel:
         """Return the step from the `current` iterate that minimizes the model within the radius and the bounds."""
         x = current.x
 
-        # The model, including `self.gradient`, is in scaled variables. `is_on_radius` says that the radius limits the
-        # step.
+        # The model, including `self.gradient`, is in scaled variables.
         scaled_step, is_on_radius = self._minimize_within_radius(radius)
         predicted_without_bounds = self._predicted_reduction(scaled_step)
         predicted = predicted_without_bounds
@@ -213,7 +211,7 @@ class FactorizedModel:
         gradient_norm = float(np.linalg.norm(self.gradient))
         if gradient_norm == 0:
             return self.gradient
-        step_size = min(1 / self.norm_bound, radius / gradient_norm)  # `norm_bound` bounds the Hessian's eigenvalues.
+        step_size = min(1 / self.norm_bound, radius / gradient_norm)
         return -self.gradient * step_size
 
     def _solve_hard_case(self, factor: Factor, scaled_step: np.ndarray, radius: float) -> np.ndarray:

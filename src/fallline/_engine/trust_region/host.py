@@ -114,7 +114,6 @@ def _run_iterations(
             trial, step_fraction = shorten_step(oracle, current, trial)
         current = accept_or_reject_step(oracle, box, current, model, trial)
 
-        # The run is also done if the value has long been practically 0, or if the step is too short to be resolved.
         steps_at_zero = steps_at_zero + 1 if _has_value_vanished(current, eps=oracle.rounding) else 0
         done = current.done or steps_at_zero > _MAX_STEPS_AT_ZERO or _is_below_resolution(oracle, current, trial)
         has_ended = _report_iterate(monitor, box, current, step_fraction, done=done)

@@ -46,7 +46,6 @@ def shorten_step(oracle: Oracle, current: Iterate, trial: TrialStep) -> tuple[Tr
         value, gradient = oracle.first_order(point_in_working_precision, above=np.inf)
         return _LinePoint(fraction, float(value), float(gradient @ trial.step))
 
-    # The search needs a descent direction, and a predicted reduction of more than a few rounding errors.
     start = _LinePoint(fraction=0.0, value=float(current.value), derivative=float(current.gradient @ trial.step))
     machine_epsilon = oracle.rounding
     is_measurable = trial.predicted_reduction > _MIN_REDUCTION_ROUNDINGS * machine_epsilon * abs(current.value)
@@ -63,8 +62,6 @@ def shorten_step(oracle: Oracle, current: Iterate, trial: TrialStep) -> tuple[Tr
     if best.fraction == 0:
         return trial, 1.0
 
-    # Cap the radius at a multiple of the shortened step's length, measured in the scaled variables. The multiple is
-    # large, because the model has failed in one direction only.
     max_radius = _MAX_RADIUS_GROWTH * best.fraction * trial.scaled_length
 
     # The prediction becomes the measured decrease, so that the shorter step is accepted.

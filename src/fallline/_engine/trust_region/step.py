@@ -191,7 +191,7 @@ def accept_or_reject_step(oracle: Oracle, box: Box, current: Iterate, model: obj
     machine_epsilon = oracle.rounding
     value_scale, value_error = _value_scale_and_error(oracle, current)
 
-    # Evaluate the end of the step. The oracle may skip the gradient if the value is clearly higher.
+    # The oracle may skip the gradient if the value is clearly higher.
     new_x = _end_of_step(oracle, box, current.x, trial.step)
     has_moved = (new_x != current.x).any()
     max_value = current.value + value_error
@@ -263,7 +263,6 @@ def _choose_next_radius(
     """Return the trust-region radius after a trial step, whose `ratio` is the actual over the predicted reduction."""
     xp, select, _, _ = backend_of(current.x)
 
-    # A rejected step counts with the ratio −1.
     counted_ratio = select(is_accepted, ratio, -xp.ones_like(ratio))
     value_change = new_value - current.value
     radius = next_radius(
@@ -364,7 +363,6 @@ def spectral_step(oracle: Oracle, box: Box, current: Iterate) -> tuple[Model, Tr
     xp = backend.xp
     is_free = box.is_free(current.x, current.gradient)
 
-    # If the previous step was accepted, build a new model. Otherwise keep the old one.
     model, used_hessian = backend.cond(
         current.was_accepted, lambda: _choose_model(oracle, current, is_free), lambda: (current.model, xp.bool_(False))
     )
@@ -385,7 +383,6 @@ def spectral_step(oracle: Oracle, box: Box, current: Iterate) -> tuple[Model, Tr
     if oracle.is_squares:
         step = _accelerate_step(oracle, box, current.x, step, model, shift)
 
-    # After a projection into the bounds, recompute `eigen_step` and the predicted reduction.
     if box.has_bounds:
         step = _project_step_into_bounds(box, current.x, is_free, model, xp.where(is_free, step, 0), radius, shift)
         eigen_step = (model.scale * step) @ model.vectors
@@ -492,14 +489,13 @@ def _project_step_into_bounds(
         scaled_gradient = model.vectors @ model.gradient_coordinates
         steepest_descent_step = xp.where(is_free, -scaled_gradient / model.scale * step_size, 0)
 
-        # Correct the step so that it no longer overshoots the bounds, while the model rises as little as possible. If
-        # an entry of the corrected step is not finite, use the entry of the original step.
+        # Correct the step so that it no longer overshoots the bounds, while the model rises as little as possible.
         corrected_step = xp.where(is_free, step - _bound_correction(model, shift, overshoot), 0)
         finite_corrected_step = xp.where(xp.isfinite(corrected_step), corrected_step, step)
         return box.best_projected_step(x, [step, finite_corrected_step, steepest_descent_step], model.reduction)
 
     leaves_bounds = (overshoot != 0).any()
-    lowers_model = model.reduction(step) > 0  # the predicted reduction of the value
+    lowers_model = model.reduction(step) > 0
     return backend.cond(leaves_bounds | ~lowers_model, search_projected_steps, lambda: step)
 
 
@@ -557,7 +553,6 @@ def _newton_model(oracle: Oracle, current: Iterate, is_free: Array, scale: Array
         scaled_hessian = scaled_hessian + xp.diag(xp.where(is_free, 0, xp.ones_like(scale)))
     eigenvalues, eigenvectors = xp.linalg.eigh((scaled_hessian + scaled_hessian.T) / 2)
 
-    # The error of the eigenvalues is the rounding error of the scaled Hessian, raised to a floor.
     hessian_error = current.x.size * eps * xp.abs(eigenvalues).max()
     eigenvalue_error = xp.maximum(hessian_error, _min_eigenvalue_error(current.x, eps))
 
@@ -567,7 +562,6 @@ def _newton_model(oracle: Oracle, current: Iterate, is_free: Array, scale: Array
     scaled_point_norm = xp.sqrt(xp.abs(current.value)) if has_smoothed_kinks else xp.linalg.norm(scale * current.x)
     gradient_error = hessian_error * scaled_point_norm
 
-    # Express the gradient in the eigenbasis, and drop the components that are only noise.
     raw_coordinates = eigenvectors.T @ (gradient / scale)
     gradient_coordinates = _drop_noisy_gradient(raw_coordinates, eigenvalues, eigenvalue_error, gradient_error)
     return Model(scale, eigenvalues, eigenvectors, gradient_coordinates, eigenvalue_error, gradient_error)
@@ -613,7 +607,6 @@ def _gauss_newton_model(oracle: Oracle, current: Iterate, is_free: Array) -> Mod
     largest_norms = xp.maximum(current.model.scale, column_norms)
     scale = xp.where(largest_norms > 0, largest_norms, 1)
 
-    # Zero the columns of the variables that are at a bound or have no measurable effect on the residuals.
     can_move = _affects_residuals(current.x, column_norms, residual_norm, machine_epsilon) & is_free
     left_vectors, singular_values, right_vectors_as_rows = xp.linalg.svd(
         xp.where(can_move, triangular_factor / scale, 0)
@@ -624,7 +617,6 @@ def _gauss_newton_model(oracle: Oracle, current: Iterate, is_free: Array) -> Mod
     eigenvalue_error = xp.maximum(singular_value_error**2, _min_eigenvalue_error(current.x, machine_epsilon))
     gradient_error = singular_value_error * residual_norm
 
-    # Express the gradient Jᵀr in the basis of the right singular vectors. Drop the components that are only noise.
     raw_coordinates = singular_values * (left_vectors.T @ rotated_residuals)
     gradient_coordinates = _drop_noisy_gradient(raw_coordinates, singular_values**2, eigenvalue_error, gradient_error)
 
