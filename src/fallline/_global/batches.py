@@ -107,7 +107,7 @@ class BatchedFunction:
         self._is_vectorized = vectorized
 
         self.should_stop = stop
-        self.has_returned_jax_array = False  # whether the last result was a JAX array
+        self.has_returned_jax_array = False
         self.compiled_evaluation: Callable[[Points], np.ndarray] | None = None  # the caller may set a faster evaluation
         self.calls = 0  # points that were evaluated
         self.num_undefined = 0  # those with the value NaN

@@ -113,7 +113,6 @@ class _DescentObjective:
         rounding_error = 1000 * self._objective.machine_epsilon * abs(self.best_value)
         noise = min(rounding_error, 1e-6 * total_decrease)
 
-        # The recent iterations must have covered a small fraction of the way down to the value to beat.
         required_decrease = _MIN_PROGRESS * (self.best_value - self._value_to_beat)
         if recent_decrease <= max(required_decrease, noise):
             raise _StopDescent

@@ -142,7 +142,6 @@ def _run_recombination(objective: CubeObjective, random: np.random.Generator, ep
     Local minima often form regular patterns, so such a combination may land near a further minimum. `episode` counts
     the earlier runs of this method. If all children repeat their parents, basin hopping runs instead.
     """
-    # Each local minimum is a pair (value, point).
     lowest_minima = sorted(objective.local_minima, key=lambda minimum: minimum[0])[:_NUM_PARENTS]
     parents = np.array([point for _, point in lowest_minima])
     num_children = _CHILDREN_PER_VARIABLE * objective.dimension
@@ -153,7 +152,6 @@ def _run_recombination(objective: CubeObjective, random: np.random.Generator, ep
     uses_midpoints = episode % 2 == 1
     children = (a + b) / 2 if uses_midpoints else reflect_into_cube(objective.best_point + a - b)
 
-    # Drop the children that are close to a parent, in the maximum norm.
     distance_to_parents = np.abs(children[:, None] - parents).max(axis=2).min(axis=1)
     new_children = children[distance_to_parents > _MIN_PARENT_DISTANCE]
     if len(new_children) > 0:
@@ -265,8 +263,6 @@ class _CMAProgress:
         minima = self._generation_minima
         minima.append(float(values.min()))
 
-        # Measure how much the values still vary. Take the range of the recent generations' minima, together with the
-        # median of this generation. "Recent" is half the window, rounded up.
         num_recent = (self._window + 1) // 2
         recent_range = np.ptp([*minima[-num_recent:], np.median(values)])
 
@@ -275,7 +271,6 @@ class _CMAProgress:
         if not has_initial_range:
             self._initial_range = recent_range
 
-        # Do not judge a run before it has had half a window of generations.
         if len(minima) < self._window // 2:
             return False
 

@@ -55,8 +55,6 @@ def search_box(
     """
     deadline = np.inf if seconds is None else time.perf_counter() + seconds
 
-    # The methods work on the unit cube. This wrapper converts their points, enforces the limits, and keeps the best
-    # point.
     objective = CubeObjective(values, lower, upper, calls, should_stop=lambda: stop() or time.perf_counter() > deadline)
     random = np.random.default_rng(seed)
 

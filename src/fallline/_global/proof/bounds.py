@@ -196,7 +196,6 @@ class IntervalBounder:
         is_nonempty = (lower_corners <= upper_corners).all(axis=1)
         open_indices = open_indices[is_nonempty]
 
-        # Score the variables, so that the caller can choose along which variable to split each box.
         box_bounds.split_scores[open_indices] = self._score_variables(step_models, open_indices, n, cutoff)
         if not np.isfinite(cutoff) or len(open_indices) == 0:
             return box_bounds
@@ -241,7 +240,7 @@ class IntervalBounder:
         """
         num_boxes, n = boxes.lower.shape
 
-        # Pick out the objective's model. Its arrays have the shape (1, boxes), and `(name,) =` removes the first axis.
+        # The model's arrays have the shape (1, boxes).
         objective_model = gather_operand_models(step_models, self._objective_group.operand)
         (range_bound,) = np.where(objective_model.defined == NOWHERE, np.inf, objective_model.range.lower)
         lower_bounds = np.where(self._is_infeasible(step_models), np.inf, np.broadcast_to(range_bound, num_boxes))
@@ -363,7 +362,6 @@ class IntervalBounder:
         num_boxes, _ = models.center.shape
         num_residuals = len(self._residual_weights)
 
-        # Intersect each constraint's limits with its range on the box.
         lower = np.maximum(models.lower[:, num_residuals:], self._limits.lower)
         upper = np.minimum(models.upper[:, num_residuals:], self._limits.upper)
         constraint_midpoint, constraint_radius = Interval(lower, upper).midpoint_and_radius()
@@ -434,7 +432,6 @@ class IntervalBounder:
         _, _, num_monomials = coefficients.shape
         is_kept = np.ones(num_monomials, bool)
 
-        # In a problem without constraints, a monomial is kept only if it occurs in some residual.
         if not self._constraint_groups:
             is_kept &= coefficients.any(axis=(0, 1))
 

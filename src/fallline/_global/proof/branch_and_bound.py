@@ -93,7 +93,6 @@ class BranchAndBound:
             result = self._bounder(boxes, cutoff)
             self.num_examined += num_boxes
 
-            # The next batch gets as many boxes as fit into the limit of memory.
             num_fitting_boxes = _MAX_NUMBERS_PER_BATCH // result.work_per_box
             self._batch_size = int(np.clip(num_fitting_boxes, _MIN_BOXES_PER_BATCH, _MAX_BOXES_PER_BATCH))
 

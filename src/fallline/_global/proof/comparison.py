@@ -46,8 +46,6 @@ def compare_with_jax(translation: Translation, box: Interval) -> None:
     fractions = np.random.default_rng(0).random((_NUM_TEST_POINTS, len(box.lower)))
     points = (1 - fractions) * box.lower + fractions * box.upper
 
-    # Collect the nodes that any equation reads or writes. A `NodeArray` has a node id for each of its entries. Other
-    # arrays are constants.
     node_ids: set[int] = set()
     for equation in translation.equations:
         for array in (*equation.operands, *equation.results):
@@ -106,7 +104,6 @@ def _evaluate_nodes(graph: ExpressionGraph, nodes: Sequence[int], points: np.nda
         step_shape = schedule.steps[step_index].num_nodes, len(points)
         ids = requested_ids[group.positions]
 
-        # Expand the step's result to its full shape (nodes, points), and copy the requested rows.
         centers[ids] = np.broadcast_to(step_centers, step_shape)[rows_in_step]
         radii[ids] = np.broadcast_to(step_radii, step_shape)[rows_in_step]
     return centers, radii
@@ -176,7 +173,6 @@ def _read_operands(
     operands: list[Constant] = []
     max_radius = 0.0
     for operand, dtype in zip(equation.operands, equation.dtypes, strict=True):
-        # A `NodeArray` has a node id for each of its entries. Any other operand is a constant array already.
         if not isinstance(operand, NodeArray):
             operands.append(operand)
             continue

@@ -100,7 +100,6 @@ def _make_power(p: float) -> ElementaryFunction:
     """
 
     def power(t: np.ndarray) -> np.ndarray:
-        # For p = ½, use `sqrt` instead of the general power.
         return np.sqrt(np.abs(t)) if p == 0.5 else np.power(t, p)
 
     def third_derivative_bound(t: Interval, radius: np.ndarray) -> np.ndarray:

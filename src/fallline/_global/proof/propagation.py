@@ -77,7 +77,7 @@ def _restrict_operands(
     other results may belong to a branch that is not taken, and so must not restrict anything.
     """
     operand_ranges = [_select_rows(ranges[operand.step_index], operand.rows) for operand in step.operands]
-    preimages = _find_preimages(step, target, operand_ranges)  # The list is empty for a step without a rule.
+    preimages = _find_preimages(step, target, operand_ranges)
     for operand, preimage in zip(step.operands, preimages, strict=False):
         targets.restrict(operand, preimage, is_needed)
 

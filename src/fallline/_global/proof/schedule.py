@@ -82,7 +82,7 @@ def expand_linear(graph: ExpressionGraph, root: int, is_shared: Sequence[bool] |
         index = -heapq.heappop(heap)
         weight = pending_weights.pop(index)
         node = graph.nodes[index]
-        number = graph.constant_value(index)  # the value of a constant, or else None
+        number = graph.constant_value(index)
         is_kept_whole = index != root and is_shared is not None and is_shared[index]
 
         if number is not None:
@@ -182,7 +182,6 @@ class Schedule:
 
         The nodes have the same operation, and take their operands from the same earlier steps.
         """
-        # A linear node has an expansion offset + Σ weight · node. For any other node, the expansion is None.
         expansions = [self._linear_expansions[index] for index in node_indices]
         if expansions[0] is not None:
             return self._build_linear_step(cast(list[LinearCombination], expansions))
@@ -212,7 +211,6 @@ class Schedule:
 
         The new step gets one operand for each earlier step that computes some of these nodes.
         """
-        # Each exact offset is enclosed between two floats.
         offsets = np.array([_enclose_fraction(combination.offset) for combination in combinations])
         lower_offsets, upper_offsets = np.hsplit(offsets, 2)
 
@@ -243,7 +241,6 @@ class Schedule:
             exact_weights = [combination.weights[node] for node in nodes_of_step]
             rows_by_combination.append([self.locations[node].row for node in nodes_of_step])
 
-            # The weights are exact fractions. Round each to the nearest float.
             weights_by_combination.append([round_factor(weight) for weight in exact_weights])
             are_all_plus_or_minus_one &= all(weight in (1, -1) for weight in exact_weights)
 

@@ -122,7 +122,6 @@ class TaylorModel:
         The fractions add up to 1. A linear term counts for its variable. A quadratic term counts half for each of its
         two variables.
         """
-        # `error_sources` has the fraction of the error that each variable causes.
         error_fractions = self.error_sources
         num_variables = len(error_fractions)
         if num_variables < 2:
@@ -301,7 +300,6 @@ def linear_combination(
     terms: dict[Monomial, np.ndarray] = {}
     errors_and_sources: list[tuple[np.ndarray, Attribution]] = []
 
-    # The third field of a summand, which says whether all weights are ±1, is not needed here.
     for weights, stacked_models, _ in summands:
         center = center + _sum_first_axis(weights * stacked_models.center)
         for monomial, term in stacked_models.terms.items():
@@ -313,7 +311,6 @@ def linear_combination(
         # `error_sources` has the fraction of a model's error that each variable causes.
         errors_and_sources.append((weighted_error, stacked_models.error_sources))
 
-        # `total_bound` bounds the magnitude of a model, including its error.
         total_magnitude = total_magnitude + _sum_first_axis(np.abs(weights) * stacked_models.total_bound)
 
     num_additions = sum(len(summand.weights) for summand in summands)
@@ -328,7 +325,6 @@ def linear_combination(
         defined=_where_sum_is_defined(summands),
     )
 
-    # Intersect the range with that of the polynomial. This may need `width_sources`, which is computed on demand.
     return _tighten_range(model, compute_width_shares=lambda: model.width_sources)
 
 
@@ -413,17 +409,14 @@ def _multiply_polynomials(a: TaylorModel, b: TaylorModel) -> _TruncatedProduct:
     The result includes a bound on the dropped terms. It also has `num_added_products`: the most products of linear
     terms that are added into one coefficient. That count sets the rounding error.
     """
-    # Multiply each center with the terms of the other model.
     center = a.center * b.center
     terms = {monomial: b.center * term for monomial, term in a.terms.items()}
     for monomial, term in b.terms.items():
         _accumulate(terms, monomial, a.center * term)
 
-    # Bound the dropped products of third and fourth order. `linear_bound` and `quadratic_bound` bound the magnitudes of
-    # a model's linear part and quadratic part.
+    # Bound the dropped products of third and fourth order.
     truncation_error = a.linear_bound * b.quadratic_bound + a.quadratic_bound * (b.linear_bound + b.quadratic_bound)
 
-    # The products of two linear terms are truncated too if there are too many.
     linear_a = _list_linear_terms(a.terms)
     linear_b = _list_linear_terms(b.terms)
     if len(linear_a) * len(linear_b) > _MAX_TERM_PRODUCTS:
@@ -470,7 +463,6 @@ def compose(function: ElementaryFunction, u: TaylorModel) -> TaylorModel:
 
     g is replaced by the parabola that interpolates it at the ends and the midpoint of u's range.
     """
-    # g(u) is defined on a whole box if u's range there lies within g's domain, and contains no pole.
     domain_lower, domain_upper = function.domain
     is_inside = (u.range.lower >= domain_lower) & (u.range.upper <= domain_upper)
     for pole in function.poles:
@@ -586,7 +578,6 @@ def _expand_parabola(s: _Polynomial, *, value: np.ndarray, slope: np.ndarray, g2
     terms = {monomial: slope * term for monomial, term in s.terms.items()}
     truncation = s.quadratic_bound * (2 * s.linear_bound + s.quadratic_bound)  # This bounds 2LQ + Q².
 
-    # L² is dropped too if it has too many terms.
     linear_terms = sorted(_list_linear_terms(s.terms), key=lambda pair: pair[0])
     if len(linear_terms) ** 2 > _MAX_TERM_PRODUCTS:
         return _TruncatedProduct(value, terms, truncation + s.linear_bound**2, num_added_products=0)
