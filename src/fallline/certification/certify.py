@@ -145,7 +145,6 @@ def _certify_function(spec: ProblemSpec, limits: CertificateLimits, start_time: 
     if gradient_certificate:
         return gradient_certificate
 
-    # Convert the problem to functions of one NumPy vector, and run all tests on that vector.
     with open_host_problem(spec) as problem, reraising_callback_errors():
         # `problem.like` is the point in the user's structure, and `problem.form` converts that structure to a vector.
         point_as_pytree = problem.like
@@ -182,7 +181,6 @@ def _certify_large_point_by_gradient(
     if not is_large_network(parameters):
         return None
 
-    # Constraints can be passed as arguments, or be part of the problem object.
     has_constraint_arguments = not _is_unconstrained(spec)
     if has_constraint_arguments or isinstance(spec.problem, Constrained):
         return None
