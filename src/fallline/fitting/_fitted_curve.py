@@ -63,7 +63,6 @@ class Curve:
         if formula is None:
             return {model.text: self}
 
-        # A term is evaluated from the names of the inputs, such as "x", followed by the names of the parameters.
         argument_names = (*input_names(self.data.x, model.names), *model.names)
 
         # A formula that was parsed from text stores its terms as (text, tree). For a traced formula, they are derived.

@@ -58,7 +58,7 @@ def prove_global_minimum(fit: Fit, task: Task, seconds: float, progress: bool | 
     """
     start_time = time.perf_counter()
 
-    # `task` holds the user's model and options. `fit.curves[0]` is the only data set.
+    # `fit.curves[0]` is the only data set.
     least_squares_problem = fit.curves[0].residuals
     build_problem = functools.partial(_traced_problem, task, least_squares_problem, fit.values)
     solver = DefaultSolver(build_problem(), task.steps)
@@ -71,8 +71,8 @@ def prove_global_minimum(fit: Fit, task: Task, seconds: float, progress: bool | 
         local_minimum = solver.solve(fit.values)
         global_minimum, minima, proof = solve_globally(solver.problem, options, start_time, known_point=local_minimum)
 
-    # Compare the objective values. If the proof has found a lower minimum, the summary of the earlier search for
-    # initial values no longer applies, and is replaced by the default summary.
+    # If the proof has found a lower minimum, the summary of the earlier search for initial values no longer applies,
+    # and is replaced by the default summary.
     is_same_minimum = global_minimum.run.value >= fit.value * (1 - MIN_RELATIVE_DECREASE)
     search_summary = fit.search if is_same_minimum else Search()
     proved_fit = Fit(

@@ -280,7 +280,6 @@ class _PatternTests:
         lengths = np.maximum(series.lengths, 2)
         standardized = _standardize(series, min_variance)
 
-        # Each test returns two masks: for weak evidence, and for strong evidence.
         may_be_correlated, self.is_correlated = self._test_correlation(standardized, lengths, is_rough_fit)
         may_have_bump, self.has_bump = self._test_bump(standardized, lengths)
         may_oscillate, self.has_wave = self._test_oscillation(standardized, lengths)
@@ -415,12 +414,10 @@ class ResidualChecks:
         # Residuals that are mere rounding errors are no evidence against a fit.
         is_above_rounding = self._exceed_rounding_errors()
 
-        # Compare the model's sum of squared residuals with that of the best constant.
         loses_to_constant = self.model_squares > self.constant_squares * _WORSE_THAN_CONSTANT_RATIO
         self._is_worse_than_constant = is_above_rounding & loses_to_constant
         gains_little = self._gain_little_over_constant()
 
-        # Each of these tests returns two masks: for weak evidence, and for strong evidence.
         has_unlikely_chi2, self._is_chi2_too_large = self._test_chi2()
         may_have_pattern, self._has_pattern = self._test_patterns(is_above_rounding)
 
@@ -448,14 +445,12 @@ class ResidualChecks:
         Return two masks over the fits: `is_suspect` for at least weak evidence of a pattern, and `is_poor` for strong
         evidence. Only a fit that `is_inexact`, whose residuals exceed floating-point errors, can be poor.
         """
-        # A fit is rough if its sum of squared residuals is a large part of that of the best constant.
         is_rough_fit = self.model_squares > _MAX_UNEXPLAINED_FRACTION * self.constant_squares
 
-        # Run the tests once for each input. One or two points cannot show a pattern.
+        # One or two points cannot show a pattern.
         testable_series = [series for series in self.series if series.values.shape[1] > 2]
         self._patterns = [_PatternTests(series, self.min_variance, is_rough_fit) for series in testable_series]
 
-        # A fit is marked if the tests along any input mark it.
         is_suspect = np.asarray(np.any([tests.is_suspect for tests in self._patterns], axis=0))
         is_poor = is_inexact & np.any([tests.is_poor for tests in self._patterns], axis=0)
 

@@ -118,7 +118,6 @@ def _encode_fit(fit: Fit) -> dict[str, object]:
     # Private attributes are stored too, so `vars` is used. R² is a cached property, which `vars` may lack.
     attributes: dict[str, Any] = {**vars(fit), "r2": fit.r2}
 
-    # The task holds the options of the call of `fit`, such as bounds and constraints.
     task = attributes["_task"]
     has_only_text_constraints = all(isinstance(constraint, str) for constraint in task.constraints)
 
@@ -126,8 +125,6 @@ def _encode_fit(fit: Fit) -> dict[str, object]:
     input_converter = attributes["_reader"]
     origins_as_text = {name: str(date) for name, date in input_converter.origins.items()}
 
-    # These named tuples are stored as ordinary tuples: the summary of the search for initial values, and the result of
-    # the residual tests for each data set.
     search_summary = tuple(fit.search)
     residual_test_results = [tuple(judgment) for judgment in fit.judgments]
     return {
@@ -183,7 +180,7 @@ def _encode_curve(curve: Curve, values: np.ndarray) -> dict[str, object]:
         "data": (x, y, sigma, sigma_x, options),
         "places": curve.places,  # the indices in `values` of this data set's parameters
         "label": jax.tree.map(to_plain_label, curve.label),
-        "fitted": curve.evaluate_at(values, data_set.x),  # the model's predictions
+        "fitted": curve.evaluate_at(values, data_set.x),
     }
 
 
@@ -208,7 +205,7 @@ def _decode_model(fields: dict[str, Any]) -> Model:
         placeholder = functools.partial(_missing, text)
         return Model(placeholder, parameter_names, text, axis=fields["axis"])
 
-    # A complex number in a tree was stored as an array. Convert each such array back to `complex`.
+    # A complex number in a tree was stored as an array.
     tree = _convert_leaves(fields["tree"], np.ndarray, complex)
     terms = _convert_leaves(tuple(fields["terms"]), np.ndarray, complex)
 
@@ -218,7 +215,6 @@ def _decode_model(fields: dict[str, Any]) -> Model:
 
     formula = Formula(text, tree, names_in(tree), terms)
 
-    # This function computes the formula from the inputs and the parameters.
     function = functools.partial(_evaluated, formula, parameter_names)
     return Model(function, parameter_names, text, formula, axis=fields["axis"])
 
@@ -251,7 +247,6 @@ def _decode_fit(fields: dict[str, Any], model: Model) -> Fit:
     solution = fields["solution"]
     unconverted_attributes = fields["plain"]
 
-    # Each `Curve` is a data set together with its model.
     curves = _decode_curves(fields, model)
 
     # The task holds the options of the fit. Its initial values become the fitted values, with one row for each data

@@ -234,12 +234,10 @@ def read_fit_arguments(
         y_or_column_name = "y" if data is None else y
         reserved_columns = [name for name in (sigma, sigma_x, by) if isinstance(name, str)]
 
-        # Split an equation such as `log(y) = a*x` into the model's formula and the values to fit, with their sigma.
         formula, targets, target_sigma = _resolve_equation(
             model, table, y_or_column_name, sigma, reserved_columns, declared_names
         )
 
-        # Identify the formula's parameters and inputs. Then read the data, with the whole table as the input x.
         model_to_fit, reader = _read_formula(formula, table, targets, p0, reserved_columns, declared_names)
         data_set = _read_data(reader, x=table, y=targets, sigma=target_sigma, sigma_x=sigma_x, table=table)
     else:
@@ -248,11 +246,9 @@ def read_fit_arguments(
                 "x" if x is None else "y", got=None, expected="an array, or the name of a column together with data="
             )
 
-        # Identify the function's parameters from its signature, and then read the data.
         model_to_fit, reader, inputs = _read_function(model, x, p0, data, declared_names)
         data_set = _read_data(reader, x=inputs, y=y, sigma=sigma, sigma_x=sigma_x, table=data)
 
-    # Refuse a formula with complex values for real data, and check the length of y against the inputs.
     _check_real_formula(model_to_fit, data_set)
     return _match_shapes(model_to_fit, data_set, reader), data_set, reader
 
@@ -422,7 +418,7 @@ def _read_data(reader: Reader, x: PyTree, y: object, sigma: object, sigma_x: obj
 
     # The arrays are copied, since the caller may overwrite the originals while the result still needs them.
     copies = jax.tree.map(lambda array: array.copy(), (inputs, targets, y_errors, x_errors))
-    return _flatten_single_column(DataSet(*copies))  # A y of shape (n, 1) becomes a vector.
+    return _flatten_single_column(DataSet(*copies))
 
 
 def _record_time_unit(reader: Reader, y_column: PyTree, y_label: str) -> None:
@@ -523,7 +519,7 @@ def group_by_labels(by: Any, data: Columns | None, num_points: int) -> tuple[lis
     if any(column.shape != (num_points,) for column in columns):
         raise InputError("by", got=f"shape {columns[0].shape}", expected=f"a label for each of the {num_points} points")
 
-    # Number the distinct labels. Missing labels form a group too.
+    # Missing labels form a group too.
     index = pd.MultiIndex.from_arrays(columns) if has_several_columns else pd.Index(columns[0])
     group_of_point, labels = index.factorize(use_na_sentinel=False)
 

@@ -55,7 +55,6 @@ def parse_equation(
     target_columns = target.names if target and is_target_certain else ()
     input_by_spelling = _map_spellings_to_inputs(columns, excluded=(*target_columns, *reserved_columns))
 
-    # A name that is neither a column nor declared may be a misspelled input.
     non_column_names = [name for name in model.names if name not in columns]
     for name in non_column_names:
         if name not in parameters:

@@ -197,7 +197,6 @@ def fit(
         for name in shared:
             check_choice("shared", name, function.names)
 
-        # Split the data into several data sets. A single data set is fitted at once.
         if by is not None:
             labels, rows_by_group = group_by_labels(by, data, len(all_data.y))
             data_sets = Grouped(all_data, labels, rows_by_group)
@@ -209,7 +208,6 @@ def fit(
             deadline = math.inf if seconds is None else start_time + seconds
             return _fit_and_prove(task, all_data, proof_seconds, deadline, progress)
 
-        # Several data sets are fitted jointly if they share parameters, and otherwise independently.
         if proof_seconds is not None:
             raise InputError("prove", got=prove, expected="False for several data sets: prove the fit of each alone")
         _check_number_of_starts(task.start, len(data_sets))
@@ -280,7 +278,6 @@ def _read_start_and_bounds(
     lower_bounds = model.to_parameter_vector("lower", lower, fill_value=-np.inf)
     upper_bounds = model.to_parameter_vector("upper", upper, fill_value=np.inf)
 
-    # Initial values must not be infinite, and bounds must not differ between data sets.
     if np.isinf(start).any():
         raise InputError("p0", got="other values", expected="one finite number each")
     if lower_bounds.ndim > 1 or upper_bounds.ndim > 1:

@@ -263,7 +263,6 @@ def fit_many(task: Task, data_sets: Grouped | Stack, mesh: jax.sharding.Mesh | N
     is_suspect = np.zeros(len(data_sets), bool)
     finished_count = 0
 
-    # The loop's display calls this function to read the current count.
     def get_progress() -> ProgressView:
         return ProgressView(finished_count)
 
@@ -272,15 +271,13 @@ def fit_many(task: Task, data_sets: Grouped | Stack, mesh: jax.sharding.Mesh | N
         for block_indices in _split_into_blocks(data_sets):  # Each block of data sets fits in memory.
             unsolved_indices = block_indices
             if compiled_fitter is not None and candidate_starts is not None and not report_and_check_stop():
-                # Fit the block in compiled code. This returns the data sets that are still unsolved, and the block's
-                # entries of `is_suspect`.
                 with np.errstate(all="ignore"):
                     unsolved_indices, is_suspect[block_indices] = _fit_in_batch(
                         fits, compiled_fitter, data_sets, block_indices, candidate_starts
                     )
                 finished_count += len(block_indices) - len(unsolved_indices)
 
-            # Fit the remaining data sets one by one. `_fit_one_data_set` records an error as a status.
+            # `_fit_one_data_set` records an error as a status.
             for index in unsolved_indices.tolist():
                 if report_and_check_stop():
                     stop_reason = loop.stop_reason or Ending.INTERRUPTED
@@ -440,8 +437,7 @@ def _fit_in_batch(
 
     Return the indices of the unsolved data sets, and a mask over `indices` of the fits that may have a better minimum.
     """
-    # Put these data sets into the rows of padded arrays, and clean the arrays for the solver. Row i of the block is the
-    # data set `indices[i]` of `fits`.
+    # Row i of the block is the data set `indices[i]` of `fits`.
     raw_rows, is_real_point = data_sets.take_as_rows(indices)
     block, has_usable_data = _make_block(raw_rows, is_real_point)
     results = _solve_block(fitter, block, indices, candidate_starts)
@@ -450,12 +446,10 @@ def _fit_in_batch(
     is_solved = results.is_minimum & has_usable_data & (degrees_of_freedom > 0)
     reduced_chi2 = results.chi2 / degrees_of_freedom
 
-    # R² compares the sum of squared residuals of the model with that of a constant.
     total_squares = _compute_total_squares(block)
     model_squares = _compute_model_squares(fitter, block, results)
     r2 = 1 - model_squares / total_squares
 
-    # Store the solved fits. Unless the errors are absolute, the covariance is scaled by the reduced χ².
     has_absolute_errors = raw_rows.options["absolute_sigma"] or raw_rows.options["loss"] == "poisson"
     noise_variance = 1.0 if has_absolute_errors else reduced_chi2[is_solved, None, None]
     solved_in_fits = indices[is_solved]
@@ -468,7 +462,6 @@ def _fit_in_batch(
     fits.status[solved_in_fits] = "converged"
     fits.verdict[solved_in_fits] = NONDEGENERATE_MINIMUM.verdict
 
-    # Test the residuals of the solved fits, a chunk of rows at a time, and store any warnings.
     has_suspect_residuals = np.zeros(len(indices), bool)
     solved_in_block = np.flatnonzero(is_solved)
     for chunk_in_block, checks in _check_residuals(
@@ -672,8 +665,7 @@ def _make_block(data: DataSet, is_real_point: np.ndarray | None) -> tuple[DataBl
     originals = (data.x, data.y, data.sigma)
     x, y, sigma = jax.tree.map(to_floats, originals)
 
-    # Go through the arrays x, y and sigma. A point is left out if any of them is not finite there. The mask
-    # `is_point_used` stays None as long as all points are used.
+    # The mask `is_point_used` stays None as long as all points are used.
     is_point_used = is_real_point
     is_valid_data_set = np.ones(len(y), bool)
     for as_floats, original in zip(jax.tree.leaves((x, y, sigma)), jax.tree.leaves(originals), strict=True):
@@ -689,7 +681,6 @@ def _make_block(data: DataSet, is_real_point: np.ndarray | None) -> tuple[DataBl
     if is_point_used is not None:
         x, y, sigma = jax.tree.map(_fill_gaps_with_median, (x, y, sigma))
 
-    # The standard errors sigma must be positive, and Poisson counts must not be negative.
     if sigma is not None:
         is_valid_data_set &= np.all(np.broadcast_to(sigma > 0, y.shape), axis=1)
     if data.options["loss"] == "poisson":

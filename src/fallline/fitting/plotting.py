@@ -53,7 +53,6 @@ def plot_fit(fit: _PlottableFit, reader: Reader, ax: Axes | None = None) -> Figu
         main_axes = ax
         residual_axes = None
 
-    # A data set with several inputs or complex values is drawn over its fitted values instead of its input.
     for index, curve in enumerate(fit.curves):
         color = f"C{index % 10}"
         if _has_one_real_input(curve):

@@ -131,7 +131,7 @@ class Fit(Result):
         self._task = task
         self.curves = curves
 
-        # `search.others` has the other local minima that the search has found. Convert them to the user's units.
+        # `search.others` has the other local minima that the search has found.
         other_minima = [x * units for x in search.others]
         self.search = search._replace(others=other_minima)
         self.origins = reader.origins  # For each input of dates, this has the date that counts as day 0.
@@ -141,8 +141,7 @@ class Fit(Result):
         self.values = solver_run.x * units  # These are the fitted parameters.
         self.value = solver_run.value  # This is the objective at the minimum.
 
-        # Build the `Solution`. If a time limit or Ctrl-C has stopped the call, its status says so. The private
-        # attributes below stay in the solver's scaled variables, and their names are part of the file format.
+        # The private attributes stay in the solver's scaled variables, and their names are part of the file format.
         solution_in_solver_units = mark_if_stopped(build_solution(solver, solved))
         self._x = solver_run.x
         self._units = units * np.ones(len(self._x))
@@ -216,7 +215,6 @@ class Fit(Result):
         if len(self.curves) == 1:
             return (*warnings, *self.judgments[0].warnings)
 
-        # In a global fit, each warning names its data set, and only the first few are shown.
         pairs = zip(self.curves, self.judgments, strict=True)
         labeled = [f"{curve.label!r}: {warning}" for curve, judgment in pairs for warning in judgment.warnings]
         warnings += labeled[:_MAX_WARNINGS]
@@ -595,7 +593,7 @@ class Fit(Result):
         is_robust = self.loss_scale is not None  # Only a robust loss has a scale.
         omitted = f" ({self.omitted} omitted)" if self.omitted else ""
         heading = f"{curve.model.text}: {self.points} points{omitted}, {self.freedom} degrees of freedom"
-        time_unit_lines = self._reader.describe_times()  # An example is "t counts days since 2020-01-01".
+        time_unit_lines = self._reader.describe_times()
 
         lines = [heading, *time_unit_lines]
         if is_robust:

@@ -88,14 +88,11 @@ class _GlobalProblem:
         """Run the default solver on all data sets together, from a row of initial values for each data set."""
         task = self.task
 
-        # The function `joined` builds one least-squares problem from `curves`, the data sets with their models.
-        # `copy_counts` says how often each model parameter occurs in it: once if shared, and else once for each data
-        # set. The result keeps this builder, so that it can rebuild the problem after unpickling.
+        # The result keeps this builder, so that it can rebuild the problem after unpickling.
         build_problem = functools.partial(joined, task, self.curves, starts, self.copy_counts, self.names)
         problem = build_problem()
         initial_point = problem.like  # `joined` has stored the initial values of all data sets here.
 
-        # There must be at least as many data points as free parameters. Evaluate the residuals to count the points.
         initial_residuals = problem.objective.function.values(initial_point)
         point_count = len(initial_residuals)
         free_count = np.count_nonzero(problem.lower < problem.upper)
@@ -197,7 +194,6 @@ def _search_suspect_sets(task: Task, fit: Fit, is_shared: np.ndarray) -> np.ndar
         new_values = fit.values.copy()
         new_values[curve.places] = values_by_data_set[index] if best_point is None else best_point
         if curve.sum_of_squares(new_values) < _MAX_IMPROVED_CHI2_RATIO * curve.sum_of_squares(fit.values):
-            # The better values replace this data set's fitted values in the result.
             values_by_data_set[index] = new_values[curve.places]
             has_any_gain = True
             searches_without_gain = 0
@@ -274,7 +270,6 @@ def joined(
 
     `curves` are the data sets with their models, and `starts` has the initial values of each data set.
     """
-    # `hosted_fit` builds the solver's least-squares problem for one data set.
     subproblems = [hosted_fit(task, data_set.residuals, start) for data_set, start in zip(curves, starts, strict=True)]
 
     # `places` locates each data set's parameters in the joint vector.
@@ -283,7 +278,6 @@ def joined(
     for indices, start in zip(joint_indices, starts, strict=True):
         joint_start[indices] = start
 
-    # Stack the residual functions, each of which reads only its own parameters.
     objectives: list[Any] = [subproblem.objective for subproblem in subproblems]
     residual_functions = [objective.function for objective in objectives]
     residual_counts = [len(function.values(start)) for function, start in zip(residual_functions, starts, strict=True)]

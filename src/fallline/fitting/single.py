@@ -157,7 +157,6 @@ def search_minima_in_groups(
     try:
         minima = search_initial_values(task.model, residuals, initial_values, task.lower, task.upper, hint)
     except TimeoutError as timeout:  # Every trial call of the model has taken too long.
-        # The text of `timeout` says how the calls were cut short. The advice is to pass initial values `p0`.
         got = f"{task.model.text!r}, which gives {timeout} wherever it starts"
         raise InputError("model", got, expected="starts p0 at which it returns sooner") from None
     except Exception:
@@ -225,7 +224,7 @@ def fit_one(task: Task, data: DataSet, progress: bool | str = False) -> Fit:
         result = _fit_at_fixed_scale(next_task, with_loss_scale(data, scale), progress)
 
         # A fit that has made no search of its own reports the search of the previous fit.
-        has_skipped_search = result.search.tried == 1  # Only one start was tried.
+        has_skipped_search = result.search.tried == 1
         if has_skipped_search:
             result.search = previous.search
         return result
@@ -286,7 +285,7 @@ def _fit_from_start(task: Task, curve: Curve, start: np.ndarray, options: RunOpt
 
     The fit from the user's values is preferred unless the search does clearly better.
     """
-    # Make a short run. The solver's variables are the parameters divided by their typical magnitudes, `units`.
+    # The solver's variables are the parameters divided by their typical magnitudes, `units`.
     fitter = _LocalFit(task, curve, start, options)
     short_run = fitter.solver.run_algorithm(start / fitter.units, min(task.steps, _ROUGH_RUN_STEPS))
     has_converged = short_run.status.ending is Ending.CONVERGED
@@ -315,7 +314,6 @@ def _fit_from_start(task: Task, curve: Curve, start: np.ndarray, options: RunOpt
             return searched_fit
         user_fit = fitter.finish_and_certify(run_from_user_start)
 
-    # Both fits are now finished. The searched fit wins only if it is clearly better.
     if searched_fit is not None and should_replace_fit(searched_fit, user_fit):
         return searched_fit
     return user_fit
@@ -369,7 +367,6 @@ def should_replace_fit(searched_fit: Fit, fit_from_start: Fit) -> bool:
         return bool(searched_fit.value < slightly_above_user_value)
     slightly_below_user_value = user_value * (1 - MIN_RELATIVE_DECREASE)
 
-    # If both fits have failed, the searched fit needs a lower objective value.
     if not fit_from_start.success:
         return bool(searched_fit.value < slightly_below_user_value)
 
@@ -417,7 +414,6 @@ def _fit_by_search(
     # The solver's variables are the parameters divided by their typical magnitudes, `units`.
     scaled_points_by_minimum = [points / fitter.units for points in points_by_minimum]
 
-    # Make short runs from the best `run_count` minima, and continue the best run until it converges.
     best_run, search_summary = _finish_best_start(solver, scaled_points_by_minimum, run_count)
     return fitter.make_result(best_run, search_summary)
 
@@ -441,7 +437,6 @@ def _finish_best_start(solver: DefaultSolver, start_groups: list[np.ndarray], co
         tied_indices = ranking[:1]
     best = _finish_first_converging(solver, [runs[index] for index in tied_indices])
 
-    # The summary counts all points of the search, and those that have led to the best value.
     total_point_count = sum(map(len, start_groups))
     best_point_count = sum(len(start_groups[index]) for index in tied_indices)
     other_runs = [runs[index] for index in ranking if index not in tied_indices]

@@ -142,7 +142,7 @@ class _InitialValueSearch:
         self.all_indices = range(len(initial_values))
         self.free_indices = np.flatnonzero(lower < upper).tolist()
 
-        # The sampler draws random parameters of plausible magnitudes. A formula lets it derive their physical units.
+        # A formula lets the sampler derive the parameters' physical units.
         columns = dict(zip(input_names(problem.inputs, model.names), jax.tree.leaves(problem.inputs), strict=True))
         formula = _find_formula(model, problem)
         self.sampler = ParameterSampler(model.names, formula, columns, problem.targets, initial_values, (lower, upper))
@@ -161,16 +161,13 @@ class _InitialValueSearch:
         weighted_data, root_weights = _weigh_data(problem, evaluator)
         self.features = find_features(weighted_data, evaluator.x)
 
-        # Set up the fit as a `VariableProjection`, once on all data and once on a cheaper sample of the data.
         problem_on_all_data = self._build_projection(evaluator, root_weights, lower, upper)
         problem_on_sample = self._subsample_near_peaks(problem_on_all_data, num_residuals=len(weighted_data))
 
-        # Use the sample to find the parameters in which the model is linear. Both projections then solve for them.
         linear_indices = self._find_linear_parameters(model, formula, problem_on_sample.evaluator, trial_points)
         self.full_projection = problem_on_all_data.with_linear_indices(linear_indices)
         self.sample_projection = problem_on_sample.with_linear_indices(linear_indices)
 
-        # The other free parameters are nonlinear. Those without an initial value are unknown, and must be drawn.
         self.nonlinear_indices = [i for i in self.free_indices if i not in linear_indices]
         self.unknown_indices = [i for i in self.nonlinear_indices if np.isnan(initial_values[i])]
 
@@ -226,8 +223,7 @@ class _InitialValueSearch:
         # The monitor sees every evaluation of the model, and ends the block early after a time limit or Ctrl-C.
         monitor = self.full_projection.evaluator.monitor
         with monitor.until_stopped():
-            if self.hint is not None:  # The caller has suggested a point to improve on.
-                # `_refine` runs a local optimization from each row, so `[None]` makes a matrix of one row.
+            if self.hint is not None:
                 self._refine(self.hint[None])
 
             # Linear parameters are solved for, and need no initial values. So a random search is needed only if some
@@ -269,7 +265,6 @@ class _InitialValueSearch:
         # Stage 3: repeat both methods while the residuals of the best fit look poor.
         self._retry_while_suspect(pursuit)
         if pursuit is not None:
-            # Add the pursuit's results to `candidates`, and refine the best point accurately.
             self._finish_pursuit(pursuit)
 
     def _search_all_parameters(self, has_good_fit: bool) -> None:
@@ -279,7 +274,6 @@ class _InitialValueSearch:
         """
         group_count = self.num_groups // 2 if has_good_fit else self.num_groups
 
-        # If the parameters' physical units are only guessed, a small fraction of the draws gets extreme magnitudes.
         extreme_fraction = 0.0 if self.sampler.are_units_known else _FIRST_ANY_MAGNITUDE_FRACTION
         self._refine_as_needed(self._draw_jointly(group_count, extreme_fraction))
 
@@ -342,11 +336,8 @@ class _InitialValueSearch:
                 terms_to_refit = shuffled_terms
             self._place_terms(pursuit, best_point, terms_to_refit)
         elif attempt in _BOX_SEARCH_ATTEMPTS:
-            # Run a global optimizer over the plausible range of each parameter, and refine its results.
             self._refine(self._search_quantile_box())
         else:
-            # The other attempts draw random starts, some with extreme magnitudes. An expensive model refines only as
-            # many of these starts as it needs.
             starts = self._draw_jointly(self.num_groups, extreme_fraction=_LATER_ANY_MAGNITUDE_FRACTION)
             self._refine_as_needed(starts)
 
@@ -378,7 +369,7 @@ class _InitialValueSearch:
         # The pursuit switches a term off by setting its amplitude to 0. That works only if the term is finite, since 0
         # · NaN is NaN. So start from a point at which the model is finite.
         self.base_point = self._draw_finite_point()
-        return MatchingPursuit(self.full_projection, self.sampler, terms)  # The pursuit works on all data points.
+        return MatchingPursuit(self.full_projection, self.sampler, terms)
 
     def _draw_trials_for_terms(self) -> np.ndarray:
         """Draw rows of trial parameters at which each term of the model is likely to be visible.
@@ -482,7 +473,7 @@ class _InitialValueSearch:
         points, values = self._evaluate_in_groups(draws, num_groups)
         group_indices = np.arange(num_groups)
         is_finite_draw = values < np.inf
-        first_finite_draws = np.argmax(is_finite_draw, axis=1)  # `argmax` finds the first True.
+        first_finite_draws = np.argmax(is_finite_draw, axis=1)
         first_finite_points = points[group_indices, first_finite_draws]
 
         best_drawn_points = points[group_indices, np.argmin(values, axis=1)]

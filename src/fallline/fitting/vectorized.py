@@ -111,14 +111,13 @@ def _compute_curvature_along_step(
     # The rounding errors of r are about ε · √(r² + Σⱼ (Jⱼ pⱼ)²).
     sum_of_squared_jp = sum(column**2 * value**2 for column, value in zip(jacobian_columns, p, strict=True))
 
-    # These are the summands of three squared norms, and of one dot product for each column of J.
     summands_of_norms = [remainder**2, linear_change**2, sum_of_squared_jp + r**2]
     summands_of_dot_products = [remainder * column for column in jacobian_columns]
 
     # All sums over the data points are taken in one reduction, and are then separated again.
     sums = _sum_each([*summands_of_norms, *summands_of_dot_products])
     squared_norms = sums[: len(summands_of_norms)]
-    jt_remainder = sums[len(summands_of_norms) :]  # This is Jᵀ · remainder.
+    jt_remainder = sums[len(summands_of_norms) :]
 
     remainder_norm, linear_norm, rounding_scale = jnp.sqrt(squared_norms)
 
@@ -203,7 +202,6 @@ class BatchFitter:
             data = self._select_rows(block, slice(first, last + 1) if are_consecutive else call_indices)
             parameters_on_devices = self._shard(parameters)
 
-            # This module-level function is the compiled and vectorized call of `function`.
             results.append(
                 _map_over_data_sets(function, problem_structure, problem_arrays, data, parameters_on_devices)
             )
@@ -263,8 +261,6 @@ class BatchFitter:
         column_norms = np.sqrt(np.where(is_free, gram_diagonal, 1))
         scales = np.where(is_free, 1 / column_norms, 0.0)
 
-        # `_scale_and_decouple` scales the rows and columns, and puts a 1 on the diagonal for each variable that is not
-        # free, so that the matrix stays invertible.
         scaled_hessian = _scale_and_decouple(self._compute_hessians(block, x), scales, is_free)
         scaled_gradient = normal_equations.gradient * scales
         scaled_step, scaled_inverse_hessian, predicted_decrease = self._solve_newton_systems(
@@ -296,7 +292,6 @@ class BatchFitter:
 
         achieved_decrease = predicted_decrease * is_minimum  # The factor is 0 for a fit that does not keep the step.
 
-        # `_outer_by_row` forms the outer product of each row with itself. Multiplying by it undoes the scaling.
         return BatchResults(
             parameters=np.where(is_minimum[:, None], new_x, x),
             chi2=2 * (normal_equations.value - achieved_decrease),
@@ -366,7 +361,7 @@ def make_batch_fitter(
     if has_padding and not treats_rows_independently(traced_model.jaxpr, len(first_data_set.y), len(inputs)):
         return None
 
-    nonsmooth_operations = traced_problem.kinks(start)  # Examples are `abs` and `maximum`.
+    nonsmooth_operations = traced_problem.kinks(start)
     return None if nonsmooth_operations else BatchFitter(task, traced_problem, mesh)
 
 
@@ -386,7 +381,6 @@ def _trace_residuals(task: Task, data_set: DataSet, start: np.ndarray) -> Residu
         except InputError:
             continue
 
-        # Compare the original and the traced model at the initial values.
         with np.errstate(all="ignore"):
             original_values = task.model(start, original_problem.inputs)
             traced_values = traced_problem.predicted(start, traced_problem.inputs)

@@ -56,7 +56,7 @@ class ResidualEvaluator:
 
         The rows of `trial_points` are these parameter vectors. `problem` holds the model and the data.
         """
-        self.work_tally = _WorkTally()  # This records the model's cost and the work that has been spent.
+        self.work_tally = _WorkTally()
         self.weights = np.ones(1)  # The residuals are unweighted, except in a sample of the data.
         self.monitor = SearchMonitor()  # This lets a time limit or Ctrl-C stop the search.
 
@@ -65,7 +65,7 @@ class ResidualEvaluator:
         # integrator.
         self.problem, usable_parameters = self._probe_model(_to_least_squares(problem), trial_points)
         has_adaptive_solver = self.work_tally.call_limit is not None
-        self._inspect_residuals(usable_parameters[0])  # This sets `num_points`, `num_parts` and `_residuals`.
+        self._inspect_residuals(usable_parameters[0])
 
         # If the model has a single input variable, `x` holds its values. If a covariance matrix mixes the data points,
         # a residual no longer belongs to one value of x.
@@ -96,7 +96,6 @@ class ResidualEvaluator:
         is_jax_model = isinstance(residual_values, jax.Array)
         self._needs_padding = is_jax_model
         if is_jax_model:
-            # Wrap the model so that it returns NumPy arrays, and rebuild the function from the wrapped model.
             model = self.problem.model
             self.problem = self.problem.replaced(model=lambda p, inputs: np.asarray(model(p, inputs)))
             self._residuals = self.problem.in_numpy()
@@ -258,7 +257,7 @@ class ResidualEvaluator:
         in `a*exp(-k*x)` the exponential is then computed only once for a grid row along which k is constant.
         """
         grid_height, grid_width, parameter_count = points.shape
-        work_tally = self.work_tally  # It counts the work spent, and remembers whether broadcasting works.
+        work_tally = self.work_tally
         is_jax_model = self._needs_padding  # Only JAX models have their inputs padded.
         may_broadcast = self.is_vectorized and work_tally.can_broadcast and not is_jax_model
         if grid_height and may_broadcast:
@@ -272,7 +271,7 @@ class ResidualEvaluator:
                 return self._apply_weights(residuals.reshape(grid_height, grid_width, -1))
 
         residuals = self(points.reshape(grid_height * grid_width, parameter_count))
-        residual_count = self.num_parts * self.num_points  # A complex data point has two parts, and a real one has one.
+        residual_count = self.num_parts * self.num_points
         return residuals.reshape(grid_height, grid_width, residual_count)
 
     def _broadcast_over_grid(self, points: np.ndarray) -> np.ndarray:
@@ -312,7 +311,7 @@ class ResidualEvaluator:
 
         Return an evaluator for the sample, and the indices of the sampled residuals in the full residual vector.
         """
-        residuals_per_point = self.num_parts  # This is 2 for complex data, and 1 for real data.
+        residuals_per_point = self.num_parts
         if self.num_points <= _MAX_UNSAMPLED_POINTS or not self._is_pointwise:
             return self, np.arange(residuals_per_point * self.num_points)
 
@@ -403,7 +402,6 @@ def _run_trials(
             continue
         call_counts.append(limited_call.calls)
 
-        # A trial with finite residuals goes to the front of the list, and any other trial goes to the back.
         if np.isfinite(residuals).all():
             error_free_indices.insert(0, index)
         else:

@@ -58,7 +58,6 @@ class ParameterSampler:
         self.random = np.random.default_rng(0)
         self.are_units_known = formula is not None
 
-        # Record the distinct values and the range of plausible magnitudes, for each input and for the targets.
         self._data_values = [_sample_distinct_values(array) for array in (*columns.values(), targets)]
         self._log_magnitude_ranges = np.log([_estimate_magnitude_range(values) for values in self._data_values])
 
@@ -166,7 +165,6 @@ class ParameterSampler:
         # has several possible units, one is chosen at random for each row.
         physical_units = np.stack([self._draw_units(parameter, count) for parameter in parameter_indices], axis=1)
 
-        # First draw all parameters as widths or phases. Then overwrite one parameter of each row with the location.
         widths_and_phases = self._draw_shape_parameters(physical_units, widths, is_peak)
         values = self._insert_locations(widths_and_phases, physical_units, locations, is_peak)
         return self._enforce_bounds(parameter_indices, values), feature_indices
@@ -189,14 +187,12 @@ class ParameterSampler:
         log_spreads = np.where(is_peak, 0.4, 1.0)[:, None]
         lengths = widths[:, None] * np.exp(random.normal(size=x_powers.shape) * log_spreads)
 
-        # A dimensionless parameter becomes a fraction for a peak, and a phase for a wave.
         fractions = random.random(x_powers.shape)
         phases = random.uniform(-np.pi, np.pi, x_powers.shape)
         dimensionless_values = np.where(is_peak[:, None], fractions, phases)
         values_from_width = np.where(x_powers == 0, dimensionless_values, lengths**x_powers) * unit_factors
 
-        # A parameter whose unit involves more than x is drawn at the scales of the data. With
-        # `any_magnitude_fraction=0`, no value is also scaled by a random power of ten.
+        # A parameter whose unit involves more than x is drawn at the scales of the data.
         parameter_count = units.shape[1]
         columns = [self._draw_in_units(units[:, k], any_magnitude_fraction=0.0) for k in range(parameter_count)]
         values_from_data_scales = np.array(columns).T

@@ -96,7 +96,6 @@ def _find_peaks(residual_parts: np.ndarray, x: np.ndarray) -> tuple[np.ndarray, 
     `x` is the sorted input. `residual_parts` has the residuals as one row, or as two rows for real and imaginary parts.
     A peak's strength is the sum of squares that the peak explains.
     """
-    # Go through the filter's responses from the strongest down, and skip each response that repeats an earlier peak.
     peaks: list[_PeakResponse] = []
     for response in sorted(_scan_for_peaks(residual_parts), reverse=True):
         is_new = not any(response.is_same_peak(peak) for peak in peaks)

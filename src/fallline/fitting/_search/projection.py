@@ -121,11 +121,9 @@ class VariableProjection:
             residuals = offset + (solution.coefficients[:, None] @ design)[:, 0]
             scaled_squares = (residuals / (self.loss_scale * sampling_factors)) ** 2
 
-            # `loss_derivatives` returns (ρ′, ρ″), computed with the module `np`.
             new_root_weights = np.sqrt(loss_derivatives(self.loss, scaled_squares, np)[0])
             return solution._replace(residuals=residuals), scaled_squares, new_root_weights
 
-        # The first round uses the stored initial weights.
         solution, scaled_squares, root_weights = reweight(self.root_weights[None])
         if self.linear_indices:  # without linear parameters, further rounds would change nothing
             for _ in range(_NUM_REWEIGHTINGS - 1):
@@ -222,7 +220,6 @@ class VariableProjection:
         design = fits.design
         residuals = fits.residuals
 
-        # Any loss but "linear" (plain least squares) is robust. Scale each residual by the square root of its weight.
         if self.loss != "linear":
             jacobian_t = jacobian_t * fits.root_weights[:, None]
             design = design * fits.root_weights[:, None]

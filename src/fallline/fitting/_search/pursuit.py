@@ -65,7 +65,6 @@ class MatchingPursuit:
         unfitted_terms = sorted(terms, key=lambda term: bool(term.amplitude_indices))
         current_fit = Candidate(point, np.inf)
         while unfitted_terms:
-            # Try one waiting term of each kind, such as one peak and one background, with the other waiting terms off.
             fits_by_term = []
             for term in self._list_next_terms(unfitted_terms):
                 absent_terms = [other for other in unfitted_terms if other is not term]
@@ -114,11 +113,9 @@ class MatchingPursuit:
         best = self._resolve_cancellation(best)
         untried_terms = list(self.terms)
         while untried_terms and self.projection.evaluator.work_tally.work < max_work:
-            # Take the least useful term first: the one whose removal leaves the lowest objective.
             term = min(untried_terms, key=lambda term: self._value_without_term(best.point, term))
             untried_terms.remove(term)
 
-            # Search for this term's parameters, while all other terms stay in the sum.
             refitted = self._place_term(best.point, term, absent_terms=[])
             if refitted.value < best.value * (1 - MIN_RELATIVE_GAIN):
                 best = self._resolve_cancellation(refitted)
@@ -162,7 +159,7 @@ class MatchingPursuit:
         projection = self.projection.with_linear_indices(amplitude_indices)
 
         # The design matrix has a row for each term, with the term's values at the amplitude 1.
-        _, (design,) = projection.linearize(point[None])  # This is a batch of one point.
+        _, (design,) = projection.linearize(point[None])
         amplitudes = point[amplitude_indices]
         return design * amplitudes[:, None]
 
@@ -172,8 +169,7 @@ class MatchingPursuit:
         `term` is the peak, and `norm` is the norm of its values. `spare_term` has the same form, and becomes the second
         peak. It is not known which parameter is the position, so each parameter is tried in turn.
         """
-        # `self.projection` is the fitting problem, which solves for the linear parameters. `derivatives` has a row for
-        # each nonlinear parameter of the term, with the derivatives of all residuals.
+        # `derivatives` has a row for each nonlinear parameter of the term, with the derivatives of all residuals.
         linear_fit = self.projection(point[None])
         (derivatives,) = self.projection.differentiate(linear_fit, term.nonlinear_indices)
 
@@ -213,11 +209,9 @@ class MatchingPursuit:
             index_list_b = term_b.nonlinear_indices[:count]
             point = candidate.point.copy()
 
-            # `+` concatenates the two lists of indices, so this assignment swaps the two sets of parameters.
             point[index_list_a + index_list_b] = point[index_list_b + index_list_a]
             swapped_points.append(np.clip(point, self.projection.lower, self.projection.upper))
 
-        # `self.projection` is the fitting problem. Solve for the best linear parameters after each exchange.
         points, objective_values = self.projection.solve_linear_parameters(np.array(swapped_points))
 
         # An exchange between terms of the same shape changes nothing, and is not refined.
@@ -226,7 +220,6 @@ class MatchingPursuit:
         )
         points_by_rank = points[is_different][np.argsort(objective_values[is_different])]
 
-        # Only the few best exchanges are refined, as many as for random draws.
         return self._refine_and_choose(candidate, points_by_rank[:_NUM_REFINED_DRAWS])
 
     def _switch_off_terms(self, point: np.ndarray, terms: list[Term]) -> tuple[np.ndarray, VariableProjection]:
@@ -319,7 +312,7 @@ class MatchingPursuit:
         respect to the remaining amplitudes and to the nonlinear parameters `adjustable_indices`.
         """
         reduced_point, projection = self._switch_off_terms(point, terms)
-        fits = projection(reduced_point[None])  # This is a batch of one fit.
+        fits = projection(reduced_point[None])
         derivatives = projection.differentiate(fits, adjustable_indices)
         tangents = np.concatenate([fits.design[0], derivatives[0]])
         new_point = fits.points[0] if np.isfinite(fits.objective_values[0]) else reduced_point
@@ -401,14 +394,12 @@ def _refine_placements(
 
     `sample_projection` is the fit to a sample of the data points, and `full_projection` is the fit to all of them.
     """
-    # All starts get a few steps on the sample. Those that come close to the best value get more.
     points, values = sample_projection.refine(starts, parameter_indices, _FIRST_STEPS, _REFINEMENT_TOLERANCE)
     is_promising = values <= _PROMISING_RATIO * values.min()
     points[is_promising], values[is_promising] = sample_projection.refine(
         points[is_promising], parameter_indices, _REFINEMENT_STEPS, _REFINEMENT_TOLERANCE
     )
 
-    # If the sample has left out any data, evaluate all results on the full data, and polish the best result there.
     sample_size = len(sample_projection.root_weights)  # There is one weight for each residual.
     full_size = len(full_projection.root_weights)
     if sample_size < full_size:

@@ -137,7 +137,6 @@ def _group_by_interaction(
 
     def interact(i: int, j: int) -> bool:
         """Tell whether the mixed difference exceeds the rounding errors of its four terms."""
-        # The evaluator computes the residuals for each row of parameters.
         r_both_changed = projection.evaluator(_change_parameters(base_points, [i, j]))
         mixed_difference = r_both_changed + r - r_changed[i] - r_changed[j]
         magnitudes = np.abs(r_both_changed) + np.abs(r) + np.abs(r_changed[i]) + np.abs(r_changed[j])
