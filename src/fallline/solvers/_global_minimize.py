@@ -115,7 +115,6 @@ def global_minimize(
     lower, upper = _as_finite_bounds(lower, upper)
     check_flag("vectorized", vectorized)
 
-    # A plain function is wrapped in a meter, which counts its calls.
     is_batched = vectorized or make_parallel_map(workers) is not None
     meter = None
     if callable(problem) and not isinstance(problem, Problem):

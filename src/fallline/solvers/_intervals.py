@@ -82,7 +82,6 @@ def confidence_interval(
     if method == "normal":
         return x[i] - quantile * standard_error, x[i] + quantile * standard_error
 
-    # With a negligible error or a fixed parameter, the interval is a single point.
     if standard_error <= _MIN_RELATIVE_ERROR * abs(x[i]) or problem.lower[i] == problem.upper[i]:
         return x[i], x[i]
 
@@ -93,7 +92,7 @@ def confidence_interval(
 
     with jax.enable_x64(problem.dtype == np.float64), full_precision(), np.errstate(all="ignore"):
         step = _first_profile_step(problem, uncertainty, i, quantile, target_increase)
-        min_value = problem.objective.uncounted_value(x)  # This adds nothing to the run's count of calls.
+        min_value = problem.objective.uncounted_value(x)
         refit = functools.partial(refit_with_fixed_variable, problem)
         lower_end = find_profile_endpoint(
             refit, x, min_value, i, step=-step, rise=target_increase, bound=problem.lower[i]

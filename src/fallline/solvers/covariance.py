@@ -229,7 +229,6 @@ def estimate_uncertainty(model: ActiveSetModel, refit: Refit) -> tuple[Uncertain
     if model.num_free == 0:
         return _uncertainty_without_free_parameters(model), ()
 
-    # Plain least squares uses JᵀJ as its curvature. A robust loss and a likelihood use the Hessian.
     is_plain_least_squares = isinstance(objective, Squares) and not error_model.is_likelihood and objective.loss is None
     inverse_curvature = invert_curvature(model, uses_gauss_newton=is_plain_least_squares)
     if inverse_curvature is None:
@@ -247,7 +246,7 @@ def estimate_uncertainty(model: ActiveSetModel, refit: Refit) -> tuple[Uncertain
     if uncertainty is None:
         return None, ()
 
-    if n <= MAX_DENSE_VARIABLES:  # Only a small problem gets profile intervals.
+    if n <= MAX_DENSE_VARIABLES:
         intervals = _profile_intervals(model, uncertainty, inverse_curvature.matrix, refit)
         uncertainty = dataclasses.replace(uncertainty, intervals=intervals)
 
@@ -342,7 +341,6 @@ def _expand_to_all_parameters(
     if len(undetermined_indices) == 0:
         return uncertainty
 
-    # Extend the flat directions to all parameters.
     flat_directions = np.zeros((len(inverse.flat_directions), n))
     flat_directions[:, free] = inverse.flat_directions
     with_infinite_variances = covariance.copy()
@@ -541,7 +539,6 @@ def _invert_from_gram_factor(
     max_spurious_entry = _MIN_FLAT_COMPONENT + tolerance + null_vector_error
     is_undetermined = np.linalg.norm(null_vectors, axis=0) > max_spurious_entry
 
-    # Return the null vectors as `flat_directions`, with the spurious entries set to exactly 0.
     return _InverseCurvature(
         matrix=inverse_root @ inverse_root.T,
         flat_directions=np.where(is_undetermined, null_vectors, 0) * parameter_scales,

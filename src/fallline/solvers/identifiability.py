@@ -46,14 +46,11 @@ def _row_reduce(matrix: np.ndarray) -> np.ndarray:
         if rank == len(matrix):
             break
 
-        # Take the largest remaining entry of the column as the pivot. A column without one above the tolerance is
-        # skipped.
         pivot = rank + int(np.argmax(np.abs(matrix[rank:, column])))
         if abs(matrix[pivot, column]) > _TOLERANCE:
             matrix[[rank, pivot]] = matrix[[pivot, rank]]
             matrix[rank] /= matrix[rank, column]
 
-            # Eliminate the column from all other rows.
             multipliers = np.where(np.arange(len(matrix)) == rank, 0, matrix[:, column])
             matrix -= np.outer(multipliers, matrix[rank])
             rank += 1

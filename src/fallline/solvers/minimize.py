@@ -235,7 +235,6 @@ def _trace_problem_for(solver: Solver, spec: ProblemSpec) -> PreparedProblem:
             required_oracles=required_oracles,
         )
 
-    # This calls `trace(spec.args)`, and converts SciPy's sparse matrices among the arguments where that is needed.
     prepared = trace_with_sparse(trace, spec.args)
 
     # Look for constraints that the user has passed as an argument, and that the traced problem leaves to the solver.

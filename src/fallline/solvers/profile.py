@@ -71,7 +71,6 @@ def find_profile_endpoint(
         is_at_bound = distance == bound_distance
         fixed_value = bound if is_at_bound else float(x[i] + distance * step[i])
 
-        # Guess starting points for the refit, by extrapolating from `inner_fit` along `step`.
         starts = _predict_starts(x, inner_fit, step, distance - inner.distance, i, fixed_value)
         trial_fit, profile_value = refit(starts, i, fixed_value)
         trial = _ProfilePoint(distance, height=float(np.sqrt(max(profile_value - min_value, 0.0) / rise)))

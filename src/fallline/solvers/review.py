@@ -81,14 +81,12 @@ def review_final_point(
     # The first test: a stalled run has converged if Newton's step would gain only rounding errors.
     may_try_newton = may_evaluate and has_stalled and _is_smooth(solution, problem)
     if may_try_newton and _is_at_minimum(problem, solution.state.x):
-        # The status message names a Newton step as what has decided the convergence, and gives this cause.
         cause = "what it would gain is lost in rounding"
         status = ended(solver="a Newton step", ending=Ending.CONVERGED, steps=solution.steps, cause=cause)
         return dataclasses.replace(solution, status=status)
     if ending is Ending.INTERRUPTED or current_stop_reason():  # The user or a limit of the call has stopped the run.
         return solution
 
-    # Look for badly scaled columns in the pair (problem's data, user's arguments). They are reported at the end.
     data_and_args = getattr(user_problem, "data", None), args
     column_findings = _diagnose_data_columns(data_and_args, prepared)
 
