@@ -82,7 +82,7 @@ class BlockFactorization(ModelFunction):
         def hessian_product(change: Array) -> Array:
             return change @ gram if exact == "left" else gram @ change
 
-        # Minimize the quadratic approximately. `minimum.remaining` bounds the decrease that is left.
+        # `minimum.remaining` bounds the decrease that is left.
         negligible_decrease = 4 * jnp.finfo(value.dtype).eps * jnp.abs(value)
         quadratic = _Quadratic(x[exact], gradient[exact], hessian_product, jnp.linalg.eigvalsh(gram))
         minimum = _minimize_quadratic(quadratic, sets[exact], negligible_decrease)

@@ -387,7 +387,6 @@ class ExactAugmentedLagrangian(Solver):
         attempt_key = jax.random.fold_in(key, attempt)
         is_gaussian = self.inner == "gaussian"
 
-        # Project repeatedly onto one equation of the system: a random row, or a Gaussian combination of the rows.
         solution, _ = row_action(system.matrix, system.right, start, tolerance, attempt_key, gaussian=is_gaussian)
         return solution
 

@@ -513,7 +513,6 @@ def _exchange_nodes(objective: LinearObjective, x: Vector, tail_projection: Proj
         outside_gradient = np.where(point == 0, full_gradient(point), 0)
         support_size = max(int(np.count_nonzero(point)), 1)
 
-        # Try moves of three sizes. Each candidate is a pair (point, misfit).
         candidates = []
         for added_count in {1, math.ceil(support_size / 2), support_size}:
             widened_support = (point != 0) | _mark_largest(outside_gradient, added_count)

@@ -146,7 +146,6 @@ def equilibrate_system(A: Matrix, y: np.ndarray, may_center: bool) -> tuple[Matr
     matrix = A
     needs_centering = False
     if may_center:
-        # Measure how many times larger the column means are than chance would make them.
         means, mean_to_chance_ratio = _measure_column_means(A)
         needs_centering = mean_to_chance_ratio > _MAX_IMBALANCE
         if needs_centering:
@@ -155,7 +154,6 @@ def equilibrate_system(A: Matrix, y: np.ndarray, may_center: bool) -> tuple[Matr
             matrix = _subtract_row(A, means - remaining_means)
             y = y - y.mean() + remaining_y_mean
 
-    # Leave a matrix as it is if it was not centered and its nonzero columns already have similar norms.
     norms = _column_norms(matrix)
     max_norm_ratio = _MAX_IMBALANCE  # Means and norms are both tolerated up to this factor.
     if not needs_centering and norms.max() <= max_norm_ratio * norms[norms > 0].min():
@@ -330,7 +328,6 @@ class SmoothLoss(LinearObjective):
 
         x = np.zeros(len(support))
         if support.any():
-            # BFGS starts from zeros.
             solution = minimize(scaled_objective, x[support], jac=True, method="BFGS", tol=1e-9)
             x[support] = x_scale * solution.x
         return x, self.value(x)

@@ -157,7 +157,6 @@ class ModelFunctionCG(Solver):
             step_size = jnp.minimum(1, 2 * (1 - rho) * state.decrease / safe_curvature)
             evaluations = 0
 
-        # `_state_at` minimizes the model around the new point, with a warm start from the previous minimization.
         warm_start = state.memory
         calls = state.calls + Calls(model=1, value=evaluations)
         return _state_at(cast(ModelFunction, problem), point_at(step_size), calls, step_size, memory=warm_start)

@@ -110,7 +110,6 @@ class Built(ModelFunction):
             """Turn an oracle of the set, which maps pytrees like x, into one that maps flat vectors."""
             return lambda v: trees.flatten(oracle(trees.unflatten(v, promoted_x)))
 
-        # Get the objective's value, and the terms of its convex model around x.
         value, model_terms = self.pieces(x)
         admm_warm_start = memory
 

@@ -488,7 +488,6 @@ class GraphProjection:
         fallback_nodes = np.array([np.argmax(prizes)])
 
         for _ in range(_MAX_SOLVES):
-            # `components` is the number of trees, and `pruning` selects how they are pruned.
             nodes = self.graph.forest(prizes / divisor, self.components, self.pruning).nodes
             self.solves += 1
             if len(nodes) > max_nodes:
