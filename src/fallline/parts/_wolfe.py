@@ -72,7 +72,7 @@ def wolfe_line_search(
 
     **Returns:** the last accepted point, and whether the search has succeeded.
     """
-    xp, _select, _cond, while_loop = backend_of(value)  # NumPy's or JAX's, according to the type of `value`
+    xp, _select, _cond, while_loop = backend_of(value)
 
     def should_continue(search: Search) -> bool | Array:
         return xp.logical_not(search.is_found) & (search.trials < max_trials)
@@ -126,7 +126,7 @@ def try_step_length(
     - `value_rounding_error`: a rise of the value up to this size is ignored.
     - `is_smooth`: whether to use the faster rules for smooth functions, which the comments below describe.
     """
-    xp, select, cond, _while_loop = backend_of(value)  # NumPy's or JAX's
+    xp, select, cond, _while_loop = backend_of(value)
     start_value = value
     zero = xp.zeros_like(start_value)
     trial_point, trial_value, start_derivative = evaluate(search.length)
@@ -144,10 +144,8 @@ def try_step_length(
     point, end_derivative = cond(meets_armijo, lambda: differentiate(trial_point), skip_gradient)
     is_trial_accepted = xp.isfinite(end_derivative)
 
-    # The search is done if an accepted trial also meets the curvature condition.
     is_search_done = is_trial_accepted & (end_derivative >= curvature * start_derivative)
 
-    # An accepted step becomes the bracket's lower end, and a rejected step becomes its upper end.
     if_accepted = search._replace(point=point, value=trial_value, low=search.length)
     if_rejected = search._replace(high=search.length)
     narrowed = select(is_trial_accepted, if_accepted, if_rejected)

@@ -104,7 +104,6 @@ def worst_inputs(
     if x.ndim == 0:
         raise InputError("x", got=trees.describe_array(x), expected="an input in each row")
 
-    # Both lengths get shapes that broadcast with x.
     radius = _as_length_per_row("radius", radius, x)
     if step_size is not None:
         step_size = _as_length_per_row("step_size", step_size, x)
@@ -305,7 +304,6 @@ def pgd_attack_torch(
             variable = z.detach().requires_grad_()
             losses = loss(variable)
 
-        # Keep the rows whose loss is the highest so far.
         has_higher_loss = losses > worst_losses
         is_scalar_on_cpu = has_higher_loss.ndim == 0 and x.device.type == "cpu"
 

@@ -56,7 +56,7 @@ def balance(rows: ArrayLike, standardize: bool | None = None) -> Balance:
     # Get each column's robust center and robust standard deviation (`scale`).
     robust_stats = column_scales(table)
 
-    # A sparse column has the same value, its median, in most rows. Measure the fraction of the other rows.
+    # A sparse column has the same value, its median, in most rows.
     fraction_off_median = np.mean(table != np.median(table, axis=0), axis=0)
     low, high = _find_clipping_bounds(table, robust_stats.center, robust_stats.scale, fraction_off_median)
     clipped = np.clip(table, low, high)
@@ -67,7 +67,6 @@ def balance(rows: ArrayLike, standardize: bool | None = None) -> Balance:
     standard_deviations = np.maximum(clipped.std(axis=0), ranges / _MAX_STANDARDIZED_RANGE)
     varies = ranges > _ROUNDING_RANGE * np.abs(robust_stats.center)  # Smaller ranges are rounding errors.
     if standardize is None and varies.any():
-        # A column is dense if most of its rows differ from its median.
         is_dense = fraction_off_median > 0.5
         standardize = _have_different_units(robust_stats.center, ranges, standard_deviations, varies, is_dense=is_dense)
 

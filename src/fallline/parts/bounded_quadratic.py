@@ -37,14 +37,12 @@ def bounded_quadratic(
     lower = np.broadcast_to(np.asarray(lower, float), linear.shape)
     upper = np.broadcast_to(np.asarray(upper, float), linear.shape)
 
-    # A tiny ridge gives a singular K a Cholesky factor.
     largest_diagonal = float(np.max(np.diagonal(matrix), initial=0))
     ridge = _RIDGE * (largest_diagonal or 1.0)
 
     u = np.clip(np.zeros_like(linear), lower, upper)
     gradient = matrix @ u - linear
     for _ in range(_MAX_STEPS):
-        # Take Newton's step in the variables that no bound holds, unless their gradient vanishes already.
         free = np.flatnonzero(~_is_active(u, gradient, lower, upper))
         if len(free) == 0 or np.max(np.abs(gradient[free])) <= _GRADIENT_TOLERANCE * np.max(np.abs(linear)):
             break
@@ -53,7 +51,6 @@ def bounded_quadratic(
         newton_step = np.zeros_like(u)
         newton_step[free] = -cho_solve(factor, gradient[free], check_finite=False)
 
-        # Shorten the step, clipped to the bounds, until it lowers the value enough.
         accepted = _backtrack(matrix, u, gradient, newton_step, lower, upper)
         if accepted is None:
             break  # nothing but rounding errors is left

@@ -134,7 +134,7 @@ def _find_causes_in_units(
     """
     varies = ~scales.constant
     robust_deviations = scales.scale
-    far_apart_ratio = _UNEVEN_RATIO  # Two magnitudes count as far apart if their ratio exceeds this.
+    far_apart_ratio = _UNEVEN_RATIO
     is_far_from_origin = np.abs(scales.center) > far_apart_ratio * robust_deviations
     sentences = _describe("the origin is far from the values of {}", names[is_far_from_origin & varies])
 
@@ -143,7 +143,6 @@ def _find_causes_in_units(
     # few rows.
     plain_deviations = sample.std(axis=0)
 
-    # In a sample, the deviations of standardized columns can differ by this factor just by chance.
     max_ratio_by_chance = _MAX_STANDARDIZED_RATIO
     has_small_extent = far_apart_ratio * max_distance < max_distance.max()
     has_small_deviation = max_ratio_by_chance * plain_deviations < plain_deviations.max()

@@ -83,7 +83,6 @@ def dense_network(layers: Sequence[tuple[object, ...]]) -> DenseNetwork:
         if not isinstance(layer, tuple | list) or len(layer) not in (2, 3):
             raise InputError(argument, got=type(layer).__name__, expected="a tuple (weights, bias, activation)")
 
-        # A layer of two entries gets a ReLU, unless it is the last.
         default_activation = "identity" if index == len(layers) - 1 else "relu"
         activation = layer[2] if len(layer) == 3 else default_activation
 

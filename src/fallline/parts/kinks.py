@@ -172,7 +172,6 @@ def _estimate_distances(problem: Problem, x: PyTree, seed: Array, length: Array)
 
     def compute_gaps(point: Array) -> Array:
         """Return the gaps of all nonsmooth operations at a flat point, as one vector."""
-        # `Pieces` interprets the objective's program, and collects gaps such as the operand of each `abs`.
         gaps_by_operation = Pieces().gaps(problem, trees.unflatten(point, x))
         empty = jnp.zeros(0, point.dtype)  # `concatenate` needs at least one array.
         return jnp.concatenate([empty, *gaps_by_operation])
@@ -192,7 +191,6 @@ def _estimate_distances(problem: Problem, x: PyTree, seed: Array, length: Array)
 
     zeros = jnp.zeros(jax.eval_shape(compute_gaps, flat_x).shape, flat_x.dtype)
 
-    # The loop returns the gaps at x, and the sums of their squared changes over all probes.
     (gaps, squared_changes), _ = jax.lax.scan(add_probe, (zeros, zeros), jnp.arange(_NUM_PROBES + 1))
 
     # For a random unit vector u in n dimensions, the mean of (∇g · u)² is ‖∇g‖² / n.

@@ -148,7 +148,6 @@ def dense_layers(network: Callable[[Array], Array], x: Array | np.ndarray) -> De
     - layers that are not one after the other,
     - weights with more than 2²⁷ entries, which convolutions of large images would have.
     """
-    # Run the network once, split into affine layers at its activations.
     preactivations, output, activation_names, sources_by_layer = cut(network, cast(Array, x))
 
     # The sources of a layer are the values that it reads: 0 is the network's input, and k is the output of the k-th
@@ -180,7 +179,6 @@ def _linearize_layers(
         # then sees only its given input.
         network_input, *activation_outputs = layer_inputs
 
-        # The names and sources of the activations are not needed.
         preactivations, output, _names, _sources = cut(network, network_input, after=activation_outputs)
         return (*preactivations, output)
 

@@ -64,7 +64,6 @@ def armijo(
     first_trial = Searched(step=first_step, value=along(first_step).astype(value.dtype), asked=jnp.int32(1))
     trial = jax.lax.while_loop(should_continue, shorten, first_trial)
 
-    # If no step has succeeded, return the step 0 with the initial value.
     has_succeeded = is_acceptable(trial)
     return Searched(
         step=jnp.where(has_succeeded, trial.step, 0),

@@ -61,7 +61,6 @@ def linear_bounds(
     is_array = isinstance(radius, np.ndarray | jax.Array)
     check_nonnegative("radius", radius.min() if is_array and radius.ndim > 0 else radius)
 
-    # Run the network once, and record the input of each activation function.
     preactivations, output, activation_names, _sources = cut(network, x)
     other_activations = set(activation_names) - {"relu"}
     if other_activations:
@@ -71,7 +70,6 @@ def linear_bounds(
     # The layers take the network's input and the ReLUs' outputs, which have the shapes of the pre-activations.
     zero_layer_inputs = [jnp.zeros_like(array) for array in (x, *preactivations)]
 
-    # The loop below extends these lists by one layer at a time.
     layers: list[_AffineLayer] = []
     relaxations: list[_Relaxation] = []
     bounds_by_layer: list[tuple[Array, Array]] = []

@@ -45,21 +45,18 @@ def largest_of_all(arrays: Sequence[Float[Array, ...]], k: Array | int) -> list[
     dtype = arrays[0].dtype
     count_dtype = jnp.int64 if jax.config.read("jax_enable_x64") else jnp.int32
 
-    # Count the entries whose magnitude, as an integer, is at least the given integer.
     def count_at_least(threshold_bits: Array) -> Array:
         return _count_patterns_at_least(arrays, threshold_bits, count_dtype)
 
-    # `_fold_blocks` also passes the index at which the block starts, which is not needed here.
     def update_maximum(maximum: Array, bits: Array, _: Array | int) -> Array:
         return jnp.maximum(maximum, jnp.max(bits))
 
-    # Find the largest magnitude, block by block. Adding 1 to its integer gives a threshold that no entry reaches.
+    # Adding 1 to the largest magnitude's integer gives a threshold that no entry reaches.
     zero_bits = _magnitude_bits(jnp.zeros((), dtype))
     total_size = jnp.asarray(sum(array.size for array in arrays), count_dtype)
     unreached_bits = _fold_blocks(update_maximum, carry=zero_bits, arrays=arrays) + 1
 
-    # Search for the k-th largest magnitude. The search needs k ≥ 1 and returns a float, which is converted to its
-    # integer. For k = 0, use the threshold that no entry reaches.
+    # The search needs k ≥ 1.
     float_threshold = _search_threshold(
         count_at_least, unreached_bits=unreached_bits, size=total_size, k=jnp.maximum(k, 1), dtype=dtype
     )

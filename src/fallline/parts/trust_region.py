@@ -55,7 +55,6 @@ def boundary_step(
     **Returns:** the step s = −(Λ + μ)⁻¹ c, and the shift μ. If Newton's step fits inside the radius, μ is 0 and s is
     that step. Otherwise s usually ends on the boundary.
     """
-    # `xp` is NumPy or `jax.numpy`, and `select(condition, a, b)` is the matching conditional.
     xp, select, _, _ = backend_of(eigenvalues, slopes, radius, flat)
 
     # The shift must make Λ + μ safely positive.
@@ -84,7 +83,7 @@ def _find_shift(eigenvalues: Array, gradient: Array, radius: Array, min_shift: A
 
     Return μ, and whether the step fits inside the radius already at `min_shift`, which is then the result.
     """
-    xp, select, _, while_loop = backend_of(eigenvalues, gradient, radius, min_shift)  # NumPy's or JAX's
+    xp, select, _, while_loop = backend_of(eigenvalues, gradient, radius, min_shift)
 
     def step_length(shift: Array) -> Array:
         return xp.linalg.norm(gradient / (eigenvalues + shift))
@@ -189,7 +188,6 @@ def _advance_cg(backend: Backend, product: Callable[[Array], Array], radius: Arr
     on_boundary = ~stays_inside
     length = select(on_boundary, length_to_boundary, length)
 
-    # Update the model's gradient, and make the next direction conjugate to the last.
     gradient = state.gradient + length * hessian_direction
     squared_norm = xp.vdot(gradient, gradient)
     direction = squared_norm / state.squared_gradient_norm * state.direction - gradient
@@ -231,7 +229,6 @@ def next_radius(
     # A step that was corrected for bounds can be longer than the radius, which must fall all the same.
     smaller_radius = xp.minimum(length, radius) * shrink_factor
 
-    # After a good step that the radius has limited, grow. After one that is only acceptable, keep the radius.
     larger_radius = xp.where(on_boundary, xp.maximum(radius, _GROWTH_FACTOR * length), radius)
     radius_if_acceptable = xp.where(ratio > _GOOD_RATIO, larger_radius, radius)
     new_radius = xp.where(ratio >= _POOR_RATIO, radius_if_acceptable, smaller_radius)

@@ -190,7 +190,6 @@ class _CurvatureProber:
 
             is_near_identity = curvatures.min() > 1 / _MAX_ANISOTROPY and curvatures.max() < _MAX_ANISOTROPY
             if is_near_identity:
-                # If the function must be convex far away too, test that. A failed test ends the whole measurement.
                 if self._is_global:
                     self._require_convexity(axes)
 
@@ -383,12 +382,10 @@ class _CurvatureProber:
 
         Return the best multiple 2^k and its decrease, or two zeros if no multiple lowers the value.
         """
-        # A new multiple is accepted only if its decrease is at least 10% larger.
         min_decrease_ratio = 1.1
         multiple = 1.0
         decrease = -self._value_change_along(step)
 
-        # First double the multiple for as long as that helps, and then halve it. Both phases have the same limit.
         for multiplier in (2.0, 0.5):
             is_halving = multiplier < 1
             for _ in range(_MAX_DOUBLINGS):

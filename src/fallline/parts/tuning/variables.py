@@ -199,7 +199,7 @@ def in_suitable_variables(
     basin = measured_bowl(oracle, origin.astype(np.float64), eps, is_global=suits.is_global)
     calls = oracle.calls
 
-    # `Tuned` is the wrapper around the solver. A plain `Tuning` changes no variables, and only reports the calls.
+    # A plain `Tuning` changes no variables, and only reports the calls.
     if basin is None:
         return Tuned(solver, Tuning(calls))
 
@@ -258,8 +258,7 @@ class _CountingOracle:
             if has_gradient and problem.batch_size is not None and problem.size > _SAMPLE_ROWS:
                 self._num_batches = math.ceil(_SAMPLE_ROWS / problem.batch_size)
 
-        # Split the problem and x into their arrays and their static rest, as compiled code needs them. The arrays are
-        # put on the device only once.
+        # The arrays are put on the device only once.
         leaves, self._static = StaticPart.split((problem, x))
         self._leaves = jax.device_put(leaves)
         self._dtype = trees.real_dtype(x)
