@@ -157,8 +157,6 @@ class Optimizer(Solver):
         extra = self._draw_extra_arguments(x, key)
         calls = ONE_MINIBATCH_CALL
         if "hvp" in self.extra_arguments:
-            # The derivative of the gradient along the random vector is the Hessian–vector product. The same pass also
-            # gives the gradient and the value.
             gradient, hvp, value = jax.jvp(gradient_and_value, (x,), (extra["vector"],), has_aux=True)
             extra["hvp"] = hvp
             calls += Calls(minibatch=_HVP_COST)
@@ -225,7 +223,6 @@ class Optimizer(Solver):
             value = state.value
             gradient = state.gradient
 
-        # Only the updates are needed. Optax's state, which is stored in `state.inner`, is not advanced.
         _params, updates, _optax_state, _calls = _compute_updates(
             self.transformation(),
             objective=problem.value,
@@ -335,7 +332,6 @@ def _compute_updates(
         point = trees.cast_like(converter.from_optax(params), x)
         return objective(point).astype(float)
 
-    # A line search takes the value, the gradient and `value_fn` as keyword arguments.
     line_search_arguments = _line_search_arguments(transformation, value=value, grad=optax_gradient, value_fn=value_fn)
 
     # The optimizers Sophia and SAM evaluate the objective too. They take callbacks, which count their calls.
@@ -520,7 +516,7 @@ def optimizer(factory: Callable | optax.GradientTransformation, /, **options: An
         raise InputError("factory", got=type(factory).__name__, expected=expected)
 
     label = getattr(factory, "__name__", type(factory).__name__)
-    current_options = with_current_keywords(factory, options)  # This translates deprecated names of options.
+    current_options = with_current_keywords(factory, options)
     return _build_from_factory(factory, label, current_options)
 
 
@@ -693,7 +689,6 @@ def _compute_dummy_update(transformation: optax.GradientTransformation, params: 
         transformation, value=jnp.float32(1), grad=gradient, value_fn=dummy_objective
     )
 
-    # The update gets only the extra arguments that it declares.
     dummies = {
         "vector": params,
         "hvp": params,

@@ -120,7 +120,6 @@ class Sequence(Solver):
         # Store the states of the solvers in `inner`, and the states of the stopping rules in `memory`.
         state = SequenceState(x=first_state.x, calls=calls, stage=jnp.int32(0), inner=stage_states, memory=rule_states)
 
-        # The sequence reports the value and the gradient norm of its current stage.
         return self._copy_stage_metrics(state, first_state, is_done=False)
 
     def step(self, problem: Problem, state: SequenceState, *, key: Array | None) -> SequenceState:
@@ -133,10 +132,8 @@ class Sequence(Solver):
         """Take one step of stage `i`. If the step ends the stage, start the next stage at the point reached."""
         new_stage_state = self.stages[i].step(problem, _stage_state(state, i), key=key)
 
-        # Store the stage's new state inside the state of the whole sequence, and test the end of the stage.
         new_state, has_stage_ended = self._store_and_test_step(problem, state, i, new_stage_state)
 
-        # The sequence reports the metrics of its current stage, such as the value. It is done when the last stage ends.
         is_last_stage = i == len(self.stages) - 1
         if is_last_stage:
             return self._copy_stage_metrics(new_state, new_stage_state, is_done=has_stage_ended)

@@ -208,7 +208,6 @@ def label_solvers(solvers: Sequence[Solver]) -> tuple[str, ...]:
         if all(np.array_equal(value, values[0]) for value in values):
             continue
 
-        # This setting differs, so every label gets its name and value.
         _, _, field_name = jax.tree_util.keystr(path, simple=True, separator=".").rpartition(".")
         for phrases, value in zip(phrases_by_solver, values, strict=True):
             text = f"{float(value):g}" if np.ndim(value) == 0 else "…"

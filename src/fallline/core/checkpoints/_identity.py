@@ -97,7 +97,6 @@ def _hashed_content(value: PyTree) -> object:
     """Reduce an argument of a call to the arrays, plain values and functions that its hash should cover."""
     is_leaf = jax.tree_util.all_leaves([value])
     if not is_leaf:
-        # The hash covers the container's static part, such as its class, and each child with its key.
         children = [(key, _hashed_content(child)) for key, child in _list_children(value)]
         return (_static_content(value), *children)
 

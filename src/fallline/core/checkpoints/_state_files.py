@@ -73,7 +73,6 @@ def build_checkpoint_tree(
     columns = [column for name, column in history.items() if name != "step"]
     rows = np.array(columns).reshape(len(columns), len(record_numbers)).T
 
-    # Only the array leaves of the point are stored.
     x = jax.tree.map(lambda leaf: as_array(leaf) if hasattr(leaf, "shape") else None, point)
     counts = jax.tree.map(np.int64, Calls() if calls is None else calls)
     carry = _Carry(
@@ -163,7 +162,6 @@ def _restore_like(leaf: PyTree, name: str, arrays: Mapping[str, PyTree], saved: 
 
     `arrays` has the stored arrays by name, and `saved.about` is the checkpoint's header.
     """
-    # The state of a NumPy generator is stored in the header.
     if isinstance(leaf, np.random.Generator):
         leaf.bit_generator.state = saved.about["generators"][name]
         return leaf
@@ -172,7 +170,6 @@ def _restore_like(leaf: PyTree, name: str, arrays: Mapping[str, PyTree], saved: 
     if name not in arrays and np.size(leaf) == 0:
         return leaf
 
-    # A stored random key is used as it is. Other stored arrays are converted to JAX arrays.
     if isinstance(leaf, jax.Array | jax.ShapeDtypeStruct):
         return arrays[name] if trees.is_random_key(leaf) else jnp.array(arrays[name])
 

@@ -152,7 +152,6 @@ def read_array_file(path: Path) -> tuple[int, dict[str, Any], dict[str, Any]]:
     if first_line_match is None or len(content) < first_line_match.end() + _LENGTH_BYTES + _CHECKSUM_BYTES:
         raise CheckpointError(f"{path}: not a checkpoint of fallline, or cut short")
 
-    # The file ends with the SHA-256 checksum of all bytes before it.
     body = content[:-_CHECKSUM_BYTES]
     if hashlib.sha256(body).digest() != bytes(content[-_CHECKSUM_BYTES:]):
         raise CheckpointError(f"{path}: damaged or cut short, its checksum is wrong")

@@ -76,7 +76,6 @@ class Checkpoint:
             reason = error.strerror if isinstance(error, OSError) else error
             raise InputError("checkpoint", got=folder, expected=f"a folder that can be created ({reason})") from None
 
-        # Test whether the folder is writable, by creating a temporary file in it.
         try:
             tempfile.TemporaryFile(dir=folder).close()
         except OSError as error:

@@ -136,8 +136,7 @@ class VerifiedCheckpoint:
         # A fresh start supplies the structure, dtypes and devices into which the stored arrays are restored.
         initial_carry, first_record = self._init_carry(self._setup.x)
 
-        # Build the history table, with a column for each metric name in `plan.record`. A metric that the earlier run
-        # did not record is NaN.
+        # A metric that the earlier run did not record is NaN.
         history_table = np.full((len(saved.history["step"]), len(plan.record)), np.nan, first_record.dtype)
         for column, metric_name in enumerate(plan.record):
             history_table[:, column] = saved.history.get(metric_name, np.nan)
@@ -145,10 +144,8 @@ class VerifiedCheckpoint:
         # The header `saved.about` gives the number of steps between two records as "every".
         record_numbers = saved.history["step"] // saved.about["every"]
 
-        # The history keeps only a limited number of records, but always the one that is lowest in the given column.
         history = History.from_table(record_numbers, history_table, plan.best_metric_column(self._setup.problem))
 
-        # `self._arrays` has the arrays of the loop's state, by their pytree paths.
         return restore_leaves(self._arrays, initial_carry), history, saved.seconds
 
     def _raise_mismatch(self, part: str) -> NoReturn:
@@ -256,8 +253,7 @@ class VerifiedCheckpoint:
             if has_solver_moved_x0:
                 return
 
-        # A typical magnitude of 0 allows no tolerance beyond rounding. If the values differ, blame x0 ("start") if x0
-        # has changed, and otherwise the problem.
+        # A typical magnitude of 0 allows no tolerance beyond rounding.
         if not self._reproduces_objective(stored_value, first_point, typical_magnitude=0.0):
             self._raise_mismatch("problem" if is_same_x0 else "start")
 
@@ -285,8 +281,6 @@ class VerifiedCheckpoint:
         # Require agreement in about two thirds of the digits: the exponent is 2/3.
         absolute_tolerance = self._machine_epsilon**_TOLERANCE_EXPONENT * typical_magnitude
 
-        # `reproduces_values` calls this function with the factor 1 to get the value at x. It also uses factors such as
-        # 1 + ε, to measure how much rounding makes the value vary.
         def evaluate_near_x(problem: Problem, factor: float) -> float:
             nearby_x = x if factor == 1 else jax.tree.map(lambda leaf: leaf * factor, x)
             return self._evaluate_metric(problem, nearby_x)

@@ -60,7 +60,6 @@ def build_identity_header(setup: RunSetup) -> dict[str, Any]:
     """
     solver_hash = _hash_solver_and_loop(setup)
 
-    # `split` separates the arrays of a pytree from its static rest, and `join` puts them together again.
     data, static_problem = StaticPart.split(setup.problem)
     objective_program = jax.make_jaxpr(lambda data, x: static_problem.join(data).value(x))(data, setup.x)
     start_arrays = jax.tree.leaves(setup.x)

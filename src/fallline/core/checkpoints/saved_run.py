@@ -120,7 +120,6 @@ def _assemble_saved_run(path: Path, version: int, arrays: Mapping[str, PyTree], 
         name.removeprefix(_CARRY_PREFIX): array for name, array in arrays.items() if name.startswith(_CARRY_PREFIX)
     }
 
-    # Each `require_content` reports a damaged file if its condition fails. Its text says what was expected.
     steps = _read_integer(loop_arrays[_STEP_PATH])
     require_content(0 <= steps < 2**31, "a step counter of 32 bits")
 
@@ -240,7 +239,6 @@ def _check_header(header: Mapping[str, Any], version: int) -> None:
     # "every" must fit into an int32.
     require_content(type(header["every"]) is int and 1 <= header["every"] < 2**31, "the steps between records")
 
-    # The remaining fields exist only in the newer formats.
     if version < FIRST_FULL_FORMAT:
         return
 
@@ -296,7 +294,6 @@ def _nest_by_path(leaves: Mapping[tuple[str | int, ...], PyTree]) -> PyTree:
         leaf = leaves[()]
         return leaf if isinstance(leaf, jax.ShapeDtypeStruct) else np.array(leaf)
 
-    # Group the leaves by the first key of their paths.
     subtrees: dict[str | int, dict[tuple[str | int, ...], PyTree]] = {}
     for path, leaf in leaves.items():
         first_key, remaining_path = path[0], path[1:]
@@ -363,7 +360,6 @@ def _from_format_1(arrays: Mapping[str, Any], header: Mapping[str, Any]) -> tupl
     renamed["['history'][0]"] = np.arange(len(record_table))
     renamed["['history'][1]"] = record_table
 
-    # The status code says how the run ended, and which stopping rule ended it. Decode it, and encode it anew.
     code = _read_integer(renamed[_CARRY_PREFIX + STATUS_CODE_PATH])
     has_ended = code > 0
     if has_ended:

@@ -100,7 +100,6 @@ class BoundedCacheJit:
         def trace_call() -> jax.stages.Traced:
             return cache_entry.default_jit.trace(*args, **keywords)
 
-        # Create `custom_jit` at the first use. `compiler_options` calls `trace_call` if it needs to see the program.
         if cache_entry.custom_jit is None:
             options = self.compiler_options(trace_call)
             cache_entry.custom_jit = cache_entry.with_options(options)

@@ -76,7 +76,6 @@ def find_trace_mismatch(
     point = np.clip(_perturb(flat_start.astype(np.float64)), lower, upper)
     call_plain = functools.partial(_try_plain_call, plain_function, flattener, point)
 
-    # Call the user's function on NumPy arrays, or on JAX arrays if that fails.
     traced_value = traced_function(point)
     plain_value = call_plain(np.asarray)
     takes_numpy = plain_value is not None
@@ -104,7 +103,6 @@ def find_trace_mismatch(
     if difference <= _SENSITIVITY_MARGIN * effect_of_rounding:
         return None
 
-    # Accept a difference that comes only from the type of the arrays, NumPy's or JAX's.
     if takes_numpy and _is_due_to_array_type(traced_value, plain_value, call_plain(jnp.asarray), negligible_level):
         return None
     return TraceMismatch.TRACING

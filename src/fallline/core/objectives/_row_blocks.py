@@ -102,7 +102,6 @@ def losses_in_blocks(compute_losses: Callable[[PyTree], Array], data: PyTree, bl
     block_indices = _shuffle_into_blocks(num_rows, block_rows)  # The shape is (blocks, block_rows).
     shuffled_losses = map_over_blocks(evaluate_block, block_indices)
 
-    # Restore the original order of the rows.
     positions = _find_shuffled_positions(num_rows, block_rows)
     return _take_rows(shuffled_losses.ravel(), positions)
 
@@ -152,7 +151,6 @@ def gradient_in_blocks(
         value, gradient = jax.value_and_grad(block_mean)(x)
         return jax.tree.map(jnp.add, gradient_sum, gradient), value
 
-    # The sum is accumulated in at least float32.
     zeros = jax.tree.map(lambda leaf: jnp.zeros(jnp.shape(leaf), jnp.promote_types(leaf.dtype, jnp.float32)), x)
 
     # Cut a fixed permutation of the rows into blocks. The result has the shape (blocks, block_rows).

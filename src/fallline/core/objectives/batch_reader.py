@@ -70,7 +70,7 @@ class BatchReader:
         # The position after the last batch that was served. None has been served yet.
         self.position: Any = None
         self.first, self._first_position = self._ready[0]
-        if self.first is _END_OF_BATCHES:  # the marker of an exhausted loader
+        if self.first is _END_OF_BATCHES:
             raise InputError(argument, got="none", expected="an iterable with at least one batch")
 
     def peek(self, count: int) -> list[Any]:

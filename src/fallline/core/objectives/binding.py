@@ -147,7 +147,6 @@ def trace_problem(
     if not isinstance(user_problem, Objective):
         return _trace_problem_with_data(user_problem, x, rebuild, required_oracles)
 
-    # The objective's further arguments are converted to arrays, and the objective is traced with these arrays.
     trace_with_args = functools.partial(_trace_objective, user_problem, x=x, rebuild=rebuild)
     return call_with_converted_args(user_problem.args, trace_with_args)
 
@@ -233,8 +232,6 @@ def trace_user_function(
         argument, label, lambda: trace_to_program(call_on_arrays, x, data_arrays)
     )
 
-    # Refuse a function that captures a NumPy array which JAX has already compiled in another precision. The message
-    # advises the user to pass that array in `args`, or to capture a copy of it.
     if mixes_precisions(program, captured_arrays):
         # Raise without `from`: the default solver retries in float32 only if this error has no cause.
         got = f"{label}, which {MIXED_PRECISION_MESSAGE}"
@@ -248,19 +245,16 @@ def _trace_objective(problem: Objective, args: tuple, x: PyTree, rebuild: Callab
     If the objective is a sum of squares Σ rᵢ², return a `TracedSquares`, from which solvers can also get the residuals
     rᵢ.
     """
-    # Warn if the function captures 64-bit arrays that JAX will convert to 32 bits.
     _warn_if_captured(problem.fn)
 
     # JAX caches its 32-bit copies of captured arrays. Update them, in case the user has changed an array in place.
     _refresh_captured(problem.fn)
 
-    # The captured arrays become arguments of the program.
     program, captured_arrays, argument_arrays = trace_user_function(
         "problem", problem.label, problem.fn, x, rebuild, args
     )
     inputs.check_no_nan("problem", captured_arrays)
 
-    # Check the shapes and dtypes of the output, without evaluating it.
     output = jax.tree.unflatten(program.out_tree, program.output_types)
     if problem.has_aux:
         if not (isinstance(output, tuple) and len(output) == 2):
@@ -396,7 +390,7 @@ def may_differ_from_trace(fn: Callable[..., Any]) -> bool:
             return False
         if module == module_of_fn:
             return True
-        is_library = _is_installed(module)  # Libraries come with Python, or lie in site-packages.
+        is_library = _is_installed(module)
         return not is_library
 
     def needs_inspection(item: object) -> bool:
@@ -405,7 +399,6 @@ def may_differ_from_trace(fn: Callable[..., Any]) -> bool:
 
     objects_to_inspect = [item for item in _find_reachable_objects(fn, is_user_code) if needs_inspection(item)]
 
-    # Search these objects for exception handlers and for sources of random numbers.
     has_handler_or_randomness = may_change_when_traced(objects_to_inspect)
     return has_handler_or_randomness
 
@@ -437,7 +430,6 @@ def _referenced_objects(item: object, is_user_code: Callable[[object], bool]) ->
         base_classes = item.__bases__ if isinstance(item, type) else ()
         return [*vars(item).values(), *base_classes]
 
-    # An instance of one of the user's classes leads to that class and to its attributes.
     if is_user_code(type(item)):
         return [type(item), *getattr(item, "__dict__", {}).values()]
     if callable(item):  # a wrapper such as `jax.jit`, or the `Model` of a fit

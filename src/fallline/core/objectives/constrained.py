@@ -80,7 +80,6 @@ class Constrained(Problem):
         if (lower > upper).any():
             raise InputError("least", got=lower, expected=f"at most `most`, {upper}, in each entry")
 
-        # A constraint with two equal limits is an equation. All others are inequalities.
         inequality_indices = tuple(map(int, np.flatnonzero(lower < upper)))
 
         self.objective = objective

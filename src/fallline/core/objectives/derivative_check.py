@@ -54,7 +54,6 @@ def _check_gradient(objective: HostObjective, x: Vector) -> None:
         gradient = objective.gradient(x)
         return gradient @ v, float(np.linalg.norm(gradient * coordinate_scales(x)))
 
-    # A mismatch is a point near `x`, a direction and a step at which a central difference contradicts the gradient.
     mismatch = _find_mismatch(objective.value, directional_derivative, x)
     if mismatch is None:
         return
@@ -73,8 +72,6 @@ def _check_gradient(objective: HostObjective, x: Vector) -> None:
         suspects = max(np.array_split(suspects, 2), key=error_in)
     worst = int(suspects[0])
 
-    # Report the user's partial derivative beside its estimate. `coordinate_scales(x)` is max(|x|, 1), the scale of each
-    # coordinate.
     unit_vector = np.eye(1, len(x), worst)[0]
     estimate = _central_difference(objective.value, point, unit_vector, step * coordinate_scales(x)[worst])
     _raise_wrong_derivative(objective, "gradient", worst, gradient, float(estimate))
@@ -88,12 +85,10 @@ def _check_products(objective: HostObjective, x: Vector) -> None:
         product = objective.product(x, v)
         return product, float(np.linalg.norm(product))
 
-    # A mismatch is a point near `x`, a direction and a step at which a central difference contradicts the product.
     mismatch = _find_mismatch(objective.gradient, directional_derivative, x)
     if mismatch is None:
         return
 
-    # Report the entry of the product with the largest error.
     point, direction, step = mismatch
 
     product = objective.product(point, direction)
@@ -125,7 +120,6 @@ def _find_mismatch(
     n = len(x)
     mismatch = None
     for _ in range(_NUM_POINTS):
-        # `coordinate_scales(x)` is max(|x|, 1), the scale of each coordinate.
         point = x + _POINT_OFFSET * coordinate_scales(x) * rng.standard_normal(n)
         # No entry of the direction is near 0, so that every coordinate is tested.
         direction = coordinate_scales(x) * rng.uniform(0.5, 1.5, n) * rng.choice((-1, 1), n)

@@ -225,7 +225,6 @@ class Objective(Declared):
         smooth: bool = False,
         is_likelihood: bool = False,
     ):
-        # The arguments are described in the docstring of the class.
         if not callable(fn):
             raise InputError("problem", got=f"{type(fn).__name__}", expected="a callable fn(x, *args) or a Problem")
         if not isinstance(args, tuple):
@@ -283,7 +282,6 @@ class EmpiricalRisk(Declared):
         lower_bound: float | None = None,
         symmetry: Callable[..., Any] | None = None,
     ):
-        # Check that the data are arrays with one row for each example.
         data = inputs.as_arrays(data)
         leaves = jax.tree.leaves(data)
         if not leaves:

@@ -113,7 +113,7 @@ class Residuals(LeastSquares):
         self.absolute_sigma = absolute_sigma
         self.loss = loss
         self.loss_scale = loss_scale
-        self.consts = []  # the arrays that the model captures, once it is traced
+        self.consts = []
         self.is_part = False  # set for one data set of a global fit
         if loss == "poisson":
             _check_counts(self.targets, sigma)
@@ -267,8 +267,6 @@ class Residuals(LeastSquares):
             "model", self.label, lambda: trace_to_program(predict, x, *inputs)
         )
 
-        # Refuse a model that captures a NumPy array which JAX has already compiled in another precision. The message
-        # advises the user to capture a copy of that array.
         if mixes_precisions(program, captured_arrays):
             got = f"{self.label}, which {MIXED_PRECISION_MESSAGE}"
             raise InputError("model", got, expected="one that captures a copy of it")

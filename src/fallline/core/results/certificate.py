@@ -165,7 +165,6 @@ class Certificate:
                 text += f", ‖Ht‖/‖H‖ ≤ {self.symmetry_residual:.1e}"
             rows.append(("symmetry", text))
 
-        # The last row gives the accuracy of finite differences, as in "gradient to 1.0e-08". Exact derivatives have 0.
         errors = {"gradient": self.gradient_error, "Hv": self.product_error}
         accuracies = [f"{name} to {error:.1e}" for name, error in errors.items() if error]
         if accuracies:

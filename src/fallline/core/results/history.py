@@ -91,7 +91,6 @@ class History:
         self._spaced_records.append(new_spaced_records)
         self._num_spaced += len(new_spaced_records)
 
-        # If there are too many records, drop every second record, which doubles the spacing.
         while self._num_spaced > self._max_records:
             every_second_record = np.concatenate(self._spaced_records)[::2].copy()
             self._spaced_records = [every_second_record]

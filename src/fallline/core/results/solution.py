@@ -200,7 +200,6 @@ class Solution(eqx.Module, Result):
             num_converged = f"{int(converged[i].sum())} of {converged.shape[1]}"
             rows.append([f"{mark} {label}", *statistics, num_converged, f"{np.median(steps[i]):.0f}"])
 
-        # Column 0 holds text, and is aligned left.
         return format_table(rows, text_columns=(0,))
 
     def __repr__(self) -> str:

@@ -104,7 +104,7 @@ class Status(eqx.Module):
             return self._count_endings()
 
         step = int(self.step)
-        rule_description = self.met  # This is None unless a stopping rule or the solver's own test was met.
+        rule_description = self.met
         if self._has_converged_by_solver_test():
             summary = f"converged at step {step} ({self.solver})"
         elif rule_description:

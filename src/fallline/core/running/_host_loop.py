@@ -83,7 +83,6 @@ class HostLoop:
         self._is_inner = self.job.is_in_loop
         self.job.is_in_loop = True
 
-        # Display options that were given to this loop take precedence over those of the job.
         inherited_options: WatchOptions = {"progress": False} if self._is_inner else self.job.options
         display_options = self._display_options or inherited_options
         self.metrics = None if self._is_inner else self.job.metrics
@@ -94,7 +93,6 @@ class HostLoop:
         bar = ProgressBar(self.label, self.steps, progress_mode, self.job.start_time)
         self._bar = self._exit_stack.enter_context(closing(bar))
 
-        # Once the job has been told to stop, the user's callback is not called any more.
         self._callback = None if self.job.stop_reason else display_options.get("callback")
         self._last_shown = time.perf_counter()
         return self

@@ -295,8 +295,7 @@ def init_carry(
     solver_state = init_solver_state(solver, problem, trees.copy_tree(x), key)
     state = constrain_shardings(solver_state, plan.shardings)
 
-    # Evaluate the metrics, on a subsample of the data if `plan.estimates`. The oracle calls for the metrics are counted
-    # apart from the solver's calls.
+    # The oracle calls for the metrics are counted apart from the solver's calls.
     metrics, metric_calls = evaluate_metrics(problem, state, dtype, uses_subsample=plan.estimates)
     loop_calls = counts_as_int32(metric_calls)
 
@@ -365,8 +364,8 @@ def take_step(
     overflows = carry.overflows + count_overflows(carry.state.calls, state.calls)
     solver_calls = true_counts_as_floats(state.calls, overflows, dtype)
 
-    # Test whether the run ends. `is_record_due` is None if every step is recorded, and otherwise a traced boolean.
-    # `loop_calls` are the oracle calls that all evaluations of the metrics have cost so far.
+    # `is_record_due` is None if every step is recorded, and otherwise a traced boolean. `loop_calls` are the oracle
+    # calls that all evaluations of the metrics have cost so far.
     is_record_due = None if plan.record_each_step else jax.lax.rem(step, settings.every) == 0
     monitor, loop_calls, metrics = _monitor_step(
         carry, problem, solver, settings, plan, state, solver_calls=solver_calls, is_due=is_record_due, seconds=seconds
@@ -604,7 +603,6 @@ def finalize_run(problem: Problem, carry: Carry) -> RunOutcome:
 
     If the run has diverged, the final point is replaced by the last finite point, which the carry has kept.
     """
-    # Get the metrics, the auxiliary output of the user's function, and the oracle calls that they have cost.
     final_metrics, final_aux, final_calls = evaluate_final_point(problem, carry.state)
 
     # `problem.measuring` has the oracle calls of one evaluation of the metrics. One branch of the `cond` below adds

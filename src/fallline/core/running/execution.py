@@ -168,7 +168,6 @@ class RunExecutor:
         """
         compile_seconds_before = compile_clock.seconds
 
-        # `pace` chooses the number of steps in each chunk.
         pace = self._compile_and_get_pace()
 
         # `leaves` are the arrays of the problem, the solver and the settings. If one of them or the point is spread
@@ -271,7 +270,6 @@ class RunExecutor:
 
         def take_chunk() -> None:
             if loop.metrics is not None:
-                # End the chunk no later than the next step at which the user's metrics are due.
                 steps_until_metrics = loop.metrics.every - host_state.step % loop.metrics.every
                 pace.chunk_steps = min(pace.chunk_steps, steps_until_metrics)
             host_state.step = next(chunks)
@@ -508,7 +506,6 @@ class RunExecutor:
 
         `seconds` is the run time so far.
         """
-        # These are the arrays and the static rest of the problem, the solver and the settings.
         leaves, static = self.leaves_and_static
         next_record_number = np.int32(int(carry.step) // self._record_interval + 1)
 

@@ -153,7 +153,6 @@ def _execute(prepared_run: RunExecutor, start_time: float, throw: bool) -> Solut
     # loop, during which no Python code can run.
     is_inside_transformation = setup.plan.keep_last_finite
     if is_inside_transformation:
-        # Raise an error if the user has passed an option that needs Python, such as a callback or a checkpoint.
         with current_job() as job:
             job.refuse_host_options()
         if throw:

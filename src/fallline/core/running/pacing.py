@@ -95,7 +95,6 @@ def _update_pace(pace: ChunkPace, duration: float, steps_taken: int) -> None:
     pace.seconds_per_step = max(duration, 1e-9) / max(1, steps_taken)
     ideal_steps = int(CHUNK_SECONDS / pace.seconds_per_step)
 
-    # The growth is limited, since the timing of a very short chunk is unreliable.
     pace.chunk_steps = max(1, min(_MAX_GROWTH * pace.chunk_steps, ideal_steps))
 
 

@@ -106,7 +106,6 @@ def prepare_run(
     settings = numbers_as_arrays(Settings(key=random_key, every=int(interval), rules=rules), dtype)
     array_solver = numbers_as_arrays(solver, dtype)
 
-    # The plan holds all that is fixed at compile time.
     plan = _make_plan(prepared, array_solver, settings, recorded_names, record_each_step=interval == 1)
     rule_descriptions = tuple(rule.describe() for rule in rules)
     setup = RunSetup(
@@ -284,7 +283,7 @@ def parse_stopping_rules(
     if missing:
         expected = f"a rule on what {label} measures: {' and '.join(metric_names)}, not {min(missing)}"
         raise InputError("stop", got=stop.describe(), expected=expected)
-    return stop.alternatives()  # splits `a | b` into its alternatives
+    return stop.alternatives()
 
 
 def _check_record(setup: RunSetup) -> None:

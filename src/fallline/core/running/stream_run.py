@@ -189,7 +189,6 @@ class StreamRun(RunExecutor):
         if _is_finite(carry.state.x):
             return carry
 
-        # The point is not finite. Set the run's status code, which the monitor holds, to "diverged".
         monitor = dataclasses.replace(carry.monitor, code=jnp.int32(encode_status(Ending.DIVERGED)))
         return dataclasses.replace(carry, monitor=monitor)
 

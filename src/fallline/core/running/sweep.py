@@ -487,7 +487,6 @@ class _RunBatch:
         pace = pacing.get_chunk_pace(self.static, self.plan, input_shapes)
         pace.plan_first_chunk()
 
-        # Each `next(chunks)` runs one chunk through `runner.advance`, and adds its records to `history`.
         chunks = pacing.iterate_chunks(
             runner.advance,
             step=0,
@@ -501,7 +500,6 @@ class _RunBatch:
         def take_chunk() -> None:
             next(chunks)
 
-        # Between two chunks, the loop shows progress and reacts to Ctrl-C.
         with HostLoop(title, setup.steps, runner.view_progress, display_options={"progress": progress}) as loop:
             loop.run(take_chunk, runner.is_running)
         return runner.carry, loop.stop_reason
@@ -527,7 +525,6 @@ class _RunBatch:
 
         setup = self.setup
 
-        # `leaves` and `static` are the arrays and the static rest of the problem, the solvers and the settings.
         outcome = _finalize_all_runs(self.leaves, carry, static=self.static)
         endings = np.array(outcome.ending)
 
@@ -552,7 +549,6 @@ class _RunBatch:
         history_by_name = {name: reshape_runs(table[:, :, i].T) for i, name in enumerate(self.plan.record)}
         history_by_name["step"] = record_numbers * int(setup.settings.every)
 
-        # The cost is the sum of the solver's oracle calls, each weighted by the price of its oracle.
         total_calls, solver_cost = self._count_calls(outcome)
         return Sweep(
             x=setup.rebuild(reshape_runs(outcome.state.x)),
@@ -607,8 +603,6 @@ class _ChunkRunner:
         batch = self._batch
         seconds = np.asarray(time.perf_counter() - self._start_time, batch.setup.dtype)
 
-        # `leaves` and `static` are the arrays and the static rest of the problem, the solvers and the settings. `plan`
-        # has the loop's options that are fixed at compile time.
         self.carry, self._table, reached_step = _advance_all_runs(
             self.carry,
             self._table,

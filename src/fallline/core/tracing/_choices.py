@@ -69,7 +69,6 @@ class ArgmaxCases:
         possible_indices = [graph.constant(index) for index in range(len(keys))]
         index_node = self._select_winner(beats_earlier, possible_indices)
 
-        # Remember how the index was chosen, and which values it can take.
         extreme = graph.min if name == "argmin" else graph.max
         self._labels.setdefault(index_node, _Label(tuple(keys), tuple(beats_earlier), extreme))
 

@@ -22,7 +22,7 @@ def log(graph: ExpressionGraph, argument: int) -> int:
 
     The same holds for log|Σ …|. If the weights wᵢ are positive constants, the rest becomes a chain of `logaddexp`.
     """
-    inside_abs = _match_unary(graph, argument, "abs")  # This is u if the argument is |u|, and otherwise None.
+    inside_abs = _match_unary(graph, argument, "abs")
     summands = _list_summands(graph, argument if inside_abs is None else inside_abs)
     matches = [_match_weighted_exponential(graph, summand) for summand in summands]
     exponentials = [match for match in matches if match is not None]

@@ -121,7 +121,6 @@ def _move_by_cases(
             return entry_by_case[0]
         return choices.select_case(argmin_node, entry_by_case)
 
-    # For each entry of the result, select among its cases.
     return map_entries(select_entry, argmin_nodes, *result_by_case)
 
 
@@ -179,7 +178,7 @@ def _move_by_constants(
 
     (result_numbers,) = apply_equation(eqn, [*numbered_data, *indices])
 
-    # Look up the node of each number. The outer `asarray` keeps a scalar result an array.
+    # The outer `asarray` keeps a scalar result an array.
     return np.asarray(np.array(all_nodes, object)[np.asarray(result_numbers)], object)
 
 

@@ -208,7 +208,7 @@ class NormFinder:
         if producer is not None and is_square_root(producer):
             sum_of_squares = producer.invars[0]
 
-        norm = self._match_squares(sum_of_squares)  # A match describes the norm whose square is this sum.
+        norm = self._match_squares(sum_of_squares)
         if norm is None:
             return None
         return _ZeroTest(norm, result_at_zero=_RESULT_AT_ZERO[relation])

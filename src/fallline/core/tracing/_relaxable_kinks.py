@@ -92,7 +92,6 @@ class FlatProgram:
         self.jaxpr = jaxpr
         self._producers: dict[Atom, jex.JaxprEqn] = {variable: eqn for eqn in jaxpr.eqns for variable in eqn.outvars}
 
-        # Analyze which variables and equations vary with the point.
         is_point = [variable is jaxpr.invars[-1] for variable in jaxpr.invars]
         self._kink_map = KinkMap(jaxpr, input_varies=is_point)
         self._varying = {variable for variable, varies in self._kink_map.varies.items() if varies}
@@ -137,7 +136,6 @@ class FlatProgram:
             if length > 1:
                 return Kink(Block(SubgradientSet.SIMPLEX, num_results, length))
 
-        # A norm spans several equations. `_producers` leads from each variable back to the equation that computes it.
         norm = NormFinder(self._producers).match(eqn)
         if norm is not None:
             length = sum(array_type(variable).size for variable in norm.arrays) // num_results
@@ -270,7 +268,6 @@ class FlatProgram:
         discontinuity_inputs = set[jex.Var]()  # A discontinuous operation depends on these variables.
         restricted = set[jex.Var]()  # These variables must stay inside a domain, such as the positive numbers.
         for index, eqn in reversed(list(enumerate(self.jaxpr.eqns))):
-            # Skip an equation that does not affect the outputs, or does not depend on the point.
             if not (_has_result_in(eqn, needed) and _has_result_in(eqn, self._varying)):
                 continue
 

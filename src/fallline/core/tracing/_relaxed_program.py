@@ -184,8 +184,6 @@ class RelaxedProgram:
             gaps_so_far.append(gaps)
             return result
 
-        # Interpret the program: `relax` computes each equation with a kink, and all others run as usual. The result is
-        # a function that looks up the computed values.
         read_variable = self.trace.run(parameters.data, x, kinks=self.kinks, relax=relax)
         output = read_variable(self.trace.program.jaxpr.outvars[0])
         return output, gaps_so_far, read_variable

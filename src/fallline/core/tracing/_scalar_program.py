@@ -158,7 +158,6 @@ class _Translator(Interpreter[Value]):
 
         check_parameters(eqn)
 
-        # A call, such as one of a jitted function, is inlined.
         body = called_program(eqn)
         if body is not None:
             return self.run(body, operands)

@@ -39,7 +39,6 @@ class SubgradientSet(enum.Enum):
 
     def project(self, v: _Array) -> _Array:
         """Project each row on the set: the interval [0, 1], the unit ball, or the probability simplex."""
-        # `xp` is NumPy or `jax.numpy`, whichever `v` belongs to.
         xp = _array_module(v)
         if self is SubgradientSet.INTERVAL:
             return xp.clip(v, 0, 1)

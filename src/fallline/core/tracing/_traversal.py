@@ -140,8 +140,7 @@ class Interpreter(abc.ABC, Generic[_Value]):
         for variable, constant in zip(jaxpr.constvars, constants, strict=True):
             values[variable] = self.constant(variable, cast(ArrayLike, constant))
 
-        # The first result of `find_used_variables` is the set of variables that the outputs depend on. An equation on a
-        # mutable array is never skipped, since it acts through more than its results.
+        # An equation on a mutable array is never skipped, since it acts through more than its results.
         needed = find_used_variables(jaxpr)[0] if self.skips_unused else None
         for eqn in jaxpr.eqns:
             if needed is not None and needed.isdisjoint(eqn.outvars) and not uses_mutable_array(eqn):

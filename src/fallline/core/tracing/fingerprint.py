@@ -70,7 +70,6 @@ class _ContentKeyBuilder(JaxprKeyBuilder):
         if only_prints:
             return ()
 
-        # Leave out custom derivative rules, since the derivatives that a run needs are in its program already.
         ignored: set[str] = set()
         if name.startswith("custom_"):
             ignored = _RULE_PARAMETERS
@@ -227,7 +226,6 @@ def _read_globals(function: types.FunctionType) -> dict[str, object]:
             value = namespace[name]
             values[f"{prefix}.{name}"] = value
 
-            # If the value is another module of the user, search that module too.
             is_new_module = isinstance(value, types.ModuleType) and value.__name__ not in namespaces
             if is_new_module and not _is_library(getattr(value, "__file__", None)):
                 namespaces[value.__name__] = vars(value)

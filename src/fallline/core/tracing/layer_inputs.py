@@ -143,7 +143,7 @@ class _LayerFinder:
         result_mark: _Mark | None
         match marks:
             case [_Parameter() as parameter, *_] if operation.name in _REARRANGEMENTS:
-                result_mark = _track_axes(operation, parameter)  # A transpose changes the order of the axes.
+                result_mark = _track_axes(operation, parameter)
             case [mark, *_] if operation.name in _REARRANGEMENTS:
                 result_mark = mark
             case [_Parameter() as parameter, _Activation() as activation]:
@@ -234,6 +234,5 @@ def _match_product(
     else:
         return None
 
-    # Move the contracted axes of the data last, and flatten them into rows.
     width = math.prod(weights.shape[axis] for axis in weight_axes)
     return weight_axes, jnp.moveaxis(data, data_axes, range(-len(data_axes), 0)).reshape(-1, width)

@@ -103,7 +103,7 @@ class Pieces(Interpreter[Array]):
 
     def _get_analysis(self, eqn: jex.JaxprEqn) -> KinkSite | None:
         """Return what is known about the kinks of an equation, or None if the equation does not depend on the point."""
-        innermost_kink_map = self._kink_maps[-1]  # The list is a stack of the programs that are being run.
+        innermost_kink_map = self._kink_maps[-1]
         return innermost_kink_map.sites.get(eqn)
 
     def _record_gaps_and_force_branch(
@@ -408,7 +408,7 @@ def _gaps_of_pooling(params: _Parameters, z: Array, sign: int = 1) -> Array | No
         stop = start + padded.shape - last_offset
         entries_by_position.append(jax.lax.slice(padded, start.tolist(), stop.tolist(), params["window_strides"]))
 
-    # The new last axis lists the entries of one window. Subtract the second largest from the largest.
+    # The new last axis lists the entries of one window.
     return _lead_of_largest(jnp.stack(entries_by_position, -1))
 
 

@@ -212,7 +212,6 @@ class JaxprKeyBuilder:
         Where the rule cannot be traced, the key is that of the equation's raw parameters. These compare the rule by
         identity, which is safe but shares less compiled code.
         """
-        # `parameter_key` makes a hashable key of a program, or of a container such as a dictionary.
         function_key = self.parameter_key(eqn.params["call_jaxpr"])
 
         # With `symbolic_zeros`, the rule may branch on which cotangents are zero, so one trace does not describe it.

@@ -151,7 +151,6 @@ class KinkMap(Interpreter[bool]):
             return [False] * result_count
         has_kink = kink_name != ""
 
-        # Analyze the bodies of a call, a branch or a loop recursively.
         bodies = [KinkMap(body, input_varies) for body, input_varies in list_inner_programs(eqn, operands)]
         self.sites[eqn] = KinkSite(
             kink_name, compares_reals=_compares_reals(eqn), may_be_norm=is_square_root(eqn), inner_kink_maps=bodies

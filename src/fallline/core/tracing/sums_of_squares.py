@@ -129,7 +129,6 @@ def _match_positive_factor(eqn: jex.JaxprEqn) -> tuple[float, Atom] | None:
     if name not in ("mul", "div"):
         return None
 
-    # `_read_number` returns None for an operand that is not a constant number.
     left, right = eqn.invars
     left_constant = _read_number(left)
     right_constant = _read_number(right)
