@@ -165,9 +165,7 @@ class LayerwisePruner:
         gradient_bytes = _BYTES_PER_ENTRY * sum(parameter.numel() for parameter in parameters)
         gradient_count = 0
 
-        # These contexts restore the module and PyTorch's random state afterward.
         with preserving_module(self._module), preserving_random_state(round_index, devices):
-            # Load the current weights into the module.
             for name, parameter in self._parameters.items():
                 parameter.data = weights[name]
 

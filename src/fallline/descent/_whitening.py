@@ -59,7 +59,6 @@ def whiten_matrices(xp: ModuleType, factors: Factors, x: Array, eps: Array) -> A
     if _is_diagonal(left) and _is_diagonal(right):
         return scale * x
 
-    # At least one factor is dense, and needs a matrix product.
     if not _is_diagonal(left):
         x = left @ x
     if not _is_diagonal(right):

@@ -257,7 +257,6 @@ class AdAdaGrad(Solver):
 
     def init(self, problem: EmpiricalRisk, x: PyTree, *, key: Array | None) -> AdAdaGradState:  # type: ignore[override]
         """Choose the size of the first batch, and shuffle the examples if batches are drawn without replacement."""
-        # A batch cannot have more examples than the problem.
         batch_size = jnp.minimum(jnp.asarray(self._initial_batch_size(), jnp.int32), problem.size)
 
         optimizer = self.update
@@ -310,7 +309,6 @@ class AdAdaGrad(Solver):
         old_optimizer_state = state.inner
         x, optimizer_state = self._apply_optimizer(state.x, old_optimizer_state, gradient, value, batch_size, key)
 
-        # The requested size changes only when a test is due.
         last_requested_size = state.candidate
         requested_size = jnp.where(is_test_due, self.test.candidate(statistics), last_requested_size)
         grown_size = grow_batch_size(requested_size, batch_size, max_batch_size)
@@ -574,7 +572,7 @@ def adadagrad(
     test = resolve_batch_size_test(test)
     check_batch_size_settings(MIN_BATCH_SIZE if batch_size is None else batch_size, max_batch_size, test_interval)
 
-    # The default optimizer is AdaGradNorm. The user's own `update` has its own learning rate.
+    # The user's own `update` has its own learning rate.
     if update is None:
         update = _make_default_optimizer(step_size, initial_accumulator)
     else:

@@ -354,8 +354,6 @@ def adaptive_saddle_escape(
     1.0
     ```
     """
-    # The default values are floats of a special type, so `are_defaults` can tell that the user passed nothing. `plain`
-    # converts them to ordinary floats.
     may_rescale_variables = are_defaults(learning_rate, eps)
     learning_rate = plain(learning_rate)
     _check_step_sizes("learning_rate", learning_rate, "big_learning_rate", big_learning_rate, t_thresh)
@@ -368,7 +366,7 @@ def adaptive_saddle_escape(
 
     has_constant_steps = big_learning_rate is None and not callable(learning_rate)
     if has_constant_steps:
-        # Without big steps, `t_thresh` has no effect. Warn if the user has set it.
+        # Without big steps, `t_thresh` has no effect.
         warn_of_ignored_options(
             "without `big_learning_rate`", t_thresh=differs_from_default(t_thresh, _DEFAULT_T_THRESH)
         )

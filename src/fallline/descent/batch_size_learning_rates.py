@@ -330,7 +330,7 @@ def _measure_noise(
     def apply_mean_hessian(v: Array) -> Array:
         return trees.flatten(mean_hessian(trees.unflatten(v, x))).astype(v.dtype)
 
-    random_vector = trees.flatten(probe(lanczos_key, x, "normal"))  # `probe` draws a random pytree shaped like x
+    random_vector = trees.flatten(probe(lanczos_key, x, "normal"))
     eigenvalue, u = leading_eigenvector(
         apply_mean_hessian, random_vector / jnp.linalg.norm(random_vector), lanczos_steps
     )
@@ -339,7 +339,7 @@ def _measure_noise(
     # noise along u is the scatter with v = w = u. One loop computes both kinds, so that it is compiled only once.
     def measure_scatter(inputs: tuple[Array, Array]) -> Array:
         key, is_eigenvector = inputs
-        signs = trees.flatten(probe(key, x))  # by default, `probe` draws random signs
+        signs = trees.flatten(probe(key, x))
         v = jnp.where(is_eigenvector, u, signs)
         w = jnp.where(is_eigenvector, u, 0)
         return _measure_scatter(loss, x, data, v, mean_product=apply_mean_hessian(v), excluded=w)

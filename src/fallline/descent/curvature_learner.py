@@ -180,7 +180,7 @@ def curvature_learner(
         check_real_arrays("params", params)
         dtype = trees.real_dtype(params)
         return CurvatureLearnerState(
-            learning_rate=jnp.asarray(plain(learning_rate), dtype),  # `plain` converts a default value to float
+            learning_rate=jnp.asarray(plain(learning_rate), dtype),
             momentum=jnp.asarray(momentum, dtype),
             largest=jnp.zeros((), dtype),  # the Hessian's largest eigenvalue, which `refresh` measures
             bulk=jnp.zeros((), dtype),  # a typical eigenvalue, which `refresh` measures
@@ -244,7 +244,7 @@ def refresh(
     _check_safety(safety)
     _check_kappa_max(kappa_max)
 
-    # `state` may belong to a chain of transformations. Find the part that is the state of `curvature_learner`.
+    # `state` may belong to a chain of transformations.
     leaves, structure = jax.tree.flatten(state, is_leaf=_is_learner)
     index = _find_learner(leaves)
     learner_state = leaves[index]

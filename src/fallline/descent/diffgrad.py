@@ -171,8 +171,6 @@ def diffgrad(
     check_rate_or_schedule("learning_rate", learning_rate)
     check_nonnegative("weight_decay", weight_decay)
 
-    # The default values are floats of a special type, so `are_defaults` can tell that the user passed nothing. `plain`
-    # converts them to ordinary floats.
     has_default_rate_and_eps = are_defaults(learning_rate, eps)
 
     # Without weight decay, `update` can be called without the parameters.

@@ -259,7 +259,6 @@ class LowRank(_Ranked):
         U, V, d = fit
         rule = _StepRule(step, normalizer)
 
-        # `self._solve(A, B, y)` computes (I + ABᵀ)⁻¹ y.
         a = self.times(fit, h)  # Q h
         b = self._solve(V, U, v / d)  # Q⁻ᵀ v = (I + VUᵀ)⁻¹ (v / d)
 

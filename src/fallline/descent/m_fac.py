@@ -158,7 +158,6 @@ def _make_scaling(
         """Replace the window's oldest gradient by the new one g, compute F⁻¹ g, and average it with momentum."""
         state = _record_gradient(state, updates, params, learning_rate)
 
-        # Multiply the newest gradient in the window by F⁻¹.
         direction = inverse_of_newest(state.window, _choose_damping(state, lam))
         if averaged:
             assert state.average is not None
@@ -213,7 +212,6 @@ def m_fac(
     check_rate_or_schedule("learning_rate", learning_rate)
     check_nonnegative("weight_decay", weight_decay)
 
-    # A default argument has a marker type, which `are_defaults` detects and `plain` converts to float.
     has_default_rate = are_defaults(learning_rate)
     constant_rate = None if callable(learning_rate) else plain(learning_rate)
 

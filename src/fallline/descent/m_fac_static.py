@@ -453,7 +453,7 @@ def _run_host_loop(
 
     Return the flat weights, their mask, and the number of steps that were completed.
     """
-    compiled_gradients = AdaptiveEffortJit(model.jax_gradients)  # a variant of `jax.jit`
+    compiled_gradients = AdaptiveEffortJit(model.jax_gradients)
     block_size = _resolve_block_size(requested_block_size, mask.size)
 
     def step(state: tuple[Array, Array], number: int) -> tuple[Array, Array]:

@@ -106,7 +106,6 @@ class PerturbedGradientDescent(Solver):
         has_hardly_fallen = state.value - state.value_before > -self.decrease_threshold
         should_stop = (state.since_noise == self.patience) & has_hardly_fallen
 
-        # `in_place(flag, change, state)` applies the change only where the flag is true.
         state = in_place(should_perturb, lambda state: self._perturb(problem, state, key), state)
         state = in_place(~should_stop, lambda state: self._descend(problem, state), state)
         return in_place(should_stop, _return_to_unperturbed_point, state)

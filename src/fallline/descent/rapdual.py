@@ -414,8 +414,7 @@ class RaDual(eqx.Module):
             estimated_coupling = self._extrapolate(state.coupling, change, block_count)
             x_m = (eta * state.last + problem.b - estimated_coupling) / (1 + eta)
 
-            # The new multiplier is the negative gradient of f_m + μ ‖x_m − center‖². `problem.last_gradient` evaluates
-            # f_m.
+            # The new multiplier is the negative gradient of f_m + μ ‖x_m − center‖².
             _, f_m_gradient = problem.last_gradient(x_m.astype(center.last.dtype))
             dual = -(f_m_gradient + 2 * mu * (x_m - center_last))
             new_state = _InnerState(

@@ -392,7 +392,6 @@ class RaGrad(eqx.Module):
         # The previous step has already drawn the index i, and read its rows of the two tables.
         i, old_point, old_gradient = state.component
 
-        # The component's point moves toward an extrapolation of x.
         extrapolated = jax.tree.map(lambda x, previous: x + alpha * (x - previous), state.x, state.previous_x)
         point = jax.tree.map(lambda old, target: (tau * old + target) / (1 + tau), old_point, extrapolated)
         gradient = self._component_gradient(subproblem, i, point)

@@ -314,7 +314,7 @@ class TargetSurrogate(Solver):
         problem = cast(TargetLoss, problem)
         step_number = state.steps + 1
 
-        # Each step takes one gradient of the loss with respect to the outputs. Passes of the model are counted below.
+        # Each step takes one gradient of the loss with respect to the outputs.
         calls = state.calls + _TARGET_GRADIENT_CALL
 
         # A run on all examples stores the evaluation of its point in `state.seen`. With minibatches that field is None,
