@@ -94,7 +94,6 @@ def read_clients(
         rows_per_batch = batch_size
         weighting, remarks = weights, ()
 
-    # Check each client's training rows and test rows together.
     are_finite = np.array([is_finite(client_rows) for client_rows in zip(training, testing, strict=True)])
     client_weights = _compute_client_weights(method, weighting, training)
 

@@ -88,7 +88,6 @@ def train_in_jax(
     plan = _plan_run(problem, user_model.x, method, rounds, options)
     run = _run_rounds(plan, problem, user_model, data, key, rounds=rounds, metrics=metrics, options=options)
 
-    # The method turns the last state of the run into its answer: a common model, and possibly a model for each client.
     answer_in_solver_variables, status = _finish_run(plan, run, key, trees.real_dtype(user_model.x))
     failure_reasons = _find_failure_reasons(plan, answer_in_solver_variables, status, is_evaluated=is_evaluated)
 
@@ -97,7 +96,6 @@ def train_in_jax(
     answer = _to_model_variables(answer_in_solver_variables, to_model_variables)
     models = _add_statistics(problem, user_model, answer, is_local=has_local_statistics)
 
-    # Test the models, and look for problems in the data.
     evaluation = Evaluation.unknown(len(data.training))
     data_warnings = ()
     if is_evaluated:
@@ -199,7 +197,6 @@ def _plan_run(problem: Clients, x: PyTree, method: Solver, rounds: int, options:
         problem, x, method, sample, keep_variables=is_from_first_release, stored_step_size=checkpoint_step_size
     )
 
-    # Only a federated `Method` has further steps of preparation.
     conditioned_solver = conditioning.method
     if not isinstance(conditioned_solver, Method):
         return _Plan(conditioning.problem, conditioning.start, conditioned_solver, conditioning, sample)
@@ -260,7 +257,6 @@ def _run_rounds(
         preconditioned_problem = plan.conditioning.problem
         loop_problem = data.loaders.make_stream_problem(preconditioned_problem)
 
-    # Within this block, the loop converts each iterate with both functions before callbacks and metrics see it.
     with using_point_transform(to_model_variables, export, metrics):
         return loop.run(
             loop_problem,
@@ -357,7 +353,6 @@ def _test_models(user_model: UserModel, data: ClientData, models: _Models) -> Ev
     if len(tested_clients) == 0:
         return evaluation
 
-    # Restrict the problem and the personal models to the tested clients.
     problem = _pose_test_problem(user_model, [rows[client] for client in tested_clients], data.batch_size)
     personal_on_host = jax.device_get((models.personal, models.personal_statistics))
     personal, personal_statistics = take_rows(personal_on_host, tested_clients)
@@ -406,16 +401,13 @@ def _compute_losses(
         initial_losses = cast(Clients, problem.in_mode(statistics=initial_statistics)).values(initial_x)
 
     if models.personal is not None:
-        # Each client has its own parameters.
         final_losses = problem.personal_values(models.personal, models.personal_statistics)
     elif models.personal_statistics is not None:
-        # The clients share the parameters, but each has its own running statistics.
         data_and_statistics_by_client = problem.data, models.personal_statistics
         final_losses = jax.lax.map(
             lambda data_and_statistics: problem.local_value(models.common, *data_and_statistics),
             data_and_statistics_by_client,
         )
     else:
-        # The clients share both the parameters and the running statistics.
         final_losses = cast(Clients, problem.in_mode(statistics=models.common_statistics)).values(models.common)
     return jnp.stack([initial_losses, final_losses])

@@ -147,7 +147,6 @@ class Projection:
         Return the new model. The given model is not modified.
         """
         if not arrays.has_tensors(tree):
-            # JAX arrays are decoded by the module-level function.
             return _add_decoded(self, tree, sketches)
         if self.is_dense:  # Dense directions are decoded in JAX, even for PyTorch tensors.
             return arrays.cast_like(_add_decoded(self, arrays.to_numpy(tree), sketches), tree)

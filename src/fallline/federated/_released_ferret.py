@@ -94,8 +94,7 @@ class Ferret(FedAvg):
 
         `work` is the task that the clients run, and `server` is the server's memory. Return the new model and memory.
         """
-        # The model is divided into blocks. A block whose last change was larger gets more directions. `budgets` divides
-        # the total number, `self.directions`, among the blocks.
+        # The model is divided into blocks. A block whose last change was larger gets more directions.
         seed = jax.random.key_data(key) if self.redrawn else server.seed  # new directions, or those of the first round
         directions_per_block = budgets(server.norms, self.directions)
 

@@ -164,7 +164,6 @@ class Agreement:
         self.is_legacy_run = False
         self._arguments = method, loss, x0
 
-        # A PyTorch module is trained on tensors if the method allows it. Any other model is trained in JAX.
         self._set_user_model(ModuleLoss(loss, x0) if runs_in_pytorch(x0, method) else UserModel(loss, x0, method))
         self.has_model_defaults = True
         self.method = cast(Federation, self.method.for_model(self.x))

@@ -87,7 +87,7 @@ def find_failure_reasons(setup: ConditionedSetup, z: PyTree, sample: Sample, *, 
     # The model is no minimum if the line search still lowers the loss notably. The tolerance is a fraction of the total
     # decrease, measured from the constant prediction or else from the start.
     trial_values = _evaluate_along_line(problem, z, search_direction)
-    best_value = np.fmin.reduce([final_value, *trial_values])  # the minimum, ignoring NaN
+    best_value = np.fmin.reduce([final_value, *trial_values])
     if constant_value is None:  # A poor start inflates the total decrease, so this fraction is tiny.
         tolerated_decrease = _START_GAIN_TOLERANCE * (start_value - best_value)
     else:

@@ -113,7 +113,7 @@ class Clients(Sharded):
         self.loss = loss
         self.batch_size = None if batch_size is None else int(batch_size)
         self.workers = Workers(len(client_arrays))
-        self.declared_bound = None  # No lower bound on the objective is known.
+        self.declared_bound = None
         self.rebuild = None  # The function that builds a model from its parameter arrays is set when a run begins.
 
         # `rows` holds the examples of all clients. `data` only says where each client's examples lie within `rows`.
@@ -247,11 +247,9 @@ class Clients(Sharded):
         row_count = self._row_count
         has_dropout = self.draws  # whether the loss draws random numbers
 
-        # `rebuild` restores the model from its parameters, and knows whether that model has running statistics.
         has_batch_normalization = has_running_statistics(self.rebuild)
         max_rows = _MAX_NETWORK_BLOCK_ROWS if has_dropout or has_batch_normalization else _MAX_BLOCK_ROWS
         if self.batch_size is not None:
-            # `rows_per_block` estimates how many rows of this model fit in memory.
             max_rows = min(max_rows, self.rows_per_block(x, self.rows))
         block_count = math.ceil(row_count / max_rows)
         padded_count = block_count * math.ceil(row_count / block_count)

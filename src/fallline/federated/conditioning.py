@@ -103,14 +103,12 @@ def draw_row_sample(problem: Clients, dtype: DTypeLike) -> Sample:
     candidates = np.flatnonzero(problem.weights)
     entries_per_row = sum(array.size // len(array) for array in jax.tree.leaves(problem.rows))
 
-    # Limit the sample's total number of rows, and more tightly if the rows are wide.
     max_total_rows = int(np.clip(_MAX_SAMPLE_ENTRIES // entries_per_row, _MIN_ROWS_PER_CLIENT, _MAX_SAMPLE_ROWS))
 
     # Divide the allowed rows evenly among the clients, but give each at least a minimum, so that its curvature can be
     # estimated. `problem.largest` is the row count of the largest client.
     rows_per_client = min(problem.largest, max(_MIN_ROWS_PER_CLIENT, max_total_rows // len(candidates)))
 
-    # Choose as many random clients as the allowed rows suffice for.
     chosen_clients = np.sort(rng.permutation(candidates)[: max_total_rows // rows_per_client])
 
     # `problem.data` has each client's offset and length within `problem.rows`.
@@ -169,7 +167,6 @@ def condition_problem(
         return setup
     is_torch = isinstance(problem.loss, TorchLoss)
 
-    # `rebuild` restores the model from its parameters, and knows whether that model has running statistics.
     has_batch_normalization = model_state.has_running_statistics(problem.rebuild)
     may_change_variables = not (keep_variables or is_torch or has_batch_normalization)
 

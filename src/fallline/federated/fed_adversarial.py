@@ -312,7 +312,6 @@ def fed_adversarial(
         adversary = ProjectedAscent(1.0 * radius, int(attack_steps), attack_step_size, box, p)
         evaluations += 2  # it also evaluates the given inputs and its last point
 
-    # `make_fed_avg_fields` checks the options that all methods with local steps share, and returns their fields.
     return FedAdversarial(
         **make_fed_avg_fields(step_size, options),
         adversary=adversary,

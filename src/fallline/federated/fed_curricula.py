@@ -109,7 +109,6 @@ class FedCurricula(Federation):
         if self.client_order == "vanilla":
             chosen = network.sample_clients(clients_per_round, choice_key)
 
-            # `exchange` runs the local training, `self.work`, on the chosen clients, and updates the model.
             return self.base.exchange(network, self.work, chosen, x, server, exchange_key)
 
         def score_clients() -> Array:
@@ -157,7 +156,6 @@ class FedCurricula(Federation):
 
         reply, local_model = self.base.train_locally(context, key, ranking, admitted_counts)
 
-        # Store the new local model only if the memory has a place for one.
         remembered_model = None if last_model is None else local_model
 
         # `judges` lists the models that score the examples. The ranking has evaluated the loss once for each.

@@ -252,7 +252,6 @@ def sparse_classifier(
         )
     key = as_random_key(key, "sparse_classifier")
 
-    # Multiplying by 1.0 converts an integer norm to a float.
     return _fit_sparse_simplex((int(features), int(classes)), zero_count, 1.0 * norm, int(steps), key)
 
 
@@ -355,7 +354,6 @@ def fed_loge(
     check_positive("aligned_norm", aligned_norm)
     check_positive("head_rate", head_rate)
 
-    # `make_fed_avg_fields` checks the options that all methods with local steps share. Multiplying by 1.0 makes floats.
     return FedLoGe(
         **make_fed_avg_fields(step_size, options),
         norm=1.0 * norm,

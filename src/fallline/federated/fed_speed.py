@@ -107,7 +107,7 @@ class FedSpeed(FedAvg):
         mixed_gradient = gradient
         if self.radius is not None:
             norm = arrays.norm(gradient)
-            safe_norm = norm + (norm == 0)  # A zero norm becomes 1.
+            safe_norm = norm + (norm == 0)
             uphill = arrays.add_scale(y, evaluate_schedule(self.radius, client.round) / safe_norm, gradient)
             _, uphill_gradient = client.gradient(arrays.cast_like(uphill, y), batch)
             mixed_gradient = jax.tree.map(lambda g1, g2: g1 + self.mixing * (g2 - g1), gradient, uphill_gradient)

@@ -171,7 +171,6 @@ class Ferret(FedAvg):
         step_size, running_means = self._choose_server_step(network, old_running_means, slope_and_curvature)
         update = Update(sketches, xp.asarray(step_size, sketches.coefficients.dtype))
 
-        # Count the bytes that the chosen clients download to bring their copies of the model up to date.
         client_versions = self.sync_client_versions(network, chosen, x, server)
 
         # The server applies the update in the same way as the clients will.
@@ -283,7 +282,6 @@ class Ferret(FedAvg):
         # The model is compressed block by block. A block with a larger change gets more random directions.
         block_norms = self.make_projection(change).block_norms(change)
 
-        # Derive two independent seeds as plain integer arrays: for the compression, and for the measurement below.
         sketch_seed = xp.asarray(jax.random.key_data(fold_into_key(key, _SKETCH_KEY_TAG)))
         noise_seed = xp.asarray(jax.random.key_data(fold_into_key(key, _NOISE_KEY_TAG)))
         change_message, directions_per_block = self._make_payload(context, change, block_norms, sketch_seed)
@@ -383,7 +381,7 @@ class Ferret(FedAvg):
         # of the change, or a small fraction of the model's norm if that is more.
         noise_norm = xp.linalg.norm(errors)
         max_noise = xp.maximum(2 * distance, _SMALL_NOISE * arrays.norm(x))
-        safe_noise_norm = noise_norm + (noise_norm == 0)  # A zero norm becomes 1.
+        safe_noise_norm = noise_norm + (noise_norm == 0)
         max_step = xp.where(noise_norm > max_noise, max_noise / safe_noise_norm, 1)
 
         def batch_loss(point: PyTree) -> Array:

@@ -274,7 +274,7 @@ def _make_zero_sums(basis: Array, sketch_size: int | None) -> _InputSums:
 
 def _make_empty_subspaces(x: PyTree, weight_matrices: list[Array]) -> Subspaces:
     """Return a subspace of rank 0 for each layer of the model x, given the layers' matrices (inputs × outputs)."""
-    xp = arrays.small_array_namespace(x)  # NumPy for a PyTorch model, and otherwise JAX
+    xp = arrays.small_array_namespace(x)
     bases = [xp.zeros((len(matrix), len(matrix)), arrays.real_dtype(x)) for matrix in weight_matrices]
     if arrays.has_tensors(x):  # The bases must be tensors like the weights.
         bases = arrays.cast_like(bases, weight_matrices)
@@ -319,7 +319,7 @@ def _count_needed_vectors(
     - `moments`: the energy of the residuals, the total energy of the inputs, and the mean of the inputs.
     - `eps`: the machine epsilon of the basis.
     """
-    xp = arrays.small_array_namespace(singular_values)  # NumPy for PyTorch tensors, and otherwise JAX
+    xp = arrays.small_array_namespace(singular_values)
     singular_values, (residual_energy, total_energy, mean) = arrays.to_numpy((singular_values, moments))
 
     # The squared singular values give the proportions in which the residual energy is divided among the vectors. So

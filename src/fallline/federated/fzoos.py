@@ -117,7 +117,7 @@ class FZooS(Federation):
         x, mean_weights, seed = message
         features = self.shared_features(x, seed)
         adam = optax.adam(evaluate_schedule(self.step_size, client.round), eps=1e-16)
-        template = x  # It gives the shapes that turn a flat vector into a model.
+        template = x
         gamma = self.correction  # γ in the formula
         extra_queries_per_step = self.active  # the number of "active" queries, which explore near each iterate
 
@@ -173,8 +173,8 @@ class FZooS(Federation):
         nearby_query_count = _QUERIES_AFTER_ROUND_FACTOR * queries_per_step
 
         # A query is one evaluation of the loss. Query x first. Then draw random candidates around x, and query those at
-        # which the gradient is least certain. Both calls return the extended history of evaluations.
-        template = x  # It gives the shapes that turn a flat vector into a model.
+        # which the gradient is least certain.
+        template = x
         history_with_x = self.query(client, template, memory.queries, points=flat_x[None])
         candidate_count = _CANDIDATES_PER_QUERY_AFTER_ROUND * nearby_query_count
         history = self.query_uncertain_points(
@@ -318,7 +318,6 @@ def fzoos(
     """
     box = as_box(lower, upper)
 
-    # `train` may choose the step size and a change of variables, as far as the user has left them open.
     tunable_settings = choose_tunable_settings(step_size, scale, box)
     if scale is None:
         scale = 1.0

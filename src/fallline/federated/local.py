@@ -128,12 +128,10 @@ class FedAvg(Federation):
         batch_key, step_key = split_keys(key, 2)
 
         # Batches are prepared for the largest number of steps among the clients, so that their shapes agree.
-        # `batch_at(k)` gives the batch of step k.
         batch_at = client.batches(self.max_local_steps(client.problem), batch_key, order, first)
         steps = self.count_local_steps(client)
 
         def direction(local_model: PyTree, k: Array, key: Array) -> tuple[Array, PyTree]:
-            # This is a pair: the batch's loss, and the gradient that the optimizer gets.
             return self.local_direction(context, local_model, batch_at(k), key)
 
         start = self.local_start(context)
@@ -212,7 +210,7 @@ class Scaffold(FedAvg):
         server_variate = context.server_extras
         model_change = optax.tree.sub(y, context.x)
         total_step_size = self.count_local_steps(client) * evaluate_schedule(self.step_size, client.round)
-        safe_total = total_step_size + (total_step_size == 0)  # A zero becomes 1.
+        safe_total = total_step_size + (total_step_size == 0)
         mean_direction = arrays.scale(-1 / safe_total, model_change)
         proposed_change = optax.tree.sub(mean_direction, server_variate)
 

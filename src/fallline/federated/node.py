@@ -61,10 +61,9 @@ def handle_message(
     """
     header = node_message.header
 
-    # Take this node's own copy of the settings, or their old form if the run began in an old release.
     agreement = _choose_agreement(agreement, header)
 
-    # A message for a PyTorch module ends with the module's buffers. Take them off, and load them into the module.
+    # A message for a PyTorch module ends with the module's buffers.
     user_model = agreement.user_model
     if isinstance(user_model, ModuleLoss):
         node_message, buffer_values = node_message.split_buffers(user_model.buffers)
@@ -74,7 +73,6 @@ def handle_message(
     if header.get("columns"):
         data = _reorder_columns(data, header["columns"])
 
-    # The site holds the data and computes on them. `_Node`, below, handles the protocol and the storage.
     site = ModuleSite(agreement, data) if isinstance(user_model, ModuleLoss) else Site(agreement, data)
 
     kind = header["kind"]
@@ -202,7 +200,6 @@ class _Node:
         server_sends_updates = update_template is not None
         update_state_template = None if update_template is None else update_template.carried
 
-        # `unpack` needs the shapes. The initial model `agreement.x` supplies those of the model.
         model, update_state = node_message.unpack((self.agreement.x, update_state_template))
 
         # The memory is the state that the method keeps on a client between rounds.
@@ -248,7 +245,6 @@ class _Node:
         else:
             is_replica_too_old = self.storage["replica"].header["version"] < header["since"]
             if is_replica_too_old:
-                # Reply with a copy of the standard error for a lost state.
                 return NodeMessage(dict(_LOST_STATE_REPLY.header))
             content = self._unpack_with_updates(node_message, request_template.message)
 
@@ -317,7 +313,6 @@ class _Node:
             (party.state_template.x, party.state_template.server, user_model.statistics)
         )
 
-        # `site` computes on the node's data. It returns None if the method has no personal models.
         personal_model = self.site.personal_model(
             node_message.header["round"], self.storage[self.memory_name], model, server_memory
         )

@@ -126,7 +126,7 @@ class Server:
 
         # Every node is told the model's layers, and whether all nodes know their numbers of rows.
         self.node_info = {name: self.roster.data_description.get(name) for name in ("layers", "has_sizes")}
-        self.party = self._make_party(self.roster.data_description, self.sizes)  # the prepared method and the problem
+        self.party = self._make_party(self.roster.data_description, self.sizes)
         self.state = self.party.initial_state()
 
         # A checkpoint overwrites the following records.
@@ -139,7 +139,7 @@ class Server:
 
         # If a round fails, the reply counts are reset to this copy from the end of the last complete round.
         self.committed_reply_counts = list(self.accepted_reply_counts)
-        self.caveats = list[str]()  # the warnings for the result
+        self.caveats = list[str]()
         self.has_nonfinite_reply = False  # whether the present round has had one
         self.client_versions: dict[int, int] = {}  # the model's version that each started client is known to have
         self.updates: dict[int, PyTree] = {}  # updates[v] turns version v of the model into version v + 1.
@@ -180,7 +180,6 @@ class Server:
             zero_row = make_zero_row(description["form"])
             problem = Clients(run_settings.loss, [zero_row])
 
-            # Make the loss a function of the parameter arrays x, from which `rebuild` restores the model.
             problem_on_arrays = problem.of_arrays(run_settings.x, run_settings.rebuild)
             jax.eval_shape(problem_on_arrays.value, run_settings.x)
         except Exception:  # the user's loss may fail in any way on data of another form
@@ -314,7 +313,7 @@ class Server:
             self.updates[old_version] = latest.update
             self._drop_useless_updates(new_state.x, latest.update, new_version=old_version + 1)
         self.state = new_state
-        self.committed_reply_counts = list(self.accepted_reply_counts)  # A failed round goes back to these counts.
+        self.committed_reply_counts = list(self.accepted_reply_counts)
 
     def _drop_useless_updates(self, model: PyTree, update: PyTree, new_version: int) -> None:
         """Delete the stored updates that no client will be sent. All updates have the size of the given `update`."""
@@ -363,7 +362,6 @@ class Server:
                 messages = {client: node_message(client) for client in started}
             answers |= self._send(messages)
 
-            # A client that has lost its state must be started again.
             pending = [client for client in started if answers[client].header.get("is_lost")]
             for client in pending:
                 self.client_versions.pop(client, None)
@@ -581,7 +579,7 @@ class Server:
             remarks=self._list_remarks(are_losses_personal=nodes_used_own_models or nodes_used_own_statistics),
             shortfalls=tuple(failure_reasons),
             doubts=tuple(dict.fromkeys(self.caveats)),  # the run's warnings, without repetitions
-            is_evaluated=run_settings.is_evaluated,  # whether the nodes have reported losses at all
+            is_evaluated=run_settings.is_evaluated,
         )
 
     def _make_status(self, ending: Ending, cause: str, rounds: int) -> Status:
@@ -589,7 +587,7 @@ class Server:
         return Status(
             code=np.int32(ending),
             step=np.int32(rounds),
-            test=np.int32(NO_STOPPING_RULE),  # This index says that no stopping rule has ended the run.
+            test=np.int32(NO_STOPPING_RULE),
             tests=(),  # The server has no stopping rules.
             solver=self.party.method.name,
             cause=cause,
@@ -761,7 +759,6 @@ class _RemoteNetwork(HostNetwork):
         """
         server = self.server
 
-        # Get the arrays to send, and the shapes of a reply. A reply is a triple (client's message, loss, calls).
         outgoing_content, reply_shapes = server.party.describe_exchange(self.phase, self.num_requests, request)
         message_shapes, _loss_shape, _call_shapes = reply_shapes
 
@@ -774,7 +771,7 @@ class _RemoteNetwork(HostNetwork):
         changed_buffers: dict[int, BufferChanges] = {}
         for client, packed_reply in sorted(packed_replies.items()):
             unpacked_reply = server.read_reply(client, packed_reply, reply_shapes)
-            if unpacked_reply is None:  # The reply is unusable.
+            if unpacked_reply is None:
                 continue
             (client_message, loss, calls), buffer_changes = unpacked_reply
             changed_buffers[client] = buffer_changes

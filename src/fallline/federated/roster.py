@@ -210,7 +210,6 @@ class Roster:
             self.reordered_nodes.add(node)
             return True
 
-        # The reason for the refusal describes how the columns differ.
         self._refuse(node, _find_disagreement(greeting, {"columns": run_columns}))
         return False
 

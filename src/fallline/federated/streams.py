@@ -182,7 +182,6 @@ class Loaders(Iterator[PyTree]):
         for i, data in enumerate(held_out):
             name = f"held_out[{i}]"
 
-            # `count_items` gives 0 for a loader without a length, which might never end.
             if is_loader(data) and count_items(data) == 0:
                 raise InputError(name, got="a loader without a length", expected="arrays, or a loader with a length")
             batches = data if is_loader(data) else [data]

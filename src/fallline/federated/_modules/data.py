@@ -132,7 +132,6 @@ class LoaderData:
             batch, loader_state = self._read_uncached_batch(batch_number)
 
         if batch is None:
-            # The two phrases tell the user what was given and what was expected.
             raise LoaderExhausted(self.name, f"an iterator of {batch_number} batches", "enough for its rounds")
         self.position = LoaderPosition(seed=self.position["seed"], taken=batch_number + 1, state=loader_state)
         return batch

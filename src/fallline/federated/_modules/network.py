@@ -65,7 +65,6 @@ class ModuleNetwork(HostNetwork):
                 changed_buffers[client_index] = client.changed_buffers
             del reply  # A reply takes as much memory as the model.
 
-        # Overwrite the module's buffers with the weighted mean over the usable replies.
         replying_clients = list(changed_buffers)
         problem.loss.buffers.average(list(changed_buffers.values()), problem.weights[replying_clients].tolist())
 

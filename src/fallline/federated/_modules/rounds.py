@@ -220,7 +220,7 @@ class RoundLoop:
         """Return the initial model's loss on the first batch of one client, and the batch's checksum."""
         simulation = self._simulation
         data = simulation.training_data[simulation.monitored_clients[0]]
-        with simulation.loss.borrow_module(data.name):  # This locks the user's module, and restores it afterward.
+        with simulation.loss.borrow_module(data.name):
             batches = data.sample(1)
             loss = simulation.loss.mean_value(simulation.loss.x, batches, _MODE_WITHOUT_DROPOUT)
         return loss, _hash_batches(batches)

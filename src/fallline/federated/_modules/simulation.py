@@ -84,7 +84,6 @@ class Simulation:
             self._raise_for_nonfinite_arrays()
         effective_weights = normalize_client_weights(self.given_weights * self.is_finite, np.array(row_counts))
 
-        # Choose the clients on whose data the training loss is reported and the step size is tuned.
         self.monitored_clients = self._choose_monitored_clients(effective_weights)
 
         # Some methods work layer by layer, and need a list of the module's layers.
@@ -181,7 +180,7 @@ class Simulation:
         if not used_clients:
             return None
 
-        # An estimate is a list with one array for each statistic. Average each statistic over the clients.
+        # An estimate is a list with one array for each statistic.
         estimates_by_statistic = zip(*finite_estimates, strict=True)
         return [np.average(estimates, axis=0, weights=weights[used_clients]) for estimates in estimates_by_statistic]
 
@@ -303,7 +302,6 @@ class Simulation:
             choice_key, _ = split_keys(server_key, 2)
             candidates = draw_permutation(choice_key, len(weights)).tolist()
 
-            # `is_large` says that the module has many parameters.
             is_measuring_costly = self.has_loaders or self.loss.is_large
             if is_measuring_costly:
                 candidates = candidates[: self._clients_per_round]

@@ -85,7 +85,7 @@ class _StepSizeTrials:
             labeled_batches = []
             for batch in batches:
                 with module_and_loss.attribute_errors_to(data.name):
-                    # Evaluate the initial weights with the dropout seed 0. An unlabeled batch gives None.
+                    # An unlabeled batch gives None.
                     batch_loss = module_and_loss.labeled_value(
                         module_and_loss.x, module_and_loss.to_device(batch), "training", 0
                     )
