@@ -163,7 +163,6 @@ def compute_cross_covariance(first: Activations, second: Activations) -> Covaria
     second_moments = _MomentAccumulator("second", second)
     products = np.zeros((first.num_units, second.num_units))
 
-    # An accumulator adds each block to its sums, and returns the block minus a fixed shift that avoids cancellation.
     with np.errstate(over="ignore", invalid="ignore"):
         for start in range(0, sample_count, _BLOCK_SIZE):
             first_shifted_block = first_moments.add_block(start)

@@ -307,7 +307,6 @@ def sq_advantage(sample: tuple[ArrayLike, ArrayLike], statistics: Callable[[Arra
     examples = as_floats("sample[0]", sample[0], "examples, one a row")
     labels = as_floats("sample[1]", sample[1], "labels", ndim=1)
 
-    # There must be exactly two classes, and one label for each example.
     classes = np.unique(labels)
     if len(classes) != 2 or np.ndim(examples) == 0 or len(examples) != len(labels):
         raise InputError(

@@ -162,7 +162,6 @@ class UnitMatch:
         # that direction, and `values` are the partners' correlations c. The relative error is 1 − c².
         partner_error = float(np.mean(1 - self.reversed.one_to_one.values**2))
 
-        # The helper derives the held-out half's moments from the covariances of all examples and of the training half.
         return predict_units_by_lasso(
             self._joint_covariance, training_covariance, training_fraction, first.num_units, penalties, partner_error
         )
@@ -189,7 +188,7 @@ class UnitMatch:
         labels = np.full(len(is_varying), -1)
         labels[is_varying] = cluster_units(similarity, int(k))
 
-        # Split the labels by network. `self.layers` holds the activations of the compared layer in each network.
+        # `self.layers` holds the activations of the compared layer in each network.
         first_activations, _ = self.layers
         return UnitClusters(first=labels[: first_activations.num_units], second=labels[first_activations.num_units :])
 

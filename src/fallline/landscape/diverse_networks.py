@@ -216,7 +216,6 @@ def diversify(
 
     **Raises:** `InputError` for a unit whose weights are all 0.
     """
-    # Without weights, build the transformation for a training.
     if weights is None:
         if not callable(where):
             raise InputError("where", got=repr(where), expected="a function that picks the weights, one unit a row")

@@ -329,7 +329,6 @@ def _check_model_and_data(predict: Predict, params: PyTree, inputs: PyTree, targ
         raise InputError("predict", got=repr(predict), expected="a function of params and inputs")
     function_name = getattr(predict, "__name__", "a function")
 
-    # Trace the model to get the shape of its output without running it.
     output = call_or_raise_input_error("predict", function_name, lambda: jax.eval_shape(predict, params, inputs))
     if getattr(output, "shape", None) != (example_count,) or jnp.shape(targets) != (example_count,):
         shapes = f"{jax.tree.map(trees.describe_array, output)} for targets {trees.describe_array(targets)}"
@@ -444,7 +443,6 @@ def _estimate_hessian_properties(
     probe_key, lanczos_key = jax.random.split(key)
     moments = hutchinson(hessian_product, params, probe_key, probes)
 
-    # `largest` is a pair: the top Ritz value, and its residual, which bounds its error.
     largest_eigenvalue, ritz_residual = lanczos_quadrature(hessian_product, params, lanczos_key, lanczos_steps).largest
     not_computed = jnp.full((), jnp.nan, largest_eigenvalue.dtype)
     return _HessianProperties(

@@ -332,7 +332,6 @@ def exponential_linear_nets(
     def initializer(depth: int) -> Callable[[Array], Array]:
         return functools.partial(initial_factors, depth=depth, initialization=initialization, scale=scale, width=width)
 
-    # At each depth, train `replicas` random initializations at once, until their loss is within the tolerance.
     stop_at_tolerance = residual(tolerance)
     rows = []
     for depth in map(int, depths):
@@ -341,7 +340,6 @@ def exponential_linear_nets(
         )
         rows.append(_summarize_runs(runs, depth, max_steps, tolerance))
 
-    # Repeat the median run of the last depth, and this time record its history.
     last_row = rows[-1]
     steps_by_run = last_row.steps
     median_index = _find_median_index(steps_by_run)

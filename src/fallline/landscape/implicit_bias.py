@@ -445,7 +445,6 @@ def steepest_descent(
             ascent = ascent / jnp.where(dual_norm > 0, dual_norm, 1)
         return unravel(ascent)
 
-    # `scale_by_learning_rate` multiplies by −η, which turns the ascent into a descent.
     return optax.chain(optax.stateless(direction), optax.scale_by_learning_rate(learning_rate))
 
 

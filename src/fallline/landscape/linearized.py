@@ -60,7 +60,6 @@ def linearize(predict: Predict, model: PyTree, inputs: PyTree) -> Linearization:
     if not callable(predict):
         raise InputError("predict", got=repr(predict), expected="a function predict(model, inputs)")
 
-    # `rebuild(parameters)` puts the model together again from its trainable arrays.
     parameters, rebuild = split_parameters(model, name="model")
     examples = _read_inputs(inputs)
     output_shape = _check_output_shape(predict, rebuild, parameters, examples)

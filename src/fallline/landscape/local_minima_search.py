@@ -172,7 +172,6 @@ def local_minima_search(
         points[is_minimum], values[is_minimum], gradient_norms[is_minimum], min_eigenvalues[is_minimum]
     )
 
-    # Every search that did not end at a minimum counts as unfinished.
     return MinimaSearch(teachers, students, trials, unfinished=int(np.sum(~is_minimum)), minima=minima)
 
 

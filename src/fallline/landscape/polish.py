@@ -246,7 +246,6 @@ class Polish(Solver):
         radius = jnp.where(is_radius_unset, _INITIAL_RELATIVE_RADIUS * length_scale, state.radius)
         newton = _solve_trust_region(model, radius)
 
-        # Move to the lowest point along the Newton step, unless the loss there is noticeably higher.
         line_minimum = _search_line(piecewise_loss, state, model.coordinate_scales * newton.step, negligible_decrease)
         is_accepted = line_minimum.value <= state.value + negligible_decrease
         stops_on_kink = is_accepted & (line_minimum.kink_index < no_kink)
@@ -323,7 +322,7 @@ def _build_local_model(piecewise_loss: Kinked, state: PolishState) -> _LocalMode
     is_active_or_copy = is_active[representatives]
     is_on_positive_side = state.sides & ~is_active_or_copy
 
-    # `piece` builds the Lagrangian of the piece with these sides. The normals of the kinks are the gradients ∇z_b.
+    # The normals of the kinks are the gradients ∇z_b.
     lagrangian = piecewise_loss.piece(is_on_positive_side, indices, multipliers)
     lagrangian_gradient, hessian, normals = lagrangian.second_order(state.x)
 
@@ -391,7 +390,6 @@ def _select_untested_kinks(
     is_representative = representatives == jnp.arange(preactivations.size)
     is_candidate = is_at_rest & ~is_active & is_on_kink & is_representative
 
-    # Take the first candidates, as many as the active set has room for.
     free_slots = max_active - jnp.sum(is_active)
     is_selected = is_candidate & (jnp.cumsum(is_candidate) <= free_slots)
     return is_selected, jnp.where(is_selected, _ALREADY_TESTED, widened_tolerances)
@@ -458,7 +456,7 @@ def _search_line(piecewise_loss: Kinked, state: PolishState, step: Array, neglig
 
     # Among values that differ negligibly prefer the farthest point, so that the last step reaches the minimum itself.
     best = jnp.argmin(jnp.where(jnp.isfinite(values), values - negligible_decrease * fractions, jnp.inf))
-    best_kink = jnp.minimum(candidate_kinks[best], no_kink)  # Any index out of range is reported as `no_kink`.
+    best_kink = jnp.minimum(candidate_kinks[best], no_kink)
     return _LineMinimum(step_fraction=fractions[best], value=values[best], kink_index=best_kink)
 
 
@@ -540,7 +538,6 @@ def _test_active_kinks(piecewise_loss: Kinked, state: PolishState, model: _Local
     safe_lengths = jnp.where(normal_lengths > 0, normal_lengths, 1)
     mu = jnp.sum(jumps * model.normals, axis=1) / safe_lengths**2
 
-    # Take the steeper of the two sides of each kink.
     fall_rates = jnp.maximum(-multipliers, multipliers - mu) * normal_lengths
     steepest = jnp.argmax(fall_rates)
 

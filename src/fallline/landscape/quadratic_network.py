@@ -245,7 +245,6 @@ def quadratic_network(
     warnings = () if should_whiten else warn_if_unscaled("X", X)
     scaled_inputs = (inputs @ transform).astype(original_problem.inputs.dtype)
 
-    # Use the user's decay, converted to the transformed inputs, or else compute the default from these inputs.
     if weight_decay is None:
         training_decay = _default_decay(QuadraticNetwork(scaled_inputs, y, 0.0, loss))
     else:
@@ -253,7 +252,6 @@ def quadratic_network(
     scaled_problem = QuadraticNetwork(scaled_inputs, y, training_decay, loss)
     fit = _train_by_lbfgs(scaled_problem, units, steps, as_random_key(key, "the initial point"), progress)
 
-    # Warn if the default decay seems to have been too strong, and map the weights back to the original inputs.
     if weight_decay is None and not warnings:
         warnings = _check_default_decay(scaled_problem, jnp.asarray(fit.weights))
     weights = (fit.weights @ transform.T).astype(scaled_inputs.dtype)

@@ -224,7 +224,6 @@ def sample_sparse(
     input_bound = np.max(np.abs(features - input_shift), axis=0)
     matrices = _normalize_layers(shifted_network, input_bound)
 
-    # Draw several sparse networks, undo the shifts in each, and keep the one that is nearest on the data.
     samples = []
     for _ in iterate_with_progress("sample_sparse", range(repeats), repeats, progress):
         path_counts = _draw_path_counts(matrices, paths, rng, systematic=systematic)

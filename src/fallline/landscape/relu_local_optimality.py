@@ -164,13 +164,11 @@ def relu_local_optimality(loss: Problem | Callable[..., Scalar], x: PyTree, *, a
     # Find the kinks through the point. `places` holds their indices, or None if the kinks cannot be analyzed.
     kink_search = nearest_kinks(problem, point, np.random.default_rng(0), point_scale)
     if kink_search.places is None:
-        # Blame the operations that are not supported, or else the operations that have a kink at the point.
         unsupported_operations, operations_at_kink = kink_search.unknown, kink_search.on
         operations = ", ".join(unsupported_operations or operations_at_kink)
         expected = "kinks of relu, leaky_relu, abs, maximum or where"
         raise InputError("loss", got=f"one with a kink at x in {operations}", expected=expected)
 
-    # The tolerance follows the smaller of the two scales, so that one large bias cannot loosen it.
     loss_scale = max(abs(float(problem.value(point))), 1.0)
 
     # Use the smaller of the two scales. Otherwise one large parameter, such as a bias, would loosen the tolerance.
@@ -276,7 +274,7 @@ def check_kink_conditions(problem: Problem, x: PyTree, kink_indices: np.ndarray,
     is_dead_kink = _find_dead_kinks(kinks, multipliers, jump_vectors, independent_kink_count, slope_tolerance)
     dead_normal_basis = row_basis(kinks.normals[is_dead_kink], _RANK_TOLERANCE)
     if is_dead_kink.any():
-        # Drop the dead kinks from all arrays. Count only the normals that are also independent of the dead normals.
+        # Count only the normals that are also independent of the dead normals.
         kinks.restrict_to(~is_dead_kink)
         jump_vectors = jump_vectors[~is_dead_kink]
         multipliers = multipliers[~is_dead_kink]

@@ -113,7 +113,7 @@ def find_min_norm_point(
             active_rows = np.flatnonzero(is_active)
             is_active[active_rows[np.argmin(multipliers)]] = False
         else:
-            # The target is optimal. Restore the original order of the columns.
+            # The target is optimal.
             return target[np.argsort(column_order)]
     raise make_bad_scaling_error(argument_name)
 

@@ -166,7 +166,6 @@ def _fista(
     extrapolated = start
     momentum = np.ones(cross_moments.shape[1])
     for _ in range(_MAX_PROXIMAL_STEPS):
-        # Take a gradient step and soft-threshold it. Stop when that hardly moves the point.
         gradient_step = extrapolated - (gram @ extrapolated - cross_moments) / lipschitz
         new_weights = np.sign(gradient_step) * np.maximum(np.abs(gradient_step) - penalty / lipschitz, 0)
         if np.max(np.abs(new_weights - extrapolated), initial=0) * lipschitz <= _GRADIENT_TOLERANCE:

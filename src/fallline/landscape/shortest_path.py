@@ -122,7 +122,6 @@ class TrainingPath:
 
     def __str__(self) -> str:
         """Compare the distance traveled with the distance to a solution, and list the theory's inequalities."""
-        # Compare the distance from the initial point with the distance to the nearest solution of the linearized model.
         distance_moved = self.distances[-1]
         distance_to_solution = self.nearest
         if distance_to_solution > 0:
@@ -204,7 +203,6 @@ def shortest_path(
     models = [start, *checkpoints, trained]
     path = _stack_parameters(models)
 
-    # A linearization holds the predictions and the SVD of the Jacobian. The default targets are the last predictions.
     linearizations = [linearize(predict, model, inputs) for model in models]
     initial = linearizations[0]
     target_values = linearizations[-1].predictions if targets is None else as_targets(targets, initial)

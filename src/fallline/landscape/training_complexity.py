@@ -387,7 +387,6 @@ def gradient_signal(
     inputs, values = family.draw(examples, targets, key)
     half = int(examples) // 2
 
-    # Trace the model without running it, to check that it predicts one number for each input.
     name = getattr(predict, "__name__", "a function")
     output = call_or_raise_input_error(
         "predict", name, lambda: jax.eval_shape(lambda: predict(rebuild(parameters), inputs[:half]))

@@ -132,7 +132,7 @@ def name_unused_slices(x: PyTree, unused: np.ndarray) -> list[str]:
         offset += is_unused.size
         array_name = jax.tree_util.keystr(path) or "x"
 
-        # A slice fixes the index along one axis. List those whose entries are all unused, with their sizes.
+        # A slice fixes the index along one axis.
         for axis, length in enumerate(shape):
             for index in range(length):
                 if np.take(is_unused, index, axis).all():
@@ -171,7 +171,6 @@ def find_rotation_directions(
         point_in_group = np.where(in_group, point, 0)
 
         # The trace of a projector is its rank, here the dimension of the null space within the group.
-        # `_ZERO_ONE_THRESHOLD` lies between 0 and 1, and tells a computed 0 from a computed 1.
         null_dimension = np.trace(projector[np.ix_(in_group, in_group)])
         if null_dimension < _ZERO_ONE_THRESHOLD or not point_in_group.any():
             continue
