@@ -41,18 +41,15 @@ def compact(model: PyTree, x: Batch) -> PyTree:
     if isinstance(model, list | tuple):
         return _compact_layer_list(model, x)
 
-    # Read the model as plain weight matrices and biases.
     dense_network = dense_layers(as_network(model), x)
     parameters, rebuild = inputs.split_parameters(model, name="model")
 
-    # For each hidden layer, find which axis of each parameter array runs over its units.
     axes_by_layer = [unit_axes(model, x, layer_index) for layer_index in range(len(dense_network.weights) - 1)]
 
     # The first attempt moves constant outputs into biases. If the model lacks such a bias, the second attempt does not.
     for move_constants in (True, False):
         compact_network, kept_units = _remove_idle_units(dense_network, move_constants=move_constants)
 
-        # Cut the model's own arrays down to the kept units, and then write the new weights into them.
         cut_parameters = parameters
         for units, layer_axes in zip(kept_units, axes_by_layer, strict=True):
             cut_parameters = take_units(cut_parameters, layer_axes, jnp.asarray(units))

@@ -300,7 +300,7 @@ def gradual_pruning(
 
         state = cast(_Gradual, state)
 
-        # Apply the updates. Pruned weights are set to 0, and so rank last when the mask is chosen anew.
+        # Pruned weights are set to 0, and so rank last when the mask is chosen anew.
         step_number = state.taken + 1
         updated = jax.tree.map(lambda x, dx, is_kept: jnp.where(is_kept, x + dx, 0), params, updates, state.mask)
 
@@ -320,7 +320,6 @@ def gradual_pruning(
             quota = minimum or None  # None turns the minimum off.
             return build_full_mask(mask, arrays, mark_largest(weights, count, quota))
 
-        # The mask is chosen anew every `every` steps, and for the last time at step `steps`.
         is_due = ((step_number % every == 0) & (step_number < steps)) | (step_number == steps)
         mask = jax.lax.cond(is_due, choose_mask, lambda mask: mask, state.mask)
 

@@ -120,7 +120,6 @@ def count_torch_multiplications(module: Module, x: PyTree, names: Collection[str
             # A weight is used once for each entry of its own output channel.
             uses[name_by_id[id(weight)]] += result.numel() / weight.shape[_OUTPUT_AXIS_BY_OP[function_name]]
 
-    # Run in evaluation mode, and restore the module and the random generators afterward.
     with (
         preserving_module(module, in_eval_mode=True),
         preserving_random_state(),
@@ -147,7 +146,6 @@ def _run_observed(module: Module, x: PyTree, observe: Callable[[str, tuple, dict
     """
     torch = import_torch()
 
-    # While this mode is active, PyTorch routes each of its functions through `__torch_function__`.
     class Observer(torch.overrides.TorchFunctionMode):  # pyright: ignore[reportUntypedBaseClass]
         def __torch_function__(self, function: Callable, types: object, args: tuple = (), kwargs: dict | None = None):
             kwargs = kwargs or {}

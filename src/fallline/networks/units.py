@@ -73,7 +73,6 @@ def unit_axes(model: PyTree, x: npt.ArrayLike, layer: int = 0) -> PyTree:
         """Given layers of zeros and ones, return for each of the model's arrays a mask of the entries marked by 1."""
         return [np.asarray(leaf) != 0 for leaf in jax.tree.leaves(pullback(markers))]
 
-    # List the possible axes of each array, and form all combinations with one axis per array.
     possible_axes_by_array = _list_axis_choices(layers, layer, find_entries)
     axis_combinations = [
         jax.tree.unflatten(jax.tree.structure(params), axes) for axes in itertools.product(*possible_axes_by_array)
@@ -117,8 +116,6 @@ def _list_axis_choices(
     """
     width = len(network.weights[layer_index])
 
-    # Find where the model stores the weights of the first unit, of the last unit, and the first unit's outgoing
-    # weights.
     first_unit_masks = locate_in_model(_mark_unit_weights(network, layer_index, 0))
     last_unit_masks = locate_in_model(_mark_unit_weights(network, layer_index, width - 1))
     outgoing_masks = locate_in_model(_mark_unit_weights(network, layer_index, 0, only_outgoing=True))

@@ -70,7 +70,6 @@ def _build_neighbor_products(multiply_pair: DenseNetwork, input_count: int) -> D
         select_last = affine_map(unit_vectors[-1:])
         branches.append(after(outer=identity_network, inner=select_last))
 
-    # Run all branches side by side on the same input.
     return beside(branches)
 
 
@@ -92,7 +91,6 @@ def _build_pair_product(accuracy: int) -> DenseNetwork:
     second_term = after(outer=parabola, inner=mean)
     third_term = after(outer=identity_layers, inner=mean)
 
-    # Compute the three terms side by side, and add them with their signs.
     signed_sum = affine_map([[1.0, -1.0, 1.0]], -0.25)
     product = after(outer=signed_sum, inner=beside([first_term, second_term, third_term]))
     return after(outer=_build_unit_interval_clip(), inner=product)
@@ -239,7 +237,6 @@ def _build_hats(grid_indices: np.ndarray, intervals: int, accuracy: int) -> Dens
     factor_indices_by_point = grid_indices + nodes_per_axis * np.arange(dimension)
     unit_vectors = np.eye(dimension * nodes_per_axis)
 
-    # For each grid point, select its factors and multiply them. These subnetworks run side by side.
     multiply = product_network(dimension, accuracy)
     point_hats = []
     for factor_indices in factor_indices_by_point:
@@ -333,7 +330,6 @@ def _differentiate_on_grid(fn: _Function, grid: np.ndarray, degree: int) -> list
             evaluate_all_orders = jax.jit(jax.vmap(lambda x: [derivative(x) for derivative in functions[1:]]))
             return [np.asarray(derivative) for derivative in evaluate_all_orders(grid)]
 
-    # `call_or_raise_input_error` reports a failure of the user's function as an error about the argument `fn`.
     derivatives = call_or_raise_input_error(
         "fn", f"{_get_function_name(fn)}, which JAX has to differentiate", differentiate
     )

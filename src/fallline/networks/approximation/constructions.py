@@ -55,7 +55,6 @@ def pass_on(width: int, depth: int, *, nonnegative: bool = False) -> DenseNetwor
 
 def beside(networks: Sequence[DenseNetwork]) -> DenseNetwork:
     """Build one network that runs several on the same input, and concatenates their outputs."""
-    # Bring all networks to the same depth, by appending layers that pass their outputs on unchanged.
     depth = max(len(network.weights) for network in networks)
     padded_networks = []
     for network in networks:

@@ -333,7 +333,6 @@ def _find_real_factors(coefficients: _Filter, max_degree: int) -> list[_Filter]:
         return [np.ones(1)]
     first_factor, *later_factors = [np.real(np.poly(roots))[::-1] for roots in root_groups]
 
-    # Multiply neighboring factors as long as the degree allows.
     merged_factors = [first_factor]
     for factor in later_factors:
         merged_degree = len(merged_factors[-1]) + len(factor) - 2

@@ -198,7 +198,6 @@ def dictionary_criticality(
         reconstructions = jax.nn.relu(Y @ W.T - threshold) @ W
         return jnp.mean(jnp.sum((reconstructions - Y) ** 2, axis=1)) / 2
 
-    # There is one norm for each atom.
     gradient_norms = jnp.linalg.norm(jax.jit(jax.grad(reconstruction_loss))(W), axis=1)
 
     # The support marks, for each signal, the atoms that the encoder activates.

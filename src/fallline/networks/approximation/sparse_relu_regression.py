@@ -278,7 +278,6 @@ def sparse_relu(
     )
     trained, status = _train_all_networks(run_networks, task, int(steps))
 
-    # Convert each trained network back to the units of the data, and keep the one with the least held-out error.
     runs = [
         _evaluate_candidate(network, int(count), factor, scaling, rows, targets, held_out)
         for network, count, factor in zip(trained, run_nonzeros, run_factors, strict=True)
@@ -332,7 +331,6 @@ def _check_representable(argument: str, columns: np.ndarray) -> None:
     if not is_unresolved.any():
         return
 
-    # Report the first such column.
     column = int(np.argmax(is_unresolved))
     got = f"numbers of size {magnitudes[column]:.3g} that differ by {ranges[column]:.3g}"
     if columns.shape[1] > 1:

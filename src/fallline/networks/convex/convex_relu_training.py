@@ -223,7 +223,6 @@ def convex_relu(
     _check_settings(penalty, radius, patterns, units, steps, standardize)
     rng = generator(key, "convex_relu")
 
-    # The training draws either random hidden units or random activation patterns.
     has_random_units = bool(units)
     sample_size = units or (_DEFAULT_SAMPLED_PATTERNS if isinstance(patterns, str) else int(patterns))
     sample_argument = "units" if has_random_units else "patterns"
@@ -323,7 +322,7 @@ def _prepare_setup(
     """
     with jax.enable_x64(True):
         shaped_inputs, targets = read_inputs_and_targets(x, y, loss)
-    flat_inputs = shaped_inputs.reshape(len(shaped_inputs), -1)  # Each example is flattened to a row.
+    flat_inputs = shaped_inputs.reshape(len(shaped_inputs), -1)
     n, d = flat_inputs.shape
 
     # The solver stores n × n matrices, and an activation for each example and each drawn unit.
@@ -510,7 +509,6 @@ def _make_result(
                 network, task.inputs, task.targets, penalty, task.loss, all_patterns, num_starts=0, rng=rng
             ).bound
 
-    # The result is compared with the best constant prediction.
     constant_score, constant_loss = _score_constant_prediction(task.targets, task.loss)
     is_active = np.any(network.units != 0, axis=1) & (network.output_weights != 0)
     return ConvexNetwork(
@@ -525,7 +523,7 @@ def _make_result(
         warnings=_collect_warnings(task, explained_fraction, constant_score),
         constant_loss=constant_loss,
         penalty=penalty,
-        **stop_flags(),  # whether Ctrl-C or a time limit has ended the run
+        **stop_flags(),
     )
 
 
@@ -537,7 +535,6 @@ def _write_solution_to_model(task: _TrainingSetup, solution: Units) -> tuple[PyT
     """
     center, scale = task.input_center, task.input_scale
 
-    # `absorb_standardization(c, s)` composes a network with x ↦ (x − c) / s.
     unstandardized = _to_network(solution, task.initial_network).absorb_standardization(center, scale)
     model = write_weights_to_model(task.model, task.example_input, unstandardized)
     _, rounded = read_two_layer_network(model, task.example_input, task.initial_network.has_biases)

@@ -94,7 +94,7 @@ def exact_train(X: npt.ArrayLike, y: npt.ArrayLike, units: int = 2, *, progress:
     rows = np.column_stack([scales.standardize(x), np.ones(len(x))])
     search = _search_all_patterns(rows, targets, target_scale, units)
 
-    # Undo the standardization. The last column of `search.best_weights` has the biases.
+    # The last column of `search.best_weights` has the biases.
     hidden_weights = search.best_weights[:, :-1] / scales.scale
     hidden_biases = search.best_weights[:, -1] - search.best_weights[:, :-1] @ (scales.center / scales.scale)
     model = dense_network([(hidden_weights, hidden_biases), (np.array([search.best_signs]), np.zeros(1))])
@@ -184,7 +184,6 @@ def _search_all_patterns(rows: np.ndarray, targets: np.ndarray, target_scale: fl
                 search.best_signs = tuple(sign for _, sign in unit_choices)
                 search.best_weights = weights * target_scale
 
-            # `report_and_check_stop` shows the progress, and returns whether the run is to stop, as after Ctrl-C.
             if loop.report_and_check_stop(is_last=search.num_programs == program_count):
                 break
 

@@ -122,7 +122,6 @@ def global_gap(
     _, network = read_two_layer_network(model, examples[0])
     rows = examples.reshape(len(examples), -1)
 
-    # These are the inputs of the hidden units: the rows, with a column of ones if the units have biases.
     design_matrix = network.make_design_matrix(rows)
 
     # A proof needs all activation patterns. Without them, a better unit is searched for from random starts.

@@ -266,7 +266,6 @@ def fit_with_fixed_patterns(
         scales = jax.lax.rsqrt(jnp.maximum(eigenvalues, _ROUNDING_LEVEL * eigenvalues[-1]) / len(X))
     rotated_inputs = X @ principal_axes * scales
 
-    # This object provides the steps of ADMM for the data in the new coordinates.
     admm_steps = _PatternProgram(
         data=program._replace(inputs=rotated_inputs),
         scales=scales,
@@ -290,10 +289,8 @@ def fit_with_fixed_patterns(
     # ADMM's `memory` has recorded the best network of the run.
     best_network = final_state.memory.best
 
-    # Undo the scaling, and then the rotation.
     original_vectors = best_network.vectors * scales @ principal_axes.T
 
-    # Attach the step count and the last state, from which a later call can resume.
     return best_network._replace(vectors=original_vectors, steps=final_state.taken, split=final_state)
 
 

@@ -118,7 +118,6 @@ def read_two_layer_network(
     """
     model = as_network(model)
 
-    # Any other kind of model is traced on the example to find its layers.
     example = jnp.asarray(example)
     is_dense_network = isinstance(model, DenseNetwork)
     layers = model if is_dense_network else dense_layers(model, example)

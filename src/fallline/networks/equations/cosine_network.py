@@ -139,7 +139,6 @@ def distill_cosine_network(
             )
         errors = scale * _evaluate_in_batches(trained_parameters, test_points)[:, 0] - test_targets[:, 0]
 
-    # Unpack the rows, and undo the scaling.
     network = numpy_cosine_network(
         weights=trained_parameters[:, 2:],
         biases=trained_parameters[:, 1],

@@ -252,7 +252,6 @@ def deep_conjugate_direction(
     check_progress_option(progress)
     right_side = as_floats("b", b, "a real array")
 
-    # Turn a sparse matrix into a function, and check that the operator is symmetric.
     product = _as_symmetric_operator(product, right_side)
     check_positive("tolerance", tolerance)
 

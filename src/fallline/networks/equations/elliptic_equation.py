@@ -170,7 +170,6 @@ def _evaluate_user_function(argument: str, function: Callable[..., npt.ArrayLike
             argument, got=f"a function that fails with {summarize_error(error)}", expected=expected
         ) from error
 
-    # The kinds "fiu" are floats, signed integers and unsigned integers.
     is_real = values.dtype.kind in "fiu"
     if not is_real or values.shape not in ((), shape):
         got = f"a function that returns {values.dtype}{list(values.shape)} for arrays of shape {list(shape)}"

@@ -76,7 +76,6 @@ class _FourierSum(NamedTuple):
         order = np.lexsort((pair_ids, -rounded_magnitudes))  # The last key is the primary one.
         largest_terms = order[:max_terms]
 
-        # Keep the largest terms and their partners, unless they are negligible.
         top_pair_ids = pair_ids[largest_terms]
         is_in_top_pair = np.isin(pair_ids, top_pair_ids)
         is_significant = magnitudes > _NEGLIGIBLE_COEFFICIENT * magnitudes.max()
@@ -133,7 +132,6 @@ def _compute_residual(u: _FourierSum, f: _FourierSum, r: Polynomial, max_terms: 
         # The terms that were dropped earlier would have been multiplied by u too, and |u| ≤ Σ|c|.
         dropped_bound = dropped_bound * np.abs(u.c).sum() + dropped_norm
 
-    # `u.laplacian_eigenvalues` has the eigenvalue of −Δ for each term.
     residual = _add_fourier_sums(
         reaction, u.with_coefficients(u.c * u.laplacian_eigenvalues), f.with_coefficients(-f.c)
     )
@@ -218,7 +216,6 @@ def _read_source(frequencies: npt.ArrayLike, amplitudes: npt.ArrayLike) -> _Four
     hash_weights = np.random.default_rng(0).integers(-(2**63), 2**63 - 1, k.shape[1])
     hashes = k @ hash_weights
 
-    # `_add_fourier_sums` of a single sum merges the terms with equal frequencies.
     return _add_fourier_sums(_FourierSum(k, hashes, np.tile(amplitudes, 2) / 2 + 0j))
 
 
@@ -250,7 +247,6 @@ def _solve_by_truncated_iteration(
         if _is_negligible_step(u, trial, residual_norm, shift):
             break
 
-        # Accept the step only if it lowers the residual.
         steps += 1
         trial_residual, trial_truncation_error = _compute_residual(trial, f, r, max_terms)
         relative_reduction = 1 - _dual_norm(trial_residual, shift) / residual_norm

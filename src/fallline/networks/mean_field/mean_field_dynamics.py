@@ -176,7 +176,6 @@ def _search_best_new_unit(network: DenseNetwork, rows: Array, targets: Array, ke
     """
     n = len(rows)
 
-    # Run the network in three parts.
     early_layers = DenseNetwork(network.weights[:-2], network.biases[:-2], network.activations[:-2])
     last_hidden_layer = DenseNetwork(network.weights[-2:-1], network.biases[-2:-1], ("relu",))
     output_layer = DenseNetwork(network.weights[-1:], network.biases[-1:], ("identity",))

@@ -92,8 +92,6 @@ def mean_field_flow(
     if times[0] < 0 or np.any(np.diff(times) <= 0) or times[-1] == 0:
         raise InputError("times", got=times, expected="increasing numbers from 0 on, the last one above it")
 
-    # Trace the risk to check that it returns a real number. `call_or_raise_input_error` reports a failure as one of the
-    # argument `risk`.
     output = call_or_raise_input_error(
         "risk", getattr(risk, "__name__", "a function"), lambda: jax.eval_shape(risk, start)
     )
@@ -104,7 +102,6 @@ def mean_field_flow(
             expected="one that returns a real number",
         )
 
-    # `path` has the positions of all particles at each of the times.
     path, evaluations = _integrate_particle_flow(risk, start, times, progress)
     risks = np.asarray([_evaluate_risk(risk, positions) for positions in path])
     return ParticlePath(times, path, risks, baseline=float(_evaluate_risk(risk, start)), evaluations=evaluations)

@@ -321,7 +321,7 @@ def _draw_silent_units(
     def zero_if_outgoing(weights: Array, axis: int) -> Array:
         # The type `Outgoing` marks the axis of the weights by which the next layer reads the units.
         is_incoming = not isinstance(axis, Outgoing)
-        return weights * is_incoming  # True acts as 1, and False as 0.
+        return weights * is_incoming
 
     return jax.tree.map(zero_if_outgoing, drawn_params, unit_axes_by_leaf)
 

@@ -120,7 +120,6 @@ def _make_host_call(row_shape: tuple[int, ...]) -> Callable[[Array, Array], Arra
 
     call.defvjp(forward, backward)
 
-    # Return a plain function instead of JAX's `custom_vjp` object.
     return lambda handle, x: call(handle, x)
 
 

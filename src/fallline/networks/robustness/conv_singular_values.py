@@ -99,7 +99,6 @@ def conv_singular_values(
     group_count = _read_option(kernel, "groups", groups)
     check_count("groups", group_count, 1)
 
-    # Bring the kernel to the layout HWIO: (height, width, input channels, output channels).
     weights, layout = _read_kernel(kernel, layout)
     spatial_first = _move_spatial_axes_first(weights, layout, input_shape)
     hwio_kernel = spatial_first.mT if layout == "OIHW" else spatial_first

@@ -295,7 +295,6 @@ def _wrap_torch_module(
     contexts.enter_context(preserving_module(module, in_eval_mode=True))
     contexts.enter_context(preserving_random_state())
 
-    # Try the module on two inputs, in the dtype and on the device of its parameters.
     sample = as_tensor(x[:2].copy())
     floating_parameters = (parameter for parameter in module.parameters() if parameter.is_floating_point())
     sample = sample.to(next(floating_parameters, sample))

@@ -122,12 +122,10 @@ def adversarial(
     check_nonnegative("radius", radius)
     check_flag("random_start", random_start)
     key = key if random_start else None
-    numpy_bounds = without_tensors((lower, upper))  # Convert any PyTorch tensors to NumPy.
-    low, high = box_of(*numpy_bounds)  # A missing bound becomes infinite.
+    numpy_bounds = without_tensors((lower, upper))
+    low, high = box_of(*numpy_bounds)
     _check_attack_settings(radius, p, steps, key)
 
-    # `attack_array` is the projected gradient ascent for JAX models, and `attack_tensor` is that for PyTorch modules.
-    # The PyTorch attack gets its random start from `draw_start`.
     attack_array = functools.partial(worst_inputs, radius=radius, p=p, steps=steps, lower=low, upper=high, key=key)
     attack_tensor = functools.partial(_attack_tensor, radius=radius, p=p, steps=steps, lower=low, upper=high)
     draw_start = functools.partial(draw_in_ball, p=p, key=key) if random_start else None

@@ -315,7 +315,6 @@ class FreeNetSetup:
         components = _compute_principal_components(pixels)
         channel_count = len(components)
 
-        # A held-out label is hidden by setting it to 0.
         is_held_out = choose_held_out_mask(all_labels, held_out, rng)
         training_labels = np.where(is_held_out, 0, all_labels).astype(np.int32)
         scene = Scene(cast(Array, components), cast(Array, training_labels))

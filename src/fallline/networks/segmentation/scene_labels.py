@@ -103,7 +103,6 @@ def choose_held_out_mask(
         patch_sizes = np.bincount(patch_numbers.ravel())  # patch 0 is the background
         pixel_budget = max_fraction * patch_sizes[1:].sum()
 
-        # Visit the patches, which are numbered from 1, in random order, and take each that fits the budget.
         chosen_patches = []
         for patch in 1 + rng.permutation(patch_count):
             if patch_sizes[patch] <= pixel_budget:
@@ -141,7 +140,7 @@ def _as_integers(labels: npt.ArrayLike) -> Int[np.ndarray, ...]:
     except (ValueError, TypeError):  # rows of different lengths, or no numbers
         raise error from None
 
-    # The kinds "iuf" are signed integers, unsigned integers and floats. NaN fails the comparison.
+    # NaN fails the comparison.
     fits_int32 = numbers.dtype.kind in "iuf" and np.all(np.abs(numbers) < 2**31)
     if not fits_int32 or not numbers.size:
         raise error

@@ -80,7 +80,6 @@ class FreeNet(eqx.Module):
         encoder_widths = [scale_channels(channels) for channels in _ENCODER_WIDTHS]
         decoder_width = scale_channels(_DECODER_WIDTH)
 
-        # Both functions draw a layer, given its numbers of input and output channels.
         dense = functools.partial(_draw_layer, rng)
         convolution = functools.partial(_draw_layer, rng, kernel_shape=(3, 3))
 
@@ -126,7 +125,6 @@ class FreeNet(eqx.Module):
                 self.smooth[level], apply_pointwise_layer(self.lateral[level], features[level]) + _upsample(decoded)
             )
 
-        # Crop the padding, and move the classes to the last axis.
         scores = apply_pointwise_layer(self.head, decoded)
         return jnp.moveaxis(scores[:, :height, :width], 0, -1)
 
