@@ -63,7 +63,6 @@ def measure_regret(
     # evaluates the learner's first point in every round, for comparison.
     search = _search_best_fixed_point(problem, feasible_set, mean_point, first_point, losses)
 
-    # If the search has not converged, Newton steps give it a better start.
     is_stationary = False
     if not search.has_converged and trees.flat_size(first_point) <= _MAX_HESSIAN_SIZE:
         refined_point, is_stationary = _refine_by_newton(problem, feasible_set, search.best_point)

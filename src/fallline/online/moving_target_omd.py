@@ -111,7 +111,6 @@ class MovingTargetOMD(Learner):
         # The step sizes need a bound on the gradients. If there is none yet, `hearing` takes the norm of this gradient.
         statistics_with_bound = old_statistics.hearing(gradient)
 
-        # `play` returns the point that was played in this round, the mixture of the experts' points.
         restart_points = _copy_for_experts(self.play(state))
         stepped_centers = self._take_expert_steps(state.centers, gradient, state.horizon, statistics_with_bound)
         centers = select(on_restart=restart_points, otherwise=stepped_centers)

@@ -191,7 +191,6 @@ def play_stream(
     """
     check_options(options, WatchOptions)
 
-    # The default learner is built from the steps of `optimistic_omd`.
     if isinstance(learner, Learner):
         uses_default_learner = False
     else:
@@ -275,7 +274,6 @@ def _try_online_newton(problem: EmpiricalRisk, learner: Learner, x: PyTree) -> P
     """
     ball = learner.within
 
-    # `init` checks `x` and projects it onto the ball. `play` reads that point from the state.
     first_point = learner.play(learner.init(x))
     play_round = Partial(play_newton_round, problem, ball, first_point)
     newton_state, points, losses = _play_in_chunks(
@@ -287,7 +285,6 @@ def _try_online_newton(problem: EmpiricalRisk, learner: Learner, x: PyTree) -> P
     if has_negative_loss and not is_stop_requested():
         return None
 
-    # Of the Newton state, keep only the last point and the number of skipped rounds.
     last_point, _factor, _model_count, skipped_rounds = newton_state
     fresh_state = learner.init(trees.unflatten(last_point, x))
     state = eqx.tree_at(lambda state: state.rounds.skipped, fresh_state, skipped_rounds)
@@ -327,7 +324,6 @@ def _play_in_chunks(
     """
     rounds = problem.size
 
-    # A chunk has at most `_SHORT_STREAM_ROUNDS` rounds, unless that would give too many chunks.
     wanted_chunk_count = math.ceil(rounds / _SHORT_STREAM_ROUNDS)
     chunk_count = min(wanted_chunk_count, _MAX_CHUNKS)
     chunk_length = math.ceil(rounds / chunk_count)
