@@ -129,7 +129,7 @@ class TeamPPO(EpisodeSolver):
         critic = build_tanh_network(key, (input_size, _CRITIC_WIDTH, _CRITIC_WIDTH, 1), dtype=dtype)
 
         models: PyTree = (x, critic)
-        common_fields = self.make_initial_state_fields(x)  # the policy, and the counters and metrics of the episodes
+        common_fields = self.make_initial_state_fields(x)
         optimizer_state = self._make_optimizer().init(models)
 
         # The running mean and standard deviation of the returns standardize the critic's targets. Both start at 0, and
@@ -173,9 +173,7 @@ class TeamPPO(EpisodeSolver):
         (models, optimizer_state), _ = jax.lax.scan(update, (old_models, old_optimizer_state), minibatches)
 
         policy, critic = models
-        common_fields = self.make_next_state_fields(
-            problem, state, policy, played_episodes
-        )  # the policy, counters and metrics
+        common_fields = self.make_next_state_fields(problem, state, policy, played_episodes)
         return TeamState(
             **common_fields,
             critic=critic,

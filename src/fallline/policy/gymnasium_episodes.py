@@ -175,7 +175,6 @@ class GymnasiumEpisodes:
             env = self._idle_copies.pop() if self._idle_copies else copy.deepcopy(self._template)
             record = self._replay_episode(env, seed, actions)[-1]
 
-        # Free the copy if its episode is over, and else pause it under its new history.
         if record[_DONE_INDEX] or len(actions) == self._horizon:
             self._idle_copies.append(env)
         else:

@@ -62,7 +62,6 @@ class MarkovGame(Problem):
         if not has_valid_shape or probabilities.min() < 0 or not np.allclose(probabilities.sum(-1), 1):
             raise InputError("transitions", got=trees.describe_array(probabilities), expected=expected)
 
-        # The rewards depend on the state alone, or on the state and all actions.
         full_shape = probabilities.shape[:-1]
         state_shape = full_shape[:1]
         expected = f"numbers of shape {state_shape} or {full_shape}"

@@ -593,7 +593,6 @@ def normalized_policy_gradient(
     # A run to a limit of the user's choice is not expected to solve the task.
     required_reward = read_required_reward(environment) if steps is None and "stop" not in options else None
 
-    # Unless the user gives a stopping rule, stop at the environment's reward threshold, if it declares one.
     if "stop" not in options:
         stopping_rule = make_reward_threshold_rule(environment, options.get("checkpoint"))
         if stopping_rule is not None:

@@ -293,7 +293,7 @@ class PolicyProblem(EpisodeProblem):
 
         def act(observation: Array, state: PyTree, noise: Array) -> tuple[Array, Array | None]:
             """Sample an action. Store the standardized observation with it, for the baseline's regression."""
-            policy = self._rebuild_policy(x)  # combines the parameters with the rest of the model
+            policy = self._rebuild_policy(x)
             if isinstance(environment.actions, int):
                 logits = policy(observation)
                 action = jnp.argmax(logits + noise).astype(jnp.int32)  # the Gumbel-max trick

@@ -124,7 +124,7 @@ def train_policy(
     if result.status.cause:
         return result
 
-    quality = result.quality  # compares the final reward with the initial one, if both were recorded
+    quality = result.quality
     if quality is None:
         warning = "the gain is unknown: record total_reward and uncertainty"
         return dataclasses.replace(result, warnings=(*result.warnings, warning))

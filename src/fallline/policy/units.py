@@ -131,7 +131,6 @@ def _play_random_episodes(environment: Environment) -> tuple[Array, Array, Array
     action_key, environment_key = jax.random.split(jax.random.key(0))
     steps = min(environment.horizon, _MAX_PROBE_STEPS)
 
-    # Draw the noise for all steps and episodes at once. `action_like` is an example array of one action.
     noise_shape = (steps, _NUM_PROBE_EPISODES, *environment.action_like(float).shape)
 
     # For discrete actions, `actions` is their number. Each possible action gets its own random score.
