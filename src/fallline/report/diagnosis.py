@@ -107,7 +107,6 @@ def _describe_measurements(diagnosis: Diagnosis) -> list[Section]:
     if has_hessian_traces:
         caption = "The trace of each layer's block of the Hessian: where the curvature is."
 
-        # The table gives the range of each block's eigenvalues. It omits layers whose eigenvalues were not measured.
         measured_layers = [layer for layer in diagnosis.layers if layer.largest]
         rows = [(layer.name, f"from {layer.smallest} to {layer.largest}") for layer in measured_layers]
         sections.append(Section("Curvature by layer", table=rows, figures=[(_draw_hessian_traces(diagnosis), caption)]))
@@ -126,7 +125,6 @@ def _draw_losses(losses: np.ndarray) -> str:
     window = max(len(losses) // _NUM_DRAWN_MEANS, 1)
     axes.plot(_average_windows(passes, window), _average_windows(losses, window), color=LINE_COLORS[0], linewidth=1.6)
 
-    # Use a logarithmic axis if the losses are positive and vary by more than a factor of 20.
     if _spans_ratio(losses[np.isfinite(losses)], 20):
         axes.set_yscale("log")
     axes.set(xlabel="backward pass", ylabel="loss")
@@ -170,7 +168,6 @@ def _draw_trials(trials: Mapping[str, Trial]) -> str:
 
     axes.set_yticks(row_positions, names)
 
-    # Use a logarithmic axis if the losses are positive, and the largest is more than 5 times the smallest.
     if _spans_ratio(losses, 5):
         axes.set_xscale("log")
     _style_named_rows(axes, "loss")

@@ -227,7 +227,6 @@ def _draw_solver(axes: Axes, row: Row, rank: int, costs: np.ndarray, values: np.
         linewidth=1.5,
     )
 
-    # If the solver stopped before the budget was spent, mark that point and continue with a dotted line.
     has_ended_early = is_running.any() and not is_running.all()
     if has_ended_early:
         axes.plot(costs[is_running][-1], median[is_running][-1], "o", markersize=4, color=color)
@@ -281,7 +280,6 @@ def _draw_fan_chart(axes: Axes, title: str, fan: FanChart) -> None:
     horizon = len(fan.medians)  # the number of values in the forecast
     times = np.arange(1, len(observed) + horizon + 1) if fan.times is None else fan.times  # past and future
 
-    # The past that is shown is five times as long as the forecast, and has at least 40 values.
     past_length = 5 * horizon
     shown_count = max(40, past_length)
     past = slice(max(len(observed) - shown_count, 0), len(observed))

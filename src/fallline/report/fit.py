@@ -129,8 +129,6 @@ class FitPlot:
         if terms_legend:
             axes.add_artist(terms_legend)  # or the main legend would replace it
 
-        # Use a logarithmic y axis if the data are positive and span several decades. `find_log_axis_range` gives their
-        # (min, max).
         log_range = find_log_axis_range(self.targets) if self.targets.min() > 0 else None
         if log_range is not None:
             axes.set_ylim(log_range[0] / 2, log_range[1] * 2)

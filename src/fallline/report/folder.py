@@ -188,7 +188,6 @@ def _write_folder_page(folder: Path) -> None:
 
     sections = _result_sections(folder, run, certificate)
 
-    # For the list of input files, the certificate takes precedence over the run.
     sections += input_files_section(certificate or run)
     sections.append(_settings_section(main_record))
     sections.append(_files_section(folder, run.get("outputs")))

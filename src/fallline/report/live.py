@@ -74,7 +74,6 @@ def _draw_curves(rows: Sequence[Mapping[str, float | None]]) -> str:
 
     Each of the `rows` is one measurement, with its "step". A quantity that a row lacks becomes NaN and is skipped.
     """
-    # Thin out a long history to at most _MAX_POINTS evenly spaced measurements.
     indices = np.unique(np.linspace(0, len(rows) - 1, _MAX_POINTS).astype(int))
     sample = [rows[index] for index in indices]
     steps = np.array([row["step"] for row in sample], float)
@@ -104,7 +103,6 @@ def _draw_panel(name: str, steps: np.ndarray, values: np.ndarray, color: str) ->
     low = float(values.min())
     high = float(values.max())
 
-    # The vertical axis is logarithmic if the values are positive and span more than a decade.
     spans_a_decade = low > 0 and high > 10 * low
     transform = np.log if spans_a_decade else np.asarray
     axis_min = float(transform(low))

@@ -27,7 +27,7 @@ def draw_phase_diagram(diagram: PhaseDiagram, axes: Axes, *, rate: float | None 
     """
     from matplotlib.colors import LinearSegmentedColormap
 
-    # Color each cell by its success rate. `rates` is indexed by (first, second), and Matplotlib expects (y, x).
+    # `rates` is indexed by (first, second), and Matplotlib expects (y, x).
     colormap = LinearSegmentedColormap.from_list("success", ["#10243d", LINE_COLORS[0], "#f4f6f8"])
     x_edges = _find_cell_edges(diagram.first)
     y_edges = _find_cell_edges(diagram.second)
@@ -40,7 +40,6 @@ def draw_phase_diagram(diagram: PhaseDiagram, axes: Axes, *, rate: float | None 
 
     axes.set(xlabel=diagram.labels[0], ylabel=diagram.labels[1])
 
-    # An axis with a single value gets a single tick.
     for axis, values in ((axes.xaxis, diagram.first), (axes.yaxis, diagram.second)):
         if len(values) == 1:
             axis.set_ticks(values)

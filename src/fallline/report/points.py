@@ -34,7 +34,6 @@ def save_point(path: Path, x: PyTree) -> None:
 
     An existing file is replaced atomically.
     """
-    # `inputs.split_parameters` separates the floating-point leaves from the rest of a model.
     point, _ = inputs.split_parameters(x)
     arrays = {}
     for name, leaf in zip(name_leaves(point), jax.tree.leaves(point), strict=True):
@@ -69,7 +68,6 @@ def load_point(path: Path, like: PyTree | None = None, *, argument_name: str = "
     if like is None:
         return _nest_by_name(arrays)
 
-    # `template` has the floating-point leaves of `like`, and `rebuild` puts such leaves back into the full model.
     template, rebuild = inputs.split_parameters(like)
     return rebuild(_arrange_like(template, arrays, path, argument_name))
 
