@@ -47,7 +47,6 @@ def search_by_insertions(score: Score, order: Order, rng: np.random.Generator) -
             state = state._replace(waiting=generator.permutation(len(order)), has_moved=False)
         variable = state.waiting[0]
 
-        # Compute the loss for each position to which the variable could move.
         loss_by_position = score.places(state.order, variable)
         current_position = state.order.tolist().index(variable)
         current_loss = loss_by_position[current_position]
@@ -64,7 +63,6 @@ def search_by_insertions(score: Score, order: Order, rng: np.random.Generator) -
     no_variables = np.empty(0, order.dtype)
     initial_state = _Placing(order=order, waiting=no_variables, has_moved=True, draw=rng)
 
-    # The host loop adds progress, time limits and checkpoints to the iteration.
     loop = run_host_loop(
         "notears_topo: initial order",
         initial_state,

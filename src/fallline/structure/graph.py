@@ -89,7 +89,6 @@ class Graph(Result):
         edges = self.edges
         headline = f"{len(edges)} edges between {len(self.names)} variables, no cycle"
 
-        # Say how many edges chance alone would produce, unless a warning puts the model in doubt.
         expected_false_edges = self.by_chance
         if expected_false_edges is not None and not self.warnings:
             headline += f"; chance alone would give {expected_false_edges:.2g}"
@@ -109,5 +108,4 @@ class Graph(Result):
         if len(edges) > _MAX_PRINTED_EDGES:
             lines.append("  …")
 
-        # `summary` joins the lines, and adds the result's warnings.
         return self.summary(*lines)

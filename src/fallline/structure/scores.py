@@ -293,7 +293,6 @@ def _fit_logistic(design: Float[np.ndarray, "n k"], labels: Vector, ridge: Vecto
         row_weights = probabilities * (1 - probabilities) / n
         hessian = (design * row_weights[:, None]).T @ design + np.diag(ridge + _NEGLIGIBLE_RELATIVE_SIZE)
 
-        # Halve Newton's step until it does not raise the loss.
         step = np.linalg.solve(hessian, gradient)
         while objective(w - step) > loss and np.max(np.abs(step)) > _NEGLIGIBLE_RELATIVE_SIZE:
             step = step / 2
