@@ -64,3 +64,17 @@ def test_a_loader_neither_repeats_nor_mixes_examples():
         read(sampler=data.WeightedRandomSampler(rows, 5))
     with pytest.raises(fl.InputError, match="changes the number of rows"):
         read(collate_fn=lambda batch: torch.stack(2 * batch))
+
+
+@pytest.mark.parametrize("max_norm", [0.1, 100.0, None])
+def test_frozen_parameters_must_not_record_the_examples(max_norm):
+    """An embedding shortens the rows that are looked up, which shows the tokens of the data."""
+    table = torch.nn.Embedding.from_pretrained(torch.ones(9, 2), max_norm=max_norm)
+    model = torch.nn.Sequential(table, torch.nn.Linear(2, 1))
+    arguments = lambda model, batch: model(batch)[:, 0], model, [torch.arange(5)], fl.distributed.diff2()
+    if max_norm is None:
+        assert fl.federated.train(*arguments, rounds=1).success
+        table.register_forward_hook(lambda layer, tokens, _: layer.weight.data.index_fill_(0, *tokens, 0)[tokens])
+    with pytest.raises(fl.InputError, match=r"changes the frozen parameters 0\.weight"):
+        fl.federated.train(*arguments, rounds=1)
+    assert (table.weight == 1).all()

@@ -48,6 +48,11 @@ def _narrow_to_32_bits(array: Array) -> Array:
     return array.astype(f"{array.dtype.kind}4")  # NumPy's code for a dtype is its kind and its bytes, such as "i4".
 
 
+def _take_probed_rows(array: np.ndarray) -> np.ndarray:
+    """Take the first `_PROBED_ROWS` rows, and repeat rows if the array has too few."""
+    return np.resize(array[:_PROBED_ROWS], (_PROBED_ROWS, *array.shape[1:]))
+
+
 def find_statistics(module: Module) -> list[str]:
     """List the names of the running statistics that training changes."""
     return [
@@ -116,11 +121,7 @@ class TorchLoss:
         if not tracker.names:
             return []
 
-        def take_first_rows(array: np.ndarray) -> np.ndarray:
-            """Take `_PROBED_ROWS` rows, and repeat rows if the array has too few."""
-            return np.resize(array[:_PROBED_ROWS], (_PROBED_ROWS, *array.shape[1:]))
-
-        batch = jax.tree.map(take_first_rows, rows)
+        batch = jax.tree.map(_take_probed_rows, rows)
         initial_state = self.initial_weights
         rng = np.random.default_rng(0)
 
@@ -143,6 +144,21 @@ class TorchLoss:
 
         changed_names = [tracker.names[index] for index in changed_indices]
         return [*changed_names, *sorted(tracker.resized_names)]
+
+    def find_changing_frozen_parameters(self, rows: PyTree) -> list[str]:
+        """Return the names of the frozen parameters to which a forward pass on a few `rows` writes."""
+        frozen = {name: p for name, p in self._module.named_parameters() if name not in self._parameters}
+        if not frozen:
+            return []
+
+        batch = self._to_tensors(jax.tree.map(_take_probed_rows, rows))
+        statistics = self.initial_weights.buffers.arrays
+        with TORCH_CALL_LOCK, self._borrow_module("training", statistics, seed=0):
+            copies = {name: parameter.clone() for name, parameter in self._module.named_parameters()}
+            self._call_loss(copies, batch)
+
+        # The version counts writes that happen to change nothing on these rows, but none that go through `.data`.
+        return [name for name in frozen if copies[name]._version or not copies[name].equal(frozen[name])]
 
     def __call__(self, weights: TorchWeights, batch: PyTree, key: Array | None = None) -> tuple[Array, Buffers]:
         """Compute the rows' losses and the new running statistics by a differentiable callback into PyTorch.

@@ -103,8 +103,14 @@ class UserModel:
     def check_buffers(self, rows: PyTree, *, is_private: bool) -> tuple[str, ...]:
         """Return a warning if training on these rows changes buffers of a PyTorch module, which JAX does not carry.
 
-        **Raises:** `InputError` in its place for a private method, since such buffers would reveal examples.
+        **Raises:** `InputError` in its place for a private method, since such buffers would reveal examples. So would
+        frozen parameters that a forward pass changes.
         """
+        if self.is_torch and is_private and (frozen := self.loss.find_changing_frozen_parameters(rows)):
+            got = f"a module whose forward pass changes the frozen parameters {', '.join(frozen)}"
+            expected = "one that leaves them alone, as an Embedding without max_norm does: they would reveal examples"
+            raise InputError("x0", got, expected)
+
         names = ", ".join(self.loss.find_changing_buffers(rows)) if self.is_torch else ""
         if names and is_private:
             expected = "one without such buffers: they would reveal examples"
