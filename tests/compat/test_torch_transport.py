@@ -77,6 +77,33 @@ def test_the_router_keeps_the_capacity_and_is_near_the_best_assignment(scale):
     assert scores.grad[token, 0] > 0 and not scores.grad[weights == 0].any()
 
 
+def test_masks_and_offsets_do_not_blur_the_routing():
+    scores = torch.randn(64, 4)
+    masked = scores.masked_fill(torch.rand(64, 4) < 0.1, -1e9)
+    weights = ft.expert_router(masked + 100 * torch.randn(64, 1))
+    slots = np.repeat(masked.numpy(), 16, axis=1)
+    assert (weights * masked).sum() >= 0.97 * slots[linear_sum_assignment(-slots)].sum()
+
+
+@pytest.mark.parametrize(("filler", "learns_weights"), [(1e9, False), (1e5, True)])
+def test_the_filler_of_padding_changes_nothing(filler, learns_weights):
+    x, y = torch.randn(2, 20, 3)
+    weights = (torch.arange(25) < 20).float().requires_grad_(learns_weights)
+    padded = torch.cat([y, torch.full((5, 3), filler)])
+    differentiate = torch.func.grad_and_value(ft.transport_loss)
+    torch.testing.assert_close(differentiate(x, padded, b=weights), differentiate(x, y), rtol=1e-3, atol=1e-3)
+    assert ft.transport_loss(x, padded, b=weights).item() == pytest.approx(ft.transport_loss(x, y).item(), rel=1e-3)
+
+
+def test_a_cost_gets_the_users_dtype_and_is_blamed_for_its_nan_gradient():
+    x, y = torch.randn(2, 8, 3, dtype=torch.bfloat16, requires_grad=True)
+    metric = torch.eye(3, dtype=torch.bfloat16)
+    (gradient,) = torch.autograd.grad(ft.transport_loss(x, y, cost=lambda p, q: (metric @ (p - q)).norm()), x)
+    assert gradient.isfinite().all()
+    with pytest.warns(UserWarning, match="gradient through `cost` is NaN"):
+        ft.transport_loss(x, y, cost=lambda p, q: (p - q).square().sum().sqrt()).backward()
+
+
 def test_a_solver_that_stops_early_warns():
     x, y = torch.randn(2, 40, 4)
     with pytest.warns(UserWarning, match="transport_loss did not converge"):

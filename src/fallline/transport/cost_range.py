@@ -65,8 +65,11 @@ def estimate_typical_range(cost: Cost) -> float:
     The minimum of each row and column is subtracted from a sample of the costs. The estimate is the largest remaining
     cost that is not extreme. It is 0 if all remaining costs are 0, which means that all plans cost the same.
     """
-    sample, eps = _sample_costs(cost)
+    return measure_typical_range(*_sample_costs(cost))
 
+
+def measure_typical_range(sample: np.ndarray, eps: float) -> float:
+    """Compute `estimate_typical_range` for a matrix of costs with the relative rounding error `eps`."""
     # Subtracting a constant from a row or a column changes no plan, so subtract their minima.
     row_minima = sample.min(axis=1, keepdims=True)
     reduced = sample - row_minima

@@ -6,6 +6,7 @@ the g of the last. A stage takes Sinkhorn's updates in float32, and Newton's ste
 
 from __future__ import annotations
 
+import contextlib
 import math
 from typing import NamedTuple
 
@@ -19,6 +20,7 @@ _MIN_UPDATES = 10  # before Newton's steps, even where these cost next to nothin
 _MAX_SYMMETRIC_UPDATES = 50  # each at least halves the error, for a positive definite kernel
 _LOG_FLOOR = -50  # of an entry over the largest in its row, since products with subnormal numbers are slow
 _EMPTY_BIN_WEIGHT = 1e-12  # keeps the potential of a point without mass finite
+_MAX_NUMPY_ENTRIES = 2**18  # of a kernel; up to here the overhead of calls dominates, and NumPy's is smaller
 _DAMPING_RATIO = 4  # by which Newton's damping falls after a good step, and rises after a bad one
 _MIN_DAMPING = 1e-12  # the Hessian is singular along a shift of g
 
@@ -59,7 +61,10 @@ def entropic_value(
         g = -((solution.f + row_masses.log())[..., None] - problem.costs).logsumexp(-2)
     plan = solution.fractions.mul_(a.detach()[..., None])
     linearized = (plan * costs).sum((-2, -1)) + (a * solution.f).sum(-1) + (b * g).sum(-1)
-    return solution.dual_value + (linearized - linearized.detach()), float(solution.error.max())
+
+    # The solver's own value includes the tiny masses of empty bins, which count if these lie far away.
+    value = (a.detach() * solution.f).sum(-1) + (b.detach() * solution.g).sum(-1)
+    return value + (linearized - linearized.detach()), float(solution.error.max())
 
 
 class _Problem(NamedTuple):
@@ -112,7 +117,7 @@ class _Problem(NamedTuple):
         torch = import_torch()
         kernel = self.evaluate(g).fractions.float()
         max_updates = max(g.shape[-1] // 4, _MIN_UPDATES)
-        current = self.evaluate(g + scale_kernel(kernel, self.a, self.b, tolerance / 2, max_updates).v)
+        current = self.evaluate(g + self._scale_columns(kernel, tolerance / 2, max_updates))
 
         relative_damping = torch.full_like(current.error, 1 / _DAMPING_RATIO)
         for _ in range(steps):
@@ -131,6 +136,16 @@ class _Problem(NamedTuple):
             for field, trial_field in zip(current, trial, strict=True):
                 field[is_accepted] = trial_field[is_accepted]
         return current
+
+    def _scale_columns(self, kernel: Tensor, tolerance: float, max_updates: int) -> Tensor:
+        """Return the change of g by Sinkhorn's updates."""
+        arrays = [kernel, self.a, self.b]
+        if kernel.is_cpu and kernel.numel() <= _MAX_NUMPY_ENTRIES:
+            with contextlib.suppress(RuntimeError):  # inside `torch.func.grad`, tensors have no memory to share
+                arrays = [tensor.numpy() for tensor in arrays]
+        kernel, a, b = arrays
+        change = scale_kernel(kernel, a, b, tolerance, max_updates).v
+        return import_torch().as_tensor(change, device=self.b.device)
 
     def _newton_step(self, current: _Iterate, damping: Tensor) -> Tensor:
         """Solve (diag(Pᵀ1) − Pᵀ diag(a)⁻¹ P + damping · diag(b)) step = b − Pᵀ1, as Levenberg and Marquardt do."""

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 from ...core.errors import InputError, check_count, check_positive, summarize_error, warn_user
-from ...core.models.tensors import Tensor, import_torch
+from ...core.models.tensors import Tensor, import_torch, is_tensor
 from ...transport.monge_map import read_cost_power
 from .arguments import as_result, read_clouds, read_tensor, read_weights
 from .entropic import entropic_value
@@ -55,7 +55,9 @@ def transport_loss(
     check_positive("tolerance", tolerance)
     check_count("steps", steps, 1)
 
-    template = as_result(a, x, y)
+    sources = _move_padding(sources, a)
+    targets = _move_padding(targets, b)
+    template = _make_template(x, y)
     costs = _compute_costs(sources, targets, cost, template)
     unit = _DIVERGENCE_EPSILON * _mean_cost(costs, a, b) if epsilon is None else costs.new_full((1,), float(epsilon))
 
@@ -95,7 +97,7 @@ def monge_gap(
         sources = sources - sources.mean(1, keepdim=True)
         images = images - images.mean(1, keepdim=True)
     weights = read_weights("x", None, sources)
-    costs = _compute_costs(sources, images, cost, template=as_result(weights, x, moved))
+    costs = _compute_costs(sources, images, cost, _make_template(x, moved))
     unit = float(epsilon) * _mean_cost(costs, weights, weights)
     value, error = entropic_value(costs / unit[:, None, None], weights, weights, tolerance, steps)
     _warn_unless_converged("monge_gap", error, tolerance)
@@ -103,6 +105,22 @@ def monge_gap(
     # The gap is defined with Σ P log P, which is KL(P | a ⊗ b) − log n².
     optimal_cost = unit * (value - 2 * math.log(count))
     return as_result(costs.diagonal(0, 1, 2).mean(-1) - optimal_cost, x, moved)
+
+
+def _move_padding(clouds: Tensor, weights: Tensor) -> Tensor:
+    """Put the points without weight on the heaviest one, since a huge filler would round the other costs away."""
+    if weights.requires_grad:  # the derivative for a weight depends on where its point is
+        return clouds
+    heaviest = clouds.detach().take_along_dim(weights.argmax(1)[:, None, None], 1)
+    return clouds.where(weights[..., None] > 0, heaviest)
+
+
+def _make_template(x: Tensor, y: Tensor) -> Tensor:
+    """Return a tensor of the device and the floating dtype in which the user computes with both clouds."""
+    torch = import_torch()
+    tensors = [cloud for cloud in (x, y) if is_tensor(cloud)] or [torch.zeros((), dtype=torch.float64)]
+    dtype = torch.promote_types(tensors[0].dtype, tensors[-1].dtype)
+    return tensors[0].new_zeros((), dtype=dtype if dtype.is_floating_point else torch.float32)
 
 
 def _compute_costs(x: Tensor, y: Tensor, cost: CostArgument, template: Tensor) -> Tensor:
@@ -134,11 +152,22 @@ def _distances(x: Tensor, y: Tensor) -> Tensor:
 def _apply_cost_function(cost: Callable[[Tensor, Tensor], Tensor], x: Tensor, y: Tensor) -> Tensor:
     vmap = import_torch().vmap
     expected = "a function of two points of shape (d,) that returns a scalar tensor, and that torch.vmap accepts"
+    if x.requires_grad:
+        x = x.view_as(x)  # so that the hook sees only the gradient of this call
+        x.register_hook(_warn_of_nan_gradient)
     try:
         costs = vmap(vmap(vmap(cost, (None, 0)), (0, None)))(x, y)
     except Exception as error:
         raise InputError("cost", f"a function that fails with {summarize_error(error)}", expected) from error
     return read_tensor("cost", costs, (3,), expected)
+
+
+def _warn_of_nan_gradient(gradient: Tensor | None) -> None:
+    if gradient is not None and gradient.isnan().any():
+        warn_user(
+            "the gradient through `cost` is NaN. The function needs a finite one for two equal points too: "
+            "use `(x - y).norm()` in the place of a square root"
+        )
 
 
 def _mean_cost(costs: Tensor, a: Tensor, b: Tensor) -> Tensor:

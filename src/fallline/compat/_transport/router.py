@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import math
 
+import numpy as np
+
 from ...core.errors import check_count, check_positive, warn_user
 from ...core.models.tensors import Tensor, import_torch, is_tensor
+from ...transport.cost_range import EXTREME_RANGE_RATIO, measure_typical_range
 from ...transport.expert_router import read_capacity
 from ...transport.sparse_plan import distribute_masses
 from ...transport.sparse_refit import NUM_PENALTY_SWEEPS, sweep_penalty
 from .arguments import as_result, read_tensor
+
+_SAMPLED_TOKENS = 64  # enough to show the range of the ordinary scores
 
 
 def expert_router(
@@ -21,8 +26,8 @@ def expert_router(
     - `scores`, of shape (tokens, experts): how well each expert suits each token. Higher is better. With a leading
       batch axis, each group of tokens is routed on its own.
     - `k`: the capacity of an expert. The default is 1.25 times the mean number of tokens per expert.
-    - `gamma`: the strength of the regularization, relative to the range of the scores. A larger value divides a token's
-      weight among more experts.
+    - `gamma`: the strength of the regularization, relative to the range of the scores without extreme ones, such as a
+      mask of −1e9. A larger value divides a token's weight among more experts.
     - `tolerance`: the mean deviation of a token's total weight from 1. There is a warning if it is not reached.
     - `steps`: the limit on the number of sweeps over the experts, in each of at most two attempts.
 
@@ -42,9 +47,7 @@ def expert_router(
     check_positive("tolerance", tolerance)
     check_count("steps", steps, 1)
 
-    gains = gains.reshape(-1, tokens, experts)
-    ranges = (gains.amax((1, 2), keepdim=True) - gains.amin((1, 2), keepdim=True)).detach()
-    gains = gains / torch.where(ranges > 0, ranges, 1)
+    gains = torch.stack([_normalize(group) for group in gains.reshape(-1, tokens, experts)])
     weights = _route(gains.detach(), k, float(gamma), tolerance, steps)
 
     # With tied scores, the first experts can fill their spare places so that no single expert can restore the balance.
@@ -63,6 +66,21 @@ def expert_router(
     threshold_change = gain_change.sum(1, keepdim=True) / is_chosen.sum(1, keepdim=True)
     result = as_result(weights + is_chosen * (gain_change - threshold_change) / gamma, scores)
     return result.to(scores.dtype) if is_tensor(scores) and scores.is_floating_point() else result
+
+
+def _normalize(scores: Tensor) -> Tensor:
+    """Express one group's scores in units of their range, which the gradient holds fixed."""
+    constants = scores.detach()
+    full_range = float(constants.max() - constants.min())
+    sample = constants[:: math.ceil(len(scores) / _SAMPLED_TOKENS)].tolist()
+    typical_range = measure_typical_range(-np.array(sample), eps=float(np.finfo(np.float32).eps))
+    if not 0 < EXTREME_RANGE_RATIO * typical_range < full_range:
+        return scores / (full_range or 1)
+
+    # A term for each token or expert changes no assignment. Without these terms, only masks are far below 0.
+    scores = scores - constants.amax(1, keepdim=True)
+    scores = scores - scores.detach().amax(0)
+    return (scores / typical_range).clamp(min=-EXTREME_RANGE_RATIO)
 
 
 def _imbalance(weights: Tensor) -> float:
