@@ -28,3 +28,23 @@ def test_a_refusal_names_the_users_module_and_what_the_tool_takes():
         fl.networks.shallow_to_cnn(module)
     with pytest.raises(fl.InputError, match=message):
         fl.networks.unit_axes(module, np.ones(2, np.float32))
+    with pytest.raises(fl.InputError, match="got Sequential, a PyTorch module"):
+        fl.inference.adversarial_risk(module, np.eye(2, dtype=np.float32), [1, -1], 0.1, held_out=True)
+
+
+def test_a_module_serves_as_a_critic_in_the_form_that_its_refusal_advises():
+    module = torch.nn.Flatten()
+    x = np.random.default_rng(0).normal(size=(64, 2)).astype(np.float32)
+    with pytest.raises(fl.InputError, match=r"critic: got Flatten, a PyTorch module.*lambda rows"):
+        fl.inference.critic_distance(x, x + 1, module)
+    wrapped = fl.inference.critic_distance(
+        x, x + 1, lambda rows: module(torch.tensor(rows, requires_grad=True).float())
+    )
+    assert str(wrapped) == str(fl.inference.critic_distance(x, x + 1, lambda rows: rows))
+
+
+def test_points_may_be_tensors():
+    point = torch.ones(2, requires_grad=True)
+    problem = fl.bilevel.Bilevel(lambda x, y: (y**2).sum(), lambda x, y: ((x - y) ** 2).sum())
+    np.testing.assert_allclose(fl.bilevel.reference_hypergradient(problem, (point, point)), [2, 2], rtol=1e-5)
+    np.testing.assert_array_equal(fl.distributed.SaddlePoint(1, point, point > 0).saddle, [1, 1])

@@ -21,8 +21,9 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, ArrayLike, Float, Int, PyTree
 
-from ..core.arrays import trees
+from ..core.arrays import inputs, trees
 from ..core.errors import InputError, call_or_raise_input_error, is_inside_jax_transform, is_traced
+from ..core.models.tensors import without_tensors
 from ._kinks import compute_kink_gaps, find_kink_operations, find_zeros_on_kinks
 from .problem import Bilevel, subtract
 
@@ -86,6 +87,8 @@ def reference_hypergradient(problem: Bilevel, point: tuple[PyTree, PyTree], *, a
     """
     if not isinstance(problem, Bilevel):
         raise InputError("problem", got=type(problem).__name__, expected="a Bilevel problem")
+    inputs.refuse_torch_modules("point", point)
+    point = without_tensors(point)
     problem.check(point)
     x, y = (jax.tree.map(jnp.asarray, part) for part in point)
     if active is not None:

@@ -37,6 +37,7 @@ from numpy.typing import ArrayLike
 from ..core.arrays import trees
 from ..core.arrays.inputs import check_finite, check_numeric_leaves
 from ..core.errors import InputError, check_count, check_finite_number, check_flag, check_nonnegative
+from ..core.models.tensors import without_tensors
 from ..parts._number_types import Count, Scalar
 
 __all__ = [
@@ -186,8 +187,8 @@ class SaddlePoint(Attack):
     honest messages instead. With 1.5 to 2, tests of the covariance do not detect it.
     """
 
-    saddle: Array | np.ndarray
-    escape: Array | np.ndarray
+    saddle: Array | np.ndarray = eqx.field(converter=without_tensors)
+    escape: Array | np.ndarray = eqx.field(converter=without_tensors)
     strength: Scalar = 1e3
     stealth: Scalar | None = None
 

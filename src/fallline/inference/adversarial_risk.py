@@ -226,7 +226,8 @@ def _check_norm(p: object) -> None:
 
 def _check_network(network: object) -> None:
     if not isinstance(network, MonotoneNetwork):
-        raise InputError("network", got=type(network).__name__, expected="a network from monotone_network")
+        got = trees.describe_torch_module(network) or type(network).__name__
+        raise InputError("network", got, expected="a network from monotone_network")
 
 
 def _check_labels(x: Rows, y: Labels) -> None:

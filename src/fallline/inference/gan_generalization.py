@@ -284,6 +284,9 @@ def _sum_mean_differences(on_x: Float[Array, "n starts"], on_y: Float[Array, "m 
 
 def _evaluate_statistics(function: Statistics, rows: np.ndarray) -> np.ndarray:
     """Apply the user's function of statistics to the rows, and check that it returns one finite row for each."""
+    if description := trees.describe_torch_module(function):
+        expected = "a function of NumPy rows, such as `lambda rows: module(torch.tensor(rows).float())`"
+        raise InputError("critic", f"{description}, which this tool cannot take", expected)
     try:
         output = function(rows)
     except Exception as error:
