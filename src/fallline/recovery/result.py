@@ -150,6 +150,14 @@ def make_recovered_result(
     return Recovered(**fields)
 
 
+def deny_success(result: Recovered, reason: str) -> Recovered:
+    """Mark a result whose misfit may be small as not established. A run that was stopped keeps its status."""
+    status = result.status
+    if status.converged:
+        status = dataclasses.replace(status, code=np.int32(Ending.STALLED), cause=reason)
+    return dataclasses.replace(result, status=status, is_final=np.False_)
+
+
 def flag_undetermined(result: R, name: str, is_undetermined: np.ndarray, reason: str, *, should_warn: bool = True) -> R:
     """Record in a result which unknowns its data do not determine, and add a warning that gives the `reason`.
 

@@ -109,3 +109,26 @@ def test_short_signals_end_in_no_spurious_minimum():
         masks = np.complex64(np.exp(2j * np.pi * random.random((4, 8))))
         y = np.float32(np.abs(np.fft.fft(masks.conj() * signal)) ** 2)
         assert error_of(fl.recovery.phase_retrieval(CodedDiffraction(masks), y).x, signal) < 1e-3
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*may be too few")
+def test_three_masks_give_the_signal_or_no_success():
+    random = np.random.default_rng(0)
+    errors = []
+    for _ in range(20):
+        signal = random.normal(size=8) + 1j * random.normal(size=8)
+        masks = np.complex64(np.exp(2j * np.pi * random.random((3, 8))))
+        y = np.float32(np.abs(np.fft.fft(masks.conj() * signal)) ** 2)
+        result = fl.recovery.phase_retrieval(CodedDiffraction(masks), y)
+        if result.success:
+            errors.append(error_of(result.x, signal))
+    assert len(errors) >= 18 and max(errors) < 1e-3
+
+
+def test_masks_that_leave_the_phase_between_two_halves_open_give_no_success():
+    signal, masks, _ = patterns((16,))
+    masks[:4, :8] = masks[4:, 8:] = 0
+    y = np.float32(np.random.default_rng(0).poisson(np.abs(np.fft.fft(masks.conj() * 10 * signal)) ** 2))
+    with pytest.raises(fl.RunError, match="another signal fits"):
+        fl.recovery.phase_retrieval(CodedDiffraction(masks), y, throw=True)

@@ -13,7 +13,6 @@ Source: J. R. Fienup, *Phase retrieval algorithms: a comparison*, Applied Optics
 
 from __future__ import annotations
 
-import dataclasses
 import math
 from collections.abc import Mapping
 from typing import Literal, NamedTuple
@@ -24,13 +23,12 @@ import scipy
 from jaxtyping import Float, Inexact, PyTree
 
 from ...core.errors import check_count, check_positive, is_inside_jax_transform, is_traced
-from ...core.results.status import Ending
 from ...parts.generators import generator
 from .._sweeps import Sweeps, resumes_state_without
 from ..losses import Amplitude
 from ..operators import Operator, OversampledFourier
 from ..problem import convert_data
-from ..result import Recovered, make_recovered_result
+from ..result import Recovered, deny_success, make_recovered_result
 from ..trivial import compare_with_data_mean
 
 __all__ = ["retrieve_from_single_pattern"]
@@ -203,12 +201,12 @@ def retrieve_from_single_pattern(
     result = make_recovered_result(solution, answer.misfit, comparison, noise)
 
     if op.factor == 1 or sum(length > 1 for length in op.shape) < 2:
-        result = _deny_success(result, "in one dimension or without oversampling, other signals fit the data as well")
+        result = deny_success(result, "in one dimension or without oversampling, other signals fit the data as well")
     elif not answer.is_confirmed:
-        result = _deny_success(result, f"fewer than {_MIN_AGREEING_STARTS} of {_STARTS} starts agree on the signal")
+        result = deny_success(result, f"fewer than {_MIN_AGREEING_STARTS} of {_STARTS} starts agree on the signal")
     elif _NOISE_GAIN * answer.misfit > noise:
         reason = f"the signal's error may be {_NOISE_GAIN} times the misfit {answer.misfit:.2g}, above noise={noise:g}"
-        result = _deny_success(result, reason)
+        result = deny_success(result, reason)
     if options.get("throw"):
         result.raise_for_status()
     return result
@@ -253,11 +251,3 @@ def _search_in_turn(
             best = answer
     sweeps.records[-1] = measure(best.signal)
     return best
-
-
-def _deny_success(result: Recovered, reason: str) -> Recovered:
-    """Mark a result whose misfit may be small as not established. A run that was stopped keeps its status."""
-    status = result.status
-    if status.converged:
-        status = dataclasses.replace(status, code=np.int32(Ending.STALLED), cause=reason)
-    return dataclasses.replace(result, status=status, is_final=np.False_)

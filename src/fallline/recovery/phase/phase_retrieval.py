@@ -39,7 +39,8 @@ m = 4n in six of eight trials instead of all).
 
 With the default method, initial point, step size and stopping rule, four or more coded diffraction patterns are fitted
 on the host: by amplitude flow with momentum and without truncation, from the `optimal` start, until the gradient is far
-below the noise. Where that fails, the method above follows.
+below the noise. Where that fails, the method above follows. With these defaults, an inexact fit of a short signal
+is also compared with 64 random starts, and is no success if a distant signal fits about as well.
 
 Use it for Gaussian measurements and for Fourier transforms with masks (`CodedDiffraction`). These methods fail on
 a single transform without masks (`OversampledFourier`). There the default is Fienup's hybrid input-output iteration
@@ -48,6 +49,7 @@ from six starts, a step is 180 iterations, and success means that three starts a
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable, Mapping
 from typing import Any, ClassVar, NamedTuple, Unpack
@@ -62,7 +64,15 @@ from ..._deprecated import renamed_keywords, serve_old_names
 from ...core.algorithms.optimizer import optimizer
 from ...core.algorithms.solver import ONE_GRADIENT_CALL, Solver, State, evaluate
 from ...core.arrays import trees
-from ...core.errors import InputError, check_choice, check_flag, check_positive, is_traced, warn_user
+from ...core.errors import (
+    InputError,
+    check_choice,
+    check_flag,
+    check_positive,
+    is_inside_jax_transform,
+    is_traced,
+    warn_user,
+)
 from ...core.results.calls import Calls
 from ...core.results.result import suppress_divergence_warnings
 from ...core.results.status import Ending
@@ -81,6 +91,7 @@ from ..recover import recover
 from ..result import Recovered
 from ..whitening import solve_with_orthogonal_columns
 from ._coded_patterns import retrieve_on_host
+from ._rivals import compare_with_rivals
 from ._single_pattern import retrieve_from_single_pattern
 
 __all__ = ["METHODS", "Method", "phase_retrieval", "wirtinger"]
@@ -277,17 +288,10 @@ def phase_retrieval(
         check_positive("step_size", step_size)
 
     has_defaults = step_size is None and isinstance(stop, str) and (x0 is None or isinstance(x0, str))
-    if method == "truncated-amplitude" and has_defaults and x0 is None:
-        retrieve = retrieve_from_single_pattern if isinstance(op, OversampledFourier) else retrieve_on_host
-        result = retrieve(
-            op, y, real=real, noise=noise, steps=steps, key=checked_key, options={**options, "stop": stop}
-        )
-        if result is not None:
-            return result
-    _warn_if_few_measurements(op, method, real)
+    default_step_size = definition.default_step_size(real)
 
-    def run(step_size: float) -> Recovered:
-        """Run the method. With default settings, even out the rows and columns of the operator where that is needed."""
+    def run(step_size: float, start: starts.Start | PyTree = start, rescales: bool = has_defaults) -> Recovered:
+        """Run the method. If it `rescales`, even out the rows and columns of the operator where that is needed."""
 
         def attempt(op: Operator, y: PyTree, options: Mapping[str, Any]) -> Recovered:
             settings: dict[str, Any] = {"noise": noise, "steps": steps, "stop": stop, "key": checked_key, **options}
@@ -297,15 +301,34 @@ def phase_retrieval(
                     op, y, None, definition.loss(real), x0=start, solver=definition.solver(step_size), **settings
                 )
 
-            return solve_with_orthogonal_columns(op, solve, options) if has_defaults else solve(op)
+            return solve_with_orthogonal_columns(op, solve, options) if rescales else solve(op)
 
-        if not has_defaults:
+        if not rescales:
             return attempt(op, y, options)
         return solve_with_row_scaling(op, y, attempt, options, is_phaseless=True)
 
+    if method == "truncated-amplitude" and has_defaults and x0 is None:
+        may_run_again = not (is_inside_jax_transform() or is_legacy_checkpoint(options.get("checkpoint")))
+        throws_at_end = may_run_again and options.get("throw") is True
+        if throws_at_end:
+            options["throw"] = False
+        retrieve = retrieve_from_single_pattern if isinstance(op, OversampledFourier) else retrieve_on_host
+        result = retrieve(
+            op, y, real=real, noise=noise, steps=steps, key=checked_key, options={**options, "stop": stop}
+        )
+        if result is None:
+            _warn_if_few_measurements(op, method, real)
+            result = run(default_step_size)
+        if may_run_again and not is_traced(result.status):
+            run_from = functools.partial(run, default_step_size, rescales=False)
+            result = compare_with_rivals(result, op, y, checked_key, run_from)
+        if throws_at_end:
+            result.raise_for_status()
+        return result
+
+    _warn_if_few_measurements(op, method, real)
     if step_size is not None:
         return run(step_size)
-    default_step_size = definition.default_step_size(real)
     may_retry = (
         method == "wirtinger" and not options.get("throw") and not is_legacy_checkpoint(options.get("checkpoint"))
     )
