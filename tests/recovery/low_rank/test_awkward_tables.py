@@ -52,6 +52,14 @@ def test_skewed_play_counts_are_predicted_better_than_by_their_mean():
     assert model.is_logarithmic_ and error < 0.9 * rms(plays[is_known].mean() - plays[~is_known])
 
 
+def test_predictions_of_skewed_counts_have_their_mean():
+    random = np.random.default_rng(0)
+    plays = np.exp(random.normal(size=(60, 1)) + random.normal(0, 0.5, 40) + random.normal(0, 1.2, (60, 40)))
+    pairs = np.argwhere(plays > 0)
+    model = fl.recovery.RatingPredictor(2).fit(pairs, plays.ravel())
+    assert model.is_logarithmic_ and model.predict(pairs).mean() == pytest.approx(plays.mean(), rel=0.1)
+
+
 def test_skewed_ratings_of_low_rank_stay_exact():
     random = np.random.default_rng(0)
     sales = np.outer(random.lognormal(0, 1, 60), random.lognormal(0, 1, 40))

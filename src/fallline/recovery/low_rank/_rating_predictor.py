@@ -11,7 +11,7 @@ from sklearn.utils.validation import check_is_fitted
 
 from ...core.arrays.inputs import as_float64
 from ...core.errors import InputError, check_flag, warn_user
-from ._completion import draw_held_out_mask
+from ._completion import draw_held_out_mask, rms
 from ._factor_model import FactorModel, KnownEntries, column_means, fit_factors
 from ._held_out import Compression, HeldOut, choose_compression
 from ._mean_field import MeanFieldModel, fit_mean_field, leaves_only_noise
@@ -23,6 +23,7 @@ from ._model_choice import (
     trust_and_error,
     warn_if_unsettled,
 )
+from ._offsets import Offsets, fit_offsets
 
 __all__ = ["RatingPredictor"]
 
@@ -41,7 +42,8 @@ class RatingPredictor(RegressorMixin, BaseEstimator):
 
     A pair that is rated several times counts with its mean rating. An unknown user or item counts as an average one.
     Ratings with heavy tails, such as counts of plays, are fitted on a logarithmic scale, unless held-out ratings favor
-    the given one. Where these are predicted no better than by the items' means, it warns and predicts about those.
+    the given one. Offsets of users and items then raise the predictions from typical ratings to mean ones.
+    Where held-out ratings are predicted no better than by the items' means, it warns and predicts about those.
 
     After `fit`: `users_` and `items_`, the labels; `user_factors_` and `item_factors_`, with a row for each of them;
     `rank_`; `n_iter_`; `held_out_error_`, the RMSE, or NaN for fewer than 200 ratings; `is_logarithmic_`, whether the
@@ -63,6 +65,7 @@ class RatingPredictor(RegressorMixin, BaseEstimator):
     _compression: Compression | None = None
     _trust: float = 1.0
     is_logarithmic_: bool = False
+    _offsets: Offsets | None = None  # and for those of release 0.5.0
 
     def __init__(self, rank: int | None = None, *, clip: bool = True, max_iter: int = 200, random_state: Seed = 0):
         self.rank = rank
@@ -114,6 +117,12 @@ class RatingPredictor(RegressorMixin, BaseEstimator):
         # The overall mean is appended as the mean of an unknown item.
         self._item_means = largest_rating * np.append(column_means(known), mean_ratings.mean())
         self._fit_all_ratings(known, model, compression, largest_rating, rng)
+
+        self._offsets = None
+        if compression is not None and self._trust == 1:
+            fitted = np.clip(self._predict_by_factors(known.rows, known.columns), *self._range)
+            self._offsets = fit_offsets(known, largest_rating * known.values - fitted)
+            self.held_out_error_ = largest_rating * _measure_error_with_offsets(model, compression, training, held_out)
         return self
 
     def _fit_all_ratings(
@@ -221,14 +230,9 @@ class RatingPredictor(RegressorMixin, BaseEstimator):
             if np.all(indices < 0):
                 warn_user(f"X: no {kind} is known from `fit`, so each counts as an average one")
 
-        average_user, average_item = self._averages
-        user_rows = np.where(users[:, None] < 0, average_user, self.user_factors_[users])
-        item_rows = np.where(items[:, None] < 0, average_item, self.item_factors_[items])
-        ratings = np.einsum("nr,nr->n", user_rows, item_rows)
-
-        # If the model was fitted on a logarithmic scale, convert back to ratings.
-        if self._compression is not None:
-            ratings = self._compression.expand(ratings)
+        ratings = self._predict_by_factors(users, items)
+        if self._offsets is not None:
+            ratings += self._offsets.at(users, items)
 
         # Shrink the predictions toward the items' means. `fit` has chosen the factor `_trust` by validation.
         if self._trust < 1:
@@ -236,6 +240,28 @@ class RatingPredictor(RegressorMixin, BaseEstimator):
             means = self._item_means[items]
             ratings = means + self._trust * (ratings - means)
         return np.clip(ratings, *self._range) if self.clip else ratings
+
+    def _predict_by_factors(self, users: np.ndarray, items: np.ndarray) -> Float[np.ndarray, " n"]:
+        """Multiply the factors at these indices, of which −1 is an average one, and undo any logarithmic scale."""
+        average_user, average_item = self._averages
+        user_rows = np.where(users[:, None] < 0, average_user, self.user_factors_[users])
+        item_rows = np.where(items[:, None] < 0, average_item, self.item_factors_[items])
+        ratings = np.einsum("nr,nr->n", user_rows, item_rows)
+        return ratings if self._compression is None else self._compression.expand(ratings)
+
+
+def _measure_error_with_offsets(
+    model: FactorModel | MeanFieldModel, compression: Compression, training: KnownEntries, held_out: KnownEntries
+) -> float:
+    """Return the held-out RMSE of a model of the compressed `training` ratings, with offsets fitted to these too."""
+    limits = training.values.min(), training.values.max()
+
+    def predict(entries: KnownEntries) -> np.ndarray:
+        return compression.expand(entries.product_at_entries(model.left.means, model.right.means))
+
+    offsets = fit_offsets(training, training.values - np.clip(predict(training), *limits))
+    predictions = predict(held_out) + offsets.at(held_out.rows, held_out.columns)
+    return rms(np.clip(predictions, *limits) - held_out.values)
 
 
 def _convert_pairs(X: ArrayLike) -> pd.DataFrame:
