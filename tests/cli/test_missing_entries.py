@@ -152,6 +152,21 @@ def test_an_ambiguous_table_is_refused_with_the_option_that_decides():
         assert missing_entries("table.csv", ratings="s,d,y").problem.op.shape == (60, 40)
 
 
+@pytest.mark.parametrize("column", ["when", "date", "timestamp", "age"])
+def test_times_and_traits_of_users_are_not_taken_for_items(column):
+    table = listed(IS_RATED)
+    days = pd.to_datetime(table.movie.str[5:].astype(int), unit="D")
+    table = table.assign(
+        when=days,
+        date=days.dt.strftime("%Y%m%d"),
+        timestamp=10**9 + np.arange(len(table)),
+        age=20 + table.user.astype(int) % 30,
+    )
+    with pytest.raises(InputError, match="ratings=USER,ITEM,RATING"):
+        missing_entries(write(table[[column, "user", "stars"]]))
+    assert missing_entries("table.csv", ratings=f"user,{column},stars").problem.op.shape[0] == 60
+
+
 def test_a_stored_run_keeps_its_method(run, folder):
     """Before release 0.5.0 the default was plain alternating least squares, and the stored call did not say so."""
     write(pd.DataFrame(np.where(IS_RATED, STARS, np.nan)), header=False)

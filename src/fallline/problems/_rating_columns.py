@@ -38,6 +38,7 @@ _ITEM_PATTERNS = (f"{_ITEM}{_ID}|{_ID}{_ITEM}", f"(?!is?$){_ITEM}(?:name|title)?
 _RATING_PATTERNS = ("ratings?|stars|overall(?:rating)?|bewertung", "score", ".*(?:rating|score|stars).*")
 _AMOUNT_PATTERNS = ("value|rate|vote|grade|cnt|(?:play|listen|click|view)(?:s|count)|count",)
 _TIME_PATTERNS = (".*(?:time|date|stamp|created).*|ts",)
+_CALENDAR_PATTERNS = ("date|datetime|time|timestamp|day|week|month|year",)
 
 _LEADING_COLUMNS = 4  # Unnamed ids are sought among so many first columns, where lists of ratings have them.
 _MAX_UNNAMED_COLUMNS = 10  # of numbers; a wider table is a matrix unless its names say otherwise
@@ -47,6 +48,8 @@ _MIN_TIMESTAMP = 1e8  # in seconds since 1970, which is in 1973
 _MAX_DISTINCT_FRACTION = 0.8
 # Unnamed ids must form a new pair on this fraction of the lines. It is below 1 as users may rate again.
 _MIN_UNIQUE_FRACTION = 0.9
+# Beside named ids, a column that forms fewer new pairs may only describe them, as an age or a genre does.
+_MIN_PARTLY_NAMED_FRACTION = 0.5
 
 
 class _IdPair(NamedTuple):
@@ -125,18 +128,32 @@ def _guess_columns(table: Table, names: list[str], is_declared: bool) -> tuple[s
 
     named_ratings = _match_names(numeric, _RATING_PATTERNS)
     pair = _find_id_pair(table, [name for name in names if name not in named_ratings], users, items)
+    named_ids = users or items
+    has_gaps = any(np.isnan(table.read_numbers(name)).any() for name in numeric)
+    is_partly_named = bool(named_ids) and len(named_ratings) == 1
     if pair is None:
+        are_ids_repeated = named_ids is not None and len(set(table.read_texts(named_ids))) < len(table.lines)
+        if is_partly_named and are_ids_repeated and not (is_declared or has_gaps):
+            raise _ambiguity_error(table, f"with ratings in {named_ratings[0]}, but ids only in {named_ids}")
         return None
     values = [name for name in numeric if name not in (pair.users, pair.items)]
     if not values:
         return None
 
     if not is_declared:
-        has_gaps = any(np.isnan(table.read_numbers(name)).any() for name in numeric)
-        is_partly_named = bool(users or items) and len(named_ratings) == 1
         if not _is_list_of_ratings(table, pair, len(values), has_gaps, is_partly_named):
             return None
+        if named_ids or named_ratings:
+            _refuse_dates_as_ids(table, pair)
     return pair.users, pair.items, _choose_rating_column(table, values)
+
+
+def _refuse_dates_as_ids(table: Table, pair: _IdPair) -> None:
+    """Raise an `InputError` if a column of the pair tells when a rating was given, by its name or its contents."""
+    for role, name in (("users", pair.users), ("items", pair.items)):
+        is_named_as_date = bool(_match_names([name], _CALENDAR_PATTERNS))
+        if is_named_as_date or _holds_times(table, name):
+            raise _ambiguity_error(table, f"where the {role} would be the times in {name}")
 
 
 def _is_list_of_ratings(table: Table, pair: _IdPair, value_count: int, has_gaps: bool, is_partly_named: bool) -> bool:
@@ -152,8 +169,9 @@ def _is_list_of_ratings(table: Table, pair: _IdPair, value_count: int, has_gaps:
         is_possible = is_partly_named and has_many_ids
     else:
         is_narrow = value_count + 2 <= _MAX_UNNAMED_COLUMNS
-        is_certain = is_partly_named or (is_narrow and pair.unique_fraction >= _MIN_UNIQUE_FRACTION)
-        is_possible = is_narrow and has_many_ids
+        min_fraction = _MIN_PARTLY_NAMED_FRACTION if is_partly_named else _MIN_UNIQUE_FRACTION
+        is_certain = (is_partly_named or is_narrow) and pair.unique_fraction >= min_fraction
+        is_possible = is_partly_named or (is_narrow and has_many_ids)
 
     if is_possible and not is_certain:
         raise _ambiguity_error(table, f"which may be a matrix, or ratings with ids in {pair.users} and {pair.items}")
