@@ -182,3 +182,11 @@ def test_torch_tensors_may_require_a_gradient(dtype):
     rows, few, test = (torch.tensor(a, dtype=getattr(torch, dtype), requires_grad=True) for a in (X, FEW[0], TEST))
     found = example_weights(rows, torch.tensor(SAID), (few, torch.tensor(FEW[1])))
     assert np.mean(found.predict(test) == RIGHT) > 0.95
+
+
+def test_classes_that_look_alike_are_not_reported_as_wrong_labels():
+    random = np.random.default_rng(0)
+    labels = np.concatenate([np.arange(40) % 4, random.choice(4, 600, p=[0.4, 0.1, 0.4, 0.1])])
+    rows = 2 * CENTERS[labels // 2] + random.normal(size=(640, 3))
+    found = example_weights(rows[40:], labels[40:], (rows[:40], labels[:40]))
+    assert not found.success and "trusted rows would be doubted too" in found.warnings[0]

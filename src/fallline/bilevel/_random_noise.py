@@ -40,13 +40,14 @@ _SYSTEMATIC_P_VALUE = 1e-3  # below which the trusted rows of a class contradict
 
 
 class RandomNoise(NamedTuple):
-    """The weights, the model, and the accuracies of `ExampleWeights`."""
+    """The weights, the model, the accuracies and the rate of false doubts of `ExampleWeights`."""
 
     weights: Float[np.ndarray, " n"]
     model: Model
     accuracy: float
     plain_accuracy: float
     trusted_accuracy: float
+    trusted_doubted: float
     steps: int
 
 
@@ -182,17 +183,24 @@ def fit_label_noise_model(
     def measure_accuracy(predictions: Labels) -> float:
         return float(np.mean(predictions == trusted_labels))
 
-    # By Bayes' rule, the posterior of a class is proportional to its probability times the label's likelihood.
-    joint = held_out_probabilities * likelihoods
+    trusted_probabilities = _predict_probabilities(trusted_rows, model_without_trusted_rows)
+    trusted_weights = _weigh_labels(trusted_probabilities, trusted_labels, error_rate)
     all_likelihoods = np.vstack([likelihoods, trusted_likelihoods])
     return RandomNoise(
-        weights=joint[np.arange(len(labels)), labels] / joint.sum(axis=1),
+        weights=_weigh_labels(held_out_probabilities, labels, error_rate),
         model=_fit_softmax(np.vstack([rows, trusted_rows]), all_likelihoods, penalty, model_without_trusted_rows),
         accuracy=measure_accuracy(trusted_predictions),
         plain_accuracy=measure_accuracy(_predict_classes(trusted_rows, plain_model)),
         trusted_accuracy=measure_accuracy(_predict_by_other_folds(trusted_rows, trusted_likelihoods, trusted_folds)),
+        trusted_doubted=float(np.mean(trusted_weights < 0.5)),
         steps=_LBFGS_STEPS,  # the number of steps that the result's status reports
     )
+
+
+def _weigh_labels(probabilities: np.ndarray, labels: Labels, error_rate: np.ndarray) -> Float[np.ndarray, " n"]:
+    """Compute the posterior probability that each label is right, by Bayes' rule."""
+    joint = probabilities * _compute_likelihoods(labels, probabilities.shape[1], error_rate)
+    return joint[np.arange(len(labels)), labels] / joint.sum(axis=1)
 
 
 def _append_ones(rows: Rows) -> Rows:

@@ -61,6 +61,10 @@ _MIN_EXPECTED_F1 = 0.8
 _FEW_ERRORS = 0.05  # of the labels; overlapping classes let so many look wrong even if none is
 _MIN_ERRORS_TO_JUDGE = 10  # With fewer, chance moves the F1 score by about 0.2.
 
+# A model that cannot tell two classes apart takes one for a wrong label of the other, and is sure of it. If it doubts
+# this fraction of the right labels, and a fifth of all labels is wrong, at least half of its doubts are false.
+_MAX_TRUSTED_DOUBTED = 0.25
+
 Model = tuple[Float[Array, "d classes"], Float[Array, " classes"]]  # the slopes and offsets of a softmax regression
 
 
@@ -89,8 +93,8 @@ class ExampleWeights(Result):
       It is None for the bilevel method.
     - `x`: the weights.
     - `success`: whether `accuracy` is above `guessed`, that of the commonest class for all rows, and `doubted` is
-      reliable: `expected_f1` is at least 0.8, or at most 5% of the labels seem wrong. If fewer than ten do, a low
-      `expected_f1` is only a warning.
+      reliable: `expected_f1` is at least 0.8 and at most a quarter of the trusted rows would be doubted, or at most 5%
+      of the labels seem wrong. If fewer than ten do, an unreliable list is only a warning.
     """
 
     weights: Float[np.ndarray, " n"]
@@ -107,6 +111,7 @@ class ExampleWeights(Result):
     # Columns with extreme outliers were clipped to these lower and upper limits for the fit, so new rows are too.
     limits: tuple[np.ndarray | float, np.ndarray | float] = dataclasses.field(default=(-np.inf, np.inf), repr=False)
     expected_f1: float | None = None
+    _trusted_doubted: float = dataclasses.field(default=0.0, repr=False)  # the fraction, if judged as examples are
 
     x = property(lambda self: self.weights)
 
@@ -118,7 +123,9 @@ class ExampleWeights(Result):
     @property
     def _is_list_reliable(self) -> bool:
         has_few_errors = bool(np.mean(1 - self.weights) <= _FEW_ERRORS)
-        return has_few_errors or self.expected_f1 is None or self.expected_f1 >= _MIN_EXPECTED_F1
+        if has_few_errors or self.expected_f1 is None:
+            return True
+        return self.expected_f1 >= _MIN_EXPECTED_F1 and self._trusted_doubted <= _MAX_TRUSTED_DOUBTED
 
     @property
     def quality(self) -> Quality:
@@ -132,8 +139,11 @@ class ExampleWeights(Result):
         if self.accuracy <= self.guessed:
             warnings.append("the model is no better than guessing, so that it cannot judge labels")
         elif not self._is_list_reliable:
+            evidence = f"expected F1 {self.expected_f1:.2f}"
+            if self._trusted_doubted > _MAX_TRUSTED_DOUBTED:
+                evidence = f"{self._trusted_doubted:.0%} of the trusted rows would be doubted too"
             warnings.append(
-                f"the classes overlap too much to tell which labels are wrong (expected F1 {self.expected_f1:.2f}); "
+                f"the classes overlap too much to tell which labels are wrong ({evidence}); "
                 "check the doubted examples before you drop them, or use better features"
             )
         if self.accuracy <= max(self.plain_accuracy, self.trusted_accuracy):
@@ -244,6 +254,7 @@ def example_weights(
         names=column_names(X),
         limits=(scaling.low, scaling.high),
         expected_f1=None if noise_fit is None else _estimate_f1(noise_fit.weights),
+        _trusted_doubted=0.0 if noise_fit is None else noise_fit.trusted_doubted,
     )
 
 
