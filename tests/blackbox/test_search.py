@@ -227,3 +227,15 @@ def test_a_noisy_search_that_was_stopped_says_so_and_resumes(tmp_path):
 def test_bad_input(given, words):
     with pytest.raises(fl.InputError, match=words):
         search(**{"value": waves, "lower": [0, 0], "upper": 1, **given})
+
+
+def test_a_count_that_is_mostly_zero_is_known_to_be_noisy():
+    random = np.random.default_rng(0)
+    for key in range(4):
+        found = search(lambda x: random.poisson(0.1 + x @ x), [-1, -1], 1, calls=1500, key=key)
+        assert found.standard_error is not None
+
+
+def test_large_whole_costs_agree_only_if_they_are_equal():
+    found = search(lambda x: 10**7 + int(np.sum(3 * x**2 + 20 * np.sin(5 * x) ** 2)), [-6] * 6, 4, calls=2000)
+    assert found.agreeing == np.sum(found.values == found.value)

@@ -30,6 +30,7 @@ _ZERO_FRACTION = 1e-12  # of the decrease; within it values match even at a mini
 
 _GOOD_QUANTILE = 0.1  # of the random points' values; their median may be a penalty
 _ROUNDING_ERRORS = 16  # units in the last place, by which the order of a sum changes it
+_MAX_FLOAT32_INTEGER = 2**24  # up to which sums of whole numbers have no rounding error
 _PLATEAU_FRACTION = 0.25  # of the random points; if so many are as low as the best, any run agrees by chance
 
 
@@ -95,5 +96,6 @@ def _compute_tolerance(value: float, sample_values: Values, fractions: _Toleranc
 
     with np.errstate(over="ignore"):
         fits_float32 = np.array_equal(defined_values, defined_values.astype(np.float32))
-    epsilon = float(np.finfo(np.float32 if fits_float32 else np.float64).eps)
+    are_exact_integers = abs(value) < _MAX_FLOAT32_INTEGER and not np.any(defined_values % 1)
+    epsilon = float(np.finfo(np.float32 if fits_float32 and not are_exact_integers else np.float64).eps)
     return float(max(tolerance, _ROUNDING_ERRORS * epsilon * abs(value)))

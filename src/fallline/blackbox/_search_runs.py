@@ -23,6 +23,10 @@ __all__ = ["MIN_CALLS_PER_RUN", "Runs"]
 MIN_CALLS_PER_RUN = 10  # for a sample and one gradient by differences
 _NOISE_CHECKS = 3  # calls at most; a random count often repeats itself once
 
+# A small random count mostly repeats its lowest value. So whole numbers get more checks, for a few of a run's calls.
+_MAX_COUNT_CHECKS = 20
+_COUNT_CHECK_FRACTION = 0.03
+
 
 class Runs:
     """The runs of one search, which evaluate `calls` rows between the bounds unless `should_stop()` ends them early."""
@@ -118,7 +122,11 @@ class Runs:
 
         # A batch of another size may be rounded differently, so single calls must also differ from each other.
         repeated = repeat()
-        return differ(repeated, values[best]) and any(differ(repeated, repeat()) for _ in range(_NOISE_CHECKS))
+        checks = _NOISE_CHECKS if differ(repeated, values[best]) else 0
+        if float(objective.best_value).is_integer():
+            count_checks = min(int(_COUNT_CHECK_FRACTION * objective.max_calls), _MAX_COUNT_CHECKS)
+            checks = max(checks, count_checks)
+        return any(differ(repeated, repeat()) for _ in range(checks))
 
     def _minimize_exact_values(self, objective: CubeObjective, share: int) -> tuple[Point, float]:
         """Descend, run CMA-ES where that promises more, and spend what is left of `share` on all methods in turn."""

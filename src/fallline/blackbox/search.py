@@ -147,7 +147,8 @@ def search(
       such as that of an executor. The result does not depend on it.
     - `vectorized`: the function takes an array of shape `(d, m)` and returns the values of its m columns, as in SciPy.
 
-    Each run repeats one call. If its value changes, the function is noisy, and the search minimizes its mean.
+    Each run repeats one call, several times for a whole number. If its value changes, the function is noisy. The runs
+    then rank points by their typical values, and the means of new calls decide between the runs.
 
     The first Ctrl-C ends the search with the best point so far.
 
