@@ -37,3 +37,9 @@ def test_empty_and_light_clusters_merge_before_nearer_heavy_ones():
 def test_either_option_of_power_k_means_selects_it(options, steps):
     """The exponent takes so many steps to reach −30."""
     assert steps < PowerKMeans(49, **options).fit(CLUSTERS.reshape(-1, 2)).n_iter_ < steps + 10
+
+
+def test_the_center_of_an_outlier_does_not_blur_predictions():
+    points = np.vstack([*CLUSTERS[:7], [9_999_999_999, 0]])
+    model = PowerKMeans(8).fit(points)
+    np.testing.assert_array_equal(model.predict(points), model.transform(points).argmin(axis=1))

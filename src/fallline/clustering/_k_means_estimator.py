@@ -151,12 +151,12 @@ class PowerKMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixi
         return Clustering(lloyd.cluster_centers_, np.asarray(lloyd.labels_), cast(float, lloyd.inertia_), lloyd.n_iter_)
 
     def _points_and_centers(self, X: ArrayLike) -> tuple[Points, Points]:
-        """Return new points and the centers in the units of the fit, shifted so that the centers have the mean 0."""
+        """Return new points and the centers in the units of the fit, shifted so that the centers have the median 0."""
         check_is_fitted(self)
         scales: ColumnScales | None = getattr(self, "scales_", None)  # one that an earlier version pickled has none
         centers = self.cluster_centers_ if scales is None else scales.standardize(self.cluster_centers_)
-        mean = centers.mean(axis=0)
-        return prepare_new_points(self, X) - mean, centers - mean
+        origin = np.median(centers, axis=0)  # The mean would follow an outlier, and the distances lose their digits.
+        return prepare_new_points(self, X) - origin, centers - origin
 
     def predict(self, X: ArrayLike) -> np.ndarray:
         """The nearest center of each row of `X`."""
