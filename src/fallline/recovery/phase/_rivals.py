@@ -100,7 +100,8 @@ def _descend_from_random_starts(
 ) -> Inexact[np.ndarray, "starts n"]:
     """Alternate between the phases and the least-squares signal, with Nesterov's momentum."""
     if real and np.iscomplexobj(matrix):
-        of_real_parts, of_imaginary_parts = np.hsplit(np.linalg.pinv(np.vstack([matrix.real, matrix.imag])), 2)
+        stacked = np.vstack([np.real(matrix), np.imag(matrix)])
+        of_real_parts, of_imaginary_parts = np.hsplit(np.linalg.pinv(stacked), 2)
         inverse = of_real_parts - 1j * of_imaginary_parts
     else:
         inverse = np.linalg.pinv(matrix)
