@@ -18,6 +18,7 @@ TIME = np.arange(300) / 300
         pytest.param(np.where(TIME < 0.4, 1, 1e-4), 0.005, 0, [True], id="stop before convergence"),
         pytest.param(np.where(TIME < 0.2, 1, 0.1), 0.005, 0, [False], id="one early step"),
         pytest.param(1e-3**TIME, 0.01, 0, [True], id="fast exponential"),
+        pytest.param(np.maximum(1 - 1.9 * TIME, 0), 0.1, 0.5, [True], id="planned for half of the steps"),
         pytest.param(1 - 1.2 * TIME, 0.005, 0, [True], id="past the end"),
     ],
 )

@@ -70,7 +70,6 @@ def run_diagnosis_stages(
             if not reason_against_trials:
                 _try_remedies(inspection, steps, remedy_trials)
 
-            # Tell `training` which parameters are frozen on purpose, so that stage 3 does not blame them.
             training.stop_gradient_names = _list_deliberately_frozen_names(inspection)
 
         if not inspection.is_finite or (inspection.has_certain_sign and not thorough):
@@ -79,7 +78,7 @@ def run_diagnosis_stages(
             diagnosis = dataclasses.replace(diagnosis, complete=True, is_preflight=True)
         elif reason_against_trials:
             diagnosis = _measure_without_trials(inspection, diagnosis, eigenvalues, layer_curvature)
-            advice = "compare hyperparameters by the reward, or by the quality of the samples"
+            advice = "compare hyperparameters by the reward, a held-out metric, or the quality of the samples"
             note = make_fault_sign("no trials", reason_against_trials, advice, is_certain=False)
             inspection.record_signs([note._replace(can_explain_stall=False)])
         else:
@@ -137,11 +136,9 @@ def _inspect_after_trials(inspection: Inspection, diagnosis: Diagnosis, steps: i
         training_batches, _ = trials.split_train_and_held_out(len(training.batches))
         inspection.record_signs(inspection.explain_nonfinite_trial(steps, training_batches))
 
-    # Unless NaN or inf has been found, look for faults whose symptoms resemble those of a wrong hyperparameter.
     if inspection.is_finite:
         inspection.check_hidden_causes(steps, loss_magnitude, has_labels=has_labels)
 
-    # Look for subtler faults only in a trained model in which neither the trials nor the inspection have found a fault.
     has_fault = bool(diagnosis.findings) or inspection.has_certain_sign
     if not has_fault and not training.is_fresh:
         inspection.check_health_properties(steps, loss_magnitude, has_labels=has_labels)
@@ -203,13 +200,11 @@ def _run_measurements_and_trials(
         inspection.record_signs([explanations[0]._replace(is_certain=True)])
         return dataclasses.replace(empty_diagnosis, complete=True)
 
-    # The layers are measured first. If they are missing, an interruption has left nothing to derive findings from.
     measured = examination.diagnosis
     if not measured.layers:
         return measured
     diagnosis = dataclasses.replace(measured, findings=tuple(derive_findings(measured, training)))
 
-    # If the user's loop seems to average several batches in each step, repeat everything once with such steps.
     batches_per_step = _estimate_batches_per_step(diagnosis, training)
     if batches_per_step > 1:
         training.batches_per_step = batches_per_step
@@ -247,11 +242,9 @@ def _merge_signs(diagnosis: Diagnosis, inspection: Inspection) -> Diagnosis:
     - `suspicions` gets the unconfirmed messages that are serious enough to prevent the verdict "nothing wrong".
     - `notes` gets all remaining messages.
     """
-    # A hint to raise the learning rate is given only if the trials have found no fault.
     speed_hints = [] if diagnosis.findings else suggest_higher_rate(diagnosis)
     inspected_faults = _select_causes(diagnosis, inspection, is_slow=bool(speed_hints))
 
-    # Collect the messages that are not faults. The hint is added only if the inspection has found no fault either.
     notes = [sign.finding for sign in inspection.signs if sign.is_note and not sign.is_certain]
     other_messages = [note for note in notes if note not in inspected_faults]
     if not inspected_faults:
@@ -268,7 +261,6 @@ def _merge_signs(diagnosis: Diagnosis, inspection: Inspection) -> Diagnosis:
         serious_messages = [warning for warning in warnings if warning.name not in confirmed_names]
         suspicions = [message for message in serious_messages if message in other_messages]
 
-    # The inspection's faults come first, and replace any finding of the trials that has the same name.
     fault_names = {fault.name for fault in inspected_faults}
     other_findings = [finding for finding in diagnosis.findings if finding.name not in fault_names]
     return dataclasses.replace(

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import numpy as np
+
+from ...core.models import Layer
+from ...core.models.model import Vector
 from ...core.models.tensors import arrays_by_path
 from ...core.models.torch_model import TorchModel
 from .._torch_optimizer import find_other_optimizers, list_optimized_parameters
@@ -14,7 +18,12 @@ from .passes import PassRecorder
 
 POLICY_GRADIENT = "the loss is the surrogate of a policy gradient, whose value does not show progress"
 ADVERSARY = "the loss depends on a network that another optimizer trains, so its value does not show progress"
+REVERSED_GRADIENT = "a reversed gradient trains some layers to raise the loss, so its value does not show progress"
+MOVING_TARGETS = "the model computes its own targets, so the value of the loss does not show progress"
 
+_MAX_FIRST_LAYERS = 3  # whose gradients are compared with finite differences, since each costs a pass
+_RELATIVE_STEP = 0.003  # of a layer's norm: above rounding in float32, and short enough for the loss to be linear
+_LINEARITY_TOLERANCE = 0.25  # between the changes over equal steps; noise and rounding differ by more
 _MAX_BATCHES = 32  # that are searched for advantages, since each costs a recorded pass
 _SAMPLING_OPS = ("multinomial", "bernoulli", "normal")
 _PIECEWISE_LINEAR_OPS = DATA_MOVEMENT_OPS | ADDITION_OPS | CLAMP_OPS | {"mean", "sum", "reduce_sum", "neg", "where"}
@@ -50,9 +59,7 @@ def is_policy_gradient(trace: Trace) -> bool:
 
 def _has_advantages(node: Node) -> bool:
     """Return whether log probabilities are multiplied by weights of both signs, which labels and masks never have."""
-    if not node.operands or not graph.is_weighted_log_probability(node):
-        return False
-    weights = node.operands[1 if node.inputs[0].passes_gradient else 0]
+    weights = graph.read_log_probability_weights(node)
     return weights is not None and bool(weights.min() < 0 < weights.max())
 
 
@@ -62,7 +69,56 @@ def explain_uninformative_loss(passes: PassRecorder, trace: Trace) -> str:
     traces = map(passes.record_trace, passes.training.batches[:_MAX_BATCHES]) if has_zero_advantages(trace) else [trace]
     if any(map(is_policy_gradient, traces)):
         return POLICY_GRADIENT
+    if trace.loss_function_calls and all(map(_has_moving_targets, trace.loss_function_calls)):
+        return MOVING_TARGETS
+    if _has_reversed_gradient(passes, trace):
+        return REVERSED_GRADIENT
     return ADVERSARY if _has_adversary(passes, trace) else ""
+
+
+def _has_moving_targets(loss_call: graph.LossFunctionCall) -> bool:
+    """Return whether the weights that a regression trains also compute its detached targets, as in Q-learning."""
+    targets = loss_call.target_node
+    if loss_call.prediction_kind != "values" or targets is None or targets.passes_gradient:
+        return False
+    trained = set(walk_ancestors([loss_call.prediction_node], lambda node: node.passes_gradient))
+    return any(node.op == "parameter" and node.passes_gradient for node in trained & set(walk_ancestors([targets])))
+
+
+def _has_reversed_gradient(passes: PassRecorder, trace: Trace) -> bool:
+    """Return whether a custom backward function negates its gradient, or that of a first layer points downhill."""
+    training = passes.training
+    has_custom_backward = any(node.has_custom_backward for node in trace.nodes)
+    if has_custom_backward and passes.record_trace(training.batches[0], checks=True).has_gradient_reversal:
+        return True
+
+    # A reversal, however it is written, reaches all layers before it.
+    first_names: set[str] = set()
+    for node in filter(graph.is_layer, trace.nodes):
+        sources = [graph.find_producer(operand) for operand in node.parameter_dependent_inputs]
+        if all(source.op == "parameter" for source in sources):
+            first_names.update(source.name for source in sources[:1])
+    first_layers = [layer for layer in training.layers if layer.name in first_names][:_MAX_FIRST_LAYERS]
+    loss, gradient = training.gradient(training.x, 0)
+    return any(_does_descent_raise_loss(training, layer, float(loss), gradient) for layer in first_layers)
+
+
+def _does_descent_raise_loss(training: Training, layer: Layer, loss: float, gradient: Vector) -> bool:
+    """Return whether the first batch's `loss` rises linearly over three short steps against a layer's gradient."""
+    x = training.flatten(training.x) + 0  # a copy, in NumPy and in PyTorch
+    weights, direction = x[layer.place], training.to_device(gradient)[layer.place]
+    squared_norm = float(direction @ direction)
+    if not squared_norm > 0:
+        return False
+    step = _RELATIVE_STEP * (float(weights @ weights) / squared_norm) ** 0.5 * direction
+    losses = [loss]
+    for _ in range(3):
+        x[layer.place] -= step
+        losses.append(training.loss(training.model.point(x), 0))
+        if not losses[-2] < losses[-1] < np.inf:
+            return False
+    rises = np.diff(losses)
+    return bool(np.ptp(rises) < _LINEARITY_TOLERANCE * rises.mean())
 
 
 def _has_adversary(passes: PassRecorder, trace: Trace) -> bool:

@@ -81,7 +81,6 @@ def find_gradient_cuts(
         }
         return [name for name in names_without_gradient if name in cut_off]
 
-    # Conversions to Python or NumPy values, such as `item()`, count as cuts only if no parameter has a gradient.
     all_cuts = _list_cuts(trace, includes_python_conversions=affects_all_parameters)
 
     # If some parameters still get a gradient, each `stop_gradient` may be intended. Otherwise all cuts are suspicious.
@@ -122,7 +121,6 @@ def _list_cuts(trace: Trace, *, includes_python_conversions: bool) -> list[Node]
 
 def _blame_gradient_cut(trace: Trace, cutting_node: Node, names: list[str], affects_all_parameters: bool) -> FaultSign:
     """Report that no gradient flows back through `cutting_node`, so that the parameters in `names` cannot learn."""
-    # An ordinary layer with parameters is differentiable. If it has no gradient, it must have run under `no_grad`.
     is_explicit_detach = cutting_node.op in _DETACHING_OPS
     runs_under_no_grad = has_parameter_operand(cutting_node) and not is_explicit_detach
 
@@ -165,7 +163,6 @@ def _make_stop_gradient_remedy(trace: Trace, stop_gradient_nodes: list[Node]) ->
     if not removable_nodes:
         return None
 
-    # A remedy holds a single edit. So the first edit also lists the further calls that it applies to.
     first_edit, *other_edits = [make_operation_edit(trace.nodes, node, change="skip") for node in removable_nodes]
     further_calls = tuple(edit.occurrence_index for edit in other_edits)
     return Remedy("without the stop_gradient", edit=first_edit._replace(further=further_calls))
@@ -177,7 +174,6 @@ def _is_differentiable_layer(node: Node, stop_gradient_nodes: list[Node]) -> boo
     if not node.passes_gradient or not depends_on_batch:
         return False
 
-    # The weights enter either directly, or through a `stop_gradient` of something that is independent of the batch.
     batch_independent_operands = [operand for operand in node.inputs if not operand.batch_input_paths]
     has_frozen_weights = any(find_producer(operand) in stop_gradient_nodes for operand in batch_independent_operands)
     return has_parameter_operand(node) or has_frozen_weights
@@ -225,8 +221,11 @@ def check_prediction_dependence(trace: Trace, probe: ModelRerunner) -> Iterator[
 
     tolerance = _estimate_rounding_error(trace)
     perturbation_test = _InputPerturbationTest(probe, reference_predictions, tolerance)
-    yield from _check_next_token_labels(trace, perturbation_test, input_path)
-    yield from check_padding_invariance(probe.batch, reference_predictions, perturbation_test.predict, tolerance)
+    if trace.loss_function_calls:
+        yield from _check_next_token_labels(trace, perturbation_test, input_path)
+        yield from check_padding_invariance(probe.batch, reference_predictions, perturbation_test.predict, tolerance)
+    elif reference_predictions.size == 1:  # the model returns only its loss
+        return
 
     fault = _check_independent_examples(perturbation_test, input_path)
     if fault is not None:
@@ -235,9 +234,9 @@ def check_prediction_dependence(trace: Trace, probe: ModelRerunner) -> Iterator[
 
 def _find_first_input_path(trace: Trace, batch: PyTree) -> str | None:
     """Return the path of the first dense array in `batch` that has several axes and affects the predictions, if any."""
-    if not trace.loss_function_calls:
+    predictions = trace.loss_function_calls[0].prediction_node if trace.loss_function_calls else trace.loss_node
+    if predictions is None:
         return None
-    predictions = trace.loss_function_calls[0].prediction_node
     for path, array in arrays_by_path(batch).items():
         is_sparse = getattr(array, "is_sparse", False)
         if array.ndim > 1 and not is_sparse and path in predictions.batch_input_paths:
@@ -270,8 +269,14 @@ def find_random_evaluation(training_trace: Trace, rerunner: ModelRerunner) -> It
     changed_fractions = _compare_intermediate_results(first, second, _estimate_rounding_error(first))
     random_nodes = [node for node, fraction in changed_fractions.items() if fraction and node.layer_name]
     training_ops = {node.op for node in training_trace.nodes}
+    loss_ops = {node.op for node in training_trace.nodes_after_layers}
     for node in random_nodes:
         if node.op in training_ops and _is_dropout(node, second.nodes[node.index], changed_fractions):
+            # A mask that also selects the entries of the loss is the task, as in masked image modeling.
+            draws = [other for other in walk_ancestors(node.inputs) if _is_random_draw(other, changed_fractions)]
+            is_mask_in_loss = bool(draws) and all(draw.op in loss_ops for draw in draws)
+            if is_mask_in_loss and node.op != "dropout" and node not in first.nodes_after_layers:
+                continue
             sentence = f"this dropout stays on after model.eval(): two passes differ from {node} on"
             advice = "apply it only if self.training, or use nn.Dropout; ignore this if you sample on purpose"
             yield make_fault_sign("dropout in evaluation", sentence, advice, node.location)
@@ -282,6 +287,10 @@ def find_random_evaluation(training_trace: Trace, rerunner: ModelRerunner) -> It
         advice = "draw noise only if self.training, unless the model samples by design"
         note = make_fault_sign("random in evaluation", sentence, advice, random_nodes[0].location, is_certain=False)
         yield note._replace(can_explain_stall=False)
+
+
+def _is_random_draw(node: Node, changed_fractions: Mapping[Node, float | None]) -> bool:
+    return bool(changed_fractions.get(node)) and not any(map(changed_fractions.get, node.inputs))
 
 
 def _is_dropout(node: Node, repetition: Node, changed_fractions: Mapping[Node, float | None]) -> bool:
@@ -366,7 +375,6 @@ def _check_next_token_labels(trace: Trace, experiment: _InputPerturbationTest, i
     token_path = token_paths[0] if token_paths else input_path
     tokens = batch_array_to_numpy(arrays[token_path])
 
-    # Causality can be tested only with integer tokens. None stands for unknown.
     find_changes = functools.partial(experiment.mark_changed_predictions, token_path)
     has_integer_tokens = tokens.dtype.kind in "iu"
     is_causal = _is_causal(tokens, find_changes) if has_integer_tokens else None
@@ -384,7 +392,6 @@ def _is_causal(tokens: np.ndarray, find_changes: Callable[[np.ndarray], np.ndarr
     if tokens.ndim != 2 or middle < 2:
         return None
 
-    # Overwrite the second half of each sequence with the beginning of another sequence.
     second_half_length = tokens.shape[1] - middle
     other_sequences = tokens[::-1]
     altered_tokens = tokens.copy()
@@ -393,7 +400,6 @@ def _is_causal(tokens: np.ndarray, find_changes: Callable[[np.ndarray], np.ndarr
     if is_score_changed is None or not is_score_changed.any():
         return None
 
-    # The test needs a prediction for each token in the first half of each sequence.
     is_prediction_changed = is_score_changed.any(axis=-1)
     predictions_per_sequence, remainder = divmod(is_prediction_changed.size, sequence_count)
     if remainder != 0 or predictions_per_sequence < middle:
@@ -507,7 +513,7 @@ def _blame_example_mixing(
     fault = None
     if node.op in _SEQUENCE_OPS and not reshape_moves_batch_axis:
         fault = _blame_sequence_layer(node, is_batch_axis_known, has_one_row_per_example)
-    elif _count_softmax_entries(node):
+    elif _count_softmax_entries(node) or node.op == "normalize":
         fault = _blame_softmax(trace, node, is_certain=is_batch_axis_known or has_one_row_per_example)
     elif node.op in _ELEMENTWISE_OPS and has_two_data_shapes:
         fault = _blame_broadcast(node, data_shapes, num_examples)
@@ -570,7 +576,7 @@ def _blame_broadcast(node: Node, shapes: Collection[tuple[int, ...]], num_exampl
 
 
 def _blame_softmax(trace: Trace, node: Node, *, is_certain: bool) -> FaultSign:
-    """Return the sign for a softmax over the axis of the examples."""
+    """Return the sign for a softmax, or a division by the norm, over the axis of the examples."""
     sentence = f"{node} normalizes across the batch"
     advice = "normalize over the last axis"
     edit = make_operation_edit(trace.nodes, node, "last axis")

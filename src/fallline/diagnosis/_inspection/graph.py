@@ -89,6 +89,7 @@ class Node:
     index: int = -1  # in the order of the pass
     depends_on_parameters: bool = False  # whether its value depends on parameters
     passes_gradient: bool = False  # whether a gradient flows through it
+    has_custom_backward: bool = False  # whether an `autograd.Function` returns it, and so defines its gradient
     batch_input_paths: frozenset[str] = frozenset()  # the paths of the batch's arrays that it depends on
     flaw: str = ""  # "NaN" or "inf" if it has such entries and that was checked
     class_axis: int = -1  # of the classes, in a softmax or a loss function
@@ -147,6 +148,7 @@ class Trace:
 
     - `nonfinite_gradient_node` is its first operation that turned a finite gradient into one that is not.
     - `underflow_node` is its first operation whose gradient is lost in float16.
+    - `has_gradient_reversal` says whether an `autograd.Function` negates its gradient.
     - `target_gradient_cosines` has, for each product of probabilities p with targets y of zeros and ones, the cosine
       between y − p and the gradient by p.
     """
@@ -157,6 +159,7 @@ class Trace:
     escaping_nodes: list[Node] = dataclasses.field(default_factory=list)
     nonfinite_gradient_node: Node | None = None
     underflow_node: Node | None = None
+    has_gradient_reversal: bool = False
     target_gradient_cosines: dict[Node, float] = dataclasses.field(default_factory=dict[Node, float])
 
     @functools.cached_property
@@ -279,6 +282,13 @@ def is_weighted_log_probability(node: Node) -> bool:
         return False
     formula = itertools.islice(walk_ancestors([factor], lambda other: not is_layer(other)), _MAX_DENSITY_OPS)
     return any(other.op in _LOG_PROBABILITY_OPS for other in formula)
+
+
+def read_log_probability_weights(node: Node) -> np.ndarray | None:
+    """Return the weights by which an operation multiplies log probabilities; None for any other operation."""
+    if not node.operands or not is_weighted_log_probability(node):
+        return None
+    return node.operands[1 if node.inputs[0].passes_gradient else 0]
 
 
 def has_zero_advantages(trace: Trace) -> bool:

@@ -18,7 +18,7 @@ from .graph import (
     has_parameter_operand,
     walk_ancestors,
 )
-from .operand_checks import PROBABILITY_SUM_TOLERANCE, check_loss_operands
+from .operand_checks import PROBABILITY_SUM_TOLERANCE, check_loss_operands, find_repeated_squashing
 from .signs import FaultSign, Remedy, make_fault_sign, make_operation_edit
 
 _ENTRYWISE_KINDS = ("values", "binary logits", "probabilities")  # of losses with one target for each prediction
@@ -48,6 +48,7 @@ def check_loss_formula(trace: Trace) -> Iterator[FaultSign]:
         sign = check_loss_operands(trace, loss_call)
         if sign is not None:
             yield sign
+    yield from find_repeated_squashing(trace)
 
 
 def _find_broadcast(trace: Trace) -> Iterator[FaultSign]:
@@ -109,7 +110,6 @@ def _find_negated_loss(trace: Trace) -> Iterator[FaultSign]:
     if loss_function.op in _FORMULA_PART_OPS:
         return
 
-    # After the loss function there must be exactly one negation, and otherwise only averaging.
     later_operations = [
         node for node in trace.loss_formula_nodes if node.index > loss_function.index and node.depends_on_parameters
     ]
@@ -148,8 +148,6 @@ def _find_unbounded_loss(trace: Trace) -> Iterator[FaultSign]:
     if trace.loss_function_calls or trace.loss_node is None:
         return
 
-    # Walk back from the loss to the last layer with parameters, and give up at any nonlinear operation. `selection` is
-    # the operation on the way that picks the scores of the labels.
     node = trace.loss_node
     selection = None
     while not has_parameter_operand(node):
@@ -173,7 +171,9 @@ def _find_unbounded_loss(trace: Trace) -> Iterator[FaultSign]:
 def _has_gradient_path(node: Node) -> bool:
     """Return whether a gradient flows from a node to some parameter."""
     along_gradient = walk_ancestors([node], lambda other: other.passes_gradient)
-    return any(other.op == "parameter" and other.passes_gradient for other in along_gradient)
+    return any(
+        other.has_custom_backward or (other.op == "parameter" and other.passes_gradient) for other in along_gradient
+    )
 
 
 def _find_term_without_gradient(trace: Trace) -> Iterator[FaultSign]:
@@ -185,10 +185,8 @@ def _find_term_without_gradient(trace: Trace) -> Iterator[FaultSign]:
         return
 
     for term in trace.loss_formula_nodes:
-        # Consider known loss functions, except `sub` and `log_softmax`, which may be only parts of a formula.
         is_loss_function = term.op in PREDICTION_KIND_BY_LOSS and term.op not in _FORMULA_PART_OPS
 
-        # A term from unrecorded code, such as a compiled model, may have a gradient that the graph does not show.
         if not is_loss_function or _has_gradient_path(term) or _depends_on_unrecorded_model(term):
             continue
 
@@ -263,7 +261,6 @@ def _find_wrong_label_axis(trace: Trace) -> Iterator[FaultSign]:
                 f"but the labels have the classes along axis {possible_class_axes[-1]}"
             )
 
-            # The only available repair moves the softmax to the last axis. "over the classes" names it in messages.
             remedy = None
             if possible_class_axes[-1] == axis_count - 1:
                 remedy = Remedy("over the classes", make_operation_edit(trace.nodes, softmax_node, "last axis"))

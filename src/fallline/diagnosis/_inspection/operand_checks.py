@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import numpy as np
 
 from .graph import (
@@ -29,6 +31,7 @@ _MULTI_LABEL_SUM_THRESHOLD = 1.5
 _MIN_MULTI_LABEL_FRACTION = 0.1
 
 _NORMALIZING_OPS = ("normalize", "cosine_similarity")
+_LOGIT_CONSUMERS = ("sigmoid", "log_sigmoid", "softmax", "log_softmax", "logsumexp", "cross_entropy")
 _EXTRA_ACTIVATION_FINDING = "activation before the loss"
 
 _ROUNDING_TOLERANCE = PROBABILITY_SUM_TOLERANCE  # by which rounding may take a value or a sum out of its valid range
@@ -44,8 +47,25 @@ def check_loss_operands(trace: Trace, loss_call: LossFunctionCall) -> FaultSign 
         or _check_log_probabilities(trace, loss_call)
         or _check_sigmoid_input(trace, loss_call)
         or _check_reachable_targets(trace, loss_call)
+        or _check_softmax_targets(loss_call)
         or _check_target_range(loss_call)
     )
+
+
+def find_repeated_squashing(trace: Trace) -> Iterator[FaultSign]:
+    """Report probabilities that any formula after the last layer takes for logits, as a Dice loss or a policy may."""
+    for node in trace.nodes_after_layers:
+        if node.op not in _LOGIT_CONSUMERS or not node.passes_gradient:
+            continue
+        source = find_producer(node.inputs[0])
+
+        # A scaled sigmoid caps logits by design, and a second softmax with a temperature sharpens.
+        is_tempered = source.op == "div" and len(source.inputs) == 1 and node.op in ("log_softmax", "cross_entropy")
+        if is_tempered:
+            source = find_producer(source.inputs[0])
+        if source.op == "softmax" or (source.op == "sigmoid" and not is_tempered):
+            sentence = f"{node} expects logits, but gets the probabilities from {source}"
+            yield make_fault_sign(_EXTRA_ACTIVATION_FINDING, sentence, f"remove this {source}", source.location)
 
 
 def _make_skip_remedy(trace: Trace, node: Node) -> Remedy:
@@ -66,7 +86,6 @@ def _describe_range(values: np.ndarray | None) -> str:
 
 def _check_class_count(loss_call: LossFunctionCall) -> FaultSign | None:
     """Return a sign if a softmax, inside the loss function or just before it, normalizes over a single class."""
-    # A loss that takes logits applies a softmax itself. `find_producer` looks past reshapes and casts.
     softmaxes = [loss_call.node] if loss_call.prediction_kind == "logits" else []
     source = find_producer(loss_call.prediction_node)
     if source.op in ("softmax", "log_softmax"):
@@ -109,8 +128,6 @@ def _check_logits(trace: Trace, loss_call: LossFunctionCall) -> FaultSign | None
     if _are_probabilities(values):
         return _blame_probabilities(loss_call.node, source)
 
-    # Logits are taken for cosines if they come from `normalize` or `cosine_similarity`, or from an operation on two
-    # normalized operands, as in `normalize(a) @ normalize(b).T`.
     operand_ops = [find_producer(operand).op for operand in source.inputs]
     are_both_operands_normalized = len(operand_ops) == 2 and all(op in _NORMALIZING_OPS for op in operand_ops)
     if source.op in _NORMALIZING_OPS or are_both_operands_normalized:
@@ -221,7 +238,6 @@ def _check_softmax_axis(trace: Trace, loss_call: LossFunctionCall, softmax: Node
         f"but {loss_call.node} gets probabilities that do not sum to 1 over its {log_probabilities.shape[-1]} classes"
     )
 
-    # The only available repair moves the softmax to the last axis, which suits the shape (examples, classes).
     remedy = (
         Remedy("over the classes", make_operation_edit(trace.nodes, softmax, "last axis")) if axis_count == 2 else None
     )
@@ -288,7 +304,6 @@ def _check_reachable_targets(trace: Trace, loss_call: LossFunctionCall) -> Fault
     if loss_call.target_node is None or loss_call.target_node.depends_on_parameters:
         return None
 
-    # `excess` is the error that even the best prediction must make. Ignore it if it is small beside the variance.
     low, high = ACTIVATION_RANGES[activation.op]
     excess = targets - np.clip(targets, low, high)
     forced_error = np.mean(np.square(excess))
@@ -304,6 +319,19 @@ def _check_reachable_targets(trace: Trace, loss_call: LossFunctionCall) -> Fault
     )
 
 
+def _check_softmax_targets(loss_call: LossFunctionCall) -> FaultSign | None:
+    """Return a sign if an entrywise loss compares a softmax with targets that sum to more than 1 along its axis."""
+    softmax, targets = loss_call.prediction_node, loss_call.target_values
+    if softmax.op != "softmax" or loss_call.has_class_axis or targets is None or targets.ndim != len(softmax.shape):
+        return None
+    sums = targets.sum(axis=softmax.class_axis)
+    if np.mean(sums > _MULTI_LABEL_SUM_THRESHOLD) <= _MIN_MULTI_LABEL_FRACTION:
+        return None
+    sentence = f"{softmax} sums to 1 along axis {softmax.class_axis}, where the targets sum to up to {sums.max():.3g}"
+    advice = "normalize over the classes, or use a sigmoid if an example has several labels"
+    return make_fault_sign("targets out of reach", sentence, advice, softmax.location)
+
+
 def _check_target_range(loss_call: LossFunctionCall) -> FaultSign | None:
     """Return a sign if the targets of a classification are neither valid class numbers nor valid probabilities."""
     targets = loss_call.target_values
@@ -312,8 +340,8 @@ def _check_target_range(loss_call: LossFunctionCall) -> FaultSign | None:
     are_class_numbers = loss_call.has_class_axis and len(loss_call.prediction_node.shape) > targets.ndim
     if are_class_numbers:
         return _check_class_indices(loss_call, targets)
-    if loss_call.node.op == "kl_div":
-        return None  # its targets may be logarithms
+    if loss_call.node.op == "kl_div" and (targets.ndim < 2 or loss_call.target_node is loss_call.node.inputs[0]):
+        return None  # a vector may hold sampled tokens, and the first argument holds logarithms
     return _check_target_probabilities(loss_call, targets)
 
 
@@ -346,10 +374,12 @@ def _check_target_probabilities(loss_call: LossFunctionCall, targets: np.ndarray
     if targets.min() < -_ROUNDING_TOLERANCE or targets.max() > 1 + _ROUNDING_TOLERANCE:
         sentence = f"the targets of {loss_function} must be probabilities, but are not{_describe_range(targets)}"
         advice = "scale them to [0, 1]"
-        if loss_call.has_class_axis:
+        if loss_function.op == "kl_div":
+            advice = "pass a softmax as the target, or a log_softmax with log_target=True"
+        elif loss_call.has_class_axis:
             advice += "; pass class numbers as integers, without a class axis"
         return make_fault_sign("targets out of range", sentence, advice, location)
-    if not loss_call.has_class_axis:
+    if not loss_call.has_class_axis or loss_function.op == "kl_div":
         return None
 
     # A softmax loss reads a vector of targets as one distribution over classes. If the vector sums to more than 1, it
@@ -361,7 +391,6 @@ def _check_target_probabilities(loss_call: LossFunctionCall, targets: np.ndarray
         advice = "use a sigmoid loss for a single output"
         return make_fault_sign("softmax over the wrong axis", sentence, advice, location)
 
-    # Many examples with several labels suggest a multi-label task, which a softmax cannot fit.
     sums_over_classes = targets.sum(axis=-1)
     has_several_labels = sums_over_classes > _MULTI_LABEL_SUM_THRESHOLD
     if np.mean(has_several_labels) > _MIN_MULTI_LABEL_FRACTION:

@@ -38,6 +38,7 @@ _OP_ALIASES = {
     "special_expit": "sigmoid",
 }
 _FLOAT16_UNDERFLOW = 2.0**-20  # smaller numbers have at most four bits in float16
+_MIN_PARALLEL_COSINE = 0.98  # allows for rounding in bfloat16
 _MAX_NODES = 200_000  # a loop without a backward pass would otherwise fill the memory
 
 # An intercepted call may be one of any function of PyTorch, with any arguments.
@@ -191,6 +192,7 @@ class TraceRecorder:
         if id(tensor) in self._nodes_by_tensor_id:
             reference, node = self._nodes_by_tensor_id[id(tensor)]
             if reference() is tensor:  # the `id` of a freed tensor may be used again
+                node.has_custom_backward |= _is_custom_backward(tensor.grad_fn)
                 return node
 
         is_parameter = id(tensor) in self._parameter_names
@@ -263,6 +265,8 @@ class TraceRecorder:
             if self.checks_finiteness and graph.is_probability_overlap(node) and not node.layer_name:
                 predictions, targets = sorted(operands, key=lambda operand: not operand.requires_grad)
                 self._measure_gradient_direction(node, predictions, targets)
+            if node.op == "kl_div" and kwargs.get("log_target"):  # the checks expect probabilities
+                operands = [operands[0], operands[1].exp()]
             _copy_operands(node, operands)
 
     def _make_node(self, op: str, operands: Sequence[Tensor]) -> Node:
@@ -378,14 +382,19 @@ class TraceRecorder:
                 if self.trace.underflow_node is None and _is_float16_underflow(outgoing_gradients, incoming_gradients):
                     self.trace.underflow_node = node
 
+        def check_reversal(outgoing: Sequence[Tensor | None], incoming: Sequence[Tensor | None]) -> None:
+            with contextlib.suppress(RuntimeError):  # some kinds of tensor cannot be read
+                self.trace.has_gradient_reversal |= _is_negated(outgoing[0], incoming[0])
+
         with contextlib.ExitStack() as hooks:
             for function in walk_autograd_graph(loss):
                 sequence_number = _get_autograd_sequence_number(function)
                 indices_to_parameters = _find_parameter_gradient_indices(function.next_functions)
 
-                # PyTorch supplies the last two arguments of the hook: the outgoing and the incoming gradients.
                 hook = functools.partial(check_backward_function, sequence_number, indices_to_parameters)
                 hooks.enter_context(function.register_hook(hook))
+                if _is_custom_backward(function):
+                    hooks.enter_context(function.register_hook(check_reversal))
             yield
 
     def _find_node_by_sequence_number(self, numbered_nodes: Sequence[tuple[int, int]], sequence_number: int) -> Node:
@@ -397,6 +406,17 @@ class TraceRecorder:
         first_not_below = bisect.bisect_left(numbered_nodes, (sequence_number, -1))
         _, node_index = numbered_nodes[min(first_not_below, len(numbered_nodes) - 1)]
         return self.trace.nodes[node_index]
+
+
+def _is_custom_backward(backward_function: object) -> bool:
+    return isinstance(backward_function, import_torch().autograd.function.BackwardCFunction)
+
+
+def _is_negated(outgoing: Tensor | None, incoming: Tensor | None) -> bool:
+    """Return whether one gradient is a negative multiple of another. The constant gradient of a mean shows nothing."""
+    if outgoing is None or incoming is None or outgoing.shape != incoming.shape or incoming.min() == incoming.max():
+        return False
+    return bool((outgoing * incoming).sum() < -_MIN_PARALLEL_COSINE * outgoing.norm() * incoming.norm())
 
 
 def _get_autograd_sequence_number(backward_function: Any) -> int:
@@ -421,6 +441,8 @@ def _store_call_options(node: Node, operands: Sequence[Tensor], args: _Args, kwa
     elif node.op in ("cross_entropy", "nll_loss"):
         node.class_axis = min(1, operands[0].ndim - 1)
         node.ignore_index = kwargs.get("ignore_index", -100)
+    elif node.op == "kl_div" and operands[0].ndim > 3 and node.inputs[0].class_axis == 1:  # the channels of images
+        node.class_axis = 1
     elif node.op in graph.ADDITION_OPS and node.size == 1 and node.passes_gradient and not result.is_meta:
         node.summand_values = _read_summands(node, args, result)
 
@@ -472,9 +494,9 @@ def _read_summands(node: Node, args: tuple[object, ...], result: Tensor) -> tupl
 
 
 def _is_dropout_active(args: _Args, kwargs: _Kwargs) -> bool:
-    """Return the `training` argument of a call `dropout(input, p, training=True)`."""
+    """Return whether a call `dropout(input, p, training=True)` drops entries."""
     positional_value = args[2] if len(args) > 2 else True
-    return bool(kwargs.get("training", positional_value))
+    return bool(kwargs.get("training", positional_value)) and kwargs.get("p") != 0
 
 
 def _make_output_node(node: Node, shape: tuple[int, ...]) -> Node:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from .._inspection.graph import DATA_MOVEMENT_OPS, LossFunctionCall, Trace
+from .._inspection.graph import DATA_MOVEMENT_OPS, LossFunctionCall, Trace, read_log_probability_weights
 
 _EntryLoss = Callable[[np.ndarray, np.ndarray], np.ndarray]  # from predictions and targets to the loss of each entry
 
@@ -233,7 +233,9 @@ def _list_nonlinear_ops_after(loss_call: LossFunctionCall, trace: Trace) -> list
     while node is not loss_call.node:
         if node is None or len(node.parameter_dependent_inputs) != 1:
             return None
-        if node.op not in _PROPORTIONAL_OPS:
+        weights = read_log_probability_weights(node)
+        has_unequal_weights = weights is not None and len(np.unique(weights[weights != 0])) > 1  # unlike a mask
+        if node.op not in _PROPORTIONAL_OPS or has_unequal_weights:
             nonlinear_ops.append(node.op)
         (node,) = node.parameter_dependent_inputs
     return nonlinear_ops

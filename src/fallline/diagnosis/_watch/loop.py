@@ -79,7 +79,6 @@ class LoopWatcher:
         self._report_sign = report  # a "sign" is the report of a certain or suspected fault
         self._warn_of_check_error = warn
 
-        # The checks, each with its own state.
         self.pass_inspector = FirstPassInspector()
         self.loss_history = LossHistory()
         self.fine_tuning_checks = FineTuningChecks(tokenizer)
@@ -90,13 +89,11 @@ class LoopWatcher:
         self._clip_order_check = ClipOrderCheck()
         self._weight_change_detector = WeightChangeDetector()
 
-        # The events, such as "forward", "backward" and "step".
         self.event_counts: collections.Counter[str] = collections.Counter()
         self.step_event_order: list[str] = []  # the events of one typical step, for display
         self._events_since_step: list[str] = []
         self._backward_source_line = ""
 
-        # The models.
         self._model_by_submodule_id = {id(part): model for model in models for part in model.modules()}
         self._called_models: weakref.WeakSet[nn.Module] = weakref.WeakSet()
         self._trained_models: weakref.WeakSet[nn.Module] = weakref.WeakSet()  # those whose output has entered a loss
@@ -118,13 +115,11 @@ class LoopWatcher:
         self._pending_faults: list[FaultSign] = []
         self._is_autograd_grad_running = False
 
-        # The loaders.
         self._epochs_by_loader: weakref.WeakKeyDictionary[DataLoader[object], int] = weakref.WeakKeyDictionary()
         self._last_loader: weakref.ref[DataLoader[object]] | None = None
         self._batch_sizes: set[int] = set()
         self._epoch = 0
 
-        # The gradient scaler.
         self._unscaled_loss: Tensor | None = None
         self._are_gradients_scaled = False  # whether the gradients are still multiplied by the loss scale
         self._num_skipped_steps = 0  # how many steps in a row the scaler has skipped because of NaN or inf
@@ -148,7 +143,7 @@ class LoopWatcher:
     @property
     def has_loss_curve(self) -> bool:
         """Whether the losses form a single curve that should fall."""
-        return self.has_one_optimizer and self.is_training and not self.loss_history.is_surrogate
+        return self.has_one_optimizer and self.is_training and not self.loss_history.surrogate_reason
 
     def is_learning(self) -> bool:
         """Return whether the loss curve shows learning. The mixed losses of optimizers that take turns never do."""
@@ -185,7 +180,6 @@ class LoopWatcher:
         has_varying_targets = self.has_loss_curve and self.pass_inspector.has_varying_targets()
         location = self._backward_source_line
 
-        # Uphill updates are certainly harmful if the loss of a supervised task has not fallen.
         has_loss_fallen = last_loss < first_loss
         is_ascent_harmful = has_varying_targets and not has_loss_fallen
         yield from self._update_checks.find_uphill_updates(
@@ -327,7 +321,6 @@ class LoopWatcher:
         if is_first_backward and not self._called_models:
             self._weight_change_detector.track_first_autograd_leaf(unscaled_loss)
 
-        # The loss is recorded only if a watched model has run since the previous backward pass.
         if model_call is not None:
             self._add_loss(unscaled_loss, model_call)
 
@@ -356,7 +349,6 @@ class LoopWatcher:
 
         `gradients` maps the `id` of each parameter to its gradient.
         """
-        # The flag is set only for a call that counts as a backward pass.
         if not self._is_autograd_grad_running:
             return
         self._is_autograd_grad_running = False
@@ -384,8 +376,6 @@ class LoopWatcher:
         self._backward_source_line = self._backward_source_line or find_user_line()
         self._note_trained_model(call.module)
 
-        # Only the first few passes are recorded as graphs. `before_backward` completes such a graph, and stores it as
-        # `last_trace`. In a later pass, `last_trace` is still the graph of an earlier pass.
         is_this_pass_recorded = self.pass_inspector.is_recording
         self.pass_inspector.before_backward(loss, self._are_gradients_scaled)
         newest_graph = self.pass_inspector.last_trace
@@ -408,7 +398,7 @@ class LoopWatcher:
 
     def _check_label_order(self, *, has_ended: bool) -> None:
         """Report sorted or constant labels. Those of several losses, and a policy's actions, are not judged."""
-        if self.has_one_optimizer and not self.loss_history.is_surrogate:
+        if self.has_one_optimizer and not self.loss_history.surrogate_reason:
             self._report_signs(self.loss_history.check_collected_label_order(has_ended=has_ended))
 
     def after_backward(self) -> None:
@@ -422,6 +412,7 @@ class LoopWatcher:
         self._record_gradients_for_clipping_checks(step_count, pass_count)
 
         if self.pass_inspector.is_recording:
+            self.loss_history.read_backward_pass(self.pass_inspector.last_trace)
             self._report_signs(self.pass_inspector.after_backward(self._batch_sizes, f"pass {pass_count}"))
         self._check_label_order(has_ended=False)
         self._look_for_missing_step(step_count, pass_count)
@@ -503,7 +494,6 @@ class LoopWatcher:
 
         Report a fault if many steps in a row are skipped.
         """
-        # Count this step as skipped. If the optimizer does step, `_count_step` resets the count to 0.
         self._num_skipped_steps += 1
 
         # If the step is skipped, its gradients go unused. The trackers must not report that as a fault.
@@ -559,7 +549,6 @@ class LoopWatcher:
         This normally runs before the step. A step with a closure computes its gradients itself, possibly several times,
         so for such a step this runs afterward.
         """
-        # Stop the two recorders of the pass, in case no backward pass has stopped them.
         self.pass_inspector.discard_recording()
         self._pass_replayer.discard_recording()
         self._running_model = None
@@ -660,13 +649,11 @@ class LoopWatcher:
         if tracker.num_steps % _SCHEDULE_CHECK_INTERVAL == 0:
             self._report_signs(tracker.check_schedule(self._epoch, has_ended=False, is_loss_flat=False))
 
-        # Gradients are read only in the first steps. After the last of those steps, report what has never changed.
         if tracker.num_steps == NUM_GRADIENT_CHECK_STEPS:
             self._report_signs(tracker.find_zero_gradients(self._backward_source_line))
             for model in self._trained_models:
                 self._report_signs(torch_checks.find_frozen_running_statistics(unwrap_module(model)))
 
-        # Recreating the optimizer in each step is harmful only if the optimizer has a state that gets lost.
         is_recreated_each_step = self._num_one_step_optimizers == _MAX_ONE_STEP_OPTIMIZERS
         if is_recreated_each_step and optimizer.state:
             sentence = "a new optimizer is made for each step, so its momentum and averages are lost"
@@ -683,7 +670,6 @@ class LoopWatcher:
         self._events_since_step = []
         self._num_skipped_steps = 0
 
-        # Each `for batch in loader` begins an epoch.
         loader = None if self._last_loader is None else self._last_loader()
         if loader is not None:
             self._epoch = max(self._epoch, self._epochs_by_loader[loader])
@@ -700,7 +686,6 @@ class LoopWatcher:
         # A weight update is normally measured at the next backward pass, but none follows the last update.
         self._update_checks.record_weight_changes()
 
-        # Release the tensors of the last pass.
         self._last_call = None
         self._unscaled_loss = None
 

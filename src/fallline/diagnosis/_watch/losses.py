@@ -12,7 +12,7 @@ import numpy as np
 
 from ...core.models.tensors import arrays_by_path, as_array, is_tensor
 from .._inspection import finite_checks
-from .._inspection.assumptions import is_policy_gradient
+from .._inspection.assumptions import POLICY_GRADIENT, REVERSED_GRADIENT, is_policy_gradient
 from .._inspection.graph import Trace, may_have_constant_targets
 from .._inspection.order_checks import check_label_order
 from .._inspection.signs import FaultSign, make_fault_sign
@@ -94,7 +94,7 @@ class LossHistory:
         self._label_source_line = ""  # the user's line, for messages about the labels
         self._knows_loss_function = False
         self._recognized_loss: RecognizedLoss | None = None  # estimates the loss of a constant prediction
-        self.is_surrogate = False  # whether only the gradient of the loss has a meaning, and not its value
+        self.surrogate_reason = ""  # why only the gradient of the loss has a meaning, and not its value
         self._has_classes = False
         self._may_have_constant_targets = True
 
@@ -105,13 +105,18 @@ class LossHistory:
 
     def read_loss_function(self, trace: Trace) -> None:
         """Learn the loss function from the first recorded passes of a training."""
-        self.is_surrogate |= is_policy_gradient(trace)
+        if is_policy_gradient(trace):
+            self.surrogate_reason = POLICY_GRADIENT
         if self._knows_loss_function:
             return
         self._knows_loss_function = True
         self._recognized_loss = RecognizedLoss.from_trace(trace)
         self._has_classes = bool(trace.loss_function_calls) and trace.loss_function_calls[0].prediction_kind != "values"
         self._may_have_constant_targets = may_have_constant_targets(trace)
+
+    def read_backward_pass(self, trace: Trace | None) -> None:
+        if trace is not None and trace.has_gradient_reversal:
+            self.surrogate_reason = REVERSED_GRADIENT
 
     def record_loss(self, loss: Tensor, call: ModelCall, trace: Trace | None, is_recorded: bool) -> Iterator[FaultSign]:
         """Store a loss and its labels before the backward pass, and explain the first loss that is not finite.
@@ -172,7 +177,6 @@ class LossHistory:
         risky_operations = _list_singular_operations(trace)
         guard_advice = f"guard the arguments of {risky_operations}" if risky_operations else ""
         if nonfinite_weights:
-            # The previous step has written NaN or inf into the weights, and its gradient is blamed.
             layer, nan_or_inf = next(iter(nonfinite_weights.items()))
             sentence = f"the loss was finite until the step before {pass_name} made {layer} {nan_or_inf}"
             advice = guard_advice or "lower the learning rate, or clip the gradients"

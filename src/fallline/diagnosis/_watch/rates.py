@@ -14,6 +14,7 @@ UNFINISHED_WARM_UP = "run ends inside its warm-up"
 
 _MIN_WARM_UP_STEPS = 8  # a shorter run only tests the script
 _MIN_DECAY_STEPS = 50  # fewer losses show no trend
+_MAX_STOPPED_FRACTION = 0.4  # of the steps at the rate 0: more than the last of three epochs, less than half
 
 # These are fractions of the peak rate.
 _WARM_UP_FRACTION = 0.5  # a rate that has only risen, and is still below this, has done little
@@ -56,7 +57,8 @@ def find_early_decay(rates: np.ndarray, losses: np.ndarray) -> Iterator[FaultSig
     has_converged = is_solved and not was_falling and decay_step >= _MIN_DECAY_STEPS
 
     idle_steps = np.sum(fractions <= NEGLIGIBLE_RATE_FRACTION)
-    if 2 * idle_steps > len(rates) and not has_converged:
+    has_stopped_early = np.sum(rates[decay_step:] == 0) > _MAX_STOPPED_FRACTION * len(rates)
+    if (2 * idle_steps > len(rates) or has_stopped_early) and not has_converged:
         sentence = f"the rate was below a thousandth of its peak in {idle_steps} of {len(rates)} steps"
         yield make_fault_sign(name, sentence, advice)
     elif 2 * decay_step < len(rates) and was_falling and not is_solved:

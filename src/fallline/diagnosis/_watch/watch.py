@@ -14,7 +14,6 @@ from ...core.errors import InputError, summarize_error
 from ...core.models.tensors import import_torch, is_torch_module
 from ...data.reading import escape_control_characters
 from .._inspection import properties
-from .._inspection.assumptions import POLICY_GRADIENT
 from .._inspection.examples import Tokenizer
 from .._inspection.signs import FaultSign
 from .._torch_optimizer import unwrap_optimizer
@@ -102,7 +101,6 @@ class Watch:
         """
         stalls = list(loop.loss_history.find_stalled_trainings()) if loop.has_loss_curve else []
 
-        # These faults, such as predictions that ignore the inputs, can be judged only at the end.
         whole_run_faults = list(loop.find_failed_properties())
         possible_causes = [fault for fault in whole_run_faults if fault.finding.name in _CAUSES_OF_STALL]
         possible_effects = [fault for fault in whole_run_faults if fault.finding.name not in _CAUSES_OF_STALL]
@@ -110,8 +108,6 @@ class Watch:
         for fault in possible_causes:
             self._record_sign(fault)
 
-        # If the loss has stalled, each fault that was only suspected so far and that could explain a stall becomes
-        # certain. Recording a fault again replaces its earlier entry.
         if stalls:
             suspected_explanations = [fault for fault in self._signs_by_name.values() if fault.can_explain_stall]
             for fault in [*suspected_explanations, *stalls]:
@@ -133,7 +129,6 @@ class Watch:
         """
         name = sign.finding.name
 
-        # An unfinished warm-up is a certain fault only if the whole run was watched.
         if self._is_whole_run and name == UNFINISHED_WARM_UP:
             sign = sign._replace(is_certain=True)
 
@@ -189,8 +184,8 @@ class Watch:
         """Return why a falling loss is not enough for the verdict "nothing wrong"; empty if it is."""
         if any(sign.is_doubt for sign in self._signs_by_name.values()):
             return "a note may be one"
-        if self._loop_watcher is not None and self._loop_watcher.loss_history.is_surrogate:
-            return POLICY_GRADIENT
+        if self._loop_watcher is not None and self._loop_watcher.loss_history.surrogate_reason:
+            return self._loop_watcher.loss_history.surrogate_reason
         if self._loop_watcher is None or self._loop_watcher.pending_properties:
             return "the run was too short to measure every property of a sound training"
         is_any_measured = bool(self._loop_watcher.measured_properties)
