@@ -40,6 +40,8 @@ RAW = {
     "solvers/cutest_inequalities": ("not solved by fallline", "left out"),
     "solvers/whole_calls": ("value / peer's", "steps", "verdict", "standard errors", "success", "largest difference"),
 }
+# Labels of rows in result files that older versions have recorded.
+ROW_LABELS = {"first count": "unseen", "present count, no longer unseen": "after tuning"}
 MARKED = re.compile(
     r"^<!-- (benchmark \S+|methods|evidence|standings) -->(?:.*?^<!-- end \1 -->)?", re.DOTALL | re.MULTILINE
 )
@@ -148,7 +150,8 @@ def benchmark(name):
         columns = list(dict.fromkeys(column for row in rows.values() for column in row))
         yield f"\n| {' | '.join([title, *columns])} |\n|{'---|' * (len(columns) + 1)}\n"
         for heading, row in rows.items():
-            yield f"| {' | '.join(map(cell, [heading, *(row.get(column, '') for column in columns)]))} |\n"
+            cells = [ROW_LABELS.get(heading, heading), *(row.get(column, "") for column in columns)]
+            yield f"| {' | '.join(map(cell, cells))} |\n"
     machine = found["hardware"]
     cores = "1 core" if machine["cores"] == 1 else f"{machine['cores']} cores"
     version = found["versions"]["fallline"]

@@ -120,7 +120,7 @@ def main(names):
         return
     file = RESULTS / "diagnosis" / "fine_tuning_faults.json"
     first = json.loads(file.read_text("utf-8"))["tables"]["faults at the first count"] if file.exists() else rows
-    record("counts", {"first count": counted(first), "present count, no longer unseen": counted(rows)})
+    record("counts", {"unseen": counted(first), "after tuning": counted(rows)})
     record("faults at the first count", first)
     record("faults", rows)
 

@@ -3,8 +3,8 @@
     python -m benchmarks.diagnosis.further_faults [PART OF A NAME ...]
 
 Only the mechanism of a fault comes from its thread. A fault is flagged at the right place if a finding of either tool
-has an accepted name and mentions the expected place. Both are model-labelled, before the first run. The table "first
-count" is kept: no rule had seen these faults then. With names, only those faults run, and nothing is recorded.
+has an accepted name and mentions the expected place. Both are model-labelled, before the first run. The row
+"unseen" is kept: no rule had seen these faults then. With names, only those faults run, and nothing is recorded.
 """
 
 from __future__ import annotations
@@ -24,7 +24,6 @@ from benchmarks.recording import RESULTS, record
 from benchmarks.thread_faults import EPOCHS, Net, Run, X, Y, adam, mlp
 from fallline.diagnosis.result import Finding
 
-FIRST = "first count"
 ODD = (Y % 2).float()[:, None]
 STALLS = ("not learning", "predictions ignore the inputs")
 
@@ -255,7 +254,8 @@ def main(wanted: list[str]) -> None:
     counts["cures with a finding"] = sum(row["cure"] == "finding" for row in rows.values())
     file = RESULTS / "diagnosis" / "further_faults.json"
     tables = json.loads(file.read_text("utf-8"))["tables"] if file.exists() else {}
-    record("counts", {FIRST: tables.get("counts", {}).get(FIRST, counts), "present count, no longer unseen": counts})
+    unseen = next(iter(tables.get("counts", {}).values()), counts)
+    record("counts", {"unseen": unseen, "after tuning": counts})
     record("faults at the first count", tables.get("faults at the first count", rows))
     record("faults", rows)
 

@@ -4,7 +4,7 @@
 
 Each training runs under `watch` and is then diagnosed. Together their verdict is the first fault that `watch` names, or
 else that of `diagnose`. A peer tells a fault apart if it reports something that it does not report for the cure.
-With names, only those faults run, and nothing is recorded. The table "first count" is kept: it was made before any
+With names, only those faults run, and nothing is recorded. The table "unseen" is kept: it was made before any
 rule had seen these faults.
 """
 
@@ -22,7 +22,6 @@ from benchmarks.thread_faults import FAULTS, JaxRun
 from benchmarks.timing import versioned
 
 NO_CAUSE = {"nothing wrong", "inconclusive", "not learning", "not trained"}
-FIRST = "first count"
 
 
 def built(build, faulty: bool):
@@ -109,7 +108,7 @@ def main(wanted: list[str]) -> None:
             print(name, *pairs[name], sep="\n  ", flush=True)
     if len(pairs) == len(FAULTS):
         present = {tool: counts(pairs, tool) for tool in ("together", "watch", "diagnose")}
-        tables |= {FIRST: tables.get(FIRST, present), "present count": present}
+        tables |= {"unseen": next(iter(tables.values()), present), "after tuning": present}
         tables["fault"] = {
             f"[{name}]({FAULTS[name][0]})": {
                 "accuracy": f"{faulty['accuracy']:.0%}, cured {cured['accuracy']:.0%}",
@@ -120,7 +119,7 @@ def main(wanted: list[str]) -> None:
         }
     if wanted in ([], ["peers"]):
         tables["peers"] = peers()
-    for title in (FIRST, "present count", "peers", "fault") if wanted in ([], ["ours"], ["peers"]) else ():
+    for title in ("unseen", "after tuning", "peers", "fault") if wanted in ([], ["ours"], ["peers"]) else ():
         if title in tables:
             record(title, tables[title])
 
