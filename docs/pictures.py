@@ -16,26 +16,17 @@ def read_tables(name):
 
 
 def draw_optimizers():
-    """Held-out loss against time in the races of PSGD."""
-    styles = {
-        "PSGD": "C0o-",
-        "PSGD, default rate": "C0o:",
-        "PSGD, half the time": "C9o--",
-        "AdamW": "ks-",
-        "Muon": "C1^-",
-        "SOAP": "C2v-",
-    }
-    tables = read_tables("compat/optimizers")
-    races = {title.removeprefix("curves: "): curves for title, curves in tables.items() if title.startswith("curves: ")}
-    figure = Figure(figsize=(11, 3.4), layout="constrained")
-    axes = figure.subplots(1, len(races))
-    for axis, (task, curves) in zip(axes, races.items(), strict=True):
-        for label, style in styles.items():
-            if label in curves:
-                axis.plot(*zip(*curves[label], strict=True), style, label=label, markersize=3)
-        axis.set(title=task, xlabel="CPU seconds", xlim=(0, None))
-    axes[0].set_ylabel("held-out loss")
-    figure.legend(*axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=len(styles), frameon=False)
+    """The held-out loss of each seed in the races of PSGD."""
+    races = read_tables("compat/optimizers_in_trainer")
+    figure = Figure(figsize=(11, 2.4), layout="constrained")
+    axes = figure.subplots(1, len(races), sharey=True)
+    for axis, (task, rows) in zip(axes, races.items(), strict=True):
+        for (label, row), style in zip(rows.items(), ("ks", "C1^", "C0o", "C9o"), strict=True):
+            losses = [float(loss) for loss in row["by seed"].split(",")]
+            axis.plot(losses, [label] * len(losses), style, alpha=0.7)
+        axis.set(title=task, xlabel="held-out loss")
+        axis.margins(0.15)
+    axes[0].invert_yaxis()
     return figure
 
 

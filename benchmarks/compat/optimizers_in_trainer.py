@@ -115,8 +115,8 @@ CONTESTANTS = {name: (name, 1.0) for name in OPTIMIZERS} | {"PSGD in 0.6 of the 
 # Each task with the first guess of all learning rates.
 TASKS = {
     "Llama": (lambda: llama(64), 6e-3),
-    "ViT": (lambda: tasks.lenet()._replace(model=ViT, batch_size=128), 3e-3),
-    "LSTM": (lambda: tasks.lstm()._replace(batch_size=64), 24e-3),
+    "ViT": (lambda: tasks.image_task(ViT), 3e-3),
+    "LSTM": (tasks.lstm, 24e-3),
     "Llama, small batches": (lambda: llama(8), 6e-3),
 }
 

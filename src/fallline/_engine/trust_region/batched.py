@@ -342,7 +342,7 @@ def _affects_residuals(x: np.ndarray, column_norms: np.ndarray, residual_norms: 
 
 
 def _first_radii(x: np.ndarray, value: np.ndarray, models: _DiagonalizedModels) -> np.ndarray:
-    """Return the initial radii, as `step.first_radius` chooses them for least squares."""
+    """Return the initial radii, as `step.current_or_initial_radius` chooses them for least squares."""
     size = np.linalg.norm(models.scale * x, axis=1)
     gradient_norm = np.linalg.norm(models.gradient_coordinates, axis=1)
     return np.maximum(np.where(size > 0, size, gradient_norm), 1e3 * _EPS * value / gradient_norm)
