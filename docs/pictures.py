@@ -77,6 +77,7 @@ def draw_slow_link():
 def draw_speedups():
     """Quality against measured speed of models that were pruned to a speed, quantized, or both."""
     tables = read_tables("networks/pruning_to_speed")
+    tables = {name: rows for name, rows in tables.items() if "speed-up" in rows["dense"]}
     methods = {
         "dense": ("ko", r"dense"),
         "PyTorch's int8": ("C7s", r"dense, int8"),
