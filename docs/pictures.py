@@ -18,7 +18,7 @@ def read_tables(name):
 def draw_optimizers():
     """The held-out loss of each seed in the races of PSGD."""
     races = read_tables("compat/optimizers_in_trainer")
-    figure = Figure(figsize=(11, 2.4), layout="constrained")
+    figure = Figure(figsize=(12, 2.4), layout="constrained")
     axes = figure.subplots(1, len(races), sharey=True)
     for axis, (task, rows) in zip(axes, races.items(), strict=True):
         for (label, row), style in zip(rows.items(), ("ks", "C1^", "C0o", "C9o"), strict=True):

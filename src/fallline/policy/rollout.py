@@ -272,11 +272,8 @@ class PolicyProblem(EpisodeProblem):
         """Return the callable policy whose trained arrays are `x`."""
         return x if self.rebuild is None else self.rebuild(x)
 
-    def episodes(self, x: PyTree, key: Array, count: int) -> Episodes:
-        """Play `count` episodes with the policy whose parameters are `x`. Actions come from a softmax or a Gaussian."""
-        return self._play(x, key, count, is_greedy=False)
-
-    def _play(self, x: PyTree, key: Array, count: int, *, is_greedy: bool) -> Episodes:
+    def episodes(self, x: PyTree, key: Array, count: int, *, is_greedy: bool = False) -> Episodes:
+        """Play `count` episodes with the policy `x`, whose actions are sampled, or else the most likely ones."""
         environment = self.environment
         policy_key, environment_key = jax.random.split(key)
         dtype = trees.real_dtype(eqx.filter(x, eqx.is_inexact_array))
@@ -322,7 +319,7 @@ class PolicyProblem(EpisodeProblem):
 @jit_run_once
 def measure_greedy_reward(problem: PolicyProblem, policy: PyTree) -> Float[Array, ""]:
     """Return the mean total reward of a policy's most likely actions, in episodes that no evaluation has seen."""
-    episodes = problem._play(policy, jax.random.key(_EVALUATION_SEED + 1), _GREEDY_EPISODES, is_greedy=True)
+    episodes = problem.episodes(policy, jax.random.key(_EVALUATION_SEED + 1), _GREEDY_EPISODES, is_greedy=True)
     return problem.judge(episodes)["total_reward"]
 
 
