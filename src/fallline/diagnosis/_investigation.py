@@ -70,6 +70,7 @@ def run_diagnosis_stages(
             if not reason_against_trials:
                 _try_remedies(inspection, steps, remedy_trials)
 
+            # Tell `training` which parameters are frozen on purpose, so that stage 3 does not blame them.
             training.stop_gradient_names = _list_deliberately_frozen_names(inspection)
 
         if not inspection.is_finite or (inspection.has_certain_sign and not thorough):
@@ -200,6 +201,7 @@ def _run_measurements_and_trials(
         inspection.record_signs([explanations[0]._replace(is_certain=True)])
         return dataclasses.replace(empty_diagnosis, complete=True)
 
+    # The layers are measured first. If they are missing, an interruption has left nothing to derive findings from.
     measured = examination.diagnosis
     if not measured.layers:
         return measured

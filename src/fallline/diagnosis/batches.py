@@ -182,6 +182,7 @@ def shuffle_labels(batch: PyTree, seed: int) -> PyTree | None:
 
 def _draw_derangement(size: int, generator: np.random.Generator) -> np.ndarray:
     """Return a random permutation of `range(size)` that moves every index, if there are at least two."""
+    # Arrange the indices in a random cycle, and map each index to the one before it.
     cycle = generator.permutation(size)
     predecessors = np.empty_like(cycle)
     predecessors[cycle] = np.roll(cycle, 1)
@@ -291,15 +292,18 @@ def reshuffle_examples(batches: Sequence[PyTree]) -> list[PyTree]:
     sizes = [count_batch_examples(batch) for batch in batches]
     paths = list(arrays_by_batch[0])
 
+    # The batches can be concatenated on two conditions. First, every array must have one row for each example.
     arrays_and_sizes = zip(arrays_by_batch, sizes, strict=True)
     has_row_per_example = all(
         len(array) == size for batch_arrays, size in arrays_and_sizes for array in batch_arrays.values()
     )
 
+    # Second, the arrays at one path, such as "image", must have the same shape of a row in all batches.
     row_shapes_by_path = ({tuple(batch_arrays[path].shape[1:]) for batch_arrays in arrays_by_batch} for path in paths)
     if not has_row_per_example or any(len(distinct_shapes) > 1 for distinct_shapes in row_shapes_by_path):
         return [batches[i] for i in generator.permutation(len(batches))]
 
+    # Concatenate the batches, and deal the shuffled rows out to batches of the original sizes.
     concatenated_by_path = {
         path: np.concatenate([batch_array_to_numpy(batch_arrays[path]) for batch_arrays in arrays_by_batch])
         for path in paths

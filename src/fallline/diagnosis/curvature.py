@@ -110,6 +110,8 @@ def measure_extreme_curvatures(
     direction would exaggerate its curvature. For a large model, they are the eigenvalues themselves, with their error
     bounds.
     """
+    # Only the budget of a small model allows for eigenvectors. A large model also gets a looser relative tolerance (5%
+    # instead of 2%), and a step limit that grows with the number of eigenvalues.
     is_small_model = training.budget.computes_eigenvectors
     tolerance = 0.02 if is_small_model else 0.05
     max_lanczos_steps = 60 if is_small_model else 15 + 5 * num_eigenvalues
@@ -127,6 +129,7 @@ def measure_extreme_curvatures(
         largest = Estimate(float(spectrum.largest[0]), float(spectrum.largest_errors[0]))
         smallest = Estimate(float(spectrum.smallest[0]), float(spectrum.smallest_errors[0]))
     else:
+        # `vectors` is the pair (eigenvector of the largest eigenvalue, that of the smallest).
         largest = _measure_curvature_along(training, spectrum.vectors[0], held_out_batches)
         smallest = _measure_curvature_along(training, spectrum.vectors[1], held_out_batches)
     return spectrum, largest, smallest
@@ -166,6 +169,7 @@ def estimate_layer_curvature_range(
             """Multiply by the layer's diagonal block: pad with zeros, apply the Hessian, and cut the layer out."""
             return extract_layer(training.to_device(hessian_product(pad_with_zeros(layer_vector))))
 
+        # Compute the largest eigenpair and one smallest eigenpair. `most` limits the number of products.
         spectrum = extreme_eigenvalues(
             block_product,
             random_start,

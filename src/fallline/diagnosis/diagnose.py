@@ -196,6 +196,7 @@ def diagnose_training(
     wants_more_curvature = layer_curvature or eigenvalues > 1
     measures_everything = thorough or steps == 0 or wants_more_curvature
 
+    # By default, a model that is about to be fine-tuned is only inspected for bugs.
     is_preflight = steps is None and not measures_everything and _awaits_fine_tuning(training)
     trial_steps = training.budget.trial_steps if steps is None else int(steps)
     report = log or _make_finding_printer(progress)

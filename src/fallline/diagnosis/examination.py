@@ -109,6 +109,7 @@ class Examination:
             if layer_curvature:
                 self._measure_layer_curvature()
 
+        # If those trials were made, add the final ones. One of them, noise on the weights, needs the curvature.
         if self.diagnosis.trials:
             self._try_last_remedies()
         self._update_diagnosis(complete=True)
@@ -186,6 +187,8 @@ class Examination:
         )
         self._update_diagnosis(layers=tuple(reports))
 
+        # Flag the layers that affect the loss but never get a gradient. If the user interrupts this slow test, the
+        # reports above are already recorded.
         flagged_reports = layers.flag_blocked_layers(training, reports, revivable_mask)
         self._update_diagnosis(layers=tuple(flagged_reports))
 
@@ -297,6 +300,7 @@ class Examination:
         """Run a trial training for each of four symptoms that the measurements show."""
         training = self.training
 
+        # Some layers get a gradient, but the optimizer does not update them.
         if any(layer.idle for layer in self.diagnosis.layers):
             self._try_updating_idle_layers()
 

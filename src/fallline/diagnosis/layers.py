@@ -205,6 +205,7 @@ def mark_revivable_parameters(training: Training, data_dependent_mask: np.ndarra
     np.negative(test_weights, out=test_weights, where=~keeps_sign)
     mask = data_dependent_mask | mark_varying_gradient_entries(training, unflatten(test_weights), _TEST_BATCHES)
 
+    # Then flip all signs.
     test_weights = -test_weights
     return mask | mark_varying_gradient_entries(training, unflatten(test_weights), _TEST_BATCHES)
 

@@ -106,6 +106,7 @@ class Monitor:
         self._parts_warned_about: set[str] = set()  # each failing part of a measurement causes only one warning
         self.rows: list[dict[str, float]] = []  # the results, with one dictionary for each measurement
 
+        # These times decide when the next measurement is due.
         self._share = float(share)
         self._start_time = time.perf_counter()
         self._measuring_seconds = 0.0
@@ -133,6 +134,7 @@ class Monitor:
         In your own loop, pass the model and the optimizer's state after the step, and the batch of that step. If the
         monitor is a callback of `minimize`, its only argument is the `Progress` of the run.
         """
+        # Case 1: `minimize` calls the monitor. A `Training` bundles the model, loss and batches that are measured.
         if isinstance(model, Progress):
             progress = model
 
@@ -146,6 +148,7 @@ class Monitor:
                 self._record_measurement(steps_before_run + progress.step, make_training_from_run)
             return
 
+        # Case 2: the user's loop calls the monitor. The result is None if no measurement is due in this step.
         batches_to_measure = self._count_loop_step(batch)
         if batches_to_measure is None:
             return
@@ -169,6 +172,7 @@ class Monitor:
             expected = "the batch of the step: monitor(model, optimizer_state, batch)"
             raise InputError("batch", got=None, expected=expected)
 
+        # The gradient noise is measured between this batch and the previous batch.
         self._step_count += 1
         previous_batch = self._previous_batch
         self._previous_batch = batch
@@ -206,17 +210,21 @@ class Monitor:
                 self._measure_into_row(training, row)
         measurement_end = time.perf_counter()
 
+        # The first measurement is mostly compilation, so its duration is stored separately, in `self.compiling`. Until
+        # then that attribute is 0.
         compilation_seconds = self.compiling
         is_first_measurement = compilation_seconds == 0
         if is_first_measurement:
             self.compiling = measurement_end - measurement_start
 
+        # The row is empty if the measurement has failed before its first result. The user was warned above.
         if row:
             self.rows.append({"step": step, "seconds": measurement_start - self._start_time, **row})
             if self._log is not None:
                 with self._warning_on_failure("`log`"):
                     self._log(self.rows[-1])
 
+        # Add the time spent to the total. For the first measurement, count only the logging after its end.
         start_of_counted_time = measurement_end if is_first_measurement else measurement_start
         self._last_measurement_seconds = time.perf_counter() - start_of_counted_time
         self._measuring_seconds += self._last_measurement_seconds
@@ -271,6 +279,7 @@ class Monitor:
         The key "edge" gets the ratio of the learning rate to the largest stable rate, the edge of stability. The cheap
         results are written first, so that they survive if a later measurement fails.
         """
+        # `training` has two batches, with the indices 0 and 1. The difference of their gradients shows the noise.
         _, first_gradient = training.gradient(training.x, 0)
         loss, second_gradient = training.gradient(training.x, 1)
         if not math.isfinite(loss):
@@ -280,11 +289,16 @@ class Monitor:
         row["noise"] = self._update_noise_ratio(first_gradient, second_gradient)
         del first_gradient, second_gradient  # each is as large as the model
 
+        # A failure in this block only causes a warning. `_track_eigenvalue` keeps its state under the given name.
         with self._warning_on_failure("the curvature"), training.hessian(batches=[1]) as hessian_product:
             row["curvature"] = self._track_eigenvalue("curvature", training, hessian_product, scale=1.0)
 
+            # Describe the optimizer by a rate for each coordinate and a momentum. The largest stable rate is known only
+            # if the step is a linear function of the gradients.
             linearized_optimizer = training.response()
             if linearized_optimizer is not None and bool(linearized_optimizer.is_linear):
+                # The sharpness is the top eigenvalue of the Hessian, preconditioned by the per-coordinate rates. The
+                # steps are stable if sharpness · momentum_factor ≤ 2.
                 sharpness = self._track_eigenvalue(
                     "edge", training, hessian_product, scale=linearized_optimizer.rates**0.5
                 )
@@ -296,6 +310,7 @@ class Monitor:
 
         The gradients of two batches give one rough estimate of each. It is stored, and pooled with recent estimates.
         """
+        # JAX arrays get a compiled version of the function, and PyTorch tensors the plain version.
         estimate_signal_and_noise = _jit_if_jax_vector(_estimate_signal_and_noise, first_gradient)
         new_signal, new_noise = estimate_signal_and_noise(first_gradient, second_gradient)
         self._noise_samples.append((float(new_signal), float(new_noise)))
@@ -318,6 +333,7 @@ class Monitor:
         step_count = 1
         shift = self._spectral_shifts.get(name, 0.0)
         if v is None or len(v) != training.size:  # the size changes if layers are unfrozen
+            # Start anew from a random unit vector.
             v = training.random(seed=0)
             v /= float(v @ v) ** 0.5
             step_count = _INITIAL_POWER_STEPS
@@ -326,6 +342,8 @@ class Monitor:
 
         eigenvalue = 0.0
         for _ in range(step_count):
+            # One step multiplies v by the shifted matrix, and normalizes the result. It is compiled if v is a JAX
+            # array. If the norm is 0 or not finite, v is kept.
             power_step = _jit_if_jax_vector(_scaled_power_step, v)
             next_v, norm_before_normalizing, rayleigh_quotient = power_step(v, scale, product(scale * v), shift)
             if 0 < float(norm_before_normalizing) < math.inf:

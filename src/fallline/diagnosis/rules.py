@@ -84,6 +84,7 @@ def derive_findings(diagnosis: Diagnosis, training: Training) -> list[Finding]:
     if is_learning(diagnosis):
         return _explain_poor_progress(diagnosis, training)
 
+    # The model does not learn. Blame its initialization or its labels, or else report only the symptom.
     return (
         _find_bad_initialization(diagnosis, min_gain_fraction=MIN_RELEVANT_GAIN)
         or _find_unrelated_labels(diagnosis)
@@ -93,10 +94,12 @@ def derive_findings(diagnosis: Diagnosis, training: Training) -> list[Finding]:
 
 def _explain_poor_progress(diagnosis: Diagnosis, training: Training) -> list[Finding]:
     """Return a list with a finding if a model is able to learn, but has made too little progress. Else return []."""
+    # Since the model does learn, its initialization is blamed only if new weights do far better.
     initialization_findings = _find_bad_initialization(diagnosis, min_gain_fraction=SMALL_PROGRESS_FRACTION)
     if initialization_findings:
         return initialization_findings
 
+    # The user's loop may hardly have trained the model.
     if _has_made_little_progress(diagnosis):
         not_trained_findings = _find_worse_than_fresh_start(diagnosis, training)
         if not_trained_findings:
@@ -122,6 +125,7 @@ def derive_suspicions(diagnosis: Diagnosis, training: Training) -> list[Finding]
         suspicions += find_unstable_rate(diagnosis)
         suspicions += _find_negative_curvature(diagnosis)
 
+    # These two symptoms are worth a mention only if no finding explains them.
     if not diagnosis.findings:
         suspicions += _find_divergence(diagnosis)
         suspicions += _find_worse_than_fresh_start(diagnosis, training)
@@ -435,6 +439,7 @@ def _uses_inputs_after(diagnosis: Diagnosis, trial: Trial) -> bool:
     if rise_with_shuffled_labels is None or not has_lower_loss:
         return False
 
+    # The rise counts if it is large, whatever its standard error is, or else if it is statistically significant.
     is_rise_large = is_significant_change(
         diagnosis, rise_with_shuffled_labels, MIN_RELEVANT_GAIN, num_standard_errors=0
     )
@@ -477,6 +482,8 @@ def _describe_not_learning(diagnosis: Diagnosis) -> Finding:
     zero_network_loss = diagnosis.uninformed
     rise_with_shuffled_labels = diagnosis.dependence  # None if there are no labels
 
+    # `progress` becomes the finding's value. With labels, it is the rise of the loss when they are shuffled. Without
+    # labels, it is how far the loss is below the loss of a network whose weights are all 0.
     sentence = f"the loss is {diagnosis.loss}, against {zero_network_loss:.3g} for a network of zeros"
     if rise_with_shuffled_labels is None:
         progress = zero_network_loss - diagnosis.loss.value
@@ -501,6 +508,7 @@ def _list_tried_remedies(diagnosis: Diagnosis) -> list[str]:
     control_trials = (ZERO_STEP_TRIAL, UNCHANGED_TRIAL, SINGLE_BATCH_TRIAL)
     remedies = [name for name in diagnosis.trials if name not in control_trials]
 
+    # New weights count as tested only if a lower rate was tried with them too.
     trials_from_new_weights = diagnosis.revived
     if LOWER_RATE_TRIAL in trials_from_new_weights:
         remedies.append("new weights")

@@ -76,6 +76,8 @@ def find_blocking_dead_layer(diagnosis: Diagnosis) -> LayerReport | None:
     if not is_nearly_dead:
         return None
 
+    # The layer does no harm if its few living units do better than a trial in which the dead units are reinitialized.
+    # The key `UNCHANGED_TRIAL` selects the trial with unchanged hyperparameters.
     is_entirely_dead = dead_count == unit_count
     trials_with_new_units = diagnosis.revived
     reinitialized_trial = trials_with_new_units.get(UNCHANGED_TRIAL)
@@ -86,6 +88,8 @@ def find_blocking_dead_layer(diagnosis: Diagnosis) -> LayerReport | None:
     ):
         return None
 
+    # The layer is to blame if learning has stopped: no mean gradient is detectable above the noise (an infinite noise
+    # ratio), or no weight's gradient depends on the data.
     does_noise_hide_gradient = diagnosis.noise_ratio == np.inf
     does_any_weight_learn = any(report.learns for report in select_weight_layers(diagnosis.layers))
     if does_noise_hide_gradient or not does_any_weight_learn:
@@ -119,10 +123,12 @@ def confirm_dead_layer(diagnosis: Diagnosis, layer: LayerReport) -> list[Finding
 
     If the trials also show that large steps or weight decay killed the layer, those findings come first in the list.
     """
+    # These trials start with reinitialized units. Finding the cause needs the one with a lower learning rate.
     trials_with_new_units = diagnosis.revived
     if LOWER_RATE_TRIAL not in trials_with_new_units:
         return []
 
+    # The entry "now" only records the starting loss, with `steps == 0`, so it is left out.
     best_loss = min(trial.loss for trial in trials_with_new_units.values() if trial.steps > 0)
     gain = diagnosis.trials[UNCHANGED_TRIAL].loss.value - best_loss.value
     if gain < MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis):
@@ -230,6 +236,7 @@ def _find_lasting_damage(diagnosis: Diagnosis) -> list[Finding]:
     if not has_learned_in_trial(diagnosis, restart_at_lower_rate) or gain_over_continuation < threshold:
         return []
 
+    # A trial's `gain` is measured against the trial with the same start and the usual settings.
     gain_over_usual_restart = restart_at_lower_rate.gain
     if not is_significant_change(diagnosis, gain_over_usual_restart, MIN_RELEVANT_GAIN):
         return []
@@ -289,6 +296,7 @@ def _find_large_steps(
     if best_gain <= min_gain:
         return []
 
+    # Choose which remedy to recommend. That need not be the one with the best gain, so check that it has a gain too.
     blames_batch = _prefers_larger_batch(diagnosis, trials, gain_by_trial, from_new_weights=from_new_weights)
     trial_name = LARGER_BATCH_TRIAL if blames_batch else LOWER_RATE_TRIAL
     if gain_by_trial[trial_name] == 0:
@@ -302,6 +310,7 @@ def _find_large_steps(
 
 def _find_divergent_rate(diagnosis: Diagnosis, trials: Mapping[str, Trial], prefix: str) -> list[Finding]:
     """Return a finding if the training diverges unless its rate is far smaller. `prefix` begins the message."""
+    # The lowest rate is tried only if a tenth of the rate has diverged.
     lowest_rate_trial = trials.get(LOWEST_RATE_TRIAL)
     does_usual_rate_diverge = not np.isfinite(trials[UNCHANGED_TRIAL].loss.value)
     if lowest_rate_trial is None or not np.isfinite(lowest_rate_trial.loss.value) or not does_usual_rate_diverge:
@@ -313,6 +322,7 @@ def _find_divergent_rate(diagnosis: Diagnosis, trials: Mapping[str, Trial], pref
     )
     advice = "lower the learning rate, a hundred times or more"
 
+    # The gain over a diverged trial is infinite. The usual threshold for a gain is only stored in the finding.
     threshold = MIN_CLEAR_GAIN * compute_loss_magnitude(diagnosis)
     return [make_finding("learning rate too high", sentence, advice, value=np.inf, threshold=threshold)]
 
@@ -337,10 +347,13 @@ def _prefers_larger_batch(
 
     `gains` has the gains of these two `trials`. `from_new_weights` says that the trials started from new weights.
     """
+    # The larger batch must gain, and must end no higher than its starting loss or the loss of an all-zero network.
     batch_helps = gains[LARGER_BATCH_TRIAL] > 0 and trials[LARGER_BATCH_TRIAL].loss.value <= max(
         diagnosis.uninformed, trials["now"].loss.value
     )
 
+    # If the lower rate helps too, the gradient noise must point to the batch. From new weights, the larger batch must
+    # also have the largest gain.
     is_batch_best = max(gains, key=gains.__getitem__) == LARGER_BATCH_TRIAL
     wins_against_rate = _is_batch_to_blame(diagnosis) and (is_batch_best or not from_new_weights)
     return batch_helps and (not gains[LOWER_RATE_TRIAL] or wins_against_rate)
@@ -493,6 +506,7 @@ def suggest_higher_rate(diagnosis: Diagnosis) -> list[Finding]:
         return []
     speedup = _measure_higher_rate_speedup(diagnosis)
 
+    # The hint is only for a rate that is high enough. A rate that is too low is a fault, which another rule reports.
     if speedup < MIN_SPEEDUP or not _is_rate_adequate(diagnosis):
         return []
     sentence = (
@@ -540,6 +554,7 @@ def _find_moderately_low_rate(diagnosis: Diagnosis) -> list[Finding]:
     if not _is_held_back_by_rate(diagnosis):
         return []
 
+    # speedup = (decrease of the loss with ten times the rate) / (decrease with the user's rate)
     speedup = _measure_higher_rate_speedup(diagnosis)
     if speedup == np.inf:
         sentence = f"within {diagnosis.steps} steps the loss falls only with ten times the rate"
@@ -547,6 +562,8 @@ def _find_moderately_low_rate(diagnosis: Diagnosis) -> list[Finding]:
         sentence = f"with ten times the rate the loss falls {speedup:.2g} times as far in {diagnosis.steps} steps"
     advice = "raise the learning rate, three to ten times"
 
+    # `source` gives the user a reference value beside the threshold `MIN_SPEEDUP`. If the steps are so small that the
+    # loss is linear in them, the speedup is exactly 10.
     source = "10 where the loss is linear in the step"
     return [Finding("learning rate too low", sentence, advice, value=speedup, threshold=MIN_SPEEDUP, source=source)]
 

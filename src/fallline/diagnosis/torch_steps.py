@@ -155,6 +155,7 @@ class TorchOptimizerAdapter:
             self._apply_scaled_step(state.optimizer, rate_factor=scale, use_weight_decay=decays)
             self._unload_parameters(state, weights)
         else:
+            # Without a learning rate, make the usual step and scale it afterward: old + scale · (new − old).
             old_weights = weights.clone()
             self._apply_scaled_step(state.optimizer, rate_factor=1, use_weight_decay=decays)
             self._unload_parameters(state, weights)
@@ -224,6 +225,7 @@ class TorchOptimizerAdapter:
         """Return the options of a parameter group that must change for one step, with their new values."""
         changes: dict[str, float] = {}
 
+        # If a schedule has decayed to 0, a substitute rate is used, so that the steps still move the weights.
         if rate_factor != 1 or self.is_schedule_restarted:
             changes["lr"] = self._get_group_rate(group) * rate_factor
         if not use_weight_decay and "weight_decay" in group:

@@ -103,10 +103,12 @@ class Training:
 
         self.budget = _FULL_BUDGET if adapter.size <= _MAX_SMALL_MODEL_PARAMETERS else _REDUCED_BUDGET
 
+        # A caller may replace these three defaults.
         self.stop_gradient_names = frozenset[str]()  # the parameters that a `stop_gradient` freezes on purpose
         self.before_each_pass: Callable[[], None] = lambda: None
         self.batches_per_step = 1
 
+        # A PyTorch data loader reveals its batch size, whether it shuffles, and sometimes a tokenizer.
         self.loader_batch_size: int | None = getattr(batches, "batch_size", None)
         self.is_shuffled = "Random" in type(getattr(batches, "sampler", None)).__name__
         self.tokenizer = find_tokenizer(batches)
@@ -115,6 +117,8 @@ class Training:
         self.optimizer = _adapt_optimizer(adapter, optimizer, optimizer_state, restarts)
         self._max_grad_norm = max_grad_norm
 
+        # Record whether a scheduled rate of 0 has been replaced. Before the optimizer's first step (`is_fresh`), a rate
+        # of 0 is the start of a warm-up. After that step, it is assumed to be the end of the schedule.
         self.is_schedule_restarted = (
             isinstance(self.optimizer, TorchOptimizerAdapter) and self.optimizer.is_schedule_restarted
         )
@@ -196,6 +200,7 @@ class Training:
         if not signs:
             return numpy_generator.standard_normal(self.size, np.float32).astype(self.dtype, copy=False)
 
+        # Take one random bit for each entry, and map {0, 1} to {−1, 1}.
         bits = np.unpackbits(np.frombuffer(numpy_generator.bytes(self.size // 8 + 1), np.uint8))
         return np.subtract(2 * bits[: self.size], 1, dtype=self.dtype)
 
@@ -227,6 +232,7 @@ class Training:
         run.
         """
         if len(batches) > 1:
+            # Average the products of the batches. The method `self.product` calls `before_each_pass` itself.
             yield lambda v: average_vectors_in_place(self.product(self.x, v, batch_index) for batch_index in batches)
             return
 

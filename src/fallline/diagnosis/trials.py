@@ -216,6 +216,7 @@ def _measure_zero_gradient_steps(
             sum(float((new_x[layer_slice] - x[layer_slice]) @ direction[layer_slice]) for layer_slice in layer_slices)
         )
 
+        # Reset the parameters, but keep the optimizer's new state.
         training_state = Run(training.x, training_state.state)
     return np.array(inner_products)
 

@@ -106,7 +106,8 @@ def _has_reversed_gradient(passes: PassRecorder, trace: Trace) -> bool:
 def _does_descent_raise_loss(training: Training, layer: Layer, loss: float, gradient: Vector) -> bool:
     """Return whether the first batch's `loss` rises linearly over three short steps against a layer's gradient."""
     x = training.flatten(training.x) + 0  # a copy, in NumPy and in PyTorch
-    weights, direction = x[layer.place], training.to_device(gradient)[layer.place]
+    weights = x[layer.place]
+    direction = training.to_device(gradient)[layer.place]
     squared_norm = float(direction @ direction)
     if not squared_norm > 0:
         return False

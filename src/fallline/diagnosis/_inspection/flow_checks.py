@@ -121,6 +121,7 @@ def _list_cuts(trace: Trace, *, includes_python_conversions: bool) -> list[Node]
 
 def _blame_gradient_cut(trace: Trace, cutting_node: Node, names: list[str], affects_all_parameters: bool) -> FaultSign:
     """Report that no gradient flows back through `cutting_node`, so that the parameters in `names` cannot learn."""
+    # An ordinary layer with parameters is differentiable. If it has no gradient, it must have run under `no_grad`.
     is_explicit_detach = cutting_node.op in _DETACHING_OPS
     runs_under_no_grad = has_parameter_operand(cutting_node) and not is_explicit_detach
 
@@ -163,6 +164,7 @@ def _make_stop_gradient_remedy(trace: Trace, stop_gradient_nodes: list[Node]) ->
     if not removable_nodes:
         return None
 
+    # A remedy holds a single edit. So the first edit also lists the further calls that it applies to.
     first_edit, *other_edits = [make_operation_edit(trace.nodes, node, change="skip") for node in removable_nodes]
     further_calls = tuple(edit.occurrence_index for edit in other_edits)
     return Remedy("without the stop_gradient", edit=first_edit._replace(further=further_calls))
@@ -174,6 +176,7 @@ def _is_differentiable_layer(node: Node, stop_gradient_nodes: list[Node]) -> boo
     if not node.passes_gradient or not depends_on_batch:
         return False
 
+    # The weights enter either directly, or through a `stop_gradient` of something that is independent of the batch.
     batch_independent_operands = [operand for operand in node.inputs if not operand.batch_input_paths]
     has_frozen_weights = any(find_producer(operand) in stop_gradient_nodes for operand in batch_independent_operands)
     return has_parameter_operand(node) or has_frozen_weights
@@ -375,6 +378,7 @@ def _check_next_token_labels(trace: Trace, experiment: _InputPerturbationTest, i
     token_path = token_paths[0] if token_paths else input_path
     tokens = batch_array_to_numpy(arrays[token_path])
 
+    # Causality can be tested only with integer tokens. None stands for unknown.
     find_changes = functools.partial(experiment.mark_changed_predictions, token_path)
     has_integer_tokens = tokens.dtype.kind in "iu"
     is_causal = _is_causal(tokens, find_changes) if has_integer_tokens else None
@@ -400,6 +404,7 @@ def _is_causal(tokens: np.ndarray, find_changes: Callable[[np.ndarray], np.ndarr
     if is_score_changed is None or not is_score_changed.any():
         return None
 
+    # The test needs a prediction for each token in the first half of each sequence.
     is_prediction_changed = is_score_changed.any(axis=-1)
     predictions_per_sequence, remainder = divmod(is_prediction_changed.size, sequence_count)
     if remainder != 0 or predictions_per_sequence < middle:

@@ -101,6 +101,7 @@ def check_weights_finite(model: PyTree) -> list[FaultSign]:
     if not nonfinite_kinds:
         return []
 
+    # The advice may recommend `fallline.watch`, which supports only PyTorch.
     return [finite_checks.make_nonfinite_weights_sign(nonfinite_kinds, can_watch=is_torch_module(model))]
 
 
@@ -172,6 +173,7 @@ class Inspection:
         if not has_labels:
             return
 
+        # With labels, the caller has already tested that the model uses its inputs. Only the bookkeeping is left.
         self.completed_checks.append(properties.INPUT_DEPENDENCE_CHECK)
         self._check_term_balance(trial_steps, has_labels=True)
 
@@ -524,6 +526,7 @@ class Inspection:
         if training.is_finite(training.flatten(new_weights)):
             return
 
+        # Record that the inspection has met NaN or inf, so that it runs no further checks.
         self.is_finite = False
         sentence = "weights and gradient are finite, but one step of the optimizer makes the weights NaN or inf"
         advice = "look for an eps of 0, a rate that is not finite, or NaN in a state that was loaded"

@@ -60,6 +60,7 @@ def find_label_offsets(trace: Trace, loss_call: LossFunctionCall) -> dict[int, N
     for embedding, tokens, labels in _pair_tokens_with_labels(trace, loss_call):
         agreeing_offsets: list[int] = []
         for k in (-1, 0, 1, 2):
+            # Compare the positions i at which both the label and the token i + k exist.
             start = max(-k, 0)
             stop = min(labels.shape[1], tokens.shape[1] - k)
             compared_labels = labels[:, start:stop]
@@ -97,6 +98,7 @@ def check_label_shift(trace: Trace, is_causal: bool | None) -> Iterator[FaultSig
         advice = "shift the labels once: Hugging Face models shift them themselves, so pass labels=input_ids"
         yield make_fault_sign("labels shifted wrongly", sentence, advice, place)
     else:
+        # The offset is 0 or −1. That is certainly a fault only in a causal model.
         token = "its own" if 0 in offsets else "the previous"
         sentence = f"the label of each position is {token} input token, so the model learns to copy"
         advice = "compare the predictions at [:-1] with the tokens at [1:]"
@@ -159,6 +161,7 @@ def _guess_trailing_padding(labels: np.ndarray) -> tuple[int, np.ndarray]:
     last_labels = np.maximum(labels[:, -1], 0)  # `bincount` rejects negative numbers
     padding_label = int(np.bincount(last_labels).argmax())
 
+    # A position is padding if it and all later positions of its row have the padding label.
     reversed_rows = labels[:, ::-1]
     is_padding_reversed = np.logical_and.accumulate(reversed_rows == padding_label, axis=1)
     return padding_label, is_padding_reversed[:, ::-1]

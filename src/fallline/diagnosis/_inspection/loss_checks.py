@@ -185,8 +185,10 @@ def _find_term_without_gradient(trace: Trace) -> Iterator[FaultSign]:
         return
 
     for term in trace.loss_formula_nodes:
+        # Consider known loss functions, except `sub` and `log_softmax`, which may be only parts of a formula.
         is_loss_function = term.op in PREDICTION_KIND_BY_LOSS and term.op not in _FORMULA_PART_OPS
 
+        # A term from unrecorded code, such as a compiled model, may have a gradient that the graph does not show.
         if not is_loss_function or _has_gradient_path(term) or _depends_on_unrecorded_model(term):
             continue
 
@@ -261,6 +263,7 @@ def _find_wrong_label_axis(trace: Trace) -> Iterator[FaultSign]:
                 f"but the labels have the classes along axis {possible_class_axes[-1]}"
             )
 
+            # The only available repair moves the softmax to the last axis. "over the classes" names it in messages.
             remedy = None
             if possible_class_axes[-1] == axis_count - 1:
                 remedy = Remedy("over the classes", make_operation_edit(trace.nodes, softmax_node, "last axis"))

@@ -86,6 +86,7 @@ def _describe_range(values: np.ndarray | None) -> str:
 
 def _check_class_count(loss_call: LossFunctionCall) -> FaultSign | None:
     """Return a sign if a softmax, inside the loss function or just before it, normalizes over a single class."""
+    # A loss that takes logits applies a softmax itself. `find_producer` looks past reshapes and casts.
     softmaxes = [loss_call.node] if loss_call.prediction_kind == "logits" else []
     source = find_producer(loss_call.prediction_node)
     if source.op in ("softmax", "log_softmax"):
@@ -128,6 +129,8 @@ def _check_logits(trace: Trace, loss_call: LossFunctionCall) -> FaultSign | None
     if _are_probabilities(values):
         return _blame_probabilities(loss_call.node, source)
 
+    # Logits are taken for cosines if they come from `normalize` or `cosine_similarity`, or from an operation on two
+    # normalized operands, as in `normalize(a) @ normalize(b).T`.
     operand_ops = [find_producer(operand).op for operand in source.inputs]
     are_both_operands_normalized = len(operand_ops) == 2 and all(op in _NORMALIZING_OPS for op in operand_ops)
     if source.op in _NORMALIZING_OPS or are_both_operands_normalized:
@@ -238,6 +241,7 @@ def _check_softmax_axis(trace: Trace, loss_call: LossFunctionCall, softmax: Node
         f"but {loss_call.node} gets probabilities that do not sum to 1 over its {log_probabilities.shape[-1]} classes"
     )
 
+    # The only available repair moves the softmax to the last axis, which suits the shape (examples, classes).
     remedy = (
         Remedy("over the classes", make_operation_edit(trace.nodes, softmax, "last axis")) if axis_count == 2 else None
     )
@@ -304,6 +308,7 @@ def _check_reachable_targets(trace: Trace, loss_call: LossFunctionCall) -> Fault
     if loss_call.target_node is None or loss_call.target_node.depends_on_parameters:
         return None
 
+    # `excess` is the error that even the best prediction must make. Ignore it if it is small beside the variance.
     low, high = ACTIVATION_RANGES[activation.op]
     excess = targets - np.clip(targets, low, high)
     forced_error = np.mean(np.square(excess))
@@ -321,7 +326,8 @@ def _check_reachable_targets(trace: Trace, loss_call: LossFunctionCall) -> Fault
 
 def _check_softmax_targets(loss_call: LossFunctionCall) -> FaultSign | None:
     """Return a sign if an entrywise loss compares a softmax with targets that sum to more than 1 along its axis."""
-    softmax, targets = loss_call.prediction_node, loss_call.target_values
+    softmax = loss_call.prediction_node
+    targets = loss_call.target_values
     if softmax.op != "softmax" or loss_call.has_class_axis or targets is None or targets.ndim != len(softmax.shape):
         return None
     sums = targets.sum(axis=softmax.class_axis)
@@ -391,6 +397,7 @@ def _check_target_probabilities(loss_call: LossFunctionCall, targets: np.ndarray
         advice = "use a sigmoid loss for a single output"
         return make_fault_sign("softmax over the wrong axis", sentence, advice, location)
 
+    # Many examples with several labels suggest a multi-label task, which a softmax cannot fit.
     sums_over_classes = targets.sum(axis=-1)
     has_several_labels = sums_over_classes > _MULTI_LABEL_SUM_THRESHOLD
     if np.mean(has_several_labels) > _MIN_MULTI_LABEL_FRACTION:

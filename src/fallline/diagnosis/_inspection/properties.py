@@ -55,6 +55,7 @@ def find_collapsed_predictions(passes: PassRecorder, steps: int) -> Iterator[Fau
         loss_calls = [loss_call for trace in traces for loss_call in trace.loss_function_calls]
         correlations = [correlate_with_targets(loss_call) for loss_call in loss_calls]
 
+        # The mean correlation must stay below the threshold by a margin of one standard deviation.
         is_negligible = bool(loss_calls) and np.mean(correlations) + np.std(correlations) < MIN_CORRELATION
         return loss_calls[0] if is_negligible else None
 
@@ -142,6 +143,7 @@ def find_bounded_logits(passes: PassRecorder, steps: int, loss_magnitude: float)
     if not does_scaling_help:
         return
 
+    # The fault is certain if larger logits also help the current model on held-out batches.
     _, held_out_indices = trials.split_train_and_held_out(len(training.batches))
     traces = (passes.record_trace(training.batches[i], seed=i) for i in held_out_indices[:_NUM_BATCHES])
     relative_gain = np.mean([_measure_logit_scaling_gain(trace.loss_function_calls[0]) for trace in traces])

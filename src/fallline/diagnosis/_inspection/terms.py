@@ -67,11 +67,13 @@ def list_gradient_free_terms(trace: Trace) -> list[Node]:
     if trace.loss_node is None:
         return []
 
+    # Consider only the scalar sums and scalings at the end of the loss.
     loss_sum_nodes = list(walk_ancestors([trace.loss_node], should_descend=_is_linear_in_scalars))
     differentiable_nodes = {node for node in loss_sum_nodes if node.passes_gradient}
 
     additions: list[Node] = []
     for node in loss_sum_nodes:
+        # The recorder stores `summand_values` only on a sum of two scalars of which one has no gradient.
         adds_term_without_gradient = node.summand_values is not None
         if not adds_term_without_gradient:
             continue
@@ -110,6 +112,7 @@ def find_gradient_free_terms(traces: Sequence[Trace]) -> Iterator[FaultSign]:
 
     A constant term is harmless. A varying term is a certain fault if it is a sizable part of the loss.
     """
+    # Each term is represented by the node that adds it to the rest of the loss.
     additions_by_pass = [list_gradient_free_terms(trace) for trace in traces]
     for additions in zip(*additions_by_pass, strict=False):
         term_values, rest_values = np.array([addition.summand_values for addition in additions]).T
@@ -149,6 +152,7 @@ def find_dominated_terms(passes: PassRecorder, trace: Trace, steps: int, *, has_
         if has_labels:
             return _is_input_dependent(term_training, x, held_out, min_rise)
 
+        # Without labels, a term is learned if its predictions correlate with its targets.
         return _is_correlated_with_targets(passes, trace, term, x, held_out)
 
     # Regularizers of the weights do not depend on the batch, and have nothing to learn.
@@ -158,6 +162,7 @@ def find_dominated_terms(passes: PassRecorder, trace: Trace, steps: int, *, has_
         if term_training is None:
             continue
 
+        # Changes of the term are judged relative to its value for a network whose weights are all 0.
         term_scale = abs(measurements.compute_uninformed_loss(term_training, held_out))
         lenient_threshold = MIN_RELEVANT_GAIN * term_scale
         strict_threshold = MIN_CLEAR_GAIN * term_scale

@@ -61,6 +61,7 @@ def _find_attribute_tensors(module: nn.Module) -> dict[int, str]:
             for key, item in getattr(value, "__dict__", {}).items():
                 search(f"{path}.{key}", item, depth - 1)
 
+    # Skip the three dictionaries in which PyTorch keeps what is registered.
     for prefix, part in module.named_modules():
         for name, value in vars(part).items():
             if name not in ("_parameters", "_modules", "_buffers"):
@@ -93,6 +94,7 @@ def find_unregistered_weights(
     for module in modules:
         path_by_id.update(_find_attribute_tensors(module))
 
+    # Map each leaf to an operation that uses it. Because of `reversed`, the first one in `loss_ancestors` wins.
     consumer_of = {
         leaf: node
         for node in reversed(trace.loss_ancestors)

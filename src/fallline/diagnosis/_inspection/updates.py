@@ -34,6 +34,8 @@ def find_bad_updates(training: Training, steps: int, loss_magnitude: float, *, i
     """
     training_batches, held_out_batches = trials.split_train_and_held_out(len(training.batches))
 
+    # A layer moves uphill if its update has a positive cosine with its gradient. Suspect such layers first. Only if
+    # there are none, suspect the layers with oversized updates.
     cosines, relative_changes = _measure_updates(training, training_batches)
     suspect_indices = np.flatnonzero(cosines > MIN_ASCENT_COSINE)
     do_updates_go_uphill = suspect_indices.size > 0
@@ -107,6 +109,7 @@ def _measure_updates(training: Training, batches: Sequence[int]) -> tuple[np.nda
                 products[:, step, i] = float(d @ g), float(d @ d), float(g @ g), float(x @ x)
         update_dot_gradient, update_squared, gradient_squared, weights_squared = products
 
+        # A step that has diverged gets the cosine 0, and is left out of the count by which the sum is divided.
         norm_products = np.sqrt(update_squared * gradient_squared)
         cosines = np.nan_to_num(update_dot_gradient / norm_products, posinf=0, neginf=0)
         finite_step_counts = np.isfinite(norm_products).sum(axis=0)

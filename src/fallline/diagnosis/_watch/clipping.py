@@ -50,6 +50,7 @@ def _compute_gradient_norms(models: Iterable[nn.Module]) -> _GradientNorms:
     """Return the joint Euclidean norm and the maximum norm of all dense gradients of the models."""
     torch = import_torch()
 
+    # Models may share parameters, so deduplicate them by `id`.
     gradients = {id(p): p.grad for model in models for p in model.parameters()}.values()
     dense = [g.detach() for g in gradients if g is not None and type(g) is torch.Tensor and not g.is_sparse]
     readable = [g for g in dense if g.numel() and not g.is_meta]

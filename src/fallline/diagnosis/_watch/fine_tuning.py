@@ -71,6 +71,7 @@ class FineTuningChecks:
             if trace is not None:
                 yield from find_frozen_random_head(trace, model)
 
+        # Collect text examples until there are enough. Give up after some passes, since the model may take no text.
         if not self._are_examples_checked and self._num_passes <= _MAX_PASSES_FOR_EXAMPLES:
             self._examples += read_tokenized_examples(convert_args_to_keywords(call).kwargs)
             if len(self._examples) >= MIN_EXAMPLES_FOR_PATTERN:
@@ -109,6 +110,7 @@ class FineTuningChecks:
         )
 
         if self._num_steps == _MIN_STEPS_WITHOUT_GRADIENT:
+            # Each remaining gradient is either None or 0. So if none of them is None, all are 0.
             are_zero_rather_than_missing = all(
                 parameters[name].grad is not None for name in self._names_without_gradient
             )

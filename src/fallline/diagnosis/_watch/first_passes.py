@@ -63,6 +63,7 @@ def convert_args_to_keywords(call: ModelCall) -> ModelCall:
     except (TypeError, ValueError):  # a scripted module has no signature
         return call
 
+    # If some positional argument has no usable name, as with `*args`, leave the call as it is.
     parameters = list(signature.parameters.values())[: len(call.args)]
     names = [parameter.name for parameter in parameters if parameter.kind is parameter.POSITIONAL_OR_KEYWORD]
     if len(names) < len(call.args):
@@ -136,6 +137,7 @@ def replay_model_call(
     recorder = TraceRecorder(checks=checks, samples=samples)
     recorder.register_module(module)
 
+    # Operations outside any submodule are attributed to the model itself.
     recorder.outermost_layer = type(module).__name__
 
     try:
@@ -334,11 +336,13 @@ class FirstPassInspector:
         if recorder is None or trace is None:
             return
 
+        # The countdown `_backward_passes_left` has already been lowered for this pass.
         finished_passes = _NUM_INSPECTED_PASSES - self._backward_passes_left
         is_first_pass = finished_passes == 1
         yield from _check_trace(trace, pass_name, is_first_pass=is_first_pass)
         yield from self._check_detached_terms(trace)
 
+        # Keep the trainable tensors that are not parameters, for a later check against the optimizer.
         self._unregistered_tensors = recorder.unregistered_tensors
 
         # Reruns of the model are costly, so only the first pass gets them.
@@ -408,6 +412,7 @@ def _make_rerunner(trace: Trace, call: ModelCall, batch_sizes: Collection[int]) 
             return Trace(), None
         new_trace, predictions = replayed
 
+        # The class axis is known if the predictions have the shape that the loss function received.
         class_axes = {first.prediction_node.shape: first.node.class_axis for first in trace.loss_function_calls[:1]}
         class_axis = class_axes.get(tuple(predictions.shape), -1)
 
@@ -415,6 +420,7 @@ def _make_rerunner(trace: Trace, call: ModelCall, batch_sizes: Collection[int]) 
         sampled_scores = graph.sample_class_columns(predictions, class_axis)
         return new_trace, np.array(as_array(sampled_scores))
 
+    # The guessed batch size is trusted only if some loader has that batch size.
     guessed_size = guess_batch_size(call)
     batch_size = guessed_size if guessed_size in batch_sizes else None
     return ModelRerunner(run=rerun, batch=(call.args, call.kwargs), batch_size=batch_size)

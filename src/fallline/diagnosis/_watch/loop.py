@@ -180,6 +180,7 @@ class LoopWatcher:
         has_varying_targets = self.has_loss_curve and self.pass_inspector.has_varying_targets()
         location = self._backward_source_line
 
+        # Uphill updates are certainly harmful if the loss of a supervised task has not fallen.
         has_loss_fallen = last_loss < first_loss
         is_ascent_harmful = has_varying_targets and not has_loss_fallen
         yield from self._update_checks.find_uphill_updates(
@@ -349,6 +350,7 @@ class LoopWatcher:
 
         `gradients` maps the `id` of each parameter to its gradient.
         """
+        # The flag is set only for a call that counts as a backward pass.
         if not self._is_autograd_grad_running:
             return
         self._is_autograd_grad_running = False
@@ -376,6 +378,8 @@ class LoopWatcher:
         self._backward_source_line = self._backward_source_line or find_user_line()
         self._note_trained_model(call.module)
 
+        # Only the first few passes are recorded as graphs. `before_backward` completes such a graph, and stores it as
+        # `last_trace`. In a later pass, `last_trace` is still the graph of an earlier pass.
         is_this_pass_recorded = self.pass_inspector.is_recording
         self.pass_inspector.before_backward(loss, self._are_gradients_scaled)
         newest_graph = self.pass_inspector.last_trace
@@ -494,6 +498,7 @@ class LoopWatcher:
 
         Report a fault if many steps in a row are skipped.
         """
+        # Count this step as skipped. If the optimizer does step, `_count_step` resets the count to 0.
         self._num_skipped_steps += 1
 
         # If the step is skipped, its gradients go unused. The trackers must not report that as a fault.
@@ -549,6 +554,7 @@ class LoopWatcher:
         This normally runs before the step. A step with a closure computes its gradients itself, possibly several times,
         so for such a step this runs afterward.
         """
+        # Stop the two recorders of the pass, in case no backward pass has stopped them.
         self.pass_inspector.discard_recording()
         self._pass_replayer.discard_recording()
         self._running_model = None
@@ -649,11 +655,13 @@ class LoopWatcher:
         if tracker.num_steps % _SCHEDULE_CHECK_INTERVAL == 0:
             self._report_signs(tracker.check_schedule(self._epoch, has_ended=False, is_loss_flat=False))
 
+        # Gradients are read only in the first steps. After the last of those steps, report what has never changed.
         if tracker.num_steps == NUM_GRADIENT_CHECK_STEPS:
             self._report_signs(tracker.find_zero_gradients(self._backward_source_line))
             for model in self._trained_models:
                 self._report_signs(torch_checks.find_frozen_running_statistics(unwrap_module(model)))
 
+        # Recreating the optimizer in each step is harmful only if the optimizer has a state that gets lost.
         is_recreated_each_step = self._num_one_step_optimizers == _MAX_ONE_STEP_OPTIMIZERS
         if is_recreated_each_step and optimizer.state:
             sentence = "a new optimizer is made for each step, so its momentum and averages are lost"
@@ -670,6 +678,7 @@ class LoopWatcher:
         self._events_since_step = []
         self._num_skipped_steps = 0
 
+        # Each `for batch in loader` begins an epoch.
         loader = None if self._last_loader is None else self._last_loader()
         if loader is not None:
             self._epoch = max(self._epoch, self._epochs_by_loader[loader])

@@ -177,6 +177,7 @@ class LossHistory:
         risky_operations = _list_singular_operations(trace)
         guard_advice = f"guard the arguments of {risky_operations}" if risky_operations else ""
         if nonfinite_weights:
+            # The previous step has written NaN or inf into the weights, and its gradient is blamed.
             layer, nan_or_inf = next(iter(nonfinite_weights.items()))
             sentence = f"the loss was finite until the step before {pass_name} made {layer} {nan_or_inf}"
             advice = guard_advice or "lower the learning rate, or clip the gradients"

@@ -122,6 +122,8 @@ class TrainEvalModeChecks:
         The fault is certain if earlier steps used training mode. Otherwise it is only suspected.
         """
         for module, history in self._histories.items():
+            # The flag is True after a pass in training mode, False after passes only in evaluation mode, and None if
+            # the model has not run with gradients in this step.
             if history.trains_in_this_step is None:
                 continue
             if history.trains_in_this_step:

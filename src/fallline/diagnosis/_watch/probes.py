@@ -198,6 +198,7 @@ class ReplayProbes:
         A few passes are later rerun ("replayed") with altered inputs. `call` is None if the model ran without
         gradients. A rerun does not call such a model again, but treats its output as a constant.
         """
+        # Count the calls with gradients in every pass, even in a pass that is not recorded.
         if call is not None:
             self._num_model_calls += 1
         current_pass = self._num_passes + 1
@@ -210,6 +211,7 @@ class ReplayProbes:
         if call is not None:
             self._add_model_call(call, output)
 
+        # The operations after any model are recorded, whether or not the model ran with gradients.
         self._resume_recording()
 
     def _can_record(self, call: ModelCall | None) -> bool:
@@ -256,6 +258,7 @@ class ReplayProbes:
         """
         self._num_passes += 1
 
+        # Stop recording, so that the rerun itself is not recorded. `on_model_return` resumes in a later pass.
         self.pause()
 
         recorded_pass = self._recorded_pass
@@ -266,6 +269,7 @@ class ReplayProbes:
                     self._replay_results.append(result)
             self._next_replayed_pass *= 2
         elif self._num_passes >= self._next_replayed_pass + _MAX_RETRIES:
+            # Recording has failed in several passes in a row, so this replay is skipped.
             self._next_replayed_pass *= 2
         self.discard_recording()
 

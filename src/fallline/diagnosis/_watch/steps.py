@@ -104,9 +104,11 @@ class OptimizerTracker:
         self._num_discarded_passes = 0  # the passes whose gradients `zero_grad` has erased
         self._last_pass_gave_gradient = False
 
+        # For detecting gradients that are exactly 0 in every step.
         self._has_ever_had_nonzero_gradient = False
         self._num_steps_until_nonzero_gradient = 0  # the steps up to the first one with a nonzero gradient
 
+        # The learning rate and its schedule.
         self.learning_rates = LearningRateSummary()
         self._has_learning_rate = all(group.get("lr") is not None for group in optimizer.param_groups)
         self._rate_by_step = array.array("d")
@@ -137,6 +139,7 @@ class OptimizerTracker:
         if not _has_nonzero_gradient(parameter):
             self._note_cleared_gradient(parameter)
 
+        # The coming pass adds a gradient that the next step should use, provided that the pass is for training.
         if is_for_training:
             self._num_accumulated_passes += 1
         self._has_unused_gradient = is_for_training
@@ -221,6 +224,7 @@ class OptimizerTracker:
         line = find_user_line()
         has_backward = self._num_passes_since_step > 0
 
+        # A sample parameter is stored at each step in which some parameter has a gradient.
         previous_step_had_gradient = self._sample_parameter_ref is not None
         is_zero_grad_missing = previous_step_had_gradient and not self._was_gradient_cleared
         adds_to_old_gradient = has_backward and has_gradient and is_zero_grad_missing
@@ -297,6 +301,7 @@ class OptimizerTracker:
 
     def _update_scheduler_states(self) -> bool:
         """Update the recorded states of the optimizer's schedulers, and return whether any scheduler still exists."""
+        # The references are weak, so they return None once their objects have been freed.
         optimizer = self._optimizer_ref()
         schedulers_or_none = [reference() for reference in self._scheduler_refs]
         live_schedulers = [scheduler for scheduler in schedulers_or_none if scheduler is not None]
@@ -358,6 +363,7 @@ class OptimizerTracker:
 
         `is_overdue` says that even a scheduler which steps once per epoch should have stepped by now.
         """
+        # Before the end of the loop, only an overdue scheduler that keeps the rate low is reported.
         keeps_rate_low = any(self.learning_rates.last < schedule.peak_rate for schedule in self._scheduler_states)
         is_urgent = is_overdue and keeps_rate_low
         if not has_ended and not is_urgent:

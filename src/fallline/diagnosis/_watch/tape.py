@@ -135,6 +135,7 @@ class LossTape:
         self.is_recording = False
         is_complete = len(self._operations) < _MAX_OPERATIONS
 
+        # Walk backward, and keep each operation that produces a needed tensor. Its arguments are then needed too.
         needed_ids = {id(loss)}
         needed_operations: list[_Operation] = []
         for operation in reversed(self._operations):

@@ -29,6 +29,7 @@ def _sample_entries(tensors: Sequence[Tensor]) -> list[np.ndarray]:
     """Return a few hundred evenly spaced entries of each tensor, as NumPy vectors in the order of `tensors`."""
     torch = import_torch()
 
+    # Group the samples by device and dtype, under the index of their tensor.
     groups: dict[object, dict[int, Tensor]] = collections.defaultdict(dict)
     for index, tensor in enumerate(tensors):
         stride = (tensor.numel() // _NUM_SAMPLED_ENTRIES) | 1  # odd, so that it does not stay in one column
@@ -94,6 +95,7 @@ class UpdateChecks:
         if self._num_passes > pass_limit:
             return
 
+        # Models may share parameters, so deduplicate them by `id`.
         distinct = {id(p): (name, p) for model in models for name, p in unwrap_module(model).named_parameters()}
         readable: list[tuple[str, Tensor]] = []
         tensors_to_sample: list[Tensor] = []
@@ -104,6 +106,7 @@ class UpdateChecks:
                 tensors_to_sample += [parameter, gradient]
         self._are_gradients_readable |= bool(readable)
 
+        # All tensors are sampled in one call, which saves copies to the host. The samples come in the same order.
         samples = iter(_sample_entries(tensors_to_sample))
         for name, parameter in readable:
             weight_sample = next(samples)

@@ -101,6 +101,7 @@ class Watch:
         """
         stalls = list(loop.loss_history.find_stalled_trainings()) if loop.has_loss_curve else []
 
+        # These faults, such as predictions that ignore the inputs, can be judged only at the end.
         whole_run_faults = list(loop.find_failed_properties())
         possible_causes = [fault for fault in whole_run_faults if fault.finding.name in _CAUSES_OF_STALL]
         possible_effects = [fault for fault in whole_run_faults if fault.finding.name not in _CAUSES_OF_STALL]
@@ -108,6 +109,8 @@ class Watch:
         for fault in possible_causes:
             self._record_sign(fault)
 
+        # If the loss has stalled, each fault that was only suspected so far and that could explain a stall becomes
+        # certain. Recording a fault again replaces its earlier entry.
         if stalls:
             suspected_explanations = [fault for fault in self._signs_by_name.values() if fault.can_explain_stall]
             for fault in [*suspected_explanations, *stalls]:
@@ -129,6 +132,7 @@ class Watch:
         """
         name = sign.finding.name
 
+        # An unfinished warm-up is a certain fault only if the whole run was watched.
         if self._is_whole_run and name == UNFINISHED_WARM_UP:
             sign = sign._replace(is_certain=True)
 
