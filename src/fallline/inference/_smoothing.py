@@ -55,7 +55,7 @@ _VARIANCE_PRIOR_WEIGHT = 4.0  # At the start of the series, the overall variance
 _DRIFT_EVIDENCE_POWER = 0.1
 
 # The effect of a shock grows by this factor times the drift, in units of σ, times its age over the series' length.
-# That about maximizes the predictive likelihood on half of M1, M3 and Tourism, whose range ends at the two limits.
+# It was tuned on half of M1, M3 and Tourism. The limits keep smooth series and long horizons from huge intervals.
 _TREND_BREAK_GROWTH = 8.0
 _MAX_RELATIVE_DRIFT = 2.0
 _MAX_RELATIVE_AGE = 0.5

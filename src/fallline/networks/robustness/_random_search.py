@@ -38,10 +38,8 @@ _MIN_LENGTH = 0.06
 _MIN_UNCLIPPED_FRACTION = 0.3  # A step of which the box leaves less is reversed.
 _CONTRACTION_PROBABILITY = 0.4  # Nearly as many queries must free length as spend it.
 _REMOVAL_PROBABILITY = 0.3  # of a contraction; small ones cannot undo a step over a jump
-_FIRST_SLACK = 0.3  # of the squared radius, which leaves room for the longest steps
-_FULL_CORRECTION_SLACK = (
-    0.1  # The multiplier changes fastest at this error of the slack, so that it does not overshoot.
-)
+_FIRST_SLACK = 0.3  # of the squared radius, which leaves room for nearly all steps
+_FULL_CORRECTION_SLACK = 0.1  # A smaller error of the slack corrects the multiplier less, or it would overshoot.
 _MAX_LOG_MULTIPLIER_CHANGE = 15.0  # during a search; the first guess may be off by orders of magnitude
 
 
@@ -160,9 +158,8 @@ def _try_queries(
         if p == math.inf:
             proposal = _move_to_corner(offsets, step)
         else:
-            proposal = jnp.where(
-                query.factor == 1, _move_in_ball(offsets, step, clip_to_box), _contract(offsets, query)
-            )
+            moved = _move_in_ball(offsets, step, clip_to_box)
+            proposal = jnp.where(query.factor == 1, moved, _contract(offsets, query))
         new_values = objective(jnp.asarray(labels), jnp.clip(x + radius * proposal, *box)).astype(values.dtype)
 
         gains = new_values - values
