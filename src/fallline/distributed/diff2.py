@@ -90,9 +90,13 @@ _MAX_STEP_TIMES_CLIP = 3.0
 _MAX_RELATIVE_DRIFT = 0.5
 
 # Long steps along clipped gradients oscillate about a minimum, so a network's default step falls linearly to 0 over
-# this last part of the run. It may then start twice as long.
+# this last part of the run.
 _DECAY_FRACTION = 0.5
-_MAX_RELATIVE_DRIFT_WITH_DECAY = 1.0
+
+# A step that decays may start longer. Perceptrons on Fashion-MNIST and on small digits gain accuracy up to these
+# limits, and some lose much of it at η C₁ = 9.
+_MAX_RELATIVE_DRIFT_WITH_DECAY = 2.5
+_MAX_STEP_TIMES_CLIP_WITH_DECAY = 5.0
 
 # A block has room for a sample that is so many standard deviations above its mean. A larger one takes more blocks.
 _BLOCK_MARGIN = 3
@@ -445,7 +449,7 @@ class Diff2(Federation):
     def public_step_size(self, problem: Sharded, x: PyTree) -> float | None:
         """Choose the step size for a network from public figures only, so that the choice costs no privacy.
 
-        The step size is limited in two ways. The noise of the whole run may move a weight by only a fraction of a
+        The step size is limited in two ways. The noise of the whole run may move a weight only about as far as a
         typical initial weight. The product of the step size and the clipping radius is bounded too. The result is never
         below the default step size.
 
@@ -463,7 +467,8 @@ class Diff2(Federation):
         typical_parameter = float(trees.norm(x)) / math.sqrt(trees.flat_size(x))
         max_drift = _MAX_RELATIVE_DRIFT_WITH_DECAY if self.has_decaying_step else _MAX_RELATIVE_DRIFT
         noise_limit = max_drift * typical_parameter / drift
-        clip_limit = _MAX_STEP_TIMES_CLIP / float(self.clip)
+        max_step_times_clip = _MAX_STEP_TIMES_CLIP_WITH_DECAY if self.has_decaying_step else _MAX_STEP_TIMES_CLIP
+        clip_limit = max_step_times_clip / float(self.clip)
 
         # Both limits apply to a whole round, which consists of `local_steps` steps.
         step_size = min(noise_limit, clip_limit) / self.local_steps
@@ -627,7 +632,7 @@ def diff2(
     **Arguments:**
     - `step_size`: η, a number or a schedule `round -> number`. It is not measured from the data, since that would spend
       privacy. So standardize the columns yourself, by figures that are public. For a network, `train` raises the
-      default to at most 3/C₁, as far as the accumulated noise stays below the initial weights, and lowers it to 0 over
+      default to at most 5/C₁, as far as the accumulated noise stays near the initial weights, and lowers it to 0 over
       the second half of the run. A network is a model of several arrays with a matrix that does not start at 0.
     - `epsilon`, `delta`: the privacy of the whole run; δ should be well below one over the number of examples.
     - `clip`: C₁, the norm to which an example's gradient is clipped. Choose about the norm of such a gradient.
