@@ -87,6 +87,31 @@ def test_an_empty_tuple_means_no_constraints():
     assert fl.minimize(bowl, jnp.zeros(2), constraints=()).status.converged
 
 
+EMPTY_CONSTRAINTS = {
+    "array": {"type": "ineq", "fun": lambda x: x[:0]},
+    "list": {"type": "eq", "fun": lambda x: []},
+    "matrix": so.LinearConstraint(np.zeros((0, 2)), [], []),
+}
+
+
+@pytest.mark.parametrize("minimize", [fs.minimize, fl.minimize])
+@pytest.mark.parametrize("form", EMPTY_CONSTRAINTS)
+def test_a_constraint_without_rows_restricts_nothing(minimize, form):
+    alone = minimize(bowl, np.zeros(2), constraints=EMPTY_CONSTRAINTS[form])
+    np.testing.assert_allclose(alone.x, 1, atol=1e-4)
+    assert alone.certificate.is_minimum
+
+    disc = {"type": "ineq", "fun": lambda x: 1 - x @ x}
+    beside_another = minimize(bowl, np.zeros(2), constraints=[EMPTY_CONSTRAINTS[form], disc])
+    np.testing.assert_allclose(beside_another.x, 0.5**0.5, atol=1e-4)
+    assert beside_another.certificate.is_minimum
+
+
+def test_a_constraint_that_returns_nothing_is_refused():
+    with pytest.raises(fl.InputError, match="without a result"):
+        fl.minimize(bowl, np.zeros(2), constraints={"type": "ineq", "fun": lambda x: None})
+
+
 @pytest.mark.parametrize(
     "options",
     [

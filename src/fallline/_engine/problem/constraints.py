@@ -28,13 +28,17 @@ __all__ = ["as_matrix", "host_constraints"]
 _Shapes = list[jax.ShapeDtypeStruct]
 
 
-def host_constraints(problem: HostProblem, constraints: object, args: tuple, *, traces: bool = True) -> Constraints:
+def host_constraints(
+    problem: HostProblem, constraints: object, args: tuple, *, traces: bool = True
+) -> Constraints | None:
     """Convert the argument `constraints` of `minimize` to one vector function with lower and upper limits.
 
     **Arguments:**
     - `problem`: supplies the initial point and the bounds.
     - `args`: the extra arguments of the user's functions.
     - `traces`: if True, compile each function that JAX can trace. All other functions get finite differences.
+
+    **Returns:** None if all constraints are empty, as those are that a program generates from an empty list.
 
     **Raises:** `InputError` for anything but constraints, for a function that fails at the initial point, and if that
     point violates a constraint with `keep_feasible`.
@@ -45,6 +49,8 @@ def host_constraints(problem: HostProblem, constraints: object, args: tuple, *, 
 
     functions = [constraint.function for constraint in converted]
     sizes = [len(constraint.lower_limits) for constraint in converted]
+    if not any(sizes):
+        return None
     function = functions[0] if len(functions) == 1 else Stacked(functions, sizes)
     lower_limits = np.concatenate([constraint.lower_limits for constraint in converted])
     upper_limits = np.concatenate([constraint.upper_limits for constraint in converted])
@@ -68,6 +74,11 @@ def _convert_constraint(
         function, shapes = compiled
     else:
         function, shapes = _numerical_constraint(constraint, problem, args)
+
+    # A function that returns None is not empty on purpose: it lacks its `return`.
+    has_values = any(shape.size for shape in shapes)
+    if not has_values and constraint.evaluate(problem.rebuild(problem.template), *args) is not None:
+        return Constraints(Linear(np.zeros((0, n))), np.zeros(0), np.zeros(0), np.zeros(0, bool))
 
     lower, upper = check_constraint_output(
         constraint.name, constraint.function, shapes, constraint.lower, constraint.upper
@@ -137,7 +148,7 @@ def _compile_constraint(
     )
     compiled.is_smooth = not traced_constraint.program.nonsmooth_operations()
 
-    # An empty or Boolean result cannot be compared below. The caller raises the error for it.
+    # An empty or Boolean result cannot be compared below. The caller deals with it.
     if not compiled.padded_size or any(shape.dtype == bool for shape in result_shapes):
         return compiled, result_shapes
 

@@ -85,6 +85,8 @@ class ProblemSpec:
         if not has_constraints:
             return unconstrained_problem
         flat_constraints = host_constraints(unconstrained_problem, constraints, self.args)
+        if flat_constraints is None:
+            return unconstrained_problem
 
         @functools.cache
         def traced() -> PreparedProblem | None:
