@@ -129,7 +129,7 @@ def train(
     )
 
     method = with_defaults_of_run(method, checkpoint)
-    if not is_legacy_checkpoint(checkpoint) and runs_in_pytorch(x0, method):  # A legacy run began in JAX.
+    if runs_in_pytorch(x0, method) and not is_legacy_checkpoint(checkpoint):  # A legacy run began in JAX.
         simulation = Simulation(
             ModuleLoss(loss, x0),
             clients,
