@@ -125,7 +125,16 @@ def test_an_exhausted_iterator_in_the_objective_is_no_stop_by_a_callback(method)
         fs.minimize(acting_at(1, lambda: next(iter(()))), [0.5, 0.5], method=method)
 
 
-def test_the_certificate_does_not_call_what_stands_in_the_place_of_scipys_minimize(monkeypatch):
+@pytest.fixture
+def replaced_minimize(monkeypatch):
     monkeypatch.setattr(scipy.optimize, "minimize", lambda *_, **__: pytest.fail("The replacement was called."))
+
+
+def test_the_global_search_does_not_call_what_stands_in_the_place_of_scipys_minimize(replaced_minimize):
+    found = fl.global_minimize(lambda x: math.cos(x[0]) + float(x[1]) ** 2, np.array([0.0, -1]), np.array([6.0, 2]))
+    np.testing.assert_allclose(found.x, [math.pi, 0], atol=1e-3)
+
+
+def test_the_certificate_does_not_call_what_stands_in_the_place_of_scipys_minimize(replaced_minimize):
     certificate = fl.certify(lambda x: float(np.sqrt(x).sum()), [0.0, 0.0], lower=0)
     assert certificate.verdict == "local minimum"

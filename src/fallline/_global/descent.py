@@ -27,7 +27,9 @@ def run_local_descent(objective: CubeObjective, start: Point) -> None:
     `_DescentObjective` supplies the scaled values and the gradients by differences, and remembers the lowest point. It
     ends the run by raising `_StopDescent`, for example when it stalls above the best value of the whole search.
     """
-    from scipy import optimize
+    from scipy.optimize import Bounds
+
+    from ..core._private_scipy import scipy_minimize
 
     descent = _DescentObjective(objective, start)
     options = {
@@ -38,12 +40,12 @@ def run_local_descent(objective: CubeObjective, start: Point) -> None:
         "gtol": 0.0,
     }
     with contextlib.suppress(_StopDescent):
-        optimize.minimize(
+        scipy_minimize(
             descent.value_and_gradient,
             start,
             jac=True,
             method="L-BFGS-B",
-            bounds=optimize.Bounds(0.0, 1.0),
+            bounds=Bounds(0.0, 1.0),
             callback=descent.stop_if_stalled,
             options=options,
         )

@@ -79,6 +79,8 @@ def _fit_softmax(rows: Rows, likelihoods: np.ndarray, penalty: float, start: Mod
 
     Each data row ends with a constant 1, so the last row of the model is the bias. The ridge `penalty` spares the bias.
     """
+    from ..core._private_scipy import scipy_minimize
+
     is_penalized = np.arange(len(start))[:, None] < len(start) - 1
 
     def objective(flat: np.ndarray) -> tuple[float, np.ndarray]:
@@ -94,7 +96,7 @@ def _fit_softmax(rows: Rows, likelihoods: np.ndarray, penalty: float, start: Mod
         return -np.mean(np.log(evidence)) + penalty / 2 * np.sum(model[:-1] ** 2), gradient.ravel()
 
     options = {"maxiter": _LBFGS_STEPS, "ftol": 1e-5}
-    result = scipy.optimize.minimize(objective, start.ravel(), jac=True, method="L-BFGS-B", options=options)
+    result = scipy_minimize(objective, start.ravel(), jac=True, method="L-BFGS-B", options=options)
     return result.x.reshape(start.shape)
 
 

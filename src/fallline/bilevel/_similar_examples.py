@@ -31,6 +31,8 @@ def combine_with_similar_examples(
     probabilities: Probabilities, rows: Rows, labels: Labels, transitions: np.ndarray, rng: np.random.Generator
 ) -> Probabilities:
     """Return better held-out `probabilities`. `transitions[c, k]` is the probability that class c gets the label k."""
+    from ..core._private_scipy import scipy_minimize
+
     predicted_labels = _predict_left_out(rows, np.eye(len(transitions))[labels], rng)
     closeness = -scipy.spatial.distance.cdist(predicted_labels, transitions, "sqeuclidean") / 2
     scores = np.dstack([np.log(np.maximum(probabilities, 1e-300)), closeness])
@@ -44,7 +46,7 @@ def combine_with_similar_examples(
         gradient = np.tensordot(combined - joint / evidence, scores) + z_scores / _PRIOR_DEVIATIONS
         return z_scores @ z_scores / 2 - np.log(evidence).sum(), gradient
 
-    weights = scipy.optimize.minimize(negative_log_posterior, _PRIOR_MEANS, jac=True, bounds=[(0, None)] * 2).x
+    weights = scipy_minimize(negative_log_posterior, _PRIOR_MEANS, jac=True, bounds=[(0, None)] * 2).x
     return scipy.special.softmax(scores @ weights, axis=1)
 
 

@@ -311,7 +311,7 @@ class SmoothLoss(LinearObjective):
 
     def refit_on_support(self, support: np.ndarray) -> tuple[Vector, float]:
         """Minimize the loss by BFGS over the x that are 0 outside the mask `support`. Return x and its mean loss."""
-        from scipy.optimize import minimize
+        from ..core._private_scipy import scipy_minimize
 
         columns = self.extract_columns(support)
 
@@ -328,7 +328,7 @@ class SmoothLoss(LinearObjective):
 
         x = np.zeros(len(support))
         if support.any():
-            solution = minimize(scaled_objective, x[support], jac=True, method="BFGS", tol=1e-9)
+            solution = scipy_minimize(scaled_objective, x[support], jac=True, method="BFGS", tol=1e-9)
             x[support] = x_scale * solution.x
         return x, self.value(x)
 

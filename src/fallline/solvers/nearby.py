@@ -164,7 +164,7 @@ class NearbySearch:
         Unlike a quadratic model, it follows a curved valley. It works in the coordinates of the rows of `basis`. Its
         result is not needed, since `_measure_rise` records every value and so updates `_has_found_lower`.
         """
-        import scipy.optimize
+        from ..core._private_scipy import scipy_minimize
 
         def objective(coordinates: np.ndarray) -> float:
             # Once the answer is known, a constant ends the search without further evaluations.
@@ -179,7 +179,7 @@ class NearbySearch:
             "fatol": np.inf,  # only the simplex's size and the budget end it
             "adaptive": True,
         }
-        scipy.optimize.minimize(objective, simplex[0], method="Nelder-Mead", options=options)
+        scipy_minimize(objective, simplex[0], method="Nelder-Mead", options=options)
         return not self._has_found_lower
 
     @property

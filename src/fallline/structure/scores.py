@@ -17,10 +17,10 @@ from typing import NamedTuple
 
 import numpy as np
 from jaxtyping import Bool, Float, Int
-from scipy.optimize import minimize
 from scipy.special import expit
 
 from .._deprecated import serve_old_names
+from ..core._private_scipy import scipy_minimize
 from .order import Move, Order
 
 __all__ = ["Fit", "LassoScore", "LogisticScore", "NetworkScore", "RegressionScore"]
@@ -342,7 +342,7 @@ class NetworkScore(RegressionScore):
         hidden_biases = np.zeros(_HIDDEN_UNITS)
         output_bias = [0.0]
         initial_parameters = np.concatenate([input_weights, hidden_biases, self._initial_output_weights, output_bias])
-        solution = minimize(
+        solution = scipy_minimize(
             _network_loss_and_gradient,
             initial_parameters,
             args=(inputs, targets),

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import numpy as np
 from scipy.optimize import Bounds
-from scipy.optimize import minimize as scipy_minimize  # bound here, so that ours can be put in its place
 
 from ..._engine.certificate.rule import default_tolerance
 from ..._engine.constrained.multipliers import estimate_multipliers, move_onto_nearby_bounds
 from ..._engine.loop import IterationMonitor
 from ..._engine.problem.active_set import ActiveSetModel, variable_sizes_of
 from ..._engine.problem.problem import HostProblem
+from ...core._private_scipy import scipy_minimize
 
 __all__ = ["find_saddle_escape", "refine_by_newton", "search_by_nelder_mead"]
 

@@ -12,7 +12,6 @@ import numpy as np
 from numpy.typing import ArrayLike
 from scipy import sparse
 from scipy.optimize import Bounds, OptimizeResult, OptimizeWarning
-from scipy.optimize import minimize as scipy_minimize  # bound here, so that ours can be put in its place
 
 from ..._engine.certificate.examine import certify_point
 from ..._engine.certificate.limits import CertificateLimits
@@ -23,6 +22,7 @@ from ..._engine.problem.differences import Numerical
 from ..._engine.problem.objectives import Scalar
 from ..._engine.problem.problem import HostProblem
 from ..._engine.solver import DEFAULT_STEPS, MIN_RELATIVE_DECREASE, DefaultSolver, Solved
+from ...core._private_scipy import scipy_minimize
 from ...core.errors import InputError, check_count, check_nonnegative
 from ...core.objectives.constraint_forms import list_named_constraints
 from ...core.results.certificate import Certificate, Verdict

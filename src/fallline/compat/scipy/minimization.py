@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 from scipy.optimize import Bounds, OptimizeResult
-from scipy.optimize import minimize as scipy_minimize  # bound here, so that ours can be put in its place
 
 from ..._deprecated import serve_old_names
 from ..._engine.solver import DEFAULT_STEPS
+from ...core._private_scipy import scipy_minimize
 from ...core.errors import InputError, check_choice
 from ...core.objectives.constraint_forms import list_named_constraints
 from ...core.results.status import Ending

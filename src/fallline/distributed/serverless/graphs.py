@@ -243,14 +243,14 @@ def _optimize_rates(graph: Graph) -> np.ndarray:
     which does not depend on their scale. χ₁ is the largest inverse eigenvalue of the Laplacian, and χ₂ is half the
     largest effective resistance of an edge. Both maxima are smoothed to p-norms, and L-BFGS-B is run for a growing p.
     """
-    from scipy.optimize import minimize
+    from ...core._private_scipy import scipy_minimize
 
     rates = np.ones(len(graph.edges))
     bounds = [_RATE_BOUNDS] * len(rates)
     options = {"maxiter": 200, "gtol": 1e-9, "ftol": 1e-12}
     for p in _NORM_ORDERS:
         start = rates / rates.mean()
-        result = minimize(
+        result = scipy_minimize(
             _evaluate_smoothed_cost, start, args=(graph, p), method="L-BFGS-B", jac=True, bounds=bounds, options=options
         )
         rates = result.x

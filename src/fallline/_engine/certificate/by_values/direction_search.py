@@ -287,8 +287,7 @@ def _minimize_over_directions(
     """
     from scipy.optimize import Bounds
 
-    # The public name may be bound to `compat.scipy.minimize`, whose certificate would call this search again.
-    from scipy.optimize._minimize import minimize
+    from ....core._private_scipy import scipy_minimize
 
     problem = neighborhood.problem
     is_free = scales > 0
@@ -325,7 +324,7 @@ def _minimize_over_directions(
     iterates = [z0]
     options = {"maxiter": _MAX_SLSQP_ITERATIONS, "eps": _DIFFERENCE_STEP, "ftol": 1e-8}
     with recorded_warnings():  # SLSQP warns when it clips a step to the bounds.
-        result = minimize(
+        result = scipy_minimize(
             objective,
             z0,
             method="SLSQP",
