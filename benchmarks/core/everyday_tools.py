@@ -115,8 +115,9 @@ def describe_errors(errors: Errors) -> Row:
     if standard_error is not None:
         # Beyond the fourth digit of the errors, a difference is far below the 1% that counts.
         decimals = count_decimals(statistics.fmean(peer), 4)
-        rounded_difference = format_rounded(difference, decimals, standard_error, sign="+")
-        difference_cell = f"{rounded_difference} ± {format_rounded(standard_error, decimals, standard_error)}"
+        difference_cell = format_rounded(difference, decimals, standard_error, sign="+")
+        if round(standard_error, decimals):  # an error below the last digit would be shown as 0
+            difference_cell += f" ± {format_rounded(standard_error, decimals, standard_error)}"
 
     return {
         "runs": len(ours),
