@@ -70,6 +70,21 @@ def test_a_gan_with_a_reversed_gradient_is_not_judged_by_its_loss(is_layer):
         assert "reversed gradient" in str(result)
 
 
+def test_a_step_that_overshoots_in_a_large_embedding_is_no_reversed_gradient():
+    def loss(model, batch):
+        return F.l1_loss(model(batch[0]), batch[1])
+
+    def objective():
+        model = torch.nn.Embedding(20_000, 4)
+        tokens = torch.arange(16).reshape(4, 4)
+        targets = model(tokens).detach() + 0.001 * torch.randn(4, 4, 4)
+        return model, loss, list(zip(tokens, targets, strict=True))
+
+    _, diagnosis = objectives.watch_and_diagnose(objective, epochs=1, rate=1e-5, steps=2)
+    assert "reversed gradient" not in str(diagnosis)
+    assert "2 steps, as it is" in str(diagnosis)
+
+
 def test_q_learning_is_not_judged_by_its_loss():
     def loss(model, batch):
         targets = batch[0][:, 0] + 0.9 * model(batch[0].roll(1, 1)).amax(1).detach()

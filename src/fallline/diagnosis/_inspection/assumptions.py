@@ -104,7 +104,7 @@ def _has_reversed_gradient(passes: PassRecorder, trace: Trace) -> bool:
 
 
 def _does_descent_raise_loss(training: Training, layer: Layer, loss: float, gradient: Vector) -> bool:
-    """Return whether the first batch's `loss` rises linearly over three short steps against a layer's gradient."""
+    """Return whether the first batch's `loss` rises linearly against a layer's gradient, on both sides of the point."""
     x = training.flatten(training.x) + 0  # a copy, in NumPy and in PyTorch
     weights = x[layer.flat_slice]
     direction = training.to_device(gradient)[layer.flat_slice]
@@ -112,8 +112,16 @@ def _does_descent_raise_loss(training: Training, layer: Layer, loss: float, grad
     if not squared_norm > 0:
         return False
     step = _RELATIVE_STEP * (float(weights @ weights) / squared_norm) ** 0.5 * direction
-    losses = [loss]
-    for _ in range(3):
+
+    # A step that overshoots can raise the loss linearly too, as in a large embedding of which the batch uses few rows.
+    # But only a reversed gradient lowers the loss on the other side.
+    x[layer.flat_slice] += step
+    losses = [training.loss(training.model.point(x), 0), loss]
+    if not -np.inf < losses[0] < loss:
+        return False
+
+    x[layer.flat_slice] -= step
+    for _ in range(2):
         x[layer.flat_slice] -= step
         losses.append(training.loss(training.model.point(x), 0))
         if not losses[-2] < losses[-1] < np.inf:
