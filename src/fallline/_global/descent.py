@@ -29,7 +29,7 @@ def run_local_descent(objective: CubeObjective, start: Point) -> None:
     """
     from scipy.optimize import Bounds
 
-    from ..core._private_scipy import scipy_minimize
+    from ..parts._private_scipy import scipy_minimize
 
     descent = _DescentObjective(objective, start)
     options = {

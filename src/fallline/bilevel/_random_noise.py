@@ -79,7 +79,7 @@ def _fit_softmax(rows: Rows, likelihoods: np.ndarray, penalty: float, start: Mod
 
     Each data row ends with a constant 1, so the last row of the model is the bias. The ridge `penalty` spares the bias.
     """
-    from ..core._private_scipy import scipy_minimize
+    from ..parts._private_scipy import scipy_minimize
 
     is_penalized = np.arange(len(start))[:, None] < len(start) - 1
 

@@ -31,7 +31,7 @@ def combine_with_similar_examples(
     probabilities: Probabilities, rows: Rows, labels: Labels, transitions: np.ndarray, rng: np.random.Generator
 ) -> Probabilities:
     """Return better held-out `probabilities`. `transitions[c, k]` is the probability that class c gets the label k."""
-    from ..core._private_scipy import scipy_minimize
+    from ..parts._private_scipy import scipy_minimize
 
     predicted_labels = _predict_left_out(rows, np.eye(len(transitions))[labels], rng)
     closeness = -scipy.spatial.distance.cdist(predicted_labels, transitions, "sqeuclidean") / 2

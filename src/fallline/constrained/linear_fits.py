@@ -311,7 +311,7 @@ class SmoothLoss(LinearObjective):
 
     def refit_on_support(self, support: np.ndarray) -> tuple[Vector, float]:
         """Minimize the loss by BFGS over the x that are 0 outside the mask `support`. Return x and its mean loss."""
-        from ..core._private_scipy import scipy_minimize
+        from ..parts._private_scipy import scipy_minimize
 
         columns = self.extract_columns(support)
 

@@ -164,7 +164,7 @@ class NearbySearch:
         Unlike a quadratic model, it follows a curved valley. It works in the coordinates of the rows of `basis`. Its
         result is not needed, since `_measure_rise` records every value and so updates `_has_found_lower`.
         """
-        from ..core._private_scipy import scipy_minimize
+        from ..parts._private_scipy import scipy_minimize
 
         def objective(coordinates: np.ndarray) -> float:
             # Once the answer is known, a constant ends the search without further evaluations.

@@ -20,7 +20,7 @@ from jaxtyping import Bool, Float, Int
 from scipy.special import expit
 
 from .._deprecated import serve_old_names
-from ..core._private_scipy import scipy_minimize
+from ..parts._private_scipy import scipy_minimize
 from .order import Move, Order
 
 __all__ = ["Fit", "LassoScore", "LogisticScore", "NetworkScore", "RegressionScore"]

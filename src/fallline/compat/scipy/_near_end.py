@@ -10,7 +10,7 @@ from ..._engine.constrained.multipliers import estimate_multipliers, move_onto_n
 from ..._engine.loop import IterationMonitor
 from ..._engine.problem.active_set import ActiveSetModel, variable_sizes_of
 from ..._engine.problem.problem import HostProblem
-from ...core._private_scipy import scipy_minimize
+from ...parts._private_scipy import scipy_minimize
 
 __all__ = ["find_saddle_escape", "refine_by_newton", "search_by_nelder_mead"]
 

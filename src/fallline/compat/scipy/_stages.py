@@ -22,11 +22,11 @@ from ..._engine.problem.differences import Numerical
 from ..._engine.problem.objectives import Scalar
 from ..._engine.problem.problem import HostProblem
 from ..._engine.solver import DEFAULT_STEPS, MIN_RELATIVE_DECREASE, DefaultSolver, Solved
-from ...core._private_scipy import scipy_minimize
 from ...core.errors import InputError, check_count, check_nonnegative
 from ...core.objectives.constraint_forms import list_named_constraints
 from ...core.results.certificate import Certificate, Verdict
 from ...core.results.status import Ending
+from ...parts._private_scipy import scipy_minimize
 from ...solvers._results import build_solution
 from ._errors import is_numerical_breakdown, scipy_call_context
 from ._fields import InverseHessian, Result, compute_point_fields

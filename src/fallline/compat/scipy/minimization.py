@@ -11,10 +11,10 @@ from scipy.optimize import Bounds, OptimizeResult
 
 from ..._deprecated import serve_old_names
 from ..._engine.solver import DEFAULT_STEPS
-from ...core._private_scipy import scipy_minimize
 from ...core.errors import InputError, check_choice
 from ...core.objectives.constraint_forms import list_named_constraints
 from ...core.results.status import Ending
+from ...parts._private_scipy import scipy_minimize
 from ._errors import scipy_call_context
 from ._policy import run_stages
 from ._problem import FINITE_DIFFERENCE_SCHEMES, functions_of, problem_of

@@ -243,7 +243,7 @@ def _optimize_rates(graph: Graph) -> np.ndarray:
     which does not depend on their scale. χ₁ is the largest inverse eigenvalue of the Laplacian, and χ₂ is half the
     largest effective resistance of an edge. Both maxima are smoothed to p-norms, and L-BFGS-B is run for a growing p.
     """
-    from ...core._private_scipy import scipy_minimize
+    from ...parts._private_scipy import scipy_minimize
 
     rates = np.ones(len(graph.edges))
     bounds = [_RATE_BOUNDS] * len(rates)

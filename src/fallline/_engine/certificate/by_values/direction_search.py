@@ -287,7 +287,7 @@ def _minimize_over_directions(
     """
     from scipy.optimize import Bounds
 
-    from ....core._private_scipy import scipy_minimize
+    from ....parts._private_scipy import scipy_minimize
 
     problem = neighborhood.problem
     is_free = scales > 0
