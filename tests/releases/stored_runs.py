@@ -135,6 +135,19 @@ SINCE_FA6809C = {
 }
 
 
+def regression(penalty):
+    """A problem whose Hessian costs many gradients, and which 0.6.0 began with Newton's steps."""
+    rows = np.sin(np.arange(6000 * 60.0) ** 1.5).reshape(6000, 60)
+    targets = np.tanh(rows @ np.cos(np.arange(60.0)) / 4)
+    return {"problem": lambda x: jnp.mean(penalty(jnp.tanh(rows @ x) - targets)), "x0": np.ones(60)}
+
+
+SINCE_0A47F28 = {
+    "costly_hessian": lambda: regression(jnp.cosh),
+    "costly_jacobian": lambda: regression(jnp.square),
+}
+
+
 def fit():
     return fl.minimize(fl.Residuals(lambda x, rows: rows @ x, ROWS, LABELS), X0)
 
@@ -145,6 +158,7 @@ def write(folder):
         | (DEFAULT_SOLVER if HAS_DEFAULT_SOLVER else {})
         | (DEFAULT_SOLVER_IN_FLOAT64 if hasattr(fl, "fit") else {})
         | (SINCE_FA6809C if Version(fl.__version__) >= Version("0.5.0") else {})
+        | (SINCE_0A47F28 if Version(fl.__version__) >= Version("0.6.0") else {})
     )
     for name, make in runs.items():
         fl.minimize(**make(), steps=STORED_STEPS, checkpoint=fl.Checkpoint(folder / name, seconds=1e6))

@@ -21,7 +21,7 @@ from fallline._deprecated.members import renamed_attributes
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.* is deprecated; use :DeprecationWarning")]
 
-RELEASES = ("1e5e96e", "7e26f2f", "7c39463", "7a1f4e5", "52d5664", "fa6809c")
+RELEASES = ("1e5e96e", "7e26f2f", "7c39463", "7a1f4e5", "52d5664", "fa6809c", "0a47f28")
 
 
 def read(release, name):
