@@ -750,7 +750,8 @@ def test_raise_for_status():
 @pytest.mark.slow
 def test_what_a_solution_says():
     solution = fl.minimize(lambda x: 0.5 * x**2, np.float32(1), sgd(0.5), steps=2)
-    first, point, calls, time, outcome = str(solution).splitlines()
+    first, point, calls, time, algorithm, outcome = str(solution).splitlines()
+    assert algorithm == f"algorithm: {solution.algorithm}"
     assert outcome == "success: False; value 0.03125 (initial point: 0.5)"
     assert (first, calls) == ("step limit at step 2", "calls: 3 gradient")
     assert point == "value 0.03125, gradient norm 0.25"

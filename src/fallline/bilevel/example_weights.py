@@ -115,6 +115,10 @@ class ExampleWeights(Result):
 
     x = property(lambda self: self.weights)
 
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        # The first release stored no status, and had only the bilevel method.
+        return ("bo-rep",) if self.status is None else super()._algorithm_ids()
+
     @property
     def success(self) -> bool:
         can_judge_list = np.sum(1 - self.weights) >= _MIN_ERRORS_TO_JUDGE

@@ -6,61 +6,19 @@ import dataclasses
 import functools
 import importlib
 import inspect
-import re
 import tomllib
-import unicodedata
 from collections.abc import Callable
 from importlib import resources
 from importlib.resources.abc import Traversable
 from typing import Any
 
 from ..core.errors import check_choice
+from ..core.results._references import Source, read_source
 
 __all__ = ["KINDS", "USES", "Entry", "Headline", "Source", "catalog", "entry"]
 
 KINDS = ("transformation", "solver", "round", "driver", "probe", "construction", "certificate")
 USES = ("tool", "demonstration")
-
-
-@dataclasses.dataclass(frozen=True)
-class Source:
-    """The paper of a method."""
-
-    authors: tuple[str, ...]
-    title: str
-    venue: str
-    year: int
-    arxiv: str | None = None
-
-    def __str__(self) -> str:
-        *others, last = self.authors
-        authors = f"{', '.join(others)} and {last}" if others else last
-        arxiv = f", arXiv {self.arxiv}" if self.arxiv else ""
-        return f"{authors}, {self.title}, {self.venue} {self.year}{arxiv}"
-
-    @property
-    def key(self) -> str:
-        """The BibTeX key: family name of the first author, year, first long word of the title."""
-        words = [_ascii(word).lower() for word in re.findall(r"\w+", self.title)]
-        family = re.sub(r"\W", "", _ascii(self.authors[0]).split()[-1].lower())
-        return f"{family}{self.year}{next((w for w in words if len(w) > 3), words[0])}"
-
-    def bibtex(self) -> str:
-        """Return the BibTeX entry."""
-        fields = {
-            "author": " and ".join(self.authors),
-            "title": f"{{{self.title}}}",
-            "booktitle": self.venue,
-            "year": str(self.year),
-        }
-        if self.arxiv:
-            fields.update(eprint=self.arxiv, archiveprefix="arXiv")
-        lines = ",\n".join(f"  {name:13} = {{{value}}}" for name, value in fields.items())
-        return f"@inproceedings{{{self.key},\n{lines}\n}}"
-
-
-def _ascii(text: str) -> str:
-    return unicodedata.normalize("NFKD", text).encode("ascii", "ignore").decode()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -156,8 +114,7 @@ class Entry:
 def _read_entry(file: Traversable) -> Entry:
     row = tomllib.loads(file.read_text(encoding="utf-8"))
     needs = tuple(row.pop("needs"))
-    paper = row.pop("source")
-    source = Source(authors=tuple(paper.pop("authors")), **paper)
+    source = read_source(row.pop("source"))
     headline_fields = row.pop("headline", {})
     headline = Headline(claims=tuple(headline_fields.pop("claims", ())), **headline_fields)
     groups: dict[str, Any] = {group: tuple(names) for group, names in row.pop("claims", {}).items()}

@@ -73,6 +73,9 @@ class Averaged(Solver):
     def name(self) -> str:
         return f"{self.solver.name}, averaged"
 
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return (*self.solver._algorithm_ids(), "averaging of the iterates")
+
     def check(self, problem: Problem, x: PyTree) -> None:
         self.solver.check(problem, x)
 

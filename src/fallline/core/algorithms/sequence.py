@@ -75,6 +75,9 @@ class Sequence(Solver):
     def name(self) -> str:
         return ", then ".join(stage.name for stage in self.stages)
 
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return tuple(id_ for stage in self.stages for id_ in stage._algorithm_ids())
+
     def stopping(self) -> StoppingRule | None:
         return self.stages[-1].stopping()
 

@@ -179,6 +179,10 @@ class Solver(eqx.Module):
         """The name of this solver in records and messages."""
         return type(self).__name__
 
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        """Return what a result names as its `algorithm`: ids or names of solvers, as in `results/_references.py`."""
+        return (self.name,)
+
 
 def numbers_as_arrays(module: PyTree, dtype: DTypeLike) -> PyTree:
     """Convert the numbers in a solver, or in a run's settings, to arrays. Floats get `dtype`, but at least float32."""

@@ -12,6 +12,7 @@ import numpy as np
 
 from ..._deprecated import serve_old_names
 from ..errors import is_traced, warn_user
+from ._references import Citable
 from .status import Ending, Status
 
 __all__ = ["Quality", "Result", "suppress_divergence_warnings", "warn_if_diverged"]
@@ -42,7 +43,7 @@ class Quality:
         return f"{self.name} {self.value:.4g} ({self.baseline_name}: {self.baseline:.4g})"
 
 
-class Result:
+class Result(Citable):
     """What every iterative result has, beside its own attributes. `print` shows all but `x`.
 
     - `x`: the answer, in the user's units.
@@ -51,6 +52,7 @@ class Result:
       number of steps can succeed at its step limit.
     - `warnings`: a tuple of sentences, each with a reason to doubt the answer.
     - `quality`: a `Quality`; None for a batch of results and inside `jit`.
+    - `algorithm`: the name of what ran; `bibtex()` returns its references.
 
     A subclass defines `x`, `status`, `warnings` and `quality`, as fields or as properties.
     """
@@ -62,8 +64,12 @@ class Result:
         is_batched_or_traced = getattr(converged, "ndim", 0) > 0 or is_traced(converged)
         return converged if is_batched_or_traced else bool(converged)
 
+    def _algorithm_ids(self: Any) -> tuple[str, ...]:
+        status = self.status
+        return status.algorithm_ids or (status.solver,)
+
     def summary(self: Any, *details: str) -> str:
-        """Return the text for `print`: the lines `details`, then success, status, quality and warnings.
+        """Return the text for `print`: the lines `details`, then algorithm, success, status, quality and warnings.
 
         A status or a warning that `details` mentions already is not repeated.
         """
@@ -78,7 +84,7 @@ class Result:
             outcome.append(str(quality))
 
         warnings = [f"warning: {warning}" for warning in self.warnings if warning not in details_text]
-        return "\n".join([*details, "; ".join(outcome), *warnings])
+        return "\n".join([*details, f"algorithm: {self.algorithm}", "; ".join(outcome), *warnings])
 
     def __str__(self) -> str:
         return self.summary()

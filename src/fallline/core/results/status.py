@@ -55,7 +55,7 @@ class Status(eqx.Module):
 
     **Fields:** `code`, an `Ending` as int32 scalar; `step`, int32 scalar; `test`, the index of the stopping rule that
     was met (−1: the solver's own test). All three batch under `vmap`. `cause`: the solver's explanation of a
-    divergence, if it has one.
+    divergence, if it has one. `algorithm_ids`: the algorithms that ran, where the name `solver` does not tell them.
     """
 
     code: Any
@@ -64,6 +64,7 @@ class Status(eqx.Module):
     rule_descriptions: tuple[str, ...] = eqx.field(static=True, default=())
     solver: str = eqx.field(static=True, default="solver")
     cause: str = eqx.field(static=True, default="")
+    algorithm_ids: tuple[str, ...] = eqx.field(static=True, default=(), kw_only=True)
 
     @property
     def ending(self) -> Ending:

@@ -137,6 +137,7 @@ class RunExecutor:
             test=outcome.rule_index,
             rule_descriptions=self.rule_names,
             solver=self.solver.name,
+            algorithm_ids=self.solver._algorithm_ids(),
         )
         model = self._export_model(outcome.state)
 
@@ -405,6 +406,7 @@ class RunExecutor:
             test=np.int32(rule_index),
             rule_descriptions=self.rule_names,
             solver=self.solver.name,
+            algorithm_ids=self.solver._algorithm_ids(),
             cause=cause,
         )
 

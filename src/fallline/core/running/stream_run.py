@@ -99,6 +99,9 @@ class _Streamed(Solver):
     def name(self) -> str:
         return self.solver.name
 
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return self.solver._algorithm_ids()
+
     def stopping(self) -> None:
         return None
 

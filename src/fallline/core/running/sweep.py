@@ -541,6 +541,7 @@ class _RunBatch:
             test=reshape_runs(np.asarray(outcome.rule_index)),
             rule_descriptions=setup.rule_descriptions,
             solver=setup.solver.name,
+            algorithm_ids=setup.solver._algorithm_ids(),
         )
 
         # The table has the shape (records, runs, quantities).

@@ -110,6 +110,9 @@ class Tuned(Solver):
     def name(self) -> str:
         return self.solver.name
 
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return self.solver._algorithm_ids()
+
     def stopping(self) -> StoppingRule | None:
         return self.tuning.stopping(self.solver.stopping())
 
