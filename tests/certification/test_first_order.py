@@ -177,19 +177,20 @@ def test_compiled_code_reports_no_success_beyond_a_constraint_in_small_units():
 
 
 def test_compiled_code_takes_no_violation_in_small_units_for_an_error_at_zero():
-    """In these units the contradiction is too small for the run's own test of feasibility."""
+    """One sum cannot be 0 and at least 0.1. The run's own test misses that in a few draws, which vary by processor."""
 
-    def solve(units, costs):
-        rows = jnp.array([[1.0, -1, 1], [1, -1, 1]]) / units
-        constraints = [
-            {"type": "eq", "fun": lambda x: rows[0] @ x},
-            {"type": "ineq", "fun": lambda x: rows[1] @ x - 0.1},
-        ]
+    def solve(units, costs, gap):
+        row = jnp.array([1.0, -1, 1]) / units
+        constraints = [{"type": "eq", "fun": lambda x: row @ x}, {"type": "ineq", "fun": lambda x: row @ x - gap}]
         return fl.minimize(lambda x: costs @ (x / units), units, lower=0, constraints=constraints, steps=100).success
 
-    random = np.random.default_rng(0)
-    units = jnp.asarray(10 ** random.uniform(-6, 0, (60, 3)), jnp.float32)
-    assert not jax.vmap(solve)(units, jnp.asarray(random.uniform(0, 3, (60, 3)), jnp.float32)).any()
+    random = np.random.default_rng(1)
+    units = jnp.asarray(10 ** random.uniform(-6, 0, (1000, 3)), jnp.float32)
+    costs = jnp.asarray(random.uniform(0, 3, (1000, 3)), jnp.float32)
+    solve_all = jax.jit(jax.vmap(solve, (0, 0, None)))
+    assert not solve_all(units, costs, 0.1).any()
+    assert not solve_all(units, costs, 0.003).any()
+    assert solve_all(units, costs, -0.1).any()
 
 
 def test_compiled_code_overlooks_no_variable_beside_those_in_other_units():

@@ -22,6 +22,7 @@ __all__ = ["has_falling_variable", "meets_first_order_conditions"]
 
 _MAX_REFITS = 20  # of the multipliers; each one adds or drops some bounds, and a few suffice at a degenerate vertex
 _MAX_RELATIVE_VIOLATION = 1e-3  # of a constraint's terms; a barrier method reaches a tenth of this in float32
+_MAX_CONTRADICTION = 1e-6  # of these terms: the part of a violation that no step removes; 8 rounding errors in float32
 _MIN_SHARE_OF_VANISHING_TERMS = 0.2  # a constraint c of degree k with the limit 0 has c = ∇cᵀx / k
 
 # Multiples of the least decrease that counts. Rounding errors do not follow a slope over all of them.
@@ -99,21 +100,56 @@ def meets_first_order_conditions(state: InteriorPointState, start: Array, lower:
     _, multipliers = jax.lax.while_loop(needs_refit, refit, (jnp.int32(0), state.multipliers))
 
     # An inequality may differ from its slack, as long as it is within the slack's bounds.
-    excess = point.violation
-    if len(point.v) > n:  # With empty slacks in these products, XLA fails to compile the solver.
-        slacks = point.v[n:]
+    v, excess = point.v, point.violation
+    if len(v) > n:  # With empty slacks in these products, XLA fails to compile the solver.
         slack_columns = magnitudes[:, n:]
-        inequality_values = slacks + point.violation @ slack_columns
-        excess -= slack_columns @ (jnp.clip(inequality_values, lower[n:], upper[n:]) - slacks)
-    is_feasible = is_violation_small(excess, constraint_terms, _MAX_RELATIVE_VIOLATION)
+        slacks = jnp.clip(v[n:] + excess @ slack_columns, lower[n:], upper[n:])
+        excess -= slack_columns @ (slacks - v[n:])
+        v = v.at[n:].set(slacks)
 
     # A constraint whose terms all go to 0 has two other scales: its effect on the value, and its terms elsewhere.
     linear_parts = point.jacobian[:, :n] @ point.v[:n]
     has_vanishing_terms = jnp.abs(excess) >= _MIN_SHARE_OF_VANISHING_TERMS * jnp.abs(linear_parts)
-    typical_terms = magnitudes[:, :n] @ _find_stated_sizes(point, start, lower, upper)
-    is_small_beside_typical_terms = is_violation_small(excess, typical_terms, _MAX_RELATIVE_VIOLATION)
-    is_feasible |= has_vanishing_terms & is_small_beside_typical_terms & is_negligible(jnp.abs(multipliers * excess))
-    return jnp.all(is_feasible) & is_stationary(multipliers)
+    is_at_zero = has_vanishing_terms & is_negligible(jnp.abs(multipliers * excess))
+    stated_sizes = jnp.maximum(_find_stated_sizes(point, start, lower, upper), jnp.abs(v[:n]))
+    typical_terms = jnp.maximum(magnitudes[:, :n] @ stated_sizes, constraint_terms)
+    terms = jnp.where(is_at_zero, typical_terms, constraint_terms)
+    is_nearly_feasible = jnp.all(is_violation_small(excess, terms, _MAX_RELATIVE_VIOLATION))
+
+    # Large variables make even a contradiction small beside the terms. Unlike a solver's error, no step removes it.
+    row_sizes = jnp.where(typical_terms > 0, typical_terms, 1)
+    is_consistent = _is_removable(excess / row_sizes, point.jacobian / row_sizes[:, None], lower - v, upper - v)
+    return is_nearly_feasible & is_consistent & is_stationary(multipliers)
+
+
+def _is_removable(violation: Array, jacobian: Array, min_step: Array, max_step: Array) -> Array:
+    """Return whether a step d within its bounds solves violation + jacobian · d = 0, for rows with terms of size 1.
+
+    Each iteration takes a damped Gauss–Newton step in the variables that the previous one has not pressed to a bound.
+    """
+    column_norms = jnp.linalg.norm(jacobian, axis=0)
+    column_norms = jnp.where(column_norms > 0, column_norms, 1)
+    matrix = jacobian / column_norms
+    lower, upper = min_step * column_norms, max_step * column_norms
+    damping = SUM_ERROR_IN_EPSILONS * jnp.finfo(matrix.dtype).eps * jnp.diag(1 + jnp.sum(matrix**2, axis=1))
+
+    def is_solved(step: Array) -> Array:
+        return jnp.all(jnp.abs(violation + matrix @ step) <= _MAX_CONTRADICTION)
+
+    def should_continue(carry: tuple[Array, Array, Array]) -> Array:
+        count, step, _ = carry
+        return (count < _MAX_REFITS) & ~is_solved(step)
+
+    def improve(carry: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:
+        count, step, is_free = carry
+        gram = (matrix * is_free) @ matrix.T + damping
+        target = step - jnp.linalg.solve(gram, violation + matrix @ step) @ matrix
+        step = jnp.where(is_free, jnp.clip(target, lower, upper), step)
+        is_pressed = ((step <= lower) & (target <= lower)) | ((step >= upper) & (target >= upper))
+        return count + 1, step, ~is_pressed
+
+    _, step, _ = jax.lax.while_loop(should_continue, improve, (jnp.int32(0), jnp.zeros_like(lower), lower < upper))
+    return is_solved(step)
 
 
 def _find_stated_sizes(point: Point, start: Array, lower: Array, upper: Array) -> Array:
