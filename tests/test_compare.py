@@ -1,8 +1,7 @@
-"""The commands that compare the results of two versions, and that keep evidence whose results are the same."""
+"""The command that compares the results of two versions."""
 
 import dataclasses
 import importlib
-import json
 import os
 import re
 import shutil
@@ -58,7 +57,7 @@ def test_times_wording_and_renamed_fields_are_no_difference(differences):
 
 
 class Repository:
-    """A new git repository with a copy of the library, in which the commands run."""
+    """A new git repository with a copy of the library, in which the command runs."""
 
     def __init__(self, folder):
         self.root = folder / "repository"
@@ -75,7 +74,6 @@ class Repository:
     def commit(self):
         self.git("add", ".")
         self.git("commit", "--no-gpg-sign", "-m", "Change")
-        return self.git("rev-parse", "HEAD")
 
     def replace(self, path, old, new):
         file = self.root / "src/fallline" / path
@@ -106,52 +104,11 @@ def test_the_command_notices_a_changed_constant(tmp_path):
     assert "1 identical, 1 different, 0 failed, 1 skipped" in process.stdout
 
 
-TOY_CLAIMS = """
-from fallline.claims.claim import Claim
-
-CLAIMS = [
-    Claim(
-        "one", "", "", "bound", "", "", build=lambda scale, seeds: ({}, []), measure=lambda track: {"value": 1 + 2},
-        control={}, differs="", judge=lambda measured: [],
-    )
-]
-"""
-
-
-@pytest.mark.slow
-def test_evidence_is_kept_only_if_the_results_are_those_of_the_measured_code(tmp_path):
-    repository = Repository(tmp_path)
-    methods = ("convotron", "shortest-path", "diverse-networks")
-    paths = {name: catalog()[name].claim.removeprefix("fallline.").replace(".", "/") + ".py" for name in methods}
-    for path in paths.values():
-        (repository.root / "src/fallline" / path).write_text(TOY_CLAIMS)
-    repository.run("fallline", "claim", "convotron", "shortest-path", "--commit")
-    measured_commit = repository.commit()
-
-    repository.replace(paths["convotron"], "1 + 2", "2 + 1")
-    repository.replace(paths["shortest-path"], "1 + 2", "1 + 3")
-    assert "Commit the changes" in repository.run("scripts.evidence", "renew", *methods).stderr
-    compared_commit = repository.commit()
-
-    process = repository.run("scripts.evidence", "renew", *methods)
-    assert "convotron: kept" in process.stdout, process.stderr
-    assert re.search(r"shortest-path: stale, .* differ .*: claims/shortest-path\.", process.stdout)
-    assert "diverse-networks: stale, since its evidence was not measured on" in process.stdout
-
-    kept_file = "src/fallline/evidence/convotron.json"
-    assert repository.git("diff", "--name-only") == kept_file
-    comparison = json.loads((repository.root / kept_file).read_text("utf-8"))["comparison"]
-    assert comparison == {"measured_commit": measured_commit, "compared_commit": compared_commit}
-    stale = repository.run("scripts.evidence", "check").stderr.splitlines()[0]
-    assert "shortest-path" in stale and "convotron" not in stale
-
-
-def test_releases_measure_all_claims_on_speed_and_the_others_in_turn(monkeypatch):
+def test_the_claims_that_read_a_clock_are_known(monkeypatch):
     monkeypatch.syspath_prepend(ROOT)
-    list_scheduled_methods = importlib.import_module("scripts.evidence").list_scheduled_methods
-    releases = [list_scheduled_methods(number) for number in range(3, 13)]
+    timed_methods = {claim.partition("/")[0] for claim in importlib.import_module("scripts.compare").CLAIMS_ON_SPEED}
 
     for name, row in catalog().items():
         source = ROOT.joinpath("src", *row.claim.split(".")).with_suffix(".py").read_text("utf-8")
         reads_a_clock = re.search(r"perf_counter|\.seconds\b", source) is not None
-        assert sum(name in release for release in releases) == (10 if reads_a_clock else 1), name
+        assert (name in timed_methods) == reads_a_clock, name

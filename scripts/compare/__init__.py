@@ -4,7 +4,7 @@ An *item* is one thing to run: a call of the conformance suite, or the claims of
 *record* has a digest of each number or array in its result.
 """
 
-# The verdicts of these claims rest on times, which no comparison can vouch for. Each release measures them again.
+# The verdicts of these claims rest on times, which no comparison can vouch for.
 CLAIMS_ON_SPEED = (
     "conv-singular-values/fast",
     "freenet/speed",

@@ -51,20 +51,10 @@ class Outcome:
 
 def list_calls(version: Version) -> list[Item]:
     """List the calls of a version's conformance suite."""
-    return [Item(*fields) for fields in _ask_worker(version, "calls")]
-
-
-def list_stale_methods(version: Version) -> list[str]:
-    """List the methods whose evidence in a version was not measured on its code, by that version's own rule."""
-    return _ask_worker(version, "stale")
-
-
-def _ask_worker(version: Version, question: str) -> list:
-    """Return the list that a worker writes for a version, from the cache if it is there."""
-    file = _find_record_folder() / f"{question}-{version.tree}.json"
+    file = _find_record_folder() / f"calls-{version.tree}.json"
     if not file.exists():
-        _start_worker(version, question, file, optimize=False).check_returncode()
-    return json.loads(file.read_text())
+        _start_worker(version, "calls", file, optimize=False).check_returncode()
+    return [Item(*fields) for fields in json.loads(file.read_text())]
 
 
 def list_claims(version: Version) -> list[Item]:

@@ -1,7 +1,6 @@
 """The process that runs items on one version of the library, which it finds through `PYTHONPATH`.
 
 `python -m scripts.compare.worker calls FILE` writes the items of the conformance suite to a file.
-`python -m scripts.compare.worker stale FILE` writes the methods whose evidence this version calls stale.
 `python -m scripts.compare.worker run FILE` runs the items that a file names, and stores each record where it says.
 """
 
@@ -164,7 +163,5 @@ if __name__ == "__main__":
     action, path = sys.argv[1:]
     if action == "calls":
         _write_json(Path(path), [[call.name, call.tested_module, call.defining_modules] for call in list_calls()])
-    elif action == "stale":
-        _write_json(Path(path), importlib.import_module("fallline.claims.evidence").stale_methods())
     else:
         run_items(json.loads(Path(path).read_text()))

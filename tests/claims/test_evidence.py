@@ -127,6 +127,24 @@ def test_what_claims_share_to_measure_with_counts_as_their_own(name, counts, mon
     assert (own_hash(ROW) != before) is counts
 
 
+@pytest.mark.parametrize(
+    ("changed", "counts"),
+    [("claims.descent", True), ("descent", True), ("parts", True)]
+    + [("core", False), ("_engine", False), ("solvers", False), ("certification", False)],
+)
+def test_a_change_of_the_shared_layers_leaves_the_hash(changed, counts, monkeypatch):
+    claims = catalog()["perturbed-gradient-descent"].claim
+    before = source_hash(claims)
+    read = module._read
+
+    def read_changed(name):
+        text, imported = read(name)
+        return text + "#" * name.startswith(f"fallline.{changed}."), imported
+
+    monkeypatch.setattr(module, "_read", read_changed)
+    assert (source_hash(claims) != before) is counts
+
+
 def test_only_code_counts(sources):
     text = 'A = 1\n\n\ndef f():\n    """It gives A."""\n    return A\n'
     said = text.replace("It gives A.", "It gives\n\n    the number A.").replace("A = 1\n", "# The number.\nA = 1\n")

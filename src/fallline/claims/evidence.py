@@ -1,8 +1,8 @@
 """Evidence: the findings of a method's claims as one JSON file, and whether it still is of today's code.
 
 The committed files lie in the package, `evidence/NAME.json`; the documents and `fallline show` are
-drawn from them. Each has a hash of the syntax trees that it holds for: those that were measured, or later ones that
-gave the same results in a comparison, whose two commits are then under "comparison".
+drawn from them. Each is a record of the version that measured it. It is stale once its claims have changed, or code
+that they use outside the layers that all methods share.
 """
 
 from __future__ import annotations
@@ -136,7 +136,7 @@ def finding_of(row: Entry, claim: Claim) -> str:
 
 
 def is_stale(row: Entry) -> bool:
-    """Return whether the committed evidence is missing, or was neither measured on this code nor compared with it."""
+    """Return whether the committed evidence is missing, or its `source_hash` has changed since."""
     saved = committed(row.id)
     return saved is None or saved["sources"] != source_hash(row.claim)
 
@@ -162,20 +162,25 @@ def own_hash(row: Entry) -> str:
     return _hash({name: _read(name)[0] for name in (row.module, row.claim, *shared)})
 
 
-def source_hash(module: str, without: str | None = None) -> str:
-    """Hash a module and all modules of fallline that it imports, directly or not, but those of `without`.
+# Nearly every claim runs through these packages, so a change there would call for hours of measuring. The claims at the
+# scale `smoke` guard them instead.
+_SHARED_PACKAGES = ("fallline.core", "fallline._engine", "fallline.solvers", "fallline.certification")
 
-    Comments, docstrings, annotations and local names do not count. The aliases of earlier releases change no
-    result, so they are left out too.
+
+def source_hash(module: str, without: str | None = None) -> str:
+    """Hash a module and the modules of fallline that it imports, directly or not.
+
+    Imports of the core, the default solver, the entry points and the package `without` are not followed. Nor do
+    comments, docstrings, annotations, local names and the aliases of earlier releases count.
     """
-    skipped = tuple(f"{package}." for package in ("fallline._deprecated", without) if package)
+    skipped = tuple(f"{package}." for package in (*_SHARED_PACKAGES, "fallline._deprecated", without) if package)
     pending = [module]
     sources = {}
     while pending:
         name = pending.pop()
-        if name not in sources and not f"{name}.".startswith(skipped):
+        if name not in sources:
             sources[name], imported = _read(name)
-            pending += imported
+            pending += [other for other in imported if not f"{other}.".startswith(skipped)]
     return _hash(sources)
 
 
