@@ -5,6 +5,7 @@ import math
 
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 import scipy.optimize as so
 from scipy import sparse
@@ -107,9 +108,21 @@ def test_a_constraint_without_rows_restricts_nothing(minimize, form):
     assert beside_another.certificate.is_minimum
 
 
-def test_a_constraint_that_returns_nothing_is_refused():
+@pytest.mark.parametrize("form", EMPTY_CONSTRAINTS)
+def test_a_constraint_without_rows_is_accepted_with_a_chosen_solver(form):
+    empty = EMPTY_CONSTRAINTS[form]
+    alone = fl.minimize(bowl, np.zeros(2), optax.sgd(0.2), constraints=empty, steps=100)
+    np.testing.assert_allclose(alone.x, 1, atol=1e-4)
+
+    solver = fl.constrained.exact_augmented_lagrangian()
+    beside_another = fl.minimize(bowl, np.zeros(2), solver, constraints=[empty, lambda x: x.sum() - 1], steps=20)
+    np.testing.assert_allclose(beside_another.x, 0.5, atol=1e-4)
+
+
+@pytest.mark.parametrize("solver", [None, optax.sgd(0.2)], ids=["default", "chosen"])
+def test_a_constraint_that_returns_nothing_is_refused(solver):
     with pytest.raises(fl.InputError, match="without a result"):
-        fl.minimize(bowl, np.zeros(2), constraints={"type": "ineq", "fun": lambda x: None})
+        fl.minimize(bowl, np.zeros(2), solver, constraints={"type": "ineq", "fun": lambda x: None})
 
 
 @pytest.mark.parametrize(

@@ -75,14 +75,11 @@ def _convert_constraint(
     else:
         function, shapes = _numerical_constraint(constraint, problem, args)
 
-    # A function that returns None is not empty on purpose: it lacks its `return`.
-    has_values = any(shape.size for shape in shapes)
-    if not has_values and constraint.evaluate(problem.rebuild(problem.template), *args) is not None:
-        return Constraints(Linear(np.zeros((0, n))), np.zeros(0), np.zeros(0), np.zeros(0, bool))
-
     lower, upper = check_constraint_output(
         constraint.name, constraint.function, shapes, constraint.lower, constraint.upper
     )
+    if not lower.size:  # As a matrix without rows it has no effect on the choice of the algorithm.
+        return Constraints(Linear(np.zeros((0, n))), lower, upper, np.zeros(0, bool))
 
     # Only an inequality can be kept feasible during the run.
     keeps_feasible = np.broadcast_to(constraint.keep_feasible, len(lower)) & (lower < upper)
@@ -142,6 +139,8 @@ def _compile_constraint(
         return None
 
     result_shapes = traced_constraint.program.output_types
+    if not result_shapes:  # Only a plain call tells None from an empty list.
+        return None
     num_values = sum(shape.size for shape in result_shapes)
     compiled = Compiled(
         _flat_values, traced_constraint, initial_point, size=num_values, lower=problem.lower, upper=problem.upper
@@ -167,12 +166,15 @@ def _compile_constraint(
     return (compiled, result_shapes) if is_trace_faithful else None
 
 
-def _numerical_constraint(constraint: ConstraintSpec, problem: HostProblem, args: tuple) -> tuple[Function, _Shapes]:
+def _numerical_constraint(
+    constraint: ConstraintSpec, problem: HostProblem, args: tuple
+) -> tuple[Function, _Shapes | None]:
     """Wrap a constraint that JAX does not trace as a function of flat NumPy vectors.
 
     Finite differences supply the derivatives that the constraint does not have.
 
-    Return the function and the shapes of its results. Raise an `InputError` if it fails at the initial point.
+    Return the function and the shapes of its results, or None for the result None. Raise an `InputError` if it fails
+    at the initial point.
     """
     n = len(problem.lower)
     jacobian = constraint.jacobian
@@ -185,7 +187,7 @@ def _numerical_constraint(constraint: ConstraintSpec, problem: HostProblem, args
     try:
         # Send the initial point through the same conversion as all later points.
         initial_point = to_user_point(problem.flattener.flatten(problem.template))
-        first_values = jax.tree.leaves(constraint.evaluate(initial_point, *args))
+        first_result = constraint.evaluate(initial_point, *args)
     except Exception as error:
         got = f"{constraint.label}, which fails at x0 with {summarize_error(error)}"
         raise InputError(constraint.name, got, expected="a function that accepts x0") from error
@@ -197,5 +199,9 @@ def _numerical_constraint(constraint: ConstraintSpec, problem: HostProblem, args
     flat_hessian = hessian and (lambda x, weights: as_matrix(hessian(to_user_point(x), weights), n))
 
     function = Numerical(flat_values, problem.lower, problem.upper, jacobian=flat_jacobian, curvature=flat_hessian)
-    shapes = [jax.ShapeDtypeStruct(array.shape, array.dtype) for array in map(np.asarray, first_values)]
+    if first_result is None:
+        return function, None
+    shapes = [
+        jax.ShapeDtypeStruct(array.shape, array.dtype) for array in map(np.asarray, jax.tree.leaves(first_result))
+    ]
     return function, shapes

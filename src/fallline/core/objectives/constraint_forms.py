@@ -67,7 +67,7 @@ def attach_constraints(
     rebuild: Callable[[PyTree], PyTree],
     args: tuple,
     has_aux: bool,
-) -> Constrained:
+) -> Problem:
     """Combine a problem with its constraints, which are stacked into the form lower ≤ c(x) ≤ upper.
 
     `constraints` is one of the following, or a list of them:
@@ -75,7 +75,7 @@ def attach_constraints(
     - SciPy's `LinearConstraint` or `NonlinearConstraint`;
     - a dictionary as for SciPy's older solvers.
 
-    Only the first form receives `args`.
+    Only the first form receives `args`. If all constraints are empty, the problem is returned without them.
 
     **Raises:** `InputError` for any other form, and for a function that fails at `x`.
     """
@@ -87,6 +87,8 @@ def attach_constraints(
     specs = parse_constraints(constraints, trees.flat_size(x))
     limit_pairs = [_broadcast_limits(spec, rebuild(x), args) for spec in specs]
     lower, upper = map(np.concatenate, zip(*limit_pairs, strict=True))
+    if not lower.size:
+        return problem
 
     def all_rows(x: PyTree, *args: PyTree) -> list[jax.Array]:
         """Compute the stacked constraint values c(x), as a list of floating-point arrays."""
@@ -101,9 +103,9 @@ def _broadcast_limits(spec: ConstraintSpec, point: PyTree, args: tuple) -> tuple
     """Trace a constraint at `point` to count its values, and return a lower and an upper limit for each value."""
     spec_args = args if spec.takes_args else ()
     compute_shapes = functools.partial(jax.eval_shape, spec.evaluate, point, *spec_args)
-    outputs = jax.tree.leaves(call_or_raise_input_error(spec.name, spec.label, compute_shapes))
-    lower, upper = check_constraint_output(spec.name, spec.function, outputs, spec.lower, spec.upper)
-    return lower, upper
+    output = call_or_raise_input_error(spec.name, spec.label, compute_shapes)
+    leaves = None if output is None else jax.tree.leaves(output)
+    return check_constraint_output(spec.name, spec.function, leaves, spec.lower, spec.upper)
 
 
 def parse_constraints(constraints: object, n: int) -> list[ConstraintSpec]:
@@ -125,19 +127,22 @@ def list_named_constraints(constraints: object) -> list[tuple[str, Any]]:
 
 
 def check_constraint_output(
-    constraint_name: str, function: object, leaves: list[PyTree], low: ArrayLike, high: ArrayLike
+    constraint_name: str, function: object, leaves: list[PyTree] | None, low: ArrayLike, high: ArrayLike
 ) -> tuple[np.ndarray, np.ndarray]:
     """Check the result of a constraint `function`, and return its lower and upper limits with one entry for each value.
 
-    `leaves` are the arrays that the function returns, and `low` and `high` the limits as the user gave them.
+    `leaves` are the arrays that the function returns, or None if it returns None. `low` and `high` are the limits as
+    the user gave them. An empty result, which a program may generate from an empty list, gets empty limits.
 
-    **Raises:** `InputError`, for the argument named `constraint_name`, where it returns no numbers or the limits do not
-    match.
+    **Raises:** `InputError`, for the argument named `constraint_name`, where it returns anything but numbers or the
+    limits do not match.
     """
     name = _function_name(function)
+    if leaves is None:  # The function lacks its `return`.
+        raise InputError(constraint_name, got=f"{name} without a result", expected=_EXPECTED_RESULT)
     count = sum(int(np.prod(leaf.shape)) for leaf in leaves)
     if count == 0:
-        raise InputError(constraint_name, got=f"{name} without a result", expected=_EXPECTED_RESULT)
+        return np.zeros(0), np.zeros(0)
     if any(leaf.dtype == bool for leaf in leaves):
         raise InputError(constraint_name, got=f"{name} returning true or false", expected=_EXPECTED_RESULT)
     if any(leaf.dtype.kind in "OSU" for leaf in leaves):
