@@ -14,7 +14,7 @@ BIN    := .venv/bin
 SHELL  := /bin/bash
 # A Ctrl-C in the middle of an installation must not leave a stamp behind.
 .DELETE_ON_ERROR:
-.PHONY: help demo test test-slow test-all test-torch test-tracing check lint types contracts compare docs outputs tables bench clean \
+.PHONY: help demo test test-fast test-slow test-all test-torch test-tracing check lint types contracts compare docs outputs tables bench clean \
         release-check docs-executed claims evidence evidence-check test-oldest test-newest
 .DEFAULT_GOAL := help
 
@@ -74,13 +74,19 @@ ALLOCATOR ?= $(if $(MIMALLOC),LD_PRELOAD=$(MIMALLOC) MIMALLOC_LARGE_OS_PAGES=1 P
 PYTEST := -m pytest -n $(JOBS) --dist worksteal --durations=10
 FAST   := -m "not slow and not release"
 
-test: .venv/dev.stamp  ## The fast tests: known answers of every method, the solver, certificates, files and the CLI
-	@$(ALLOCATOR) $(BIN)/python $(PYTEST) $(FAST)
+# Each test process imports all files that it is given, so the quick tests name theirs.
+QUICK_FILES = $$(grep -rl --include='test_*.py' '^@pytest.mark.known_answer' tests | sort)
 
-test-slow: .venv/torch.stamp  ## The other tests: conformance, several processes, PyTorch
-	@$(ALLOCATOR) $(BIN)/python $(PYTEST) -m "slow and not release"
+test: .venv/dev.stamp  ## A known answer of every method, and the main calls, files and commands; about five minutes
+	@$(ALLOCATOR) $(BIN)/python $(PYTEST) -m known_answer $(QUICK_FILES)
 
-test-all: .venv/torch.stamp  ## Both, and those of `make claims`; hours
+test-fast: .venv/dev.stamp  ## The other tests that take under two seconds each
+	@$(ALLOCATOR) $(BIN)/python $(PYTEST) -m "not slow and not known_answer and not release"
+
+test-slow: .venv/torch.stamp  ## The remaining tests: conformance, several processes, PyTorch
+	@$(ALLOCATOR) $(BIN)/python $(PYTEST) -m "slow and not known_answer and not release"
+
+test-all: .venv/torch.stamp  ## These three, and the tests of `make claims`; hours
 	@$(ALLOCATOR) $(BIN)/python $(PYTEST) -m ""
 
 test-torch: .venv/torch.stamp  ## Only the tests that need PyTorch
@@ -122,16 +128,14 @@ outputs: .venv/docs.stamp .venv/torch.stamp  ## Run the guides' examples, and re
 
 # ---- what must hold before a release ----------------------------------------------------------
 
-evidence: .venv/dev.stamp  ## Measure the methods whose results have changed, and those due at this release; hours, and resumable
-	@$(BIN)/python -m scripts.evidence renew
+evidence: .venv/dev.stamp  ## Measure the methods whose evidence is stale; up to hours, and resumable
 	@$(BIN)/fallline claim --stale --commit || [ $$? -eq 6 ]
-	@due=$$($(BIN)/python -m scripts.evidence due) && { [ -z "$$due" ] || $(BIN)/fallline claim $$due --commit || [ $$? -eq 6 ]; }
 	@$(BIN)/python docs/generated_tables.py
 
 release-check: docs-executed claims test-oldest test-newest evidence-check  ## The five targets below; about two hours on two cores
 
-evidence-check: .venv/dev.stamp  ## Fail if any evidence is stale, or due at this release
-	@$(BIN)/python -m scripts.evidence check
+evidence-check: .venv/dev.stamp  ## Fail if any evidence is stale
+	@$(BIN)/python -m scripts.evidence
 
 docs-executed: .venv/docs.stamp .venv/torch.stamp  ## The documentation with the outputs of its examples
 	@$(call SPHINX,cache)

@@ -16,6 +16,10 @@ jobs:
   ci:
     runs-on: ubuntu-latest
     timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: [check, quick, fast, tracing, slow]
     steps:
       - uses: actions/checkout@v4
         with:
@@ -27,7 +31,7 @@ jobs:
         uses: actions/cache@v4
         with:
           path: ~/.cache/fallline
-          key: programs-${{ github.sha }}
-          restore-keys: programs-
+          key: programs-${{ matrix.stage }}-${{ github.sha }}
+          restore-keys: programs-${{ matrix.stage }}-
       - run: sudo apt-get update -qq && sudo apt-get install -qq libmimalloc-dev
-      - run: bash .ci/run
+      - run: bash .ci/run ${{ matrix.stage }}

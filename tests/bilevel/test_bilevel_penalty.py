@@ -46,6 +46,7 @@ def run_by_hand(steps, alpha, gamma, sigma, decay, inner, rho=np.inf, beta=1.0, 
     return x, y
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize(("rho", "beta", "low"), [(np.inf, 1.0, -np.inf), (2.0, 0.5, -0.1)])
 def test_the_double_loop_is_the_papers(x64, rho, beta, low):
     problem = Bilevel(upper, lower, y_set=Box(low))

@@ -52,6 +52,7 @@ def run_by_hand(steps, eta, beta, period, inner, gamma, nu, radius, refinement, 
     return x, path
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize(
     ("period", "inner", "radius", "refinement", "normalized"),
     [(2, 3, np.inf, 20, True), (1, 1, np.inf, 0, False), (3, 2, 0.05, 10, True)],

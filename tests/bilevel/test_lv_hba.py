@@ -56,6 +56,7 @@ def run_by_hand(steps, equation, alpha, eta, beta, g1, g2, c0, p, r, low_y):
     return point, lam
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize(("equation", "limit", "low"), [(False, np.inf, -np.inf), (True, 0.05, 0.2)])
 @pytest.mark.filterwarnings("ignore:lv_hba")
 def test_iterates_are_the_papers(x64, equation, limit, low):

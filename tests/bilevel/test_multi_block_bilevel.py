@@ -94,6 +94,7 @@ def run_by_hand(steps, drawn, eta, alpha, gamma, beta, tau, matrices, floor=1e-3
     return x, y
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize(("matrices", "gamma"), [(False, 4 / 1.8 + 0.9), (True, None)])
 def test_iterates_are_the_papers(x64, matrices, gamma):
     options = {"lower_step_size": 0.05, "smallest_curvature": 1e-3, "matrices": matrices, "gamma": gamma}

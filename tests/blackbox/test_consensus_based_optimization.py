@@ -43,6 +43,7 @@ def steps_of(solver, count, problem=None):
     yield state, None
 
 
+@pytest.mark.known_answer
 def test_the_steps_are_those_of_the_paper(x64):
     solver = consensus_based_optimization(0.1, particles=30, spread=0.5, drift=0.7, noise=0.9, alpha=20.0)
     states = list(steps_of(solver, 5))

@@ -20,6 +20,7 @@ def waves(x):
     return float(np.sum((x - MINIMUM) ** 2 + 0.2 * (1 - np.cos(12 * (x - MINIMUM)))))
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 def test_it_finds_the_lowest_of_many_minima_and_says_how_sure_it_is():
     asked = []

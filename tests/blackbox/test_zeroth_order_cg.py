@@ -64,6 +64,7 @@ def project(x, g, weight, tolerance):
         t = t + 1
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize("size", [None, 0.3])
 def test_algorithm_1(size, x64):
     z = START

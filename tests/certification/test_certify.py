@@ -38,6 +38,7 @@ def quadratic(d):
 # --- dense verdicts -------------------------------------------------------------------------------
 
 
+@pytest.mark.known_answer
 def test_saddle_has_the_known_direction_and_decrease():
     # ½x² − ½y² + ¼(x⁴ + y⁴): λ_min = −1 along y, lowest at y = ±1 with value −¼.
     fn, args = quadratic(jnp.array([1.0, -1.0]))
@@ -50,6 +51,7 @@ def test_saddle_has_the_known_direction_and_decrease():
     assert abs(c.step) == pytest.approx(1.0) and c.decrease == pytest.approx(0.25)
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 def test_minimum_bounds_the_smallest_eigenvalue():
     rng = np.random.default_rng(0)

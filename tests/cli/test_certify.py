@@ -22,6 +22,7 @@ def saddle(x, curvature=1.0):
     return np.sum(0.5 * h * x**2 + 0.25 * x**4)
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 def test_a_run_that_stopped_at_the_saddle_gets_the_way_out(run, folder):
     assert run("solve", *SADDLE, "--out", "r").code == 0

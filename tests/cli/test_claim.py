@@ -65,6 +65,7 @@ def claims(monkeypatch, tmp_path):
     return put
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 def test_each_finding_is_printed_and_all_reproduced_is_code_0(run, claims):
     claims(claim(), claim("two", control=np.nan))

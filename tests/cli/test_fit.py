@@ -17,6 +17,7 @@ def write(path, head, *columns):
     path.write_text("\n".join([head, *rows]))
 
 
+@pytest.mark.known_answer
 def test_a_line_with_known_errors(run, folder):
     """The weighted regression line, its standard errors and χ² from the normal equations."""
     sigma = 0.1 + 0.01 * X

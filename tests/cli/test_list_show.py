@@ -59,6 +59,7 @@ PROBLEMS = {
 }
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 def test_list_names_every_problem_method_and_optimizer(run):
     code, out, err = run("list")
@@ -97,6 +98,7 @@ def test_show_tells_the_standing_of_a_tool(run):
     assert "standing" not in run("show", "shortest-path", "--json").json
 
 
+@pytest.mark.known_answer
 def test_show_of_a_problem_tells_its_answer(run):
     assert run("show", "rosenbrock", "--json").json["answer"] == "the minimum is 0, at (1, …, 1)"
 

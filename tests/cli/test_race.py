@@ -54,6 +54,7 @@ def values(seed, rate, steps):
     return 0.5 * (1 - rate) ** (2 * np.arange(steps + 1)) * np.sum((start(seed) - TARGET) ** 2)
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 def test_the_table_is_that_of_the_closed_form(run):
     code, out, err = run(*BOWL, "--cost", 8, "--seeds", 3)

@@ -113,6 +113,7 @@ def test_interrupt_and_resume_end_in_the_report_of_the_unbroken_run(slow, folder
     assert "Certificate" not in (folder / "broken/index.html").read_text()
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 @pytest.mark.parametrize("words", [ROSENBROCK, PGD], ids=["adam", "perturbed"])
 def test_a_run_goes_on_beyond_its_step_limit(run, folder, words):

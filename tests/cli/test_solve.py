@@ -168,6 +168,7 @@ def test_measured_distances_are_printed_with_the_result(run):
 # --- file.py:function -----------------------------------------------------------------------------
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 def test_file_with_an_array_ends_at_the_closed_form(run, bowl):
     bowl("array")

@@ -102,6 +102,7 @@ SETTINGS = [
 ]
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", SETTINGS)
 def test_step_by_step(x64, settings):

@@ -16,6 +16,7 @@ BITS = RNG.integers(0, 2, (40, 6))
 LABELS = (BITS[:, 0] + BITS[:, 1] * BITS[:, 2]) % 3
 
 
+@pytest.mark.known_answer
 def test_scores_by_the_formula():
     model = SimpleBinaryClassifier(levels=3).fit_bits(BITS, LABELS)
     fresh = np.array(list(itertools.product((0, 1), repeat=6)))

@@ -17,6 +17,7 @@ POINTS = np.array([[4.0, 0, 0], [0, 4, 0], [0, 0, 4]])[TRUTH] + RNG.standard_nor
 FEW = np.where(np.arange(60) % 20 == 0, TRUTH, -1)
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize("prototypes", ["means", "shifts", "modes"])
 def test_three_groups(prototypes):
     with pytest.warns(UserWarning, match="lies near 3"):

@@ -56,6 +56,7 @@ def test_the_calls_are_those_that_the_functions_receive():
     assert (result.nfev, result.njev) == (count["fun"], count["jac"])
 
 
+@pytest.mark.known_answer
 def test_where_bfgs_stops_at_a_saddle_this_method_goes_on():
     x0 = np.array([1.0, 0.0])  # the gradient has no part along the way out
     stopped = minimize(saddle, x0, jac=saddle_gradient, method="BFGS")

@@ -111,7 +111,7 @@ def test_a_constraint_without_rows_restricts_nothing(minimize, form):
 @pytest.mark.parametrize("form", EMPTY_CONSTRAINTS)
 def test_a_constraint_without_rows_is_accepted_with_a_chosen_solver(form):
     empty = EMPTY_CONSTRAINTS[form]
-    alone = fl.minimize(bowl, np.zeros(2), optax.sgd(0.2), constraints=empty, steps=100)
+    alone = fl.minimize(bowl, np.zeros(2), fl.optimizer(optax.sgd(0.2)), constraints=empty, steps=100)
     np.testing.assert_allclose(alone.x, 1, atol=1e-4)
 
     solver = fl.constrained.exact_augmented_lagrangian()
@@ -119,7 +119,7 @@ def test_a_constraint_without_rows_is_accepted_with_a_chosen_solver(form):
     np.testing.assert_allclose(beside_another.x, 0.5, atol=1e-4)
 
 
-@pytest.mark.parametrize("solver", [None, optax.sgd(0.2)], ids=["default", "chosen"])
+@pytest.mark.parametrize("solver", [None, fl.optimizer(optax.sgd(0.2))], ids=["default", "chosen"])
 def test_a_constraint_that_returns_nothing_is_refused(solver):
     with pytest.raises(fl.InputError, match="without a result"):
         fl.minimize(bowl, np.zeros(2), solver, constraints={"type": "ineq", "fun": lambda x: None})

@@ -56,8 +56,14 @@ def test_the_row_is_complete_and_everything_has_the_name_of_the_method(name):
     for paragraph in ("Source", "Guarantee", "Departures"):
         assert f"\n\n{paragraph}" in said, f"{name}: the docstring of the module has no paragraph '{paragraph}: …'"
     assert row.source.title in " ".join(said.split()), f"{name}: the module does not name its paper"
-    tests = TESTS.joinpath(*row.module.split(".")[1:-1], f"test_{row.snake}.py")
-    assert tests.is_file(), f"{name}: no test file {tests}"
+
+
+@pytest.mark.known_answer
+def test_every_method_has_a_known_answer_in_the_quick_tests():
+    for row in catalog().values():
+        file = TESTS.joinpath(*row.module.split(".")[1:-1], f"test_{row.snake}.py")
+        assert file.is_file(), f"{row.id}: no test file {file}"
+        assert "\n@pytest.mark.known_answer\n" in file.read_text("utf-8"), f"Mark a test in {file} as `known_answer`."
 
 
 @pytest.mark.parametrize("name", catalog())

@@ -93,6 +93,7 @@ def by_numpy(x, steps):
     return points
 
 
+@pytest.mark.known_answer
 def test_the_iterates_are_those_of_the_algorithm(x64):
     problem = Constrained(on_a_curve, curve)
     start = np.array([2.0, 2.0])

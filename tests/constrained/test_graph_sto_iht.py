@@ -45,6 +45,7 @@ def test_two_pieces_are_found_where_two_are_allowed():
     np.testing.assert_allclose(found.x, x, atol=1e-6)
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize("edges", [None, GRID], ids=["IHT", "GraphIHT"])
 def test_full_batches_follow_the_loop_written_out(edges):
     matrix = A / np.linalg.norm(A) * 8

@@ -40,6 +40,7 @@ def residuals(x, rows, targets):
     return rows @ x - targets
 
 
+@pytest.mark.known_answer
 def test_a_linear_model_gives_the_iterates_of_frank_and_wolfe(x64):
     problem = Smooth(squares, L1Ball(2.0), (ROWS, TARGETS))
     found = fl.minimize(problem, np.zeros(6), model_function_cg(), steps=30, stop=None)

@@ -34,6 +34,7 @@ def tree():
 # --- the file -------------------------------------------------------------------------------------
 
 
+@pytest.mark.known_answer
 def test_every_dtype_comes_back(tmp_path):
     write_arrays(tmp_path / "x", tree(), {"who": "me"})
     arrays, about = read_arrays(tmp_path / "x")
@@ -47,6 +48,7 @@ def test_every_dtype_comes_back(tmp_path):
     np.testing.assert_array_equal(jax.random.normal(back["key"], (3,)), jax.random.normal(jax.random.key(7), (3,)))
 
 
+@pytest.mark.known_answer
 def test_a_file_cut_short_or_altered_at_any_byte_is_refused(tmp_path):
     path = tmp_path / "x"
     write_arrays(path, {"a": np.arange(3.0)}, {})

@@ -62,6 +62,7 @@ def test_newest_jax_continues_a_loss_with_a_loop_from_its_checkpoint(tmp_path):
         assert fl.minimize(looped, jnp.ones(2), adam(0.1), steps=steps, checkpoint=tmp_path).steps == steps
 
 
+@pytest.mark.known_answer
 def test_other_software_continues_the_run_without_a_warning(tmp_path):
     run(tmp_path, 10)
     from_other_software(tmp_path)

@@ -36,6 +36,7 @@ def triplets(path, **arrays):
     return path
 
 
+@pytest.mark.known_answer
 def test_an_image_is_its_luminance_from_0_to_1(tmp_path):
     pixels = np.arange(24, dtype=np.uint8).reshape(2, 4, 3) * 10
     Image.fromarray(pixels).save(tmp_path / "colour.png")
@@ -54,6 +55,7 @@ def test_a_file_that_is_no_image_is_refused(tmp_path):
         read_luminance(tmp_path / "absent.png")
 
 
+@pytest.mark.known_answer
 def test_a_matrix_comes_back_from_every_format(tmp_path):
     rows, columns = np.nonzero(~np.isnan(MATRIX))
     values = MATRIX[rows, columns]

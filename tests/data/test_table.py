@@ -49,6 +49,7 @@ LINES = {
 }
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize("name", LINES)
 def test_saved_files_have_the_same_line(name):
     assert numbers(read_table(CASES / name), *LINES[name]) == [X, Y]

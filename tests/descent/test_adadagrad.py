@@ -246,6 +246,7 @@ def test_with_replacement_the_draws_are_uniform_and_independent(x64):
     np.testing.assert_allclose(counts.var(0), 9 / 12 * 11 / 12, rtol=0.35)
 
 
+@pytest.mark.known_answer
 def test_all_examples_without_replacement_are_the_deterministic_gradient(x64):
     options = {"test": TESTS["norm"], "batch_size": N, "max_batch_size": N, "initial_accumulator": 0.04}
     state = taken(adadagrad(0.8, replace=False, **options), problem(), start(), 15)

@@ -72,6 +72,7 @@ def compiled(gradients, numbers, **options):
     return run(update, gradients, jnp.zeros(gradients.shape[1], gradients.dtype))
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize(("blocks", "corrected"), [("full", True), ("full", False), ("diag", True)])
 def test_the_points_are_those_of_the_algorithm(blocks, corrected, dtype):
     gradients = normal(14, 4).astype(dtype)

@@ -25,6 +25,7 @@ def by_hand(batch, eigenvalue, level, examples):
     return edge, 0.0, edge
 
 
+@pytest.mark.known_answer
 def test_the_numbers_are_those_of_the_rule(dtype):
     batches = np.array([1, 2, 5, 40, 99, 100])
     rates = batch_size_learning_rates(batches, largest=1.5, variance=0.2, parameters=60, examples=100)

@@ -38,6 +38,7 @@ def run(transformation, gradients, x):
     return np.asarray(jnp.stack(points), np.float64), state
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize(
     "options", [{}, {"b1": 0.5, "b2": 0.9, "eps": 1e-2}, {"weight_decay": 0.3}, {"b1": 0.0, "b2": 0.0, "eps": 1.0}]
 )

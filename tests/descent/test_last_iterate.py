@@ -127,6 +127,7 @@ INSTANCES = {
 }
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 @pytest.mark.parametrize("name", INSTANCES)
 def test_the_points_are_those_of_the_algorithm(name, dtype):

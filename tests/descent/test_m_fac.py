@@ -42,6 +42,7 @@ def run(update, gradients, x):
     return points, state
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize(
     "options", [{}, {"momentum": 0.7, "weight_decay": 0.2}, {"m": 1, "learning_rate": lambda count: 0.1 / (1 + count)}]
 )

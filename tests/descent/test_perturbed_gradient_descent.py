@@ -82,6 +82,7 @@ def run(x0, parameters, seed, **kwargs):
 # --- against the paper's loop ---------------------------------------------------------------------
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize(
     ("start", "changes"),
     [

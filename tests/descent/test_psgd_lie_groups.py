@@ -31,6 +31,7 @@ def trees(count, seed=1):
     return [{"w": rng.normal(size=(3, 2)), "b": rng.normal(size=2)} for _ in range(count)]
 
 
+@pytest.mark.known_answer
 def test_newton_s_loop_with_a_dense_group(x64):
     """Three steps with "max": a = Qh, b = Q^{-T}v, Q ← Q − μ/N triu(aaᵀ − bbᵀ)Q, then QᵀQ g, the new Q."""
     update = scale_by_psgd(group=Dense(), step=0.2, scale=0.5, normalizer="max", whole=True)

@@ -155,6 +155,7 @@ def test_the_moduli_of_blocks_are_measured_too(x64):
     np.testing.assert_allclose(run.state.moduli.smoothness, 2.0)
 
 
+@pytest.mark.known_answer
 def test_a_long_inner_loop_ends_at_the_proximal_point(x64):
     """Of a quadratic that is (AᵀA/m + 3μ I)⁻¹ (Aᵀb/m + 3μ x̄)."""
     problem = fl.FiniteSum(lambda x, batch: 0.5 * (batch[0] @ x - batch[1]) ** 2, (ROWS, TARGETS), batch_size=1)

@@ -167,6 +167,7 @@ def test_the_loss_never_rises_where_the_surrogate_majorizes(x64, inner_steps):
 # --- gradient descent -----------------------------------------------------------------------------
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 @pytest.mark.parametrize("eta", [0.1, 30.0])
 def test_one_fixed_inner_step_is_gradient_descent_whatever_eta(x64, eta):

@@ -98,6 +98,7 @@ def test_each_layer_has_the_ends_of_its_block_and_the_edge_has_the_error_of_its_
     np.testing.assert_allclose([found.preconditioned, found.edge], [expected, expected / 2], rtol=0.05)
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 @pytest.mark.parametrize(("momentum", "limit"), [(None, 2 / 25), (0.9, 3.8 / 25)])
 def test_the_rate_is_compared_with_the_largest_stable_one(momentum, limit, x64):

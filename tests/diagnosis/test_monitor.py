@@ -29,6 +29,7 @@ def stopped_clock(monkeypatch):
     monkeypatch.setattr(sys.modules[fl.Monitor.__module__], "time", SimpleNamespace(perf_counter=lambda: 0.0))
 
 
+@pytest.mark.known_answer
 def test_it_finds_curvature_and_rate_and_its_page_survives_a_restart(tmp_path, x64, stopped_clock):
     update = optax.sgd(0.01, momentum=0.9)
     x = np.ones(3)

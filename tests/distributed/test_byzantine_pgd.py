@@ -117,6 +117,7 @@ CASES = {
 }
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_same_points_and_same_return_as_algorithm_1(x64, case):

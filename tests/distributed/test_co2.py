@@ -47,6 +47,7 @@ def solver(**options):
     return co2(0.05, local_steps=3, optimizer=heavy_ball, outer_step_size=0.8, **options)
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize(("penalty", "overlap"), [("coordinates", True), (1.5, False)])
 def test_the_iterates_with_a_clip_that_clips_and_one_that_does_not(penalty, overlap, x64):
     expected = {clip: by_hand(12, penalty, clip, overlap, lookahead=not overlap)[-1] for clip in (1.0, 1e9)}

@@ -14,6 +14,7 @@ from fallline.federated import train
 PATH = [(0, 1), (1, 2), (2, 3)]
 
 
+@pytest.mark.known_answer
 def test_the_nodes_after_200_events(x64):
     solver = dadao(PATH, strong_convexity=0.4, smoothness=3.0, events=200)
     nu = 0.2

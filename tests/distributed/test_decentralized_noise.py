@@ -29,6 +29,7 @@ def test_the_variance_after_two_rounds_of_two_steps_that_halve_the_weights(place
     np.testing.assert_allclose((end(False) + end(True)) / 2, 1 / 16, atol=1e-5)
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize(("relative_to", "sizes"), [("array", [1, 7]), ("model", [5, 5])])
 def test_relative_uniform_noise_that_has_decayed_to_a_quarter(relative_to, sizes):
     signs = np.tile(np.float32([-1, 1]), 2000)

@@ -25,6 +25,7 @@ def flat(x, rows):
     return 0 * jnp.sum(x) + rows
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize(("restart", "clip"), [(4, 1.0), (1, 1.0), (4, 1e6)])
 def test_the_iterates_without_noise_which_end_with_the_budget(restart, clip, x64):
     (A, b) = map(np.concatenate, zip(*DATA, strict=True))

@@ -108,6 +108,7 @@ def by_hand(q, rounds, step_size):
 # ---- the algorithm --------------------------------------------------------------------------------
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "q", "options"),

@@ -100,6 +100,7 @@ def test_it_is_the_algorithm_of_the_paper(x64, codec, choose, workers):
     np.testing.assert_allclose(solution.x, averaged(xs), rtol=1e-12)
 
 
+@pytest.mark.known_answer
 def test_late_reads_are_the_algorithm_with_delays(x64):
     solution = run(mem_sgd(TopK(2), **settings(reads=StaleReads(4))), WORKERS)
     xs, memory, _ = by_hand(top, 2, WORKERS, most=4)

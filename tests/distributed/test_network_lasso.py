@@ -51,6 +51,7 @@ def test_the_path_goes_from_the_separate_models_to_the_pooled_one(kind, features
     assert separate.clusters.tolist() == [0, 1, 2, 3] and len(np.unique(pooled.x, axis=0)) == 1
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize("unit", [1, 1e-6, 1e6])
 def test_two_clusters_move_toward_each_other_by_the_strength_over_their_size(unit, x32):
     found = train(distance, {"at": np.zeros(2)}, [unit * a for a in POINTS], network_lasso(unit, PATH), held_out=0)

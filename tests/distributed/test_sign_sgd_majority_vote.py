@@ -69,6 +69,7 @@ def by_hand(beta, step_size, decay, workers=5, flipped=0):
     return x
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("beta", "decay", "flipped"),

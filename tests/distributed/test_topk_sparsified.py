@@ -113,6 +113,7 @@ def states(solver, problem, steps=STEPS):
 # ---- the algorithm --------------------------------------------------------------------------------
 
 
+@pytest.mark.known_answer
 def test_iterates_and_residuals_are_the_papers(x64):
     for state, (v, eps, _, _) in zip(states(topk_sparsified(falling, K), problem()), by_hand(), strict=True):
         np.testing.assert_allclose(state.x, v, rtol=0, atol=1e-12)

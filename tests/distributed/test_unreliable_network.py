@@ -16,6 +16,7 @@ from fallline.federated import train
 draw = jax.jit(lambda t, p: draw_arrivals(4, 2, p, jax.random.fold_in(jax.random.fold_in(jax.random.key(0), t), 4)))
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize("average", ["models", "gradients", "gradients or zero"])
 def test_the_replicas_are_those_of_a_loop_over_messages(average, x64):
     x = np.tile(START, (4, 1))

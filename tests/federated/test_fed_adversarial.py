@@ -10,6 +10,7 @@ from fallline import InputError
 from fallline.federated import fed_adversarial, train
 
 
+@pytest.mark.known_answer
 def test_any_adversary_meets_the_current_local_model(regressions):
     def signs(losses, inputs, key):
         return inputs + 0.3 * jnp.sign(jax.grad(lambda z: losses(z).sum())(inputs))

@@ -51,6 +51,7 @@ def test_with_all_in_from_the_start_it_is_the_base_method(regressions):
     assert np.array_equal(plain, wrapped)
 
 
+@pytest.mark.known_answer
 def test_the_easiest_clients_come_first():
     base = fed_avg(1.0, local_steps=1, sampled=2)
     method = fed_curricula(base, order="vanilla", client_order="curriculum")

@@ -14,6 +14,7 @@ def loss(x, batch):
     return optax.softmax_cross_entropy_with_integer_labels(batch[0] @ x[0] @ x[1] + x[2], batch[1])
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize("warm_start", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_three_heads_and_both_alignments(warm_start, x64):
     draw = np.random.default_rng(0)

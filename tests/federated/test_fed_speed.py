@@ -10,6 +10,7 @@ from fallline import InputError
 from fallline.federated import fed_speed
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize("server", ["all", "sampled"])
 def test_with_all_clients_both_servers_follow_the_paper(regressions, server):
     x = regressions.start

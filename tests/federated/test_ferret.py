@@ -11,6 +11,7 @@ from fallline.federated._ferret.directions import generate_direction, relative_e
 from fallline.federated._ferret.projection import Projection, Sketch
 
 
+@pytest.mark.known_answer
 def test_rounds_with_fixed_directions_and_momentum(regressions):
     method = ferret(0.1, 2, server_step_size=0.5, momentum=0.3, redrawn=False, local_steps=1, shared=True, dense=True)
     fit = regressions.train(method, 10)

@@ -40,6 +40,7 @@ def product(x, rows):
     return rows @ x
 
 
+@pytest.mark.known_answer
 @pytest.mark.filterwarnings("ignore:clients. the units")  # this loss has no minimum, so the run is doubted
 @pytest.mark.parametrize(("threshold", "rank"), [(0.5, 1), (0.97, 2), (0.9999, 3)])
 def test_the_basis_has_the_strongest_directions_of_all_clients(threshold, rank):

@@ -15,6 +15,7 @@ POINTS = np.random.default_rng(0).uniform(size=(12, 3))
 VALUES = np.sin(POINTS @ [1.0, 2.0, 3.0])
 
 
+@pytest.mark.known_answer
 def test_gradient_and_uncertainty_are_those_of_kriging_with_a_free_constant(x64):
     x = np.full(3, 0.4)
     step = np.array([[0.1, -0.2, 0.0]])

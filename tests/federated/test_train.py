@@ -16,6 +16,7 @@ from fallline.federated import Clients, fed_avg, train
 from fallline.federated.clients import split_held_out_rows
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 def test_the_losses_are_those_of_rows_that_were_not_trained_on(regressions):
     fit = regressions.train(fed_avg(0.3, local_steps=1), 400, held_out=0.2)

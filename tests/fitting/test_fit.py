@@ -44,6 +44,7 @@ def test_a_function_or_a_formula_with_or_without_starts(model, p0):
     check(fit, values[order], errors[order])
 
 
+@pytest.mark.known_answer
 def test_a_line_has_the_textbook_statistics():
     fit = fl.fit(line, X, Y)
     known = stats.linregress(X, Y)

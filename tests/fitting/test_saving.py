@@ -32,6 +32,7 @@ FITS = {
 }
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize("name", FITS)
 def test_a_copy_predicts_as_the_fit_does(name, tmp_path):
     fit = FITS[name]()

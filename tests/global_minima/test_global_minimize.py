@@ -37,6 +37,7 @@ def assert_proved(found, minimum):
     assert found.value == pytest.approx(minimum, rel=2e-6, abs=2e-6)
 
 
+@pytest.mark.known_answer
 def test_the_six_hump_camel_is_proved_printed_and_saved(tmp_path):
     found = fl.global_minimize(camel, [-3, -2], [3, 2])
     assert_proved(found, -1.0316284534898774)

@@ -23,6 +23,7 @@ EXACT = {
 }
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize("name", EXACT)
 def test_at_the_true_ratio_each_loss_is_its_divergence(name):
     q = np.repeat(np.log(Q / P), [1, 3, 6])

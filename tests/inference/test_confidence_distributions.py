@@ -13,6 +13,7 @@ Y = np.array([3.0, 1.0, 4.0, 2.0, 5.0])  # sum 15, mean 3, variance 2.5
 AT = np.array([1.0, 2.0, 4.0, 6.0, 9.0])
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize(
     ("family", "known", "expected"),
     [

@@ -21,6 +21,7 @@ def test_the_year_has_365_days():
     assert always.count is None and always.at_most == pytest.approx(0.025**-0.01) and "at most" in str(always)
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize("unit", [1e-6, 1e6])
 def test_pairs_are_counted_in_any_units_and_duplicates_of_real_data_do_no_harm(unit):
     found = inference.diversity(unit * np.repeat(REAL[:20], 5, axis=0), unit * np.tile(REAL, (2, 1)))

@@ -39,6 +39,7 @@ def people(table, noise, units=1.0):
     return [(np.c_[np.ones(len(t)), t.Days] / noise / units, t.Reaction / noise) for _, t in table.groupby("Subject")]
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize("dropped", [[], [*range(9), 25, 26, 47]], ids=["all rows", "one person has one row"])
 def test_exact_curvature_gives_the_mixed_model_in_any_units(sleep, dropped, x32):
     from statsmodels.formula.api import mixedlm

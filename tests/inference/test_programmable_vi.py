@@ -60,6 +60,7 @@ def test_mixed_strategies_differentiate_through_a_jump(strategies):
     )
 
 
+@pytest.mark.known_answer
 def test_implicit_gradients():
     assert_unbiased(draws(lambda t: sample("g", dist.Gamma(*t)), {"g": "implicit"}, 2000), lambda t: t[0] / t[1])
 

@@ -54,6 +54,7 @@ def batches_of(dtype, steps=6, scale=3.0):
 # ---- the steps -------------------------------------------------------------------------------------
 
 
+@pytest.mark.known_answer
 def test_the_data_enter_sgld_as_clipped_gradients_times_the_learning_rate(dtype):
     batches, rate = batches_of(dtype), lambda t: 0.5 / (t + 1)
     (points, _), (noise, _) = (run(sgld(rate, 1.5, key=3), b) for b in (batches, 0 * batches))

@@ -41,6 +41,7 @@ def test_examples_are_as_described(task):
         assert np.sqrt(np.mean(away**2)) == pytest.approx(float(task.noise), rel=0.05)
 
 
+@pytest.mark.known_answer
 def test_the_oracle_is_the_likelihood_ratio(task):
     x, _ = task.draw(300, 2)
     c = np.asarray(task.hidden(x), np.float64)

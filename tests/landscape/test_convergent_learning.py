@@ -16,6 +16,7 @@ ORDER = RNG.permutation(10)
 OTHER = np.maximum(HIDDEN @ RNG.standard_normal((8, 12)) + 0.2, 0)
 
 
+@pytest.mark.known_answer
 def test_a_permuted_copy_in_other_units_is_found():
     """Also with means far above the deviations, in 32 bits, where products would cancel."""
     copy = (1e-6 * FIRST[:, ORDER] + 1e-4).astype(np.float32)

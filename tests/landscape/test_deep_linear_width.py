@@ -80,6 +80,7 @@ def descent(x, X, Y, eta, steps):
 # ---- the problem ----------------------------------------------------------------------------------
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize("depth", [1, 2, 4])
 def test_value_and_gradient_are_those_of_the_formula(depth, dtype):
     x = weights(4, depth, dtype=dtype)

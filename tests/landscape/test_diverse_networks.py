@@ -22,6 +22,7 @@ TARGETS = RNG.standard_normal(8)
 UNITS = RNG.standard_normal((12, 4))
 
 
+@pytest.mark.known_answer
 def test_the_bound_is_that_of_the_extended_features():
     found = diversity(network, UNITS, INPUTS, TARGETS)
     active = INPUTS @ UNITS.T > 0

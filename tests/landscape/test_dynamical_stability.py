@@ -57,6 +57,7 @@ def by_bisection(rows, share):
 # ---- exact ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.known_answer
 def test_what_is_exact_is_that_of_the_dense_matrix(x64):
     found = at()
     norms = np.sum(ROWS**2, axis=1)

@@ -69,6 +69,7 @@ POINTS = {
 }
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize("w", POINTS.values(), ids=POINTS)
 def test_gradient_is_that_of_finite_differences_at_zero_factors_too(w, x64):
     f = lambda w: 0.5 * (np.prod(w) + 1.5) ** 2  # noqa: E731

@@ -17,6 +17,7 @@ W = np.abs(RNG.standard_normal(12))
 Y = X @ W
 
 
+@pytest.mark.known_answer
 def test_gradient_descent_ends_at_the_least_norm(x64):
     found = implicit_bias(X, Y)
     np.testing.assert_allclose(found.x, np.linalg.pinv(X) @ Y, rtol=1e-10)

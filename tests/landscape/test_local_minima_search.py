@@ -29,6 +29,7 @@ def six():
     return local_minima_search(6, trials=192, key=1)
 
 
+@pytest.mark.known_answer
 def test_the_bad_minimum_of_six_units_has_its_published_value(six):
     bad = [found for found in six.minima if not found.is_global]
     assert six.bad + sum(found.count for found in six.minima if found.is_global) + six.unfinished == 192

@@ -24,6 +24,7 @@ def layers(*sizes):
     ]
 
 
+@pytest.mark.known_answer
 def test_the_variation_is_the_sum_over_all_paths():
     (a, b), (c, d), (e, f) = net = layers(3, 4, 5, 2)
     every = itertools.product(range(2), range(5), range(4), range(3))

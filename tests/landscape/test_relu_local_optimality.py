@@ -76,6 +76,7 @@ def on_kinks():
     return {"v": np.array([0.7, 1.1]), "w": np.stack([a / np.linalg.norm(a) for a in normals], 1)}
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize("seed", range(3))
 def test_first_order_agrees_with_all_cones(seed):
     # The loss is tilted so that its gradient along the kinks is 0; the multipliers are inside or outside by the seed.

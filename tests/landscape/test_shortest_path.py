@@ -25,6 +25,7 @@ def descent(step, count):
     return points
 
 
+@pytest.mark.known_answer
 def test_gradient_descent_on_a_linear_model_takes_the_shortest_path():
     step = 1 / (2 * SINGULAR[0] ** 2)
     points = descent(step, 4000)

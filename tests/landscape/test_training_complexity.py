@@ -53,6 +53,7 @@ def test_the_coefficients_sum_up_to_the_kernel(x64):
     )
 
 
+@pytest.mark.known_answer
 def test_descent_is_that_on_the_output_weights(x64):
     features = np.maximum(POINTS[:20] @ POINTS[20:50].T, 0)
     target = POINTS[:20, 0]

@@ -24,6 +24,7 @@ def gaps(W, tokens=TOKENS, queries=QUERIES, selected=SELECTED):
     return scores[np.arange(len(scores)), selected][:, None] - scores
 
 
+@pytest.mark.known_answer
 def test_the_least_frobenius_norm_is_that_of_least_distance_programming():
     found = transformers_as_svm(TOKENS, QUERIES, SELECTED)
     rows = (TOKENS[np.arange(5), SELECTED][:, None] - TOKENS)[..., None] * QUERIES[:, None, None]

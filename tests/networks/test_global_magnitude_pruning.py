@@ -19,6 +19,7 @@ TREE = {
 }
 
 
+@pytest.mark.known_answer
 def test_the_largest_of_all_layers_are_left():
     found = prune(TREE, 0.7)
     every = np.sort(np.abs(np.concatenate([np.ravel(TREE["a"]), np.ravel(TREE["c"])])))

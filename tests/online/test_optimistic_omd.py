@@ -121,6 +121,7 @@ def moving_by_hand(horizon):
 KNOWN = {"gradient_bound": G, "smoothness": L}
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize(
     ("options", "expected"),
     [

@@ -46,6 +46,7 @@ def test_graphs_have_no_cycle_and_the_update_sees_the_graph_and_probabilities_th
     assert played.actions.max() == 1
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 def test_the_graph_learns_to_tell_the_card_and_annealing_takes_that_away(x32):
     """Independent agents earn 2/3. Over 32 episodes, 0.85 is three standard errors above that."""

@@ -70,6 +70,7 @@ def test_the_hessian_term_of_the_solver_keeps_its_direction_at_the_gradient(x64)
     assert solution.calls.environment_step == 2 * 2 * 200_000 * 3
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize(
     ("method", "schedule", "p", "q"),
     [

@@ -31,6 +31,7 @@ def test_patches():
     ]
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 def test_first_steps_in_numpy(x64):
     problem = OneFilter(X, outputs(X, PLACES, W, 0.1), 3, stride=2, leak=0.1)

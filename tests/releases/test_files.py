@@ -109,6 +109,7 @@ def test_a_checkpoint_is_read_without_its_problem(release):
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5), saved.history, run.history)
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize("release", ["7e26f2f", "7c39463", "7a1f4e5", "52d5664", "fa6809c", "0a47f28"])
 def test_a_saved_solution_opens_whole(release):
     found = fl.load(FILES / release / "fit.solution")

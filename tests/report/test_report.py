@@ -110,6 +110,7 @@ def test_the_page_needs_nothing_else(written, solved, certificate):
     }  # fmt: skip
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 def test_the_page_shows_how_the_run_ended(written, solved):
     solution, _, _ = solved

@@ -17,6 +17,7 @@ def squares(x, a):
     return jnp.sum((x - a) ** 2)
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 def test_bounds_equations_and_inequalities_together(x64):
     found = fl.minimize(  # problem 71 of Hock and Schittkowski

@@ -27,6 +27,7 @@ def valley(x):
 START = {"a": 1.0, "b": 1.0, "c": 1.0}
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 def test_a_saddle_is_left(dtype):
     found = fl.minimize(saddle, np.zeros(2, dtype))
@@ -62,6 +63,7 @@ def test_two_gaussians_from_equal_means(x64):
     np.testing.assert_allclose(np.sort(found.x), [-2, 2], atol=0.4)
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 def test_a_fit_is_that_of_curve_fit(x64):
     fit = fl.minimize(fl.Residuals(decay, TIMES, DECAY), START)

@@ -15,6 +15,7 @@ from fallline.core.tracing.sparsity_library import import_asdex
 pytestmark = pytest.mark.usefixtures("x32")
 
 
+@pytest.mark.known_answer
 def test_float64_needs_no_flag():
     found = fl.minimize(lambda x: jnp.sum(jnp.cosh(x - 1e9 - 0.25)), [1e9])
     assert isinstance(found.x, jax.Array) and found.x.dtype == np.float32 and not jax.config.jax_enable_x64

@@ -70,6 +70,7 @@ def calls_of(run):
 # --- values within a cost --------------------------------------------------------------------------
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 def test_the_value_within_a_cost_is_that_of_a_loop_in_numpy(x64):
     result = fl.race(wells, start, PAIR, cost=40, keys=(3, 4))

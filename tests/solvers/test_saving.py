@@ -7,6 +7,7 @@ import pytest
 import fallline as fl
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 def test_a_fit_is_read_as_it_was(tmp_path, dtype):
     x = np.linspace(0, 1, 20, dtype=dtype)

@@ -25,6 +25,7 @@ class Frame:
         return TABLE.astype(object)
 
 
+@pytest.mark.known_answer
 def test_the_best_of_all_orders():
     found = notears_topo(TABLE)
     best = min(SCORE.loss(list(order)) for order in itertools.permutations(range(5)))

@@ -23,6 +23,7 @@ def squares(x, y):
     return jnp.sum((x - y) ** 2)
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize("cost", [2, 1, squares])
 def test_the_gap_in_numpy(cost, x64):
     centered = [a - a.mean(axis=0) for a in (X, TURNED)] if cost == 2 else [X, TURNED]

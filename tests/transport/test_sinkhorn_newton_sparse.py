@@ -19,6 +19,7 @@ A = RNG.uniform(1, 3, 40)
 A = A / A.sum()
 
 
+@pytest.mark.known_answer
 def test_first_steps_in_numpy(x64):
     """The whole system of the paper, for x and y, with the largest fifth of the entries and exact diagonals."""
     cost = (C - C.min()) / np.ptp(C)

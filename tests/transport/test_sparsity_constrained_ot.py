@@ -34,6 +34,7 @@ def quadratic_program(cost, gamma, kept):
     return cost[rows, columns] @ entries + gamma / 2 * entries @ entries
 
 
+@pytest.mark.known_answer
 def test_brute_force(x64):
     """The best of all 1,000 choices of three entries in each of three columns."""
     cost = C[:5, :3]

@@ -18,6 +18,7 @@ def shallow(d, m, outputs=2):
     return [hidden, (RNG.standard_normal((outputs, m)), RNG.standard_normal(outputs))]
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize(("d", "m", "length"), [(1, 1, 3), (3, 5, 3), (6, 4, 5)])
 def test_the_twin_computes_the_same_layer_by_layer(x64, d, m, length):
     (a, b), (c, e) = layers = shallow(d, m)

@@ -21,6 +21,7 @@ from fallline.networks import (
 RNG = np.random.default_rng(0)
 
 
+@pytest.mark.known_answer
 def test_a_function_with_p_pieces_takes_p_units(x64):
     knots = np.sort(RNG.standard_normal(6))
     values = RNG.standard_normal(6)

@@ -46,6 +46,7 @@ def outputs(network, x):
     return (x @ network.weights[-1].T + network.biases[-1])[:, 0]
 
 
+@pytest.mark.known_answer
 def test_polynomials_of_a_degree_below_the_smoothness_are_reproduced():
     def cubic(p):
         return 1 - 3 * p[0] + p[0] * p[1] - 5 * p[0] ** 2 * p[1] + 2 * p[1] ** 3

@@ -26,6 +26,7 @@ def value(model, x, y, penalty=0.1):
     return np.sum((np.asarray(jax.vmap(model)(x)).ravel() - y) ** 2) / 2 + penalty / 2 * squares
 
 
+@pytest.mark.known_answer
 def test_with_all_patterns_the_optimum_is_found_and_proved():
     found = convex_relu(X, Y, PLAIN)
     assert found.value == pytest.approx(1.93228842, abs=1e-6)  # from another solver

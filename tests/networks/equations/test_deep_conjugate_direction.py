@@ -23,6 +23,7 @@ def matrix(shape):
     return np.asarray(jax.vmap(lambda e: poisson(e.reshape(shape)).ravel())(jnp.eye(shape[0] * shape[1]))).T
 
 
+@pytest.mark.known_answer
 def test_without_a_network_these_are_conjugate_gradients(x64):
     dense = matrix(B.shape)
     path = []

@@ -40,6 +40,7 @@ def relative(found, exact):
     return np.linalg.norm(found - exact) / np.linalg.norm(exact)
 
 
+@pytest.mark.known_answer
 def test_the_iterates_are_those_of_the_algorithm_with_sine_transforms():
     # 2K + 1 points an axis give exact products of cubes
     k = 5

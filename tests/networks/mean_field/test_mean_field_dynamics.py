@@ -28,6 +28,7 @@ def without_first(layers):
     return [(a[1:], b[1:]), (c[:, 1:], d)]
 
 
+@pytest.mark.known_answer
 def test_a_missing_unit_is_found_and_its_gain_is_what_adding_it_gains():
     model = without_first(TEACHER)
     y = outputs(TEACHER, X)

@@ -44,6 +44,7 @@ def adam():
     return jax.jit(lambda g: optax.apply_updates(PARAMS, optax.adam(1e-3).update(g, optax.adam(1e-3).init(PARAMS))[0]))
 
 
+@pytest.mark.known_answer
 def test_units_that_help_double_in_the_place_of_those_that_hurt():
     potentials = np.array([1.0, -1, 2, -2, 3, -3, 4, -4])
     gradient, params, state = one_step(potentials)

@@ -38,6 +38,7 @@ def test_the_values_are_those_of_the_dense_matrix(shape, channels, x64):
     np.testing.assert_allclose(conv_singular_values(kernel, shape), expected, atol=1e-12)
 
 
+@pytest.mark.known_answer
 def test_a_single_entry_is_a_shift(x64):
     kernel = np.zeros((3, 3, 2, 2))
     kernel[1, 2] = [[3.0, 0.0], [0.0, 4.0]]

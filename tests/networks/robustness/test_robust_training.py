@@ -30,6 +30,7 @@ def with_more(w, x, y, key, *, scale):
     return scale * mean(w, x, y), {"rows": len(x), "key": key}
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize(
     ("p", "q", "form"),
     [

@@ -47,6 +47,7 @@ def test_the_masks_of_an_epoch_share_out_the_labels():
     ]
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 def test_the_loss_is_the_mean_cross_entropy_of_the_mask():
     scores = RNG.standard_normal((6, 4, 2))

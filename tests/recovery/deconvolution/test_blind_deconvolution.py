@@ -36,6 +36,7 @@ def photographs(exposures=8):
     return masks, data, image, blur / blur.sum()
 
 
+@pytest.mark.known_answer
 def test_iterates_are_the_papers(x64):
     """yⱼ = bⱼᴴ h xᴴ aⱼ with the unitary transform; the paper's x is the conjugate of ours."""
     codes, data, truth = packet()

@@ -21,6 +21,7 @@ def mixed(strengths=(1, 1, 1), seed=0):
     return codes, data, Pair(h, x)
 
 
+@pytest.mark.known_answer
 def test_all_sources_move_by_one_residual(x64):
     """The loop in the time domain, with explicit matrices of the convolutions."""
     codes, data, truth = mixed()

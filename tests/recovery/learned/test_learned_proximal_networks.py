@@ -22,6 +22,7 @@ def trained():
     return learned_proximal_networks(SAMPLES, 1.0, layers=1, hidden=32, steps=5000)
 
 
+@pytest.mark.known_answer
 def test_the_network_in_numpy(x64):
     net = ConvexPotential(RNG, (2, 3), 5, 3)
     u = RNG.standard_normal((2, 3))

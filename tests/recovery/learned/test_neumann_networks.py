@@ -25,6 +25,7 @@ def answer(form, network, rate, blocks, matrix=X, y=Y):
     return Unrolled(network, jnp.log(rate), form, blocks)(gram, gram.back_project(op, jnp.asarray(y)))
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize("form", ["neumann", "preconditioned", "gradient descent", "modl"])
 def test_the_recursions_in_numpy(x64, form):
     gram = X.T @ X / NORM2

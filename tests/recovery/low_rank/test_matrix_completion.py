@@ -127,6 +127,7 @@ def test_projected_gradient_descent_clips_rows(x64):
     np.testing.assert_allclose(found.x.right, right, rtol=1e-7, atol=1e-9)
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize("ridge", [0.0, 0.3])
 def test_alternating_least_squares_is_least_squares_row_by_row(x64, ridge):
     noisy = TRUTH + 0.1 * RNG.standard_normal(TRUTH.shape)

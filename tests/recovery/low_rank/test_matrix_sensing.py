@@ -65,6 +65,7 @@ def product(x):
 # ---- gradient descent -----------------------------------------------------------------------------
 
 
+@pytest.mark.known_answer
 def test_gradient_descent_is_the_papers_with_both_factors_at_once():
     """λ = 1/2, with the step c/σ₁."""
     left = np.array(START.left)

@@ -38,6 +38,7 @@ def start(alpha=0.5, k=K):
     return Factors(jnp.asarray(left), jnp.asarray(right / 3))
 
 
+@pytest.mark.known_answer
 def test_the_iterates_are_the_papers():
     """Plain steps, the change with D = diag(β/σ') at the first residual below the threshold, plain steps again."""
     op_gain = (ROWS**2).sum() / (N * N)

@@ -142,6 +142,7 @@ def test_start_is_the_svd_of_the_trimmed_matrix(x64):
     np.testing.assert_allclose(problem.curvature_scale, values[0], rtol=1e-9)
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 @pytest.mark.parametrize(("mu", "partial"), [(math.inf, False), (0.8, False), (math.inf, True)])
 def test_iterates_are_the_papers(x64, mu, partial):

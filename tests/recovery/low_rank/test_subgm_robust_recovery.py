@@ -84,6 +84,7 @@ def test_signal_gradient_is_twice_less_what_pulls_the_factor(x64):
     np.testing.assert_allclose(value, np.abs(np.einsum("kij,ij->k", MATRICES, START @ START.T) - p.y).sum() / GAIN)
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("schedule", "eta0"), [("geometric", 0.2), ("spectral", 0.1), ("loss", 0.05), ("constant", 0.1)]

@@ -80,6 +80,7 @@ UPDATES = {
 }
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 @pytest.mark.parametrize("case", ["real", "complex", "masks"])
 @pytest.mark.parametrize("method", list(UPDATES))

@@ -51,6 +51,7 @@ def iterate(a, y, x, step_size, steps, scale=None, left_out=None):
     return np.array(points)
 
 
+@pytest.mark.known_answer
 def test_a_run_is_the_papers_iteration(x64):
     a, truth, y, x0 = data()
     points = iterate(a, y, x0, 0.1, STEPS)

@@ -48,6 +48,7 @@ def simplex(v):
     return np.maximum(v - low, 0)
 
 
+@pytest.mark.known_answer
 @pytest.mark.parametrize(("n", "m", "share"), [(9, 5, 1.0), (9, 4, 0.5), (40, 3, 0.01)])
 def test_products_and_steps_are_those_of_the_dense_matrix(x64, n, m, share):
     rng = np.random.default_rng(1)

@@ -32,6 +32,7 @@ def dual(matrix, x):
     return np.diag(np.real(x.conj() * (matrix @ x))) - matrix
 
 
+@pytest.mark.known_answer
 def test_the_loop_is_the_papers(x64):
     z, matrix = noisy(0.3)
     x = start = unit(np.random.default_rng(1).standard_normal((N, 2)) @ [1, 1j])
