@@ -86,6 +86,23 @@ def test_a_subclass_may_use_an_old_name_for_something_else():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("train", "is_override"),
+    [
+        (lambda self, x0, clients: fl.federated.train(None, x0, clients, method=self), False),
+        (lambda self, x0, key: 0, False),
+        (lambda self, loss, x0, clients, rounds=5: 0, False),
+        (lambda self, visit, key: 0, True),
+        (lambda self, v, k, **options: 0, True),
+        (lambda self, a, b, order=None, first=0: 0, True),
+        (lambda self, a, b: FedAvg.train(self, a, b), True),
+    ],
+)
+def test_a_subclass_may_have_its_own_method_of_an_old_name(train, is_override):
+    subclass = type(FedAvg)("Experiment", (FedAvg,), {"__module__": __name__, "train": train})
+    assert ("train_locally" in vars(subclass)) == is_override
+
+
 def test_every_renamed_method_can_be_overridden():
     for place, renames in list_rows(MEMBERS):
         base = find(place)

@@ -185,6 +185,9 @@ def _adopt_method(cls: type, definer: type, alias: OldMember) -> None:
     if inspect.isfunction(override) and inspect.isfunction(method):
         if not _can_replace(override, method):
             return
+        if not _is_meant_as_override(override, method, alias.old):
+            alias.warn()  # in case it is one after all
+            return
         override = forward_keywords(method, override)
     alias.warn()
     setattr(cls, alias.new, override)
@@ -199,6 +202,29 @@ def _can_replace(override: Function, method: Function) -> bool:
     except TypeError:
         return False
     return True
+
+
+def _is_meant_as_override(function: Function, method: Function, old_name: str) -> bool:
+    """Tell an override from a user's own method, which took the old name while a later release had left it free.
+
+    An override calls the old method, has the same form of call, or has the parameters' names or their beginnings.
+    """
+    code = getattr(inspect.unwrap(function), "__code__", function.__code__)
+    if old_name in code.co_names and {"super", method.__qualname__.partition(".")[0]} & {*code.co_names}:
+        return True
+    if _list_call_form(function) == _list_call_form(method):
+        return True
+    old_names = {new: old for old, new in old_keywords(method).items()}
+    pairs = list(zip(_list_positional(function), _list_positional(method), strict=False))[1:]
+    matches = [
+        any(known.startswith(own.lstrip("_")) for known in (name, old_names.get(name, name))) for own, name in pairs
+    ]
+    return all(matches) or 2 * sum(matches) > len(matches)
+
+
+def _list_call_form(function: Function) -> list[str | None]:
+    """List the names of the optional parameters, and None for each other one, whose name no caller needs."""
+    return [None if p.default is p.empty else p.name for p in inspect.signature(function).parameters.values()]
 
 
 def forward_keywords(method: Function, override: Function) -> Function:

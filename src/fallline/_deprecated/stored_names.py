@@ -1,6 +1,7 @@
 """Fields that files store under the name of an earlier release, whatever the code calls them today."""
 
 import dataclasses
+import traceback
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple, TypeVar, cast
 
@@ -68,6 +69,32 @@ def _classes_above_leaves(structure: PyTree, above: tuple[type, ...] = ()) -> It
 
 def _format_key(cls: type, key: PyTree) -> str:
     return f".{stored_name(cls, key.name)}" if isinstance(key, jax.tree_util.GetAttrKey) else str(key)
+
+
+def with_stored_paths(tree: PyTree) -> PyTree:
+    """Return a pytree with the same leaves, in which each node with renamed fields is a named tuple of the old ones."""
+    keys_and_children, structure = jax.tree_util.tree_flatten_with_path(tree, lambda node: node is not tree)
+    if jax.tree_util.treedef_is_leaf(structure):
+        return tree
+    cls = type(tree)
+    children = [with_stored_paths(child) for _, child in keys_and_children]
+    if not _stored_names(cls):
+        return structure.unflatten(children)
+    fields = [(stored_name(cls, key.name), object) for (key,), _ in keys_and_children]
+    return cast(PyTree, NamedTuple)(cls.__name__, fields)(*children)
+
+
+def serve_old_fields_to_optax(cls: PyTree) -> None:
+    """Let `optax.tree.get` find the renamed fields of a named tuple, where it would return None."""
+
+    class Fields(tuple[str, ...]):
+        def __contains__(self, name: object) -> bool:
+            if name not in _stored_names(cls).values():
+                return super().__contains__(name)
+            # `optax.tree.set` would silently set nothing. It raises a `KeyError` if it does not find the name.
+            return all(frame.f_code.co_name != "tree_set" for frame, _ in traceback.walk_stack(None))
+
+    cls._fields = Fields(cls._fields)
 
 
 def printable_as_stored(value: PyTree) -> PyTree:

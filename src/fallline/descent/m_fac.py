@@ -50,6 +50,7 @@ import optax
 from jaxtyping import Array, Bool, Float, PyTree
 
 from .._deprecated import serve_old_names
+from .._deprecated.stored_names import serve_old_fields_to_optax
 from ..core.arrays import trees
 from ..core.arrays.memory import check_fits_in_memory
 from ..core.errors import (
@@ -314,4 +315,5 @@ def _choose_damping(state: MFacState, lam: float | None) -> Scalar:
     return lam
 
 
+serve_old_fields_to_optax(MFacState)
 serve_old_names(__name__)

@@ -1,0 +1,61 @@
+"""Flax, Orbax and Optax find the arrays of released states and models, which they know by the names of fields."""
+
+import functools
+import json
+import pkgutil
+import re
+from pathlib import Path
+
+import flax.serialization
+import jax
+import numpy as np
+import optax
+import orbax.checkpoint
+import pytest
+from releases.stored_key_paths import build_trees, list_fields, list_state_paths
+
+import fallline as fl
+from fallline._deprecated import current_name
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.* is deprecated; use :DeprecationWarning")]
+
+FILES = Path(__file__).resolve().parent / "files"
+BEFORE_RENAMING = "fa6809c"
+RELEASES = (BEFORE_RENAMING, "0a47f28")
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_states_and_models_keep_their_key_paths(release):
+    stored = json.loads((FILES / f"{release}_key_paths/paths.json").read_text("utf-8"))
+    for name, paths in stored["states"].items():
+        if release == BEFORE_RENAMING and name == "m-fac":
+            paths = [re.sub("lam$", "default_damping", path.replace("alive", "mask")) for path in paths]
+        assert list_state_paths(name) == paths, name
+    for place, fields in stored["models"].items():
+        cls = pkgutil.resolve_name(place)
+        if release == BEFORE_RENAMING:
+            fields = [current_name(cls, field) for field in fields]
+        assert list_fields(cls) == fields, place
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_flax_and_orbax_restore_released_files(release):
+    folder = FILES / f"{release}_key_paths"
+    like = build_trees(key=0)
+    with orbax.checkpoint.StandardCheckpointer() as checkpointer:
+        trees = fl.compat.restore(functools.partial(checkpointer.restore, folder / "orbax"), like)
+    content = (folder / "m_fac.msgpack").read_bytes()
+    state = fl.compat.restore(lambda like: flax.serialization.from_bytes(like, content), like["m_fac"])
+
+    for restored in (trees, trees | {"m_fac": state}):
+        assert jax.tree.structure(restored) == jax.tree.structure(like)
+        with np.load(folder / "leaves.npz") as stored:
+            for leaf, expected in zip(jax.tree.leaves(restored), stored.values(), strict=True):
+                np.testing.assert_array_equal(leaf, expected)
+
+
+def test_optax_finds_the_damping_of_m_fac_by_both_names():
+    state = build_trees(key=1)["m_fac"]
+    assert optax.tree.get(state, "lam") == optax.tree.get(state, "default_damping") == pytest.approx(1.4)
+    with pytest.raises(KeyError, match="lam"):
+        optax.tree.set(state, lam=1.0)
