@@ -42,6 +42,7 @@ from ..distributed.codecs import Codec, Signs, TopK
 from ..distributed.feedback import ErrorFeedback
 from ._hooks.segment import ExchangeMethod, GradientSegment, Link, segment_sizes
 from ._hooks.vote_check import VoteCheck
+from ._lazy_classes import list_loadable_classes
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
@@ -75,6 +76,11 @@ if not TYPE_CHECKING:  # or a type checker would accept any name
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         module = importlib.import_module(f".{_MODULE_OF_CLASS[name]}", __package__)
         return getattr(module, name)
+
+
+def __dir__() -> list[str]:
+    """List the classes for completion too, but only those that load: `help` reads every name that is listed."""
+    return sorted({*globals(), *list_loadable_classes(_MODULE_OF_CLASS)})
 
 
 class _BackwardPass:

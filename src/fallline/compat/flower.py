@@ -1,4 +1,4 @@
-"""Run a method of `fallline.federated` on real machines, with Flower: `pip install 'fallline[flower]'`."""
+"""Run a method of `fallline.federated` on real machines, with Flower: `pip install "fallline[flower]"`."""
 
 from __future__ import annotations
 
@@ -144,5 +144,5 @@ def _make_empty_apps() -> Apps:
         from flwr.clientapp import ClientApp
         from flwr.serverapp import ServerApp
     except ImportError:
-        raise InputError("apps", got="a call without Flower", expected="pip install 'fallline[flower]'") from None
+        raise InputError("apps", got="a call without Flower", expected='pip install "fallline[flower]"') from None
     return Apps(server=ServerApp(), client=ClientApp())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import os
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Literal, NoReturn
 
 from jaxtyping import PyTree
 
@@ -24,16 +24,13 @@ if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
     from torch.distributed import ProcessGroup  # pyright: ignore[reportMissingImports]
     from torch.optim import Optimizer  # pyright: ignore[reportMissingImports]
+else:
+    try:
+        Optimizer = import_torch().optim.Optimizer
+    except ImportError:  # `CO2` can still be imported and documented
+        Optimizer = object
 
 __all__ = ["CO2"]
-
-
-def _find_base_class() -> type:
-    """Return PyTorch's `Optimizer`, or `object` without PyTorch, so that `CO2` can still be imported and documented."""
-    try:
-        return import_torch().optim.Optimizer
-    except ImportError:
-        return object
 
 
 def _inner_attribute(name: str) -> PyTree:
@@ -45,7 +42,7 @@ def _inner_attribute(name: str) -> PyTree:
     )
 
 
-class CO2(_find_base_class()):  # pyright: ignore[reportUntypedBaseClass]
+class CO2(Optimizer):  # pyright: ignore[reportUntypedBaseClass]
     """Local steps on each process, whose changes are sent during the next ones and applied one round late.
 
     Use it in the place of the optimizer, also for a scheduler, a `GradScaler` and Accelerate, and call `finish` at the
@@ -89,9 +86,9 @@ class CO2(_find_base_class()):  # pyright: ignore[reportUntypedBaseClass]
         *,
         codec: Codec | None = None,
         local_steps: int | None = None,
-        momentum: float = DEFAULT_MOMENTUM,
+        momentum: float | Literal["auto"] = "auto",
         outer_step_size: float = 1.0,
-        penalty: str | float | None = DEFAULT_PENALTY,
+        penalty: str | float | None = "auto",
         clip: float | None = None,
         lookahead: bool = True,
         group: ProcessGroup | None = None,
@@ -104,6 +101,9 @@ class CO2(_find_base_class()):  # pyright: ignore[reportUntypedBaseClass]
         torch = import_torch()
         if not isinstance(optimizer, torch.optim.Optimizer):
             raise InputError("optimizer", got=type(optimizer).__name__, expected="a torch.optim.Optimizer")
+
+        momentum = DEFAULT_MOMENTUM if isinstance(momentum, str) and momentum == "auto" else momentum
+        penalty = DEFAULT_PENALTY if isinstance(penalty, str) and penalty == "auto" else penalty
 
         # Build the JAX solver `fallline.distributed.co2`, only to check the options and fill in their defaults. The
         # partial omits `lookahead` and `codec`, since a checkpoint may later supply other values for them.
@@ -175,7 +175,7 @@ class CO2(_find_base_class()):  # pyright: ignore[reportUntypedBaseClass]
         """Reset the gradients, as the inner optimizer does."""
         self.optimizer.zero_grad(set_to_none)
 
-    def step(self, closure: Callable[[], float] | None = None) -> float | None:
+    def step(self, closure: Callable[[], float] | None = None) -> float | None:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Take a local step of the wrapped optimizer, and return the closure's loss.
 
         After every `local_steps` steps a round ends, and the workers exchange their progress.
@@ -226,7 +226,7 @@ class CO2(_find_base_class()):  # pyright: ignore[reportUntypedBaseClass]
         """
         return self._worker.save()
 
-    def load_state_dict(self, state: Mapping[str, PyTree]) -> None:
+    def load_state_dict(self, state: Mapping[str, PyTree]) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Restore the `state_dict` of any worker, from a run with any number of them, or that of a plain optimizer.
 
         First construct the `CO2`, and only then load the module's weights. The constructor would overwrite the loaded

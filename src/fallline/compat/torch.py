@@ -15,7 +15,7 @@ problem, x0 = ft.problem(module, lambda module: loss(module(inputs), targets))  
 ft.assign(module, fl.minimize(problem, x0).x)
 ```
 
-PyTorch is imported at first use: `pip install 'fallline[torch]'`.
+PyTorch is imported at first use: `pip install "fallline[torch]"`.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from ..core.models.torch_problem import TorchProblem
 from ..core.objectives.oracles import Oracles
 from ..diagnosis.diagnose import Diagnosis
 from ..diagnosis.diagnose import diagnose as diagnose_any
+from ._lazy_classes import list_loadable_classes
 from ._transport.losses import monge_gap, transport_loss
 from ._transport.router import expert_router
 
@@ -80,6 +81,11 @@ if not TYPE_CHECKING:  # or a type checker would accept any name
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         module = importlib.import_module(f".{_MODULE_OF_CLASS[name]}", __package__)
         return getattr(module, name)
+
+
+def __dir__() -> list[str]:
+    """List the classes for completion too, but only those that load: `help` reads every name that is listed."""
+    return sorted({*globals(), *list_loadable_classes(_MODULE_OF_CLASS)})
 
 
 def problem(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypedDict, Unpack
 
 from ...core.models.tensors import import_torch
 from ...descent import adagrad_norm
@@ -24,10 +24,15 @@ if TYPE_CHECKING:
 torch = import_torch()
 
 
+class _AdaGradNormOptions(TypedDict, total=False):
+    initial_accumulator: float
+    weight_decay: float
+
+
 class AdaGradNorm(NativeOptimizer):
     """`fallline.descent.adagrad_norm`, whose options it takes. The norm is that of a group's gradient."""
 
-    def __init__(self, params: ParamsT, lr: float = 1.0, **options: float):
+    def __init__(self, params: ParamsT, lr: float = 1.0, **options: Unpack[_AdaGradNormOptions]):
         super().__init__(params, adagrad_norm, lr, **(default_options(adagrad_norm) | options))
 
     def _initial_state(self, group: ParamGroup, parameter: Tensor) -> State:

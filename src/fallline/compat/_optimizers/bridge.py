@@ -9,7 +9,7 @@ import functools
 import inspect
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import jax
 import jax.numpy as jnp
@@ -25,15 +25,16 @@ from .tensors import Options, ParamGroup, State, hessian_products, is_sharded, p
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
-    from torch.optim.optimizer import ParamsT, StateDict  # pyright: ignore[reportMissingImports]
+    from torch.optim.optimizer import Optimizer, ParamsT, StateDict  # pyright: ignore[reportMissingImports]
+else:
+    Optimizer = import_torch().optim.Optimizer
 
 __all__ = ["Factory", "OptaxOptimizer", "incompatible_state_error"]
 
 torch = import_torch()
-Optimizer: Any = torch.optim.Optimizer  # PyTorch is optional, so a type checker may not know this base class
 
 
-class OptaxOptimizer(Optimizer):
+class OptaxOptimizer(Optimizer):  # pyright: ignore[reportUntypedBaseClass]
     """Any Optax transformation as a PyTorch optimizer, with parameter groups, schedulers and `state_dict`.
 
     ```python

@@ -6,7 +6,7 @@ own columns of it, so they lie on its device and are sharded as it is.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, TypedDict, Unpack, cast
 
 from ...core.models.tensors import import_torch
 from ...descent.m_fac import default_damping, m_fac, resolve_window_size
@@ -25,6 +25,13 @@ torch = import_torch()
 _EXTRA_DAMPINGS = (0, 16, 1024)
 
 
+class _MFACOptions(TypedDict, total=False):
+    m: int | None
+    lam: float | None
+    weight_decay: float
+    sparse: bool
+
+
 class MFAC(NativeOptimizer):
     """`fallline.descent.m_fac`, whose options it takes. Each group has a window of its own.
 
@@ -32,7 +39,7 @@ class MFAC(NativeOptimizer):
     first step, for the group's learning rate before any scheduler changed it.
     """
 
-    def __init__(self, params: ParamsT, lr: float = 1e-3, momentum: float = 0.0, **options: float | None):
+    def __init__(self, params: ParamsT, lr: float = 1e-3, momentum: float = 0.0, **options: Unpack[_MFACOptions]):
         super().__init__(params, m_fac, lr, **(default_options(m_fac) | options | {"momentum": momentum}))
 
     def _initial_state(self, group: ParamGroup, parameter: Tensor) -> State:

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal, TypedDict, Unpack
+
+from jaxtyping import Array
 
 from ..._deprecated import renamed_keywords
 from ...core.errors import InputError
 from ...core.models.tensors import import_torch
 from ...descent import psgd_kron, psgd_lie_groups
 from ...descent._whitening import Factors, choose_dense_sides, clip_update, is_fit_due, update_factors, whiten_matrices
+from ...descent.lie_groups import Normalizer
+from ...descent.psgd_lie_groups import GroupChoice
 from . import psgd_triangular
 from .bridge import OptaxOptimizer
 from .native import NativeOptimizer, check_by_tracing, decay_weights, default_options
@@ -37,6 +41,34 @@ _KRON_DEFAULTS = default_options(psgd_kron)
 _LIE_GROUP_DEFAULTS = default_options(psgd_lie_groups)
 
 
+class _PSGDOptions(TypedDict, total=False):
+    """The keywords of `PSGD`, for editors and type checkers."""
+
+    weight_decay: float
+
+    # of `psgd_kron`
+    momentum: float
+    nesterov: bool
+    whiten: Literal["momentum", "gradient"]
+    max_rms: float
+    fit_step: float
+    fit_interval: int
+    fit_damping: float
+    max_dense: int
+    eps: float
+
+    # of `psgd_lie_groups`
+    group: GroupChoice
+    step: float
+    scale: float | None
+    normalizer: Normalizer
+    damping: float
+    clip: float | None
+    probability: float
+    whole: bool
+    key: int | Array
+
+
 class PSGD(NativeOptimizer):
     """`fallline.descent.psgd_kron`, whose options it takes. Let the learning rate decay to 0, as by a scheduler.
 
@@ -50,7 +82,9 @@ class PSGD(NativeOptimizer):
     """
 
     @renamed_keywords(seed="key")
-    def __init__(self, params: ParamsT, lr: float = 3e-3, curvature: str | None = None, **options: object):
+    def __init__(
+        self, params: ParamsT, lr: float = 3e-3, curvature: str | None = None, **options: Unpack[_PSGDOptions]
+    ):
         """Choose one of the two forms of PSGD, and check that all options belong to that form.
 
         The default form is `psgd_kron`. Giving a `curvature` selects the 2019 form, `psgd_lie_groups`. Giving only
@@ -60,15 +94,18 @@ class PSGD(NativeOptimizer):
         if curvature is None and has_lie_group_options:
             curvature = "fisher"
 
+        settings: Options = dict(options)
         if curvature is None:
-            _check_option_names(options, _KRON_DEFAULTS, "PSGD")
-            options = _KRON_DEFAULTS | options  # for the 2019 form, `_options` fills in the defaults later
+            _check_option_names(settings, _KRON_DEFAULTS, "PSGD")
+            settings = _KRON_DEFAULTS | settings  # for the 2019 form, `_options` fills in the defaults later
         else:
-            _check_option_names(options, _LIE_GROUP_DEFAULTS, "the 2019 form of PSGD, which the other arguments select")
+            _check_option_names(
+                settings, _LIE_GROUP_DEFAULTS, "the 2019 form of PSGD, which the other arguments select"
+            )
 
         # The base class needs an Optax factory for steps that run in JAX. The form `psgd_kron` always runs in PyTorch,
         # and never uses the factory.
-        super().__init__(params, psgd_lie_groups, lr, curvature=curvature, **options)
+        super().__init__(params, psgd_lie_groups, lr, curvature=curvature, **settings)
 
     def _options(self, group: ParamGroup) -> Options:
         """Return the learning rate and all options of the group's form of PSGD, with defaults for the missing ones."""
