@@ -10,7 +10,10 @@ import traceback
 import warnings
 from collections.abc import Generator, Sequence
 
+import jax
+
 from .._deprecated import serve_old_names
+from ..core._spelling import SPELL_OUT
 from ..core.checkpoints.checkpoint import CheckpointError
 from ..core.errors import InputError
 from ..data.reading import escape_control_characters
@@ -36,8 +39,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     # Only `watch` has script arguments: the user's script, and everything after it.
     own_arguments, script_arguments = _split_off_script(list(sys.argv[1:] if arguments is None else arguments))
 
-    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors != "backslashreplace":
-        sys.stdout.reconfigure(errors="backslashreplace")  # for a console whose encoding lacks ± or a column's letters
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper) and stream.errors != SPELL_OUT:
+            stream.reconfigure(errors=SPELL_OUT)  # for an encoding that lacks χ or a column's letters
 
     # While a user's script runs, leave the format of warnings and the flushing of stdout as Python has them.
     if script_arguments:
@@ -47,7 +51,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             if caller_state is not None:
                 sys.argv, sys.path[:], sys.modules["__main__"] = caller_state
 
-    with _one_line_warnings():
+    with _one_line_warnings(), _restoring_precision():
         code = _run_command(own_arguments, script_arguments)
     _flush_stdout()
     return code
@@ -90,6 +94,16 @@ def _one_line_warnings() -> Generator[None]:
         yield
     finally:
         warnings.formatwarning = original_format
+
+
+@contextlib.contextmanager
+def _restoring_precision() -> Generator[None]:
+    """Give a caller from Python its own precision back, which commands switch for the whole process."""
+    was_enabled = jax.config.read("jax_enable_x64")
+    try:
+        yield
+    finally:
+        jax.config.update("jax_enable_x64", was_enabled)
 
 
 def _flush_stdout() -> None:

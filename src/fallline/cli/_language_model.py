@@ -20,7 +20,7 @@ from ..core.models.tensors import Module, Tensor, import_torch
 from ..networks._pruning.wrappers import merge_adapters
 
 _EXPECTED_MODEL = "a text model with its tokenizer, in a folder or on the Hugging Face hub"
-_INSTALL_COMMAND = "pip install 'fallline[torch]'"
+_INSTALL_COMMAND = 'pip install "fallline[torch]"'
 _TASKS_WITHOUT_NEW_HEAD = (None, "CAUSAL_LM", "SEQ_2_SEQ_LM", "FEATURE_EXTRACTION")  # of an adapter
 _SENTENCE_FILES = ("modules.json", "config_sentence_transformers.json", "sentence_bert_config.json")
 _LOGIT_ERROR_IN_EPSILONS = 16  # machine epsilons by which two computations of the same logits may differ

@@ -86,7 +86,16 @@ def format_command_line(name: str, *positional: str, **flags: object) -> str:
         for item in items:
             if item is not None:
                 tokens += [f"--{flag}", str(item)]
-    return shlex.join(tokens)
+    return " ".join(map(_quote_for_windows, tokens)) if sys.platform == "win32" else shlex.join(tokens)
+
+
+def _quote_for_windows(token: str) -> str:
+    """Quote a word for cmd.exe, which takes only double quotes, and outside them drops the ^ of a formula."""
+    if shlex.quote(token) == token:
+        return token
+    # Backslashes are special only before a quote. Unlike an escaped quote, a doubled one does not end the quoting.
+    escaped = re.sub(r'(\\+)(?="|$)', r"\1\1", token).replace('"', '""')
+    return f'"{escaped}"'
 
 
 def print_json(content: object) -> int:

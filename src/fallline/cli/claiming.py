@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import functools
 import io
-import os
 import signal
+import socket
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import contextmanager, redirect_stderr, suppress
@@ -249,21 +249,21 @@ def _progress_bars(name: str, quiet: bool) -> Generator[Track]:
 @contextmanager
 def _detect_ctrl_c() -> Generator[Callable[[], bool]]:
     """A function that tells whether Ctrl-C was pressed in this block, even if a run handled it by ending early."""
-    # Python writes the number of every signal to this pipe, whichever handler is installed.
-    read_end, write_end = os.pipe()
-    os.set_blocking(read_end, False)
-    os.set_blocking(write_end, False)
-    previous_descriptor = signal.set_wakeup_fd(write_end, warn_on_full_buffer=False)
+    # Python writes the number of every signal to this socket, whichever handler is installed. Windows takes no pipe.
+    read_end, write_end = socket.socketpair()
+    read_end.setblocking(False)
+    write_end.setblocking(False)
+    previous_descriptor = signal.set_wakeup_fd(write_end.fileno(), warn_on_full_buffer=False)
     signal_numbers = bytearray()
 
     def was_pressed() -> bool:
         with suppress(BlockingIOError):
-            signal_numbers.extend(os.read(read_end, 4096))
+            signal_numbers.extend(read_end.recv(4096))
         return signal.SIGINT in signal_numbers
 
     try:
         yield was_pressed
     finally:
         signal.set_wakeup_fd(previous_descriptor)
-        os.close(read_end)
-        os.close(write_end)
+        read_end.close()
+        write_end.close()

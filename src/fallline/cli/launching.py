@@ -7,6 +7,7 @@ import dataclasses
 import os
 import re
 import signal
+import socket
 import sys
 import tempfile
 import time
@@ -63,6 +64,8 @@ def launch(
         raise InputError("--patience", got=patience, expected=f"at least the {heartbeat:g} seconds of --heartbeat")
     if not script.is_file():
         raise InputError("script", got=script, expected="a Python file")
+    if not hasattr(socket, "AF_UNIX"):
+        raise InputError("launch", got="a system without Unix sockets, such as Windows", expected="Linux, macOS or WSL")
 
     # The folder holds a Unix socket, whose path has a length limit. Use /tmp if the default location is too long.
     temporary_root = None if len(tempfile.gettempdir()) < _MAX_TEMPORARY_PATH else "/tmp"

@@ -266,7 +266,10 @@ def _may_be_foreign(code_file: Path, record_file: Path, working_directory: Path)
     run_folder = record_file.parent
     is_inside_by_name = Path(os.path.abspath(code_file)).is_relative_to(os.path.abspath(run_folder))
     is_inside_by_links = code_file.resolve().is_relative_to(run_folder.resolve())
-    has_other_owner = hasattr(os, "geteuid") and record_file.stat().st_uid != os.geteuid()
+    if hasattr(os, "geteuid"):
+        has_other_owner = record_file.stat().st_uid != os.geteuid()
+    else:  # On Windows Python knows no owners, but other users cannot write into one's home folder.
+        has_other_owner = not record_file.resolve().is_relative_to(Path.home().resolve())
     has_altered_directory = working_directory != working_directory.resolve()
     return is_inside_by_name or is_inside_by_links or has_other_owner or has_altered_directory
 

@@ -61,7 +61,7 @@ def _locate_file(package: str, name: str) -> Path:
     spec = importlib.util.find_spec(package)
     if spec is None or spec.origin is None:
         raise InputError(
-            "data", got=f"a data set of {package}, which is not installed", expected="pip install 'fallline[data]'"
+            "data", got=f"a data set of {package}, which is not installed", expected='pip install "fallline[data]"'
         )
     return Path(spec.origin).parent / name
 

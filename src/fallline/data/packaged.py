@@ -52,7 +52,7 @@ def load_photograph(name: str = "china") -> Float[np.ndarray, "height width"]:
         from skimage import data
     except ImportError:
         raise InputError(
-            "photograph", got=f"{name} without scikit-image", expected="pip install 'fallline[data]'"
+            "photograph", got=f"{name} without scikit-image", expected='pip install "fallline[data]"'
         ) from None
     return np.asarray(getattr(data, name)(), np.float64) / 255.0
 
@@ -78,7 +78,7 @@ def load_health_insurance() -> tuple[Float[np.ndarray, "20190 9"], Float[np.ndar
         from statsmodels.datasets import randhie
     except ImportError:
         raise InputError(
-            "data", got="the RAND data without statsmodels", expected="pip install 'fallline[data]'"
+            "data", got="the RAND data without statsmodels", expected='pip install "fallline[data]"'
         ) from None
     data: Any = randhie.load_pandas()
     return np.asarray(data.exog, np.float64), np.asarray(data.endog, np.float64)
@@ -94,7 +94,7 @@ def nile() -> Float[np.ndarray, " 100"]:
     try:
         from statsmodels.datasets import nile
     except ImportError:
-        raise InputError("data", got="the Nile without statsmodels", expected="pip install 'fallline[data]'") from None
+        raise InputError("data", got="the Nile without statsmodels", expected='pip install "fallline[data]"') from None
     data: Any = nile.load_pandas()
     return np.array(data.data["volume"], np.float64)
 
@@ -124,7 +124,7 @@ def _load_pines() -> Any:
     try:
         from tensorly.datasets import load_indian_pines
     except ImportError:
-        raise InputError("data", got="Indian Pines without TensorLy", expected="pip install 'fallline[data]'") from None
+        raise InputError("data", got="Indian Pines without TensorLy", expected='pip install "fallline[data]"') from None
     return load_indian_pines()
 
 

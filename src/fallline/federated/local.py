@@ -24,9 +24,10 @@ from .._deprecated import serve_old_names
 from ..core.arrays import _arrays as arrays
 from ..core.arrays._keys import split_keys
 from ..core.arrays.inputs import as_floats
-from ..core.errors import InputError, check_choice, check_count, check_nonnegative, check_positive
+from ..core.errors import InputError, check_count, check_nonnegative, check_positive
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
+from ..core.running.options import check_option_names
 from ..distributed._schedules import ScalarOrSchedule
 from ..distributed.cluster.sharded import Batch, Sharded
 from ..distributed.protocol.client import Client, check_step_size, evaluate_schedule
@@ -361,8 +362,7 @@ def make_fed_avg_fields(
     `choose_tunable_settings`.
     """
     allowed = inspect.signature(fed_avg).parameters.keys() - set(excluded)
-    for name in options:
-        check_choice("option", name, allowed)
+    check_option_names(options, allowed)
     base = fed_avg(step_size, **options)
     tunable = choose_tunable_settings(None, *with_units) if base.tunable else ""
     return {**vars(base), "tunable": tunable}

@@ -49,7 +49,7 @@ def load_numpyro() -> ModuleType:
     try:
         import numpyro
     except ImportError:
-        raise InputError("program", got="a call without NumPyro", expected="pip install 'fallline[numpyro]'") from None
+        raise InputError("program", got="a call without NumPyro", expected='pip install "fallline[numpyro]"') from None
     return numpyro
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import threading
 from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, TypeVar
@@ -19,6 +20,9 @@ _Result = TypeVar("_Result")
 
 _MAX_THREADS = 8  # more would wait for the memory, and each holds its own temporary arrays
 
+_blas_lock = threading.Lock()
+_blas_limits: dict[int, contextlib.AbstractContextManager[object]] = {}  # by thread; each restores the original limits
+
 
 def count_threads() -> int:
     """Return the number of cores that this process may use, or fewer if `OMP_NUM_THREADS` says so."""
@@ -31,8 +35,21 @@ def count_threads() -> int:
 @contextlib.contextmanager
 def one_blas_thread() -> Generator[None]:
     """Keep matrix products on the calling thread. Small ones wait for the threads of BLAS, and these for ours."""
-    with _find_libraries().limit(limits=1, user_api="blas") if count_threads() > 1 else contextlib.nullcontext():
+    thread = threading.get_ident()
+    if count_threads() == 1 or thread in _blas_limits:
         yield
+        return
+
+    # The limit may hold for the whole process. Then only the first of overlapping calls has seen the original one.
+    with _blas_lock:
+        limit = _find_libraries().limit(limits=1, user_api="blas")
+        _blas_limits[thread] = next(iter(_blas_limits.values()), limit)
+    try:
+        with _blas_limits[thread]:
+            yield
+    finally:
+        with _blas_lock:
+            del _blas_limits[thread]
 
 
 @functools.cache

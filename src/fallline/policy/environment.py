@@ -229,7 +229,7 @@ def _make_gymnax(name: str) -> tuple[ForeignEnvironment, PyTree]:
         import gymnax
     except ImportError:
         raise InputError(
-            "environment", got=f"{name!r} without gymnax", expected="pip install 'fallline[gymnax]'"
+            "environment", got=f"{name!r} without gymnax", expected='pip install "fallline[gymnax]"'
         ) from None
     check_choice("environment", name, gymnax.registered_envs)
     return gymnax.make(name)

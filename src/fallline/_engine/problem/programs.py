@@ -12,6 +12,7 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ...core.arrays import trees
+from ...core.compilation._forking import check_not_forked
 from ...core.compilation.compiling import QuickCompileJit
 from ...core.errors import InputError, is_inside_jax_transform
 from ...core.tracing.program import StaticPart
@@ -110,6 +111,7 @@ class CompiledDerivative:
         """
         if not self._is_differentiable:
             return None
+        check_not_forked()
         try:
             compiled = self._compiled
 

@@ -19,6 +19,7 @@ from jaxtyping import PyTree
 
 from ..._deprecated import serve_old_names
 from ..errors import is_inside_jax_transform
+from ._forking import check_not_forked
 
 __all__ = ["BoundedCacheJit", "JitVariant"]
 
@@ -93,6 +94,7 @@ class BoundedCacheJit:
         if is_inside_jax_transform() or jax.config.jax_disable_jit:  # pyright: ignore[reportAttributeAccessIssue]
             return self._plain_jit
 
+        check_not_forked()
         cache_entry = self._variant(self._make_cache_key(args, keywords))
 
         def trace_call() -> jax.stages.Traced:

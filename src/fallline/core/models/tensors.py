@@ -39,7 +39,7 @@ def import_torch() -> Any:
     try:
         return sys.modules.get("torch") or importlib.import_module("torch")
     except ImportError as error:
-        raise ImportError("this part of fallline needs PyTorch: pip install 'fallline[torch]'") from error
+        raise ImportError('this part of fallline needs PyTorch: pip install "fallline[torch]"') from error
 
 
 def is_torch_module(thing: object) -> bool:

@@ -28,7 +28,7 @@ from ..results.solution import Solution
 from ..results.status import NO_STOPPING_RULE, Ending
 from ._interrupts import deferring_interrupts
 from ._metric_log import MetricLog
-from .options import WatchOptions
+from .options import WatchOptions, suggesting_keywords
 from .progress import check_progress_option
 
 __all__ = [
@@ -186,7 +186,7 @@ def accepts_run_options(function: Callable[_P, _T]) -> Callable[_P, _T]:
             job.refuse_host_options()
 
         # Steps mix integer counters with real numbers, which JAX's strict promotion would refuse.
-        with _start(job), jax.numpy_dtype_promotion("standard"):
+        with _start(job), jax.numpy_dtype_promotion("standard"), suggesting_keywords(function, kwargs):
             return call()
 
     return run_job

@@ -18,6 +18,7 @@ from jax.extend.backend import register_backend_factory
 from ..errors import FalllineError
 
 __all__ = [
+    "has_started_backend",
     "CALLBACK_LOGGER",
     "FlatCallback",
     "is_debug_callback",
@@ -77,6 +78,11 @@ _UNKNOWN_JAX_MESSAGE = (
     "JAX {} has changed the private functions that keep local processes on the loopback interface ({}); "
     "upgrade fallline, or install an earlier JAX"
 )
+
+
+def has_started_backend() -> bool:
+    """Tell whether JAX has started its threads. This takes no lock, which in a forked process nobody may release."""
+    return bool(getattr(importlib.import_module("jax._src.xla_bridge"), "_backends", None))
 
 
 def stay_on_loopback() -> None:
