@@ -18,12 +18,12 @@ def test_with_all_clients_both_servers_follow_the_paper(regressions, server):
     last = np.tile(regressions.start, (3, 1))
     for _ in range(30):
         for i in range(3):
-            y = x + 0.1 * (x - last[i])
+            y = start = x + 0.1 * (x - last[i])
             for _ in range(3):
                 g1 = regressions.gradient(i, y)
                 g2 = regressions.gradient(i, y + 0.2 * g1 / np.linalg.norm(g1))
-                y = y - 0.1 * (0.3 * g1 + 0.7 * g2 - duals[i] + (y - x) / 2)
-            duals[i] = duals[i] - (y - x) / 2
+                y = y - 0.1 * (0.3 * g1 + 0.7 * g2 - duals[i] + (y - start) / 2)
+            duals[i] = duals[i] - (y - start) / 2
             last[i] = y
         x = regressions.weights @ (last - 2 * duals)
     method = fed_speed(0.1, proximal_step=2, radius=0.2, mixing=0.7, relaxation=0.1, server=server, local_steps=3)

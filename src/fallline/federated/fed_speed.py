@@ -22,7 +22,7 @@ O(1/T), however much the clients differ (the theorem as recalled). With ρ = 0 a
 
 Departures: the paper's server takes the mean of h_i over the sampled clients only, which stalls when some are absent.
 The rule above is that of the authors' code; `server="sampled"` is the paper's. The ascent has the length ρ, as in their
-experiments.
+experiments. Their code also clips a local gradient to the norm 10, which is not done here.
 
 Use it where the clients' data differ much and the same clients come back. The ascent doubles the cost of a step, and
 leaves the answer some way from the optimum, in proportion to ρ: for an exact optimum set `radius=0`.
@@ -100,7 +100,7 @@ class FedSpeed(FedAvg):
             direction = (1 − mixing) g₁ + mixing · g₂ + (y − x + correction) / proximal_step
 
         Here g₁ is the gradient at y, and g₂ is the gradient after an ascent step of length `radius` along g₁. The point
-        x is the server's model. The correction is the sum of the client's changes in earlier rounds.
+        x is the start of the local steps. The correction is the sum of the client's changes in earlier rounds.
         """
         client = context.client
         value, gradient = client.gradient(y, batch)
@@ -112,7 +112,7 @@ class FedSpeed(FedAvg):
             _, uphill_gradient = client.gradient(arrays.cast_like(uphill, y), batch)
             mixed_gradient = jax.tree.map(lambda g1, g2: g1 + self.mixing * (g2 - g1), gradient, uphill_gradient)
 
-        offset = optax.tree.sub(y, context.x)
+        offset = optax.tree.sub(y, self.local_start(context))
         if self.corrected:
             correction, _ = context.memory
             offset = optax.tree.add(offset, correction)
@@ -127,16 +127,26 @@ class FedSpeed(FedAvg):
         if not self.corrected:
             return change, (None, last_model)
 
-        # A server that keeps no mean of all corrections gets this one with the change.
-        correction = optax.tree.add(context.memory[0], change)
-        message = change if self.over_all else optax.tree.add(change, correction)
-        return message, (correction, last_model)
+        correction_change = change if self.relaxation is None else optax.tree.sub(y, self.local_start(context))
+        correction = optax.tree.add(context.memory[0], correction_change)
+        memory = (correction, last_model)
+        if not self.over_all:
+            # A server that keeps no mean of all corrections gets this one with the change.
+            return optax.tree.add(change, correction), memory
+        if self.relaxation is None:
+            return change, memory
+        # The server does not know the relaxed start, so it needs both changes.
+        return (change, correction_change), memory
 
     def combine_replies(self, replies: AggregatedReplies, server: PyTree) -> tuple[PyTree, PyTree]:
         if server is None:
             return replies.mean, None
-        server = arrays.add_scale(server, replies.total_weight, replies.mean)
-        return optax.tree.add(replies.mean, server), server
+        if self.relaxation is None:
+            change = correction_change = replies.mean
+        else:
+            change, correction_change = replies.mean
+        server = arrays.add_scale(server, replies.total_weight, correction_change)
+        return optax.tree.add(change, server), server
 
 
 def fed_speed(
@@ -163,7 +173,8 @@ def fed_speed(
     - `proximal_step`: λ, in the units of the step size, by default 10. The smaller, the nearer a client stays to x.
     - `radius`: ρ, in the units of x; a number or a schedule, by default 0.1. With 0 the method is FedDyn.
     - `mixing`: α, the weight of the gradient g₂, from 0 to 1.
-    - `relaxation`: β; a client starts from x + β (x − its last y) instead of x. The authors' code offers 0.1.
+    - `relaxation`: β; a client starts from x + β (x − its last y) instead of x, and measures its proximal term and
+      its change from there. The authors' code offers 0.1. With `server="all"` a client then sends two vectors.
     - `corrected`: False keeps h_i at 0. Then ρ = 0 is FedProx, λ = ∞ is FedSAM, and both together are FedAvg.
     - `server`: over which clients h_i is averaged, `"all"` or `"sampled"`.
     - `options`: as for `fed_avg`.
