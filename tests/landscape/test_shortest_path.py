@@ -38,7 +38,8 @@ def test_gradient_descent_on_a_linear_model_takes_the_shortest_path():
     misfits = [np.linalg.norm(X @ w - Y) for w in points]
     assert found.misfits[:2] == pytest.approx([misfits[0], misfits[1]])
     rate = found.rate(step)
-    assert all(b**2 <= rate * a**2 for a, b in zip(misfits[:300], misfits[1:300], strict=False))
+    above_rounding = [misfit for misfit in misfits if misfit > 1e-10]
+    assert all(b**2 <= rate * a**2 for a, b in zip(above_rounding, above_rounding[1:], strict=False))
 
 
 def test_a_detour_violates_the_corridor():

@@ -19,7 +19,6 @@ A = RNG.uniform(1, 3, 40)
 A = A / A.sum()
 
 
-@pytest.mark.known_answer
 def test_first_steps_in_numpy(x64):
     """The whole system of the paper, for x and y, with the largest fifth of the entries and exact diagonals."""
     cost = (C - C.min()) / np.ptp(C)
@@ -42,6 +41,7 @@ def test_first_steps_in_numpy(x64):
     np.testing.assert_allclose(found.errors[:4], errors, rtol=0.02)
 
 
+@pytest.mark.known_answer
 @pytest.mark.slow
 def test_nearly_an_assignment(dtype):
     """At η = 1200 the cost is that of the best assignment, and the dual value never falls."""
