@@ -5,6 +5,7 @@ import importlib
 import importlib.util
 import inspect
 import itertools
+import json
 import multiprocessing
 import pkgutil
 import re
@@ -173,7 +174,20 @@ Our scale
 
 {on_full_data if row.headline.full_data else ""}Code checked against
 : {row.checked_against}
+
+[Run beside the authors' code](../benchmarks/authors_code.md)
+: {describe_comparisons(row)}
 """
+
+
+def describe_comparisons(row):
+    """Say what was compared with the authors' code, at which commit, and with which outcome."""
+    lines = (ROOT / "benchmarks/results/authors/numbers.jsonl").read_text("utf-8").splitlines()
+    results = [result for result in map(json.loads, lines) if result["method"] == row.id]
+    if not results:
+        return "No."
+    outcomes = "".join("\n  - {subject}: {outcome} ({difference:.0e})".format(**result) for result in results)
+    return f"Yes, {results[0]['repository']} at {results[0]['commit'][:7]}, with these differences:{outcomes}"
 
 
 def claim_section(row, claim):

@@ -28,7 +28,8 @@ probability, with η = Θ(ε³) and 1 − β = Θ(ε²) (the orders from memory)
 Departures: γ and ν are 1/(2 L) by default. L is the largest curvature of g, measured at the start by 20 Hessian–vector
 products and followed by one in each step. Without γ, ν and R, a badly conditioned y of up to 64 entries steps in the
 metric of g (`bilevel.metric`). The refinement has three epochs, and its details are from memory. Without options and
-minibatches, y and z are solved for each x, which takes the steps of L-BFGS.
+minibatches, y and z are solved for each x, which takes the steps of L-BFGS. The authors' code for data cleaning takes
+∇²_yy g before y moves, and does not clear the gradient of y between its steps; ours follows the lines above.
 
 Use it where plain steps diverge or need another step size for each initial point. Where f has a bounded curvature, a
 plain step (`normalized=False`) is as good. Steps of length η never settle: the end is within about η of a stationary

@@ -29,6 +29,8 @@ O(K^−p) (the rates from memory).
 
 Departures: multipliers of equality constraints are in [−r, r]. x drifts at a speed of 1/c_k, and under the paper's
 weights often does not arrive. So without a `penalty` the weight is at most e^(k/1000), which meets c_k near step 4,000.
+The rows of linear constraints are scaled to length 1, which changes the steps of λ; the authors' example leaves its row
+as it is.
 
 Use it where bounds or budgets of the lower level depend on x. The steps of θ and λ turn around each other: η must be
 small against 1/γ₁ + 1/γ₂ over the squared gradients of h, so scale h (the sets of `polyhedra.py` are scaled). The

@@ -24,7 +24,7 @@ Guarantee: the updates of s never raise the energy, for fixed prototypes.
 Departures: where a plain update would raise the energy, as it can since w is not positive semidefinite, a damped one is
 taken: softmax((−a + λWs + λδ log s)/(1 + λδ)), with δ the most links of a point. The authors' code has no such test,
 and the factor ½ of the energy is missing there. Labeled points keep their class in every update; there they do so at
-the start alone.
+the start alone. Their links lead one way; here w is made symmetric, and each point is also linked to itself.
 
 Use it for features of a trained network, where the classes are groups. Distances are those of directions from the
 center; with `directions=False` of the points themselves, in units of their standard deviation.

@@ -19,7 +19,8 @@ Guarantee, as the paper claims it: regret O(√T) in online convex optimization 
 assumptions. The proof inherits the gap of Adam's (Reddi, Kale and Kumar 2018).
 
 Departures: none. The first official code kept g_prev by reference, so that ξ was 1/2 from the
-second step on; this is the algorithm of the paper.
+second step on; this is the algorithm of the paper. The authors' code also adds ε before the bias correction of v, which
+matters only for gradients near ε.
 
 ξ lies in [1/2, 1): where gradients are small, as those of a mean loss are, ξ ≈ 1/2 and this is Adam at half the
 learning rate (the claims measure it). Unlike Adam it is not invariant to the scale of the loss, so not to summing in

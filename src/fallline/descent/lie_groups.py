@@ -26,7 +26,7 @@ third, since otherwise rounding errors would determine the steps at an exact sol
 
 Source: X.-L. Li, *Preconditioner on Matrix Lie Group for SGD*, ICLR 2019 (arXiv 1809.10232), the groups but for the
 low-rank one, which is X.-L. Li (2022), *Black Box Lie Group Preconditioners for SGD*; the normalizers are those of the
-author's code.
+author's code, with the departures that `psgd_lie_groups` lists.
 """
 
 from __future__ import annotations

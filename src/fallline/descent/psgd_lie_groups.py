@@ -25,9 +25,11 @@ for SGD* (arXiv 1809.10232); clipping, defaults and normalizers after the author
 Guarantee: Q stays in its group for μ < 1, and the fit does not depend on the coordinates: with B in the group,
 (Q B^{−T}, B⁻¹v, Bᵀh) is fitted to Q' B^{−T} where (Q, v, h) is fitted to Q'. None on the minimization.
 
-Departures: none in the fits. The low-rank group is from a later paper. The defaults N = "second" and μ = 0.1 are from
-the author's later code; the first code has "max" and 0.01. μ = 1 is rejected, because it can make a diagonal entry
-zero.
+Departures: the fits move in the author's directions, but some divide by another N. Their spectral norms are estimated
+with one product by the matrix, where the author's code takes two. `LowRank` moves U and V as for "second" whatever the
+normalizer, and with "second" has a tighter bound for the gradient of d. The low-rank group is from a later paper. The
+defaults N = "second" and μ = 0.1 are from the author's later code; the first code has "max" and 0.01. μ = 1 is
+rejected, because it can make a diagonal entry zero.
 
 With "newton" the steps are like Newton's: use learning rates of 0.02 to 0.1 (up to 1 without noise). With "fisher" they
 are like Adam's: 0.002 to 0.01, since P is F^{−1/2}, not F⁻¹. The default group is `Kronecker` for matrices and

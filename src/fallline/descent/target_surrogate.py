@@ -33,7 +33,8 @@ logits the last two have L = 1, and with η = 1 the surrogate is h itself.
 
 Departures: the adaptive and Newton surrogates, and η by line search, are not here. Minibatches are drawn
 with replacement. The inner optimizer starts anew at each surrogate. η is as above; the authors' code minimizes
-the mean of η J·f + (f − z_t)² with J the gradient of the mean loss, which is our η at 2b times the size.
+the mean of η J·f + (f − z_t)² with J the gradient of the mean loss, which is our η at 2b times the size. Their
+surrogate is 2η times ours, so their first trial step of 10 is `armijo(20 η)` here.
 
 Counted calls: a `target_gradient` is one evaluation of ∇ℓ: one for each step, and without minibatches one more at the
 start. The other calls are passes through f, m for a step with m inner ones: a `gradient` is a pass forward and back, a

@@ -22,10 +22,11 @@ Source: A. Nabli and E. Oyallon, *DADAO: Decoupled Accelerated Decentralized Asy
 Guarantee: if every f_i is μ-strongly convex and L-smooth, and 2 χ₁ χ₂ ≤ 1, the nodes' expected squared distance from
 the minimum falls as exp(−t √(μ/L) / 8√2). The journal version (JMLR 26) states the faster rate √(μ/L) / 8.
 
-Departures: y and z flow at the rate s/4 of the authors' code, where Lemma 12 of the journal version prints s/8.
-The authors start all vectors at 0; here that origin is moved to `x0`. μ and L are estimated at `x0` if they
-are not given. The graph does not change with time. On a mesh, all devices follow one drawn log of events: each
-computes the gradients of its own nodes, and a gossip between two devices is a collective operation of all.
+Departures: y and z flow at the rate s/4 of the authors' code, where Lemma 12 of the journal version prints s/8. Their
+code starts each x at random and the other vectors at 0; here all start at an origin that is moved to `x0`. μ and L are
+estimated at `x0` if they are not given. The graph does not change with time. On a mesh, all devices follow one drawn
+log of events: each computes the gradients of its own nodes, and a gossip between two devices is a collective operation
+of all.
 
 Use it to study strongly convex problems on networks without a common clock. For other losses there is no guarantee.
 Where the nodes can keep in step, try `extra`: on well-conditioned problems it needs fewer gradients and messages.

@@ -23,7 +23,8 @@ E‖m_t‖² = O(η_t² (d/k)² G²). For any codec x_t − Σ_w m_w = x_0 − �
 Departures: an index has 32 bits on the wire, not ⌈log₂ d⌉. Examples are drawn with replacement, as in the theorem; the
 authors' code shuffles them. The parallel method runs in rounds, with delays of whole rounds. `step_size` is for
 objectives whose strong convexity is not known. With a constant one the result is the last iterate, since the average
-lags behind a run that is still descending, as that of a network usually is.
+lags behind a run that is still descending, as that of a network usually is. The authors' code averages the iterates
+after each step, x_1 to x_T, with the weights above.
 
 Use it for strongly convex finite sums where communication is expensive. `RandomK(k)` with k < 1 is the paper's
 ultra-sparsification: one coordinate every 1/k rounds. If the shift is much smaller than d/k, the memory still has large

@@ -24,7 +24,8 @@ Guarantee: the first examples give biased gradients. The rate of local SGD holds
 squared biases, which vanishes as far as the pacing opens (the theorem as recalled).
 
 Departures: examples and clients share one pacing. b is 0.6 in place of 0.2: the easiest fifth of a client's examples
-has almost no gradient, so that the first steps of each round are lost.
+has almost no gradient, so that the first steps of each round are lost. Numbers of examples are rounded up, and in the
+authors' code down.
 
 Use it where some labels are wrong: those examples have high losses and come late. On clean data it did not beat plain
 training in our trials. Scoring costs a pass over a client's data in each round, and for an order of clients one over

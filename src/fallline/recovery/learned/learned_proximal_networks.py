@@ -28,6 +28,7 @@ is the one of −σ² log p. With α > 0, `plug_and_play` with proximal gradient
 
 Departures: weights that must not be negative are projected by Optax after each update, as in the paper, but start
 larger. The learning rate falls within each stage. The network sees signals in units of the samples' standard deviation.
+Its first layer has a bias, and ψ lacks the linear term of the authors' dense network.
 
 Use it where examples are plenty and their density is wanted, or a denoiser with which `plug_and_play` converges.
 For denoising alone an unconstrained network is better. On digits of 8 × 8 pixels the prior rose with noise, but not for
