@@ -42,16 +42,22 @@ from .problem.functions import Linear
 from .problem.matrices import entries
 from .problem.problem import HostProblem
 
-__all__ = ["Journal", "is_host_journal"]
+__all__ = ["Journal", "is_host_journal", "is_quasi_newton_journal"]
 
 _SOLVER_NAME = "default solver on the host"
 _LAYOUT_VERSION = "1"  # of the restart points, so that a later version can tell which arrays they have
+_QUASI_NEWTON_LAYOUT_VERSION = "2"  # Up to release 0.6.0, problems with a costly Hessian had the first layout too.
 _NOISE_MARGIN = 10  # a stored value may differ by this multiple of the noise that was stored with it
 
 
 def is_host_journal(saved: SavedRun) -> bool:
     """Whether a checkpoint is a journal. Releases up to 0.2.0 stored the state of the compiled solver."""
     return saved.about["solver"] == _SOLVER_NAME
+
+
+def is_quasi_newton_journal(saved: SavedRun) -> bool:
+    """Whether a checkpoint belongs to a run that avoids a costly Hessian."""
+    return is_host_journal(saved) and saved.about["software"].get("journal") == _QUASI_NEWTON_LAYOUT_VERSION
 
 
 @dataclasses.dataclass
@@ -324,6 +330,7 @@ def _checkpoint_header(problem: HostProblem, start: np.ndarray, options: RunOpti
 
     # The header lists the user's stopping rules, and then the solver's own test, which is stored as an empty string.
     solver_test_description = ""
+    layout = _LAYOUT_VERSION if problem.objective.function.hessian_cost is None else _QUASI_NEWTON_LAYOUT_VERSION
     return build_run_header(
         solver=_SOLVER_NAME,
         record=metric_names if options.record is None else options.record,
@@ -331,7 +338,7 @@ def _checkpoint_header(problem: HostProblem, start: np.ndarray, options: RunOpti
         start=fingerprint(start.astype(problem.dtype)),
         stop=[*(rule.describe() for rule in rules), solver_test_description],
         every=options.every or 1,
-        software={"journal": _LAYOUT_VERSION, **describe_software()},
+        software={"journal": layout, **describe_software()},
         data=fingerprint(*data),
         summaries={"data": summarize_arrays(data), "x0": []},  # The format requires "x0", which stays empty here.
     )

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 import jax
@@ -34,6 +35,7 @@ __all__ = [
     "StepCallback",
     "metric_names_of",
     "run_on_host",
+    "view_of_point",
 ]
 
 _STALL_WINDOW = 50  # iterations; a Newton method that converges does so within a few of them
@@ -108,7 +110,9 @@ class Run(NamedTuple):
         renumbered = self.history | {"step": self.history["step"] + previous_run.steps}
         # The first row of this run is its initial point, which is no iteration.
         history = {name: np.concatenate([rows, renumbered[name][1:]]) for name, rows in previous_run.history.items()}
-        status = dataclasses.replace(self.status, step=np.int32(self.steps + previous_run.steps))
+        algorithm_ids = tuple(dict.fromkeys((*previous_run.status.algorithm_ids, *self.status.algorithm_ids)))
+        total_steps = np.int32(self.steps + previous_run.steps)
+        status = dataclasses.replace(self.status, step=total_steps, algorithm_ids=algorithm_ids)
         return self._replace(
             status=status, history=history, start=previous_run.start, first_value=previous_run.first_value
         )
@@ -211,8 +215,9 @@ class IterationMonitor:
         self.rule_states = [rule.init() for rule in self.stopping_rules]
         self.stops_on_stall = True  # whether a run with finite differences ends when its value stagnates
 
-        # A caller may replace this function. If it returns True, the run ends so that another method can continue.
-        self.should_hand_over: Callable[[], bool] = lambda: False
+        self._handover_tests = list[Callable[[], bool]]()
+        self.notes = dict[str, float]()  # what a method of several phases remembers; each restart point stores it
+        self.algorithm_ids: tuple[str, ...] = ()  # those that have run, in their order
 
         self.step = -1  # the initial point will be step 0
         self.termination = Ending.RUNNING
@@ -261,7 +266,7 @@ class IterationMonitor:
             self.termination = Ending.DIVERGED
         elif is_interrupted:
             self.termination = Ending.INTERRUPTED
-        elif done or (self.stops_on_stall and self._has_stalled()) or self.should_hand_over():
+        elif done or (self.stops_on_stall and self._has_stalled()) or any(test() for test in self._handover_tests):
             self.termination = Ending.CONVERGED
         else:
             self._end_if_user_limit_reached()
@@ -279,13 +284,28 @@ class IterationMonitor:
             self.termination = Ending.STEP_LIMIT
 
     def _may_stop(self) -> bool:
-        """Whether the user or the clock may end the run now.
+        """Whether the user or the clock may end the run now. A call takes at least one step, unless that is long."""
+        return self.loop.job.stop_reason is not None or (self.step > 0 and self.may_abandon_step())
 
-        A call takes at least one step. Its time limit waits for a new restart point, so that resuming makes progress.
-        """
+    def may_abandon_step(self) -> bool:
+        """Whether the run has a point. A time limit also waits for a restart point, so that resuming makes progress."""
         job = self.loop.job
         is_waiting = job.checkpoint is not None and not job.has_advanced and job.reason_to_stop() is Ending.BUDGET
-        return job.stop_reason is not None or (self.step > 0 and not is_waiting)
+        return bool(self.history_rows) and not is_waiting
+
+    @contextlib.contextmanager
+    def handing_over_if(self, test: Callable[[], bool]) -> Generator[None]:
+        """In this block, end the run after an iteration at which `test()` holds, so that another method can follow."""
+        self._handover_tests.append(test)
+        try:
+            yield
+        finally:
+            self._handover_tests.pop()
+
+    def name_algorithm(self, algorithm_id: str) -> None:
+        """Add an algorithm to those that the result names."""
+        if algorithm_id not in self.algorithm_ids:
+            self.algorithm_ids += (algorithm_id,)
 
     @property
     def has_ended(self) -> bool:
@@ -336,6 +356,7 @@ class IterationMonitor:
             test=np.int32(self.stopping_test_index),
             rule_descriptions=rule_descriptions,
             solver=self.name,
+            algorithm_ids=self.algorithm_ids,
         )
         return Run(
             x=self.x,
@@ -365,6 +386,7 @@ class IterationMonitor:
         sections = {
             "method": get_state(),
             "monitor": monitor_arrays,
+            "notes": self.notes,
             "rules": rule_arrays,
             "problem": self.problem.export_state(),
         }
@@ -386,6 +408,7 @@ class IterationMonitor:
         self.step = restart.num_rows - 1
         self.x = restart.arrays["monitor/x"]
         self.restart_state = extract_section(restart.arrays, "method")
+        self.notes = {name: float(note) for name, note in extract_section(restart.arrays, "notes").items()}
         self.start_time -= float(restart.arrays["monitor/seconds"])
         tree = jax.tree.structure(self.rule_states)
         self.rule_states = tree.unflatten([restart.arrays[f"rules/{i}"] for i in range(tree.num_leaves)])
@@ -471,19 +494,24 @@ class IterationMonitor:
 
     def _progress_view(self) -> ProgressView:
         """Return the last iteration as the progress bar and the user's callback see it."""
-        problem = self.problem
-        x = self.x.copy()
-        metrics = {name: float(metric) for name, metric in self.metrics.items()}
+        return view_of_point(self.problem, self.x.copy(), self.step, self.metrics, self.options)
 
-        # Only a callback needs the traced problem. The point and the state are built on demand.
-        prepared = None if self.options.callback is None else problem.traced()
-        return ProgressView(
-            step=self.step,
-            measures=metrics,
-            point=lambda: problem.rebuild(problem.tree(x)),
-            state=lambda: HostState(problem.tree(x), Calls(), value=metrics["value"]),
-            problem=None if prepared is None else prepared.problem,
-        )
+
+def view_of_point(
+    problem: HostProblem, x: np.ndarray, step: int, metrics: Mapping[str, Scalar], options: RunOptions
+) -> ProgressView:
+    """Return an iterate as the progress bar and the user's callback see it."""
+    measures = {name: float(metric) for name, metric in metrics.items()}
+
+    # Only a callback needs the traced problem. The point and the state are built on demand.
+    prepared = None if options.callback is None else problem.traced()
+    return ProgressView(
+        step=step,
+        measures=measures,
+        point=lambda: problem.rebuild(problem.tree(x)),
+        state=lambda: HostState(problem.tree(x), Calls(), value=measures["value"]),
+        problem=None if prepared is None else prepared.problem,
+    )
 
 
 HostMethod = Callable[[HostProblem, np.ndarray, IterationMonitor], np.ndarray | None]
@@ -506,7 +534,10 @@ def run_on_host(
     """
     monitor = IterationMonitor(name, problem, steps, options, step_callback, restart_store)
     with monitor.loop, np.errstate(all="ignore"):
-        multipliers = method(problem, x, monitor)
+        multipliers = None
+        with monitor.loop.interrupting_long_steps(monitor.may_abandon_step):
+            multipliers = method(problem, x, monitor)
+        monitor.termination = monitor.loop.stop_reason or monitor.termination
         monitor.loop.report_final_progress()
         return monitor.build_run(multipliers)._replace(start=x)
 

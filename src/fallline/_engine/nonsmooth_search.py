@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from ..parts._quasi_newton import DenseInverse
 from ..parts._wolfe import Scalar, wolfe_line_search
 from .loop import IterationMonitor
 from .problem.active_set import variable_sizes_of
@@ -199,17 +200,16 @@ class _PenaltyBFGS:
         current = self._record_and_differentiate(x, self.merit(x))
 
         # This multiple of the identity gives the first step the length `_START_OFFSET`.
-        inverse_hessian = np.eye(len(x)) * _START_OFFSET / (np.linalg.norm(current.gradient) or 1)
+        inverse_hessian = DenseInverse(np.eye(len(x)) * _START_OFFSET / (np.linalg.norm(current.gradient) or 1))
 
         while not self.monitor.has_ended:  # at its step limit at the latest
-            accepted = self._line_search(current, -inverse_hessian @ current.gradient)
+            accepted = self._line_search(current, -inverse_hessian.multiply(current.gradient))
             if accepted is None:
                 break
 
             s = (accepted.x - current.x) / np.where(self.units, self.units, 1)
             y = accepted.gradient - current.gradient
-            projector = np.eye(len(x)) - np.outer(s, y) / (s @ y)
-            inverse_hessian = projector @ inverse_hessian @ projector.T + np.outer(s, s) / (s @ y)
+            inverse_hessian.update(s, y)
 
             current = accepted
             self.report_best_point(float(np.linalg.norm(current.gradient)))

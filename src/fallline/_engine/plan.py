@@ -17,6 +17,7 @@ from ..core.errors import call_or_raise_input_error
 from ..core.objectives.oracles import Oracles
 from .problem.compiled import Compiled
 from .problem.functions import MAX_DENSE_VARIABLES
+from .problem.hessian_cost import HessianCost
 from .problem.matrices import dense, equilibrated, scaled
 from .problem.problem import HostProblem
 
@@ -30,11 +31,26 @@ __all__ = [
     "Plan",
     "ProblemTraits",
     "choose_plan",
+    "is_dense_spectrum_affordable",
+    "is_hessian_costly",
+    "keeps_dense_inverse",
 ]
 
 # variables and constraints up to which dense compiled derivatives of the constraints take seconds
 MAX_SMALL_PROBLEM_SIZE = 500
 MAX_DENSE_SPECTRUM_SIZE = 2000  # variables up to which all eigenvalues take seconds
+
+# Newton's method takes some tens of steps where BFGS takes some hundreds, but it is the more robust of the two.
+_MAX_CHEAP_HESSIAN_COST = 40  # in gradients
+# Where one Hessian takes a fifth of a second, a smaller saving counts too.
+_MIN_HEAVY_HESSIAN_WORK = 5e7
+_MAX_HEAVY_HESSIAN_COST = 6  # in gradients
+_MAX_FACTORIZED_HESSIAN_COST = 2000  # in gradients: twice the longest step by conjugate gradients
+_LANCZOS_COST = 700  # in gradients, of a typical certificate from products
+_NEGLIGIBLE_HESSIAN_WORK = 3e8  # array entries, which take about a second
+
+_MAX_DENSE_INVERSE_SIZE = 2000  # variables; beyond, BFGS takes too many steps to learn its matrix
+_INVERSE_ENTRIES_PER_WORK = 5  # BLAS updates so many entries of that matrix while a gradient handles one
 
 
 class Algorithm(enum.StrEnum):
@@ -44,6 +60,8 @@ class Algorithm(enum.StrEnum):
     BARRIER = "filter interior point"
     INTERIOR_POINT = "trust-region interior point"
     NONSMOOTH_SEARCH = "BFGS across kinks"
+    QUASI_NEWTON = "quasi-Newton"
+    NEWTON_FINISH = "trust region within a budget"
 
 
 class LinearAlgebra(enum.StrEnum):
@@ -75,6 +93,10 @@ class ProblemTraits:
         )
         self.is_float32 = problem.dtype != np.float64
         self.has_kinks = not all(function.is_smooth for function in problem.functions)
+
+        cost = problem.objective.function.hessian_cost
+        self.has_costly_hessian = cost is not None and not self.is_constrained
+        self.hessian_in_gradients = 0.0 if cost is None else cost.in_gradients
 
     @functools.cached_property
     def can_factorize(self) -> bool:
@@ -133,7 +155,7 @@ class Plan(NamedTuple):
     curvature_sources: tuple[CurvatureSource, ...]
 
 
-_TRUST_REGION, _BARRIER, _INTERIOR_POINT, _ = Algorithm
+_TRUST_REGION, _BARRIER, _INTERIOR_POINT, _, _QUASI_NEWTON, _ = Algorithm
 _DENSE, _FACTORIZED, _PRODUCTS = LinearAlgebra
 _FACTORIZATION, _SPECTRUM = CurvatureSource
 
@@ -162,6 +184,14 @@ PLANS = (
     ),
     Plan("other constraints", lambda p: p.is_constrained, (_BARRIER,), _FACTORIZED, (_FACTORIZATION,)),
     Plan(
+        f"a costly Hessian of up to {_MAX_FACTORIZED_HESSIAN_COST:,} gradients",
+        lambda p: p.has_costly_hessian and p.hessian_in_gradients <= _MAX_FACTORIZED_HESSIAN_COST,
+        (_QUASI_NEWTON,),
+        _FACTORIZED,
+        (_SPECTRUM,),
+    ),
+    Plan("a costlier Hessian", lambda p: p.has_costly_hessian, (_QUASI_NEWTON,), _PRODUCTS, (_SPECTRUM,)),
+    Plan(
         f"JAX; up to {MAX_DENSE_VARIABLES} variables; kinks or float32",
         lambda p: p.n <= MAX_DENSE_VARIABLES and (p.has_kinks or p.is_float32) and p.has_jax_hessians,
         (_TRUST_REGION,),
@@ -189,6 +219,35 @@ PLANS = (
     ),
     Plan("a large dense Hessian; no exact gradient", lambda p: True, (_TRUST_REGION,), _PRODUCTS, ()),
 )
+
+
+def is_hessian_costly(cost: HessianCost, *, has_kinks: bool) -> bool:
+    """Return whether quasi-Newton steps are likely to reach a minimum sooner than Newton's."""
+    # Outside of networks and factorizations, kinks are mostly convex, and their relaxation ends exactly on them. Sparse
+    # Hessians are mostly those of stiff differential operators.
+    if (has_kinks or not cost.is_dense) and not cost.program.multiplies_matrices:
+        return False
+    is_heavy = cost.is_dense and not cost.is_gauss_newton and cost.work >= _MIN_HEAVY_HESSIAN_WORK
+    max_cost = _MAX_HEAVY_HESSIAN_COST if is_heavy or not cost.is_batched else _MAX_CHEAP_HESSIAN_COST
+    return cost.in_gradients > max_cost
+
+
+def keeps_dense_inverse(problem: HostProblem) -> bool:
+    """Return whether quasi-Newton steps keep a whole matrix, because its update costs no more than a gradient."""
+    n = len(problem.lower)
+    cost = problem.objective.function.hessian_cost
+    if cost is None or problem.is_bounded:  # Many changes of the active bounds outdate the matrix.
+        return n <= MAX_DENSE_VARIABLES
+    return n <= _MAX_DENSE_INVERSE_SIZE and n**2 <= _INVERSE_ENTRIES_PER_WORK * cost.gradient_work
+
+
+def is_dense_spectrum_affordable(problem: HostProblem, n: int) -> bool:
+    """Return whether the whole Hessian of `n` free variables costs little, or no more than Lanczos' method."""
+    cost = problem.objective.function.hessian_cost
+    if cost is None:
+        return True
+    free_cost = cost._replace(n=n, products=n)
+    return free_cost.work <= _NEGLIGIBLE_HESSIAN_WORK or free_cost.in_gradients <= _LANCZOS_COST
 
 
 def choose_plan(problem: HostProblem, x: np.ndarray) -> Plan:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import time
+from collections.abc import Generator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,6 +22,7 @@ from ..core.checkpoints.saved_run import SavedRun
 from ..core.errors import check_count
 from ..core.results.certificate import Certificate, Verdict
 from ..core.results.status import NO_STOPPING_RULE, Ending
+from ..core.running._host_loop import HostLoop
 from .certificate.by_values.plateau import check_plateau
 from .certificate.examine import certify_point
 from .certificate.limits import CertificateLimits
@@ -27,12 +30,14 @@ from .certificate.rule import default_tolerance
 from .compiled_solver import DEFAULT_STEPS, CompiledSolver
 from .constrained.barrier_host import barrier_on_host
 from .constrained.interior_point_host import interior_point_on_host, is_interior_point_restart
+from .costly_hessian import descend_by_quasi_newton, finish_by_newton
 from .journal import Journal, is_host_journal
 from .kinks.method import solve_with_kinks
-from .loop import HostMethod, Run, RunOptions, StepCallback, run_on_host
+from .loop import HostMethod, Run, RunOptions, StepCallback, run_on_host, view_of_point
 from .nonsmooth_search import nonsmooth_search
 from .plan import Algorithm, ProblemTraits, choose_plan
 from .problem.active_set import ActiveSetModel, variable_sizes_of
+from .problem.compiled import Compiled
 from .problem.differences import Numerical
 from .problem.functions import MAX_DENSE_VARIABLES
 from .problem.problem import HostProblem
@@ -48,6 +53,7 @@ _MAX_ESCAPES = 10  # each one lowers the value; more mean a function without a m
 _ESCAPES_BEFORE_SEARCH = 2  # a run that stops again and again above a lower point is jammed on kinks
 _ESCAPE_NOISE = 1e-3  # random part of the step out of a saddle, which opens its other descent directions too
 _RESTART_DISTANCES = (0.1, 0.3, 1.0)  # distances of restarts from a flat end, relative to each variable's size
+_NEGLIGIBLE_WORK = 2e8  # array entries, which take about a second in a Hessian
 _MAX_PRODUCT_ERROR = 1e-2  # relative to the largest curvature; larger errors of differences can hide a saddle
 _SEARCH_STEPS_PER_VARIABLE = 200  # of BFGS across kinks, whose linear rate falls with the number of variables
 _FIRST_METHOD_STEPS = 500  # after which the plan's second algorithm takes over; the first needs a few dozen or fails
@@ -64,6 +70,8 @@ _METHODS: dict[Algorithm, tuple[str, HostMethod]] = {
     Algorithm.BARRIER: ("InteriorPoint", functools.partial(solve_with_kinks, barrier_on_host)),
     Algorithm.INTERIOR_POINT: ("InteriorPoint", interior_point_on_host),
     Algorithm.NONSMOOTH_SEARCH: ("BFGS", nonsmooth_search),
+    Algorithm.QUASI_NEWTON: ("QuasiNewton", descend_by_quasi_newton),
+    Algorithm.NEWTON_FINISH: ("TrustRegion", finish_by_newton),
 }
 
 
@@ -184,9 +192,12 @@ class DefaultSolver:
             if journal_entry.restart is not None and is_interior_point_restart(journal_entry.restart):
                 algorithm = Algorithm.INTERIOR_POINT
 
-        name, method = _METHODS[algorithm or choose_plan(problem, start).algorithms[0]]
+        algorithm = algorithm or choose_plan(problem, start).algorithms[0]
+        name, method = _METHODS[algorithm]
         step_callback = None if is_tentative else self.step_callback
         run = run_on_host(name, method, problem, start, steps, self.options, step_callback, journal_entry)
+        if not run.status.algorithm_ids:
+            run = run._replace(status=dataclasses.replace(run.status, algorithm_ids=(algorithm.value,)))
         return run.appended_to(previous_run)
 
     def to_compiled_solver(self, steps: int) -> CompiledSolver | None:
@@ -244,6 +255,19 @@ class DefaultSolver:
                 certificate = check_plateau(self.problem, run.x, run.first_value, certificate, run.start)
         return Solved(run, certificate, model)
 
+    @contextlib.contextmanager
+    def interruptible_after(self, run: Run) -> Generator[HostLoop]:
+        """Let Ctrl-C, the callback and the time limit end this block of work at the last point of a `run`.
+
+        The `stop_reason` of the yielded loop then says why.
+        """
+        view = functools.partial(view_of_point, self.problem, run.x, run.steps, run.measures, self.options)
+        loop = HostLoop(
+            "minimize", self.steps, view, display_options={"callback": self.options.callback, "progress": False}
+        )
+        with loop, loop.interrupting_long_steps():
+            yield loop
+
     def _certify_and_escape(self, run: Run) -> Solved:
         """Certify the final point of a run, and continue from a lower point for as long as it is not a minimum.
 
@@ -252,15 +276,22 @@ class DefaultSolver:
         2. the descent step that the certificate has found,
         3. restarts nearby.
 
+        Where the Hessian is costly, Newton's method finishes the run once, in the place of the first and the last.
+
         Return the last run with its certificate. A run that has diverged or was stopped gets no certificate.
         """
         step_limit = self.steps
         solved = Solved(run)
-        has_searched_kinks = False
+        has_costly_hessian = ProblemTraits(self.problem, run.x).has_costly_hessian
+        may_finish_by_newton = has_costly_hessian
+        may_search_kinks = not has_costly_hessian
         for num_escapes in range(_MAX_ESCAPES + 1):
             if run.status.ending not in (Ending.CONVERGED, Ending.STEP_LIMIT):
                 return Solved(run)
-            solved = self.certify(run)
+            with self.interruptible_after(run) as loop:
+                solved = self.certify(run)
+            if loop.stop_reason:
+                return Solved(run._replace(status=dataclasses.replace(run.status, code=np.int32(loop.stop_reason))))
             certificate = solved.certificate
             assert certificate is not None
             remaining_steps = step_limit - run.steps
@@ -269,13 +300,16 @@ class DefaultSolver:
 
             has_converged = _has_converged_by_own_test(run)
             lower_run = None
-            if has_converged and not has_searched_kinks and self._should_search_kinks(certificate, num_escapes):
-                has_searched_kinks = True
+            if has_converged and may_finish_by_newton and _is_unresolved(certificate):
+                may_finish_by_newton = False
+                lower_run = self.run_algorithm(run.x, remaining_steps, run, algorithm=Algorithm.NEWTON_FINISH)
+            if has_converged and may_search_kinks and self._should_search_kinks(certificate, num_escapes):
+                may_search_kinks = False
                 lower_run = self._search_across_kinks(run)
             if lower_run is None and certificate.step is not None:
                 escape_point = self._choose_escape_point(run, certificate)
                 lower_run = self.run_algorithm(escape_point, remaining_steps, previous_run=run)
-            if lower_run is None and has_converged:
+            if lower_run is None and has_converged and not has_costly_hessian:
                 lower_run = self._restart_nearby(run, certificate.verdict)
             if lower_run is None:
                 break
@@ -296,7 +330,7 @@ class DefaultSolver:
     def _may_be_on_kink(self, certificate: Certificate) -> bool:
         """Whether a small problem may have stopped on a kink that the method of multipliers does not know."""
         problem = self.problem
-        is_unresolved = certificate.verdict in (Verdict.INCONCLUSIVE, Verdict.NOT_STATIONARY)
+        is_unresolved = _is_unresolved(certificate)
         may_have_kinks = any(
             isinstance(part, Numerical) or part.uses_differences or not part.is_smooth
             for part in problem.unstacked_functions
@@ -373,7 +407,9 @@ class DefaultSolver:
 
         # The limit applies to all runs together, and the `steps` of a run include those of its previous runs.
         step_limit = self.steps
-        trial_steps = min(step_limit - run.steps, SHORT_RUN_STEPS)
+        trial_steps = min(
+            step_limit - run.steps, self._affordable_restart_steps(run) // len(distances), SHORT_RUN_STEPS
+        )
         for distance in distances:
             restart = self.run_algorithm(run.x + distance * direction, trial_steps, previous_run=run, is_tentative=True)
             is_lower = restart.value < run.value - MIN_RELATIVE_DECREASE * abs(run.value)
@@ -384,6 +420,14 @@ class DefaultSolver:
                 return self.run_algorithm(restart.x, step_limit - restart.steps, previous_run=restart)
             return restart
         return None
+
+    def _affordable_restart_steps(self, run: Run) -> int:
+        """Return the number of steps for all restarts together: as many as the run took, or more if they are cheap."""
+        function = self.problem.objective.function
+        if not isinstance(function, Compiled):
+            return self.steps * len(_RESTART_DISTANCES)
+        work_per_step = max(function.n * function.work.tangent, 1)
+        return max(run.steps, int(_NEGLIGIBLE_WORK / work_per_step))
 
     def _choose_restart_distances(self, verdict: Verdict, x: np.ndarray) -> tuple[float, ...]:
         """Return the relative distances at which to restart from a point with this verdict; none if that is useless."""
@@ -397,6 +441,10 @@ class DefaultSolver:
         if verdict is Verdict.NOT_STATIONARY and not traits.is_constrained:
             return (0.0,)
         return ()
+
+
+def _is_unresolved(certificate: Certificate) -> bool:
+    return certificate.verdict in (Verdict.INCONCLUSIVE, Verdict.NOT_STATIONARY)
 
 
 def _check_kkt_matrix_fits(problem: HostProblem, x: np.ndarray) -> None:

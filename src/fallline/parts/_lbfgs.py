@@ -8,7 +8,7 @@ from typing import NamedTuple, TypeVar
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jaxtyping import Array, Float
+from jaxtyping import Array, Float, PyTree
 
 from .._deprecated import serve_old_names
 from .backends import backend_of
@@ -65,13 +65,13 @@ class Memory(NamedTuple):
 
 
 def two_loop_recursion(
-    pairs: tuple[_Array, _Array, _Array], g: _Array, initial_inverse: Callable[[_Array], _Array]
+    pairs: tuple[PyTree, PyTree, PyTree], g: _Array, initial_inverse: Callable[[_Array], _Array]
 ) -> _Array:
     """Multiply `g` by the inverse Hessian of L-BFGS (Nocedal and Wright, *Numerical Optimization*, Algorithm 7.4).
 
     The rows of `pairs` are the steps s, the changes y of the gradient, and ρ = 1 / sᵀy. The oldest row comes first.
     """
-    xp = backend_of(*pairs).xp
+    xp = backend_of(g, *pairs).xp
     scan = _scan_on_host if xp is np else jax.lax.scan
 
     def first_loop(vector: _Array, row: Sequence[_Array]) -> tuple[_Array, _Array]:

@@ -34,7 +34,9 @@ def build_solution(solver: DefaultSolver, solved: Solved, minima: tuple[Certific
     """
     problem = solver.problem
     run = solved.run
-    with np.errstate(all="ignore"):
+    parameter_uncertainty = None
+    warnings: tuple[str, ...] = ()
+    with np.errstate(all="ignore"), solver.interruptible_after(run):
         parameter_uncertainty, warnings = _estimate_uncertainty(problem, solved)
         warnings += _noise_warnings(problem, run.x)
 

@@ -13,8 +13,10 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from .._engine.compiled_solver import DEFAULT_STEPS, CompiledSolver
+from .._engine.journal import is_quasi_newton_journal
 from .._engine.loop import RunOptions
 from .._engine.multistart import draw_starts, flatten_starts, solve_from_starts
+from .._engine.problem.conversion import HessianUse
 from .._engine.problem.problem import HostProblem
 from .._engine.problem.programs import NO_DERIVATIVE_ERRORS
 from .._engine.problem.specification import ProblemSpec, full_precision, open_host_problem
@@ -22,6 +24,7 @@ from .._engine.solver import GIVEN_SOLVER_STEPS, DefaultSolver
 from ..core.algorithms.solver import Solver
 from ..core.arrays._keys import numpy_seed_from_key
 from ..core.checkpoints.checkpoint import Checkpoint, CheckpointError, read_checkpoint
+from ..core.checkpoints.saved_run import SavedRun
 from ..core.compilation.debugging import allows_nonfinite, rerun_with_nan_debugging
 from ..core.errors import InputError, check_flag, is_inside_jax_transform, is_traced
 from ..core.objectives._sparse_arguments import trace_with_sparse
@@ -261,8 +264,14 @@ def _run_default_on_host(
     float32. The solution's time counts from `start_time`.
     """
     compile_seconds_before = compile_clock.seconds
+
+    # A stored run continues in its precision and with its algorithm, although an earlier release had other defaults.
+    saved = _read_if_present(checkpoint)
+    if saved is not None and not is_quasi_newton_journal(saved):
+        spec = dataclasses.replace(spec, hessian_use=HessianUse.AT_EACH_STEP)
+
     with (
-        open_host_problem(spec, may_use_float64=not _is_float32_checkpoint(checkpoint)) as problem,
+        open_host_problem(spec, may_use_float64=saved is None or not _is_float32(saved.x)) as problem,
         suppress_divergence_warnings(),
     ):
         solver = DefaultSolver(problem, steps, options)
@@ -353,13 +362,16 @@ def _can_tune(solver: Solver, prepared: PreparedProblem) -> bool:
     return not any(map(is_sharded, jax.tree.leaves((prepared.problem, prepared.x))))
 
 
-def _is_float32_checkpoint(checkpoint: Checkpoint | str | Path | None) -> bool:
-    """Whether a run was saved in float32, in which it must then continue."""
+def _read_if_present(checkpoint: Checkpoint | str | Path | None) -> SavedRun | None:
+    """Return the run that a folder holds, or None. The solver reports a folder that cannot be read."""
     if checkpoint is not None:
         with contextlib.suppress(CheckpointError, InputError):
-            saved_leaves = jax.tree.leaves(read_checkpoint(checkpoint).x)
-            return any(np.asarray(leaf).dtype.name in ("float32", "complex64") for leaf in saved_leaves)
-    return False
+            return read_checkpoint(checkpoint)
+    return None
+
+
+def _is_float32(x: PyTree) -> bool:
+    return any(np.asarray(leaf).dtype.name in ("float32", "complex64") for leaf in jax.tree.leaves(x))
 
 
 def _run_default_compiled(

@@ -26,6 +26,7 @@ from ..problem.problem import HostProblem
 from ..problem.programs import NO_DERIVATIVE_ERRORS
 from .by_factorization.factorization import certify_by_factorization, note_dependent_constraints
 from .by_factorization.on_kinks import certify_on_kinks
+from .by_spectrum.host_derivatives import HostDerivatives
 from .by_spectrum.spectral import certify_by_spectrum
 from .by_values.plateau import check_discontinuity
 from .by_values.value_check import check_by_values, module_as_host_problem
@@ -368,7 +369,8 @@ def _examine_by_spectrum(
         x_as_pytree = problem.tree(x)
         problem_at_x = jax_problem.with_point(x_as_pytree)
         lower, upper = problem.traced_bounds
-        certificate = certify_by_spectrum(problem_at_x, lower, upper, limits, start_time).certificate
+        host = HostDerivatives(problem, x) if ProblemTraits(problem, x).has_costly_hessian else None
+        certificate = certify_by_spectrum(problem_at_x, lower, upper, limits, start_time, host).certificate
     except InputError as error:
         # Where JAX lacks a derivative, a factorization can use finite differences, if the Hessian is small or sparse.
         lacks_derivative = isinstance(error.__cause__, NO_DERIVATIVE_ERRORS)

@@ -119,9 +119,8 @@ def _run_until_near_kink(
         is_check_due = (monitor.step + 1) % _KINK_CHECK_INTERVAL == 0
         return is_check_due and _has_met_kink(relaxation, x0, monitor.x, fraction=_APPROACHED_KINK_FRACTION)
 
-    monitor.should_hand_over = periodic_check_finds_kink
-    multipliers = smooth_method(problem, x0, monitor)
-    monitor.should_hand_over = lambda: False
+    with monitor.handing_over_if(periodic_check_finds_kink):
+        multipliers = smooth_method(problem, x0, monitor)
 
     # The monitor does not say why the method has ended, so repeat the check at the last iterate.
     if periodic_check_finds_kink():

@@ -17,7 +17,10 @@ from jaxtyping import Array, PyTree
 from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.arrays.memory import check_fits_in_memory
+from ...core.running._job import check_interruption
+from ...core.tracing._derivative_work import DerivativeWork, estimate_derivative_work
 from ...core.tracing.program import StaticPart
+from ...core.tracing.smoothness import KinkMap
 from ..named_arrays import NamedArrays, extract_section, join_sections
 from .differences import Numerical
 from .fill import prefers_products
@@ -43,7 +46,11 @@ __all__ = ["Compiled", "OutputFunction"]
 _MAX_QUICK_WORK = 20_000  # numbers in data and derivatives up to which compiling takes longer than computing
 _MAX_FUSED_VARIABLES = 16  # variables up to which a Jacobian costs less than compiling the values separately
 _MAX_PRODUCTS_PER_BLOCK = 256  # products at once; more gain no speed
-_MAX_BLOCK_NUMBERS = 200_000_000  # in a block of products, if each is as large as the data: 1.6 GB
+_MIN_PRODUCTS_PER_BLOCK = 16  # so that the pass for the values, which each block repeats, hardly counts
+_FAST_BLOCK_ENTRIES = 20_000_000  # in all intermediate arrays of a block; a larger block waits for the memory
+_MAX_BLOCK_ENTRIES = 200_000_000  # also of the smallest block: 1.6 GB, if no array were ever freed
+_MIN_BLOCK_GAIN = 3  # a pass over the work of a further direction, from which blocks beat single products
+_MAX_CHEAP_TANGENT = 50_000  # entries that take no longer than a call of compiled code
 _MAX_FACTORIZED_VARIABLES = 3000  # variables of a dense Hessian, whose factorization then takes a quarter of a second
 _MAX_JACOBIAN_ENTRIES = 200_000_000  # of a dense Jacobian: 1.6 GB
 _MAX_PATTERN_ENTRIES = 50_000_000  # detection holds a set of indices for each, at about 100 bytes
@@ -52,6 +59,7 @@ _MAX_ROW_ENTRIES = 20_000_000  # of single rows of a Jacobian, and of their seed
 _MAX_ASYMMETRY = 1e-3  # of a Hessian, relative to its largest entry; far above rounding errors, also in float32
 _BYTES_PER_JACOBIAN_ENTRY = 16.0  # for two copies in float64
 _BYTES_PER_HESSIAN_ENTRY = 32.0  # for four copies in float64
+_PROBE_STEP = 1e-2  # relative; it changes each gradient entry that depends on the variable, also in float32
 _NUM_PROBED_COLUMNS = 5  # their median is that of a typical column, also if one is dense
 
 
@@ -68,6 +76,12 @@ class _SparsityStructure:
 def _shared_structure(signature: ProgramSignature, data_digest: bytes) -> _SparsityStructure:
     """The place for the structure of a function with these data."""
     return _SparsityStructure()
+
+
+@functools.lru_cache(maxsize=32)
+def _shared_work(signature: ProgramSignature) -> list[DerivativeWork]:
+    """The place for the work of a program: a list that is empty or holds it."""
+    return []
 
 
 class Compiled(Function):
@@ -230,6 +244,20 @@ class Compiled(Function):
         """Whether JAX has given exact second derivatives so far, forward over reverse."""
         return not (self._missing_modes or self._has_differenced_jacobian or self._has_differenced_curvature)
 
+    @functools.cached_property
+    def work(self) -> DerivativeWork:
+        """The work of the traced program."""
+        cache = _shared_work(self.signature)
+        if not cache:
+            program = jax.make_jaxpr(self.signature.call)(self.data, np.zeros(self.n, self.dtype))
+            input_varies = [False] * (len(program.jaxpr.invars) - 1) + [True]
+            cache.append(estimate_derivative_work(KinkMap(program, input_varies)))
+        return cache[0]
+
+    @property
+    def gains_from_blocks(self) -> bool:
+        return self.work.evaluation >= _MIN_BLOCK_GAIN * self.work.tangent
+
     def export_state(self) -> NamedArrays:
         """Return the state of the finite differences for a checkpoint; nothing if none have been needed."""
         if not (self._has_differenced_jacobian or self._has_differenced_curvature):
@@ -252,6 +280,7 @@ class Compiled(Function):
         """Run a mode of differentiation on `x` and its seeds. Return None if JAX cannot take that derivative."""
         if mode in self._missing_modes:
             return None
+        check_interruption()
         key = mode, len(arrays[0]) if arrays else 0
         if key not in self._derivatives:
             self._derivatives[key] = shared_derivative(self.signature, *key, self._uses_quick_compilation)
@@ -271,11 +300,9 @@ class Compiled(Function):
         Return the function's values, if the mode computes them, and the products as rows. Return None if JAX cannot
         differentiate the function in this mode.
         """
-        # Split the seeds into the fewest equal blocks that respect two limits: on memory, and on the number of
-        # products.
         num_seeds = len(seeds)
-        max_seeds_in_memory = max(1, _MAX_BLOCK_NUMBERS // self._work_estimate)
-        num_blocks = math.ceil(num_seeds / min(_MAX_PRODUCTS_PER_BLOCK, max_seeds_in_memory))
+        is_tiny_block = num_seeds == 1 or self._fuses_values_with_jacobian
+        num_blocks = math.ceil(num_seeds / (_MAX_PRODUCTS_PER_BLOCK if is_tiny_block else self._max_block_size))
         block_size = math.ceil(num_seeds / num_blocks)
 
         # If the last block is short, `np.resize` fills it with repeated seeds, since another size would be compiled
@@ -294,6 +321,13 @@ class Compiled(Function):
         if len(product_blocks) == 1:
             return values, product_blocks[0]
         return values, np.concatenate(product_blocks)[:num_seeds]
+
+    @functools.cached_property
+    def _max_block_size(self) -> int:
+        """The number of products at once that the program's intermediate arrays allow."""
+        entries = self.work.tangent + self.n
+        fast_size = np.clip(_FAST_BLOCK_ENTRIES / entries, _MIN_PRODUCTS_PER_BLOCK, _MAX_PRODUCTS_PER_BLOCK)
+        return max(1, int(min(fast_size, _MAX_BLOCK_ENTRIES / entries)))
 
     # ---- values ------------------------------------------------------------------------------------
 
@@ -514,10 +548,24 @@ class Compiled(Function):
         if self.n > MAX_DENSE_VARIABLES:
             needed_bytes = _BYTES_PER_HESSIAN_ENTRY * self.n**2
             check_fits_in_memory("x0", f"a dense Hessian of {self.n} variables", needed_bytes, "fewer variables")
-        hessian = self._curvature_products(x, weights, _identity(self.n))
+        hessian = self._dense_curvature(x, weights)
         if hessian is None or self._is_miscompiled(x, weights, hessian):
             return None
         return (hessian + hessian.T) / 2
+
+    def _dense_curvature(self, x: np.ndarray, weights: np.ndarray) -> np.ndarray | None:
+        """Return the rows of the Hessian, or None if JAX has no second derivatives.
+
+        In a block of large arrays, a product takes several times as long as alone.
+        """
+        if self.n <= _MAX_FUSED_VARIABLES or self.gains_from_blocks or self.work.tangent <= _MAX_CHEAP_TANGENT:
+            return self._curvature_products(x, weights, _identity(self.n))
+        rows = list(map(self._exact_products(x, weights), _identity(self.n)))
+        return None if rows[0] is None else np.array(rows)
+
+    def block_products(self, x: np.ndarray, weights: np.ndarray, rows: np.ndarray) -> np.ndarray:
+        products = self._curvature_products(x, weights, rows)
+        return super().block_products(x, weights, rows) if products is None else products
 
     def _is_miscompiled(self, x: np.ndarray, weights: np.ndarray, rows: np.ndarray) -> bool:
         """Whether the Hessian's `rows` are asymmetric, and also contradict differences of the gradient.
@@ -597,6 +645,7 @@ class Compiled(Function):
         def product(v: np.ndarray) -> np.ndarray | None:
             linear_map = linearize()
             if linear_map is not None:
+                check_interruption()
                 self.num_products += 1
                 return linear_map(v)
             rows = self._curvature_products(x, weights, v[None])  # products with a block of one vector
@@ -647,6 +696,20 @@ class Compiled(Function):
 
         self.has_large_fill_in = prefers_products(multiply, self.n)
         return self.has_large_fill_in
+
+    def count_column_entries(self, x: np.ndarray) -> int:
+        """Return the number of entries in a typical column of an objective's Hessian, from gradients alone."""
+        center = self._draw_nearby_point(x)
+        gradient = self.jacobian(center)
+        lower, upper = self._bounds
+        movable = np.flatnonzero(lower < upper)
+        counts = []
+        for i in np.random.default_rng(0).permutation(movable)[:_NUM_PROBED_COLUMNS]:
+            point = center.copy()
+            step = _PROBE_STEP * max(abs(center[i]), 1)
+            point[i] += step if upper[i] - center[i] >= center[i] - lower[i] else -step
+            counts.append(np.count_nonzero(self.jacobian(np.clip(point, lower, upper)) != gradient))
+        return int(np.median(counts or [0]))
 
     def _draw_nearby_point(self, x: np.ndarray) -> np.ndarray:
         """A random point near the start. At the start itself, often 0, many derivatives vanish by accident."""

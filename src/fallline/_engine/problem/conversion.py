@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import enum
 import functools
 from collections.abc import Callable
 from typing import Any
@@ -26,16 +27,19 @@ from ...core.objectives.problem import Objective, Problem
 from ...core.objectives.residuals import Residuals
 from ...core.objectives.squares import LeastSquares
 from ...core.tracing.pointwise import has_same_arithmetic, treats_rows_independently
+from ..plan import is_hessian_costly
 from .blocked_squares import MAX_VARIABLES, MIN_POINTS, POINTS_PER_BLOCK, BlockedSquares, Blocks
 from .compiled import Compiled
 from .differences import Numerical
 from .faithfulness import trace_matches_plain_calls
 from .fill import MIN_ROWS_FOR_FILL_TEST
-from .functions import Function
+from .functions import MAX_DENSE_VARIABLES, Function
+from .hessian_cost import HessianCost
 from .objectives import Loss, Scalar, Squares
 from .problem import HostProblem, Statistics
+from .sparsity import MAX_SPARSE_DENSITY
 
-__all__ = ["check_given", "host_problem", "of_oracles", "real_vector", "robust_loss"]
+__all__ = ["HessianUse", "check_given", "host_problem", "of_oracles", "real_vector", "robust_loss"]
 
 _PADDED_LENGTHS = (
     256,
@@ -46,12 +50,21 @@ _PADDED_LENGTHS = (
     16384,
     32768,
 )  # to which data are padded, so that fits share compiled code
+_COLORS_PER_ENTRY = 2  # of a typical column, in a coloring of an irregular pattern
 _DATA_FIELDS = ("inputs", "targets", "sigma", "sigma_x")  # the fields of `Residuals` with an entry for each point
 _Rebuild = Callable[[PyTree], PyTree]
 """Gives a pytree of arrays the form of the user's point."""
 
 _AuxFunction = Callable[[np.ndarray], PyTree]
 """Returns the auxiliary output of the user's function at a flat point."""
+
+
+class HessianUse(enum.Enum):
+    """What the solver must do with the Hessian."""
+
+    FACTORIZE = enum.auto()  # as under constraints
+    AT_EACH_STEP = enum.auto()  # by its factor or by products, as a run must that has begun so
+    IF_IT_PAYS = enum.auto()
 
 
 def host_problem(
@@ -61,7 +74,7 @@ def host_problem(
     lower: np.ndarray,
     upper: np.ndarray,
     *,
-    needs_factor: bool = True,
+    hessian_use: HessianUse = HessianUse.FACTORIZE,
 ) -> HostProblem:
     """Convert a problem without constraints to a `HostProblem`, whose functions take one flat NumPy vector.
 
@@ -69,8 +82,6 @@ def host_problem(
     - `x`: the initial point, as a pytree of arrays.
     - `rebuild`: gives such a pytree the user's form.
     - `lower`, `upper`: the bounds, as flat vectors.
-    - `needs_factor`: whether the solver must factorize the Hessian, for example because the caller will add
-      constraints. If not, a sparse Hessian with a nearly dense Cholesky factor is used only through products.
 
     **Raises:** `InputError` if the function works neither with JAX's tracers nor with NumPy's arrays.
     """
@@ -80,7 +91,7 @@ def host_problem(
         objective = _objective_from_oracles(problem, x, lower, upper)
         compute_aux = _no_aux
     else:
-        jax_problem, objective, compute_aux = _compile_or_difference(problem, x, rebuild, lower, upper, needs_factor)
+        jax_problem, objective, compute_aux = _compile_or_difference(problem, x, rebuild, lower, upper, hessian_use)
     prepared = None if jax_problem is None else PreparedProblem(jax_problem, x, rebuild, user_problem=problem)
     statistics = _describe_statistics(problem)
 
@@ -133,12 +144,12 @@ def _compile_or_difference(
     rebuild: _Rebuild,
     lower: np.ndarray,
     upper: np.ndarray,
-    needs_factor: bool,
+    hessian_use: HessianUse,
 ) -> tuple[Problem | None, Scalar, _AuxFunction]:
     """Compile a problem if JAX can trace it correctly, and otherwise give it finite differences.
 
     `x` is the initial point as a pytree of arrays, `rebuild` gives it the user's form, and `lower` and `upper` are flat
-    bounds. `needs_factor` says that the solver must factorize the Hessian.
+    bounds.
 
     Return the traced problem (None with finite differences), the objective, and the function that computes the
     auxiliary output at a flat point.
@@ -155,7 +166,7 @@ def _compile_or_difference(
 
     try:
         traced = trace_problem(problem, x, rebuild)
-        objective = _compile_objective(problem, traced, x, rebuild, lower, upper, needs_factor)
+        objective = _compile_objective(problem, traced, x, rebuild, lower, upper, hessian_use)
     except InputError as error:
         # If the function itself has raised an error on JAX's tracers, it may still work on NumPy's arrays.
         has_failed_on_tracers = error.__cause__ is not None
@@ -289,7 +300,7 @@ def _compile_objective(
     rebuild: _Rebuild,
     lower: np.ndarray,
     upper: np.ndarray,
-    needs_factor: bool,
+    hessian_use: HessianUse,
 ) -> Scalar:
     """Compile the traced form of the user's `declared_problem` to an objective for the host solvers.
 
@@ -299,44 +310,66 @@ def _compile_objective(
     **Arguments:**
     - `x`: the initial point as a pytree of arrays.
     - `rebuild`: converts such a pytree to the type of the user's point.
-    - `needs_factor`: whether the solver must factorize the Hessian.
     """
     is_smooth = not traced_problem.kinks(x)
     start = Flattener(x).flatten(x).astype(np.float64)
 
+    @functools.cache
     def compile_value() -> Compiled:
         function = Compiled(_differentiable_value, traced_problem, x, size=1, lower=lower, upper=upper, is_scalar=True)
         function.is_smooth = is_smooth
         return function
 
-    # A factorization is required on request, for standard errors, and for kinks. Otherwise, test whether the sparse
-    # factor of a large Hessian would be nearly dense ("fill in"). `compiled_value` stays None without this test.
-    has_standard_errors = isinstance(declared_problem, Residuals) or getattr(declared_problem, "is_likelihood", False)
-    must_factorize = needs_factor or has_standard_errors or not is_smooth
-    compiled_value = None
-    factor_fills_in = False
-    if not must_factorize and len(lower) >= MIN_ROWS_FOR_FILL_TEST:
-        compiled_value = compile_value()
-        factor_fills_in = compiled_value.estimate_fill(start)
-
-    # A fit is a sum of squares by declaration. Another objective is searched for that structure too, but the structure
-    # helps only if the Hessian can be factorized.
-    squares = None
-    if isinstance(declared_problem, Residuals) and isinstance(traced_problem, Residuals):
+    # A fit is a sum of squares by declaration. Another objective is searched for that structure too.
+    is_fit = isinstance(declared_problem, Residuals)
+    if is_fit and isinstance(traced_problem, Residuals):
         squares = _compile_fit(declared_problem, traced_problem, x, rebuild, lower, upper)
-    elif not factor_fills_in:
+    else:
         squares = _compile_unweighted_squares(traced_problem, x, lower, upper, compile_value)
 
-    if squares is not None and squares.function.has_matrices(start):
-        objective = squares
-    else:
-        objective = Scalar(compiled_value or compile_value())
-    if compiled_value is not None:  # Count the products with which the fill was estimated.
-        objective.calls["hvp"] += compiled_value.num_products
+    # A fit keeps its Gauss–Newton steps at any cost, since they cope best with a poor start.
+    may_avoid_hessian = hessian_use is HessianUse.IF_IT_PAYS
+    if may_avoid_hessian and not is_fit and _has_costly_hessian(compile_value(), start, is_squares=bool(squares)):
+        return _without_hessians(compile_value())
 
-    # A function of residuals has not been marked yet.
-    objective.function.is_smooth = is_smooth
+    # A factorization is required on request, for standard errors, and for kinks. Otherwise, test whether the sparse
+    # factor of a large Hessian would be nearly dense ("fill in").
+    has_standard_errors = is_fit or getattr(declared_problem, "is_likelihood", False)
+    must_factorize = hessian_use is HessianUse.FACTORIZE or has_standard_errors or not is_smooth
+    tests_fill = not must_factorize and len(lower) >= MIN_ROWS_FOR_FILL_TEST
+    factor_fills_in = tests_fill and compile_value().estimate_fill(start)
+
+    if squares is not None and not factor_fills_in and squares.function.has_matrices(start):
+        objective = squares
+        objective.function.is_smooth = is_smooth
+    elif may_avoid_hessian and is_smooth and not compile_value().has_matrices(start):
+        objective = _without_hessians(compile_value())
+    else:
+        objective = Scalar(compile_value())
+    if tests_fill:
+        objective.calls["hvp"] += compile_value().num_products
     return objective
+
+
+def _has_costly_hessian(function: Compiled, x: np.ndarray, *, is_squares: bool) -> bool:
+    """Return whether the plan finds an objective's Hessian costly, also after a probe of its sparsity near `x`."""
+    n = function.n
+    has_kinks = not function.is_smooth
+    dense_cost = HessianCost(function.work, n, products=n, is_gauss_newton=is_squares)
+    if not is_hessian_costly(dense_cost, has_kinks=has_kinks):
+        return False
+
+    column_entries = n if n <= MAX_DENSE_VARIABLES else function.count_column_entries(x)
+    if column_entries > MAX_SPARSE_DENSITY * n:
+        return True
+    sparse_cost = HessianCost(function.work, n, products=_COLORS_PER_ENTRY * column_entries)
+    return is_hessian_costly(sparse_cost, has_kinks=has_kinks)
+
+
+def _without_hessians(function: Compiled) -> Scalar:
+    """Return an objective for which the plan chooses quasi-Newton steps."""
+    function.hessian_cost = HessianCost(function.work, function.n, products=function.n)
+    return Scalar(function)
 
 
 def _compile_fit(

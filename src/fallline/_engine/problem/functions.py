@@ -11,6 +11,7 @@ import numpy as np
 
 from ..._deprecated import serve_old_names
 from ..named_arrays import NamedArrays, extract_section, join_sections
+from .hessian_cost import HessianCost
 from .matrices import Matrix, dense, is_dense, stacked, summed
 
 __all__ = ["MAX_DENSE_VARIABLES", "Function", "Linear", "Stacked"]
@@ -34,6 +35,12 @@ class Function:
     # whether the factor of its sparse curvature would cost more than conjugate gradients
     has_large_fill_in: bool = False
     num_products: int = 0  # of the curvature with a vector so far, where it is computed from such products
+    hessian_cost: HessianCost | None = None  # set only for an objective whose Hessian is too costly for each step
+
+    @property
+    def gains_from_blocks(self) -> bool:
+        """Whether `block_products` is so much faster than single `products` that it repays its compilation."""
+        return False
 
     @property
     def derivatives(self) -> tuple[str, ...]:
@@ -64,6 +71,10 @@ class Function:
         """The product of `curvature` with a vector, without that matrix where possible."""
         matrix = self.curvature(x, weights)
         return np.zeros_like if matrix is None else lambda v: matrix @ v
+
+    def block_products(self, x: np.ndarray, weights: np.ndarray, rows: np.ndarray) -> np.ndarray:
+        """The products of `curvature` with each of the `rows`, as rows."""
+        return np.array(list(map(self.products(x, weights), rows)))
 
     def has_matrices(self, x: np.ndarray) -> bool:
         """Whether Jacobian and curvature are small or sparse enough to compute at each step."""

@@ -71,12 +71,17 @@ def value_mode(f: _VectorFunction, x: Array) -> tuple[Array, None]:
 
 def forward_mode(f: _VectorFunction, x: Array, seeds: Array) -> tuple[Array, Array]:
     """Jacobian–vector products."""
+    if len(seeds) == 1:  # XLA's code for a batch of one can be twice as slow.
+        value, product = jax.jvp(f, (x,), (seeds[0],))
+        return value, product[None]
     return jax.vmap(lambda v: jax.jvp(f, (x,), (v,)), out_axes=(None, 0))(seeds)
 
 
 def reverse_mode(f: _VectorFunction, x: Array, seeds: Array) -> tuple[Array, Array]:
     """Vector–Jacobian products."""
     value, pull_back = jax.vjp(f, x)
+    if len(seeds) == 1:
+        return value, pull_back(seeds[0])[0][None]
     return value, jax.vmap(lambda w: pull_back(w)[0])(seeds)
 
 

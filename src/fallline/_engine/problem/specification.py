@@ -22,7 +22,7 @@ from ...core.tracing._masked_derivatives import masking_derivatives
 from ...core.tracing.pointwise import needs_32_bits
 from .bounds import check_within_bounds, clip_to_bounds, fix_variables_at_start, flat_bounds
 from .constraints import host_constraints
-from .conversion import host_problem
+from .conversion import HessianUse, host_problem
 from .differences import Numerical
 from .functions import Stacked
 from .problem import Constraints, HostProblem
@@ -48,6 +48,7 @@ class ProblemSpec:
     upper: PyTree = None
     fixed: PyTree = None
     may_clip_start: bool = True
+    hessian_use: HessianUse = HessianUse.IF_IT_PAYS
 
     def clipped_point_and_bounds(self, x: PyTree) -> tuple[PyTree, ArrayLike | None, ArrayLike | None]:
         """The point within its bounds, and the flat bounds, or both None."""
@@ -81,7 +82,8 @@ class ProblemSpec:
 
         # The method for constraints always factorizes the Hessian.
         has_constraints = bool(list_named_constraints(constraints))
-        unconstrained_problem = host_problem(objective, x, rebuild, *bounds, needs_factor=has_constraints)
+        hessian_use = HessianUse.FACTORIZE if has_constraints else self.hessian_use
+        unconstrained_problem = host_problem(objective, x, rebuild, *bounds, hessian_use=hessian_use)
         if not has_constraints:
             return unconstrained_problem
         flat_constraints = host_constraints(unconstrained_problem, constraints, self.args)

@@ -55,6 +55,14 @@ def trust_region_on_host(problem: HostProblem, x: np.ndarray, monitor: Iteration
     function = problem.objective.function
     box = Box(problem.lower, problem.upper) if problem.is_bounded else Box()
 
+    # A sum of squares needs no L-BFGS, because Gauss–Newton steps use only first derivatives.
+    uses_finite_differences = isinstance(function, Numerical) and function.uses_differences
+    begins_with_lbfgs = (
+        uses_finite_differences and len(x) > _MAX_CHEAP_HESSIAN_VARIABLES and not oracle.is_least_squares
+    )
+    if begins_with_lbfgs:
+        monitor.name_algorithm("l-bfgs")
+
     # Only the trust-region phase saves a radius. A checkpoint without a radius is resumed by L-BFGS below.
     checkpoint = monitor.restart_state
     if checkpoint is not None and "radius" in checkpoint:
@@ -63,11 +71,7 @@ def trust_region_on_host(problem: HostProblem, x: np.ndarray, monitor: Iteration
         _run_iterations(oracle, box, iterate, steps_at_zero=int(checkpoint["vanished"]), monitor=monitor)
         return
 
-    # If the Hessian is costly, run L-BFGS first and start from its result. A sum of squares needs no L-BFGS, because
-    # Gauss–Newton steps use only first derivatives.
-    uses_finite_differences = isinstance(function, Numerical) and function.uses_differences
-    has_costly_hessian = uses_finite_differences and len(x) > _MAX_CHEAP_HESSIAN_VARIABLES
-    start = run_bounded_lbfgs(problem, box, x, monitor) if has_costly_hessian and not oracle.is_least_squares else x
+    start = run_bounded_lbfgs(problem, box, x, monitor) if begins_with_lbfgs else x
     if monitor.has_ended:
         return
 
@@ -84,6 +88,7 @@ def _run_iterations(
     `steps_at_zero` counts the consecutive iterations so far whose value is negligible compared with the first value.
     After too many such iterations the run counts as converged.
     """
+    monitor.name_algorithm("trust-region")
     function = oracle.objective.function
     uses_products = choose_plan(oracle.problem, current.x).linear_algebra is LinearAlgebra.PRODUCTS
     propose_step = _step_by_products if uses_products else _step_by_matrices

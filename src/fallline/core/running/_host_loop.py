@@ -7,8 +7,8 @@ here changes a step, so that no option can change an answer. A method with a sta
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Generator, Mapping
+from contextlib import ExitStack, closing, contextmanager
 from typing import Generic, NamedTuple, Self, TypeVar
 
 import numpy as np
@@ -25,11 +25,17 @@ from . import pacing
 from ._job import current_job, set_job
 from .hosts import ProcessTeam
 from .options import WatchOptions
-from .progress import Progress, ProgressBar
+from .progress import Progress, ProgressBar, compile_clock
 
 __all__ = ["HostLoop", "ProgressView", "StateLoop", "run_host_loop"]
 
 _S = TypeVar("_S")
+
+_LONG_STEP_SECONDS = 0.8  # without compiling; a shorter step is finished, and a request to stop waits for it
+
+
+class _StepAbandoned(BaseException):
+    """Ends a step from within. It is no `Exception`, so that no handler of a function's errors takes it for one."""
 
 
 class ProgressView(NamedTuple):
@@ -94,6 +100,7 @@ class HostLoop:
 
         self._callback = None if self.job.stop_reason else display_options.get("callback")
         self._last_shown = time.perf_counter()
+        self._last_checked = _seconds_without_compiling()
         return self
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
@@ -159,6 +166,7 @@ class HostLoop:
         # The job is the user's whole call, which may run further loops inside a step. If one of these loops was
         # stopped, the step is incomplete, and its state must not be saved.
         is_step_complete = not self.job.stop_reason
+        self._last_checked = _seconds_without_compiling()
         if not is_last:
             self._report_if_due()
 
@@ -176,6 +184,32 @@ class HostLoop:
             # when one is saved. Here the user has asked for none, so any step counts.
             self.job.has_advanced = True
         return must_stop
+
+    @contextmanager
+    def interrupting_long_steps(self, may_stop: Callable[[], bool] = lambda: True) -> Generator[None]:
+        """Let Ctrl-C, the callback and the time limit end this block wherever it calls `check_interruption`.
+
+        `stop_reason` then holds the reason. During a long step, the callback sees the last finished one again.
+        """
+
+        def check() -> None:
+            if _seconds_without_compiling() - self._last_checked < _LONG_STEP_SECONDS or not may_stop():
+                return
+            self._reported_step = -1
+            self._report_if_due()
+            self._last_checked = _seconds_without_compiling()
+            if reason := self.job.reason_to_stop():
+                self.stop_reason = self.job.stop_reason = reason
+                raise _StepAbandoned
+
+        outer_check = self.job.check_interruption
+        self.job.check_interruption = check
+        try:
+            yield
+        except _StepAbandoned:
+            pass
+        finally:
+            self.job.check_interruption = outer_check
 
     def _report_if_due(self) -> None:
         """Update the progress bar and call the callback, at most a few times a second."""
@@ -241,6 +275,10 @@ class HostLoop:
         # The callback may call the library itself, and such a call must not join this job.
         with set_job(None):
             self.job.is_canceled = bool(self._callback(progress))
+
+
+def _seconds_without_compiling() -> float:
+    return time.perf_counter() - compile_clock.seconds
 
 
 class StateLoop(HostLoop, Generic[_S]):

@@ -34,6 +34,7 @@ from .progress import check_progress_option
 __all__ = [
     "Job",
     "accepts_run_options",
+    "check_interruption",
     "current_job",
     "current_stop_reason",
     "is_stop_requested",
@@ -69,6 +70,7 @@ class Job:
         self.is_interrupted: Callable[[], bool] = lambda: False  # reads the flag that Ctrl-C sets
         self.is_canceled = False  # whether the user's callback has asked to stop
         self.stop_reason: Ending | None = None
+        self.check_interruption: Callable[[], None] = lambda: None  # see `HostLoop.interrupting_long_steps`
 
         # These attributes track the progress of the call.
         self.has_advanced = False  # whether a checkpoint was saved or, without checkpoints, a step was taken
@@ -260,6 +262,13 @@ def is_stop_requested() -> bool:
     if job is not None and (job.has_advanced or job.checkpoint is None):
         job.stop_reason = job.reason_to_stop()
     return current_stop_reason() is not None
+
+
+def check_interruption() -> None:
+    """Give the current loop a chance to abandon a long step, which it does by an exception."""
+    job = _current_job.get()
+    if job is not None:
+        job.check_interruption()
 
 
 class _StopFlags(TypedDict):

@@ -10,7 +10,7 @@ import jax.extend.core as jex
 
 from ._traversal import bare_jaxpr
 
-__all__ = ["WorkEstimate", "estimate_work"]
+__all__ = ["WorkEstimate", "count_iterations", "estimate_equation", "estimate_work"]
 
 _WHILE_ITERATIONS = 30  # assumed for a `while` loop in set-up code, such as a power iteration
 _PARTIAL_READS = ("gather", "dynamic_slice", "slice")
@@ -27,7 +27,7 @@ class WorkEstimate(NamedTuple):
 
 def estimate_work(jaxpr: jex.Jaxpr) -> WorkEstimate:
     """Estimate the work of a program, including that of the programs inside it."""
-    return _add_up([_estimate_equation(eqn) for eqn in jaxpr.eqns])
+    return _add_up([estimate_equation(eqn) for eqn in jaxpr.eqns])
 
 
 def _add_up(parts: list[WorkEstimate]) -> WorkEstimate:
@@ -38,7 +38,12 @@ def _add_up(parts: list[WorkEstimate]) -> WorkEstimate:
     )
 
 
-def _estimate_equation(eqn: jex.JaxprEqn) -> WorkEstimate:
+def count_iterations(eqn: jex.JaxprEqn) -> int:
+    """Return how often an equation runs its inner program. For a `while` loop a typical count is assumed."""
+    return _WHILE_ITERATIONS if eqn.primitive.name == "while" else int(eqn.params.get("length", 1))
+
+
+def estimate_equation(eqn: jex.JaxprEqn) -> WorkEstimate:
     """Estimate the work of an equation: that of its inner programs, or else the size of its largest array.
 
     The estimate has three counts:
@@ -56,10 +61,7 @@ def _estimate_equation(eqn: jex.JaxprEqn) -> WorkEstimate:
     # Ignore the inner program of a scatter, which only says how to combine two numbers.
     if inner_programs and not is_partial_write:
         work = _add_up([estimate_work(body) for body in inner_programs])
-
-        # A `scan` states its length, and a call or a branch runs once. For a `while` loop a typical count is assumed.
-        iterations = _WHILE_ITERATIONS if name == "while" else int(eqn.params.get("length", 1))
-        return work._replace(repeated_entries=iterations * work.repeated_entries)
+        return work._replace(repeated_entries=count_iterations(eqn) * work.repeated_entries)
 
     # Reading or writing a part of an array does not touch the rest of it.
     if name in _PARTIAL_READS:

@@ -22,7 +22,7 @@ _MIN_DEPTH_FRACTION = 1e-3  # a gain below this fraction of the depth of the val
 def examine_newton_step(examination: Examination, spectrum: Spectrum, deflated_rows: np.ndarray) -> NewtonStep:
     """Newton's step from the examined point, orthogonal to the rows of `deflated_rows`."""
     newton_step, calls = take_newton_step(
-        examination.problem,
+        examination.derivatives,
         examination.point,
         examination.gradient,
         spectrum,

@@ -115,7 +115,7 @@ def _differentiate_gradient(examination: Examination, direction: np.ndarray, h: 
 
     def gradient_at(length: float) -> np.ndarray:
         step = examination.dtype.type(length) * direction
-        _, gradient, _ = shifted_value_and_gradient(examination.problem, examination.point, step)
+        _, gradient, _ = shifted_value_and_gradient(examination.derivatives, examination.point, step)
         return np.asarray(gradient)
 
     forward = gradient_at(h)

@@ -18,8 +18,9 @@ from ....core.results.certificate import Verdict
 from ....parts.kinks import Kinks
 from ...rounding import POINT_ERROR_IN_EPSILONS, SUM_ERROR_IN_EPSILONS
 from ..rule import AT_LOWER_BOUND, Finding
+from .host_derivatives import HostDerivatives
 from .newton_step import shifted_value_and_gradient
-from .spectrum import ProgressCallback, Spectrum, draw_unit_vectors, projected_hessian_product
+from .spectrum import Derivatives, ProgressCallback, Spectrum, draw_unit_vectors, projected_hessian_product
 from .value_search import DescentStep, evaluate_along_rays, find_endless_descent, search_rays_for_descent
 
 __all__ = ["MAX_AXES_SEARCHED", "MAX_ORDINARY_POINT_NORM", "Examination", "ExaminationSettings", "ExaminedProblem"]
@@ -46,6 +47,7 @@ class ExaminationSettings:
     random: np.random.Generator
     report_progress: ProgressCallback
     max_excess_over_bound: float = np.inf  # over the lower bound, that rounding errors may excuse
+    check_stop: Callable[[], None] = lambda: None  # raises after Ctrl-C or the time limit
 
 
 @dataclasses.dataclass(frozen=True)
@@ -61,6 +63,7 @@ class ExaminedProblem:
     - `hessian`: the Hessian, if it is known already.
     - `is_rescaled`: whether this is the second examination, in equilibrating units.
     - `variable_sizes`: the size of each variable, where the point has another origin than the user's.
+    - `host`: the same objective around `point`, if the solver's programs are to be used.
     """
 
     problem: Problem
@@ -74,6 +77,7 @@ class ExaminedProblem:
     hessian: np.ndarray | None = None
     is_rescaled: bool = False
     variable_sizes: np.ndarray | float = 0.0
+    host: HostDerivatives | None = None
 
 
 class Examination:
@@ -99,6 +103,7 @@ class Examination:
 
         self.full_objective = examined.problem
         self.problem = examined.problem
+        self.host = examined.host
         self.hessian = examined.hessian  # None unless the caller has computed it already
 
         # These are placeholders for the results of later tests.
@@ -110,7 +115,7 @@ class Examination:
         self.reason_suffix = ""  # text to append to the explanation of the verdict
 
         no_shift = np.zeros(self.n, self.dtype)
-        value, gradient, flat_point = shifted_value_and_gradient(self.problem, self.point, no_shift)
+        value, gradient, flat_point = shifted_value_and_gradient(self.derivatives, self.point, no_shift)
         self.calls = Calls(gradient=1)
         self.value = float(value)
         self.gradient = np.asarray(gradient)
@@ -128,6 +133,19 @@ class Examination:
             "lower_bound": self.lower_bound,
         }
 
+        # With these fields there is a certificate, so the tests may stop at any later call.
+        self.host = self.host and dataclasses.replace(self.host, before_call=settings.check_stop)
+
+    @property
+    def derivatives(self) -> Derivatives:
+        """The source of the derivatives of `problem`."""
+        return self.values if self.problem is self.full_objective else self.problem
+
+    @property
+    def values(self) -> Derivatives:
+        """The source of the values of `full_objective`."""
+        return self.host or self.full_objective
+
     @property
     def gradient_norm(self) -> float:
         """The norm of the gradient."""
@@ -143,7 +161,7 @@ class Examination:
     def hessian_times(self, v: np.ndarray) -> np.ndarray:
         """Compute and count one product of the Hessian with a flat vector."""
         no_rows = np.zeros((0, self.n), self.dtype)
-        product = projected_hessian_product(self.problem, self.point, np.zeros_like(v), no_rows, v)
+        product = projected_hessian_product(self.derivatives, self.point, np.zeros_like(v), no_rows, v)
         self.calls += Calls(hvp=1)
         return np.asarray(product)
 
@@ -181,7 +199,7 @@ class Examination:
         errors = [0.0]
         for _ in range(_NUM_NOISE_PROBES):
             shift = (x * (1 + self.machine_epsilon * self.random.integers(-2, 3, self.n))).astype(self.dtype) - x
-            value = float(shifted_value_and_gradient(self.problem, self.point, shift)[0])
+            value = float(shifted_value_and_gradient(self.derivatives, self.point, shift)[0])
             errors.append(value - self.value - float(shift.astype(np.float64) @ self.gradient))
         self.calls += Calls(gradient=_NUM_NOISE_PROBES)
         return float(np.ptp(errors)) if np.isfinite(errors).all() else 0.0
@@ -196,9 +214,7 @@ class Examination:
     def measure_decreases(self, directions: np.ndarray, steps: np.ndarray) -> np.ndarray:
         """f(x) − f(x + t v) for each row v and each step t; −∞ where the value is not finite."""
         values = np.asarray(
-            evaluate_along_rays(
-                self.full_objective, self.point, directions.astype(self.dtype), steps.astype(self.dtype)
-            )
+            evaluate_along_rays(self.values, self.point, directions.astype(self.dtype), steps.astype(self.dtype))
         )
         self.calls += Calls(value=values.size)
         return np.where(np.isfinite(values), self.value - values.astype(np.float64), -np.inf)
@@ -228,7 +244,7 @@ class Examination:
         rise_from_point_error = 0.5 * self.hessian_norm * point_error**2
 
         descent, calls = search_rays_for_descent(
-            self.full_objective,
+            self.values,
             self.point,
             value=self.value,
             directions=directions,
@@ -249,7 +265,7 @@ class Examination:
         if self.spectrum is not None and self.spectrum.eigendecomposition is not None:
             _, eigenvectors = self.spectrum.eigendecomposition
             rows += list(eigenvectors.T[:_NUM_EIGENVECTORS].astype(self.dtype))
-        if self.n <= MAX_AXES_SEARCHED:
+        if self.n <= MAX_AXES_SEARCHED and self.host is None:
             rows += list(np.eye(self.n, dtype=self.dtype))
         return np.stack(rows)
 
@@ -267,7 +283,7 @@ class Examination:
         """Name the arrays whose growth lowers the value forever, as in a cross-entropy; or return an empty string."""
         if not self.examined.has_named_arrays or not self.value > 0:
             return ""
-        names, calls = find_endless_descent(self.full_objective, self.point, self.value, self.flat_point, self.gradient)
+        names, calls = find_endless_descent(self.values, self.point, self.value, self.flat_point, self.gradient)
         self.calls += calls
         if not names:
             return ""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable
 from typing import Any
 
@@ -12,6 +13,7 @@ from jaxtyping import Array, PyTree
 from ...._deprecated import serve_old_names
 from ....core.arrays import trees
 from ....core.objectives.problem import DerivativeErrors, Problem
+from .host_derivatives import HostDerivatives
 from .newton_step import shifted_value_and_gradient
 
 __all__ = ["FreeVariables"]
@@ -23,7 +25,9 @@ class FreeVariables:
     A coordinate is held where the objective pushes against its bound, or where the bounds are equal.
     """
 
-    def __init__(self, problem: Problem, x: PyTree, lower: np.ndarray, upper: np.ndarray):
+    def __init__(
+        self, problem: Problem, x: PyTree, lower: np.ndarray, upper: np.ndarray, host: HostDerivatives | None = None
+    ):
         """Restrict the problem to the variables that no bound blocks at `x`.
 
         `lower` and `upper` are vectors of bounds for the flattened `x`. Afterward, `self.problem` is a function of the
@@ -33,7 +37,7 @@ class FreeVariables:
         self.lower = lower
         self.upper = upper
 
-        value, gradient, flat_x = shifted_value_and_gradient(problem, x, np.zeros_like(lower))
+        value, gradient, flat_x = shifted_value_and_gradient(host or problem, x, np.zeros_like(lower))
         self.value = float(value)
         self.flat_point = np.asarray(flat_x)
         gradient = np.asarray(gradient)
@@ -48,6 +52,7 @@ class FreeVariables:
         self.start = self.flat_point[is_free]
         self.distances_to_bounds = np.minimum(self.flat_point - lower, upper - self.flat_point)[is_free]
         self.problem = Restricted(problem, x, self.free_indices, lower[is_free], upper[is_free])
+        self.host = host and dataclasses.replace(host, free_indices=self.free_indices)
 
     def to_user_variables(self, certificate_fields: dict[str, Any]) -> dict[str, Any]:
         """Convert the fields of a certificate from the free variables to all variables."""

@@ -8,8 +8,8 @@ the way: if h = ‖H^(−1/2) (H(x + d) − H(x)) H^(−1/2)‖ is at most ¼, t
 from __future__ import annotations
 
 import dataclasses
+import functools
 
-import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
@@ -18,11 +18,13 @@ from ....core.arrays import trees
 from ....core.compilation.compiling import jit_with_problem
 from ....core.objectives.problem import Problem
 from ....core.results.calls import Calls
+from ....parts.backends import backend_of
 from ....parts.linalg import conjugate_gradient
 from ..rule import MAX_CONTRACTION, MAX_HESSIAN_CHANGE
+from .host_derivatives import HostDerivatives
 from .spectrum import (
+    Derivatives,
     Spectrum,
-    deflated_hessian_product,
     draw_unit_vectors,
     hessian_times_rows,
     projected_hessian_product,
@@ -81,16 +83,24 @@ class NewtonStep:
         return not (self.hessian_change < _FLAT_MINIMUM_HESSIAN_CHANGE and self.contraction < _FLAT_MINIMUM_CONTRACTION)
 
 
-@jit_with_problem
-def shifted_value_and_gradient(problem: Problem, x: PyTree, shift: Array) -> tuple[Array, Array, Array]:
+def shifted_value_and_gradient(
+    problem: Derivatives, x: PyTree, shift: np.ndarray
+) -> tuple[float, np.ndarray, np.ndarray]:
     """Value and gradient at x + shift, and x as one vector."""
+    if isinstance(problem, HostDerivatives):
+        return *problem.value_and_gradient(shift), problem.point
+    return _compiled_value_and_gradient(problem, x, shift)
+
+
+@jit_with_problem
+def _compiled_value_and_gradient(problem: Problem, x: PyTree, shift: Array) -> tuple[Array, Array, Array]:
     flat = trees.flatten(x)
     value, gradient = problem.value_and_gradient(trees.unflatten(flat + shift, x))
     return value, trees.flatten(gradient), flat
 
 
 def take_newton_step(
-    problem: Problem,
+    problem: Derivatives,
     x: PyTree,
     gradient: np.ndarray,
     spectrum: Spectrum,
@@ -204,7 +214,7 @@ def _kantorovich_factor(h: float) -> float:
 
 
 def _measure_hessian_change(
-    problem: Problem,
+    problem: Derivatives,
     x: PyTree,
     step: np.ndarray,
     eigenvalues: np.ndarray,
@@ -229,7 +239,7 @@ def _measure_hessian_change(
 
 
 def _estimate_whitened_change(
-    problem: Problem, x: PyTree, step: np.ndarray, whitening: np.ndarray, random: np.random.Generator
+    problem: Derivatives, x: PyTree, step: np.ndarray, whitening: np.ndarray, random: np.random.Generator
 ) -> tuple[float, Calls]:
     """Estimate the norm of E = Wᵀ H(x + step) W − I by subspace iteration, where W is the matrix `whitening`.
 
@@ -256,7 +266,7 @@ def _estimate_whitened_change(
     return norm, calls
 
 
-def _hessian_times_padded_rows(problem: Problem, x: PyTree, step: np.ndarray, rows: np.ndarray) -> np.ndarray:
+def _hessian_times_padded_rows(problem: Derivatives, x: PyTree, step: np.ndarray, rows: np.ndarray) -> np.ndarray:
     """Return H(x + step) v in float64, for each row v of `rows`.
 
     The rows are padded with zeros to the fixed number `_NUM_PROBE_VECTORS`, so that JAX compiles only one program.
@@ -269,7 +279,7 @@ def _hessian_times_padded_rows(problem: Problem, x: PyTree, step: np.ndarray, ro
 
 
 def _newton_by_products(
-    problem: Problem,
+    problem: Derivatives,
     x: PyTree,
     gradient: np.ndarray,
     spectrum: Spectrum,
@@ -352,7 +362,7 @@ def _radius_of_sublevel_set(depth: float, min_curvature: float, hessian_norm: fl
 
 
 def _norm_of_hessian_change(
-    problem: Problem, x: PyTree, step: np.ndarray, deflated_rows: np.ndarray, v: np.ndarray
+    problem: Derivatives, x: PyTree, step: np.ndarray, deflated_rows: np.ndarray, v: np.ndarray
 ) -> tuple[float, Calls]:
     """Estimate ‖H(x + step) − H(x)‖ by the power method from the vector `v`, orthogonal to `deflated_rows`.
 
@@ -373,12 +383,13 @@ def _norm_of_hessian_change(
     return norm, calls
 
 
-@jit_with_problem
-def _solve_newton_equation(problem: Problem, x: PyTree, deflated_rows: Array, b: Array) -> tuple[Array, Array]:
+def _solve_newton_equation(
+    problem: Derivatives, x: PyTree, deflated_rows: np.ndarray, b: np.ndarray
+) -> tuple[np.ndarray, Array]:
     """The solution of H s = b orthogonal to the rows of `deflated_rows`, and the number of products."""
-    return conjugate_gradient(
-        deflated_hessian_product(problem, x, deflated_rows), jnp.zeros_like(b), b, _CG_TOLERANCE, _MAX_CG_STEPS
-    )
+    zero = np.zeros_like(b)
+    multiply = functools.partial(projected_hessian_product, problem, x, zero, deflated_rows)
+    return conjugate_gradient(multiply, zero, b, _CG_TOLERANCE, _MAX_CG_STEPS, backend=backend_of(zero))
 
 
 serve_old_names(__name__)

@@ -14,10 +14,12 @@ from jaxtyping import Array, PyTree
 from ...._deprecated import serve_old_names
 from ....core.arrays import trees
 from ....core.objectives.problem import DerivativeErrors, Problem
+from ...trust_region.truncated import equilibrating_scale
 
-__all__ = ["Rescaled", "convert_fields_to_user_units", "find_equilibrating_units"]
+__all__ = ["Rescaled", "convert_fields_to_user_units", "estimate_equilibrating_units", "find_equilibrating_units"]
 
 _RUIZ_SWEEPS = 12  # of Ruiz's method; each halves the logarithm of the remaining imbalance
+_ESTIMATED_SWEEPS = 5  # of four products each; they leave a factor of 2 from an imbalance of ten decades
 _MAX_EXPONENT_FRACTION = 3 / 8  # of a format's largest exponent; below ½, the product of two units cannot overflow
 _UNITLESS_FIELDS = ("value_tolerance", "dimension", "symmetry_dimension", "method", "failure_probability")
 
@@ -37,11 +39,21 @@ def find_equilibrating_units(hessian: np.ndarray) -> np.ndarray:
     for _ in range(_RUIZ_SWEEPS):
         row_maxima = factors * np.max(magnitudes * factors, axis=1)
         factors[has_curvature] /= np.sqrt(row_maxima[has_curvature])
+    factors[has_curvature] = _round_units(factors[has_curvature], hessian.dtype)
+    return factors
 
-    # Make the smallest factor 1, and round to powers of two. The cap keeps products of two factors from overflowing.
-    exponents = np.round(np.log2(factors / factors[has_curvature].min()))
-    max_exponent = int(_MAX_EXPONENT_FRACTION * np.finfo(hessian.dtype).maxexp)
-    return np.where(has_curvature, 2.0 ** np.clip(exponents, 0, max_exponent), 1)
+
+def estimate_equilibrating_units(multiply: Callable[[np.ndarray], np.ndarray], n: int, dtype: np.dtype) -> np.ndarray:
+    """Estimate such scale factors from a few products with a Hessian of `n` variables."""
+    scale, _ = equilibrating_scale(lambda v: multiply(v.astype(dtype)), np.ones(n), _ESTIMATED_SWEEPS)
+    return _round_units(1 / scale, dtype)
+
+
+def _round_units(factors: np.ndarray, dtype: np.dtype) -> np.ndarray:
+    """Make the smallest factor 1, and round to powers of two. A cap keeps products of two from overflowing."""
+    exponents = np.round(np.log2(factors / factors.min()))
+    max_exponent = int(_MAX_EXPONENT_FRACTION * np.finfo(dtype).maxexp)
+    return 2.0 ** np.clip(exponents, 0, max_exponent)
 
 
 class Rescaled(Problem):
@@ -114,6 +126,8 @@ def convert_fields_to_user_units(
 
     if eigenvector is not None:
         fields |= _convert_curvature_fields(scaled_fields, units, eigenvector)
+    elif scaled_fields.get("lower", 0) > 0:
+        fields["lower"] = scaled_fields["lower"] / float(units.max()) ** 2
     return fields
 
 

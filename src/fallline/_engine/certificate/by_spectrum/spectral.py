@@ -5,8 +5,8 @@ the verdict have different evidence:
 
 - One vector proves negative curvature: by its Rayleigh quotient, and by a measured decrease along it that the gradient
   does not explain.
-- A lower bound on λ_min holds with a stated probability over Lanczos' random start (Kuczyński and Woźniakowski 1992,
-  Theorem 4.2). Up to 2,000 real coordinates it comes from the spectrum of the dense Hessian, rounding errors included.
+- A lower bound on λ_min holds with a stated probability over Lanczos' random start (`lanczos_bound`). Where
+  the dense Hessian is affordable, it comes from that matrix's spectrum, rounding errors included.
 
 Positive curvature alone does not prove a minimum. Newton's step must prove that one is near, there must be no kink on
 the way to it, and no value around the point may be lower (`newton_step`, `value_search`).
@@ -23,7 +23,7 @@ from __future__ import annotations
 import dataclasses
 import time
 from collections.abc import Generator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from typing import Any, NamedTuple
 
 import equinox as eqx
@@ -40,16 +40,18 @@ from ....core.objectives.prepared import PreparedProblem
 from ....core.objectives.residuals import Residuals
 from ....core.results.calls import Calls
 from ....core.results.certificate import Certificate, Verdict
+from ....core.running._job import check_interruption
 from ....core.running.progress import ProgressBar, deferring_interrupts
-from ...plan import MAX_DENSE_SPECTRUM_SIZE
+from ...plan import MAX_DENSE_SPECTRUM_SIZE, is_dense_spectrum_affordable
 from ..at_kinks.held_kinks import check_kinks_at_active_limits
 from ..limits import CertificateLimits
 from ..rule import AT_VERTEX, MINIMUM_VERDICTS, Finding
 from .constraint_manifold import ConstraintSurface
 from .examination import Examination, ExaminationSettings, ExaminedProblem
 from .free_variables import FreeVariables
+from .host_derivatives import HostDerivatives
 from .large_models import is_large_network
-from .scaling import Rescaled, convert_fields_to_user_units, find_equilibrating_units
+from .scaling import Rescaled, convert_fields_to_user_units, estimate_equilibrating_units, find_equilibrating_units
 from .stages import hessian_if_cheap, judge_by_spectrum
 
 __all__ = ["SpectralCertificate", "certify_by_spectrum"]
@@ -68,7 +70,12 @@ class SpectralCertificate(NamedTuple):
 
 
 def certify_by_spectrum(
-    prepared: PreparedProblem, lower: Any, upper: Any, limits: CertificateLimits, start_time: float
+    prepared: PreparedProblem,
+    lower: Any,
+    upper: Any,
+    limits: CertificateLimits,
+    start_time: float,
+    host: HostDerivatives | None = None,
 ) -> SpectralCertificate:
     """Certify a point by the spectrum of its Hessian.
 
@@ -78,6 +85,7 @@ def certify_by_spectrum(
     - `prepared`: the problem and its point. They must have been prepared inside of `full_precision`.
     - `lower`, `upper`: vectors of bounds, or both None.
     - `limits`: the tolerances and budgets of the test. Its time limit counts from `start_time`.
+    - `host`: the solver's programs for a problem without constraints. With None, the tests compile their own.
 
     Return the certificate, and the Hessian's diagonal if it was computed for all variables.
     """
@@ -91,14 +99,14 @@ def certify_by_spectrum(
         return SpectralCertificate(_certify_infeasible_point(surface, user_point, tolerance))
     reduced_problem = surface
     if surface is None and lower is not None:
-        reduced_problem = FreeVariables(problem, parameters, lower, upper)
+        reduced_problem = FreeVariables(problem, parameters, lower, upper, host)
     dimension = trees.flat_size(parameters if reduced_problem is None else reduced_problem.start)
     is_nothing_eliminated = surface is None and dimension == trees.flat_size(parameters)
 
-    with _settings_with_progress(prepared, dimension, limits, start_time) as settings:
+    with _settings_with_progress(prepared, dimension, limits, start_time, host) as settings:
         machine_epsilon = float(np.finfo(trees.real_dtype(parameters)).eps)
         if reduced_problem is None:
-            result = _examine_unconstrained(prepared, machine_epsilon, settings)
+            result = _examine_unconstrained(prepared, machine_epsilon, settings, host)
         else:
             result = _examine_reduced(reduced_problem, machine_epsilon, settings)
 
@@ -160,7 +168,7 @@ def _assemble_certificate(
 
 @contextmanager
 def _settings_with_progress(
-    prepared: PreparedProblem, n: int, limits: CertificateLimits, start_time: float
+    prepared: PreparedProblem, n: int, limits: CertificateLimits, start_time: float, host: HostDerivatives | None
 ) -> Generator[ExaminationSettings]:
     """Yield the `ExaminationSettings` for tests in `n` variables, while a progress bar is shown.
 
@@ -171,6 +179,7 @@ def _settings_with_progress(
     is_dense = n <= min(MAX_DENSE_SPECTRUM_SIZE, limits.max_hvp)
     if limits.key is None and not is_dense:
         raise InputError("key", got=None, expected=f"a key or a seed: with {n} real variables Lanczos starts at random")
+    is_dense = is_dense and (host is None or is_dense_spectrum_affordable(host.problem, n))
 
     tolerance = limits.tolerance_for_dtype(trees.real_dtype(prepared.x))
     max_excess = _max_excess_over_lower_bound(prepared, tolerance)
@@ -183,6 +192,10 @@ def _settings_with_progress(
 
         def report_progress(done: int, total: int) -> None:
             bar.update(done, f"of at most {total} products")
+            check_stop()
+
+        def check_stop() -> None:
+            check_interruption()
             if interrupted():
                 raise _ExaminationStopped("interrupted")
             if limits.seconds is not None and time.perf_counter() - start_time > limits.seconds:
@@ -197,6 +210,7 @@ def _settings_with_progress(
             random=limits.random_generator(),
             report_progress=report_progress,
             max_excess_over_bound=max_excess,
+            check_stop=check_stop,
         )
 
 
@@ -250,12 +264,12 @@ def _examine_reduced(
         )
     else:
         has_no_bounds = bool(np.isinf(reduced.distances_to_bounds).all())
-        examined = dataclasses.replace(examined, is_unconstrained=has_no_bounds)
+        examined = dataclasses.replace(examined, is_unconstrained=has_no_bounds, host=reduced.host)
     return _examine_with_rescaling_if_needed(examined, settings)
 
 
 def _examine_unconstrained(
-    prepared: PreparedProblem, machine_epsilon: float, settings: ExaminationSettings
+    prepared: PreparedProblem, machine_epsilon: float, settings: ExaminationSettings, host: HostDerivatives | None
 ) -> _ExaminationResult:
     """Test the point of a problem without bounds or constraints. `machine_epsilon` is that of the user's point.
 
@@ -273,6 +287,7 @@ def _examine_unconstrained(
             symmetry_tangents=lambda: _symmetry_tangents(prepared),
             # Diagnoses that name single arrays need too much memory for a large network.
             has_named_arrays=not is_large_network(version.x),
+            host=host if version is prepared else None,
         )
         return _examine_with_rescaling_if_needed(examined_problem, settings)
 
@@ -314,11 +329,8 @@ def _examine_with_rescaling_if_needed(
     Return the finding and the other fields of its certificate, all in the user's units.
     """
     examination, finding = _examine_in_user_units(examined_problem, settings)
-    hessian = _hessian_if_rescaling_may_help(examination, finding)
-    if hessian is None:
-        return _ExaminationResult(finding, examination.certificate_fields, examination.calls)
-    units = find_equilibrating_units(hessian)
-    if not _is_badly_scaled(examination, finding, units):
+    hessian, units = _find_other_units(examination, finding)
+    if units is None or not _is_badly_scaled(examination, finding, units):
         return _ExaminationResult(finding, examination.certificate_fields, examination.calls, hessian)
 
     scaled_problem = _rescale_examined_problem(examined_problem, examination, hessian, units)
@@ -348,6 +360,8 @@ def _is_badly_scaled(examination: Examination, finding: Finding, units: np.ndarr
     A clear verdict, which is a minimum or a strict saddle, is checked only for a larger spread of the factors.
     """
     max_spread = _RESCALE_RATIO_IF_DECIDED if finding.is_decided else _RESCALE_RATIO_IF_UNDECIDED
+    if examination.hessian is None:  # A second run of Lanczos' method takes longer than the first.
+        return bool(units.max() >= _RESCALE_RATIO_IF_DECIDED)
     has_uneven_curvatures = units.max() >= max_spread
 
     # The first test has taken the point's size to be at least 1, which is too coarse for a tiny point.
@@ -394,19 +408,24 @@ def _examine_in_user_units(
         raise
 
 
-def _hessian_if_rescaling_may_help(examination: Examination, finding: Finding) -> np.ndarray | None:
-    """Return the Hessian from which to choose other units; None if it is costly, or if they could change nothing."""
+def _find_other_units(examination: Examination, finding: Finding) -> tuple[np.ndarray | None, np.ndarray | None]:
+    """Return the dense Hessian and the units that equilibrate it. Each is None if it is costly, or of no use."""
     is_half_precision = any(leaf.dtype.itemsize < 4 for leaf in jax.tree.leaves(examination.point))
     if finding.holds_in_any_units or is_half_precision or not np.isfinite(examination.gradient_norm):
-        return None
-    try:
-        return hessian_if_cheap(examination)
-    except _ExaminationStopped:
-        return None
+        return None, None
+    with suppress(_ExaminationStopped):
+        hessian = hessian_if_cheap(examination)
+        if hessian is not None:
+            return hessian, find_equilibrating_units(hessian)
+
+        could_be_dense = examination.n <= min(MAX_DENSE_SPECTRUM_SIZE, examination.settings.max_hvp)
+        if could_be_dense and finding.verdict is Verdict.SECOND_ORDER_STATIONARY:
+            return None, estimate_equilibrating_units(examination.hessian_times, examination.n, examination.dtype)
+    return None, None
 
 
 def _rescale_examined_problem(
-    original: ExaminedProblem, unscaled_examination: Examination, hessian: np.ndarray, units: np.ndarray
+    original: ExaminedProblem, unscaled_examination: Examination, hessian: np.ndarray | None, units: np.ndarray
 ) -> ExaminedProblem:
     """Return the `original` problem and its point in the variables u = x / units.
 
@@ -414,7 +433,11 @@ def _rescale_examined_problem(
     """
     # On kinks, `hessian` belongs to a smooth stand-in and not to the objective, so it cannot be reused.
     is_on_kinks = unscaled_examination.kink_conditions is not None
-    scaled_hessian = None if is_on_kinks else (hessian * units * units[:, None]).astype(unscaled_examination.dtype)
+    scaled_hessian = (
+        None
+        if is_on_kinks or hessian is None
+        else (hessian * units * units[:, None]).astype(unscaled_examination.dtype)
+    )
 
     compute_tangents = original.symmetry_tangents
 
@@ -433,6 +456,7 @@ def _rescale_examined_problem(
         variable_sizes=original.variable_sizes / units,
         hessian=scaled_hessian,
         is_rescaled=True,
+        host=original.host and dataclasses.replace(original.host, units=units),
     )
 
 

@@ -7,7 +7,6 @@ eigenvector with its residual, and a lower bound on λ_min.
 from __future__ import annotations
 
 import dataclasses
-import time
 from collections.abc import Callable
 
 import jax
@@ -21,17 +20,14 @@ from ....core.arrays import trees
 from ....core.compilation.compiling import jit_with_problem
 from ....core.objectives.problem import Problem
 from ....core.results.calls import Calls
-from ....parts.linalg import (
-    Lanczos,
-    extend_lanczos,
-    max_ritz_error,
-    ritz_vector,
-    start_lanczos,
-    tridiagonal_eigh,
-)
+from ....parts.lanczos_in_place import combination, follow_in_place, start_in_place
+from ....parts.linalg import Lanczos, tridiagonal_eigh
 from ...rounding import LANCZOS_STEP_ERROR_IN_EPSILONS
+from .host_derivatives import HostDerivatives
+from .lanczos_bound import bound_least_eigenvalue
 
 __all__ = [
+    "Derivatives",
     "ProgressCallback",
     "Spectrum",
     "deflated_hessian_product",
@@ -45,19 +41,13 @@ __all__ = [
 ]
 
 _MAX_LANCZOS_STEPS = 1024  # the largest number of Lanczos steps
-_CHECKED_STEPS = (
-    16,
-    32,
-    64,
-    128,
-    256,
-    512,
-)  # numbers of Lanczos steps after which it is tested whether they are enough
+_STEPS_PER_CHECK = 16  # Lanczos steps, after which it is tested whether they are enough
 _NUM_SYMMETRY_PROBES = 8  # random tangents along which the curvature must vanish; a wrong one spoils nearly each
 _HESSIAN_ROWS_PER_BLOCK = 64  # rows of a dense Hessian that are computed at once
-_REPORT_SECONDS = 0.5  # of work between two calls of `report_progress`
-_FIRST_STEPS_PER_REPORT = 16  # until the time of a step has been measured
 _MAX_RELATIVE_RESIDUAL = 1e-2  # of a Ritz value that counts as converged
+
+Derivatives = Problem | HostDerivatives
+"""The source of values and derivatives: a problem for which the tests compile code, or the solver's programs."""
 
 
 def deflated_hessian_product(problem: Problem, x: PyTree, deflated_rows: Array) -> Callable[[Array], Array]:
@@ -77,41 +67,37 @@ def draw_unit_vectors(random: np.random.Generator, count: int, n: int, dtype: DT
     return drawn / np.linalg.norm(drawn, axis=1, keepdims=True)
 
 
-@jax.jit
-def _start_lanczos(deflated_rows: Array, start: Array) -> Lanczos:
-    """Start Lanczos' method from a vector that is first made orthogonal to the rows of `deflated_rows`."""
-    for _ in range(2):  # the second pass removes the rounding error of the first
-        start = start - deflated_rows.T @ (deflated_rows @ start)
-    return start_lanczos(start / jnp.linalg.norm(start), _MAX_LANCZOS_STEPS)
-
-
 @jit_with_problem
-def _continue_lanczos(
-    problem: Problem, x: PyTree, deflated_rows: Array, lanczos_state: Lanczos, total_steps: Array
-) -> Lanczos:
-    """Continue a Lanczos run on the projected Hessian until it has this many steps."""
-    return extend_lanczos(deflated_hessian_product(problem, x, deflated_rows), lanczos_state, total_steps)
-
-
-@jit_with_problem
-def _combine_lanczos_vectors(
-    problem: Problem, x: PyTree, deflated_rows: Array, start: Array, weights: Array, steps: Array
-) -> Array:
-    """Combine the Lanczos vectors with these weights, by running the recurrence a second time."""
-    return ritz_vector(deflated_hessian_product(problem, x, deflated_rows), start, weights, steps)
-
-
-@jit_with_problem
-def hessian_times_rows(problem: Problem, x: PyTree, shift: Array, rows: Array) -> Array:
-    """H(x + shift) v for each row v."""
+def _compiled_hessian_times_rows(problem: Problem, x: PyTree, shift: Array, rows: Array) -> Array:
     x = trees.unflatten(trees.flatten(x) + shift, x)
-    return jax.vmap(deflated_hessian_product(problem, x, jnp.zeros((0, rows.shape[1]), rows.dtype)))(rows)
+    multiply = deflated_hessian_product(problem, x, jnp.zeros((0, rows.shape[1]), rows.dtype))
+    return multiply(rows[0])[None] if len(rows) == 1 else jax.vmap(multiply)(rows)
 
 
-@jit_with_problem
-def projected_hessian_product(problem: Problem, x: PyTree, shift: Array, deflated_rows: Array, v: Array) -> Array:
+def hessian_times_rows(problem: Derivatives, x: PyTree, shift: np.ndarray, rows: np.ndarray) -> np.ndarray:
+    """H(x + shift) v for each row v."""
+    if isinstance(problem, HostDerivatives):
+        return problem.hessian_times_rows(shift, rows)
+    return np.asarray(_compiled_hessian_times_rows(problem, x, shift, rows))
+
+
+def projected_hessian_product(
+    problem: Derivatives, x: PyTree, shift: np.ndarray, deflated_rows: np.ndarray, v: np.ndarray
+) -> np.ndarray:
     """P H(x + shift) v, where P projects out the rows of `deflated_rows`."""
-    return deflated_hessian_product(problem, trees.unflatten(trees.flatten(x) + shift, x), deflated_rows)(v)
+    (product,) = hessian_times_rows(problem, x, shift, v[None])
+    return _deflate(product, deflated_rows)
+
+
+def _deflate(v: np.ndarray, deflated_rows: np.ndarray) -> np.ndarray:
+    return v - deflated_rows.T @ (deflated_rows @ v) if len(deflated_rows) else v
+
+
+def _product_in_float64(problem: Derivatives, x: PyTree, deflated_rows: np.ndarray) -> Callable[[PyTree], np.ndarray]:
+    """Return v ↦ P H v for vectors in float64, in which Lanczos' recurrence adds no error to that of the products."""
+    dtype = deflated_rows.dtype
+    no_shift = np.zeros(deflated_rows.shape[1], dtype)
+    return lambda v: projected_hessian_product(problem, x, no_shift, deflated_rows, v.astype(dtype)).astype(np.float64)
 
 
 @dataclasses.dataclass
@@ -139,18 +125,22 @@ ProgressCallback = Callable[[int, int], None]
 """Called during long work with the number of products so far and the largest number; an exception ends the work."""
 
 
-def estimate_hessian_norm(problem: Problem, x: PyTree, random: np.random.Generator, steps: int) -> tuple[float, Calls]:
+def estimate_hessian_norm(
+    problem: Derivatives, x: PyTree, random: np.random.Generator, steps: int
+) -> tuple[float, Calls]:
     """An estimate of ‖H‖: the largest |Ritz value| after a few Lanczos steps. NaN if H is not finite."""
     no_rows = np.zeros((0, trees.flat_size(x)), trees.real_dtype(x))
-    start = _start_lanczos(no_rows, draw_unit_vectors(random, 1, no_rows.shape[1], no_rows.dtype)[0])
-    run = _continue_lanczos(problem, x, no_rows, start, np.int32(steps))
+    multiply = _product_in_float64(problem, x, no_rows)
+    run = start_in_place(random.standard_normal(no_rows.shape[1]), steps)
+    while run.steps < steps and run.alive:
+        run = follow_in_place(run, multiply(run.current))
     calls = Calls(hvp=int(run.steps))
     if not np.isfinite(run.diagonal).all():
         return float("nan"), calls
     return float(np.max(np.abs(tridiagonal_eigh(run)[0]))), calls
 
 
-def dense_hessian(problem: Problem, x: PyTree, report_progress: ProgressCallback) -> tuple[np.ndarray, Calls]:
+def dense_hessian(problem: Derivatives, x: PyTree, report_progress: ProgressCallback) -> tuple[np.ndarray, Calls]:
     """Compute the whole Hessian in blocks of rows. Return the matrix and the calls that were made."""
     n = trees.flat_size(x)
     dtype = trees.real_dtype(x)
@@ -202,8 +192,10 @@ def dense_spectrum(raw_hessian: np.ndarray, deflated_rows: np.ndarray) -> tuple[
 
     # The antisymmetric part of the Hessian's rounding error is visible. The symmetric part must be estimated.
     hessian_norm = float(max(abs(eigenvalues[0]), abs(eigenvalues[-1])))
-    antisymmetric_error = np.linalg.norm(raw_hessian - raw_hessian.T, 2) / 2
     symmetric_error = np.sqrt(len(raw_hessian)) * eps * hessian_norm
+    antisymmetric_error = np.linalg.norm(raw_hessian - hessian)
+    if antisymmetric_error > symmetric_error:  # The spectral norm is smaller, but costs as much as the eigenvalues.
+        antisymmetric_error = np.linalg.norm(raw_hessian - hessian, 2)
     eigenvalue_lower_bound = least_eigenvalue - float(antisymmetric_error + symmetric_error)
 
     spectrum = Spectrum(
@@ -220,7 +212,7 @@ def dense_spectrum(raw_hessian: np.ndarray, deflated_rows: np.ndarray) -> tuple[
 
 
 def lanczos_spectrum(
-    problem: Problem,
+    problem: Derivatives,
     x: PyTree,
     deflated_rows: np.ndarray,
     random: np.random.Generator,
@@ -250,57 +242,46 @@ def lanczos_spectrum(
 
     # Both passes need the same number of products, and one more product checks the final direction.
     products_for_passes = max_products - int(calls.hvp) - 1
-    max_steps = max(1, min(products_for_passes // 2, _MAX_LANCZOS_STEPS, dimension))
+    max_steps = max(1, min(products_for_passes // 2, _MAX_LANCZOS_STEPS))
 
-    # After certain numbers of steps, a check computes probabilistic bounds for both ends of the spectrum. Divide the
-    # allowed probability of a wrong bound among all these bounds.
-    checked_steps = [*(steps for steps in _CHECKED_STEPS if steps < max_steps), max_steps]
-    failure_per_check = failure_probability / (2 * len(checked_steps))
-
-    lanczos = _start_lanczos(deflated_rows, draw_unit_vectors(random, 1, n, deflated_rows.dtype)[0])
-    start_vector = lanczos.current
-    spectrum = Spectrum()
-    ritz_coefficients = np.zeros(0)
-    steps_per_report = _FIRST_STEPS_PER_REPORT
-    for next_check in checked_steps:
-        # Advance to the next check. `alive` turns False on a breakdown. The steps run in chunks only for the sake of
-        # the progress reports: each chunk is sized to take about `_REPORT_SECONDS`.
-        while int(lanczos.steps) < next_check and bool(lanczos.alive):
-            previous_steps = int(lanczos.steps)
-            end_of_chunk = np.int32(min(next_check, previous_steps + steps_per_report))
-            start_time = time.perf_counter()
-            lanczos = _continue_lanczos(problem, x, deflated_rows, lanczos, end_of_chunk)
-            seconds_per_step = (time.perf_counter() - start_time) / max(1, int(lanczos.steps) - previous_steps)
-            steps_per_report = max(1, int(_REPORT_SECONDS / seconds_per_step))
-            report_progress(int(lanczos.steps), max_steps)
+    # The second projection removes the rounding error of the first.
+    start = _deflate(_deflate(random.standard_normal(n), deflated_rows), deflated_rows)
+    multiply = _product_in_float64(problem, x, deflated_rows)
+    lanczos = start_in_place(start.copy(), max_steps)
+    while True:
+        lanczos = follow_in_place(lanczos, multiply(lanczos.current))
+        calls += Calls(hvp=1)
+        report_progress(int(lanczos.steps), max_steps)
         if not np.isfinite(lanczos.diagonal).all():
-            return Spectrum(method="lanczos"), deflated_curvature, calls + Calls(hvp=int(lanczos.steps))
+            return Spectrum(method="lanczos"), deflated_curvature, calls
 
-        spectrum, ritz_coefficients = _ritz_spectrum(
-            lanczos, dimension, hessian_norm, failure_per_check, deflated_rows.dtype
-        )
-        if _is_sign_clear(spectrum, tolerance) or not lanczos.alive:
-            break
-    calls += Calls(hvp=spectrum.steps)
+        is_last_step = lanczos.steps == max_steps or not lanczos.alive
+        if is_last_step or lanczos.steps % _STEPS_PER_CHECK == 0:
+            spectrum, weights = _ritz_spectrum(
+                lanczos, dimension, hessian_norm, failure_probability, deflated_rows.dtype
+            )
+            if is_last_step or _is_sign_clear(spectrum, tolerance):
+                break
 
     if spectrum.least_curvature < -tolerance * spectrum.hessian_norm:
-        spectrum = _add_ritz_vector(spectrum, problem, x, deflated_rows, start_vector, ritz_coefficients)
-        calls += Calls(hvp=spectrum.steps + 1)
+        ritz_vector = combination(multiply, start, weights)
+        spectrum = _with_direction(spectrum, ritz_vector / np.linalg.norm(ritz_vector), multiply, deflated_rows.dtype)
+        calls += Calls(hvp=spectrum.steps)
     return spectrum, deflated_curvature, calls
 
 
 def _is_sign_clear(spectrum: Spectrum, tolerance: float) -> bool:
-    """Return whether a Lanczos run has either found or ruled out a curvature below −`tolerance` · ‖H‖."""
-    threshold = -tolerance * spectrum.hessian_norm
+    """Return whether a Lanczos run has shown λ_min to be negative, positive, or within `tolerance` · ‖H‖ of 0."""
+    zero_threshold = tolerance * spectrum.hessian_norm
 
     has_converged = spectrum.residual <= _MAX_RELATIVE_RESIDUAL * abs(spectrum.least_curvature)
-    is_found = spectrum.least_curvature < threshold and has_converged
-    is_ruled_out = spectrum.eigenvalue_lower_bound >= threshold
-    return is_found or is_ruled_out
+    is_negative = spectrum.least_curvature < -zero_threshold and has_converged
+    is_flat = spectrum.eigenvalue_lower_bound >= -zero_threshold and spectrum.least_curvature <= zero_threshold
+    return is_negative or is_flat or spectrum.eigenvalue_lower_bound > 0
 
 
 def _measure_tangent_curvature(
-    problem: Problem, x: PyTree, tangents: np.ndarray, random: np.random.Generator
+    problem: Derivatives, x: PyTree, tangents: np.ndarray, random: np.random.Generator
 ) -> tuple[float, Calls]:
     """Return the largest ‖Ht‖ for a few random unit vectors t in the span of these orthonormal rows."""
     num_tangents, n = tangents.shape
@@ -331,9 +312,11 @@ def _ritz_spectrum(
     updated_hessian_norm = max(abs(least_ritz_value), abs(greatest_ritz_value), hessian_norm)
     ritz_range = float(greatest_ritz_value - least_ritz_value)
 
-    lanczos_error = max_ritz_error(lanczos_state, ritz_values, dimension, failure_probability)
-    rounding_error = LANCZOS_STEP_ERROR_IN_EPSILONS * steps * float(np.finfo(dtype).eps) * updated_hessian_norm
-    eigenvalue_lower_bound = float(least_ritz_value - lanczos_error - rounding_error)
+    # The errors of the products are the columns of a matrix, whose norm grows with the root of their number.
+    relative_error = np.sqrt(steps) * float(np.finfo(dtype).eps) + steps * float(np.finfo(np.float64).eps)
+    rounding_error = LANCZOS_STEP_ERROR_IN_EPSILONS * relative_error * updated_hessian_norm
+    exact_bound = bound_least_eigenvalue(lanczos_state, ritz_values, dimension, failure_probability)
+    eigenvalue_lower_bound = float(exact_bound - rounding_error)
 
     spectrum = Spectrum(
         least_curvature=float(least_ritz_value),
@@ -347,20 +330,14 @@ def _ritz_spectrum(
     return spectrum, coordinates
 
 
-def _add_ritz_vector(
-    spectrum: Spectrum, problem: Problem, x: PyTree, deflated_rows: np.ndarray, start: Array, weights: np.ndarray
+def _with_direction(
+    spectrum: Spectrum, v: np.ndarray, multiply: Callable[[np.ndarray], np.ndarray], dtype: np.dtype
 ) -> Spectrum:
-    """Build the lowest Ritz vector in a second Lanczos pass from `start`, and measure its curvature and residual."""
-    padded_weights = np.zeros(_MAX_LANCZOS_STEPS, deflated_rows.dtype)
-    padded_weights[: spectrum.steps] = weights
-    direction = _combine_lanczos_vectors(problem, x, deflated_rows, start, padded_weights, np.int32(spectrum.steps))
-
-    no_shift = np.zeros(deflated_rows.shape[1], deflated_rows.dtype)
-    product = np.asarray(projected_hessian_product(problem, x, no_shift, deflated_rows, direction), np.float64)
-    v = np.asarray(direction, np.float64)
+    """Return the spectrum with the unit vector `v`, and with the measured curvature and residual of that vector."""
+    product = multiply(v)
     rayleigh = float(v @ product)
     residual = float(np.linalg.norm(product - rayleigh * v))
-    return dataclasses.replace(spectrum, direction=np.asarray(direction), least_curvature=rayleigh, residual=residual)
+    return dataclasses.replace(spectrum, direction=v.astype(dtype), least_curvature=rayleigh, residual=residual)
 
 
 serve_old_names(__name__)

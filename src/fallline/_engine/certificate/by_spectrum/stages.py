@@ -282,7 +282,7 @@ class _SpectralEvidence(Evidence):
         examination = self.examination
         settings = examination.settings
         spectrum, deflated_curvature, calls = lanczos_spectrum(
-            examination.problem,
+            examination.derivatives,
             examination.point,
             self._deflated_rows,
             examination.random,
@@ -466,7 +466,7 @@ def hessian_if_cheap(examination: Examination) -> np.ndarray | None:
 def _compute_hessian(examination: Examination) -> None:
     if examination.hessian is None:
         examination.hessian, calls = dense_hessian(
-            examination.problem, examination.point, examination.settings.report_progress
+            examination.derivatives, examination.point, examination.settings.report_progress
         )
         examination.calls += calls
 
@@ -474,7 +474,7 @@ def _compute_hessian(examination: Examination) -> None:
 def _estimate_hessian_norm(examination: Examination) -> None:
     """Estimate the norm of the Hessian by a few Lanczos steps."""
     scale, calls = estimate_hessian_norm(
-        examination.problem,
+        examination.derivatives,
         examination.point,
         examination.random,
         min(_NORM_ESTIMATE_STEPS, examination.n, examination.settings.max_hvp // 2),

@@ -21,7 +21,9 @@ from ....core.compilation.compiling import jit_with_problem
 from ....core.objectives.problem import Problem
 from ....core.results.calls import Calls
 from ...rounding import SUM_ERROR_IN_EPSILONS
+from .host_derivatives import HostDerivatives
 from .newton_step import shifted_value_and_gradient
+from .spectrum import Derivatives
 
 __all__ = [
     "DescentStep",
@@ -49,8 +51,15 @@ _NOISE_QUANTILE = 0.4
 _NOISE_MARGIN = 30
 
 
+def evaluate_along_rays(problem: Derivatives, x: PyTree, directions: np.ndarray, steps: np.ndarray) -> np.ndarray:
+    """Return f(x + t v), with a row for each row v of `directions` and a column for each step t."""
+    if isinstance(problem, HostDerivatives):
+        return np.array([[problem.value(t * v) for t in steps] for v in directions])
+    return _evaluate_in_batches(problem, x, directions, steps)
+
+
 @jit_with_problem
-def evaluate_along_rays(problem: Problem, x: PyTree, directions: Array, steps: Array) -> Float[Array, "rows steps"]:
+def _evaluate_in_batches(problem: Problem, x: PyTree, directions: Array, steps: Array) -> Float[Array, "rows steps"]:
     """Return f(x + t v) for each row v and each step t, evaluated in batches that bound the memory."""
     flat = trees.flatten(x)
 
@@ -79,7 +88,7 @@ class DescentStep:
 
 
 def search_rays_for_descent(
-    problem: Problem,
+    problem: Derivatives,
     x: PyTree,
     value: float,
     directions: np.ndarray,
@@ -154,7 +163,7 @@ class _GrowingArrays(NamedTuple):
 
 
 def find_endless_descent(
-    problem: Problem, x: PyTree, value: float, flat_point: np.ndarray, gradient: np.ndarray
+    problem: Derivatives, x: PyTree, value: float, flat_point: np.ndarray, gradient: np.ndarray
 ) -> tuple[str, Calls]:
     """Find arrays of the pytree `x` whose growth lowers the value toward 0 without end, as in a cross-entropy loss.
 
@@ -209,7 +218,7 @@ def _list_downhill_groups(array_sizes: list[int], flat_point: np.ndarray, gradie
 
 
 def search_zero_weights_for_descent(
-    problem: Problem, x: PyTree, value: float, indices: np.ndarray, point_scale: float, random: np.random.Generator
+    problem: Derivatives, x: PyTree, value: float, indices: np.ndarray, point_scale: float, random: np.random.Generator
 ) -> tuple[DescentStep | None, Calls]:
     """Try to lower the objective's `value` by giving small nonzero weights to units whose weights are all 0.
 

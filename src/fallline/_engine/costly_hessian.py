@@ -1,0 +1,201 @@
+"""The descent where a Hessian costs many gradients: quasi-Newton steps, and Newton's only while they pay.
+
+1. Quasi-Newton steps run until the value no longer falls.
+2. If they progress poorly after the cost of a few Hessians, Newton's method takes over.
+3. If that gains less for its cost, quasi-Newton steps take the rest of the run.
+
+An end that the certificate does not accept is finished by Newton's method, within a budget.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from ..core.results.status import Ending
+from ..parts._quasi_newton import DenseInverse, LimitedInverse, QuasiNewton
+from .kinks.method import solve_with_kinks
+from .loop import IterationMonitor
+from .plan import keeps_dense_inverse
+from .problem.hessian_cost import HessianCost
+from .problem.problem import HostProblem
+from .trust_region.host import trust_region_on_host
+from .trust_region.quasi_newton import iterate_quasi_newton
+from .trust_region.step import Box
+
+__all__ = ["descend_by_quasi_newton", "finish_by_newton"]
+
+_PAIR_RANGE = (10, 30)  # of L-BFGS; networks need a third of the steps with the longer memory
+_MAX_PAIR_ENTRIES = 10_000_000  # of the stored steps, unless they are the fewest: 160 MB with the gradients' changes
+_VALUE_ERROR_IN_EPSILONS = 2  # A value changes by so much when only its last additions round differently.
+
+_CONVERGENCE_WINDOW = 10  # steps; a single one may gain nothing, far from a minimum
+# Across kinks the steps never converge. At this relative decrease, 10,000 more would gain a thousandth.
+_KINK_WINDOW = 100
+_MIN_KINK_DECREASE = 1e-5
+
+_HESSIANS_BEFORE_NEWTON = 4  # About half of what Newton's method needs where it does well.
+_MIN_STEPS_BEFORE_NEWTON = 200  # Compiling the Hessian costs at least so many gradients.
+_MAX_NEWTON_STEP_COST = 1000  # in gradients, of the longest step by conjugate gradients
+_PROGRESS_CHECK_INTERVAL = 50  # steps, since each check reads the whole history
+_GOOD_REDUCTION = 0.1  # A method that brings the value or the gradient to this fraction is doing well.
+_NEWTON_WINDOW = 8  # steps, of which the first few only find the trust radius
+
+_MIN_FINISHING_WORK = 3e9  # in array entries: some ten seconds
+_MIN_FINISHING_PRODUCTS = 2000  # a few steps by conjugate gradients
+
+
+def descend_by_quasi_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> None:
+    """Run the three phases from `x`, or from the monitor's checkpoint, until the `monitor` ends the run."""
+    notes = monitor.notes
+    monitor.name_algorithm("self-scaling-bfgs" if keeps_dense_inverse(problem) else "l-bfgs")
+
+    if "decrease_to_beat" not in notes:
+        notes.setdefault("earlier_gradients", problem.objective.calls["gradient"])
+        _run_quasi_newton(problem, x, monitor, may_hand_over=problem.objective.function.is_smooth)
+        if monitor.has_ended:
+            return
+        notes["decrease_to_beat"] = _recent_decrease_per_gradient(monitor)
+        _begin_newton_window(monitor)
+
+    monitor.name_algorithm("trust-region")
+    if "has_newton_lost" not in notes:
+        with monitor.handing_over_if(lambda: _judge_newton_window(monitor)):
+            trust_region_on_host(problem, monitor.x, monitor)
+        if "has_newton_lost" not in notes or not monitor.reopen():
+            return
+        monitor.restart_state = None
+
+    _run_quasi_newton(problem, monitor.x, monitor, may_hand_over=False)
+
+
+def finish_by_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> None:
+    """Run the trust-region method, with relaxed kinks, for a limited number of products with the Hessian.
+
+    A network may have no minimum that Newton's method can reach, and its step limit would take hours.
+    """
+    calls = problem.objective.calls
+    budget = max(_MIN_FINISHING_PRODUCTS, _MIN_FINISHING_WORK / _cost_of(problem).gradient_work)
+    max_products = monitor.notes.setdefault("max_products", calls["hvp"] + budget)
+    monitor.name_algorithm("trust-region")
+    with monitor.handing_over_if(lambda: calls["hvp"] > max_products):
+        solve_with_kinks(trust_region_on_host, problem, x, monitor)
+
+
+def _cost_of(problem: HostProblem) -> HessianCost:
+    cost = problem.objective.function.hessian_cost
+    assert cost is not None  # The plan has chosen this module's methods by it.
+    return cost
+
+
+# ---- quasi-Newton steps ------------------------------------------------------------------------------
+
+
+def _run_quasi_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor, *, may_hand_over: bool) -> None:
+    """Take quasi-Newton steps until the run ends. With `may_hand_over`, leave it open if their progress is poor."""
+    has_converged = False
+    while not has_converged:
+        # A line search may fail for a spoiled estimate of the curvature, so a new estimate gets a chance.
+        first_step = monitor.notes.setdefault("first_step_of_estimate", monitor.step)
+        for _ in iterate_quasi_newton(_build_method(problem), x, monitor):
+            if has_converged := _has_value_settled(monitor):
+                break
+            if may_hand_over and _is_progress_poor(monitor):
+                return
+
+        if not monitor.history_rows:
+            value, gradient = problem.objective.first_order(x)
+            monitor(x, value, np.linalg.norm(gradient))  # One of them is not finite, which ends the run.
+        if monitor.has_ended:
+            return
+        has_converged |= monitor.step - first_step < _CONVERGENCE_WINDOW
+        monitor.notes["first_step_of_estimate"] = monitor.step
+        x = monitor.x
+    monitor.termination = Ending.CONVERGED
+
+
+def _build_method(problem: HostProblem) -> QuasiNewton:
+    """Return the quasi-Newton method for a problem, without any curvature yet."""
+    objective = problem.objective
+    box = Box(problem.lower, problem.upper) if problem.is_bounded else Box()
+    is_dense = keeps_dense_inverse(problem)
+    num_pairs = int(np.clip(_MAX_PAIR_ENTRIES // len(problem.lower), *_PAIR_RANGE))
+    return QuasiNewton(
+        # Nearly every trial is accepted, so its gradient is computed with its value, and then read from the cache.
+        value=lambda x: objective.first_order(x)[0],
+        gradient=lambda x: objective.function.jacobian(x)[0],
+        inverse=DenseInverse() if is_dense else LimitedInverse(num_pairs),
+        project=problem.clip_to_bounds,
+        is_free=box.is_free,
+        relative_value_error=_VALUE_ERROR_IN_EPSILONS * problem.machine_epsilon,
+        # A dense estimate learns a kink only from steps that cross it, which bisection finds.
+        interpolates=objective.function.is_smooth or not is_dense,
+    )
+
+
+def _has_value_settled(monitor: IterationMonitor) -> bool:
+    """Return whether the latest steps have gained only rounding errors or, across kinks, hardly anything."""
+    eps = monitor.problem.machine_epsilon
+    value = _value_at(monitor, monitor.step)
+
+    # Without a floor, a value that converges to 0 would seem to become ever more accurate.
+    value_scale = max(abs(value), eps * abs(monitor.first_value))
+
+    def has_gained_at_most(fraction: float, window: int) -> bool:
+        return monitor.step >= window and _value_at(monitor, monitor.step - window) - value <= fraction * value_scale
+
+    if has_gained_at_most(_VALUE_ERROR_IN_EPSILONS * eps, _CONVERGENCE_WINDOW):
+        return True
+    return not monitor.problem.objective.function.is_smooth and has_gained_at_most(_MIN_KINK_DECREASE, _KINK_WINDOW)
+
+
+def _is_progress_poor(monitor: IterationMonitor) -> bool:
+    """Return whether the run has cost a few Newton steps, and its second half has made no good progress."""
+    newton_step_cost = min(_cost_of(monitor.problem).in_gradients, _MAX_NEWTON_STEP_COST)
+    min_steps = max(_MIN_STEPS_BEFORE_NEWTON, _HESSIANS_BEFORE_NEWTON * newton_step_cost)
+    if monitor.step < min_steps or monitor.step % _PROGRESS_CHECK_INTERVAL:
+        return False
+    return not _has_done_well_since(monitor, monitor.step // 2)
+
+
+def _has_done_well_since(monitor: IterationMonitor, step: int) -> bool:
+    """Return whether the value's magnitude or the least norm of the gradient has fallen tenfold since a step."""
+    values, gradient_norms, *_ = np.array(monitor.history_rows, np.float64).T
+    has_value_fallen = abs(values[-1]) <= _GOOD_REDUCTION * abs(values[step])
+    has_gradient_fallen = gradient_norms[step:].min() <= _GOOD_REDUCTION * gradient_norms[: step + 1].min()
+    return bool(has_value_fallen or has_gradient_fallen)
+
+
+def _value_at(monitor: IterationMonitor, step: int) -> float:
+    value, *_ = monitor.history_rows[step]
+    return float(value)
+
+
+# ---- Newton's trial ----------------------------------------------------------------------------------
+
+
+def _recent_decrease_per_gradient(monitor: IterationMonitor) -> float:
+    """Return the mean decrease for one gradient over the last quarter of the quasi-Newton steps."""
+    gradients = monitor.problem.objective.calls["gradient"] - monitor.notes["earlier_gradients"]
+    decrease = _value_at(monitor, 3 * monitor.step // 4) - _value_at(monitor, monitor.step)
+    return decrease / (gradients / 4)
+
+
+def _begin_newton_window(monitor: IterationMonitor) -> None:
+    monitor.notes.update(window_step=monitor.step, window_products=monitor.problem.objective.calls["hvp"])
+
+
+def _judge_newton_window(monitor: IterationMonitor) -> bool:
+    """At the end of a window of Newton steps, note and return whether quasi-Newton steps would have gained more."""
+    notes = monitor.notes
+    first_step = int(notes["window_step"])
+    if monitor.step - first_step < _NEWTON_WINDOW:
+        return False
+
+    products = monitor.problem.objective.calls["hvp"] - notes["window_products"]
+    cost_in_gradients = products * _cost_of(monitor.problem).gradients_per_product
+    decrease = _value_at(monitor, first_step) - _value_at(monitor, monitor.step)
+    if decrease >= notes["decrease_to_beat"] * cost_in_gradients or _has_done_well_since(monitor, first_step):
+        _begin_newton_window(monitor)
+        return False
+    notes["has_newton_lost"] = True
+    return True

@@ -1,0 +1,58 @@
+"""`HessianCost`: what a Newton step costs beside a gradient. It is counted, never timed, so that runs repeat."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from ...core.tracing._derivative_work import DerivativeWork
+
+__all__ = ["HessianCost"]
+
+_HOST_WORK_PER_STEP = 50_000  # Python takes as long for a step as the gradient of a program with so many entries.
+_GRADIENTS_PER_PRODUCT = 2.0  # forward over reverse mode
+_GRADIENTS_PER_TANGENT = 0.7  # forward mode alone, for a column of the Jacobian
+_FACTORIZATION_WORK_PER_CUBE = 0.01  # times n³, for the few factorizations of one step
+
+
+class HessianCost(NamedTuple):
+    """The cost of the matrix for one Newton step, in units in which a gradient costs `program.evaluation`.
+
+    **Fields:**
+    - `n`: the number of variables.
+    - `products`: the number of products that determine the matrix, which is below `n` for a sparse one.
+    - `is_gauss_newton`: whether the Jacobian of residuals suffices.
+    - `is_batched`: whether compiled code takes many products in one call.
+    """
+
+    program: DerivativeWork
+    n: int
+    products: int
+    is_gauss_newton: bool = False
+    is_batched: bool = True
+
+    @property
+    def is_dense(self) -> bool:
+        """Whether each variable needs a product of its own."""
+        return self.products == self.n
+
+    @property
+    def gradient_work(self) -> float:
+        """The work of a step that takes one gradient."""
+        return self.program.evaluation + _HOST_WORK_PER_STEP
+
+    @property
+    def gradients_per_product(self) -> float:
+        """The cost of one of the `products`, as a number of gradients."""
+        passes = _GRADIENTS_PER_TANGENT if self.is_gauss_newton else _GRADIENTS_PER_PRODUCT
+        return passes * self.program.tangent / self.gradient_work if self.is_batched else passes
+
+    @property
+    def work(self) -> float:
+        """The work of computing the matrix and of factorizing it."""
+        product_work = self.products * self.gradients_per_product * self.gradient_work
+        return product_work + _FACTORIZATION_WORK_PER_CUBE * self.n * self.products**2
+
+    @property
+    def in_gradients(self) -> float:
+        """That work as a number of gradients."""
+        return self.work / self.gradient_work

@@ -1,0 +1,218 @@
+"""Quasi-Newton descent on the host, within bounds: dense BFGS, or BFGS with limited memory.
+
+Throughout, s is a step, y the change of the gradient along it, B the model's Hessian, and H the inverse of B.
+SciPy's methods cannot serve here: a checkpoint cannot hold their state, and its BFGS changes the warning filters.
+
+Source: Nocedal and Wright, *Numerical Optimization*, 2nd ed. (2006), (6.17) and Algorithms 7.4 and 7.5.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+import numpy as np
+
+from ._lbfgs import two_loop_recursion
+from ._wolfe import Scalar, wolfe_line_search
+
+__all__ = ["DenseInverse", "LimitedInverse", "Point", "QuasiNewton"]
+
+_MAX_LINE_SEARCH_TRIALS = 20  # Interpolation shortens a step by 6 to 20 decades in so many trials.
+_MIN_CURVATURE = 1e-12  # sᵀy, relative to the sum of its terms' magnitudes; less is a rounding error
+_MIN_KEPT_FRACTION = 1e-8  # of a diagonal entry of B in one update, so that rounding cannot make the entry negative
+
+
+class Point(NamedTuple):
+    """A point with its value and its gradient."""
+
+    x: np.ndarray
+    value: float
+    gradient: np.ndarray
+
+
+class DenseInverse:
+    """The matrix H of BFGS. Only its upper triangle is kept up to date."""
+
+    def __init__(self, matrix: np.ndarray | None = None):
+        self._matrix = None if matrix is None else np.array(matrix, order="F")
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no curvature is known yet."""
+        return self._matrix is None
+
+    def multiply(self, vector: np.ndarray) -> np.ndarray:
+        """Return H times a vector."""
+        from scipy.linalg.blas import dsymv  # pyright: ignore[reportAttributeAccessIssue]
+
+        return dsymv(1.0, self._matrix, vector)
+
+    def update(self, s: np.ndarray, y: np.ndarray, model_curvature: float = 0.0) -> None:
+        """Multiply H by max(1, sᵀBs / sᵀy), and then make it meet H y = s. `model_curvature` is sᵀBs.
+
+        BFGS is slow to correct a curvature that it has overestimated, and this self-scaling does so at once (Oren and
+        Luenberger 1974; Al-Baali 1998).
+        """
+        from scipy.linalg.blas import dsyr2  # pyright: ignore[reportAttributeAccessIssue]
+
+        curvature = s @ y
+        if self._matrix is None:
+            self._matrix = curvature / (y @ y) * np.eye(len(s), order="F")
+        elif model_curvature > curvature:
+            self._matrix *= model_curvature / curvature
+
+        # The update is H + s wᵀ + w sᵀ.
+        predicted_step = self.multiply(y)
+        w = ((1 + y @ predicted_step / curvature) / 2 * s - predicted_step) / curvature
+        self._matrix = dsyr2(1.0, s, w, a=self._matrix, overwrite_a=True)
+
+    def export_state(self) -> dict[str, np.ndarray]:
+        """Return a copy of the estimate for a checkpoint."""
+        return {} if self._matrix is None else {"inverse": self._matrix.T.copy()}
+
+    def restore_state(self, state: Mapping[str, np.ndarray]) -> None:
+        """Return to an exported state. An empty one discards all curvature."""
+        self._matrix = np.array(state["inverse"].T, order="F") if "inverse" in state else None
+
+
+class LimitedInverse:
+    """The matrix H of L-BFGS: a diagonal matrix, updated by the latest `max_pairs` pairs (s, y).
+
+    With `learns_units`, each variable has its own entry in that diagonal. Otherwise all have the same.
+    """
+
+    def __init__(self, max_pairs: int, *, learns_units: bool = True):
+        self._max_pairs = max_pairs
+        self._learns_units = learns_units
+        self.restore_state({})
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no curvature is known yet."""
+        return not self._pairs
+
+    def multiply(self, vector: np.ndarray) -> np.ndarray:
+        """Return H times a vector."""
+        steps, changes, weights = zip(*self._pairs, strict=True)
+        return two_loop_recursion((steps, changes, weights), vector, lambda q: self._diagonal * q)
+
+    def update(self, s: np.ndarray, y: np.ndarray, model_curvature: float = 0.0) -> None:
+        """Add a pair, and fit the diagonal to it. That also scales H, so `model_curvature` is not needed."""
+        curvature = s @ y
+        self._diagonal = self._diagonal * (curvature / (y @ (self._diagonal * y)))
+        if self._learns_units and self._pairs:
+            # This is the diagonal of the BFGS update of B (Gilbert and Lemaréchal 1989).
+            model_terms = s**2 / self._diagonal
+            kept_fractions = np.maximum(1 - model_terms / model_terms.sum(), _MIN_KEPT_FRACTION)
+            self._diagonal = 1 / (kept_fractions / self._diagonal + y**2 / curvature)
+        self._pairs = [*self._pairs, (s, y, 1 / curvature)][-self._max_pairs :]
+
+    def export_state(self) -> dict[str, np.ndarray]:
+        """Return a copy of the estimate for a checkpoint."""
+        return {
+            "steps": np.array([s for s, _, _ in self._pairs]),
+            "changes": np.array([y for _, y, _ in self._pairs]),
+            "diagonal": self._diagonal,
+        }
+
+    def restore_state(self, state: Mapping[str, np.ndarray]) -> None:
+        """Return to an exported state. An empty one discards all curvature."""
+        self._pairs: list[tuple[np.ndarray, np.ndarray, np.ndarray]] = []
+        self._diagonal = np.ones(1)
+
+        # Up to release 0.6.0, a checkpoint had no diagonal, and kept the pairs without positive curvature too.
+        for s, y in zip(state.get("steps", ()), state.get("changes", ()), strict=True):
+            if _has_positive_curvature(s, y):
+                self.update(s.copy(), y.copy())
+        self._diagonal = state.get("diagonal", self._diagonal)
+
+
+class _Trial(NamedTuple):
+    """A point of a line search, at `length` times the direction."""
+
+    x: np.ndarray
+    value: float
+    length: float
+
+
+@dataclasses.dataclass(frozen=True)
+class QuasiNewton:
+    """Quasi-Newton steps with a weak Wolfe search along their projection onto the bounds.
+
+    **Fields:**
+    - `value(x)`, `gradient(x)`: the objective. A gradient is asked for only at the point of the latest value.
+    - `inverse`: the estimate H, which each step updates.
+    - `project(x)`: the nearest point within the bounds that the objective's precision can hold.
+    - `is_free(x, gradient)`: the mask of the variables that no bound holds.
+    - `relative_value_error`: a rise of the value by up to this fraction counts as a rounding error.
+    - `interpolates`: whether the search shortens a step by interpolation, and not by bisection.
+    """
+
+    value: Callable[[np.ndarray], float]
+    gradient: Callable[[np.ndarray], np.ndarray]
+    inverse: DenseInverse | LimitedInverse
+    project: Callable[[np.ndarray], np.ndarray]
+    is_free: Callable[[np.ndarray, np.ndarray], np.ndarray]
+    relative_value_error: float = 0.0
+    interpolates: bool = True
+
+    def step(self, current: Point) -> Point | None:
+        """Return the next point, or None if the line search finds no decrease."""
+        is_free = self.is_free(current.x, current.gradient)
+        free_gradient = np.where(is_free, current.gradient, 0)
+        if self.inverse.is_empty:
+            direction = -free_gradient / max(float(np.linalg.norm(free_gradient)), 1)
+        else:
+            direction = np.where(is_free, -self.inverse.multiply(free_gradient), 0)
+
+        result = self._search_line(current, direction)
+        if result is None:
+            return None
+        accepted, length = result
+
+        s = accepted.x - current.x
+        y = np.where(is_free, accepted.gradient - current.gradient, 0)
+        if _has_positive_curvature(s, y):
+            # The direction solves B d = −g, so B s = −length · g.
+            self.inverse.update(s, y, model_curvature=-length * float(free_gradient @ s))
+        return accepted
+
+    def _search_line(self, current: Point, direction: np.ndarray) -> tuple[Point, float] | None:
+        """Return a point that meets the weak Wolfe conditions, or at least Armijo's, and its step length; or None."""
+
+        def evaluate(length: Scalar) -> tuple[_Trial, float, float]:
+            """Return the trial, its value and its predicted change. A change of NaN ends the search."""
+            x = self.project(current.x + float(length) * direction)
+            has_moved = not np.array_equal(x, current.x)
+            predicted_change = _predict_change(current.gradient, x - current.x) if has_moved else np.nan
+
+            # After its projection, a step may no longer descend.
+            value = self.value(x) if -np.inf < predicted_change < 0 else np.nan
+            return _Trial(x, value, float(length)), value, predicted_change
+
+        def differentiate(trial: _Trial) -> tuple[tuple[Point, float], float]:
+            point = Point(trial.x, trial.value, self.gradient(trial.x))
+            return (point, trial.length), _predict_change(point.gradient, point.x - current.x)
+
+        result, _ = wolfe_line_search(
+            start=None,
+            value=np.float64(current.value),
+            evaluate=evaluate,
+            differentiate=differentiate,
+            max_trials=_MAX_LINE_SEARCH_TRIALS,
+            value_rounding_error=self.relative_value_error * abs(current.value),
+            is_smooth=self.interpolates,
+        )
+        return result
+
+
+def _predict_change(gradient: np.ndarray, s: np.ndarray) -> float:
+    """Return gᵀs. A variable that stays on its bound adds nothing, even if its derivative is infinite there."""
+    return float(np.where(np.isinf(gradient) & (s == 0), 0, gradient) @ s)
+
+
+def _has_positive_curvature(s: np.ndarray, y: np.ndarray) -> bool:
+    """Return whether an update by this pair keeps H positive definite."""
+    return bool(s @ y > _MIN_CURVATURE * (np.abs(s) @ np.abs(y)))
