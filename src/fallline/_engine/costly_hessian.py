@@ -29,6 +29,7 @@ _MAX_PAIR_ENTRIES = 10_000_000  # of the stored steps, unless they are the fewes
 _VALUE_ERROR_IN_EPSILONS = 2  # A value changes by so much when only its last additions round differently.
 
 _CONVERGENCE_WINDOW = 10  # steps; a single one may gain nothing, far from a minimum
+_MIN_SMOOTH_DECREASE = 1e-12  # relative, in that window; the rounding errors of a long program come close to it
 # Across kinks the steps never converge. At this relative decrease, 10,000 more would gain a thousandth.
 _KINK_WINDOW = 100
 _MIN_KINK_DECREASE = 1e-5
@@ -143,7 +144,7 @@ def _has_value_settled(monitor: IterationMonitor) -> bool:
     def has_gained_at_most(fraction: float, window: int) -> bool:
         return monitor.step >= window and _value_at(monitor, monitor.step - window) - value <= fraction * value_scale
 
-    if has_gained_at_most(_VALUE_ERROR_IN_EPSILONS * eps, _CONVERGENCE_WINDOW):
+    if has_gained_at_most(max(_MIN_SMOOTH_DECREASE, _VALUE_ERROR_IN_EPSILONS * eps), _CONVERGENCE_WINDOW):
         return True
     return not monitor.problem.objective.function.is_smooth and has_gained_at_most(_MIN_KINK_DECREASE, _KINK_WINDOW)
 

@@ -181,12 +181,16 @@ class QuasiNewton:
 
     def _search_line(self, current: Point, direction: np.ndarray) -> tuple[Point, float] | None:
         """Return a point that meets the weak Wolfe conditions, or at least Armijo's, and its step length; or None."""
+        value_error = self.relative_value_error * abs(current.value)
 
         def evaluate(length: Scalar) -> tuple[_Trial, float, float]:
             """Return the trial, its value and its predicted change. A change of NaN ends the search."""
             x = self.project(current.x + float(length) * direction)
             has_moved = not np.array_equal(x, current.x)
             predicted_change = _predict_change(current.gradient, x - current.x) if has_moved else np.nan
+            is_shortened_to_rounding = length < 1 and abs(predicted_change) < value_error
+            if is_shortened_to_rounding:
+                predicted_change = np.nan
 
             # After its projection, a step may no longer descend.
             value = self.value(x) if -np.inf < predicted_change < 0 else np.nan
@@ -202,7 +206,7 @@ class QuasiNewton:
             evaluate=evaluate,
             differentiate=differentiate,
             max_trials=_MAX_LINE_SEARCH_TRIALS,
-            value_rounding_error=self.relative_value_error * abs(current.value),
+            value_rounding_error=value_error,
             is_smooth=self.interpolates,
         )
         return result

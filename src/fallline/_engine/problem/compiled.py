@@ -17,6 +17,8 @@ from jaxtyping import Array, PyTree
 from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.arrays.memory import check_fits_in_memory
+from ...core.compilation._bounded_jit import BoundedCacheJit
+from ...core.compilation.compiling import MatmulHeavyJit, QuickCompileJit
 from ...core.running._job import check_interruption
 from ...core.tracing._derivative_work import DerivativeWork, estimate_derivative_work
 from ...core.tracing.program import StaticPart
@@ -135,12 +137,7 @@ class Compiled(Function):
         self.signature = ProgramSignature(output, static, trees.shapes_and_dtypes(data), tree, shapes, settings)
         self.data = _move_to_device(data)
 
-        # The work of a Jacobian is about (work of one call) · (number of variables, up to a cap). If that is small,
-        # compile without optimization. With few variables, one program then computes both the values and the Jacobian,
-        # which saves a compilation.
         self._work_estimate = sum(map(np.size, data)) + size + self.n
-        self._uses_quick_compilation = self._work_estimate * min(self.n, _MAX_FUSED_VARIABLES) <= _MAX_QUICK_WORK
-        self._fuses_values_with_jacobian = self._uses_quick_compilation and self.n <= _MAX_FUSED_VARIABLES
 
         # The compiled derivatives are keyed by the mode, and by the number of vectors that they multiply at once.
         self._derivatives: dict[tuple[DifferentiationMode, int], CompiledDerivative] = {}
@@ -254,6 +251,26 @@ class Compiled(Function):
             cache.append(estimate_derivative_work(KinkMap(program, input_varies)))
         return cache[0]
 
+    @functools.cached_property
+    def _is_tiny(self) -> bool:
+        """Whether compiling a Jacobian takes far longer than computing it."""
+        has_few_numbers = self._work_estimate * min(self.n, _MAX_FUSED_VARIABLES) <= _MAX_QUICK_WORK
+        return has_few_numbers and self.work.tangent <= _MAX_CHEAP_TANGENT
+
+    @functools.cached_property
+    def _fuses_values_with_jacobian(self) -> bool:
+        """Whether one program computes both, which saves a compilation."""
+        return self.n <= _MAX_FUSED_VARIABLES and self._is_tiny
+
+    def _choose_compiler(self, mode: DifferentiationMode) -> type[BoundedCacheJit] | None:
+        """Return the compiler for a mode, or None for XLA's full effort."""
+        if self._is_tiny:
+            return QuickCompileJit
+
+        # Quasi-Newton steps run only the gradient often enough to repay the full effort.
+        is_run_rarely = self.hessian_cost is not None and mode is not reverse_mode
+        return MatmulHeavyJit if is_run_rarely else None
+
     @property
     def gains_from_blocks(self) -> bool:
         return self.work.evaluation >= _MIN_BLOCK_GAIN * self.work.tangent
@@ -283,7 +300,7 @@ class Compiled(Function):
         check_interruption()
         key = mode, len(arrays[0]) if arrays else 0
         if key not in self._derivatives:
-            self._derivatives[key] = shared_derivative(self.signature, *key, self._uses_quick_compilation)
+            self._derivatives[key] = shared_derivative(self.signature, *key, self._choose_compiler(mode))
         result = self._derivatives[key](self.data, *(np.asarray(a, self.dtype) for a in (x, *arrays)))
         if result is None:
             self._missing_modes.add(mode)

@@ -58,11 +58,21 @@ def trace_matches_plain_calls(
 
     # A plain call compiles each `scan` anew, so a successful comparison is remembered.
     key = _identify_trace(function, user_function)
-    if key in _verified_functions:
-        return True
-    if not agrees_near(start):
-        return False
-    _remember_as_verified(key)
+
+    def verify_once(point: PyTree) -> bool:
+        is_verified = key in _verified_functions or agrees_near(point)
+        if is_verified:
+            _remember_as_verified(key)
+        return is_verified
+
+    if function.hessian_cost is None:
+        return verify_once(start)
+
+    # A plain call compiles each operation, which takes as long as a thousand quasi-Newton steps. Nothing in the code is
+    # suspect, so the comparison waits until a verdict rests on it.
+    function.matches_plain_calls_near = lambda flat_x: verify_once(
+        Flattener(start).unflatten(flat_x, keeps_dtypes=True)
+    )
     return True
 
 

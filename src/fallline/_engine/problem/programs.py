@@ -12,8 +12,8 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ...core.arrays import trees
+from ...core.compilation._bounded_jit import BoundedCacheJit
 from ...core.compilation._forking import check_not_forked
-from ...core.compilation.compiling import QuickCompileJit
 from ...core.errors import InputError, is_inside_jax_transform
 from ...core.tracing.program import StaticPart
 
@@ -98,11 +98,11 @@ def forward_over_forward(f: _VectorFunction, x: Array, seeds: Array, weights: Ar
 class CompiledDerivative:
     """One mode of a function, compiled for one number of seeds."""
 
-    def __init__(self, signature: ProgramSignature, mode: DifferentiationMode, is_quick: bool):
+    def __init__(self, signature: ProgramSignature, mode: DifferentiationMode, compiler: type[BoundedCacheJit] | None):
         def function(data: list[Array], *arrays: Array) -> tuple[Array | None, Array | None]:
             return mode(functools.partial(signature.call, data), *arrays)
 
-        self._compiled = QuickCompileJit(function, ()) if is_quick else jax.jit(function)
+        self._compiled = jax.jit(function) if compiler is None else compiler(function, ())
         self._has_run = mode is value_mode
         self._is_differentiable = True
 
@@ -121,7 +121,7 @@ class CompiledDerivative:
             compiled = self._compiled
 
             # Outside of JAX's transformations, keep the executable for these shapes, which never change.
-            if isinstance(compiled, QuickCompileJit) and not is_inside_jax_transform():
+            if isinstance(compiled, BoundedCacheJit) and not is_inside_jax_transform():
                 compiled = compiled.jitted_for_arguments(data, *arrays)
                 self._compiled = compiled
             results = compiled(data, *arrays)
@@ -137,11 +137,11 @@ class CompiledDerivative:
 
 @functools.lru_cache(maxsize=_MAX_PROGRAMS)
 def shared_derivative(
-    signature: ProgramSignature, mode: DifferentiationMode, num_seeds: int, is_quick: bool
+    signature: ProgramSignature, mode: DifferentiationMode, num_seeds: int, compiler: type[BoundedCacheJit] | None
 ) -> CompiledDerivative:
     """The shared `CompiledDerivative`.
 
     Each number of `num_seeds` has its own, so that each is traced only once, by the call that creates it. A later trace
     would run the custom rules of that earlier call, whose data may have changed.
     """
-    return CompiledDerivative(signature, mode, is_quick)
+    return CompiledDerivative(signature, mode, compiler)

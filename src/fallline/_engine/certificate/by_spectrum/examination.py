@@ -207,9 +207,13 @@ class Examination:
     # ---- values around the point -------------------------------------------------------------------
 
     @property
+    def _are_values_cheap(self) -> bool:
+        return self.settings.uses_dense_hessian and self.host is None
+
+    @property
     def trial_steps(self) -> np.ndarray:
-        """Trial step lengths, descending by halves; with few variables far enough for the finest feature."""
-        return self.point_scale * 2.0 ** np.arange(4, -60 if self.settings.uses_dense_hessian else -28, -1)
+        """Trial step lengths, descending by halves; for a small problem far enough for the finest feature."""
+        return self.point_scale * 2.0 ** np.arange(4, -60 if self._are_values_cheap else -28, -1)
 
     def measure_decreases(self, directions: np.ndarray, steps: np.ndarray) -> np.ndarray:
         """f(x) − f(x + t v) for each row v and each step t; −∞ where the value is not finite."""
@@ -258,7 +262,7 @@ class Examination:
     def _choose_search_directions(self, deflated_rows: np.ndarray | None) -> np.ndarray:
         """Stack random directions, the first `deflated_rows`, the lowest eigenvectors and the axes as rows."""
         # In high dimensions the value changes in nearly the same way along every random direction, so one is enough.
-        num_random = _NUM_RANDOM_DIRECTIONS if self.settings.uses_dense_hessian else 1
+        num_random = _NUM_RANDOM_DIRECTIONS if self._are_values_cheap else 1
         rows = list(draw_unit_vectors(self.random, num_random, self.n, self.dtype))
         if deflated_rows is not None:
             rows += list(np.asarray(deflated_rows[:_NUM_TANGENTS], self.dtype))
