@@ -70,15 +70,16 @@ def descend_by_quasi_newton(problem: HostProblem, x: np.ndarray, monitor: Iterat
 
 
 def finish_by_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> None:
-    """Run the trust-region method, with relaxed kinks, for a limited number of products with the Hessian.
+    """Run the trust-region method, with relaxed kinks. A network gets a limited number of products with the Hessian.
 
-    A network may have no minimum that Newton's method can reach, and its step limit would take hours.
+    It may have no minimum that Newton's method can reach, and its step limit would take hours.
     """
     calls = problem.objective.calls
-    budget = max(_MIN_FINISHING_PRODUCTS, _MIN_FINISHING_WORK / _cost_of(problem).gradient_work)
+    cost = _cost_of(problem)
+    budget = max(_MIN_FINISHING_PRODUCTS, _MIN_FINISHING_WORK / cost.gradient_work)
     max_products = monitor.notes.setdefault("max_products", calls["hvp"] + budget)
     monitor.name_algorithm("trust-region")
-    with monitor.handing_over_if(lambda: calls["hvp"] > max_products):
+    with monitor.handing_over_if(lambda: cost.program.multiplies_matrices and calls["hvp"] > max_products):
         solve_with_kinks(trust_region_on_host, problem, x, monitor)
 
 
@@ -146,7 +147,8 @@ def _has_value_settled(monitor: IterationMonitor) -> bool:
 
     if has_gained_at_most(max(_MIN_SMOOTH_DECREASE, _VALUE_ERROR_IN_EPSILONS * eps), _CONVERGENCE_WINDOW):
         return True
-    return not monitor.problem.objective.function.is_smooth and has_gained_at_most(_MIN_KINK_DECREASE, _KINK_WINDOW)
+    may_have_kinks = not monitor.problem.objective.function.is_smooth or _cost_of(monitor.problem).program.has_norm
+    return may_have_kinks and has_gained_at_most(_MIN_KINK_DECREASE, _KINK_WINDOW)
 
 
 def _is_progress_poor(monitor: IterationMonitor) -> bool:

@@ -40,11 +40,12 @@ __all__ = [
 MAX_SMALL_PROBLEM_SIZE = 500
 MAX_DENSE_SPECTRUM_SIZE = 2000  # variables up to which all eigenvalues take seconds
 
-# Newton's method takes some tens of steps where BFGS takes some hundreds, but it is the more robust of the two.
-_MAX_CHEAP_HESSIAN_COST = 40  # in gradients
-# Where one Hessian takes a fifth of a second, a smaller saving counts too.
-_MIN_HEAVY_HESSIAN_WORK = 5e7
-_MAX_HEAVY_HESSIAN_COST = 6  # in gradients
+# The cost of a Hessian, in gradients, up to which Newton's method is kept. It takes some tens of steps where BFGS takes
+# some hundreds, and is the more robust of the two. On a network or a factorization it takes hundreds of steps itself.
+_MAX_CHEAP_HESSIAN_COST = 40
+_MAX_NETWORK_HESSIAN_COST = 6
+_MAX_NETWORK_JACOBIAN_COST = 15  # Gauss–Newton steps cope better there.
+_MIN_HEAVY_HESSIAN_WORK = 5e7  # array entries, or a fifth of a second; from here on the lowest limit applies too
 _MAX_FACTORIZED_HESSIAN_COST = 2000  # in gradients: twice the longest step by conjugate gradients
 _LANCZOS_COST = 700  # in gradients, of a typical certificate from products
 _NEGLIGIBLE_HESSIAN_WORK = 3e8  # array entries, which take about a second
@@ -223,13 +224,18 @@ PLANS = (
 
 def is_hessian_costly(cost: HessianCost, *, has_kinks: bool) -> bool:
     """Return whether quasi-Newton steps are likely to reach a minimum sooner than Newton's."""
-    # Outside of networks and factorizations, kinks are mostly convex, and their relaxation ends exactly on them. Sparse
-    # Hessians are mostly those of stiff differential operators.
-    if (has_kinks or not cost.is_dense) and not cost.program.multiplies_matrices:
+    program = cost.program
+    if not cost.is_dense:
+        # Other sparse Hessians are mostly those of stiff differential operators, which need their factor.
+        return program.multiplies_matrices and cost.in_gradients > _MAX_CHEAP_HESSIAN_COST
+    if program.multiplies_matrices:
+        return cost.in_gradients > (_MAX_NETWORK_JACOBIAN_COST if cost.is_gauss_newton else _MAX_NETWORK_HESSIAN_COST)
+
+    # The kinks of a regression are mostly convex, and their relaxation soon ends exactly on them.
+    if program.is_mostly_linear and (has_kinks or program.has_norm):
         return False
-    is_heavy = cost.is_dense and not cost.is_gauss_newton and cost.work >= _MIN_HEAVY_HESSIAN_WORK
-    max_cost = _MAX_HEAVY_HESSIAN_COST if is_heavy or not cost.is_batched else _MAX_CHEAP_HESSIAN_COST
-    return cost.in_gradients > max_cost
+    is_heavy = not cost.is_gauss_newton and cost.work >= _MIN_HEAVY_HESSIAN_WORK
+    return cost.in_gradients > (_MAX_NETWORK_HESSIAN_COST if is_heavy else _MAX_CHEAP_HESSIAN_COST)
 
 
 def keeps_dense_inverse(problem: HostProblem) -> bool:

@@ -22,7 +22,6 @@ from .._engine.certificate.by_spectrum.large_models import (
     evaluate_module_gradient,
     is_large_network,
     keep_module_precision,
-    problem_of_module,
 )
 from .._engine.certificate.by_spectrum.module_curvature import certify_module, is_large_module
 from .._engine.certificate.examine import certify_module_by_spectrum, certify_point
@@ -33,7 +32,8 @@ from .._engine.problem.specification import ProblemSpec, full_precision, open_ho
 from ..core.arrays import inputs, trees
 from ..core.compilation.debugging import allows_nonfinite
 from ..core.errors import InputError, is_traced
-from ..core.models import as_array, is_torch_module
+from ..core.models import as_array, is_tensor, is_torch_module
+from ..core.models._torch_call import recognize_torch_call
 from ..core.models.torch_model import copy_with_parameters
 from ..core.models.torch_problem import TorchProblem
 from ..core.objectives.constrained import Constrained
@@ -69,7 +69,7 @@ def certify(
     - `problem`, `x`, `lower`, `upper`, `constraints`, `args`, `has_aux`: the same as for `minimize`.
       The point is examined in the precision that `minimize` would use. Variables that the objective pushes against a
       bound are held fixed. The curvature is measured in the remaining variables, along the constraints.
-      `x` may be a `torch.nn.Module`, which is not changed. `problem(module, *args)` must then return a scalar tensor.
+      `x` may hold tensors, or be a `torch.nn.Module`, which is not changed. `problem` then returns a scalar tensor.
       If a module has more than 4 million parameters and no bounds or constraints, a minimum is never proved.
     - `key`: a key of `jax.random`, or a seed, for the random initial vector of Lanczos' method. That method is
       used if the number of real variables exceeds 2,000 or `max_hvp`. No key is needed for fewer variables, or if a
@@ -90,8 +90,8 @@ def certify(
     **Raises:** `InputError` for arguments that cannot be used, for declared symmetry directions along which the
     objective is not constant, and for a value below the declared lower bound.
 
-    **Source:** Kuczyński and Woźniakowski, *Estimating the largest eigenvalue by the power and Lanczos
-    algorithms with a random start*, SIAM J. Matrix Anal. Appl. 13 (1992), Theorem 4.2.
+    **Source:** van Dorsselaer, Hochstenbach and van der Vorst, *Computing probabilistic bounds for extreme eigenvalues
+    of symmetric matrices with the Lanczos method*, SIAM J. Matrix Anal. Appl. 22 (2001).
 
     **Example:**
 
@@ -108,21 +108,21 @@ def certify(
     if is_traced((x, args)):
         raise InputError("x", got="a traced value", expected="concrete arrays: certify runs outside jit")
 
-    point = x
-    if is_torch_module(x):
-        # The problem of a module holds the further arguments, and its point is the module's parameters.
-        problem = problem_of_module(problem, x, args, has_aux)
-        args = ()
-        has_aux = False
-        point = problem.start
-
-    spec = ProblemSpec(problem, point, args, has_aux, constraints, lower, upper, may_clip_start=False)
+    spec = ProblemSpec(problem, x, args, has_aux, constraints, lower, upper, may_clip_start=False)
+    torch_call = recognize_torch_call(problem, x, args, has_aux)
+    if torch_call is not None:
+        spec = spec.for_torch(torch_call)
 
     # A PyTorch module has a path of its own, which saves memory.
-    if isinstance(problem, TorchProblem):
-        certificate = _certify_module(problem, spec, limits, start_time)
+    has_tensors = torch_call is not None and not is_torch_module(x)
+    if isinstance(spec.problem, TorchProblem) and not has_tensors:
+        certificate = _certify_module(spec.problem, spec, limits, start_time)
     else:
         certificate = _certify_function(spec, limits, start_time)
+
+    if torch_call is not None and has_tensors:
+        x = torch_call.start
+        certificate = torch_call.export_certificate(certificate, x)
 
     # The caller may later overwrite its NumPy arrays, which must not change the certificate.
     x_copy = jax.tree.map(lambda leaf: leaf.copy() if isinstance(leaf, np.ndarray) else leaf, x)
@@ -293,6 +293,9 @@ def escape(certificate: Certificate) -> PyTree:
             name: as_array(parameters[name]) + step * np.asarray(direction) for name, direction in directions.items()
         }
         return copy_with_parameters(certificate.x, new_parameters)
+
+    if any(map(is_tensor, jax.tree.leaves(certificate.direction))):
+        return jax.tree.map(lambda x, direction: x + step * direction, certificate.x, certificate.direction)
 
     point, rebuild = inputs.split_parameters(certificate.x)
     direction = jax.tree.map(jax.numpy.asarray, certificate.direction)  # in JAX's precision, as the point is

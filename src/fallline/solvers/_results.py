@@ -16,6 +16,7 @@ from .._engine.problem.differences import Numerical
 from .._engine.problem.problem import HostProblem
 from .._engine.solver import DefaultSolver, Solved
 from ..core.algorithms.solver import State
+from ..core.models._torch_call import TorchCall
 from ..core.results.calls import Calls
 from ..core.results.certificate import Certificate
 from ..core.results.solution import Solution
@@ -24,7 +25,7 @@ from ..core.running.progress import compile_clock
 from ._intervals import Profiler, intervals_at_bounds, refit_with_fixed_variable
 from .covariance import Uncertainty, estimate_uncertainty
 
-__all__ = ["build_solution", "finalize_solution"]
+__all__ = ["build_solution", "export_to_torch", "finalize_solution"]
 
 
 def build_solution(solver: DefaultSolver, solved: Solved, minima: tuple[Certificate, ...] = ()) -> Solution:
@@ -108,6 +109,19 @@ def finalize_solution(
     compile_seconds = min(seconds, compile_clock.seconds - compile_seconds_before)
     return dataclasses.replace(
         solution, x=problem.rebuild(x), aux=aux, seconds=seconds, compile_seconds=compile_seconds
+    )
+
+
+def export_to_torch(solution: Solution, call: TorchCall) -> Solution:
+    """Give the points of a solution the form of the user's start in PyTorch."""
+    x = call.export(solution.x)
+    return dataclasses.replace(
+        solution,
+        x=x,
+        x64=None if solution.x64 is None else x,
+        aux=call.compute_aux(x),
+        certificate=solution.certificate and call.export_certificate(solution.certificate, x),
+        minima=tuple(call.export_certificate(minimum, call.export(minimum.x)) for minimum in solution.minima),
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -12,6 +13,7 @@ import jax
 import numpy as np
 from jaxtyping import Array, PyTree
 
+from .._engine.certificate.by_spectrum.large_models import keep_module_precision
 from .._engine.compiled_solver import DEFAULT_STEPS, CompiledSolver
 from .._engine.journal import is_quasi_newton_journal
 from .._engine.loop import RunOptions
@@ -27,6 +29,8 @@ from ..core.checkpoints.checkpoint import Checkpoint, CheckpointError, read_chec
 from ..core.checkpoints.saved_run import SavedRun
 from ..core.compilation.debugging import allows_nonfinite, rerun_with_nan_debugging
 from ..core.errors import InputError, check_flag, is_inside_jax_transform, is_traced
+from ..core.models import without_tensors
+from ..core.models._torch_call import recognize_torch_call
 from ..core.objectives._sparse_arguments import trace_with_sparse
 from ..core.objectives.binding import check_against_plain_call
 from ..core.objectives.constrained import Constrained
@@ -38,14 +42,14 @@ from ..core.results.result import suppress_divergence_warnings, warn_if_diverged
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
 from ..core.running import loop
-from ..core.running._job import accepts_run_options, mark_if_stopped
+from ..core.running._job import accepts_run_options, mark_if_stopped, using_point_transform
 from ..core.running.hosts import is_sharded
 from ..core.running.progress import Progress, compile_clock
 from ..core.running.setup import prepare_run
 from ..core.running.stopping import StoppingRule
 from ..parts.released_runs import with_defaults_of_run
 from ..parts.tuning.tuned import Tuned
-from ._results import build_solution, finalize_solution
+from ._results import build_solution, export_to_torch, finalize_solution
 from .review import review_final_point
 
 __all__ = ["minimize"]
@@ -78,14 +82,17 @@ def minimize(
 ) -> Solution:
     """Minimize an objective from an initial point.
 
-    Without a solver the default one is used, which needs no settings (`trust_region`). The point where it ends is
-    certified; from a saddle the run continues. It has converged only where the certificate finds no descent direction.
+    Without a solver the default one is used, which needs no settings: Newton's method, or a quasi-Newton method where
+    a Hessian is costly. The point where it ends is certified; from a saddle the run continues. It has converged only
+    where the certificate finds no descent direction.
 
     **Arguments:**
     - `problem`: a callable `fn(x, *args) -> scalar`, or a `Problem`, such as `Residuals(model, x, y)` for a fit. The
       default solver also takes functions written in NumPy, and computes their derivatives by finite differences.
     - `x0`: any pytree of floating or complex arrays, or an Equinox or Flax NNX model. Its dtype is the dtype of the
       run. The default solver computes in float64 from Python's numbers and NumPy's float64, whatever JAX is set to.
+      For a function in PyTorch it is a pytree of tensors or a module, which is not changed. Derivatives then come from
+      autograd, and the solution has tensors or a trained copy of the module, on the same device.
     - `solver`: another method, such as `optimizer(optax.adam, learning_rate=1e-2)`. Its result is not certified.
       Some methods measure their default step size from a small problem first, except inside `jit` and `vmap`.
     - `lower`, `upper`: bounds: a number for all variables, or a pytree like `x0`, in which leaves may be missing.
@@ -157,7 +164,31 @@ def minimize(
     check_flag("throw", throw)
     options = RunOptions(stop, key, record, every, callback, progress, seconds)
     spec = ProblemSpec(problem, x0, args, has_aux, constraints, lower, upper, fixed)
+    run = functools.partial(
+        _run, solver=solver, steps=steps, options=options, checkpoint=checkpoint, start_time=start_time, throw=throw
+    )
 
+    torch_call = recognize_torch_call(problem, x0, args, has_aux)
+    if torch_call is None:
+        return run(spec, starts)
+    if torch_call.problem.model.machine_epsilon > np.finfo(np.float32).eps:
+        raise InputError("x0", got="parameters of 16 bits", expected="float32 or float64: convert them by .float()")
+    with keep_module_precision(torch_call.problem), using_point_transform(lambda x: x, torch_call.export):
+        return export_to_torch(run(spec.for_torch(torch_call), without_tensors(starts)), torch_call)
+
+
+def _run(
+    spec: ProblemSpec,
+    starts: PyTree,
+    *,
+    solver: Solver | None,
+    steps: int | None,
+    options: RunOptions,
+    checkpoint: Checkpoint | str | Path | None,
+    start_time: float,
+    throw: bool,
+) -> Solution:
+    """Run the user's solver, or else the default one: compiled inside a JAX transformation, and otherwise on the host."""
     if solver is not None:
         _check_solver(solver, spec, starts)
         max_steps = GIVEN_SOLVER_STEPS if steps is None else steps

@@ -51,7 +51,6 @@ _MAX_PRODUCTS_PER_BLOCK = 256  # products at once; more gain no speed
 _MIN_PRODUCTS_PER_BLOCK = 16  # so that the pass for the values, which each block repeats, hardly counts
 _FAST_BLOCK_ENTRIES = 20_000_000  # in all intermediate arrays of a block; a larger block waits for the memory
 _MAX_BLOCK_ENTRIES = 200_000_000  # also of the smallest block: 1.6 GB, if no array were ever freed
-_MIN_BLOCK_GAIN = 3  # a pass over the work of a further direction, from which blocks beat single products
 _MAX_CHEAP_TANGENT = 50_000  # entries that take no longer than a call of compiled code
 _MAX_FACTORIZED_VARIABLES = 3000  # variables of a dense Hessian, whose factorization then takes a quarter of a second
 _MAX_JACOBIAN_ENTRIES = 200_000_000  # of a dense Jacobian: 1.6 GB
@@ -273,7 +272,7 @@ class Compiled(Function):
 
     @property
     def gains_from_blocks(self) -> bool:
-        return self.work.evaluation >= _MIN_BLOCK_GAIN * self.work.tangent
+        return self.work.is_mostly_linear
 
     def export_state(self) -> NamedArrays:
         """Return the state of the finite differences for a checkpoint; nothing if none have been needed."""

@@ -16,6 +16,7 @@ from jaxtyping import Array, PyTree
 
 from ...core.arrays import inputs, trees
 from ...core.errors import InputError, summarize_error
+from ...core.models.torch_problem import TorchProblem
 from ...core.objectives._plain_calls import real_vector
 from ...core.objectives.binding import TracedSquares, may_differ_from_trace, trace_problem
 from ...core.objectives.derivative_check import check_derivatives
@@ -90,6 +91,9 @@ def host_problem(
         jax_problem = problem
         objective = _objective_from_oracles(problem, x, lower, upper)
         compute_aux = _no_aux
+        if isinstance(problem, TorchProblem) and hessian_use is HessianUse.IF_IT_PAYS:
+            cost = HessianCost(problem.estimate_work(), len(lower), products=len(lower), is_batched=False)
+            objective.function.hessian_cost = cost if is_hessian_costly(cost, has_kinks=False) else None
     else:
         jax_problem, objective, compute_aux = _compile_or_difference(problem, x, rebuild, lower, upper, hessian_use)
     prepared = None if jax_problem is None else PreparedProblem(jax_problem, x, rebuild, user_problem=problem)

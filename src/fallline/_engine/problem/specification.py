@@ -14,6 +14,8 @@ from jaxtyping import ArrayLike, PyTree
 from ..._deprecated import serve_old_names
 from ...core.arrays import inputs, trees
 from ...core.errors import InputError, check_flag
+from ...core.models import without_tensors
+from ...core.models._torch_call import TorchCall
 from ...core.objectives.constrained import Constrained
 from ...core.objectives.constraint_forms import ConstraintSpec, list_named_constraints
 from ...core.objectives.prepared import PreparedProblem, prepare_problem
@@ -49,6 +51,12 @@ class ProblemSpec:
     fixed: PyTree = None
     may_clip_start: bool = True
     hessian_use: HessianUse = HessianUse.IF_IT_PAYS
+
+    def for_torch(self, call: TorchCall) -> ProblemSpec:
+        """The same arguments in arrays, for a call in PyTorch. Its problem holds `args` and knows of `has_aux`."""
+        lower, upper, fixed = without_tensors((self.lower, self.upper, self.fixed))
+        start = call.problem.start
+        return ProblemSpec(call.problem, start, (), False, self.constraints, lower, upper, fixed, self.may_clip_start)
 
     def clipped_point_and_bounds(self, x: PyTree) -> tuple[PyTree, ArrayLike | None, ArrayLike | None]:
         """The point within its bounds, and the flat bounds, or both None."""

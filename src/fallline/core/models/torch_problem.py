@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from collections.abc import Callable, Mapping
 from typing import Any, TypeAlias
 
 import equinox as eqx
+import jax
 import numpy as np
 from jaxtyping import PyTree
 
@@ -15,13 +17,15 @@ from ..errors import InputError
 from ..objectives.oracles import Oracles
 from ..objectives.problem import DerivativeErrors
 from ..results.calls import Calls
-from .tensors import Module, Tensor
+from ..tracing._derivative_work import DerivativeWork
+from .tensors import Module, Tensor, import_torch
 from .torch_model import TorchModel
 
 __all__ = ["TorchProblem"]
 
 _ERROR_SAFETY_FACTOR = 3  # the error of differences counts as so many times the one that was measured
 _REPEATABILITY_TOLERANCE = 1e-4  # relative difference of two evaluations that the order of parallel sums can explain
+_ENTRIES_PER_SAVED_TENSOR = 5000  # PyTorch takes as long to start an operation and its backward pass
 _MAX_NAMES_SHOWN = 3  # in a message
 
 _Point: TypeAlias = Mapping[str, np.ndarray]
@@ -35,11 +39,13 @@ class TorchProblem(Oracles):
     """
 
     model: TorchModel = eqx.field(static=True)
+    _structure: PyTree = eqx.field(static=True, default=None)
 
-    def __init__(self, module: Module, loss: Callable[[Module], Tensor], **declared: Any):
+    def __init__(self, module: Module, loss: Callable[[Module], Tensor], structure: PyTree = None, **declared: Any):
         """Define the value, gradient and Hessian product of `loss(module)` as functions of the parameters by name.
 
-        `declared` holds known properties of the loss, such as a lower bound, and is passed to the base class.
+        `declared` holds known properties of the loss, such as a lower bound, and is passed to the base class. With the
+        `structure` of a pytree, a point is such a tree, whose leaves are the parameters in their order.
         """
         if not callable(loss):
             raise InputError("loss", got=repr(loss), expected="a function of the module that returns a scalar tensor")
@@ -47,26 +53,30 @@ class TorchProblem(Oracles):
         # `TorchModel` passes a batch to its loss, and this loss needs none.
         model = TorchModel(module, lambda module, _: loss(module), key=0, argument="module")
         self.model = model
+        self._structure = structure
         _refuse_random_loss(model)
 
         # Computing a gradient also gives the loss, which a solver usually asks for next. Each thread caches that loss.
         last_gradient = threading.local()
 
+        def flatten(x: PyTree) -> np.ndarray:
+            return _flatten(model, _name_leaves(model, structure, x))
+
         def value(x: _Point) -> np.ndarray:
-            flat = _flatten(model, x)
+            flat = flatten(x)
             cached_loss = _pop_cached_loss(last_gradient, flat)
             loss_value = model.loss(flat, batch=None, seed=0) if cached_loss is None else cached_loss
             return np.asarray(loss_value, model.dtype)
 
         def gradient(x: _Point) -> dict[str, np.ndarray]:
-            flat = _flatten(model, x)
+            flat = flatten(x)
             loss_value, flat_gradient = model.gradient(flat, batch=None, seed=0)
             last_gradient.point_and_loss = flat, loss_value
-            return model.split_by_name(flat_gradient)
+            return _unflatten(model, structure, flat_gradient)
 
         def hvp(x: _Point, v: _Point) -> dict[str, np.ndarray]:
-            product = model.product(_flatten(model, x), _flatten(model, v), batch=None, seed=0)
-            return model.split_by_name(product)
+            product = model.product(flatten(x), flatten(v), batch=None, seed=0)
+            return _unflatten(model, structure, product)
 
         # Error messages show this name, so use the name of the user's loss.
         value.__name__ = getattr(loss, "__name__", "loss")
@@ -75,13 +85,31 @@ class TorchProblem(Oracles):
     @property
     def start(self) -> dict[str, np.ndarray]:
         """The module's parameters as they were when the problem was made."""
-        return self.model.split_by_name(self.model.x)
+        return _unflatten(self.model, self._structure, self.model.x)
+
+    def estimate_work(self) -> DerivativeWork:
+        """Estimate the work of the loss from the tensors that autograd saves. It counts as a network."""
+        sizes = [self.model.size]
+
+        def count(tensor: Tensor) -> Tensor:
+            sizes.append(tensor.numel())
+            return tensor.detach()
+
+        # A loss with the transformations of `torch.func` refuses the hooks. Only its parameters are counted then.
+        with (
+            contextlib.suppress(InputError),
+            import_torch().autograd.graph.saved_tensors_hooks(count, lambda saved: saved),
+        ):
+            self.model.loss(self.model.x, batch=None, seed=0)
+        work = sum(sizes) + _ENTRIES_PER_SAVED_TENSOR * len(sizes)
+        return DerivativeWork(work, work, multiplies_matrices=True)
 
     def flatten_point(self, x: PyTree) -> np.ndarray:
         """Concatenate a dictionary of parameter arrays into one flat vector, in the order of the module's parameters.
 
         **Raises:** `InputError` if the names or the shapes differ from those of the module's parameters.
         """
+        x = _name_leaves(self.model, self._structure, x)
         expected_shapes = {parameter.name: parameter.shape for parameter in self.model.layers}
         if not isinstance(x, Mapping) or {name: np.shape(array) for name, array in x.items()} != expected_shapes:
             names = ", ".join(list(expected_shapes)[:_MAX_NAMES_SHOWN])
@@ -92,7 +120,9 @@ class TorchProblem(Oracles):
             )
 
         # The arrays of the starting point are views of one flat vector already, so they need no copy.
-        is_start = all(_is_same_view(x[name], start_array) for name, start_array in self.start.items())
+        is_start = all(
+            _is_same_view(x[name], start_array) for name, start_array in self.model.split_by_name(self.model.x).items()
+        )
         if is_start:
             flat_start = self.model.x
             return flat_start
@@ -137,6 +167,15 @@ class TorchProblem(Oracles):
 
 def _flatten(model: TorchModel, x: _Point) -> np.ndarray:
     return np.concatenate([np.ravel(x[layer.name]) for layer in model.layers], dtype=model.dtype)
+
+
+def _name_leaves(model: TorchModel, structure: PyTree, x: PyTree) -> _Point:
+    return x if structure is None else dict(zip(model.parameters, jax.tree.leaves(x), strict=True))
+
+
+def _unflatten(model: TorchModel, structure: PyTree, vector: np.ndarray) -> PyTree:
+    arrays = model.split_by_name(vector)
+    return arrays if structure is None else structure.unflatten(arrays.values())
 
 
 def _refuse_random_loss(model: TorchModel) -> None:

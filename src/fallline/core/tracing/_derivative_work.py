@@ -15,6 +15,8 @@ __all__ = ["DerivativeWork", "estimate_derivative_work"]
 
 _MULTIPLICATIONS_PER_ENTRY = 32  # A matrix product makes so many in the time that a pass takes for one entry.
 _ENTRIES_PER_OPERATION = 20  # Starting an operation takes as long as so many entries, which counts in long loops.
+_ENTRIES_PER_FACTORIZATION = 500  # LAPACK is called anew for each direction, however small the matrix is.
+_MIN_LINEAR_RATIO = 3  # of a pass and a tangent; from here on, blocks of products beat single ones
 _CONTRACTIONS = ("dot_general", "conv_general_dilated")
 _FACTORIZATIONS = ("cholesky", "eig", "eigh", "lu", "qr", "svd", "triangular_solve")
 
@@ -26,13 +28,20 @@ class DerivativeWork(NamedTuple):
     - `evaluation`: the work of one pass.
     - `tangent`: the work of each further direction in a block of derivatives. A block reads a matrix of data only once,
       so this is far less than a pass in a linear model. It also bounds the memory of a direction.
-    - `multiplies_matrices`: whether a matrix that varies is multiplied by another array that varies, as in a network
-      or a factorization. Such a model is hardly ever convex.
+    - `multiplies_matrices`: whether a matrix that varies is multiplied by another array that varies, as in a network,
+      or is factorized. Such a model is hardly ever convex.
+    - `has_norm`: whether the program takes the root of a sum, which may be a kink.
     """
 
     evaluation: float
     tangent: float
     multiplies_matrices: bool = False
+    has_norm: bool = False
+
+    @property
+    def is_mostly_linear(self) -> bool:
+        """Whether a pass spends most of its time on reading matrices of data, as in a regression."""
+        return self.evaluation >= _MIN_LINEAR_RATIO * self.tangent
 
 
 def estimate_derivative_work(program: KinkMap) -> DerivativeWork:
@@ -48,7 +57,7 @@ def estimate_derivative_work(program: KinkMap) -> DerivativeWork:
         evaluation += iterations * sum(part.evaluation for part in parts)
         tangent += iterations * sum(part.tangent for part in parts)
         multiplies_matrices |= any(part.multiplies_matrices for part in parts)
-    return DerivativeWork(evaluation, tangent, multiplies_matrices)
+    return DerivativeWork(evaluation, tangent, multiplies_matrices, program.has_norm)
 
 
 def _estimate_operation(eqn: jex.JaxprEqn, program: KinkMap) -> DerivativeWork:
@@ -63,6 +72,9 @@ def _estimate_operation(eqn: jex.JaxprEqn, program: KinkMap) -> DerivativeWork:
         tangent_entries = max(array_type(atom).size for atom in (*varying_operands, *eqn.outvars))
 
     multiplies_variables = name in ("mul", *_CONTRACTIONS) and len(varying_operands) == 2
+    if name in _FACTORIZATIONS:
+        arithmetic += _ENTRIES_PER_FACTORIZATION
+        multiplies_variables = any(atom is eqn.invars[0] for atom in varying_operands)
     return DerivativeWork(
         evaluation=_ENTRIES_PER_OPERATION + entries + arithmetic,
         tangent=tangent_entries + arithmetic,

@@ -1,0 +1,124 @@
+"""A call of `minimize` or `certify` in PyTorch: its problem for the solvers, and their points back in PyTorch's form."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+
+import jax
+import numpy as np
+from jaxtyping import PyTree
+
+from ..errors import InputError
+from ..objectives.problem import Objective
+from ..results.certificate import Certificate
+from .tensors import Module, Tensor, import_torch, is_tensor, is_torch_module, map_arrays, without_tensors
+from .torch_model import copy_with_parameters
+from .torch_problem import TorchProblem
+from .torch_state import preserving_module
+
+__all__ = ["TorchCall", "recognize_torch_call"]
+
+
+@dataclasses.dataclass(frozen=True)
+class TorchCall:
+    """The user's `objective` of `start`, which is a module or a pytree of tensors, and its `problem` of arrays."""
+
+    objective: Objective
+    start: PyTree
+    problem: TorchProblem
+
+    def export(self, x: PyTree) -> PyTree:
+        """Return a point of the problem as new tensors, or as a copy of the module, on the devices of the start."""
+        if not is_torch_module(self.start):
+            return jax.tree.map(lambda tensor, array: tensor.new_tensor(np.array(array)), self.start, x)
+        module = copy_with_parameters(self.problem.model.module, jax.tree.map(np.asarray, x))
+        self._measure_running_statistics(module)
+        return module
+
+    def export_certificate(self, certificate: Certificate, point: PyTree) -> Certificate:
+        """Return the certificate of an exported point. The direction of a module stays a dictionary of arrays."""
+        direction = certificate.direction
+        if direction is not None and not is_torch_module(point):
+            direction = self.export(direction)
+        return dataclasses.replace(certificate, x=point, direction=direction)
+
+    def compute_aux(self, point: PyTree) -> PyTree:
+        """Return the auxiliary output of the user's function at an exported point, or None if it has none."""
+        if not self.objective.has_aux:
+            return None
+        with preserving_module(point) if is_torch_module(point) else contextlib.nullcontext():
+            _, aux = self.objective.fn(point, *self.objective.args)
+        return map_arrays(lambda _, array: array.detach() if is_tensor(array) else array, aux)
+
+    def _measure_running_statistics(self, module: Module) -> None:
+        """Give batch normalization the statistics with which it was trained, so that `eval()` keeps the loss."""
+        layers = [part for part in module.modules() if part.training and getattr(part, "track_running_stats", False)]
+        if not layers:
+            return
+        momenta = [layer.momentum for layer in layers]
+        for layer in layers:
+            layer.reset_running_stats()
+            layer.momentum = None if "BatchNorm" in type(layer).__name__ else 1.0  # None averages over all calls.
+        with import_torch().enable_grad():
+            self.objective.fn(module, *self.objective.args)
+        for layer, momentum in zip(layers, momenta, strict=True):
+            layer.momentum = momentum
+
+
+def recognize_torch_call(problem: object, x: PyTree, args: tuple, has_aux: bool) -> TorchCall | None:
+    """Return the call of a loss of a module, or of a function that needs tensors. Return None for any other call."""
+    leaves, structure = jax.tree.flatten(x)
+    if not (is_torch_module(x) or (leaves and all(map(is_tensor, leaves)))):
+        return None
+    if isinstance(problem, Objective):
+        objective = problem
+    elif callable(problem):
+        objective = Objective(problem, args, has_aux=has_aux)
+    elif is_torch_module(x):
+        expected = "a function of the module that returns a scalar tensor"
+        raise InputError("problem", got=type(problem).__name__, expected=expected)
+    else:
+        return None
+
+    if not (is_torch_module(x) or _needs_tensors(objective, x)):
+        return None
+    if objective.tangents is not None or objective.is_likelihood or (objective is problem and (args or has_aux)):
+        got = "an Objective of PyTorch with a symmetry, is_likelihood, or args and has_aux outside of it"
+        raise InputError("problem", got, expected="none of these, or a function in JAX or NumPy")
+    if is_torch_module(x):
+        return TorchCall(objective, x, TorchProblem(x, objective.value, lower_bound=objective.lower_bound))
+
+    def loss(parameters: Module) -> Tensor:
+        return objective.value(structure.unflatten(parameters))
+
+    start = jax.tree.map(_copy_as_floats, x)
+    holder = import_torch().nn.ParameterList(jax.tree.leaves(start))
+    return TorchCall(objective, start, TorchProblem(holder, loss, structure, lower_bound=objective.lower_bound))
+
+
+def _copy_as_floats(tensor: Tensor) -> Tensor:
+    return 1.0 * tensor.detach()
+
+
+def _needs_tensors(objective: Objective, x: PyTree) -> bool:
+    """Return whether a function computes in PyTorch. Plain arithmetic, which JAX or NumPy can do too, does not."""
+    arrays = without_tensors(jax.tree.map(_copy_as_floats, x))
+
+    # Each library refuses the arrays of another in its own way.
+    with contextlib.suppress(Exception):
+        jax.eval_shape(lambda point: objective.fn(point, *without_tensors(objective.args)), arrays)
+        return False
+    try:
+        value = objective.value(arrays)
+    except Exception:
+        return True
+    if not is_tensor(value):
+        return False
+
+    # The function takes arrays and returns a tensor. It needs differences if it cuts the graph to its argument.
+    tensors = jax.tree.map(lambda leaf: _copy_as_floats(leaf).requires_grad_(), x)
+    with contextlib.suppress(Exception), import_torch().enable_grad():
+        import_torch().autograd.grad(objective.value(tensors), jax.tree.leaves(tensors))
+        return True
+    return False
