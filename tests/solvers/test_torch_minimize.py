@@ -44,7 +44,7 @@ def test_a_tree_of_tensors_keeps_its_form_with_bounds_arguments_and_aux():
 
     seen = []
     start = {"w": torch.zeros(4), "b": [torch.tensor(0)]}
-    options = {"upper": {"w": torch.full((4,), 2.5)}, "callback": lambda progress: seen.append(progress.x)}
+    options = {"upper": {"w": torch.full((4,), 2.5)}, "callback": lambda progress: seen.append(progress.point())}
     solution = fl.minimize(loss, start, args=(torch.arange(5.0),), has_aux=True, **options)
 
     assert solution.success

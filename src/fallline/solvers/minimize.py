@@ -188,7 +188,7 @@ def _run(
     start_time: float,
     throw: bool,
 ) -> Solution:
-    """Run the user's solver, or else the default one: compiled inside a JAX transformation, and otherwise on the host."""
+    """Run the user's solver, or else the default one: compiled inside a JAX transformation, or on the host."""
     if solver is not None:
         _check_solver(solver, spec, starts)
         max_steps = GIVEN_SOLVER_STEPS if steps is None else steps

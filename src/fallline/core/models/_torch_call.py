@@ -1,4 +1,4 @@
-"""A call of `minimize` or `certify` in PyTorch: its problem for the solvers, and their points back in PyTorch's form."""
+"""A call of `minimize` or `certify` in PyTorch: its problem for the solvers, and their points as tensors again."""
 
 from __future__ import annotations
 

@@ -93,11 +93,23 @@ def _deflate(v: np.ndarray, deflated_rows: np.ndarray) -> np.ndarray:
     return v - deflated_rows.T @ (deflated_rows @ v) if len(deflated_rows) else v
 
 
-def _product_in_float64(problem: Derivatives, x: PyTree, deflated_rows: np.ndarray) -> Callable[[PyTree], np.ndarray]:
-    """Return v ↦ P H v for vectors in float64, in which Lanczos' recurrence adds no error to that of the products."""
+def _lanczos_operator(
+    problem: Derivatives, x: PyTree, deflated_rows: np.ndarray, hessian_norm: float
+) -> Callable[[PyTree], np.ndarray]:
+    """Return the product with P H P + ‖H‖ (I − P), where P projects out the `deflated_rows`.
+
+    Without the second term, rounding errors would bring these rows back as eigenvectors of the eigenvalue 0. The
+    vectors are in float64, so that Lanczos' recurrence adds no error to that of the products.
+    """
     dtype = deflated_rows.dtype
     no_shift = np.zeros(deflated_rows.shape[1], dtype)
-    return lambda v: projected_hessian_product(problem, x, no_shift, deflated_rows, v.astype(dtype)).astype(np.float64)
+
+    def multiply(v: np.ndarray) -> np.ndarray:
+        kept_part = _deflate(v, deflated_rows)
+        product = projected_hessian_product(problem, x, no_shift, deflated_rows, kept_part.astype(dtype))
+        return product + hessian_norm * (v - kept_part)
+
+    return multiply
 
 
 @dataclasses.dataclass
@@ -130,7 +142,7 @@ def estimate_hessian_norm(
 ) -> tuple[float, Calls]:
     """An estimate of ‖H‖: the largest |Ritz value| after a few Lanczos steps. NaN if H is not finite."""
     no_rows = np.zeros((0, trees.flat_size(x)), trees.real_dtype(x))
-    multiply = _product_in_float64(problem, x, no_rows)
+    multiply = _lanczos_operator(problem, x, no_rows, hessian_norm=0.0)
     run = start_in_place(random.standard_normal(no_rows.shape[1]), steps)
     while run.steps < steps and run.alive:
         run = follow_in_place(run, multiply(run.current))
@@ -246,7 +258,7 @@ def lanczos_spectrum(
 
     # The second projection removes the rounding error of the first.
     start = _deflate(_deflate(random.standard_normal(n), deflated_rows), deflated_rows)
-    multiply = _product_in_float64(problem, x, deflated_rows)
+    multiply = _lanczos_operator(problem, x, deflated_rows, hessian_norm)
     lanczos = start_in_place(start.copy(), max_steps)
     while True:
         lanczos = follow_in_place(lanczos, multiply(lanczos.current))
