@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import tracemalloc
 
 import jax
 import jax.numpy as jnp
@@ -584,14 +585,17 @@ def test_million_parameter_network_holds_few_vectors():
         n = trees.flat_size(params)
         assert n > 1_000_000 - 10_000
         problem = trace_problem(loss, params, lambda x: x, args=(data,))
-        nothing = jnp.zeros((0, n), jnp.float32)
-        run = jax.eval_shape(lambda: spectrum.start_lanczos(jnp.zeros(n, jnp.float32), spectrum._MAX_LANCZOS_STEPS))
-        memory = (
-            spectrum._continue_lanczos.lower(problem, params, nothing, run, np.int32(60)).compile().memory_analysis()
-        )
-        vectors = memory.temp_size_in_bytes / (4 * n)
-        # Beside its arguments (the point, and the run's two vectors) and its result.
-        assert vectors <= 5.5
+        row = np.zeros((1, n), np.float32)
+        memory = spectrum._compiled_hessian_times_rows.lower(problem, params, row[0], row).compile().memory_analysis()
+        assert memory.temp_size_in_bytes / (4 * n) <= 5.5  # beside its arguments and its result
+
+        # The host has three vectors of the recurrence in float64, and the start and two arguments in float32.
+        spectrum.estimate_hessian_norm(problem, params, rng, 2)
+        tracemalloc.start()
+        spectrum.lanczos_spectrum(problem, params, row[:0], rng, 1.0, 1.0, 1e-3, 61, lambda *_: None)
+        _, peak = tracemalloc.get_traced_memory()
+        tracemalloc.stop()
+        assert peak / (4 * n) <= 9.5
 
 
 # --- bad input ------------------------------------------------------------------------------------------

@@ -197,7 +197,7 @@ class DefaultSolver:
         step_callback = None if is_tentative else self.step_callback
         run = run_on_host(name, method, problem, start, steps, self.options, step_callback, journal_entry)
         if not run.status.algorithm_ids:
-            run = run._replace(status=dataclasses.replace(run.status, algorithm_ids=(algorithm.value,)))
+            run = run._replace(status=dataclasses.replace(run.status, algorithm_ids=(algorithm.replace(" ", "-"),)))
         return run.appended_to(previous_run)
 
     def to_compiled_solver(self, steps: int) -> CompiledSolver | None:

@@ -10,6 +10,7 @@ import numpy as np
 from .._deprecated import serve_old_names
 from .._engine.certificate.examine import is_factorized_minimum
 from .._engine.loop import Run, RunOptions
+from .._engine.problem.conversion import HessianUse
 from .._engine.problem.problem import HostProblem
 from .._engine.problem.specification import ProblemSpec
 from .._engine.solver import DEFAULT_STEPS, MIN_RELATIVE_DECREASE, DefaultSolver, Solved
@@ -55,7 +56,12 @@ def build_host_problem(task: Task, residuals: Residuals, start: np.ndarray) -> H
     """Build the problem for the default solver, with the bounds, constraints and parameter names of the task."""
     constraints = convert_constraints(task.constraints, task.model.names)
     problem = ProblemSpec(
-        residuals, start, constraints=constraints, lower=task.lower, upper=task.upper
+        residuals,
+        start,
+        constraints=constraints,
+        lower=task.lower,
+        upper=task.upper,
+        hessian_use=HessianUse.AT_EACH_STEP,
     ).to_host_problem()
     return dataclasses.replace(problem, given_names=task.model.names)
 

@@ -21,6 +21,7 @@ __all__ = ["DenseInverse", "LimitedInverse", "Point", "QuasiNewton"]
 
 _MAX_LINE_SEARCH_TRIALS = 20  # Interpolation shortens a step by 6 to 20 decades in so many trials.
 _MIN_CURVATURE = 1e-12  # sᵀy, relative to the sum of its terms' magnitudes; less is a rounding error
+_MAX_FACTOR = 1e30  # A factor saves a pass over the matrix in each step, and must stay far from overflow.
 _MIN_KEPT_FRACTION = 1e-8  # of a diagonal entry of B in one update, so that rounding cannot make the entry negative
 
 
@@ -33,10 +34,11 @@ class Point(NamedTuple):
 
 
 class DenseInverse:
-    """The matrix H of BFGS. Only its upper triangle is kept up to date."""
+    """The matrix H of BFGS, as a number times the upper triangle of a symmetric matrix."""
 
     def __init__(self, matrix: np.ndarray | None = None):
         self._matrix = None if matrix is None else np.array(matrix, order="F")
+        self._factor = 1.0
 
     @property
     def is_empty(self) -> bool:
@@ -47,7 +49,7 @@ class DenseInverse:
         """Return H times a vector."""
         from scipy.linalg.blas import dsymv  # pyright: ignore[reportAttributeAccessIssue]
 
-        return dsymv(1.0, self._matrix, vector)
+        return dsymv(self._factor, self._matrix, vector)
 
     def update(self, s: np.ndarray, y: np.ndarray, model_curvature: float = 0.0) -> None:
         """Multiply H by max(1, sᵀBs / sᵀy), and then make it meet H y = s. `model_curvature` is sᵀBs.
@@ -61,20 +63,24 @@ class DenseInverse:
         if self._matrix is None:
             self._matrix = curvature / (y @ y) * np.eye(len(s), order="F")
         elif model_curvature > curvature:
-            self._matrix *= model_curvature / curvature
+            self._factor *= model_curvature / curvature
+        if self._factor > _MAX_FACTOR:
+            self._matrix *= self._factor
+            self._factor = 1.0
 
         # The update is H + s wᵀ + w sᵀ.
         predicted_step = self.multiply(y)
         w = ((1 + y @ predicted_step / curvature) / 2 * s - predicted_step) / curvature
-        self._matrix = dsyr2(1.0, s, w, a=self._matrix, overwrite_a=True)
+        self._matrix = dsyr2(1 / self._factor, s, w, a=self._matrix, overwrite_a=True)
 
     def export_state(self) -> dict[str, np.ndarray]:
         """Return a copy of the estimate for a checkpoint."""
-        return {} if self._matrix is None else {"inverse": self._matrix.T.copy()}
+        return {} if self._matrix is None else {"inverse": self._matrix.T.copy(), "factor": np.array(self._factor)}
 
     def restore_state(self, state: Mapping[str, np.ndarray]) -> None:
         """Return to an exported state. An empty one discards all curvature."""
         self._matrix = np.array(state["inverse"].T, order="F") if "inverse" in state else None
+        self._factor = float(state.get("factor", 1.0))
 
 
 class LimitedInverse:

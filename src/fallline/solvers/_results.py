@@ -27,6 +27,8 @@ from .covariance import Uncertainty, estimate_uncertainty
 
 __all__ = ["build_solution", "export_to_torch", "finalize_solution"]
 
+_MAX_COSTLY_FIT_PARAMETERS = 3000  # Beyond, their Jacobian would take minutes.
+
 
 def build_solution(solver: DefaultSolver, solved: Solved, minima: tuple[Certificate, ...] = ()) -> Solution:
     """Build the user's `Solution` from a finished run of the default solver, with standard errors and warnings.
@@ -87,8 +89,19 @@ def _estimate_uncertainty(problem: HostProblem, solved: Solved) -> tuple[Uncerta
         return None, ()
 
     run, _, active_set = solved
+    refit = functools.partial(refit_with_fixed_variable, problem)
+    if squares := problem.objective.as_squares:
+        if len(run.x) > _MAX_COSTLY_FIT_PARAMETERS:
+            return None, (
+                f"no standard errors: a costly Jacobian has them up to {_MAX_COSTLY_FIT_PARAMETERS} parameters",
+            )
+
+        # Each profile would cost as much as the run, so they wait for a request.
+        problem = dataclasses.replace(problem, objective=squares)
+        refit = None
+
     active_set = active_set or ActiveSetModel(problem, run.x, _choose_multipliers(problem, solved))
-    estimate, warnings = estimate_uncertainty(active_set, functools.partial(refit_with_fixed_variable, problem))
+    estimate, warnings = estimate_uncertainty(active_set, refit)
     if estimate is None:
         return None, warnings
 

@@ -194,11 +194,12 @@ def format_to_error(number: float, error: float) -> str:
     return f"{number:.{mantissa_decimals}e}"
 
 
-def estimate_uncertainty(model: ActiveSetModel, refit: Refit) -> tuple[Uncertainty | None, tuple[str, ...]]:
+def estimate_uncertainty(model: ActiveSetModel, refit: Refit | None) -> tuple[Uncertainty | None, tuple[str, ...]]:
     """Estimate the uncertainty of the parameters at a minimum. Return it, or None if it is unknown, with warnings.
 
     `model` is the quadratic model at the minimum, in the parameters that are neither fixed nor at a bound. `refit`
     minimizes with one parameter fixed, for the profile intervals of parameters whose standard errors would mislead.
+    With None there are no such intervals.
     """
     problem = model.problem
 
@@ -227,7 +228,7 @@ def estimate_uncertainty(model: ActiveSetModel, refit: Refit) -> tuple[Uncertain
     if uncertainty is None:
         return None, ()
 
-    if n <= MAX_DENSE_VARIABLES:
+    if refit is not None and n <= MAX_DENSE_VARIABLES:
         intervals = _profile_intervals(model, uncertainty, inverse_curvature.matrix, refit)
         uncertainty = dataclasses.replace(uncertainty, intervals=intervals)
 

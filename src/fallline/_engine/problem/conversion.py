@@ -52,6 +52,7 @@ _PADDED_LENGTHS = (
     32768,
 )  # to which data are padded, so that fits share compiled code
 _COLORS_PER_ENTRY = 2  # of a typical column, in a coloring of an irregular pattern
+_MAX_SMALL_FIT_PARAMETERS = 100  # Such a fit takes Gauss–Newton steps at any cost, which cope best with a poor start.
 _DATA_FIELDS = ("inputs", "targets", "sigma", "sigma_x")  # the fields of `Residuals` with an entry for each point
 _Rebuild = Callable[[PyTree], PyTree]
 """Gives a pytree of arrays the form of the user's point."""
@@ -64,7 +65,7 @@ class HessianUse(enum.Enum):
     """What the solver must do with the Hessian."""
 
     FACTORIZE = enum.auto()  # as under constraints
-    AT_EACH_STEP = enum.auto()  # by its factor or by products, as a run must that has begun so
+    AT_EACH_STEP = enum.auto()  # by its factor or by products, as in `fit`, and in a stored run that has begun so
     IF_IT_PAYS = enum.auto()
 
 
@@ -331,10 +332,12 @@ def _compile_objective(
     else:
         squares = _compile_unweighted_squares(traced_problem, x, lower, upper, compile_value)
 
-    # A fit keeps its Gauss–Newton steps at any cost, since they cope best with a poor start.
     may_avoid_hessian = hessian_use is HessianUse.IF_IT_PAYS
-    if may_avoid_hessian and not is_fit and _has_costly_hessian(compile_value(), start, is_squares=bool(squares)):
-        return _without_hessians(compile_value())
+    is_small_fit = is_fit and len(lower) <= _MAX_SMALL_FIT_PARAMETERS
+    if may_avoid_hessian and not is_small_fit and _has_costly_hessian(compile_value(), start, is_squares=bool(squares)):
+        objective = _without_hessians(compile_value())
+        objective.as_squares = squares if is_fit else None
+        return objective
 
     # A factorization is required on request, for standard errors, and for kinks. Otherwise, test whether the sparse
     # factor of a large Hessian would be nearly dense ("fill in").

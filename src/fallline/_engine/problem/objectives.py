@@ -37,6 +37,8 @@ GEODESIC_PROBE_FRACTION = 0.1
 class Scalar:
     """An objective f, a `Function` with one value."""
 
+    as_squares: Squares | None = None  # of a fit whose Jacobian is too costly for each step, for its standard errors
+
     def __init__(self, function: Function):
         self.function = function
         self.calls = Counter[str]()

@@ -26,6 +26,7 @@ __all__ = ["TorchProblem"]
 _ERROR_SAFETY_FACTOR = 3  # the error of differences counts as so many times the one that was measured
 _REPEATABILITY_TOLERANCE = 1e-4  # relative difference of two evaluations that the order of parallel sums can explain
 _ENTRIES_PER_SAVED_TENSOR = 5000  # PyTorch takes as long to start an operation and its backward pass
+_ENTRIES_PER_CALL = 100_000  # as long as it takes to put a point into the module, and to restore that
 _MAX_NAMES_SHOWN = 3  # in a message
 
 _Point: TypeAlias = Mapping[str, np.ndarray]
@@ -101,7 +102,7 @@ class TorchProblem(Oracles):
             import_torch().autograd.graph.saved_tensors_hooks(count, lambda saved: saved),
         ):
             self.model.loss(self.model.x, batch=None, seed=0)
-        work = sum(sizes) + _ENTRIES_PER_SAVED_TENSOR * len(sizes)
+        work = _ENTRIES_PER_CALL + sum(sizes) + _ENTRIES_PER_SAVED_TENSOR * len(sizes)
         return DerivativeWork(work, work, multiplies_matrices=True)
 
     def flatten_point(self, x: PyTree) -> np.ndarray:

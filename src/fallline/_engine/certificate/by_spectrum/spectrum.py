@@ -107,7 +107,7 @@ def _lanczos_operator(
     def multiply(v: np.ndarray) -> np.ndarray:
         kept_part = _deflate(v, deflated_rows)
         product = projected_hessian_product(problem, x, no_shift, deflated_rows, kept_part.astype(dtype))
-        return product + hessian_norm * (v - kept_part)
+        return product + hessian_norm * (v - kept_part) if len(deflated_rows) else product.astype(np.float64)
 
     return multiply
 
@@ -257,9 +257,9 @@ def lanczos_spectrum(
     max_steps = max(1, min(products_for_passes // 2, _MAX_LANCZOS_STEPS))
 
     # The second projection removes the rounding error of the first.
-    start = _deflate(_deflate(random.standard_normal(n), deflated_rows), deflated_rows)
+    start = _deflate(_deflate(random.standard_normal(n), deflated_rows), deflated_rows).astype(deflated_rows.dtype)
     multiply = _lanczos_operator(problem, x, deflated_rows, hessian_norm)
-    lanczos = start_in_place(start.copy(), max_steps)
+    lanczos = start_in_place(start.astype(np.float64), max_steps)
     while True:
         lanczos = follow_in_place(lanczos, multiply(lanczos.current))
         calls += Calls(hvp=1)
@@ -276,7 +276,7 @@ def lanczos_spectrum(
                 break
 
     if spectrum.least_curvature < -tolerance * spectrum.hessian_norm:
-        ritz_vector = combination(multiply, start, weights)
+        ritz_vector = combination(multiply, start.astype(np.float64), weights)
         spectrum = _with_direction(spectrum, ritz_vector / np.linalg.norm(ritz_vector), multiply, deflated_rows.dtype)
         calls += Calls(hvp=spectrum.steps)
     return spectrum, deflated_curvature, calls
