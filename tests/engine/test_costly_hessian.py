@@ -24,7 +24,7 @@ TARGETS = np.sin(ROWS[:, 0] * ROWS[:, 1])
 
 
 def low_rank(factors, table):
-    return jnp.sum((factors[0] @ factors[1] - table) ** 2)
+    return jnp.sum((factors[0] @ factors[1] - table) ** 2) + sum(jnp.sum(factor**2) for factor in factors)
 
 
 def factorization(rows, dtype=np.float64):
@@ -33,8 +33,10 @@ def factorization(rows, dtype=np.float64):
     return {"problem": low_rank, "x0": start, "args": (TABLE[:rows].astype(dtype),)}
 
 
-def eckart_young(rows):
-    return np.sum(np.linalg.svd(TABLE[:rows], compute_uv=False)[2:] ** 2)
+def least_value(rows):
+    """The penalty lowers each of the two leading singular values by 1."""
+    singular_values = np.linalg.svd(TABLE[:rows], compute_uv=False)
+    return np.sum(2 * singular_values[:2] - 1) + np.sum(singular_values[2:] ** 2)
 
 
 def network(activation):
@@ -49,7 +51,7 @@ def test_a_factorization_reaches_the_truncated_svd_with_few_products(rows, algor
     monkeypatch.setattr(Compiled, "_detect_colorings", lambda *_: pytest.fail("Sparsity was detected."))
     solution = fl.minimize(**factorization(rows, dtype))
     assert solution.success and solution.certificate.verdict is fl.Verdict.SECOND_ORDER_STATIONARY
-    assert solution.value == pytest.approx(eckart_young(rows), rel=1e-4 if dtype is np.float32 else 1e-10)
+    assert solution.value == pytest.approx(least_value(rows), rel=1e-4 if dtype is np.float32 else 1e-10)
     assert solution.algorithm == algorithm and solution.calls.hvp < 600
 
 
@@ -57,7 +59,7 @@ def test_a_factorization_reaches_the_truncated_svd_with_few_products(rows, algor
 def test_the_saddle_at_zero_is_left(rows):
     call = factorization(rows)
     solution = fl.minimize(**call | {"x0": jax.tree.map(np.zeros_like, call["x0"])})
-    assert solution.success and solution.value == pytest.approx(eckart_young(rows), rel=1e-10)
+    assert solution.success and solution.value == pytest.approx(least_value(rows), rel=1e-10)
 
 
 def test_nonnegative_factors_solve_their_own_nonnegative_least_squares():
@@ -65,7 +67,9 @@ def test_nonnegative_factors_solve_their_own_nonnegative_least_squares():
     solution = fl.minimize(**factorization(900) | {"args": (table,)}, lower=0)
     left, right = solution.x64
     assert solution.success and np.count_nonzero(left == 0) > 50
-    np.testing.assert_allclose(left, [nnls(right.T, row)[0] for row in table], atol=1e-5)
+    np.testing.assert_allclose(
+        left, [nnls(np.vstack([right.T, np.eye(2)]), [*row, 0, 0])[0] for row in table], atol=1e-5
+    )
 
 
 def test_a_costly_fit_has_the_standard_errors_of_its_jacobian():
@@ -101,6 +105,7 @@ def test_the_plan_follows_the_work_of_the_program(function, n, is_costly):
 
 def test_newton_takes_over_an_ill_conditioned_problem(monkeypatch):
     monkeypatch.setattr(plan, "_MAX_DENSE_INVERSE_SIZE", 0)
+    monkeypatch.setattr(plan, "_MAX_CHEAP_HESSIAN_COST", 1)
     rotation, _ = np.linalg.qr(np.random.default_rng(0).standard_normal((400, 400)))
     matrix = np.logspace(0, -5, 400)[:, None] * rotation
     solution = fl.minimize(lambda x: jnp.cosh(matrix @ x - 1).sum(), np.zeros(400))
@@ -150,7 +155,7 @@ def test_a_request_to_stop_is_obeyed_between_two_products(place, by, monkeypatch
     solution = fl.minimize(**factorization(900), **options)
     assert len(products) == 3 and solution.certificate is None
     assert solution.status.name == ("budget" if by == "seconds" else "interrupted")
-    assert solution.value == pytest.approx(np.sum((np.matmul(*solution.x64) - TABLE) ** 2))
+    assert solution.value == pytest.approx(float(low_rank(solution.x64, TABLE)), rel=1e-5)
 
 
 def test_the_bound_of_lanczos_fails_no_more_often_than_it_says_over_all_steps():

@@ -107,13 +107,18 @@ class LimitedInverse:
     def update(self, s: np.ndarray, y: np.ndarray, model_curvature: float = 0.0) -> None:
         """Add a pair, and fit the diagonal to it. That also scales H, so `model_curvature` is not needed."""
         curvature = s @ y
-        self._diagonal = self._diagonal * (curvature / (y @ (self._diagonal * y)))
+        self._scale_diagonal(y, curvature)
         if self._learns_units and self._pairs:
             # This is the diagonal of the BFGS update of B (Gilbert and Lemaréchal 1989).
             model_terms = s**2 / self._diagonal
             kept_fractions = np.maximum(1 - model_terms / model_terms.sum(), _MIN_KEPT_FRACTION)
             self._diagonal = 1 / (kept_fractions / self._diagonal + y**2 / curvature)
+            self._scale_diagonal(y, curvature)
         self._pairs = [*self._pairs, (s, y, 1 / curvature)][-self._max_pairs :]
+
+    def _scale_diagonal(self, y: np.ndarray, curvature: np.ndarray) -> None:
+        """Scale the diagonal matrix D so that yᵀDy = sᵀy, as for the true inverse Hessian."""
+        self._diagonal = self._diagonal * (curvature / (y @ (self._diagonal * y)))
 
     def export_state(self) -> dict[str, np.ndarray]:
         """Return a copy of the estimate for a checkpoint."""
