@@ -91,10 +91,8 @@ def _estimate_uncertainty(problem: HostProblem, solved: Solved) -> tuple[Uncerta
     run, _, active_set = solved
     refit = functools.partial(refit_with_fixed_variable, problem)
     if squares := problem.objective.as_squares:
-        if len(run.x) > _MAX_COSTLY_FIT_PARAMETERS:
-            return None, (
-                f"no standard errors: a costly Jacobian has them up to {_MAX_COSTLY_FIT_PARAMETERS} parameters",
-            )
+        if len(run.x) > _MAX_COSTLY_FIT_PARAMETERS or not squares.function.has_matrices(run.x):
+            return None, (f"no standard errors: the Jacobian of these {len(run.x)} parameters is too large",)
 
         # Each profile would cost as much as the run, so they wait for a request.
         problem = dataclasses.replace(problem, objective=squares)

@@ -349,10 +349,12 @@ def _compile_objective(
     if squares is not None and not factor_fills_in and squares.function.has_matrices(start):
         objective = squares
         objective.function.is_smooth = is_smooth
-    elif may_avoid_hessian and is_smooth and not compile_value().has_matrices(start):
+    elif may_avoid_hessian and is_smooth and _has_only_costly_products(compile_value(), start):
         objective = _without_hessians(compile_value())
     else:
         objective = Scalar(compile_value())
+    if is_fit and objective is not squares:
+        objective.as_squares = squares
     if tests_fill:
         objective.calls["hvp"] += compile_value().num_products
     return objective
@@ -371,6 +373,12 @@ def _has_costly_hessian(function: Compiled, x: np.ndarray, *, is_squares: bool) 
         return True
     sparse_cost = HessianCost(function.work, n, products=_COLORS_PER_ENTRY * column_entries)
     return is_hessian_costly(sparse_cost, has_kinks=has_kinks)
+
+
+def _has_only_costly_products(function: Compiled, x: np.ndarray) -> bool:
+    """Return whether a Hessian cannot be factorized after all, and is costly as a dense one."""
+    dense_cost = HessianCost(function.work, function.n, products=function.n)
+    return not function.has_matrices(x) and is_hessian_costly(dense_cost, has_kinks=False)
 
 
 def _without_hessians(function: Compiled) -> Scalar:

@@ -13,6 +13,7 @@ from ....core.arrays import trees
 from ....core.compilation.compiling import jit_with_problem
 from ....core.objectives.problem import Problem
 from ....core.results.calls import Calls
+from ....core.running._job import check_interruption
 from ....core.tracing.pieces import Piece
 from ...rounding import SUM_ERROR_IN_EPSILONS
 from ..kkt.cones import CurvatureRay, find_best_multipliers, find_min_curvature_in_cone, null_space
@@ -240,6 +241,7 @@ class _PieceClassifier:
         """Classify the pieces in turn, and return the lowest shape. Negative curvature ends the search."""
         worst = PieceOutcome(PieceShape.RISES)
         for sides in self._list_all_sides():
+            check_interruption()
             worst = min(worst, self._classify_piece(sides), key=lambda outcome: outcome.shape)
             if worst.shape is PieceShape.CURVES_DOWN:
                 break

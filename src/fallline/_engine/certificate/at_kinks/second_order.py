@@ -126,6 +126,8 @@ def _test_uncovered_pieces(examination: Examination, pieces: AdjacentPieces, sym
     held_kinks = used_kinks[is_held]
     unheld_kinks = np.setdiff1d(all_kinks, held_kinks)
 
+    if len(unheld_kinks) and examination.host is not None and not examination.settings.uses_dense_hessian:
+        return PieceOutcome(PieceShape.UNKNOWN, "the Hessians of the adjacent pieces are too costly")
     if _should_test_all_sides(examination, num_kinks=len(all_kinks), are_all_held=len(unheld_kinks) == 0):
         return find_worst_outcome(pieces, KinkSelection(all_kinks, symmetries))
     if not len(unheld_kinks):
