@@ -15,14 +15,14 @@ from ..core.results.status import Ending
 from ..parts._quasi_newton import DenseInverse, LimitedInverse, QuasiNewton
 from .kinks.method import solve_with_kinks
 from .loop import IterationMonitor
-from .plan import keeps_dense_inverse
+from .plan import is_dense_spectrum_affordable, keeps_dense_inverse
 from .problem.hessian_cost import HessianCost
 from .problem.problem import HostProblem
 from .trust_region.host import trust_region_on_host
 from .trust_region.quasi_newton import iterate_quasi_newton
 from .trust_region.step import Box
 
-__all__ = ["descend_by_quasi_newton", "finish_by_newton"]
+__all__ = ["can_finish_by_newton", "descend_by_quasi_newton", "finish_by_newton"]
 
 _PAIR_RANGE = (10, 30)  # of L-BFGS; networks need a third of the steps with the longer memory
 _MAX_PAIR_ENTRIES = 10_000_000  # of the stored steps, unless they are the fewest: 160 MB with the gradients' changes
@@ -67,6 +67,12 @@ def descend_by_quasi_newton(problem: HostProblem, x: np.ndarray, monitor: Iterat
         monitor.restart_state = None
 
     _run_quasi_newton(problem, monitor.x, monitor, may_hand_over=False)
+
+
+def can_finish_by_newton(problem: HostProblem) -> bool:
+    """Return False for a large network with kinks, whose relaxation would take far longer than the whole run."""
+    is_network_with_kinks = _cost_of(problem).program.multiplies_matrices and not problem.objective.function.is_smooth
+    return not is_network_with_kinks or is_dense_spectrum_affordable(problem, len(problem.lower))
 
 
 def finish_by_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> None:

@@ -30,7 +30,7 @@ from .certificate.rule import default_tolerance
 from .compiled_solver import DEFAULT_STEPS, CompiledSolver
 from .constrained.barrier_host import barrier_on_host
 from .constrained.interior_point_host import interior_point_on_host, is_interior_point_restart
-from .costly_hessian import descend_by_quasi_newton, finish_by_newton
+from .costly_hessian import can_finish_by_newton, descend_by_quasi_newton, finish_by_newton
 from .journal import Journal, is_host_journal
 from .kinks.method import solve_with_kinks
 from .loop import HostMethod, Run, RunOptions, StepCallback, run_on_host, view_of_point
@@ -283,7 +283,7 @@ class DefaultSolver:
         step_limit = self.steps
         solved = Solved(run)
         has_costly_hessian = ProblemTraits(self.problem, run.x).has_costly_hessian
-        may_finish_by_newton = has_costly_hessian
+        may_finish_by_newton = has_costly_hessian and can_finish_by_newton(self.problem)
         may_search_kinks = not has_costly_hessian
         for num_escapes in range(_MAX_ESCAPES + 1):
             if run.status.ending not in (Ending.CONVERGED, Ending.STEP_LIMIT):
