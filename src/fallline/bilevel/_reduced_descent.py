@@ -80,6 +80,9 @@ class ReducedDescent(Solver):
     def name(self) -> str:
         return self.label
 
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return ("reduced-l-bfgs",)
+
     def stopping(self) -> StoppingRule | None:
         return None
 

@@ -57,7 +57,7 @@ from jaxtyping import Array, Float, Int, PyTree
 from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
-from ..core.errors import InputError, check_count, check_positive, is_traced
+from ..core.errors import InputError, check_count, check_flag, check_positive, is_traced
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls, counts_as_int32
 from ..core.running.stopping import StoppingRule
@@ -113,6 +113,7 @@ class _Penalty(Solver):
     decay: Number
     lower_step_size: Number | None
     averaging: Number
+    paper: bool = eqx.field(static=True, default=False, kw_only=True)
 
     def stopping(self) -> StoppingRule | None:
         return None  # `done` tests the gradient of ψ_σ
@@ -146,7 +147,7 @@ class _Penalty(Solver):
 
         # The preconditioner is for the penalized objective σ · upper + lower. It is not used with constraints on y.
         preconditioner = None
-        if self.lower_step_size is None and problem.y_set is None:
+        if self.lower_step_size is None and problem.y_set is None and not self.paper:
             preconditioner = compute_preconditioner(
                 _make_penalized_gradient(problem, x, self.sigma, proximal_weight), y
             )
@@ -446,7 +447,7 @@ def _compute_gradients(
 
 
 def bilevel_penalty(
-    step_size: float = _DEFAULT_STEP_SIZE,
+    step_size: float | None = None,
     *,
     sigma: float = 0.5,
     decay: float = 1 / 3,
@@ -455,16 +456,16 @@ def bilevel_penalty(
     proximity: float = math.inf,
     averaging: float = 1.0,
     tolerance: float = 1e-6,
+    paper: bool = False,
 ) -> DoubleLoop:
     """The penalty method with a double loop (Kwon et al. 2024, Algorithm 1), for a `Bilevel` problem.
 
     Without arguments, `minimize` solves a smooth, strongly convex lower level for each x, and moves x by L-BFGS until
-    it converges. That needs a problem without minibatches whose only set is a `Box` for x. With a `step_size` the steps
-    are always the paper's.
+    it converges. That needs a problem without minibatches whose only set is a `Box` for x.
 
     **Arguments:**
-    - `step_size`: α, of x. On a small problem `minimize` divides the default by the curvature, and begins with a line
-      search (`bilevel.tuning`).
+    - `step_size`: α, of x, by default 0.02.
+      On a small problem `minimize` divides the default by the curvature, and begins with a line search (`bilevel.tuning`).
     - `sigma`, `decay`: σ_k = `sigma` (k + 1)^−`decay`; 0 keeps it constant, and then the answer is off by about σ.
       σ has the unit of g over that of f: scale both to order 1.
     - `lower_steps`: T, of y and z for each step of x.
@@ -473,6 +474,7 @@ def bilevel_penalty(
       convex; the defaults ∞ and 1 are for lower levels without local minima.
     - `tolerance`: with constant σ and without minibatches the run ends where ‖∇ψ_σ‖ and the last moves of y and z,
       divided by γ, are at most this, or at most what rounding makes of them, up to 1,000 times this.
+    - `paper`: whether to take the paper's steps on any problem, without L-BFGS, a line search or a preconditioner.
 
     A step takes T + 1 gradients of f and 2 T + 2 of g. The state has `hypergradient_norm`, ‖∇ψ_σ‖, which can be
     recorded.
@@ -495,11 +497,16 @@ def bilevel_penalty(
     x = 0.99, y = 1.01
     ```
     """
+    check_flag("paper", paper)
+    if step_size is None:
+        step_size = float(_DEFAULT_STEP_SIZE) if paper else _DEFAULT_STEP_SIZE  # `minimize` tunes no plain number
     _check_common_arguments(step_size, sigma, decay, lower_step_size, averaging)
     check_count("lower_steps", lower_steps, 1)
     check_positive_or_infinite("proximity", proximity)
     check_positive("tolerance", tolerance)
-    return DoubleLoop(step_size, sigma, decay, lower_step_size, averaging, lower_steps, proximity, tolerance)
+    return DoubleLoop(
+        step_size, sigma, decay, lower_step_size, averaging, lower_steps, proximity, tolerance, paper=bool(paper)
+    )
 
 
 def bilevel_penalty_single_loop(

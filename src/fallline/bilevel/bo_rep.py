@@ -55,6 +55,7 @@ from ..core.errors import InputError, check_count, check_flag, check_fraction, c
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls, counts_as_int32
 from ..core.running.stopping import StoppingRule
+from ..parts._paper import check_paper
 from ..parts.tuning.tuned import Default, are_defaults
 from ._kinks import warn_of_kink
 from ._reduced_descent import try_reduced_descent
@@ -113,6 +114,7 @@ class BoRep(Solver):
     radius: Number
     refinement: int | Array
     normalized: bool = eqx.field(static=True)
+    paper: bool = eqx.field(static=True, default=False, kw_only=True)
 
     @property
     def name(self) -> str:
@@ -161,7 +163,7 @@ class BoRep(Solver):
         # Try a preconditioner if the user has given neither step size. The result is None if y has too many entries.
         # With a finite `radius`, the preconditioner is marked as unused.
         preconditioner = None
-        if self.lower_step_size is None and self.system_step_size is None:
+        if self.lower_step_size is None and self.system_step_size is None and not self.paper:
             has_unbounded_steps = jnp.isinf(self.radius)
             preconditioner = compute_preconditioner(lower_gradient, y, is_wanted=has_unbounded_steps)
             if preconditioner is not None:
@@ -322,7 +324,7 @@ def _descend_lower_level(
 
 
 def bo_rep(
-    step_size: float = _DEFAULT_STEP_SIZE,
+    step_size: float | None = None,
     *,
     momentum: float = 0.9,
     period: int = 2,
@@ -332,6 +334,7 @@ def bo_rep(
     radius: float = math.inf,
     refinement: int = 200,
     normalized: bool = True,
+    paper: bool = False,
 ) -> BoRep:
     """BO-REP (Hao, Gong and Liu 2024) for a `Bilevel` problem whose lower level is strongly convex.
 
@@ -341,10 +344,10 @@ def bo_rep(
 
     If you call `bo_rep()` without arguments, `minimize` uses another method where it can: it solves the lower level for
     each x, and moves x by L-BFGS until convergence. This needs a smooth lower level, no minibatches, and no constraints
-    except a `Box` for x. Give a `step_size` to always get the paper's steps.
+    except a `Box` for x.
 
     **Arguments:**
-    - `step_size`: the length η of a step of x. With `normalized=False` it is the factor of the gradient instead.
+    - `step_size`: the length η of a step of x, by default 0.03. With `normalized=False` it multiplies the gradient.
     - `momentum`: the decay β of the average of the hypergradients, at least 0 and below 1.
     - `period`, `lower_steps`: y takes `lower_steps` gradient steps once in every `period` steps of x. Set both to 1 to
       move y in each step.
@@ -353,6 +356,7 @@ def bo_rep(
     - `radius`: the largest distance that y may move in one period.
     - `refinement`: steps of y before the first step of x; 0 for a y that is solved already.
     - `normalized`: False takes steps in proportion to the gradient.
+    - `paper`: whether to take the paper's steps on any problem, without L-BFGS and without a preconditioner for y.
 
     A step takes 2 gradients of f, 2 products with second derivatives of g, and on average `lower_steps / period`
     gradients of g. The run ends at its step limit. You can record `hypergradient_norm`, the norm of the average.
@@ -374,6 +378,9 @@ def bo_rep(
     x = 1.0, y = 1.0
     ```
     """
+    check_paper(paper, "BO-REP normalizes its steps", normalized=normalized is False)
+    if step_size is None:
+        step_size = _DEFAULT_STEP_SIZE
     check_positive("step_size", step_size)
     check_fraction("momentum", momentum)
     check_count("period", period, 1)
@@ -394,6 +401,7 @@ def bo_rep(
         radius=radius,
         refinement=refinement,
         normalized=bool(normalized),
+        paper=bool(paper),
     )
 
 

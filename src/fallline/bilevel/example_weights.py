@@ -30,7 +30,7 @@ from ..core.algorithms.solver import init_solver_state, numbers_as_arrays
 from ..core.arrays import trees
 from ..core.arrays._columns import ColumnNames, column_names, reorder_columns
 from ..core.arrays.inputs import as_floats
-from ..core.errors import InputError, check_choice
+from ..core.errors import InputError, check_choice, check_flag
 from ..core.models.tensors import without_tensors
 from ..core.results.result import Quality, Result
 from ..core.results.status import NO_STOPPING_RULE, Ending, Status
@@ -189,6 +189,7 @@ def example_weights(
     *,
     method: str = "auto",
     key: Array | int = 0,
+    paper: bool = False,
     **options: Unpack[WatchOptions],
 ) -> ExampleWeights:
     """Weigh training examples whose labels are partly wrong, by a few rows that were checked.
@@ -199,6 +200,7 @@ def example_weights(
     - `method`: `"bilevel"`; or `"auto"`, which weighs each example by the chance that its label is right, in a
       model of both random and systematic errors.
     - `key`: for the folds, and for the minibatches, which are used from 2,048 examples on.
+    - `paper`: whether to solve the bilevel problem by BO-REP, as `method="bilevel"` does.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, as for `minimize`.
 
     **Returns:** `ExampleWeights`. Printing it shows how many labels are in doubt, and the held-out accuracy on the
@@ -214,13 +216,15 @@ def example_weights(
 
     **Source:** the data cleaning of Hao, Gong and Liu (2024); see `bo_rep`.
     """
+    check_flag("paper", paper)
     check_options(options, WatchOptions)
     check_choice("method", method, ("auto", "bilevel"))
     data, classes, scaling = _prepare_data(X, y, trusted)
     batch_key = as_random_key(key, "the choice of minibatches")
 
     # Where the model of label errors does not apply, the bilevel problem is solved.
-    noise_fit = fit_label_noise_model(*data, generator(key, "the folds")) if method == "auto" else None
+    models_errors = method == "auto" and not paper
+    noise_fit = fit_label_noise_model(*data, generator(key, "the folds")) if models_errors else None
     if noise_fit is None:
         weights, (slopes, offsets), is_correct, steps = _solve_bilevel(data, batch_key, len(classes))
 

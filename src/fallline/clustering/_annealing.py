@@ -82,17 +82,20 @@ def anneal_centers(
     max_steps: int,
     generator: np.random.RandomState,
     masses: Masses | None = None,
+    *,
+    paper: bool = False,
 ) -> tuple[Centers, int]:
     """Find initial centers for Lloyd's algorithm by power k-means. Return them and the number of steps taken.
 
-    `masses` are the positive weights of the points, by default all equal.
+    `masses` are the positive weights of the points, by default all equal. With `paper` no sample is drawn, and the
+    annealed centers are returned even if their seeds are better.
     """
     # Work on centered points within [−1, 1], and anneal on a sample of them.
     mean = points.mean(axis=0)
     scale = np.max(np.abs(points - mean)) or 1.0
     points = (points - mean) / scale
 
-    sample, sample_masses = _draw_sample(points, masses, cluster_count, generator)
+    sample, sample_masses = (points, masses) if paper else _draw_sample(points, masses, cluster_count, generator)
     squared_norms = np.sum(sample**2, axis=1)
 
     # Seed by k-means++ on all points, which also reaches small, distant clusters. The sample may miss those, so the
@@ -103,7 +106,8 @@ def anneal_centers(
     for s in exponents:
         centers = power_k_means_step(sample, squared_norms, centers, s, sample_masses)
 
-    candidates = [(seeds, 0), (centers, len(exponents))]
+    annealed = (centers, len(exponents))
+    candidates = [annealed] if paper else [(seeds, 0), annealed]
     centers, steps = min(candidates, key=lambda candidate: _k_means_objective(points, candidate[0], masses))
     return centers * scale + mean, steps
 

@@ -13,6 +13,7 @@ from sklearn.utils.validation import check_is_fitted
 
 from .._deprecated import serve_old_names
 from ..core.errors import InputError, check_count, check_flag
+from ..core.results._references import CitableEstimator
 from ..parts.scaling import ColumnScales
 from ._estimator_inputs import (
     Points,
@@ -32,7 +33,9 @@ _Projection: TypeAlias = tuple[np.ndarray, np.ndarray, np.ndarray]  # the center
 _MAX_LEVELS = 48  # a pattern and the index of its set must fit into one integer of 64 bits
 
 
-class SimpleBinaryClassifier(ClassNamePrefixFeaturesOutMixin, ClassifierMixin, TransformerMixin, BaseEstimator):
+class SimpleBinaryClassifier(
+    CitableEstimator, ClassNamePrefixFeaturesOutMixin, ClassifierMixin, TransformerMixin, BaseEstimator
+):
     """An estimator for scikit-learn. `simple_binary_classification` says what the arguments are.
 
     After `fit`: `classes_`; `levels_`, the counts of each stage. `transform` gives the scores r̃ of shape (n, classes),
@@ -62,6 +65,9 @@ class SimpleBinaryClassifier(ClassNamePrefixFeaturesOutMixin, ClassifierMixin, T
         self.stages = stages
         self.random_state = random_state
         self.standardize = standardize
+
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return ("simple-binary-classification",)
 
     @property
     def _n_features_out(self) -> int:

@@ -16,6 +16,7 @@ from sklearn.utils.validation import check_array, check_is_fitted
 
 from .._deprecated import serve_old_names
 from ..core.errors import InputError, check_flag, warn_user
+from ..core.results._references import CitableEstimator
 from ..parts._ignored import warn_of_ignored_options
 from ..parts.scaling import ColumnScales
 from ._estimator_inputs import (
@@ -40,7 +41,7 @@ _MIN_KERNEL_WIDTH = 1e-12  # for data in which all points have copies
 _PROTOTYPE_DEFAULTS = {"prototypes": "means", "smoothness": 0.7, "neighbors": 2, "corrected": False}
 
 
-class TransductiveFewShot(ClassifierMixin, BaseEstimator):
+class TransductiveFewShot(CitableEstimator, ClassifierMixin, BaseEstimator):
     """Labels for all points from a few of them. `transductive_few_shot` says what the arguments are.
 
     `propagate`: whether the labels spread along a graph of nearest neighbors instead, which suits classes that are no
@@ -79,6 +80,9 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
         self.corrected = corrected
         self.standardize = standardize
         self.propagate = propagate
+
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return ("label-propagation",) if self.propagates_ else ("transductive-few-shot",)
 
     def fit(self, X: ArrayLike, y: ArrayLike) -> TransductiveFewShot:
         """Label all points `X`, of shape (n, d), of which some have a label in `y`, and the others −1."""

@@ -15,7 +15,8 @@ from sklearn.utils.validation import check_is_fitted, validate_data
 
 from .._deprecated import serve_old_names
 from ..core.arrays.inputs import as_float64, masked_to_nan
-from ..core.errors import InputError, check_count, warn_user
+from ..core.errors import InputError, check_count, check_flag, warn_user
+from ..core.results._references import NOT_RECORDED, CitableEstimator
 from ..parts._threads import one_blas_thread
 from ..parts.scaling import ColumnScales
 from ._annealing import Annealing, anneal_centers
@@ -38,21 +39,25 @@ _DEFAULT_S0 = -3.0  # the middle one of the paper's choices
 _DEFAULT_ETA = 1.05
 
 
-class PowerKMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixin, BaseEstimator):
+class PowerKMeans(CitableEstimator, ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixin, BaseEstimator):
     """k-means that improves the seeds of k-means++ before it runs Lloyd's algorithm.
 
     By default it moves centers from where they help least to the clusters with the largest errors, as long as that
     lowers the inertia (Fritzke's breathing k-means). If you set `s0` or change `eta`, it anneals by `power_k_means`
     instead, from `s0` or else from −3. Of many points either method sees a sample; Lloyd's algorithm sees all.
+    With `paper=True` it always anneals, on all points and in float64.
 
     Where points × clusters × (columns + 64) exceeds 2·10⁷, most steps run in float32 on a sample or on 64 principal
     components, and Lloyd's algorithm ends once a step lowers the inertia by less than 0.05%.
 
     After `fit`, as with scikit-learn's `KMeans`: `cluster_centers_`, `labels_`, `inertia_`, `n_iter_`. With
-    `standardize` the centers are in the units of `X`, and inertia and distances in the standardized ones.
+    `standardize` the centers are in the units of `X`, and inertia and distances in the standardized ones. `algorithm_`
+    names the method that ran.
     """
 
     scales_: ColumnScales | None
+    paper: bool = False  # for estimators that an earlier version has pickled
+    _ids_of_fit: tuple[str, ...] = NOT_RECORDED
 
     def __init__(
         self,
@@ -63,6 +68,7 @@ class PowerKMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixi
         max_iter: int = 1000,
         random_state: Seed = 0,
         standardize: bool = False,
+        paper: bool = False,
     ):
         self.n_clusters = n_clusters
         self.s0 = s0
@@ -70,6 +76,10 @@ class PowerKMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixi
         self.max_iter = max_iter
         self.random_state = random_state
         self.standardize = standardize
+        self.paper = paper
+
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return self._ids_of_fit
 
     @property
     def _n_features_out(self) -> int:
@@ -83,12 +93,13 @@ class PowerKMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixi
         """
         check_count("n_clusters", self.n_clusters, 1)
         check_count("max_iter", self.max_iter, 1)
+        check_flag("paper", self.paper)
         annealing = self._choose_annealing()
         generator = as_generator(self.random_state)
         points = cast(Points, validate_data(self, masked_to_nan(X), dtype=[np.float64, np.float32]))
 
         # A large problem takes a faster path that works mostly in float32. A small one is solved in float64.
-        is_large_problem = is_large(points.shape, self.n_clusters)
+        is_large_problem = is_large(points.shape, self.n_clusters) and not self.paper
         if not is_large_problem:
             points = points.astype(np.float64, copy=False)
         if self.n_clusters > len(points):
@@ -120,7 +131,7 @@ class PowerKMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixi
                 centers = _seed_and_relocate(rows, masses, cluster_count, generator)
             else:
                 centers, annealing_steps = anneal_centers(
-                    rows, cluster_count, annealing, self.max_iter, generator, masses
+                    rows, cluster_count, annealing, self.max_iter, generator, masses, paper=self.paper
                 )
             clustering = self._run_lloyd(points, centers, weights)
         if self.max_iter > 1 and clustering.steps == self.max_iter:
@@ -132,13 +143,14 @@ class PowerKMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixi
         self.labels_ = clustering.labels
         self.inertia_ = clustering.inertia
         self.n_iter_ = annealing_steps + clustering.steps
+        self._ids_of_fit = ("breathing-k-means" if annealing is None else "power-k-means", "lloyd")
         return self
 
     def _choose_annealing(self) -> Annealing | None:
-        """Check `s0` and `eta`. Return them if either asks for power k-means."""
+        """Check `s0` and `eta`. Return them if either of them, or `paper`, asks for power k-means."""
         s0 = _DEFAULT_S0 if self.s0 is None else self.s0
         power_k_means(s0, eta=self.eta)  # The solver is built only for its checks.
-        if self.s0 is None and self.eta == _DEFAULT_ETA:
+        if self.s0 is None and self.eta == _DEFAULT_ETA and not self.paper:
             return None
         return Annealing(float(s0), float(self.eta))
 

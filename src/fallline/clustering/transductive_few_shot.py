@@ -110,6 +110,9 @@ class FewShot(Result, eqx.Module):
 
     x = property(lambda self: self.labels)
 
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return ("label-propagation",) if self.replaced else ("transductive-few-shot",)
+
     @property
     def status(self) -> Status:
         """How the run ended. It has converged if the energy has settled."""

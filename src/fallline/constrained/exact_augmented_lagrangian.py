@@ -51,6 +51,7 @@ from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls, counts_as_int32
 from ..core.running.stopping import StoppingRule
 from ..parts._ignored import differs_from_default, warn_of_ignored_options
+from ..parts._paper import check_paper
 from ..parts.linalg import minres
 from ..parts.line_search import backtrack
 from .row_action import row_action
@@ -159,6 +160,9 @@ class ExactAugmentedLagrangian(Solver):
     growth: float  # ν
     linear_solver: str = eqx.field(static=True)
     superlinear: bool = eqx.field(static=True)
+
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return ("exact-augmented-lagrangian",) if self.random else ("unsketched-newton",)
 
     @property
     def random(self) -> bool:  # type: ignore[override]
@@ -493,12 +497,13 @@ def _merit_gradient(system: System, evaluation: _Evaluation, penalties: Array) -
 
 def exact_augmented_lagrangian(
     *,
-    inner: str = "lu",
+    inner: str | None = None,
     tolerance: float = 1e-4,
     relaxation: float = 1.0,
     superlinear: bool = False,
     armijo: float = 0.1,
     growth: float = 1.5,
+    paper: bool = False,
 ) -> ExactAugmentedLagrangian:
     """Newton's method for equality constraints with an exact augmented Lagrangian (Hong et al. 2023).
 
@@ -514,6 +519,8 @@ def exact_augmented_lagrangian(
     - `superlinear`: whether θ is multiplied by the KKT residual once that residual is below 1.
     - `armijo`: β, below ½, the fraction of the predicted decrease that a step must achieve.
     - `growth`: ν, above 1, the factor by which the penalties of the merit function are adapted.
+    - `paper`: whether the system is solved by random sketches. The default of `inner` is then `"kaczmarz"`, and
+      otherwise `"lu"`.
 
     **Returns:** a solver for `minimize`.
 
@@ -532,7 +539,11 @@ def exact_augmented_lagrangian(
     [-1. -1.] True
     ```
     """
+    check_flag("paper", paper)
+    if inner is None:
+        inner = "kaczmarz" if paper else "lu"
     check_choice("inner", inner, INNER_SOLVERS)
+    check_paper(paper, "the paper solves by random sketches", inner=inner in ("lu", "minres"))
     check_positive("tolerance", tolerance)
     check_positive("relaxation", relaxation)
     check_flag("superlinear", superlinear)

@@ -53,7 +53,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Callable, Mapping
-from typing import NamedTuple, Self, cast
+from typing import Literal, NamedTuple, Self, cast
 
 import equinox as eqx
 import jax
@@ -75,6 +75,7 @@ from ..core.errors import (
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls, counts_as_int32
 from ..core.tracing._convolutions import with_fast_convolutions
+from ..parts._paper import check_paper
 from ..parts.tuning.tuned import Default, TunedState, are_defaults
 from ._measured_round import tune_network_step_size
 from ._numerics.change_encoding import choose_encoding
@@ -192,6 +193,11 @@ class CO2(Method):
     overlap: bool = eqx.field(static=True)
     optimizer: _OptimizerFactory = eqx.field(static=True)
     lookahead: bool = eqx.field(static=True, default=True)
+
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        if not self.overlap:
+            return ("local-sgd",)
+        return ("co2-lookahead",) if self.lookahead else ("co2",)
 
     def tuned(self, problem: Problem, x: PyTree) -> Solver:
         """Choose the step size by short trials, if the user gave none and the model is a wide network."""
@@ -364,6 +370,9 @@ class CompressedCO2(CO2):
 
     codec: Codec = eqx.field(kw_only=True)
 
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return ("delayed-averaging",)
+
     @property
     def random(self) -> bool:  # type: ignore[override]
         """Whether the codec draws random numbers."""
@@ -507,13 +516,13 @@ def _mark_failure(change: Array, value: Array) -> Array:
 
 
 def list_outer_step_options(
-    *, momentum: float, outer_step_size: float, penalty: str | float | None, clip: float | None, lookahead: bool
+    *, momentum: float | str, outer_step_size: float, penalty: str | float | None, clip: float | None, lookahead: bool
 ) -> list[str]:
     """Name the options by which a user asks for an outer step that is more than a plain mean."""
     is_requested = {
-        "momentum": not are_defaults(momentum) and momentum != 0,
+        "momentum": not are_defaults(momentum) and momentum not in ("auto", 0),
         "outer_step_size": outer_step_size != 1,
-        "penalty": penalty is not None and not isinstance(penalty, _DefaultPenalty),
+        "penalty": penalty not in ("auto", None) and not isinstance(penalty, _DefaultPenalty),
         "clip": clip is not None,
         "lookahead": not lookahead,
     }
@@ -548,13 +557,14 @@ def co2(
     *,
     local_steps: int | None = None,
     optimizer: _OptimizerFactory = optax.sgd,
-    momentum: float = DEFAULT_MOMENTUM,
+    momentum: float | Literal["auto"] = "auto",
     outer_step_size: float = 1.0,
-    penalty: str | float | None = DEFAULT_PENALTY,
+    penalty: str | float | None = "auto",
     clip: float | None = None,
     overlap: bool = True,
     lookahead: bool = True,
     codec: Codec | None = None,
+    paper: bool = False,
 ) -> CO2:
     """CO2 (Sun et al. 2024), for `fallline.federated.train` and for `Sharded` problems, simulated or on a mesh.
 
@@ -568,12 +578,13 @@ def co2(
     - `optimizer`: a function from γ to an Optax optimizer. Each worker keeps its state from round to round.
     - `momentum`: β, in [0, 1), by default 0.7; 0.5 with a constant penalty or none, and 0.3 without `lookahead` or
       `overlap`. `outer_step_size`: α.
-    - `penalty`: Λ from the `"norm"` of the gap, or one for each of its `"coordinates"`; a constant; or None for 1.
+    - `penalty`: Λ from the gap's `"norm"` (the default) or each of its `"coordinates"`; a constant; or None for 1.
     - `clip`: φ, the most that a coordinate moves in a round, in units of α γ.
     - `overlap`: with False the mean is applied at once. Without a penalty that is SlowMo, and local SGD for β = 0.
-    - `lookahead`: whether a worker begins where the outer step would lead with its own last Δ. False is the paper's.
+    - `lookahead`: whether a worker begins where the outer step would lead with its own last Δ.
     - `codec`: one of `fallline.distributed`, such as `TopK(density=0.04)`, in the place of the outer step and its
       options. `Plain()` averages the models without compression. With Adam, both train better than the outer step.
+    - `paper`: whether to run the paper's algorithm, which has no lookahead and no codec.
 
     **Returns:** a solver of a `Sharded` problem for `minimize`, and a method for `federated.train`.
 
@@ -593,6 +604,8 @@ def co2(
     [ 2. -1.]
     ```
     """
+    reason = "CO2 takes an outer step with the uncompressed mean of the round before"
+    check_paper(paper, reason, codec=codec is not None, overlap=overlap is False)
     has_open_step_size = choose_tunable_settings(step_size, clip, is_plain=optimizer is optax.sgd)
     if step_size is None:
         step_size = DEFAULT_STEP_SIZE
@@ -603,12 +616,18 @@ def co2(
     check_step_size("step_size", step_size)
     check_count("local_steps", local_steps, 1)
     check_optimizer(optimizer)
+    if isinstance(momentum, str) and momentum == "auto":
+        momentum = DEFAULT_MOMENTUM
+    momentum = cast(float, momentum)
     check_fraction("momentum", momentum)
     check_positive("outer_step_size", outer_step_size)
     check_flag("overlap", overlap)
     check_flag("lookahead", lookahead)
+    lookahead = lookahead and not paper
     if clip is not None:
         check_positive("clip", clip)
+    if isinstance(penalty, str) and penalty == "auto":
+        penalty = DEFAULT_PENALTY
     gap_kind, constant_penalty = _split_penalty(penalty)
 
     make_solver = CO2

@@ -61,13 +61,14 @@ from jaxtyping import Array, Float, PyTree
 
 from .._deprecated import serve_old_names
 from ..core.arrays import trees
-from ..core.errors import InputError, check_choice, check_count, check_fraction, check_positive
+from ..core.errors import InputError, check_choice, check_count, check_fraction, check_positive, is_traced
 from ..core.objectives import model_state
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..core.running.stopping import RunObservation, StoppingRule
 from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts._number_types import Count, Scalar
+from ..parts._paper import check_paper
 from ..parts.tuning._step_trial import MIN_WIDE_NETWORK_PARAMETERS
 from ..parts.tuning.tuned import Default, are_defaults
 from ._schedules import ScalarOrSchedule
@@ -171,6 +172,13 @@ class Diff2(Federation):
     sample_rate: float | None = eqx.field(static=True, default=None, kw_only=True)
     has_network_defaults: bool | None = eqx.field(static=True, default=None, kw_only=True)  # None: by the model
     has_decaying_step: bool = eqx.field(static=True, default=False, kw_only=True)
+    paper: bool = eqx.field(static=True, default=False, kw_only=True)
+
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        period = self.plan.restart_period
+        if is_traced(period) or np.any(period > 1) or self.local_steps > 1:
+            return ("diff2",)
+        return ("dp-gd",) if self._rate == 1 else ("dp-sgd",)
 
     @property
     def _rate(self) -> float:
@@ -256,7 +264,8 @@ class Diff2(Federation):
 
     def _gradient_radius(self, x: PyTree) -> float | None:
         """Return the norm to which both gradients of a difference are clipped first, or None if they are not."""
-        return self.clip if self.has_network_defaults or _is_wide_network(x) else None
+        is_network = self.has_network_defaults or _is_wide_network(x)
+        return self.clip if is_network and not self.paper else None
 
     def _descend(self, x: PyTree, estimate: Array, round_: Array) -> PyTree:
         step_size = evaluate_schedule(self.step_size, round_)
@@ -387,6 +396,8 @@ class Diff2(Federation):
         The first two multipliers have a fixed ratio. `calibrate` finds their smallest common scale that meets ε.
         """
         period = self.restart or math.ceil(rounds / _DEFAULT_RESTARTS)  # rounds from one restart to the next
+        if self.paper:
+            period = max(period, 2)  # or a short run would send no difference
         restart_count = math.ceil(rounds / period)
 
         # The privacy cost of Gaussian releases is the sum of their 1/multiplier². With these factors, the restarts take
@@ -439,7 +450,7 @@ class Diff2(Federation):
 
     def for_model(self, x: PyTree) -> Diff2:
         """Give a network its defaults: a restart in every round, and a step that is long at first and then decays."""
-        if self.has_network_defaults is False or not _is_network(x):
+        if self.paper or self.has_network_defaults is False or not _is_network(x):
             return self
         method = dataclasses.replace(
             self, restart=self.restart or 1, has_network_defaults=True, has_decaying_step=are_defaults(self.step_size)
@@ -620,6 +631,7 @@ def diff2(
     noise_by: str | None = None,
     accountant: str = "exact",
     sample_rate: float = 1.0,
+    paper: bool = False,
 ) -> Diff2:
     """DIFF2 (Murata and Suzuki 2023), for `fallline.federated.train` and `Sharded` problems.
 
@@ -652,6 +664,8 @@ def diff2(
     - `accountant`: `"exact"`, or `"zcdp"`, which adds more noise than ε needs.
     - `sample_rate`: the probability, in (0, 1], with which an example takes part in a round. The run then makes
       `rounds · sample_rate` passes over the data. Choose it so that all clients together draw about a thousand rows.
+    - `paper`: whether a network also gets the paper's differences, with a constant step and without the first clip of
+      their two gradients. By default it gets DP-GD, or DP-SGD with a `sample_rate`.
 
     **Returns:** a solver of a `Sharded` problem for `minimize`, and a method for `federated.train`.
 
@@ -689,6 +703,8 @@ def diff2(
     check_count("local_steps", local_steps, 1)
     if noise_by is not None:
         check_choice("noise_by", noise_by, ("server", "clients", "each"))
+    reason = "DIFF2 sends differences between its restarts, and reads all rows in each round"
+    check_paper(paper, reason, restart=restart == 1, sample_rate=sample_rate < 1)
     is_sampled_ignored = local_steps == 1 and differs_from_default(sampled, _DEFAULT_SAMPLED)
     warn_of_ignored_options(reason="with local_steps=1", sampled=is_sampled_ignored)
 
@@ -707,6 +723,7 @@ def diff2(
         noise_by=noise_by,
         accountant=accountant,
         sample_rate=float(sample_rate) if sample_rate < 1 else None,
+        paper=bool(paper),
     )
 
     # Calibrate the noise now, so that the method is ready for `minimize`. If `rounds` is None, `train` calibrates it

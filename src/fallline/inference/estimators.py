@@ -15,6 +15,7 @@ from sklearn.utils.validation import check_is_fitted, validate_data
 from .._deprecated import serve_old_names
 from ..core.arrays.inputs import as_float64, masked_to_nan
 from ..core.errors import InputError, warn_user
+from ..core.results._references import CitableEstimator
 from ..parts.generators import generator
 from .predictive import Predictive, check_num_draws, compute_interval_tails
 from .regression import fit_linear_regression
@@ -22,7 +23,7 @@ from .regression import fit_linear_regression
 __all__ = ["ConfidenceRegressor"]
 
 
-class ConfidenceRegressor(RegressorMixin, BaseEstimator):
+class ConfidenceRegressor(CitableEstimator, RegressorMixin, BaseEstimator):
     """Linear regression whose intervals have exact coverage under normal errors, however few rows there are.
 
     `confidence_level` is the probability of an interval, or a list of them, as in MAPIE. After `fit` there are
@@ -31,6 +32,9 @@ class ConfidenceRegressor(RegressorMixin, BaseEstimator):
 
     def __init__(self, confidence_level: float | Sequence[float] = 0.9):
         self.confidence_level = confidence_level
+
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return ("confidence-distributions",)
 
     def fit(self, X: ArrayLike, y: ArrayLike) -> ConfidenceRegressor:
         """Fit `y`, of shape (n,), by the columns of `X`, of shape (n, p).

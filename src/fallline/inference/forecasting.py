@@ -26,6 +26,7 @@ from numpy.typing import ArrayLike
 from .._deprecated import serve_old_names
 from ..core.arrays.inputs import as_float64, as_numpy
 from ..core.errors import InputError, check_count, check_counts, check_flag, warn_user
+from ..core.results._references import NOT_RECORDED, Citable
 from ..parts.generators import generator
 from ..parts.scaling import column_scales
 from ._autoregression import (
@@ -95,7 +96,7 @@ _Futures = Futures  # the name under which older pickled forecasts have it
 _Forecaster = Callable[[Series, np.random.Generator], tuple[Futures, Futures]]
 
 
-class Forecast(Predictive):
+class Forecast(Predictive, Citable):
     """The `Predictive` of the next steps of a series, of shape (steps,). Print it.
 
     `interval()` has the ends for each step, `total().interval()` those of their sum, and `rvs` samples whole paths.
@@ -106,7 +107,10 @@ class Forecast(Predictive):
     - `record`, `lags`, `terms`: the series, and the lags, the trend and the season of the model.
     - `backtest`: the coverage of such intervals on the past of the series, or None. `success` is false if it was too
       low.
+    - `algorithm`: the name of the method; `bibtex()` returns its references.
     """
+
+    algorithm_ids: tuple[str, ...] = NOT_RECORDED
 
     def __init__(
         self,
@@ -117,6 +121,7 @@ class Forecast(Predictive):
         plug_in: Predictive | None = None,
         terms: Terms | None = None,
         backtest: Backtest | None = None,
+        algorithm_ids: tuple[str, ...] = ("plug-in-forecast",),
     ):
         super().__init__(scipy.stats.norm(*futures.compute_step_moments()), plug_in=plug_in)
         self._futures = futures
@@ -125,6 +130,10 @@ class Forecast(Predictive):
         self.notes = tuple(notes)
         self.terms = terms or Terms()
         self.backtest = backtest
+        self.algorithm_ids = algorithm_ids
+
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return self.algorithm_ids
 
     @property
     def warnings(self) -> tuple[str, ...]:
@@ -172,7 +181,7 @@ class Forecast(Predictive):
             lines.append(f"The model has {self.terms}.")
         if self.plug_in is not None and EXACT_SERIES_NOTE not in self.notes:
             lines.append(str(self.backtest or TOO_SHORT_FOR_BACKTEST))
-        return "\n".join([*lines, *self.notes])
+        return "\n".join([*lines, f"algorithm: {self.algorithm}", *self.notes])
 
 
 class _Prediction(NamedTuple):
@@ -195,6 +204,7 @@ def forecast(
     bootstrap: bool = False,
     draws: int = 10_000,
     key: PRNGKeyArray | int = 0,
+    paper: bool = False,
 ) -> Forecast:
     """Compute prediction intervals for the next values of a time series and their total, with parameter uncertainty.
 
@@ -211,6 +221,8 @@ def forecast(
       to 60 steps that fits into the series at least three times.
     - `bootstrap`: draw the parameters by resampling the residuals, which also corrects the bias of least squares.
     - `draws`, `key`: how many samples of the parameters, and their key or seed.
+    - `paper`: whether to average one autoregression over its confidence distribution, and never over smoothing models.
+      `lags="auto"` is then the order 1.
 
     **Returns:** a `Forecast`. Printed, it also gives the coverage of such intervals on the past of the series; that
     check is always made without the bootstrap. If the coverage is clearly too low, a warning says so.
@@ -229,6 +241,7 @@ def forecast(
     [68. 69.] [72. 74.]
     ```
     """
+    check_flag("paper", paper)
     chooses_lags = is_auto(lags)
     series, steps, lag_array = _check_series(y, steps, 1 if chooses_lags else lags)
     check_flag("bootstrap", bootstrap)
@@ -239,7 +252,7 @@ def forecast(
 
     # An autoregression is always fitted. Even the average over models uses it to find a season and to detect problems.
     terms, trend_notes = choose_trend_and_season(series, lag_array, trend, season)
-    may_average = chooses_lags and not bootstrap
+    may_average = chooses_lags and not bootstrap and not paper
     rng = generator(key, "forecast")
 
     # To the average, a single jump is noise, even if the autoregression explains it exactly.
@@ -250,7 +263,8 @@ def forecast(
         return Forecast(exact, series, lag_array, notes=[EXACT_SERIES_NOTE], plug_in=plug_in, terms=terms)
 
     model = fit_autoregression(series, lag_array, terms, is_preliminary=may_average)
-    if may_average and not _is_autoregression_enough(model):
+    averages_models = may_average and not _is_autoregression_enough(model)
+    if averages_models:
         prediction = _predict_by_model_average(model, steps, trend, season, int(draws), rng)
     else:
         prediction = _predict_by_autoregression(model, steps, bootstrap, trend_notes, int(draws), rng)
@@ -267,6 +281,7 @@ def forecast(
         plug_in=plug_in,
         terms=prediction.terms,
         backtest=prediction.backtest,
+        algorithm_ids=("smoothing-average",) if averages_models else ("confidence-distributions",),
     )
 
 

@@ -58,6 +58,7 @@ from ..core.errors import (
     call_or_raise_input_error,
     check_choice,
     check_count,
+    check_flag,
     check_positive,
     is_traced,
     warn_user,
@@ -69,6 +70,7 @@ from ..core.running._job import accepts_run_options
 from ..core.running.options import LoopOptions, check_options
 from ..core.running.setup import as_random_key
 from ..parts._ignored import differs_from_default, warn_of_ignored_options
+from ..parts._paper import check_paper
 from ..parts.adam import decaying_adam
 from ..parts.column_causes import causes_in
 from ..parts.released_runs import first_format
@@ -252,6 +254,11 @@ class LearntPrior(_Belief):
     _has_full_covariance: bool
     _column_warnings: tuple[str, ...] = ()
 
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        if self.status.solver == EM().name:
+            return ("laplace-em",)
+        return ("niw-meta-laplace",) if self._is_exact else ("niw-meta",)
+
     @property
     def warnings(self) -> tuple[str, ...]:
         """Signs that the training has not come to rest, and what in the columns of the tasks may spoil it."""
@@ -321,6 +328,7 @@ def niw_meta(
     solver: Solver | None = None,
     steps: int = 1500,
     key: PRNGKeyArray | int = 0,
+    paper: bool = False,
     **options: Unpack[LoopOptions],
 ) -> LearntPrior:
     """Learn a Gaussian prior over the parameters of a model from many tasks.
@@ -341,6 +349,7 @@ def niw_meta(
       10⁻⁴ of its standard deviation. A standard deviation whose best value is 0 shrinks until the step limit, which
       gives a warning.
     - `steps`: the step limit; `key`: of `jax.random`, or a seed.
+    - `paper`: whether to use SGLD, diagonal covariances and gradient steps for a model of any size.
     - `options`: `stop`, `record`, `every`, `callback`, `checkpoint`, `progress`, `seconds`, as for `minimize`.
 
     The prior takes the parameters as independent. So center features such as calendar years: with exact curvature, a
@@ -363,6 +372,9 @@ def niw_meta(
     3.2 ± 1.8
     ```
     """
+    check_flag("paper", paper)
+    if paper and curvature is None:
+        curvature = "sgld"
     key = as_random_key(key, "niw_meta")
     x, rebuild = inputs.split_parameters(x0)
     mean = trees.flatten(x)
@@ -377,6 +389,7 @@ def niw_meta(
     if form is not None:
         check_choice("form", form, ("diagonal", "full"))
     is_full = is_exact if form is None else form == "full"
+    check_paper(paper, "NIW-Meta estimates a diagonal curvature by SGLD", curvature=is_exact, form=is_full)
     check_positive("spread", spread)
     check_count("batch_size", batch_size, 1)
     check_count("steps", steps, 0)

@@ -70,6 +70,7 @@ from ..core.models.tensors import import_torch
 from ..core.running._job import accepts_run_options
 from ..core.running.options import WatchOptions, check_options
 from ..parts._ignored import warn_of_ignored_options
+from ..parts._paper import check_paper, name_algorithm
 from ._pruning.calibrated import prune_with_data
 from ._pruning.magnitudes import (
     Scoring,
@@ -111,6 +112,7 @@ def prune(
     x: Batch = None,
     loss: Callable[[Model], Tensor] | None = None,
     key: PRNGKeyArray | int = 0,
+    paper: bool = False,
     **options: Unpack[WatchOptions],
 ) -> PrunedModel:
     """Remove a fraction of a model's weights, or as much as makes it `speedup` times as fast.
@@ -140,6 +142,7 @@ def prune(
     - `x`: an input, to count multiplications too; for a module, a batch of one, or a mapping of keyword arguments.
     - `loss`: `loss(model) -> number`, which `"snip"` and `"grasp"` need.
     - `key`: of `jax.random`, or a seed, for `"random"`.
+    - `paper`: whether to insist on global magnitude pruning. It refuses `data`, `speedup` and the baselines.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`. With `data`, a step prunes the layers that share
       an input, and the point has the new arrays by name. The search for a speed comes before that, with a step for
       each measurement, and the distillation after it. Without `data` there is one step, whose point has the masks.
@@ -166,6 +169,8 @@ def prune(
     check_choice("method", method, _METHODS)
     check_count("minimum", minimum, 0)
     check_choice("pattern", pattern, ("weights", "2:4", "units"))
+    reason = "the paper ranks all weights by their magnitudes alone, and refits none"
+    check_paper(paper, reason, data=data is not None, speedup=speedup is not None, method=method != "global")
     _check_where(where)
     _check_sparsity_or_speedup(sparsity, speedup, pattern)
     if distill is None:
@@ -180,10 +185,15 @@ def prune(
     def prune_plain_model(model: Model, where: Callable[[str], bool] | None) -> PrunedModel:
         """Prune a model that has no adapters, in the way that the arguments ask for."""
         if data is None:
-            return prune_by_scores(model, float(sparsity or 0), Scoring(method, loss, key), minimum, where, x)
+            pruned = prune_by_scores(model, float(sparsity or 0), Scoring(method, loss, key), minimum, where, x)
+            return name_algorithm(pruned, f"{method}-pruning")
+
+        later_stages = ("distillation",) if distill else ()
         if speedup is None:
-            return prune_with_data(model, float(sparsity or 0), data, pattern, where, distill)
-        return prune_to_speedup(model, float(speedup), data, where, distill)
+            pruned = prune_with_data(model, float(sparsity or 0), data, pattern, where, distill)
+            return name_algorithm(pruned, "unit-pruning" if pattern == "units" else "admm-pruning", *later_stages)
+        pruned = prune_to_speedup(model, float(speedup), data, where, distill)
+        return name_algorithm(pruned, "unit-pruning", *later_stages)
 
     if not models.is_torch_module(model):
         return prune_plain_model(model, where)

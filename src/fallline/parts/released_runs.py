@@ -11,7 +11,10 @@ from ..core.checkpoints.checkpoint import Checkpoint
 from ..core.checkpoints.saved_run import STAGED_HEADER_FIELD
 from ..core.running._job import current_job
 
-__all__ = ["first_format", "stored_step_size"]
+__all__ = ["PHASE_RETRIEVAL_IDENTITY", "first_format", "stored_step_size"]
+
+# Checkpoints of `phase_retrieval` know `method="auto"` by the name that the default had up to 0.6.0.
+PHASE_RETRIEVAL_IDENTITY = {"method": "truncated-amplitude"}
 
 _EARLY_FORMATS = (1, 2)  # of the checkpoints of releases whose drivers did not rescale the data
 

@@ -45,8 +45,10 @@ class _StageState(NamedTuple, Generic[_S]):
 class Sweeps:
     """The records of all stages of a fit. `options` are those of `minimize`, with `stop`."""
 
-    def __init__(self, label: str = "low-rank fit", options: Mapping[str, object] = {}):
-        """Check the options of `minimize`, and start the clock. `label` names the method in messages."""
+    def __init__(
+        self, label: str = "low-rank fit", options: Mapping[str, object] = {}, identity: Mapping[str, object] = {}
+    ):
+        """Check the options of `minimize`, and start the clock. `label` and `identity` are as for `run_host_loop`."""
         # The option "stop" is checked separately below.
         record_options = cast(RecordOptions, {name: value for name, value in options.items() if name != "stop"})
         check_options(record_options, RecordOptions)
@@ -60,6 +62,7 @@ class Sweeps:
             options.get("stop"), default=None, metric_names=_MEASURES, lower_bound=_LOWER_BOUND, label=label
         )
         self._label = label
+        self._identity = identity
         self._start_time = time.perf_counter()
 
         self._met_rule_index = _NO_RULE_MET
@@ -119,6 +122,7 @@ class Sweeps:
             is_done=has_ended,
             compute_metrics=lambda state: state.measures,
             get_point=lambda state: _as_pytree(point(state.fit)),
+            identity=self._identity,
         )
 
         stage_records = list(loop.records.values())

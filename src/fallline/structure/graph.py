@@ -9,6 +9,7 @@ from typing import NamedTuple
 import numpy as np
 from jaxtyping import Float
 
+from ..core.results._references import NOT_RECORDED
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending, Status
 from ..parts.endings import ended
@@ -59,6 +60,10 @@ class Graph(Result):
     baseline: float = np.nan
     ending: Ending = Ending.CONVERGED
     warnings: tuple[str, ...] = ()
+    algorithm_ids: tuple[str, ...] = NOT_RECORDED
+
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return self.algorithm_ids
 
     @property
     def x(self) -> Float[np.ndarray, "d d"]:

@@ -48,7 +48,15 @@ from jaxtyping import Float, PRNGKeyArray
 from numpy.typing import ArrayLike
 
 from .._deprecated import renamed_keywords
-from ..core.errors import InputError, check_choice, check_count, check_nonnegative, check_positive, warn_user
+from ..core.errors import (
+    InputError,
+    check_choice,
+    check_count,
+    check_flag,
+    check_nonnegative,
+    check_positive,
+    warn_user,
+)
 from ..core.results.status import Ending
 from ..core.running._job import accepts_run_options, current_stop_reason
 from ..core.running.options import WatchOptions, check_options
@@ -93,6 +101,7 @@ def notears_topo(
     large: int | None = None,
     searches: int = 1,
     key: PRNGKeyArray | int = 0,
+    paper: bool = False,
     **options: Unpack[WatchOptions],
 ) -> Graph:
     """Learn a directed acyclic graph (DAG) from the columns of a table (Deng et al. 2023).
@@ -113,6 +122,7 @@ def notears_topo(
       and 400.
     - `searches`: how many times the search may be widened to `large` pairs.
     - `key`: a JAX PRNG key or an integer seed, for the random order.
+    - `paper`: whether to begin the swaps at a plain random order, and to select the edges by the threshold alone.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, as for `minimize`.
 
     **Returns:** a `Graph` with `weights`, `edges` and `unevenness`. Everything is computed in float64 on the host.
@@ -133,6 +143,7 @@ def notears_topo(
      [ 1.5  0.   0. ]]
     ```
     """
+    check_flag("paper", paper)
     check_options(options, WatchOptions)
     check_choice("score", score, SCORES)
     check_choice("moves", moves, MOVE_KINDS)
@@ -141,7 +152,7 @@ def notears_topo(
     warn_of_ignored_options(f"with score={score!r}", penalty=score != "lasso" and penalty != _DEFAULT_PENALTY)
 
     # By default, the edges of a linear model must pass a t test as well as the threshold.
-    tests_edges = threshold is None and score == "linear"
+    tests_edges = threshold is None and score == "linear" and not paper
     if threshold is None:
         threshold = _DEFAULT_NETWORK_THRESHOLD if score == "networks" else _DEFAULT_THRESHOLD
     check_nonnegative("threshold", threshold)
@@ -156,7 +167,14 @@ def notears_topo(
     # The order by increasing variance is a possible start, and a baseline for the result.
     scorer = _make_scorer(table, score, float(penalty))
     variance_order = np.argsort(table.deviations, kind="stable")
-    initial_order = _choose_initial_order(scorer, variance_order, rng) if x0 is None else _read_initial_order(x0, d)
+    algorithm_ids = ("notears-topo", "edge-tests") if tests_edges else ("notears-topo",)
+    if x0 is not None:
+        initial_order = _read_initial_order(x0, d)
+    elif paper:
+        initial_order = rng.permutation(d)
+    else:
+        initial_order = _choose_initial_order(scorer, variance_order, rng)
+        algorithm_ids = ("insertion-search", *algorithm_ids)
     order, losses = search_by_swaps(
         scorer,
         initial_order,
@@ -191,6 +209,7 @@ def notears_topo(
         baseline=_loss_without_edges(table, score) * loss_scale,
         ending=ending,
         warnings=tuple(warnings),
+        algorithm_ids=algorithm_ids,
     )
 
 

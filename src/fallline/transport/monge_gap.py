@@ -171,6 +171,7 @@ def monge_gap(
     steps: int = 1000,
     key: Array | int = 0,
     standardize: bool = False,
+    paper: bool = False,
     **options: Unpack[WatchOptions],
 ) -> MongeMap:
     """Learn a map that moves points like `x` onto points like `y` at the least cost (Uscidda and Cuturi 2023).
@@ -190,6 +191,7 @@ def monge_gap(
     - `key`: the PRNG key or seed for all random choices.
     - `standardize`: for a power of the distance, whether it counts each coordinate in its standard deviation. The map
       takes and gives points in their units. Without it there is a warning where one coordinate hides another.
+    - `paper`: whether the network is trained with the Monge gap on any data, so that "auto" means "sinkhorn".
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, as for `minimize`.
 
     **Returns:** a `MongeMap`, to be called with any points. Check its `success` and `excess`.
@@ -209,6 +211,7 @@ def monge_gap(
      [ 4. -1.]]
     ```
     """
+    check_flag("paper", paper)
     check_options(options, WatchOptions)
     function = make_cost_function(cost)
     sources, targets = _check_clouds(x, y, cost)
@@ -223,7 +226,7 @@ def monge_gap(
     # 0 unless the cost is a distance's power
     power = 0.0 if callable(cost) or isinstance(cost, str) else read_cost_power(cost)
     has_defaults = fit == "auto" and form is None and power == 2 and strength == 1 and epsilon == _DEFAULT_EPSILON
-    fits_pairs = has_defaults and has_dense_clouds(sources, targets)
+    fits_pairs = has_defaults and not paper and has_dense_clouds(sources, targets)
     fit = "sinkhorn" if fit == "auto" else fit
     learning_rate = learning_rate or (1e-2 if fits_pairs else 1e-3)
     form = _choose_form(form, power)
@@ -283,6 +286,7 @@ def monge_gap(
         steps=int(status.step),
         warnings=warnings,
         names=column_names(x),
+        algorithm_ids=("assignment-regression",) if fits_pairs else ("monge-gap",),
     )
 
 

@@ -18,6 +18,7 @@ from ..core.arrays._columns import ColumnNames, reorder_columns
 from ..core.arrays.inputs import as_floats
 from ..core.compilation.compiling import jit_adaptive_effort
 from ..core.errors import InputError, check_finite_number, is_traced
+from ..core.results._references import NOT_RECORDED
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending, Status
 from ..parts.endings import ended
@@ -183,6 +184,10 @@ class MongeMap(eqx.Module, Result):
 
     warnings: tuple[str, ...] = eqx.field(static=True, default=())
     names: ColumnNames = eqx.field(static=True, default=())
+    algorithm_ids: tuple[str, ...] = eqx.field(static=True, default=NOT_RECORDED)
+
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return self.algorithm_ids
 
     @property
     def x(self) -> MongeMap:

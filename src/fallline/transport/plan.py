@@ -26,6 +26,7 @@ from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
 from ..core.arrays.memory import check_fits_in_memory
 from ..core.errors import InputError, check_count, is_traced
+from ..core.results._references import NOT_RECORDED
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending, Status
 from ..core.running._job import termination_from_flags
@@ -66,6 +67,10 @@ class Plan(eqx.Module, Result):
     offset: float | Array = eqx.field(default=0.0, kw_only=True)
     interrupted: bool = eqx.field(static=True, default=False, kw_only=True)
     out_of_time: bool = eqx.field(static=True, default=False, kw_only=True)
+    algorithm_ids: tuple[str, ...] = eqx.field(static=True, default=NOT_RECORDED, kw_only=True)
+
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return self.algorithm_ids
 
     @property
     def x(self) -> Float[Array, "n m"]:
@@ -124,6 +129,7 @@ class Plan(eqx.Module, Result):
             tolerance=self.tolerance,
             steps=self.steps,
             offset=self.offset,
+            algorithm_ids=self.algorithm_ids,
         )
 
     @property

@@ -92,7 +92,18 @@ def sinkhorn(
     # Keep the values of the potentials, but give them their derivatives by the implicit function theorem.
     u, v = attach_implicit_derivatives(scaled_costs, a, b, state.u, state.v)
     early_stop_flags = stop_flags()  # whether the user interrupted the run, or its time ran out
-    return Plan(scaled_costs, u, v, a, b, eta, tolerance=max_error, steps=state.steps, **early_stop_flags)
+    return Plan(
+        scaled_costs,
+        u,
+        v,
+        a,
+        b,
+        eta,
+        tolerance=max_error,
+        steps=state.steps,
+        algorithm_ids=("sinkhorn",),
+        **early_stop_flags,
+    )
 
 
 class _SinkhornState(NamedTuple):

@@ -64,6 +64,7 @@ from ..core.running._host_loop import run_host_loop
 from ..core.running._job import accepts_run_options, current_job, current_stop_reason, stop_flags, using_point_transform
 from ..core.running.options import WatchOptions, check_options
 from ..parts._ignored import warn_of_ignored_options
+from ..parts._paper import check_paper
 from ._empty_bins import extend_potentials, find_support, restrict_to_support
 from ._stored_scaling import solve_on_host
 from ._tensors import refuses_torch_gradients
@@ -104,6 +105,10 @@ _ETA_FACTOR = 4.0
 _LEVEL_TOLERANCE = 0.01
 _MAX_LEVEL_STEPS = 20
 _UPDATES_PER_LEVEL = 2  # of Sinkhorn's
+
+# The paper's settings for random and for squared costs.
+_PAPER_WARM_UP = 20
+_PAPER_ENTRIES_PER_POINT = 2
 
 _MAX_GROUPED_ERROR = 5e-4  # a plan with this marginal error is safely a success, and not worth a second method
 
@@ -163,6 +168,7 @@ def sinkhorn_newton_sparse(
     threshold: float | None = None,
     growing: bool = False,
     standardize: bool = False,
+    paper: bool = False,
     **options: Unpack[WatchOptions],
 ) -> NewtonPlan:
     """Match two point clouds by entropic optimal transport (Tang et al. 2024).
@@ -181,6 +187,8 @@ def sinkhorn_newton_sparse(
     - `growing`: whether more are kept, by a factor of 2, after each step that does not halve the error.
     - `standardize`: whether squared distances count each coordinate in its standard deviation. The points stay in
       their units. Without it there is a warning where one coordinate hides another.
+    - `paper`: whether to run the paper's two stages at any size. `warm_up` is then 20 by default, and `density` keeps
+      two entries for each point of the larger cloud, as in its experiments with random and squared costs.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, as for `minimize`.
 
     **Returns:** the plan, see `Plan`. Check its `success`; `marginal_error` is the fraction of the mass that is not
@@ -201,6 +209,7 @@ def sinkhorn_newton_sparse(
     [1 2 0] cost 0.25
     ```
     """
+    check_paper(paper, "the paper keeps a fixed number of entries", growing=growing is True)
     check_options(options, WatchOptions)
     costs, scale_warnings = standardize_costs(make_costs(x, y, cost), x, standardize)
     costs, offset = subtract_cost_offset(costs)
@@ -214,6 +223,10 @@ def sinkhorn_newton_sparse(
         check_count("warm_up", warm_up, 1)
     _check_sparsity(density, threshold, growing)
     a, b = check_marginals(costs, a, b)
+    if paper:
+        warm_up = _PAPER_WARM_UP if warm_up is None else warm_up
+        if density is None and threshold is None:
+            density = min(_PAPER_ENTRIES_PER_POINT / min(costs.shape), 1.0)
 
     # The solver sees constants, and its system is that of the smaller side. Derivatives are attached to its result.
     is_transposed = costs.shape[0] < costs.shape[1]
@@ -227,6 +240,7 @@ def sinkhorn_newton_sparse(
     )
     warm_up_updates = None if warm_up is None else to_step_count(warm_up)
     chooses_method = warm_up is None and density is None and threshold is None
+    newton_id = "newton-continuation" if warm_up is None else "sinkhorn-newton-sparse"
 
     def solve(cost_unit: float | Array, eta: float, min_tolerance: float = 0.0) -> NewtonPlan:
         """Compute the plan at this η for the costs divided by `cost_unit`."""
@@ -260,6 +274,7 @@ def sinkhorn_newton_sparse(
             offset=offset,
             has_default_eta=has_default_eta,
             unscaled=scale_warnings,
+            algorithm_ids=result.algorithm_ids or (newton_id,),
             **stop_flags(),
         )
 
@@ -361,6 +376,7 @@ class _Result(NamedTuple):
     cg_steps: Array
     errors: Array
     values: Array
+    algorithm_ids: tuple[str, ...] = ()  # empty for Newton's method, and inside compiled code
 
     @property
     def last_error(self) -> Array:
@@ -502,7 +518,7 @@ def _solve_by_fastest_method(problem: _Problem) -> _Result:
     """Try Sinkhorn's updates, then groups if the plan cannot be stored, and last Newton's method."""
     smooth = _try_sinkhorn_on_host(problem)
     if smooth is not None:
-        return smooth
+        return smooth._replace(algorithm_ids=("sinkhorn",))
     if problem.cost.fits:
         return _solve_by_newton(problem, None)
 
@@ -517,9 +533,10 @@ def _solve_by_fastest_method(problem: _Problem) -> _Result:
     elif has_failed and current_stop_reason() is None:
         sparse = _solve_by_newton(problem, None)
     else:
-        return grouped
+        return grouped._replace(algorithm_ids=("multiscale-l-bfgs",))
     is_better = has_failed & (sparse.last_error < grouped.last_error)
-    return jax.tree.map(functools.partial(jnp.where, is_better), sparse, grouped)
+    best = jax.tree.map(functools.partial(jnp.where, is_better), sparse, grouped)
+    return best._replace(algorithm_ids=("multiscale-l-bfgs", "newton-continuation"))
 
 
 def _solve_by_groups(problem: _Problem) -> _Result:

@@ -138,8 +138,10 @@ def _static_content(node: PyTree) -> object:
         return _hashed_content(node.func)
     if dataclasses.is_dataclass(node):
         names = [field.name for field in dataclasses.fields(node) if field.metadata.get("static")]
-        # What has computed a result does not affect a run that is given it, and earlier releases did not hash it.
-        names = [name for name in names if name != "algorithm_ids"]
+
+        # Hashes from before 0.7.0 lack these fields. The ids affect no run, and `paper=False` is what those runs did.
+        unhashed = {"algorithm_ids"} if getattr(node, "paper", False) else {"algorithm_ids", "paper"}
+        names = [name for name in names if name not in unhashed]
         return type(node).__name__, *(_hashed_content(getattr(node, name)) for name in names)
     return None
 

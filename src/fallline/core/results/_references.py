@@ -15,7 +15,19 @@ from collections.abc import Iterable, Mapping
 from importlib import resources
 from typing import Any, Literal, NamedTuple
 
-__all__ = ["Algorithm", "Citable", "Source", "find_algorithm", "format_bibtex", "format_names", "read_source"]
+__all__ = [
+    "NOT_RECORDED",
+    "Algorithm",
+    "Citable",
+    "CitableEstimator",
+    "Source",
+    "find_algorithm",
+    "format_bibtex",
+    "format_names",
+    "read_source",
+]
+
+NOT_RECORDED = ("not recorded",)  # the ids in a result of a release before 0.7.0, whose call had a choice
 
 _VENUE_FIELDS = {"inproceedings": "booktitle", "article": "journal", "book": "publisher", "misc": "howpublished"}
 
@@ -82,6 +94,29 @@ class Citable:
         return format_bibtex(self._algorithm_ids())
 
 
+class CitableEstimator:
+    """The same for an estimator, whose algorithm may depend on the data. A subclass defines `_algorithm_ids`."""
+
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        """Return the ids of the algorithms that `fit` has run."""
+        raise NotImplementedError
+
+    def _fitted_ids(self) -> tuple[str, ...]:
+        is_fitted = any(name.endswith("_") for name in vars(self))  # by scikit-learn's convention
+        if not is_fitted:
+            raise AttributeError(f"This {type(self).__name__} has run no algorithm yet. Call `fit` first.")
+        return self._algorithm_ids()
+
+    @property
+    def algorithm_(self) -> str:
+        """The name of the algorithm that `fit` has run."""
+        return format_names(self._fitted_ids())
+
+    def bibtex(self) -> str:
+        """Return the references of `algorithm_` as BibTeX. The text is empty if the library knows of none."""
+        return format_bibtex(self._fitted_ids())
+
+
 def format_names(ids: Iterable[str]) -> str:
     """Name the algorithms that have run one after the other."""
     return ", then ".join(find_algorithm(id_).name for id_ in ids)
@@ -100,30 +135,26 @@ def read_source(table: Mapping[str, Any]) -> Source:
 
 @functools.cache
 def find_algorithm(name: str) -> Algorithm:
-    """Look up an algorithm by its id or by the name of its solver, whatever the case and the punctuation.
+    """Look up an algorithm by an alias, or by its id in any case and with any separators.
 
     An unknown one, such as a user's own solver, keeps its name and has no sources.
     """
-    id_ = _ids_by_spelling().get(_normalize(name))
+    tables = _read_toml("algorithms.toml")
+    methods = [file.name.removesuffix(".toml") for file in resources.files("fallline").joinpath("catalog").iterdir()]
+    ids_by_spelling = {_normalize(id_): id_ for id_ in [*methods, *tables["algorithms"]]}
+    id_ = tables["aliases"].get(name) or ids_by_spelling.get(_normalize(name))
     if id_ is None:
         return Algorithm(name)
 
-    table = _read_toml("algorithms.toml")["algorithms"].get(id_)
-    if table is None:
-        method = _read_toml("catalog", f"{id_}.toml")
-        return Algorithm(method["title"], (read_source(method["source"]),))
+    table = tables["algorithms"].get(id_, {})
+    sources = [read_source(source) for source in table.get("sources", ())]
+    for other in table.get("builds_on", ()):
+        sources += find_algorithm(other).sources
+    if id_ not in methods:
+        return Algorithm(table["name"], tuple(sources))
 
-    own_sources = map(read_source, table.get("sources", ()))
-    borrowed_sources = (source for other in table.get("builds_on", ()) for source in find_algorithm(other).sources)
-    return Algorithm(table["name"], (*own_sources, *borrowed_sources))
-
-
-@functools.cache
-def _ids_by_spelling() -> dict[str, str]:
-    tables = _read_toml("algorithms.toml")
-    methods = [file.name.removesuffix(".toml") for file in resources.files("fallline").joinpath("catalog").iterdir()]
-    ids = {id_: id_ for id_ in [*methods, *tables["algorithms"]]} | tables["aliases"]
-    return {_normalize(name): id_ for name, id_ in ids.items()}
+    method = _read_toml("catalog", f"{id_}.toml")
+    return Algorithm(table.get("name", method["title"]), (read_source(method["source"]), *sources))
 
 
 @functools.cache

@@ -206,6 +206,7 @@ class Server(Messenger):
             test=np.int32(NO_STOPPING_RULE),
             rule_descriptions=(),
             solver=self.party.method.name,
+            algorithm_ids=self.party.method._algorithm_ids(),
             cause=cause,
         )
         return build_result(self, answers, running_statistics, self.metrics.as_history(rounds), status)

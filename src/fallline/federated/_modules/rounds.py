@@ -187,6 +187,7 @@ class RoundLoop:
             test=np.int32(met_rule_index),
             rule_descriptions=tuple(rule.describe() for rule in self._rules),
             solver=self._simulation.method.name,
+            algorithm_ids=self._simulation.method._algorithm_ids(),
             cause=cause,
         )
 

@@ -117,6 +117,7 @@ class PrunedModel(Result):
 
         # A model that was pruned without data gets a line for each layer.
         lines += [f"  {layer.name}: {layer.kept:,} of {layer.weights:,}" for layer in self.layers]
+        lines.append(f"algorithm: {self.algorithm}")
 
         # A collapsed layer has no weights left.
         if self.collapsed:

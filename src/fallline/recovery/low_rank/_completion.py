@@ -19,6 +19,7 @@ from jaxtyping import Float, PyTree
 from ...core.errors import check_count
 from ...core.results.status import Ending
 from ...core.running._job import using_point_transform
+from ...parts._paper import name_algorithm
 from .._sweeps import Sweeps, resumes_state_without
 from ..result import Recovered, make_recovered_result
 from ..structures import Factors
@@ -190,6 +191,7 @@ def complete_matrix(
     trial = None  # the predictions of the held-out entries
     held_out_error = None
     baseline = None  # the held-out error of the columns' means
+    algorithm_ids = ["variational-completion"]
     error_over_normal = None  # the held-out error divided by that of a better normal model
 
     check_count("steps", steps, 0)
@@ -242,6 +244,7 @@ def complete_matrix(
             nearest_error = float(np.hypot(normal.error, distance))
             if nearest_error < held_out_error:
                 left, right = nearest_factors
+                algorithm_ids.append("normal-imputation")
                 held_out_error = nearest_error
                 predictions = fill_conditional_means(training.to_dense_table(), normal.model)[
                     tested.rows, tested.columns
@@ -256,6 +259,7 @@ def complete_matrix(
         run.records.append(measure(left, right))
     left, right = balance_factors(left, right)
     solution = run.solution(restore_units((left, right)), model.has_settled, dtype)
+    solution = name_algorithm(solution, *algorithm_ids)
 
     residuals = known.product_at_entries(left, right) - known.values
     beside = compare_with_data_mean(residuals, known.values, True, known.columns, known.shape[1])

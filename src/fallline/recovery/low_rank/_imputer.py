@@ -11,6 +11,7 @@ from sklearn.utils.validation import check_is_fitted
 
 from ..._deprecated import serve_old_names
 from ...core.errors import join_first_names, warn_user
+from ...core.results._references import CitableEstimator
 from ...parts.scaling import column_names
 from ._completion import choose_column_scales, draw_held_out_mask, select_normal_model
 from ._factor_model import FactorModel, compute_row_posteriors, fit_factors
@@ -49,7 +50,7 @@ _COLUMNS_PER_FACTOR = 4
 _CHEAP_RANK = 8
 
 
-class LowRankImputer(TableTransformer):
+class LowRankImputer(CitableEstimator, TableTransformer):
     """Fill in the NaN of a table from the known entries of their rows. Known entries stay as they are.
 
     **Arguments:**
@@ -87,6 +88,9 @@ class LowRankImputer(TableTransformer):
         self.rank = rank
         self.max_iter = max_iter
         self.random_state = random_state
+
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return ("normal-imputation",) if isinstance(self._model, NormalModel) else ("variational-completion",)
 
     def fit(self, X: ArrayLike, y: object = None) -> LowRankImputer:
         """Learn how the columns of `X`, of shape (n, d) with NaN for missing entries, predict each other."""

@@ -13,6 +13,7 @@ from ..._deprecated import serve_old_names
 from ...core.arrays.inputs import as_float64, as_numpy
 from ...core.errors import InputError, check_flag, warn_user
 from ...core.models.tensors import is_tensor
+from ...core.results._references import CitableEstimator
 from ._completion import draw_held_out_mask, rms
 from ._factor_model import FactorModel, fit_factors
 from ._held_out import Compression, HeldOut, choose_compression
@@ -35,7 +36,7 @@ _TRIAL_SWEEPS = 30  # enough to tell a model that suits the data; on heavy tails
 _DECISIVE_ERROR_RATIO = 0.2  # a fit with less than this fraction of another's error wins without a statistical test
 
 
-class RatingPredictor(RegressorMixin, BaseEstimator):
+class RatingPredictor(CitableEstimator, RegressorMixin, BaseEstimator):
     """Predict the ratings of (user, item) pairs by a matrix of low rank. Users and items are any labels.
 
     **Arguments:**
@@ -75,6 +76,9 @@ class RatingPredictor(RegressorMixin, BaseEstimator):
         self.clip = clip
         self.max_iter = max_iter
         self.random_state = random_state
+
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return ("variational-completion",)
 
     def fit(self, X: ArrayLike, y: ArrayLike) -> RatingPredictor:
         """Learn from `X`, a table or a list of n pairs (user, item), and their n ratings `y`."""

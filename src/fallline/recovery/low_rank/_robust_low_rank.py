@@ -8,6 +8,7 @@ from numpy.typing import ArrayLike
 from sklearn.utils.validation import check_is_fitted
 
 from ...core.errors import InputError, check_count, check_flag, check_positive, warn_user
+from ...core.results._references import CitableEstimator
 from ..result import explain_poor_fit
 from ._gross_errors import ScaledMatrix
 from ._model_choice import (
@@ -29,7 +30,7 @@ from .column_units import find_large_columns
 __all__ = ["RobustLowRank"]
 
 
-class RobustLowRank(TableTransformer):
+class RobustLowRank(CitableEstimator, TableTransformer):
     """Replace each row of a table by its low-rank part, without its gross errors, as `robust_pca` does. NaN is missing.
 
     **Arguments:**
@@ -69,6 +70,9 @@ class RobustLowRank(TableTransformer):
         self.noise = noise
         self.max_iter = max_iter
         self.random_state = random_state
+
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return ("robust-least-squares",)
 
     def fit(self, X: ArrayLike, y: object = None) -> RobustLowRank:
         """Find the subspace of the rows of `X`, of shape (n, d)."""

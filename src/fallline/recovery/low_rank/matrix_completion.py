@@ -84,6 +84,7 @@ from ...core.running.setup import as_random_key
 from ...core.running.stopping import StoppingRule
 from ...parts._ignored import warn_of_ignored_options
 from ...parts._number_types import Scalar
+from ...parts._paper import check_paper, name_algorithm
 from ...parts.generators import generator
 from ...parts.released_runs import first_format, is_legacy_checkpoint
 from .._unmeasured import flag_undetermined_lines
@@ -221,6 +222,7 @@ def matrix_completion(
     stop: StoppingRule | None | str = "auto",
     key: Array | int = 0,
     standardize: bool | None = None,
+    paper: bool = False,
     **options: Unpack[RecordOptions],
 ) -> Recovered:
     """Complete a matrix of low rank from some of its entries.
@@ -244,6 +246,7 @@ def matrix_completion(
     - `standardize`: whether each column is scaled, so that all count alike in the fit and its misfit. By default they
       are where their deviations differ; for other methods that is a second attempt, where large columns have spoiled
       the first. `x` is in the units that were given. Not with `psd`, nor with a point as `x0`.
+    - `paper`: whether `"auto"` means the paper's gradient descent on any data. No second attempt is made.
 
     **Returns:** the `Solution`, with its `misfit` and `held_out_error`; `x` is `Factors(L, R)`, with `psd` X.
     `undetermined` has the rows and columns with fewer entries than `rank`, and the "separate" ones, which no
@@ -271,6 +274,7 @@ def matrix_completion(
     ```
     """
     is_named = isinstance(method, str)
+    check_paper(paper, "the paper's methods are those that have a name", method=not is_named)
     if is_named:
         check_choice("method", method, ("auto", *METHODS))
     check_nonnegative("ridge", ridge)
@@ -287,6 +291,9 @@ def matrix_completion(
         check_positive("noise", noise)
     check_nonnegative("balance", balance)
 
+    if paper:
+        method = "gradient" if method == "auto" else method
+        standardize = bool(standardize)
     is_auto = is_named and method == "auto"
     is_x0_auto = isinstance(x0, str) and x0 == "auto"
     is_plain = not psd and step_size is None and not ridge and is_x0_auto
@@ -347,6 +354,8 @@ def matrix_completion(
         result = run_recovery(
             scaled_problem, point, solver, noise=noise, steps=steps, stop=stop, key=checked_key, **options
         )
+        if name in ("gradient", "projected_gradient"):  # Their solvers are Optax's, and know no paper.
+            result = name_algorithm(result, f"factored-{name}")
         return (
             restore_column_units("values", result, units, _column_deviations(columns, values, units))
             if standardize

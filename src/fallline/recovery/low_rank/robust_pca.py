@@ -408,6 +408,7 @@ def robust_pca(
     stop: StoppingRule | None | str = "auto",
     key: Array | int = 0,
     standardize: bool | None = None,
+    paper: bool = False,
     **options: Unpack[RecordOptions],
 ) -> Recovered:
     """Find a low-rank matrix although some entries of the data are grossly wrong (Yi et al. 2016).
@@ -421,6 +422,7 @@ def robust_pca(
     - `standardize`: whether each column is divided by its median absolute entry, so that errors are told from true
       entries in all of them alike. By default that is a second attempt, where large columns have spoiled the first.
       `x` is in the units that were given.
+    - `paper`: whether to run the paper's gradient descent in any case. No second attempt is made.
 
     **Returns:** the `Solution`, with its `misfit`. `x` is `Factors(U, V)`, and the matrix is `x.left @ x.right.T`.
     `RobustPCA(y, rank, alpha).parts(x)` gives the matrix and the errors. `RobustLowRank` is the estimator for
@@ -440,11 +442,14 @@ def robust_pca(
     largest error 0.00
     ```
     """
+    check_flag("paper", paper)
     check_flag("standardize", False if standardize is None else standardize)
+    if paper:
+        standardize = bool(standardize)
 
     # The default method runs in NumPy. It needs concrete data, and none of the settings of gradient descent.
     uses_default_method = step_size is None and isinstance(incoherence, float) and incoherence == math.inf
-    uses_default_method = uses_default_method and not is_legacy_checkpoint(options.get("checkpoint"))
+    uses_default_method = uses_default_method and not paper and not is_legacy_checkpoint(options.get("checkpoint"))
     if uses_default_method and not (is_inside_jax_transform() or is_traced((y, alpha, gamma, observed))):
         return _solve_on_host(
             y, rank, alpha, gamma, observed, noise, steps, key, standardize, {**options, "stop": stop}

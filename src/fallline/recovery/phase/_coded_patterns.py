@@ -24,6 +24,7 @@ from ...core.errors import check_count, check_positive, is_inside_jax_transform,
 from ...core.running._job import using_point_transform
 from ...parts._threads import map_in_threads, one_blas_thread
 from ...parts.generators import generator
+from ...parts.released_runs import PHASE_RETRIEVAL_IDENTITY
 from .._sweeps import Sweeps, UnrecordedSweeps, resumes_state_without
 from .._unmeasured import flag_unmeasured_unknowns
 from ..losses import Amplitude
@@ -111,7 +112,7 @@ def retrieve_on_host(
         return None
     check_positive("noise", noise)
     check_count("steps", steps, 0)
-    sweeps = Sweeps("phase_retrieval", options)
+    sweeps = Sweeps("phase_retrieval", options, PHASE_RETRIEVAL_IDENTITY)
     intensities = np.asarray(convert_data(y, op, Amplitude()))
 
     # `patterns` has the masks and the measured magnitudes in normalized units. `loss_unit` converts their loss to the

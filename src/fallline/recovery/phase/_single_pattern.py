@@ -26,6 +26,7 @@ from jaxtyping import Float, Inexact, PyTree
 
 from ...core.errors import check_count, check_positive, is_inside_jax_transform, is_traced
 from ...parts.generators import generator
+from ...parts.released_runs import PHASE_RETRIEVAL_IDENTITY
 from .._sweeps import Sweeps, resumes_state_without
 from ..operators import Operator, OversampledFourier
 from ..result import Recovered, deny_success, make_recovered_result
@@ -199,7 +200,7 @@ def retrieve_from_single_pattern(
         return None
     check_positive("noise", noise)
     check_count("steps", steps, 0)
-    sweeps = Sweeps("hybrid input-output", options)
+    sweeps = Sweeps("hybrid input-output", options, PHASE_RETRIEVAL_IDENTITY)
     recording = read_recording(y, op)
     intensities = recording.intensities
     mean_intensity = float(intensities.mean(dtype=np.float64))

@@ -76,11 +76,12 @@ from ...core.errors import (
 from ...core.results.calls import Calls
 from ...core.results.result import suppress_divergence_warnings
 from ...core.results.status import Ending
-from ...core.running._job import accepts_run_options
+from ...core.running._job import accepts_run_options, current_job
 from ...core.running.options import RecordOptions
 from ...core.running.setup import as_random_key
 from ...core.running.stopping import StoppingRule
 from ...parts._number_types import Count, Scalar
+from ...parts._paper import check_paper, name_algorithm
 from ...parts.linalg import conjugate_gradient
 from ...parts.released_runs import is_legacy_checkpoint
 from .. import starts
@@ -229,7 +230,7 @@ METHODS: dict[str, Method] = {
 def phase_retrieval(
     op: Operator | PyTree,
     y: Array,
-    method: str = "truncated-amplitude",
+    method: str = "auto",
     *,
     x0: str | Callable[..., PyTree] | PyTree | None = None,
     real: bool | None = None,
@@ -238,6 +239,7 @@ def phase_retrieval(
     steps: int = 2000,
     stop: StoppingRule | None | str = "auto",
     key: Array | int = 0,
+    paper: bool = False,
     **options: Unpack[RecordOptions],
 ) -> Recovered:
     """Recover a signal from intensities y = |A x|².
@@ -246,7 +248,7 @@ def phase_retrieval(
     - `op`: an `Operator`, a matrix of shape (m, n), or a Lineax operator.
     - `y`: intensities, of the operator's `out_shape`. With the defaults for `OversampledFourier`, the pattern of a
       nonnegative signal may be centered, and NaN, masked entries and a beamstop of zeros count as not measured.
-    - `method`: one of `METHODS`.
+    - `method`: one of `METHODS`. `"auto"` is truncated amplitude flow, except for diffraction; see the module.
     - `x0`: an initial point by name (one of `STARTS`, or `"random"`), a function `(problem, key) -> x0`, or a point;
       each method has its default.
     - `real`: whether the signal is real; by default if the operator (or the given point) is real. A real signal stays
@@ -254,6 +256,8 @@ def phase_retrieval(
     - `step_size`: μ; each method has its default, with which uneven columns are made orthogonal as by `recover`, and a
       run that fails on rows of uneven norm is repeated with even ones.
     - `noise`, `steps`, `stop`, `key`, `options`: as for `recover`; the misfit compares magnitudes.
+    - `paper`: whether the method runs once and as published, without rescaling or further starts. `"auto"` is then
+      truncated amplitude flow on any operator.
 
     **Returns:** the `Solution`, with its `misfit`.
 
@@ -271,7 +275,11 @@ def phase_retrieval(
     [ 1.  -2.   3.   0.5]
     ```
     """
-    check_choice("method", method, METHODS)
+    check_choice("method", method, ("auto", *METHODS))
+    check_paper(paper, "L-BFGS is a baseline, and no published method of phase retrieval", method=method == "lbfgs")
+    may_substitute = method == "auto" or _resumes_host_run()
+    if method == "auto":
+        method = "truncated-amplitude"
     op = as_operator(op)
     definition = METHODS[method]
     checked_key = as_random_key(key, "the initial point")
@@ -288,7 +296,7 @@ def phase_retrieval(
             raise InputError("step_size", got=step_size, expected=f"none: {method} has no step size")
         check_positive("step_size", step_size)
 
-    has_defaults = step_size is None and isinstance(stop, str) and (x0 is None or isinstance(x0, str))
+    has_defaults = not paper and step_size is None and isinstance(stop, str) and (x0 is None or isinstance(x0, str))
     default_step_size = definition.default_step_size(real)
 
     def run(step_size: float, start: starts.Start | PyTree = start, rescales: bool = has_defaults) -> Recovered:
@@ -298,9 +306,9 @@ def phase_retrieval(
             settings: dict[str, Any] = {"noise": noise, "steps": steps, "stop": stop, "key": checked_key, **options}
 
             def solve(op: Operator) -> Recovered:
-                return recover(
-                    op, y, None, definition.loss(real), x0=start, solver=definition.solver(step_size), **settings
-                )
+                solver = definition.solver(step_size)
+                result = recover(op, y, None, definition.loss(real), x0=start, solver=solver, **settings)
+                return name_algorithm(result, method)
 
             return solve_with_orthogonal_columns(op, solve, options) if rescales else solve(op)
 
@@ -314,9 +322,10 @@ def phase_retrieval(
         if throws_at_end:
             options["throw"] = False
         retrieve = retrieve_from_single_pattern if isinstance(op, OversampledFourier) else retrieve_on_host
-        result = retrieve(
-            op, y, real=real, noise=noise, steps=steps, key=checked_key, options={**options, "stop": stop}
-        )
+        result = None
+        if may_substitute:
+            host_options = {**options, "stop": stop}
+            result = retrieve(op, y, real=real, noise=noise, steps=steps, key=checked_key, options=host_options)
         if result is None:
             _warn_if_few_measurements(op, method, real)
             result = run(default_step_size)
@@ -333,7 +342,7 @@ def phase_retrieval(
     may_retry = (
         method == "wirtinger" and not options.get("throw") and not is_legacy_checkpoint(options.get("checkpoint"))
     )
-    if not may_retry:
+    if paper or not may_retry:
         return run(default_step_size)
 
     with suppress_divergence_warnings():
@@ -345,6 +354,13 @@ def phase_retrieval(
         f"run again with {_FALLBACK_STEP_SIZE:g}"
     )
     return run(_FALLBACK_STEP_SIZE)
+
+
+def _resumes_host_run() -> bool:
+    """Whether the call continues a run on the host, which up to 0.6.0 also replaced a method that was named."""
+    with current_job() as job:
+        saved = job.checkpoint and job.checkpoint.load()
+    return saved is not None and saved.about["solver"] in ("phase_retrieval", "hybrid input-output")
 
 
 def _is_signal_real(op: Operator, start: str | starts.Start | PyTree) -> bool:

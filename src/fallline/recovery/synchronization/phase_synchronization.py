@@ -55,12 +55,13 @@ from jaxtyping import Array, Float, Inexact, PyTree
 from ..._deprecated import renamed_keywords, serve_old_names
 from ...core.arrays import trees
 from ...core.compilation.compiling import QuickCompileJit
-from ...core.errors import InputError, check_choice, check_nonnegative
+from ...core.errors import InputError, check_choice, check_flag, check_nonnegative
 from ...core.results.result import Quality, Result
 from ...core.results.status import Ending, Status
 from ...core.running._job import accepts_run_options, current_stop_reason
 from ...core.running.options import WatchOptions, check_options
 from ...core.running.setup import as_random_key
+from ...parts._paper import name_algorithm
 from ...parts.endings import ended
 from ...parts.generators import generator
 from ...parts.linalg import leading_eigenpairs
@@ -128,6 +129,7 @@ def phase_synchronization(
     tolerance: float = 1e-10,
     steps: int = 1000,
     key: Array | int = 0,
+    paper: bool = False,
     **options: Unpack[WatchOptions],
 ) -> Synchronized:
     """Find the phase, sign or rotation of each item from noisy relative ones of pairs (Boumal 2016).
@@ -144,6 +146,7 @@ def phase_synchronization(
     - `tolerance`: the run ends when a step is at most this times √n (at least 8 machine epsilons).
     - `steps`: the maximum number of steps.
     - `key`: a JAX PRNG key or an integer seed, for the initial point and the randomized proof of optimality.
+    - `paper`: whether to run the power method on any graph.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, as for `minimize`.
 
     **Returns:** a `Synchronized`: `x`, `agreement`, `noise`, `value`, `gap`, `dual`, `status`.
@@ -163,6 +166,7 @@ def phase_synchronization(
     correlation 1.00, gap 0.00
     ```
     """
+    check_flag("paper", paper)
     check_options(options, WatchOptions)
     measurements = read_pair_matrix("pairs", pairs)
     column_of_x = measurements.vector_template  # the shape (n, d, 1) and the dtype of one column of the unknowns
@@ -179,7 +183,7 @@ def phase_synchronization(
 
     # The Laplacian is an option only for a sparse graph, and if the user has not asked for the paper's method.
     sparse = measurements.sparse
-    if sparse is None or x0 != "auto" or shift is not None:
+    if paper or sparse is None or x0 != "auto" or shift is not None:
         return _make_result(measurements, group, run_power_method())
 
     # There are n items with d × d blocks.
@@ -192,14 +196,14 @@ def phase_synchronization(
     matrix_bandwidth = bandwidth(sparse)
     has_long_paths = matrix_bandwidth <= min(_MAX_RELATIVE_BANDWIDTH * n * d, _MAX_BANDWIDTH)
     if has_long_paths:
-        return _make_result(measurements, group, run_laplacian_method())
+        return name_algorithm(_make_result(measurements, group, run_laplacian_method()), "laplacian-synchronization")
 
     # Hubs and uneven weights hide long paths from the bandwidth, so the Laplacian is still tried after a failure.
     estimate = run_power_method()
     if not estimate.is_proved and not current_stop_reason() and matrix_bandwidth <= _MAX_BANDWIDTH:
         second_estimate = run_laplacian_method()
         if second_estimate.is_proved or second_estimate.value > estimate.value:
-            estimate = second_estimate
+            return name_algorithm(_make_result(measurements, group, second_estimate), "laplacian-synchronization")
     return _make_result(measurements, group, estimate)
 
 
