@@ -27,6 +27,17 @@ def hardware() -> dict[str, Any]:
     }
 
 
+def _results_file() -> Path:
+    script = Path(sys.argv[0]).resolve()
+    return RESULTS / script.parent.name / f"{script.stem}.json"
+
+
+def read_recorded() -> dict[str, dict[str, Any]]:
+    """Return the tables that the running benchmark has recorded before."""
+    file = _results_file()
+    return json.loads(file.read_text("utf-8"))["tables"] if file.exists() else {}
+
+
 def record(title: str, rows: dict[str, Any]) -> None:
     """Add a table to the results of the running benchmark. Its first table replaces those of earlier runs."""
     from fallline.core.results.records import environment, to_json_values  # a peer's environment has no fallline
@@ -40,6 +51,6 @@ def record(title: str, rows: dict[str, Any]) -> None:
         **environment(),
         "tables": _tables,
     }
-    file = RESULTS / script.parent.name / f"{script.stem}.json"
+    file = _results_file()
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text(json.dumps(content, indent=1, ensure_ascii=False) + "\n", "utf-8")

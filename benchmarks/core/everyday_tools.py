@@ -41,6 +41,7 @@ from fallline.claims._standing import STANDINGS, TIME_RATIO, Row, judge, round_t
 
 MAX_SECONDS = 120.0
 DECIDING = "jobs that decide"
+PAPER_FORMS = "the same jobs with `paper=True`"
 LIMITS = "jobs outside the paper's scope"
 RUNS = "runs: all jobs"
 
@@ -130,14 +131,27 @@ def describe_errors(errors: Errors) -> Row:
 
 def make_row(job: Job, errors: Errors, times: Times | None) -> Row:
     """Return a job's row of the table."""
-    row = {"error": job.measure, "peer": job.peer, **describe_errors(errors)}
+    row = {"call": job.measured_call, "error": job.measure, "peer": job.peer, **describe_errors(errors)}
     if times is None:
         return row | {"CPU s": "", TIME_RATIO: "not recorded"}
     return row | {"CPU s": round_time(times["ours"]), TIME_RATIO: round_time(times["ours"] / times["peer"])}
 
 
 def get_heading(job: Job) -> str:
-    return f"{job.tool}, {job.task}: {job.new[0]}"
+    form = ", paper's form" if job.is_paper_form else ""
+    return f"{job.tool}, {job.task}: {job.new[0]}{form}"
+
+
+def load_both_forms(tools: list[str]) -> list[Job]:
+    """Return the jobs of these tools as `load_jobs` does, followed by their paper forms."""
+    jobs = load_jobs(tools)
+    return jobs + [job.in_paper_form() for job in jobs if job.has_paper_form]
+
+
+def choose_table(job: Job) -> str:
+    if job.is_limit:
+        return LIMITS
+    return PAPER_FORMS if job.is_paper_form else DECIDING
 
 
 def read_runs() -> dict[str, Runs]:
@@ -150,18 +164,19 @@ def has_errors(job: Job, recorded: Runs) -> bool:
 
 def save(runs: dict[str, Runs]) -> None:
     """Write the runs of the present jobs, their tables, and the standings that the package carries."""
-    jobs = {get_heading(job): job for job in load_jobs([])}
+    jobs = {get_heading(job): job for job in load_both_forms([])}
     runs = {heading: runs[heading] for heading in sorted(runs) if heading in jobs}
 
-    tables: dict[str, dict[str, Row]] = {DECIDING: {}, LIMITS: {}}
+    tables: dict[str, dict[str, Row]] = {DECIDING: {}, PAPER_FORMS: {}, LIMITS: {}}
     for heading, of_job in runs.items():
         job = jobs[heading]
         if has_errors(job, of_job):
-            tables[LIMITS if job.is_limit else DECIDING][heading] = make_row(job, of_job["errors"], of_job.get("times"))
+            tables[choose_table(job)][heading] = make_row(job, of_job["errors"], of_job.get("times"))
     for title, rows in (tables | {RUNS: runs}).items():
         record(title, rows)
 
-    standings = summarize(tables[DECIDING]) | summarize_suites(RESULTS / "suites")
+    standings = summarize(tables[DECIDING]) | summarize(tables[PAPER_FORMS], paper=True)
+    standings |= summarize_suites(RESULTS / "suites")
     fields = {tool: standing._asdict() for tool, standing in standings.items()}
     Path(str(STANDINGS)).write_text(json.dumps(fields, indent=1, ensure_ascii=False) + "\n", "utf-8")
 
@@ -190,7 +205,13 @@ def try_job(job: Job) -> None:
     data_name, make_sides = job.development
     errors, times = run_job(job, make_sides, job.seeds)
     seconds = f"{times['ours']:.3g} s against {times['peer']:.3g} s"
-    print(f"{job.tool}, {job.task}: {data_name}", *describe_errors(errors).values(), seconds, sep=" | ", flush=True)
+    print(
+        f"{job.measured_call}, {job.task}: {data_name}",
+        *describe_errors(errors).values(),
+        seconds,
+        sep=" | ",
+        flush=True,
+    )
 
 
 def main() -> int:
@@ -208,7 +229,7 @@ def main() -> int:
         return 0
 
     has_failed = False
-    for job in load_jobs(options.tools):
+    for job in load_both_forms(options.tools):
         try:
             if options.data == "new":
                 record_job(job, is_timed=options.times, again=options.again)

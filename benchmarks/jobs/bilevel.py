@@ -24,7 +24,7 @@ def penalties_job(solver, X, y, kinds, seed):
         w = np.linalg.solve(gram + np.diag(np.exp(logs)[kinds]), moments)
         return np.mean((check[0] @ w - check[1]) ** 2)
 
-    def ours():
+    def ours(paper=False):
 
         def upper(logs, w, batch):
             return jnp.mean((batch[0] @ w - batch[1]) ** 2)
@@ -34,7 +34,7 @@ def penalties_job(solver, X, y, kinds, seed):
 
         problem = fl.bilevel.Bilevel(upper, lower, upper_data=check, lower_data=train)
         start = np.zeros(count), np.zeros(X.shape[1])
-        return np.float64(fl.minimize(problem, start, getattr(fl.bilevel, solver)(), key=seed).x[0])
+        return np.float64(fl.minimize(problem, start, getattr(fl.bilevel, solver)(paper=paper), key=seed).x[0])
 
     def peer():
         import itertools
@@ -130,6 +130,7 @@ def compare_penalties(solver, task, count, peer, imports=""):
         ),
         size="rows",
         imports=imports,
+        has_paper_form=True,
     )
 
 

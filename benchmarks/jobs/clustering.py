@@ -54,10 +54,10 @@ def few_labels_job(X, y, per_class, kernel=link_neighbors):
 
 
 def dag_job(X, truth):
-    def ours():
+    def ours(paper=False):
         from fallline.structure import notears_topo
 
-        return notears_topo(X).weights
+        return notears_topo(X, paper=paper).weights
 
     def peer():
         from dagma.linear import DagmaLinear
@@ -88,6 +88,7 @@ compare(
     "LabelSpreading",
     **on_images(lambda X, y, _seed: few_labels_job(X, y, 5)),
     imports="fallline.clustering.estimators sklearn.semi_supervised",
+    call="clustering.TransductiveFewShot",
 )
 compare(
     "notears-topo",

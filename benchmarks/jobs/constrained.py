@@ -99,15 +99,16 @@ def balancing_job(X, means):
     rows = np.c_[np.ones(n), (X - means) / X.std(0)]
     wanted = np.eye(rows.shape[1])[0]
 
-    def ours():
+    def ours(paper=False):
 
         jax.config.update("jax_enable_x64", True)
-        solver = fl.constrained.exact_augmented_lagrangian()
+        solver = fl.constrained.exact_augmented_lagrangian(paper=paper)
         found = fl.minimize(
             lambda z: jnp.mean(z * jnp.exp(z)),
             np.zeros(n),
             solver,
             constraints=lambda z: jnp.exp(z) @ rows / n - wanted,
+            key=0 if paper else None,
         )
         return np.asarray(found.x)
 
@@ -171,6 +172,7 @@ compare(
     ),
     repetitions=1,
     imports="cvxpy fallline.federated",
+    call="distributed.network_lasso_path",
 )
 compare(
     "graph-sto-iht",
@@ -210,4 +212,5 @@ compare(
     size="variables",
     order=3,  # of the dense Newton system
     imports="scipy.optimize",
+    has_paper_form=True,
 )

@@ -25,6 +25,7 @@ from benchmarks.jobs.data import (
 )
 from benchmarks.jobs.registry import compare
 
+PAPER_PSGD_RATE = 1e-2  # the best of three on the development data
 ADAMW_RATE = 1e-2  # the best of 0.003, 0.01 and 0.03 for the small transformer on the development data
 
 
@@ -105,10 +106,11 @@ def optimizer_job(name, rate, source, seed, width=64, max_steps=math.inf):
             loss = float(model(held))
         return loss
 
-    def ours():
+    def ours(paper=False):
         import fallline.compat.torch
 
-        return train(getattr(fallline.compat.torch, name), rate)
+        kind = getattr(fallline.compat.torch, name)
+        return train(functools.partial(kind, paper=True), PAPER_PSGD_RATE) if paper else train(kind, rate)
 
     def peer():
         return train(functools.partial(torch.optim.AdamW, fused=True), ADAMW_RATE)
@@ -298,6 +300,8 @@ def compare_optimizer(tool, name, rate, is_limit=False):
         "AdamW",
         development=("Python's help texts", lambda seed: optimizer_job(name, rate, help_texts(), seed)),
         new=("film reviews, by character", lambda _scale, seed: optimizer_job(name, rate, film_reviews(), seed)),
+        call=f"compat.torch.{name}",
+        has_paper_form=name == "PSGD",
         depends_on_clock=True,
         size="weights",
         scaled=train_wider_model,
@@ -324,6 +328,7 @@ compare(
         lambda scale, seed: pruning_job(*kannada(TRAINING_SIZE + TEST_SIZE, seed), seed, 64 * scale),
     ),
     size="weights",
+    call="descent.m_fac_prune",
 )
 compare(
     "rapgrad-rapdual",
@@ -377,4 +382,5 @@ compare(
     **on_images(batch_curvature_job),
     repetitions=20,  # since the peer's error depends much on its five batches
     size="images",
+    call="descent.noise_variance",
 )

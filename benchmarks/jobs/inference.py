@@ -15,7 +15,7 @@ def new_groups_job(groups, X, y, new, seed):
     known = members[new:]
     seen = np.concatenate(known)
 
-    def ours():
+    def ours(paper=False):
         from fallline.inference import niw_meta
 
         left = np.concatenate([y[rows] - X[rows] @ np.linalg.lstsq(X[rows], y[rows])[0] for rows in known])
@@ -24,7 +24,7 @@ def new_groups_job(groups, X, y, new, seed):
         def loss(w, task):
             return (task[0] @ w - task[1]) ** 2 / (2 * noise)
 
-        prior = niw_meta(loss, np.zeros(X.shape[1]), [(X[rows], y[rows]) for rows in known], key=seed)
+        prior = niw_meta(loss, np.zeros(X.shape[1]), [(X[rows], y[rows]) for rows in known], key=seed, paper=paper)
         return [np.asarray(prior.adapt((X[rows[:5]], y[rows[:5]])).x) for rows in unseen]
 
     def peer():
@@ -73,4 +73,5 @@ compare(
     new=("wages of 54 men", wages_job),
     size="groups",
     imports="statsmodels.regression.mixed_linear_model",
+    has_paper_form=True,
 )

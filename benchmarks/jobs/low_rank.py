@@ -45,12 +45,12 @@ def missing_values_job(table, rank, seed=0):
     gone = np.random.default_rng(seed).random(table.shape) < 0.2
     holed = np.where(gone, np.nan, table)
 
-    def ours():
+    def ours(paper=False):
         from fallline.recovery import matrix_completion, observed
 
         if rank is None:
             return fl.recovery.LowRankImputer().fit_transform(holed)
-        x = matrix_completion(*observed(holed), rank=rank, key=seed).x
+        x = matrix_completion(*observed(holed), rank=rank, key=seed, paper=paper).x
         return np.asarray(x.left @ x.right.T)
 
     def peer():
@@ -126,10 +126,10 @@ def background_job(video, background):
 def robust_pca_job(Y, clean, rank):
     """The part of low rank of `Y` is compared with the matrix `clean`."""
 
-    def ours():
+    def ours(paper=False):
         from fallline.recovery import robust_pca
 
-        x = robust_pca(Y, rank=rank).x
+        x = robust_pca(Y, rank=rank, paper=paper).x
         return np.asarray(x.left @ x.right.T)
 
     return (
@@ -222,6 +222,7 @@ compare(
         lambda _scale, seed: missing_values_job(numbers("modeldata", "Chicago")[-1000:, :33], 10, seed),
     ),
     imports="sklearn.impute",
+    has_paper_form=True,
 )
 compare(
     "robust-pca",

@@ -115,8 +115,9 @@ def one_shot_pruning_job(X, y, seed, width):
     for layer, weights, bias in zip(model[::2], trained.coefs_, trained.intercepts_, strict=True):
         layer.load_state_dict({"weight": torch.tensor(weights.T), "bias": torch.tensor(bias)})
 
-    def ours():
-        return fl.networks.prune(model, 0.8, data=list(X[:1000].split(100))).model
+    def ours(paper=False):
+        data = None if paper else list(X[:1000].split(100))
+        return fl.networks.prune(model, 0.8, data=data, paper=paper).model
 
     def peer():
         prune.global_unstructured([(layer, "weight") for layer in model[::2]], prune.L1Unstructured, amount=0.8)
@@ -240,6 +241,8 @@ compare(
     **on_wider_networks(one_shot_pruning_job),
     order=3,
     imports="torch._dynamo sklearn.neural_network",
+    call="networks.prune(data=...)",
+    has_paper_form=True,
 )
 compare(
     "convergent-learning",
@@ -250,6 +253,7 @@ compare(
     repetitions=1,
     order=2,
     imports="sklearn.neural_network",
+    call="landscape.match_units",
 )
 compare(
     "dynamical-stability",
@@ -270,4 +274,5 @@ compare(
     **on_regressions(polishing_job),
     size="rows",
     imports="scipy.optimize",
+    call="landscape.polish",
 )

@@ -12,6 +12,10 @@ EPSILON = 3.0
 DELTA = 1e-5
 SAMPLE_SIZE = 1000  # of a round, as the documentation of `diff2` advises
 
+# The best of the paper's form on the development data, of the steps 0.1, 0.3, 1 and 3 and the periods 2, 5 and 25.
+PAPER_STEP_SIZE = 1.0
+PAPER_RESTART = 2
+
 # The peer's best of 13 settings on the development data.
 PEER_BATCH_SIZE = 500
 PEER_PASSES = 50
@@ -72,9 +76,12 @@ def private_training_job(X, y, seed, restart):
     labels = y[:-TEST_SIZE]
     clients = split_unevenly(images, labels, seed)
 
-    def ours():
-        sample_rate = SAMPLE_SIZE / len(labels)
-        method = fl.distributed.diff2(epsilon=EPSILON, delta=DELTA, restart=restart, sample_rate=sample_rate)
+    def ours(paper=False):
+        if paper:
+            method = fl.distributed.diff2(PAPER_STEP_SIZE, EPSILON, DELTA, restart=PAPER_RESTART, paper=True)
+        else:
+            sample_rate = SAMPLE_SIZE / len(labels)
+            method = fl.distributed.diff2(epsilon=EPSILON, delta=DELTA, restart=restart, sample_rate=sample_rate)
         return fl.federated.train(losses, initial_weights(seed), clients, method, held_out=0, key=seed).common
 
     def peer():
@@ -92,6 +99,7 @@ compare(
     **on_images(private_training_job, None, new=KANNADA),
     size="images",
     imports="torch._dynamo opacus dp_accounting fallline.federated",
+    has_paper_form=True,
 )
 compare(
     "diff2",

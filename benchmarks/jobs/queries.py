@@ -119,6 +119,7 @@ compare(
     new=("injuries in 2,600 crashes", crashes_job),
     size="rows",
     imports="river.linear_model",
+    call="online.play_stream",
 )
 compare(
     "zeroth-order-cg",

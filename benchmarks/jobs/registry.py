@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import importlib
 import pkgutil
 from collections.abc import Callable
 from pathlib import Path
+
+from fallline.claims.registry import entry
 
 Sides = tuple[Callable[[], object], Callable[[], object], Callable[[object], float]]
 """Our call, the peer's, and the error of what either returns. A lower error is better."""
@@ -30,6 +33,9 @@ class Job:
     - `scaled`: builds the sides for measuring growth, where the new data cannot be scaled.
     - `is_limit`: whether the job is outside what the method's paper is for. Then it decides no standing.
     - `imports`: modules to load before the clock starts, separated by spaces.
+    - `call`: what our side calls, below `fallline`, unless that is the tool's first function in the catalog.
+    - `has_paper_form`: whether that call may run another algorithm than the paper's. Our side then takes `paper=True`.
+    - `is_paper_form`: whether the job is the result of `in_paper_form`.
     """
 
     tool: str
@@ -45,6 +51,30 @@ class Job:
     scaled: Callable[[int], Sides] | None = None
     is_limit: bool = False
     imports: str = ""
+    call: str = ""
+    has_paper_form: bool = False
+    is_paper_form: bool = False
+
+    @property
+    def measured_call(self) -> str:
+        """The call to which the job's standing belongs."""
+        method = entry(self.tool)
+        call = self.call or f"{method.room}.{method.function}"
+        return f"{call.partition('(')[0]}(paper=True)" if self.is_paper_form else call
+
+    def in_paper_form(self) -> Job:
+        """Return the same job, with the same data and peer, in which our side runs the paper's algorithm."""
+
+        def switch(name: str, make_sides: Callable[..., Sides]) -> tuple[str, Callable[..., Sides]]:
+            def make_paper_sides(*scale_and_seed: int) -> Sides:
+                ours, peer, compute_error = make_sides(*scale_and_seed)
+                return functools.partial(ours, paper=True), peer, compute_error
+
+            return name, make_paper_sides
+
+        return dataclasses.replace(
+            self, development=switch(*self.development), new=switch(*self.new), is_paper_form=True
+        )
 
     @property
     def seeds(self) -> list[int]:

@@ -23,10 +23,10 @@ def headings_job(name):
     pairs = sparse.coo_array((weight * turn, (j, i)), (n, n)).tocsr()
     pairs = pairs + pairs.conj().T
 
-    def ours():
+    def ours(paper=False):
         from fallline.recovery import phase_synchronization
 
-        return np.asarray(phase_synchronization(pairs).x)
+        return np.asarray(phase_synchronization(pairs, paper=paper).x)
 
     def peer():
         from scipy.sparse.linalg import spsolve
@@ -79,10 +79,10 @@ def phase_retrieval_job(image, seed=0):
     exact = np.abs(np.fft.fft2(masks.conj() * image)) ** 2
     intensities = draw.poisson(100 * exact / exact.mean()) * exact.mean() / 100
 
-    def ours():
+    def ours(paper=False):
         from fallline import recovery
 
-        return np.asarray(recovery.phase_retrieval(recovery.CodedDiffraction(masks), intensities).x)
+        return np.asarray(recovery.phase_retrieval(recovery.CodedDiffraction(masks), intensities, paper=paper).x)
 
     def peer():
         from scipy.fft import fft2, ifft2
@@ -236,6 +236,7 @@ compare(
     size="poses",
     scaled=lambda scale: headings_job("CSAIL.g2o" if scale == 1 else "city10000.g2o"),
     imports="scipy.sparse.linalg",
+    has_paper_form=True,
 )
 compare(
     "joint-alignment",
@@ -257,6 +258,7 @@ compare(
     **on_photographs(phase_retrieval_job),
     repetitions=1,
     imports="scipy.fft",
+    has_paper_form=True,
 )
 compare(
     "blind-deconvolution",

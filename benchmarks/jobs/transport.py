@@ -10,10 +10,10 @@ def transport_job(x, y, eta=None):
     """The entropic plan for the same regularization. Marginal errors below a thousandth count as equal."""
     weights = np.full(len(x), 1 / len(x))
 
-    def ours():
+    def ours(paper=False):
         from fallline.transport import sinkhorn_newton_sparse
 
-        plan = sinkhorn_newton_sparse(x, y, eta=eta)
+        plan = sinkhorn_newton_sparse(x, y, eta=eta, paper=paper)
         return float(plan.cost), float(plan.marginal_error)
 
     def peer():
@@ -38,10 +38,10 @@ def colors(*pictures, seed):
 def new_points_job(x, y, new_x, new_y, seed):
     """The map is learned from x and y. It is judged by the exact plan between other points of the same kinds."""
 
-    def ours():
+    def ours(paper=False):
         from fallline.transport import monge_gap
 
-        return np.asarray(monge_gap(x, y, key=seed)(new_x))
+        return np.asarray(monge_gap(x, y, key=seed, paper=paper)(new_x))
 
     def peer():
         import ot.da
@@ -122,6 +122,7 @@ def compare_transport(task, eta):
         new=("5,000 colors of a tissue and a motorcycle", on_new_colors),
         repetitions=1,
         imports="ot",
+        has_paper_form=True,
     )
 
 
@@ -136,6 +137,7 @@ compare(
     new=("2,000 comedies and dramas", films_job),
     size="points",
     imports="ot.da",
+    has_paper_form=True,
 )
 compare(
     "sparsity-constrained-ot",

@@ -16,6 +16,7 @@ from sklearn.metrics import pairwise_distances_argmin
 
 from benchmarks.jobs.data import data_folder
 from benchmarks.suites.runner import Outcome, run_suite
+from fallline.claims._standing import PAPER_ROW
 from fallline.clustering import PowerKMeans
 
 SETS = {
@@ -56,7 +57,7 @@ if __name__ == "__main__":
     instances = {name: functools.partial(load, collection, name) for collection in SETS for name in SETS[collection]}
     tools = {
         "fallline": functools.partial(find_centers, PowerKMeans),
-        "power k-means alone (`s0=-3`)": functools.partial(find_centers, PowerKMeans, s0=-3.0),
+        PAPER_ROW: functools.partial(find_centers, PowerKMeans, paper=True),
         "scikit-learn": functools.partial(find_centers, KMeans),
         "scikit-learn, ten starts": functools.partial(find_centers, KMeans, n_init=10),
     }

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
-from benchmarks.recording import record
+from benchmarks.recording import read_recorded, record
 
 Instance = TypeVar("Instance")
 Answer = TypeVar("Answer")
@@ -74,9 +74,15 @@ def run_suite(
             row["CPU s"] = seconds[tool]
 
     if not options.development:
-        record("tool", summary)
+        tables = read_recorded()  # Tools that did not run keep their rows.
+        rows = tables.get("tool", {}) | summary
         for tool, runs in outcomes.items():
-            record(f"runs: {tool}", {run: _describe(outcome) for run, outcome in runs.items()})
+            tables[f"runs: {tool}"] = {run: _describe(outcome) for run, outcome in runs.items()}
+
+        measured_tools = [tool for tool in tools if tool in rows]
+        record("tool", {tool: rows[tool] for tool in measured_tools})
+        for tool in measured_tools:
+            record(f"runs: {tool}", tables[f"runs: {tool}"])
 
 
 def _parse_command_line() -> argparse.Namespace:
@@ -86,8 +92,8 @@ def _parse_command_line() -> argparse.Namespace:
     parser.add_argument("--tools", default="", help="a regular expression that selects tools by name")
     parser.add_argument("--no-times", action="store_true", help="record no times, since the machine is busy")
     options = parser.parse_args()
-    if (options.instances or options.tools) and not options.development:
-        parser.error("the reported half runs whole: --instances and --tools need --development")
+    if options.instances and not options.development:
+        parser.error("the reported half runs whole: --instances needs --development")
     return options
 
 

@@ -9,13 +9,18 @@ from typing import NamedTuple
 
 import cma
 import ioh
+import jax
 import numpy as np
 
+import fallline as fl
 from benchmarks.suites.runner import Outcome, run_suite
-from fallline.blackbox import search
+from fallline.blackbox import consensus_based_optimization, search
+from fallline.claims._standing import PAPER_ROW
+from fallline.parts.prox import Box
 
 CALLS_PER_VARIABLE = 1000
 BOUND = 5.0
+PARTICLES = 50  # the default of consensus-based optimization
 
 
 class Instance(NamedTuple):
@@ -40,6 +45,16 @@ def run_search(instance: Instance, seed: int) -> tuple[np.ndarray, bool]:
     calls = CALLS_PER_VARIABLE * instance.dimension
     found = search(instance.load_simulator(seed), [-BOUND] * instance.dimension, BOUND, calls=calls, key=seed)
     return found.x, found.success
+
+
+def run_consensus(instance: Instance, seed: int) -> tuple[np.ndarray, bool]:
+    """Run one cloud that begins all over the box. A step evaluates its particles and their consensus."""
+    steps = CALLS_PER_VARIABLE * instance.dimension // (PARTICLES + 1) - 1
+    solver = consensus_based_optimization(particles=PARTICLES, spread=BOUND / 2)
+    with jax.enable_x64(True):
+        problem = fl.blackbox.simulator(instance.load_simulator(seed), within=Box(-BOUND, BOUND), numpy=True)
+        solution = fl.minimize(problem, np.zeros(instance.dimension), solver, steps=steps, key=seed)
+    return np.asarray(solution.x), solution.success
 
 
 def run_cma_es(
@@ -87,4 +102,4 @@ if __name__ == "__main__":
         for number in range(1, 25)
         for dimension in (2, 5, 10)
     }
-    run_suite(instances, {"fallline": run_search, "CMA-ES with restarts": run_cma_es}, judge)
+    run_suite(instances, {"fallline": run_search, PAPER_ROW: run_consensus, "CMA-ES with restarts": run_cma_es}, judge)

@@ -142,6 +142,7 @@ compare(
     "AltProj",
     development=("a temple behind moving blocks", lambda seed: video_job(gray_square(FRAME_SIDE), seed)),
     new=("a motorcycle behind moving blocks", lambda _scale, seed: video_job(motorcycle(), seed + 1)),
+    has_paper_form=True,
 )
 compare(
     "freenet",

@@ -92,6 +92,7 @@ compare(
     repetitions=1,
     size="rows",
     imports="dagma.linear",
+    has_paper_form=True,
 )
 compare(
     "lv-hba",

@@ -141,6 +141,7 @@ compare(
     new=("STS-B", lambda scale, seed: fine_tuning_job(read_similarities, seed, 16 * scale)),
     size="sentences in a batch",
     imports="torch._dynamo fallline.compat.torch",
+    call="compat.torch.MFAC",
 )
 compare(
     "adadagrad",

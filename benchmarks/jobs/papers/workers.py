@@ -25,6 +25,10 @@ LOCAL_STEP_SIZE = 0.3  # within 1% of the best for plain local SGD with 10 steps
 PEER_LOCAL_STEPS = 50
 PEER_MOMENTUM = 0.5
 
+# The best of CO2's paper form on the development data, of seven steps from 0.1 to 1.2 and the momenta 0, 0.3, 0.5, 0.7.
+PAPER_STEP_SIZE = 0.3
+PAPER_MOMENTUM = 0.3
+
 FEATURES = 128  # FedLoGe's fixed head is sparse, and needs many more features than classes
 HEAD_NORM = 2.0  # better than the default, 1, on the development data
 
@@ -47,7 +51,7 @@ FED_ZO_STEP_SIZE = 0.03  # the best of 0.01, 0.03 and 0.1 on the development dat
 
 
 def slow_link_job(X, y, seed):
-    """Eight workers train for equal simulated time, with the same step size.
+    """Eight workers train for equal simulated time.
 
     Local SGD waits for each exchange. CO2 computes during it, and waits only for the last one.
     """
@@ -59,9 +63,11 @@ def slow_link_job(X, y, seed):
         solution = fl.minimize(problem, initial_weights(seed), method, steps=rounds, key=seed)
         return method.drained(problem, solution.state)
 
-    def ours():
+    def ours(paper=False):
         rounds = (TOTAL_TIME - EXCHANGE_TIME) // max(computing_time, EXCHANGE_TIME)
-        return train(fd.co2(LOCAL_STEP_SIZE), rounds)
+        return train(
+            fd.co2(PAPER_STEP_SIZE, momentum=PAPER_MOMENTUM, paper=True) if paper else fd.co2(LOCAL_STEP_SIZE), rounds
+        )
 
     def peer():
         local_sgd = fd.co2(
@@ -216,6 +222,7 @@ compare(
     "local SGD with outer momentum",
     **on_images(slow_link_job, new=KANNADA),
     size="images",
+    has_paper_form=True,
 )
 compare(
     "mem-sgd",

@@ -464,8 +464,8 @@ def bilevel_penalty(
     it converges. That needs a problem without minibatches whose only set is a `Box` for x.
 
     **Arguments:**
-    - `step_size`: α, of x, by default 0.02.
-      On a small problem `minimize` divides the default by the curvature, and begins with a line search (`bilevel.tuning`).
+    - `step_size`: α, of x, by default 0.02. On a small problem `minimize` divides the default by the curvature, and
+      begins with a line search (`bilevel.tuning`).
     - `sigma`, `decay`: σ_k = `sigma` (k + 1)^−`decay`; 0 keeps it constant, and then the answer is off by about σ.
       σ has the unit of g over that of f: scale both to order 1.
     - `lower_steps`: T, of y and z for each step of x.

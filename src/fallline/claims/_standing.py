@@ -1,6 +1,8 @@
 """How each tool stands against its everyday alternative, as measured by its jobs or by its public suite.
 
-A standing has two parts that are never traded for each other: the quality of the answers, and the ratio of time.
+A standing has two parts that are never traded for each other: the quality of the answers, and the ratio of time. It
+belongs to the call that was measured. Where that may run another algorithm than the paper's, the paper's form has a
+standing of its own, from the same jobs.
 """
 
 from __future__ import annotations
@@ -16,7 +18,17 @@ from typing import NamedTuple
 
 from .registry import Entry
 
-__all__ = ["QUALITIES", "STANDINGS", "Comparison", "Standing", "judge", "standing", "summarize", "summarize_suites"]
+__all__ = [
+    "PAPER_ROW",
+    "QUALITIES",
+    "STANDINGS",
+    "Comparison",
+    "Standing",
+    "judge",
+    "standing",
+    "summarize",
+    "summarize_suites",
+]
 
 STANDINGS = resources.files("fallline").joinpath("claims", "standings.json")
 
@@ -26,13 +38,29 @@ TIME_RATIO = "time / peer's"  # a column of the benchmark's table
 _CONFIDENCE = 0.95
 _MIN_DIFFERENCE = 0.01  # of the peer's error; a smaller one is too small to choose a tool by, however certain it is
 
-# The tools that have a public suite in place of jobs, with the suite and its strongest peer of the same kind.
+PAPER_ROW = "the paper's form"  # of a suite's table
+
+
+class _Suite(NamedTuple):
+    """A public suite, its strongest peer of the same kind, and the calls of its rows "fallline" and `PAPER_ROW`."""
+
+    name: str
+    peer: str
+    call: str
+    paper_call: str = ""
+
+
+# The tools that have a public suite in place of jobs.
 _SUITES = {
-    "confidence-distributions": ("forecasts", "AutoETS"),
-    "consensus-based-optimization": ("simulators", "CMA-ES with restarts"),
-    "normalized-policy-gradient": ("agents", "PPO"),
-    "power-k-means": ("clusters", "scikit-learn, ten starts"),
-    "programmable-vi": ("posteriors", "NumPyro's SVI"),
+    "confidence-distributions": _Suite("forecasts", "AutoETS", "inference.forecast", "inference.forecast(paper=True)"),
+    "consensus-based-optimization": _Suite(
+        "simulators", "CMA-ES with restarts", "blackbox.search", "blackbox.consensus_based_optimization"
+    ),
+    "normalized-policy-gradient": _Suite("agents", "PPO", "policy.policy_gradient"),
+    "power-k-means": _Suite(
+        "clusters", "scikit-learn, ten starts", "clustering.PowerKMeans", "clustering.PowerKMeans(paper=True)"
+    ),
+    "programmable-vi": _Suite("posteriors", "NumPyro's SVI", "inference.fit"),
 }
 
 Row = Mapping[str, str | float]
@@ -47,12 +75,13 @@ class Comparison(NamedTuple):
 
 
 class Standing(NamedTuple):
-    """A tool beside its `peer` on one `job`. `time_ratio` is our time over the peer's, or None if none is recorded."""
+    """A `call` beside its `peer` on one `job`. `time_ratio` is our time over the peer's, if one is recorded."""
 
     quality: str
     time_ratio: float | None
     peer: str
     job: str
+    call: str
 
     def describe_quality(self) -> str:
         """Say how good the answers are, as in "better in quality than a grid (two ridge penalties)"."""
@@ -65,7 +94,7 @@ class Standing(NamedTuple):
 
     def __str__(self) -> str:
         time = "with no recorded time" if self.time_ratio is None else f"in {self.format_time_ratio()} times its time"
-        return f"{self.describe_quality()}, {time}"
+        return f"`fl.{self.call}` is {self.describe_quality()}, {time}"
 
 
 def judge(errors: Sequence[float], peer_errors: Sequence[float]) -> Comparison:
@@ -101,18 +130,19 @@ def round_time(value: float) -> float:
     return float(f"{value:.2g}")
 
 
-def summarize(rows: Mapping[str, Row]) -> dict[str, Standing]:
+def summarize(rows: Mapping[str, Row], *, paper: bool = False) -> dict[str, Standing]:
     """Return each tool's standing on its worst job. The rows are headed "tool, task: data".
 
-    Of two jobs with the same quality, the one with the larger ratio of time is the worse.
+    Of two jobs with the same quality, the one with the larger ratio of time is the worse. `paper` says that the rows are
+    those of the papers' forms.
     """
     standings_by_tool: dict[str, list[Standing]] = {}
     for heading, row in rows.items():
         tool, _, job = heading.partition(", ")
         cell = row[TIME_RATIO]
         time_ratio = None if isinstance(cell, str) else cell
-        of_job = Standing(str(row["quality"]), time_ratio, str(row["peer"]), job.partition(":")[0])
-        standings_by_tool.setdefault(tool, []).append(of_job)
+        of_job = Standing(str(row["quality"]), time_ratio, str(row["peer"]), job.partition(":")[0], str(row["call"]))
+        standings_by_tool.setdefault(_make_key(tool, paper), []).append(of_job)
 
     def rank(of_job: Standing) -> tuple[int, float]:
         return QUALITIES.index(of_job.quality), of_job.time_ratio or 0.0
@@ -123,25 +153,38 @@ def summarize(rows: Mapping[str, Row]) -> dict[str, Standing]:
 def summarize_suites(folder: Path) -> dict[str, Standing]:
     """Compare the numbers of right answers in the suites whose results are in `folder`, and their total times."""
     standings = {}
-    for tool, (suite, peer) in _SUITES.items():
-        file = folder / f"{suite}.json"
+    for tool, suite in _SUITES.items():
+        file = folder / f"{suite.name}.json"
         if not file.exists():
             continue
         table = json.loads(file.read_text("utf-8"))["tables"]["tool"]
-        ours, theirs = table["fallline"], table[peer]
-
-        quality = "equal"
-        if ours["right"] != theirs["right"]:
-            quality = "better" if ours["right"] > theirs["right"] else "worse"
-        time_ratio = round_time(ours["CPU s"] / theirs["CPU s"]) if "CPU s" in ours else None
-        job = f"the suite of {suite}, {ours['right']} right against {theirs['right']}"
-        standings[tool] = Standing(quality, time_ratio, peer, job)
+        standings[tool] = _judge_suite(suite, suite.call, table["fallline"], table[suite.peer])
+        if PAPER_ROW in table:
+            standings[_make_key(tool, paper=True)] = _judge_suite(
+                suite, suite.paper_call, table[PAPER_ROW], table[suite.peer]
+            )
     return standings
 
 
-def standing(row: Entry) -> Standing | None:
-    """Return the standing of a tool. A demonstration has none, and neither has a tool that was not measured."""
-    return _read_standings().get(row.id) if row.use == "tool" else None
+def _judge_suite(suite: _Suite, call: str, ours: Mapping[str, float], theirs: Mapping[str, float]) -> Standing:
+    quality = "equal"
+    if ours["right"] != theirs["right"]:
+        quality = "better" if ours["right"] > theirs["right"] else "worse"
+    time_ratio = round_time(ours["CPU s"] / theirs["CPU s"]) if "CPU s" in ours and "CPU s" in theirs else None
+    job = f"the suite of {suite.name}, {ours['right']} right against {theirs['right']}"
+    return Standing(quality, time_ratio, suite.peer, job, call)
+
+
+def standing(row: Entry, *, paper: bool = False) -> Standing | None:
+    """Return the standing of a tool, or with `paper` the separate one of its paper's form.
+
+    A demonstration has none, and neither has a form that was not measured.
+    """
+    return _read_standings().get(_make_key(row.id, paper)) if row.use == "tool" else None
+
+
+def _make_key(tool: str, paper: bool) -> str:
+    return f"{tool}, paper" if paper else tool
 
 
 @functools.cache

@@ -55,6 +55,9 @@ class Fits(Result):
         self.verdict = np.full(count, None, object)
         self.reasons: dict[Hashable, str] = {}
 
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return ("trust-region",)
+
     def __reduce__(self) -> tuple[object, ...]:
         return reduce_with_pickled_model(self, vars(self))
 
