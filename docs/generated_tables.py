@@ -12,9 +12,9 @@ import warnings
 from pathlib import Path
 
 import fallline
-from fallline.claims._standing import QUALITIES, standing
+from fallline.claims._standing import PAPER_ROW, QUALITIES, standing
 from fallline.claims.evidence import committed
-from fallline.claims.labels import label, outcome
+from fallline.claims.labels import label, misses_only_own_threshold, outcome
 from fallline.claims.registry import catalog
 
 DOCS = Path(__file__).parent
@@ -26,6 +26,7 @@ TRAINING_DETAILS = ("step sizes tried", "second, s", "peak GB")
 RAW = {
     "compat/scipy_clients": ("the tests that fail with ours",),
     "compat/scipy_tests": ("excluded", "failing"),
+    "core/everyday_tools": ("call",),
     "core/raw_units": SUBPACKAGES,
     "core/tenfold": ("error", "error at ten times", "CPU s"),
     "diagnosis/fine_tuning_faults": ("faults", "faults at the first count"),
@@ -43,6 +44,8 @@ RAW = {
     "solvers/cutest_inequalities": ("not solved by fallline", "left out"),
     "solvers/whole_calls": ("value / peer's", "steps", "verdict", "standard errors", "success", "largest difference"),
 }
+# The rows of the suites whose tools can express doubt, by a status or a warning. The other peers vouch for nothing.
+TOOLS_WITH_STATUS = ("fallline", PAPER_ROW, "IterativeImputer", "NumPyro's NUTS")
 # Long tables whose rows begin with the name of a method. They are shown as one table for each subpackage.
 BY_SUBJECT = ("jobs that decide", "at ten times the size")
 # Standard errors that the pages state in their text, by the name of a column or the title of a table.
@@ -116,31 +119,42 @@ def methods():
         for row in catalog().values():
             if row.room == room:
                 link = f"[{row.title}]({source_file(row)})"
-                call = f"`fl.{room}.{row.function}`"
-                cells = [row.have, link, call, *standing_cells(row)]
-                yield f"| {' | '.join(map(cell, cells))} |\n"
+                lines = [[row.have, link, *standing_cells(row)]]
+                if standing(row, paper=True):
+                    lines.append(["", "in the paper's form", *standing_cells(row, paper=True)])
+                for cells in lines:
+                    yield f"| {' | '.join(map(cell, cells))} |\n"
 
 
-def standing_cells(row):
-    """The quality of a tool, its ratio of time, and its peer with their job."""
-    found = standing(row)
+def standing_cells(row, paper=False):
+    """The call of a tool that was measured, its quality, its ratio of time, and its peer with their job."""
+    found = standing(row, paper=paper)
     if found is None:
-        return ["not measured" if row.use == "tool" else row.use, "", ""]
-    return [found.quality, found.format_time_ratio(), f"{found.peer} ({found.job})"]
+        return [f"`fl.{row.room}.{row.function}`", "not measured" if row.use == "tool" else row.use, "", ""]
+    return [f"`fl.{found.call}`", found.quality, found.format_time_ratio(), f"{found.peer} ({found.job})"]
+
+
+def count_qualities(rows, paper=False):
+    """How many of these tools have each quality, as text."""
+    qualities = [standing_cells(row, paper)[1] for row in rows]
+    return ", ".join(f"{qualities.count(kind)} *{kind}*" for kind in (*QUALITIES, "not measured") if kind in qualities)
 
 
 def standings():
-    """How many tools have each quality, and how their times compare."""
+    """How many tools have each quality, by default and in their papers' forms, and how their times compare."""
     tools = [row for row in catalog().values() if row.use == "tool"]
-    qualities = [standing_cells(row)[0] for row in tools]
-    counts = [f"{qualities.count(kind)} *{kind}*" for kind in (*QUALITIES, "not measured") if kind in qualities]
-    yield f"\nOf {len(tools)} tools: {', '.join(counts)}.\n"
+    yield f"\nOf {len(tools)} tools, by default: {count_qualities(tools)}.\n"
 
     ratios = [found.time_ratio for found in map(standing, tools) if found and found.time_ratio]
     faster = sum(ratio < 1 for ratio in ratios)
     far_slower = sum(ratio > 10 for ratio in ratios)
     yield f"Of the {len(ratios)} with a recorded time, {faster} are faster than their peer, "
     yield f"and {far_slower} take over ten times as long.\n"
+
+    with_two_forms = [row for row in tools if standing(row, paper=True)]
+    yield f"\nOf the {len(with_two_forms)} tools with two standings, "
+    yield f"the defaults are {count_qualities(with_two_forms)}. "
+    yield f"The papers' forms are {count_qualities(with_two_forms, paper=True)}.\n"
 
 
 def evidence(link=source_file):
@@ -162,6 +176,7 @@ def evidence(link=source_file):
         marks = "†" * any(claim["kind"] == "comparison" and not has_interval(claim) for claim in main)
         marks += "‡" * any(claim["name"] in row.revised and "confirmation" not in claim for claim in main)
         marks += "§" * any(claim.get("scale") == "full" for claim in main)
+        marks += "¶" * any(misses_only_own_threshold(row, claim) for claim in main)
         others = [claim for claim in found["claims"] if claim not in main]
         missed = ", ".join(claim["name"] for claim in others if outcome(row, claim) not in ("reproduced", "passed"))
         ours = row.headline.our_scale
@@ -186,6 +201,8 @@ def benchmark(name):
     found = json.loads(results_file(name).read_text("utf-8"))
     version = found["versions"]["fallline"]
     shown = without(found["tables"], RAW.get(name, ()))
+    if name.startswith("suites/"):
+        shown["tool"] = {tool: with_plain_failures(tool, row) for tool, row in shown["tool"].items()}
     tables = {title: rows for title, rows in shown.items() if rows and not title.startswith(NOT_SHOWN)}
     for title, rows in split_by_subject(merged(tables)):
         columns = list(dict.fromkeys(column for row in rows.values() for column in row))
@@ -200,6 +217,14 @@ def benchmark(name):
     machine = found["hardware"]
     cores = "1 core" if machine["cores"] == 1 else f"{machine['cores']} cores"
     yield f"\nMeasured by `{found['command']}` with fallline {version} on {cores} ({machine['processor']}).\n"
+
+
+def with_plain_failures(tool, row):
+    """A suite's row in which the unflagged failures are "wrong", and "with success" only if the tool has a status."""
+    counts = {"right": row["right"], "flagged": row["flagged"], "wrong": row["wrong with success"]}
+    if tool in TOOLS_WITH_STATUS:
+        return counts | row
+    return counts | row | dict.fromkeys(("wrong with success", "of the right, without success"), "no status")
 
 
 def uncertainties(name, title, heading, row):

@@ -269,8 +269,8 @@ def cards(rows):
         small = picture(row)
         shown = f"[![{row.title}]({small.relative_to(DOCS)})]({page})" if small.exists() else ""
         yield f"- {shown}\n  I have {row.have}.\\\n  Use [{row.title}]({page}).\n"
-        if generated_tables.standing(row):
-            yield f"  It is {generated_tables.standing(row)}.\n"
+        standings = (generated_tables.standing(row, paper=paper) for paper in (False, True))
+        yield from (f"  `fl.{found.call}` is {found}.\n" for found in standings if found)
     yield "```\n"
 
 

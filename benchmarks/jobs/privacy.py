@@ -14,7 +14,7 @@ SAMPLE_SIZE = 1000  # of a round, as the documentation of `diff2` advises
 
 # The best of the paper's form on the development data, of the steps 0.1, 0.3, 1 and 3 and the periods 2, 5 and 25.
 PAPER_STEP_SIZE = 1.0
-PAPER_RESTART = 2
+PAPER_RESTART = 5
 
 # The peer's best of 13 settings on the development data.
 PEER_BATCH_SIZE = 500

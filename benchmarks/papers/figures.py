@@ -43,6 +43,7 @@ def make_row(name: str, figure: Figure, runs: dict | None) -> dict[str, str]:
         "ours": figure.published.describe(runs["values"]) if runs else "",
         "verdict": figure.published.judge(runs["values"]) if runs else NOT_MEASURED,
         "source": figure.source,
+        "changed after a result": figure.change,
         "command": command,
         "version": runs["version"] if runs else fl.__version__,
     }

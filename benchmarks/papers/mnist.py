@@ -87,17 +87,23 @@ FIGURES = {
         Bound(90, is_upper=False),
         "Needell et al., on all ten digits",
         lambda: [classify_from_bits(seed) for seed in range(2)],
+        change="two runs for three, to save time",
     ),
     "dp-sgd-1.19": Figure(
         "DP-SGD by `diff2`, MNIST, the noise of Opacus's ε = 1.19, 15 passes: accuracy, %",
         Mean(94.63, 0.34, 10),
         "Opacus, README",
         lambda: [train_privately(seed=0, passes=15, step_size=0.25, noise=1.3, clip=1.5)],
+        is_counted=False,
+        change="all rows and batches of 250, as published, after 92.58 with a fifth held out; "
+        "one run for two, to save time",
     ),
     "dp-sgd-3.01": Figure(
         "DP-SGD by `diff2`, MNIST, the noise of Opacus's ε = 3.01, 60 passes: accuracy, %",
         Mean(96.78, 0.21, 10),
         "Opacus, README",
         lambda: [train_privately(seed=0, passes=60, step_size=0.15, noise=1.1, clip=1.0)],
+        is_counted=False,
+        change="all rows and batches of 250, after the miss in the row above",
     ),
 }

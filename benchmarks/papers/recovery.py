@@ -91,10 +91,11 @@ FIGURES = {
         functools.partial(at_all_sizes, count_phase_retrieval_steps),
     ),
     "blind-deconvolution": Figure(
-        "Blind deconvolution, 20 to 1,000 taps: steps to 1e-5 (see the last note)",
+        "Blind deconvolution, 20 to 1,000 taps: steps to 1e-5",
         mean_of(60, 58, 65, 69),
         "Ma et al., Figure 1c",
         functools.partial(at_all_sizes, count_deconvolution_steps),
+        change="the plot is read from step 1, where its axis begins; read from 0, ours is **higher**",
     ),
     "truncated-flow-real": Figure(
         "Truncated Wirtinger flow, 1,000 real unknowns, 5,000 measurements: recovered, %",

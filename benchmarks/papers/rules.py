@@ -110,6 +110,7 @@ class Figure(NamedTuple):
     """A row of the table. `ours` measures a value for each run or names evidence; it is None if we have neither.
 
     The figure of a baseline, or a second figure for the same runs, is not `is_counted` among those of the methods.
+    `change` says what was changed after a result was known, and why.
     """
 
     setting: str
@@ -117,3 +118,4 @@ class Figure(NamedTuple):
     source: str
     ours: Callable[[], list[float]] | Claimed | None
     is_counted: bool = True
+    change: str = ""

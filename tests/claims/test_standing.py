@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fallline.claims._standing import STANDINGS, Standing, judge, standing, summarize, summarize_suites
+from fallline.claims._standing import PAPER_ROW, STANDINGS, Standing, judge, standing, summarize, summarize_suites
 from fallline.claims.registry import catalog, entry
 
 RESULTS = Path(__file__).parents[2] / "benchmarks" / "results"
@@ -50,6 +50,8 @@ def test_the_worst_job_decides_and_shows_its_ratio_of_time():
         "b, map: y": {"quality": "equal", "peer": "B", "time / peer's": 4.1},
         "c, fit: y": {"quality": "better", "peer": "A", "time / peer's": "not recorded"},
     }
+    rows = {heading: {**row, "call": heading} for heading, row in rows.items()}
+    assert summarize(rows)["a"].call == "a, fit: y"
     assert {tool: str(found) for tool, found in summarize(rows).items()} == {
         "a": "worse in quality than B (fit), in 1,200 times its time",
         "b": "equal in quality to B (map), in 4.1 times its time",
@@ -71,7 +73,7 @@ def test_a_suite_gives_a_ratio_of_time_only_if_it_has_times(tmp_path):
 
 
 def test_only_measured_tools_have_a_standing(monkeypatch):
-    recorded = {"fot": Standing("equal", 1.0, "A", "fit")}
+    recorded = {"fot": Standing("equal", 1.0, "A", "fit", "federated.fot")}
     monkeypatch.setattr("fallline.claims._standing._read_standings", lambda: recorded)
     assert [standing(entry(name)) for name in ("fot", "monge-gap", "shortest-path")] == [recorded["fot"], None, None]
 
@@ -79,5 +81,15 @@ def test_only_measured_tools_have_a_standing(monkeypatch):
 def test_the_package_carries_the_recorded_standings():
     tables = json.loads((RESULTS / "core" / "everyday_tools.json").read_text("utf-8"))["tables"]
     carried = {tool: Standing(**fields) for tool, fields in json.loads(STANDINGS.read_text("utf-8")).items()}
-    assert carried == summarize(tables["jobs that decide"]) | summarize_suites(RESULTS / "suites")
-    assert carried.keys() <= catalog().keys()
+    of_papers = summarize(tables["the same jobs with `paper=True`"], paper=True)
+    assert carried == summarize(tables["jobs that decide"]) | of_papers | summarize_suites(RESULTS / "suites")
+    assert {name.partition(",")[0] for name in carried} <= catalog().keys()
+
+
+def test_the_papers_form_has_its_own_standing_and_call(tmp_path):
+    table = {"fallline": {"right": 30}, PAPER_ROW: {"right": 20}, "scikit-learn, ten starts": {"right": 26}}
+    (tmp_path / "clusters.json").write_text(json.dumps({"tables": {"tool": table}}), "utf-8")
+    assert {found.call: found.quality for found in summarize_suites(tmp_path).values()} == {
+        "clustering.PowerKMeans": "better",
+        "clustering.PowerKMeans(paper=True)": "worse",
+    }

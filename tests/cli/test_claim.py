@@ -22,6 +22,7 @@ import pytest
 import fallline as fl
 from fallline.claims import evidence as module
 from fallline.claims.claim import Check, Claim, Scale
+from fallline.claims.effects import difference
 from fallline.claims.seeds import OFFSET, shifted
 from fallline.cli import claiming
 
@@ -88,6 +89,15 @@ def test_one_that_is_not_reproduced_is_code_6(run, claims, options, verdict):
     claims(claim(), claim("two", **options))
     code, out, err = run("claim", "diffgrad")
     assert (code, err) == (6, "") and f"\ndiffgrad: two: {verdict} (" in out
+
+
+def test_a_seen_effect_that_misses_our_threshold_is_not_called_unreproduced(run, claims):
+    def effects(measured, seeds):
+        yield difference("value", measured["value"] + np.array([-0.01, 0.0, 0.01]), 1.8, "<")
+
+    claims(claim(value=1.5, effects=effects))
+    code, out, _ = run("claim", "diffgrad")
+    assert code == 6 and "one: reproduced, but misses a threshold of ours" in out and "not reproduced" not in out
 
 
 def test_json_is_the_evidence_by_method(run, claims):

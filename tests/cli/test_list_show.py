@@ -98,6 +98,26 @@ def test_show_tells_the_standing_of_a_tool(run):
     assert "standing" not in run("show", "shortest-path", "--json").json
 
 
+def test_show_names_the_calls_of_both_standings(run):
+    shown = run("show", "power-k-means", "--json").json
+    assert shown["call"] == "fl.clustering.PowerKMeans"
+    assert shown["paper"].startswith("fl.clustering.PowerKMeans(paper=True) is ")
+
+
+@pytest.mark.parametrize(
+    ("name", "author"),
+    [
+        ("fed_avg", "McMahan"),
+        ("scaffold", "Karimireddy"),
+        ("PSGD", "X.-L. Li"),
+        ("network-lasso", "Hallac"),
+        ("robust_pca", "X. Yi"),
+    ],
+)
+def test_show_cites_baselines_and_added_algorithms(run, name, author):
+    assert author in run("show", name, "--bibtex").out
+
+
 @pytest.mark.known_answer
 def test_show_of_a_problem_tells_its_answer(run):
     assert run("show", "rosenbrock", "--json").json["answer"] == "the minimum is 0, at (1, …, 1)"

@@ -26,7 +26,7 @@ PEER_LOCAL_STEPS = 50
 PEER_MOMENTUM = 0.5
 
 # The best of CO2's paper form on the development data, of seven steps from 0.1 to 1.2 and the momenta 0, 0.3, 0.5, 0.7.
-PAPER_STEP_SIZE = 0.3
+PAPER_STEP_SIZE = 0.45
 PAPER_MOMENTUM = 0.3
 
 FEATURES = 128  # FedLoGe's fixed head is sparse, and needs many more features than classes

@@ -18,7 +18,6 @@ NAMES: dict[str, str] = {
     "blackbox.estimators:spoiled": "blackbox.estimators:propagate_nan",
     "certification.certify:DENSE_LIMIT": "_engine.plan:MAX_DENSE_SPECTRUM_SIZE",
     "claims.descent.adadagrad:INNER": "claims.descent.adadagrad:BEST",
-    "claims.policy.normalized_policy_gradient:POINT_MASS": "claims.policy.normalized_policy_gradient:PENDULUM",
     "claims.transport.sinkhorn_newton_sparse:SPARSEST_NEWTON": "claims.transport.sinkhorn_newton_sparse:NEWTON",
     "cli.fitting:Values": "cli.fitting:RepeatedFlag",
     "cli.racing:Weights": "cli.racing:WeightFlags",

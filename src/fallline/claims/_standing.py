@@ -94,7 +94,7 @@ class Standing(NamedTuple):
 
     def __str__(self) -> str:
         time = "with no recorded time" if self.time_ratio is None else f"in {self.format_time_ratio()} times its time"
-        return f"`fl.{self.call}` is {self.describe_quality()}, {time}"
+        return f"{self.describe_quality()}, {time}"
 
 
 def judge(errors: Sequence[float], peer_errors: Sequence[float]) -> Comparison:
@@ -133,8 +133,8 @@ def round_time(value: float) -> float:
 def summarize(rows: Mapping[str, Row], *, paper: bool = False) -> dict[str, Standing]:
     """Return each tool's standing on its worst job. The rows are headed "tool, task: data".
 
-    Of two jobs with the same quality, the one with the larger ratio of time is the worse. `paper` says that the rows are
-    those of the papers' forms.
+    Of two jobs with the same quality, the one with the larger ratio of time is the worse. `paper` says that the rows
+    are those of the papers' forms.
     """
     standings_by_tool: dict[str, list[Standing]] = {}
     for heading, row in rows.items():

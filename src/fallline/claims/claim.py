@@ -154,7 +154,11 @@ class Finding:
     seconds: float
 
     def __str__(self) -> str:
-        lines = [f"{self.claim.name}: {self.verdict} ({self.seconds:.1f} s): {self.reason}"]
+        return self.describe(self.verdict)
+
+    def describe(self, conclusion: str) -> str:
+        """Write the finding with its checks, and with `conclusion` in the place of the verdict."""
+        lines = [f"{self.claim.name}: {conclusion} ({self.seconds:.1f} s): {self.reason}"]
         lines += [f"  {check}" for check in self.checks]
         lines += [f"  control, {self.claim.differs}:"] if self.control_checks else []
         lines += [f"    {check}" for check in self.control_checks]

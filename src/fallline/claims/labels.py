@@ -12,7 +12,7 @@ from typing import Any
 from .claim import Verdict
 from .registry import Entry
 
-__all__ = ["Label", "label", "outcome"]
+__all__ = ["Label", "label", "misses_only_own_threshold", "outcome"]
 
 
 class Label(enum.StrEnum):
@@ -47,6 +47,13 @@ def outcome(row: Entry, claim: Mapping[str, Any]) -> Label:
     if row.role(claim["name"]) == "regression" and worst is not Label.INCONCLUSIVE:
         return Label.PASSED if worst is Label.REPRODUCED else Label.FAILED
     return worst
+
+
+def misses_only_own_threshold(row: Entry, claim: Mapping[str, Any]) -> bool:
+    """Tell whether a claim in the evidence shows the paper's effect, and yet misses a threshold that we have set."""
+    runs = filter(None, (claim, claim.get("confirmation")))
+    has_missed = any(run["verdict"] == Verdict.NOT_REPRODUCED for run in runs)
+    return has_missed and outcome(row, claim) is Label.REPRODUCED
 
 
 def _worst(labels: Iterable[Label]) -> Label:

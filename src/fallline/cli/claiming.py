@@ -18,6 +18,7 @@ import jax
 from ..claims.claim import Claim, Finding, Scale, Track, Verdict
 from ..claims.claim import run as run_claim
 from ..claims.evidence import claims_of, confirm, evidence, is_stale, measure_on_fresh_seeds, source_hash
+from ..claims.labels import misses_only_own_threshold
 from ..claims.registry import Entry, catalog, entry
 from ..core.errors import InputError
 from ..core.results.records import write_json
@@ -139,14 +140,14 @@ def _run_method_claims(
         else:
             finding = run_experiment(method_claim)
         findings[method_claim.name] = finding
-        print_progress(f"{method.id}: {finding}")
+        print_progress(f"{method.id}: {_describe_finding(method, finding)}")
 
         was_revised = method_claim.name in method.revised
         needs_repetition = was_revised and scale != Scale.SMOKE
         confirmation = confirm(method, method_claim.name, run_experiment) if needs_repetition else None
         if confirmation:
             confirmations.append(confirmation)
-            print_progress(f"{method.id}, on fresh seeds: {confirmation}")
+            print_progress(f"{method.id}, on fresh seeds: {_describe_finding(method, confirmation)}")
 
     # `evidence` builds the JSON record. Print its effects, which are measured differences with confidence intervals.
     record = evidence(method, findings=[findings[one.name] for one in claims], confirmations=confirmations)
@@ -157,6 +158,14 @@ def _run_method_claims(
     # The label says whether the main result of the method's paper was reproduced.
     print_progress(f"  label of {method.id}: {record['label']}")
     return record
+
+
+def _describe_finding(method: Entry, finding: Finding) -> str:
+    """Write a finding, without calling the paper's claim "not reproduced" for the sake of a margin that is ours."""
+    (record,) = evidence(method, [finding])["claims"]
+    if misses_only_own_threshold(method, record):
+        return finding.describe("reproduced, but misses a threshold of ours")
+    return str(finding)
 
 
 def evidence_folder() -> Path:

@@ -15,6 +15,7 @@ from ..claims.evidence import committed as load_saved_evidence
 from ..claims.labels import Label, label, outcome
 from ..claims.registry import Entry, catalog, entry
 from ..core.errors import InputError, check_choice
+from ..core.results._references import format_bibtex
 from ..problems import PROBLEMS, instance, options
 from ..report.findings import describe_check, describe_effect, describe_revision
 from .app import Flag, app, print_json, wrap_text
@@ -89,11 +90,16 @@ def show(name: str, /, *, bibtex: Flag = False, json: Flag = False) -> int:
     name
         As `list` prints it.
     bibtex
-        Print the BibTeX entry of a method's source, and nothing else.
+        Print the BibTeX entries of a method, or of another algorithm such as `fed_avg`, and nothing else.
     json
         Print JSON.
     """
     name = name.replace("_", "-")
+    references = format_bibtex([name])
+    if bibtex and references and not json:
+        print(references)
+        return 0
+
     if name in PROBLEMS:
         if bibtex:
             raise InputError("--bibtex", got="given", expected=f"a method: {name} is a built-in problem")
@@ -104,8 +110,6 @@ def show(name: str, /, *, bibtex: Flag = False, json: Flag = False) -> int:
     method = entry(name)
     if json:
         print_json(_method_as_json(method))
-    elif bibtex:
-        print(method.source.bibtex())
     else:
         _print_method(method)
     return 0
@@ -131,8 +135,14 @@ def _describe_interface(method: Entry) -> dict[str, Any]:
         "needs": list(method.needs),
         "options": {name: _printable_default(parameter) for name, parameter in parameters.items()},
     }
+    of_default = standing(method)
+    if of_default:
+        about["call"] = f"fl.{of_default.call}"
     if method.use == "tool":
-        about["standing"] = str(standing(method) or "not measured")
+        about["standing"] = str(of_default or "not measured")
+    of_paper_form = standing(method, paper=True)
+    if of_paper_form:
+        about["paper"] = f"fl.{of_paper_form.call} is {of_paper_form}"
     return about
 
 
@@ -156,7 +166,7 @@ def _method_as_json(method: Entry) -> dict[str, Any]:
         **(_split_standing(beside_peer) if beside_peer else {}),
         "description": method.description(),
         "source": str(method.source),
-        "bibtex": method.source.bibtex(),
+        "bibtex": format_bibtex([method.id]),
         "checked_against": method.checked_against,
         "headline": main_result_of_paper,
         **summary,

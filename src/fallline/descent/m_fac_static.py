@@ -62,6 +62,7 @@ from ..core.errors import (
 )
 from ..core.models import is_torch_module, split
 from ..core.models.torch_model import TorchModel, copy_with_parameters, trainable_parameters
+from ..core.results._references import Citable
 from ..core.results.status import NO_STOPPING_RULE, Ending, Status
 from ..core.running._host_loop import run_host_loop
 from ..core.running._job import accepts_run_options, current_stop_reason
@@ -92,13 +93,16 @@ class _PrunedFields(NamedTuple):
     sparsity: float
 
 
-class Pruned(_PrunedFields):
+class Pruned(_PrunedFields, Citable):
     """The parameters, a mask like them (True for weights that are left), and the fraction of removed weights.
 
     `status`, which is no part of the tuple, says whether the run was stopped before it reached its sparsity.
     """
 
     status = Status(Ending.CONVERGED, 0, NO_STOPPING_RULE, solver="m_fac_prune")
+
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return ("m-fac",)
 
     @property
     def x(self) -> PyTree:

@@ -343,6 +343,9 @@ class CriticDistance(Result):
     )
     warnings: tuple[str, ...] = ()
 
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return ("gan-generalization",)
+
     @property
     def x(self) -> float:
         """The distance."""

@@ -220,6 +220,9 @@ class LogRatio(Result):
 
     x = property(lambda self: self.critic)
 
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return ("adversarial-learning",)
+
     @property
     def success(self) -> bool:
         return self.status.ending not in (Ending.INTERRUPTED, Ending.BUDGET) and not self.warnings

@@ -318,6 +318,9 @@ class SmoothedCriticDistance(Result):
     status = property(lambda self: self.distances[self.noise].status)
     quality = property(lambda self: self.distances[self.noise].quality)
 
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return ("gan-generalization",)
+
     @property
     def success(self) -> bool:
         return not self.warnings and all(found.success for found in self.distances.values())

@@ -221,6 +221,9 @@ class AdversarialModel(Result):
 
     x = property(lambda self: self.decoder)
 
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return ("adversarial-learning",)
+
     @property
     def success(self) -> bool:
         return not self.warnings

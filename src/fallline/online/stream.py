@@ -22,6 +22,7 @@ from ..core.arrays import inputs, trees
 from ..core.compilation.compiling import AdaptiveEffortJit, QuickCompileJit, jit_run_once
 from ..core.objectives.binding import trace_problem
 from ..core.objectives.problem import EmpiricalRisk, FiniteSum
+from ..core.results._references import NOT_RECORDED
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending, Status
 from ..core.running._host_loop import run_host_loop
@@ -83,6 +84,10 @@ class Played(Result):
     is_exact: bool = True
     causes: tuple[str, ...] = ()
     ending: Ending = Ending.STEP_LIMIT
+    algorithm_ids: tuple[str, ...] = NOT_RECORDED
+
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return self.algorithm_ids
 
     @property
     def x(self) -> PyTree:
@@ -206,8 +211,9 @@ def play_stream(
         return causes_in(parts=[data], convert=inputs.as_unrounded_arrays, dtype=trees.real_dtype(x))
 
     if uses_default_learner:
-        state, points, losses = _play_default_learner(problem, learner, x, inspect_columns)
+        algorithm_id, (state, points, losses) = _play_default_learner(problem, learner, x, inspect_columns)
     else:
+        algorithm_id = type(learner).__name__
         play_round = Partial(_play_round, problem, learner)
         state, points, losses = _play_in_chunks(problem, play_round, _initial_state(learner, x), x)
 
@@ -229,6 +235,7 @@ def play_stream(
         state=state,
         is_exact=regret.is_exact,
         ending=current_stop_reason() or Ending.STEP_LIMIT,
+        algorithm_ids=(algorithm_id,),
     )
 
     # After a failure or an inexact best point, list properties of the data's columns that may be the cause.
@@ -249,17 +256,20 @@ def _trace_row_losses(
 
 def _play_default_learner(
     problem: EmpiricalRisk, learner: Learner, x: PyTree, inspect_columns: Callable[[], Causes]
-) -> PlayedRounds:
-    """Play by online Newton steps if the columns are badly scaled, and otherwise by a mixture of step sizes."""
+) -> tuple[str, PlayedRounds]:
+    """Play by online Newton steps if the columns are badly scaled, and otherwise by a mixture of step sizes.
+
+    Return the id of the algorithm with its rounds.
+    """
     newton_applies = isinstance(learner.within, Ball) and trees.flat_size(x) <= _MAX_NEWTON_SIZE
     if newton_applies and inspect_columns().cured_by_rescaling:
         outcome = _try_online_newton(problem, learner, x)
         if outcome is not None:
-            return outcome
+            return "online-newton", outcome
 
     play_round = Partial(play_mixture_round, problem, learner)
     mixture, points, losses = _play_in_chunks(problem, play_round, init_mixture(learner, x), x)
-    return _state_after_mixture(learner, mixture), points, losses
+    return "step-size-mixture", (_state_after_mixture(learner, mixture), points, losses)
 
 
 def _try_online_newton(problem: EmpiricalRisk, learner: Learner, x: PyTree) -> PlayedRounds | None:

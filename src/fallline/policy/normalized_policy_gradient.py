@@ -264,6 +264,9 @@ class PolicyGradient(EpisodeSolver):
     gae_lambda: float | None = None
     flat_reward: float | None = None
 
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return ("reinforce",) if self.method == "plain" else ("normalized-policy-gradient",)
+
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> PolicyGradientState:
         """Build the initial state for the policy `x`.
 

@@ -120,11 +120,15 @@ BIAS = Claim(
 )
 
 
-SMALL_SIGMA = {"step_size": 0.05, "sigma": 0.01, "decay": 0, "lower_steps": 50}
+SMALL_SIGMA = {"step_size": 0.05, "sigma": 0.01, "decay": 0, "lower_steps": 50, "paper": True}
 RUNS: dict[str, tuple[Callable[..., Any], dict[str, Any], float]] = {
     "σ = 0.01, 50 lower steps": (bilevel_penalty, SMALL_SIGMA, 5e-3),
-    "falling σ, 10 lower steps": (bilevel_penalty, {"step_size": 0.02}, 1.5e-2),
-    "the same with ρ = 1, β = 0.5": (bilevel_penalty, {"step_size": 0.02, "proximity": 1.0, "averaging": 0.5}, 1.5e-2),
+    "falling σ, 10 lower steps": (bilevel_penalty, {"step_size": 0.02, "paper": True}, 1.5e-2),
+    "the same with ρ = 1, β = 0.5": (
+        bilevel_penalty,
+        {"step_size": 0.02, "proximity": 1.0, "averaging": 0.5, "paper": True},
+        1.5e-2,
+    ),
     "single loop, σ = 0.05": (bilevel_penalty_single_loop, {"step_size": 0.01, "sigma": 0.05, "decay": 0}, 2e-2),
 }
 

@@ -108,7 +108,14 @@ def _run_descent(step_size: float, size: int, normalized: bool, seed: int) -> di
     x: Any = (size * DIRECTION, np.zeros(D))
     path: list[float] = []
     for rate, refinement in ((step_size, 200), (step_size / 10, 0)):
-        solver = bo_rep(rate, lower_step_size=0.3, system_step_size=0.1, refinement=refinement, normalized=normalized)
+        solver = bo_rep(
+            rate,
+            lower_step_size=0.3,
+            system_step_size=0.1,
+            refinement=refinement,
+            normalized=normalized,
+            paper=normalized,
+        )
         run = loop.run(Noisy(), x, solver, steps=1500, stop=None, key=2 * seed + (refinement > 0), every=10)
         x = run.x
         path = [*path, *np.asarray(run.history["hypergradient"], float).tolist()]
@@ -236,7 +243,7 @@ def _measure_cleaning(track: Track, seeds: int, weigh: bool) -> Measured:
             mask = np.concatenate([model.predict(x) == noisy, np.ones(len(trusted), bool)])
             model = models[f"filtered {times}"] = fit(both[0][mask], both[1][mask])
         if weigh:
-            models["weighted"] = weights = example_weights(x, noisy, trusted=(trusted, truth), method="bilevel")
+            models["weighted"] = weights = example_weights(x, noisy, trusted=(trusted, truth), paper=True)
             pairs = weights.weights[wrong][:, None] < weights.weights[~wrong]
             measured.setdefault("wrong below right", []).append(float(np.mean(pairs)))
         for name, model in models.items():

@@ -140,7 +140,7 @@ def _measure_test_problems(track: Track, names: Sequence[str], seeds: int, relax
     for name in track(names, "problems"):
         known = KNOWN[name]
         problem = Constrained(known.objective, known.equations)
-        runs = [_solve(problem, known.start, seed, inner="kaczmarz", relaxation=relaxation) for seed in range(seeds)]
+        runs = [_solve(problem, known.start, seed, paper=True, relaxation=relaxation) for seed in range(seeds)]
         measured[name] = {"exact": _solve_exactly(name), "random rows": [_summarize_run(run) for run in runs]}
     return measured
 
@@ -231,8 +231,8 @@ def _measure_regression(track: Track, data: tuple[Any, Any], systems: Sequence[A
         if is_repeated:
             indices[-1] = 0
         problem = Constrained(_loss, _equations, (*data, matrix[indices], rhs[indices]))
-        for name, inner in (("exact", "lu"), ("random rows", "kaczmarz")):
-            run = _solve(problem, np.ones(matrix.shape[1]), seed, inner=inner)
+        for name, paper in (("exact", False), ("random rows", True)):
+            run = _solve(problem, np.ones(matrix.shape[1]), seed, paper=paper)
             norms = np.hypot(run.history["stationarity"], run.history["infeasibility"])
             measured[name].append({**_summarize_run(run), "norms": norms.tolist()})
     return measured

@@ -15,7 +15,7 @@ import numpy as np
 
 from ...core.running import loop
 from ...distributed.cluster.sharded import Sharded, shard
-from ...distributed.co2 import co2
+from ...distributed.co2 import CO2, co2
 from .._mnist import LabeledRows, load_mnist_rows
 from ..claim import Built, Check, Claim, Measured, Scale, Track, on_average
 from ..drawing import curves
@@ -38,11 +38,16 @@ def _build_digits(scale: Scale, seeds: int, is_centered: bool = True) -> Built:
     return {"problem": Sharded(raw.loss, (pixels - is_centered * pixels.mean((0, 1)), labels), 8), "seeds": seeds}, []
 
 
+def _make_solver(overlap: bool = True, **options: Any) -> CO2:
+    """Make the paper's CO2, or without `overlap` one of its baselines."""
+    return co2(**options, paper=True) if overlap else co2(**options, overlap=False, lookahead=False)
+
+
 def _measure_losses(track: Track, problem: Sharded, seeds: int, variants: dict[str, Any], **options: Any) -> Measured:
     """Measure each seed's losses along 600 local steps, for CO2 and for its `variants`."""
     measured: dict[str, Any] = {}
     for name, changes in track({"CO2": {}, **variants}.items(), "methods"):
-        solver = co2(**{**options, **changes}, lookahead=False)
+        solver = _make_solver(**{**options, **changes})
         settings = dict[str, Any](steps=600 // solver.local_steps, every=20 // solver.local_steps)
         measured[name] = [
             loop.run(problem, network(seed), solver, key=seed, **settings).history["value"].tolist()
@@ -168,7 +173,7 @@ def _build_slow_network(scale: Scale, seeds: int) -> Built:
     @functools.cache
     def runs(rounds: int, by_accuracy: bool = False, **options: Any) -> dict[str, Any]:
         def run(step_size: float, seed: int) -> dict[str, float]:
-            solver = co2(step_size, **options, lookahead=False)
+            solver = _make_solver(step_size=step_size, **options)
             start = handwriting.network(seed, 64, inputs=test[0].shape[1])
             result = loop.run(problem, start, solver, steps=rounds, stop=None, key=seed, every=rounds)
             return {"loss": float(result.value), "accuracy": float(handwriting.accuracy(result.x, test))}

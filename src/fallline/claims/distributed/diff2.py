@@ -85,7 +85,9 @@ def _build_insurance(
     test = features[rows:], targets[rows:]
 
     def solver(setting: dict[str, Any]) -> Any:
-        return diff2(epsilon=epsilon, **{"restart": setting["rounds"] // 4, **setting})
+        return diff2(
+            epsilon=epsilon, paper=setting.get("restart") != 1, **{"restart": setting["rounds"] // 4, **setting}
+        )
 
     @functools.cache  # both criteria may choose the same setting
     def run(name: str, index: int, seed: int) -> Measured:

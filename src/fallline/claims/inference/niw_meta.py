@@ -163,6 +163,7 @@ def _learn_prior(seed: int, steps: int) -> LearntPrior:
         network(seed),
         sine_or_line,
         curvature=langevin(5, 2, step_size=1e-6, temperature=1.0, most_curvature=1e3),
+        paper=True,
         spread=_INITIAL_SPREAD,
         batch_size=_BATCH,
         solver=optimizer(_make_clipped_adam, rate=_LEARNING_RATE, steps=max(steps, 1), max_gradient=max_gradient),

@@ -155,7 +155,8 @@ SPREAD = Claim(
     judge=_judge_spread,
     draw=_draw_spread,
     finding="The singular value is {checks/1/value:.2f} to 1.02 of that of random units for five seeds. Units of one "
-    "direction are nudged apart first. Without that, one seed misses 0.95 with 0.946, and the ends are no worse on "
+    "direction are nudged apart first, a change after the first run. "
+    "Without that, one seed misses 0.95 with 0.946, and the ends are no worse on "
     "average: the threshold is met by chance. Spread units are as good as random ones.",
 )
 

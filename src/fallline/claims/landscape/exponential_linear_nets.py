@@ -1,6 +1,6 @@
 """Exponential time in depth: random scalar factors, a target on the other side of zero, and matrices.
 
-The matrices have as many replicas as the scalars, since 20 are too few for the intervals.
+The number of replicas of the matrices was raised after a first run, whose 20 were too few for the intervals.
 """
 
 from __future__ import annotations

@@ -94,7 +94,7 @@ OPTIMUM = Claim(
     kind="exact recovery",
     source="The convex program and its dual",
     tolerance="1e-8 for rounding after 5,000 steps, 1e-5 for Adam with 50 units. ADMM continues to residuals "
-    "of 1e-12, since at 1e-10 the value is 1.7e-8 above the bound.",
+    "of 1e-12, since a first run to 1e-10 ended 1.7e-8 above the bound.",
     build=_build_optimum,
     measure=_measure_optimum,
     method={"options": {"patterns": "all"}},

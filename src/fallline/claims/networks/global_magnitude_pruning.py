@@ -82,7 +82,7 @@ def _measure_pruning(
         network, accuracy = _network_and_accuracy(seed, sizes, steps)
         measured["before"].append(accuracy)
         for name, pruning in (("accuracy", options), ("alternative", alternative)):
-            pruned = prune(network, sparsity, **pruning)
+            pruned = prune(network, sparsity, **pruning, paper=pruning.get("method", "global") == "global")
             after = _train(pruned.model, pruned.mask, pixels, labels, jax.random.key(shifted(seed)), steps // 2)
             measured[name].append(_accuracy(after))
         measured["count"].append(sum(int(jnp.sum(a != 0)) for a in after.weights))

@@ -143,7 +143,7 @@ CLUMPED = Claim(
     refuted_by="A seed where new units leave more than a tenth of the energy, or copies less than 0.9 of it.",
     kind="comparison",
     source="The bad start of the mixture of Gaussians: y ~ N(−2, 0.1²)",
-    tolerance="Regression baselines. Two thirds of the authors' rate of births and deaths leave 0.18.",
+    tolerance="Regression baselines. A first run, at two thirds of the authors' rate of births and deaths, left 0.18.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 2, Scale.FULL: 20},
     build=functools.partial(_build, clumped=True),
     measure=_measure,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
@@ -12,7 +13,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array
 
-from ..._deprecated import serve_old_names
 from ...core.running.sweep import sweep
 from ...parts.curvature import gradient_and_hvp
 from ...policy.environment import Environment, Transition
@@ -201,6 +201,32 @@ def _effects_of_first_method(measured: Measured, seeds: int) -> Effects:
     yield difference(f"return minus that of {other}", ours["returns"], baseline["returns"], ">")
 
 
+POINT_MASS = Claim(
+    name="point-mass",
+    statement="After 1,000 episodes of the point mass, without a baseline and at the best of five step sizes, N-PG-IGT "
+    "earns as much as the plain policy gradient on average, and clearly more in its worst run.",
+    refuted_by="a lower mean, or a worst run that is less than 1 above the plain method's worst.",
+    kind="comparison",
+    source="the paper's experiments, on a smaller task",
+    tolerance="Regression baselines. " + _CHANGED,
+    seeds=_SEEDS,
+    build=_build_point_mass,
+    measure=_measure_returns,
+    method={"methods": ("n-pg-igt", "plain")},
+    control={"episodes": 10},
+    differs="N-PG-IGT stops after 10 episodes",
+    judge=lambda measured: [
+        Check("mean return, above the plain method's", _lead(measured, np.mean), ">=", 0),
+        Check("worst return, above the plain method's", _lead(measured, np.min), ">=", 1),
+    ],
+    draw=_draw_returns,
+    precision=32,
+    finding="N-PG-IGT earns 14.2, and the plain method, with steps that shrink like t^−2/3, earns 14.5. On fresh "
+    "seeds the order is reversed and the interval includes 0: on this task of two parameters the methods do not "
+    "differ clearly.",
+    effects=_effects_of_first_method,
+)
+
 HESSIAN = Claim(
     name="hessian-aided",
     statement="N-HARPG, which has the better rate, earns at least as much as N-PG-IGT after 1,000 episodes of the "
@@ -223,23 +249,14 @@ HESSIAN = Claim(
     effects=_effects_of_first_method,
 )
 
-NETWORK = Claim(
+NETWORK = dataclasses.replace(
+    POINT_MASS,
     name="network-policy",
     statement="With a policy of two hidden layers, as in the paper, N-PG-IGT earns more on the point mass than the "
     "plain policy gradient after 1,000 episodes, without a baseline and at the best of five step sizes.",
     refuted_by="a lower mean return.",
-    kind="comparison",
-    source="the paper's experiments, on a smaller task",
-    tolerance="None: the means are compared. This experiment was added after a linear policy had shown no effect. "
+    tolerance="None: the means are compared. This experiment was added after `point-mass` had shown no effect. "
     "Both grids were then divided by 4, since a best step size lay at the lower end.",
-    seeds=_SEEDS,
-    build=_build_point_mass,
-    measure=_measure_returns,
-    control={"episodes": 10},
-    differs="N-PG-IGT stops after 10 episodes",
-    draw=_draw_returns,
-    precision=32,
-    effects=_effects_of_first_method,
     method={"methods": ("n-pg-igt", "plain"), "hidden": (32, 32)},
     judge=lambda measured: [Check("mean return, above the plain method's", _lead(measured, np.mean), ">=", 0)],
     finding="The order depends on the initial network, which all seeds of a run share: N-PG-IGT is "
@@ -347,6 +364,4 @@ PENDULUM = Claim(
     finding="N-PG-IGT earns {effects/0/value:.0f} more, but neither method learns to hold the pendulum up.",
 )
 
-CLAIMS = (RATES, PENDULUM, HESSIAN, NETWORK)
-
-serve_old_names(__name__)
+CLAIMS = (RATES, PENDULUM, HESSIAN, NETWORK, POINT_MASS)

@@ -176,7 +176,9 @@ def _measure_least_squares(track: Track, pairs: Sequence[Any], method: str) -> M
     for truth, mask in track(pairs, "seeds"):
         i, j = np.nonzero(mask)
         values = np.sum(np.asarray(truth.left)[i] * np.asarray(truth.right)[j], axis=1)
-        result = matrix_completion(i, j, values, mask.shape, 4, method=method, x0="spectral", steps=40, stop=None)
+        result = matrix_completion(
+            i, j, values, mask.shape, 4, method=method, x0="spectral", steps=40, stop=None, paper=True
+        )
         measured["error"].append(float(product_distance(result.x, truth)))
         measured["values"].append(np.asarray(result.history["value"]).tolist())
     return measured
@@ -225,7 +227,9 @@ def _measure_indian_pines(track: Track, matrix: Any, masks: Sequence[Any], rank:
     options: dict[str, Any] = {"method": "alternating_least_squares", "ridge": 1e-4, "x0": "random", "steps": 15}
     for mask in track(masks, "masks"):
         i, j = np.nonzero(mask)
-        result = matrix_completion(i, j, matrix[i, j], mask.shape, rank, stop=None, key=shifted(0), **options)
+        result = matrix_completion(
+            i, j, matrix[i, j], mask.shape, rank, stop=None, key=shifted(0), paper=True, **options
+        )
         filled = np.asarray(result.x.left) @ np.asarray(result.x.right).T
         means = np.sum(np.where(mask, matrix, 0), axis=0) / mask.sum(axis=0)
         total_norm = np.linalg.norm(matrix[~mask])

@@ -67,7 +67,8 @@ def _measure_global_maximum(track: Track, drawn: Mapping[Any, Any], **options: A
     measured: dict[str, Any] = {}
     for (level, _), (_, matrix) in track(drawn.items(), "runs"):
         first, second = (
-            phase_synchronization(matrix, x0=init, key=shifted(0), **options) for init in ("spectral", "random")
+            phase_synchronization(matrix, x0=init, key=shifted(0), paper=True, **options)
+            for init in ("spectral", "random")
         )
         rotation = np.vdot(first.x, second.x)
         distance = float(np.linalg.norm(second.x - first.x * rotation / abs(rotation)) / np.sqrt(len(matrix)))
@@ -123,7 +124,7 @@ def _measure_nearer(track: Track, drawn: Mapping[Any, Any], **options: Any) -> M
     for (level, _), (z, matrix) in track(drawn.items(), "runs"):
         top = eigsh(matrix, 1, which="LA", v0=np.ones(len(z)))[1][:, 0]
         estimates = {
-            "power method": phase_synchronization(matrix, key=shifted(0), **options).x,
+            "power method": phase_synchronization(matrix, key=shifted(0), paper=True, **options).x,
             "eigenvector": top / np.abs(top),
         }
         for name, x in estimates.items():

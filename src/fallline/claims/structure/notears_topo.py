@@ -84,11 +84,11 @@ def _measure_recovery(track: Track, instances: Sequence[Instance], own_units: bo
             10 ** np.random.default_rng(shifted(seed)).uniform(-1, 1, len(order)) if own_units else np.ones(len(order))
         )
         scaled_table = table * units
-        result = notears_topo(scaled_table, threshold=0, key=shifted(0))
+        result = notears_topo(scaled_table, threshold=0, key=shifted(0), paper=True)
         true_loss = OrderLoss(np.cov(scaled_table.T, bias=True)).loss(order)
         has_edge = np.abs(result.weights * units[:, None] / units) >= THRESHOLD
         refitted = notears_topo(
-            table, x0=_fit_notears(len(order), int(np.count_nonzero(weights)), seed), key=shifted(0)
+            table, x0=_fit_notears(len(order), int(np.count_nonzero(weights)), seed), key=shifted(0), paper=True
         )
         rows.append(
             {
@@ -154,7 +154,7 @@ def _measure_many(track: Track, instances: Sequence[Instance], best_places: bool
     for seed, (table, _, order) in enumerate(track(instances, "graphs")):
         start = None if best_places else np.random.default_rng(shifted(seed)).permutation(len(order))
         true_loss = OrderLoss(np.cov(table.T, bias=True)).loss(order)
-        excess.append(notears_topo(table, x0=start).fit.loss - true_loss)
+        excess.append(notears_topo(table, x0=start, paper=not best_places).fit.loss - true_loss)
     return {"above": excess}
 
 

@@ -42,7 +42,9 @@ def _map_errors(root: bytes, d: int, steps: int, seed: int, strength: float) -> 
     matrix = np.frombuffer(root).reshape(d, d)
     rng = np.random.default_rng(seed)
     x, y, fresh = (rng.normal(size=(n, d)).astype(np.float32) for n in (POINTS, POINTS, FRESH))
-    learned = monge_gap(x, (y @ matrix + 1).astype(np.float32), strength=strength, form="free", steps=steps, key=seed)
+    learned = monge_gap(
+        x, (y @ matrix + 1).astype(np.float32), strength=strength, form="free", steps=steps, key=seed, paper=True
+    )
     moved = np.asarray(learned(fresh))
     best = fresh @ matrix + 1
     cost, optimum = (float(np.mean(np.sum((a - fresh) ** 2, axis=1))) for a in (moved, best))
@@ -124,7 +126,7 @@ def _build_distance(scale: Scale, seeds: int) -> Built:
 
 
 def _measure_distance(track: Track, x: Any, y: Any, min_cost: float, steps: int, strength: float) -> Measured:
-    learned = monge_gap(x, y, cost=1, strength=strength, form="free", steps=steps)
+    learned = monge_gap(x, y, cost=1, strength=strength, form="free", steps=steps, paper=True)
     return {"cost": float(learned.cost) / min_cost, "misfit": float(learned.misfit)}
 
 

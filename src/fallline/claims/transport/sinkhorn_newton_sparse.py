@@ -108,6 +108,7 @@ def _solve_both_ways(problem: _Transport, warm_up: int, entries: float) -> Measu
         steps=NEWTON,
         warm_up=warm_up,
         density=min(entries * n / cost.size, 1.0),
+        paper=True,
     )
     newton_steps = int(plan.newton_steps)
     return {

@@ -112,6 +112,10 @@ class Deconvolved(eqx.Module, Result):
     data: int = eqx.field(static=True)
     unknowns: int = eqx.field(static=True)
 
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        has_several_sources = jnp.ndim(self.incoherence) > jnp.ndim(self.misfit)
+        return ("nonconvex-demixing",) if has_several_sources else ("blind-deconvolution",)
+
     @property
     def x(self) -> Pair:
         return Pair(self.filter, self.signal)

@@ -228,6 +228,10 @@ class Restorer(Result):
     warnings: tuple[str, ...] = ()
     units: Any = 1.0
 
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        baselines = {"gradient descent": "unrolled-gradient-descent", "modl": "modl"}
+        return (baselines.get(self.training.x.form, "neumann-networks"),)
+
     @property
     def x(self) -> Restorer:
         return self

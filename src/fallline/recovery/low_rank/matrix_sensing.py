@@ -65,6 +65,7 @@ from ...core.running._job import (
 )
 from ...core.running.options import RecordOptions
 from ...core.running.stopping import StoppingRule
+from ...parts._paper import name_algorithm
 from ...parts.released_runs import first_format, is_legacy_checkpoint
 from ..operators import Operator, as_operator
 from ..problem import Recovery
@@ -206,6 +207,8 @@ def matrix_sensing(
     def solve(op: Operator) -> Recovered:
         """Run the method. A projection that overshoots is repeated with shorter steps, as long as that helps."""
         result = recover(op, y, structure, x0=start, solver=solver, **settings)
+        if method == "gradient":  # Its solver is Optax's, and knows no paper.
+            return name_algorithm(result, "factored-gradient")
         if not may_repeat:
             return result
         for shorter in _FALLBACK_STEP_SIZES:
