@@ -360,3 +360,34 @@ def test_the_hooks_of_loading_change_and_see_the_state():
     optimizer.register_load_state_dict_post_hook(lambda loaded: seen.extend(loaded.state))
     optimizer.load_state_dict(optimizer.state_dict())
     assert len(seen) == 1 and seen[0] is model[3].bias
+
+
+def test_an_optimizer_names_its_algorithm_and_paper_selects_the_form_of_2019():
+    parameters = list(network().parameters())
+    assert "2025" in ft.PSGD(parameters).algorithm
+    assert ft.DiffGrad(parameters).algorithm == "diffGrad"
+    assert "Kingma" in ft.OptaxOptimizer(parameters, optax.adam).bibtex()
+
+    published = ft.PSGD(parameters, paper=True)
+    assert published.algorithm == "PSGD on matrix Lie groups"
+    assert published.state_dict() == ft.PSGD(parameters, curvature="fisher").state_dict()
+    with pytest.raises(fl.InputError, match="2019"):
+        ft.PSGD(parameters, paper=True, momentum=0.9)
+
+
+def test_co2_in_the_papers_form_refuses_the_state_of_another_form():
+    def make_co2(**options):
+        return fl.compat.ddp.CO2(torch.optim.SGD(network().parameters(), 0.1), **options)
+
+    torch.distributed.init_process_group("gloo", rank=0, world_size=1, store=torch.distributed.HashStore())
+    try:
+        default, with_momentum, published = make_co2(), make_co2(momentum=0.5), make_co2(paper=True)
+        assert "delayed averaging" in default.algorithm and "DiLoCo" in default.bibtex()
+        assert (with_momentum.algorithm, published.algorithm) == ("CO2 with a lookahead", "CO2")
+
+        published.load_state_dict(make_co2(lookahead=False).state_dict())
+        for other in (default, with_momentum):
+            with pytest.raises(fl.InputError, match="another form"):
+                published.load_state_dict(other.state_dict())
+    finally:
+        torch.distributed.destroy_process_group()

@@ -12,7 +12,8 @@ from jaxtyping import PyTree
 from ..core.errors import InputError
 from ..core.models._torch_private import get_hook_tables
 from ..core.models.tensors import import_torch
-from ..distributed.co2 import DEFAULT_MOMENTUM, DEFAULT_PENALTY, co2, list_outer_step_options
+from ..core.results._references import Citable
+from ..distributed.co2 import co2, list_outer_step_options
 from ..distributed.codecs import Codec, Plain
 from ._co2.averaging import AveragingRounds
 from ._co2.outer_momentum import OuterMomentumRounds
@@ -42,7 +43,7 @@ def _inner_attribute(name: str) -> PyTree:
     )
 
 
-class CO2(Optimizer):  # pyright: ignore[reportUntypedBaseClass]
+class CO2(Citable, Optimizer):  # pyright: ignore[reportUntypedBaseClass]
     """Local steps on each process, whose changes are sent during the next ones and applied one round late.
 
     Use it in the place of the optimizer, also for a scheduler, a `GradScaler` and Accelerate, and call `finish` at the
@@ -67,9 +68,10 @@ class CO2(Optimizer):  # pyright: ignore[reportUntypedBaseClass]
       `fallline.distributed.co2(codec=Plain())`.
     - `local_steps`: the steps of a round, by default 10, or 1 with a codec that compresses.
     - `momentum`, `outer_step_size`, `penalty`, `clip`, `lookahead`: as for `fallline.distributed.co2`, whose default
-      momentum of 0.7 is 0.5 here. Setting one of them, other than `momentum=0` or `penalty=None`, selects the paper's
+      momentum of 0.7 is 0.5 here. Setting one of them, other than `momentum=0` or `penalty=None`, selects the
       outer step, which takes no codec and trains worse with Adam. Its step size γ is the learning rate of the
       optimizer's first group.
+    - `paper`: whether to run the paper's algorithm: the outer step, without a lookahead and without a codec.
     - `group`: the processes of all workers, by default all.
 
     **Raises:** `InputError` for a number out of range, for a codec together with an outer step, for workers with
@@ -91,6 +93,7 @@ class CO2(Optimizer):  # pyright: ignore[reportUntypedBaseClass]
         penalty: str | float | None = "auto",
         clip: float | None = None,
         lookahead: bool = True,
+        paper: bool = False,
         group: ProcessGroup | None = None,
     ):
         """Check the options, give all workers the same parameters, and choose how their models are combined.
@@ -102,9 +105,6 @@ class CO2(Optimizer):  # pyright: ignore[reportUntypedBaseClass]
         if not isinstance(optimizer, torch.optim.Optimizer):
             raise InputError("optimizer", got=type(optimizer).__name__, expected="a torch.optim.Optimizer")
 
-        momentum = DEFAULT_MOMENTUM if isinstance(momentum, str) and momentum == "auto" else momentum
-        penalty = DEFAULT_PENALTY if isinstance(penalty, str) and penalty == "auto" else penalty
-
         # Build the JAX solver `fallline.distributed.co2`, only to check the options and fill in their defaults. The
         # partial omits `lookahead` and `codec`, since a checkpoint may later supply other values for them.
         make_method = functools.partial(
@@ -112,9 +112,9 @@ class CO2(Optimizer):  # pyright: ignore[reportUntypedBaseClass]
         )
 
         # A `state_dict` does not hold the momentum's coefficient, so its default must stay what it was.
-        method = make_method(lookahead=lookahead, codec=codec).as_released()
+        method = make_method(lookahead=lookahead, codec=codec, paper=paper).as_released()
         requested_outer_options = list_outer_step_options(
-            momentum=momentum, outer_step_size=outer_step_size, penalty=penalty, clip=clip, lookahead=lookahead
+            momentum=momentum, outer_step_size=outer_step_size, penalty=penalty, clip=clip, lookahead=method.lookahead
         )
         chosen_codec = Plain() if codec is None else codec
 
@@ -122,6 +122,8 @@ class CO2(Optimizer):  # pyright: ignore[reportUntypedBaseClass]
             """Make the kind of rounds that the keys of a saved state tell, or else the one that the options select."""
             if saved is None and requested_outer_options:
                 return OuterMomentumRounds(part, peers, method)
+            if paper and saved is not None and ("codec" in saved or "start" in saved):
+                raise InputError("state", "that of another form of CO2", expected="that of a run with paper=True")
             if saved is None or "codec" in saved:
                 return AveragingRounds(part, peers, chosen_codec)
             if type(chosen_codec) is not Plain:
@@ -141,6 +143,9 @@ class CO2(Optimizer):  # pyright: ignore[reportUntypedBaseClass]
         from ._co2.ddp_bypass import bypass_ddp  # it needs PyTorch as it loads
 
         bypass_ddp(self._worker)
+
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return self._worker.algorithm_ids
 
     def __getstate__(self) -> NoReturn:
         raise TypeError("A CO2 belongs to its process group, and cannot be copied or pickled. Save its `state_dict()`.")
@@ -238,7 +243,8 @@ class CO2(Optimizer):  # pyright: ignore[reportUntypedBaseClass]
         The saved state decides whether the workers average their models or take the paper's outer step with momentum.
         It also decides the option `lookahead`. All runs before release 0.5.0 were saved with the outer step.
 
-        **Raises:** `InputError` for the state of another shard, or of a run with another codec.
+        **Raises:** `InputError` for the state of another shard, or of a run with another codec, and with `paper`
+        for that of another form.
         """
         self._worker.load(state)
 

@@ -29,6 +29,8 @@ class AveragingRounds:
     **Attributes:** `steps`, the local steps since the last round ended; `message_format`, which all must share.
     """
 
+    algorithm_ids = ("delayed-averaging",)
+
     def __init__(self, part: ParameterPart, peers: PeerGroup, codec: Codec):
         """Prepare the exchange of messages, starting from the current parameters.
 

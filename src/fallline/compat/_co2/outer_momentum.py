@@ -36,6 +36,7 @@ class OuterMomentumRounds:
         self._parameter_shard = part
         self._peers = peers
         self._outer_options = method
+        self.algorithm_ids = method._algorithm_ids()
 
         # The local steps of a round begin at the common model. With lookahead they begin at a prediction of the next
         # common model instead, which needs a tensor of its own.

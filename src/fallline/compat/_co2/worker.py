@@ -64,6 +64,11 @@ class Worker:
         self._begin_new_rounds()
         self._message_format = self._rounds.message_format
 
+    @property
+    def algorithm_ids(self) -> tuple[str, ...]:
+        """The algorithm of the current rounds, which a loaded state may have changed."""
+        return self._rounds.algorithm_ids
+
     def _begin_new_rounds(self) -> None:
         """Take the current weights as the common model."""
         self._rounds = self._make_rounds(self.part, self.peers, None)

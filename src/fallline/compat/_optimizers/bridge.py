@@ -20,6 +20,7 @@ from ...core.algorithms.extra_arguments import find_extra_arguments
 from ...core.arrays import trees
 from ...core.errors import InputError, check_nonnegative, summarize_error
 from ...core.models.tensors import as_array, as_tensor, import_torch
+from ...core.results._references import Citable
 from .compiled import Factory, compute_updates, init_state, make_transformation, split_options
 from .tensors import Options, ParamGroup, State, hessian_products, is_sharded, parameter_names
 
@@ -34,7 +35,7 @@ __all__ = ["Factory", "OptaxOptimizer", "incompatible_state_error"]
 torch = import_torch()
 
 
-class OptaxOptimizer(Optimizer):  # pyright: ignore[reportUntypedBaseClass]
+class OptaxOptimizer(Citable, Optimizer):  # pyright: ignore[reportUntypedBaseClass]
     """Any Optax transformation as a PyTorch optimizer, with parameter groups, schedulers and `state_dict`.
 
     ```python
@@ -62,6 +63,10 @@ class OptaxOptimizer(Optimizer):  # pyright: ignore[reportUntypedBaseClass]
         self.factory = factory
         super().__init__(params, {"lr": lr, "weight_decay": _default_weight_decay(factory), **options})
         self._names = tuple(self.defaults)  # of the factory's options; PyTorch later adds its own to `defaults`
+
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        factory = self.factory.func if isinstance(self.factory, functools.partial) else self.factory
+        return (getattr(factory, "__name__", type(factory).__name__),)
 
     def __getstate__(self) -> dict[str, object]:
         return {**super().__getstate__(), "factory": self.factory, "_names": self._names}

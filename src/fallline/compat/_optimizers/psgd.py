@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Literal, TypedDict, Unpack
 from jaxtyping import Array
 
 from ..._deprecated import renamed_keywords
-from ...core.errors import InputError
+from ...core.errors import InputError, check_flag
 from ...core.models.tensors import import_torch
 from ...descent import psgd_kron, psgd_lie_groups
 from ...descent._whitening import Factors, choose_dense_sides, clip_update, is_fit_due, update_factors, whiten_matrices
@@ -74,6 +74,7 @@ class PSGD(NativeOptimizer):
 
     With `curvature` ("fisher" or "newton"), or another option of `fallline.descent.psgd_lie_groups`, it is that method,
     the form of the 2019 paper. Its options `group` and `whole`, and a JAX key, make the steps run in JAX on the host.
+    `paper=True` selects that form too, by default with "fisher". `algorithm` names the form.
 
     The kernel of a convolution is a matrix with a row for each output channel. `weight_decay` is decoupled, as in
     AdamW. Of a sharded parameter each process keeps its part of the momentum, and the whole preconditioner.
@@ -83,15 +84,22 @@ class PSGD(NativeOptimizer):
 
     @renamed_keywords(seed="key")
     def __init__(
-        self, params: ParamsT, lr: float = 3e-3, curvature: str | None = None, **options: Unpack[_PSGDOptions]
+        self,
+        params: ParamsT,
+        lr: float = 3e-3,
+        curvature: str | None = None,
+        *,
+        paper: bool = False,
+        **options: Unpack[_PSGDOptions],
     ):
         """Choose one of the two forms of PSGD, and check that all options belong to that form.
 
         The default form is `psgd_kron`. Giving a `curvature` selects the 2019 form, `psgd_lie_groups`. Giving only
         other options of the 2019 form selects that form with the curvature "fisher".
         """
+        check_flag("paper", paper)
         has_lie_group_options = not options.keys().isdisjoint(_LIE_GROUP_DEFAULTS)
-        if curvature is None and has_lie_group_options:
+        if curvature is None and (paper or has_lie_group_options):
             curvature = "fisher"
 
         settings: Options = dict(options)
@@ -106,6 +114,10 @@ class PSGD(NativeOptimizer):
         # The base class needs an Optax factory for steps that run in JAX. The form `psgd_kron` always runs in PyTorch,
         # and never uses the factory.
         super().__init__(params, psgd_lie_groups, lr, curvature=curvature, **settings)
+
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        forms = ("psgd-kron" if _is_kron(group) else "psgd-lie-groups" for group in self.param_groups)
+        return tuple(dict.fromkeys(forms))
 
     def _options(self, group: ParamGroup) -> Options:
         """Return the learning rate and all options of the group's form of PSGD, with defaults for the missing ones."""
