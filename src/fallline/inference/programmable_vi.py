@@ -65,6 +65,7 @@ from ..core.running._job import (
 )
 from ..core.running.options import LoopOptions, check_options
 from ..core.running.setup import as_random_key
+from ..parts._paper import name_algorithm
 from ..parts.released_runs import is_legacy_checkpoint
 from ._cautious_restart import is_overflowing, measure_loss, prepare_restart
 from ._importance_check import GuideCheck, check_guide
@@ -274,6 +275,10 @@ class VariationalFit(Result):
     run: Solution
     _programs: _Programs
     _compute_newton_gain: Callable[[], float] | None = None  # of a further step; it returns 0 for a small gain
+
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        has_newton_steps = "newton" in self.status.algorithm_ids
+        return ("programmable-vi", "newton") if has_newton_steps else ("programmable-vi",)
 
     @property
     def x(self) -> Parameters:
@@ -617,6 +622,7 @@ def _refine_by_newton(
                 measures=_compute_metrics_once(problem, newton.x),
                 calls=run.calls + newton.oracle_calls,
             )
+            run = name_algorithm(run, *run._algorithm_ids(), "newton")
 
     def remaining_gain() -> float:
         """Return the gain of one more Newton step. It is computed here only if it is not known yet."""
