@@ -50,3 +50,9 @@ def test_development_neither_sees_nor_records_the_reported_half(run):
 def test_a_selection_cannot_be_reported(run):
     with pytest.raises(SystemExit):
         run("--instances", "1")
+
+
+def test_a_tool_that_does_not_run_keeps_its_recorded_rows(run, monkeypatch):
+    recorded = {"tool": {"ours": {"right": 5}, "removed": {"right": 1}}, "runs: ours": {"1": "right"}}
+    monkeypatch.setattr("benchmarks.suites.runner.read_recorded", lambda: recorded)
+    assert run("--tools", "another") == ([], {"tool": {"ours": {"right": 5}}, "runs: ours": {"1": "right"}})
