@@ -1,4 +1,15 @@
-"""Certificates. `examine.py` gathers evidence `by_factorization` or `by_spectrum`, and `rule.py` makes the verdict.
+"""Certificates. A point is called a local minimum only where this sufficient condition has been shown.
 
-The gate in `kkt` and the tests `by_values` can then only withdraw it.
+**Theorem** (Nocedal and Wright, *Numerical Optimization*, 2nd ed., Theorem 12.6). A point is a strict local minimum if
+
+1. it is feasible, and the Lagrangian is stationary for multipliers of the right signs (`kkt/first_order.py`);
+2. the Lagrangian's curvature is positive on the *critical cone*: the feasible directions that stay on the equations and
+   on the *binding* limits, which are the bounds and inequalities with a positive multiplier (`kkt/second_order.py`);
+3. the functions have these derivatives (`by_values/`).
+
+"Positive" means above a bound on the error, which includes the change along Newton's step to the exact point. Known
+convexity replaces 2, and a value at a lower bound needs only feasibility.
+
+`examine.py` first has one *face* examined, on which some active limits are held fixed: `by_factorization`,
+`by_spectrum` or `at_kinks`, each through `rule.py`. `verdict.py` then goes through 1 to 3, and makes the verdict last.
 """

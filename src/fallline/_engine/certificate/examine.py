@@ -11,7 +11,6 @@ import numpy as np
 from jaxtyping import ArrayLike
 
 from ...core.errors import InputError
-from ...core.objectives._plain_calls import TraceMismatch
 from ...core.objectives.prepared import PreparedProblem
 from ...core.results.calls import Calls
 from ...core.results.certificate import Certificate, Verdict
@@ -20,25 +19,20 @@ from ..constrained.multipliers import estimate_multipliers, move_onto_nearby_bou
 from ..kinks.relaxation import Relaxation
 from ..plan import MAX_DENSE_SPECTRUM_SIZE, CurvatureSource, ProblemTraits, choose_plan
 from ..problem.active_set import ActiveSetModel
-from ..problem.compiled import Compiled
-from ..problem.linearization import linearize
 from ..problem.problem import HostProblem
 from ..problem.programs import NO_DERIVATIVE_ERRORS
 from .by_factorization.factorization import certify_by_factorization, note_dependent_constraints
 from .by_factorization.on_kinks import certify_on_kinks
 from .by_spectrum.host_derivatives import HostDerivatives
 from .by_spectrum.spectral import certify_by_spectrum
-from .by_values.plateau import check_discontinuity
 from .by_values.value_check import check_by_values, module_as_host_problem
-from .kkt.critical_cone import is_vertex
-from .kkt.gate import pass_through_gate
 from .limits import CertificateLimits
-from .rule import AT_VERTEX
+from .rule import Assessment
+from .verdict import check_kkt_conditions, judge_point
 
 __all__ = ["CertificateWithModel", "certify_module_by_spectrum", "certify_point", "is_factorized_minimum"]
 
 _MULTIPLIER_GROWTH = 1.001  # far above the errors of multipliers, and within most ranges of those that are not unique
-_TRACING_MISMATCH_REASON = f"here a function {TraceMismatch.TRACING}; start again from this point"
 
 
 class CertificateWithModel(NamedTuple):
@@ -69,11 +63,10 @@ def certify_point(
         general_result = _examine_by_plan(problem, x, multipliers, limits, start_time)
         certificate, model = _keep_if_conclusive(general_result, fallback=kink_certificate)
 
-    comes_from_kink_test = certificate is kink_certificate
-    with np.errstate(all="ignore"):
-        if not comes_from_kink_test:  # That test has put the relaxation through the gate.
-            certificate = pass_through_gate(problem, x, certificate, model)
-        checked = _cross_check_with_values(problem, x, certificate, model, has_tested_kinks=comes_from_kink_test)
+    if certificate is kink_certificate:  # Conditions 1 and 2 were shown for the relaxation.
+        checked = check_by_values(problem, x, Assessment.of_face(certificate), model, has_tested_kinks=True).conclude()
+    else:
+        checked = judge_point(problem, x, certificate, model, limits)
     calls = Calls(**(problem.objective.calls - previous_calls))
     return CertificateWithModel(dataclasses.replace(checked, calls=calls), model)
 
@@ -89,13 +82,12 @@ def certify_module_by_spectrum(
     certificate = certify_by_spectrum(prepared, lower, upper, limits, start_time).certificate
     problem = module_as_host_problem(prepared, lower, upper)
     x = problem.flattener.flatten(prepared.x).astype(np.float64)
-    with np.errstate(all="ignore"):
-        checked = pass_through_gate(problem, x, certificate)
+    assessment = check_kkt_conditions(problem, x, certificate, None, limits)
 
-        # JAX cannot see the kinks inside a module, and the spectral test has compared values only along the limits.
-        if checked.is_minimum and (problem.is_bounded or problem.constraints is not None):
-            checked = check_by_values(problem, x, checked, model=None, has_tested_kinks=False)
-    return dataclasses.replace(checked, calls=certificate.calls + problem.calls())
+    # JAX cannot see the kinks inside a module, and the spectral test has compared values only along the limits.
+    if assessment.proof and (problem.is_bounded or problem.constraints is not None):
+        assessment = check_by_values(problem, x, assessment, model=None, has_tested_kinks=False)
+    return dataclasses.replace(assessment.conclude(), calls=certificate.calls + problem.calls())
 
 
 def _keep_if_conclusive(result: CertificateWithModel, fallback: Certificate) -> CertificateWithModel:
@@ -121,50 +113,6 @@ def _certify_if_on_kinks(
     return certify_on_kinks(relaxation, x, limits)
 
 
-def _cross_check_with_values(
-    problem: HostProblem,
-    x: np.ndarray,
-    certificate: Certificate,
-    model: ActiveSetModel | None,
-    *,
-    has_tested_kinks: bool,
-) -> Certificate:
-    """Return the certificate, with a weaker verdict if values of the user's function contradict the derivatives.
-
-    `model` is the quadratic model behind the certificate, if any. `has_tested_kinks` is True if the certificate comes
-    from the exact test for points on kinks.
-    """
-    has_passed_derivative_tests = certificate.is_minimum or certificate.verdict is Verdict.SECOND_ORDER_STATIONARY
-    if not has_passed_derivative_tests:
-        # At a jump or on a plateau, finite differences show a slope or a curvature that does not exist.
-        is_feasible = (certificate.infeasibility or 0) <= certificate.tolerance
-        may_be_artifact = certificate.verdict in (Verdict.NOT_STATIONARY, Verdict.INCONCLUSIVE)
-        if may_be_artifact and is_feasible and problem.objective.function.uses_differences:
-            return check_discontinuity(problem, x, certificate)
-        return certificate
-
-    # The derivatives come from JAX's compiled version of the user's functions. The verdict is void if direct calls of
-    # these functions return other values.
-    if not _agrees_with_plain_calls(problem, x):
-        return dataclasses.replace(certificate, verdict=Verdict.INCONCLUSIVE, reason=_TRACING_MISMATCH_REASON)
-
-    has_found_lower_point = certificate.step is not None
-    if has_found_lower_point:
-        return certificate
-
-    # Values need not confirm that f is differentiable if the verdict does not assume a derivative at `x`.
-    is_valid_at_kinks = has_tested_kinks or _holds_without_derivatives(problem, certificate)
-    return check_by_values(problem, x, certificate, model, has_tested_kinks=is_valid_at_kinks)
-
-
-def _holds_without_derivatives(problem: HostProblem, certificate: Certificate) -> bool:
-    """Whether a verdict rests on a declared lower bound, or on kinks that were located in the traced program."""
-    if certificate.verdict is Verdict.GLOBAL_MINIMUM and certificate.obstacle is not None:
-        return True
-    has_exact_derivatives = not any(function.uses_differences for function in problem.functions)
-    return has_exact_derivatives and not all(function.is_smooth for function in problem.functions)
-
-
 def _examine_by_plan(
     problem: HostProblem, x: np.ndarray, multipliers: np.ndarray | None, limits: CertificateLimits, start_time: float
 ) -> CertificateWithModel:
@@ -188,9 +136,11 @@ def _examine_by_plan(
         return _examine_by_spectrum(problem, x, multipliers, limits, start_time, factorization_result)
 
     # A factorization does not look for kinks. So it proves a minimum only if some other test covers the kinks.
-    if _has_located_kinks(problem, updated_methods):
+    face = factorization_result.certificate
+    if not face.is_minimum or _has_located_kinks(problem, updated_methods):
         return factorization_result
-    return factorization_result._replace(certificate=_downgrade_minimum(factorization_result.certificate))
+    reason = "the derivatives indicate a local minimum, but the functions have kinks that were not located"
+    return factorization_result._replace(certificate=Assessment.without_proof(face, reason).certificate)
 
 
 def is_factorized_minimum(
@@ -199,19 +149,9 @@ def is_factorized_minimum(
     """Whether a factorization alone proves a minimum: a quick test that compiles nothing more, and explains nothing."""
     if not problem.objective.function.has_matrices(x):
         return False
-    certificate, model = _examine_by_factorization(problem, x, multipliers, CertificateLimits(tolerance=tolerance))
-    with np.errstate(all="ignore"):
-        return certificate.is_minimum and pass_through_gate(problem, x, certificate, model).is_minimum
-
-
-def _agrees_with_plain_calls(problem: HostProblem, x: np.ndarray) -> bool:
-    """Whether the compiled functions that may differ from the user's do not, near `x`."""
-    parts = (pair for function in problem.functions for pair in function.parts_at(x))
-    return all(
-        part.matches_plain_calls_near(part_x)
-        for part, part_x in parts
-        if isinstance(part, Compiled) and part.matches_plain_calls_near
-    )
+    limits = CertificateLimits(tolerance=tolerance)
+    face, model = _examine_by_factorization(problem, x, multipliers, limits)
+    return face.is_minimum and check_kkt_conditions(problem, x, face, model, limits).proof is not None
 
 
 def _factorization_exceeds_budget(problem: HostProblem, limits: CertificateLimits, start_time: float) -> bool:
@@ -232,7 +172,7 @@ def _examine_by_factorization(
     Return the certificate and the quadratic model at the point.
     """
     with np.errstate(all="ignore"):
-        _reset_difference_steps(problem, x)
+        problem.objective.function.noise(x)  # The steps of differences may be left from another run.
         lacks_multipliers = problem.constraints is not None and multipliers is None
         if lacks_multipliers:
             x = move_onto_nearby_bounds(problem, x)
@@ -242,28 +182,7 @@ def _examine_by_factorization(
 
         if lacks_multipliers and (second_result := _prove_minimum_with_other_multipliers(certificate, model, limits)):
             return second_result
-        certificate = _recognize_vertex(certificate, model)
         return CertificateWithModel(note_dependent_constraints(certificate, model), model)
-
-
-def _recognize_vertex(certificate: Certificate, model: ActiveSetModel) -> Certificate:
-    """Make a flat point a minimum if its flat directions are all infeasible, as at a degenerate vertex."""
-    problem = model.problem
-    is_flat = certificate.verdict is Verdict.SECOND_ORDER_STATIONARY and certificate.step is None
-    if not is_flat or problem.constraints is None:
-        return certificate
-    point = linearize(problem, model.x, model.objective_gradient, model.constraint_jacobian)
-    if not is_vertex(problem, point, model.multipliers, certificate.tolerance):
-        return certificate
-    return dataclasses.replace(certificate, verdict=AT_VERTEX.verdict, reason=AT_VERTEX.reason, dimension=0)
-
-
-def _reset_difference_steps(problem: HostProblem, x: np.ndarray) -> None:
-    """Adapt the step lengths of finite differences to `x`, since they may be left from another run.
-
-    The function chooses these lengths whenever it measures its noise.
-    """
-    problem.objective.function.noise(x)
 
 
 def _prove_minimum_with_other_multipliers(
@@ -336,14 +255,6 @@ def _has_located_kinks(problem: HostProblem, sources: tuple[CurvatureSource, ...
     return is_smooth or CurvatureSource.SPECTRUM in sources or problem.constraints is None or problem.traced() is None
 
 
-def _downgrade_minimum(certificate: Certificate) -> Certificate:
-    """Weaken the verdict of a minimum to "second-order stationary", since kinks may be near."""
-    if not certificate.is_minimum:
-        return certificate
-    reason = "the derivatives indicate a local minimum, but the functions have kinks that were not located"
-    return dataclasses.replace(certificate, verdict=Verdict.SECOND_ORDER_STATIONARY, reason=reason)
-
-
 def _examine_by_spectrum(
     problem: HostProblem,
     x: np.ndarray,
@@ -392,7 +303,7 @@ def _examine_by_spectrum(
     if quadratic_model is not None and _has_missed_descent(certificate, earlier_certificate, quadratic_model):
         return factorization_result
 
-    # Without curvature along the constraints, even a rounding error is a large gradient beside it. The gate decides.
+    # Without curvature along the constraints, even a rounding error is a large gradient. Condition 1 decides.
     has_judged_gradient_alone = certificate.verdict is Verdict.NOT_STATIONARY and certificate.method is None
     is_flat = earlier_certificate.verdict is Verdict.SECOND_ORDER_STATIONARY
     is_smooth = all(function.is_smooth for function in problem.functions)

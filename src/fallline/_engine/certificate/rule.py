@@ -1,20 +1,21 @@
-"""The one verdict rule of `minimize`, `certify`, `fit` and `compat.scipy`.
+"""The rule that turns evidence into a finding, for `minimize`, `certify`, `fit` and `compat.scipy`.
 
-A source of curvature measures `Evidence` on demand, and `decide_verdict` turns it into a verdict. A local minimum needs
-all of:
+A source of curvature measures `Evidence` on one face, and `decide_verdict` judges the problem that is restricted to
+that face. A minimum there needs all of:
 
 1. the curvature along the active constraints is positive beyond its errors;
 2. Newton's step promises no decrease that counts, and is short;
 3. the Hessian hardly changes along that step, so that a minimum is near (Kantorovich 1948);
 4. no measured value contradicts the derivatives.
 
-The verdict must then pass the check in `first_order.py`, which does not rely on any source's choice of active
-constraints. The thresholds are functions of arrays, so that batches of fits and compiled code apply the same ones.
+Whether the face suffices is for `verdict.py` to show. The thresholds are functions of arrays, so that batches of fits
+and compiled code apply the same ones.
 """
 
 from __future__ import annotations
 
 import abc
+import dataclasses
 import enum
 from typing import NamedTuple
 
@@ -22,7 +23,7 @@ import numpy as np
 from jaxtyping import Array
 
 from ...core.errors import InputError
-from ...core.results.certificate import Verdict
+from ...core.results.certificate import Certificate, Verdict
 from ...parts.backends import backend_of
 
 __all__ = [
@@ -32,6 +33,8 @@ __all__ = [
     "MAX_CONTRACTION",
     "MAX_HESSIAN_CHANGE",
     "MINIMUM_VERDICTS",
+    "ON_CONE",
+    "Assessment",
     "CurvatureDescent",
     "CurvatureSign",
     "Evidence",
@@ -39,6 +42,7 @@ __all__ = [
     "check_lower_bound",
     "decide_verdict",
     "default_tolerance",
+    "describe_saddle",
     "is_gain_negligible",
     "is_violation_small",
     "is_nondegenerate_minimum",
@@ -138,8 +142,46 @@ class Finding(NamedTuple):
 # The findings that need no `Evidence`.
 NONDEGENERATE_MINIMUM = Finding(Verdict.LOCAL_MINIMUM, "all curvature is positive")
 AT_VERTEX = Finding(Verdict.LOCAL_MINIMUM, "every variable is fixed by an active bound or constraint")
+ON_CONE = Finding(Verdict.LOCAL_MINIMUM, "the curvature is positive in every feasible direction without a slope")
 AT_LOWER_BOUND = Finding(Verdict.GLOBAL_MINIMUM, "the value meets the declared lower bound")
 PROVED_LOWEST = Finding(Verdict.GLOBAL_MINIMUM, "interval arithmetic excludes a lower value, up to the gap")
+
+
+class Assessment(NamedTuple):
+    """A certificate that never names a minimum, and the `proof` of one if all conditions so far were shown."""
+
+    certificate: Certificate
+    proof: Finding | None = None
+
+    @classmethod
+    def of_face(cls, face: Certificate) -> Assessment:
+        """Take over the finding on a face that is known to contain the critical cone."""
+        return cls.with_proof(face, Finding(face.verdict, face.reason)) if face.is_minimum else cls(face)
+
+    @classmethod
+    def with_proof(cls, face: Certificate, proof: Finding) -> Assessment:
+        """Keep the measurements of a face, except for a lower point, which then belongs to another minimum."""
+        verdict = Verdict.SECOND_ORDER_STATIONARY
+        pending = dataclasses.replace(
+            face, verdict=verdict, reason=proof.reason, obstacle=face.obstacle if face.is_minimum else None
+        )
+        return cls(dataclasses.replace(pending, direction=None, step=None, decrease=None), proof)
+
+    @classmethod
+    def without_proof(
+        cls, face: Certificate, reason: str, verdict: Verdict = Verdict.SECOND_ORDER_STATIONARY
+    ) -> Assessment:
+        """Keep the measurements of a face, with the `reason` why a condition was not shown."""
+        return cls(dataclasses.replace(face, verdict=verdict, reason=reason, distance=None))
+
+    @property
+    def is_candidate(self) -> bool:
+        """Whether the point is stationary, and nothing speaks against a minimum."""
+        return self.certificate.verdict is Verdict.SECOND_ORDER_STATIONARY and self.certificate.step is None
+
+    def conclude(self) -> Certificate:
+        """Return the final certificate, which names a minimum only with a proof."""
+        return dataclasses.replace(self.certificate, verdict=self.proof.verdict) if self.proof else self.certificate
 
 
 class CurvatureSign(enum.Enum):
@@ -273,5 +315,9 @@ def judge_curvature_descent(descent: CurvatureDescent) -> Finding:
     if not descent.has_lower_value:
         reason = "negative curvature, but no step along it lowers the value by more than rounding"
         return Finding(Verdict.INCONCLUSIVE, reason)
-    reason = f"curvature {descent.curvature:.3e} along v, and a step along it lowers the value"
-    return Finding(Verdict.STRICT_SADDLE, reason)
+    return Finding(Verdict.STRICT_SADDLE, describe_saddle(descent.curvature))
+
+
+def describe_saddle(curvature: float) -> str:
+    """Return the reason of the verdict "strict saddle"."""
+    return f"curvature {curvature:.3e} along v, and a step along it lowers the value"

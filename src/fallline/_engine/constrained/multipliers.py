@@ -1,21 +1,34 @@
-"""Lagrange multipliers at a point that comes without them, as in `certify`."""
+"""Lagrange multipliers at a point that comes without them, as in `certify`, and bounds on their errors."""
 
 from __future__ import annotations
+
+from collections.abc import Callable
 
 import numpy as np
 
 from ..loop import RunOptions, run_on_host
 from ..problem.active_set import ActiveSetModel, snap_to_nearby_bounds, variable_sizes_of
+from ..problem.derivative_errors import bound_gradient_error
 from ..problem.functions import MAX_DENSE_VARIABLES, Function, Linear
-from ..problem.linearization import Slacks
+from ..problem.least_norm import LeastNormSolver, inverse_row_sizes
+from ..problem.linearization import Linearization, Slacks, linearize
 from ..problem.matrices import Matrix, dense, entries, plus_diagonal, scaled, submatrix, summed
 from ..problem.objectives import Scalar
 from ..problem.problem import Constraints, HostProblem
+from ..rounding import POINT_ERROR_IN_EPSILONS
 from .barrier_host import barrier_on_host
 
-__all__ = ["estimate_multipliers", "fit_multipliers", "move_onto_nearby_bounds", "refine_multipliers"]
+__all__ = [
+    "bound_multiplier_errors",
+    "estimate_multipliers",
+    "fit_multipliers",
+    "move_onto_nearby_bounds",
+    "refine_multipliers",
+]
 
 _MAX_STEPS = 200  # a convex quadratic program takes a few dozen
+_NUM_ERROR_SAMPLES = 3  # the largest of three is below a tenth of the typical error once in 2,000 times
+_ERROR_MARGIN = 10
 _RIDGE = 1e-10  # keeps huge multipliers from fitting the gradient with the rounding errors of dependent normals
 
 
@@ -138,6 +151,52 @@ def refine_multipliers(model: ActiveSetModel) -> np.ndarray | None:
     is_inequality = lower_limits < upper_limits
     changes_sign = is_inequality & (refined_multipliers * model.multipliers < 0)
     return None if changes_sign.any() else refined_multipliers
+
+
+def bound_multiplier_errors(
+    problem: HostProblem, point: Linearization, multipliers: np.ndarray, distance: float
+) -> np.ndarray:
+    """Bound the errors of the `multipliers` of the bounds and then the constraints, from a few gradients of any size.
+
+    The free variables move at random by their rounding and by the `distance` to the exact solution, and the multipliers
+    are fitted again. An equation gets the error 0, since the sign of its multiplier does not matter.
+    """
+    of_bounds, of_constraints = np.split(multipliers, [len(point.x)])
+    is_free = (of_bounds == 0) & (problem.lower < problem.upper)
+    is_equation = point.constraint_slacks.below == -point.constraint_slacks.above
+    is_inequality_held = (of_constraints != 0) & ~is_equation
+    errors = np.zeros(len(multipliers))
+    if not (of_bounds.any() or is_inequality_held.any()):
+        return errors
+
+    fit = _prepare_multiplier_fit(point.jacobian, is_equation | is_inequality_held, is_free)
+    gradient_error = bound_gradient_error(problem, point, linear_terms=0.0)
+    moves = POINT_ERROR_IN_EPSILONS * problem.machine_epsilon * np.abs(point.x) + distance * is_free / np.sqrt(
+        max(is_free.sum(), 1)
+    )
+    slopes = point.gradient + of_constraints @ point.jacobian
+    inward = np.where(point.bound_slacks.below <= point.bound_slacks.above, 1, -1)
+    random = np.random.default_rng(0)
+    for move_signs, error_signs in random.choice([-1.0, 1.0], (_NUM_ERROR_SAMPLES, 2, len(moves))):
+        x = problem.clip_to_bounds(point.x + moves * np.where(is_free, move_signs, inward))
+        moved = linearize(problem, x, problem.objective.gradient(x), jacobian=None)
+        residual = moved.gradient + of_constraints @ moved.jacobian - slopes * ~is_free
+        residual = _ERROR_MARGIN * residual + error_signs * gradient_error
+        change = fit(residual)
+        errors = np.maximum(errors, np.abs(np.concatenate([residual - change @ point.jacobian, change * ~is_equation])))
+    return errors
+
+
+def _prepare_multiplier_fit(
+    jacobian: Matrix, is_active: np.ndarray, is_free: np.ndarray
+) -> Callable[[np.ndarray], np.ndarray]:
+    """Return the map from a vector g to the weights of the active rows of `jacobian` that fit its free entries."""
+    if not (is_active.any() and is_free.any()):
+        return lambda _: np.zeros(len(is_active))
+    normals = submatrix(jacobian, None, is_free)
+    row_scales = inverse_row_sizes(normals) * is_active
+    solve = LeastNormSolver(scaled(normals, row_scales).T)
+    return lambda gradient: row_scales * solve(gradient[is_free])
 
 
 class _HalfSquaredDistance(Function):

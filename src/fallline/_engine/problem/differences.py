@@ -27,6 +27,8 @@ from .sparsity import Coloring
 __all__ = ["Numerical"]
 
 _TINY = float(np.finfo(np.float64).tiny)
+_FLOAT32_EPS = float(np.finfo(np.float32).eps)
+_MAX_UNSEEN_ERROR = 100  # ratio of the rounding of the terms to the measured noise, above which the steps are too short
 _SECOND_STEP_RATIO = 30.0  # ratio of the steps of second and first differences, about ε^(1/4) / ε^(1/3)
 _MAX_DIFFERENCED_VARIABLES = 1000  # variables of a dense Hessian from differences of a given gradient
 _MAX_ASYMMETRY = 1e-5  # of that Hessian, relative; the differences of an exact gradient have about 1e-10
@@ -90,6 +92,7 @@ class Numerical(Function):
         self._value_noise = 0.0
         self._has_succeeded_once = False
         self._output_size = 0
+        self._output_epsilon = FLOAT64_EPS
 
         # The cache maps the name of a quantity to its last point and its value at that point.
         self._cache: dict[str, tuple[bytes, Matrix]] = {}
@@ -132,6 +135,7 @@ class Numerical(Function):
 
         self._has_succeeded_once = True
         self._output_size = values.size
+        self._output_epsilon = _FLOAT32_EPS if values.dtype == np.float32 else FLOAT64_EPS
         return np.array(values, np.float64)  # a copy, since a function may fill the same array at each call
 
     def has_matrices(self, x: np.ndarray) -> bool:
@@ -153,8 +157,8 @@ class Numerical(Function):
             self._value_noise = max(
                 self._value_noise, estimate_noise_over_step(self.probe, x, self.values(x), self.lower, self.upper)
             )
-        if has_noisy_gradient:  # then the value has no more than single precision either
-            self._value_noise = max(self._value_noise, float(np.finfo(np.float32).eps * np.linalg.norm(self.values(x))))
+        if has_noisy_gradient or self._output_epsilon == _FLOAT32_EPS:  # The value has only single precision.
+            self._value_noise = max(self._value_noise, float(_FLOAT32_EPS * np.linalg.norm(self.values(x))))
         return self._value_noise
 
     def measure_nondeterminism(self, x: np.ndarray) -> float:
@@ -227,7 +231,16 @@ class Numerical(Function):
         """Return the Jacobian by adaptive differences in each variable, and store the steps and the errors."""
         values = self.values(x)
         noise = self._bound_value_error(x, values)
+        jacobian = self._differentiate_all(x, values, noise)
 
+        # A value of 0 can hide all noise, as that of x² + y² − 1 at (1, 0). Its terms have about the size |J||x|.
+        term_error = self._output_epsilon * float(np.linalg.norm(np.abs(jacobian) @ np.abs(x)))
+        if _MAX_UNSEEN_ERROR * noise < term_error < np.inf:
+            return self._differentiate_all(x, values, term_error)
+        return jacobian
+
+    def _differentiate_all(self, x: np.ndarray, values: np.ndarray, noise: float) -> np.ndarray:
+        """Return the Jacobian of a function whose `values` at `x` have an error of the norm `noise`."""
         # A scalar function is an objective, whose gradient gets the more accurate five-point formula.
         columns = np.zeros((len(x), len(values)))
         for i in np.flatnonzero(self.lower < self.upper).tolist():
@@ -245,7 +258,7 @@ class Numerical(Function):
         is_first_point = not self.difference_steps.any()
         if self.is_scalar or is_first_point:
             self.noise(x)  # This call updates `_value_noise`.
-        rounding_error = FLOAT64_EPS * (float(np.linalg.norm(values)) + self.magnitude)
+        rounding_error = self._output_epsilon * (float(np.linalg.norm(values)) + self.magnitude)
         return max(self._value_noise, rounding_error, _TINY)
 
     def _partial_derivative(

@@ -36,6 +36,11 @@ class ActiveLimits(NamedTuple):
     indices: np.ndarray
     normals: np.ndarray  # as rows, which point into the feasible set
     is_equation: np.ndarray
+    signs: np.ndarray  # +1 at a lower limit, and −1 at an upper one
+
+    def select(self, rows: np.ndarray) -> ActiveLimits:
+        """Return the limits that a mask or an array of positions selects."""
+        return ActiveLimits(*(field[rows] for field in self))
 
 
 class Linearization(NamedTuple):
@@ -66,16 +71,31 @@ class Linearization(NamedTuple):
         largest_change = np.max(np.abs(gradient) * lengths)
         return lengths * term_size / largest_change if term_size > 0 and largest_change > 0 else lengths
 
-    def find_active_limits(self, lengths: np.ndarray, tolerance: float) -> ActiveLimits:
-        """Return the limits within `tolerance` times the `lengths`, with dense normals in units of these lengths."""
+    def choose_lengths_with_curvature(self, hessian_terms: np.ndarray) -> np.ndarray:
+        """Return positive lengths like `choose_lengths`, shortened where the curvature would dominate the value."""
+        lengths = self.choose_lengths(self.gradient)
+        is_usable = np.isfinite(lengths) & (lengths > 0)
+        lengths = np.where(is_usable, lengths, np.min(lengths[is_usable], initial=1))
+        sizes = np.abs(self.x)
+        term_size = abs(self.value) + (np.abs(self.gradient) + hessian_terms @ sizes) @ sizes
+        rises = scaled(hessian_terms, lengths, lengths)
+        typical_change = term_size or np.max(np.abs(self.gradient) * lengths) or np.median(rises.diagonal()) or 1
+        return lengths * np.minimum(equilibrated(rises / typical_change), 1)
+
+    def find_active_limits(
+        self, lengths: np.ndarray, tolerance: float, is_held: np.ndarray | bool = False
+    ) -> ActiveLimits:
+        """Return the limits that are held or within `tolerance` times the `lengths`, with normals in these units."""
         normals = np.vstack([np.diag(lengths), dense(self.jacobian) * lengths])
         distances = tolerance * np.minimum(lengths, np.maximum(np.abs(self.x), 1))
         max_slacks = np.concatenate([distances, abs(self.jacobian) @ distances])
-        is_at_lower = np.concatenate([self.bound_slacks.below, self.constraint_slacks.below]) <= max_slacks
-        is_at_upper = np.concatenate([self.bound_slacks.above, self.constraint_slacks.above]) <= max_slacks
-        indices = np.flatnonzero((is_at_lower | is_at_upper) & normals.any(axis=1))
-        inward_normals = np.where(is_at_lower[:, None], normals, -normals)
-        return ActiveLimits(indices, inward_normals[indices], (is_at_lower & is_at_upper)[indices])
+        below = np.concatenate([self.bound_slacks.below, self.constraint_slacks.below])
+        above = np.concatenate([self.bound_slacks.above, self.constraint_slacks.above])
+        is_equation = below == -above
+        is_active = is_held | is_equation | (np.minimum(below, above) <= max_slacks)
+        signs = np.where(below <= above, 1.0, -1.0)
+        limits = ActiveLimits(np.arange(len(signs)), signs[:, None] * normals, is_equation, signs)
+        return limits.select(is_active & normals.any(axis=1))
 
 
 def linearize(problem: HostProblem, x: np.ndarray, gradient: np.ndarray, jacobian: Matrix | None) -> Linearization:

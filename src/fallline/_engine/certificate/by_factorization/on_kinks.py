@@ -18,9 +18,9 @@ from ...problem.matrices import Matrix, as_csr, dense, submatrix
 from ...problem.objectives import Scalar
 from ...problem.problem import Constraints, HostProblem
 from ...rounding import POINT_ERROR_IN_EPSILONS
-from ..kkt.gate import pass_through_gate
 from ..limits import CertificateLimits
 from ..rule import AT_LOWER_BOUND, check_lower_bound
+from ..verdict import check_kkt_conditions
 from .factorization import certify_by_factorization
 
 __all__ = ["certify_on_kinks"]
@@ -67,7 +67,7 @@ def certify_on_kinks(relaxation: Relaxation, x: np.ndarray, limits: CertificateL
         num_kink_equations = num_constraints - len(solution.multipliers)
         model = ActiveSetModel(restricted_problem, x, np.pad(solution.multipliers, (0, num_kink_equations)))
         certificate = certify_by_factorization(model, limits.tolerance, limits.curvature_tolerance)
-        certificate = pass_through_gate(restricted_problem, x, certificate, model)
+        certificate = check_kkt_conditions(restricted_problem, x, certificate, model, limits).conclude()
         if not _holds_for_problem(certificate, relaxation, model, solution, tolerance):
             return None
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
@@ -16,12 +17,12 @@ from ...problem.matrices import Matrix, entries, scaled, submatrix
 from ...problem.problem import HostProblem, relative_violations_of
 from ...rounding import SUM_ERROR_IN_EPSILONS
 
-__all__ = ["FeasibleRay", "LowerPoint", "Neighborhood", "read_multipliers", "with_lower_point"]
+__all__ = ["CLEAR_DECREASE_FACTOR", "FeasibleRay", "LowerPoint", "Neighborhood", "read_multipliers", "with_lower_point"]
 
 _NEGLIGIBLE_VARIABLE_SIZE = 1e-9  # a smaller variable may be 0 up to a solver's accuracy, so its magnitude is no length
 _NEARLY_ACTIVE_GAP = 1e-4  # relative gap of a constraint that even the short steps of a ray may violate
 _MAX_CHORD_STEPS = 8  # back to the constraints; each gains as many digits as the step is short
-_CLEAR_DECREASE_FACTOR = 10  # times the tolerance: a decrease that no certificate excuses
+CLEAR_DECREASE_FACTOR = 10  # times the tolerance: a decrease that no certificate excuses
 
 # A ray is followed over these multiples of its direction. A barrier on it is missed only if it is narrower than a step.
 _WALK_DISTANCES = 4.0 ** np.arange(-15, 21)
@@ -168,13 +169,13 @@ class Neighborhood:
         because `x` is slightly beside a kink, slightly inside of the constraints, or not exactly stationary.
         """
         decrease = -self.value_change_at(point)
-        tolerated_decrease = _CLEAR_DECREASE_FACTOR * self._certificate.tolerance * abs(self.value)
+        tolerated_decrease = CLEAR_DECREASE_FACTOR * self._certificate.tolerance * abs(self.value)
         cheap_threshold = tolerated_decrease + self.value_rounding_error + self.kink_offset_error
         may_be_clearly_lower = decrease > cheap_threshold
         if not may_be_clearly_lower:  # The costlier terms below could only raise the threshold.
             return False
 
-        threshold = cheap_threshold + self._gain_from_constraints(point) + self._gain_from_gradient(point)
+        threshold = cheap_threshold + self._gain_from_constraints(point) + self.gain_from_gradient(point)
         return bool(decrease > threshold + self.value_noise)
 
     def _gain_from_constraints(self, point: np.ndarray) -> float:
@@ -189,7 +190,7 @@ class Neighborhood:
         gain = max(float(self.multipliers @ constraint_changes), 0)
         return gain + float(np.abs(self.multipliers) @ self.constraint_rounding_errors)
 
-    def _gain_from_gradient(self, point: np.ndarray) -> float:
+    def gain_from_gradient(self, point: np.ndarray) -> float:
         """Bound the decrease from `x` to `point` that comes from the small gradient which the certificate accepted."""
         max_slope = np.nan_to_num(self._certificate.gradient_norm + self._certificate.gradient_error, posinf=0)
         return float(_SLOPE_MARGIN * max_slope * np.linalg.norm(point - self.x))
@@ -212,15 +213,18 @@ class Neighborhood:
 
 
 class FeasibleRay:
-    """The feasible points near x + t · direction, for distances t > 0."""
+    """The feasible points near x + t · direction for distances t > 0, or near a `path(t)` with that tangent."""
 
-    def __init__(self, neighborhood: Neighborhood, direction: np.ndarray):
+    def __init__(
+        self, neighborhood: Neighborhood, direction: np.ndarray, path: Callable[[float], np.ndarray] | None = None
+    ):
         self.neighborhood = neighborhood
         self.direction = direction
+        self._path = path or (lambda distance: neighborhood.x + distance * direction)
 
     def point_in_bounds(self, distance: float) -> np.ndarray:
         """Return the point at a distance, within the bounds but whatever the constraints."""
-        return self.neighborhood.problem.clip_to_bounds(self.neighborhood.x + distance * self.direction)
+        return self.neighborhood.problem.clip_to_bounds(self._path(distance))
 
     def feasible_point(self, distance: float) -> np.ndarray | None:
         """Return the point at `distance` along this ray, projected onto the constraints, or None if that fails.
@@ -273,6 +277,18 @@ class FeasibleRay:
         normals = submatrix(self.neighborhood.constraint_jacobian, is_active, None)
         normals = scaled(scaled(normals, None, self._variable_weights), 1 / self._typical_constraint_changes[is_active])
         return LeastNormSolver(normals) if np.isfinite(entries(normals)).all() else None
+
+    def rises_at_first(self) -> bool:
+        """Return whether the first change of the value that its errors and the gradient do not explain is a rise."""
+        neighborhood = self.neighborhood
+        value_error = neighborhood.value_rounding_error + neighborhood.value_noise
+        for distance in _WALK_DISTANCES[_WALK_DISTANCES < 1]:
+            point = self.feasible_point(distance)
+            if point is not None:
+                change = neighborhood.value_change_at(point)
+                if abs(change) > value_error + neighborhood.gain_from_gradient(point):
+                    return change > 0
+        return False
 
     def follow_descent(self) -> LowerPoint | None:
         """Follow the ray outward until the value rises. Return the lowest point if it is clearly lower, else None.

@@ -1,4 +1,4 @@
-"""The last test of a certified minimum: no feasible point around it may have a lower value.
+"""Condition 3 of the theorem: the functions follow their derivatives, and no feasible point nearby is lower.
 
 Where the function follows its derivatives in mixed directions, a few calls suffice. Where it does not, its
 derivatives are no evidence, and the verdict stands only after a search over the feasible directions.
@@ -11,6 +11,7 @@ import dataclasses
 import numpy as np
 from jaxtyping import ArrayLike, PyTree
 
+from ....core.objectives._plain_calls import TraceMismatch
 from ....core.objectives.constrained import Constrained
 from ....core.objectives.host_functions import Flattener
 from ....core.objectives.prepared import PreparedProblem
@@ -21,10 +22,12 @@ from ...problem.differences import Numerical
 from ...problem.functions import MAX_DENSE_VARIABLES
 from ...problem.objectives import Scalar
 from ...problem.problem import Constraints, HostProblem
+from ..rule import Assessment
 from .corner_faces import find_shortening_ratios, search_faces
 from .differentiability import PROBE_DISTANCES, is_differentiable_along
 from .direction_search import search_descent_directions
 from .neighborhood import FeasibleRay, LowerPoint, Neighborhood, with_lower_point
+from .plateau import check_discontinuity
 
 __all__ = ["check_by_values", "module_as_host_problem"]
 
@@ -33,29 +36,61 @@ _NUM_RAYS_ON_KINKS = 8  # where an exact test has covered the kinks, values only
 # fraction of the predicted change by which the true one differs where the slopes nearly vanish
 _MAX_RELATIVE_REMAINDER = 0.1
 
+_SEARCH_NOTE = "derivatives do not suffice here, but a search found no direction of descent"
+_UNTESTED_FACES_NOTE = (
+    "this is a minimum unless a kink hides on one of the corner's many faces: write the functions with jax.numpy, or "
+    "declare Objective(fn, smooth=True)"
+)
 
+
+@np.errstate(all="ignore")
 def check_by_values(
-    problem: HostProblem,
-    x: np.ndarray,
-    certificate: Certificate,
-    model: ActiveSetModel | None,
-    *,
-    has_tested_kinks: bool,
-) -> Certificate:
-    """Return the certificate of a minimum or a flat point, unless values around `x` contradict it.
+    problem: HostProblem, x: np.ndarray, assessment: Assessment, model: ActiveSetModel | None, *, has_tested_kinks: bool
+) -> Assessment:
+    """Compare an assessment by derivatives with values of the user's function around `x`.
 
-    The effort depends on whether the derivatives behind the verdict can be trusted. If so, a few values on random rays
-    suffice. If not, all feasible directions are searched. Finding a lower value changes the verdict to "not
-    stationary".
-
-    **Arguments:**
-    - `model`: the quadratic model behind the verdict, or None. Its point may be `x` moved onto nearby bounds, and is
-      the center of the search.
-    - `has_tested_kinks`: whether the verdict already accounts for kinks at `x`, and so can be trusted. Otherwise it is
-      trusted only if the function is differentiable along the rays.
+    `model` is the quadratic model behind it, if any. `has_tested_kinks` says that it comes from the exact test on kinks.
     """
+    certificate = assessment.certificate
+    if not assessment.is_candidate:
+        # At a jump or on a plateau, finite differences show a slope or a curvature that does not exist.
+        is_feasible = (certificate.infeasibility or 0) <= certificate.tolerance
+        may_be_artifact = certificate.verdict in (Verdict.NOT_STATIONARY, Verdict.INCONCLUSIVE)
+        if may_be_artifact and is_feasible and problem.objective.function.uses_differences:
+            return Assessment(check_discontinuity(problem, x, certificate))
+        return assessment
+
+    if not _agrees_with_plain_calls(problem, x):
+        reason = f"here a function {TraceMismatch.TRACING}; start again from this point"
+        return Assessment.without_proof(certificate, reason, Verdict.INCONCLUSIVE)
     if np.all(problem.lower == problem.upper):
-        return certificate
+        return assessment
+    return _search_around(problem, x, assessment, model, has_tested_kinks or _holds_at_kinks(problem, assessment))
+
+
+def _agrees_with_plain_calls(problem: HostProblem, x: np.ndarray) -> bool:
+    """Whether the compiled functions that may differ from the user's do not, near `x`."""
+    parts = (pair for function in problem.functions for pair in function.parts_at(x))
+    return all(
+        part.matches_plain_calls_near(part_x)
+        for part, part_x in parts
+        if isinstance(part, Compiled) and part.matches_plain_calls_near
+    )
+
+
+def _holds_at_kinks(problem: HostProblem, assessment: Assessment) -> bool:
+    """Whether an assessment rests on a declared lower bound, or on kinks that were located in the traced program."""
+    if assessment.proof and assessment.proof.verdict is Verdict.GLOBAL_MINIMUM and assessment.certificate.obstacle:
+        return True
+    has_exact_derivatives = not any(function.uses_differences for function in problem.functions)
+    return has_exact_derivatives and not all(function.is_smooth for function in problem.functions)
+
+
+def _search_around(
+    problem: HostProblem, x: np.ndarray, assessment: Assessment, model: ActiveSetModel | None, has_tested_kinks: bool
+) -> Assessment:
+    """Look for a lower point: on a few rays if the derivatives can be trusted, and else in all feasible directions."""
+    certificate, proof = assessment
     if model is None:
         neighborhood = Neighborhood(problem, x, problem.objective.value(x), certificate, jacobian=None)
     else:
@@ -67,7 +102,7 @@ def check_by_values(
         are_derivatives_trusted = True
         has_untested_faces = False
     else:
-        gradient = _objective_gradient(neighborhood, model)
+        gradient = problem.objective.gradient(x) if model is None else model.objective_gradient
 
         generic_direction, direction_off_bounds = _draw_two_directions(neighborhood, gradient, random)
         ray_off_bounds = FeasibleRay(neighborhood, direction_off_bounds)
@@ -89,8 +124,16 @@ def check_by_values(
 
     # Nothing lower was found. Without trusted derivatives, the certificate must say that it rests on the search.
     if not are_derivatives_trusted:
-        certificate = _base_verdict_on_search(certificate, problem)
-    return _weaken_for_untested_faces(certificate) if has_untested_faces else certificate
+        if _is_too_large_to_search(problem):
+            reason = f"the function has no derivative here, and {len(x)} variables are too many to search"
+            return Assessment.without_proof(
+                dataclasses.replace(certificate, obstacle="kink"), reason, Verdict.INCONCLUSIVE
+            )
+        certificate = dataclasses.replace(certificate, reason=f"{certificate.reason}; {_SEARCH_NOTE}")
+    if has_untested_faces and proof and proof.verdict is not Verdict.GLOBAL_MINIMUM:
+        reason = f"{certificate.reason}; {_UNTESTED_FACES_NOTE}"
+        return Assessment.without_proof(dataclasses.replace(certificate, obstacle="corner"), reason)
+    return Assessment(certificate, proof)
 
 
 def module_as_host_problem(prepared: PreparedProblem, lower: ArrayLike | None, upper: ArrayLike | None) -> HostProblem:
@@ -123,11 +166,6 @@ def module_as_host_problem(prepared: PreparedProblem, lower: ArrayLike | None, u
 
     objective_function = Numerical(value, lower, upper, jacobian=gradient, is_scalar=True)
     return HostProblem(Scalar(objective_function), lower, upper, prepared.x, constraints)
-
-
-def _objective_gradient(neighborhood: Neighborhood, model: ActiveSetModel | None) -> np.ndarray:
-    """Return the gradient that the verdict has used. By differences, computing it again would cost many calls."""
-    return neighborhood.problem.objective.gradient(neighborhood.x) if model is None else model.objective_gradient
 
 
 def _draw_two_directions(
@@ -184,37 +222,21 @@ def _probe_rays(rays: list[FeasibleRay]) -> LowerPoint | None:
 
 def _refute_minimum(
     certificate: Certificate, problem: HostProblem, x: np.ndarray, lower_point: LowerPoint
-) -> Certificate:
-    """Replace the verdict of a minimum by "not stationary", with the step to the lower point."""
+) -> Assessment:
+    """Return "not stationary", with the step to the lower point."""
     distance = np.linalg.norm(lower_point.x - x)
     reason = (
         f"the derivatives show no way down, but the value falls by {lower_point.decrease:.2g} over a distance of "
         f"{distance:.1e} in a feasible direction"
     )
     refuted = dataclasses.replace(certificate, verdict=Verdict.NOT_STATIONARY, reason=reason, distance=None)
-    return with_lower_point(refuted, problem, lower_point.x - x, lower_point.decrease)
+    return Assessment(with_lower_point(refuted, problem, lower_point.x - x, lower_point.decrease))
 
 
-def _weaken_for_untested_faces(certificate: Certificate) -> Certificate:
-    """Withdraw the verdict of a local minimum, since the value may fall along a kink on a face that was not tested."""
-    if not certificate.is_minimum or certificate.verdict is Verdict.GLOBAL_MINIMUM:
-        return certificate
-    reason = (
-        f"{certificate.reason}; this is a minimum unless a kink hides on one of the corner's many faces: write the "
-        "functions with jax.numpy, or declare Objective(fn, smooth=True)"
-    )
-    verdict = Verdict.SECOND_ORDER_STATIONARY
-    return dataclasses.replace(certificate, verdict=verdict, reason=reason, obstacle="corner", distance=None)
-
-
-def _base_verdict_on_search(certificate: Certificate, problem: HostProblem) -> Certificate:
-    """Return the certificate of a point without derivatives, around which the search has found nothing lower."""
+def _is_too_large_to_search(problem: HostProblem) -> bool:
+    """Return whether a problem has derivatives by differences, and too many variables to optimize a direction."""
     uses_differences = any(function.uses_differences for function in problem.functions)
     uses_differences |= any(
         isinstance(part, Compiled) and part.has_differenced_jacobian for part in problem.unstacked_functions
     )
-    if uses_differences and len(problem.lower) > MAX_DENSE_VARIABLES:
-        reason = f"the function has no derivative here, and {len(problem.lower)} variables are too many to search"
-        return dataclasses.replace(certificate, verdict=Verdict.INCONCLUSIVE, reason=reason, obstacle="kink")
-    reason = f"{certificate.reason}; derivatives do not suffice here, but a search found no direction of descent"
-    return dataclasses.replace(certificate, reason=reason)
+    return uses_differences and len(problem.lower) > MAX_DENSE_VARIABLES

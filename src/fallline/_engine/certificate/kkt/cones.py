@@ -11,10 +11,17 @@ from typing import NamedTuple
 
 import numpy as np
 
-__all__ = ["CurvatureRay", "find_best_multipliers", "find_min_curvature_in_cone", "null_space"]
+__all__ = [
+    "CurvatureRay",
+    "find_best_multipliers",
+    "find_implicit_equations",
+    "find_min_curvature_in_cone",
+    "null_space",
+]
 
 _RANK_TOLERANCE = 1e-8  # singular value of unit rows that counts as 0; also by how much a direction may leave a cone
 _MAX_FACES = 4096  # all those of a cone with 12 sides
+_MAX_ENTRIES = 1e7  # of the matrices of all faces that are searched, which then take a few seconds
 _MAX_CUTS = 30  # of the cutting-plane method; each about halves the range of one multiplier
 _MAX_MULTIPLIER_STEP = 1e3  # times the value at which its curvature is that of the function; more would magnify errors
 _MIN_RELATIVE_CHANGE = 1e-8  # a smaller change of a curvature, relative to the Hessian's norm, counts as 0
@@ -38,6 +45,22 @@ def null_space(rows: np.ndarray) -> np.ndarray:
     return right[np.count_nonzero(singular > _RANK_TOLERANCE) :].T
 
 
+def find_implicit_equations(normals: np.ndarray) -> np.ndarray:
+    """Return the mask of the inequalities `normals @ d ≥ 0` that every solution d meets as equations.
+
+    A linear program maximizes Σ tᵢ subject to normals @ d ≥ t and 0 ≤ t ≤ 1. Each tᵢ is then 0 or 1.
+    """
+    from scipy import sparse
+    from scipy.optimize import linprog
+
+    m, n = normals.shape
+    if np.all(normals.sum(axis=1) > _RANK_TOLERANCE):  # The vector of ones is inside of the cone.
+        return np.zeros(m, bool)
+    matrix = sparse.hstack([sparse.csr_array(-_normalize_rows(normals)), sparse.eye_array(m)])
+    result = linprog(np.repeat([0, -1], [n, m]), matrix, np.zeros(m), bounds=[(None, None)] * n + [(0, 1)] * m)
+    return result.x[n:] < 0.5 if result.success else np.zeros(m, bool)
+
+
 def find_min_curvature_in_cone(
     hessian: np.ndarray, cone_normals: np.ndarray, basis: np.ndarray, target_curvature: float
 ) -> CurvatureRay:
@@ -51,7 +74,7 @@ def find_min_curvature_in_cone(
     lower bound, and its direction may be outside the cone.
 
     Return the direction with its curvature. Two results have no direction: the curvature ∞ means that the cone is {0},
-    and the curvature −∞ means that the search gave up after `_MAX_FACES` faces.
+    and the curvature −∞ means that the search gave up after too many faces.
     """
     # Work in the coordinates of the basis, and drop the inequalities whose normals vanish there.
     all_normals = _normalize_rows(cone_normals) @ basis
@@ -60,7 +83,7 @@ def find_min_curvature_in_cone(
 
     best = CurvatureRay(curvature=np.inf)
     faces: list[list[int]] = [[]]  # Each face on this stack is an ascending list of its equations.
-    for _ in range(_MAX_FACES):
+    for _ in range(int(np.clip(_MAX_ENTRIES / max(reduced_hessian.size, 1), 1, _MAX_FACES))):
         face = faces.pop()
         span = null_space(normals[face])
         eigenvalues, vectors = np.linalg.eigh(span.T @ reduced_hessian @ span)

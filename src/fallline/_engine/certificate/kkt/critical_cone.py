@@ -1,130 +1,143 @@
-"""The curvature in the directions that leave bounds and inequalities whose multipliers are 0.
-
-Such a limit may be left at no first-order cost, but only to one side. So the curvature counts on a cone, of which the
-tests along the active limits see only one face (Nocedal and Wright, *Numerical Optimization*, 2nd ed., section 12.5).
-"""
+"""`CriticalCone`: the feasible directions from a stationary point along which the value has no proved slope."""
 
 from __future__ import annotations
 
-import dataclasses
-from typing import NamedTuple
+import functools
 
 import numpy as np
 
-from ....core.results.certificate import Certificate, Verdict
-from ...problem.functions import MAX_DENSE_VARIABLES
-from ...problem.linearization import Linearization
-from ...problem.matrices import dense, equilibrated, summed
+from ...constrained.limit_coordinates import LimitCoordinates, choose_basis, constraint_curvature
+from ...problem.derivative_errors import bound_gradient_error, bound_jacobian_error
+from ...problem.linearization import ActiveLimits, Linearization, linearize
+from ...problem.matrices import dense, equilibrated, scaled
 from ...problem.problem import HostProblem
-from ..by_values.differentiability import is_differentiable_along
-from ..by_values.neighborhood import FeasibleRay, Neighborhood, with_lower_point
-from ..rule import CurvatureDescent, judge_curvature_descent
-from .cones import find_min_curvature_in_cone, null_space
+from ...rounding import POINT_ERROR_IN_EPSILONS
+from ..rule import default_tolerance
+from .cones import CurvatureRay, find_implicit_equations, find_min_curvature_in_cone, null_space
 
-__all__ = ["check_critical_cone", "is_vertex"]
+__all__ = ["CriticalCone", "build_critical_cone"]
 
-_MAX_RESIDUAL = 1e-8  # of a positive combination of unit normals that counts as 0
-_MARGIN_FOR_DIFFERENCES = 100  # on the tolerance; one-sided differences can leave errors of 1e-5 in a multiplier
-
-
-class _Cone(NamedTuple):
-    """The directions d = lengths · z with z in the span of `basis` and normals · z ≥ 0, and the Hessian in z."""
-
-    lengths: np.ndarray
-    basis: np.ndarray
-    normals: np.ndarray
-    hessian: np.ndarray
-    negligible_change: float
+_STEP_MARGIN = 2  # on Newton's step, which covers at least half of the distance to the solution (Kantorovich)
+_ERROR_FLOOR_FACTOR = 10  # no coordinate is scaled up so far that its errors exceed a tenth of the typical curvature
 
 
-def _find_cone(problem: HostProblem, point: Linearization, multipliers: np.ndarray, tolerance: float) -> _Cone | None:
-    """Return the critical cone of a small smooth problem, or None if no bound or inequality is active."""
-    n = len(point.x)
-    has_limits = problem.is_bounded or problem.constraints is not None
-    is_smooth = all(function.is_smooth for function in problem.functions)
-    if not (has_limits and is_smooth) or n > MAX_DENSE_VARIABLES:
-        return None
-    lengths = point.choose_lengths(point.gradient)
-    if not np.isfinite(lengths).all() or point.find_active_limits(lengths, tolerance).is_equation.all():
-        return None
-    constraint_curvature = problem.constraints and problem.constraints.function.curvature(point.x, multipliers)
-    hessian = dense(summed([problem.objective.hessian(point.x), constraint_curvature], n))
-    if not np.isfinite(hessian).all():
-        return None
+def build_critical_cone(
+    problem: HostProblem, point: Linearization, multipliers: np.ndarray, is_held: np.ndarray
+) -> CriticalCone | None:
+    """Return the cone at a point with approximate `multipliers`, or None if a derivative or its error is not finite.
 
-    # A slope that is only an error gives its variable a huge length. The curvature then gives the true one.
-    magnitudes = np.abs(point.x)
-    term_size = abs(point.value) + (np.abs(point.gradient) + np.abs(hessian) @ magnitudes) @ magnitudes
-    if term_size > 0:
-        rises = np.abs(hessian) * np.outer(lengths, lengths) / term_size
-        lengths = lengths * np.minimum(equilibrated(rises), 1)
-    hessian = hessian * np.outer(lengths, lengths)
-    negligible_change = tolerance * float(np.max(np.abs(point.gradient) * lengths) + np.abs(hessian).max())
-
-    limits = point.find_active_limits(lengths, tolerance)
-    inward_signs = np.where(point.bound_slacks.below <= point.bound_slacks.above, 1, -1)
-    bound_multipliers = inward_signs * (point.gradient + multipliers @ point.jacobian)
-    active_multipliers = np.concatenate([bound_multipliers, np.abs(multipliers)])[limits.indices]
-    changes = active_multipliers * np.abs(limits.normals).sum(axis=1)
-    uses_differences = any(function.uses_differences for function in problem.functions)
-    margin = _MARGIN_FOR_DIFFERENCES if uses_differences else 1
-    is_weak = ~limits.is_equation & (changes <= margin * negligible_change)
-    basis = null_space(np.vstack([limits.normals[~is_weak], np.eye(n)[lengths == 0]]))
-    return _Cone(lengths, basis, limits.normals[is_weak], hessian, negligible_change)
-
-
-def is_vertex(problem: HostProblem, point: Linearization, multipliers: np.ndarray, tolerance: float) -> bool:
-    """Return whether the critical cone of a stationary point is {0}, so that every feasible direction has a slope.
-
-    That is so if the normals span the space, and a combination with positive weights is 0 (Stiemke's lemma).
+    The limits that `is_held` marks count as active, although a barrier method may have ended beside them.
     """
-    from scipy.optimize import nnls
+    objective_hessian = dense(problem.objective.hessian(point.x))
+    hessian_terms = np.abs(objective_hessian) + np.abs(constraint_curvature(problem, point.x, multipliers))
+    gradient_error = bound_gradient_error(problem, point, hessian_terms @ np.abs(point.x))
+    jacobian_error = bound_jacobian_error(problem, point)
+    if not np.isfinite(gradient_error.sum() + jacobian_error.sum()):
+        return None
 
-    cone = _find_cone(problem, point, multipliers, tolerance)
-    if cone is None:
-        return False
-    dimension = cone.basis.shape[1]
-    if dimension == 0:
-        return True
-    normals = cone.normals / np.linalg.norm(cone.normals, axis=1, keepdims=True) @ cone.basis
-    normals = normals[np.linalg.norm(normals, axis=1) > tolerance]
-    if len(normals) <= dimension or np.linalg.matrix_rank(normals, tolerance) < dimension:
-        return False
-    weights, residual = nnls(normals.T, -normals.sum(axis=0), maxiter=100 * len(normals))
-    return bool(residual <= _MAX_RESIDUAL and tolerance * weights.max() < 1)
+    # A derivative that is only an error would give its variable a huge length.
+    jacobian = dense(point.jacobian)
+    cleaned = point._replace(
+        gradient=np.where(np.abs(point.gradient) > gradient_error, point.gradient, 0),
+        jacobian=np.where(np.abs(jacobian) > jacobian_error, jacobian, 0),
+    )
+    lengths = cleaned.choose_lengths_with_curvature(hessian_terms)
+    tolerance = default_tolerance(problem.machine_epsilon)
+    limits = point.find_active_limits(lengths, tolerance, is_held)
+    has_normal = np.append(np.ones(len(lengths), bool), cleaned.jacobian.any(axis=1))
+    limits = limits.select(has_normal[limits.indices])
+    basis, variables = choose_basis(limits, cleaned.gradient * lengths, tolerance)
+    return CriticalCone(LimitCoordinates(problem, point, objective_hessian, basis, variables, lengths), limits)
 
 
-def check_critical_cone(
-    problem: HostProblem, point: Linearization, multipliers: np.ndarray, certificate: Certificate
-) -> Certificate:
-    """Return the certificate of a stationary point, unless the value falls along negative curvature in its cone."""
-    cone = _find_cone(problem, point, multipliers, certificate.tolerance)
-    if cone is None or not len(cone.normals) or not cone.hessian.any():
-        return certificate
-    min_curvature = -cone.negligible_change
-    ray = find_min_curvature_in_cone(cone.hessian, cone.normals, cone.basis, min_curvature)
-    if ray.curvature >= min_curvature:
-        return certificate
-    reason = "the curvature may be negative beside bounds or constraints whose multipliers are negligible"
-    undecided = dataclasses.replace(certificate, verdict=Verdict.SECOND_ORDER_STATIONARY, reason=reason, distance=None)
-    if ray.direction is None:
-        return undecided
+class CriticalCone:
+    """The directions z in the span of the columns of `span` with `sides @ z ≥ 0`, in some `coordinates`.
 
-    # The gradient's norm mixes the units of all variables, so it may excuse no decrease.
-    direction = cone.lengths * ray.direction
-    without_excuses = dataclasses.replace(certificate, gradient_norm=0.0, gradient_error=0.0)
-    neighborhood = Neighborhood(problem, point.x, point.value, without_excuses, point.jacobian)
-    feasible_ray = FeasibleRay(neighborhood, direction)
+    `newton_step` leads onto the active limits, and to the stationary point along them. `is_binding` marks the
+    coordinates of equations, and of limits whose multipliers exceed their errors at both ends of that step.
+    """
 
-    # At a kink or in noise, second differences show a curvature that does not exist. The search by values then decides.
-    uses_differences = any(function.uses_differences for function in problem.functions)
-    if uses_differences and not is_differentiable_along(feasible_ray, point.gradient):
-        return certificate
-    lower_point = feasible_ray.follow_descent()
-    if lower_point is None:
-        is_spurious = uses_differences and neighborhood.value_change_at(feasible_ray.point_in_bounds(1.0)) > 0
-        return certificate if is_spurious else undecided
-    curvature = ray.curvature / float(direction @ direction)
-    verdict, reason, _ = judge_curvature_descent(CurvatureDescent(curvature, has_lower_value=True))
-    saddle = dataclasses.replace(certificate, verdict=verdict, reason=reason, rayleigh=None, lower=None, distance=None)
-    return with_lower_point(saddle, problem, lower_point.x - point.x, lower_point.decrease)
+    def __init__(self, coordinates: LimitCoordinates, limits: ActiveLimits):
+        self.coordinates = coordinates
+        k = coordinates.num_limits
+        hessian, slopes, errors = coordinates.hessian, coordinates.slopes, coordinates.slope_errors
+
+        scales = equilibrated(hessian[k:, k:])
+        inverse = scaled(np.linalg.pinv(scaled(hessian[k:, k:], scales, scales), hermitian=True), scales, scales)
+        tangent_step = inverse @ (hessian[k:, :k] @ coordinates.slacks - slopes[k:])
+        self.newton_step = np.concatenate([-coordinates.slacks, tangent_step])
+
+        change_along_step = _STEP_MARGIN * np.abs(hessian[:k] @ self.newton_step)
+        multiplier_errors = errors[:k] + np.abs(hessian[:k, k:] @ inverse) @ errors[k:] + change_along_step
+        self.is_binding = np.zeros(len(slopes), bool)
+        self.is_binding[:k] = coordinates.limits.is_equation | (slopes[:k] > multiplier_errors)
+        self.span, self.sides = self._restrict_to_feasible(limits.normals[~limits.is_equation])
+
+    def _restrict_to_feasible(self, normals: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Return the span and the sides of the cone, given the `normals` of all active inequalities."""
+        coordinates = self.coordinates
+        is_free = ~self.is_binding
+        axes = coordinates.axes / coordinates.lengths[:, None]
+        axis_norms = np.linalg.norm(axes, axis=0)
+        cosines = normals @ axes / np.outer(np.linalg.norm(normals, axis=1), axis_norms)
+        is_nonzero = is_free & (np.abs(cosines) > default_tolerance(coordinates.problem.machine_epsilon))
+        sides = np.where(is_nonzero, cosines, 0)[is_nonzero.any(axis=1)]
+
+        # Sides that oppose each other cannot be left, as at a degenerate vertex.
+        is_equation = find_implicit_equations(sides)
+        span = np.diag(1 / axis_norms)[:, is_free] @ null_space(sides[is_equation][:, is_free])
+        return span, sides[~is_equation] * axis_norms
+
+    @property
+    def dimension(self) -> int:
+        """The dimension of the cone's span, which is 0 at a vertex."""
+        return self.span.shape[1]
+
+    @functools.cached_property
+    def scales(self) -> np.ndarray:
+        """The steps in z over which the curvature is about 1, and 0 for the binding coordinates."""
+        coordinates = self.coordinates
+        is_free = ~self.is_binding
+        lengths = is_free / np.linalg.norm(coordinates.axes / coordinates.lengths[:, None], axis=0)
+        magnitudes = np.abs(coordinates.hessian) + _ERROR_FLOOR_FACTOR * coordinates.hessian_errors
+        if magnitudes.diagonal()[is_free].all():
+            return is_free / np.sqrt(np.where(is_free, magnitudes.diagonal(), 1))
+        return lengths * equilibrated(scaled(magnitudes, lengths, lengths))
+
+    def find_lowest_ray(self, hessian_errors: np.ndarray, threshold: float) -> CurvatureRay:
+        """Return the least curvature on the cone, less its error, or a lower bound on it if that exceeds `threshold`.
+
+        The direction is in units of `scales`. By Gershgorin's theorem, the row sums of the errors bound their effect.
+        """
+        scales = self.scales
+        row_errors = scaled(hessian_errors, scales, scales).sum(axis=1)
+        hessian = scaled(self.coordinates.hessian, scales, scales) - np.diag(row_errors)
+        basis, _ = np.linalg.qr(self.span / np.where(scales > 0, scales, np.inf)[:, None])
+        return find_min_curvature_in_cone(hessian, self.sides * scales, basis, threshold)
+
+    @functools.cached_property
+    def downhill_slopes(self) -> np.ndarray:
+        """The negative parts of the multipliers after Newton's step, and what is left of the slopes along tangents."""
+        coordinates = self.coordinates
+        slopes = coordinates.slopes + coordinates.hessian @ self.newton_step
+        is_tangent = np.arange(len(slopes)) >= coordinates.num_limits
+        return np.where(~self.is_binding & (is_tangent | (slopes < 0)), slopes, 0)
+
+    def bound_step_to_minimum(self, min_curvature: float) -> np.ndarray:
+        """Return Newton's step in z, lengthened by as much as the remaining slopes and all errors may move its end."""
+        coordinates = self.coordinates
+        slopes = np.abs(self.downhill_slopes) + coordinates.slope_errors
+        rounding = POINT_ERROR_IN_EPSILONS * coordinates.problem.machine_epsilon * np.abs(coordinates.point.x)
+        uncertainty = self.scales**2 * slopes / min_curvature + np.abs(coordinates.normals) @ rounding
+        is_tangent = np.arange(len(slopes)) >= coordinates.num_limits
+        return self.newton_step + np.where(is_tangent & (self.newton_step < 0), -uncertainty, uncertainty)
+
+    def measure_hessian_change(self, step: np.ndarray) -> np.ndarray:
+        """Return the change of each entry of the Hessian in z over a `step`, in which axes and multipliers follow."""
+        old = self.coordinates
+        problem = old.problem
+        x = problem.clip_to_bounds(old.point.x + old.axes @ step)
+        point = linearize(problem, x, problem.objective.gradient(x), jacobian=None)
+        hessian = dense(problem.objective.hessian(x))
+        new = LimitCoordinates(problem, point, hessian, old.limits, old.variables, old.lengths)
+        return np.abs(new.hessian - old.hessian)

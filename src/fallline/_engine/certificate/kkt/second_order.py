@@ -1,0 +1,135 @@
+"""Condition 2 of the theorem: the Lagrangian's curvature is positive on the critical cone.
+
+A face contains that cone if all limits that it holds are binding. Otherwise a small problem is tested on the cone
+itself, and a large one on the subspace that the binding limits leave free.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+
+import numpy as np
+
+from ....core.results.certificate import Certificate, Verdict
+from ...constrained.multipliers import bound_multiplier_errors
+from ...plan import MAX_SMALL_PROBLEM_SIZE, LinearAlgebra, ProblemTraits, choose_plan
+from ...problem.active_set import ActiveSetModel, variable_sizes_of
+from ..by_factorization.factorization import certify_by_factorization
+from ..by_values.neighborhood import read_multipliers
+from ..by_values.witness import find_witness
+from ..rule import AT_VERTEX, MAX_HESSIAN_CHANGE, ON_CONE, Assessment, describe_saddle, is_step_short
+from .critical_cone import CriticalCone, build_critical_cone
+from .first_order import FirstOrderCheck
+
+__all__ = ["check_second_order"]
+
+_UNPROVED = "the curvature is not proved positive in every feasible direction without a slope"
+
+
+def check_second_order(
+    check: FirstOrderCheck, multipliers: np.ndarray, face: Certificate, curvature_tolerance: float
+) -> Assessment:
+    """Assess a point that has passed the first-order `check`, given the certificate of its `face`."""
+    problem, point = check.problem, check.point
+    of_bounds = [face.multipliers.get(name, 0.0) for name in problem.names] if face.multipliers else 0 * point.x
+    held_multipliers = np.concatenate([of_bounds, read_multipliers(face, len(multipliers))])
+    is_held = held_multipliers != 0
+    is_on_bound = (np.minimum(*point.bound_slacks) <= 0) & (problem.lower < problem.upper)
+    if problem.constraints is None and not (is_held.any() or is_on_bound.any()):
+        return Assessment.of_face(face)
+
+    traits = ProblemTraits(problem, point.x)
+    if face.is_minimum and traits.is_convex_quadratic_program:
+        return Assessment.of_face(face)
+    has_hessian = choose_plan(problem, point.x).linear_algebra is not LinearAlgebra.PRODUCTS
+    has_derivatives = not traits.has_kinks and np.isfinite(held_multipliers).all()
+    if has_hessian and has_derivatives and traits.n <= MAX_SMALL_PROBLEM_SIZE:
+        cone = build_critical_cone(problem, point, multipliers, is_held)
+        if cone is not None:
+            return _check_cone(check, cone, face, curvature_tolerance)
+    if not face.is_minimum:
+        return Assessment(face)
+
+    errors = bound_multiplier_errors(problem, point, held_multipliers, face.distance or 0.0)
+    is_weak = is_held & ~(np.abs(held_multipliers) > errors) & np.isfinite(held_multipliers)
+    if not is_weak.any():
+        return Assessment.of_face(face)
+    if has_hessian:
+        is_weak_bound, is_weak_constraint = np.split(is_weak, [traits.n])
+        model = ActiveSetModel(problem, point.x, multipliers * ~is_weak_constraint, may_be_held=~is_weak_bound)
+        wider_face = certify_by_factorization(model, face.tolerance, curvature_tolerance)
+        if wider_face.is_minimum:
+            return Assessment.of_face(face)
+        if wider_face.step is not None:
+            return Assessment(wider_face)
+    return Assessment.without_proof(face, _UNPROVED)
+
+
+def _check_cone(check: FirstOrderCheck, cone: CriticalCone, face: Certificate, tolerance: float) -> Assessment:
+    """Prove that the curvature on the cone is positive, or else look for a lower point along its lowest ray."""
+    coordinates = cone.coordinates
+
+    # The face's bound on the curvature does not allow for the cancellation of the objective's with the constraints'.
+    is_within_face = not len(cone.sides) and cone.dimension <= face.dimension
+    if face.is_minimum and is_within_face and not (cone.dimension and coordinates.constraint_hessian.any()):
+        return Assessment.of_face(face)
+    is_face_stationary = face.is_minimum or face.verdict is Verdict.SECOND_ORDER_STATIONARY
+    if not (is_face_stationary or _is_newton_step_negligible(check, cone)):
+        return Assessment(face)
+    if cone.dimension == 0:
+        return Assessment.with_proof(dataclasses.replace(face, dimension=0), AT_VERTEX)
+    if not np.isfinite(coordinates.hessian_errors).all():
+        return Assessment.without_proof(face, _UNPROVED) if face.is_minimum else Assessment(face)
+    if _has_positive_curvature(cone):
+        return Assessment.of_face(face) if face.is_minimum else Assessment.with_proof(face, ON_CONE)
+
+    # With the errors added to the curvature, a ray below the tolerance is certainly negative.
+    ray = cone.find_lowest_ray(-coordinates.hessian_errors, threshold=tolerance)
+    is_negative = ray.curvature < -tolerance
+    if ray.direction is not None and face.step is None and (is_negative or len(cone.sides)):
+        if refutation := _refute_along(cone, cone.scales * ray.direction, face, is_negative=is_negative):
+            return Assessment(refutation)
+    has_infeasible_descent = len(cone.sides) > 0 and not is_negative and face.step is None and face.obstacle is None
+    if face.is_minimum or (has_infeasible_descent and not is_face_stationary):
+        return Assessment.without_proof(face, _UNPROVED)
+    return Assessment(face)
+
+
+def _is_newton_step_negligible(check: FirstOrderCheck, cone: CriticalCone) -> bool:
+    """Return whether Newton's step is short, gains nothing that counts, and leaves no slope into the cone."""
+    coordinates = cone.coordinates
+    step, errors = cone.newton_step, coordinates.slope_errors
+    gain = np.abs(step) @ np.maximum(np.abs(coordinates.slopes) - errors, 0)
+
+    # Along an axis with the slope g and the curvature h, the value can fall by g²/2h.
+    slopes = np.maximum(np.abs(cone.downhill_slopes) - errors, 0)
+    gain += np.sum(slopes**2 / (2 * np.abs(coordinates.hessian.diagonal())), where=slopes > 0)
+    is_short = is_step_short(coordinates.axes @ step, check.point.x, check.tolerance)
+    return bool(is_short and gain <= check.negligible_decrease)
+
+
+def _has_positive_curvature(cone: CriticalCone) -> bool:
+    """Return whether the curvature on the cone exceeds its error, and its change on the way to the exact minimum."""
+    errors = cone.coordinates.hessian_errors
+    min_curvature = cone.find_lowest_ray(errors, threshold=0.0).curvature
+    if not min_curvature > 0:
+        return False
+    try:
+        change = cone.measure_hessian_change(cone.bound_step_to_minimum(min_curvature))
+    except np.linalg.LinAlgError:  # The limits become dependent on the way.
+        return False
+    errors = np.maximum(errors, change / MAX_HESSIAN_CHANGE)
+    return bool(np.isfinite(errors).all() and cone.find_lowest_ray(errors, threshold=0.0).curvature > 0)
+
+
+def _refute_along(cone: CriticalCone, ray: np.ndarray, face: Certificate, *, is_negative: bool) -> Certificate | None:
+    """Follow a `ray` in z along the binding limits. Return the certificate with a lower point, if one is found."""
+    coordinates = cone.coordinates
+    point = coordinates.point
+    ray = ray / np.max(np.abs(coordinates.axes @ ray) / variable_sizes_of(point.x))
+    direction = coordinates.axes @ ray
+    refuted = find_witness(coordinates.problem, point, face, direction, lambda t: coordinates.move(t * ray))
+    if refuted is None or not is_negative:
+        return refuted
+    reason = describe_saddle(float(ray @ coordinates.hessian @ ray / (direction @ direction)))
+    return dataclasses.replace(refuted, verdict=Verdict.STRICT_SADDLE, reason=reason, rayleigh=None, lower=None)

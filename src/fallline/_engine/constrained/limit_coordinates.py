@@ -1,0 +1,185 @@
+"""Coordinates z in which independent active limits are axes: the first entries of z are their slacks.
+
+The other entries are some of the user's variables, as in the simplex method. The objective's slopes along the first
+axes are the multipliers, and the other axes are tangents. Errors are bounded entry by entry, so units do not matter.
+"""
+
+from __future__ import annotations
+
+import functools
+
+import numpy as np
+
+from ..problem.derivative_errors import bound_gradient_error, bound_hessian_error, bound_jacobian_error
+from ..problem.linearization import ActiveLimits, Linearization
+from ..problem.matrices import dense, summed
+from ..problem.problem import HostProblem
+
+__all__ = ["LimitCoordinates", "choose_basis", "constraint_curvature"]
+
+_MAX_CHORD_STEPS = 12  # back to the limits; each gains as many digits as the step is short
+_NNLS_STEPS_PER_LIMIT = 100  # far more than the method of Lawson and Hanson takes
+
+
+def constraint_curvature(problem: HostProblem, x: np.ndarray, multipliers: np.ndarray) -> np.ndarray:
+    """Return the dense matrix Σ λᵢ ∇²cᵢ."""
+    if problem.constraints is None or not multipliers.any():
+        return np.zeros((len(x), len(x)))
+    return dense(summed([problem.constraints.function.curvature(x, multipliers)], len(x)))
+
+
+def choose_basis(limits: ActiveLimits, gradient: np.ndarray, rank_tolerance: float) -> tuple[ActiveLimits, np.ndarray]:
+    """Return independent limits that balance the `gradient`, and the variables that complete them to a basis.
+
+    The gradient has the units of the limits' normals. Equations are taken first, then limits with a multiplier.
+    """
+    from scipy.linalg import qr
+
+    n = len(gradient)
+    normals = limits.normals / np.linalg.norm(limits.normals, axis=1, keepdims=True)
+    complement = np.eye(n)  # Its orthonormal columns span what the chosen rows do not.
+
+    def take_independent(rows: np.ndarray, is_candidate: np.ndarray) -> np.ndarray:
+        nonlocal complement
+        projections = rows[is_candidate] @ complement
+        if not projections.size:
+            return np.zeros(0, int)
+        q, r, pivots = qr(projections.T, pivoting=True)  # pyright: ignore[reportAssignmentType]
+        rank = np.count_nonzero(np.abs(r.diagonal()) > rank_tolerance)
+        complement = complement @ q[:, rank:]
+        return np.flatnonzero(is_candidate)[pivots[:rank]]
+
+    equations = take_independent(normals, limits.is_equation)
+    has_multiplier = _find_supporting_normals(normals @ complement, gradient @ complement, rank_tolerance)
+    with_multiplier = take_independent(normals, has_multiplier)
+    without_multiplier = take_independent(normals, ~has_multiplier)
+    variables = take_independent(np.eye(n), np.ones(n, bool))
+    return limits.select(np.concatenate([equations, with_multiplier, without_multiplier])), variables
+
+
+def _find_supporting_normals(normals: np.ndarray, gradient: np.ndarray, rank_tolerance: float) -> np.ndarray:
+    """Return the mask of the rows that have a positive weight in the nonnegative fit of the `gradient`."""
+    from scipy.optimize import nnls
+
+    is_used = np.linalg.norm(normals, axis=1) > rank_tolerance
+    weights = np.zeros(len(normals))
+    if is_used.any() and gradient.any():
+        # Within the numerical rank, huge weights cannot fit the gradient with the errors of dependent normals.
+        _, singular_values, right = np.linalg.svd(normals[is_used], full_matrices=False)
+        span = right[singular_values > rank_tolerance]
+        target = span @ gradient / np.abs(gradient).max()
+        weights[is_used], _ = nnls(span @ normals[is_used].T, target, maxiter=_NNLS_STEPS_PER_LIMIT * len(normals))
+    return weights > 0
+
+
+class LimitCoordinates:
+    """The derivatives at a `point` with respect to the slacks of independent `limits`, and to some `variables`.
+
+    **Attributes:**
+    - `normals`: the gradients of the coordinates, as rows. The columns of its inverse, `axes`, are dx/dz.
+    - `slopes`: the objective's gradient in z.
+    - `multipliers`: the vector λ of the Lagrangian f + λᵀc, with an entry for every constraint.
+    """
+
+    def __init__(
+        self,
+        problem: HostProblem,
+        point: Linearization,
+        objective_hessian: np.ndarray,
+        limits: ActiveLimits,
+        variables: np.ndarray,
+        lengths: np.ndarray,
+    ):
+        """Invert the normals. The variables' `lengths` only scale that matrix."""
+        self.problem = problem
+        self.point = point
+        self.objective_hessian = objective_hessian
+        self.limits = limits
+        self.variables = variables
+        self.lengths = lengths
+        self.num_limits = len(limits.indices)
+
+        identity = np.eye(len(point.x))
+        limit_normals = np.vstack([identity, dense(point.jacobian)])[limits.indices] * limits.signs[:, None]
+        self.normals = np.vstack([limit_normals, identity[variables]])
+        row_norms = np.linalg.norm(self.normals * lengths, axis=1)
+        self.axes = lengths[:, None] * np.linalg.inv(self.normals * lengths / row_norms[:, None]) / row_norms
+        self.slopes = point.gradient @ self.axes
+        self.multipliers = self.to_multipliers(self.slopes)
+
+    def to_multipliers(self, slopes: np.ndarray) -> np.ndarray:
+        """Return the multipliers of all constraints that belong to these `slopes` in z."""
+        m, n = self.point.jacobian.shape
+        multipliers = np.zeros(n + m)
+        multipliers[self.limits.indices] = -self.limits.signs * slopes[: self.num_limits]
+        return multipliers[n:]
+
+    def slacks_at(self, x: np.ndarray) -> np.ndarray:
+        """Return the slacks of the independent limits at another point."""
+        problem = self.problem
+        below, above = x - problem.lower, problem.upper - x
+        if problem.constraints is not None:
+            values = problem.constraints.function.values(x)
+            below = np.concatenate([below, values - problem.constraints.lower_limits])
+            above = np.concatenate([above, problem.constraints.upper_limits - values])
+        return np.where(self.limits.signs > 0, below[self.limits.indices], above[self.limits.indices])
+
+    def move(self, step: np.ndarray) -> np.ndarray:
+        """Return the point whose coordinates z differ by `step`. Curved limits are followed by the chord method."""
+        k = self.num_limits
+        x = self.problem.clip_to_bounds(self.point.x + self.axes @ step)
+        target_slacks = self.slacks + step[:k]
+        previous_size = np.inf
+        for _ in range(_MAX_CHORD_STEPS):
+            correction = self.axes[:, :k] @ (target_slacks - self.slacks_at(x))
+            size = np.linalg.norm(correction / self.lengths)
+            if not 0 < size < previous_size:
+                break
+            x = self.problem.clip_to_bounds(x + correction)
+            previous_size = size
+        return x
+
+    @functools.cached_property
+    def slacks(self) -> np.ndarray:
+        """The slacks of the independent limits at the point."""
+        return self.slacks_at(self.point.x)
+
+    @functools.cached_property
+    def constraint_hessian(self) -> np.ndarray:
+        """Σ λᵢ ∇²cᵢ, in the user's variables."""
+        return constraint_curvature(self.problem, self.point.x, self.multipliers)
+
+    @functools.cached_property
+    def hessian(self) -> np.ndarray:
+        """The objective's Hessian in z, which is that of the Lagrangian along the axes."""
+        return self.axes.T @ (self.objective_hessian + self.constraint_hessian) @ self.axes
+
+    @functools.cached_property
+    def _hessian_terms(self) -> np.ndarray:
+        return np.abs(self.objective_hessian) + np.abs(self.constraint_hessian)
+
+    @functools.cached_property
+    def _axis_errors(self) -> np.ndarray:
+        """Entry (i, j) bounds how far a unit step along axis j changes coordinate i by mistake."""
+        n = len(self.axes)
+        errors_of_all = np.vstack([np.zeros((n, n)), bound_jacobian_error(self.problem, self.point)])
+        normal_errors = errors_of_all[np.concatenate([self.limits.indices, self.variables])]
+        return normal_errors @ np.abs(self.axes) + 2 * np.abs(self.normals @ self.axes - np.eye(n))
+
+    @functools.cached_property
+    def slope_errors(self) -> np.ndarray:
+        """A bound on the error of each of the `slopes`."""
+        gradient_error = bound_gradient_error(self.problem, self.point, self._hessian_terms @ np.abs(self.point.x))
+        return gradient_error @ np.abs(self.axes) + np.abs(self.slopes) @ self._axis_errors
+
+    @functools.cached_property
+    def hessian_errors(self) -> np.ndarray:
+        """A bound on the error of each entry of `hessian`, from those of second derivatives, multipliers and axes."""
+        x = self.point.x
+        errors = bound_hessian_error(self.problem, x, self.multipliers, self._hessian_terms)
+
+        # Unequal weights keep the curvatures of two constraints from canceling.
+        multiplier_errors = self.to_multipliers(self.slope_errors * np.linspace(1, 2, len(x)))
+        of_multipliers = np.abs(self.axes.T @ constraint_curvature(self.problem, x, multiplier_errors) @ self.axes)
+        of_axes = np.abs(self.hessian) @ self._axis_errors
+        return np.abs(self.axes).T @ errors @ np.abs(self.axes) + of_multipliers + of_axes + of_axes.T
