@@ -55,7 +55,7 @@ def draw_polynomial(random, roles):
     if curvature == "zero":
         hessian[0] = hessian[:, 0] = hessian[0] * is_binding
         cubic[0], quartic[0] = random.choice([-1, 0, 1]), random.choice([-1, 1])
-    elif curvature == "negative" and not is_binding[1] and random.integers(2):
+    elif curvature == "negative" and not is_binding[:2].any() and random.integers(2):
         hessian[0, 1] = hessian[1, 0] = -1.3 * np.sqrt(hessian[0, 0] * hessian[1, 1])
     elif curvature == "negative":
         hessian[0, 0] = -random.uniform(0.1, 1)
@@ -129,18 +129,17 @@ class DisguisedProblem:
         slopes, hessian, cubic, quartic = self.polynomial
         return (y @ (slopes + y @ hessian / 2 + y**2 * (cubic + y * quartic)) + self.constant)[0]
 
-    def coordinate_jacobian(self, x):
-        a, b, c = self.matrices / self.units
-        bend = np.tanh(c @ (x - self.origin))
-        return a + (b * bend[:, None] + c * (b @ (x - self.origin) * (1 - bend**2))[:, None]) / 2
+    def pull_back(self, x, outer):
+        """Return outer · dy/dx, for a vector or for rows."""
+        a, b, c = self.matrices
+        u = self.dtype((x - self.origin) / self.units)
+        bend = np.tanh(c @ u)
+        return (outer @ a + (outer * bend / 2) @ b + (outer * (b @ u) * (1 - bend**2) / 2) @ c) / self.units
 
     def gradient(self, x):
         slopes, hessian, cubic, quartic = self.polynomial
-        y = self.coordinates(x)
-        outer = slopes + hessian @ y + y**2 * (3 * cubic + 4 * y * quartic)
-        _, b, c = self.matrices @ ((x - self.origin) / self.units)
-        weights = np.concatenate([outer, outer * np.tanh(c) / 2, outer * b * (1 - np.tanh(c) ** 2) / 2])
-        return weights @ self.matrices.reshape(len(weights), -1) / self.units
+        y = self.coordinates(self.dtype(x))
+        return self.pull_back(x, slopes + hessian @ y + y**2 * (3 * cubic + 4 * y * quartic))
 
     def certify(self, library):
         """Certify the origin. A NumPy function of many variables comes with its first derivatives."""
@@ -155,12 +154,12 @@ class DisguisedProblem:
 
         constraints = None
         if self.form == "linear":
-            matrix = np.float64(self.rows) @ self.matrices[0] / self.units
+            matrix = self.rows @ self.matrices[0] / self.units
             limits = matrix @ self.origin + (self.min_values - self.offsets)
             constraints = LinearConstraint(matrix, limits, np.where(self.is_equation, limits, np.inf))
         elif self.form == "nonlinear":
             max_values = np.where(self.is_equation, self.min_values, np.inf)
-            jacobian = (lambda x: self.rows @ self.coordinate_jacobian(x)) if has_derivatives else "2-point"
+            jacobian = (lambda x: self.pull_back(x, self.rows)) if has_derivatives else "2-point"
             constraints = NonlinearConstraint(constraint, self.min_values, max_values, jacobian)
 
         problem = fl.Oracles(objective, self.gradient) if has_derivatives else objective

@@ -13,7 +13,7 @@ import pytest
 from scipy.optimize import LinearConstraint
 
 import fallline as fl
-from fallline._engine.certificate import examine
+from fallline._engine.certificate import examine, verdict
 from fallline._engine.certificate.kkt.first_order import FirstOrderCheck
 from fallline._engine.problem.linearization import linearize
 from fallline._engine.problem.specification import ProblemSpec
@@ -84,7 +84,7 @@ def test_generated_programs_agree_with_highs_and_enumeration(library, seeds):
         pytest.param([0, 1.1], 2, False, id="infeasible"),
     ],
 )
-def test_the_gate_trusts_neither_the_verdict_nor_the_multipliers(x, multiplier, is_minimum, unit, monkeypatch):
+def test_the_verdict_trusts_neither_the_face_nor_the_multipliers(x, multiplier, is_minimum, unit, monkeypatch):
     """Maximize x + 2y with x + y ≤ 1, while the tests of curvature and of nearby values accept everything."""
     examine_by_plan = examine._examine_by_plan
 
@@ -94,7 +94,7 @@ def test_the_gate_trusts_neither_the_verdict_nor_the_multipliers(x, multiplier, 
         return examine.CertificateWithModel(dataclasses.replace(certificate, **claim))
 
     monkeypatch.setattr(examine, "_examine_by_plan", accept)
-    monkeypatch.setattr(examine, "check_by_values", lambda problem, x, certificate, *_, **__: certificate)
+    monkeypatch.setattr(verdict, "check_by_values", lambda problem, x, assessment, *_, **__: assessment)
     budget = LinearConstraint(np.ones(2) / unit, ub=1)
     certificate = fl.certify(lambda x: -np.asarray(x) @ [1, 2] / unit, unit * np.array(x), lower=0, constraints=budget)
     assert certificate.is_minimum == is_minimum
@@ -275,14 +275,18 @@ def find_users(*names):
 
 def test_only_the_rule_makes_the_verdict_of_a_minimum():
     minima = (fl.Verdict.LOCAL_MINIMUM, fl.Verdict.MINIMUM_MODULO_SYMMETRY, fl.Verdict.GLOBAL_MINIMUM)
-    spellings = [text for verdict in minima for text in (verdict.name, verdict.value)]
+    spellings = [text for minimum in minima for text in (minimum.name, minimum.value)]
     assert find_users(*spellings, "MINIMUM_VERDICTS") == {"rule.py", "certificate.py"}
 
 
-def test_only_code_before_the_gate_asks_the_rule():
+def test_only_code_before_the_verdict_asks_the_rule():
     by_factorization = {"factorization.py", "evidence.py", "on_kinks.py"}
-    sources = by_factorization | {"spectral.py", "stages.py", "examination.py", "examine.py"}
+    sources = by_factorization | {"spectral.py", "stages.py", "examination.py", "second_order.py"}
     without_minima = {"module_curvature.py"}
-    assert find_users("decide_verdict", "AT_VERTEX", "AT_LOWER_BOUND") == {"rule.py"} | sources | without_minima
-    assert find_users("certify_by_factorization", "certify_by_spectrum") == find_users("pass_through_gate")
+    assert (
+        find_users("decide_verdict", "ON_CONE", "AT_VERTEX", "AT_LOWER_BOUND") == {"rule.py"} | sources | without_minima
+    )
+    callers = {"examine.py", "on_kinks.py"}
+    assert find_users("certify_by_factorization", "certify_by_spectrum") == callers | {"second_order.py"}
+    assert find_users("check_kkt_conditions") == callers | {"verdict.py"}
     assert find_users("NONDEGENERATE_MINIMUM", "PROVED_LOWEST") == {"rule.py", "_batch_fits.py", "outcome.py"}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 
 import numpy as np
 
@@ -97,10 +98,7 @@ def _find_multipliers_or_descent(
         if step is None:
             return undecided
         if check.is_significant(step.decrease) and check.falls_along(step.change, point.gradient, step.multipliers):
-            # The face's multipliers have failed, so they may excuse no decrease.
-            without_multipliers = dataclasses.replace(face, multipliers={})
-            refuted = None if face.step else find_witness(check.problem, point, without_multipliers, step.change)
-            return Assessment(dataclasses.replace(refuted, multipliers=face.multipliers)) if refuted else undecided
+            return _refute_by_slope(check, face, step.change) or undecided
         steps.append(step)
 
     # Curvature has stopped the fall in the programs' directions, which proves nothing about other directions.
@@ -109,3 +107,14 @@ def _find_multipliers_or_descent(
     if is_doubtful and all(check.measure_residuals(step.multipliers).failure for step in steps):
         return undecided
     return steps[-1].multipliers
+
+
+def _refute_by_slope(check: FirstOrderCheck, face: Certificate, direction: np.ndarray) -> Assessment | None:
+    """Look for a lower point along a `direction` that the linearized limits allow, and then in any other."""
+    if face.step is not None:
+        return Assessment(face)
+
+    # The face's multipliers have failed, so they may excuse no decrease.
+    search = functools.partial(find_witness, check.problem, check.point, dataclasses.replace(face, multipliers={}))
+    refuted = search(direction) or search(None)
+    return refuted and Assessment(dataclasses.replace(refuted, multipliers=face.multipliers))

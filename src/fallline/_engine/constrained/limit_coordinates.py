@@ -11,7 +11,7 @@ import functools
 import numpy as np
 
 from ..problem.derivative_errors import bound_gradient_error, bound_hessian_error, bound_jacobian_error
-from ..problem.linearization import ActiveLimits, Linearization
+from ..problem.linearization import ActiveLimits, Linearization, keep_finite
 from ..problem.matrices import dense, summed
 from ..problem.problem import HostProblem
 
@@ -151,8 +151,8 @@ class LimitCoordinates:
 
     @functools.cached_property
     def hessian(self) -> np.ndarray:
-        """The objective's Hessian in z, which is that of the Lagrangian along the axes."""
-        return self.axes.T @ (self.objective_hessian + self.constraint_hessian) @ self.axes
+        """The objective's Hessian in z, that of the Lagrangian along the axes. Infinite terms show in its errors only."""
+        return self.axes.T @ keep_finite(self.objective_hessian + self.constraint_hessian) @ self.axes
 
     @functools.cached_property
     def _hessian_terms(self) -> np.ndarray:
@@ -169,14 +169,16 @@ class LimitCoordinates:
     @functools.cached_property
     def slope_errors(self) -> np.ndarray:
         """A bound on the error of each of the `slopes`."""
-        gradient_error = bound_gradient_error(self.problem, self.point, self._hessian_terms @ np.abs(self.point.x))
+        gradient_error = bound_gradient_error(
+            self.problem, self.point, keep_finite(self._hessian_terms) @ np.abs(self.point.x)
+        )
         return gradient_error @ np.abs(self.axes) + np.abs(self.slopes) @ self._axis_errors
 
     @functools.cached_property
     def hessian_errors(self) -> np.ndarray:
         """A bound on the error of each entry of `hessian`, from those of second derivatives, multipliers and axes."""
         x = self.point.x
-        errors = bound_hessian_error(self.problem, x, self.multipliers, self._hessian_terms)
+        errors = bound_hessian_error(self.problem, self.point, self.multipliers, self._hessian_terms)
 
         # Unequal weights keep the curvatures of two constraints from canceling.
         multiplier_errors = self.to_multipliers(self.slope_errors * np.linspace(1, 2, len(x)))

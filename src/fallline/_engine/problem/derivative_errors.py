@@ -6,8 +6,11 @@ import numpy as np
 
 from ..rounding import POINT_ERROR_IN_EPSILONS
 from .active_set import variable_sizes_of
+from .differences import Numerical
+from .functions import Function
 from .linearization import Linearization
 from .matrices import dense
+from .objectives import Squares
 from .problem import HostProblem
 
 __all__ = ["bound_gradient_error", "bound_hessian_error", "bound_jacobian_error"]
@@ -33,6 +36,8 @@ def bound_gradient_error(problem: HostProblem, point: Linearization, linear_term
     """Bound the error of the objective's gradient. `linear_terms` is |H||x|, through which the rounding of x acts."""
     of_point = POINT_ERROR_IN_EPSILONS * problem.machine_epsilon * linear_terms
     of_differences = _FIRST_DIFFERENCE_MARGIN * problem.objective.gradient_error(point.x)
+    if of_differences.any():  # The estimate belongs to the latest steps, which may not be those of `point`.
+        of_differences += np.abs(problem.objective.gradient(point.x) - point.gradient)
     return _bound_rounding_error(problem, point.x, point.gradient) + of_point + of_differences
 
 
@@ -42,17 +47,36 @@ def bound_jacobian_error(problem: HostProblem, point: Linearization) -> np.ndarr
     if problem.constraints is None or problem.constraints.function.is_linear:
         return _TERM_ERROR_IN_EPSILONS * problem.machine_epsilon * np.abs(jacobian)
 
-    # Differences measure the norm of each column's error. The rows share it in proportion to their terms.
-    column_errors = _FIRST_DIFFERENCE_MARGIN * problem.constraints.function.jacobian_error(point.x)
-    terms = np.abs(point.constraint_values) + np.abs(jacobian) @ variable_sizes_of(point.x)
-    fractions = terms / (np.linalg.norm(terms) or 1)
-    return _bound_rounding_error(problem, point.x, jacobian) + fractions[:, None] * column_errors
+    function = problem.constraints.function
+    of_differences = _FIRST_DIFFERENCE_MARGIN * _row_fractions(point)[:, None] * function.jacobian_error(point.x)
+    if of_differences.any():
+        of_differences = of_differences + np.abs(dense(function.jacobian(point.x)) - jacobian)
+    return _bound_rounding_error(problem, point.x, jacobian) + of_differences
 
 
-def bound_hessian_error(problem: HostProblem, x: np.ndarray, multipliers: np.ndarray, terms: np.ndarray) -> np.ndarray:
+def _row_fractions(point: Linearization) -> np.ndarray:
+    """Return each constraint's part of an error of which only the norm was measured, in proportion to its terms."""
+    terms = np.abs(point.constraint_values) + abs(point.jacobian) @ variable_sizes_of(point.x)
+    return terms / (np.linalg.norm(terms) or 1)
+
+
+def bound_hessian_error(
+    problem: HostProblem, point: Linearization, multipliers: np.ndarray, terms: np.ndarray
+) -> np.ndarray:
     """Bound the error of the Lagrangian's Hessian. `terms` is |∇²f| + |Σ λᵢ ∇²cᵢ|, since the two may cancel."""
+    x = point.x
     estimates = [problem.objective.hessian_error(x)]
+    noise = _second_difference_noise(problem.objective.function, x)
+    if isinstance(problem.objective, Squares):
+        noise *= np.linalg.norm(problem.objective.loss_derivatives(x))
     if problem.constraints is not None and multipliers.any():
         estimates.append(problem.constraints.function.curvature_error(x, multipliers))
-    of_differences = sum(np.abs(dense(estimate)) for estimate in estimates if estimate is not None)
+        noise += np.abs(multipliers) @ _row_fractions(point) * _second_difference_noise(problem.constraints.function, x)
+    of_differences = np.diag(noise) + sum(np.abs(dense(estimate)) for estimate in estimates if estimate is not None)
     return _TERM_ERROR_IN_EPSILONS * problem.machine_epsilon * terms + _SECOND_DIFFERENCE_MARGIN * of_differences
+
+
+def _second_difference_noise(function: Function, x: np.ndarray) -> np.ndarray:
+    """Return the sum of that noise over the parts of a function that are differenced in all variables."""
+    parts = [part for part, part_x in function.parts_at(x) if isinstance(part, Numerical) and part_x is x]
+    return sum((part.second_difference_noise(x) for part in parts), start=np.zeros(len(x)))

@@ -90,6 +90,7 @@ class Numerical(Function):
         self.difference_steps = np.zeros(len(lower))
         self._column_errors = np.zeros(len(lower))
         self._value_noise = 0.0
+        self._value_error = 0.0
         self._has_succeeded_once = False
         self._output_size = 0
         self._output_epsilon = FLOAT64_EPS
@@ -241,6 +242,8 @@ class Numerical(Function):
 
     def _differentiate_all(self, x: np.ndarray, values: np.ndarray, noise: float) -> np.ndarray:
         """Return the Jacobian of a function whose `values` at `x` have an error of the norm `noise`."""
+        self._value_error = noise
+
         # A scalar function is an objective, whose gradient gets the more accurate five-point formula.
         columns = np.zeros((len(x), len(values)))
         for i in np.flatnonzero(self.lower < self.upper).tolist():
@@ -340,11 +343,18 @@ class Numerical(Function):
 
     def curvature_error(self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None = None) -> Matrix | None:
         """Return the change of the Hessian by differences when their steps are doubled; None for a given one."""
-        return (
-            self.curvature(x, weights, basis) - self._differenced_curvature(x, weights, basis, 2.0)
-            if self.uses_differences
-            else None
-        )
+        if not self.uses_differences:
+            return None
+        key = np.concatenate([x, weights, [] if basis is None else basis.ravel()])
+        fine = self.curvature(x, weights, basis)
+        return fine - self._cached("coarse", key, lambda _: self._differenced_curvature(x, weights, basis, 2.0))
+
+    def second_difference_noise(self, x: np.ndarray) -> np.ndarray:
+        """Return the rounding error of each second difference of values, which a comparison of two steps may miss."""
+        if not self.uses_differences or self.given_jacobian is not None:
+            return np.zeros(len(x))
+        steps = self._choose_second_difference_steps(x)
+        return self._value_error / np.where(steps > 0, steps, np.inf) ** 2
 
     def products(self, x: np.ndarray, weights: np.ndarray) -> Callable[[np.ndarray], np.ndarray]:
         if self.given_product is not None:
@@ -423,7 +433,9 @@ class Numerical(Function):
             size_of_terms = np.linalg.norm(self.values(x)) + self.magnitude  # including the terms that cancel
             typical_contribution = np.median(column_norms * np.abs(x))  # of one variable xᵢ to the output
             function_size = float(size_of_terms + typical_contribution)
-            if function_size:
+
+            # Where both x and the function are 0 up to rounding, their sizes give no length.
+            if self.magnitude or function_size > FLOAT64_EPS**0.5 * np.median(column_norms):
                 length_scales = np.fmin(length_scales, function_size / column_norms)
 
         # A Jacobian that itself comes from differences needs longer steps.
@@ -507,10 +519,10 @@ class Numerical(Function):
         offsets = directions * rescaling_factors[:, None]
 
         # The differences must keep away from the bounds, by how far each offset moves each variable. With a basis,
-        # every offset may move every variable, so use the largest move of each variable for all offsets.
+        # both offsets of a mixed difference may move every variable, so use twice its largest move.
         moves = np.abs(offsets)
         if basis is not None:
-            moves = np.broadcast_to(np.max(moves, axis=0), offsets.shape)
+            moves = np.broadcast_to(2 * np.max(moves, axis=0), offsets.shape)
 
         # Compute offsetᵢᵀ H offsetⱼ, and undo the rescaling.
         offset_products = self._second_differences(
@@ -539,17 +551,16 @@ class Numerical(Function):
         The center c is `x`, moved away from the bounds if necessary.
 
         **Arguments:**
-        - `spans`: a row for each offset, with a bound on how far it moves each variable. The center keeps twice this
-          distance from the bounds, because a difference may move by the sum of two offsets.
+        - `spans`: a row for each offset, with the distance that the center must keep from the bounds.
         - `indices`: the rows and columns that are computed. All other entries are 0.
         """
         center_values = {x.tobytes(): self.values(x)}
-        is_interior = bool(np.all((self.lower + 2 * spans <= x) & (x <= self.upper - 2 * spans)))
+        is_interior = bool(np.all((self.lower + spans <= x) & (x <= self.upper - spans)))
 
         def center_for(i: int, j: int) -> np.ndarray:
             if is_interior:
                 return x
-            margin = 2 * np.maximum(spans[i], spans[j])
+            margin = np.maximum(spans[i], spans[j])
             return np.clip(x, self.lower + margin, self.upper - margin)
 
         def second_difference(offset: np.ndarray, center: np.ndarray) -> float:

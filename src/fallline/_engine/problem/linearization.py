@@ -9,7 +9,7 @@ import numpy as np
 from .matrices import Matrix, as_csr, dense, equilibrated, is_dense, saddle_matrix, scaled, stacked, summed
 from .problem import HostProblem
 
-__all__ = ["ActiveLimits", "Linearization", "Slacks", "linearize"]
+__all__ = ["ActiveLimits", "Linearization", "Slacks", "keep_finite", "linearize"]
 
 _SCALING_SWEEPS = 10  # one is exact for a full matrix, and a sparse one only needs the orders of magnitude
 
@@ -116,9 +116,9 @@ def linearize(problem: HostProblem, x: np.ndarray, gradient: np.ndarray, jacobia
     return Linearization(
         x=x,
         value=problem.objective.uncounted_value(x),
-        gradient=_keep_finite(gradient),
+        gradient=keep_finite(gradient),
         constraint_values=values,
-        jacobian=_keep_finite(jacobian),
+        jacobian=keep_finite(jacobian),
         bound_slacks=Slacks(x - problem.lower, problem.upper - x),
         constraint_slacks=slacks,
     )
@@ -143,9 +143,10 @@ def _geometric_column_scales(matrix: Matrix) -> np.ndarray:
     return np.exp(-column_means)
 
 
-def _keep_finite(derivatives: Matrix) -> Matrix:
+def keep_finite(derivatives: Matrix) -> Matrix:
+    """Return the derivatives with 0 in place of those that are not finite."""
     if is_dense(derivatives):
         return np.where(np.isfinite(derivatives), derivatives, 0)
     matrix = as_csr(derivatives).copy()
-    matrix.data = _keep_finite(matrix.data)
+    matrix.data = keep_finite(matrix.data)
     return matrix

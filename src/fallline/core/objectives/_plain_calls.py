@@ -44,7 +44,7 @@ class TraceMismatch(enum.StrEnum):
 
 def real_vector(found: PyTree) -> np.ndarray:
     """Concatenate the arrays of the pytree `found` into one real NumPy vector, laid out as by `trees.flatten`."""
-    if isinstance(found, np.ndarray) and found.dtype.kind == "f":
+    if isinstance(found, np.ndarray | np.generic) and found.dtype.kind == "f":
         return found.ravel()
 
     parts = []

@@ -175,7 +175,7 @@ class Neighborhood:
         if not may_be_clearly_lower:  # The costlier terms below could only raise the threshold.
             return False
 
-        threshold = cheap_threshold + self._gain_from_constraints(point) + self.gain_from_gradient(point)
+        threshold = cheap_threshold + self._gain_from_constraints(point) + self._gain_from_gradient(point)
         return bool(decrease > threshold + self.value_noise)
 
     def _gain_from_constraints(self, point: np.ndarray) -> float:
@@ -190,7 +190,7 @@ class Neighborhood:
         gain = max(float(self.multipliers @ constraint_changes), 0)
         return gain + float(np.abs(self.multipliers) @ self.constraint_rounding_errors)
 
-    def gain_from_gradient(self, point: np.ndarray) -> float:
+    def _gain_from_gradient(self, point: np.ndarray) -> float:
         """Bound the decrease from `x` to `point` that comes from the small gradient which the certificate accepted."""
         max_slope = np.nan_to_num(self._certificate.gradient_norm + self._certificate.gradient_error, posinf=0)
         return float(_SLOPE_MARGIN * max_slope * np.linalg.norm(point - self.x))
@@ -278,15 +278,15 @@ class FeasibleRay:
         normals = scaled(scaled(normals, None, self._variable_weights), 1 / self._typical_constraint_changes[is_active])
         return LeastNormSolver(normals) if np.isfinite(entries(normals)).all() else None
 
-    def rises_at_first(self) -> bool:
-        """Return whether the first change of the value that its errors and the gradient do not explain is a rise."""
+    def rises_at_first(self, max_slope: float) -> bool:
+        """Return whether the first change of the value that its errors and `max_slope` do not explain is a rise."""
         neighborhood = self.neighborhood
         value_error = neighborhood.value_rounding_error + neighborhood.value_noise
         for distance in _WALK_DISTANCES[_WALK_DISTANCES < 1]:
             point = self.feasible_point(distance)
             if point is not None:
                 change = neighborhood.value_change_at(point)
-                if abs(change) > value_error + neighborhood.gain_from_gradient(point):
+                if abs(change) > value_error + _SLOPE_MARGIN * max_slope * np.linalg.norm(point - neighborhood.x):
                     return change > 0
         return False
 

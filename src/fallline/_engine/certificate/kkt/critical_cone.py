@@ -8,7 +8,7 @@ import numpy as np
 
 from ...constrained.limit_coordinates import LimitCoordinates, choose_basis, constraint_curvature
 from ...problem.derivative_errors import bound_gradient_error, bound_jacobian_error
-from ...problem.linearization import ActiveLimits, Linearization, linearize
+from ...problem.linearization import ActiveLimits, Linearization, keep_finite, linearize
 from ...problem.matrices import dense, equilibrated, scaled
 from ...problem.problem import HostProblem
 from ...rounding import POINT_ERROR_IN_EPSILONS
@@ -24,12 +24,12 @@ _ERROR_FLOOR_FACTOR = 10  # no coordinate is scaled up so far that its errors ex
 def build_critical_cone(
     problem: HostProblem, point: Linearization, multipliers: np.ndarray, is_held: np.ndarray
 ) -> CriticalCone | None:
-    """Return the cone at a point with approximate `multipliers`, or None if a derivative or its error is not finite.
+    """Return the cone at a point with approximate `multipliers`, or None if the error of a derivative is not finite.
 
     The limits that `is_held` marks count as active, although a barrier method may have ended beside them.
     """
     objective_hessian = dense(problem.objective.hessian(point.x))
-    hessian_terms = np.abs(objective_hessian) + np.abs(constraint_curvature(problem, point.x, multipliers))
+    hessian_terms = keep_finite(np.abs(objective_hessian) + np.abs(constraint_curvature(problem, point.x, multipliers)))
     gradient_error = bound_gradient_error(problem, point, hessian_terms @ np.abs(point.x))
     jacobian_error = bound_jacobian_error(problem, point)
     if not np.isfinite(gradient_error.sum() + jacobian_error.sum()):

@@ -87,7 +87,8 @@ def _check_cone(check: FirstOrderCheck, cone: CriticalCone, face: Certificate, t
     ray = cone.find_lowest_ray(-coordinates.hessian_errors, threshold=tolerance)
     is_negative = ray.curvature < -tolerance
     if ray.direction is not None and face.step is None and (is_negative or len(cone.sides)):
-        if refutation := _refute_along(cone, cone.scales * ray.direction, face, is_negative=is_negative):
+        refutation = _refute_along(cone, cone.scales * ray.direction, face, is_negative=is_negative)
+        if refutation is not None:
             return Assessment(refutation)
     has_infeasible_descent = len(cone.sides) > 0 and not is_negative and face.step is None and face.obstacle is None
     if face.is_minimum or (has_infeasible_descent and not is_face_stationary):
@@ -118,7 +119,7 @@ def _has_positive_curvature(cone: CriticalCone) -> bool:
         change = cone.measure_hessian_change(cone.bound_step_to_minimum(min_curvature))
     except np.linalg.LinAlgError:  # The limits become dependent on the way.
         return False
-    errors = np.maximum(errors, change / MAX_HESSIAN_CHANGE)
+    errors = errors + np.maximum(change - errors, 0) / MAX_HESSIAN_CHANGE
     return bool(np.isfinite(errors).all() and cone.find_lowest_ray(errors, threshold=0.0).curvature > 0)
 
 
