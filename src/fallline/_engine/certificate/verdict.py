@@ -62,10 +62,10 @@ def check_kkt_conditions(
     outcome = _find_multipliers_or_descent(check, multipliers, face)
     if isinstance(outcome, Assessment):
         return outcome
-    has_curvature = is_stationary or face.method is not None or face.verdict in _REFUTATIONS
-    assessment = (
-        check_second_order(check, outcome, face, limits.curvature_tolerance) if has_curvature else Assessment(face)
-    )
+    lacks_derivatives = face.verdict is Verdict.INCONCLUSIVE and face.method is None
+    if lacks_derivatives:
+        return Assessment(face)
+    assessment = check_second_order(check, outcome, face, limits.curvature_tolerance)
     if assessment.certificate is face and face.verdict in _REFUTATIONS:
         return Assessment(require_witness(problem, point, face))
     return assessment

@@ -41,7 +41,8 @@ def check_second_order(
     traits = ProblemTraits(problem, point.x)
     if face.is_minimum and traits.is_convex_quadratic_program:
         return Assessment.of_face(face)
-    has_hessian = choose_plan(problem, point.x).linear_algebra is not LinearAlgebra.PRODUCTS
+    plan = choose_plan(problem, point.x)
+    has_hessian = plan.linear_algebra is not LinearAlgebra.PRODUCTS
     has_derivatives = not traits.has_kinks and np.isfinite(held_multipliers).all()
     if has_hessian and has_derivatives and traits.n <= MAX_SMALL_PROBLEM_SIZE:
         cone = build_critical_cone(problem, point, multipliers, is_held)
@@ -51,62 +52,72 @@ def check_second_order(
         return Assessment(face)
 
     errors = bound_multiplier_errors(problem, point, held_multipliers, face.distance or 0.0)
-    is_weak = is_held & ~(np.abs(held_multipliers) > errors) & np.isfinite(held_multipliers)
-    if not is_weak.any():
+    is_binding = (np.abs(held_multipliers) > errors) | np.isinf(held_multipliers)
+    if np.all(is_binding[is_held]):
         return Assessment.of_face(face)
-    if has_hessian:
-        is_weak_bound, is_weak_constraint = np.split(is_weak, [traits.n])
-        model = ActiveSetModel(problem, point.x, multipliers * ~is_weak_constraint, may_be_held=~is_weak_bound)
-        wider_face = certify_by_factorization(model, face.tolerance, curvature_tolerance)
-        if wider_face.is_minimum:
-            return Assessment.of_face(face)
-        if wider_face.step is not None:
-            return Assessment(wider_face)
-    return Assessment.without_proof(face, _UNPROVED)
+    if not has_hessian:
+        return _leave_unproved(face)
+
+    is_binding_bound, is_binding_constraint = np.split(is_binding, [traits.n])
+    model = ActiveSetModel(problem, point.x, multipliers * is_binding_constraint, may_be_held=is_binding_bound)
+    wider_face = certify_by_factorization(model, face.tolerance, curvature_tolerance)
+    if wider_face.step is not None:
+        return Assessment(wider_face)
+    return Assessment.of_face(face) if wider_face.is_minimum else _leave_unproved(face)
+
+
+def _leave_unproved(face: Certificate) -> Assessment:
+    """Assess a point at which condition 2 was not shown. A minimum of its face is then a degenerate corner."""
+    if not face.is_minimum:
+        return Assessment(face)
+    return Assessment.without_proof(dataclasses.replace(face, obstacle="corner"), _UNPROVED)
 
 
 def _check_cone(check: FirstOrderCheck, cone: CriticalCone, face: Certificate, tolerance: float) -> Assessment:
-    """Prove that the curvature on the cone is positive, or else look for a lower point along its lowest ray."""
+    """Prove that the curvature on the cone is positive, or else look for a lower point in it."""
     coordinates = cone.coordinates
 
     # The face's bound on the curvature does not allow for the cancellation of the objective's with the constraints'.
-    is_within_face = not len(cone.sides) and cone.dimension <= face.dimension
-    if face.is_minimum and is_within_face and not (cone.dimension and coordinates.constraint_hessian.any()):
+    is_within_face = len(cone.sides) == 0 and cone.dimension <= face.dimension
+    may_cancel = cone.dimension > 0 and coordinates.constraint_hessian.any()
+    if face.is_minimum and is_within_face and not may_cancel:
         return Assessment.of_face(face)
-    is_face_stationary = face.is_minimum or face.verdict is Verdict.SECOND_ORDER_STATIONARY
-    if not (is_face_stationary or _is_newton_step_negligible(check, cone)):
-        return Assessment(face)
-    if cone.dimension == 0:
+
+    is_near = is_step_short(coordinates.axes @ cone.newton_step, check.point.x, check.tolerance)
+    is_stationary = is_near and (face.is_minimum or _predict_decrease(cone) <= check.negligible_decrease)
+    if is_stationary and cone.dimension == 0:
         return Assessment.with_proof(dataclasses.replace(face, dimension=0), AT_VERTEX)
-    if not np.isfinite(coordinates.hessian_errors).all():
-        return Assessment.without_proof(face, _UNPROVED) if face.is_minimum else Assessment(face)
-    if _has_positive_curvature(cone):
+    if cone.dimension == 0 or not np.isfinite(coordinates.hessian_errors).all():
+        return _leave_unproved(face)
+    if is_stationary and _has_positive_curvature(cone):
         return Assessment.of_face(face) if face.is_minimum else Assessment.with_proof(face, ON_CONE)
+    if face.step is not None:
+        return Assessment(face)
 
     # With the errors added to the curvature, a ray below the tolerance is certainly negative.
     ray = cone.find_lowest_ray(-coordinates.hessian_errors, threshold=tolerance)
     is_negative = ray.curvature < -tolerance
-    if ray.direction is not None and face.step is None and (is_negative or len(cone.sides)):
-        refutation = _refute_along(cone, cone.scales * ray.direction, face, is_negative=is_negative)
-        if refutation is not None:
-            return Assessment(refutation)
-    has_infeasible_descent = len(cone.sides) > 0 and not is_negative and face.step is None and face.obstacle is None
-    if face.is_minimum or (has_infeasible_descent and not is_face_stationary):
+    if ray.direction is not None and (is_negative or face.is_minimum or len(cone.sides) > 0):
+        for direction in (ray.direction, -ray.direction):
+            if refutation := _refute_along(cone, cone.scales * direction, face, is_saddle=is_negative):
+                return Assessment(refutation)
+
+    # The face ignores limits without a multiplier, so its negative curvature may point out of the cone.
+    is_face_undecided = face.verdict is Verdict.INCONCLUSIVE and face.obstacle is None
+    if is_face_undecided and is_stationary and len(cone.sides) > 0 and not is_negative:
         return Assessment.without_proof(face, _UNPROVED)
-    return Assessment(face)
+    return _leave_unproved(face)
 
 
-def _is_newton_step_negligible(check: FirstOrderCheck, cone: CriticalCone) -> bool:
-    """Return whether Newton's step is short, gains nothing that counts, and leaves no slope into the cone."""
+def _predict_decrease(cone: CriticalCone) -> float:
+    """Return the decrease that the slopes promise beyond their errors: over Newton's step, and then into the cone."""
     coordinates = cone.coordinates
     step, errors = cone.newton_step, coordinates.slope_errors
     gain = np.abs(step) @ np.maximum(np.abs(coordinates.slopes) - errors, 0)
 
     # Along an axis with the slope g and the curvature h, the value can fall by g²/2h.
     slopes = np.maximum(np.abs(cone.downhill_slopes) - errors, 0)
-    gain += np.sum(slopes**2 / (2 * np.abs(coordinates.hessian.diagonal())), where=slopes > 0)
-    is_short = is_step_short(coordinates.axes @ step, check.point.x, check.tolerance)
-    return bool(is_short and gain <= check.negligible_decrease)
+    return float(gain + np.sum(slopes**2 / (2 * np.abs(coordinates.hessian.diagonal())), where=slopes > 0))
 
 
 def _has_positive_curvature(cone: CriticalCone) -> bool:
@@ -123,14 +134,14 @@ def _has_positive_curvature(cone: CriticalCone) -> bool:
     return bool(np.isfinite(errors).all() and cone.find_lowest_ray(errors, threshold=0.0).curvature > 0)
 
 
-def _refute_along(cone: CriticalCone, ray: np.ndarray, face: Certificate, *, is_negative: bool) -> Certificate | None:
+def _refute_along(cone: CriticalCone, ray: np.ndarray, face: Certificate, *, is_saddle: bool) -> Certificate | None:
     """Follow a `ray` in z along the binding limits. Return the certificate with a lower point, if one is found."""
     coordinates = cone.coordinates
     point = coordinates.point
     ray = ray / np.max(np.abs(coordinates.axes @ ray) / variable_sizes_of(point.x))
     direction = coordinates.axes @ ray
     refuted = find_witness(coordinates.problem, point, face, direction, lambda t: coordinates.move(t * ray))
-    if refuted is None or not is_negative:
+    if refuted is None or not is_saddle:
         return refuted
     reason = describe_saddle(float(ray @ coordinates.hessian @ ray / (direction @ direction)))
     return dataclasses.replace(refuted, verdict=Verdict.STRICT_SADDLE, reason=reason, rayleigh=None, lower=None)
