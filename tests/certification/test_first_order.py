@@ -5,6 +5,7 @@ import dataclasses
 import runpy
 from collections import Counter
 from pathlib import Path
+from types import SimpleNamespace
 
 import jax
 import jax.numpy as jnp
@@ -14,7 +15,9 @@ from scipy.optimize import LinearConstraint
 
 import fallline as fl
 from fallline._engine.certificate import examine, verdict
+from fallline._engine.certificate.kkt.compiled_check import meets_first_order_conditions
 from fallline._engine.certificate.kkt.first_order import FirstOrderCheck
+from fallline._engine.constrained.interior_point_state import Point
 from fallline._engine.problem.linearization import linearize
 from fallline._engine.problem.specification import ProblemSpec
 from fallline.compat import scipy as fs
@@ -191,6 +194,34 @@ def test_compiled_code_takes_no_violation_in_small_units_for_an_error_at_zero():
     assert not solve_all(units, costs, 0.1).any()
     assert not solve_all(units, costs, 0.003).any()
     assert solve_all(units, costs, -0.1).any()
+
+
+@jax.jit
+def passes_compiled_check(x, costs, multipliers):
+    """Check a point of the problem to minimize costs·x on the simplex."""
+    point = Point(x, costs @ x, costs, violation=x.sum(keepdims=True) - 1, jacobian=jnp.ones((1, 3)))
+    state = SimpleNamespace(x=x, point=point, multipliers=multipliers, first_value=point.value, first_barrier=0.0)
+    return meets_first_order_conditions(state, x, lower=jnp.zeros(3), upper=jnp.full(3, jnp.inf))
+
+
+@pytest.mark.parametrize("fault", ["violation", "slope", "gap", "sign"])
+@pytest.mark.parametrize(("size", "expected"), [(1e-8, (True, True)), (1e-4, (False, True)), (3e-2, (False, False))])
+def test_the_compiled_check_differs_only_between_the_tolerance_and_its_root(fault, size, expected, x64):
+    x, costs = np.array(
+        {
+            "violation": [[0.5, 0.5 + size, 0], [1, 1, 2]],
+            "slope": [[0.5, 0.5, 0], [1, 1 + size, 2]],
+            "gap": [[0.5, 0.5 - size, size], [1, 1, 2]],
+            "sign": [[0.5, 0.5, 0], [1, 1, 1 - size]],
+        }[fault]
+    )
+    multipliers = -np.ones(1)
+    total = LinearConstraint(np.ones(3), 1, 1)
+    problem = ProblemSpec(lambda x: np.asarray(x) @ costs, x, constraints=total, lower=0).to_host_problem()
+    with np.errstate(all="ignore"):
+        check = FirstOrderCheck(problem, linearize(problem, x, costs, None), tolerance=1e-6, accepted_decrease=0)
+        passes_on_host = not (check.describe_violation() or check.measure_residuals(multipliers).failure)
+    assert (passes_on_host, passes_compiled_check(x, costs, multipliers)) == expected
 
 
 def test_compiled_code_overlooks_no_variable_beside_those_in_other_units():

@@ -15,7 +15,7 @@ from ...core.objectives.prepared import PreparedProblem
 from ...core.results.calls import Calls
 from ...core.results.certificate import Certificate, Verdict
 from ...parts.kinks import nearest_kinks
-from ..constrained.multipliers import estimate_multipliers, move_onto_nearby_bounds, refine_multipliers
+from ..constrained.multipliers import estimate_multipliers, move_onto_nearby_bounds
 from ..kinks.relaxation import Relaxation
 from ..plan import MAX_DENSE_SPECTRUM_SIZE, CurvatureSource, ProblemTraits, choose_plan
 from ..problem.active_set import ActiveSetModel
@@ -31,8 +31,6 @@ from .rule import Assessment
 from .verdict import check_kkt_conditions, judge_point
 
 __all__ = ["CertificateWithModel", "certify_module_by_spectrum", "certify_point", "is_factorized_minimum"]
-
-_MULTIPLIER_GROWTH = 1.001  # far above the errors of multipliers, and within most ranges of those that are not unique
 
 
 class CertificateWithModel(NamedTuple):
@@ -173,37 +171,12 @@ def _examine_by_factorization(
     """
     with np.errstate(all="ignore"):
         problem.objective.function.noise(x)  # The steps of differences may be left from another run.
-        lacks_multipliers = problem.constraints is not None and multipliers is None
-        if lacks_multipliers:
+        if problem.constraints is not None and multipliers is None:
             x = move_onto_nearby_bounds(problem, x)
             multipliers = estimate_multipliers(problem, x, limits.tolerance_for_dtype(problem.dtype))
         model = ActiveSetModel(problem, x, multipliers)
         certificate = certify_by_factorization(model, limits.tolerance, limits.curvature_tolerance)
-
-        if lacks_multipliers and (second_result := _prove_minimum_with_other_multipliers(certificate, model, limits)):
-            return second_result
         return CertificateWithModel(note_dependent_constraints(certificate, model), model)
-
-
-def _prove_minimum_with_other_multipliers(
-    first_certificate: Certificate, model: ActiveSetModel, limits: CertificateLimits
-) -> CertificateWithModel | None:
-    """Certify a point again if its estimated multipliers may be at fault. Return None unless that proves a minimum."""
-    multipliers = None
-    if first_certificate.verdict is Verdict.NOT_STATIONARY and first_certificate.step is None:
-        # With variables in very different units, errors of the multipliers look like a slope.
-        multipliers = refine_multipliers(model)
-    elif first_certificate.verdict is Verdict.INCONCLUSIVE and model.problem.is_bounded and model.multipliers.any():
-        # At a degenerate corner, the least multipliers leave a bound without one, and the curvature off that bound may
-        # not exist, as at the apex of a cone. Slightly larger multipliers press the point against all bounds.
-        multipliers = _MULTIPLIER_GROWTH * model.multipliers
-    if multipliers is None:
-        return None
-    new_model = ActiveSetModel(model.problem, model.x, multipliers)
-    certificate = certify_by_factorization(new_model, limits.tolerance, limits.curvature_tolerance)
-    if not certificate.is_minimum:
-        return None
-    return CertificateWithModel(note_dependent_constraints(certificate, new_model), new_model)
 
 
 def _is_decisive(problem: HostProblem, x: np.ndarray, certificate: Certificate) -> bool:

@@ -62,11 +62,14 @@ def check_kkt_conditions(
     outcome = _find_multipliers_or_descent(check, multipliers, face)
     if isinstance(outcome, Assessment):
         return outcome
-    lacks_derivatives = face.verdict is Verdict.INCONCLUSIVE and face.method is None
-    if lacks_derivatives:
+    is_unexamined = face.verdict is Verdict.INCONCLUSIVE and face.method is None
+    if is_unexamined and not (model and np.isfinite(model.lagrangian_gradient).all()):
         return Assessment(face)
     assessment = check_second_order(check, outcome, face, limits.curvature_tolerance)
-    if assessment.certificate is face and face.verdict in _REFUTATIONS:
+
+    # Away from all limits, "not stationary" needs no witness: it only states that the gradient is not 0.
+    claims_descent = face.step is not None or problem.constraints is not None or np.min(point.bound_slacks) <= 0
+    if assessment.certificate is face and face.verdict in _REFUTATIONS and claims_descent:
         return Assessment(require_witness(problem, point, face))
     return assessment
 

@@ -151,7 +151,7 @@ class LimitCoordinates:
 
     @functools.cached_property
     def hessian(self) -> np.ndarray:
-        """The objective's Hessian in z, that of the Lagrangian along the axes. Infinite terms show in its errors only."""
+        """The Lagrangian's Hessian along the axes. Terms that are not finite show only in `hessian_errors`."""
         return self.axes.T @ keep_finite(self.objective_hessian + self.constraint_hessian) @ self.axes
 
     @functools.cached_property

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import numpy as np
 
 from ..loop import RunOptions, run_on_host
-from ..problem.active_set import ActiveSetModel, snap_to_nearby_bounds, variable_sizes_of
+from ..problem.active_set import snap_to_nearby_bounds, variable_sizes_of
 from ..problem.derivative_errors import bound_gradient_error
 from ..problem.functions import MAX_DENSE_VARIABLES, Function, Linear
 from ..problem.least_norm import LeastNormSolver, inverse_row_sizes
@@ -23,7 +23,6 @@ __all__ = [
     "estimate_multipliers",
     "fit_multipliers",
     "move_onto_nearby_bounds",
-    "refine_multipliers",
 ]
 
 _MAX_STEPS = 200  # a convex quadratic program takes a few dozen
@@ -129,28 +128,6 @@ def _find_projection_multipliers(
     run = run_on_host("InteriorPoint", barrier_on_host, projection, origin, _MAX_STEPS, RunOptions(progress=False))
     assert run.multipliers is not None
     return run.multipliers
-
-
-def refine_multipliers(model: ActiveSetModel) -> np.ndarray | None:
-    """Improve the constraints' multipliers by one Newton step on the active set.
-
-    Return None if there is no such step, or if the step changes the sign of an inequality's multiplier.
-    """
-    constraints = model.problem.constraints
-    assert constraints is not None
-    if not model.is_finite or model.num_free == 0 or model.num_active == 0:
-        return None
-
-    # A tiny shift of the Hessian's diagonal lets the factorization succeed even if the Hessian is singular.
-    factor = model.factorize_shifted(shift=model.problem.machine_epsilon)
-    if factor is None:
-        return None
-
-    _, refined_multipliers = model.newton_step(factor)
-    lower_limits, upper_limits = constraints.lower_limits, constraints.upper_limits
-    is_inequality = lower_limits < upper_limits
-    changes_sign = is_inequality & (refined_multipliers * model.multipliers < 0)
-    return None if changes_sign.any() else refined_multipliers
 
 
 def bound_multiplier_errors(

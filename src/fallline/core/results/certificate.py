@@ -34,8 +34,8 @@ class Certificate:
     """What kind of point `x` is, and the numbers that show it.
 
     **The verdict and its reason:** `verdict`, `reason` (one sentence); `obstacle`: "kink" or "plateau" where finite
-    differences or the values around the point have shown one, and it has prevented a verdict; "corner" where only
-    the untested faces of a corner keep the point from being a local minimum.
+    differences or the values around the point have shown one, and it has prevented a verdict; "corner" at a minimum
+    along the active limits that lacks a proof, since they are degenerate or have too many faces.
 
     **First order:** `value`; `gradient_norm`; `gradient_scale`: the gradient counts as zero at
     `tolerance` times this, which is at most ‖H‖ · max(‖x‖, 1). `predicted_decrease`: what Newton's step would

@@ -49,7 +49,7 @@ def check_by_values(
 ) -> Assessment:
     """Compare an assessment by derivatives with values of the user's function around `x`.
 
-    `model` is the quadratic model behind it, if any. `has_tested_kinks` says that it comes from the exact test on kinks.
+    `model` is the quadratic model behind it, if any. `has_tested_kinks` says that an exact test covers the kinks.
     """
     certificate = assessment.certificate
     if not assessment.is_candidate:

@@ -63,7 +63,8 @@ def require_witness(problem: HostProblem, point: Linearization, face: Certificat
 
 
 def _make_neighborhood(problem: HostProblem, point: Linearization, face: Certificate, tolerance: float) -> Neighborhood:
-    """Return a neighborhood in which a decrease of `tolerance` counts. The gradient's norm mixes units, so it is unused."""
+    """Return a neighborhood in which a relative decrease of `tolerance` counts."""
+    # The gradient's norm mixes the units of all variables, so it may excuse no decrease.
     strict = dataclasses.replace(
         face, gradient_norm=0.0, gradient_error=0.0, tolerance=tolerance / CLEAR_DECREASE_FACTOR
     )

@@ -1,1 +1,1 @@
-"""The gate: the check of the Karush–Kuhn–Tucker conditions, which every verdict of a minimum must pass."""
+"""Conditions 1 and 2 of the theorem: those of Karush, Kuhn and Tucker, and the curvature on the critical cone."""

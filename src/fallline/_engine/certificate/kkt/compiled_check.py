@@ -1,6 +1,9 @@
-"""The inequalities of `first_order.py` inside `jit` and `vmap`, where no linear program is solved.
+"""A looser form of `first_order.py` for `jit` and `vmap`, where no Newton step polishes the end of a run.
 
-With constraints they are applied to v = (x, slacks), in which all constraints are equations. The signs of the
+It allows a violation of 0.1% of a constraint's terms if a step removes it, and relative slopes and gaps of √tolerance.
+It measures no values along the constraints, and proves nothing about the curvature.
+
+With constraints it is applied to v = (x, slacks), in which all constraints are equations. The signs of the
 multipliers and complementarity are then part of the test of the slacks against their bounds.
 """
 

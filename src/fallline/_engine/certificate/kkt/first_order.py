@@ -1,4 +1,4 @@
-"""The check of the Karush–Kuhn–Tucker conditions, which every verdict of a minimum must pass.
+"""Condition 1 of the theorem: the check of the Karush–Kuhn–Tucker conditions.
 
 It reads only the problem's values and first derivatives. The multipliers λ may come from anywhere, since wrong ones can
 only make it fail. With the Lagrangian L = f + λᵀc, the conditions are:

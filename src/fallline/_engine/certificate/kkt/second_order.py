@@ -12,7 +12,7 @@ import numpy as np
 
 from ....core.results.certificate import Certificate, Verdict
 from ...constrained.multipliers import bound_multiplier_errors
-from ...plan import MAX_SMALL_PROBLEM_SIZE, LinearAlgebra, ProblemTraits, choose_plan
+from ...plan import MAX_SMALL_PROBLEM_SIZE, CurvatureSource, LinearAlgebra, ProblemTraits, choose_plan
 from ...problem.active_set import ActiveSetModel, variable_sizes_of
 from ..by_factorization.factorization import certify_by_factorization
 from ..by_values.neighborhood import read_multipliers
@@ -42,7 +42,7 @@ def check_second_order(
     if face.is_minimum and traits.is_convex_quadratic_program:
         return Assessment.of_face(face)
     plan = choose_plan(problem, point.x)
-    has_hessian = plan.linear_algebra is not LinearAlgebra.PRODUCTS
+    has_hessian = plan.linear_algebra is LinearAlgebra.DENSE or CurvatureSource.FACTORIZATION in plan.curvature_sources
     has_derivatives = not traits.has_kinks and np.isfinite(held_multipliers).all()
     if has_hessian and has_derivatives and traits.n <= MAX_SMALL_PROBLEM_SIZE:
         cone = build_critical_cone(problem, point, multipliers, is_held)
@@ -91,11 +91,20 @@ def _check_cone(check: FirstOrderCheck, cone: CriticalCone, face: Certificate, t
         return _leave_unproved(face)
     if is_stationary and _has_positive_curvature(cone):
         return Assessment.of_face(face) if face.is_minimum else Assessment.with_proof(face, ON_CONE)
-    if face.step is not None:
-        return Assessment(face)
+    return (
+        Assessment(face)
+        if face.step is not None
+        else _search_cone(cone, face, tolerance, is_stationary=bool(is_stationary))
+    )
+
+
+def _search_cone(cone: CriticalCone, face: Certificate, tolerance: float, *, is_stationary: bool) -> Assessment:
+    """Look for a lower point along Newton's step or the lowest ray, and otherwise leave the point without a proof."""
+    if face.verdict is Verdict.NOT_STATIONARY and not is_stationary and cone.newton_step.any():
+        return Assessment(_refute_along(cone, cone.newton_step, face, is_saddle=False) or face)
 
     # With the errors added to the curvature, a ray below the tolerance is certainly negative.
-    ray = cone.find_lowest_ray(-coordinates.hessian_errors, threshold=tolerance)
+    ray = cone.find_lowest_ray(-cone.coordinates.hessian_errors, threshold=tolerance)
     is_negative = ray.curvature < -tolerance
     if ray.direction is not None and (is_negative or face.is_minimum or len(cone.sides) > 0):
         for direction in (ray.direction, -ray.direction):

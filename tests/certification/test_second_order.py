@@ -1,0 +1,118 @@
+"""A minimum needs multipliers and curvature above their errors, and a refutation needs a witness."""
+
+import runpy
+from collections import Counter
+from pathlib import Path
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from scipy.optimize import LinearConstraint
+
+import fallline as fl
+from fallline.compat.scipy import minimize
+
+GENERATOR = runpy.run_path(str(Path(__file__).with_name("constructed_points.py")))
+OUTSIDE_UNIT_CIRCLE = {"type": "ineq", "fun": lambda v: np.asarray(v) @ v - 1}
+
+
+def ellipse(v):
+    """On the unit circle this is 1 − 0.2·y²: highest at (1, 0), and lowest at (0, 1)."""
+    x, y = np.asarray(v)
+    return x**2 + 0.8 * y**2
+
+
+def test_the_highest_point_of_an_arc_is_no_minimum():
+    assert not fl.certify(ellipse, [1.0, 0.0], lower=0, constraints=OUTSIDE_UNIT_CIRCLE).is_minimum
+
+
+def test_a_run_of_slsqp_is_continued_from_the_highest_point_of_an_arc():
+    result = minimize(ellipse, [2, 0], method="SLSQP", bounds=[(0, None)] * 2, constraints=OUTSIDE_UNIT_CIRCLE)
+    assert result.fun == pytest.approx(0.8)
+
+
+def test_the_lowest_point_of_an_arc_has_success():
+    result = fl.minimize(ellipse, np.array([0.7, 0.9]), lower=0, constraints=OUTSIDE_UNIT_CIRCLE)
+    assert result.value == pytest.approx(0.8)
+    assert result.success, result.certificate.reason
+
+
+def test_a_cubic_fall_from_a_corner_is_no_minimum():
+    """x − y³ falls along the whole edge x = 0, from 0 to −1."""
+    result = fl.minimize(lambda v: np.asarray(v)[0] - v[1] ** 3, np.zeros(2), lower=0, upper=1)
+    assert float(result.value) == pytest.approx(-1)
+
+
+def test_a_multiplier_of_rounding_size_proves_nothing_in_jax():
+    """The same corner, turned. The second multiplier is 0, and comes out as 7e-21."""
+    normals = np.array([[0.6, 0.8], [0.8, -0.6]])
+
+    def objective(v):
+        return 1.3 * (normals[0] @ v) - (normals[1] @ v) ** 3
+
+    with jax.enable_x64(True):
+        assert not fl.certify(objective, jnp.zeros(2), constraints=LinearConstraint(normals, 0, 1)).is_minimum
+
+
+def test_the_witness_of_a_saddle_follows_a_curved_constraint():
+    certificate = fl.certify(ellipse, np.array([1.0, 0]), lower=0, constraints=OUTSIDE_UNIT_CIRCLE)
+    assert certificate.verdict is fl.Verdict.STRICT_SADDLE
+    witness = np.asarray(fl.escape(certificate))
+    assert witness @ witness > 1 - 1e-6
+    assert ellipse(witness) < 0.999
+
+
+@pytest.mark.parametrize("angle", [0, 0.3, 1, 2])
+def test_curvatures_that_cancel_on_a_circle_prove_nothing(angle):
+    x = np.array([np.cos(angle), np.sin(angle)])
+
+    def objective(v):
+        return 0.7 * np.asarray(v) @ v - (v[0] * x[1] - v[1] * x[0]) ** 4
+
+    assert not fl.certify(objective, x, constraints=OUTSIDE_UNIT_CIRCLE | {"type": "eq"}).is_minimum
+
+
+def test_negative_curvature_outside_of_the_cone_is_harmless():
+    assert fl.certify(lambda v: np.asarray(v) @ v + 5 * v[0] * v[1], np.zeros(2), lower=0).is_minimum
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("n", [250, 600])
+def test_a_multiplier_of_rounding_size_among_many_bounds(n):
+    def certify(slope, curvature):
+        coefficients = np.array([slope, curvature, -1])
+
+        def objective(x):
+            return 1 + x[1:].sum() + coefficients @ jnp.stack([x[0], x[0] ** 2, x[0] ** 3])
+
+        return fl.certify(objective, np.zeros(n), lower=0, upper=1)
+
+    assert not certify(1e-18, 0).is_minimum
+    assert not certify(1e-18, -1).is_minimum
+    assert certify(1e-18, 1).is_minimum
+    assert certify(0.1, -1).is_minimum
+
+
+@pytest.mark.slow
+def test_a_minimum_at_a_cusp_keeps_its_success():
+    """Problem 13 of Hock and Schittkowski has no multipliers at its minimum (1, 0)."""
+    cusp = {"type": "ineq", "fun": lambda x: (1 - x[0]) ** 3 - x[1]}
+    solution = fl.minimize(lambda x: (x[0] - 2) ** 2 + x[1] ** 2, np.full(2, -2.0), lower=0, constraints=cusp)
+    assert solution.success
+    assert solution.value == pytest.approx(1, abs=0.01)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("library", "precision", "num_points"),
+    [("NumPy", np.float64, 32), ("NumPy", np.float32, 16), ("JAX", np.float64, 8), ("JAX", np.float32, 4)],
+)
+def test_no_verdict_on_a_constructed_point_is_false(library, precision, num_points):
+    counts = Counter()
+    for seed in range(num_points):
+        of_point, false_statements = GENERATOR["judge_point"](seed, library, precision, n=4)
+        assert not false_statements
+        counts += of_point
+    if precision is np.float64:
+        assert counts["clear minimum, certified"] == counts["clear minimum"] > 0
