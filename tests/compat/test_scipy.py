@@ -114,9 +114,10 @@ def test_bounds_hold(bounds):
     assert fs.certify(result, rosen, rosen_der).verdict is Verdict.NOT_STATIONARY
 
 
-def test_functions_of_32_bits_end_at_their_minimum_within_their_errors():
+@pytest.mark.parametrize("constant", [0, 1])
+def test_functions_of_32_bits_end_at_their_minimum_within_their_errors(constant):
     def single(x):
-        return rosen(x.astype(np.float32))
+        return np.float32(constant) + rosen(x.astype(np.float32))
 
     result = minimize(single, np.zeros(2, np.float32), method=fs.method)
     assert result.success and result.nit < 100

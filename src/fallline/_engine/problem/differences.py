@@ -93,7 +93,7 @@ class Numerical(Function):
         self._value_error = 0.0
         self._has_succeeded_once = False
         self._output_size = 0
-        self._output_epsilon = FLOAT64_EPS
+        self.output_epsilon = FLOAT64_EPS
 
         # The cache maps the name of a quantity to its last point and its value at that point.
         self._cache: dict[str, tuple[bytes, Matrix]] = {}
@@ -136,7 +136,7 @@ class Numerical(Function):
 
         self._has_succeeded_once = True
         self._output_size = values.size
-        self._output_epsilon = _FLOAT32_EPS if values.dtype == np.float32 else FLOAT64_EPS
+        self.output_epsilon = _FLOAT32_EPS if values.dtype == np.float32 else FLOAT64_EPS
         return np.array(values, np.float64)  # a copy, since a function may fill the same array at each call
 
     def has_matrices(self, x: np.ndarray) -> bool:
@@ -158,7 +158,7 @@ class Numerical(Function):
             self._value_noise = max(
                 self._value_noise, estimate_noise_over_step(self.probe, x, self.values(x), self.lower, self.upper)
             )
-        if has_noisy_gradient or self._output_epsilon == _FLOAT32_EPS:  # The value has only single precision.
+        if has_noisy_gradient or self.output_epsilon == _FLOAT32_EPS:  # The value has only single precision.
             self._value_noise = max(self._value_noise, float(_FLOAT32_EPS * np.linalg.norm(self.values(x))))
         return self._value_noise
 
@@ -235,7 +235,7 @@ class Numerical(Function):
         jacobian = self._differentiate_all(x, values, noise)
 
         # A value of 0 can hide all noise, as that of x² + y² − 1 at (1, 0). Its terms have about the size |J||x|.
-        term_error = self._output_epsilon * float(np.linalg.norm(np.abs(jacobian) @ np.abs(x)))
+        term_error = self.output_epsilon * float(np.linalg.norm(np.abs(jacobian) @ np.abs(x)))
         if _MAX_UNSEEN_ERROR * noise < term_error < np.inf:
             return self._differentiate_all(x, values, term_error)
         return jacobian
@@ -261,7 +261,7 @@ class Numerical(Function):
         is_first_point = not self.difference_steps.any()
         if self.is_scalar or is_first_point:
             self.noise(x)  # This call updates `_value_noise`.
-        rounding_error = self._output_epsilon * (float(np.linalg.norm(values)) + self.magnitude)
+        rounding_error = self.output_epsilon * (float(np.linalg.norm(values)) + self.magnitude)
         return max(self._value_noise, rounding_error, _TINY)
 
     def _partial_derivative(

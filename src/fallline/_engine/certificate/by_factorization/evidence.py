@@ -9,6 +9,7 @@ import numpy as np
 
 from ....core.results.certificate import Verdict
 from ...problem.active_set import ActiveSetModel, max_absolute_row_sum, variable_sizes_of
+from ...problem.differences import Numerical
 from ...problem.factor import Factor
 from ...problem.functions import MAX_DENSE_VARIABLES
 from ...problem.linearization import Slacks
@@ -196,7 +197,9 @@ class FactorizationEvidence(Evidence):
         At a minimum, the value rises by about ½ Σ |Hᵢᵢ| δᵢ² if each free variable is off by δᵢ.
         """
         model = self.model
-        variable_errors = POINT_ERROR_IN_EPSILONS * self.problem.machine_epsilon * np.abs(model.x[model.is_free])
+        function = self.problem.objective.function
+        epsilon = max(self.problem.machine_epsilon, function.output_epsilon if isinstance(function, Numerical) else 0)
+        variable_errors = POINT_ERROR_IN_EPSILONS * epsilon * np.abs(model.x[model.is_free])
         self._error_from_rounding_x = 0.5 * float(np.abs(hessian.diagonal()) @ variable_errors**2)
         rounding_error = _VALUE_ERROR_IN_EPSILONS * self.problem.machine_epsilon * abs(model.value)
         self._value_noise = self.problem.objective.noise(model.x) + rounding_error + cancellation_over(model, model.x)

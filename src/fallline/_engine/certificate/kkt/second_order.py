@@ -83,8 +83,7 @@ def _check_cone(check: FirstOrderCheck, cone: CriticalCone, face: Certificate, t
     if face.is_minimum and is_within_face and not may_cancel:
         return Assessment.of_face(face)
 
-    is_near = is_step_short(coordinates.axes @ cone.newton_step, check.point.x, check.tolerance)
-    is_stationary = is_near and (face.is_minimum or _predict_decrease(cone) <= check.negligible_decrease)
+    is_stationary = _is_stationary(check, cone, face)
     if is_stationary and cone.dimension == 0:
         return Assessment.with_proof(dataclasses.replace(face, dimension=0), AT_VERTEX)
     if cone.dimension == 0 or not np.isfinite(coordinates.hessian_errors).all():
@@ -92,9 +91,7 @@ def _check_cone(check: FirstOrderCheck, cone: CriticalCone, face: Certificate, t
     if is_stationary and _has_positive_curvature(cone):
         return Assessment.of_face(face) if face.is_minimum else Assessment.with_proof(face, ON_CONE)
     return (
-        Assessment(face)
-        if face.step is not None
-        else _search_cone(cone, face, tolerance, is_stationary=bool(is_stationary))
+        Assessment(face) if face.step is not None else _search_cone(cone, face, tolerance, is_stationary=is_stationary)
     )
 
 
@@ -116,6 +113,21 @@ def _search_cone(cone: CriticalCone, face: Certificate, tolerance: float, *, is_
     if is_face_undecided and is_stationary and len(cone.sides) > 0 and not is_negative:
         return Assessment.without_proof(face, _UNPROVED)
     return _leave_unproved(face)
+
+
+def _is_stationary(check: FirstOrderCheck, cone: CriticalCone, face: Certificate) -> bool:
+    """Return whether the point is as good as the stationary point on all its active limits."""
+    coordinates = cone.coordinates
+    if not is_step_short(coordinates.axes @ cone.newton_step, check.point.x, check.tolerance):
+        return False
+
+    # A face that has missed a binding limit has wrong multipliers, which no certificate of a minimum may report.
+    if face.verdict is Verdict.NOT_STATIONARY:
+        reported = read_multipliers(face, len(coordinates.multipliers))
+        errors = np.abs(coordinates.to_multipliers(coordinates.slope_errors))
+        if np.any(np.abs(reported - coordinates.multipliers) > check.tolerance**0.5 * np.abs(reported) + errors):
+            return False
+    return face.is_minimum or _predict_decrease(cone) <= check.negligible_decrease
 
 
 def _predict_decrease(cone: CriticalCone) -> float:
