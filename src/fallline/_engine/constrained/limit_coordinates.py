@@ -7,6 +7,7 @@ axes are the multipliers, and the other axes are tangents. Errors are bounded en
 from __future__ import annotations
 
 import functools
+from typing import cast
 
 import numpy as np
 
@@ -44,7 +45,7 @@ def choose_basis(limits: ActiveLimits, gradient: np.ndarray, rank_tolerance: flo
         projections = rows[is_candidate] @ complement
         if not projections.size:
             return np.zeros(0, int)
-        q, r, pivots = qr(projections.T, pivoting=True)  # pyright: ignore[reportAssignmentType]
+        q, r, pivots = cast("tuple[np.ndarray, ...]", qr(projections.T, pivoting=True))
         rank = np.count_nonzero(np.abs(r.diagonal()) > rank_tolerance)
         complement = complement @ q[:, rank:]
         return np.flatnonzero(is_candidate)[pivots[:rank]]

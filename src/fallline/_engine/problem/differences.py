@@ -236,9 +236,19 @@ class Numerical(Function):
 
         # A value of 0 can hide all noise, as that of x² + y² − 1 at (1, 0). Its terms have about the size |J||x|.
         term_error = self.output_epsilon * float(np.linalg.norm(np.abs(jacobian) @ np.abs(x)))
-        if _MAX_UNSEEN_ERROR * noise < term_error < np.inf:
+        if _MAX_UNSEEN_ERROR * noise < term_error < np.inf and self._has_linear_terms(x, values, jacobian):
             return self._differentiate_all(x, values, term_error)
         return jacobian
+
+    def _has_linear_terms(self, x: np.ndarray, values: np.ndarray, jacobian: np.ndarray) -> bool:
+        """Return whether the largest term of |J||x| is real, and no artifact of differences across a nearby kink."""
+        index = np.argmax(np.linalg.norm(jacobian, axis=0) * np.abs(x))
+        offset = self.output_epsilon**0.5 * x * (np.arange(len(x)) == index)
+        for point in (self.clip_to_bounds(x + offset), self.clip_to_bounds(x - offset)):
+            predicted = jacobian @ (point - x)
+            if np.linalg.norm(self.probe(point) - values - predicted) > np.linalg.norm(predicted) / 2:
+                return False
+        return True
 
     def _differentiate_all(self, x: np.ndarray, values: np.ndarray, noise: float) -> np.ndarray:
         """Return the Jacobian of a function whose `values` at `x` have an error of the norm `noise`."""
