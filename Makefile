@@ -15,7 +15,7 @@ SHELL  := /bin/bash
 # A Ctrl-C in the middle of an installation must not leave a stamp behind.
 .DELETE_ON_ERROR:
 .PHONY: help demo test test-fast test-slow test-all test-torch test-tracing check lint types contracts compare docs outputs tables bench clean \
-        release-check docs-executed claims evidence evidence-check test-oldest test-newest
+        release-check docs-executed claims evidence evidence-check test-oldest test-newest test-windows
 .DEFAULT_GOAL := help
 
 help:  ## This list
@@ -74,11 +74,8 @@ ALLOCATOR ?= $(if $(MIMALLOC),LD_PRELOAD=$(MIMALLOC) MIMALLOC_LARGE_OS_PAGES=1 P
 PYTEST := -m pytest -n $(JOBS) --dist worksteal --durations=10
 FAST   := -m "not slow and not release"
 
-# Each test process imports all files that it is given, so the quick tests name theirs.
-QUICK_FILES = $$(grep -rl --include='test_*.py' '^@pytest.mark.known_answer' tests | sort)
-
 test: .venv/dev.stamp  ## A known answer of every method, and the main calls, files and commands; about five minutes
-	@$(ALLOCATOR) $(BIN)/python $(PYTEST) -m known_answer $(QUICK_FILES)
+	@$(ALLOCATOR) $(BIN)/python $(PYTEST) -m known_answer
 
 test-fast: .venv/dev.stamp  ## The other tests that take under two seconds each
 	@$(ALLOCATOR) $(BIN)/python $(PYTEST) -m "not slow and not known_answer and not release"
@@ -132,7 +129,7 @@ evidence: .venv/dev.stamp  ## Measure the methods whose evidence is stale; up to
 	@$(BIN)/fallline claim --stale --commit || [ $$? -eq 6 ]
 	@$(BIN)/python docs/generated_tables.py
 
-release-check: docs-executed claims test-oldest test-newest evidence-check  ## The five targets below; about two hours on two cores
+release-check: docs-executed claims test-oldest test-newest test-windows evidence-check  ## The six targets below; about two hours on two cores
 
 evidence-check: .venv/dev.stamp  ## Fail if any evidence is stale
 	@$(BIN)/python -m scripts.evidence
@@ -157,6 +154,10 @@ test-oldest: .venv/dev.stamp  ## The fast tests with the oldest versions that py
 
 test-newest: .venv/dev.stamp  ## The fast tests with the newest versions, as `pip install .` takes them
 	@$(call WITH_VERSIONS,newest,$(NEWEST),highest,$(FAST))
+
+# Wine 8 lacks bcryptprimitives.dll, which the reader of workbooks needs.
+test-windows: .venv/dev.stamp  ## The tests of `make test` with Python for Windows; needs Wine and micromamba
+	@bash scripts/wine.sh -m pytest -m known_answer -k "not xlsx"
 
 test-tracing: .venv/dev.stamp  ## The tests of tracing and proofs, which depend on JAX's primitives, with the newest JAX
 	@$(call WITH_VERSIONS,newest,$(NEWEST),highest,tests/core/tracing tests/global_minima)

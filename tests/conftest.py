@@ -68,6 +68,13 @@ def pytest_configure(config):
     jax.config.update("jax_persistent_cache_min_entry_size_bytes", -1)
 
 
+def pytest_ignore_collect(collection_path, config):
+    """For the quick tests, import only the files that have one. The others take long, and some need Linux."""
+    if config.option.markexpr == "known_answer" and collection_path.match("test_*.py"):
+        return b"\n@pytest.mark.known_answer" not in collection_path.read_bytes() or None
+    return None
+
+
 def pytest_collection_modifyitems(items):
     """Tests that need optimized programs come first: to switch to them drops all that has been compiled."""
     for item in items:

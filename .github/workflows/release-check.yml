@@ -15,7 +15,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # The parts of `make release-check`, apart from `evidence-check`: evidence is measured only for a release.
+        # The parts of `make release-check`, apart from `evidence-check` and `test-windows`, which run only for a release.
         target: [docs-executed, claims, test-oldest, test-newest]
     steps:
       - uses: actions/checkout@v4

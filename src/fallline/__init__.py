@@ -24,6 +24,7 @@ from .core.objectives.stream import Stream
 from .core.results._proof import Proof
 from .core.results.calls import Calls
 from .core.results.certificate import Certificate, Verdict
+from .core.results.result import Result
 from .core.results.solution import Solution
 from .core.results.status import Ending, Status
 from .core.running.progress import Progress
@@ -85,6 +86,7 @@ __all__ = [
     "Proof",
     "Race",
     "Residuals",
+    "Result",
     "RunError",
     "SavedRun",
     "Solution",

@@ -1,6 +1,7 @@
 """`certify`: the verdict on a run's point and on a point in a file, and what it leaves behind."""
 
 import json
+import os
 import shlex
 
 import numpy as np
@@ -28,18 +29,18 @@ def test_a_run_that_stopped_at_the_saddle_gets_the_way_out(run, folder):
     assert run("solve", *SADDLE, "--out", "r").code == 0
     code, out, err = run("certify", "r")
     assert (code, err) == (0, "")
-    assert out.startswith("strict saddle: ") and out.endswith("report: r/index.html\n")
+    assert out.startswith("strict saddle: ") and out.endswith(f"report: r{os.sep}index.html\n")
     direction = arrays("r/direction.npz")["x"]
     escape = arrays("r/escape.npz")["x"]
     assert np.abs(direction) == pytest.approx(np.eye(4)[0], abs=1e-12)
     # Along e₁ the value is −½t² + ¼t⁴, lowest at t = ±1.
     assert np.abs(escape) == pytest.approx(np.eye(4)[0], abs=1e-12)
-    found = json.loads((folder / "r/certificate.json").read_text())
+    found = json.loads((folder / "r/certificate.json").read_text("utf-8"))
     assert found["verdict"] == "strict saddle" and found["method"] == "dense"
     assert found["rayleigh"] == pytest.approx(-1, abs=1e-12)
     assert saddle(escape) == pytest.approx(found["value"] - found["decrease"], abs=1e-15)
     assert saddle(escape) < saddle(arrays("r/point.npz")["x"]) - 0.2499
-    page = (folder / "r/index.html").read_text()
+    page = (folder / "r/index.html").read_text("utf-8")
     assert "Strict saddle" in page and "escape.npz" in page
 
 
@@ -63,7 +64,7 @@ def test_a_minimum_has_no_way_out(run, folder):
 def test_json_is_what_the_certificate_file_holds(run, folder):
     run("solve", *SADDLE, "--out", "r")
     found = run("certify", "r", "--json").json
-    kept = json.loads((folder / "r/certificate.json").read_text())
+    kept = json.loads((folder / "r/certificate.json").read_text("utf-8"))
     assert kept.pop("text").startswith("strict saddle: ")
     assert kept == found
 
@@ -97,7 +98,7 @@ def test_the_way_out_of_the_autoencoder_s_zero_is_the_first_principal_component(
     encode = arrays("c/direction.npz")["encode"][:, 0]
     assert abs(encode @ components[0]) == pytest.approx(np.sqrt(0.5), abs=1e-10)
     assert (folder / "c/direction.svg").exists()
-    page = (folder / "c/index.html").read_text()
+    page = (folder / "c/index.html").read_text("utf-8")
     assert "Descent direction" in page and "principal component 1" in page
 
 

@@ -5,7 +5,6 @@ import dataclasses
 import io
 import json
 import os
-import pty
 import signal
 import subprocess
 import sys
@@ -142,10 +141,10 @@ def test_reports_go_to_a_folder_for_each_method(run, claims, folder):
     assert code == 6 and "report: r/diffgrad/index.html\n" in out
     assert {path.name for path in (folder / "r").iterdir()} == {"diffgrad", "perturbed-gradient-descent"}
     assert {path.name for path in (folder / "r/diffgrad").iterdir()} == {"index.html", "evidence.json", "one.svg"}
-    page = (folder / "r/diffgrad/index.html").read_text()
+    page = (folder / "r/diffgrad/index.html").read_text("utf-8")
     assert "This run is at the scale small." in page and "two (secondary): not seen at this scale" in page
     assert "fallline claim diffgrad <span>--scale</span> small" in page
-    found = json.loads((folder / "r/diffgrad/evidence.json").read_text())
+    found = json.loads((folder / "r/diffgrad/evidence.json").read_text("utf-8"))
     assert found["verdict"] == "not reproduced" and found["claims"][0]["measured"]["curve"] == [3, 2, 1]
 
 
@@ -293,7 +292,7 @@ sys.exit(main(sys.argv[1:]))
 @pytest.mark.slow
 @pytest.mark.parametrize("quiet", [False, True])
 def test_bars_in_a_real_terminal(quiet):
-    leader, follower = pty.openpty()
+    leader, follower = os.openpty()
     seen = bytearray()
 
     def read():

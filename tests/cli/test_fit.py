@@ -32,8 +32,8 @@ def test_a_line_with_known_errors(run, folder):
     assert [found[name]["value"] for name in "ab"] == pytest.approx(best, rel=1e-9)
     assert [found[name]["standard error"] for name in "ab"] == pytest.approx(np.sqrt(np.diag(covariance)), rel=1e-9)
     assert result.json["measures"]["χ²"] == pytest.approx(np.sum((y / sigma - design @ best) ** 2), rel=1e-9)
-    assert json.loads((folder / "report" / "fit.json").read_text()) == result.json
-    page = (folder / "report" / "index.html").read_text()
+    assert json.loads((folder / "report" / "fit.json").read_text("utf-8")) == result.json
+    page = (folder / "report" / "index.html").read_text("utf-8")
     assert "y = a + b*x" in page and "95% confidence band" in page and "No parameters fit better" in page
 
 

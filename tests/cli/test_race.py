@@ -90,11 +90,11 @@ def test_the_report_holds_page_picture_curves_and_table(run, folder):
     code, out, _ = run(*BOWL, "--cost", 8, "--seeds", 2, "--out", "r")
     assert code == 0 and out.endswith("report: r/index.html\n")
     assert {path.name for path in (folder / "r").iterdir()} == {"index.html", "race.json", "race.svg", "curves.csv"}
-    page = (folder / "r/index.html").read_text()
+    page = (folder / "r/index.html").read_text("utf-8")
     best = np.median([values(seed, 0.5, 7)[-1] for seed in (0, 1)])
     assert f"fast is lowest at the cost 8: {best:.6g} in the median of 2 seeds." in page
-    assert (folder / "r/race.svg").read_text() in page
-    ET.fromstring((folder / "r/race.svg").read_text())
+    assert (folder / "r/race.svg").read_text("utf-8") in page
+    ET.fromstring((folder / "r/race.svg").read_text("utf-8"))
     with open("r/curves.csv", newline="") as file:
         header, *rows = csv.reader(file)
     assert header == [
@@ -107,7 +107,7 @@ def test_the_report_holds_page_picture_curves_and_table(run, folder):
             assert table[:, 0].tolist() == list(range(8))
             assert table[:, 1].tolist() == table[:, 5].tolist() == list(range(1, 9))
             np.testing.assert_allclose(table[:, 6], values(seed, rate, 7), rtol=1e-12)
-    found = json.loads((folder / "r/race.json").read_text())
+    found = json.loads((folder / "r/race.json").read_text("utf-8"))
     assert [row["name"] for row in found["table"]] == ["fast", "slow"]
     assert found["problem"]["name"] == "bowl.py:bowl"
 
@@ -173,7 +173,7 @@ def test_quiet_prints_nothing(run):
 def test_a_race_that_everybody_loses_is_code_3(run, folder):
     wild = ("race", "rosenbrock", "--with", "sgd", "--set", "sgd.learning_rate=10.0", "--cost", 50)
     assert run(*wild, "--out", "r").code == 3
-    assert json.loads((folder / "r/race.json").read_text())["table"][0]["status"] == "diverged"
+    assert json.loads((folder / "r/race.json").read_text("utf-8"))["table"][0]["status"] == "diverged"
     assert run(*wild[:3], "sgd,adam", *wild[4:], "--set", "adam.learning_rate=0.1").code == 0
 
 
@@ -188,5 +188,5 @@ def test_interrupt_is_code_130_and_keeps_what_was_run(run, folder):
     assert code == 130
     assert err == "fallline: interrupted: stopped by the user; the table has the runs so far\n"
     assert out.splitlines()[2].split()[0] == "a" and len(out.splitlines()) == 4
-    assert json.loads((folder / "r/race.json").read_text())["interrupted"] is True
-    assert "Interrupted. a is lowest" in (folder / "r/index.html").read_text()
+    assert json.loads((folder / "r/race.json").read_text("utf-8"))["interrupted"] is True
+    assert "Interrupted. a is lowest" in (folder / "r/index.html").read_text("utf-8")

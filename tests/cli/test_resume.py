@@ -44,7 +44,7 @@ PGD = ("solve", "saddle", "--with", "perturbed-gradient-descent", "--set", "step
 def same(one, other):
     for name in ("start.npz", "point.npz", "history.csv"):
         assert (one / name).read_bytes() == (other / name).read_bytes(), name
-    kept = [json.loads((folder / "run.json").read_text()) for folder in (one, other)]
+    kept = [json.loads((folder / "run.json").read_text("utf-8")) for folder in (one, other)]
     for name in ("status", "value", "gradient_norm", "calls", "cost", "measure", "command"):
         assert kept[0][name] == kept[1][name], name
 
@@ -91,7 +91,7 @@ def test_kill_9_and_resume_end_in_the_report_of_the_unbroken_run(slow, folder, r
         f"continue with: fallline resume {kept} --steps N\n"
     )
     same(folder / "whole", folder / "broken")
-    assert json.loads((folder / "broken/run.json").read_text())["checkpoint"] == str(kept)
+    assert json.loads((folder / "broken/run.json").read_text("utf-8"))["checkpoint"] == str(kept)
 
 
 @pytest.mark.slow
@@ -110,7 +110,7 @@ def test_interrupt_and_resume_end_in_the_report_of_the_unbroken_run(slow, folder
     assert run("resume", "kept").code == 5
     same(folder / "whole", folder / "broken")
     assert not (folder / "broken/certificate.json").exists()
-    assert "Certificate" not in (folder / "broken/index.html").read_text()
+    assert "Certificate" not in (folder / "broken/index.html").read_text("utf-8")
 
 
 @pytest.mark.known_answer
@@ -119,11 +119,11 @@ def test_interrupt_and_resume_end_in_the_report_of_the_unbroken_run(slow, folder
 def test_a_run_goes_on_beyond_its_step_limit(run, folder, words):
     assert run(*words, "--steps", 400, "--out", "whole").code in (0, 5)
     assert run(*words, "--steps", 150, "--checkpoint", "kept", "--out", "first").code == 5
-    assert json.loads((folder / "kept/solve.json").read_text())["call"]["steps"] == 150
+    assert json.loads((folder / "kept/solve.json").read_text("utf-8"))["call"]["steps"] == 150
     assert run("resume", "kept", "--steps", 400, "--out", "more").code in (0, 5)
     same(folder / "whole", folder / "more")
     # The step limit is kept too, and a run that is over is over.
-    assert json.loads((folder / "kept/solve.json").read_text())["call"]["steps"] == 400
+    assert json.loads((folder / "kept/solve.json").read_text("utf-8"))["call"]["steps"] == 400
     assert run("resume", "kept").code in (0, 5)
     same(folder / "whole", folder / "more")
 
@@ -148,7 +148,7 @@ def test_the_folder_is_whole_before_the_run(run, folder, monkeypatch):
     from fallline.cli import solving
 
     def look(*_, **__):
-        kept = json.loads((folder / "kept/solve.json").read_text())
+        kept = json.loads((folder / "kept/solve.json").read_text("utf-8"))
         assert kept["folder"] == str(folder) and kept["call"]["problem"] == "rosenbrock"
         raise KeyboardInterrupt
 
@@ -218,7 +218,7 @@ def test_a_report_of_another_run_is_not_overwritten(run, folder):
     run(*ROSENBROCK, "--steps", 5, "--checkpoint", "kept", "--out", "r")
     (folder / "r/index.html").unlink()
     assert run("resume", "kept").code == 5 and (folder / "r/index.html").exists()
-    kept = json.loads((folder / "r/run.json").read_text())
+    kept = json.loads((folder / "r/run.json").read_text("utf-8"))
     (folder / "r/run.json").write_text(json.dumps({**kept, "checkpoint": "/elsewhere"}))
     code, _, err = run("resume", "kept")
     assert code == 2 and "--out" in err and "a new or an empty folder" in err
@@ -240,7 +240,7 @@ SGD = ("--with", "sgd", "--set", "learning_rate=0.1", "--steps", 3)
 
 def brought(folder, name, begun=None):
     """The folder `kept` as somebody else may send it: it names code that came with it."""
-    kept = json.loads((folder / "kept/solve.json").read_text())
+    kept = json.loads((folder / "kept/solve.json").read_text("utf-8"))
     kept["call"]["problem"] = f"{name}:f"
     kept["folder"] = str(folder if begun is None else begun)
     (folder / "kept/solve.json").write_text(json.dumps(kept))
@@ -302,7 +302,7 @@ def test_certify_does_not_run_it_either(run, sent):
     assert run("certify", "r", "--quiet").code == 0
     (sent / "ran").unlink()
     (sent / "r/loss.py").write_text(MARK)
-    kept = json.loads((sent / "r/run.json").read_text())
+    kept = json.loads((sent / "r/run.json").read_text("utf-8"))
     kept["problem"]["name"] = "r/loss.py:f"
     (sent / "r/run.json").write_text(json.dumps(kept))
     assert run("certify", "r").code == 2 and not (sent / "ran").exists()

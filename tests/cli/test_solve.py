@@ -358,7 +358,7 @@ def test_the_command_in_the_report_repeats_the_run_bit_for_bit(run, bowl, folder
     (folder / "bowl.py").rename("my files/bowl.py")
     np.savez("start.npz", x=np.linspace(-1, 1, 10))
     first = run("solve", *REPEATED[case], "--out", "r1")
-    program, *words = shlex.split(json.loads((folder / "r1/run.json").read_text())["command"])
+    program, *words = shlex.split(json.loads((folder / "r1/run.json").read_text("utf-8"))["command"])
     assert program == "fallline"
     assert run(*words, "--out", "r2").code == first.code
     for name in ("start.npz", "point.npz", "history.csv"):

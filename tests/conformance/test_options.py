@@ -12,6 +12,7 @@ import pytest
 import fallline as fl
 from conformance.cases import CALLS
 from conformance.hard_calls import HARD_CALLS
+from conformance.results import check_result, run_and_check_ownership
 from fallline.claims.registry import catalog
 from fallline.core.running import _host_loop, pacing
 from fallline.core.running._interrupts import deferring_interrupts
@@ -62,7 +63,10 @@ class Killed(BaseException):
 @pytest.mark.parametrize("name", TOOLS)
 def test_no_option_changes_the_answer_of_a_tool(name, tmp_path, monkeypatch):
     run = TOOLS[name]
-    plain = answer(run())
+    result = run_and_check_ownership(run)
+    if name != "co2_overlapped":  # it returns the parameters alone
+        check_result(result[-1] if isinstance(result, list) else result, tmp_path / "result")
+    plain = answer(result)
     points = []
     watched = run(callback=lambda p: points.append(p.point()), checkpoint=tmp_path / "a", seconds=3600, progress=True)
     assert answer(watched) == plain

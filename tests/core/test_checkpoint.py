@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import resource
 import signal
 import subprocess
 import sys
@@ -232,6 +231,8 @@ def test_the_checkpoint_of_another_run_is_refused(change, words, tmp_path, x32):
 @contextlib.contextmanager
 def full_disk():
     """No file of this process can grow beyond a kilobyte."""
+    import resource  # which Windows lacks
+
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (1000, before[1]))
     try:

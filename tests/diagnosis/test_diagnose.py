@@ -182,8 +182,8 @@ def test_nothing_is_wrong_with_a_sound_training_that_scales_its_large_inputs(tmp
     found = fl.diagnose(dividing, model, batches(1000 * DIGITS), ADAM, state)
     assert found.verdict == "nothing wrong" and str(found).startswith("nothing wrong")
     write_diagnosis(tmp_path / "report", found)
-    assert json.loads((tmp_path / "report" / "diagnosis.json").read_text())["verdict"] == "nothing wrong"
-    assert "ten times the rate" in (tmp_path / "report" / "index.html").read_text()
+    assert json.loads((tmp_path / "report" / "diagnosis.json").read_text("utf-8"))["verdict"] == "nothing wrong"
+    assert "ten times the rate" in (tmp_path / "report" / "index.html").read_text("utf-8")
 
 
 @pytest.mark.slow

@@ -46,9 +46,9 @@ def test_it_finds_curvature_and_rate_and_its_page_survives_a_restart(tmp_path, x
     last = monitor.rows[-1]
     assert last["curvature"] == pytest.approx(25, rel=1e-3)
     assert last["edge"] == pytest.approx(0.01 * 25 / 3.8, rel=1e-2)  # the largest stable rate is 2 (1 + β) / λ
-    kept = [json.loads(line) for line in (tmp_path / "monitor.jsonl").read_text().splitlines()]
+    kept = [json.loads(line) for line in (tmp_path / "monitor.jsonl").read_text("utf-8").splitlines()]
     assert len(kept) == measured and all(a["step"] < b["step"] for a, b in zip(kept, kept[1:], strict=False))
-    assert "largest stable one" in (tmp_path / "index.html").read_text()
+    assert "largest stable one" in (tmp_path / "index.html").read_text("utf-8")
 
 
 def test_a_large_negative_eigenvalue_does_not_hide_the_largest_one(x64, stopped_clock):

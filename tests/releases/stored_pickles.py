@@ -130,6 +130,9 @@ class Pickler(pickle.Pickler):
     It also leaves out the functions that only `cloudpickle` can store, as bytecode for one version of Python.
     """
 
+    def reducer_override(self, value):
+        return object.__reduce_ex__(value, pickle.DEFAULT_PROTOCOL) if is_ours(value) else NotImplemented
+
     def persistent_id(self, value):
         if value is jax.nn.relu:
             return "relu"

@@ -127,7 +127,7 @@ def test_a_saved_solution_opens_whole(release):
 def test_the_command_line_certifies_and_resumes_a_run(release, tmp_path, monkeypatch, capsys):
     folder = copy(release, "command", tmp_path).resolve()
     for file in folder.rglob("*.json"):
-        file.write_text(file.read_text().replace(stored_runs.FOLDER, str(folder)))
+        file.write_text(file.read_text("utf-8").replace(stored_runs.FOLDER, str(folder)))
     monkeypatch.chdir(folder)
     assert main(["certify", "report", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["verdict"] == "not stationary"

@@ -4,6 +4,8 @@ import dataclasses
 import io
 import json
 import re
+import subprocess
+import sys
 import zipfile
 from pathlib import Path
 
@@ -16,8 +18,10 @@ from releases.stored_pickles import Unpickler, answer, checksum, is_ours, stored
 
 import fallline as fl
 from conformance.cases import CASES
+from conformance.results import check_result
 from fallline._deprecated import stored_name
 from fallline._deprecated.members import renamed_attributes
+from fallline.core.results._outcome import Outcome
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.* is deprecated; use :DeprecationWarning")]
 
@@ -60,6 +64,26 @@ def test_every_pickle_loads_whole(release):
         except Exception as error:
             faults.append(f"{name}: {error!r}")
     assert not faults, "\n".join(faults)
+
+
+LOAD_ALL = """
+import json, pathlib, fallline
+print(json.dumps({file.name: str(fallline.load(file)) for file in pathlib.Path().iterdir()}))
+"""
+
+
+def test_every_kind_of_result_is_saved_and_loads_in_a_new_process(tmp_path, child_environment, subtests):
+    texts = {}
+    for name in json.loads(read(RELEASES[-1], "numbers.json")):
+        result = load(RELEASES[-1], name)
+        # The archive lacks the programs of variational fits, which these need to be judged.
+        if isinstance(result, Outcome) and not isinstance(result, fl.inference.VariationalFit):
+            with subtests.test(name):
+                check_result(result, tmp_path / name)
+                texts[name] = str(result)
+    environment = child_environment | {"PYTHONIOENCODING": "utf-8"}
+    assert json.loads(subprocess.check_output([sys.executable, "-c", LOAD_ALL], cwd=tmp_path, env=environment)) == texts
+    assert len(texts) > 70
 
 
 def list_fields_without_stored_name(value, path):

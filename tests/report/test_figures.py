@@ -14,6 +14,7 @@ from matplotlib.image import imread
 
 import fallline as fl
 from fallline.report import figures
+from fallline.solvers._race_plot import _choose_costs
 
 N = np.arange(200)
 
@@ -219,7 +220,7 @@ def test_what_reaches_its_bound_leaves_the_picture_downwards():
 
 def test_a_long_race_is_thinned_out():
     result = fl.race(lambda x: 0.5 * x**2, 1.0, {"a": sgd(1e-3)}, cost=20_000)
-    costs = figures._choose_costs(result)
+    costs = _choose_costs(result)
     assert (costs[0], costs[-1]) == (1, 20_000) and len(costs) <= 600
     # Dense where it begins, and nowhere sparse.
     assert costs[:20].tolist() == list(range(1, 21)) and np.max(np.diff(costs)) <= 20_000 / 299 + 1

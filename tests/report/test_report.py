@@ -99,7 +99,7 @@ def certificate():
 @pytest.mark.slow
 def test_the_page_needs_nothing_else(written, solved, certificate):
     reports.write_certificate(written, certificate, {**solved[2], **reports.environment()}, {"a": np.eye(2)})
-    text = (written / "index.html").read_text()
+    text = (written / "index.html").read_text("utf-8")
     page = Page(text)
     assert page.open == [] and page.tags.count("svg") == 2
     assert not {"script", "link", "iframe", "object", "embed", "base"} & set(page.tags)
@@ -114,7 +114,7 @@ def test_the_page_needs_nothing_else(written, solved, certificate):
 @pytest.mark.slow
 def test_the_page_shows_how_the_run_ended(written, solved):
     solution, _, _ = solved
-    rows = Page((written / "index.html").read_text()).rows
+    rows = Page((written / "index.html").read_text("utf-8")).rows
     assert rows["How it ended", "value"] == f"{float(solution.value):.10g}"
     assert rows["How it ended", "gradient norm"] == f"{float(solution.gradient_norm):.4g}"
     assert rows["How it ended", "oracle calls"] == "26 gradient"
@@ -127,7 +127,7 @@ def test_the_page_shows_how_the_run_ended(written, solved):
 
 @pytest.mark.slow
 def test_text_is_escaped_and_the_command_can_be_copied(written):
-    page = Page((written / "index.html").read_text())
+    page = Page((written / "index.html").read_text("utf-8"))
     assert page.rows["What was run", "problem"] == "a <valley> & more"
     assert "valley" not in page.tags
     assert "fallline solve 'my file.py:f' --with adam" in page.text
@@ -135,19 +135,19 @@ def test_text_is_escaped_and_the_command_can_be_copied(written):
 
 @pytest.mark.slow
 def test_the_page_names_the_files_that_are_there(written):
-    rows = Page((written / "index.html").read_text()).rows
+    rows = Page((written / "index.html").read_text("utf-8")).rows
     named = {name for heading, name in rows if heading == "Files"}
     assert named == {path.name for path in written.iterdir()} - {"index.html", "history.svg"}
 
 
 def test_the_certificate_joins_the_page_with_the_way_out(written, solved, certificate):
     reports.write_certificate(written, certificate, {**solved[2], **reports.environment()}, {"images": np.eye(2)})
-    page = Page((written / "index.html").read_text())
+    page = Page((written / "index.html").read_text("utf-8"))
     assert page.rows["Certificate", "value"] == "0"
     assert page.rows["Certificate", "escape"] == "step 1 along v lowers the value by 0.25"
     assert "The direction along which the value falls." in page.text
     assert "Step limit at step 25. Strict saddle: " in page.text
-    found = json.loads((written / "certificate.json").read_text())
+    found = json.loads((written / "certificate.json").read_text("utf-8"))
     assert found["decrease"] == 0.25 and found["residual"] is not None
 
 
@@ -156,7 +156,7 @@ def test_no_section_is_empty(written, tmp_path_factory, solved, certificate):
     alone = tmp_path_factory.mktemp("alone")
     reports.write_certificate(alone, certificate, {**solved[2], **reports.environment()}, {})
     for folder in (written, alone):
-        text = (folder / "index.html").read_text()
+        text = (folder / "index.html").read_text("utf-8")
         sections = re.findall(r"<section>(.*?)</section>", text, re.DOTALL)
         assert len(sections) >= 4
         for section in sections:
@@ -180,9 +180,9 @@ def test_a_run_of_no_steps_has_a_page_without_a_figure(solved, tmp_path):
     solver = fl.optimizer(optax.sgd, learning_rate=0.1)
     solution = fl.minimize(made.problem, np.zeros(3), solver)
     reports.write_run(tmp_path, solution, np.zeros(3), solved[2])
-    assert (tmp_path / "history.csv").read_text().splitlines() == ["step,value,gradient_norm", "0,0.0,0.0"]
+    assert (tmp_path / "history.csv").read_text("utf-8").splitlines() == ["step,value,gradient_norm", "0,0.0,0.0"]
     assert not (tmp_path / "history.svg").exists()
-    assert "svg" not in Page((tmp_path / "index.html").read_text()).tags
+    assert "svg" not in Page((tmp_path / "index.html").read_text("utf-8")).tags
 
 
 @pytest.mark.parametrize("content", ["", "not json", "[]", "{}", '{"problem": 3}'])
@@ -217,7 +217,7 @@ def test_the_report_of_the_same_kept_run_may_be_written_again(solved, certificat
     # The certificate was of the point before.
     names = {path.name for path in folder.iterdir()}
     assert names == {"index.html", "run.json", "start.npz", "point.npz", "history.csv", "history.svg"}
-    page = Page((folder / "index.html").read_text())
+    page = Page((folder / "index.html").read_text("utf-8"))
     assert page.rows["What was run", "checkpoint"] == str(kept) and "Certificate" not in page.text
     (folder / "run.json").write_text("cut")
     with pytest.raises(fl.InputError, match="a new or an empty folder"):
@@ -238,7 +238,7 @@ def test_a_page_s_parts_come_in_order(tmp_path):
     code = "x -y\n\n  z 1e-3\nw"
     section = Section("Part", text="words", table=[("name", "a-b c")], grid=grid, figures=[drawn], code=code)
     write_page(tmp_path / "p.html", title="T", lead="L", sections=[section], footer="F")
-    text = re.sub("</?span>", "", (tmp_path / "p.html").read_text())
+    text = re.sub("</?span>", "", (tmp_path / "p.html").read_text("utf-8"))
     parts = [
         "<h1>T",
         "L</p>",

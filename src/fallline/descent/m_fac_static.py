@@ -62,7 +62,7 @@ from ..core.errors import (
 )
 from ..core.models import is_torch_module, split
 from ..core.models.torch_model import TorchModel, copy_with_parameters, trainable_parameters
-from ..core.results._references import Citable
+from ..core.results.result import Result
 from ..core.results.status import NO_STOPPING_RULE, Ending, Status
 from ..core.running._host_loop import run_host_loop
 from ..core.running._job import accepts_run_options, current_stop_reason
@@ -93,13 +93,15 @@ class _PrunedFields(NamedTuple):
     sparsity: float
 
 
-class Pruned(_PrunedFields, Citable):
+class Pruned(_PrunedFields, Result):
     """The parameters, a mask like them (True for weights that are left), and the fraction of removed weights.
 
     `status`, which is no part of the tuple, says whether the run was stopped before it reached its sparsity.
     """
 
     status = Status(Ending.CONVERGED, 0, NO_STOPPING_RULE, solver="m_fac_prune")
+    warnings = ()
+    quality = None
 
     def _algorithm_ids(self) -> tuple[str, ...]:
         return ("m-fac",)
@@ -109,10 +111,8 @@ class Pruned(_PrunedFields, Citable):
         """The pruned parameters, under the name that all results use."""
         return self.params
 
-    @property
-    def success(self) -> bool:
-        """Whether all pruning steps were taken."""
-        return bool(self.status.converged)
+    def __str__(self) -> str:
+        return self.summary(f"{self.sparsity:.1%} of the weights are removed")
 
 
 def _attach_status(pruned: Pruned, steps: int) -> Pruned:

@@ -10,6 +10,7 @@ import numpy as np
 
 from .._deprecated import serve_old_names
 from ..core.errors import join_first_names
+from ..core.results._outcome import Outcome
 from ..data.reading import escape_control_characters
 from . import measurements
 from .measurements import Estimate
@@ -29,7 +30,7 @@ def format_name_list(names: Sequence[str]) -> str:
 
 
 @dataclasses.dataclass(frozen=True)
-class Finding:
+class Finding(Outcome):
     """One thing that is wrong.
 
     `name`: such as "learning rate too high"; `sentence`: what was measured; `advice`: the next thing to try; `value`
@@ -112,7 +113,7 @@ class LayerReport:
 
 
 @dataclasses.dataclass(frozen=True)
-class Diagnosis:
+class Diagnosis(Outcome):
     """What `diagnose` found. `verdict` is the name of the first of `findings`. `suspicions` are signs of a
     cause that no trial has confirmed. Without findings the verdict is "nothing wrong" if the trials were made, left
     no suspicion, and the model does as well as a trial from new weights;

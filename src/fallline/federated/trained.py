@@ -67,6 +67,15 @@ class Trained(Result):
     is_evaluated: bool = True
     own_model: Callable[[int], PyTree] | None = None
 
+    def _to_file(self) -> dict[str, PyTree]:
+        """Store the clients' models in place of the function that builds them."""
+        return vars(self) | {"own_model": self.own_model and list(map(self.own_model, range(len(self.losses))))}
+
+    def _from_file(self) -> Trained:
+        if models := vars(self)["own_model"]:
+            vars(self)["own_model"] = models.__getitem__
+        return self
+
     @property
     def success(self) -> bool:
         return self.status.ending not in FAILED_ENDINGS and not self.shortfalls

@@ -12,6 +12,7 @@ import numpy as np
 
 from ..core.results.result import Quality, Result
 from ._data_set_groups import Grouped, Stack
+from ._model_probe import ModelProbe
 from .result import Fit, reduce_with_pickled_model
 from .single import Task, fit_one
 
@@ -32,6 +33,8 @@ class Fits(Result):
     then says why, by label; it also has the warnings on poor fits. `verdict` is that of its certificate. `success`,
     `chi2`, `r2`, `points` and `omitted` are those of `Fit`.
     """
+
+    _probe = ModelProbe()
 
     def __init__(self, task: Task, sets: Grouped | Stack):
         """Allocate the results for all data `sets`, for `fit_many` to fill in.
@@ -108,6 +111,7 @@ class Fits(Result):
         for another minimum.
         """
         index = self._find_flat_index(label)
+        self._probe.check(self._task.model)
         start = self.values.reshape(len(self), -1)[index]
         with jax.enable_x64(True):
             return fit_one(dataclasses.replace(self._task, start=start, is_local=True), self._sets[index])

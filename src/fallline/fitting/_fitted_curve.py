@@ -19,7 +19,7 @@ from .data_sets import DataSet, fill_masked
 from .formula_functions import Tree, evaluate_tree
 from .model import Model
 
-__all__ = ["Curve"]
+__all__ = ["Curve", "evaluate_model"]
 
 _NEGLIGIBLE_COUNT = 1e-6  # a mean count below this shows that the solver has run against 0
 
@@ -36,20 +36,21 @@ class Curve:
     _judgments: dict[bytes, Judgment] = dataclasses.field(default_factory=dict, init=False, repr=False, compare=False)
 
     def evaluate_at(self, p: np.ndarray, x: PyTree) -> np.ndarray:
-        """Evaluate the model at x for all parameters `p`. Integer inputs become floats unless it needs integers."""
-        with jax.enable_x64(True), np.errstate(all="ignore"):
-            try:
-                return np.asarray(self.model(p[self.parameter_indices], jax.tree.map(fill_masked, x)))
-            except (IndexError, TypeError):
-                return np.asarray(self.model(p[self.parameter_indices], x))
+        """Evaluate the model at x for all parameters `p`."""
+        return evaluate_model(self.model, p[self.parameter_indices], x)
 
     def fitted_values(self, p: np.ndarray) -> np.ndarray:
         """Evaluate the model at the inputs of `problem`, which lack the points without an input."""
+        return self.evaluate_at(p, self.used_inputs)
+
+    @property
+    def used_inputs(self) -> PyTree:
+        """The inputs of `problem`, in the form that the model takes."""
         may_need_integers = any(self.problem.is_integer_input) and not self.problem.num_omitted
         x = self.data.x if may_need_integers else self.problem.inputs
         if isinstance(self.data.x, dict) and not isinstance(x, dict):  # with errors in x, the one column was unpacked
             x = dict.fromkeys(self.data.x, x)
-        return self.evaluate_at(p, x)
+        return x
 
     def terms(self, p: np.ndarray) -> dict[str, Curve]:
         """Split the model at its outermost sum, and return {text of a term: this data set with that term as its model}.
@@ -90,16 +91,26 @@ class Curve:
         """Return whether the data are counts, and the model's mean for one of them is about 0 or less."""
         return self.problem.loss == "poisson" and bool(np.nanmin(self.evaluate_at(p, self.data.x)) < _NEGLIGIBLE_COUNT)
 
-    def sum_of_squares(self, p: np.ndarray | None) -> float:
+    def sum_of_squares(self, p: np.ndarray | None, predicted: ArrayLike | None = None) -> float:
         """Compute the weighted sum of squared residuals in y, for the model at the parameters `p`.
 
         If `p` is None, the model is replaced by the constant that fits best, which gives the denominator of R². Robust
-        losses and errors in x are ignored.
+        losses and errors in x are ignored. `predicted` are the `fitted_values`, if they are known.
         """
         least_squares_problem = self.problem.replaced(loss="linear", sigma_x=None)
-        predicted = _fit_constant(least_squares_problem) if p is None else self.fitted_values(p)
+        if predicted is None:
+            predicted = _fit_constant(least_squares_problem) if p is None else self.fitted_values(p)
         residuals = _compute_weighted_residuals(least_squares_problem, predicted)
         return float(np.sum(np.abs(residuals) ** 2))
+
+
+def evaluate_model(model: Model, p: np.ndarray, x: PyTree) -> np.ndarray:
+    """Evaluate a model at x for its own parameters `p`. Integer inputs become floats unless it needs integers."""
+    with jax.enable_x64(True), np.errstate(all="ignore"):
+        try:
+            return np.asarray(model(p, jax.tree.map(fill_masked, x)))
+        except (IndexError, TypeError):
+            return np.asarray(model(p, x))
 
 
 def _evaluate_term(tree: Tree, names: Sequence[str], x: PyTree, *p: float) -> np.ndarray:

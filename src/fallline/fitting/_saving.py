@@ -1,10 +1,9 @@
-"""`save` and `load` for a `Fit` as well as a `Solution`. A file holds numbers and text, and never code."""
+"""`save` and `load` for all results, with the formats of fits. A file holds numbers and text, and never code."""
 
 from __future__ import annotations
 
 import dataclasses
 import functools
-import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
@@ -15,11 +14,13 @@ from jaxtyping import ArrayLike, PyTree
 
 from .._deprecated import with_current_names, with_stored_names
 from .._engine.problem.problem import HostProblem
-from ..core.checkpoints.array_file import read_arrays, reporting_damaged_file, require_content, write_arrays
-from ..core.errors import InputError
-from ..core.results.solution import Solution
+from ..core.checkpoints.array_file import read_arrays, reporting_damaged_file, require_content
+from ..core.errors import InputError, warn_user
 from ..solvers import saving
+from ._data_set_groups import Grouped, Stack
+from ._fits import Fits
 from ._fitted_curve import Curve
+from ._model_probe import ModelProbe
 from ._residual_checks import Judgment
 from ._symbolic import input_names, trace_formula
 from .data_sets import DataSet, Reader, fill_masked
@@ -32,7 +33,6 @@ from .single import Task, problem_in_units
 
 __all__ = ["load", "save"]
 
-_FILE_KIND = "fit"
 _OPERATORS = {*"+-*/^", "voigt", *FUNCTIONS.values()}
 # The attributes of a `Fit` that are arrays, numbers, text, or records that `saving.encode` knows.
 _PLAIN_ATTRIBUTES = (
@@ -41,18 +41,17 @@ _PLAIN_ATTRIBUTES = (
 )
 
 
-def save(path: str | Path, solution: Solution | Fit) -> None:
-    """Save a solution or a fit. An existing file is replaced.
+def save(path: str | Path, solution: object) -> None:
+    """Save the result of any tool, with its numbers, labels and status. An existing file is replaced.
 
-    A solution is saved without the solver's `state` and the user's `aux`. A fit is saved with its data, and with its
-    model if that is a formula or an elementwise NumPy function.
+    The file holds no code. Of a model of your own class it has the arrays, and your functions are left out, except for
+    a fit's formula or elementwise NumPy function. A `Solution` is saved without the solver's `state` and your `aux`.
 
-    **Arguments:** `path` — of the file; `solution` — a `Fit`, or a `Solution` with a point of arrays in dictionaries,
-    lists and tuples.
+    **Arguments:** `path` — of the file; `solution` — a `Result`, a certificate, a diagnosis or a race.
 
     **Returns:** None. `load` reads the file.
 
-    **Raises:** `InputError` for anything else, such as a model (save its arrays), and where nothing can be written.
+    **Raises:** `InputError` for anything else, and where nothing can be written.
 
     **Example:**
 
@@ -63,28 +62,26 @@ def save(path: str | Path, solution: Solution | Fit) -> None:
     3.0
     ```
     """
-    if not isinstance(solution, Fit):
+    if not isinstance(solution, Fit | Fits):
         return saving.save(path, solution)
-    file = saving.as_file_path(path)
-    arrays = list[np.ndarray]()
     with jax.enable_x64(True):
-        fields = saving.encode(_encode_fit(solution), arrays)
-    try:
-        return write_arrays(file, arrays, {"kind": _FILE_KIND, "fields": fields})
-    except OSError as error:
-        raise InputError("path", got=path, expected=f"a file that can be written ({error.strerror})") from None
+        if isinstance(solution, Fits):
+            return saving.write_encoded(path, "fits", _encode_fits(solution))
+        return saving.write_encoded(path, "fit", _encode_fit(solution))
 
 
-def load(path: str | Path, *, model: Callable[..., ArrayLike] | None = None) -> Any:
-    """Read a solution or a fit that `save` has written, with NumPy arrays.
+def load(path: str | Path, *, model: Any = None) -> Any:
+    """Read a result that `save` has written. No code from the file is run.
 
-    **Arguments:** `path` — of the file; `model` — the function of a fit, if the file could not hold it. Without it
-    such a fit has its parameters and errors, and `predict` asks for the function.
+    **Arguments:**
+    - `path`: of the file.
+    - `model`: what the file could not hold: your function, a model of your class, or a tuple such as `(model, guide)`.
+      Without a function, the methods that need it ask for it. Without a model, its arrays come as a dictionary.
 
-    **Returns:** the `Fit`, or the `Solution` without `state` and `aux`.
+    **Returns:** the result. A `Solution` has NumPy arrays.
 
     **Raises:** `CheckpointError` where the file is missing or damaged; `InputError` where it holds something else, or
-    where `model` is not that of the fit.
+    where `model` is not that of the result.
 
     **Example:**
 
@@ -95,20 +92,64 @@ def load(path: str | Path, *, model: Callable[..., ArrayLike] | None = None) -> 
     20.83
     ```
     """
+    arrays, metadata = read_arrays(saving.as_file_path(path))
+    if metadata.get("kind") not in ("fit", "fits"):
+        del arrays  # which may be large
+        return saving.load(path, model=model)
     if model is not None and not callable(model):
         raise InputError("model", got=type(model).__name__, expected="the function that was fitted, or None")
-    arrays, metadata = read_arrays(saving.as_file_path(path))
-    if metadata.get("kind") != _FILE_KIND:
-        if model is not None:
-            raise InputError("model", got=f"a function for {os.fspath(path)}, which holds no fit", expected="None")
-        return saving.load(path)
 
+    decode = _decode_fit if metadata["kind"] == "fit" else _decode_fits
     with jax.enable_x64(True):
         with reporting_damaged_file(Path(path)):
             fields = saving.decode(metadata["fields"], list(arrays.values()))
-            fit = _decode_fit(fields, _decode_model(fields["model"]))
-            str(fit)  # reads most fields, so that one of a wrong type fails here and not in the user's code
-        return fit if model is None else _attach_function(fields, fit, model)
+            stored_model = _decode_model(fields["model"])
+            result = decode(fields, stored_model)
+            str(result)  # reads most fields, so that one of a wrong type fails here and not in the user's code
+        return result if model is None else decode(fields, _check_function(model, stored_model, vars(result)["_probe"]))
+
+
+def _encode_fits(fits: Fits) -> dict[str, object]:
+    """Convert many fits to what their file holds: the public arrays, and the data and the task for `fits[label]`."""
+    attributes = dict(vars(fits))
+    task, sets = attributes.pop("_task"), attributes.pop("_sets")
+    probe = attributes.pop("_probe", ModelProbe())
+    return {
+        "plain": attributes,
+        "data": vars(sets.all_data),
+        "rows": sets.rows if isinstance(sets, Grouped) else None,
+        "model": _encode_model(task.model, probe) | {"warnings": task.model.warnings},
+        "probe": vars(probe) | {"values": jax.tree.map(np.asarray, probe.values)},
+        **_encode_task(task),
+    }
+
+
+def _decode_fits(fields: dict[str, Any], model: Model) -> Fits:
+    data = DataSet(**fields["data"])
+    sets = Stack(data) if fields["rows"] is None else Grouped(data, fields["plain"]["labels"], fields["rows"])
+    model = dataclasses.replace(model, warnings=fields["model"]["warnings"])
+    task = Task(model, fields["plain"]["values"], reader=_decode_reader(fields["reader"]), **fields["task"])
+    if fields["task"]["constraints"] is None:
+        task = dataclasses.replace(task, constraints=[_without_constraints])
+    fits = Fits(task, sets)
+    vars(fits).update(fields["plain"], _probe=ModelProbe(**fields["probe"]))
+    return fits
+
+
+def _encode_task(task: Task) -> dict[str, object]:
+    """Convert the options of a fit, and the reader of its inputs. Constraints that are functions cannot be stored."""
+    has_only_text_constraints = all(isinstance(constraint, str) for constraint in task.constraints or ())
+    constraints = task.constraints if has_only_text_constraints else None
+    origins_as_text = {name: str(date) for name, date in task.reader.origins.items()}
+    return {
+        "reader": with_stored_names(Reader, dataclasses.asdict(task.reader)) | {"origins": origins_as_text},
+        "task": {"lower": task.lower, "upper": task.upper, "constraints": constraints, "steps": task.steps},
+    }
+
+
+def _decode_reader(fields: dict[str, Any]) -> Reader:
+    origins = {name: np.datetime64(date) for name, date in fields["origins"].items()}
+    return dataclasses.replace(Reader(**with_current_names(Reader, fields)), origins=origins)
 
 
 def _encode_fit(fit: Fit) -> dict[str, object]:
@@ -116,16 +157,8 @@ def _encode_fit(fit: Fit) -> dict[str, object]:
 
     The keys are part of the file format. The entry "plain" has the attributes that need no conversion.
     """
-    # Private attributes are stored too, so `vars` is used. R² is a cached property, which `vars` may lack.
-    attributes: dict[str, Any] = {**vars(fit), "r2": fit.r2}
-
-    task = attributes["_task"]
-    has_only_text_constraints = all(isinstance(constraint, str) for constraint in task.constraints)
-
-    # This object converts new inputs for `predict`. It turns dates into days since an "origin", one for each input.
-    input_converter = attributes["_reader"]
-    origins_as_text = {name: str(date) for name, date in input_converter.origins.items()}
-
+    attributes = {name: getattr(fit, name) for name in (*_PLAIN_ATTRIBUTES, "_task", "_fitted")}
+    probe = _probe_first_curve(fit.curves[0], fit.values, attributes["_fitted"][0])
     search_summary = tuple(fit.search)
     residual_test_results = [tuple(judgment) for judgment in fit.judgments]
     return {
@@ -133,22 +166,24 @@ def _encode_fit(fit: Fit) -> dict[str, object]:
         "solution": dataclasses.replace(fit.solution, state=None, aux=None),
         "search": search_summary,
         "judgments": residual_test_results,
-        "reader": with_stored_names(Reader, dataclasses.asdict(input_converter)) | {"origins": origins_as_text},
-        "task": {
-            "lower": task.lower,
-            "upper": task.upper,
-            "constraints": task.constraints if has_only_text_constraints else None,  # Functions cannot be stored.
-            "steps": task.steps,
-        },
-        "model": _encode_model(fit.curves[0], fit.values),
-        "curves": [_encode_curve(curve, fit.values) for curve in fit.curves],
+        **_encode_task(attributes["_task"]),
+        "model": _encode_model(fit.curves[0].model, probe),
+        "curves": list(map(_encode_curve, fit.curves, attributes["_fitted"])),
     }
 
 
-def _encode_model(curve: Curve, values: np.ndarray) -> dict[str, object]:
+def _probe_first_curve(curve: Curve, values: np.ndarray, fitted: np.ndarray) -> ModelProbe:
+    return ModelProbe(values[curve.parameter_indices], curve.data.x, fitted)
+
+
+def _encode_model(model: Model, probe: ModelProbe) -> dict[str, object]:
     """Convert a model to plain values: its formula, which a NumPy function may be traced to, or else only its names."""
-    model = curve.model
-    formula = model.formula or trace_formula(model.function, model.names, curve.data.x, values[curve.parameter_indices])
+    formula = model.formula
+    if formula is None and probe.values is not None:
+        formula = trace_formula(model.function, model.names, probe.inputs, probe.parameters)
+        if formula is not None and probe.has_changed(model):
+            warn_user("The model has changed since the fit. The fitted values are saved, but not the function.")
+            formula = None
     tree = None
     terms = None
     if formula is not None:  # JSON has no complex numbers, so these are stored as arrays
@@ -157,11 +192,10 @@ def _encode_model(curve: Curve, values: np.ndarray) -> dict[str, object]:
     return {"names": model.names, "text": model.text, "axis": model.axis, "tree": tree, "terms": terms}
 
 
-def _encode_curve(curve: Curve, values: np.ndarray) -> dict[str, object]:
+def _encode_curve(curve: Curve, fitted: np.ndarray) -> dict[str, object]:
     """Convert one `Curve`, a data set together with its model, to plain values that a file can hold.
 
-    `values` are the parameters of the whole fit. A file holds no code, so the user may pass the model function to
-    `load` again. The model's predictions are stored so that `load` can check that it is the same function.
+    The `fitted` values also let `load` check a function that the user passes to it.
     """
 
     def unmask(array: np.ndarray) -> np.ndarray:
@@ -181,7 +215,7 @@ def _encode_curve(curve: Curve, values: np.ndarray) -> dict[str, object]:
         "data": (x, y, sigma, sigma_x, options),
         "places": curve.parameter_indices,
         "label": jax.tree.map(to_plain_label, curve.label),
-        "fitted": curve.evaluate_at(values, data_set.x),
+        "fitted": np.asarray(fitted),
     }
 
 
@@ -233,18 +267,14 @@ def _missing(text: str, *_: object) -> NoReturn:
     )
 
 
-def _without_constraints() -> NoReturn:
+def _without_constraints(*_: object, **__: object) -> NoReturn:
     got = "one that was loaded without its constraints, which were functions"
     raise InputError("fit", got, expected="the fit itself, or one whose constraints are texts, for bands and intervals")
 
 
 def _decode_fit(fields: dict[str, Any], model: Model) -> Fit:
     """Rebuild a fit from its model and from the `fields` that `_encode_fit` has written, without running the solver."""
-    # Rebuild the object that converts new inputs for `predict`. It turns dates into days since a first date, the
-    # "origin", which was stored as text.
-    day_zero_by_input = {name: np.datetime64(date) for name, date in fields["reader"]["origins"].items()}
-    reader_fields = fields["reader"] | {"origins": day_zero_by_input}
-    input_converter = Reader(**with_current_names(Reader, reader_fields))
+    input_converter = _decode_reader(fields["reader"])
     solution = fields["solution"]
     unconverted_attributes = with_current_names(Fit, fields["plain"])
 
@@ -263,12 +293,14 @@ def _decode_fit(fields: dict[str, Any], model: Model) -> Fit:
         {name: unconverted_attributes[name] for name in _PLAIN_ATTRIBUTES},
         solution=solution,
         curves=curves,
-        origins=day_zero_by_input,
+        origins=input_converter.origins,
         status=solution.status,
         certificate=solution.certificate,
         uncertainty=solution.uncertainty,
         search=Search(*fields["search"]),  # the summary of the search for initial values
         judgments=[Judgment(*judgment) for judgment in fields["judgments"]],  # the results of the residual tests
+        _fitted=[stored["fitted"] for stored in fields["curves"]],
+        _probe=_probe_first_curve(curves[0], fitted_values, fields["curves"][0]["fitted"]),
         _task=task,
         _reader=input_converter,
         _build_problem=_make_problem_builder(fields, task, curves),
@@ -302,18 +334,12 @@ def _make_problem_builder(fields: dict[str, Any], task: Task, curves: list[Curve
     return functools.partial(joined, task, curves, task.start, copy_counts, fields["plain"]["names"])
 
 
-def _attach_function(fields: dict[str, Any], loaded: Fit, function: Callable[..., ArrayLike]) -> Fit:
-    """Rebuild a loaded fit from its stored `fields`, with the user's `function` as the model.
-
-    **Raises:** `InputError` unless the function reproduces the fitted values that were saved for the first data set.
-    """
-    stored_model = loaded.curves[0].model
+def _check_function(function: Callable[..., PyTree], stored_model: Model, probe: ModelProbe) -> Model:
+    """Make a model of the user's function, or raise an `InputError` unless it reproduces the saved values."""
     try:
-        fit = _decode_fit(fields, _match_stored_model(function, stored_model))
-        predicted = fit.predict(group=fit.curves[0].label)
-        saved_prediction = fields["curves"][0]["fitted"]
-        if np.allclose(predicted, saved_prediction, rtol=1e-6, atol=0, equal_nan=True):
-            return fit
+        model = _match_stored_model(function, stored_model)
+        if not probe.has_changed(model):
+            return model
     except (TypeError, ValueError):  # The function takes other arguments, or returns another shape.
         pass
     expected = f"{stored_model.text} of the parameters {', '.join(stored_model.names)}, with the values that it had"

@@ -16,6 +16,7 @@ from ..core.running._host_loop import HostLoop, ProgressView
 from ._batch_fits import fit_in_batch, trace_batch
 from ._data_set_groups import Grouped, Stack
 from ._fits import Fits
+from ._model_probe import probe_model
 from .single import Task, fit_one, search_minima_in_groups
 
 if TYPE_CHECKING:
@@ -76,6 +77,8 @@ def fit_many(task: Task, data_sets: Grouped | Stack, mesh: jax.sharding.Mesh | N
     # If every data set has failed, the call itself is wrong. Repeat the first fit with `fit_one`, which raises.
     if np.all(fits.status == "bad input"):
         fit_one(task.for_data_set(0), data_sets[0])
+    best = int(np.argmax(np.nan_to_num(fits.r2, nan=-np.inf)))
+    vars(fits)["_probe"] = probe_model(task.model, fits.values[best], data_sets[best])
     _reshape_results(fits, data_sets.shape)
     return fits
 

@@ -13,6 +13,7 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from ..core.results._plots import shown_once
 from ._fitted_curve import Curve
 from ._term_lines import draw_terms
 from .data_sets import Reader, fill_masked
@@ -75,7 +76,7 @@ def plot_fit(fit: _PlottableFit, reader: Reader, ax: Axes | None = None) -> Figu
         legend = main_axes.legend(lines, [str(curve.label) for curve in fit.curves])
         for text in legend.get_texts():
             text.set_parse_math(False)
-    return cast(Figure, main_axes.figure)
+    return shown_once(cast(Figure, main_axes.figure))
 
 
 def _has_one_real_input(curve: Curve) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import html
@@ -22,6 +23,7 @@ from .._engine.problem.matrices import dense
 from .._engine.problem.problem import HostProblem
 from .._engine.solver import DefaultSolver, Solved
 from ..core.errors import InputError, check_choice
+from ..core.results._outcome import escape_unprintable
 from ..core.results._proof import Proof
 from ..core.results.certificate import Certificate
 from ..core.results.result import Quality, Result
@@ -32,6 +34,7 @@ from ..solvers._intervals import confidence_interval, two_sided_quantile
 from ..solvers._results import build_solution
 from ..solvers.covariance import Uncertainty, format_to_error, invert_curvature
 from ._fitted_curve import Curve
+from ._model_probe import ModelProbe, keep_values, probe_model
 from ._task import Task
 from .data_sets import Reader
 from .model import as_function_of_parameters
@@ -101,8 +104,11 @@ class Fit(Result):
     **How it ended:** `success`, `status`, `warnings`, `certificate`; the `search` for initial values; the whole
     `solution`. `warnings` also say where the residuals show a poor fit.
 
-    A `Fit` can be pickled, and stored by `fallline.save`.
+    These numbers stay as they are if the model changes later, as one does that reads the variable of a loop. What needs
+    new values of the model then raises an `InputError`.
     """
+
+    _probe = ModelProbe()
 
     def __init__(
         self,
@@ -154,6 +160,29 @@ class Fit(Result):
         self.uncertainty: Uncertainty | None = self.solution.uncertainty
         self._record_statistics(solved)
         self.warnings: tuple[str, ...] = self._collect_warnings()
+        if curves[0].model.formula is None:
+            with contextlib.suppress(Exception):  # a function that runs only under `jit` can still be fitted
+                self._keep_model_values()
+
+    def _keep_model_values(self) -> None:
+        """Evaluate the user's function now, since it may give other values later."""
+        first = self.curves[0]
+        self._probe = probe_model(first.model, self.values[first.parameter_indices], first.data, self._fitted[0])
+        _ = self._fitted_at_used_points
+
+    @functools.cached_property
+    def _fitted(self) -> list[ArrayLike]:
+        """The model's values at the inputs of each data set."""
+        return [keep_values(each.model, self.values[each.parameter_indices], each.data.x) for each in self.curves]
+
+    @functools.cached_property
+    def _fitted_at_used_points(self) -> list[ArrayLike]:
+        if not self.omitted:
+            return self._fitted
+        return [keep_values(each.model, self.values[each.parameter_indices], each.used_inputs) for each in self.curves]
+
+    def _check_model(self) -> None:
+        self._probe.check(self.curves[0].model)
 
     def _record_statistics(self, solved: Solved) -> None:
         """Set χ², the numbers of points and of degrees of freedom, and the judgment of each data set's residuals."""
@@ -269,7 +298,8 @@ class Fit(Result):
     def residuals(self) -> np.ndarray:
         """The data minus the model, NaN for omitted points; in a global fit, one data set after the other."""
         parts = [
-            np.ma.filled(curve.data.y, np.nan) - curve.evaluate_at(self.values, curve.data.x) for curve in self.curves
+            np.ma.filled(curve.data.y, np.nan) - np.asarray(fitted)
+            for curve, fitted in zip(self.curves, self._fitted, strict=True)
         ]
         return parts[0] if len(parts) == 1 else np.concatenate(parts)
 
@@ -282,6 +312,7 @@ class Fit(Result):
         """Compute R² for other values of the parameters."""
         if not self._total_squares:
             return np.nan
+        self._check_model()
         return 1 - sum(curve.sum_of_squares(values) for curve in self.curves) / self._total_squares
 
     @functools.cached_property
@@ -292,7 +323,10 @@ class Fit(Result):
     @functools.cached_property
     def r2(self) -> float:
         """R²: the fraction of the weighted sum of squares about each data set's mean that the model explains."""
-        return self.r2_at(self.values)
+        if not self._total_squares:
+            return np.nan
+        pairs = zip(self.curves, map(np.asarray, self._fitted_at_used_points), strict=True)
+        return 1 - sum(curve.sum_of_squares(self.values, fitted) for curve, fitted in pairs) / self._total_squares
 
     @property
     def aic(self) -> float:
@@ -346,6 +380,8 @@ class Fit(Result):
         is_adjustable = problem.lower < problem.upper
         if np.array_equal(has_standard_error, is_adjustable):
             return uncertainty
+
+        self._check_model()
 
         # Invert the Gauss–Newton matrix JᵀJ again. With `may_be_held=False`, no parameter is held at its bound.
         with jax.enable_x64(True), np.errstate(all="ignore"):
@@ -479,6 +515,11 @@ class Fit(Result):
         - `components`: whether to return a dictionary with the result for each term of the model's sum, by its text.
         """
         curve = self.curve(group)
+        if x is None and band is None and not components:
+            pairs = zip(self.curves, self._fitted, strict=True)
+            return next(np.array(fitted) for other, fitted in pairs if other is curve)[()]
+
+        self._check_model()
         inputs = curve.data.x if x is None else self._reader(x)
         if not components:
             return self._predict_curve(curve, inputs, band, level, sigma, is_at_data=x is None)
@@ -555,6 +596,8 @@ class Fit(Result):
         check_choice("name", name, self.names)
         check_choice("method", method, ("profile", "normal"))
         index = self.names.index(name)
+        if method == "profile":
+            self._check_model()
 
         # The objective is χ²/2. It rises by this much at one standard error from its minimum.
         rise = 0.5 * (1 if self._is_absolute else self.reduced_chi2)
@@ -580,6 +623,7 @@ class Fit(Result):
         """
         from .plotting import plot_fit
 
+        self._check_model()
         return plot_fit(self, self._reader, ax)
 
     def _describe_fit(self) -> list[str]:
@@ -613,7 +657,7 @@ class Fit(Result):
         table = [f"  {name:{width}}  {text}" for name, text in parameters[:_MAX_PRINTED_PARAMETERS]]
         if len(parameters) > _MAX_PRINTED_PARAMETERS:
             table.append("  …")
-        return self.summary(*map(_escape_unprintable, (*heading, *table, statistics)))
+        return self.summary(*map(escape_unprintable, (*heading, *table, statistics)))
 
     def __repr__(self) -> str:
         return str(self)
@@ -651,10 +695,6 @@ def _unpickled(kind: type[Result], state: bytes) -> Result:
     result = object.__new__(kind)
     vars(result).update(with_current_names(kind, pickle.loads(state)))
     return result
-
-
-def _escape_unprintable(text: str) -> str:
-    return "".join(character if character.isprintable() else repr(character)[1:-1] for character in text)
 
 
 serve_old_names(__name__)

@@ -21,6 +21,7 @@ from scipy.spatial.distance import pdist, squareform
 from scipy.special import betaincinv, gammaincinv
 
 from ..core.errors import InputError, check_flag, check_fraction, warn_user
+from ..core.results._outcome import Outcome
 from ..parts.balancing import balance
 from ..parts.generators import generator
 from .critic import check_integer_in_range, read_two_samples
@@ -34,7 +35,7 @@ _MAX_DISPERSION_RATIO = 3  # Generated samples that spread more than this many t
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class Diversity:
+class Diversity(Outcome):
     """How many different samples a generator has: 1/Σ p_i², which is their number if all are equally likely.
 
     **Fields:**

@@ -39,7 +39,8 @@ class Traced(eqx.Module):
         self.program, constants = trace_to_program(fn, *args)
         stored = []
         masks = []
-        for constant in constants:
+        for captured in constants:
+            constant = captured.copy() if isinstance(captured, np.ndarray) else captured  # the user may overwrite it
             has_nan = trees.is_floating(constant) and not is_traced(constant) and bool(np.isnan(constant).any())
             masks.append(np.isnan(constant) if has_nan else None)
             stored.append(np.where(np.isnan(constant), 0, constant) if has_nan else constant)

@@ -16,7 +16,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 import scipy
@@ -26,7 +26,11 @@ from numpy.typing import ArrayLike
 from .._deprecated import serve_old_names
 from ..core.arrays.inputs import as_float64, as_numpy
 from ..core.errors import InputError, check_count, check_counts, check_flag, warn_user
-from ..core.results._references import NOT_RECORDED, Citable
+from ..core.results._outcome import Outcome
+from ..core.results._plots import open_figure
+from ..core.results._references import NOT_RECORDED
+from ..core.results.result import Result
+from ..core.results.status import NO_STOPPING_RULE, Ending, Status
 from ..parts.generators import generator
 from ..parts.scaling import column_scales
 from ._autoregression import (
@@ -44,6 +48,7 @@ from ._autoregression import (
     min_series_length,
     suggest_lags,
 )
+from ._fan_chart import draw_fan_chart
 from ._smoothing import (
     Series,
     Smoothing,
@@ -54,6 +59,9 @@ from ._smoothing import (
 )
 from .calendar_terms import Terms
 from .predictive import FrozenDistribution, Predictive, check_num_draws, compute_interval_tails
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 __all__ = [
     "EXACT_SERIES_NOTE",
@@ -96,7 +104,7 @@ _Futures = Futures  # the name under which older pickled forecasts have it
 _Forecaster = Callable[[Series, np.random.Generator], tuple[Futures, Futures]]
 
 
-class Forecast(Predictive, Citable):
+class Forecast(Predictive, Result):
     """The `Predictive` of the next steps of a series, of shape (steps,). Print it.
 
     `interval()` has the ends for each step, `total().interval()` those of their sum, and `rvs` samples whole paths.
@@ -111,6 +119,7 @@ class Forecast(Predictive, Citable):
     """
 
     algorithm_ids: tuple[str, ...] = NOT_RECORDED
+    quality = None
 
     def __init__(
         self,
@@ -134,6 +143,16 @@ class Forecast(Predictive, Citable):
 
     def _algorithm_ids(self) -> tuple[str, ...]:
         return self.algorithm_ids
+
+    @property
+    def x(self) -> np.ndarray:
+        """The median of each step."""
+        return np.asarray(self.median())
+
+    @property
+    def status(self) -> Status:
+        """A poor fit if the forecast is no `success`, and otherwise converged."""
+        return Status(Ending.CONVERGED if self.success else Ending.POOR_FIT, 0, NO_STOPPING_RULE, solver="forecast")
 
     @property
     def warnings(self) -> tuple[str, ...]:
@@ -160,6 +179,13 @@ class Forecast(Predictive, Citable):
 
     def _sum_distribution(self) -> FrozenDistribution:
         return scipy.stats.norm(*self._futures.compute_total_moments())
+
+    def plot(self, level: float = 0.9) -> Figure:
+        """Draw the end of the series, the median and the interval of this level, and return Matplotlib's figure."""
+        limits = self.interval(level)
+        figure = open_figure(7.2, 3.2)
+        draw_fan_chart(figure.subplots(), "", self.record, self.x, {f"{100 * level:g}%": limits})
+        return figure
 
     def table(self, level: float = 0.9) -> dict[str, list[str]]:
         """Return the median and the two ends of the interval as text, for each step and for the total."""
@@ -449,7 +475,7 @@ def _collect_forecast_notes(model: Autoregression, prediction: _Prediction) -> l
 
 
 @dataclasses.dataclass(frozen=True)
-class Backtest:
+class Backtest(Outcome):
     """How often prediction intervals of a `level` covered the outcome, in this many `forecasts` of the past.
 
     `held` has the fraction for each step, and then that for their total. `plug_in_held` has the same for the intervals

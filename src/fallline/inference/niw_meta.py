@@ -63,6 +63,7 @@ from ..core.errors import (
     is_traced,
     warn_user,
 )
+from ..core.results._unchanged import check_unchanged
 from ..core.results.result import Quality, Result
 from ..core.results.solution import Solution
 from ..core.results.status import NO_STOPPING_RULE, Ending, Status
@@ -151,6 +152,21 @@ class _Belief(Result):
     gaussian: Gaussian
     run: Solution | None
     _unflatten: Callable[[Array], PyTree]
+
+    def _to_file(self) -> dict[str, PyTree]:
+        """Store the mean in the form of `x0`, and the user's loss, in place of the functions that are made of them."""
+        state = vars(self) | {"_unflatten": self.x}
+        if "_trace" in state:
+            state["loss"] = state.pop("_trace").args[0]
+        return state
+
+    def _from_file(self) -> _Belief:
+        state = vars(self)
+        x, rebuild = inputs.split_parameters(state["_unflatten"])
+        state["_unflatten"] = functools.partial(_unflatten_model, x, rebuild)
+        if "loss" in state:
+            state["_trace"] = functools.partial(_trace_losses, state.pop("loss"), x, rebuild)
+        return self
 
     @property
     def x(self) -> PyTree:
@@ -253,6 +269,7 @@ class LearntPrior(_Belief):
     _is_exact: bool
     _has_full_covariance: bool
     _column_warnings: tuple[str, ...] = ()
+    _probe: tuple[PyTree, Array] | None = None  # a task, and its losses at the mean at the end of the training
 
     def _algorithm_ids(self) -> tuple[str, ...]:
         if self.status.solver == EM().name:
@@ -287,6 +304,9 @@ class LearntPrior(_Belief):
         task = as_task("task", task)
         key = as_random_key(key, "adapt")
         prior = self.gaussian
+        if self._probe is not None:
+            known_task, known_losses = self._probe
+            check_unchanged("loss", lambda: self._trace(known_task)(prior.mean, known_task), known_losses)
         traced_losses = self._trace(task)  # the user's loss, traced for the shapes of this task
         objective = _Adaptation(traced_losses, task, prior)
 
@@ -429,7 +449,11 @@ def niw_meta(
     prior = LearntPrior(
         build_diagonal_prior(run.x), run, unflatten, _trace=trace, _is_exact=is_exact, _has_full_covariance=is_full
     )
-    if callable(tasks) or is_traced((run.status, task_source)):
+    if is_traced((run.status, task_source)):
+        return prior
+    known_task = jax.tree.map(np.array, as_task("tasks", tasks(key)) if callable(tasks) else example_task)
+    prior = dataclasses.replace(prior, _probe=(known_task, episodes.losses(prior.gaussian.mean, known_task)))
+    if callable(tasks):
         return prior
     warnings = _warn_of_task_columns(tasks, trace, prior, trees.real_dtype(x), is_exact=is_exact)
     return dataclasses.replace(prior, _column_warnings=warnings)

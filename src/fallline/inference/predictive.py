@@ -21,6 +21,7 @@ from ..core.arrays import trees
 from ..core.arrays.inputs import as_float64
 from ..core.arrays.memory import check_fits_in_memory
 from ..core.errors import InputError, check_count, check_finite_number
+from ..core.results._outcome import Outcome
 from ..parts.generators import generator
 
 __all__ = ["Predictive", "check_num_draws", "compute_interval_tails"]
@@ -51,7 +52,7 @@ class FrozenDistribution(Protocol):
     def var(self) -> Any: ...
 
 
-class Predictive:
+class Predictive(Outcome):
     """A predictive distribution from any samples of the parameters: `Predictive(stats.norm(means, sigmas))`.
 
     **Arguments:**
@@ -357,7 +358,7 @@ def _broadcast_parameters(argument: str, distribution: FrozenDistribution) -> di
     given = defaults | positional | distribution.kwds
 
     given_arrays = [np.atleast_1d(np.asarray(value)) for value in given.values()]
-    arrays = [array.astype(np.float64) if array.dtype.kind == "f" else array for array in given_arrays]
+    arrays = [array.astype(np.float64) if array.dtype.kind == "f" else array.copy() for array in given_arrays]
     try:
         return dict(zip(given, np.broadcast_arrays(*arrays), strict=True))
     except ValueError:

@@ -35,6 +35,8 @@ the cost, so for long chains of them, as in a hidden Markov model, NumPyro's `Tr
 
 from __future__ import annotations
 
+import contextlib
+import copy
 import dataclasses
 import functools
 import math
@@ -42,6 +44,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Unpack
 
 import jax
+import jax.core
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -56,6 +59,7 @@ from ..core.arrays._keys import split_keys
 from ..core.compilation.compiling import jit_run_once
 from ..core.compilation.debugging import allows_nonfinite
 from ..core.errors import FalllineError, InputError, RunError, check_count, summarize_error
+from ..core.results._unchanged import check_unchanged
 from ..core.results.result import Quality, Result
 from ..core.results.solution import Solution
 from ..core.results.status import NO_STOPPING_RULE, Ending, Status
@@ -102,6 +106,9 @@ Parameters = dict[str, PyTree]
 
 _Constraints = dict[str, PyTree]
 """NumPyro's constraint of each parameter, or None."""
+
+_Probe = tuple[dict[str, Array], Array]
+"""One draw of the guide by site, and its log weight."""
 
 _Couplings = dict[str, dict[str, Array]]
 """For each plate and each site in it, whether each trial saw the site depend on other rows."""
@@ -209,11 +216,14 @@ class _Programs:
             return False
         return sum(observation.size for observation in observations) >= _SINGLE_SAMPLE_MIN_OBSERVATIONS
 
-    def weigh_guide(self, params: Parameters) -> GuideCheck:
-        """Judge the guide with these parameters by the importance weights of its draws, on all rows of the data."""
+    def trace_guide_check(self, params: Parameters) -> Callable[[], GuideCheck]:
+        """Return a function that judges the guide by the importance weights of its draws, on all rows of the data.
+
+        The programs are traced now, since they may read other data later. They are compiled only when it is called.
+        """
         key = jax.random.key(0)
         if not _is_evidence_bound(self.objective) or self._find_subsampling(params, key) > _MAX_CHECKED_SUBSAMPLING:
-            return GuideCheck(math.nan)
+            return lambda: GuideCheck(math.nan)
 
         def draw(params: Parameters, key: Array) -> tuple[Array, dict[str, Array], float]:
             program = functools.partial(draw_weighted_values, self.model, self.guide, self.data)
@@ -225,14 +235,29 @@ class _Programs:
         def draw_repeatedly(params: Parameters, key: Array) -> PyTree:
             return vmap_in_batches(functools.partial(draw, params), jax.random.split(key, _CHECK_DRAWS))
 
-        draws = self.trace_user_function(draw_repeatedly, params, key)(params, key)
-        log_weights, entries, dimensions = jax.tree.map(lambda array: np.asarray(array, np.float64), draws)
-        return check_guide(log_weights, entries, dimensions[0])
+        traced = self.trace_user_function(draw_repeatedly, params, key)
+
+        def judge() -> GuideCheck:
+            draws = traced(params, key)
+            log_weights, entries, dimensions = jax.tree.map(lambda array: np.asarray(array, np.float64), draws)
+            return check_guide(log_weights, entries, dimensions[0])
+
+        return _in_present_precision(judge)
+
+    def trace_probe(self, params: Parameters) -> Callable[[], _Probe]:
+        """Trace the programs, and return a function that computes one draw and its log weight with fixed noise."""
+        program = _with_params(functools.partial(resample, self.model, self.guide, *self.data, particles=1), params)
+        key = jax.random.key(0)
+
+        def draw(key: Array) -> _Probe:
+            return jax.tree.map(_thin_entries, tuple(ProgramRun(key, {}, uses_all_rows=True)(program)))
+
+        return _in_present_precision(functools.partial(_call_once, self.trace_user_function(draw, key), key))
 
     def _find_subsampling(self, params: Parameters, key: Array) -> float:
         """Return how many times as many rows the data have as a minibatch."""
         run = ProgramRun(key, {})
-        jax.eval_shape(lambda: run(_with_params(self.evaluate_objective, params)))
+        _call_raising_input_error(lambda: jax.eval_shape(lambda: run(_with_params(self.evaluate_objective, params))))
         return math.prod(run.minibatch_scales.values())
 
     def draw_from_guide(self, constraints: _Constraints, key: Array, x: Parameters) -> Array:
@@ -275,6 +300,44 @@ class VariationalFit(Result):
     run: Solution
     _programs: _Programs
     _compute_newton_gain: Callable[[], float] | None = None  # of a further step; it returns 0 for a small gain
+    _compute_guide_check: Callable[[], GuideCheck] | None = None
+    _compute_probe: Callable[[], _Probe] | None = None
+
+    def __getstate__(self) -> dict[str, PyTree]:
+        """Return the attributes, with the findings in place of the traced programs that compute them."""
+        findings = {}
+        for name in ("_guide_check", "_training_warnings", "warnings", "_probe"):
+            with contextlib.suppress(InputError):  # The guide of a diverged run cannot be judged.
+                findings[name] = getattr(self, name)
+        return {name: value for name, value in vars(self).items() if not name.startswith("_compute")} | findings
+
+    def _to_file(self) -> dict[str, PyTree]:
+        state = self.__getstate__()
+        if self._programs.objective is elbo():
+            state["_programs"] = dataclasses.replace(self._programs, objective=None)
+        return state
+
+    def _from_file(self) -> VariationalFit:
+        programs = self._programs
+        vars(self)["_programs"] = dataclasses.replace(programs, objective=programs.objective or elbo())
+        if hasattr(programs.guide, "prototype_trace"):  # An automatic guide sets itself up in its first call.
+            _initial_parameters(dataclasses.replace(programs, objective=elbo(), strategies={}), jax.random.key(0))
+        return self
+
+    @functools.cached_property
+    def _probe(self) -> _Probe | None:
+        return None if self._compute_probe is None else self._compute_probe()
+
+    def _check_programs(self, uses_weights: bool) -> None:
+        """Raise an `InputError` if the programs draw, or weigh their draws, otherwise than at the end of the fit."""
+        with jax.core.eval_context():
+            original = self._probe
+        if original is not None:
+            parts = slice(2 if uses_weights else 1)
+            with jax.enable_x64(original[1].dtype == np.float64):  # The random numbers depend on the precision.
+                check_unchanged(
+                    "model or guide", lambda: self._programs.trace_probe(self.params)()[parts], original[parts]
+                )
 
     def _algorithm_ids(self) -> tuple[str, ...]:
         has_newton_steps = "newton" in self.status.algorithm_ids
@@ -305,7 +368,7 @@ class VariationalFit(Result):
 
     @functools.cached_property
     def _guide_check(self) -> GuideCheck:
-        return self._programs.weigh_guide(self.params)
+        return (self._compute_guide_check or self._programs.trace_guide_check(self.params))()
 
     @functools.cached_property
     def warnings(self) -> tuple[str, ...]:
@@ -352,6 +415,7 @@ class VariationalFit(Result):
         **Raises:** `InputError` as `fit`; `RunError` if an estimate is not finite.
         """
         check_count("samples", samples, 2)
+        self._check_programs(uses_weights=True)
         programs = self._programs_with_data(data)
         if objective is not None:
             programs = dataclasses.replace(programs, objective=objective, strategies={})
@@ -375,6 +439,7 @@ class VariationalFit(Result):
         """
         check_count("samples", samples, 1)
         check_count("particles", particles, 1)
+        self._check_programs(uses_weights=particles > 1)
         programs = self._programs_with_data(data)
 
         # Resampling weights each row of a plate separately, which is valid only if the rows are independent.
@@ -533,9 +598,24 @@ def fit(
                 run, remaining_gain = second, second_gain
             run = mark_if_stopped(dataclasses.replace(run, calls=calls))
     warn_if_training_diverged(run)
-    return VariationalFit(
-        params=_constrain_all(run.x, constraints), run=run, _programs=programs, _compute_newton_gain=remaining_gain
-    )
+
+    params = _constrain_all(run.x, constraints)
+    guide_check = probe = None
+    with contextlib.suppress(InputError):  # The programs may fail after a divergence, or on all rows at once.
+        guide_check = programs.trace_guide_check(params)
+        probe = programs.trace_probe(params)
+    return VariationalFit(params, run, programs, remaining_gain, guide_check, probe)
+
+
+def _in_present_precision(function: Callable[[], PyTree]) -> Callable[[], PyTree]:
+    """Let a function run later in the precision in which its program was traced."""
+    uses_x64 = jax.config.read("jax_enable_x64")
+
+    def run() -> PyTree:
+        with jax.enable_x64(uses_x64):
+            return function()
+
+    return run
 
 
 def _has_overflowed(problem: ExpectedLoss, run: Solution, key: Array) -> bool:
@@ -714,11 +794,13 @@ def _as_data(data: PyTree) -> tuple:
     """Convert the user's data to a tuple of arguments with JAX's arrays, which a random minibatch can index."""
 
     def unwrap_column(leaf: PyTree) -> PyTree:
+        if type(leaf).__name__ == "DataFrame":
+            return copy.deepcopy(leaf)
         return leaf.to_numpy() if type(leaf).__name__ == "Series" else leaf
 
     def to_device(leaf: PyTree) -> PyTree:
         is_numeric_array = isinstance(leaf, np.ndarray) and leaf.dtype.kind in "biuf"
-        return jax.device_put(leaf) if is_numeric_array else leaf
+        return jax.device_put(leaf.copy()) if is_numeric_array else leaf
 
     data = jax.tree.map(unwrap_column, data)
     arguments = data if type(data) is tuple else (data,)  # a named tuple is one argument

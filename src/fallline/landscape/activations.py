@@ -72,7 +72,8 @@ def as_activations(name: str, value: ArrayLike) -> Activations:
         array = np.asarray(as_floats(name, move_channels_last(value), expected, requires_finite=False))
     if array.ndim < 2 or len(array) < 2:
         raise InputError(name, got=trees.describe_array(array), expected=expected)
-    return Activations(rows=array.reshape(-1, array.shape[-1]), positions=math.prod(array.shape[1:-1]))
+    rows = array.copy().reshape(-1, array.shape[-1])  # a match reads them later
+    return Activations(rows=rows, positions=math.prod(array.shape[1:-1]))
 
 
 class Covariance(NamedTuple):

@@ -42,6 +42,7 @@ from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_flag, check_nonnegative
+from ..core.results._outcome import Outcome
 from .activations import (
     Activations,
     Covariance,
@@ -62,7 +63,7 @@ _MAX_NAMED_UNITS = 10  # so that a printed result stays short
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class UnitMatch:
+class UnitMatch(Outcome):
     """How the units of two layers correspond. Everything but the correlations is computed when it is asked for.
 
     **Fields:**
@@ -289,7 +290,7 @@ def match_units(
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class CommonUnits:
+class CommonUnits(Outcome):
     """The `matches` of the first network with each other one."""
 
     matches: tuple[UnitMatch, ...]

@@ -42,6 +42,7 @@ from numpy.typing import ArrayLike
 
 from ..core.arrays.inputs import as_float64, as_floats
 from ..core.errors import InputError, check_count, check_nonnegative, is_traced, warn_user
+from ..core.results._outcome import Outcome
 from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from .arc_cosine import arc_cosine_kernel
 from .linearized import as_targets, linearize
@@ -59,7 +60,7 @@ _DEFAULT_STEPS = 300
 
 
 @dataclasses.dataclass(frozen=True)
-class Diversity:
+class Diversity(Outcome):
     """How well the gradients of m predictions tell the examples apart, and what that implies for the loss.
 
     **Fields:**

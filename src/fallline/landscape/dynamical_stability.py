@@ -60,6 +60,7 @@ from ..core.errors import (
     warn_user,
 )
 from ..core.models.tensors import without_tensors
+from ..core.results._outcome import Outcome
 from ..core.running.setup import as_random_key
 from ..core.tracing.example_gradients import example_gradients
 from ..parts._ignored import differs_from_default, warn_of_ignored_options
@@ -96,7 +97,7 @@ class Condition(NamedTuple):
         return excess > 0
 
 
-class Stability(eqx.Module):
+class Stability(eqx.Module, Outcome):
     """Properties of the Hessian H at a point, and the conditions of stability for a step size and a batch size.
 
     **Fields**, each a real scalar, or an `Estimate` (value and standard error, which is 0 if it is exact):

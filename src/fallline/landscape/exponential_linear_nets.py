@@ -64,6 +64,7 @@ from ..core.errors import (
     is_traced,
 )
 from ..core.objectives.problem import Problem
+from ..core.results._outcome import Outcome
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
 from ..core.running.setup import as_random_key
@@ -243,7 +244,7 @@ class DepthTimes:
 
 
 @dataclasses.dataclass(frozen=True)
-class DepthSweep:
+class DepthSweep(Outcome):
     """How the number of steps grows with the depth.
 
     **Fields:**

@@ -29,6 +29,7 @@ from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
 from ..core.errors import InputError, check_count, check_counts, check_positive, summarize_error
+from ..core.results._outcome import Outcome
 
 __all__ = [
     "HarmonicSpectrum",
@@ -214,7 +215,7 @@ def resolve_step_size(coefficients: np.ndarray, step_size: float | None) -> floa
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class HarmonicSpectrum:
+class HarmonicSpectrum(Outcome):
     """The fractions of a mean squared residual that belong to the degrees 0, 1, …, K.
 
     **Fields:**

@@ -48,6 +48,7 @@ from .._deprecated import renamed_keywords
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_float64, as_floats, detached
 from ..core.errors import InputError, check_choice, check_flag, check_rate_or_schedule, is_traced
+from ..core.results._outcome import Outcome
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending, Status
 from ..parts.endings import ended
@@ -266,7 +267,7 @@ def _bregman_projection(
 
 
 @dataclasses.dataclass(frozen=True)
-class Margin:
+class Margin(Outcome):
     """The direction `x` of norm 1 with the largest `margin`, min_i y_i ⟨x_i, w⟩ / ‖w‖, in the norm `norm`.
 
     `signed` has the examples x_i times their labels y_i = ±1.

@@ -44,6 +44,7 @@ from numpy.typing import ArrayLike
 
 from ..core.arrays.inputs import as_float64
 from ..core.errors import InputError, check_count, check_positive
+from ..core.results._outcome import Outcome
 from ..core.running.setup import as_random_key
 from .arc_cosine import arc_cosine_kernel
 
@@ -86,7 +87,7 @@ class FoundMinimum:
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class MinimaSearch:
+class MinimaSearch(Outcome):
     """The `minima` that `trials` searches found, the most frequent first. `unfinished` searches reached no minimum."""
 
     teachers: int
@@ -325,7 +326,7 @@ def _refine_by_newton(points: np.ndarray) -> tuple[Array, Array, Array, Array]:
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class LinearFloor:
+class LinearFloor(Outcome):
     """The best linear model with its mean squared `error`. `own` is the network's error, if predictions were given."""
 
     error: float

@@ -48,6 +48,7 @@ from ..core.compilation.compiling import jit_with_problem
 from ..core.errors import InputError
 from ..core.objectives.binding import trace_problem
 from ..core.objectives.problem import Problem
+from ..core.results._outcome import Outcome
 from ..core.tracing.pieces import Kinked, Piece
 from ..parts.kinks import nearest_kinks
 from ..parts.linalg import row_basis
@@ -69,7 +70,7 @@ _SLOPE_ERROR_FLOOR = 1e-6  # relative to the tolerance of the slopes
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class KinkConditions:
+class KinkConditions(Outcome):
     """The first-order conditions at a point that lies on m kinks z_b = 0, with n variables.
 
     F is the loss's smooth piece where all these z_b ≤ 0. The kinks of units without any weights are left out, since
@@ -95,6 +96,11 @@ class KinkConditions:
     flat: tuple[tuple[int, bool], ...]
     piece: Piece = dataclasses.field(repr=False)
     asleep: Float[np.ndarray, "r n"] = dataclasses.field(repr=False)
+
+    def __getstate__(self) -> dict[str, object]:
+        return {**vars(self), "piece": None}  # a traced program cannot be stored
+
+    _to_file = __getstate__
 
     def __str__(self) -> str:
         """Say how many kinks meet at the point, and whether the loss falls or rises across them.

@@ -23,6 +23,7 @@ from numpy.typing import ArrayLike
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats, as_numpy
 from ..core.errors import InputError, check_nonnegative, summarize_error
+from ..core.results._outcome import Outcome
 from ..core.running.progress import check_progress_option, iterate_with_progress
 from ..parts.attack import worst_inputs
 from ..parts.scaling import column_scales
@@ -42,7 +43,7 @@ LabeledData = RobustTask | tuple[ArrayLike, ArrayLike]
 
 
 @dataclasses.dataclass(frozen=True)
-class RobustnessReport:
+class RobustnessReport(Outcome):
     """Fractions of the examples that a model classifies correctly.
 
     **Fields:**
@@ -155,7 +156,7 @@ def _attack_oracle(task: RobustTask, x: Array, y: Array, radius: float, attacked
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class RobustChoice:
+class RobustChoice(Outcome):
     """The candidate with the largest fraction of robust examples, on average over the radii.
 
     **Fields:**

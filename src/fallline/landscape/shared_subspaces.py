@@ -10,6 +10,7 @@ import numpy as np
 from jaxtyping import Float, Int
 
 from .._deprecated import serve_old_names
+from ..core.results._outcome import Outcome
 from ..core.running import loop
 from ..parts.k_means import KMeans, lloyd
 from .activations import Covariance
@@ -25,7 +26,7 @@ _MAX_KMEANS_STEPS = 300
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class SparsePrediction:
+class SparsePrediction(Outcome):
     """How well units of one network are predicted from few of the other, on examples that were not fitted.
 
     **Fields:**
@@ -181,7 +182,7 @@ def _fista(
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class UnitClusters:
+class UnitClusters(Outcome):
     """The cluster of each unit of both networks, −1 for those that are constant."""
 
     first: Int[np.ndarray, " p"]

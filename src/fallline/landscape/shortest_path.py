@@ -38,6 +38,7 @@ from numpy.typing import ArrayLike
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_float64, split_parameters
 from ..core.errors import InputError, check_count, check_positive, warn_user
+from ..core.results._outcome import Outcome
 from .linearized import Linearization, Predict, as_targets, linearize
 
 __all__ = ["TrainingPath", "linear_constants", "shortest_path"]
@@ -49,7 +50,7 @@ _SINGULAR_VALUE_ROUNDING = 1e-14  # relative to the largest singular value
 
 
 @dataclasses.dataclass(frozen=True)
-class TrainingPath:
+class TrainingPath(Outcome):
     """The path of a training through its checkpoints. The arrays have an entry for each of these points.
 
     **Fields:**

@@ -47,6 +47,7 @@ from jaxtyping import Array, Float, Int, PRNGKeyArray, PyTree
 
 from ..core.arrays.inputs import split_parameters
 from ..core.errors import InputError, call_or_raise_input_error, check_choice, check_count, check_counts, check_positive
+from ..core.results._outcome import Outcome
 from ..core.running.setup import as_random_key
 from ._hermite import orthonormal_hermite
 from .harmonics import (
@@ -76,7 +77,7 @@ _EXTRA_HERMITE_TERMS = 30
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class LearningCurves:
+class LearningCurves(Outcome):
     """The fraction of each degree of the target that is still unlearned after some steps. It is 1 at the start.
 
     **Fields:**
@@ -333,7 +334,7 @@ def _sigmoid_wave(frequency: float) -> Callable[[Array], Array]:
 
 
 @dataclasses.dataclass(frozen=True)
-class GradientSignal:
+class GradientSignal(Outcome):
     """The variance of the gradient from target to target (`signal`), and from sampling so many `examples` (`noise`).
 
     `error` is the standard error of the signal.

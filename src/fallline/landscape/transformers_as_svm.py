@@ -40,6 +40,7 @@ from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_fraction
+from ..core.results._outcome import Outcome
 from .attention_inputs import AttentionSamples, read_attention_samples, read_score_matrix
 from .least_norm import BilinearConstraints, find_min_norm_matrix
 
@@ -57,7 +58,7 @@ _Selection = Bool[np.ndarray, "n tokens"]
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class TokenSVM:
+class TokenSVM(Outcome):
     """The matrix `W` of least norm that selects given tokens; `margin`, 1/‖W‖, is the largest that any matrix has."""
 
     W: Float[np.ndarray, "d e"]
@@ -78,7 +79,7 @@ class TokenSVM:
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class AttentionMargin:
+class AttentionMargin(Outcome):
     """The tokens that attention selects, and how clearly.
 
     **Fields:**

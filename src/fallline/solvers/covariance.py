@@ -23,6 +23,7 @@ from .._engine.problem.functions import MAX_DENSE_VARIABLES
 from .._engine.problem.matrices import scaled, submatrix
 from .._engine.problem.objectives import Squares
 from ..core.errors import InputError, check_choice
+from ..core.results._outcome import Outcome
 from ._inverse_curvature import InverseCurvature, invert_curvature
 from .identifiability import find_determined_combinations
 from .profile import Refit, find_profile_endpoint
@@ -48,7 +49,7 @@ _MAX_PERTURBATION = 1000  # in units of the last place; so many change every rou
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class Uncertainty:
+class Uncertainty(Outcome):
     """The uncertainty of fitted parameters.
 
     **Fields:**

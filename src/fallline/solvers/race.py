@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
 from types import MappingProxyType
-from typing import NamedTuple, SupportsInt
+from typing import TYPE_CHECKING, NamedTuple, SupportsInt
 
 import jax
 import numpy as np
@@ -29,6 +29,7 @@ from ..core.arrays.inputs import refuse_torch_modules
 from ..core.compilation.debugging import allows_nonfinite
 from ..core.errors import InputError, check_positive, is_inside_jit, is_traced
 from ..core.objectives.problem import Problem
+from ..core.results._outcome import Outcome
 from ..core.results.calls import Calls, complete_oracle_costs
 from ..core.results.records import format_metrics, format_table
 from ..core.results.solution import Solution
@@ -39,7 +40,11 @@ from ..core.running.progress import Progress, ProgressBar, check_progress_option
 from ..core.running.setup import RunSetup, as_random_key, prepare_run, state_shapes
 from ..core.running.stopping import OwnBudget, StoppingRule
 from ..core.running.sweep import check_metrics, evaluate_user_metrics, is_start_sampler, minibatch_fraction
+from ._race_plot import plot_race
 from .trust_region import trust_region
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 __all__ = ["COLUMNS", "Curve", "Race", "Row", "race"]
 
@@ -101,7 +106,7 @@ _LEFT_ALIGNED_COLUMNS = (0, 4, 9)  # those of text
 
 
 @dataclasses.dataclass(frozen=True)
-class Race:
+class Race(Outcome):
     """The outcome of a race.
 
     **Fields:**
@@ -151,6 +156,10 @@ class Race:
         values = self.at(self.cost)
         rows = [self._summarize_solver(name, values[name]) for name in self.solutions]
         return sorted(rows, key=lambda row: (np.isnan(row.value), row.value))
+
+    def plot(self) -> Figure:
+        """Draw each solver's lowest value so far against the cost, and return Matplotlib's figure."""
+        return plot_race(self, lower_bound=None)
 
     def with_weights(self, weights: Mapping[str, float]) -> Race:
         """The same runs compared under other cost weights, up to the largest cost that all of them reached.

@@ -1,4 +1,4 @@
-"""Save a solution to a file, and read it again: its point, certificate and error bars, history and cost."""
+"""Save a result to a file, and read it again. `fallline.save` and `fallline.load` add the results of `fit`."""
 
 from __future__ import annotations
 
@@ -7,84 +7,80 @@ import os
 from pathlib import Path
 from typing import Any
 
-import jax
 import numpy as np
 
-from .._deprecated import serve_old_names, with_current_names, with_stored_names
+from .._deprecated import serve_old_names
 from ..core.checkpoints.array_file import read_arrays, reporting_damaged_file, require_content, write_arrays
 from ..core.errors import InputError
-from ..core.results._proof import Proof
-from ..core.results.calls import Calls
-from ..core.results.certificate import Certificate, Verdict
 from ..core.results.solution import Solution
-from ..core.results.status import Status
-from ..core.running.sweep import Sweep
-from .covariance import Uncertainty
+from ._encoding import Decoder, Encoder
+from ._file_types import MissingCode, is_storable
 
-__all__ = ["as_file_path", "decode", "encode", "load", "save"]
+__all__ = ["as_file_path", "decode", "encode", "load", "save", "write_encoded"]
 
-_RECORD_TYPES = {cls.__name__: cls for cls in (Certificate, Proof, Solution, Status, Sweep, Uncertainty)}
-_JSON_SCALARS = (bool, int, float, str)
 _FILE_KIND = "solution"
 
 
-def save(path: str | Path, solution: Solution) -> None:
-    """Save a solution, except for the solver's `state` and the user's `aux`. An existing file is replaced.
+def save(path: str | Path, solution: object) -> None:
+    """Save any result but a fit, as `fallline.save` describes."""
+    results = solution if isinstance(solution, list) else [solution]
+    if not results or not all(is_storable(type(result)) for result in results):
+        raise InputError("solution", got=type(solution).__name__, expected="a result of fallline")
+    if isinstance(solution, Solution):
+        solution = dataclasses.replace(solution, state=None, aux=None)
+    write_encoded(path, _FILE_KIND, solution)
 
-    **Arguments:** `path` — of the file; `solution` — with a point of arrays in dictionaries, lists and tuples.
 
-    **Returns:** None. `load` reads the file.
-
-    **Raises:** `InputError` for anything else, such as a model (save its arrays), and where nothing can be written.
-
-    **Example:**
-
-    ```pycon
-    >>> import fallline as fl
-    >>> fl.save("parabola.fit", fl.minimize(lambda x: (x - 3) ** 2, 0.0))
-    >>> print(fl.load("parabola.fit").x)
-    3.0
-    ```
-    """
-    if not isinstance(solution, Solution):
-        raise InputError("solution", got=type(solution).__name__, expected="a Solution")
+def write_encoded(path: str | Path, kind: str, content: object) -> None:
+    """Encode the content of a result, and write it to a file of this `kind`."""
     file = as_file_path(path)
-    arrays: list[np.ndarray] = []
-    fields = encode(dataclasses.replace(solution, state=None, aux=None), arrays)
+    encoder = Encoder([])
+    fields = encoder.encode(content)
+    header = {
+        "kind": kind,
+        "fields": fields,
+        "functions": encoder.function_names,
+        "models": sorted(encoder.model_names),
+    }
     try:
-        write_arrays(file, arrays, {"kind": _FILE_KIND, "fields": fields})
+        write_arrays(file, encoder.arrays, header)
     except OSError as error:
         raise InputError("path", got=path, expected=f"a file that can be written ({error.strerror})") from None
 
 
-def load(path: str | Path) -> Solution:
-    """Read a solution that `save` has written, with NumPy arrays.
-
-    **Arguments:** `path` — of the file.
-
-    **Returns:** the `Solution`, without `state` and `aux`.
-
-    **Raises:** `CheckpointError` where the file is missing or damaged; `InputError` where it holds something else.
-
-    **Example:** The certificate is saved with the point.
-
-    ```pycon
-    >>> import fallline as fl
-    >>> fl.save("parabola.fit", fl.minimize(lambda x: (x - 3) ** 2, 0.0))
-    >>> solution = fl.load("parabola.fit")
-    >>> print(round(float(solution.x), 3), solution.certificate.verdict)
-    3.0 local minimum
-
-    ```
-    """
-    arrays, metadata = read_arrays(as_file_path(path))
-    if metadata.get("kind") != _FILE_KIND:
+def load(path: str | Path, *, model: object = None) -> Any:
+    """Read any result but a fit, as `fallline.load` describes."""
+    arrays, header = read_arrays(as_file_path(path))
+    if header.get("kind") != _FILE_KIND:
         raise InputError("path", got=os.fspath(path), expected="a file written by save")
     with reporting_damaged_file(Path(path)):
-        solution = decode(metadata["fields"], list(arrays.values()))
-        require_content(isinstance(solution, Solution), "a solution")
-        str(solution)  # reads most fields, so that one of a wrong type fails here and not in the user's code
-    return solution
+        try:
+            decoder = Decoder(list(arrays.values()), *_sort_user_code(model, header))
+            result = decoder.decode(header["fields"])
+            require_content(isinstance(result, list) or is_storable(type(result)), "a result")
+            str(result)  # reads most fields, so that one of a wrong type fails here and not in the user's code
+            return result
+        except InputError as error:
+            if model is None and not header.get("functions"):
+                raise
+            fault_of_call = error
+    raise fault_of_call
+
+
+def _sort_user_code(model: Any, header: dict[str, Any]) -> tuple[list[object], list[object]]:
+    """Split the argument `model` of `load` into functions, with stand-ins for the missing ones, and models."""
+    function_names = header.get("functions", [])
+    class_names = header.get("models", [])
+    given = [part for part in (model if type(model) is tuple else (model,)) if part is not None]
+    models = [part for part in given if type(part).__name__ in class_names]
+    functions = [part for part in given if type(part).__name__ not in class_names and not is_storable(type(part))]
+
+    needs = [*function_names, *(f"a {name}" for name in class_names)] or ["None"]
+    argument = needs[0] if len(needs) == 1 else f"({', '.join(needs)})"
+    remedy = f"fallline.load(path, model={argument})"
+    if len(functions) > len(function_names) or not all(map(callable, functions)):
+        raise InputError("model", got=f"a {type(model).__name__} that the file has no use for", expected=remedy)
+    return [*functions, *(MissingCode(name, remedy) for name in function_names[len(functions) :])], models
 
 
 def as_file_path(path: object) -> Path:
@@ -95,58 +91,13 @@ def as_file_path(path: object) -> Path:
 
 
 def encode(value: Any, arrays: list[np.ndarray]) -> Any:
-    """Convert a part of a solution to data that JSON can hold.
-
-    Anything but a plain scalar becomes `{name of its type: content}`. An array is appended to `arrays`, and its content
-    is its index there.
-    """
-    if isinstance(value, Verdict):
-        return {"Verdict": str(value)}
-    if value is None or type(value) in _JSON_SCALARS:
-        return value
-    if isinstance(value, jax.Array | np.ndarray | np.generic):
-        arrays.append(np.asarray(value))
-        return {"array": len(arrays) - 1}
-    if type(value) is dict and all(isinstance(name, str) for name in value):
-        return {"dict": {name: encode(item, arrays) for name, item in value.items()}}
-    if type(value) in (list, tuple):
-        return {type(value).__name__: [encode(item, arrays) for item in value]}
-    if isinstance(value, Calls):
-        return {"Calls": encode(value.counts, arrays)}
-    if isinstance(value, Certificate | Proof | Solution | Status | Uncertainty):
-        fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
-        fields.pop("profiler", None)  # that of an `Uncertainty` holds the user's function, which is not stored
-        fields = with_stored_names(type(value), fields)
-        return {type(value).__name__: {name: encode(item, arrays) for name, item in fields.items()}}
-    raise InputError(
-        "solution", got=f"a point with a {type(value).__name__}", expected="arrays in dictionaries, lists and tuples"
-    )
+    """Convert a part of a result to data that JSON can hold. Its arrays are appended to `arrays`."""
+    return Encoder(arrays).encode(value)
 
 
 def decode(value: Any, arrays: list[np.ndarray]) -> Any:
-    """Rebuild what `encode` has converted, from its `{name of a type: content}` entries and the list of `arrays`."""
-    if not isinstance(value, dict):
-        return value
-    ((kind, content),) = value.items()
-    if kind == "array":
-        require_content(type(content) is int and content >= 0, "the number of an array")
-        return arrays[content]
-    if kind == "Verdict":
-        return Verdict(content)
-    if kind == "Calls":
-        return Calls(**decode(content, arrays))
-    if kind in ("list", "tuple"):
-        items = [decode(item, arrays) for item in content]
-        return items if kind == "list" else tuple(items)
-    fields = {name: decode(item, arrays) for name, item in content.items()}
-    if kind == "dict":
-        return fields
-
-    # Another version of the library may have stored fields that this one does not have.
-    record_type = _RECORD_TYPES[kind]
-    fields = with_current_names(record_type, fields)
-    field_names = {field.name for field in dataclasses.fields(record_type)}
-    return record_type(**{name: item for name, item in fields.items() if name in field_names})
+    """Rebuild what `encode` has converted."""
+    return Decoder(arrays).decode(value)
 
 
 serve_old_names(__name__)

@@ -7,6 +7,7 @@ largest entries. Memory grows with n + m. All functions can be used inside `jit`
 from __future__ import annotations
 
 import abc
+import dataclasses
 import functools
 import math
 from collections.abc import Callable
@@ -14,6 +15,7 @@ from collections.abc import Callable
 import equinox as eqx
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jaxtyping import Array, Float, Int
 from numpy.typing import ArrayLike
 
@@ -22,7 +24,8 @@ from ..core.arrays import trees
 from ..core.arrays._columns import ColumnNames, column_names, reorder_columns
 from ..core.arrays.inputs import as_floats
 from ..core.compilation.compiling import jit_run_once
-from ..core.errors import InputError, call_or_raise_input_error
+from ..core.errors import InputError, call_or_raise_input_error, is_inside_jax_transform
+from ..core.results._unchanged import check_unchanged
 from ..parts._ignored import warn_of_ignored_options
 from ._tensors import refuses_torch_gradients
 from .blocks import MAX_SINGLE_BLOCK_ENTRIES, dot, map_score_blocks, row_sums, top_k_by_row
@@ -228,15 +231,32 @@ class PointCosts(Distances):
 
     function: Pair = eqx.field(static=True)
     is_transposed: bool = eqx.field(static=True, default=False)
+    # Values of the function. Compiled code is shared only while they are the same, and new code checks them.
+    _probe: tuple[float, ...] = eqx.field(static=True, default=(), kw_only=True, repr=False)
 
     @property
     def T(self) -> Cost:
-        return PointCosts(self.scale, self.y, self.x, self.function, not self.is_transposed, names=self.names)
+        return dataclasses.replace(self, x=self.y, y=self.x, is_transposed=not self.is_transposed)
+
+    def _to_file(self) -> dict[str, object]:
+        """Store a small matrix too, so that its plan can be loaded without the function."""
+        return {**vars(self), "matrix": self.stored() if self.fits and self.x.ndim == 2 else None}
+
+    def _from_file(self) -> Cost:
+        matrix = vars(self).pop("matrix")
+        try:
+            _check_cost_function(self.function, self.x[0], self.y[0])
+        except InputError:
+            return self if matrix is None else matrix
+        return self
 
     def scores(self, v: Float[Array, " m"], start: int | Array, size: int) -> Float[Array, "size m"]:
         def cost(x: Array, y: Array) -> Array:
             return self.function(y, x) if self.is_transposed else self.function(x, y)
 
+        if self._probe:
+            original = np.array(self._probe, self.x.dtype)
+            check_unchanged("cost", lambda: _probe_cost(self.function, self.x), original)
         x = jax.lax.dynamic_slice_in_dim(self.x, start, size)
         return v - self.scale * jax.vmap(lambda x: jax.vmap(lambda y: cost(x, y))(self.y))(x)
 
@@ -291,15 +311,24 @@ def costs(x: ArrayLike, y: ArrayLike | None = None, function: Pair | None = None
         )
 
     dtype = jnp.result_type(sources, targets, jnp.float32)
-    sources = jnp.asarray(sources, dtype)
-    targets = jnp.asarray(targets, dtype)
+    sources = jnp.array(sources, dtype)  # `asarray` may share the user's memory
+    targets = jnp.array(targets, dtype)
 
     # A `Cost` multiplies its entries by `scale`, which starts at 1.
     scale = jnp.ones((), dtype)
     if function is None:
         return SquaredDistances(scale, sources, targets, names=names)
     _check_cost_function(function, sources[0], targets[0])
-    return PointCosts(scale, sources, targets, function, names=names)
+    probe = () if is_inside_jax_transform() else tuple(_probe_cost(function, sources).tolist())
+    return PointCosts(scale, sources, targets, function, names=names, _probe=probe)
+
+
+def _probe_cost(function: Pair, points: Array) -> np.ndarray:
+    """Evaluate a cost at fixed pairs of points of several sizes. Other data then need no new compiled code."""
+    pairs = np.random.default_rng(0).random((2, 4, points.shape[1])) * np.array([[0.1], [1], [1], [10]])
+    with jax.debug_nans(False), jax.debug_infs(False):
+        values = jax.vmap(function)(*jnp.asarray(pairs.astype(points.dtype)))
+    return np.nan_to_num(np.asarray(values), posinf=0, neginf=0)
 
 
 def _check_cost_function(function: object, source: Array, target: Array) -> None:

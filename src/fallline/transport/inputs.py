@@ -120,7 +120,7 @@ def _check_weights(argument: str, value: npt.ArrayLike | None, size: int, dtype:
         raise InputError(argument, got=f"an entry {np.min(array):g}", expected=expected)
 
     # An empty bin gets a weight far below the rounding error of the others, so that its potential is finite.
-    array = jnp.asarray(array, dtype)
+    array = jnp.array(array, dtype)  # a copy, since the plan keeps it
     tiny_fraction = max(float(jnp.finfo(dtype).eps) ** 2, _EMPTY_BIN_WEIGHT)
     return array + jnp.where(array == 0, tiny_fraction * jnp.mean(array), 0)
 

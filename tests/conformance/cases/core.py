@@ -34,6 +34,7 @@ CALLS = {
     fl.Residuals: {"model": lambda x, rows: rows @ x, "inputs": ROWS, "targets": np.ones(len(ROWS), np.float32)},
     fl.RunError: None,
     fl.SavedRun: None,
+    fl.Result: None,
     fl.Solution: None,
     fl.Solver: None,
     fl.State: None,

@@ -141,7 +141,7 @@ def _static_content(node: PyTree) -> object:
 
         # Hashes from before 0.7.0 lack these fields. The ids affect no run, and `paper=False` is what those runs did.
         unhashed = {"algorithm_ids"} if getattr(node, "paper", False) else {"algorithm_ids", "paper"}
-        names = [name for name in names if name not in unhashed]
+        names = [name for name in names if name not in {*unhashed, "_probe"}]
         return type(node).__name__, *(_hashed_content(getattr(node, name)) for name in names)
     return None
 

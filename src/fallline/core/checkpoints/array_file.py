@@ -60,7 +60,7 @@ def reporting_damaged_file(path: Path) -> Generator[None]:
     """Report content of another form than expected as a `CheckpointError` that names the file."""
     try:
         yield
-    except (ValueError, TypeError, LookupError, AttributeError, ArithmeticError, RecursionError) as error:
+    except (ValueError, TypeError, LookupError, AttributeError, ArithmeticError, RecursionError, ImportError) as error:
         raise CheckpointError(f"{path}: damaged, its content is malformed ({summarize_error(error)})") from error
 
 

@@ -7,11 +7,13 @@ import math
 
 import numpy as np
 
+from ._outcome import Outcome
+
 __all__ = ["Proof"]
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class Proof:
+class Proof(Outcome):
     """A lower bound of an objective in a box, and how it was reached. `print` gives the gap in a sentence.
 
     **Fields:**

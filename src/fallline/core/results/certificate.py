@@ -10,6 +10,7 @@ from jaxtyping import PyTree
 
 from ..._deprecated import serve_old_names
 from ..errors import join_first_names
+from ._outcome import Outcome
 from .calls import Calls
 
 __all__ = ["Certificate", "Verdict"]
@@ -30,7 +31,7 @@ class Verdict(enum.StrEnum):
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class Certificate:
+class Certificate(Outcome):
     """What kind of point `x` is, and the numbers that show it.
 
     **The verdict and its reason:** `verdict`, `reason` (one sentence); `obstacle`: "kink" or "plateau" where finite

@@ -6,12 +6,13 @@ import contextvars
 import dataclasses
 from collections.abc import Generator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 
 from ..._deprecated import serve_old_names
-from ..errors import is_traced, warn_user
+from ..errors import RunError, is_traced, warn_user
+from ._outcome import Outcome
 from ._references import Citable
 from .status import Ending, Status
 
@@ -43,7 +44,7 @@ class Quality:
         return f"{self.name} {self.value:.4g} ({self.baseline_name}: {self.baseline:.4g})"
 
 
-class Result(Citable):
+class Result(Outcome, Citable):
     """What every iterative result has, beside its own attributes. `print` shows all but `x`.
 
     - `x`: the answer, in the user's units.
@@ -54,6 +55,8 @@ class Result(Citable):
     - `quality`: a `Quality`; None for a batch of results and inside `jit`.
     - `algorithm`: the name of what ran; `bibtex()` returns its references.
 
+    A result can be pickled, and stored by `fallline.save`. A notebook displays what `print` shows.
+
     A subclass defines `x`, `status`, `warnings` and `quality`, as fields or as properties.
     """
 
@@ -63,6 +66,12 @@ class Result(Citable):
         converged = self.status.converged
         is_batched_or_traced = getattr(converged, "ndim", 0) > 0 or is_traced(converged)
         return converged if is_batched_or_traced else bool(converged)
+
+    def raise_for_status(self) -> Self:
+        """Return the result if it is a `success`, or if all of a batch are. Else raise `RunError` with its text."""
+        if not np.all(self.success):
+            raise RunError(str(self))
+        return self
 
     def _algorithm_ids(self: Any) -> tuple[str, ...]:
         status = self.status

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import equinox as eqx
 import numpy as np
@@ -11,11 +11,15 @@ from jaxtyping import PyTree
 
 from ..._deprecated import accepts_measures_as_fields, serve_old_names
 from ..errors import InputError, RunError, is_traced
+from ._plots import plot_history
 from ._proof import Proof
 from .calls import Calls
 from .records import format_metrics, format_table
 from .result import Quality, Result
 from .status import Status
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 __all__ = ["Solution"]
 
@@ -129,6 +133,12 @@ class Solution(eqx.Module, Result):
             expected = "a converged run of the default solver on Residuals, or on Objective(fn, is_likelihood=True)"
             raise InputError("solution", got="one without standard errors", expected=expected)
         return self.uncertainty.interval(name, level, method=method)
+
+    def plot(self) -> Figure:
+        """Draw each quantity of the `history` against the steps, and return Matplotlib's figure."""
+        if not self.history.keys() - {"step"}:
+            raise InputError("solution", got="one without a history", expected="a run with `record`")
+        return plot_history(self.history, lower_bound=None, labels=self.lanes)
 
     def raise_for_status(self) -> Solution:
         """Return the solution if the run converged; else raise `RunError` with advice."""

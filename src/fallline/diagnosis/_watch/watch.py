@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from ..._deprecated import serve_old_names
 from ...core.errors import InputError, summarize_error
 from ...core.models.tensors import import_torch, is_torch_module
+from ...core.results._outcome import Outcome
 from ...data.reading import escape_control_characters
 from .._inspection import properties
 from .._inspection.examples import Tokenizer
@@ -67,7 +68,7 @@ def _find_failed_properties(loop: LoopWatcher) -> Iterator[FaultSign]:
         yield from loop.pass_replayer.find_input_independent_terms()
 
 
-class Watch:
+class Watch(Outcome):
     """What `watch` has seen so far: `print` it.
 
     - `findings`: the faults, each once, in the order in which they appeared. `verdict` is the name of the first.

@@ -41,6 +41,7 @@ from jaxtyping import Array, Complex, Float, PyTree
 
 from ...core.arrays.inputs import refuse_torch_modules
 from ...core.errors import InputError, call_or_raise_input_error, check_count, check_positive
+from ...core.results._outcome import Outcome
 from ...core.running.setup import as_random_key
 from ...parts.dense import DenseNetwork, as_network, dense_network
 from ...parts.layers import dense_layers
@@ -80,7 +81,7 @@ class ExpandingConvNet(eqx.Module):
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class ConvolutionalTwin:
+class ConvolutionalTwin(Outcome):
     """The deep network `model`, with its largest `difference` to the given one in the precision of the run."""
 
     model: ExpandingConvNet

@@ -15,6 +15,7 @@ from jaxtyping import Array, Float, PyTree
 
 from ...core.arrays import inputs, trees
 from ...core.errors import InputError
+from ...core.results._outcome import Outcome
 from ...parts.dense import as_network
 from ...parts.layers import cut
 
@@ -25,7 +26,7 @@ _MIN_KINK_DISTANCE = 1e-13  # closer kinks are one kink that rounding has split
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class LinearPieces:
+class LinearPieces(Outcome):
     """The pieces from x₀ to x₁: the `breakpoints` t between them, and the `slopes` of the outputs in t, one a row."""
 
     breakpoints: Float[np.ndarray, " pieces-1"]

@@ -30,6 +30,7 @@ from scipy.optimize import nnls
 from ..._deprecated import serve_old_names
 from ...core.arrays.memory import check_fits_in_memory
 from ...core.errors import check_positive
+from ...core.results._outcome import Outcome
 from ...parts.bounded_quadratic import bounded_quadratic
 from ...parts.generators import generator
 from ..unit_response import strongest_unit
@@ -56,7 +57,7 @@ _find_strongest_unit = jax.jit(strongest_unit)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class GlobalGap:
+class GlobalGap(Outcome):
     """What is known about better networks.
 
     `value`: Σ ℓ + β/2 times the squares of all weights; `bound`: no network of any width has less, or None where

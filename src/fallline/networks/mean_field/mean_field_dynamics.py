@@ -45,6 +45,7 @@ from ..._deprecated import renamed_hyperparameters
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
 from ...core.errors import InputError, check_nonnegative, check_rate_or_schedule
+from ...core.results._outcome import Outcome
 from ...core.running.setup import as_random_key
 from ...parts._number_types import Scalar
 from ...parts._transformations import make_transformation, may_be_positive
@@ -64,7 +65,7 @@ _MIN_REPORTED_GAIN = 0.01  # a smaller gain is reported as none
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class UnitPotential:
+class UnitPotential(Outcome):
     """What one more unit c max(wᵀx + b, 0) in the last hidden layer would do to the squared error on the data.
 
     `gain`: the fraction of the error that it removes; `error`: the present one over the variance of `y`; `weights` w,

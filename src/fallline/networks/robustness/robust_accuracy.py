@@ -29,6 +29,7 @@ from ...core.errors import InputError, check_choice, check_count, check_flag, su
 from ...core.models import is_torch_module, without_tensors
 from ...core.models.tensors import as_tensor, first_tensor
 from ...core.models.torch_state import preserving_module, preserving_random_state
+from ...core.results._outcome import Outcome
 from ...core.running.setup import as_random_key
 from ...parts.attack import box_of, worst_inputs
 from ...parts.dense import as_network, model_named
@@ -58,7 +59,7 @@ _TARGETS_PER_RESTART = 3
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class RobustAccuracy:
+class RobustAccuracy(Outcome):
     """The accuracy of a model when its inputs may be perturbed.
 
     **Fields:**

@@ -66,6 +66,7 @@ from ...core.arrays.inputs import as_floats, refuse_torch_modules
 from ...core.compilation.compiling import jit_adaptive_effort, jit_run_once
 from ...core.errors import InputError, check_choice, check_count, check_positive, summarize_error, warn_user
 from ...core.objectives.problem import EmpiricalRisk, Problem
+from ...core.results._unchanged import check_unchanged
 from ...core.results.calls import Calls
 from ...core.results.result import Quality, Result
 from ...core.results.solution import Solution
@@ -80,6 +81,7 @@ from ...parts.nets import ConvNet, Perceptron
 from ...parts.released_runs import has_stored_field
 from .._unmeasured import find_unmeasured_coordinates
 from ..operators import Dense, Operator, as_operator
+from ..operators.from_functions import FromFunctions
 from .gram import SIGNALS_PER_BATCH, Gram, measure_signals
 from .images import find_color_axis, is_image
 from .wiener import StationaryWiener, Wiener, to_real_rows
@@ -227,6 +229,7 @@ class Restorer(Result):
     offset: tuple[Any, Any] = (0.0, 0.0)
     warnings: tuple[str, ...] = ()
     units: Any = 1.0
+    _probe: tuple[np.ndarray, np.ndarray] | None = None  # a signal, and its measurements by the user's functions
 
     def _algorithm_ids(self) -> tuple[str, ...]:
         baselines = {"gradient descent": "unrolled-gradient-descent", "modl": "modl"}
@@ -258,6 +261,9 @@ class Restorer(Result):
 
     def __call__(self, y: npt.ArrayLike) -> Signal:
         """Reconstruct a signal from its measurements, or one signal from each of a stack of measurements."""
+        if self._probe is not None:
+            signal, measured = self._probe
+            check_unchanged("op", lambda: _call_forward(self.op, signal), measured)
         stack, is_single = self.wiener.stack_measurements(y)
         signal_offset, measurement_offset = self.offset
         back_projections = _back_project(self.gram, self.op, stack - measurement_offset) / self.scale
@@ -340,7 +346,7 @@ def neumann_networks(
     check_options(options, WatchOptions)
     check_choice("form", form, _INITIAL_RATES)
     check_count("blocks", blocks, 0)
-    op = as_operator(op)
+    op = jax.tree.map(lambda leaf: leaf.copy() if eqx.is_array(leaf) else leaf, as_operator(op))  # the result keeps it
     # Up to release 0.5.0, color images got a dense network.
     resumes_dense_network = network is None and has_stored_field(options.get("checkpoint"), "network.layers")
     are_images = is_image(op.shape) and not resumes_dense_network
@@ -410,6 +416,7 @@ def neumann_networks(
         offset=offset,
         warnings=tuple(warnings),
         units=units,
+        _probe=(signals[0].copy(), _call_forward(op, signals[0])) if isinstance(op, FromFunctions) else None,
     )
     return _add_test_errors(untested, y[test], signals[test])
 
@@ -451,6 +458,13 @@ def _default_network(key: Array, are_images: bool, shape: tuple[int, ...]) -> Ca
     color_axis = find_color_axis(shape)
     network = ConvNet(key, colors=1 if color_axis is None else shape[color_axis])
     return _ColorsFirst(network) if color_axis == 0 else network
+
+
+def _call_forward(op: Operator, signal: np.ndarray) -> np.ndarray:
+    """Call the user's forward function itself, since compiled code would keep what the function has read earlier."""
+    assert isinstance(op, FromFunctions)
+    forward, _ = op.functions
+    return np.array(forward.function(jnp.asarray(signal) if forward.is_traceable else signal * np.float64(1)))
 
 
 def _find_entry_units(op: Operator, signals: np.ndarray) -> np.ndarray | float:

@@ -1,0 +1,117 @@
+"""The classes and functions that a saved result may name, and what stands in for the user's own.
+
+A file is untrusted. So it may name only records, whose constructors are not called, and a few pure functions.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import enum
+import pkgutil
+import re
+from collections.abc import Callable
+from typing import NoReturn
+
+import jax
+import numpy as np
+from jaxtyping import PyTree
+
+from ..core.checkpoints.array_file import require_content
+from ..core.errors import InputError, summarize_error
+from ..core.models.tensors import is_torch_module
+from ..core.results._outcome import Outcome
+
+# Left out are the modules whose objects use files, processes or the network, or call functions by name.
+_STORABLE_MODULES = re.compile(
+    r"""(?!.*(__|cluster\b|_deployment|_watch))
+    (fallline\.(bilevel|blackbox|clustering|constrained|descent|diagnosis|distributed|federated|inference|landscape
+        |networks|online|parts|policy|recovery|solvers|structure|transport
+        |core\.(algorithms|arrays|objectives|results|running\.sweep)|_engine\.(constrained|loop|trust_region))
+    |equinox\.nn\._(conv|linear|mlp)
+    |optax\.(_src|schedules|transforms))
+    (\.\w+)*""",
+    re.VERBOSE,
+)
+
+_PLAIN_RECORDS = ("StationaryWiener", "Wiener", "_Linear")  # parts of results that are neither dataclasses nor tuples
+
+ACTIVATIONS: dict[str, Callable[..., PyTree]] = {
+    name: getattr(jax.nn, name)
+    for name in ("elu", "gelu", "identity", "leaky_relu", "relu", "sigmoid", "silu", "softplus", "tanh")
+}
+
+
+def is_storable(cls: type) -> bool:
+    """Tell whether a file may hold instances of this class by their attributes."""
+    is_record = (
+        dataclasses.is_dataclass(cls) or issubclass(cls, tuple | enum.Enum | Outcome) or cls.__name__ in _PLAIN_RECORDS
+    )
+    return is_record and cls.__qualname__.isidentifier() and bool(_STORABLE_MODULES.fullmatch(cls.__module__))
+
+
+def find_class(place: str) -> PyTree:
+    """Return the class that a file names as `module:name`."""
+    module, _, name = place.partition(":")
+    require_content(_STORABLE_MODULES.fullmatch(module) and name.isidentifier(), f"a part of a result, not {place!r}")
+    cls = pkgutil.resolve_name(place)
+    require_content(isinstance(cls, type) and is_storable(cls), f"a part of a result, not {place!r}")
+    return cls
+
+
+def name_activation(function: object) -> str | None:
+    """Return the key of a function in `ACTIVATIONS`, or None."""
+    module = str(getattr(function, "__module__", ""))
+    name = getattr(function, "__name__", "")
+    if (module, name) == ("equinox.nn._mlp", "<lambda>"):  # the default of the last layer
+        return "identity"
+    return name if name in ACTIVATIONS and module == ACTIVATIONS[name].__module__ else None
+
+
+@dataclasses.dataclass(frozen=True)
+class MissingCode:
+    """Stands for a function that the file could not hold, and asks for it when it is called."""
+
+    name: str
+    remedy: str = "the result itself, or a pickle of it"
+
+    def __call__(self, *_: object, **__: object) -> NoReturn:
+        raise InputError("result", got=f"one that was loaded without its {self.name}", expected=self.remedy)
+
+
+def list_model_arrays(model: PyTree) -> dict[str, PyTree]:
+    """Return the numbers of a user's model by name: its `state_dict`, or the leaves of a pytree but its functions."""
+    if is_torch_module(model):
+        return dict(model.state_dict())
+    return {name: leaf for name, leaf in _name_leaves(model).items() if not callable(leaf)}
+
+
+def fill_model(like: PyTree, arrays: dict[str, PyTree]) -> PyTree:
+    """Return a copy of the user's model with the numbers that `list_model_arrays` has returned."""
+    expected = "one of the same form as the saved model"
+    if is_torch_module(like):
+        model = copy.deepcopy(like)
+        try:
+            model.load_state_dict(arrays)
+        except RuntimeError as error:
+            raise InputError("model", summarize_error(error), expected) from None
+        return model
+
+    leaves = _name_leaves(like)
+    if unmatched := (arrays.keys() - leaves.keys()) | (list_model_arrays(like).keys() - arrays.keys()):
+        raise InputError("model", f"one that differs in {min(unmatched)}", expected)
+    for name, array in arrays.items():
+        is_for_jax = isinstance(array, np.ndarray) and isinstance(leaves[name], jax.Array)
+        leaves[name] = as_jax_if_exact(array) if is_for_jax else array
+    return jax.tree.unflatten(jax.tree.structure(like, lambda leaf: leaf is None), leaves.values())
+
+
+def as_jax_if_exact(array: np.ndarray) -> np.ndarray | jax.Array:
+    """Convert an array to JAX, unless that would round it to 32 bits."""
+    is_exact = jax.dtypes.canonicalize_dtype(array.dtype, allow_extended_dtype=True) == array.dtype
+    return jax.device_put(array) if is_exact else array
+
+
+def _name_leaves(tree: PyTree) -> dict[str, PyTree]:
+    paths_and_leaves = jax.tree.leaves_with_path(tree, lambda leaf: leaf is None)
+    return {jax.tree_util.keystr(path).removeprefix("."): leaf for path, leaf in paths_and_leaves}

@@ -1,0 +1,118 @@
+"""The plot of a race, for `Race.plot` and for reports."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from ..core.results._plots import (
+    LINE_COLORS,
+    FigureMaker,
+    add_grid,
+    escape_math_text,
+    mask_diverged,
+    open_figure,
+    suits_log_axis,
+)
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
+
+    from .race import Race, Row
+
+_LINE_STYLES = ("-", "--", "-.")  # take turns once the colors are used up
+_RACE_POINTS = 300  # of a curve in a race; enough for a smooth line
+_MIN_RELATIVE_VALUE = 1e-16  # values below this fraction of the largest one are rounding errors, and are not shown
+
+
+def plot_race(result: Race, lower_bound: float | None, new_figure: FigureMaker = open_figure) -> Figure:
+    """Plot, for each solver of a race, the lowest objective value so far against the cost.
+
+    A line shows the median over the random seeds, and a band their range. A dot marks where a solver stopped by itself;
+    after it the line is dotted. Values are shown as the excess over `lower_bound`, or else over the lowest value of
+    all, so that the curves can be told apart near the end.
+    """
+    costs = _choose_costs(result)
+
+    # For each solver's name, an array of shape (seeds, costs).
+    values_by_solver = result.at(costs)
+    baseline = _find_lowest(values_by_solver) if lower_bound is None else lower_bound
+    excesses = {name: mask_diverged(solver_values - baseline) for name, solver_values in values_by_solver.items()}
+
+    figure = new_figure(7.2, 4.2)
+    axes = figure.subplots()
+    finite_excesses = np.concatenate([excess[np.isfinite(excess)] for excess in excesses.values()])
+
+    # An excess of exactly 0 has reached the baseline. It does not rule out a log axis, where it is clipped.
+    if suits_log_axis(finite_excesses[finite_excesses != 0]):
+        axes.set_yscale("log", nonpositive="clip")
+        top = finite_excesses.max()
+        bottom = max(finite_excesses[finite_excesses > 0].min(), _MIN_RELATIVE_VALUE * top)
+        axes.set_ylim(bottom / 2, 2 * top)
+
+    # The table has a row for each solver, the best first.
+    for rank, row in enumerate(result.table()):
+        _draw_solver(axes, row, rank, costs, excesses[row.name])
+
+    baseline_name = "the lowest of all" if lower_bound is None else "lower bound"
+    axes.set_xlabel("cost of the oracle calls, in gradients")
+    axes.set_ylabel(f"lowest value so far − {baseline_name}")
+    add_grid(axes)
+    axes.legend(frameon=False)
+    return figure
+
+
+def _find_lowest(values: Mapping[str, np.ndarray]) -> float:
+    """Return the lowest finite value that any solver has reached, or 0 if there is none."""
+    finite = np.concatenate([solver_values[np.isfinite(solver_values)] for solver_values in values.values()])
+    return float(finite.min()) if len(finite) else 0.0
+
+
+def _draw_solver(axes: Axes, row: Row, rank: int, costs: np.ndarray, values: np.ndarray) -> None:
+    """Plot one solver of a race: the median of `values`, of shape (seeds, costs), and a band for their range.
+
+    `row` is the solver's row in the table of results, and `row.cost` the cost at which it stopped. `rank`, its position
+    in that table, selects the color and the line style.
+    """
+    has_value = np.isfinite(values).any(axis=0)
+    costs = costs[has_value]
+    values = values[:, has_value]
+    median = np.nanmedian(values, axis=0)
+
+    color = LINE_COLORS[rank % len(LINE_COLORS)]
+    style = _LINE_STYLES[rank // len(LINE_COLORS) % len(_LINE_STYLES)]
+    is_running = costs <= row.cost
+    axes.plot(
+        costs[is_running],
+        median[is_running],
+        linestyle=style,
+        label=escape_math_text(row.name),
+        color=color,
+        linewidth=1.5,
+    )
+
+    has_ended_early = is_running.any() and not is_running.all()
+    if has_ended_early:
+        axes.plot(costs[is_running][-1], median[is_running][-1], "o", markersize=4, color=color)
+        axes.plot(costs[~is_running], median[~is_running], linestyle=":", color=color, linewidth=1.5)
+
+    if len(values) > 1:
+        lowest = np.nanmin(values, axis=0)
+        highest = np.nanmax(values, axis=0)
+        axes.fill_between(costs, lowest, highest, color=color, alpha=0.25, linewidth=0)
+
+
+def _choose_costs(result: Race) -> np.ndarray:
+    """Choose the costs at which the curves of a race are drawn: those of the records, or fewer if there are many."""
+    recorded = [curve.cost for curves in result.curves.values() for curve in curves]
+    costs = np.unique(np.append(np.concatenate(recorded), result.cost))
+    costs = costs[costs <= result.cost]
+    if len(costs) <= _RACE_POINTS:
+        return costs
+    # The geometric indices keep the detail of the first steps.
+    even = np.linspace(0, len(costs) - 1, _RACE_POINTS)
+    geometric = np.geomspace(1, len(costs) - 1, _RACE_POINTS)
+    return costs[np.unique(np.concatenate([even, geometric]).astype(int))]
