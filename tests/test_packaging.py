@@ -109,7 +109,7 @@ def test_every_requirement_has_an_exact_version_for_make():
 def test_requirements_have_no_upper_bounds():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     for requirement in project["dependencies"]:
-        assert re.fullmatch(r"[a-z0-9-]+>=[0-9.]+", requirement), requirement
+        assert re.fullmatch(r"[a-z0-9-]+>=[0-9.]+", requirement.partition(";")[0]), requirement
 
 
 def test_the_oldest_scikit_learn_allowed_has_validate_data():
