@@ -25,7 +25,7 @@ from benchmarks.jobs.data import (
 )
 from benchmarks.jobs.registry import compare
 
-PAPER_PSGD_RATE = 1e-2  # the best of three on the development data
+PAPER_PSGD_RATE = 3e-2  # the best of five on the development data
 ADAMW_RATE = 1e-2  # the best of 0.003, 0.01 and 0.03 for the small transformer on the development data
 
 

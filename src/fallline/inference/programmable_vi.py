@@ -702,7 +702,7 @@ def _refine_by_newton(
                 measures=_compute_metrics_once(problem, newton.x),
                 calls=run.calls + newton.oracle_calls,
             )
-            run = name_algorithm(run, *run._algorithm_ids(), "newton")
+            run = name_algorithm(run, *run.status.algorithm_ids, "newton")
 
     def remaining_gain() -> float:
         """Return the gain of one more Newton step. It is computed here only if it is not known yet."""

@@ -83,6 +83,7 @@ def review_final_point(
     if may_try_newton and _is_at_minimum(problem, solution.state.x):
         cause = "what it would gain is lost in rounding"
         status = ended(solver="a Newton step", ending=Ending.CONVERGED, steps=solution.steps, cause=cause)
+        status = dataclasses.replace(status, algorithm_ids=solution.status.algorithm_ids)  # The step was not taken.
         return dataclasses.replace(solution, status=status)
     if ending is Ending.INTERRUPTED or current_stop_reason():  # The user or a limit of the call has stopped the run.
         return solution

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from jaxtyping import PyTree
 
+from ...core.algorithms.solver import get_algorithm_ids
 from ...core.models.tensors import import_torch
 from ...distributed.co2 import CO2, GAP_SMOOTHING
 from .._shards import ParameterPart
@@ -36,7 +37,7 @@ class OuterMomentumRounds:
         self._parameter_shard = part
         self._peers = peers
         self._outer_options = method
-        self.algorithm_ids = method._algorithm_ids()
+        self.algorithm_ids = get_algorithm_ids(method)
 
         # The local steps of a round begin at the common model. With lookahead they begin at a prediction of the next
         # common model instead, which needs a tensor of its own.

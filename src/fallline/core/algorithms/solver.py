@@ -25,6 +25,7 @@ __all__ = [
     "Solver",
     "State",
     "evaluate",
+    "get_algorithm_ids",
     "init_solver_state",
     "label_solvers",
     "numbers_as_arrays",
@@ -182,6 +183,11 @@ class Solver(eqx.Module):
     def _algorithm_ids(self) -> tuple[str, ...]:
         """Return what a result names as its `algorithm`: ids or names of solvers, as in `results/_references.py`."""
         return (self.name,)
+
+
+def get_algorithm_ids(solver: Solver) -> tuple[str, ...]:
+    """Return the ids for a solver's `Status`. The method is private, so that it takes no name from users' solvers."""
+    return solver._algorithm_ids()  # pyright: ignore[reportPrivateUsage]
 
 
 def numbers_as_arrays(module: PyTree, dtype: DTypeLike) -> PyTree:

@@ -19,7 +19,7 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ..._deprecated import serve_old_names
-from ..algorithms.solver import Solver, State
+from ..algorithms.solver import Solver, State, get_algorithm_ids
 from ..arrays import trees
 from ..arrays._arrays import is_finite
 from ..arrays.memory import check_fits_in_memory
@@ -137,7 +137,7 @@ class RunExecutor:
             test=outcome.rule_index,
             rule_descriptions=self.rule_names,
             solver=self.solver.name,
-            algorithm_ids=self.solver._algorithm_ids(),
+            algorithm_ids=get_algorithm_ids(self.solver),
         )
         model = self._export_model(outcome.state)
 
@@ -406,7 +406,7 @@ class RunExecutor:
             test=np.int32(rule_index),
             rule_descriptions=self.rule_names,
             solver=self.solver.name,
-            algorithm_ids=self.solver._algorithm_ids(),
+            algorithm_ids=get_algorithm_ids(self.solver),
             cause=cause,
         )
 

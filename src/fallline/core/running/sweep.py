@@ -28,7 +28,7 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ..._deprecated import serve_old_names
-from ..algorithms.solver import Solver, label_solvers, numbers_as_arrays
+from ..algorithms.solver import Solver, get_algorithm_ids, label_solvers, numbers_as_arrays
 from ..arrays import trees
 from ..compilation._bounded_jit import BoundedCacheJit
 from ..compilation.debugging import allows_nonfinite
@@ -541,7 +541,7 @@ class _RunBatch:
             test=reshape_runs(np.asarray(outcome.rule_index)),
             rule_descriptions=setup.rule_descriptions,
             solver=setup.solver.name,
-            algorithm_ids=setup.solver._algorithm_ids(),
+            algorithm_ids=get_algorithm_ids(setup.solver),
         )
 
         # The table has the shape (records, runs, quantities).

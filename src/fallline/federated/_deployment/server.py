@@ -12,6 +12,7 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ..._deprecated import serve_old_names
+from ...core.algorithms.solver import get_algorithm_ids
 from ...core.arrays._arrays import is_finite
 from ...core.checkpoints.checkpoint import Checkpoint
 from ...core.results.result import warn_if_diverged
@@ -206,7 +207,7 @@ class Server(Messenger):
             test=np.int32(NO_STOPPING_RULE),
             rule_descriptions=(),
             solver=self.party.method.name,
-            algorithm_ids=self.party.method._algorithm_ids(),
+            algorithm_ids=get_algorithm_ids(self.party.method),
             cause=cause,
         )
         return build_result(self, answers, running_statistics, self.metrics.as_history(rounds), status)

@@ -14,6 +14,7 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ..._deprecated import serve_old_names
+from ...core.algorithms.solver import get_algorithm_ids
 from ...core.arrays import _arrays as arrays
 from ...core.checkpoints._identity import checkpoint_mismatch_error
 from ...core.checkpoints.checkpoint import Checkpoint
@@ -187,7 +188,7 @@ class RoundLoop:
             test=np.int32(met_rule_index),
             rule_descriptions=tuple(rule.describe() for rule in self._rules),
             solver=self._simulation.method.name,
-            algorithm_ids=self._simulation.method._algorithm_ids(),
+            algorithm_ids=get_algorithm_ids(self._simulation.method),
             cause=cause,
         )
 
