@@ -61,7 +61,7 @@ class OptaxOptimizer(Citable, Optimizer):  # pyright: ignore[reportUntypedBaseCl
                 "factory", got=type(factory).__name__, expected="a function of the learning rate, such as optax.adam"
             )
         self.factory = factory
-        super().__init__(params, {"lr": lr, "weight_decay": _default_weight_decay(factory), **options})
+        super().__init__(params, {"lr": lr, "weight_decay": _default_weight_decay(factory), **options})  # pyright: ignore[reportCallIssue]
         self._names = tuple(self.defaults)  # of the factory's options; PyTorch later adds its own to `defaults`
 
     def _algorithm_ids(self) -> tuple[str, ...]:
@@ -69,7 +69,7 @@ class OptaxOptimizer(Citable, Optimizer):  # pyright: ignore[reportUntypedBaseCl
         return (getattr(factory, "__name__", type(factory).__name__),)
 
     def __getstate__(self) -> dict[str, object]:
-        return {**super().__getstate__(), "factory": self.factory, "_names": self._names}
+        return {**super().__getstate__(), "factory": self.factory, "_names": self._names}  # pyright: ignore[reportGeneralTypeIssues]
 
     def add_param_group(self, param_group: dict[str, object]) -> None:
         """Add a group, and check its options."""

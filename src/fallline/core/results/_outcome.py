@@ -30,7 +30,7 @@ class Outcome:
     def _repr_html_(self) -> str:
         """Show the printed text in a notebook. The classes keep MathJax from reading the user's names as formulas."""
         text = html.escape(self._repr_mimebundle_()["text/plain"])
-        style = "white-space: pre-wrap; font-family: monospace; line-height: 1.3"
+        style = "white-space: pre-wrap; word-break: normal; font-family: monospace; line-height: 1.3"
         return f'<pre class="tex2jax_ignore mathjax_ignore" style="{style}">{text}</pre>'
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
