@@ -9,6 +9,8 @@ An end that the certificate does not accept is finished by Newton's method, with
 
 from __future__ import annotations
 
+import enum
+
 import numpy as np
 
 from ..core.results.status import Ending
@@ -45,26 +47,34 @@ _MIN_FINISHING_WORK = 3e9  # in array entries: some ten seconds
 _MIN_FINISHING_PRODUCTS = 2000  # a few steps by conjugate gradients
 
 
-def descend_by_quasi_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> None:
-    """Run the three phases from `x`, or from the monitor's checkpoint, until the `monitor` ends the run."""
-    notes = monitor.notes
-    monitor.name_algorithm("self-scaling-bfgs" if keeps_dense_inverse(problem) else "l-bfgs")
+class _Phase(enum.IntEnum):
+    """The phases of the descent. Checkpoints store these numbers."""
 
-    if "decrease_to_beat" not in notes:
-        notes.setdefault("earlier_gradients", problem.objective.calls["gradient"])
+    DESCENT = 1
+    NEWTON = 2
+    LAST_DESCENT = 3
+
+
+def descend_by_quasi_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> None:
+    """Run the three phases from `x` until the `monitor` ends the run. A resumed run skips to its stored phase."""
+    notes = monitor.notes
+    notes.setdefault("phase", _Phase.DESCENT)
+    notes.setdefault("earlier_gradients", problem.objective.calls["gradient"])
+
+    monitor.name_algorithm("self-scaling-bfgs" if keeps_dense_inverse(problem) else "l-bfgs")
+    if notes["phase"] == _Phase.DESCENT:
         _run_quasi_newton(problem, x, monitor, may_hand_over=problem.objective.function.is_smooth)
         if monitor.has_ended:
             return
-        notes["decrease_to_beat"] = _recent_decrease_per_gradient(monitor)
+        notes.update(phase=_Phase.NEWTON, decrease_to_beat=_recent_decrease_per_gradient(monitor))
         _begin_newton_window(monitor)
 
     monitor.name_algorithm("trust-region")
-    if "has_newton_lost" not in notes:
-        with monitor.handing_over_if(lambda: _judge_newton_window(monitor)):
-            trust_region_on_host(problem, monitor.x, monitor)
-        if "has_newton_lost" not in notes or not monitor.reopen():
+    if notes["phase"] == _Phase.NEWTON:
+        has_newton_lost = _run_newton_while_it_pays(problem, monitor)
+        if not (has_newton_lost and monitor.reopen()):
             return
-        monitor.restart_state = None
+        notes["phase"] = _Phase.LAST_DESCENT
 
     _run_quasi_newton(problem, monitor.x, monitor, may_hand_over=False)
 
@@ -193,18 +203,28 @@ def _begin_newton_window(monitor: IterationMonitor) -> None:
     monitor.notes.update(window_step=monitor.step, window_products=monitor.problem.objective.calls["hvp"])
 
 
-def _judge_newton_window(monitor: IterationMonitor) -> bool:
-    """At the end of a window of Newton steps, note and return whether quasi-Newton steps would have gained more."""
+def _run_newton_while_it_pays(problem: HostProblem, monitor: IterationMonitor) -> bool:
+    """Take Newton's steps, and return whether they have ended because a window of them gained too little."""
+    has_lost = False
+
+    def judge_finished_window() -> bool:
+        nonlocal has_lost
+        if monitor.step - monitor.notes["window_step"] >= _NEWTON_WINDOW:
+            has_lost = not _has_window_paid(monitor)
+            _begin_newton_window(monitor)
+        return has_lost
+
+    with monitor.handing_over_if(judge_finished_window):
+        trust_region_on_host(problem, monitor.x, monitor)
+    monitor.restart_state = None  # A checkpoint of this phase is of no use to the next.
+    return has_lost
+
+
+def _has_window_paid(monitor: IterationMonitor) -> bool:
+    """Return whether the latest window of Newton steps has done well, or beaten quasi-Newton steps for its cost."""
     notes = monitor.notes
     first_step = int(notes["window_step"])
-    if monitor.step - first_step < _NEWTON_WINDOW:
-        return False
-
     products = monitor.problem.objective.calls["hvp"] - notes["window_products"]
     cost_in_gradients = products * _cost_of(monitor.problem).gradients_per_product
     decrease = _value_at(monitor, first_step) - _value_at(monitor, monitor.step)
-    if decrease >= notes["decrease_to_beat"] * cost_in_gradients or _has_done_well_since(monitor, first_step):
-        _begin_newton_window(monitor)
-        return False
-    notes["has_newton_lost"] = True
-    return True
+    return decrease >= notes["decrease_to_beat"] * cost_in_gradients or _has_done_well_since(monitor, first_step)
