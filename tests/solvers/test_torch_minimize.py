@@ -114,6 +114,23 @@ def test_a_resumed_run_of_tensors_keeps_its_bits(tmp_path):
     )
 
 
+def test_a_loss_may_read_the_original_module_as_its_anchor():
+    anchor, _, _ = make_regression()
+    solution = fl.minimize(lambda module: (module.weight**2 + (module.weight - anchor.weight) ** 2).sum(), anchor)
+    torch.testing.assert_close(solution.x.weight, anchor.weight / 2)
+    with pytest.raises(fl.InputError, match="does not depend on the module that it is given"):
+        fl.minimize(lambda _: anchor.weight.square().sum(), anchor)
+
+
+@pytest.mark.parametrize("to_deviation", [lambda p: p, lambda p: torch.linalg.cholesky(p.diag()).diag() ** 2])
+def test_a_trial_point_outside_the_domain_shortens_the_step(to_deviation):
+    rows = 3 + make_regression()[1] / 100
+    start = torch.ones(2, 5, dtype=torch.float64)
+    solution = fl.minimize(lambda p: -torch.distributions.Normal(p[0], to_deviation(p[1])).log_prob(rows).sum(), start)
+    assert solution.success
+    torch.testing.assert_close(solution.x, torch.stack([rows.mean(0), rows.std(0, correction=0)]))
+
+
 def test_errors_name_their_cause():
     module, rows, targets = make_regression()
     with pytest.raises(fl.InputError, match=r"module.eval\(\)"):

@@ -168,7 +168,7 @@ def minimize(
         _run, solver=solver, steps=steps, options=options, checkpoint=checkpoint, start_time=start_time, throw=throw
     )
 
-    torch_call = recognize_torch_call(problem, x0, args, has_aux)
+    torch_call = recognize_torch_call(problem, x0, args, has_aux, copies_module=True)
     if torch_call is None:
         return run(spec, starts)
     if torch_call.problem.model.machine_epsilon > np.finfo(np.float32).eps:

@@ -13,7 +13,7 @@ from ..errors import InputError
 from ..objectives.problem import Objective
 from ..results.certificate import Certificate
 from .tensors import Module, Tensor, import_torch, is_tensor, is_torch_module, map_arrays, without_tensors
-from .torch_model import copy_with_parameters
+from .torch_model import TorchModel, copy_with_parameters
 from .torch_problem import TorchProblem
 from .torch_state import preserving_module
 
@@ -66,9 +66,16 @@ class TorchCall:
             layer.momentum = momentum
 
 
-def recognize_torch_call(problem: object, x: PyTree, args: tuple, has_aux: bool) -> TorchCall | None:
-    """Return the call of a loss of a module, or of a function that needs tensors. Return None for any other call."""
+def recognize_torch_call(
+    problem: object, x: PyTree, args: tuple, has_aux: bool, *, copies_module: bool = False
+) -> TorchCall | None:
+    """Return the call of a loss of a module, or of a function that needs tensors. Return None for any other call.
+
+    With `copies_module`, the loss gets a copy, so that it may read the original as an anchor or a teacher.
+    """
     leaves, structure = jax.tree.flatten(x)
+    if any(map(is_torch_module, leaves)) and not is_torch_module(x):
+        raise InputError("x0", got="PyTorch modules in a container", expected="one module, such as an nn.ModuleList")
     if not (is_torch_module(x) or (leaves and all(map(is_tensor, leaves)))):
         return None
     if isinstance(problem, Objective):
@@ -87,14 +94,29 @@ def recognize_torch_call(problem: object, x: PyTree, args: tuple, has_aux: bool)
         got = "an Objective of PyTorch with a symmetry, is_likelihood, or args and has_aux outside of it"
         raise InputError("problem", got, expected="none of these, or a function in JAX or NumPy")
     if is_torch_module(x):
-        return TorchCall(objective, x, TorchProblem(x, objective.value, lower_bound=objective.lower_bound))
+        module = copy_with_parameters(x, {}) if copies_module else x
+        call = TorchCall(objective, x, TorchProblem(module, objective.value, lower_bound=objective.lower_bound))
+        if copies_module:
+            _refuse_detached_loss(call.problem.model)
+        return call
 
     def loss(parameters: Module) -> Tensor:
         return objective.value(structure.unflatten(parameters))
 
+    if any(leaf.is_complex() for leaf in leaves):
+        raise InputError("x0", got="complex tensors", expected="real ones: use torch.view_as_complex in the function")
     start = jax.tree.map(_copy_as_floats, x)
     holder = import_torch().nn.ParameterList(jax.tree.leaves(start))
     return TorchCall(objective, start, TorchProblem(holder, loss, structure, lower_bound=objective.lower_bound))
+
+
+def _refuse_detached_loss(model: TorchModel) -> None:
+    """Raise an `InputError` if autograd leads from the loss to none of the parameters."""
+    with model.using_parameters(model.x):
+        value = model.loss_tensor(None)
+        if not model.reaches_parameters(value):
+            got = "a loss that does not depend on the module that it is given"
+            raise InputError("problem", got, expected="a function that uses its first argument, and does not detach")
 
 
 def _copy_as_floats(tensor: Tensor) -> Tensor:

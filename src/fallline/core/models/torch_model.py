@@ -337,6 +337,12 @@ class TorchModel(Model):
             p.grad = None
         return self.join_into_vector(gradients)
 
+    def reaches_parameters(self, value: Tensor) -> bool:
+        """Whether autograd may lead from a scalar to a parameter. A reentrant checkpoint hides those inside it."""
+        parameter_ids = set(map(id, self.parameters.values()))
+        is_connected = _has_node([value], lambda node: id(getattr(node, "variable", None)) in parameter_ids)
+        return is_connected or id(value) in parameter_ids or self._has_reentrant_checkpoint(value)
+
     def _has_reentrant_checkpoint(self, value: Tensor) -> bool:
         """Whether the loss uses reentrant activation checkpointing, which rules out exact Hessian products."""
         if self._is_reentrant is None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import threading
+import traceback
 from collections.abc import Callable, Mapping
 from typing import Any, TypeAlias
 
@@ -81,7 +83,16 @@ class TorchProblem(Oracles):
 
         # Error messages show this name, so use the name of the user's loss.
         value.__name__ = getattr(loss, "__name__", "loss")
-        super().__init__(value, gradient, hvp, **declared)
+
+        def undefined_vector() -> PyTree:
+            return _unflatten(model, structure, np.full(model.size, np.nan, model.dtype))
+
+        super().__init__(
+            _extend_domain(value, lambda: np.asarray(np.nan, model.dtype)),
+            _extend_domain(gradient, undefined_vector),
+            _extend_domain(hvp, undefined_vector),
+            **declared,
+        )
 
     @property
     def start(self) -> dict[str, np.ndarray]:
@@ -168,6 +179,29 @@ class TorchProblem(Oracles):
 
 def _flatten(model: TorchModel, x: _Point) -> np.ndarray:
     return np.concatenate([np.ravel(x[layer.name]) for layer in model.layers], dtype=model.dtype)
+
+
+def _extend_domain(function: Callable[..., PyTree], undefined: Callable[[], PyTree]) -> Callable[..., PyTree]:
+    """Return `undefined()` for a point that PyTorch finds outside the domain, so that solvers step back."""
+
+    @functools.wraps(function)
+    def extended(*points: PyTree) -> PyTree:
+        try:
+            return function(*points)
+        except InputError as error:
+            if error.__cause__ is None or not _is_domain_error(error.__cause__):
+                raise
+            return undefined()
+
+    return extended
+
+
+def _is_domain_error(error: BaseException) -> bool:
+    """Return whether a factorization has failed, or a distribution or a loss has refused the range of its input."""
+    *_, (innermost_frame, _) = traceback.walk_tb(error.__traceback__)
+    is_from_distribution = innermost_frame.f_globals.get("__name__", "").startswith("torch.distributions")
+    is_from_loss = innermost_frame.f_code.co_name in ("binary_cross_entropy", "gaussian_nll_loss")
+    return is_from_distribution or is_from_loss or isinstance(error, import_torch().linalg.LinAlgError)
 
 
 def _name_leaves(model: TorchModel, structure: PyTree, x: PyTree) -> _Point:
