@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 import sys
+import warnings
 from collections import Counter
 
 import jax
@@ -15,15 +16,16 @@ import numpy as np
 from benchmarks.by_version import load_generator
 from benchmarks.timing import report
 
-SMALL_SIZES = {"JAX": [4], "NumPy": [2, 3, 5, 8]}  # JAX compiles for each size
+SMALL_SIZES = {"NumPy": [2, 3, 5, 8], "JAX": [4]}  # JAX compiles for each size
 LARGE_SIZE = 300
 POINTS_PER_LARGE_ONE = 150
 
 
-def main(points: int = 3000, first_seed: int = 100_000) -> None:
+def main(points: int = 3000, first_seed: int = 300_000) -> None:
     jax.config.update("jax_disable_most_optimizations", True)  # The programs compile for longer than they run.
+    warnings.filterwarnings("ignore", "64-bit numbers")  # SciPy stores a `LinearConstraint` in float64.
     judge_point = load_generator("certification/constructed_points.py")["judge_point"]
-    groups = list(itertools.product(SMALL_SIZES, [np.float64, np.float32]))
+    groups = list(itertools.product(SMALL_SIZES, [np.float32, np.float64]))
     seeds = itertools.count(first_seed)
     counts = {}
     for library, dtype in groups:

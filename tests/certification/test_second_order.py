@@ -116,3 +116,15 @@ def test_no_verdict_on_a_constructed_point_is_false(library, precision, num_poin
         counts += of_point
     if precision is np.float64:
         assert counts["clear minimum, certified"] == counts["clear minimum"] > 0
+
+
+@pytest.mark.slow
+def test_a_redundant_constraint_in_float32_leads_to_no_distant_witness():
+    counts, _ = GENERATOR["judge_point"](100_959, "JAX", np.float32, n=4)
+    assert counts["clear minimum, certified"] == 1
+
+
+@pytest.mark.parametrize("seed", [200_088, 200_344], ids=["in a constraint", "in a stencil"])
+def test_rounding_at_the_origin_in_float32_decides_nothing(seed):
+    _, false_statements = GENERATOR["judge_point"](seed, "NumPy", np.float32, n=2)
+    assert not false_statements

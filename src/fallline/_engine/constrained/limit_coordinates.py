@@ -170,9 +170,7 @@ class LimitCoordinates:
     @functools.cached_property
     def slope_errors(self) -> np.ndarray:
         """A bound on the error of each of the `slopes`."""
-        gradient_error = bound_gradient_error(
-            self.problem, self.point, keep_finite(self._hessian_terms) @ np.abs(self.point.x)
-        )
+        gradient_error = bound_gradient_error(self.problem, self.point, keep_finite(self._hessian_terms))
         return gradient_error @ np.abs(self.axes) + np.abs(self.slopes) @ self._axis_errors
 
     @functools.cached_property

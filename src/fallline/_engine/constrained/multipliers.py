@@ -147,7 +147,7 @@ def bound_multiplier_errors(
         return errors
 
     fit = _prepare_multiplier_fit(point.jacobian, is_equation | is_inequality_held, is_free)
-    gradient_error = bound_gradient_error(problem, point, linear_terms=0.0)
+    gradient_error = bound_gradient_error(problem, point, hessian_terms=None)
     moves = POINT_ERROR_IN_EPSILONS * problem.machine_epsilon * np.abs(point.x) + distance * is_free / np.sqrt(
         max(is_free.sum(), 1)
     )

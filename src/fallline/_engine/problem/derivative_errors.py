@@ -17,6 +17,7 @@ __all__ = ["bound_gradient_error", "bound_hessian_error", "bound_jacobian_error"
 
 _TERM_ERROR_IN_EPSILONS = 10  # of a derivative, which comes from a chain of several rounded operations
 _FIRST_DIFFERENCE_MARGIN = 10  # on their estimated error; a one-sided stencil amplifies noise by about this factor
+_STENCIL_WIDTH = 4  # in steps, of five points on one side
 _SECOND_DIFFERENCE_MARGIN = 2  # on their estimated error, which at a bound is just the true one
 
 
@@ -32,9 +33,13 @@ def _bound_rounding_error(problem: HostProblem, x: np.ndarray, gradients: np.nda
     return problem.machine_epsilon * (_TERM_ERROR_IN_EPSILONS * np.abs(gradients) + 2 * hidden_terms)
 
 
-def bound_gradient_error(problem: HostProblem, point: Linearization, linear_terms: np.ndarray | float) -> np.ndarray:
-    """Bound the error of the objective's gradient. `linear_terms` is |H||x|, through which the rounding of x acts."""
-    of_point = POINT_ERROR_IN_EPSILONS * problem.machine_epsilon * linear_terms
+def bound_gradient_error(problem: HostProblem, point: Linearization, hessian_terms: np.ndarray | None) -> np.ndarray:
+    """Bound the error of the objective's gradient. The rounding of x acts through the `hessian_terms` |H|, if given."""
+    function = problem.objective.function
+    sizes = np.abs(point.x)
+    if isinstance(function, Numerical):  # Even at 0, the points of a stencil are rounded.
+        sizes = sizes + _STENCIL_WIDTH * function.difference_steps
+    of_point = 0 if hessian_terms is None else POINT_ERROR_IN_EPSILONS * problem.machine_epsilon * hessian_terms @ sizes
     of_differences = _FIRST_DIFFERENCE_MARGIN * problem.objective.gradient_error(point.x)
     if of_differences.any():  # The estimate belongs to the latest steps, which may not be those of `point`.
         of_differences += np.abs(problem.objective.gradient(point.x) - point.gradient)

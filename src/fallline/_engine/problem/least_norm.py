@@ -28,7 +28,7 @@ class LeastNormSolver:
     side. `is_unique`: whether the columns are independent.
     """
 
-    def __init__(self, matrix: Matrix):
+    def __init__(self, matrix: Matrix, rank_cutoff: float = _RANK_CUTOFF):
         """Prepare least-norm solutions for a matrix A, and set `is_unique` to whether its columns are independent.
 
         A small matrix gets its pseudoinverse. For a large one, the smaller of AᵀA and AAᵀ is factorized, with a tiny
@@ -38,7 +38,7 @@ class LeastNormSolver:
         self._pseudoinverse = None
         self._factor = None
         if rows * columns * min(rows, columns) <= _MAX_SVD_WORK:
-            self._pseudoinverse = np.linalg.pinv(dense(matrix), _RANK_CUTOFF)
+            self._pseudoinverse = np.linalg.pinv(dense(matrix), rank_cutoff)
         else:
             matrix = as_csr(matrix)
             if matrix.nnz > MAX_SPARSE_DENSITY * rows * columns:  # too many entries for sparse algebra to pay

@@ -176,7 +176,17 @@ class Neighborhood:
             return False
 
         threshold = cheap_threshold + self._gain_from_constraints(point) + self._gain_from_gradient(point)
-        return bool(decrease > threshold + self.value_noise)
+        return bool(decrease > threshold + self.value_noise) and self._do_constraints_resolve(point - self.x)
+
+    def _do_constraints_resolve(self, step: np.ndarray) -> bool:
+        """Return whether a step is long enough for the active constraints to tell if its direction is feasible."""
+        if self.problem.constraints is None:
+            return True
+        relative_length = np.nanmax(np.abs(step) / self.length_scales)
+        changes = abs(self.constraint_jacobian) @ self.length_scales
+        errors = 2 * self.constraint_rounding_errors
+        is_lost = (changes > errors) & (relative_length * changes < errors)
+        return not np.any(is_lost & self.is_constraint_active)
 
     def _gain_from_constraints(self, point: np.ndarray) -> float:
         """Bound the decrease from `x` to `point` that comes only from moving onto the active constraints c.
@@ -276,7 +286,10 @@ class FeasibleRay:
         is_active = self.neighborhood.is_constraint_active
         normals = submatrix(self.neighborhood.constraint_jacobian, is_active, None)
         normals = scaled(scaled(normals, None, self._variable_weights), 1 / self._typical_constraint_changes[is_active])
-        return LeastNormSolver(normals) if np.isfinite(entries(normals)).all() else None
+
+        # Redundant constraints differ by the errors of their normals. To solve for that difference would leave the ray.
+        rank_cutoff = self.neighborhood.problem.machine_epsilon**0.5
+        return LeastNormSolver(normals, rank_cutoff) if np.isfinite(entries(normals)).all() else None
 
     def rises_at_first(self, max_slope: float) -> bool:
         """Return whether the first change of the value that its errors and `max_slope` do not explain is a rise."""
@@ -299,6 +312,7 @@ class FeasibleRay:
         lowest_point = None
         lowest_change = 0.0  # Each change is the value at a point minus the value at the ray's origin.
         is_still_falling = False
+        is_behind_gap = False  # Where no feasible point was found, a rise may have been missed.
         for distance in _WALK_DISTANCES:
             if distance > _NEAR_DISTANCE:
                 if lowest_point is None or not is_still_falling:
@@ -310,6 +324,7 @@ class FeasibleRay:
             point = self.feasible_point(distance)
             if point is None:
                 is_still_falling = False
+                is_behind_gap = True
                 continue
 
             change = neighborhood.value_change_at(point)
@@ -325,9 +340,10 @@ class FeasibleRay:
             if has_risen:
                 break
             is_still_falling = change < lowest_change - value_error
-            if change < lowest_change:
+            if change < lowest_change and not is_behind_gap:
                 lowest_point = point
                 lowest_change = change
+            is_behind_gap = False
 
         if lowest_point is None or not neighborhood.is_clearly_lower(lowest_point):
             return None

@@ -18,6 +18,7 @@ from .cones import CurvatureRay, find_implicit_equations, find_min_curvature_in_
 __all__ = ["CriticalCone", "build_critical_cone"]
 
 _STEP_MARGIN = 2  # on Newton's step, which covers at least half of the distance to the solution (Kantorovich)
+_MAX_ANGLE = 0.02  # by which the errors of a Hessian may turn its eigenvector out of the cone
 _ERROR_FLOOR_FACTOR = 10  # no coordinate is scaled up so far that its errors exceed a tenth of the typical curvature
 
 
@@ -30,7 +31,7 @@ def build_critical_cone(
     """
     objective_hessian = dense(problem.objective.hessian(point.x))
     hessian_terms = keep_finite(np.abs(objective_hessian) + np.abs(constraint_curvature(problem, point.x, multipliers)))
-    gradient_error = bound_gradient_error(problem, point, hessian_terms @ np.abs(point.x))
+    gradient_error = bound_gradient_error(problem, point, hessian_terms)
     jacobian_error = bound_jacobian_error(problem, point)
     if not np.isfinite(gradient_error.sum() + jacobian_error.sum()):
         return None
@@ -103,6 +104,11 @@ class CriticalCone:
         if magnitudes.diagonal()[is_free].all():
             return is_free / np.sqrt(np.where(is_free, magnitudes.diagonal(), 1))
         return lengths * equilibrated(scaled(magnitudes, lengths, lengths))
+
+    def contains(self, direction: np.ndarray) -> bool:
+        """Return whether a unit vector of the span, in units of `scales`, is within about a degree of the cone."""
+        sides = self.sides * self.scales
+        return bool(np.all(sides @ direction >= -_MAX_ANGLE * np.linalg.norm(sides, axis=1)))
 
     def find_lowest_ray(self, hessian_errors: np.ndarray, threshold: float) -> CurvatureRay:
         """Return the least curvature on the cone, less its error, or a lower bound on it if that exceeds `threshold`.

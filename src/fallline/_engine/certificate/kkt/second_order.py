@@ -104,7 +104,7 @@ def _search_cone(cone: CriticalCone, face: Certificate, tolerance: float, *, is_
     ray = cone.find_lowest_ray(-cone.coordinates.hessian_errors, threshold=tolerance)
     is_negative = ray.curvature < -tolerance
     if ray.direction is not None and (is_negative or face.is_minimum or len(cone.sides) > 0):
-        for direction in (ray.direction, -ray.direction):
+        for direction in filter(cone.contains, (ray.direction, -ray.direction)):
             if refutation := _refute_along(cone, cone.scales * direction, face, is_saddle=is_negative):
                 return Assessment(refutation)
 
