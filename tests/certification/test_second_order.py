@@ -124,7 +124,8 @@ def test_a_redundant_constraint_in_float32_leads_to_no_distant_witness():
     assert counts["clear minimum, certified"] == 1
 
 
-@pytest.mark.parametrize("seed", [200_088, 200_344], ids=["in a constraint", "in a stencil"])
-def test_rounding_at_the_origin_in_float32_decides_nothing(seed):
+@pytest.mark.parametrize("seed", [200_088, 200_344, 300_124, 300_340])
+def test_errors_of_differences_in_float32_decide_nothing(seed):
+    """At the first two points rounding errors dominate, and at the others truncation errors."""
     _, false_statements = GENERATOR["judge_point"](seed, "NumPy", np.float32, n=2)
     assert not false_statements

@@ -17,6 +17,7 @@ __all__ = ["bound_gradient_error", "bound_hessian_error", "bound_jacobian_error"
 
 _TERM_ERROR_IN_EPSILONS = 10  # of a derivative, which comes from a chain of several rounded operations
 _FIRST_DIFFERENCE_MARGIN = 10  # on their estimated error; a one-sided stencil amplifies noise by about this factor
+_COMPARISON_MARGIN = 3  # on the difference of two estimates, whose errors may have the same sign
 _STENCIL_WIDTH = 4  # in steps, of five points on one side
 _SECOND_DIFFERENCE_MARGIN = 2  # on their estimated error, which at a bound is just the true one
 
@@ -43,6 +44,8 @@ def bound_gradient_error(problem: HostProblem, point: Linearization, hessian_ter
     of_differences = _FIRST_DIFFERENCE_MARGIN * problem.objective.gradient_error(point.x)
     if of_differences.any():  # The estimate belongs to the latest steps, which may not be those of `point`.
         of_differences += np.abs(problem.objective.gradient(point.x) - point.gradient)
+    if isinstance(function, Numerical) and function.is_scalar and function.given_jacobian is None:
+        of_differences += _COMPARISON_MARGIN * np.abs(function.short_step_gradient(point.x) - point.gradient)
     return _bound_rounding_error(problem, point.x, point.gradient) + of_point + of_differences
 
 

@@ -240,6 +240,32 @@ class Numerical(Function):
             return self._differentiate_all(x, values, term_error)
         return jacobian
 
+    def short_step_gradient(self, x: np.ndarray) -> np.ndarray:
+        """Return an objective's gradient from shorter steps. It shows truncation errors that their estimate misses."""
+
+        def differentiate(x: np.ndarray) -> np.ndarray:
+            gradient = self.jacobian(x)[0].copy()
+            values = self.values(x)
+
+            # Narrow bounds keep the steps below a third of the usual ones.
+            lower = self.clip_to_bounds(x - self.difference_steps)
+            upper = self.clip_to_bounds(x + self.difference_steps)
+            for i in np.flatnonzero(lower < upper).tolist():
+                estimate = estimate_partial_derivative(
+                    self.probe,
+                    x,
+                    values,
+                    i,
+                    max(self._value_error, _TINY),
+                    uses_five_points=True,
+                    bounds=(lower[i], upper[i]),
+                    first_step=np.inf,
+                )
+                gradient[i] = estimate.value[0]
+            return gradient
+
+        return self._cached("short steps", x, differentiate)
+
     def _has_linear_terms(self, x: np.ndarray, values: np.ndarray, jacobian: np.ndarray) -> bool:
         """Return whether the largest term of |J||x| is real, and no artifact of differences across a nearby kink."""
         index = np.argmax(np.linalg.norm(jacobian, axis=0) * np.abs(x))
