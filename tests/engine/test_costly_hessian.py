@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from scipy.optimize import nnls
+from sklearn.datasets import load_breast_cancer
 
 import fallline as fl
 from fallline._engine import costly_hessian, plan
@@ -60,6 +61,17 @@ def test_the_saddle_at_zero_is_left(rows):
     call = factorization(rows)
     solution = fl.minimize(**call | {"x0": jax.tree.map(np.zeros_like, call["x0"])})
     assert solution.success and solution.value == pytest.approx(least_value(rows), rel=1e-10)
+
+
+@pytest.mark.slow
+def test_a_saddle_whose_curvature_is_within_the_tolerance_is_left():
+    """The factors of raw data lack their tenth component. Relative to ‖H‖, its curvature is about −1e-5."""
+    table = load_breast_cancer().data.astype(np.float32)
+    left, singular_values, right = np.linalg.svd(table, full_matrices=False)
+    roots = np.append(singular_values[:9] ** 0.5, np.float32(0))
+    start = left[:, :10] * roots * 4, roots[:, None] * right[:10] / 4
+    solution = fl.minimize(lambda p: jnp.mean((p[0] @ p[1] - table) ** 2), start)
+    assert solution.value == pytest.approx(np.sum(singular_values[10:] ** 2) / table.size, rel=0.05)
 
 
 def test_nonnegative_factors_solve_their_own_nonnegative_least_squares():

@@ -27,6 +27,7 @@ from .covariance import Uncertainty, estimate_uncertainty
 
 __all__ = ["build_solution", "export_to_torch", "finalize_solution"]
 
+_MAX_COSTLY_PROFILES = 100  # parameters; a larger model is rarely read one parameter at a time
 _MAX_COSTLY_FIT_PARAMETERS = 3000  # Beyond, their Jacobian would take minutes.
 
 
@@ -89,14 +90,14 @@ def _estimate_uncertainty(problem: HostProblem, solved: Solved) -> tuple[Uncerta
         return None, ()
 
     run, _, active_set = solved
-    refit = functools.partial(refit_with_fixed_variable, problem)
+
+    # With many parameters and a costly Hessian, each profile takes as long as the run, so they wait for a request.
+    are_profiles_costly = problem.objective.function.hessian_cost is not None and len(run.x) > _MAX_COSTLY_PROFILES
+    refit = None if are_profiles_costly else functools.partial(refit_with_fixed_variable, problem)
     if squares := problem.objective.as_squares:
         if len(run.x) > _MAX_COSTLY_FIT_PARAMETERS or not squares.function.has_matrices(run.x):
             return None, (f"no standard errors: the Jacobian of these {len(run.x)} parameters is too large",)
-
-        # Each profile would cost as much as the run, so they wait for a request.
         problem = dataclasses.replace(problem, objective=squares)
-        refit = None
 
     active_set = active_set or ActiveSetModel(problem, run.x, _choose_multipliers(problem, solved))
     estimate, warnings = estimate_uncertainty(active_set, refit)

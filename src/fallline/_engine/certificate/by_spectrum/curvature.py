@@ -16,6 +16,7 @@ from .value_search import DescentStep
 
 __all__ = ["confirm_by_value_search", "examine_newton_step", "judge_negative_curvature", "search_negative_curvature"]
 
+_NOISE_MARGIN = 3  # since a search picks the most favorable of many rounding errors
 _MIN_DEPTH_FRACTION = 1e-3  # a gain below this fraction of the depth of the valley under a saddle does not count
 
 
@@ -168,7 +169,7 @@ def confirm_by_value_search(
     `newton_step` is expected, and does not count. The search includes the directions in `deflated_rows`.
     """
     known_gain = 0.0 if newton_step is None else 2 * newton_step.predicted_decrease
-    lower_point = examination.find_lower_point_nearby(deflated_rows, known_gain)
+    lower_point = examination.find_lower_point_nearby(deflated_rows, known_gain) or _search_weak_curvature(examination)
     descent_note = examination.record_descent(lower_point)
     if lower_point is not None and verdict is not Verdict.SECOND_ORDER_STATIONARY:
         contradiction = f"the derivatives indicate a {verdict}{descent_note}"
@@ -177,6 +178,20 @@ def confirm_by_value_search(
     if newton_step is not None and newton_step.proves_minimum:
         examination.certificate_fields.update(distance=newton_step.distance_to_minimum)
     return Finding(verdict, reason + descent_note)
+
+
+def _search_weak_curvature(examination: Examination) -> DescentStep | None:
+    """Return a step along a negative curvature within the tolerance, if it lowers the value clearly.
+
+    Such saddles are common in factorizations of raw data. A small problem leaves them by its restarts nearby.
+    """
+    spectrum = examination.spectrum
+    if examination.host is None or spectrum is None or spectrum.direction is None or spectrum.least_curvature >= 0:
+        return None
+    descent, _ = _search_both_ways(examination, spectrum.direction)
+    value_error = examination.rise_from_rounding(1) + examination.value_noise
+    min_decrease = examination.settings.tolerance * abs(examination.value) + _NOISE_MARGIN * value_error
+    return descent if descent.decrease > min_decrease else None
 
 
 serve_old_names(__name__)

@@ -275,7 +275,10 @@ def lanczos_spectrum(
             if is_last_step or _is_sign_clear(spectrum, tolerance):
                 break
 
-    if spectrum.least_curvature < -tolerance * spectrum.hessian_norm:
+    # A curvature within the tolerance counts as 0, but values along its direction may still show a way down.
+    eps = float(np.finfo(deflated_rows.dtype).eps)
+    min_searched_curvature = min(tolerance, max(tolerance**2, eps)) * spectrum.hessian_norm
+    if spectrum.least_curvature < -min_searched_curvature:
         ritz_vector = combination(multiply, start.astype(np.float64), weights)
         spectrum = _with_direction(spectrum, ritz_vector / np.linalg.norm(ritz_vector), multiply, deflated_rows.dtype)
         calls += Calls(hvp=spectrum.steps)

@@ -287,7 +287,7 @@ class _SpectralEvidence(Evidence):
             self._deflated_rows,
             examination.random,
             hessian_norm=examination.hessian_norm,
-            tolerance=settings.curvature_tolerance,
+            tolerance=_choose_lanczos_resolution(examination),
             failure_probability=settings.failure_probability,
             max_products=settings.max_hvp - int(examination.calls.hvp),
             report_progress=settings.report_progress,
@@ -461,6 +461,18 @@ def hessian_if_cheap(examination: Examination) -> np.ndarray | None:
     if examination.settings.uses_dense_hessian and examination.n <= _MAX_SMALL_DIMENSION:
         _compute_hessian(examination)
     return examination.hessian
+
+
+def _choose_lanczos_resolution(examination: Examination) -> float:
+    """Return the curvature, relative to ‖H‖, down to which Lanczos' method looks for a negative one.
+
+    That is less than the tolerance if a curvature within it could cancel the whole value over the point's own length.
+    """
+    tolerance = examination.settings.curvature_tolerance
+    quadratic_term = examination.hessian_norm * examination.point_norm**2 / 2
+    if examination.host is None or tolerance * quadratic_term <= abs(examination.value):
+        return tolerance
+    return min(tolerance, max(abs(examination.value) / quadratic_term, examination.machine_epsilon))
 
 
 def _compute_hessian(examination: Examination) -> None:
