@@ -6,10 +6,11 @@ A worker is one process, or a group of them among which ZeRO or FSDP shards the 
 from __future__ import annotations
 
 import collections
+import contextlib
 import math
 import sys
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from jaxtyping import PyTree
 
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
     from torch.distributed import ProcessGroup  # pyright: ignore[reportMissingImports]
     from torch.distributed.fsdp import FSDPModule  # pyright: ignore[reportMissingImports]
+
+_T = TypeVar("_T")
 
 
 class _Member(NamedTuple):
@@ -52,6 +55,17 @@ class ParameterPart:
     def frozen_tensors(self) -> list[Tensor]:
         """Return the same for the optimizer's frozen parameters, which do not belong to the part."""
         return [_local_tensor(p) for p in _list_parameters(self.optimizer) if not p.requires_grad]
+
+    def gather_objects(self, own: _T, group: ProcessGroup | None) -> list[_T]:
+        """Exchange a small Python object, and return that of each process in `group`."""
+        torch = import_torch()
+        objects = [own] * torch.distributed.get_world_size(group)
+
+        # NCCL sends objects from the current device, which is GPU 0 in every process that has not chosen one.
+        gpu = next((p.device for p in self.parameters if p.is_cuda), None)
+        with contextlib.nullcontext() if gpu is None else torch.cuda.device(gpu):
+            torch.distributed.all_gather_object(objects, own, group)
+        return objects
 
     def check_covers_parameters(self) -> None:
         """Raise `InputError` if the optimizer is about to train a parameter that does not belong to the part."""
@@ -119,7 +133,7 @@ class ParameterPart:
             size=len(self.read_vector()),
             group_count=count_process_groups(),  # needed only by `_make_group_without_outsiders`
         )
-        all_processes = _gather_members(this_process, group)
+        all_processes = self.gather_objects(this_process, group)
         ranks_by_position = _group_by_position(all_processes)
         if len(ranks_by_position) == 1:
             return group
@@ -258,14 +272,6 @@ def _group_by_position(members: list[_Member]) -> dict[tuple[int, ...], list[int
             "optimizer", got="shards that differ between the workers", expected="groups of equal size with one model"
         )
     return ranks_by_position
-
-
-def _gather_members(this_process: _Member, group: ProcessGroup | None) -> list[_Member]:
-    """Exchange the descriptions of all processes in `group`, and return them as a list."""
-    distributed = import_torch().distributed
-    members = [this_process] * distributed.get_world_size(group)  # placeholders, which the next line overwrites
-    distributed.all_gather_object(members, this_process, group)
-    return members
 
 
 def _list_parameters(optimizer: PyTree) -> list[PyTree]:

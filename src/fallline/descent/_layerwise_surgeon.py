@@ -20,6 +20,7 @@ import numpy as np
 
 from ..core.arrays import trees
 from ..core.errors import InputError
+from ..core.models._torch_gradients import compute_gradients
 from ..core.models.tensors import import_torch, is_tensor, without_tensors
 from ..core.models.torch_model import trainable_parameters
 from ..core.models.torch_state import preserving_module, preserving_random_state
@@ -173,7 +174,7 @@ class LayerwisePruner:
                 _check_free_disk(gradient_bytes, gradient_count)
 
                 # The user's losses may share one graph, so the backward pass must keep it.
-                gradients = torch.autograd.grad(loss, parameters, retain_graph=True, materialize_grads=True)
+                gradients = compute_gradients(loss, parameters, retain=True)
                 for name, gradient in zip(names, gradients, strict=True):
                     matrix = self._as_rows(name, gradient.to_dense().bfloat16()).contiguous()
                     file.write(matrix.view(torch.int16).numpy(force=True))  # NumPy has no bfloat16

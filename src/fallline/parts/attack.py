@@ -29,10 +29,11 @@ from jaxtyping import Array, ArrayLike, Float, PyTree
 from .._deprecated import accepts_box, serve_old_names
 from ..core.arrays import _arrays as arrays
 from ..core.arrays import trees
-from ..core.arrays.inputs import as_floats
+from ..core.arrays.inputs import as_floats, detached
 from ..core.compilation.compiling import jit_adaptive_effort
 from ..core.errors import InputError, check_count, check_nonnegative, is_traced
-from ..core.models.tensors import import_torch
+from ..core.models._torch_gradients import compute_gradients
+from ..core.models.tensors import import_torch, is_tensor, promote_to_float32
 from ..core.running.setup import as_random_key
 from .generators import generator
 from .sampling import uniform_ball
@@ -119,7 +120,7 @@ def _as_length_per_row(argument: str, value: ArrayLike, x: Array) -> Array:
     is_one_number = not isinstance(value, list | tuple) and np.ndim(value) == 0
     if is_one_number:
         check_nonnegative(argument, value)
-        return jnp.asarray(value, x.dtype)
+        return jnp.asarray(detached(value), x.dtype)
 
     expected = f"a number of at least 0, or one for each of the {len(x)} rows"
     lengths = as_floats(argument, value, expected, ndim=1)
@@ -215,19 +216,23 @@ def _run_pgd_attack(
     if getattr(output, "shape", None) != x.shape[:1]:
         raise InputError("loss", got=trees.describe_array(output), expected=f"one number for each of the {len(x)} rows")
 
+    def make_feasible(z: Array) -> Array:
+        center = x.astype(trees.real_dtype(x))  # in at least 32 bits
+        return _round_toward(_project(z, center, radius, box, p), x)
+
     def ascend(t: Array, carry: tuple[Array, _WorstInputs]) -> tuple[Array, _WorstInputs]:
         z, worst = carry
 
         # Each row's loss depends on that row alone, so one pullback of ones gives the gradients of all rows.
         losses, pullback = jax.vjp(row_losses, z)
         (gradient,) = pullback(jnp.ones_like(losses))
-        next_z = _project(z + _ascent_step(gradient, t, radius, step_size, p), x, radius, box, p)
+        next_z = make_feasible(z + _ascent_step(gradient, t, radius, step_size, p))
         return next_z, _update_worst(worst, z, losses)
 
     def run_from_start(index: Array, worst: _WorstInputs) -> _WorstInputs:
         z = x
         if key is not None:
-            z = _project(x + radius * _draw_unit_ball(jax.random.fold_in(key, index), x, p), x, radius, box, p)
+            z = make_feasible(x + radius * _draw_unit_ball(jax.random.fold_in(key, index), x, p))
         z, worst = jax.lax.fori_loop(0, steps, ascend, (z, worst))
         return _update_worst(worst, z, row_losses(z))
 
@@ -279,7 +284,8 @@ def pgd_attack_torch(
       random, and x itself is tried too.
     """
     torch = import_torch()
-    x = x.detach()
+    original = x.detach()
+    x = promote_to_float32(original)  # In 16 bits, short steps would be lost.
     low = x - radius
     high = x + radius
     if box:
@@ -297,11 +303,12 @@ def pgd_attack_torch(
     z = make_feasible(x + radius * offset)
 
     # Without `start`, x itself is the first candidate. With `start`, the loss −∞ lets any point replace x.
-    worst_inputs = x
-    worst_losses = loss(x).detach() if start is None else x.new_tensor(-math.inf)
+    worst_inputs = original
+    worst_losses = loss(original).detach() if start is None else x.new_tensor(-math.inf)
     for t in range(steps + 1):
+        candidate = _round_toward(z, original)
         with torch.set_grad_enabled(t < steps):  # the last pass only evaluates the final point
-            variable = z.detach().requires_grad_()
+            variable = candidate.detach().requires_grad_()
             losses = loss(variable)
 
         has_higher_loss = losses > worst_losses
@@ -310,14 +317,14 @@ def pgd_attack_torch(
         # Usually, `where` selects the rows. A single flag on the CPU uses a Python `if` instead, which saves a pass
         # over the batch. On a GPU, that `if` would have to wait for the device.
         if not is_scalar_on_cpu:
-            worst_inputs = torch.where(_expand_to_rows(has_higher_loss, x), z, worst_inputs)
+            worst_inputs = torch.where(_expand_to_rows(has_higher_loss, x), candidate, worst_inputs)
         elif has_higher_loss:
-            worst_inputs = z
+            worst_inputs = candidate
         worst_losses = losses.detach().fmax(worst_losses)
 
         if not losses.requires_grad:  # in the last pass, or if the loss is constant
             break
-        (gradient,) = torch.autograd.grad(losses, variable, torch.ones_like(losses), materialize_grads=True)
+        (gradient,) = compute_gradients(losses, [variable], by_row=True)
         z = make_feasible(z + _ascent_step(gradient, t, radius, step_size, p))
     return worst_inputs
 
@@ -346,6 +353,16 @@ def _project(z: PyTree, x: PyTree, radius: Array | float, box: PyTree, p: float)
         distance = xp.clip(_row_norms(offset), min=xp.finfo(x.dtype).tiny)
         z = x + offset * xp.clip(radius / distance, max=1)
     return z if box is None else xp.clip(z, *box)
+
+
+def _round_toward(z: PyTree, x: PyTree) -> PyTree:
+    """Round z to the dtype of x so that no entry moves away from x. The nearest number may lie outside the ball."""
+    if z.dtype == x.dtype:
+        return z
+    xp = arrays.array_namespace(x)
+    nearest = z.to(x.dtype) if is_tensor(z) else z.astype(x.dtype)
+    is_farther = xp.where(z > x, nearest > z, nearest < z)
+    return xp.where(is_farther, xp.nextafter(nearest, x), nearest)
 
 
 def _ascent_step(

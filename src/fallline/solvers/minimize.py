@@ -172,7 +172,8 @@ def minimize(
     if torch_call is None:
         return run(spec, starts)
     if torch_call.problem.model.machine_epsilon > np.finfo(np.float32).eps:
-        raise InputError("x0", got="parameters of 16 bits", expected="float32 or float64: convert them by .float()")
+        expected = "float32 or float64: convert them by .float(), and use no autocast"
+        raise InputError("x0", got="parameters of 16 bits, or a loss that computes in 16 bits", expected=expected)
     with keep_module_precision(torch_call.problem), using_point_transform(lambda x: x, torch_call.export):
         return export_to_torch(run(spec.for_torch(torch_call), without_tensors(starts)), torch_call)
 

@@ -55,7 +55,7 @@ class PeerGroup:
         objects = [own] * self.world_size
         if self.world_size > 1:
             with self._recording_failure():
-                self._distributed.all_gather_object(objects, own, self._group)
+                objects = self._part.gather_objects(own, self._group)
         self.wait()
         return objects
 

@@ -133,7 +133,12 @@ class _GroupMaximaCodec(DeviceCodec):
         layout = self.layout
         maxima, chosen_rows = self._magnitude_matrix(v).max(0)
 
-        row_totals = v.new_zeros(layout.rows).index_add_(0, chosen_rows, maxima)
+        # With repeated indices, only `index_add_` is deterministic on a CPU, and only `index_put_` on CUDA.
+        row_totals = v.new_zeros(layout.rows)
+        if v.is_cpu:
+            row_totals.index_add_(0, chosen_rows, maxima)
+        else:
+            row_totals.index_put_((chosen_rows,), maxima, accumulate=True)
         row_counts = torch.bincount(chosen_rows, minlength=layout.rows)
         row_magnitudes = row_totals / row_counts.clamp_(min=1)
 

@@ -186,17 +186,20 @@ def cast_to_run_precision(tree: PyTree) -> PyTree:
 
 
 def detached(value: PyTree) -> PyTree:
-    """Detach a tensor that requires a gradient, or those in a list or tuple, so that NumPy can read them.
+    """Make a tensor, or those in a list or tuple, readable by NumPy: detach it, and move it to the host.
 
     Anything else is returned as the same object.
     """
 
-    def has_gradient(item: PyTree) -> bool:
-        return hasattr(type(item), "detach") and getattr(item, "requires_grad", False)
+    def is_unreadable(item: PyTree) -> bool:
+        if type(item) in (list, tuple):
+            return any(map(is_unreadable, item))
+        is_tensor = hasattr(type(item), "detach") and hasattr(type(item), "is_cpu")
+        return is_tensor and (item.requires_grad or not (item.is_cpu or item.is_meta))
 
-    if type(value) in (list, tuple) and any(map(has_gradient, value)):
-        return type(value)(map(detached, value))
-    return value.detach() if has_gradient(value) else value
+    if not is_unreadable(value):
+        return value
+    return type(value)(map(detached, value)) if type(value) in (list, tuple) else value.detach().cpu()
 
 
 def _readable_by_numpy(value: PyTree) -> PyTree:

@@ -1,6 +1,7 @@
 """One interface to networks of Equinox, Flax NNX and PyTorch, and to plain pytrees of parameters."""
 
 from ..._deprecated import serve_old_names
+from ._torch_devices import leave_gpu_memory_to_pytorch
 from .adapter import adapt, split
 from .model import Layer, Model, is_weight
 from .tensors import as_array, as_tensor, is_tensor, is_torch_module, without_tensors
@@ -18,4 +19,5 @@ __all__ = [
     "without_tensors",
 ]
 
+leave_gpu_memory_to_pytorch()
 serve_old_names(__name__)

@@ -79,6 +79,14 @@ def get_sequence_number(node: Node) -> int:
     return node._sequence_nr()  # pyright: ignore[reportAttributeAccessIssue, reportPrivateUsage]
 
 
+def list_gradient_dtypes(node: Node) -> list[object]:
+    """List the dtypes of the gradients that a node of autograd receives."""
+    try:
+        return [metadata.dtype for metadata in node._input_metadata]  # pyright: ignore[reportPrivateUsage]
+    except (AttributeError, RuntimeError):  # Not every custom operation describes its results.
+        return []
+
+
 def read_saved_tensor(node: Node, name: str) -> Tensor | None:
     """Return the argument `name` that a node of autograd has saved for the backward pass, or None if it has not.
 

@@ -57,15 +57,18 @@ def is_array(value: object) -> bool:
     return isinstance(value, np.ndarray | jax.Array) or is_tensor(value)
 
 
+def promote_to_float32(tensor: Tensor) -> Tensor:
+    """Convert floats of fewer than 32 bits to float32."""
+    return tensor.float() if tensor.is_floating_point() and tensor.element_size() < 4 else tensor
+
+
 def as_array(tensor: Tensor) -> np.ndarray:
     """Convert a tensor to a NumPy array with floats of at least 32 bits, which shares its memory where it can."""
     torch = import_torch()
     tensor = tensor.detach()
     if tensor.layout is not torch.strided:
         tensor = tensor.to_dense()
-    if tensor.is_floating_point() and tensor.element_size() < 4:
-        tensor = tensor.float()
-    return tensor.numpy(force=True)
+    return promote_to_float32(tensor).numpy(force=True)
 
 
 def as_tensor(array: npt.ArrayLike) -> Tensor:

@@ -21,9 +21,11 @@ from ..errors import InputError, summarize_error
 from ..running.setup import as_random_key
 from . import _lightning
 from ._torch_copy import copy_module
+from ._torch_devices import using_autocast, without_tf32
+from ._torch_gradients import find_backward_dtypes, search_loss_scale, walk_autograd_graph
 from .model import Layer, Model, Vector
 from .tensors import Module, Tensor, arrays_by_path, as_tensor, import_torch, is_tensor, is_torch_module, map_arrays
-from .torch_state import preserving_module, preserving_random_state
+from .torch_state import preserving_module, preserving_random_state, without_cudnn
 
 __all__ = ["TorchModel", "assign_parameters", "copy_with_parameters", "trainable_parameters"]
 
@@ -92,11 +94,15 @@ def copy_with_parameters(module: Module, x: Mapping[str, Tensor]) -> Module:
 class TorchModel(Model):
     """A `torch.nn.Module` on any device. Batches go to the loss as the loader made them.
 
-    `parameters` holds the module's trained parameters by name, and `machine_epsilon` is that of the coarsest one.
+    `parameters` holds the module's trained parameters by name, and `machine_epsilon` is that of the coarsest one, or
+    of autocast once the loss has run.
     `has_exact_hvp` turns False if an operation has no second derivative, or a custom one has a wrong one. Products
-    with the Hessian then come from central differences of the gradient. The backward pass of the loss, `loss_function`,
-    begins with `loss_scale`, as under `torch.amp.GradScaler`.
+    with the Hessian then come from central differences of the gradient. A backward pass through float16 gets a loss
+    scale, unless `loss_scale` fixes one. `uses_full_precision` turns off TF32 and an enclosing autocast.
     """
+
+    uses_full_precision = False
+    _uses_float16: bool | None = None  # unknown until a loss has been computed
 
     def __init__(
         self, module: Module, loss: Callable[..., Tensor], key: PRNGKeyArray | int | None = 0, argument: str = "model"
@@ -128,7 +134,7 @@ class TorchModel(Model):
         self.x = self.join_into_vector(list(self.parameters.values()))
         self.dtype = np.dtype(np.float64 if torch.float64 in dtypes else np.float32)
         self.has_exact_hvp = True  # until Hessian products turn out to need finite differences
-        self.loss_scale = 1.0  # the factor on the loss in the backward pass, as under `torch.amp.GradScaler`
+        self.loss_scale: float | None = None
         self._is_lightning = _lightning.is_lightning_module(module)
         self._seed = None if key is None else _derive_seed(key)
 
@@ -286,7 +292,14 @@ class TorchModel(Model):
     def using_parameters(self, x: Vector, seed: int = 0) -> Generator[None]:
         """Return a context in which the module has the parameters `x`, and its random numbers follow `seed`."""
         start = None if self._seed is None else self._seed + seed
-        with preserving_module(self.module), preserving_random_state(start, self._devices):
+        with (
+            preserving_module(self.module),
+            preserving_random_state(start, self._devices),
+            contextlib.ExitStack() as precision,
+        ):
+            if self.uses_full_precision:
+                precision.enter_context(without_tf32())
+                precision.enter_context(using_autocast({}))
             for p, piece in zip(self.parameters.values(), self.split_into_tensors(x), strict=True):
                 p.data = piece
             if self._is_lightning:
@@ -306,7 +319,16 @@ class TorchModel(Model):
         if not is_tensor(value) or value.numel() != 1:
             got = f"a tensor of shape {tuple(value.shape)}" if is_tensor(value) else type(value).__name__
             raise InputError("loss", got, expected="a scalar tensor, the mean over the batch")
+        self._read_precision(value)
         return value.reshape(()) if value.ndim else value
+
+    def _read_precision(self, value: Tensor) -> None:
+        """Learn from the first loss with a graph whether it computes in 16 bits."""
+        if self._uses_float16 is None and value.requires_grad:
+            torch = self._torch
+            dtypes = find_backward_dtypes(value) & {torch.float16, torch.bfloat16}
+            self._uses_float16 = torch.float16 in dtypes
+            self.machine_epsilon = max([self.machine_epsilon, *(torch.finfo(dtype).eps for dtype in dtypes)])
 
     def loss(self, x: Vector, batch: PyTree, seed: int) -> float:
         with self.using_parameters(
@@ -318,13 +340,24 @@ class TorchModel(Model):
         """Return the loss on a batch and its gradient at `x`. The loss is scaled up for the backward pass alone."""
         with self.using_parameters(x, seed):
             value = self.loss_tensor(batch)
-            gradient = self.flat_gradient_of(value if self.loss_scale == 1 else value.float() * self.loss_scale)
-            if self.loss_scale != 1:
-                gradient /= self.loss_scale
-            return float(value.detach()), gradient
+            return float(value.detach()), self.flat_gradient_of(value)
 
     def flat_gradient_of(self, value: Tensor, *, retain: bool = False) -> Vector:
         """Return the gradient of a scalar computed inside `using_parameters`. `retain` keeps autograd's graph."""
+        self._read_precision(value)
+        if self._uses_float16:
+            return self._apply_loss_scale(lambda scale: self.unscaled_gradient_of(scale * value.float(), retain=True))
+        return self.unscaled_gradient_of(value, retain=retain)
+
+    def _apply_loss_scale(self, backward: Callable[[float], Vector]) -> Vector:
+        """Return `backward(scale) / scale` for a suitable loss scale."""
+        if self.loss_scale is not None:
+            return backward(self.loss_scale) / self.loss_scale
+        (flat,) = search_loss_scale(lambda scale: [self._torch.as_tensor(backward(scale), device=self._home())])
+        return self._as_vector(flat)
+
+    def unscaled_gradient_of(self, value: Tensor, *, retain: bool = False) -> Vector:
+        """Return the gradient from one plain backward pass, which may underflow in float16."""
         if not value.requires_grad:
             return self.zeros()
         if not self._has_reentrant_checkpoint(value):
@@ -366,9 +399,7 @@ class TorchModel(Model):
         gradient_edges: list[Any] = []  # This caches the graph of the gradient between products.
 
         def multiply(v: Vector) -> Vector:
-            # A scaled loss indicates a precision so low that autograd's second derivatives would underflow.
-            is_loss_scaled = self.loss_scale != 1
-            if self.has_exact_hvp and not is_loss_scaled:
+            if self.has_exact_hvp:
                 product = self._try_exact_product(x, v, batch, seed, gradient_edges, retain=retain)
                 if product is not None:
                     return product
@@ -397,6 +428,9 @@ class TorchModel(Model):
                 is_twice_differentiable = self._build_gradient_graph(x, batch, seed, gradient_edges)
                 if not is_twice_differentiable:
                     return None
+            if self._uses_float16:
+                gradient_edges[:] = [None]  # The unscaled graph has served for the checks, and can be freed.
+                return self._apply_loss_scale(functools.partial(self._multiply_scaled_loss, x, v, batch, seed))
             return self._multiply_exactly(gradient_edges, v, retain)
         except self._torch.OutOfMemoryError:
             raise
@@ -411,7 +445,7 @@ class TorchModel(Model):
         uses_cudnn = is_recurrent and any(device.type == "cuda" for device in self._devices)
         with (
             torch.nn.attention.sdpa_kernel(torch.nn.attention.SDPBackend.MATH),
-            torch.backends.cudnn.flags(False) if uses_cudnn else contextlib.nullcontext(),
+            without_cudnn() if uses_cudnn else contextlib.nullcontext(),
         ):
             yield
 
@@ -464,6 +498,14 @@ class TorchModel(Model):
         outputs, cotangents = zip(*pairs, strict=True)
         return self._backpropagate(outputs, cotangents, retain)
 
+    def _multiply_scaled_loss(self, x: Vector, v: Vector, batch: PyTree, seed: int, scale: float) -> Vector:
+        """Multiply `v` by the Hessian of `scale` times the loss. Both backward passes need that scale."""
+        with self.using_parameters(x, seed):
+            value = scale * self.loss_tensor(batch).float()
+            parameters = list(self.parameters.values())
+            gradients = self._torch.autograd.grad(value, parameters, create_graph=True, allow_unused=True)
+            return self._multiply_exactly(list(map(_find_gradient_edge, gradients)), v, retain=False)
+
     def _agrees_with_differences(self, product: Vector, x: Vector, v: Vector, batch: PyTree, seed: int) -> bool:
         """Whether a Hessian `product` with `v` equals that by central differences, within the error of those."""
         coarse = self._multiply_by_differences(x, v, batch, seed, length=1.0)
@@ -488,8 +530,9 @@ class TorchModel(Model):
         step = length * self.machine_epsilon ** (1 / 3) * typical_parameter / largest_entry
 
         # The first gradient is turned into the product in place, since each vector is as large as the model.
-        _, product = self.gradient(self.moved(x, step * v), batch, seed)
-        _, gradient_behind = self.gradient(self.moved(x, -step * v), batch, seed)
+        with without_tf32():
+            _, product = self.gradient(self.moved(x, step * v), batch, seed)
+            _, gradient_behind = self.gradient(self.moved(x, -step * v), batch, seed)
         product -= gradient_behind
         product /= 2 * step
         return product
@@ -522,16 +565,7 @@ def _is_extension_node(node: Any) -> bool:
 
 def _has_node(tensors: Iterable[Tensor], predicate: Callable[[Any], bool]) -> bool:
     """Whether autograd's graph behind some tensors has a node that satisfies a predicate."""
-    pending = [tensor.grad_fn for tensor in tensors if tensor is not None and tensor.grad_fn is not None]
-    visited = set(pending)
-    while pending:
-        node = pending.pop()
-        if predicate(node):
-            return True
-        unvisited = {parent for parent, _ in node.next_functions if parent is not None} - visited
-        visited |= unvisited
-        pending += unvisited
-    return False
+    return any(map(predicate, walk_autograd_graph(*tensors)))
 
 
 def _describe_layers(module: Module, parameters: Mapping[str, Tensor]) -> tuple[Layer, ...]:

@@ -55,6 +55,7 @@ class TorchProblem(Oracles):
 
         # `TorchModel` passes a batch to its loss, and this loss needs none.
         model = TorchModel(module, lambda module, _: loss(module), key=0, argument="module")
+        model.uses_full_precision = True  # as the bounds on the rounding errors of a certificate assume
         self.model = model
         self._structure = structure
         _refuse_random_loss(model)

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from ..._deprecated import serve_old_names
+from ._torch_devices import list_accelerators
 from ._torch_private import get_buffer_table, is_compiler_loaded
 from .tensors import Module, Tensor, import_torch
 
@@ -38,7 +39,7 @@ def _restoring(restore: Callable[[], None]) -> Generator[None]:
             raise
 
 
-def _without_cudnn() -> contextlib.AbstractContextManager[None]:
+def without_cudnn() -> contextlib.AbstractContextManager[None]:
     """Turn cuDNN off, and return a context at whose end it is as before."""
     cudnn = import_torch().backends.cudnn
     was_enabled = cudnn.enabled
@@ -64,7 +65,7 @@ def preserving_module(module: Module, *, in_eval_mode: bool = False) -> Generato
 
     # cuDNN has no backward pass for a recurrent layer in evaluation mode, so PyTorch's own kernels are used then.
     must_avoid_cudnn = in_eval_mode and any(isinstance(part, torch.nn.RNNBase) for part in submodules)
-    kernels = _without_cudnn() if must_avoid_cudnn else contextlib.nullcontext()
+    kernels = without_cudnn() if must_avoid_cudnn else contextlib.nullcontext()
     with eager, kernels, torch.inference_mode(False), torch.enable_grad(), _restoring(restore):
         _replace_buffers_by_copies(submodules)
         for parameter in module.parameters():
@@ -117,7 +118,7 @@ def preserving_random_state(
 
     **Arguments:**
     - `seed`: if given, it seeds the global generators at the start of the block.
-    - `devices`: the PyTorch devices in use. The generator of each accelerator, such as a GPU, is included.
+    - `devices`: devices whose generators are included, besides those of the accelerator that the program has started.
     - `extra_generators`: further `torch.Generator` objects to restore.
     """
     torch = import_torch()
@@ -126,6 +127,7 @@ def preserving_random_state(
     generator_states = [generator.get_state() for generator in generators]
 
     # Each accelerator's generator is reached through its own module, such as `torch.cuda`.
+    devices = {*devices, *list_accelerators()}
     accelerators = [(torch.get_device_module(device), device) for device in devices if device.type != "cpu"]
     accelerator_states = [backend.get_rng_state(device) for backend, device in accelerators]
     python_state = random.getstate()

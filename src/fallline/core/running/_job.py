@@ -164,7 +164,7 @@ def accepts_run_options(function: Callable[_P, _T]) -> Callable[_P, _T]:
     """Decorate a function so that its keywords `progress`, `callback`, `checkpoint` and `seconds` govern all its loops.
 
     Each call runs as a `Job`, which holds these options in a context variable, where the loops find them.
-    Tensors among the arguments are data, so they are detached.
+    Tensors among the arguments are data, so they are detached and moved to the host.
     """
 
     @functools.wraps(function)

@@ -29,7 +29,12 @@ from .modes import compute_train_and_eval_losses, count_trained_steps
 from .order_checks import check_label_order
 from .passes import PassRecorder
 from .signs import FaultSign, Remedy, make_fault_sign
-from .target_checks import MIN_STEPS_TO_LEARN_LABELS, PerTargetResults, check_learned_targets, read_per_target_results
+from .target_checks import (
+    MIN_STEPS_TO_LEARN_LABELS,
+    DeviceTargetResults,
+    check_learned_targets,
+    read_per_target_results,
+)
 from .terms import find_dominated_terms, find_gradient_free_terms, list_gradient_free_terms
 from .token_checks import check_tokens_and_labels, format_first_example
 from .torch_trace import classify_nonfinite_parameters, classify_nonfinite_tensor
@@ -39,7 +44,6 @@ from .weight_checks import check_pretrained_weights, find_frozen_random_head, fi
 if TYPE_CHECKING:
     from torch.optim import Optimizer  # pyright: ignore[reportMissingImports]
 
-_INITIAL_LOSS_SCALE = 2.0**16  # the first one of `torch.amp.GradScaler`
 _MIN_NONZERO_FRACTION = 0.9  # of a gradient in float16: if fewer are left without a loss scale, it underflows
 _EXPLOSION_FACTOR = 100.0  # times the first loss: a failure after such growth is one of the learning rate
 _MAX_NORM_BATCHES = 6  # whose gradients are compared with those that the loop has left
@@ -49,7 +53,6 @@ _LOSS_CHECK_NAME = "what enters the loss"
 _DEPENDENCE_CHECK_NAME = "what each prediction depends on"
 
 _UNLISTED_CHECK = ""  # the name of a check that is not listed in `completed_checks`
-_LOSS_SCALES = (_INITIAL_LOSS_SCALE, _INITIAL_LOSS_SCALE**0.5)  # the second is tried since the first may overflow
 
 
 def _classify_nonfinite(array: PyTree) -> str:
@@ -299,9 +302,8 @@ class Inspection:
         model = training.model
         trace = self.first_batch_trace
 
-        # In float16, underflow could look like a missing gradient, so first scale the loss if necessary.
         if isinstance(model, TorchModel) and any(node.dtype == "float16" for node in trace.nodes):
-            self._choose_loss_scale(model)
+            self._note_underflow(model)
 
         # A layer that is not in the optimizer needs no gradient.
         gradient = self._first_batch_gradient
@@ -342,32 +344,16 @@ class Inspection:
             # Report only certain faults here. A mere suspicion is tested later, by a short trial training.
             yield from (fault for fault in faults if fault.is_certain)
 
-    def _choose_loss_scale(self, model: TorchModel) -> None:
-        """Scale the loss up, as `GradScaler` would, if many entries of the gradient underflow to 0 in float16.
-
-        If a scale is needed, it is stored in `model.loss_scale`, `_first_batch_gradient` is recomputed, and a note is
-        recorded. Otherwise the scale is 1.
-        """
+    def _note_underflow(self, model: TorchModel) -> None:
+        """Record a note if many entries of the gradient are 0 in float16 without a loss scale."""
         assert self._first_batch_gradient is not None
-        unscaled_gradient = self._first_batch_gradient
-        unscaled_nonzero_count = int((unscaled_gradient != 0).sum())
+        with model.using_parameters(self.training.x):
+            unscaled_gradient = model.unscaled_gradient_of(model.loss_tensor(self.training.batches[0]))
 
-        for scale in _LOSS_SCALES:
-            model.loss_scale = scale
-            is_finite = self._has_finite_gradient(batch_index=0)
-            if not is_finite:
-                continue
-
-            scaled_nonzero_count = int((self._first_batch_gradient != 0).sum())
-            underflows_without_scale = unscaled_nonzero_count < _MIN_NONZERO_FRACTION * scaled_nonzero_count
-            if underflows_without_scale:
-                sentence = "gradients underflow in float16 without a loss scale, so all measurements use one"
-                advice = "use torch.amp.GradScaler, or bfloat16"
-                self.record_signs([make_fault_sign("underflow", sentence, advice, is_certain=False)])
-                return
-
-        model.loss_scale = 1.0
-        self._first_batch_gradient = unscaled_gradient
+        if (unscaled_gradient != 0).sum() < _MIN_NONZERO_FRACTION * (self._first_batch_gradient != 0).sum():
+            sentence = "gradients underflow in float16 without a loss scale, so all measurements use one"
+            advice = "use torch.amp.GradScaler, or bfloat16"
+            self.record_signs([make_fault_sign("underflow", sentence, advice, is_certain=False)])
 
     def _get_torch_optimizer(self) -> Optimizer | None:
         adapter = self.training.optimizer
@@ -441,7 +427,7 @@ class Inspection:
         training = self.training
         model = training.model
         assert isinstance(model, TorchModel)
-        results_by_batch: list[PerTargetResults] = []
+        results_by_batch: list[DeviceTargetResults] = []
         for seed, batch in enumerate(training.batches[: training.budget.max_batches // 2]):
             training.before_each_pass()
             with model.using_parameters(training.x, seed):

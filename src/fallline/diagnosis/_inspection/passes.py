@@ -84,7 +84,7 @@ class PassRecorder:
             trace = recorder.finish(loss)
             if checks:
                 with recorder.checking_gradients(loss):
-                    model.flat_gradient_of(loss)  # runs the backward pass
+                    model.unscaled_gradient_of(loss)  # runs the backward pass
         self.unregistered_tensors = recorder.unregistered_tensors
         return trace
 

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from ...core.models._torch_gradients import walk_autograd_graph
 from ...core.models._torch_private import read_ignored_label, read_saved_tensor
 from ...core.models.tensors import as_array, import_torch
 from .examples import Tokenizer, describe_token
 from .signs import FaultSign, make_fault_sign, make_warning_sign
-from .torch_trace import walk_autograd_graph
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
@@ -28,6 +28,7 @@ _NUM_LEADING_POSITIONS = 4  # of the labeled part of a sequence, which are judge
 _MAX_CLASSES = 100  # of a classifier whose classes should all occur; with more, rare ones are usual
 _TARGETS_PER_CLASS = 20  # on average: a class with a quarter of the mean frequency is then missed in under 1% of cases
 
+_MAX_TARGETS_ON_DEVICE = 2**16  # of a batch, whose results then take 1 MB there
 _LAST_POSITION = -1  # the code for the last labeled token of a sequence, in `PerTargetResults.positions`
 _MIN_OCCURRENCES_PER_LABEL = 4  # on average, from which the frequencies of the labels count as reliable
 
@@ -47,7 +48,15 @@ class PerTargetResults(NamedTuple):
     num_classes: int
 
 
-def read_per_target_results(loss: Tensor, num_examples: int) -> PerTargetResults | None:
+class DeviceTargetResults(NamedTuple):
+    """Labels, losses, correctness and validity of all targets, as the rows of a tensor that nothing has waited for."""
+
+    rows: Tensor
+    num_examples: int
+    num_classes: int
+
+
+def read_per_target_results(loss: Tensor, num_examples: int) -> DeviceTargetResults | None:
     """Return the label, the loss and the correctness of each target that a PyTorch cross entropy does not ignore.
 
     They are read from the tensors that the cross entropy has saved for the backward pass. Return None if these tensors
@@ -68,6 +77,13 @@ def read_per_target_results(loss: Tensor, num_examples: int) -> PerTargetResults
     # Stack the four results as floats, so that a single copy brings them from the device to the host.
     results = (labels, -label_log_probabilities, is_correct, is_valid_label)
     stacked_results = import_torch().stack([result.float().flatten() for result in results])
+    if labels.numel() > _MAX_TARGETS_ON_DEVICE:
+        stacked_results = stacked_results.cpu()
+    return DeviceTargetResults(stacked_results, num_examples, class_count)
+
+
+def _copy_to_host(results: DeviceTargetResults) -> PerTargetResults:
+    stacked_results, num_examples, class_count = results
     host_labels, host_losses, host_is_correct, host_is_valid = as_array(stacked_results)
     is_kept = host_is_valid.astype(bool)
 
@@ -112,7 +128,7 @@ def _compute_sequence_positions(is_counted: np.ndarray) -> np.ndarray:
 
 
 def check_learned_targets(
-    batches: Sequence[PerTargetResults], tokenizer: Tokenizer | None, location: str, *, has_trained_enough: bool
+    batches: Sequence[DeviceTargetResults], tokenizer: Tokenizer | None, location: str, *, has_trained_enough: bool
 ) -> Iterator[FaultSign]:
     """Yield signs of classes that never occur as a label, and of labels or positions that the model does not learn.
 
@@ -123,7 +139,7 @@ def check_learned_targets(
     """
     if not batches:
         return
-    targets = _pool_target_results(batches)
+    targets = _pool_target_results([_copy_to_host(batch) for batch in batches])
     if not targets.labels.size or not np.isfinite(targets.losses).all():
         return
 

@@ -208,9 +208,10 @@ def find_frozen_running_statistics(module: nn.Module) -> Iterator[FaultSign]:
 def check_half_precision_updates(parameters: Mapping[str, Tensor], optimizer: Optimizer) -> Iterator[FaultSign]:
     """Yield a sign if an optimizer like Adam updates 16-bit weights, so that its `eps` or its steps are rounded to 0.
 
-    Such an optimizer is recognized by the option `eps`. Only PyTorch's own optimizers are judged.
+    Such an optimizer is recognized by the option `eps`. Only those of PyTorch and of this library are judged.
     """
-    if not type(optimizer).__module__.startswith("torch.optim"):
+    is_ours = type(optimizer).__module__.startswith("fallline.compat._optimizers")
+    if not is_ours and not type(optimizer).__module__.startswith("torch.optim"):
         return  # others may keep weights in 32 bits, or round stochastically
     names = {id(parameter): name for name, parameter in parameters.items()}
     weight_count = 0
@@ -226,7 +227,8 @@ def check_half_precision_updates(parameters: Mapping[str, Tensor], optimizer: Op
             weight_count += parameter.numel()
             if parameter.element_size() > 2:  # more than 16 bits
                 continue
-            if not group.get("fused") and float(import_torch().tensor(eps, dtype=parameter.dtype)) == 0:
+            computes_in_float32 = is_ours or group.get("fused")
+            if not computes_in_float32 and float(import_torch().tensor(eps, dtype=parameter.dtype)) == 0:
                 name = names[id(parameter)]
                 sentence = (
                     f"{name} is in float16, where the optimizer's eps of {eps:g} is 0, so that its step divides by 0"

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 
+from ...core.models._torch_gradients import walk_autograd_graph
 from ...core.models._torch_private import MODULE_CALL_NAME, get_sequence_number, is_traced_or_transformed
 from ...core.models.tensors import as_array, import_torch
 from . import graph
@@ -543,18 +544,6 @@ def _is_float16_underflow(computed: Sequence[Tensor | None], received: Sequence[
         return False
     largest_entry = max(abs(float(extreme)) for extreme in wide.aminmax())
     return 0 < largest_entry < _FLOAT16_UNDERFLOW
-
-
-def walk_autograd_graph(loss: Tensor) -> Iterator[Any]:
-    """Yield the nodes of autograd's graph behind a tensor, breadth first. Their attributes depend on their kind."""
-    queue = [] if loss.grad_fn is None else [loss.grad_fn]
-    visited = set(queue)
-    for function in queue:
-        yield function
-        for successor, _ in function.next_functions:
-            if successor is not None and successor not in visited:
-                visited.add(successor)
-                queue.append(successor)
 
 
 def _shape(tensor: Tensor) -> tuple[int, ...]:

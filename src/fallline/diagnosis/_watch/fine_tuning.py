@@ -13,7 +13,7 @@ from .._inspection.graph import Trace
 from .._inspection.signs import FaultSign
 from .._inspection.target_checks import (
     MIN_STEPS_TO_LEARN_LABELS,
-    PerTargetResults,
+    DeviceTargetResults,
     check_learned_targets,
     read_per_target_results,
 )
@@ -50,7 +50,7 @@ class FineTuningChecks:
         self._model: weakref.ref[nn.Module] | None = None
         self._examples: list[TokenizedExample] = []
         self._are_examples_checked = False
-        self._recent_target_results: collections.deque[tuple[int, PerTargetResults]] = collections.deque(
+        self._recent_target_results: collections.deque[tuple[int, DeviceTargetResults]] = collections.deque(
             maxlen=_MAX_STORED_BATCHES
         )
         self._num_passes = 0

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from ...core.models._torch_devices import AutocastState, using_autocast
 from ...core.models._torch_private import is_compiled_module, list_function_modes, set_function_modes
 from ...core.models.tensors import arrays_by_path, as_array, import_torch, is_tensor, map_arrays
 from ...core.models.torch_state import preserving_module, preserving_random_state
@@ -39,6 +40,7 @@ class ModelCall(NamedTuple):
     module: nn.Module
     args: tuple[object, ...]
     kwargs: dict[str, object]
+    autocast: AutocastState
 
 
 def unwrap_module(module: nn.Module) -> nn.Module:
@@ -62,7 +64,7 @@ def convert_args_to_keywords(call: ModelCall) -> ModelCall:
     names = [parameter.name for parameter in parameters if parameter.kind is parameter.POSITIONAL_OR_KEYWORD]
     if len(names) < len(call.args):
         return call
-    return ModelCall(call.module, (), dict(zip(names, call.args, strict=True)) | call.kwargs)
+    return call._replace(args=(), kwargs=dict(zip(names, call.args, strict=True)) | call.kwargs)
 
 
 def is_sharded(module: nn.Module) -> bool:
@@ -89,6 +91,7 @@ def isolate_call(
         SideEffectRestorer(module, call.args, call.kwargs) as effects,
         preserving_module(module, in_eval_mode=evaluation),
         preserving_random_state(seed, {p.device for p in module.parameters()}),
+        using_autocast(call.autocast),
         without_collectives(),
         import_torch().no_grad(),
     ):
@@ -383,7 +386,9 @@ def _make_rerunner(trace: Trace, call: ModelCall, batch_sizes: Collection[int]) 
 
     def rerun(altered_arguments: PyTree, samples: bool, seed: int) -> tuple[Trace, np.ndarray | None]:
         args, kwargs = altered_arguments
-        replayed = replay_model_call(ModelCall(call.module, args, kwargs), evaluation=True, samples=samples, seed=seed)
+        replayed = replay_model_call(
+            call._replace(args=args, kwargs=kwargs), evaluation=True, samples=samples, seed=seed
+        )
         if replayed is None:
             return Trace(), None
         new_trace, predictions = replayed

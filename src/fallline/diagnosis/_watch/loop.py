@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import FrameType
 from typing import TYPE_CHECKING, cast
 
+from ...core.models._torch_devices import read_autocast
 from ...core.models.tensors import import_torch, is_tensor
 from .._inspection import properties, torch_checks
 from .._inspection.examples import Tokenizer, find_tokenizer
@@ -139,7 +140,7 @@ class LoopWatcher:
 
         # Global hooks are not given the keyword arguments, so read them from PyTorch's frame.
         kwargs = frame.f_locals.get("kwargs") or {}
-        call = ModelCall(module, args, kwargs)
+        call = ModelCall(module, args, kwargs, read_autocast())
 
         # The called module may be only a part of a model, such as its encoder.
         whole_model = self.record.find_whole_model(module)

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from ...core.models._torch_gradients import walk_autograd_graph
 from ...core.models._torch_private import read_saved_tensor
-from ...core.models.tensors import arrays_by_path, as_array, is_tensor
+from ...core.models.tensors import arrays_by_path, as_array, is_tensor, without_tensors
 from .._inspection import finite_checks
 from .._inspection.assumptions import POLICY_GRADIENT, REVERSED_GRADIENT, is_policy_gradient
 from .._inspection.graph import Trace, may_have_constant_targets
@@ -21,7 +22,6 @@ from .._inspection.torch_trace import (
     classify_nonfinite_parameters,
     classify_nonfinite_tensor,
     find_user_line,
-    walk_autograd_graph,
 )
 from .chance import ConstantPredictionLoss, RecognizedLoss
 from .first_passes import ModelCall, replay_model_call, unwrap_module
@@ -88,7 +88,7 @@ class LossHistory:
         if check_previous_training:
             self._earlier_stalls = list(self.find_stalled_trainings())
         self._training_start_index = len(self.losses)  # in `losses`
-        self._labels: list[np.ndarray] = []  # the targets of each batch, while `_is_collecting_labels`
+        self._labels: list[np.ndarray | Tensor] = []  # the targets of each batch, while `_is_collecting_labels`
         self._is_collecting_labels = True
         self._label_source_line = ""  # the user's line, for messages about the labels
         self._knows_loss_function = False
@@ -147,7 +147,9 @@ class LossHistory:
         if labels is None or labels.ndim == 0 or labels.numel() > _MAX_LABELS_PER_BATCH:
             self._is_collecting_labels = False
             return
-        self._labels.append(np.array(as_array(labels)))
+        self._labels.append(labels.detach().clone())
+        if len(self._labels) % _MIN_LABEL_BATCHES == 0:  # A copy to the host in each pass would wait for the device.
+            self._labels[-_MIN_LABEL_BATCHES:] = without_tensors(self._labels[-_MIN_LABEL_BATCHES:])
         self._label_source_line = self._label_source_line or find_user_line()
 
     def _explain_nonfinite_loss(
@@ -223,7 +225,7 @@ class LossHistory:
         if not has_ended and not is_due:
             return
 
-        fault = check_label_order(self._labels, self._label_source_line)
+        fault = check_label_order(without_tensors(self._labels), self._label_source_line)
         are_constant = fault is not None and fault.finding.name == "constant labels"
 
         # Constant labels are collected for much longer, since a rare label may still come.
@@ -261,7 +263,7 @@ class LossHistory:
         if self._recognized_loss is None:
             return ConstantPredictionLoss()
         with np.errstate(all="ignore"):
-            return self._recognized_loss.estimate_best_constant_loss(self._labels)
+            return self._recognized_loss.estimate_best_constant_loss(without_tensors(self._labels))
 
     def is_still_falling(self) -> bool:
         """Return whether the last quarter of the losses is below the one before, by more than two standard errors."""

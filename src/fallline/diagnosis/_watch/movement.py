@@ -6,8 +6,8 @@ import weakref
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
+from ...core.models._torch_gradients import walk_autograd_graph
 from ...core.models.tensors import import_torch
-from .._inspection.torch_trace import walk_autograd_graph
 from .steps import checksum, find_parameter_with_gradient
 
 if TYPE_CHECKING:

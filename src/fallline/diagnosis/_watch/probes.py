@@ -75,7 +75,7 @@ class _RecordedPass:
         """Record the call of a further model, as one operation of the tape."""
 
         def call_again(*args: object, **kwargs: object) -> object:
-            return self._rerun_later_model(ModelCall(call.module, args, kwargs))
+            return self._rerun_later_model(call._replace(args=args, kwargs=kwargs))
 
         self._do_all_data_enter_first_call &= self.tape.record_model_call(call_again, call.args, call.kwargs, output)
         self._model_names.append(type(unwrap_module(call.module)).__name__)
@@ -419,4 +419,4 @@ def _permute_inputs(call: ModelCall, num_permuted_inputs: int | None = None) -> 
         return tensor[order] if path in permuted_paths else tensor
 
     args, kwargs = map_arrays(permute, arguments)
-    return ModelCall(call.module, args, kwargs)
+    return call._replace(args=args, kwargs=kwargs)

@@ -6,6 +6,7 @@ import itertools
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
+from ...core.models._torch_devices import AutocastState, read_autocast, using_autocast
 from ...core.models.tensors import import_torch, is_tensor, map_arrays
 from .._inspection.torch_trace import find_user_line, is_in_place, is_inside_torch_transform, iterate_tensors
 
@@ -25,6 +26,7 @@ class _Operation(NamedTuple):
     kwargs: dict[str, object]
     results: list[Tensor]
     source_line: str
+    autocast: AutocastState
 
     @property
     def name(self) -> str:
@@ -81,7 +83,8 @@ def _replay_operation(operation: _Operation, new_value_by_id: dict[int, Tensor])
     kwargs = {key: value for key, value in kwargs.items() if key != "out"}
     if is_in_place(operation.function, kwargs) and is_tensor(args[0]):
         args = (args[0].clone(), *args[1:])
-    return _list_results(operation.name, args, operation.function(*args, **kwargs))
+    with using_autocast(operation.autocast):
+        return _list_results(operation.name, args, operation.function(*args, **kwargs))
 
 
 def _list_results(name: str, args: tuple[object, ...], result: object) -> list[Tensor]:
@@ -104,7 +107,7 @@ class LossTape:
         if self.is_recording and not is_inside_torch_transform() and len(self._operations) < _MAX_OPERATIONS:
             results = _list_results(getattr(function, "__name__", ""), args, result)
             if results and any(id(tensor) in self._output_dependent_ids for tensor in iterate_tensors((args, kwargs))):
-                self._append(_Operation(function, args, kwargs, results, find_user_line()))
+                self._append(_Operation(function, args, kwargs, results, find_user_line(), read_autocast()))
         return result
 
     def _append(self, operation: _Operation) -> None:
@@ -117,7 +120,9 @@ class LossTape:
         """Record a further model's call as one operation. Return whether all its inputs derive from the first model."""
         input_ids = [id(tensor) for tensor in iterate_tensors((args, kwargs))]
         is_derived = bool(input_ids) and self._output_dependent_ids.issuperset(input_ids)
-        self._append(_Operation(function, args, kwargs, list(iterate_tensors([output])), find_user_line()))
+        self._append(
+            _Operation(function, args, kwargs, list(iterate_tensors([output])), find_user_line(), read_autocast())
+        )
         return is_derived
 
     def close(self, loss: Tensor) -> bool:

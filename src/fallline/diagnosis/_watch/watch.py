@@ -318,7 +318,7 @@ def watch(
     **Limits:**
     - `watch` runs a model up to nine extra times at the start. It runs the model at most four more times whenever the
       number of passes has doubled. Hooks on the model see these runs. Reading the loss waits for a GPU once in each
-      backward pass.
+      backward pass. Other checks wait in the first 50 steps, now and then later, and for over 65,536 labels a batch.
     - An extra run may change the model's state, so `watch` restores that state afterward: tensors, generators,
       containers, attributes, variables, and NumPy arrays of up to 4,096 entries. It does not restore iterators, files,
       or the objects of other libraries. If the model refers to a list, items that another thread appends during an

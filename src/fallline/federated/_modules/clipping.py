@@ -11,6 +11,7 @@ from jaxtyping import PyTree
 
 from ...core._warning_filters import recorded_warnings
 from ...core.errors import InputError
+from ...core.models._torch_gradients import needs_loss_scale, search_loss_scale
 from ...core.models.tensors import Tensor, import_torch
 from ...core.models.torch_state import preserving_random_state
 
@@ -35,6 +36,7 @@ class GradientClipper:
         self._radius = radius
         self._each_radius = each_radius
         self._can_vectorize = True
+        self._needs_loss_scale: bool | None = None  # unknown until the first loss
 
     def weighted_sum(self, rows: PyTree, weights: Tensor) -> Tensors:
         """Sum the examples' clipped gradients in float32. One that is not finite counts as 0, so that it is hidden."""
@@ -69,22 +71,44 @@ class GradientClipper:
         return {name: new[name] - old[name] for name in new}
 
     def _compute_gradients(self, parameters: Tensors, rows: PyTree) -> Tensors:
-        stacks = self._differentiate_together(parameters, rows) or self._differentiate_in_turn(parameters, rows)
+        """Compute the examples' gradients. Each has its own loss scale, so that none affects another."""
+        gradients = self._differentiate(parameters, rows, 1.0)
+        if not self._needs_loss_scale:
+            return gradients
+
+        seed = int(import_torch().randint(2**31, ()))  # All scales need the same dropout masks.
+
+        def backward(scale: float) -> list[Tensor]:
+            with preserving_random_state(seed):
+                return list(self._differentiate(parameters, rows, scale).values())
+
+        return dict(zip(parameters, search_loss_scale(backward, by_row=True), strict=True))
+
+    def _scaled_loss(self, parameters: Tensors, example: PyTree, scale: float) -> Tensor:
+        loss = self._loss(parameters, example)
+        if self._needs_loss_scale is None:
+            self._needs_loss_scale = needs_loss_scale(loss)
+        return loss if scale == 1 else scale * loss.float()
+
+    def _differentiate(self, parameters: Tensors, rows: PyTree, scale: float) -> Tensors:
+        stacks = self._differentiate_together(parameters, rows, scale)
+        stacks = stacks or self._differentiate_in_turn(parameters, rows, scale)
         return {name: stack.reshape(len(stack), -1).float() for name, stack in stacks.items()}
 
-    def _differentiate_together(self, parameters: Tensors, rows: PyTree) -> Tensors | None:
+    def _differentiate_together(self, parameters: Tensors, rows: PyTree, scale: float) -> Tensors | None:
         """Stack the examples' gradients by `vmap`. Return None if the loss does not allow that."""
         if not self._can_vectorize:
             return None
         func = import_torch().func
         try:
             with recorded_warnings("There is a performance drop"):  # of an operation that `vmap` runs as a loop
-                return func.vmap(func.grad(self._loss), in_dims=(None, 0), randomness="different")(parameters, rows)
+                differentiate = func.vmap(func.grad(self._scaled_loss), in_dims=(None, 0, None), randomness="different")
+                return differentiate(parameters, rows, scale)
         except (InputError, RuntimeError):  # as for a branch on the data; a true error is raised again by the loop
             self._can_vectorize = False
             return None
 
-    def _differentiate_in_turn(self, parameters: Tensors, rows: PyTree) -> Tensors:
+    def _differentiate_in_turn(self, parameters: Tensors, rows: PyTree, scale: float) -> Tensors:
         torch = import_torch()
         count = len(jax.tree.leaves(rows)[0])
         stacks = {name: tensor.new_empty(count, *tensor.shape) for name, tensor in parameters.items()}
@@ -92,7 +116,7 @@ class GradientClipper:
             # A layer that changes its weights in place must not pass anything from one example on to the next.
             copies = {name: tensor.clone().requires_grad_() for name, tensor in parameters.items()}
             with torch.enable_grad():
-                loss = self._loss(copies, jax.tree.map(operator.itemgetter(row), rows))
+                loss = self._scaled_loss(copies, jax.tree.map(operator.itemgetter(row), rows), scale)
             gradients = torch.autograd.grad(loss, list(copies.values()), materialize_grads=True)
             for name, gradient in zip(copies, gradients, strict=True):
                 stacks[name][row] = gradient.to_dense()

@@ -19,8 +19,9 @@ from jaxtyping import Array, PyTree
 
 from ..._deprecated import serve_old_names
 from ...core.errors import InputError, summarize_error
+from ...core.models._torch_gradients import compute_gradients
 from ...core.models._torch_private import count_writes
-from ...core.models.tensors import Module, Tensor, as_array, import_torch, is_tensor
+from ...core.models.tensors import Module, Tensor, as_array, import_torch, is_tensor, promote_to_float32
 from ...core.models.torch_model import copy_with_parameters
 from ...core.objectives.host_calls import pure_host_callback, recording_callback_error
 from ...core.objectives.model_state import Buffers
@@ -255,10 +256,8 @@ class TorchLoss:
 
     def _run_backward_pass(self, forward_pass: _ForwardPass, cotangent: np.ndarray) -> PyTree:
         """Compute the gradient of Σ_i cotangent[i] · losses[i], as an array for each parameter's name."""
-        row_weights = forward_pass.losses.new_tensor(np.asarray(cotangent))
-        gradients = import_torch().autograd.grad(
-            forward_pass.losses, forward_pass.parameters, row_weights, materialize_grads=True
-        )
+        row_weights = promote_to_float32(forward_pass.losses).new_tensor(np.asarray(cotangent))
+        gradients = compute_gradients(forward_pass.losses, forward_pass.parameters, row_weights)
         return {name: _as_float32(gradient) for name, gradient in zip(self._loss.parameters, gradients, strict=True)}
 
     @contextlib.contextmanager

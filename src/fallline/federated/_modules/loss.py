@@ -15,6 +15,7 @@ from jaxtyping import PyTree
 from ...core.arrays import _arrays as arrays
 from ...core.errors import InputError, summarize_error
 from ...core.models._torch_copy import copy_module
+from ...core.models._torch_gradients import needs_loss_scale, search_loss_scale
 from ...core.models._torch_private import is_batch_norm
 from ...core.models.tensors import (
     Module,
@@ -25,6 +26,7 @@ from ...core.models.tensors import (
     import_torch,
     is_tensor,
     map_arrays,
+    promote_to_float32,
 )
 from ...core.models.torch_model import trainable_parameters
 from ...core.models.torch_state import preserving_module, preserving_random_state
@@ -66,8 +68,10 @@ class ModuleLoss:
     """`loss(module, batch)` at any weights, inside `borrow_module`, in the modes of `core/objectives/model_state.py`.
 
     `x` has the initial weights and `statistics` the running statistics or None, both in at least 32 bits: small steps
-    would be lost in 16. The passes are in the module's own precision.
+    would be lost in 16. The passes are in the module's own precision, with a loss scale in float16.
     """
+
+    _needs_loss_scale: bool | None = None  # unknown until the first gradient
 
     def __init__(self, function: Callable[..., Tensor], module: Module):
         if not callable(function):
@@ -89,7 +93,7 @@ class ModuleLoss:
         """
         self.parameters = dict(sorted(trainable_parameters(module, "x0").items()))
         self._original_data = {name: p.detach() for name, p in self.parameters.items()}
-        self.x = {name: _promote_to_float32(data) for name, data in self._original_data.items()}
+        self.x = {name: promote_to_float32(data) for name, data in self._original_data.items()}
         self.unused_gradients = arrays.zeros_like(self.x)  # the gradient of what the loss does not use
         self.is_large = sum(p.numel() for p in module.parameters()) >= _LARGE_MODEL_PARAMETERS
         self._first_parameter = next(p for p in module.parameters() if p.is_floating_point())
@@ -193,7 +197,7 @@ class ModuleLoss:
         if not is_tensor(losses) or losses.squeeze().ndim > 1 or not losses.is_floating_point():
             got = f"{losses.dtype} of shape {tuple(losses.shape)}" if is_tensor(losses) else type(losses).__name__
             raise InputError("loss", got=f"a function that returns {got}{client_clause}", expected=_EXPECTED_LOSS)
-        return _promote_to_float32(losses).reshape(-1)
+        return promote_to_float32(losses).reshape(-1)
 
     def _describe_expected_loss(self, batch: PyTree) -> str:
         """Describe a valid loss for an error message, with a hint if the batch looks like a list of batches."""
@@ -242,22 +246,38 @@ class ModuleLoss:
         """
         with import_torch().enable_grad():
             value = self.losses(x, batch, mode, seed).mean()
+        if self._needs_loss_scale is None and value.requires_grad:
+            self._needs_loss_scale = needs_loss_scale(value)
+        if not self._needs_loss_scale:
+            return value.detach(), self.unused_gradients | self._backpropagate(value, only)
+
+        scaled: Weights = {}
+
+        def backward(scale: float) -> list[Tensor]:
+            scaled.update(self._backpropagate(value, only, value.new_full((), scale)))
+            return list(scaled.values())
+
+        gradients = search_loss_scale(backward)
+        return value.detach(), self.unused_gradients | dict(zip(scaled, gradients, strict=True))
+
+    def _backpropagate(self, value: Tensor, only: Sequence[str], scale: Tensor | None = None) -> Weights:
+        """Return the gradients of the parameters that a loss uses. With a loss `scale`, keep the graph for another."""
         if value.requires_grad:
             selected_parameters = [self.parameters[name] for name in only]
-            value.backward(inputs=selected_parameters or None)
+            value.backward(scale, retain_graph=scale is not None, inputs=selected_parameters or None)
 
         # Take the gradients out of the parameters, where the next backward pass would add to them.
         gradient = {}
         for name, parameter in self.parameters.items():
             if parameter.grad is not None:
-                gradient[name] = _promote_to_float32(parameter.grad.to_dense())
+                gradient[name] = promote_to_float32(parameter.grad.to_dense())
         for parameter in self.parameters.values():
             parameter.grad = None
 
         if not gradient:
             expected = "one that is computed from the module that it gets"
             raise InputError("loss", got="one without a gradient", expected=expected)
-        return value.detach(), self.unused_gradients | gradient  # The remaining parameters get zeros.
+        return gradient
 
     def labeled_value(self, x: Weights, batch: PyTree, mode: str, seed: int) -> float | None:
         """Compute the mean loss, or return None for a batch without labels."""
@@ -363,8 +383,3 @@ class ModuleLoss:
         """Overwrite the module's running statistics, inside `borrow_module`."""
         for name, array in zip(self.statistic_names, statistics, strict=True):
             self.module.get_buffer(name).copy_(as_tensor(array))
-
-
-def _promote_to_float32(tensor: Tensor) -> Tensor:
-    """Convert a tensor of fewer than 32 bits to float32."""
-    return tensor.float() if tensor.itemsize < 4 else tensor

@@ -14,6 +14,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ...core.models._torch_copy import copy_module
+from ...core.models._torch_gradients import compute_gradients, needs_loss_scale
 from ...core.models.tensors import arrays_by_path, as_tensor, import_torch
 from ...core.running._host_loop import run_host_loop
 from .blocks import find_residual_stacks, is_inside_submodules, map_to_last_replaced_block, path_after_deletion
@@ -386,7 +387,11 @@ class _Trainer:
 
         with torch.enable_grad():
             loss = self._student.compute_loss(batch)
-            if loss.requires_grad:
+            if needs_loss_scale(loss):
+                parameters = [parameter for parameter in self._student.parameters.values() if parameter.numel()]
+                for parameter, gradient in zip(parameters, compute_gradients(loss, parameters), strict=True):
+                    parameter.grad = gradient
+            elif loss.requires_grad:
                 loss.backward()
         gradient_norm = torch.nn.utils.clip_grad_norm_(self._student.parameters.values(), 1.0)
         if gradient_norm.isfinite():

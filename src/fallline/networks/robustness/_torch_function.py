@@ -16,7 +16,8 @@ from jax.tree_util import Partial
 from jaxtyping import Array
 
 from ..._deprecated import serve_old_names
-from ...core.models.tensors import as_array, import_torch
+from ...core.models._torch_gradients import compute_gradients
+from ...core.models.tensors import as_array, import_torch, promote_to_float32
 from ...core.objectives.host_calls import call_on_host, reraising_callback_errors
 
 if TYPE_CHECKING:
@@ -63,8 +64,8 @@ class _CachedTorchFunction:
         self._last_call = None
         if not y.requires_grad:
             return np.zeros_like(flat_input)
-        output_gradient = torch.tensor(cotangent).reshape(y.shape).to(y)
-        (gradient,) = torch.autograd.grad(y, x, output_gradient, materialize_grads=True)
+        output_gradient = torch.tensor(cotangent).reshape(y.shape).to(y.device, promote_to_float32(y).dtype)
+        (gradient,) = compute_gradients(y, [x], output_gradient, by_row=True)
         return as_array(gradient).ravel()
 
 

@@ -252,7 +252,7 @@ def _project_alternately(
         # corner of the image-sized correction. Without `dykstra` the correction stays 0.
         full_kernel = correction.at[:height, :width].add(kernel)
         u, singular_values, vh = jnp.linalg.svd(_fourier_transform(full_kernel, input_shape), full_matrices=False)
-        clipped_spectrum = (u * jnp.minimum(singular_values, bound)[..., None, :]) @ vh
+        clipped_spectrum = jnp.matmul(u * jnp.minimum(singular_values, bound)[..., None, :], vh, precision="highest")
         clipped = jnp.fft.irfft2(clipped_spectrum, s=input_shape, axes=(0, 1))
         if dykstra:
             correction = full_kernel - clipped

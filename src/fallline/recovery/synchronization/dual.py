@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, Inexact
@@ -38,7 +39,8 @@ def compute_dual_bound(matrix: _Product, x: _Blocks, rng: np.random.Generator) -
     X spans the kernel of S where X is stationary. So S is first bounded by μ on the complement of X, where a maximum
     has μ > 0. With the residual ρ = ‖SX‖/√n it follows that λ_min(S) ≥ (μ − √(μ² + 4ρ²)) / 2.
     """
-    mu, value, rho = _bound_on_complement(matrix, x, rng)
+    with jax.default_matmul_precision("highest"):  # Accelerators would round the factors to 10 bits or fewer.
+        mu, value, rho = _bound_on_complement(matrix, x, rng)
     root = math.hypot(mu, 2 * rho)
     if root == 0:
         return value, 0.0
