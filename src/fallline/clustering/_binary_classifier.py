@@ -12,6 +12,7 @@ from sklearn.utils.class_weight import compute_class_weight
 from sklearn.utils.validation import check_is_fitted
 
 from .._deprecated import serve_old_names
+from ..core.arrays.inputs import detached
 from ..core.errors import InputError, check_count, check_flag
 from ..core.results._references import CitableEstimator
 from ..parts.scaling import ColumnScales
@@ -110,7 +111,7 @@ class SimpleBinaryClassifier(
         """Train on points of which only bits are known: `bits` of shape (n, m), 0 and 1, −1 and 1, or booleans."""
         self._check_parameters()
         bits = _as_bits(bits)
-        y = np.asarray(y)
+        y = np.asarray(detached(y))
         if y.shape != (len(bits),):
             raise InputError("y", got=f"shape {y.shape}", expected=f"a label for each of {len(bits)} rows of bits")
         if self.stages != 1:
@@ -227,7 +228,7 @@ def _as_bits(bits: ArrayLike) -> _Bits:
     """Check a matrix of 0 and 1, of −1 and 1, or of booleans, and return it as booleans."""
     expected = "0 and 1, −1 and 1, or booleans, of shape (n, m)"
     try:
-        array = np.asarray(bits)
+        array = np.asarray(detached(bits))
         values = set(np.unique(array).tolist())
     except (TypeError, ValueError):  # rows of different lengths
         raise InputError("bits", got=type(bits).__name__, expected=expected) from None

@@ -16,6 +16,7 @@ import numpy as np
 from jaxtyping import Int
 from numpy.typing import ArrayLike
 
+from ..core.arrays.inputs import detached
 from ..core.arrays.trees import describe_array
 from ..core.errors import InputError
 
@@ -53,8 +54,8 @@ def adjusted_rand_index(first: ArrayLike, second: ArrayLike) -> float:
 
 def _encode_labels(first: ArrayLike, second: ArrayLike) -> tuple[np.ndarray, np.ndarray]:
     """Check two labelings of the same points, and number the labels of each from 0."""
-    a = np.asarray(first)
-    b = np.asarray(second)
+    a = np.asarray(detached(first))
+    b = np.asarray(detached(second))
     if a.ndim != 1 or a.shape != b.shape or not a.size:
         raise InputError(
             "labels",

@@ -122,7 +122,7 @@ def simple_binary_classification(
 def _as_label_vector(y: ArrayLike, point_count: int) -> np.ndarray:
     """Convert `y` to an array, and check that it has one label of any kind for each point."""
     try:
-        labels = np.asarray(y)
+        labels = np.asarray(detached(y))
     except ValueError:  # rows of different lengths
         labels = np.empty(0)
     if labels.shape != (point_count,):

@@ -50,7 +50,7 @@ from numpy.typing import ArrayLike
 
 from .._deprecated import serve_old_names
 from ..core.arrays import trees
-from ..core.arrays.inputs import as_float64, as_floats
+from ..core.arrays.inputs import as_float64, as_floats, detached
 from ..core.compilation.compiling import AdaptiveEffortJit
 from ..core.errors import (
     InputError,
@@ -597,7 +597,7 @@ def as_labels(y: ArrayLike, n: int) -> Int[Array, " n"]:
     """Check that `y` has a class from 0 on, or −1 for an unknown one, for each of `n` points. Return it as an array."""
     expected = f"whole numbers of shape ({n},): a class from 0 on, or −1"
     try:
-        labels = cast(Array, y) if is_traced(y) else np.asarray(y)
+        labels = cast(Array, y) if is_traced(y) else np.asarray(detached(y))
     except ValueError:  # rows of different lengths
         raise InputError("y", got=type(y).__name__, expected=expected) from None
     if labels.shape != (n,) or not jnp.issubdtype(labels.dtype, jnp.integer):

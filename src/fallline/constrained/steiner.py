@@ -523,7 +523,7 @@ def _as_edges(edges: ArrayLike, size: int) -> Int[np.ndarray, "edges 2"]:
     """Convert the user's edges to an integer array, and check that each joins two different nodes below `size`."""
     expected = f"pairs of nodes, integers of shape (edges, 2) from 0 to {size - 1}"
     try:
-        array = np.asarray(edges)
+        array = np.asarray(detached(edges))
     except Exception:  # NumPy refuses rows of different lengths, and JAX's tracers
         raise InputError("edges", got=trees.describe_array(edges), expected=expected) from None
     has_pairs = array.ndim == 2 and array.shape[1] == 2

@@ -36,7 +36,7 @@ from numpy.typing import ArrayLike
 
 from .._deprecated import serve_old_names
 from ..core.arrays import trees
-from ..core.arrays.inputs import check_finite, check_numeric_leaves
+from ..core.arrays.inputs import check_finite, check_numeric_leaves, detached
 from ..core.errors import InputError, check_count, check_finite_number, check_flag, check_nonnegative
 from ..core.models.tensors import without_tensors
 from ..parts._number_types import Count, Scalar
@@ -244,7 +244,7 @@ def flip_labels(labels: ArrayLike, byzantine: int, classes: int) -> np.ndarray:
     check_count("classes", classes, 1)
     expected = f"integers (workers, examples), 0 … {classes - 1}"
     try:
-        labels = np.asarray(labels)
+        labels = np.asarray(detached(labels))
     except ValueError:  # the rows have different lengths
         raise InputError("labels", got=trees.describe_array(labels), expected=expected) from None
 

@@ -13,7 +13,7 @@ from jaxtyping import PyTree
 from numpy.typing import ArrayLike
 
 from .._deprecated import serve_old_names
-from ..core.arrays.inputs import as_numpy
+from ..core.arrays.inputs import as_numpy, detached
 from ..core.errors import InputError, check_choice
 from ..core.objectives.fit_data import as_days, as_numeric_array
 from ..core.objectives.residuals import Residuals
@@ -509,7 +509,7 @@ def group_by_labels(by: Any, data: Columns | None, num_points: int) -> tuple[lis
 
     def to_array(column: ArrayLike) -> np.ndarray:
         """Convert labels to an array. A list keeps its objects, so that NumPy does not turn mixed labels into text."""
-        return np.asarray(column, object if isinstance(column, list | tuple) else None)
+        return np.asarray(detached(column), object if isinstance(column, list | tuple) else None)
 
     # A list with an entry for each point holds labels. Any other list holds the columns to group by.
     has_several_columns = isinstance(by, list | tuple) and data is not None and len(by) != num_points

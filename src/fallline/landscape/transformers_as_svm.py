@@ -39,6 +39,7 @@ from jaxtyping import Bool, Float, Int, PyTree
 from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
+from ..core.arrays.inputs import detached
 from ..core.errors import InputError, check_choice, check_fraction
 from ..core.results._outcome import Outcome
 from .attention_inputs import AttentionSamples, read_attention_samples, read_score_matrix
@@ -163,7 +164,7 @@ def _read_selection(selected: ArrayLike, samples: AttentionSamples) -> _Selectio
     sample_count, length, _ = samples.tokens.shape
     expected = f"a number from 0 to {length - 1} for each query, or a mask over the tokens"
     try:
-        array = np.asarray(selected)
+        array = np.asarray(detached(selected))
     except ValueError:  # the rows have different lengths
         raise InputError("selected", got=trees.describe_array(selected), expected=expected) from None
 

@@ -50,7 +50,7 @@ from jaxtyping import Array, Float, Int, PyTree
 from .._deprecated import serve_old_names
 from ..core.algorithms.solver import ONE_GRADIENT_CALL, ONE_MINIBATCH_CALL, Solver, State
 from ..core.arrays import trees
-from ..core.arrays.inputs import as_floats
+from ..core.arrays.inputs import as_floats, detached
 from ..core.errors import (
     InputError,
     check_count,
@@ -460,7 +460,7 @@ def _convert_patches(patches: npt.ArrayLike, length: int) -> Int[np.ndarray, "k 
     """Return the user's patches as a matrix of indices, and check that they fit an input of this length."""
     expected = f"an array of shape (k, r) of whole numbers from 0 to {length - 1}"
     try:
-        indices = np.asarray(patches)
+        indices = np.asarray(detached(patches))
     except ValueError:
         raise InputError("patches", got="patches of different lengths", expected=expected) from None
     if indices.ndim != 2 or not np.issubdtype(indices.dtype, np.integer) or 0 in indices.shape:

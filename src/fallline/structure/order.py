@@ -185,7 +185,7 @@ def as_order(argument: str, order: ArrayLike, d: int) -> Order:
     """
     expected = f"the numbers from 0 to {d - 1}, each once"
     try:
-        indices = np.asarray(order)
+        indices = np.asarray(detached(order))
         has_integers = indices.dtype.kind in "iu"
         is_permutation = has_integers and np.array_equal(np.sort(indices), np.arange(d))
     except Exception:  # NumPy refuses rows of different lengths, and JAX's tracers

@@ -16,6 +16,7 @@ from ..._engine.problem.matrices import dense
 from ..._engine.problem.objectives import Loss, Squares
 from ..._engine.problem.problem import HostProblem
 from ..._engine.solver import Solved
+from ...core.arrays.inputs import detached
 from ...core.errors import InputError, check_choice
 from ...core.objectives.fit_data import whitening_matrix
 from ...core.objectives.residuals import Residuals
@@ -293,7 +294,7 @@ def _as_sigma(sigma: ArrayLike | None, point_count: int) -> np.ndarray | None:
     """Convert `sigma` to a scalar, a vector or a covariance matrix for so many points."""
     if sigma is None:
         return None
-    errors = np.asarray(sigma, float)
+    errors = np.asarray(detached(sigma), float)
     if errors.size == 1:
         return errors.reshape(())
     if errors.shape not in ((point_count,), (point_count, point_count)):

@@ -22,6 +22,7 @@ from ..._engine.problem.differences import Numerical
 from ..._engine.problem.objectives import Scalar
 from ..._engine.problem.problem import HostProblem
 from ..._engine.solver import DEFAULT_STEPS, MIN_RELATIVE_DECREASE, DefaultSolver, Solved
+from ...core.arrays.inputs import detached
 from ...core.errors import InputError, check_count, check_nonnegative
 from ...core.objectives.constraint_forms import list_named_constraints
 from ...core.results.certificate import Certificate, Verdict
@@ -109,7 +110,7 @@ class MinimizeStages:
         # Like SciPy, call the functions in float32 if x0 has that type. But finite differences need float64, so this
         # holds only if the user has given a gradient.
         has_user_gradient = bool(self.functions.gradient.function)
-        keeps_float32 = np.asarray(x0).dtype == np.float32 and has_user_gradient
+        keeps_float32 = np.asarray(detached(x0)).dtype == np.float32 and has_user_gradient
         self._dtype = np.float32 if keeps_float32 else np.float64
 
         # An option of None counts as not given. `_iterates` collects the points only for `return_all`.

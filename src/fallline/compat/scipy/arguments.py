@@ -13,6 +13,7 @@ from scipy.optimize import Bounds, OptimizeResult
 from ..._deprecated import serve_old_names
 from ..._global.meter import CallsExhausted
 from ...core.arrays import inputs
+from ...core.arrays.inputs import detached
 from ...core.errors import InputError
 from ...core.results.solution import Solution
 
@@ -21,7 +22,7 @@ __all__ = ["Callback", "CallsExhausted", "Counted", "Products", "message", "spli
 
 def vector(argument: str, x: ArrayLike) -> np.ndarray:
     """Copy a point into a new float64 vector. An error names the `argument`."""
-    return inputs.as_float64(argument, np.atleast_1d(x), "a vector of real numbers", ndim=1)
+    return inputs.as_float64(argument, np.atleast_1d(detached(x)), "a vector of real numbers", ndim=1)
 
 
 def split_bounds(bounds: Any, n: int) -> tuple[np.ndarray, np.ndarray]:

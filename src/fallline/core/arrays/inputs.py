@@ -185,7 +185,7 @@ def cast_to_run_precision(tree: PyTree) -> PyTree:
     return jax.tree.map(lambda leaf: to_32_bits(leaf) if _needs_64_bits(leaf) else leaf, tree)
 
 
-def detached(value: PyTree) -> PyTree:
+def detached(value: PyTree, *, keeps_device: bool = False) -> PyTree:
     """Make a tensor, or those in a list or tuple, readable by NumPy: detach it, and move it to the host.
 
     Anything else is returned as the same object.
@@ -195,11 +195,13 @@ def detached(value: PyTree) -> PyTree:
         if type(item) in (list, tuple):
             return any(map(is_unreadable, item))
         is_tensor = hasattr(type(item), "detach") and hasattr(type(item), "is_cpu")
-        return is_tensor and (item.requires_grad or not (item.is_cpu or item.is_meta))
+        return is_tensor and (item.requires_grad or not (keeps_device or item.is_cpu or item.is_meta))
 
     if not is_unreadable(value):
         return value
-    return type(value)(map(detached, value)) if type(value) in (list, tuple) else value.detach().cpu()
+    if type(value) in (list, tuple):
+        return type(value)(detached(item, keeps_device=keeps_device) for item in value)
+    return value.detach() if keeps_device else value.detach().cpu()
 
 
 def _readable_by_numpy(value: PyTree) -> PyTree:

@@ -14,6 +14,7 @@ from numpy.typing import ArrayLike
 
 from ..._deprecated import serve_old_names
 from ..arrays import inputs, trees
+from ..arrays.inputs import detached
 from ..errors import InputError, is_traced
 from ..results.calls import DEFAULT_ORACLE_COSTS, Calls
 from ..tracing.program import Program
@@ -237,7 +238,7 @@ def _as_limit(name: str, limit: ArrayLike) -> np.ndarray:
     """Convert the argument `name` to a number or a vector without NaN."""
     expected = "a number, or one for each constraint"
     try:
-        array = np.asarray(limit, float)
+        array = np.asarray(detached(limit), float)
     except (TypeError, ValueError):
         raise InputError(name, got=trees.describe_array(limit), expected=expected) from None
     if array.ndim > 1:

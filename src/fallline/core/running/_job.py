@@ -164,13 +164,15 @@ def accepts_run_options(function: Callable[_P, _T]) -> Callable[_P, _T]:
     """Decorate a function so that its keywords `progress`, `callback`, `checkpoint` and `seconds` govern all its loops.
 
     Each call runs as a `Job`, which holds these options in a context variable, where the loops find them.
-    Tensors among the arguments are data, so they are detached and moved to the host.
+    Tensors among the arguments are data, so they are detached and moved to the host. They keep their device if the
+    function takes `args`, since it then passes its arguments on to the user's code.
     """
+    as_data = functools.partial(detached, keeps_device="args" in inspect.signature(function).parameters)
 
     @functools.wraps(function)
     def run_job(*args: _P.args, **kwargs: _P.kwargs) -> _T:
         options = {name: kwargs.get(name, default) for name, default in _DEFAULT_OPTIONS.items()}
-        call = functools.partial(function, *map(detached, args), **{name: detached(a) for name, a in kwargs.items()})
+        call = functools.partial(function, *map(as_data, args), **{name: as_data(a) for name, a in kwargs.items()})
         if _continues_current_job(options):
             return call()
 

@@ -397,5 +397,6 @@ class _Trainer:
         if gradient_norm.isfinite():
             self._optimizer.step()
             self._student.restore_zeros()
+            torch.clear_autocast_cache()  # It may hold casts of the old weights.
         self._optimizer.zero_grad()
         return state._replace(loss=float(loss.detach()))

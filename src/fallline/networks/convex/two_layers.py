@@ -13,6 +13,7 @@ from jaxtyping import Array, Float, PyTree
 
 from ..._deprecated import serve_old_names
 from ...core.arrays import inputs, trees
+from ...core.arrays.inputs import detached
 from ...core.errors import InputError, check_choice, check_count
 from ...parts._number_types import Scalar
 from ...parts.dense import DenseNetwork, as_network
@@ -118,7 +119,7 @@ def read_two_layer_network(
     """
     model = as_network(model)
 
-    example = jnp.asarray(example)
+    example = jnp.asarray(detached(example))
     is_dense_network = isinstance(model, DenseNetwork)
     layers = model if is_dense_network else dense_layers(model, example)
     _check_layers(layers, example.size)
@@ -169,7 +170,7 @@ def write_weights_to_model(model: PyTree | None, example: npt.ArrayLike, network
         return network.to_dense_network(model.weights[0].dtype)
 
     # First give the model the right shapes. Selecting its units 0, 0, …, 0 yields that many placeholder units.
-    example = jnp.asarray(example)
+    example = jnp.asarray(detached(example))
     params, rebuild = inputs.split_parameters(model, name="model")
     axes = unit_axes(model, example)
     indices_all_zero = jnp.zeros(len(network.hidden_weights), int)

@@ -14,7 +14,7 @@ from jaxtyping import Array, Bool, Float, Int
 
 from ..._deprecated import serve_old_names
 from ...core.arrays import trees
-from ...core.arrays.inputs import as_floats
+from ...core.arrays.inputs import as_floats, detached
 from ...core.errors import InputError, check_count, is_traced
 from ...parts import generators
 
@@ -136,7 +136,7 @@ def _as_integers(labels: npt.ArrayLike) -> Int[np.ndarray, ...]:
     """
     error = InputError("labels", got=trees.describe_array(labels), expected=_EXPECTED_LABELS)
     try:
-        numbers = np.asarray(labels)
+        numbers = np.asarray(detached(labels))
     except (ValueError, TypeError):  # rows of different lengths, or no numbers
         raise error from None
 

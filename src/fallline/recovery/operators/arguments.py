@@ -13,6 +13,7 @@ from jax.typing import DTypeLike
 from jaxtyping import Array, Int
 
 from ...core.arrays import trees
+from ...core.arrays.inputs import detached
 from ...core.errors import InputError, check_count, is_traced
 
 __all__ = ["as_indices", "as_plain", "check_bytes", "check_shape", "signal_shape"]
@@ -47,7 +48,7 @@ def as_plain(name: str, value: npt.ArrayLike, dtype: npt.DTypeLike | None = None
     **Raises:** `InputError` where that is not possible: for rows of different lengths, or text instead of numbers.
     """
     try:
-        return np.asarray(value, dtype)
+        return np.asarray(detached(value), dtype)
     except (TypeError, ValueError, OverflowError):
         raise InputError(name, got=trees.describe_array(value), expected="an array of numbers") from None
 
