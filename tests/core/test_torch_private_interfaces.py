@@ -35,6 +35,10 @@ def test_the_tables_and_kinds_of_modules():
     assert list(map(private.is_dropout, model)) == [False, True, False]
 
 
+def test_the_dtypes_of_the_gradients_of_a_node():
+    assert private.list_gradient_dtypes(torch.ones(1, requires_grad=True).half().grad_fn) == [torch.float16]
+
+
 def test_the_method_that_calls_a_module():
     module = nn.Identity()
     module.forward = sys._getframe

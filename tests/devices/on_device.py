@@ -131,7 +131,7 @@ TOOLS = {
     "bounds": lambda x: fl.minimize(lambda v, c: ((v - c) ** 2).sum(), x[0], args=(x[1],), lower=x[0] - 1).x,
     "certify": lambda x: fl.certify(lambda v: ((v - 1) ** 2).sum(), x[0, :2]).value,
     "search": lambda x: (
-        fl.blackbox.search(lambda v: x[0, 0] * float(v @ v), lower=x[0, :2], upper=x[0, :2] + 1, calls=40, key=0).x
+        fl.blackbox.search(lambda v: x[0, 0] * float(v @ v), lower=x[0, :2], upper=x[0, :2] + 1, calls=50, key=0).x
     ),
     "LowRankImputer": lambda x: fl.recovery.LowRankImputer(1).fit_transform(x[:20].where(x[:20] < 2, np.nan)),
     "notears_topo": lambda x: fl.structure.notears_topo(x[:, :3]).x,
@@ -173,7 +173,7 @@ def test_minimize_and_certify_return_points_on_the_device(is_module):
     def squares(point, x):
         return F.mse_loss(F.linear(x, weight(point)), x[:, :1] - 2 * x[:, 1:])
 
-    solution = fl.minimize(squares, start, args=(x,), upper=x.new_tensor(5.0))
+    solution = fl.minimize(squares, start, args=(x,), upper=5.0)
     certificate = fl.certify(squares, solution.x, args=(x,))
     assert solution.success and certificate.verdict == "local minimum"
     for point in solution.x, solution.certificate.x, certificate.x:
@@ -187,8 +187,9 @@ def test_the_direction_from_a_saddle_is_on_the_device():
 
 
 @pytest.mark.parametrize(("flag", "value"), [("allow_tf32", True), ("fp32_precision", "tf32")])
-def test_certify_overrides_and_restores_the_users_choice_of_tf32(flag, value, monkeypatch):
-    monkeypatch.setattr(torch.backends.cuda.matmul, flag, value)
+def test_certify_overrides_and_restores_the_users_choice_of_tf32(flag, value, request):
+    request.addfinalizer(lambda: torch.set_float32_matmul_precision("highest"))
+    setattr(torch.backends.cuda.matmul, flag, value)
     with simulate(has_tf32=True):
         found = fl.certify(loss, network(2).to(DEVICE), args=(batches(DEVICE)[0],))
     assert found.value == pytest.approx(loss(network(2), batches()[0]).item(), rel=1e-7)
