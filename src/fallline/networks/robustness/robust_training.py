@@ -50,7 +50,7 @@ from ..._deprecated import accepts_box
 from ...core.arrays import trees
 from ...core.arrays.inputs import is_nnx_module, split_parameters
 from ...core.errors import InputError, check_flag, check_nonnegative, is_traced
-from ...core.models import is_tensor, is_torch_module
+from ...core.models import is_tensor, is_torch_module, without_tensors
 from ...core.models.tensors import arrays_by_path, map_arrays
 from ...core.models.torch_state import preserving_module
 from ...parts._number_types import Scalar
@@ -122,7 +122,8 @@ def adversarial(
     check_nonnegative("radius", radius)
     check_flag("random_start", random_start)
     key = key if random_start else None
-    low, high = box_of(lower, upper)
+    numpy_bounds = without_tensors((lower, upper))
+    low, high = box_of(*numpy_bounds)
     _check_attack_settings(radius, p, steps, key)
 
     attack_array = functools.partial(worst_inputs, radius=radius, p=p, steps=steps, lower=low, upper=high, key=key)
