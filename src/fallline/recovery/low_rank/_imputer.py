@@ -7,12 +7,14 @@ import functools
 import numpy as np
 import pandas as pd
 from numpy.typing import ArrayLike
+from sklearn.linear_model import LogisticRegression
 from sklearn.utils.validation import check_is_fitted
 
 from ..._deprecated import serve_old_names
 from ...core.errors import join_first_names, warn_user
 from ...core.results._references import CitableEstimator
 from ...parts.scaling import column_names
+from ._column_types import Categories, encode_categories, find_categories, list_indicators, restore_types
 from ._completion import choose_column_scales, draw_held_out_mask, select_normal_model
 from ._factor_model import FactorModel, compute_row_posteriors, fit_factors
 from ._held_out import HeldOut
@@ -49,6 +51,9 @@ _NEARLY_EXACT = 0.02  # held-out error in standard deviations; the smallest shri
 _COLUMNS_PER_FACTOR = 4
 _CHEAP_RANK = 8
 
+_CLASSIFIER_ROWS = 3000  # They hold 30 rows of a category of 1%.
+_CLASSIFIER_C = 100.0  # The penalty is weak, since predicted indicators vary by less than 1.
+
 
 class LowRankImputer(CitableEstimator, TableTransformer):
     """Fill in the NaN of a table from the known entries of their rows. Known entries stay as they are.
@@ -62,6 +67,9 @@ class LowRankImputer(CitableEstimator, TableTransformer):
     by least squares: it warns of gross outliers, which `RobustLowRank` tolerates. A column with 20 or more known
     entries that all have one sign keeps it: a prediction beyond 0 becomes the known entry nearest to 0. Where
     held-out entries are predicted no better than by the means of the columns, it warns and fills in about these.
+
+    Each column of a data frame keeps its type. Integers are rounded. A column of categories, words or truth values
+    gets the most probable of its 50 commonest values, and enters the model as their indicators.
 
     After `fit`: `rank_`, the number of columns for the full covariance; `n_iter_`; `held_out_error_`, in standard
     deviations of the columns, or NaN for fewer than 200 known entries.
@@ -83,6 +91,7 @@ class LowRankImputer(CitableEstimator, TableTransformer):
 
     _nearest_to_zero: np.ndarray | float = np.nan  # for imputers that were pickled by release 0.3.0
     _shrinkage_factor: float = 1.0  # and for those of release 0.4.0
+    _categories: Categories = {}  # and for those up to release 0.6.0
 
     def __init__(self, rank: int | None = None, *, max_iter: int = 200, random_state: Seed = 0):
         self.rank = rank
@@ -94,14 +103,17 @@ class LowRankImputer(CitableEstimator, TableTransformer):
 
     def fit(self, X: ArrayLike, y: object = None) -> LowRankImputer:
         """Learn how the columns of `X`, of shape (n, d) with NaN for missing entries, predict each other."""
-        table = self._convert_table(X, reset=True)
+        self._categories = find_categories(X)
+        coded = self._convert_table(encode_categories(X, self._categories), reset=True)
 
-        rng = check_settings_and_seed(self.rank, self.max_iter, self.random_state, table.shape)
-        is_empty_column = self._warn_of_empty_columns(X, table)
+        rng = check_settings_and_seed(self.rank, self.max_iter, self.random_state, coded.shape)
+        is_empty_column = self._warn_of_empty_columns(X, coded)
+        is_categorical = np.isin(np.arange(coded.shape[1]), list(self._categories))
+        _warn_of_outliers(X, np.where(is_empty_column | is_categorical, 0, coded))
 
         # Fill the columns without any known entry with 0, so that their statistics are defined.
-        zero_filled_table = np.where(is_empty_column, 0, table)
-        _warn_of_outliers(X, zero_filled_table)
+        table, sources, codes = self._expand_categories(coded)
+        zero_filled_table = np.where(is_empty_column[sources], 0, table)
 
         minima = np.nanmin(zero_filled_table, axis=0)
         maxima = np.nanmax(zero_filled_table, axis=0)
@@ -109,7 +121,7 @@ class LowRankImputer(CitableEstimator, TableTransformer):
 
         # Some columns, such as prices or counts, have many known entries that all have the same sign. Later predictions
         # must keep that sign, so store each such column's entry nearest to 0 as a fallback. Other columns store NaN.
-        has_many_entries = np.sum(~np.isnan(table), axis=0) >= _MIN_SIGNED_ENTRIES
+        has_many_entries = (np.sum(~np.isnan(table), axis=0) >= _MIN_SIGNED_ENTRIES) & (codes == 0)
         is_nonnegative = has_many_entries & (minima >= 0)
         is_nonpositive = has_many_entries & (maxima <= 0)
         self._nearest_to_zero = np.select([is_nonnegative, is_nonpositive], [minima, maxima], np.nan)
@@ -117,10 +129,27 @@ class LowRankImputer(CitableEstimator, TableTransformer):
         # The model is fitted to centered columns, each divided by its standard deviation.
         self._scales, _ = choose_column_scales(KnownEntries.from_table(table), standardize=True)
         self._means = np.nanmean(zero_filled_table, axis=0)
-        self._fit_best_model((table - self._means) / self._scales, rng)
+        self._fit_best_model((table - self._means) / self._scales, codes, rng)
+
+        # The largest predicted indicator is seldom that of a category between two others, so a classifier decides.
+        self._classifiers: dict[int, LogisticRegression] = {}
+        for position in np.unique(sources[codes > 0]).tolist():
+            rows = rng.permutation(np.flatnonzero(~np.isnan(coded[:, position])))[:_CLASSIFIER_ROWS]
+            labels = coded[rows, position]
+            if np.ptp(labels) > 0:
+                indicators = self._predict(np.where(sources == position, np.nan, table[rows]))[:, sources == position]
+                self._classifiers[position] = LogisticRegression(C=_CLASSIFIER_C, max_iter=1000).fit(indicators, labels)
         return self
 
-    def _fit_best_model(self, standardized: Table, random: np.random.Generator) -> None:
+    def _expand_categories(self, coded: Table) -> tuple[Table, np.ndarray, np.ndarray]:
+        """Replace each column of codes by indicators. Return the table, and the result of `list_indicators`."""
+        sources, codes = list_indicators(coded.shape[1], self._categories)
+        if not codes.any():
+            return coded, sources, codes
+        table = coded[:, sources]
+        return np.where((codes > 0) & ~np.isnan(table), table == codes, table), sources, codes
+
+    def _fit_best_model(self, standardized: Table, codes: np.ndarray, random: np.random.Generator) -> None:
         """Choose between a multivariate normal model and a low-rank factor model, and store the winner in `_model`.
 
         The models are compared by their errors on held-out entries of a sample of the rows. These entries also
@@ -130,7 +159,10 @@ class LowRankImputer(CitableEstimator, TableTransformer):
         sample = sample_rows(standardized, max(_SAMPLE_ENTRIES // width, _SAMPLE_ROWS_PER_COLUMN * width), random)
         has_many_rows = len(sample) >= _LONG_ROWS_PER_COLUMN * width
         known = KnownEntries.from_table(sample)
-        is_held_out = draw_held_out_mask(known, random)
+
+        # The indicators of one entry give each other away, so all are held out with the first, whose code is 1.
+        first_indicators = np.arange(len(known.values)) - np.maximum(codes - 1, 0)[known.columns]
+        is_held_out = draw_held_out_mask(known, random)[first_indicators]
         training = known.subset(~is_held_out)
         held_out = known.subset(is_held_out)
 
@@ -195,7 +227,18 @@ class LowRankImputer(CitableEstimator, TableTransformer):
     def transform(self, X: ArrayLike) -> Table | pd.DataFrame:
         """Fill in the NaN of `X`. Each row is filled in alone, and one without a known entry gets the means."""
         check_is_fitted(self)
-        table = self._convert_table(X, reset=False)
+        coded = self._convert_table(encode_categories(X, self._categories), reset=False)
+        table, sources, codes = self._expand_categories(coded)
+        predictions = self._predict(table)
+
+        estimates = predictions[:, codes <= 1]
+        for position in self._categories:
+            classifier = self._classifiers.get(position)
+            estimates[:, position] = classifier.predict(predictions[:, sources == position]) if classifier else 0
+        return restore_types(X, np.where(np.isnan(coded), estimates, coded), self._categories)
+
+    def _predict(self, table: Table) -> Table:
+        """Predict the missing entries of a table of numbers and indicators."""
         model = self._model
 
         # Constant columns tell nothing about the others, so they count as missing.
@@ -216,8 +259,7 @@ class LowRankImputer(CitableEstimator, TableTransformer):
         # by the training entry nearest to 0. For all other columns, `_nearest_to_zero` is NaN.
         has_fixed_sign = ~np.isnan(self._nearest_to_zero)
         has_wrong_sign = (np.sign(predictions) != np.sign(self._means)) & has_fixed_sign
-        predictions = np.where(has_wrong_sign, self._nearest_to_zero, predictions)
-        return self._label_like(X, np.where(np.isnan(table), predictions, table))
+        return np.where(has_wrong_sign, self._nearest_to_zero, predictions)
 
 
 def _cross_validate(known: KnownEntries, shrinkage: float, random: np.random.Generator) -> HeldOut:

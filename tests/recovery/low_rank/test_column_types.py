@@ -1,0 +1,56 @@
+"""The imputer keeps the type of each column of a data frame."""
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from fallline import InputError
+from fallline.recovery import LowRankImputer
+
+RANDOM = np.random.default_rng(0)
+REGION = RANDOM.choice([10, 20, 70], 200)
+RENT = REGION + RANDOM.normal(0, 3, 200)
+WORDS = pd.Series(REGION).map({10: "north", 20: "east", 70: "south"})
+COLUMNS = [
+    pd.Series(REGION, dtype="category"),
+    WORDS,
+    WORDS.astype(object),
+    WORDS.astype(pd.CategoricalDtype(["west", "south", "east", "north"], ordered=True)),
+    pd.Series(REGION > 50, dtype="boolean"),
+    pd.Series(REGION > 50, dtype=object),
+    pd.Series(REGION > 50).astype("UInt8"),
+    pd.Series(REGION > 50).astype("int64[pyarrow]"),
+]
+
+
+@pytest.mark.parametrize("column", COLUMNS, ids=lambda column: str(column.dtype))
+def test_a_column_is_filled_with_its_own_values(column):
+    table = pd.DataFrame({"kind": column.mask(column.index < 20), "rent": np.float32(RENT), "id": np.arange(200)})
+    table.index = np.arange(200) // 2
+    filled = LowRankImputer().fit_transform(table)
+    pd.testing.assert_frame_equal(filled.iloc[20:], table.iloc[20:])
+    assert np.mean(filled.kind.to_numpy()[:20] == column.to_numpy()[:20]) >= 0.85
+
+
+def test_new_rows_may_have_other_categories():
+    imputer = LowRankImputer().fit(pd.DataFrame({"kind": WORDS, "rent": RENT}))
+    new = pd.DataFrame({"kind": pd.Categorical(["west", None, "east"]), "rent": [5, 71, np.nan]})
+    filled = imputer.transform(new)
+    assert list(filled.kind) == ["west", "south", "east"] and filled.rent[2] == pytest.approx(20, abs=2)
+    assert imputer.transform(pd.DataFrame({"kind": [np.nan], "rent": [70]})).kind[0] == "south"
+
+
+def test_names_are_kept_and_do_not_spoil_the_numbers():
+    table = pd.DataFrame({"name": [f"flat {i}" for i in range(200)], "region": REGION, "rent": RENT})
+    filled = LowRankImputer().fit_transform(table.assign(rent=table.rent[20:]))
+    assert filled.name.equals(table.name) and np.abs(filled.rent - REGION)[:20].max() < 2
+
+
+def test_indicators_do_not_vouch_for_each_other():
+    with pytest.warns(UserWarning, match="no better than by the means"):
+        LowRankImputer().fit(pd.DataFrame({"kind": WORDS, "rent": np.sort(RENT)}))
+
+
+def test_a_word_among_numbers_is_refused():
+    with pytest.raises(InputError, match="'rent'"):
+        LowRankImputer().fit(pd.DataFrame({"rent": ["1.5", "unknown", "2"], "size": [1, 2, 3]}))
