@@ -8,6 +8,7 @@ import pytest
 
 from fallline import InputError
 from fallline.problems import missing_entries
+from fallline.recovery import LowRankImputer
 
 RANDOM = np.random.default_rng(0)
 STARS = 3 + RANDOM.normal(size=(60, 1)) @ RANDOM.normal(size=(1, 40)) / 2
@@ -189,3 +190,20 @@ def test_a_stored_run_keeps_its_method(run, folder):
     (folder / "old" / "solve.json").write_text(json.dumps(stored))
     resumed = run("resume", "old", "--steps=500", "--json")
     assert resumed.code == 0 and "least" in resumed.json["solver"]["name"].lower()
+
+
+def test_a_table_gets_the_answer_of_the_imputer(run):
+    """A count that is recorded only from the fourth year on, which a fit of rank 3 continues below 0."""
+    random = np.random.default_rng(0)
+    t = np.arange(96)
+    rates = {"orders": 900 + 6 * t, "by_post": 700 - 5 * t, "visits": 2000 + 20 * t, "by_app": 5 + t**3 / 2000}
+    table = pd.DataFrame({name: random.poisson(rate) for name, rate in rates.items()}, dtype=float)
+    table.loc[:35, "by_app"] = np.nan
+
+    result, filled = solve(run, table, "--checkpoint", "run")
+
+    assert result.code == 0 and filled.by_app.min() >= 0
+    np.testing.assert_allclose(filled, LowRankImputer().fit_transform(table))
+    assert run("resume", "run", "--out", "again").code == 0 and pd.read_csv("again/completed.csv").equals(filled)
+    with np.load("out/point.npz") as point:
+        assert point["left"].shape[0] == 96 and point["right"].shape[0] == 4

@@ -31,9 +31,8 @@ def without_compiling(monkeypatch):
 @pytest.mark.slow
 def expected_failures(estimator):
     """As for scikit-learn's `KMeans`, repeated points draw other seeds than weighted ones do."""
-    return (
-        {"check_sample_weight_equivalence_on_dense_data": "random seeds"} if isinstance(estimator, PowerKMeans) else {}
-    )
+    forms = ("dense", "sparse") if isinstance(estimator, PowerKMeans) else ()
+    return {f"check_sample_weight_equivalence_on_{form}_data": "random seeds" for form in forms}
 
 
 @parametrize_with_checks([PowerKMeans(3), LabelSpreading()], expected_failed_checks=expected_failures)

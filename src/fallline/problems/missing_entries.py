@@ -8,7 +8,9 @@ Transactions on Signal Processing 67 (2019), Section V.C.
 
 from __future__ import annotations
 
+import dataclasses
 import functools
+import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -23,7 +25,7 @@ from ..core.results.status import Ending
 from ..data.matrices import LabeledMatrix, extract_matrix, load_matrix
 from ..data.packaged import load_indian_pines_scene
 from ..recovery.low_rank._completion import choose_column_scales
-from ..recovery.low_rank._held_out import Compression, HeldOut, choose_compression
+from ..recovery.low_rank._held_out import NO_BETTER_THAN_MEANS, Compression, HeldOut, choose_compression
 from ..recovery.low_rank._known_entries import KnownEntries, column_means
 from ..recovery.low_rank.alternating_least_squares import alternating_least_squares
 from ..recovery.low_rank.matrix_completion import matrix_completion
@@ -51,9 +53,16 @@ _SCENE_BANDS = 200
 _SHOWN_BAND = 30
 _MAX_SHOWN_ENTRIES = 4_000_000  # A picture has no room for more.
 _MAX_WRITTEN_ENTRIES = 50_000_000  # Their CSV file has about a gigabyte.
+_MAX_IMPUTED_ENTRIES = 4_000_000  # The imputer forms the dense table, whereas a larger file may be sparse.
 _DEFAULT_RANK = 3
 _DEFAULT_NOISE = 0.1
 _NO_LIMITS = (-np.inf, np.inf)
+
+
+class _Imputed(Factors):
+    """The factors of a run, with the imputer's `table`, which is measured and written in place of their product."""
+
+    table: np.ndarray
 
 
 @accepts_seed_at(4)
@@ -75,7 +84,8 @@ def missing_entries(
     **Arguments:**
     - `data`: a table, or a `.npz`, `.npy` or `.mtx` file, with the known entries (`data.matrices.load_matrix`). By
       default 60 × 60 pixels of the hyperspectral scene Indian Pines in 200 bands, where the fraction `known` is known.
-    - `rank`: the rank of the completed matrix; by default 3, or the smaller dimension if that is less.
+    - `rank`: the rank of the completed matrix; by default 3, or the smaller dimension if that is less. Without `rank`
+      and `noise`, a matrix of up to 4 million entries in `data` is then filled in by `LowRankImputer`.
     - `held_out`: the fraction of the entries of `data` that is not used, to measure the error with it; `seed` draws it.
       A run that predicts them worse than the means of the columns do is a poor fit.
     - `noise`: the largest relative misfit of the known entries with which a run counts as converged. By default 0.1;
@@ -131,6 +141,8 @@ def missing_entries(
         limits = (entries.values.min(), entries.values.max())
     compressed = entries if compression is None else entries._replace(values=compression.compress(entries.values))
 
+    is_small_table = isinstance(file, LabeledMatrix) and np.prod(entries.shape) <= _MAX_IMPUTED_ENTRIES
+    may_impute = is_small_table and rank is None and noise is None
     if rank is None:
         rank = min(_DEFAULT_RANK, *entries.shape)
     training = compressed.subset(is_training)
@@ -140,6 +152,8 @@ def missing_entries(
 
     def make_predictor(x: Factors) -> Predict:
         """Return the function that predicts entries from their row and column indices, on the scale of the data."""
+        if isinstance(x, _Imputed):
+            return lambda rows, columns: x.table[rows, columns]
         return functools.partial(_predict, _append_mean_rows(x), compression, limits)
 
     def compare_with_means(x: Factors) -> HeldOut:
@@ -175,7 +189,7 @@ def missing_entries(
     def view(x0: Factors, x: Factors) -> Images:
         """Show the training entries beside the completed matrix, or one band of each for the default scene."""
         observed = training.to_dense_table()
-        completed = np.asarray(x.left) @ np.asarray(x.right).T
+        completed = _to_matrix(x)
         if data is None:
             return {f"band {_SHOWN_BAND}: what is known": _take_band(observed), "completed": _take_band(completed)}
         return {"what is known": observed, "completed": completed}
@@ -196,9 +210,11 @@ def missing_entries(
         sheet = _tabulate_completion(x, observed, file)
         return {"completed.csv": OutputFile("the known entries, and the estimates of the others", sheet)}
 
-    driver = None
-    if file is not None:
-        driver = functools.partial(matrix_completion, *compressed.subset(~is_test), rank, noise=noise)
+    def driver(**options: Any) -> Solution:
+        """Fit the factors, which can be resumed and certified. Unless that was cut short, let the imputer answer."""
+        fit = matrix_completion(*compressed.subset(~is_test), rank, noise=noise, **options)
+        has_ended = fit.success or fit.status.ending in (Ending.POOR_FIT, Ending.STALLED)
+        return _impute(fit, entries, is_test) if may_impute and has_ended else fit
 
     return Instance(
         problem=problem,
@@ -212,8 +228,42 @@ def missing_entries(
         judge=judge,
         readings=tuple(readings),
         outputs=outputs,
-        driver=driver,
+        driver=None if file is None else driver,
     )
+
+
+def _impute(fit: Recovered, entries: KnownEntries, is_test: Bool[np.ndarray, " m"]) -> Recovered:
+    """Complete a table by `LowRankImputer`, and give the `fit` its answer and its verdict.
+
+    The test entries are replaced by the predictions of a second fit without them, so that they measure the error.
+    """
+    from ..recovery.low_rank._imputer import LowRankImputer
+
+    imputer = LowRankImputer()
+    with warnings.catch_warnings(action="ignore"):  # The final fit gives them.
+        trial = np.asarray(imputer.fit_transform(entries.subset(~is_test).to_dense_table()))
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        table = np.asarray(imputer.fit_transform(entries.to_dense_table()))
+    test = entries.subset(is_test)
+    table[test.rows, test.columns] = trial[test.rows, test.columns]
+
+    # The command leaves a column without entries empty, and has no argument X.
+    notes = [str(warning.message).removeprefix("X: ").removesuffix("; filled with 0") for warning in caught]
+    cause = next((note for note in notes if NO_BETTER_THAN_MEANS in note), "")
+    code = np.int32(Ending.POOR_FIT if cause else Ending.CONVERGED)
+    x = _Imputed(*fit.x)
+    x.table = table
+    status = dataclasses.replace(fit.status, code=code, cause=cause, algorithm_ids=imputer._fitted_ids())
+    others = tuple(note for note in notes if note != cause)
+    return dataclasses.replace(
+        fit, x=x, status=status, warnings=others, is_final=np.False_, misfit=None, held_out_error=None
+    )
+
+
+def _to_matrix(x: Factors) -> np.ndarray:
+    if isinstance(x, _Imputed):
+        return x.table.copy()
+    return np.asarray(x.left, np.float64) @ np.asarray(x.right, np.float64).T
 
 
 def _check_fraction(name: str, value: object) -> None:
@@ -314,7 +364,7 @@ def _tabulate_completion(x: Factors, known: KnownEntries, file: LabeledMatrix | 
 
     A row or column without any known entry has no estimate, and stays empty.
     """
-    matrix = np.asarray(x.left, np.float64) @ np.asarray(x.right, np.float64).T
+    matrix = _to_matrix(x)
     row_counts = np.bincount(known.rows.astype(int), minlength=matrix.shape[0])
     column_counts = np.bincount(known.columns.astype(int), minlength=matrix.shape[1])
     matrix[row_counts == 0] = np.nan

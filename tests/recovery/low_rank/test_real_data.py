@@ -114,7 +114,7 @@ def test_the_imputer_names_columns_that_it_cannot_use():
     with pytest.warns(UserWarning, match="do not determine 'b'"):
         np.testing.assert_allclose(LowRankImputer().fit_transform(table)[2:], [[1.5, 0, 7]])
     with pytest.raises(fl.InputError, match="'name'"):
-        LowRankImputer().fit(table.assign(name="x"))
+        LowRankImputer().fit(table.assign(name=["1", "2", "x"]))
 
 
 def test_ratings_are_predicted_by_their_labels():
