@@ -96,21 +96,21 @@ def test_a_series_without_noise_is_continued(series, lags):
     assert np.all((low <= series[-2:]) & (series[-2:] <= high) & (high - low < 1e-9))
 
 
-@pytest.mark.parametrize(("y", "said"), [([1, 3, 2], "at least 4"), ([1, 3, np.nan, 2, 5], "first at 2; .* gaps")])
-def test_a_short_record_and_one_with_gaps_are_refused(y, said):
+@pytest.mark.parametrize(("y", "said"), [([1, 3, 2], "at least 4"), ([1, 3, *[np.nan] * 5, 2, 5], "at least half")])
+def test_a_short_record_and_one_of_mostly_gaps_are_refused(y, said):
     with pytest.raises(InputError, match=said):
         forecast(y)
 
 
-def test_a_walk_and_negative_counts_are_named():
+def test_a_walk_and_negative_amounts_are_named():
     assert "random walk" in forecast(NOISE[:30].cumsum(), 6, lags=1).notes[-1]
-    assert "never negative" in forecast(np.round(NOISE**2)).notes[-1]
+    assert "never negative" in forecast(NOISE**2).notes[-1]
     assert not forecast(NILE[-21:-6], 6, lags=np.array(1)).notes
 
 
 def test_masked_values_are_not_taken_for_data():
-    with pytest.raises(InputError, match="y: got 1 masked"):
-        forecast(np.ma.masked_less(NILE, 500))
+    found = forecast(np.ma.masked_less(NILE, 500), lags=1)
+    assert found.record.min() > 500 and "at 1 of 100 times" in found.notes[-1]
 
 
 MONTHS = 100 + 0.25 * np.arange(120) + np.tile(5 * NOISE[:12], 10) + NOISE

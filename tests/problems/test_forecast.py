@@ -1,9 +1,10 @@
 """A forecast from a column of a table."""
 
 import numpy as np
+import pandas as pd
 import pytest
 
-from fallline import Ending, InputError, minimize
+from fallline import Ending, InputError, inference, minimize
 from fallline.problems import forecast
 from fallline.report.figures import draw_views
 
@@ -18,7 +19,7 @@ def table(folder, growth):
 @pytest.mark.filterwarnings("ignore:Do not trust the intervals")
 @pytest.mark.parametrize(("growth", "ending"), [(1, Ending.CONVERGED), (1.02, Ending.POOR_FIT)])
 def test_noise_that_grows_is_a_poor_fit(tmp_path, growth, ending):
-    made = forecast(table(tmp_path, growth))
+    made = forecast(table(tmp_path, growth), lags=1)
     assert made.judge(minimize(made.problem, made.start(None), made.solver)).status.ending is ending
 
 
@@ -36,7 +37,7 @@ def test_a_season_that_spoils_only_later_steps_is_a_poor_fit(tmp_path):
     t = np.arange(400)
     np.savetxt(tmp_path / "a.csv", 5 * np.sin(t * np.pi / 35) + np.random.default_rng(0).normal(0, 0.05, 400))
     for ahead, ending in {1: Ending.CONVERGED, 6: Ending.POOR_FIT}.items():
-        made = forecast(str(tmp_path / "a.csv"), ahead=ahead)
+        made = forecast(str(tmp_path / "a.csv"), ahead=ahead, lags=1)
         assert made.judge(minimize(made.problem, made.start(None), made.solver)).status.ending is ending
 
 
@@ -53,3 +54,14 @@ def test_the_newest_row_first_gives_the_same_forecast(tmp_path):
 def test_a_long_series_without_noise_is_not_called_short(tmp_path):
     np.savetxt(tmp_path / "a.csv", np.full(40, 7.0))
     assert forecast(str(tmp_path / "a.csv"), ahead=1).measure(None)["check"].startswith("The series has no noise")
+
+
+def test_the_answer_is_that_of_the_function(tmp_path):
+    t = np.arange(60)
+    values = (20 + 0.4 * t) * (1 + 0.4 * np.sin(np.pi * t / 6)) * np.random.default_rng(0).normal(1, 0.02, 60)
+    sales = pd.Series(values, pd.date_range("2010", periods=60, freq="MS", name="month"), name="sales")[t != 50]
+    sales.to_csv(tmp_path / "sales.csv")
+    _, dates, *numbers = forecast(str(tmp_path / "sales.csv")).outputs(None)["forecast.csv"].content.columns
+    expected = inference.forecast(sales, 6).to_frame()
+    assert dates == list(expected.index.astype(str))
+    np.testing.assert_allclose(numbers, expected.T)

@@ -18,7 +18,7 @@ from .table import Table
 
 __all__ = ["TimeSeries", "read_series"]
 
-_TIME_NAME = re.compile(
+TIME_NAME = re.compile(
     r"(?i)(t|time|timestamp|date|datetime|year|yr|quarter|month|week|day|period|step|jahr|datum|zeit)\b.*"
 )
 _SPREADSHEET_DAY_ZERO = np.datetime64("1899-12-30", "us")
@@ -26,6 +26,10 @@ _STEP_TOLERANCE = 0.25  # as a fraction of the usual step, by which evenly space
 _MAX_LISTED_GAPS = 4  # so that the note stays short
 _LAST_WEEK_OFFSET = 24  # days after the first of a month, from which a date lies in the month's last week
 _MONTH_END_OFFSET = 30  # days after the first of a month; `_date_months` clips this to the month's last day
+
+# The lengths of a day, a week and a year, in each unit that can count them.
+_DAY = 86_400e6
+_CYCLE_LENGTHS = {"microsecond": (_DAY, 7 * _DAY, 365.25 * _DAY), "weekday": (5, 365.25 * 5 / 7), "month": (12,)}
 
 
 class TimeSeries(NamedTuple):
@@ -49,6 +53,19 @@ class _TimeScale(NamedTuple):
     ticks: np.ndarray
     unit: str
     to_times: Callable[[np.ndarray], np.ndarray]
+
+
+class _TimeGrid(NamedTuple):
+    """The `positions` of times among evenly spaced ones, from 0, and the function from any positions to their times.
+
+    `periods` are the lengths of the calendar's cycles in steps. Uneven times get consecutive positions.
+    """
+
+    positions: np.ndarray
+    to_times: Callable[[np.ndarray], np.ndarray]
+    is_even: bool = False
+    step_name: str = "step"
+    periods: tuple[float, ...] = ()
 
 
 def read_series(table: Table, column: str | None = None, time: str | bool | None = None) -> TimeSeries:
@@ -183,7 +200,7 @@ def _guess_time_columns(table: Table, value_name: str | None) -> list[str]:
     if len(numeric_names) < 2 and value_name is None:  # The only numbers are the values.
         return []
     for name in numeric_names:
-        if _TIME_NAME.fullmatch(name):
+        if TIME_NAME.fullmatch(name):
             return [name]
     first_name = table.names[0]
     begins_with_years = first_name in numeric_names and _look_like_years(table.read_numbers(first_name))
@@ -279,26 +296,45 @@ def _extrapolate_times(times: np.ndarray) -> tuple[Callable[[int], np.ndarray], 
 
     The function takes a count, and returns that many times after the last time.
     """
+    grid = fit_time_grid(times)
+
+    def following(count: int) -> np.ndarray:
+        return grid.to_times(grid.positions[-1] + np.arange(1, count + 1))
+
+    if not grid.is_even:
+        return following, ["the times are not evenly spaced; the rows are taken as if they were"]
+    gaps = np.flatnonzero(np.diff(grid.positions) > 1)
+    absent_count = int(grid.positions[-1]) + 1 - len(times)
+    return following, [_describe_gaps(times[gaps], absent_count, grid.step_name)] if absent_count else []
+
+
+def fit_time_grid(times: np.ndarray) -> _TimeGrid:
+    """Place sorted, distinct times on a grid with their median step. Times that fill less than half are uneven."""
     # The ticks count the times in their natural unit, such as months. The lower median is a step that really occurs.
     scale = _choose_time_scale(times)
     steps = np.diff(scale.ticks)
     median_step = np.sort(steps)[(len(steps) - 1) // 2] if len(steps) else 1
+    multiples = np.maximum(np.round(steps / median_step), 1).astype(int)
+    slots = np.append(0, np.cumsum(multiples))
+    periods = [length / median_step for length in _CYCLE_LENGTHS.get(scale.unit, ()) if length >= 2 * median_step]
 
-    def following(count: int) -> np.ndarray:
-        return scale.to_times(scale.ticks[-1] + median_step * np.arange(1, count + 1))
+    # A time of the cycle that never occurs, such as the night or the Sunday of a shop, is no gap.
+    cycles = [int(period) for period in periods if period % 1 == 0 and 2 * period <= slots[-1]]
+    cycle = max(cycles, default=1)
+    phases, ranks = np.unique(slots % cycle, return_inverse=True)
+    positions = slots // cycle * len(phases) + ranks
 
-    # In evenly spaced times, each step is about a whole multiple of the median step. A multiple above 1 is a gap.
-    step_multiples = steps / median_step
-    is_fractional = np.abs(step_multiples - np.round(step_multiples)) > _STEP_TOLERANCE
-    is_too_short = step_multiples < 1 - _STEP_TOLERANCE
-    if np.any(is_fractional | is_too_short):
-        return following, ["the times are not evenly spaced; the rows are taken as if they were"]
+    def to_times(positions: np.ndarray) -> np.ndarray:
+        new_slots = positions // len(phases) * cycle + phases[positions % len(phases)]
+        return scale.to_times(scale.ticks[-1] + median_step * (new_slots - slots[-1]))
 
-    gaps = np.flatnonzero(step_multiples > 1.5)
-    if not len(gaps):
-        return following, []
-    absent_count = int(np.sum(np.round(step_multiples) - 1))
-    return following, [_describe_gaps(times[gaps], absent_count, _name_step(median_step, scale.unit))]
+    if np.any(np.abs(steps / median_step - multiples) > _STEP_TOLERANCE) or positions[-1] >= 2 * len(times):
+        start = scale.ticks[-1] - median_step * (len(times) - 1)
+        return _TimeGrid(np.arange(len(times)), lambda positions: scale.to_times(start + median_step * positions))
+    open_periods = [
+        len(set(phases % period)) if period in cycles else period * len(phases) / cycle for period in periods
+    ]
+    return _TimeGrid(positions, to_times, True, _name_step(median_step, scale.unit), tuple(open_periods))
 
 
 def _describe_gaps(times_before_gaps: np.ndarray, absent_count: int, step_name: str) -> str:
@@ -308,7 +344,7 @@ def _describe_gaps(times_before_gaps: np.ndarray, absent_count: int, step_name: 
     listed_times = format_name_list(format_dates(times_before_gaps[:_MAX_LISTED_GAPS]))
     if len(times_before_gaps) > _MAX_LISTED_GAPS:
         listed_times += ", …"
-    return f"{absent} {verb} absent, after {listed_times}; the rows are taken as consecutive"
+    return f"{absent} {verb} absent, after {listed_times}"
 
 
 def _name_step(length: float, unit: str) -> str:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -214,11 +214,12 @@ def _factor_ridge_systems(grams: np.ndarray, deviations: np.ndarray) -> np.ndarr
     return np.linalg.cholesky(matrices)
 
 
-def find_likely_period(y: Series) -> int | None:
+def find_likely_period(y: Series, candidates: Sequence[int] = ()) -> int | None:
     """Return the calendar period whose phases explain the changes of the series best, or None if none is plausible.
 
     The phase of a time is its remainder modulo the period. Each period that fits into the series more than twice gets
     an F test of whether the mean change differs between phases. The smallest p-value wins if it is significant.
+    `candidates` are the periods of the series' own calendar, if that is known.
     """
     raw_changes = np.diff(y) - np.diff(y).mean()
 
@@ -227,7 +228,7 @@ def find_likely_period(y: Series) -> int | None:
     scaled_changes = raw_changes / np.maximum(local_sizes, 1e-3 * local_sizes.max())
     changes = scaled_changes - scaled_changes.mean()
 
-    periods = [period for period in _CALENDAR_PERIODS if 2 * period < len(changes)]
+    periods = [period for period in candidates or _CALENDAR_PERIODS if 2 * period < len(changes)]
     p_values = {period: _compute_period_p_value(changes, period) for period in periods}
     if not p_values:
         return None

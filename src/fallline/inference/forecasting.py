@@ -15,8 +15,9 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import sys
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast, overload
 
 import numpy as np
 import scipy
@@ -24,7 +25,7 @@ from jaxtyping import Float, PRNGKeyArray
 from numpy.typing import ArrayLike
 
 from .._deprecated import serve_old_names
-from ..core.arrays.inputs import as_float64, as_numpy
+from ..core.arrays.memory import check_fits_in_memory
 from ..core.errors import InputError, check_count, check_counts, check_flag, warn_user
 from ..core.results._outcome import Outcome
 from ..core.results._plots import open_figure
@@ -48,7 +49,10 @@ from ._autoregression import (
     min_series_length,
     suggest_lags,
 )
+from ._counts import Censored, find_floor
 from ._fan_chart import draw_fan_chart
+from ._forecast_table import Forecasts, forecast_columns
+from ._long_seasons import estimate_long_seasons, find_long_periods
 from ._smoothing import (
     Series,
     Smoothing,
@@ -57,10 +61,12 @@ from ._smoothing import (
     find_likely_period,
     sample_model_forecasts,
 )
+from ._timeline import Timeline, as_local_times, fill_gaps, read_timeline
 from .calendar_terms import Terms
 from .predictive import FrozenDistribution, Predictive, check_num_draws, compute_interval_tails
 
 if TYPE_CHECKING:
+    import pandas as pd
     from matplotlib.figure import Figure
 
 __all__ = [
@@ -90,6 +96,7 @@ _EXPONENTIAL_Z_THRESHOLD = 100
 
 _SHORT_SERIES_LENGTH = 24  # Fewer values can hardly refute a drift, even if they show no sign of one.
 _MAX_REVERTING_COEFFICIENT = 0.3  # The estimate of φ₁ is biased downward, but is seldom so low for a short random walk.
+_MAX_SHORT_PERIOD = 60  # The work of the smoothing models grows with the square of their period.
 _MAX_SAMPLED_MODELS = 100  # The draws of an average come from at most this many models.
 
 _MIN_REPORTED_EXPLODING_FRACTION = 0.001  # A smaller fraction of exploding samples gets no note.
@@ -104,7 +111,7 @@ _Futures = Futures  # the name under which older pickled forecasts have it
 _Forecaster = Callable[[Series, np.random.Generator], tuple[Futures, Futures]]
 
 
-class Forecast(Predictive, Result):
+class Forecast(Censored, Result):
     """The `Predictive` of the next steps of a series, of shape (steps,). Print it.
 
     `interval()` has the ends for each step, `total().interval()` those of their sum, and `rvs` samples whole paths.
@@ -113,12 +120,16 @@ class Forecast(Predictive, Result):
     - `plug_in`: the usual forecast, which trusts its estimates.
     - `notes`, also named `warnings`: sentences on what speaks against the model.
     - `record`, `lags`, `terms`: the series, and the lags, the trend and the season of the model.
+    - `times`: the dates of `record` and then those of the steps, as an index of pandas, or None without dates.
+    - `long_periods`: those of further seasons, such as the week of hourly values.
     - `backtest`: the coverage of such intervals on the past of the series, or None. `success` is false if it was too
       low.
     - `algorithm`: the name of the method; `bibtex()` returns its references.
     """
 
     algorithm_ids: tuple[str, ...] = NOT_RECORDED
+    times: pd.Index | None = None
+    long_periods: tuple[float, ...] = ()
     quality = None
 
     def __init__(
@@ -175,7 +186,7 @@ class Forecast(Predictive, Result):
         for step in range(steps):  # The shock of each step moves that step and all later ones.
             shocks = rng.standard_normal((len(paths), 1))
             paths[:, step:] += shocks * responses[:, : steps - step]
-        return paths
+        return np.maximum(paths, self._floor)
 
     def _sum_distribution(self) -> FrozenDistribution:
         return scipy.stats.norm(*self._futures.compute_total_moments())
@@ -184,8 +195,20 @@ class Forecast(Predictive, Result):
         """Draw the end of the series, the median and the interval of this level, and return Matplotlib's figure."""
         limits = self.interval(level)
         figure = open_figure(7.2, 3.2)
-        draw_fan_chart(figure.subplots(), "", self.record, self.x, {f"{100 * level:g}%": limits})
+        times = None if self.times is None else as_local_times(self.times)
+        label = "step" if self.times is None else str(self.times.name or "time")
+        draw_fan_chart(figure.subplots(), "", self.record, self.x, {f"{100 * level:g}%": limits}, times, label)
         return figure
+
+    def to_frame(self, level: float = 0.9) -> pd.DataFrame:
+        """Return the columns `median`, `lower` and `upper`, with the date or the number of each step as the index."""
+        import pandas as pd
+
+        lower, upper = self.interval(level)
+        index = (
+            pd.RangeIndex(1, self.shape[0] + 1, name="step") if self.times is None else self.times[len(self.record) :]
+        )
+        return pd.DataFrame({"median": self.median(), "lower": lower, "upper": upper}, index)
 
     def table(self, level: float = 0.9) -> dict[str, list[str]]:
         """Return the median and the two ends of the interval as text, for each step and for the total."""
@@ -193,7 +216,7 @@ class Forecast(Predictive, Result):
         rows = np.vstack([self.ppf(probabilities[:, None]).T, self.total().ppf(probabilities)])
         # Show three significant digits of the width of the first interval. Without one, show five of the series.
         resolution = rows[0, 2] - rows[0, 1]
-        if EXACT_SERIES_NOTE in self.notes:
+        if EXACT_SERIES_NOTE in self.notes or not resolution:
             resolution = (np.ptp(self.record) or abs(self.record[0]) or 1.0) / 100
         decimals = max(0, 2 - math.floor(math.log10(resolution)))
         names = [*(f"step {step}" for step in range(1, len(rows))), "total"]
@@ -201,10 +224,18 @@ class Forecast(Predictive, Result):
 
     def __str__(self) -> str:
         rows = {"": ["median", "90% from", "to"], **self.table()}
+        names = list(rows)
+        if self.times is not None:
+            names[1:-1] = self.times[len(self.record) :].astype(str)
+        name_width = max(8, *map(len, names))
         width = max(len(cell) for row in rows.values() for cell in row) + 2
-        lines = [f"{name:8}" + "".join(cell.rjust(width) for cell in row) for name, row in rows.items()]
+        lines = [
+            name.ljust(name_width) + "".join(cell.rjust(width) for cell in row)
+            for name, row in zip(names, rows.values(), strict=True)
+        ]
         if self.terms.num_coefficients:
             lines.append(f"The model has {self.terms}.")
+        lines += [f"A pattern repeats every {period:.5g} steps." for period in self.long_periods]
         if self.plug_in is not None and EXACT_SERIES_NOTE not in self.notes:
             lines.append(str(self.backtest or TOO_SHORT_FOR_BACKTEST))
         return "\n".join([*lines, f"algorithm: {self.algorithm}", *self.notes])
@@ -220,6 +251,20 @@ class _Prediction(NamedTuple):
     backtest: Backtest | None
 
 
+@overload
+def forecast(  # pyright: ignore[reportOverlappingOverload]
+    y: pd.DataFrame,
+    steps: int = 1,
+    *,
+    lags: int | Sequence[int] | str = "auto",
+    trend: bool | str = "auto",
+    season: int | str | None = "auto",
+    bootstrap: bool = False,
+    draws: int = 10_000,
+    key: PRNGKeyArray | int = 0,
+    paper: bool = False,
+) -> Forecasts: ...
+@overload
 def forecast(
     y: ArrayLike,
     steps: int = 1,
@@ -231,12 +276,26 @@ def forecast(
     draws: int = 10_000,
     key: PRNGKeyArray | int = 0,
     paper: bool = False,
-) -> Forecast:
+) -> Forecast: ...
+def forecast(
+    y: ArrayLike,
+    steps: int = 1,
+    *,
+    lags: int | Sequence[int] | str = "auto",
+    trend: bool | str = "auto",
+    season: int | str | None = "auto",
+    bootstrap: bool = False,
+    draws: int = 10_000,
+    key: PRNGKeyArray | int = 0,
+    paper: bool = False,
+) -> Forecast | Forecasts:
     """Compute prediction intervals for the next values of a time series and their total, with parameter uncertainty.
 
     **Arguments:**
     - `y`: the time series, of shape (n,), at equal distances in time, the oldest first. If the series grows
       exponentially, pass its logarithm. A series without noise, such as a constant or a line, is continued exactly.
+      The dates of a pandas series give its order, its gaps and its likely periods. Gaps and NaN are filled in, and the
+      forecast begins after the last known value. Counts stay nonnegative. A data frame has a series in each column.
     - `steps`: the number of values to forecast.
     - `lags`: the order of the autoregression, or its lags, such as `(1, 12, 13)` for months whose season drifts.
       `"auto"` averages over many smoothing models instead. It means the order 1 with `bootstrap`, for fewer than 24
@@ -244,16 +303,18 @@ def forecast(
     - `trend`: whether the model has a linear trend. With `"auto"` and given `lags`, a trend is included if its p-value
       is below 0.002.
     - `season`: the period of a pattern that repeats, such as 12 for months, or None. `"auto"` looks for a period of up
-      to 60 steps that fits into the series at least three times.
+      to 60 steps that fits into the series at least three times. The average over models also finds long and second
+      periods in 336 values or more.
     - `bootstrap`: draw the parameters by resampling the residuals, which also corrects the bias of least squares.
     - `draws`, `key`: how many samples of the parameters, and their key or seed.
     - `paper`: whether to average one autoregression over its confidence distribution, and never over smoothing models.
       `lags="auto"` is then the order 1.
 
     **Returns:** a `Forecast`. Printed, it also gives the coverage of such intervals on the past of the series; that
-    check is always made without the bootstrap. If the coverage is clearly too low, a warning says so.
+    check is always made without the bootstrap. If the coverage is clearly too low, a warning says so. For a data
+    frame, a mapping from its columns to their forecasts, with `median()`, `to_frame()` and `success`.
 
-    **Raises:** `InputError` for a time series that is too short or has gaps, or if the fitted model grows so fast
+    **Raises:** `InputError` for a time series that is too short or mostly NaN, or if the fitted model grows so fast
     that it cannot be continued for `steps` steps. If such a model can still be continued, there is a warning.
 
     **Example:** A 90% prediction interval for each of the next two values of a noisy linear trend.
@@ -267,48 +328,98 @@ def forecast(
     [68. 69.] [72. 74.]
     ```
     """
+    if "pandas" in sys.modules and isinstance(y, sys.modules["pandas"].DataFrame):
+        options = dict[str, Any](lags=lags, trend=trend, season=season, bootstrap=bootstrap, draws=draws, key=key)
+        return forecast_columns(cast("pd.DataFrame", y), lambda column: forecast(column, steps, paper=paper, **options))
+
     check_flag("paper", paper)
     chooses_lags = is_auto(lags)
-    series, steps, lag_array = _check_series(y, steps, 1 if chooses_lags else lags)
+    timeline, steps, lag_array = _check_series(y, steps, 1 if chooses_lags else lags)
     check_flag("bootstrap", bootstrap)
 
     # Each draw stores the forecast and some past values: the whole series for the bootstrap, and else the lagged ones.
-    past_values_per_draw = len(series) if bootstrap else lag_array[-1]
+    past_values_per_draw = len(timeline.values) if bootstrap else lag_array[-1]
     check_num_draws("draws", draws, numbers_per_draw=steps + past_values_per_draw)
+
+    may_average = chooses_lags and not bootstrap and not paper
+    record, short_period, long_periods = _complete_series(timeline, lag_array, season, may_average)
+    long_seasons = estimate_long_seasons(record, short_period, long_periods, steps)
+    series = record - long_seasons[:-steps]
 
     # An autoregression is always fitted. Even the average over models uses it to find a season and to detect problems.
     terms, trend_notes = choose_trend_and_season(series, lag_array, trend, season)
-    may_average = chooses_lags and not bootstrap and not paper
     rng = generator(key, "forecast")
 
     # To the average, a single jump is noise, even if the autoregression explains it exactly.
     exact = continue_exact_series(series, lag_array, terms, steps)
     has_single_jump = np.count_nonzero(np.diff(series)) == 1
     if exact is not None and not (may_average and has_single_jump):
-        plug_in = Forecast(exact, series, lag_array)
-        return Forecast(exact, series, lag_array, notes=[EXACT_SERIES_NOTE], plug_in=plug_in, terms=terms)
-
-    model = fit_autoregression(series, lag_array, terms, is_preliminary=may_average)
-    averages_models = may_average and not _is_autoregression_enough(model)
-    if averages_models:
-        prediction = _predict_by_model_average(model, steps, trend, season, int(draws), rng)
+        prediction = _Prediction(exact, exact, terms, [EXACT_SERIES_NOTE], backtest=None)
+        algorithm = "plug-in-forecast"
     else:
-        prediction = _predict_by_autoregression(model, steps, bootstrap, trend_notes, int(draws), rng)
+        model = fit_autoregression(series, lag_array, terms, is_preliminary=may_average)
+        if may_average and not _is_autoregression_enough(model):
+            calendar = _list_short_periods(timeline)
+            prediction = _predict_by_model_average(model, steps, trend, season, calendar, int(draws), rng)
+            algorithm = "smoothing-average"
+        else:
+            prediction = _predict_by_autoregression(model, steps, bootstrap, trend_notes, int(draws), rng)
+            algorithm = "confidence-distributions"
+        prediction.notes.extend(_collect_forecast_notes(model, prediction))
 
-    notes = [*prediction.notes, *_collect_forecast_notes(model, prediction)]
+    # Filled values have too little noise. For a random walk, this factor makes up for it exactly.
+    gap_count = np.isnan(timeline.values).sum()
+    widening = np.sqrt(len(record) / (len(record) - gap_count))
+
+    def build(futures: Futures, **fields: Any) -> Forecast:
+        restored = Futures(futures.means + long_seasons[-steps:], widening * futures.responses)
+        result = Forecast(restored, record, lag_array, **fields)
+        result.times = timeline.times
+        result.long_periods = tuple(long_periods)
+        result._floor = find_floor(timeline.values)
+        return result
 
     # The plug-in forecast treats the estimated parameters as exact, and is kept for comparison.
-    plug_in = Forecast(prediction.plug_in, series, lag_array)
-    return Forecast(
+    result = build(
         prediction.futures,
-        series,
-        lag_array,
-        notes=notes,
-        plug_in=plug_in,
+        notes=prediction.notes,
+        plug_in=build(prediction.plug_in),
         terms=prediction.terms,
         backtest=prediction.backtest,
-        algorithm_ids=("smoothing-average",) if averages_models else ("confidence-distributions",),
+        algorithm_ids=(algorithm,),
     )
+    if gap_count:
+        result.notes += (f"Gaps were filled in at {gap_count} of {len(record)} times.",)
+    if result._floor < 0 <= np.nanmin(timeline.values) and exact is None:
+        chance = np.max(result.cdf(0))
+        if chance > _MAX_NEGATIVE_PROBABILITY:
+            note = f"The series is never negative, the forecast up to {chance:.0%} of the time: try its square roots."
+            result.notes += (note,)
+    return result
+
+
+def _complete_series(
+    timeline: Timeline, lags: Lags, season: int | str | None, finds_long_periods: bool
+) -> tuple[Series, int, list[float]]:
+    """Fill in the gaps of a series by its seasons. Return it with its short period, or 1, and its long periods."""
+    rough = fill_gaps(timeline.values)
+    period = choose_trend_and_season(rough, lags, False, season)[0].season
+    long_periods = []
+    if is_auto(season) and np.ptp(np.diff(rough)) > 0:
+        calendar_period = find_likely_period(rough, _list_short_periods(timeline))
+        if calendar_period and calendar_period % (period or 1) == 0:  # The first test may find only a harmonic.
+            period = calendar_period
+        if finds_long_periods:
+            long_periods = find_long_periods(fill_gaps(timeline.values, period or 1), period or 1, timeline.periods)
+
+    # The same hour of another week tells more than that of another day, but another year has other weekdays.
+    period = period or 1
+    multiples = [int(long_period) for long_period in long_periods if long_period % period == 0]
+    return fill_gaps(timeline.values, max([period, *multiples])), period, long_periods
+
+
+def _list_short_periods(timeline: Timeline) -> list[int]:
+    return [round(period) for period in timeline.periods if 2 <= period <= _MAX_SHORT_PERIOD]
 
 
 def _is_autoregression_enough(model: Autoregression) -> bool:
@@ -364,6 +475,7 @@ def _predict_by_model_average(
     steps: int,
     trend: bool | str,
     season: int | str | None,
+    calendar_periods: Sequence[int],
     num_draws: int,
     rng: np.random.Generator,
 ) -> _Prediction:
@@ -379,7 +491,7 @@ def _predict_by_model_average(
 
     candidate_periods = {autoregression.terms.season}
     if not is_season_given:
-        candidate_periods.add(find_likely_period(y))
+        candidate_periods.add(find_likely_period(y, calendar_periods))
 
     # Drop None. If no period is left, use the period 1, which `compute_model_posterior` reads as no season.
     periods = sorted(period for period in candidate_periods if period)
@@ -433,25 +545,8 @@ def _sample_model_average(
 
 
 def _collect_forecast_notes(model: Autoregression, prediction: _Prediction) -> list[str]:
-    """Return notes on up to three problems of a forecast from the autoregression `model` of the series.
-
-    1. The forecast is often negative, although the series never is.
-    2. The residuals have outliers. This is also issued as a warning.
-    3. The backtest has failed. This is also issued as a warning.
-    """
+    """Warn of outliers in the residuals of the `model`, and of a failed backtest. Return these warnings."""
     notes = []
-    if model.y.min() >= 0:
-        forecast_distribution = prediction.futures
-        _, steps = forecast_distribution.means.shape
-
-        # Take the probability of a negative value at the worst step. Forecasting √y instead would avoid such values.
-        max_negative_probability = forecast_distribution.cdf(np.zeros(steps)).max()
-        if max_negative_probability > _MAX_NEGATIVE_PROBABILITY:
-            notes.append(
-                f"The series is never negative, the forecast up to {max_negative_probability:.0%} of the time: "
-                "try its square roots."
-            )
-
     residuals = model.fit.residuals
     robust_deviation = column_scales(residuals).scale  # an estimate of the standard deviation that resists outliers
 
@@ -547,7 +642,8 @@ def backtest(
 
     **Raises:** `InputError` as `forecast` does, and if the time series leaves nothing to forecast.
     """
-    series, steps, lag_array = _check_series(y, steps, lags)
+    timeline, steps, lag_array = _check_series(y, steps, lags)
+    series, *_ = _complete_series(timeline, lag_array, season, finds_long_periods=False)
     if window is None:
         terms, _ = choose_trend_and_season(series, lag_array, trend, season)
         initial_history_length = _first_backtest_length(lag_array, terms)
@@ -630,14 +726,15 @@ def _first_backtest_length(lags: Lags, terms: Terms) -> int:
     return min_series_length(lags) + terms.num_coefficients + 5
 
 
-def _check_series(y: ArrayLike, steps: int, lags: int | Sequence[int] | str) -> tuple[Series, int, Lags]:
+def _check_series(y: ArrayLike, steps: int, lags: int | Sequence[int] | str) -> tuple[Timeline, int, Lags]:
     """Check the user's series, number of steps and lags. Return them, with the lags as an ascending array.
 
     A single number k stands for the lags 1 to k. A string is refused.
     """
-    _refuse_gaps(y)
-    series = as_float64("y", y, "a series of numbers, of shape (n,)", ndim=1)
     check_count("steps", steps, 1)
+    check_fits_in_memory("steps", steps, 64.0 * steps, "fewer")  # for a few arrays of their times
+    timeline = read_timeline(y, int(steps))
+    series = timeline.values[~np.isnan(timeline.values)]
 
     # Several lags may come as a Python sequence or as an array.
     if isinstance(lags, Sequence) or np.ndim(lags):
@@ -655,19 +752,7 @@ def _check_series(y: ArrayLike, steps: int, lags: int | Sequence[int] | str) -> 
     if len(series) < min_series_length(lag_array):
         expected = f"at least {min_series_length(lag_array)} for {lags=}, so that there are more rows than coefficients"
         raise InputError("y", got=f"{len(series)} values", expected=expected)
-    return series, int(steps), lag_array
-
-
-def _refuse_gaps(y: ArrayLike) -> None:
-    """Raise an `InputError` with advice if a series has NaN. All other faults are left to its conversion."""
-    try:
-        is_gap = np.isnan(as_numpy(y))
-    except (TypeError, ValueError):
-        return
-    if is_gap.ndim == 1 and is_gap.any():
-        gaps = f"{is_gap.sum()} masked or NaN among {len(is_gap)} values, the first at {np.argmax(is_gap)}"
-        advice = "drop those at its ends, and fill in the others, as by pandas' `interpolate`"
-        raise InputError("y", got=gaps, expected=f"a series without gaps: {advice}")
+    return timeline, int(steps), lag_array
 
 
 serve_old_names(__name__)

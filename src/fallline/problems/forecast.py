@@ -3,8 +3,7 @@
     f(x) = mean over t of (yₜ − x₀ − Σₖ xₖ yₜ₋ₖ)²
 
 for the standardized series: the fraction of its variance that its past leaves open. The minimum is known in closed
-form, and the run starts there. The intervals are those of `inference.forecast` around that minimum, wherever a run
-ends.
+form, and the run starts there. The forecast and its check are those of `inference.forecast`, wherever a run ends.
 """
 
 from __future__ import annotations
@@ -14,10 +13,9 @@ from typing import Any
 
 import jax.numpy as jnp
 import numpy as np
-import scipy
 from jaxtyping import Array
 
-from ..core.errors import InputError, check_count
+from ..core.errors import check_count
 from ..core.objectives.residuals import Residuals
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
@@ -29,9 +27,6 @@ from .instance import FanChart, Images, Instance, OutputFile, OutputTable, as_de
 __all__ = ["forecast"]
 
 _FIRST_NILE_YEAR = 1871
-# Intervals are rejected if their coverage in the backtest is so low with at most this probability. It is small because
-# each step ahead is tested.
-_COVERAGE_SIGNIFICANCE = 1e-3
 
 
 def forecast(
@@ -50,8 +45,8 @@ def forecast(
     - `data`: a table with a row for each time. By default the yearly flow of the Nile.
     - `column`: the name of the series; by default the last column of numbers.
     - `ahead`: the number of steps to forecast.
-    - `lags`: the number of earlier values on which a value depends, 1 by default, or a list of their lags, such as
-      `1,12,13` for months with a season.
+    - `lags`: the number of earlier values on which a value depends, or a list of their lags, such as `1,12,13` for
+      months with a season. By default the forecast is an average over models.
     - `level`: the probability of the intervals.
     - `bootstrap`: correct the bias of least squares, for a short series near a random walk. The check is made without
       it.
@@ -61,13 +56,15 @@ def forecast(
 
     **Raises:** `InputError` for a file that cannot be used, an unknown column, and as `inference.forecast` does.
     """
+    import pandas as pd
+
     check_count("ahead", ahead, 1)
     if data is None:
         name = "the Nile's yearly flow"
         y = nile()
         time_name = "year"
         readings = ()
-        times = _FIRST_NILE_YEAR + np.arange(len(y) + ahead)
+        times = _FIRST_NILE_YEAR + np.arange(len(y))
     else:
         from ..data.series import read_series
         from ..data.table import read_table
@@ -78,19 +75,19 @@ def forecast(
         y = series.values
         time_name = series.time_column
         readings = (series.read_summary,)
-        times = np.concatenate([series.times, series.next_times(ahead)])
+        times = series.times
 
-    prediction = forecasting.forecast(y, ahead, lags=1 if lags is None else lags, bootstrap=bootstrap)
+    dated = pd.Series(y, pd.Index(times, name="time"))
+    prediction = forecasting.forecast(dated, ahead, lags="auto" if lags is None else lags, bootstrap=bootstrap)
+    y = prediction.record
+    times = np.asarray(prediction.times)
     percent = f"{100 * level:g}%"
     summary = {
         step: f"{median}, {percent} from {low} to {high}"
         for step, (median, low, high) in prediction.table(level).items()
     }
 
-    try:
-        backtest = forecasting.backtest(y, ahead, lags=prediction.lags.tolist(), level=level)
-    except InputError:  # The series is too short, or has no noise.
-        backtest = None
+    backtest = prediction.backtest
     is_exact = forecasting.EXACT_SERIES_NOTE in prediction.notes
     backtest_words = [] if is_exact else str(backtest or forecasting.TOO_SHORT_FOR_BACKTEST).split()
     summary["check"] = " ".join([*backtest_words, *prediction.notes])
@@ -113,7 +110,8 @@ def forecast(
         return {"forecast.csv": OutputFile("the forecast of each step with its interval", sheet)}
 
     def judge(solution: Solution) -> Solution:
-        return solution if backtest is None else _judge_coverage(solution, backtest, level)
+        failure = backtest and backtest.failure
+        return override_termination(solution, Ending.POOR_FIT, failure) if failure else solution
 
     return Instance(
         # This sigma turns half the sum of the squared residuals into their mean.
@@ -121,7 +119,7 @@ def forecast(
             _predict, as_default_float(design), as_default_float(targets), sigma=(len(targets) / 2) ** 0.5
         ),
         start=lambda key: jnp.asarray(as_default_float(np.linalg.lstsq(design, targets)[0])),
-        description=f"The next {ahead} values of {name}, from {len(y)}, by the lags {prediction.lags.tolist()}.",
+        description=f"The next {ahead} values of {name}, from {len(y)}. Method: {prediction.algorithm}.",
         answer="the coefficients of least squares; the value is the unexplained fraction of the variance",
         measure=lambda x: summary,
         view=view,
@@ -130,21 +128,6 @@ def forecast(
         readings=readings,
         outputs=outputs,
     )
-
-
-def _judge_coverage(solution: Solution, backtest: forecasting.Backtest, level: float) -> Solution:
-    """Call a fit poor if the intervals of some forecast step covered significantly too few values in the backtest.
-
-    The coverage of each step is compared with the nominal probability `level` by a one-sided binomial test.
-    """
-    step_coverages = backtest.held[:-1]  # The last entry is the coverage of the total over all steps.
-    for step, coverage in enumerate(step_coverages, start=1):
-        trials = backtest.forecasts // step  # Only forecasts that do not overlap are independent.
-        p_value = scipy.stats.binom.cdf(round(coverage * trials), trials, level)
-        if p_value <= _COVERAGE_SIGNIFICANCE:
-            reason = f"{100 * level:g}% intervals for step {step} covered {coverage:.0%} in the backtest"
-            return override_termination(solution, Ending.POOR_FIT, reason)
-    return solution
 
 
 def _predict(x: Array, design: Array) -> Array:

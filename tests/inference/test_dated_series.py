@@ -1,0 +1,85 @@
+"""Forecasts of series with dates, gaps, long seasons and counts, and of tables of them."""
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import fallline as fl
+from fallline.inference import forecast
+from fallline.inference._long_seasons import find_long_periods
+
+NOISE = np.random.default_rng(0).normal(size=1200)
+HOURS = pd.date_range("2024-01-01", periods=600, freq="h")
+INDEXES = {
+    "days": pd.date_range("2024", periods=62),
+    "weekdays": pd.bdate_range("2024", periods=62),
+    "opening hours": HOURS[(HOURS.hour >= 9) & (HOURS.hour < 15) & (HOURS.day_of_week < 6)][:109],
+    "ends of months": pd.date_range("2020", periods=62, freq="ME"),
+    "quarters": pd.period_range("2000", periods=62, freq="Q"),
+    "days into summer": pd.date_range("2024-01-31", periods=62, tz="Europe/Berlin"),
+    "hours into winter": pd.date_range("2024-10-26", periods=62, freq="h", tz="Europe/Berlin"),
+    "years": pd.Index(np.arange(1950, 2012), name="year"),
+    "text": pd.date_range("2024", periods=62, freq="W").astype(str),
+}
+
+
+@pytest.mark.parametrize("index", INDEXES.values(), ids=INDEXES)
+def test_a_reversed_series_with_a_gap_continues_after_its_latest_date(index, tmp_path):
+    series = pd.Series(5 * np.arange(len(index)) + NOISE[: len(index)], index)
+    fl.save(tmp_path / "forecast", forecast(series.iloc[:-2].drop(index[55]).iloc[::-1], 2, lags=1, draws=100))
+    found = fl.load(tmp_path / "forecast")
+    np.testing.assert_allclose(found.median(), series.iloc[-2:], atol=4)
+    assert list(found.to_frame().index.astype(str)) == list(index[-2:].astype(str))
+    assert index.astype(str)[-1] in str(found) and "at 1 of" in str(found)
+
+
+@pytest.mark.parametrize("absent", [86, 83])
+def test_an_absent_month_does_not_move_the_peak_of_december(absent):
+    months = pd.date_range("2016", periods=93, freq="MS")
+    sales = pd.Series(100 + 80 * (months.month == 12) + 2 * NOISE[:93], months)
+    np.testing.assert_allclose(
+        forecast(sales.drop(months[absent]), 4, draws=200).median(), [100, 100, 180, 100], atol=4
+    )
+
+
+def test_doubtful_times_are_named():
+    with pytest.raises(fl.InputError, match="several values at 2024-01-01"):
+        forecast(pd.Series(NOISE[:20], HOURS[:10].repeat(2)))
+    with pytest.warns(UserWarning, match="not evenly spaced"):
+        forecast(pd.Series(NOISE[:12], HOURS[np.arange(12) ** 2]), lags=1)
+    with pytest.warns(UserWarning, match="ends with missing values"):
+        assert len(forecast([np.nan, *NOISE[:12], np.nan], lags=1).record) == 12
+
+
+@pytest.mark.slow
+def test_hours_without_dates_keep_their_weekend():
+    hours = np.arange(5 * 168)
+    load = 100 + np.where(hours % 168 < 120, 50, 10) * np.sin(np.pi * hours / 24) ** 2
+    found = forecast((load + NOISE[:840])[:-48], 48, draws=200)
+    assert found.long_periods == (168,) and np.abs(found.median() - load[-48:]).mean() < 1
+    np.testing.assert_allclose(found.std(), 1.1, atol=0.3)
+
+
+@pytest.mark.parametrize("period", [30, 100, 365.25])
+def test_a_second_period_is_found(period):
+    t = np.arange(1200)
+    assert find_long_periods(3 * (t % 7 == 0) + 3 * np.sin(2 * np.pi * t / period) + NOISE, 7, ()) == [period]
+
+
+def test_noise_and_walks_have_no_long_period():
+    for noise in np.random.default_rng(1).normal(size=(15, 500)):
+        assert not any(find_long_periods(y, 1, ()) for y in (noise, noise.cumsum(), noise.cumsum().cumsum()))
+
+
+def test_counts_stay_nonnegative():
+    found = forecast(np.random.default_rng(0).poisson(0.5, 80), 3, draws=200)
+    assert np.all(found.interval()[0] == 0) and found.rvs(100).min() == found.total().ppf(0.01) == 0
+    assert not found.cdf(-0.1).any()
+
+
+def test_each_column_of_a_table_is_forecast(tmp_path):
+    table = pd.DataFrame({"when": HOURS[:20], "a": NOISE[:20], "b": NOISE[20:40]})
+    fl.save(tmp_path / "forecasts", forecast(table, 3, lags=1))
+    found = fl.load(tmp_path / "forecasts")
+    assert list(found) == ["a", "b"] and found.success and list(found.to_frame().index) == list(HOURS[20:23])
+    np.testing.assert_array_equal(found.median()[:, 1], forecast(NOISE[20:40], 3, lags=1).median())
