@@ -1,8 +1,8 @@
 """Find planted errors in the labels of four real data sets, with ten trusted rows for each class.
 
 A fraction of the labels is replaced: in up to three classes by one other class each ("habit"), in all classes by the
-next one ("shift"), or at random. An answer is right if the F1 score of the doubted rows is at least 0.7. Without
-errors, it is right if at most 5% of the rows are doubted.
+next one ("shift"), or at random; or by the next one in a quarter of the space only ("region"). An answer is right if
+the F1 score of the doubted rows is at least 0.7. Without errors, it is right if at most 5% of the rows are doubted.
 
 Fashion-MNIST is read from Debian's `dataset-fashion-mnist`, and the image segments of UCI as in `clusters.py`.
 """
@@ -27,6 +27,7 @@ MAX_DOUBTED_WITHOUT_ERRORS = 0.05
 
 # The number of patterns is odd, so that each half of the suite has all of them.
 ERRORS = {"habit": (0.2, 0.4, 0.55, 0.7), "shift": (0.2, 0.4), "random": (0.0, 0.2, 0.4)}
+ERRORS["region"] = (0.3, 0.4, 0.6, 0.8)
 
 
 class Instance(NamedTuple):
@@ -69,8 +70,11 @@ def plant_errors(name: str, pattern: str, rate: float) -> Instance:
         habit[sources] = targets
         replacements = habit[y[rows]]
     else:
-        shifts = 1 if pattern == "shift" else random.integers(1, classes, len(rows))
+        shifts = 1 if pattern != "random" else random.integers(1, classes, len(rows))
         replacements = (y[rows] + shifts) % classes
+    if pattern == "region":
+        heights = scale(X[rows].astype(float)) @ random.normal(size=X.shape[1])
+        replacements = np.where(heights > np.quantile(heights, 0.75), replacements, y[rows])
     labels = np.where(random.random(len(rows)) < rate, replacements, y[rows])
     return Instance(X[rows], labels, (X[trusted], y[trusted]), labels != y[rows])
 

@@ -190,3 +190,16 @@ def test_classes_that_look_alike_are_not_reported_as_wrong_labels():
     rows = 2 * CENTERS[labels // 2] + random.normal(size=(640, 3))
     found = example_weights(rows[40:], labels[40:], (rows[:40], labels[:40]))
     assert not found.success and "trusted rows would be doubted too" in found.warnings[0]
+
+
+@pytest.mark.parametrize(("seed", "is_regional"), [(0, True), (1, True), (1, False)])
+def test_errors_of_one_region_that_pass_for_a_rare_class_are_no_success(seed, is_regional):
+    random = np.random.default_rng(seed)
+    X = random.normal(size=(4000, 3))
+    truth = (3 * X[:, 0] + random.logistic(size=4000) > 6.5).astype(int)
+    trusted = np.concatenate([3000 + np.flatnonzero(truth[3000:] == label)[:10] for label in (0, 1)])
+    rates = 0.4 * (X[:, 0] + X[:, 1] > 0.95) if is_regional else 0.2
+    labels = truth ^ (random.random(4000) < rates)
+    found = example_weights(X[:3000], labels[:3000], (X[trusted], truth[trusted]))
+    assert found.success != is_regional
+    assert any("depend on the features" in warning for warning in found.warnings) == is_regional

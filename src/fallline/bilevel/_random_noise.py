@@ -41,7 +41,7 @@ _SYSTEMATIC_P_VALUE = 1e-3  # below which the trusted rows of a class contradict
 
 
 class RandomNoise(NamedTuple):
-    """The weights, the model, the accuracies and the rate of false doubts of `ExampleWeights`."""
+    """The weights, the model, the accuracies and the rates of false and of disputed doubts of `ExampleWeights`."""
 
     weights: Float[np.ndarray, " n"]
     model: Model
@@ -50,6 +50,7 @@ class RandomNoise(NamedTuple):
     trusted_accuracy: float
     trusted_doubted: float
     steps: int
+    disputed: float = 0.0
 
 
 class _Validated(NamedTuple):
@@ -189,8 +190,16 @@ def fit_label_noise_model(
     trusted_probabilities = _predict_probabilities(trusted_rows, model_without_trusted_rows)
     trusted_weights = _weigh_labels(trusted_probabilities, trusted_labels, error_rate)
     all_likelihoods = np.vstack([likelihoods, trusted_likelihoods])
+    weights = _weigh_labels(held_out_probabilities, labels, error_rate)
+
+    # Errors that depend on the features can pass for a class, and mislead each model but that of the trusted rows.
+    doubted = np.flatnonzero(weights < 0.5)
+    corrections = np.argmax(held_out_probabilities * likelihoods, axis=1)[doubted]
+    scores = rows @ _fit_softmax(trusted_rows, trusted_likelihoods, _FIXED_PENALTY, zero_model).astype(rows.dtype)
+    is_disputed = scores[doubted, labels[doubted]] > scores[doubted, corrections]
     return RandomNoise(
-        weights=_weigh_labels(held_out_probabilities, labels, error_rate),
+        weights=weights,
+        disputed=float(is_disputed.sum() / max(len(doubted), 1)),
         model=_fit_softmax(np.vstack([rows, trusted_rows]), all_likelihoods, penalty, model_without_trusted_rows),
         accuracy=measure_accuracy(trusted_predictions),
         plain_accuracy=measure_accuracy(_predict_classes(trusted_rows, plain_model)),

@@ -65,6 +65,10 @@ _MIN_ERRORS_TO_JUDGE = 10  # With fewer, chance moves the F1 score by about 0.2.
 # this fraction of the right labels, and a fifth of all labels is wrong, at least half of its doubts are false.
 _MAX_TRUSTED_DOUBTED = 0.25
 
+# A model of the trusted rows alone may prefer this fraction of the doubted labels to their corrections. It prefers
+# about a twentieth of a right list, and over half where the errors of one region were taken for a class.
+_MAX_DISPUTED = 0.3
+
 Model = tuple[Float[Array, "d classes"], Float[Array, " classes"]]  # the slopes and offsets of a softmax regression
 
 
@@ -93,8 +97,9 @@ class ExampleWeights(Result):
       It is None for the bilevel method.
     - `x`: the weights.
     - `success`: whether `accuracy` is above `guessed`, that of the commonest class for all rows, and `doubted` is
-      reliable: `expected_f1` is at least 0.8 and at most a quarter of the trusted rows would be doubted, or at most 5%
-      of the labels seem wrong. If fewer than ten do, an unreliable list is only a warning.
+      reliable: `expected_f1` is at least 0.8, at most a quarter of the trusted rows would be doubted, and a model of
+      these alone confirms at most 30% of the doubted labels; or at most 5% of the labels seem wrong. If fewer than ten
+      do, an unreliable list is only a warning.
     """
 
     weights: Float[np.ndarray, " n"]
@@ -112,6 +117,7 @@ class ExampleWeights(Result):
     limits: tuple[np.ndarray | float, np.ndarray | float] = dataclasses.field(default=(-np.inf, np.inf), repr=False)
     expected_f1: float | None = None
     _trusted_doubted: float = dataclasses.field(default=0.0, repr=False)  # the fraction, if judged as examples are
+    _disputed: float = dataclasses.field(default=0.0, repr=False)
 
     x = property(lambda self: self.weights)
 
@@ -129,7 +135,8 @@ class ExampleWeights(Result):
         has_few_errors = bool(np.mean(1 - self.weights) <= _FEW_ERRORS)
         if has_few_errors or self.expected_f1 is None:
             return True
-        return self.expected_f1 >= _MIN_EXPECTED_F1 and self._trusted_doubted <= _MAX_TRUSTED_DOUBTED
+        agrees_with_trusted_rows = self._trusted_doubted <= _MAX_TRUSTED_DOUBTED and self._disputed <= _MAX_DISPUTED
+        return self.expected_f1 >= _MIN_EXPECTED_F1 and agrees_with_trusted_rows
 
     @property
     def quality(self) -> Quality:
@@ -140,8 +147,15 @@ class ExampleWeights(Result):
     def warnings(self) -> tuple[str, ...]:
         """Why the weights may be of no use."""
         warnings = []
+        is_only_disputed = self._disputed > _MAX_DISPUTED and self._trusted_doubted <= _MAX_TRUSTED_DOUBTED
         if self.accuracy <= self.guessed:
             warnings.append("the model is no better than guessing, so that it cannot judge labels")
+        elif not self._is_list_reliable and is_only_disputed:
+            warnings.append(
+                f"a model of the trusted rows alone confirms {self._disputed:.0%} of the doubted labels: errors may "
+                "depend on the features, or the classes overlap too much. Do not rely on `expected_f1`; check some "
+                "doubted examples, and add them to the trusted rows"
+            )
         elif not self._is_list_reliable:
             evidence = f"expected F1 {self.expected_f1:.2f}"
             if self._trusted_doubted > _MAX_TRUSTED_DOUBTED:
@@ -263,6 +277,7 @@ def example_weights(
         limits=(scaling.low, scaling.high),
         expected_f1=None if noise_fit is None else _estimate_f1(noise_fit.weights),
         _trusted_doubted=0.0 if noise_fit is None else noise_fit.trusted_doubted,
+        _disputed=0.0 if noise_fit is None else noise_fit.disputed,
     )
 
 
