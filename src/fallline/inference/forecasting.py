@@ -186,7 +186,7 @@ class Forecast(Censored, Result):
         for step in range(steps):  # The shock of each step moves that step and all later ones.
             shocks = rng.standard_normal((len(paths), 1))
             paths[:, step:] += shocks * responses[:, : steps - step]
-        return np.maximum(paths, self._floor)
+        return np.maximum(paths, self.floor)
 
     def _sum_distribution(self) -> FrozenDistribution:
         return scipy.stats.norm(*self._futures.compute_total_moments())
@@ -376,7 +376,7 @@ def forecast(
         result = Forecast(restored, record, lag_array, **fields)
         result.times = timeline.times
         result.long_periods = tuple(long_periods)
-        result._floor = find_floor(timeline.values)
+        result.floor = find_floor(timeline.values)
         return result
 
     # The plug-in forecast treats the estimated parameters as exact, and is kept for comparison.
@@ -390,7 +390,7 @@ def forecast(
     )
     if gap_count:
         result.notes += (f"Gaps were filled in at {gap_count} of {len(record)} times.",)
-    if result._floor < 0 <= np.nanmin(timeline.values) and exact is None:
+    if result.floor < 0 <= np.nanmin(timeline.values) and exact is None:
         chance = np.max(result.cdf(0))
         if chance > _MAX_NEGATIVE_PROBABILITY:
             note = f"The series is never negative, the forecast up to {chance:.0%} of the time: try its square roots."

@@ -253,7 +253,8 @@ def _impute(fit: Recovered, entries: KnownEntries, is_test: Bool[np.ndarray, " m
     code = np.int32(Ending.POOR_FIT if cause else Ending.CONVERGED)
     x = _Imputed(*fit.x)
     x.table = table
-    status = dataclasses.replace(fit.status, code=code, cause=cause, algorithm_ids=imputer._fitted_ids())
+    ids = imputer._fitted_ids()  # pyright: ignore[reportPrivateUsage]
+    status = dataclasses.replace(fit.status, code=code, cause=cause, algorithm_ids=ids)
     others = tuple(note for note in notes if note != cause)
     return dataclasses.replace(
         fit, x=x, status=status, warnings=others, is_final=np.False_, misfit=None, held_out_error=None
