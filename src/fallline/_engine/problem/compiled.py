@@ -22,7 +22,6 @@ from ...core.compilation.compiling import MatmulHeavyJit, QuickCompileJit
 from ...core.running._job import check_interruption
 from ...core.tracing._derivative_work import DerivativeWork, estimate_derivative_work
 from ...core.tracing.program import StaticPart
-from ...core.tracing.smoothness import KinkMap
 from ..named_arrays import NamedArrays, extract_section, join_sections
 from .differences import Numerical
 from .fill import prefers_products
@@ -245,9 +244,7 @@ class Compiled(Function):
         """The work of the traced program."""
         cache = _shared_work(self.signature)
         if not cache:
-            program = jax.make_jaxpr(self.signature.call)(self.data, np.zeros(self.n, self.dtype))
-            input_varies = [False] * (len(program.jaxpr.invars) - 1) + [True]
-            cache.append(estimate_derivative_work(KinkMap(program, input_varies)))
+            cache.append(estimate_derivative_work(self.signature.call, self.data, np.zeros(self.n, self.dtype)))
         return cache[0]
 
     @functools.cached_property

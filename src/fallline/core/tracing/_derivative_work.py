@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import NamedTuple
 
+import jax
 import jax.extend.core as jex
+from jaxtyping import Array, ArrayLike, PyTree
 
 from ._traversal import array_type
 from ._work import count_iterations, estimate_equation
@@ -44,7 +47,14 @@ class DerivativeWork(NamedTuple):
         return self.evaluation >= _MIN_LINEAR_RATIO * self.tangent
 
 
-def estimate_derivative_work(program: KinkMap) -> DerivativeWork:
+def estimate_derivative_work(function: Callable[[PyTree, Array], Array], data: PyTree, x: ArrayLike) -> DerivativeWork:
+    """Trace `function(data, x)`, and estimate its work as a function of the array `x`."""
+    program = jax.make_jaxpr(function)(data, x)
+    input_varies = [False] * len(jax.tree.leaves(data)) + [True]
+    return _estimate_program(KinkMap(program, input_varies))
+
+
+def _estimate_program(program: KinkMap) -> DerivativeWork:
     """Add up the work of those equations of a program that depend on its variables."""
     evaluation = 0.0
     tangent = 0.0
@@ -52,7 +62,7 @@ def estimate_derivative_work(program: KinkMap) -> DerivativeWork:
     for eqn, site in program.sites.items():
         # The inner program of a scatter only says how to combine two numbers.
         bodies = [] if eqn.primitive.name.startswith("scatter") else site.inner_kink_maps
-        parts = [estimate_derivative_work(body) for body in bodies] or [_estimate_operation(eqn, program)]
+        parts = [_estimate_program(body) for body in bodies] or [_estimate_operation(eqn, program)]
         iterations = count_iterations(eqn)
         evaluation += iterations * sum(part.evaluation for part in parts)
         tangent += iterations * sum(part.tangent for part in parts)
