@@ -129,3 +129,10 @@ def test_errors_of_differences_in_float32_decide_nothing(seed):
     """At the first two points rounding errors dominate, and at the others truncation errors."""
     _, false_statements = GENERATOR["judge_point"](seed, "NumPy", np.float32, n=2)
     assert not false_statements
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [400_246, 400_256], ids=["rounded eigenvalue", "infeasible witness"])
+def test_a_row_of_zeros_in_the_hessian_decides_nothing(seed):
+    _, false_statements = GENERATOR["judge_point"](seed, "JAX", np.float32, n=4)
+    assert not false_statements

@@ -175,7 +175,7 @@ class Neighborhood:
         if not may_be_clearly_lower:  # The costlier terms below could only raise the threshold.
             return False
 
-        threshold = cheap_threshold + self._gain_from_constraints(point) + self._gain_from_gradient(point)
+        threshold = cheap_threshold + self.gain_from_constraints(point) + self._gain_from_gradient(point)
         return bool(decrease > threshold + self.value_noise) and self._do_constraints_resolve(point - self.x)
 
     def _do_constraints_resolve(self, step: np.ndarray) -> bool:
@@ -188,7 +188,7 @@ class Neighborhood:
         is_lost = (changes > errors) & (relative_length * changes < errors)
         return not np.any(is_lost & self.is_constraint_active)
 
-    def _gain_from_constraints(self, point: np.ndarray) -> float:
+    def gain_from_constraints(self, point: np.ndarray) -> float:
         """Bound the decrease from `x` to `point` that comes only from moving onto the active constraints c.
 
         A solver ends slightly inside of the constraints. To first order, moving gains λᵀ(c(point) − c(x)).
@@ -299,7 +299,8 @@ class FeasibleRay:
             point = self.feasible_point(distance)
             if point is not None:
                 change = neighborhood.value_change_at(point)
-                if abs(change) > value_error + _SLOPE_MARGIN * max_slope * np.linalg.norm(point - neighborhood.x):
+                explained = _SLOPE_MARGIN * max_slope * np.linalg.norm(point - neighborhood.x)
+                if abs(change) > value_error + explained + neighborhood.gain_from_constraints(point):
                     return change > 0
         return False
 

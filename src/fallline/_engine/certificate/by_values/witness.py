@@ -9,6 +9,7 @@ import numpy as np
 
 from ....core.objectives._differences import estimate_noise
 from ....core.results.certificate import Certificate, Verdict
+from ...problem.active_set import variable_sizes_of
 from ...problem.linearization import Linearization
 from ...problem.problem import HostProblem
 from .direction_search import search_descent_directions
@@ -54,7 +55,11 @@ def require_witness(problem: HostProblem, point: Linearization, face: Certificat
     move = face.step * problem.flattener.flatten(face.direction).astype(np.float64)
     neighborhood = _make_neighborhood(problem, point, face, tolerance=0.0)
     ray = FeasibleRay(neighborhood, move)
-    if not _exceeds_rounding(neighborhood, point, ray.point_in_bounds(1.0)):
+
+    # The face allows slight violations, and the decrease must survive their removal.
+    distance = float(np.max(np.abs(move) / variable_sizes_of(point.x)))
+    projected = FeasibleRay(neighborhood, move / distance).feasible_point(distance)
+    if not _exceeds_rounding(neighborhood, point, ray.point_in_bounds(1.0) if projected is None else projected):
         return unconfirmed
     if ray.rises_at_first(max_slope=float(np.nan_to_num(face.gradient_norm + face.gradient_error))):
         reason = "a lower point was found only behind a rise, so this one may still be a local minimum"

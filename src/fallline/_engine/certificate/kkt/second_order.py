@@ -23,6 +23,7 @@ from .first_order import FirstOrderCheck
 
 __all__ = ["check_second_order"]
 
+_EIGENVALUE_ERROR = 1e-12  # of the eigensolver itself, for 500 rows with entries of about 1
 _UNPROVED = "the curvature is not proved positive in every feasible direction without a slope"
 
 
@@ -144,15 +145,17 @@ def _predict_decrease(cone: CriticalCone) -> float:
 def _has_positive_curvature(cone: CriticalCone) -> bool:
     """Return whether the curvature on the cone exceeds its error, and its change on the way to the exact minimum."""
     errors = cone.coordinates.hessian_errors
-    min_curvature = cone.find_lowest_ray(errors, threshold=0.0).curvature
-    if not min_curvature > 0:
+    min_curvature = cone.find_lowest_ray(errors, _EIGENVALUE_ERROR).curvature
+    if not min_curvature > _EIGENVALUE_ERROR:
         return False
     try:
         change = cone.measure_hessian_change(cone.bound_step_to_minimum(min_curvature))
     except np.linalg.LinAlgError:  # The limits become dependent on the way.
         return False
     errors = errors + np.maximum(change - errors, 0) / MAX_HESSIAN_CHANGE
-    return bool(np.isfinite(errors).all() and cone.find_lowest_ray(errors, threshold=0.0).curvature > 0)
+    return bool(
+        np.isfinite(errors).all() and cone.find_lowest_ray(errors, _EIGENVALUE_ERROR).curvature > _EIGENVALUE_ERROR
+    )
 
 
 def _refute_along(cone: CriticalCone, ray: np.ndarray, face: Certificate, *, is_saddle: bool) -> Certificate | None:
