@@ -42,10 +42,9 @@ MAX_DENSE_SPECTRUM_SIZE = 2000  # variables up to which all eigenvalues take sec
 
 # The cost of a Hessian, in gradients, up to which Newton's method is kept. It takes some tens of steps where BFGS takes
 # some hundreds, and is the more robust of the two. On a network or a factorization it takes hundreds of steps itself.
-_MAX_CHEAP_HESSIAN_COST = 60
+_MAX_CHEAP_HESSIAN_COST = 40
 _MAX_NETWORK_HESSIAN_COST = 6
 _MAX_NETWORK_JACOBIAN_COST = 15  # Gauss–Newton steps cope better there.
-_MAX_SPARSE_NETWORK_HESSIAN_COST = 40  # ten entries to a column; fewer are those of a stencil
 _MIN_HEAVY_HESSIAN_WORK = 5e7  # array entries, or a fifth of a second; from here on the lowest limit applies too
 _MAX_FACTORIZED_HESSIAN_COST = 2000  # in gradients: twice the longest step by conjugate gradients
 _LANCZOS_COST = 700  # in gradients, of a typical certificate from products
@@ -228,7 +227,7 @@ def is_hessian_costly(cost: HessianCost, *, has_kinks: bool) -> bool:
     program = cost.program
     if not cost.is_dense:
         # Other sparse Hessians are mostly those of stiff differential operators, which need their factor.
-        return program.multiplies_matrices and cost.in_gradients > _MAX_SPARSE_NETWORK_HESSIAN_COST
+        return program.multiplies_matrices and cost.in_gradients > _MAX_CHEAP_HESSIAN_COST
     if program.multiplies_matrices:
         return cost.in_gradients > (_MAX_NETWORK_JACOBIAN_COST if cost.is_gauss_newton else _MAX_NETWORK_HESSIAN_COST)
 
