@@ -45,7 +45,13 @@ def bound_gradient_error(problem: HostProblem, point: Linearization, hessian_ter
     if of_differences.any():  # The estimate belongs to the latest steps, which may not be those of `point`.
         of_differences += np.abs(problem.objective.gradient(point.x) - point.gradient)
     if isinstance(function, Numerical) and function.is_scalar and function.given_jacobian is None:
-        of_differences += _COMPARISON_MARGIN * np.abs(function.short_step_gradient(point.x) - point.gradient)
+        change = function.short_step_gradient(point.x) - point.gradient
+
+        # A slope that more than doubles toward its bound is infinite there, as that of √x, so its sign is certain.
+        is_on_bound = np.minimum(*point.bound_slacks) <= 0
+        is_resolved = np.abs(point.gradient) > of_differences + of_point
+        is_infinite = is_on_bound & is_resolved & (change * np.sign(point.gradient) > np.abs(point.gradient))
+        of_differences += _COMPARISON_MARGIN * np.where(is_infinite, 0, np.abs(change))
     return _bound_rounding_error(problem, point.x, point.gradient) + of_point + of_differences
 
 
