@@ -202,7 +202,7 @@ def benchmark(name):
     found = json.loads(results_file(name).read_text("utf-8"))
     version = found["versions"]["fallline"]
     shown = without(found["tables"], RAW.get(name, ()))
-    if name.startswith("suites/"):
+    if name.startswith("suites/") and "tool" in shown:
         shown["tool"] = {tool: with_plain_failures(tool, row) for tool, row in shown["tool"].items()}
     tables = {title: rows for title, rows in shown.items() if rows and not title.startswith(NOT_SHOWN)}
     for title, rows in split_by_subject(merged(tables)):
