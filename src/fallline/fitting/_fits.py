@@ -154,6 +154,7 @@ class Fits(Result):
             for name, values in self.x.items():
                 low, median, high = np.quantile(values[self.success], [0, 0.5, 1])
                 lines.append(f"  {name}  median {median:.4g}, from {low:.4g} to {high:.4g}")
+        lines.append(f"algorithm: {self.algorithm}")
         lines += [f"warning: {warning}" for warning in self.warnings]
         return "\n".join(lines)
 

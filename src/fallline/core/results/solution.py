@@ -168,7 +168,7 @@ class Solution(eqx.Module, Result):
 
         # Success, quality and warnings need a status that is a plain scalar.
         has_scalar_status = not is_traced(self.status) and np.ndim(self.status.code) == 0
-        return self.summary(*lines) if has_scalar_status else "\n".join(lines)
+        return self.summary(*lines) if has_scalar_status else "\n".join([*lines, f"algorithm: {self.algorithm}"])
 
     def _describe_point(self) -> list[str]:
         """Return the printed lines on the certificate, the proof, the uncertainty and the minima, where they exist."""
