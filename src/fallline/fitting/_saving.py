@@ -112,7 +112,8 @@ def load(path: str | Path, *, model: Any = None) -> Any:
 def _encode_fits(fits: Fits) -> dict[str, object]:
     """Convert many fits to what their file holds: the public arrays, and the data and the task for `fits[label]`."""
     attributes = dict(vars(fits))
-    task, sets = attributes.pop("_task"), attributes.pop("_sets")
+    task = attributes.pop("_task")
+    sets = attributes.pop("_sets")
     probe = attributes.pop("_probe", ModelProbe())
     return {
         "plain": attributes,

@@ -38,7 +38,9 @@ def _agree(first: PyTree, second: PyTree) -> bool:
 
 def _are_close(first: ArrayLike, second: ArrayLike) -> bool:
     """Compare to a third of the digits of the values' range, which leaves room for an adaptive integrator."""
-    first, second = np.asarray(first) * np.float32(1), np.asarray(second) * np.float32(1)
+    # The product promotes integers and 16-bit floats to a type that `np.finfo` knows.
+    first = np.asarray(first) * np.float32(1)
+    second = np.asarray(second) * np.float32(1)
     epsilon = max(np.finfo(first.dtype).eps, np.finfo(second.dtype).eps)
     finite = second[np.isfinite(second)]
     tolerance = epsilon ** (1 / 3) * np.abs(finite - finite[:1]).max(initial=0)
