@@ -56,3 +56,13 @@ def test_a_function_without_a_formula_is_given_again(tmp_path):
     for other in (lambda x, a, k, c: decay(x, a, k, 2 * c), functools.partial(np.exp)):
         with pytest.raises(fl.InputError, match="model: got"):
             fl.load(tmp_path / "a.fit", model=other)
+
+
+def test_load_refuses_a_random_function_in_place_of_the_model(tmp_path):
+    generator = np.random.default_rng(0)
+    x = np.linspace(0, 1, 20)
+    y = 2 * x + 1 + 0.01 * generator.normal(size=20)
+    fl.save(tmp_path / "fit", fl.fit(lambda x, a, b: a * x + b, x, y))
+
+    with pytest.raises(fl.InputError, match="with the values that it had"):
+        fl.load(tmp_path / "fit", model=lambda x, a, b: a * x + b + generator.normal(size=np.shape(x)))

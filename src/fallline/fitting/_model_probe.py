@@ -22,6 +22,7 @@ from .model import Model
 __all__ = ["ModelProbe", "keep_values", "probe_model"]
 
 _MAX_POINTS = 1000  # so that a prediction does not cost a pass over large data
+_RELATIVE_TOLERANCE = 1e-6  # leaves room for the rounding of another machine
 
 
 @dataclasses.dataclass(frozen=True)
@@ -36,6 +37,13 @@ class ModelProbe:
         """Tell whether the model has other values now."""
         evaluate = functools.partial(evaluate_model, model, self.parameters, self.inputs)
         return self.values is not None and has_changed(evaluate, self.values)
+
+    def is_reproduced_by(self, model: Model) -> bool:
+        """Tell whether a model gives the kept values. Unlike in `has_changed`, randomness is no excuse."""
+        if self.values is None:
+            return True
+        predicted = evaluate_model(model, self.parameters, self.inputs)
+        return np.allclose(predicted, self.values, rtol=_RELATIVE_TOLERANCE, atol=0, equal_nan=True)
 
     def check(self, model: Model) -> None:
         """Raise an `InputError` if the model has other values now."""

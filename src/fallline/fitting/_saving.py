@@ -339,7 +339,7 @@ def _check_function(function: Callable[..., PyTree], stored_model: Model, probe:
     """Make a model of the user's function, or raise an `InputError` unless it reproduces the saved values."""
     try:
         model = _match_stored_model(function, stored_model)
-        if not probe.has_changed(model):
+        if probe.is_reproduced_by(model):
             return model
     except (TypeError, ValueError):  # The function takes other arguments, or returns another shape.
         pass
