@@ -14,7 +14,7 @@ import fallline as fl
 from fallline.bilevel import example_weights
 from fallline.bilevel._label_transitions import estimate_transitions
 from fallline.bilevel._similar_examples import _predict_left_out
-from fallline.bilevel.example_weights import FITTING_RIDGE, _fit_weighted_softmax
+from fallline.bilevel.example_weights import FITTING_RIDGE, _estimate_f1, _fit_weighted_softmax
 
 DRAW = np.random.default_rng(0)
 CENTERS = np.array([[0.0, 3.0, 0.0], [3.0, 0.0, 0.0], [0.0, 0.0, 3.0]])
@@ -224,3 +224,35 @@ def test_a_moved_boundary_that_the_trusted_rows_reveal_is_no_success():
 def test_doubts_that_the_trusted_rows_dispute_are_no_success(found):
     disputed = dataclasses.replace(found, _disputed=0.5)
     assert not disputed.success and "confirms 50% of the doubted labels" in disputed.warnings[0]
+
+
+def overlapping_classes(seed, trusted_count):
+    """Two classes of which the best classifier confuses an eighth, and trusted rows of both."""
+    truth = np.arange(600 + trusted_count) % 2
+    rows = np.random.default_rng(seed).normal(size=(len(truth), 4)) + 1.15 * truth[:, None]
+    return rows[:600], truth[:600], (rows[600:], truth[600:])
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_errors_that_widen_the_overlap_of_two_classes_are_no_success(seed):
+    """The labels near the boundary are tossed coins, which no model of the labels can tell from hard examples."""
+    rows = np.random.default_rng(seed).normal(size=(620, 2))
+    truth = rows[:, 0] > 0
+    is_wrong = np.random.default_rng(seed + 10).random(620) < 1 / (1 + np.exp(2.5 * np.abs(rows[:, 0])))
+    found = example_weights(rows[20:], (truth ^ is_wrong)[20:], (rows[:20], truth[:20]))
+    assert f1_score(is_wrong[20:], found.weights < 0.5) < 0.7
+    assert not found.success and found.warnings
+
+
+def test_more_trusted_rows_confirm_that_overlapping_classes_have_right_labels():
+    few = example_weights(*overlapping_classes(0, 20))
+    assert not few.success and "add trusted rows" in few.warnings[0]
+    assert example_weights(*overlapping_classes(0, 400)).success
+
+
+def test_the_estimate_of_f1_counts_missed_errors_and_false_alarms():
+    weights = np.repeat([0.0, 1.0], [20, 80])
+    assert _estimate_f1(weights) == 1
+    assert _estimate_f1(weights, extra_missed=10) == pytest.approx(40 / 50)
+    assert _estimate_f1(weights, extra_false_alarms=8) == pytest.approx(24 / 32)
+    assert _estimate_f1(weights, extra_false_alarms=40) == 0

@@ -54,7 +54,7 @@ _SYSTEMATIC_P_VALUE = 1e-3  # below which the trusted rows of a class contradict
 
 
 class RandomNoise(NamedTuple):
-    """The weights, the model, the accuracies and the rates of false and of disputed doubts of `ExampleWeights`."""
+    """The weights, the model and the accuracies of `ExampleWeights`, and the rates that test its doubts."""
 
     weights: Float[np.ndarray, " n"]
     model: Model
@@ -64,6 +64,7 @@ class RandomNoise(NamedTuple):
     trusted_doubted: float
     steps: int
     disputed: float = 0.0
+    unverified: float = 0.0
 
 
 class _Validated(NamedTuple):
@@ -212,18 +213,27 @@ def fit_label_noise_model(
     def measure_accuracy(predictions: Labels) -> float:
         return float(np.mean(predictions == trusted_labels))
 
+    weights = _weigh_labels(held_out_probabilities, labels, likelihoods)
     trusted_probabilities = _predict_probabilities(trusted_rows, model_without_trusted_rows)
     likelihoods_if_untrusted = _compute_likelihoods(trusted_labels, class_count, error_rate)
     trusted_weights = _weigh_labels(trusted_probabilities, trusted_labels, likelihoods_if_untrusted)
+
+    # A trusted row stands for so many right labels, since a rare class is often oversampled among the trusted rows.
+    represented_labels = (np.bincount(labels, weights) / np.bincount(trusted_labels))[trusted_labels]
+    trusted_doubted = np.average(trusted_weights < 0.5, weights=represented_labels)
+    trusted_error_rate = np.average(trusted_predictions != trusted_labels, weights=represented_labels)
+    overlap = np.mean((example_predictions != labels) & (weights >= 0.5))
+
     all_likelihoods = np.vstack([likelihoods, trusted_likelihoods])
     return RandomNoise(
-        weights=_weigh_labels(held_out_probabilities, labels, likelihoods),
+        weights=weights,
         disputed=_measure_disputes(held_out_probabilities, labels, likelihoods, trusted_scores),
         model=_fit_softmax(np.vstack([rows, trusted_rows]), all_likelihoods, penalty, model_without_trusted_rows),
         accuracy=measure_accuracy(trusted_predictions),
         plain_accuracy=measure_accuracy(_predict_classes(trusted_rows, plain_model)),
         trusted_accuracy=measure_accuracy(_predict_by_other_folds(trusted_rows, trusted_likelihoods, trusted_folds)),
-        trusted_doubted=float(np.mean(trusted_weights < 0.5)),
+        trusted_doubted=float(trusted_doubted),
+        unverified=_bound_unverified(float(overlap), float(trusted_error_rate), len(trusted_rows)),
         steps=_LBFGS_STEPS,  # the number of steps that the result's status reports
     )
 
@@ -318,6 +328,18 @@ def _measure_disputes(probabilities: np.ndarray, labels: Labels, likelihoods: np
     doubted = np.flatnonzero(_weigh_labels(probabilities, labels, likelihoods) < 0.5)
     corrections = np.argmax(probabilities * likelihoods, axis=1)[doubted]
     return float(np.sum(scores[doubted, labels[doubted]] > scores[doubted, corrections]) / max(len(doubted), 1))
+
+
+def _bound_unverified(overlap: float, trusted_error_rate: float, trusted_count: int) -> float:
+    """Bound the fraction of labels that the model takes for hard examples, although they may be wrong.
+
+    `overlap` is the fraction of labels that the model contradicts without doubting them. The labels alone cannot tell
+    whether these are hard examples, or errors that depend on the features. Only hard examples also occur among the
+    trusted rows, which measure their rate to within a standard error.
+    """
+    unconfirmed = max(overlap - trusted_error_rate, 0.0)
+    standard_error = (overlap * (1 - overlap) / trusted_count) ** 0.5
+    return min(unconfirmed + standard_error, overlap)
 
 
 def _append_ones(rows: Rows) -> Rows:

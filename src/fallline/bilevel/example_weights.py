@@ -58,7 +58,9 @@ _CHUNK_STEPS = 10  # of all folds; with 2,048 rows of 784 columns they take abou
 
 # People err most on examples that the model also finds hard, so the true F1 score may be 0.1 below the expected one.
 _MIN_EXPECTED_F1 = 0.8
+_MIN_CHECKED_F1 = 0.7  # of the estimates that allow for what the trusted rows show, and so need no such margin
 _FEW_ERRORS = 0.05  # of the labels; overlapping classes let so many look wrong even if none is
+_FEW_ERRORS_WITH_UNVERIFIED = 0.07  # About 2% of the labels stay unverified even in well separated classes.
 _MIN_ERRORS_TO_JUDGE = 10  # With fewer, chance moves the F1 score by about 0.2.
 
 # A model that cannot tell two classes apart takes one for a wrong label of the other, and is sure of it. If it doubts
@@ -95,10 +97,13 @@ class ExampleWeights(Result):
     - `expected_f1`: the F1 score of `doubted` as a list of the wrong labels, if the weights are true probabilities.
       It is None for the bilevel method.
     - `x`: the weights.
-    - `success`: whether `accuracy` is above `guessed`, that of the commonest class for all rows, and `doubted` is
-      reliable: `expected_f1` is at least 0.8, at most a quarter of the trusted rows would be doubted, and a model of
-      these alone confirms at most 30% of the doubted labels; or at most 5% of the labels seem wrong. If fewer than ten
-      do, an unreliable list is only a warning. Nor may `trusted_accuracy` be clearly above `accuracy`.
+    - `success`: whether `accuracy` is above `guessed`, that of the commonest class for all rows, and not clearly below
+      `trusted_accuracy`, and whether `doubted` is reliable. For that, `expected_f1` must be at least 0.8. It must stay
+      above 0.7 if right labels are doubted as often as the trusted rows would be, and if the labels that these rows
+      cannot verify as hard examples are missed errors, or as many doubts are false. At most a quarter of the trusted
+      rows may be doubted, and a model of these alone may confirm at most 30% of the doubted labels. No test applies
+      if at most 5% of the labels seem wrong, and 7% with the unverified ones. If these are fewer than ten, an
+      unreliable list is only a warning.
     """
 
     weights: Float[np.ndarray, " n"]
@@ -118,6 +123,7 @@ class ExampleWeights(Result):
     _trusted_doubted: float = dataclasses.field(default=0.0, repr=False)  # the fraction, if judged as examples are
     _disputed: float = dataclasses.field(default=0.0, repr=False)
     _has_typical_trusted_rows: bool = dataclasses.field(default=False, repr=False)
+    _unverified: float = dataclasses.field(default=0.0, repr=False)  # the fraction that may be wrong or merely hard
 
     x = property(lambda self: self.weights)
 
@@ -127,8 +133,9 @@ class ExampleWeights(Result):
 
     @property
     def success(self) -> bool:
-        can_judge_list = np.sum(1 - self.weights) >= _MIN_ERRORS_TO_JUDGE
-        return self.accuracy > self.guessed and not self._is_misled and (self._is_list_reliable or not can_judge_list)
+        possible_errors = np.sum(1 - self.weights + self._unverified)
+        is_list_unreliable = possible_errors >= _MIN_ERRORS_TO_JUDGE and self._explain_unreliable_list() is not None
+        return self.accuracy > self.guessed and not self._is_misled and not is_list_unreliable
 
     @property
     def _is_misled(self) -> bool:
@@ -136,13 +143,47 @@ class ExampleWeights(Result):
         standard_error = ((2 - self.accuracy - self.trusted_accuracy) / self.trusted_rows) ** 0.5
         return self._has_typical_trusted_rows and self.trusted_accuracy - self.accuracy > 2 * standard_error
 
-    @property
-    def _is_list_reliable(self) -> bool:
-        has_few_errors = bool(np.mean(1 - self.weights) <= _FEW_ERRORS)
-        if has_few_errors or self.expected_f1 is None:
-            return True
-        agrees_with_trusted_rows = self._trusted_doubted <= _MAX_TRUSTED_DOUBTED and self._disputed <= MAX_DISPUTED
-        return self.expected_f1 >= _MIN_EXPECTED_F1 and agrees_with_trusted_rows
+    def _explain_unreliable_list(self) -> str | None:
+        """Return why `doubted` is not a reliable list of the wrong labels, or None if it is one."""
+        error_rate = np.mean(1 - self.weights)
+        has_few_errors = error_rate <= _FEW_ERRORS
+        may_hide_errors = error_rate + self._unverified > _FEW_ERRORS_WITH_UNVERIFIED
+        if self.expected_f1 is None or (has_few_errors and not may_hide_errors):
+            return None
+
+        overlap_warning = (
+            "the classes overlap too much to tell which labels are wrong ({}); "
+            "check the doubted examples before you drop them, or use better features"
+        )
+        trusted_evidence = f"{self._trusted_doubted:.0%} of the trusted rows would be doubted too"
+        if not has_few_errors and self._trusted_doubted > _MAX_TRUSTED_DOUBTED:
+            return overlap_warning.format(trusted_evidence)
+        if not has_few_errors and self.expected_f1 < _MIN_EXPECTED_F1:
+            return overlap_warning.format(f"expected F1 {self.expected_f1:.2f}")
+
+        # The model may have drawn the line between wrong labels and hard examples too far to either side.
+        unverified_count = self._unverified * len(self.weights)
+        with_missed_errors = _estimate_f1(self.weights, extra_missed=unverified_count)
+        with_false_alarms = _estimate_f1(self.weights, extra_false_alarms=unverified_count)
+        if min(with_missed_errors, with_false_alarms) < _MIN_CHECKED_F1:
+            return (
+                f"{self.trusted_rows} trusted rows are too few to tell errors that depend on the features from classes "
+                "that overlap: wrong labels may have gone unnoticed, or right ones may be doubted. Do not rely on "
+                "`expected_f1`; add trusted rows, or use better features"
+            )
+
+        expected_false_alarms = np.sum(self.weights[self.doubted])
+        measured_false_alarms = self._trusted_doubted * np.sum(self.weights)
+        excess_false_alarms = max(measured_false_alarms - expected_false_alarms, 0.0)
+        if _estimate_f1(self.weights, extra_false_alarms=excess_false_alarms) < _MIN_CHECKED_F1:
+            return overlap_warning.format(trusted_evidence)
+        if self._disputed > MAX_DISPUTED:
+            return (
+                f"a model of the trusted rows alone confirms {self._disputed:.0%} of the doubted labels: errors may "
+                "depend on the features, or the classes overlap too much. Do not rely on `expected_f1`; check some "
+                "doubted examples, and add them to the trusted rows"
+            )
+        return None
 
     @property
     def quality(self) -> Quality:
@@ -153,25 +194,13 @@ class ExampleWeights(Result):
     def warnings(self) -> tuple[str, ...]:
         """Why the weights may be of no use."""
         warnings = []
-        is_only_disputed = self._disputed > MAX_DISPUTED and self._trusted_doubted <= _MAX_TRUSTED_DOUBTED
+        list_warning = self._explain_unreliable_list()
         if self.accuracy <= self.guessed:
             warnings.append("the model is no better than guessing, so that it cannot judge labels")
         elif self._is_misled:
             warnings.append("the trusted rows alone give a clearly better model: wrong labels may have gone unnoticed")
-        elif not self._is_list_reliable and is_only_disputed:
-            warnings.append(
-                f"a model of the trusted rows alone confirms {self._disputed:.0%} of the doubted labels: errors may "
-                "depend on the features, or the classes overlap too much. Do not rely on `expected_f1`; check some "
-                "doubted examples, and add them to the trusted rows"
-            )
-        elif not self._is_list_reliable:
-            evidence = f"expected F1 {self.expected_f1:.2f}"
-            if self._trusted_doubted > _MAX_TRUSTED_DOUBTED:
-                evidence = f"{self._trusted_doubted:.0%} of the trusted rows would be doubted too"
-            warnings.append(
-                f"the classes overlap too much to tell which labels are wrong ({evidence}); "
-                "check the doubted examples before you drop them, or use better features"
-            )
+        elif list_warning is not None:
+            warnings.append(list_warning)
         if self.accuracy <= max(self.plain_accuracy, self.trusted_accuracy):
             warnings.append("the weights gain nothing on these rows")
         return tuple(warnings)
@@ -218,7 +247,8 @@ def example_weights(
 
     **Arguments:**
     - `X`, `y`: the examples, an array or tensor of shape (n, d), and their classes, numbers or text.
-    - `trusted`: a pair `(X, y)` of other rows whose labels are correct, with some of each class. 50 rows are plenty.
+    - `trusted`: a pair `(X, y)` of other rows whose labels are correct, with some of each class. Ten of each suffice
+      for well separated classes; those that overlap need more.
     - `method`: `"bilevel"`; or `"auto"`, which weighs each example by the chance that its label is right, in a
       model of errors that are random, systematic, or confined to a region of the features.
     - `key`: for the folds, and for the minibatches, which are used from 2,048 examples on.
@@ -289,15 +319,21 @@ def example_weights(
         _trusted_doubted=0.0 if noise_fit is None else noise_fit.trusted_doubted,
         _disputed=0.0 if noise_fit is None else noise_fit.disputed,
         _has_typical_trusted_rows=noise_fit is not None and is_typical,
+        _unverified=0.0 if noise_fit is None else noise_fit.unverified,
     )
 
 
-def _estimate_f1(weights: Float[np.ndarray, " n"]) -> float:
-    """Estimate the F1 score of the doubted examples, from the probability that each label is right."""
-    error_probabilities = 1 - weights
+def _estimate_f1(weights: Float[np.ndarray, " n"], extra_missed: float = 0.0, extra_false_alarms: float = 0.0) -> float:
+    """Estimate the F1 score of the doubted examples, from the probability that each label is right.
+
+    The other arguments count mistakes beyond those that the probabilities imply.
+    """
     is_doubted = weights < 0.5
-    doubted_plus_wrong = is_doubted.sum() + error_probabilities.sum()
-    return float(2 * error_probabilities[is_doubted].sum() / doubted_plus_wrong) if doubted_plus_wrong else 1.0
+    false_alarms = min(np.sum(weights[is_doubted]) + extra_false_alarms, is_doubted.sum())
+    found_errors = is_doubted.sum() - false_alarms
+    missed_errors = np.sum(1 - weights[~is_doubted]) + extra_missed
+    mistakes = false_alarms + missed_errors
+    return float(2 * found_errors / (2 * found_errors + mistakes)) if mistakes else 1.0
 
 
 def _prepare_data(
