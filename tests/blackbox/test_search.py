@@ -12,6 +12,7 @@ from scipy.optimize import rosen
 
 import fallline as fl
 from fallline.blackbox import _search_model, search
+from fallline.blackbox._search_agreement import RunEnds, is_agreement_scattered
 
 MINIMUM = np.array([0.3, -0.7])
 
@@ -304,3 +305,24 @@ def test_a_count_that_is_mostly_zero_is_known_to_be_noisy():
 def test_large_whole_costs_agree_only_if_they_are_equal():
     found = search(lambda x: 10**7 + int(np.sum(3 * x**2 + 20 * np.sin(5 * x) ** 2)), [-6] * 6, 4, calls=2000)
     assert found.agreeing == np.sum(found.values == found.value)
+
+
+@pytest.mark.parametrize(
+    ("locations", "values", "is_scattered"),
+    [
+        ([0, 1, 2, 3, 4], [2, 2, 2, 3, 5], True),
+        ([0, 0, 2, 3, 4], [2, 2, 2, 3, 5], True),
+        ([0, 0, 0, 3, 4], [2, 2, 2, 3, 5], False),
+        ([0, 1, 2, 3, 4], [2, 2, 2, 2, 5], False),
+    ],
+)
+def test_a_bare_majority_must_agree_on_the_point(locations, values, is_scattered):
+    ends = RunEnds(np.array(locations, float)[:, None], np.array(values, float), 0, np.linspace(10, 20, 9))
+    assert is_agreement_scattered(ends, box_widths=np.array([10.0])) == is_scattered
+
+
+def test_equally_deep_minima_that_a_bare_majority_finds_are_no_success(monkeypatch):
+    ends = RunEnds(np.arange(5.0)[:, None], np.array([2.0, 2, 2, 3, 5]), 0, np.linspace(10, 20, 9))
+    monkeypatch.setattr("fallline.blackbox._search_runs.Runs.run", lambda self, count: ends)
+    found = search(np.sum, [-5], 5)
+    assert found.agreeing == 3 and not found.success and "local minima of equal depth" in str(found)

@@ -8,7 +8,7 @@ import numpy as np
 
 from .._global.unit_cube import Point, Points, Values
 
-__all__ = ["Noise", "RunEnds", "count_agreeing", "is_on_plateau", "value_resolution"]
+__all__ = ["Noise", "RunEnds", "count_agreeing", "is_agreement_scattered", "is_on_plateau", "value_resolution"]
 
 _NEAR_FRACTION = 0.01  # of the box, in each variable
 
@@ -32,6 +32,9 @@ _GOOD_QUANTILE = 0.1  # of the random points' values; their median may be a pena
 _ROUNDING_ERRORS = 16  # units in the last place, by which the order of a sum changes it
 _MAX_FLOAT32_INTEGER = 2**24  # up to which sums of whole numbers have no rounding error
 _PLATEAU_FRACTION = 0.25  # of the random points; if so many are as low as the best, any run agrees by chance
+
+# A periodic or symmetric function has many local minima of one depth, on which a bare majority of runs meets by chance.
+_SCATTERED_MAJORITY = 0.75
 
 
 class Noise(NamedTuple):
@@ -62,18 +65,35 @@ def value_resolution(value: float, sample_values: Values) -> float:
 
 def count_agreeing(ends: RunEnds, box_widths: Point) -> int:
     """Count the runs that ended as low as the best one, or near it with a similar value."""
+    return int(_mark_agreeing(ends, box_widths).sum())
+
+
+def is_agreement_scattered(ends: RunEnds, box_widths: Point) -> bool:
+    """Return whether the runs that agree are a bare majority, and only with those that ended far from the best one."""
+    if ends.noise is not None:  # Noise scatters the ends of runs even around a single minimum.
+        return False
+    agrees = _mark_agreeing(ends, box_widths)
+    agrees_nearby = agrees & _mark_near(ends, box_widths)
+    return bool(agrees_nearby.mean() <= 0.5 < agrees.mean() < _SCATTERED_MAJORITY)
+
+
+def _mark_near(ends: RunEnds, box_widths: Point) -> np.ndarray:
+    return np.all(np.abs(ends.points - ends.points[ends.best_index]) <= _NEAR_FRACTION * box_widths, axis=1)
+
+
+def _mark_agreeing(ends: RunEnds, box_widths: Point) -> np.ndarray:
     value = ends.values[ends.best_index]
     excess = ends.values - value
-    is_near = np.all(np.abs(ends.points - ends.points[ends.best_index]) <= _NEAR_FRACTION * box_widths, axis=1)
+    is_equal = np.abs(excess) <= value_resolution(value, ends.sample_values)
     is_similar = excess <= _compute_tolerance(value, ends.sample_values, _SIMILAR)
-    agrees = (np.abs(excess) <= value_resolution(value, ends.sample_values)) | (is_near & is_similar)
+    agrees = is_equal | (_mark_near(ends, box_widths) & is_similar)
 
     # Means of a few noisy calls never differ significantly. So they must be shown to be within one deviation.
     if ends.noise is not None:
         error = np.hypot(ends.noise.standard_error, ends.noise.comparison_error)
         agrees |= excess + 2 * error <= ends.noise.deviation
     agrees[ends.best_index] = True
-    return int(agrees.sum())
+    return agrees
 
 
 def is_on_plateau(ends: RunEnds) -> bool:

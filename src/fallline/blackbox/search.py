@@ -33,7 +33,7 @@ from ..core.running._host_loop import StateLoop
 from ..core.running._job import accepts_run_options
 from ..core.running.progress import Progress
 from ..parts.generators import generator
-from ._search_agreement import RunEnds, count_agreeing, is_on_plateau
+from ._search_agreement import RunEnds, count_agreeing, is_agreement_scattered, is_on_plateau
 from ._search_model import ModelDescents, allocate_model_points
 from ._search_runs import MIN_CALLS_PER_RUN, Runs
 from ._search_scale import SearchScale
@@ -64,8 +64,9 @@ class Found(Result):
     - `ends`, `values`: the lowest point of each run, of shape `(runs, d)`, and its value.
     - `calls`: how often the simulator was called; `undefined`: how often it answered NaN.
     - `seconds`: the wall time.
-    - `status`: converged if most runs agree and `x` is on no plateau, which is `success`; `quality`: the value
-      compared with that of a random point.
+    - `status`: converged if `x` is on no plateau and most runs agree, which is `success`. Unless most of them ended
+      near `x`, or the function is noisy, three quarters must agree.
+    - `quality`: the value compared with that of a random point.
     """
 
     x: Float[np.ndarray, " d"]
@@ -80,6 +81,7 @@ class Found(Result):
     quality: Quality | None = None
     standard_error: float | None = None
     on_plateau: bool = False
+    _is_scattered: bool = dataclasses.field(default=False, repr=False)
 
     @property
     def warnings(self) -> tuple[str, ...]:
@@ -88,6 +90,8 @@ class Found(Result):
             return ("many random points are as low, so this may be a plateau; narrow the bounds, or raise `calls`",)
         if self.runs == 1:
             return ("a single run: nothing confirms it",)
+        if self._is_scattered:
+            return ("the agreeing runs ended far apart, perhaps in local minima of equal depth; raise `calls`",)
         most_agree = 2 * self.agreeing > self.runs
         return () if most_agree else ("do not trust it yet, raise `calls`",)
 
@@ -267,7 +271,8 @@ def _compare_runs(
     agreeing = count_agreeing(ends, box_widths)
     on_plateau = bool(box_widths.any()) and is_on_plateau(ends)
     most_agree = planned_runs > 1 and 2 * agreeing > planned_runs
-    ending = Ending.CONVERGED if most_agree and not on_plateau else Ending.BUDGET
+    is_scattered = is_agreement_scattered(ends, box_widths)
+    ending = Ending.CONVERGED if most_agree and not on_plateau and not is_scattered else Ending.BUDGET
 
     # A stop from outside is none of the stopping rules, so it gets the index `NO_STOPPING_RULE`.
     status = Status(
@@ -296,6 +301,7 @@ def _compare_runs(
         quality=quality,
         standard_error=None if ends.noise is None else ends.noise.standard_error,
         on_plateau=on_plateau,
+        _is_scattered=is_scattered,
     )
 
 
