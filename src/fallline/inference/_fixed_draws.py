@@ -35,7 +35,7 @@ _MAX_DENSE_PARAMETERS = 300  # up to which an update of BFGS costs less than a c
 _MAX_PAIRS = 30  # of L-BFGS
 _MAX_WIDTH_CHANGE = 1.0  # logarithmic; beyond it the units of a round are out of date
 _MAX_WIDTH_STEP = 5.0  # A long step for the means would otherwise take the widths along until they underflow.
-_MAX_AXES = 100  # each of which costs a call of U
+_MAX_AXES = 100  # each of which costs two gradients of U
 _MIN_CURVATURE = 1e-5  # in the present units; differences in float32 cannot measure less
 _WINDOW = 10  # steps, in which BFGS notices a flat direction
 _SHRINK_FACTORS = 0.1 ** np.arange(13)  # down to what columns of 1e10, such as times in seconds, need
@@ -131,16 +131,28 @@ class FixedDraws:
     def _measure_axes(self, fit: NormalFit) -> NormalFit:
         """Find axes of unit curvature for μ. A diagonal L is so narrow along a ridge that the steps would miss it."""
         count = min(len(fit.mean), _MAX_AXES)
-        noise = self._draw_noise(fit._replace(draws=BATCH_DRAWS))
-        moves = np.eye(count + 1, _count_parameters(fit), k=-1)  # no move, and one along each axis
-        gradients = np.array([self._evaluate(fit, noise, move).gradient[:count] for move in moves])
-        hessian = gradients[1:] - gradients[0]
+        old_axes = fit.axes if fit.axes.size else np.diag(fit.factor[:count])
+        centers = np.tile(fit.mean, (count + 1, 1))
+        centers[1:, :count] += old_axes.T
+
+        # One pair of draws suffices, since the axes only scale the steps.
+        offsets = self._draw_noise(fit._replace(draws=2)) * fit.factor
+        _, gradients = self._call_potential(np.vstack(centers[:, None] + offsets))
+        slopes = gradients[:, :count].reshape(count + 1, 2, count).mean(axis=1) @ old_axes
+        hessian = slopes[1:] - slopes[0]
         if not np.isfinite(hessian).all():
             return fit
         curvatures, directions = np.linalg.eigh((hessian + hessian.T) / 2)
-        old_axes = fit.axes if fit.axes.size else np.diag(fit.factor[:count])
         axes = old_axes @ directions / np.sqrt(np.maximum(np.abs(curvatures), _MIN_CURVATURE))
         return fit._replace(axes=axes, gradients=self._gradients)
+
+    def _call_potential(self, points: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Compute U and its gradient at each row. Repeated rows fill the last batch."""
+        padded = np.pad(points, ((0, -len(points) % BATCH_DRAWS), (0, 0)), "edge")
+        batches = map(self._potential, np.split(padded, len(padded) // BATCH_DRAWS))
+        values, gradients = (np.concatenate(parts, dtype=float) for parts in zip(*batches, strict=True))
+        self._gradients += len(padded)
+        return values[: len(points)], gradients[: len(points)]
 
     def _draw_noise(self, fit: NormalFit) -> np.ndarray:
         half = np.random.default_rng([self._seed, fit.draws]).normal(size=(fit.draws // 2, len(fit.mean)))
@@ -155,9 +167,7 @@ class FixedDraws:
         dimension = len(fit.mean)
         is_diagonal = fit.factor.ndim == 1
         points = moved.mean + _multiply(noise, moved.factor.T)
-        batches = map(self._potential, np.split(points, len(points) // BATCH_DRAWS))
-        values, gradients = (np.concatenate(parts, dtype=float) for parts in zip(*batches, strict=True))
-        self._gradients += len(points)
+        values, gradients = self._call_potential(points)
 
         by_shift = _multiply(gradients.mean(axis=0), fit.factor)
         by_shift[: len(fit.axes)] = gradients[:, : len(fit.axes)].mean(axis=0) @ fit.axes

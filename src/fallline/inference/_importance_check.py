@@ -98,12 +98,18 @@ def _is_too_wide(draws: Float[np.ndarray, "draws entries"], log_weights: Float[n
     squares = np.sum(_compute_normal_scores(draws) ** 2, axis=1)
     if not np.ptp(squares):
         return False
-    line = scipy.stats.linregress(squares, log_weights)
-    return bool(1 - 2 * (line.slope + 3 * line.stderr) > _MAX_WIDTH_RATIO**2)
+    (slope, _), covariance = np.polyfit(squares - squares.mean(), log_weights, 1, cov=True)
+    return bool(1 - 2 * (slope + 3 * np.sqrt(covariance[0, 0])) > _MAX_WIDTH_RATIO**2)
 
 
 def _compute_normal_scores(draws: Float[np.ndarray, "draws entries"]) -> Float[np.ndarray, "draws entries"]:
-    return scipy.special.ndtri((scipy.stats.rankdata(draws, axis=0) - 0.5) / len(draws))
+    """Map each column's mid-ranks to normal quantiles. Importing `scipy.stats` for the ranks would take a second."""
+    scores = np.empty(draws.shape)
+    for index, column in enumerate(draws.T):
+        _, groups, counts = np.unique(column, return_inverse=True, return_counts=True)
+        mid_ranks = np.cumsum(counts) - counts / 2
+        scores[:, index] = scipy.special.ndtri(mid_ranks[groups] / len(draws))
+    return scores
 
 
 def _lacks_only_correlations(

@@ -40,9 +40,8 @@ import copy
 import dataclasses
 import functools
 import math
-import time
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Unpack
+from typing import Unpack
 
 import jax
 import jax.core
@@ -57,27 +56,31 @@ from ..core.algorithms.solver import Solver
 from ..core.arrays import inputs, trees
 from ..core.arrays._arrays import is_finite
 from ..core.arrays._keys import split_keys
-from ..core.checkpoints._revisions import revision_of_run
-from ..core.checkpoints.checkpoint import Checkpoint
-from ..core.compilation.compiling import AdaptiveEffortJit, jit_run_once
+from ..core.compilation.compiling import jit_run_once
 from ..core.compilation.debugging import allows_nonfinite
 from ..core.errors import FalllineError, InputError, RunError, check_count, check_flag, summarize_error
 from ..core.results._unchanged import check_unchanged
-from ..core.results.calls import Calls
 from ..core.results.result import Quality, Result
 from ..core.results.solution import Solution
 from ..core.results.status import NO_STOPPING_RULE, Ending, Status
-from ..core.running._host_loop import run_host_loop
 from ..core.running._job import accepts_run_options, mark_if_stopped
 from ..core.running.options import LoopOptions, check_options
-from ..core.running.progress import compile_clock
 from ..core.running.setup import as_random_key
 from ..parts._paper import name_algorithm
-from ..parts.generators import generator
 from ..parts.released_runs import is_legacy_checkpoint
+from ._automatic_guides import FIXED_DRAWS, allows_fixed_draws, fit_on_fixed_draws, is_automatic_normal, set_up_guide
 from ._cautious_restart import is_overflowing, measure_loss, prepare_restart
-from ._fixed_draws import BATCH_DRAWS, FixedDraws, NormalFit
 from ._importance_check import GuideCheck, check_guide
+from ._parameters import (
+    Constraints,
+    Parameters,
+    call_once,
+    constrain,
+    constrain_all,
+    constrain_once,
+    unconstrain,
+    with_params,
+)
 from .choices import ProgramRun, Site, Strategy, as_strategies, load_numpyro
 from .expected_loss import (
     ExpectedLoss,
@@ -99,9 +102,6 @@ from .objectives import (
 from .refinement import NewtonRefinement
 from .surrogate_program import expectation, list_plates_with_choices, vmap_in_batches
 
-if TYPE_CHECKING:
-    from numpyro.infer.autoguide import AutoGuide
-
 __all__ = ["VariationalFit", "fit"]
 
 _DEFAULT_SAMPLES = 8  # estimates in a step, which on small data cost little more than one
@@ -110,20 +110,12 @@ _INDEPENDENCE_TRIALS = 64  # of the random test that the rows of a plate are ind
 _STEPS_PER_NEWTON_STEP = 6  # so that the step limit bounds both parts of the default training
 _LEARNING_RATE = 0.01  # of Adam, for parameters of a size near 1
 _WIDTH_TEST_DRAWS = 16  # whose range all but surely contains the median
-_MAX_FULL_COVARIANCE = 100  # latent values; fixed draws must outnumber them, which costs too much beyond
-_FIXED_DRAWS = "deterministic-advi"
 
 _CHECK_DRAWS = 4000  # which give the Pareto shape of their weights to about 0.1
 _LARGE_GUIDE_DRAWS = 500  # which give the variance of the log weights to about 6%
 _LARGE_GUIDE_VALUES = 500  # With more latent values, the weights mostly have a heavy tail, and that variance decides.
 _MAX_CHECKED_ENTRIES = 100  # of each site and of the rows' weights, which bounds the memory
 _MAX_CHECKED_SUBSAMPLING = 20  # With smaller minibatches, weights from all rows cost more than the whole training.
-
-Parameters = dict[str, PyTree]
-"""The values of a program's `numpyro.param` sites, by name."""
-
-_Constraints = dict[str, PyTree]
-"""NumPyro's constraint of each parameter, or None."""
 
 _Probe = tuple[dict[str, Array], Array]
 """One draw of the guide by site, and its log weight."""
@@ -142,20 +134,20 @@ class _Programs:
     strategies: dict[str, Strategy]
     data: tuple
 
-    def initialize(self, key: PRNGKeyArray | int, uses_all_rows: bool = False) -> tuple[Parameters, _Constraints]:
+    def initialize(self, key: PRNGKeyArray | int, uses_all_rows: bool = False) -> tuple[Parameters, Constraints]:
         """Return the initial parameters without their constraints, and those constraints.
 
         Raise an `InputError` for a plate whose rows depend on each other, which the objective would treat apart.
         """
         key = as_random_key(key, "a guide")
         explore = self.trace_user_function(functools.partial(self._find_parameters_and_couplings, uses_all_rows), key)
-        x, constraints, couplings = _call_once(explore, key)
+        x, constraints, couplings = call_once(explore, key)
         _refuse_coupled_rows(couplings)
         return x, constraints
 
     def _find_parameters_and_couplings(
         self, uses_all_rows: bool, key: Array
-    ) -> tuple[Parameters, _Constraints, _Couplings]:
+    ) -> tuple[Parameters, Constraints, _Couplings]:
         """Run the objective once to collect its parameters, and test whether the rows of its plates are independent.
 
         With `uses_all_rows`, plates are not subsampled.
@@ -182,8 +174,8 @@ class _Programs:
                 if initial_value is None:
                     return None
                 constraints[name] = site["kwargs"].get("constraint")
-                unconstrained[name] = _unconstrain(initial_value, constraints[name])
-            return _constrain(unconstrained[name], constraints[name])
+                unconstrained[name] = unconstrain(initial_value, constraints[name])
+            return constrain(unconstrained[name], constraints[name])
 
         # The run fills `unconstrained` and `constraints` through `collect_parameter`.
         program = numpyro.handlers.substitute(self.evaluate_objective, substitute_fn=collect_parameter)
@@ -195,7 +187,7 @@ class _Programs:
         plates_to_test = {*plates, *run.weighted_plates}
 
         # Test near the initial point and not at it, because a parameter that starts at 0 often hides a dependence.
-        nearby_params = _constrain_all(jax.tree.map(_perturb_deterministically, unconstrained), constraints)
+        nearby_params = constrain_all(jax.tree.map(_perturb_deterministically, unconstrained), constraints)
         couplings = self._test_plate_independence(plates_to_test, nearby_params, key)
         return trees.drop_weak_types(unconstrained), constraints, couplings
 
@@ -204,7 +196,7 @@ class _Programs:
 
         def run_trial(plate: str, key: Array) -> dict[str, Array]:
             program = functools.partial(find_row_coupled_sites, self.model, self.guide, self.data, plate)
-            return ProgramRun(key, {})(_with_params(program, params))
+            return ProgramRun(key, {})(with_params(program, params))
 
         keys = jax.random.split(key, _INDEPENDENCE_TRIALS)
         return {plate: jax.lax.map(functools.partial(run_trial, plate), keys) for plate in plates if plate}
@@ -245,13 +237,13 @@ class _Programs:
 
         def draw(params: Parameters, key: Array) -> tuple[Array, dict[str, Array], float]:
             program = functools.partial(draw_weighted_values, self.model, self.guide, self.data)
-            values, log_weights = ProgramRun(key, {}, uses_all_rows=True)(_with_params(program, params))
+            values, log_weights = ProgramRun(key, {}, uses_all_rows=True)(with_params(program, params))
             dimension = sum(map(jnp.size, values.values())) / log_weights.size
             entries = {name: _thin_entries(value) for name, value in values.items() if trees.is_floating(value)}
             return _thin_entries(log_weights), entries, dimension
 
         means = [value for name, value in params.items() if name.endswith("_loc")]
-        is_large = _is_automatic_normal(self.guide) and sum(map(np.size, means)) > _LARGE_GUIDE_VALUES
+        is_large = is_automatic_normal(self.guide) and sum(map(np.size, means)) > _LARGE_GUIDE_VALUES
 
         def draw_repeatedly(params: Parameters, key: Array) -> PyTree:
             count = _LARGE_GUIDE_DRAWS if is_large else _CHECK_DRAWS
@@ -260,7 +252,7 @@ class _Programs:
         traced = self.trace_user_function(draw_repeatedly, params, key)
 
         def judge() -> GuideCheck:
-            draws = _call_once(traced, params, key)
+            draws = call_once(traced, params, key)
             log_weights, entries, dimensions = jax.tree.map(lambda array: np.asarray(array, np.float64), draws)
             return check_guide(log_weights, entries, dimensions[0])
 
@@ -268,23 +260,25 @@ class _Programs:
 
     def trace_probe(self, params: Parameters) -> Callable[[], _Probe]:
         """Trace the programs, and return a function that computes one draw and its log weight with fixed noise."""
-        program = _with_params(functools.partial(resample, self.model, self.guide, *self.data, particles=1), params)
+        program = functools.partial(resample, self.model, self.guide, *self.data, particles=1)
         key = jax.random.key(0)
 
-        def draw(key: Array) -> _Probe:
-            return jax.tree.map(_thin_entries, tuple(ProgramRun(key, {}, uses_all_rows=True)(program)))
+        def draw(params: Parameters, key: Array) -> _Probe:
+            draw_and_weight = ProgramRun(key, {}, uses_all_rows=True)(with_params(program, params))
+            return jax.tree.map(_thin_entries, tuple(draw_and_weight))
 
-        return _in_present_precision(functools.partial(_call_once, self.trace_user_function(draw, key), key))
+        traced = self.trace_user_function(draw, params, key)
+        return _in_present_precision(functools.partial(call_once, traced, params, key))
 
     def find_subsampling(self, params: Parameters, key: Array) -> float:
         """Return how many times as many rows the data have as a minibatch."""
         run = ProgramRun(key, {})
-        _call_raising_input_error(lambda: jax.eval_shape(lambda: run(_with_params(self.evaluate_objective, params))))
+        _call_raising_input_error(lambda: jax.eval_shape(lambda: run(with_params(self.evaluate_objective, params))))
         return math.prod(run.minibatch_scales.values())
 
-    def draw_from_guide(self, constraints: _Constraints, key: Array, x: Parameters) -> Array:
+    def draw_from_guide(self, constraints: Constraints, key: Array, x: Parameters) -> Array:
         """Return a few draws of the guide for unconstrained parameters, as rows of some entries of each site."""
-        program = _with_params(functools.partial(simulate, self.guide, *self.data), _constrain_all(x, constraints))
+        program = with_params(functools.partial(simulate, self.guide, *self.data), constrain_all(x, constraints))
 
         def draw(key: Array) -> Array:
             values, _ = ProgramRun(key, {})(program)
@@ -297,7 +291,7 @@ class _Programs:
 
     def estimate(self, params: Parameters, key: Array) -> Array:
         """Compute one estimate of the objective, whose gradient is unbiased."""
-        return expectation(_with_params(self.evaluate_objective, params), key, self.strategies)
+        return expectation(with_params(self.evaluate_objective, params), key, self.strategies)
 
     def trace_user_function(self, function: Callable[..., PyTree], *args: PyTree) -> Traced:
         """Trace a function that runs the user's programs. An error in them becomes an `InputError`."""
@@ -362,8 +356,8 @@ class VariationalFit(Result):
                 )
 
     def _algorithm_ids(self) -> tuple[str, ...]:
-        if _FIXED_DRAWS in self.status.algorithm_ids:
-            return (_FIXED_DRAWS,)
+        if FIXED_DRAWS in self.status.algorithm_ids:
+            return (FIXED_DRAWS,)
         has_newton_steps = "newton" in self.status.algorithm_ids
         return ("programmable-vi", "newton") if has_newton_steps else ("programmable-vi",)
 
@@ -410,7 +404,7 @@ class VariationalFit(Result):
         if is_out_of_time or self.status.ending in (Ending.DIVERGED, Ending.INTERRUPTED):
             return (f"the training ended early: {self.status}",)
 
-        if _FIXED_DRAWS in self.status.algorithm_ids:  # Fresh draws have confirmed the optimum.
+        if FIXED_DRAWS in self.status.algorithm_ids:  # Fresh draws have confirmed the optimum.
             return ()
 
         # The best test of convergence is how much one more Newton step would lower the loss. Not every objective allows
@@ -474,7 +468,7 @@ class VariationalFit(Result):
             _check_rows_are_independent(programs, key)
 
         def resample_once() -> tuple[dict[str, Array], Array | None]:
-            if particles > 1 or data is not None or _FIXED_DRAWS not in self.status.algorithm_ids:
+            if particles > 1 or data is not None or FIXED_DRAWS not in self.status.algorithm_ids:
                 return resample(programs.model, programs.guide, *programs.data, particles=particles)
 
             # The fit has shown that the model allows this guide's draws. Without the weight, no data are read.
@@ -483,7 +477,7 @@ class VariationalFit(Result):
 
         def draw(params: Parameters, key: Array) -> tuple[dict[str, Array], Array | None]:
             run_program = ProgramRun(key, strategies={}, uses_all_rows=True)
-            return run_program(_with_params(resample_once, params))
+            return run_program(with_params(resample_once, params))
 
         # `resample` also returns an estimate of the evidence, which is not needed.
         values, _ = self._map_over_keys(programs, draw, samples, key)
@@ -501,7 +495,7 @@ class VariationalFit(Result):
             return vmap_in_batches(functools.partial(function, params), jax.random.split(key, int(count)))
 
         key = as_random_key(key, "a guide")
-        results = _call_once(programs.trace_user_function(call_repeatedly, self.params, key), self.params, key)
+        results = call_once(programs.trace_user_function(call_repeatedly, self.params, key), self.params, key)
         if not is_finite(results):
             inputs.check_finite("data", programs.data)
             raise RunError("a result is not finite: check that the model allows the data and all that the guide draws")
@@ -608,8 +602,8 @@ def fit(
     x, constraints = _initial_parameters(programs, init_key)
 
     has_defaults = samples is None and solver is None and not strategies and objective is elbo()
-    if has_defaults and steps and _is_automatic_normal(guide) and _allows_fixed_draws(options):
-        run = _fit_on_fixed_draws(programs, x, constraints, steps, step_key)
+    if has_defaults and steps and is_automatic_normal(guide) and allows_fixed_draws(options):
+        run = fit_on_fixed_draws(programs, x, constraints, steps, step_key)
         if run is not None:
             return _build_result(programs, constraints, run)
 
@@ -619,7 +613,7 @@ def fit(
         sample_count = 1
 
     def loss(x: Parameters, key: Array) -> Array:
-        estimate = functools.partial(programs.estimate, _constrain_all(x, constraints))
+        estimate = functools.partial(programs.estimate, constrain_all(x, constraints))
         return -jnp.mean(jax.vmap(estimate)(jax.random.split(key, sample_count)))
 
     # Data that are not finite are allowed if the model masks them, so that the loss and its gradient stay finite.
@@ -651,103 +645,10 @@ def fit(
     return _build_result(programs, constraints, run, remaining_gain)
 
 
-def _is_automatic_normal(guide: Program) -> bool:
-    from numpyro.infer.autoguide import AutoDiagonalNormal, AutoMultivariateNormal, AutoNormal
-
-    return type(guide) in (AutoNormal, AutoDiagonalNormal, AutoMultivariateNormal)  # A subclass may draw otherwise.
-
-
-def _allows_fixed_draws(options: LoopOptions) -> bool:
-    """Whether neither an option nor a stored run of an earlier release refers to stochastic steps."""
-    folder = options.get("checkpoint")
-    revision = revision_of_run("variational fit", None if folder is None else Checkpoint.of(folder).load())
-    return revision > 1 and all(options.get(name) is None for name in ("stop", "record", "every"))
-
-
-def _fit_on_fixed_draws(
-    programs: _Programs, x: Parameters, constraints: _Constraints, steps: int, key: Array
-) -> Solution | None:
-    """Fit an automatic normal guide by `FixedDraws`. Return None if that does not apply, or does not converge."""
-    from numpyro.infer.autoguide import AutoMultivariateNormal
-
-    start_time = time.perf_counter()
-    start_compile_seconds = compile_clock.seconds
-    guide: PyTree = programs.guide
-    is_full = type(guide) is AutoMultivariateNormal
-    locations = [name for name in x if name.endswith(f"{guide.prefix}_loc")]
-    locations.sort(key=lambda name: x[name].size)  # Coefficients come before group effects, and so get measured axes.
-    scales = [name.removesuffix("loc") + ("scale_tril" if is_full else "scale") for name in locations]
-    if set(x) != {*locations, *scales} or (is_full and guide.latent_dim > _MAX_FULL_COVARIANCE):
-        return None
-    initial = _constrain_once(x, constraints)
-    if programs.find_subsampling(initial, key) > 1:
-        return None
-    mean = np.concatenate([np.ravel(initial[name]) for name in locations])
-    factor = np.asarray(initial[scales[0]]) if is_full else np.concatenate([np.ravel(initial[name]) for name in scales])
-
-    def as_params(mean: Array, factor: Array) -> Parameters:
-        template = [initial[name] for name in locations]
-        factors = [factor] if is_full else trees.unflatten(factor, template)
-        return dict(zip(locations + scales, trees.unflatten(mean, template) + factors, strict=True))
-
-    def potential(z: Array, key: Array) -> Array:
-        """Compute −log p(z) less the entropy of N(z, I), whose log density at z is d/2 above its average."""
-        params = as_params(z, jnp.eye(len(z)) if is_full else jnp.ones_like(z))
-        return -ProgramRun(key, {}, is_noiseless=True)(_with_params(programs.evaluate_objective, params)) - len(z) / 2
-
-    batch = np.tile(mean, (BATCH_DRAWS, 1))
-    traced = programs.trace_user_function(jax.vmap(jax.value_and_grad(potential), (0, None)), batch, key)
-    traced = jax.device_put(traced)
-    seed = int(generator(key, "fit").integers(2**31))
-    method = FixedDraws(lambda points: _call_often(traced, points.astype(mean.dtype), key), mean.dtype, seed)
-    start = method.start(mean.astype(float), factor.astype(float))
-
-    # A model with noise of its own, such as dropout, has no fixed density.
-    batch[:] = start.mean
-    if not np.array_equal(*(_call_often(traced, batch, other_key)[0] for other_key in split_keys(key, 2))):
-        return None
-
-    def unconstrain(mean: Array, factor: Array) -> Parameters:
-        return {name: _unconstrain(value, constraints[name]) for name, value in as_params(mean, factor).items()}
-
-    traced_unconstrain = Traced(unconstrain, mean, factor)
-
-    def get_point(state: NormalFit) -> Parameters:
-        return _call_once(traced_unconstrain, state.mean.astype(mean.dtype), state.factor.astype(factor.dtype))
-
-    def measure(state: NormalFit) -> dict[str, float]:
-        changes = [np.ravel(np.subtract(value, x[name])) for name, value in get_point(state).items()]
-        return {"value": state.value, "distance": float(np.linalg.norm(np.concatenate(changes, dtype=float)))}
-
-    loop = run_host_loop(
-        "fit",
-        start,
-        method.take_round,
-        steps,
-        is_done=lambda state: state.has_converged or state.has_failed,
-        compute_metrics=measure,
-        get_point=get_point,
-        identity={"guide": x},
-    )
-    if not (loop.state.has_converged or loop.stop_reason):
-        return None
-    ending = loop.stop_reason or Ending.CONVERGED
-    return Solution(
-        x=get_point(loop.state),
-        measures=measure(loop.state),
-        status=Status(ending, loop.step, NO_STOPPING_RULE, solver="fit", algorithm_ids=(_FIXED_DRAWS,)),
-        steps=loop.step,
-        history=loop.history,
-        calls=Calls(minibatch=loop.state.gradients // BATCH_DRAWS),
-        seconds=time.perf_counter() - start_time,
-        compile_seconds=compile_clock.seconds - start_compile_seconds,
-    )
-
-
 def _build_result(
-    programs: _Programs, constraints: _Constraints, run: Solution, remaining_gain: Callable[[], float] | None = None
+    programs: _Programs, constraints: Constraints, run: Solution, remaining_gain: Callable[[], float] | None = None
 ) -> VariationalFit:
-    params = _constrain_once(run.x, constraints)
+    params = constrain_once(run.x, constraints)
     guide_check = probe = None
     with contextlib.suppress(InputError):  # The programs may fail after a divergence, or on all rows at once.
         guide_check = programs.trace_guide_check(params)
@@ -772,45 +673,14 @@ def _has_overflowed(problem: ExpectedLoss, run: Solution, key: Array) -> bool:
     return ending is Ending.DIVERGED or (ending is Ending.STEP_LIMIT and is_overflowing(problem, run.x, key))
 
 
-def _set_up_guide(guide: Program, data: tuple) -> None:
-    """Call a guide. If an automatic one finds no valid random start, let it start at 0, in unconstrained space."""
-
-    def skip_draw(site: Site) -> np.ndarray | None:
-        """Spare the compilation of a sampler, where nothing depends on the draw."""
-        return np.zeros(site["fn"].shape()) if site["type"] == "sample" and _is_automatic_normal(guide) else None
-
-    try:
-        load_numpyro().handlers.substitute(guide, substitute_fn=skip_draw)(*data)
-    except (RuntimeError, ValueError):
-        parts = _list_automatic_guides(guide)
-        if not parts:
-            raise
-        initializations = [part.init_loc_fn for part in parts]
-        try:
-            for part in parts:
-                part.init_loc_fn = load_numpyro().infer.init_to_feasible
-            guide(*data)
-        finally:
-            for part, initialization in zip(parts, initializations, strict=True):
-                part.init_loc_fn = initialization
-
-
-def _list_automatic_guides(guide: Program) -> list[AutoGuide]:
-    """List the guide if it is one of NumPyro's automatic ones, and its parts that are."""
-    from numpyro.infer.autoguide import AutoGuide, AutoGuideList
-
-    parts = [guide, *guide] if isinstance(guide, AutoGuideList) else [guide]
-    return [part for part in parts if isinstance(part, AutoGuide)]
-
-
-def _initial_parameters(programs: _Programs, key: Array) -> tuple[Parameters, _Constraints]:
+def _initial_parameters(programs: _Programs, key: Array) -> tuple[Parameters, Constraints]:
     """Return the programs' initial parameters, mapped to unconstrained space, and their constraints, both by name.
 
     Raise `InputError` if there are no parameters, or if any is not finite after that mapping.
     """
     with load_numpyro().handlers.seed(rng_seed=key):
         # An automatic guide sets itself up in its first call, which must not be traced.
-        _call_raising_input_error(lambda: _set_up_guide(programs.guide, programs.data))
+        _call_raising_input_error(lambda: set_up_guide(programs.guide, programs.data))
     x, constraints = programs.initialize(key)
 
     if not jax.tree.leaves(x):
@@ -867,12 +737,6 @@ def _refine_by_newton(
     return run, remaining_gain
 
 
-@jit_run_once
-def _call_once(function: Traced, *args: PyTree) -> PyTree:
-    return function(*args)
-
-
-_call_often = AdaptiveEffortJit(lambda function, *args: function(*args))
 _compute_metrics_once = jit_run_once(ExpectedLoss.measure)
 
 
@@ -898,33 +762,6 @@ def _thin_entries(array: Array) -> Array:
 def _perturb_deterministically(values: Array) -> Array:
     """Move each entry by a different amount of at most 0.1, without using a key."""
     return values + 0.1 * jnp.cos(jnp.arange(values.size, dtype=values.dtype)).reshape(values.shape)
-
-
-def _unconstrain(value: PyTree, constraint: PyTree) -> PyTree:
-    value = jax.tree.map(lambda leaf: 1.0 * jnp.asarray(leaf), value)  # integers become floats
-    return value if constraint is None else load_numpyro().distributions.biject_to(constraint).inv(value)
-
-
-def _constrain(value: PyTree, constraint: PyTree) -> PyTree:
-    return value if constraint is None else load_numpyro().distributions.biject_to(constraint)(value)
-
-
-def _constrain_all(x: Parameters, constraints: _Constraints) -> Parameters:
-    return {name: _constrain(value, constraints[name]) for name, value in x.items()}
-
-
-def _constrain_once(x: Parameters, constraints: _Constraints) -> Parameters:
-    """Apply the constraints in one program, which compiles far sooner than its single operations."""
-    return _call_once(Traced(lambda x: _constrain_all(x, constraints), x), x)
-
-
-def _with_params(program: Program, params: Parameters) -> Program:
-    """Make the program's `numpyro.param` statements return these values."""
-
-    def look_up(site: Site) -> PyTree:
-        return params.get(site["name"]) if site["type"] == "param" else None
-
-    return load_numpyro().handlers.substitute(program, substitute_fn=look_up)
 
 
 def _describe_newton_gain(gain: float) -> tuple[str, ...]:
