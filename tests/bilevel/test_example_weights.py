@@ -14,6 +14,7 @@ import fallline as fl
 from fallline.bilevel import example_weights
 from fallline.bilevel._label_transitions import estimate_transitions
 from fallline.bilevel._similar_examples import _predict_left_out
+from fallline.bilevel._trusted_tests import find_inflated_class
 from fallline.bilevel.example_weights import FITTING_RIDGE, _estimate_f1, _fit_weighted_softmax
 
 DRAW = np.random.default_rng(0)
@@ -256,3 +257,34 @@ def test_the_estimate_of_f1_counts_missed_errors_and_false_alarms():
     assert _estimate_f1(weights, extra_missed=10) == pytest.approx(40 / 50)
     assert _estimate_f1(weights, extra_false_alarms=8) == pytest.approx(24 / 32)
     assert _estimate_f1(weights, extra_false_alarms=40) == 0
+
+
+def rare_class_at_high_values():
+    """3% of 1,500 examples are positive, at high values of the first column; 15 trusted rows of each class follow."""
+    random = np.random.default_rng(2)
+    rows = random.normal(size=(4000, 2))
+    truth = 3 * rows[:, 0] + random.logistic(size=4000) > 6.5
+    trusted = np.concatenate([1500 + np.flatnonzero(truth[1500:] == label)[:15] for label in (False, True)])
+    return rows[:1500], truth[:1500], (rows[trusted], truth[trusted])
+
+
+def test_a_region_of_mostly_wrong_labels_that_passes_for_a_rare_class_is_no_success():
+    rows, truth, trusted = rare_class_at_high_values()
+    is_wrong = (rows[:, 0] > 0.5) & (np.random.default_rng(0).random(1500) < 0.7)
+    found = example_weights(rows, truth ^ is_wrong, trusted)
+    assert not found.success or f1_score(is_wrong, found.weights < 0.5) >= 0.7
+
+
+def test_a_rare_class_that_is_never_predicted_leaves_success_to_right_labels():
+    rows, truth, _ = rare_class_at_high_values()
+    found = example_weights(rows[:1200], truth[:1200], (rows[1200:], truth[1200:]))
+    assert dataclasses.replace(found, accuracy=found.guessed, trusted_accuracy=found.guessed).success
+
+
+def test_trusted_rows_that_avoid_most_of_their_class_show_it_inflated():
+    scores = np.column_stack([np.zeros(200), np.linspace(-5, 5, 200)])
+    labels = (scores[:, 1] > 0).astype(int)
+    typical = np.arange(5, 200, 10)
+    extreme = np.r_[typical[:10], 190:200]
+    assert find_inflated_class(scores, labels, scores[typical], labels[typical]) is None
+    assert find_inflated_class(scores, labels, scores[extreme], labels[extreme]) == 1

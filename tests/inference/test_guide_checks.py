@@ -64,3 +64,13 @@ def test_means_hold_without_a_correlation_but_not_in_a_funnel():
     funnel = check_guide(log_funnel.sum(axis=1, keepdims=True) + 0.49 * z[:, :1] ** 2, {"z": z}, 10)
     assert correlated.warnings and correlated.has_reliable_means
     assert "too narrow" not in funnel.warnings[0] and not funnel.has_reliable_means
+
+
+@pytest.mark.parametrize("correlation", [0.0, 0.95])
+def test_a_correlated_pair_is_noticed_among_many_nearly_right_values(correlation):
+    random = np.random.default_rng(0)
+    coefficients, effects = random.normal(size=(4000, 2)), random.normal(size=(4000, 100))
+    log_weights = correlation * coefficients.prod(axis=1) + 3 * random.normal(size=4000)
+    found = check_guide(log_weights[:, None], {"effects": effects, "coefficients": coefficients}, dimension=300)
+    assert found.pareto_k > 0.7 and found.has_reliable_means
+    assert ["'coefficients'" in warning for warning in found.warnings] == [True] * bool(correlation)

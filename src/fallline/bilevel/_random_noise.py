@@ -25,6 +25,7 @@ from ..core.running._host_loop import run_host_loop
 from ..core.running._job import current_stop_reason, is_stop_requested
 from ._label_transitions import count_anchor_labels, estimate_transitions, refit_transitions, spread_errors_evenly
 from ._similar_examples import combine_with_similar_examples
+from ._trusted_tests import bound_unverified, find_inflated_class, measure_balanced_accuracy
 
 __all__ = ["RandomNoise", "fit_label_noise_model"]
 
@@ -65,6 +66,8 @@ class RandomNoise(NamedTuple):
     steps: int
     disputed: float = 0.0
     unverified: float = 0.0
+    balanced_accuracy: float = 0.0
+    inflated_class: int | None = None
 
 
 class _Validated(NamedTuple):
@@ -214,16 +217,20 @@ def fit_label_noise_model(
         return float(np.mean(predictions == trusted_labels))
 
     weights = _weigh_labels(held_out_probabilities, labels, likelihoods)
+    corrected_labels = np.argmax(held_out_probabilities * likelihoods, axis=1)
     trusted_probabilities = _predict_probabilities(trusted_rows, model_without_trusted_rows)
     likelihoods_if_untrusted = _compute_likelihoods(trusted_labels, class_count, error_rate)
     trusted_weights = _weigh_labels(trusted_probabilities, trusted_labels, likelihoods_if_untrusted)
 
     # A trusted row stands for so many right labels, since a rare class is often oversampled among the trusted rows.
     represented_labels = (np.bincount(labels, weights) / np.bincount(trusted_labels))[trusted_labels]
-    trusted_doubted = np.average(trusted_weights < 0.5, weights=represented_labels)
-    trusted_error_rate = np.average(trusted_predictions != trusted_labels, weights=represented_labels)
-    overlap = np.mean((example_predictions != labels) & (weights >= 0.5))
+    trusted_doubted = float(np.average(trusted_weights < 0.5, weights=represented_labels))
+    trusted_error_rate = float(np.average(trusted_predictions != trusted_labels, weights=represented_labels))
 
+    overlap = float(np.mean((example_predictions != labels) & (weights >= 0.5)))
+    example_logits = rows @ model_without_trusted_rows
+    trusted_logits = trusted_rows @ model_without_trusted_rows
+    priors = held_out_probabilities.mean(axis=0)
     all_likelihoods = np.vstack([likelihoods, trusted_likelihoods])
     return RandomNoise(
         weights=weights,
@@ -232,8 +239,10 @@ def fit_label_noise_model(
         accuracy=measure_accuracy(trusted_predictions),
         plain_accuracy=measure_accuracy(_predict_classes(trusted_rows, plain_model)),
         trusted_accuracy=measure_accuracy(_predict_by_other_folds(trusted_rows, trusted_likelihoods, trusted_folds)),
-        trusted_doubted=float(trusted_doubted),
-        unverified=_bound_unverified(float(overlap), float(trusted_error_rate), len(trusted_rows)),
+        trusted_doubted=trusted_doubted,
+        unverified=bound_unverified(overlap, trusted_error_rate, len(trusted_rows)),
+        balanced_accuracy=measure_balanced_accuracy(trusted_probabilities, trusted_labels, priors),
+        inflated_class=find_inflated_class(example_logits, corrected_labels, trusted_logits, trusted_labels),
         steps=_LBFGS_STEPS,  # the number of steps that the result's status reports
     )
 
@@ -328,18 +337,6 @@ def _measure_disputes(probabilities: np.ndarray, labels: Labels, likelihoods: np
     doubted = np.flatnonzero(_weigh_labels(probabilities, labels, likelihoods) < 0.5)
     corrections = np.argmax(probabilities * likelihoods, axis=1)[doubted]
     return float(np.sum(scores[doubted, labels[doubted]] > scores[doubted, corrections]) / max(len(doubted), 1))
-
-
-def _bound_unverified(overlap: float, trusted_error_rate: float, trusted_count: int) -> float:
-    """Bound the fraction of labels that the model takes for hard examples, although they may be wrong.
-
-    `overlap` is the fraction of labels that the model contradicts without doubting them. The labels alone cannot tell
-    whether these are hard examples, or errors that depend on the features. Only hard examples also occur among the
-    trusted rows, which measure their rate to within a standard error.
-    """
-    unconfirmed = max(overlap - trusted_error_rate, 0.0)
-    standard_error = (overlap * (1 - overlap) / trusted_count) ** 0.5
-    return min(unconfirmed + standard_error, overlap)
 
 
 def _append_ones(rows: Rows) -> Rows:

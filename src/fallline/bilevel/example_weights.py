@@ -61,6 +61,7 @@ _MIN_EXPECTED_F1 = 0.8
 _MIN_CHECKED_F1 = 0.7  # of the estimates that allow for what the trusted rows show, and so need no such margin
 _FEW_ERRORS = 0.05  # of the labels; overlapping classes let so many look wrong even if none is
 _FEW_ERRORS_WITH_UNVERIFIED = 0.07  # About 2% of the labels stay unverified even in well separated classes.
+_MIN_TRUSTED_ROWS = 10  # Fewer would pass every test by chance, even if most doubts were false.
 _MIN_ERRORS_TO_JUDGE = 10  # With fewer, chance moves the F1 score by about 0.2.
 
 # A model that cannot tell two classes apart takes one for a wrong label of the other, and is sure of it. If it doubts
@@ -97,13 +98,18 @@ class ExampleWeights(Result):
     - `expected_f1`: the F1 score of `doubted` as a list of the wrong labels, if the weights are true probabilities.
       It is None for the bilevel method.
     - `x`: the weights.
-    - `success`: whether `accuracy` is above `guessed`, that of the commonest class for all rows, and not clearly below
-      `trusted_accuracy`, and whether `doubted` is reliable. For that, `expected_f1` must be at least 0.8. It must stay
-      above 0.7 if right labels are doubted as often as the trusted rows would be, and if the labels that these rows
-      cannot verify as hard examples are missed errors, or as many doubts are false. At most a quarter of the trusted
-      rows may be doubted, and a model of these alone may confirm at most 30% of the doubted labels. No test applies
-      if at most 5% of the labels seem wrong, and 7% with the unverified ones. If these are fewer than ten, an
-      unreliable list is only a warning.
+    - `success`: whether the model passes the tests below.
+
+    **The model** must beat `guessed`, the accuracy of the commonest class for all rows, or else have a mean recall
+    halfway from chance to 1. `trusted_accuracy` may not be clearly above `accuracy`, and the trusted rows of no class
+    may be significantly clearer cases than its supposed examples.
+
+    **The list `doubted`** needs ten trusted rows, and an `expected_f1` of 0.8. That estimate must stay above 0.7 if
+    right labels are doubted as often as the trusted rows would be. It must also do so if the labels that these rows
+    cannot verify as hard examples are missed errors, or if as many doubts are false. At most a quarter of the trusted
+    rows may be doubted, and a model of these alone may confirm at most 30% of the doubted labels. The list is not
+    tested if at most 5% of the labels seem wrong, and 7% with the unverified ones. If each of these two counts is below
+    ten, a failed test only warns.
     """
 
     weights: Float[np.ndarray, " n"]
@@ -124,6 +130,8 @@ class ExampleWeights(Result):
     _disputed: float = dataclasses.field(default=0.0, repr=False)
     _has_typical_trusted_rows: bool = dataclasses.field(default=False, repr=False)
     _unverified: float = dataclasses.field(default=0.0, repr=False)  # the fraction that may be wrong or merely hard
+    _balanced_accuracy: float = dataclasses.field(default=0.0, repr=False)
+    _inflated_class: int | None = dataclasses.field(default=None, repr=False)  # an index into `classes`
 
     x = property(lambda self: self.weights)
 
@@ -133,9 +141,15 @@ class ExampleWeights(Result):
 
     @property
     def success(self) -> bool:
-        possible_errors = np.sum(1 - self.weights + self._unverified)
+        possible_errors = max(np.sum(1 - self.weights), self._unverified * len(self.weights))
         is_list_unreliable = possible_errors >= _MIN_ERRORS_TO_JUDGE and self._explain_unreliable_list() is not None
-        return self.accuracy > self.guessed and not self._is_misled and not is_list_unreliable
+        return self._beats_guessing and not self._is_misled and self._inflated_class is None and not is_list_unreliable
+
+    @property
+    def _beats_guessing(self) -> bool:
+        """Whether the model is more accurate than the commonest class, or at least tells rare classes from it."""
+        halfway_from_chance = (1 + 1 / len(self.classes)) / 2
+        return self.accuracy > self.guessed or self._balanced_accuracy > halfway_from_chance
 
     @property
     def _is_misled(self) -> bool:
@@ -165,7 +179,7 @@ class ExampleWeights(Result):
         unverified_count = self._unverified * len(self.weights)
         with_missed_errors = _estimate_f1(self.weights, extra_missed=unverified_count)
         with_false_alarms = _estimate_f1(self.weights, extra_false_alarms=unverified_count)
-        if min(with_missed_errors, with_false_alarms) < _MIN_CHECKED_F1:
+        if min(with_missed_errors, with_false_alarms) < _MIN_CHECKED_F1 or self.trusted_rows < _MIN_TRUSTED_ROWS:
             return (
                 f"{self.trusted_rows} trusted rows are too few to tell errors that depend on the features from classes "
                 "that overlap: wrong labels may have gone unnoticed, or right ones may be doubted. Do not rely on "
@@ -195,13 +209,19 @@ class ExampleWeights(Result):
         """Why the weights may be of no use."""
         warnings = []
         list_warning = self._explain_unreliable_list()
-        if self.accuracy <= self.guessed:
-            warnings.append("the model is no better than guessing, so that it cannot judge labels")
+        if not self._beats_guessing:
+            warnings.append("the model is no better than guessing, so that it cannot judge labels; use better features")
         elif self._is_misled:
             warnings.append("the trusted rows alone give a clearly better model: wrong labels may have gone unnoticed")
+        elif self._inflated_class is not None:
+            warnings.append(
+                f"the trusted rows of class {self.classes[self._inflated_class]} are much clearer cases than the "
+                "examples that seem to belong to it: a region of wrong labels may pass for that class. Do not rely on "
+                "`expected_f1`; check randomly chosen examples, and add them to the trusted rows"
+            )
         elif list_warning is not None:
             warnings.append(list_warning)
-        if self.accuracy <= max(self.plain_accuracy, self.trusted_accuracy):
+        if self.accuracy <= self.plain_accuracy:
             warnings.append("the weights gain nothing on these rows")
         return tuple(warnings)
 
@@ -247,8 +267,8 @@ def example_weights(
 
     **Arguments:**
     - `X`, `y`: the examples, an array or tensor of shape (n, d), and their classes, numbers or text.
-    - `trusted`: a pair `(X, y)` of other rows whose labels are correct, with some of each class. Ten of each suffice
-      for well separated classes; those that overlap need more.
+    - `trusted`: a pair `(X, y)` of other rows whose labels are correct, drawn at random from each class. Ten of each
+      mostly suffice for well separated classes; those that overlap need more.
     - `method`: `"bilevel"`; or `"auto"`, which weighs each example by the chance that its label is right, in a
       model of errors that are random, systematic, or confined to a region of the features.
     - `key`: for the folds, and for the minibatches, which are used from 2,048 examples on.
@@ -320,6 +340,8 @@ def example_weights(
         _disputed=0.0 if noise_fit is None else noise_fit.disputed,
         _has_typical_trusted_rows=noise_fit is not None and is_typical,
         _unverified=0.0 if noise_fit is None else noise_fit.unverified,
+        _balanced_accuracy=0.0 if noise_fit is None else noise_fit.balanced_accuracy,
+        _inflated_class=None if noise_fit is None else noise_fit.inflated_class,
     )
 
 

@@ -32,6 +32,7 @@ _MAX_QUADRATIC_DIMENSION = 50  # A larger quadratic form has too many terms to b
 # Errors of the moments count from these sizes on, in the guide's standard deviations.
 _MAX_MEAN_ERROR = 0.25
 _MAX_WIDTH_RATIO = 1.25
+_PAIR_MARGIN = 5.0  # standard errors, which chance does not reach among the thousands of pairs of entries
 
 _ADVICE = "use a guide with correlations (AutoMultivariateNormal) or with other tails, or reparametrize the model"
 
@@ -65,7 +66,7 @@ def check_guide(
     too_wide = wide_site and f"the guide is too wide for the posterior of {wide_site!r}; train its scale, or longer"
     if pareto_k > _MAX_PARETO_SHAPE:
         if not too_wide and np.median(log_weights.var(axis=0)) <= _NOISE_VARIANCE * dimension:
-            return GuideCheck(pareto_k)
+            return GuideCheck(pareto_k, _describe_lacking_correlation(log_weights, values))
         evidence = f"its importance weights have a Pareto k of {pareto_k:.2f}, above {_MAX_PARETO_SHAPE}"
         is_normal = _lacks_only_correlations(log_weights, values, dimension)
 
@@ -100,6 +101,30 @@ def _is_too_wide(draws: Float[np.ndarray, "draws entries"], log_weights: Float[n
         return False
     (slope, _), covariance = np.polyfit(squares - squares.mean(), log_weights, 1, cov=True)
     return bool(1 - 2 * (slope + 3 * np.sqrt(covariance[0, 0])) > _MAX_WIDTH_RATIO**2)
+
+
+def _describe_lacking_correlation(
+    log_weights: Float[np.ndarray, "draws rows"], values: Mapping[str, np.ndarray]
+) -> tuple[str, ...]:
+    """Return a warning if two entries are strongly correlated in the posterior, but not in the guide.
+
+    Among hundreds of well fitted values, such a pair hardly raises the variance of the log weights. But its partial
+    correlation ρ adds ρ s t to them, for the normal scores s and t. Both are then 1/√(1 − ρ²) times too narrow.
+    """
+    if log_weights.shape[1] > 1 or not values:
+        return ()
+    scores = _compute_normal_scores(np.column_stack(list(values.values())))
+    centered = log_weights - log_weights.mean()
+    correlations = np.abs(scores.T @ (centered * scores)) / len(scores)
+    are_independent_in_guide = np.abs(scores.T @ scores) / len(scores) < _PAIR_MARGIN / math.sqrt(len(scores))
+    strongest = np.max(correlations * are_independent_in_guide, axis=1)
+
+    margin = _PAIR_MARGIN * centered.std() / math.sqrt(len(scores))
+    if strongest.max() - margin <= math.sqrt(1 - _MAX_WIDTH_RATIO**-2):
+        return ()
+    names = [name for name, draws in values.items() for _ in draws.T]
+    site = names[np.argmax(strongest)]
+    return (f"the guide is too narrow: it lacks a strong correlation in the posterior of {site!r}; {_ADVICE}",)
 
 
 def _compute_normal_scores(draws: Float[np.ndarray, "draws entries"]) -> Float[np.ndarray, "draws entries"]:
