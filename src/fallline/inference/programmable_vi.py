@@ -306,6 +306,11 @@ class VariationalFit(Result):
     `iwelbo`, if the parameters have come to rest. With `elbo`, the importance weights of the guide's draws must also
     support its means. `warnings` say if it is too narrow or too wide, also after a success; see `pareto_k`.
 
+    After stochastic steps, a Newton step may gain at most 0.5, plus 0.05 for each parameter. The weights' tail is heavy
+    if `pareto_k` is above 0.7, and their logarithms have a variance above 0.05 for each latent value. The means then
+    hold only if the posterior looks normal, which is tested for up to 50 latent values. A mean is off from 0.25
+    deviations on, and a site too narrow if the posterior is a quarter wider.
+
     **Fields:**
     - `params`: the parameters by name, as NumPyro's `Predictive` takes them.
     - `run`: the `Solution` of the training. Its `value` is minus the objective, estimated with fixed noise,
