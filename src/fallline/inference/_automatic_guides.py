@@ -31,7 +31,8 @@ from .objectives import Program
 if TYPE_CHECKING:
     from numpyro.infer.autoguide import AutoGuide
 
-    from .programmable_vi import _Programs
+    # Saved fits name this class and its module, so it cannot move.
+    from .programmable_vi import _Programs  # pyright: ignore[reportPrivateUsage]
 
 __all__ = ["FIXED_DRAWS", "allows_fixed_draws", "fit_on_fixed_draws", "is_automatic_normal", "set_up_guide"]
 

@@ -137,7 +137,8 @@ class FixedDraws:
 
         # One pair of draws suffices, since the axes only scale the steps.
         offsets = self._draw_noise(fit._replace(draws=2)) * fit.factor
-        _, gradients = self._call_potential(np.vstack(centers[:, None] + offsets))
+        points = (centers[:, None] + offsets).reshape(-1, len(fit.mean))
+        _, gradients = self._call_potential(points)
         slopes = gradients[:, :count].reshape(count + 1, 2, count).mean(axis=1) @ old_axes
         hessian = slopes[1:] - slopes[0]
         if not np.isfinite(hessian).all():
