@@ -1,5 +1,7 @@
 """Normal guides on fixed draws, against optima in closed form."""
 
+import dataclasses
+
 import jax
 import numpy as np
 import pytest
@@ -101,3 +103,10 @@ def test_the_papers_form_and_an_older_run_take_stochastic_steps(tmp_path, monkey
     published = fit(model, guide, Y, steps=5, paper=True)
     assert published.algorithm == "Programmable variational inference"
     jax.tree.map(np.testing.assert_array_equal, resumed.params, published.params)
+
+
+@pytest.mark.slow
+def test_a_copy_with_other_parameters_draws_from_them():
+    found = fit(model, guides.AutoNormal(model), Y)
+    moved = dataclasses.replace(found, params=found.params | {"size_auto_loc": np.full(2, 5.0)})
+    assert np.log(moved.sample(1000)["size"]).mean(axis=0) == pytest.approx(5, abs=0.1)

@@ -1,5 +1,7 @@
 """NIW-Meta against mixed models, conjugate posteriors and its own equations in NumPy."""
 
+import dataclasses
+
 import equinox as eqx
 import jax
 import jax.numpy as jnp
@@ -206,3 +208,14 @@ def test_years_are_named_as_a_reason_to_doubt_the_spread():
     assert "center the features" in raw.warnings[-1] and "center the features" in str(said[-1].message)
     centered = prior(2007)
     assert not centered.warnings and centered.spread == pytest.approx([0.5, 2], rel=0.3)
+
+
+def test_a_copy_of_the_prior_with_a_traced_mean_adapts(x32):
+    prior = niw_meta(losses, np.zeros(2), [(X, Y)] * 2, curvature="exact", steps=0)
+
+    def with_mean(mean):
+        return dataclasses.replace(prior, gaussian=prior.gaussian._replace(mean=mean))
+
+    mean = jnp.array([1.0, -2.0])
+    adapted = jax.jit(lambda mean: with_mean(mean).adapt((X, Y)).x)(mean)
+    np.testing.assert_allclose(adapted, conjugate(with_mean(mean), X, Y)[0], rtol=1e-3)

@@ -269,7 +269,7 @@ class LearntPrior(_Belief):
     _is_exact: bool
     _has_full_covariance: bool
     _column_warnings: tuple[str, ...] = ()
-    _probe: tuple[PyTree, Array] | None = None  # a task, and its losses at the mean at the end of the training
+    _probe: tuple[Array, PyTree, Array] | None = None  # the mean at the end of the training, a task, and its losses
 
     def _algorithm_ids(self) -> tuple[str, ...]:
         if self.status.solver == EM().name:
@@ -305,8 +305,8 @@ class LearntPrior(_Belief):
         key = as_random_key(key, "adapt")
         prior = self.gaussian
         if self._probe is not None:
-            known_task, known_losses = self._probe
-            check_unchanged("loss", lambda: self._trace(known_task)(prior.mean, known_task), known_losses)
+            known_mean, known_task, known_losses = self._probe
+            check_unchanged("loss", lambda: self._trace(known_task)(known_mean, known_task), known_losses)
         traced_losses = self._trace(task)  # the user's loss, traced for the shapes of this task
         objective = _Adaptation(traced_losses, task, prior)
 
@@ -452,7 +452,8 @@ def niw_meta(
     if is_traced((run.status, task_source)):
         return prior
     known_task = jax.tree.map(np.array, as_task("tasks", tasks(key)) if callable(tasks) else example_task)
-    prior = dataclasses.replace(prior, _probe=(known_task, episodes.losses(prior.gaussian.mean, known_task)))
+    known_mean = prior.gaussian.mean
+    prior = dataclasses.replace(prior, _probe=(known_mean, known_task, episodes.losses(known_mean, known_task)))
     if callable(tasks):
         return prior
     warnings = _warn_of_task_columns(tasks, trace, prior, trees.real_dtype(x), is_exact=is_exact)

@@ -323,6 +323,7 @@ class VariationalFit(Result):
     _compute_newton_gain: Callable[[], float] | None = None  # of a further step; it returns 0 for a small gain
     _compute_guide_check: Callable[[], GuideCheck] | None = None
     _compute_probe: Callable[[], _Probe] | None = None
+    _probed_params: Parameters | None = None  # A copy of the fit may have other `params`.
 
     def __getstate__(self) -> dict[str, PyTree]:
         """Return the attributes, with the findings in place of the traced programs that compute them."""
@@ -353,12 +354,11 @@ class VariationalFit(Result):
         """Raise an `InputError` if the programs draw, or weigh their draws, otherwise than at the end of the fit."""
         with jax.core.eval_context():
             original = self._probe
-        if original is not None:
+        params = self._probed_params
+        if original is not None and params is not None:
             parts = slice(2 if uses_weights else 1)
             with jax.enable_x64(original[1].dtype == np.float64):  # The random numbers depend on the precision.
-                check_unchanged(
-                    "model or guide", lambda: self._programs.trace_probe(self.params)()[parts], original[parts]
-                )
+                check_unchanged("model or guide", lambda: self._programs.trace_probe(params)()[parts], original[parts])
 
     def _algorithm_ids(self) -> tuple[str, ...]:
         if FIXED_DRAWS in self.status.algorithm_ids:
@@ -658,7 +658,7 @@ def _build_result(
     with contextlib.suppress(InputError):  # The programs may fail after a divergence, or on all rows at once.
         guide_check = programs.trace_guide_check(params)
         probe = programs.trace_probe(params)
-    return VariationalFit(params, run, programs, remaining_gain, guide_check, probe)
+    return VariationalFit(params, run, programs, remaining_gain, guide_check, probe, params)
 
 
 def _in_present_precision(function: Callable[[], PyTree]) -> Callable[[], PyTree]:
