@@ -30,6 +30,8 @@ _TINY = float(np.finfo(np.float64).tiny)
 _FLOAT32_EPS = float(np.finfo(np.float32).eps)
 _MAX_UNSEEN_ERROR = 100  # ratio of the rounding of the terms to the measured noise, above which the steps are too short
 _SECOND_STEP_RATIO = 30.0  # ratio of the steps of second and first differences, about ε^(1/4) / ε^(1/3)
+_MAX_COLUMN_ERROR = 0.01  # relative; a column of the Jacobian with a larger error is too near 0 to determine a step
+_STEP_GROWTH = 4.0  # of a step that is too short; each trial then gains about one digit of the second difference
 _MAX_DIFFERENCED_VARIABLES = 1000  # variables of a dense Hessian from differences of a given gradient
 _MAX_ASYMMETRY = 1e-5  # of that Hessian, relative; the differences of an exact gradient have about 1e-10
 _FLOAT32_PROBE_STEP = 1e-4  # relative; it changes a function of float32 by a thousand units of rounding
@@ -235,11 +237,15 @@ class Numerical(Function):
         noise = self._bound_value_error(x, values)
         jacobian = self._differentiate_all(x, values, noise)
 
-        # A value of 0 can hide all noise, as that of x² + y² − 1 at (1, 0). Its terms have about the size |J||x|.
-        term_error = self.output_epsilon * float(np.linalg.norm(np.abs(jacobian) @ np.abs(x)))
+        # A value of 0 can hide all noise, as that of x² + y² − 1 at (1, 0).
+        term_error = self._estimate_term_error(x, jacobian)
         if _MAX_UNSEEN_ERROR * noise < term_error < np.inf and self._has_linear_terms(x, values, jacobian):
             return self._differentiate_all(x, values, term_error)
         return jacobian
+
+    def _estimate_term_error(self, x: np.ndarray, jacobian: np.ndarray) -> float:
+        """Estimate the rounding error of the function's terms, which have about the size |J||x|."""
+        return self.output_epsilon * float(np.linalg.norm(np.abs(jacobian) @ np.abs(x)))
 
     def short_step_jacobian(self, x: np.ndarray) -> Matrix:
         has_adaptive_steps = self.given_jacobian is None and self.pattern is None
@@ -569,6 +575,32 @@ class Numerical(Function):
         steps = np.minimum(steps, max_steps)
         if self.is_scalar and self.output_epsilon == _FLOAT32_EPS:
             return self._cached("second steps", np.append(x, steps), lambda _: self._shorten_for_float32(x, steps))
+        if not self.is_scalar and self.pattern is None:
+            key = np.append(x, steps)
+            return self._cached("second steps", key, lambda _: self._lengthen_where_flat(x, steps, max_steps))
+        return steps
+
+    def _lengthen_where_flat(self, x: np.ndarray, steps: np.ndarray, max_steps: np.ndarray) -> np.ndarray:
+        """Return longer `steps` for a vector function's second differences, in variables whose derivatives vanish.
+
+        The steps were chosen for the relative error of the first derivative. Where that derivative is 0, they can be so
+        short that the curvature is lost in rounding.
+        """
+        jacobian = self.jacobian(x)
+        noise = max(self._bound_value_error(x, self.values(x)), self._estimate_term_error(x, jacobian))
+        min_difference = noise / self.output_epsilon ** (1 / 3)  # This balances the errors of a one-sided stencil.
+        is_flat = self._column_errors > _MAX_COLUMN_ERROR * np.linalg.norm(jacobian, axis=0)
+
+        def is_lost_in_noise(offset: np.ndarray) -> bool:
+            center = np.clip(x, self.lower + offset, self.upper - offset)
+            behind, middle, ahead = (self.probe(self.clip_to_bounds(center + sign * offset)) for sign in (-1, 0, 1))
+            return bool(np.linalg.norm(behind - 2 * middle + ahead) < min_difference)
+
+        steps = steps.copy()
+        for i in np.flatnonzero(is_flat).tolist():
+            unit_vector = np.eye(1, len(x), i)[0]
+            while 0 < steps[i] < max_steps[i] and is_lost_in_noise(steps[i] * unit_vector):
+                steps[i] = min(_STEP_GROWTH * steps[i], max_steps[i])
         return steps
 
     def _shorten_for_float32(self, x: np.ndarray, steps: np.ndarray) -> np.ndarray:
