@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from typing import NamedTuple, Unpack
+from typing import Unpack
 
 import equinox as eqx
 import jax
@@ -29,17 +29,15 @@ from .._deprecated import serve_old_names
 from ..core.algorithms.solver import init_solver_state, numbers_as_arrays
 from ..core.arrays import trees
 from ..core.arrays._columns import ColumnNames, column_names, reorder_columns
-from ..core.arrays.inputs import as_floats
-from ..core.errors import InputError, check_choice, check_flag
-from ..core.models.tensors import without_tensors
+from ..core.errors import check_choice, check_flag
 from ..core.results.result import Quality, Result
 from ..core.results.status import NO_STOPPING_RULE, Ending, Status
 from ..core.running._host_loop import run_host_loop
 from ..core.running._job import accepts_run_options, current_stop_reason
 from ..core.running.options import WatchOptions, check_options
 from ..core.running.setup import as_random_key
-from ..parts.balancing import Balance, balance
 from ..parts.generators import generator
+from ._example_data import NUM_FOLDS, ExampleData, check_rows, prepare_data
 from ._random_noise import MAX_DISPUTED, fit_label_noise_model
 from .bo_rep import BoRep
 from .problem import Bilevel, estimate_max_curvature
@@ -53,7 +51,6 @@ _PASSES = 40  # over the examples, if that takes more steps
 _BATCH_SIZE = 2048  # up to so many examples, all are used in each step
 _FIT_STEPS = 300  # of a fit with fixed weights
 _REFINEMENT_STEPS = 200  # steps of the model before the first weights move
-_NUM_FOLDS = 5
 _CHUNK_STEPS = 10  # of all folds; with 2,048 rows of 784 columns they take about a second
 
 # People err most on examples that the model also finds hard, so the true F1 score may be 0.1 below the expected one.
@@ -72,16 +69,6 @@ _MAX_TRUSTED_DOUBTED = 0.25
 _MAX_OVERSAMPLING = 3.0
 
 Model = tuple[Float[Array, "d classes"], Float[Array, " classes"]]  # the slopes and offsets of a softmax regression
-
-
-class _Data(NamedTuple):
-    """The examples and the trusted rows, with the index of each one's class, and the fold of each trusted row."""
-
-    rows: PyTree
-    labels: PyTree
-    trusted_rows: PyTree
-    trusted_labels: PyTree
-    folds: PyTree
 
 
 @dataclasses.dataclass(frozen=True)
@@ -234,7 +221,7 @@ class ExampleWeights(Result):
     def probabilities(self, X: ArrayLike) -> Float[np.ndarray, "rows classes"]:
         """Predict the probability of each class for each row."""
         slopes, offsets = self.model
-        rows = _check_rows("X", reorder_columns("X", X, self.names), len(slopes))
+        rows = check_rows("X", reorder_columns("X", X, self.names), len(slopes))
         scores = np.clip(rows, *self.limits) @ slopes + offsets
         exponentials = np.exp(scores - scores.max(axis=1, keepdims=True))
         return exponentials / exponentials.sum(axis=1, keepdims=True)
@@ -291,7 +278,7 @@ def example_weights(
     check_flag("paper", paper)
     check_options(options, WatchOptions)
     check_choice("method", method, ("auto", "bilevel"))
-    data, classes, scaling = _prepare_data(X, y, trusted)
+    data, classes, scaling = prepare_data(X, y, trusted)
     batch_key = as_random_key(key, "the choice of minibatches")
 
     # Where the model of label errors does not apply, the bilevel problem is solved.
@@ -319,11 +306,9 @@ def example_weights(
     offsets = np.asarray(offsets, np.float64) - scaling.center @ slopes
 
     majority_class_accuracy = float(np.bincount(data.trusted_labels).max() / len(data.trusted_rows))
-    expected_counts = np.bincount(data.labels, weights) * len(data.trusted_labels) / np.sum(weights)
-    is_typical = bool(np.all(np.bincount(data.trusted_labels) < _MAX_OVERSAMPLING * expected_counts))
     ending = current_stop_reason() or Ending.STEP_LIMIT
     no_stopping_rule = NO_STOPPING_RULE  # The status would otherwise name the rule that ended the run.
-    return ExampleWeights(
+    result = ExampleWeights(
         weights=np.asarray(weights),
         classes=classes,
         accuracy=accuracy,
@@ -335,13 +320,21 @@ def example_weights(
         status=Status(code=ending, step=steps, test=no_stopping_rule, solver=solver),
         names=column_names(X),
         limits=(scaling.low, scaling.high),
-        expected_f1=None if noise_fit is None else _estimate_f1(noise_fit.weights),
-        _trusted_doubted=0.0 if noise_fit is None else noise_fit.trusted_doubted,
-        _disputed=0.0 if noise_fit is None else noise_fit.disputed,
-        _has_typical_trusted_rows=noise_fit is not None and is_typical,
-        _unverified=0.0 if noise_fit is None else noise_fit.unverified,
-        _balanced_accuracy=0.0 if noise_fit is None else noise_fit.balanced_accuracy,
-        _inflated_class=None if noise_fit is None else noise_fit.inflated_class,
+    )
+    if noise_fit is None:
+        return result
+
+    expected_counts = np.bincount(data.labels, weights) * len(data.trusted_labels) / np.sum(weights)
+    is_typical = bool(np.all(np.bincount(data.trusted_labels) < _MAX_OVERSAMPLING * expected_counts))
+    return dataclasses.replace(
+        result,
+        expected_f1=_estimate_f1(noise_fit.weights),
+        _trusted_doubted=noise_fit.trusted_doubted,
+        _disputed=noise_fit.disputed,
+        _has_typical_trusted_rows=is_typical,
+        _unverified=noise_fit.unverified,
+        _balanced_accuracy=noise_fit.balanced_accuracy,
+        _inflated_class=noise_fit.inflated_class,
     )
 
 
@@ -356,100 +349,6 @@ def _estimate_f1(weights: Float[np.ndarray, " n"], extra_missed: float = 0.0, ex
     missed_errors = np.sum(1 - weights[~is_doubted]) + extra_missed
     mistakes = false_alarms + missed_errors
     return float(2 * found_errors / (2 * found_errors + mistakes)) if mistakes else 1.0
-
-
-def _prepare_data(
-    X: ArrayLike, y: ArrayLike, trusted: tuple[ArrayLike, ArrayLike]
-) -> tuple[_Data, np.ndarray, Balance]:
-    """Check the examples (X, y) and the `trusted` pair (X, y), and scale the columns of both in the same way.
-
-    Return the prepared data, the sorted classes, and the scaling of the columns. In the prepared data, a label is the
-    index of a class.
-    """
-    rows = _check_rows("X", X)
-    is_pair = isinstance(trusted, tuple | list) and len(trusted) == 2 and all(part is not None for part in trusted)  # pyright: ignore[reportUnnecessaryComparison]
-    if not is_pair:
-        raise InputError("trusted", got=type(trusted).__name__, expected="a pair (X, y): rows and their true classes")
-    trusted_X, trusted_y = trusted
-    reordered_X = reorder_columns("trusted[0]", trusted_X, column_names(X))
-    trusted_rows = _check_rows("trusted[0]", reordered_X, rows.shape[1])
-
-    classes, labels = np.unique(_check_labels("y", y, len(rows)), return_inverse=True)
-    trusted_classes = _check_labels("trusted[1]", trusted_y, len(trusted_rows))
-    _check_same_classes(classes, trusted_classes)
-    trusted_labels = np.searchsorted(classes, trusted_classes)
-
-    scaling = _choose_scaling(rows)
-    dtype = jax.dtypes.canonicalize_dtype(float)
-    data = _Data(
-        rows=scaling(rows).astype(dtype),
-        labels=labels.astype(np.int32),
-        trusted_rows=scaling(trusted_rows).astype(dtype),
-        trusted_labels=trusted_labels.astype(np.int32),
-        folds=_assign_stratified_folds(trusted_labels),
-    )
-    return data, classes, scaling
-
-
-def _assign_stratified_folds(labels: np.ndarray) -> np.ndarray:
-    """Return a cross-validation fold for each row, so that each class is spread evenly over the folds."""
-    row_count = len(labels)
-    rows_by_class = np.argsort(labels, kind="stable")
-    folds = np.empty(row_count, np.int32)
-    folds[rows_by_class] = np.arange(row_count) % min(_NUM_FOLDS, row_count)
-    return folds
-
-
-def _check_same_classes(classes: np.ndarray, trusted_classes: np.ndarray) -> None:
-    """Refuse trusted rows that lack a class of the examples or have another, and examples of a single class."""
-    missing = [str(name) for name in classes if name not in trusted_classes]
-    if missing:
-        raise InputError(
-            "trusted", got=f"no row of class {', '.join(missing)}", expected="at least one row of each class in y"
-        )
-    unknown = sorted({str(name) for name in trusted_classes if name not in classes})
-    if unknown:
-        raise InputError("trusted", got=f"rows of class {', '.join(unknown)}", expected="the classes that y has")
-    if len(classes) < 2:
-        raise InputError("y", got=f"the class {classes[0]} alone", expected="at least two classes")
-
-
-def _check_rows(argument: str, X: ArrayLike, columns: int | None = None) -> Float[np.ndarray, "rows d"]:
-    """Convert rows of numbers to float64, and check their number of columns if that is given."""
-    expected = "an array of shape (rows, columns)" if columns is None else f"rows of {columns} numbers, as the examples"
-    with jax.enable_x64(True):
-        rows = np.asarray(as_floats(argument, without_tensors(X), expected, ndim=2), np.float64)
-    if columns is not None and rows.shape[1] != columns:
-        raise InputError(argument, got=f"rows of {rows.shape[1]} numbers", expected=expected)
-    return rows
-
-
-def _check_labels(argument: str, y: ArrayLike, num_rows: int) -> np.ndarray:
-    """Convert the class labels `y` to an array, and check that it holds `num_rows` whole numbers or strings.
-
-    `argument` is the name of the argument in an error message.
-    """
-    expected = f"a class for each of {num_rows} rows, whole numbers or text"
-    try:
-        labels = np.asarray(without_tensors(y))
-    except ValueError:  # rows of different lengths
-        raise InputError(argument, got=type(y).__name__, expected=expected) from None
-    if labels.dtype.kind == "O" and all(isinstance(name, str) for name in labels.flat):  # a column of a data frame
-        labels = labels.astype(str)
-
-    are_whole_floats = labels.dtype.kind == "f" and bool(np.all(labels == np.round(labels)))
-    has_discrete_dtype = labels.dtype.kind in "iubUS"  # integers, booleans or strings
-    if labels.shape != (num_rows,) or not (has_discrete_dtype or are_whole_floats):
-        raise InputError(argument, got=f"{labels.dtype}{list(labels.shape)}", expected=expected)
-    return labels
-
-
-def _choose_scaling(rows: Float[np.ndarray, "n d"]) -> Balance:
-    """Find the map to centered columns of mean variance 1. Each has its own scale unless they share a unit."""
-    if not np.ptp(rows, axis=0).any():
-        raise InputError("X", got="rows that are all equal", expected="columns that vary")
-    scaling = balance(rows)
-    return dataclasses.replace(scaling, stretch=scaling.stretch / np.sqrt(np.mean(scaling(rows) ** 2)))
 
 
 def _count_steps(examples: int) -> int:
@@ -522,7 +421,7 @@ def _fit_weighted_softmax(rows: Array, labels: Array, weights: Array, classes: i
     return model
 
 
-def _solve_bilevel(data: _Data, key: Array, classes: int) -> tuple[Array, Model, Array, int]:
+def _solve_bilevel(data: ExampleData, key: Array, classes: int) -> tuple[Array, Model, Array, int]:
     """Learn the weights of the examples by the bilevel solver BO-REP, with cross-validation on the trusted rows.
 
     Run 0 uses all trusted rows, and each further run leaves out one fold. The states of the runs are stacked.
@@ -553,12 +452,12 @@ def _solve_bilevel(data: _Data, key: Array, classes: int) -> tuple[Array, Model,
     return weights, model, is_correct, loop.step
 
 
-def _mask_trusted_rows(data: _Data) -> Float[Array, "folds+1 trusted"]:
+def _mask_trusted_rows(data: ExampleData) -> Float[Array, "folds+1 trusted"]:
     """Return for each run a mask of the trusted rows that it sees. The first sees all; the others lack a fold."""
-    return (data.folds != jnp.arange(-1, _NUM_FOLDS)[:, None]).astype(data.rows.dtype)
+    return (data.folds != jnp.arange(-1, NUM_FOLDS)[:, None]).astype(data.rows.dtype)
 
 
-def _make_problem(data: _Data, is_used: Array) -> Bilevel:
+def _make_problem(data: ExampleData, is_used: Array) -> Bilevel:
     return Bilevel(
         on_trusted,
         on_examples,
@@ -569,7 +468,7 @@ def _make_problem(data: _Data, is_used: Array) -> Bilevel:
 
 
 @eqx.filter_jit
-def _start_runs(data: _Data, key: Array, *, classes: int) -> tuple[PyTree, PyTree]:
+def _start_runs(data: ExampleData, key: Array, *, classes: int) -> tuple[PyTree, PyTree]:
     """Build the bilevel solver BO-REP, and return it with the stacked initial states of all runs.
 
     The first run uses all trusted rows, and each further run leaves out one fold of them. The upper variable holds the
@@ -606,7 +505,7 @@ def _start_runs(data: _Data, key: Array, *, classes: int) -> tuple[PyTree, PyTre
 
 
 @jax.jit
-def _advance_runs(data: _Data, key: Array, solver: PyTree, states: PyTree, last_step: int) -> PyTree:
+def _advance_runs(data: ExampleData, key: Array, solver: PyTree, states: PyTree, last_step: int) -> PyTree:
     """Advance the stacked `states` of all runs by the chunk of steps that ends at the step `last_step`.
 
     The runs solve the same problem, except that each uses its own subset of the trusted rows, for cross-validation.
@@ -628,7 +527,7 @@ def _advance_runs(data: _Data, key: Array, solver: PyTree, states: PyTree, last_
 
 
 @functools.partial(jax.jit, static_argnames="classes")
-def _evaluate_runs(data: _Data, weight_logits: Array, *, classes: int) -> tuple[Array, Model, Array]:
+def _evaluate_runs(data: ExampleData, weight_logits: Array, *, classes: int) -> tuple[Array, Model, Array]:
     """Fit a model with the example weights of each run, and cross-validate the models on the trusted rows.
 
     `weight_logits[r]` holds the logits of the example weights that run r has learned. Run 0 used all trusted rows, and
