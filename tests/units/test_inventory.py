@@ -14,4 +14,5 @@ def test_every_function_of_the_catalog_is_accounted_for():
     command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "", "-p", "no:cacheprovider"]
     listed = subprocess.run([*command, str(Path(__file__).parent)], capture_output=True, text=True, check=True).stdout
     tested = {inventory.function_of(line) for line in listed.splitlines() if "::test_" in line} - {None}
-    assert {name.partition(".")[2] for name in inventory.functions() - tested} == inventory.EXEMPT
+    untested = {name.partition(".")[2] for name in inventory.functions() - tested}
+    assert untested == inventory.EXEMPT, "Give each function either a test in tests/units or a reason in inventory.py."
