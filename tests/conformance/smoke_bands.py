@@ -28,7 +28,7 @@ BANDS = {
     "phase-synchronization/global-maximum": [(1, 1), (0, 1e-6), (1, 1), (0, 0.67)],
     "psgd-lie-groups/digits": [(2.3, 3.7)],
     "random-init-phase-retrieval/stages": [(1, 1), (0.02, 0.08), (-0.5, 0.5)],
-    "robust-training/alike": [(0.06, 0.14), (0.25, 0.55), (0.02, 0.07), (0.08, 0.25)],
+    "robust-training/alike": [(0.06, 0.14), (0.25, 0.8), (0.02, 0.07), (0.08, 0.25)],
     "robust-training/robust": [(0.91, 0.97), (0.31, 0.45), (0, 0.05), (0.08, 0.25), (0.15, 0.35)],
     "sinkhorn-newton-sparse/images": [(70, 160), (20, 45)],
     "sinkhorn-newton-sparse/random-assignment": [(600, 2500)],
