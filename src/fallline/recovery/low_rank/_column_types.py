@@ -78,7 +78,8 @@ def restore_types(X: ArrayLike, filled: Table, categories: Categories) -> Table 
         if position not in categories and (dtype == np.float64 or dtype.kind not in "iufmM"):
             continue
         column = X.iloc[:, position]
-        is_missing = column.isna().to_numpy()
+        values = column.to_numpy(object, copy=True)  # Floats would round large integers.
+        is_missing = pd.isna(values)  # In pandas 2, a nullable column does not count its NaN as missing.
         estimates = filled[is_missing, position]
         if position in categories:
             estimates = categories[position][estimates.astype(int)]
@@ -97,7 +98,6 @@ def restore_types(X: ArrayLike, filled: Table, categories: Categories) -> Table 
                 pd.to_datetime(estimates.round(), unit="s", utc=True).tz_convert(getattr(dtype, "tz", None))
             )
 
-        values = column.to_numpy(object, copy=True)  # Floats would round large integers.
         values[is_missing] = estimates
         frame.isetitem(position, pd.Series(values, X.index, object).astype(dtype))
     return frame
