@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from scipy import sparse
+from scipy import linalg, sparse
 from sklearn.cluster import KMeans
 
 from fallline import InputError
@@ -13,7 +13,7 @@ POINTS = np.random.default_rng(0).normal(size=(200, 5))
 
 @pytest.mark.parametrize("options", [{}, {"s0": -3.0, "n_init": 2}])
 def test_sparse_rows_are_clustered_and_stay_sparse(options, monkeypatch):
-    dense = sparse.block_diag([np.random.default_rng(topic).random((40, 30)) for topic in range(3)]).toarray()
+    dense = linalg.block_diag(*[np.random.default_rng(topic).random((40, 30)) for topic in range(3)])
     rows = sparse.csr_matrix(dense)
     to_array = sparse.csr_matrix.toarray
 
