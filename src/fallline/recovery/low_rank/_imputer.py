@@ -138,7 +138,10 @@ class LowRankImputer(CitableEstimator, TableTransformer):
             labels = coded[rows, position]
             if np.ptp(labels) > 0:
                 indicators = self._predict(np.where(sources == position, np.nan, table[rows]))[:, sources == position]
-                self._classifiers[position] = LogisticRegression(C=_CLASSIFIER_C, max_iter=1000).fit(indicators, labels)
+
+                # Equal weights have the effect of the argument `C`, which scikit-learn 1.10 deprecates.
+                weights = np.full(len(labels), _CLASSIFIER_C)
+                self._classifiers[position] = LogisticRegression(max_iter=1000).fit(indicators, labels, weights)
         return self
 
     def _expand_categories(self, coded: Table) -> tuple[Table, np.ndarray, np.ndarray]:
