@@ -97,6 +97,15 @@ def subgradient_recovery(**options):
 SINCE_7A1F4E5 = {"uneven_sensing": uneven_sensing, "subgm_robust_recovery": subgradient_recovery}
 
 
+def automatic_guide(**options):
+    from numpyro.infer.autoguide import AutoNormal
+
+    return fl.inference.fit(model, AutoNormal(model), 50 + draw(5), every=2, **options).run
+
+
+SINCE_55A992F = {"automatic_guide": automatic_guide}  # whose checkpoint names the second revision of its algorithm
+
+
 def point(run):
     """The arrays of the last state's point, as one vector."""
     return np.concatenate([np.ravel(a) for a in jax.tree.leaves(run.state.x)])
@@ -105,6 +114,7 @@ def point(run):
 def write(folder):
     runs = RECOVERIES | (SINCE_7E26F2F if importlib.util.find_spec("fallline.policy") else {})
     runs |= SINCE_7A1F4E5 if hasattr(fl, "watch") else {}
+    runs |= SINCE_55A992F if hasattr(fl, "Result") else {}
     for name, run in runs.items():
         run(steps=STORED_STEPS, checkpoint=fl.Checkpoint(folder / name, seconds=1e6))
         with tempfile.TemporaryDirectory() as other:  # up to 0.3.0, a checkpoint chose the algorithm

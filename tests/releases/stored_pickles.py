@@ -3,8 +3,8 @@
     PYTHONPATH=<a checkout>/src python tests/releases/stored_pickles.py tests/releases/files/<commit>_pickles.zip
 
 The objects come from the calls in that checkout's conformance suite. Beside each pickle it stores the numbers that the
-release read from the object's attributes. It prints what the release could not make or pickle. Names of
-`FURTHER_CALLS` after the file add only these to it.
+release read from the object's attributes. What `fallline.save` writes for the results goes to `<commit>_results.zip`.
+It prints what the release could not make, pickle or save. Names of calls after the file add only these to both.
 """
 
 import contextlib
@@ -17,6 +17,7 @@ import io
 import json
 import pickle
 import sys
+import tempfile
 import warnings
 import zipfile
 from pathlib import Path
@@ -85,6 +86,13 @@ def squared_distance(x, rows):
     return jnp.sum((x - rows) ** 2, axis=-1)
 
 
+def dated_forecasts():
+    import pandas as pd
+
+    table = pd.DataFrame(ROWS[:, 2:].cumsum(axis=0), pd.date_range("2020-01-01", periods=30, name="day"), ["a", "b"])
+    return subpackage("inference").forecast(table, 2, draws=100)
+
+
 def saved_run():
     saved = fl.read_checkpoint(Path(__file__).parent / "files" / "1e5e96e" / "adam")
     return dataclasses.replace(saved, path=saved.path.name)  # A `Path` would load only on the same kind of system.
@@ -121,6 +129,10 @@ FURTHER_CALLS = {
     "hard_family": lambda: subpackage("landscape").hard_family(dimension=2),
     "top_eigenvalues": lambda: subpackage("diagnosis").top_eigenvalues(squared_distance, jnp.ones(4), [jnp.zeros(4)]),
     "saved_run": saved_run,
+    "default.bo_rep": lambda: subpackage("bilevel").bo_rep(),
+    "default.bilevel_penalty": lambda: subpackage("bilevel").bilevel_penalty(),
+    "dated_forecasts": dated_forecasts,
+    "race_of_defaults": lambda: fl.race(wells, jnp.full(2, 0.5), cost=4),
 }
 
 
@@ -148,7 +160,7 @@ class Unpickler(pickle.Unpickler):
 
 
 def is_ours(value):
-    return type(value).__module__.startswith("fallline.") and not isinstance(value, enum.Enum)
+    return type(value).__module__.startswith("fallline.") and not isinstance(value, enum.Enum | type)
 
 
 def stored_attributes(value):
@@ -241,27 +253,40 @@ def list_calls():
     return calls
 
 
+def save_result(result, archive, name):
+    """Add the file that `fallline.save` writes for a result, and the text that the result prints."""
+    with tempfile.TemporaryDirectory() as folder:
+        fl.save(Path(folder, name), result)
+        archive.write(Path(folder, name), name)
+    archive.writestr(f"{name}.txt", str(result))
+
+
 def write(file, *names):
-    """Store the results of all calls, or add those of these names to the file."""
+    """Store the results of all calls, or add those of these names to the files."""
     kept = {}
-    if names:
+    if names and Path(file).exists():
         with zipfile.ZipFile(file) as archive:
             kept = {name: archive.read(name) for name in archive.namelist() if name not in names}
     numbers = json.loads(kept.pop("numbers.json", "{}"))
-    calls = {name: FURTHER_CALLS[name] for name in names} or list_calls()
-    with zipfile.ZipFile(file, "w", zipfile.ZIP_DEFLATED) as archive:
+    calls = {name: call for name, call in list_calls().items() if name in names or not names}
+    results_file = file.replace("_pickles.zip", "_results.zip")
+    with (
+        zipfile.ZipFile(file, "w", zipfile.ZIP_DEFLATED) as archive,
+        zipfile.ZipFile(results_file, "a" if names else "w", zipfile.ZIP_DEFLATED) as results,
+    ):
         for name, content in kept.items():
             archive.writestr(name, content)
         for name, call in calls.items():
             try:
-                Pickler(stream := io.BytesIO()).dump(call())
+                Pickler(stream := io.BytesIO()).dump(value := call())
                 content = stream.getvalue()
                 assert len(content) <= MAX_BYTES, "too large"
                 numbers[name] = read_numbers(name, Unpickler(io.BytesIO(content)).load())
+                archive.writestr(name, content)
+                if hasattr(fl, "Result") and hasattr(value, "_repr_mimebundle_") and not hasattr(value, "get_params"):
+                    save_result(value, results, name)
             except Exception as error:
                 print(f"{name}: {error!r:.150}", flush=True)
-            else:
-                archive.writestr(name, content)
         archive.writestr("numbers.json", json.dumps(numbers))
 
 

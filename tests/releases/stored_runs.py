@@ -152,6 +152,26 @@ def fit():
     return fl.minimize(fl.Residuals(lambda x, rows: rows @ x, ROWS, LABELS), X0)
 
 
+class Coasting(fl.State):
+    velocity: jax.Array
+
+
+class HeavyBall(fl.Solver):
+    """A user's solver, whose classes no file may name."""
+
+    def init(self, problem, x, *, key):
+        return Coasting(calls=fl.Calls(gradient=1), velocity=0 * x, **fl.evaluate(problem, x))
+
+    def step(self, problem, state, *, key):
+        velocity = 0.5 * state.velocity - 0.1 * state.gradient
+        calls = state.calls + fl.Calls(gradient=1)
+        return Coasting(calls=calls, velocity=velocity, **fl.evaluate(problem, state.x + velocity))
+
+
+def race_own_solver():
+    return fl.race(loss, X0, {"heavy ball": HeavyBall()}, cost=5)
+
+
 def write(folder):
     runs = (
         RUNS
@@ -166,6 +186,8 @@ def write(folder):
             older.unlink()
     if HAS_DEFAULT_SOLVER:
         fl.save(folder / "fit.solution", fit())
+    if hasattr(fl, "Result"):
+        fl.save(folder / "own_solver.race", race_own_solver())
     write_command(folder)
 
 

@@ -17,7 +17,16 @@ import fallline as fl
 from fallline.cli import main
 
 FILES = Path(__file__).parent / "files"
-RELEASES = {"1e5e96e": 1, "7e26f2f": 2, "7c39463": 3, "7a1f4e5": 3, "52d5664": 3, "fa6809c": 3, "0a47f28": 3}
+RELEASES = {
+    "1e5e96e": 1,
+    "7e26f2f": 2,
+    "7c39463": 3,
+    "7a1f4e5": 3,
+    "52d5664": 3,
+    "fa6809c": 3,
+    "0a47f28": 3,
+    "55a992f": 3,
+}
 NEWEST_BY_FORMAT = {file_format: release for release, file_format in RELEASES.items()}
 PAPERS_RUNS = RUNS | SINCE_FA6809C
 ALL_RUNS = PAPERS_RUNS | DEFAULT_SOLVER | DEFAULT_SOLVER_IN_FLOAT64 | stored_runs.SINCE_0A47F28
@@ -110,7 +119,7 @@ def test_a_checkpoint_is_read_without_its_problem(release):
 
 
 @pytest.mark.known_answer
-@pytest.mark.parametrize("release", ["7e26f2f", "7c39463", "7a1f4e5", "52d5664", "fa6809c", "0a47f28"])
+@pytest.mark.parametrize("release", ["7e26f2f", "7c39463", "7a1f4e5", "52d5664", "fa6809c", "0a47f28", "55a992f"])
 def test_a_saved_solution_opens_whole(release):
     found = fl.load(FILES / release / "fit.solution")
     x, (squares,), *_ = np.linalg.lstsq(ROWS.astype(float), stored_runs.LABELS)

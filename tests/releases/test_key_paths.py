@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.* is depreca
 
 FILES = Path(__file__).resolve().parent / "files"
 BEFORE_RENAMING = "fa6809c"
-RELEASES = (BEFORE_RENAMING, "0a47f28")
+RELEASES = (BEFORE_RENAMING, "0a47f28", "55a992f")
 
 
 @pytest.mark.parametrize("release", RELEASES)

@@ -30,7 +30,7 @@ def released_vectors(stored_key):
     return draw
 
 
-@pytest.mark.parametrize("release", ["7c39463", "7a1f4e5", "52d5664", "fa6809c", "0a47f28"])
+@pytest.mark.parametrize("release", ["7c39463", "7a1f4e5", "52d5664", "fa6809c", "0a47f28", "55a992f"])
 @pytest.mark.parametrize("name", stored_torch.OPTIMIZERS)
 def test_an_optimizer_continues(release, name, monkeypatch):
     stored = torch.load(FILES / f"{release}_torch" / f"{name}.pt", weights_only=True)
