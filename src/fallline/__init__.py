@@ -63,7 +63,7 @@ if TYPE_CHECKING:  # editors and type checkers do not run `__getattr__`
     from . import structure as structure
     from . import transport as transport
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 __all__ = [
     "Calls",
