@@ -146,8 +146,26 @@ def test_import_loads_no_room():
 
 def test_type_checkers_see_every_room():
     block, _ = (node for node in ast.parse(Path(fallline.__file__).read_text("utf-8")).body if isinstance(node, ast.If))
-    packages = {*ROOMS, "compat", "diagnosis", "problems", "report"}
-    assert {alias.name for node in block.body for alias in node.names} == packages <= set(dir(fallline))
+    packages = {*ROOMS, "compat", "diagnosis", "fitting", "problems", "report"}
+    assert {alias.name for node in block.body if not node.module for alias in node.names} == packages
+    assert packages <= set(dir(fallline))
+
+    functions_and_classes = {alias.name: node.module for node in block.body if node.module for alias in node.names}
+    assert functions_and_classes == fallline._MODULES_OF_LAZY_NAMES
+
+
+def test_fitting_and_diagnosis_are_loaded_at_their_first_use():
+    program = """
+import sys, fallline as fl
+assert not {"fallline.fitting", "fallline.diagnosis"} & set(sys.modules)
+assert set(fl.__all__) <= set(dir(fl))
+assert fl.data.reading and fl.solvers.saving and fl.fitting.result.Fit is fl.Fit
+assert fl.diagnosis.monitor.Monitor is fl.Monitor and not hasattr(fl.fitting, "absent")
+from fallline import *
+assert callable(fit) and callable(diagnose) and callable(watch)
+"""
+    done = python("-c", program)
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.slow

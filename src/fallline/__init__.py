@@ -30,13 +30,6 @@ from .core.results.status import Ending, Status
 from .core.running.progress import Progress
 from .core.running.stopping import below, call_budget, decrease, gradient_norm, residual, time_limit
 from .core.running.sweep import sweep
-from .diagnosis._watch.watch import Watch, watch
-from .diagnosis.diagnose import Diagnosis, diagnose
-from .diagnosis.monitor import Monitor
-from .fitting._fits import Fits
-from .fitting._saving import load, save
-from .fitting.fit import fit
-from .fitting.result import Fit
 from .solvers._global_minimize import global_minimize
 from .solvers.minimize import minimize
 from .solvers.race import Race, race
@@ -52,6 +45,7 @@ if TYPE_CHECKING:  # editors and type checkers do not run `__getattr__`
     from . import diagnosis as diagnosis
     from . import distributed as distributed
     from . import federated as federated
+    from . import fitting as fitting
     from . import inference as inference
     from . import landscape as landscape
     from . import networks as networks
@@ -62,6 +56,13 @@ if TYPE_CHECKING:  # editors and type checkers do not run `__getattr__`
     from . import report as report
     from . import structure as structure
     from . import transport as transport
+    from .diagnosis._watch.watch import Watch, watch
+    from .diagnosis.diagnose import Diagnosis, diagnose
+    from .diagnosis.monitor import Monitor
+    from .fitting._fits import Fits
+    from .fitting._saving import load, save
+    from .fitting.fit import fit
+    from .fitting.result import Fit
 
 __version__ = "0.8.0"
 
@@ -120,6 +121,20 @@ __all__ = [
     "watch",
 ]
 
+# These names are imported at their first use, since `minimize` needs none of their many modules.
+_MODULES_OF_LAZY_NAMES = {
+    "Diagnosis": "diagnosis.diagnose",
+    "Fit": "fitting.result",
+    "Fits": "fitting._fits",
+    "Monitor": "diagnosis.monitor",
+    "Watch": "diagnosis._watch.watch",
+    "diagnose": "diagnosis.diagnose",
+    "fit": "fitting.fit",
+    "load": "fitting._saving",
+    "save": "fitting._saving",
+    "watch": "diagnosis._watch.watch",
+}
+
 
 @functools.cache
 def _subpackage_names() -> set[str]:
@@ -129,14 +144,17 @@ def _subpackage_names() -> set[str]:
 if not TYPE_CHECKING:  # or a type checker would accept any name
 
     def __getattr__(name: str) -> Any:
-        """Import a subpackage at its first use."""
+        """Import a subpackage, or one of its functions or classes, at its first use."""
+        if name in _MODULES_OF_LAZY_NAMES:
+            module = importlib.import_module(f".{_MODULES_OF_LAZY_NAMES[name]}", __name__)
+            return globals().setdefault(name, getattr(module, name))
         if name in _subpackage_names():
             return importlib.import_module(f".{name}", __name__)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *_subpackage_names()})
+    return sorted({*globals(), *__all__, *_subpackage_names()})
 
 
 _deprecated.serve_old_names(__name__)

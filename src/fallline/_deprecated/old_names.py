@@ -20,6 +20,8 @@ from .renamed_members import MEMBERS
 from .renamed_parameters import KEYWORDS
 
 _PATHS_WITH_OLD_NAMES = {place.partition(":")[0] for place in RENAMED}
+# Up to release 0.7.0, `import fallline` loaded modules of these packages, which programs could read as attributes.
+_ONCE_LOADED_PACKAGES = ("data", "diagnosis", "fitting", "solvers")
 _OLD_SUBMODULES: dict[str, dict[str, str]] = {}  # by package and name
 for _path in OLD_PATHS:
     _package, _, _name = _path.rpartition(".")
@@ -79,6 +81,8 @@ def serve_old_names(module_name: str) -> None:
             return load(place)
         if name in children and name not in vars(module).get("__all__", ()):
             return importlib.import_module(absolute(children[name]))
+        if path in _ONCE_LOADED_PACKAGES and name.isidentifier() and importlib.util.find_spec(f".{name}", module_name):
+            return importlib.import_module(f".{name}", module_name)
         if own is not None:
             return own(name)
         raise AttributeError(f"module {module_name!r} has no attribute {name!r}")
