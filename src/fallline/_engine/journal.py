@@ -30,7 +30,9 @@ from ..core.checkpoints._state_files import build_checkpoint_tree, build_run_hea
 from ..core.checkpoints.array_file import reporting_damaged_file
 from ..core.checkpoints.saved_run import SavedRun
 from ..core.results.status import Ending
+from ..core.running._job import current_team
 from ..core.running.chunk import encode_status
+from ..core.running.hosts import is_multiprocess_array
 from ..core.running.setup import parse_stopping_rules
 from ..core.tracing.fingerprint import fingerprint
 from .kinks.relaxation import draw_nearby_points
@@ -95,6 +97,7 @@ class Journal:
         **Raises:** `InputError` if `saved` was written by a call with other arguments.
         """
         self._problem = problem
+        self._team = current_team()
         self._folder = Path(checkpoint.folder)
         self._record_interval = options.every or 1
         self._start_time = time.perf_counter()
@@ -195,7 +198,8 @@ class Journal:
             self._entries.append(_JournalEntry(start))
 
         def save_if_due(build_current_run: Callable[[], Run]) -> None:
-            if not self._writer.is_due():
+            (is_due,) = self._team.max_over_processes(self._writer.is_due())
+            if not is_due:
                 return
             if is_tentative and previous_run:
                 # Report the point and the history of the previous run, since the trial may be discarded.
@@ -244,7 +248,7 @@ class Journal:
         # Files are named by their step count, and the highest number is resumed. So never use a lower number than
         # before, even if `run` has fewer steps than the run that was saved last.
         self._file_number = max(self._file_number, run.steps)
-        self._writer.save(self._file_number, contents)
+        self._writer.save(self._file_number, contents, is_writer=self._team.is_primary)
 
     def _build_identity(self, x: np.ndarray) -> dict[str, np.ndarray]:
         """Return the arrays by which a resumed call recognizes the problem.
@@ -293,10 +297,13 @@ def _summarize_values(problem: HostProblem, points: Sequence[np.ndarray]) -> np.
 
 
 def _collect_data_arrays(problem: HostProblem) -> list[np.ndarray]:
-    """Return the arrays that the traced functions hold, and those that NumPy functions were given as arguments."""
+    """Return the arrays that the traced functions hold, and those that NumPy functions were given as arguments.
+
+    Arrays that are spread over processes are left out. The values of the functions identify them.
+    """
     traced = [part.data for part in problem.unstacked_functions if isinstance(part, Compiled)]
     matrices = [entries(part.matrix) for part in problem.unstacked_functions if isinstance(part, Linear)]
-    leaves = jax.tree.leaves([traced, matrices, problem.data])
+    leaves = [leaf for leaf in jax.tree.leaves([traced, matrices, problem.data]) if not is_multiprocess_array(leaf)]
     arrays = [as_array(leaf) for leaf in leaves if hasattr(leaf, "__array__") and not trees.is_random_key(leaf)]
     return [np.asarray(array) for array in arrays if array.dtype.kind in "biufc"]
 

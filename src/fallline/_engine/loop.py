@@ -475,14 +475,14 @@ class IterationMonitor:
     def _meets_stopping_rule(self) -> bool:
         """Update the user's stopping rules. If one is met, set the ending and return True."""
         calls = self.problem.calls()
-        seconds = np.float64(time.perf_counter() - self.start_time)
+        (seconds,) = self.loop.job.team.max_over_processes(time.perf_counter() - self.start_time)
         record = RunObservation(
             measures=self.metrics,
             lower_bound=self.problem.lower_bound,
             calls=calls,
             solver_calls=calls,
             prices=_ORACLE_COSTS,
-            seconds=seconds,  # type: ignore[arg-type]
+            seconds=np.float64(seconds),  # type: ignore[arg-type]
         )
         for index, rule in enumerate(self.stopping_rules):
             is_met, self.rule_states[index] = rule(record, self.rule_states[index])

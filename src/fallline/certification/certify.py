@@ -41,6 +41,8 @@ from ..core.objectives.host_calls import reraising_callback_errors
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..core.results.certificate import Certificate, Verdict
+from ..core.running._job import acting_together
+from ..core.running._ranks import find_ranks, warn_if_ranks_fit_alone
 
 __all__ = ["certify", "escape"]
 
@@ -109,7 +111,21 @@ def certify(
         raise InputError("x", got="a traced value", expected="concrete arrays: certify runs outside jit")
 
     spec = ProblemSpec(problem, x, args, has_aux, constraints, lower, upper, may_clip_start=False)
-    torch_call = recognize_torch_call(problem, x, args, has_aux)
+    warn_if_ranks_fit_alone(problem, x)
+    with acting_together(find_ranks(problem)):
+        certificate, x = _certify_in_its_library(spec, limits, start_time)
+
+    # The caller may later overwrite its NumPy arrays, which must not change the certificate.
+    x_copy = jax.tree.map(lambda leaf: leaf.copy() if isinstance(leaf, np.ndarray) else leaf, x)
+    return dataclasses.replace(certificate, x=x_copy, seconds=time.perf_counter() - start_time)
+
+
+def _certify_in_its_library(
+    spec: ProblemSpec, limits: CertificateLimits, start_time: float
+) -> tuple[Certificate, PyTree]:
+    """Certify the point `spec.x0`, which may be in PyTorch. Return the certificate, and the point that it reports."""
+    x = spec.x0
+    torch_call = recognize_torch_call(spec.problem, x, spec.args, spec.has_aux, reads_streams=True)
     if torch_call is not None:
         spec = spec.for_torch(torch_call)
 
@@ -123,10 +139,7 @@ def certify(
     if torch_call is not None and has_tensors:
         x = torch_call.start
         certificate = torch_call.export_certificate(certificate, x)
-
-    # The caller may later overwrite its NumPy arrays, which must not change the certificate.
-    x_copy = jax.tree.map(lambda leaf: leaf.copy() if isinstance(leaf, np.ndarray) else leaf, x)
-    return dataclasses.replace(certificate, x=x_copy, seconds=time.perf_counter() - start_time)
+    return certificate, x
 
 
 def _is_unconstrained(spec: ProblemSpec) -> bool:

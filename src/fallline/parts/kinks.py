@@ -18,6 +18,7 @@ from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.compilation.compiling import jit_with_problem
 from ..core.objectives.problem import Problem
+from ..core.running.hosts import gather_full_array
 from ..core.tracing._discarded import DiscardedEntries
 from ..core.tracing.pieces import Pieces
 from ._gap_layout import GapLayout, describe_gaps
@@ -122,7 +123,7 @@ def _locate_kinks(
 
     def probe(length: float) -> tuple[np.ndarray, np.ndarray]:
         """Return the distance to each kink, and the mask of the gaps that are exactly 0 at x and change nearby."""
-        distances, is_exact_kink = _estimate_distances(problem, x, seed, dtype.type(length))
+        distances, is_exact_kink = map(gather_full_array, _estimate_distances(problem, x, seed, dtype.type(length)))
         return np.asarray(distances), np.asarray(is_exact_kink)
 
     distances, is_exact_kink = probe(probe_length)

@@ -17,6 +17,7 @@ from .._engine.problem.problem import HostProblem
 from .._engine.solver import DefaultSolver, Solved
 from ..core.algorithms.solver import State
 from ..core.models._torch_call import TorchCall
+from ..core.models._torch_row_mean import share_running_statistics
 from ..core.results.calls import Calls
 from ..core.results.certificate import Certificate
 from ..core.results.solution import Solution
@@ -127,6 +128,7 @@ def finalize_solution(
 def export_to_torch(solution: Solution, call: TorchCall) -> Solution:
     """Give the points of a solution the form of the user's start in PyTorch."""
     x = call.export(solution.x)
+    share_running_statistics(call.problem, x)
     return dataclasses.replace(
         solution,
         x=x,

@@ -20,7 +20,7 @@ from .._engine.multistart import draw_starts, flatten_starts, solve_from_starts
 from .._engine.problem.conversion import HessianUse
 from .._engine.problem.problem import HostProblem
 from .._engine.problem.programs import NO_DERIVATIVE_ERRORS
-from .._engine.problem.specification import ProblemSpec, full_precision, open_host_problem
+from .._engine.problem.specification import ProblemSpec, find_processes, full_precision, open_host_problem
 from .._engine.solver import GIVEN_SOLVER_STEPS, DefaultSolver
 from ..core.algorithms.solver import Solver
 from ..core.arrays._keys import numpy_seed_from_key
@@ -43,7 +43,14 @@ from ..core.results.result import suppress_divergence_warnings, warn_if_diverged
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
 from ..core.running import loop
-from ..core.running._job import accepts_run_options, mark_if_stopped, using_point_transform
+from ..core.running._job import (
+    accepts_run_options,
+    acting_together,
+    current_team,
+    mark_if_stopped,
+    using_point_transform,
+)
+from ..core.running._ranks import find_ranks, warn_if_ranks_fit_alone
 from ..core.running.hosts import is_sharded
 from ..core.running.progress import Progress, compile_clock
 from ..core.running.setup import prepare_run
@@ -173,20 +180,22 @@ def minimize(
         _run, solver=solver, steps=steps, options=options, checkpoint=checkpoint, start_time=start_time, throw=throw
     )
 
+    warn_if_ranks_fit_alone(problem, x0)
     bridged = None if solver is None else bridge_problem(problem, x0)
     if bridged is not None:
         with bridged.precision(), using_point_transform(lambda x: x, bridged.export):
             solution = run(dataclasses.replace(spec, problem=bridged.problem, x0=bridged.x0), starts)
         return dataclasses.replace(solution, x=bridged.export(solution.x))
 
-    torch_call = recognize_torch_call(problem, x0, args, has_aux, copies_module=True)
-    if torch_call is None:
-        return run(spec, starts)
-    if torch_call.problem.model.machine_epsilon > np.finfo(np.float32).eps:
-        expected = "float32 or float64: convert them by .float(), and use no autocast"
-        raise InputError("x0", got="parameters of 16 bits, or a loss that computes in 16 bits", expected=expected)
-    with keep_module_precision(torch_call.problem), using_point_transform(lambda x: x, torch_call.export):
-        return export_to_torch(run(spec.for_torch(torch_call), without_tensors(starts)), torch_call)
+    with acting_together(find_ranks(problem)):
+        torch_call = recognize_torch_call(problem, x0, args, has_aux, copies_module=True, reads_streams=solver is None)
+        if torch_call is None:
+            return run(spec, starts)
+        if torch_call.problem.model.machine_epsilon > np.finfo(np.float32).eps:
+            expected = "float32 or float64: convert them by .float(), and use no autocast"
+            raise InputError("x0", got="parameters of 16 bits, or a loss that computes in 16 bits", expected=expected)
+        with keep_module_precision(torch_call.problem), using_point_transform(lambda x: x, torch_call.export):
+            return export_to_torch(run(spec.for_torch(torch_call), without_tensors(starts)), torch_call)
 
 
 def _run(
@@ -317,8 +326,10 @@ def _run_default_on_host(
 
     with (
         open_host_problem(spec, may_use_float64=saved is None or not _is_float32(saved.x)) as problem,
+        acting_together(find_processes(spec, problem)),
         suppress_divergence_warnings(),
     ):
+        _check_shared_checkpoint(checkpoint, saved)
         solver = DefaultSolver(problem, steps, options)
         if starts is None:
             flat_initial_point = problem.flattener.flatten(problem.template).astype(np.float64)
@@ -332,6 +343,14 @@ def _run_default_on_host(
 
     # Outside of the block, the arrays get the precision that the user has set for JAX.
     return finalize_solution(mark_if_stopped(solution), problem, start_time, compile_seconds_before)
+
+
+def _check_shared_checkpoint(checkpoint: Checkpoint | str | Path | None, saved: SavedRun | None) -> None:
+    """Raise an `InputError` unless all processes of the call would continue from the same step."""
+    team = current_team()
+    expected = "the same folder in all of them, on a file system that they share"
+    team.check_same("checkpoint", int(checkpoint is None), expected)
+    team.check_same("checkpoint", -1 if saved is None else saved.steps, expected)
 
 
 def _raise_at_first_nan_if_debugging(problem: HostProblem) -> None:

@@ -14,7 +14,7 @@ from numpy.typing import DTypeLike
 
 from ..._deprecated import serve_old_names
 from ...core.errors import check_count, check_fraction, check_positive
-from ...core.running._job import check_interruption
+from ...core.running._job import check_interruption, current_team
 from ...core.running.progress import ProgressBar, check_progress_option, deferring_interrupts
 from ...core.running.setup import as_random_key
 from .rule import default_tolerance
@@ -63,8 +63,10 @@ class CertificateLimits:
             def check_stop() -> None:
                 check_interruption()
                 is_late = self.seconds is not None and time.perf_counter() - start_time > self.seconds
-                if interrupted() or is_late:
-                    cause = "interrupted" if interrupted() else f"the time limit of {self.seconds:g} s was reached"
+                is_interrupted, is_late = current_team().max_over_processes(interrupted(), is_late)
+                if is_interrupted or is_late:
+                    limit = "the time limit" if self.seconds is None else f"the time limit of {self.seconds:g} s"
+                    cause = "interrupted" if is_interrupted else f"{limit} was reached"
                     raise ExaminationStopped(f"{cause} before the verdict was certain")
 
             def report_progress(num_products: int, max_products: int) -> None:

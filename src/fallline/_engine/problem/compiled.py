@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import dataclasses
 import functools
-import hashlib
 import math
 from collections.abc import Callable
 
@@ -21,6 +20,7 @@ from ...core.compilation._bounded_jit import BoundedCacheJit
 from ...core.compilation.compiling import MatmulHeavyJit, QuickCompileJit
 from ...core.running._job import check_interruption
 from ...core.tracing._derivative_work import DerivativeWork, estimate_derivative_work
+from ...core.tracing.fingerprint import fingerprint
 from ...core.tracing.program import StaticPart
 from ..named_arrays import NamedArrays, extract_section, join_sections
 from .differences import Numerical
@@ -74,7 +74,7 @@ class _SparsityStructure:
 
 
 @functools.lru_cache(maxsize=16)
-def _shared_structure(signature: ProgramSignature, data_digest: bytes) -> _SparsityStructure:
+def _shared_structure(signature: ProgramSignature, data_digest: str) -> _SparsityStructure:
     """The place for the structure of a function with these data."""
     return _SparsityStructure()
 
@@ -694,11 +694,7 @@ class Compiled(Function):
 
     def _find_structure(self, x: np.ndarray) -> _SparsityStructure:
         """Return the colorings, which are detected once for all functions with the same code and the same data."""
-        digest = hashlib.blake2b()
-        for array in self.data:
-            is_key = hasattr(array, "dtype") and trees.is_random_key(array)
-            digest.update(np.ascontiguousarray(jax.random.key_data(array) if is_key else array).tobytes())
-        shared = _shared_structure(self.signature, digest.digest())
+        shared = _shared_structure(self.signature, fingerprint(*self.data))
         if not shared.is_known:
             shared.jacobian, shared.curvature = self._detect_colorings(x)
             shared.is_known = True

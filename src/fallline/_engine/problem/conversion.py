@@ -16,6 +16,7 @@ from jaxtyping import Array, PyTree
 
 from ...core.arrays import inputs, trees
 from ...core.errors import InputError, summarize_error
+from ...core.models._torch_row_mean import RowMeanProblem
 from ...core.models.torch_problem import TorchProblem
 from ...core.objectives._plain_calls import real_vector
 from ...core.objectives.binding import TracedSquares, may_differ_from_trace, trace_problem
@@ -27,6 +28,8 @@ from ...core.objectives.prepared import PreparedProblem
 from ...core.objectives.problem import Objective, Problem
 from ...core.objectives.residuals import Residuals
 from ...core.objectives.squares import LeastSquares
+from ...core.objectives.stream import Stream
+from ...core.running.hosts import is_multiprocess_array
 from ...core.tracing.pointwise import has_same_arithmetic, treats_rows_independently
 from ..plan import is_hessian_costly
 from .blocked_squares import MAX_VARIABLES, MIN_POINTS, POINTS_PER_BLOCK, BlockedSquares, Blocks
@@ -37,6 +40,7 @@ from .fill import MIN_ROWS_FOR_FILL_TEST
 from .functions import MAX_DENSE_VARIABLES, Function
 from .hessian_cost import HessianCost
 from .objectives import Loss, Scalar, Squares
+from .passes import read_in_passes
 from .problem import HostProblem, Statistics
 from .sparsity import MAX_SPARSE_DENSITY
 
@@ -88,7 +92,13 @@ def host_problem(
     **Raises:** `InputError` if the function works neither with JAX's tracers nor with NumPy's arrays.
     """
     # `jax_problem` is the form that JAX-based methods use. It is None if the function gets finite differences.
-    if isinstance(problem, Oracles):  # The user has given the derivatives.
+    if isinstance(problem, Stream | RowMeanProblem):
+        function, cost = read_in_passes(problem, x, rebuild, lower, upper)
+        jax_problem = problem if isinstance(problem, Oracles) else function.as_oracles(Flattener(x))
+        function.hessian_cost = cost if hessian_use is HessianUse.IF_IT_PAYS else None
+        objective = Scalar(function)
+        compute_aux = _no_aux
+    elif isinstance(problem, Oracles):  # The user has given the derivatives.
         jax_problem = problem
         objective = _objective_from_oracles(problem, x, lower, upper)
         compute_aux = _no_aux
@@ -425,6 +435,8 @@ def _compile_unweighted_squares(
     `compile_scalar()` compiles the problem's total value, which is needed if the problem may add a constant.
     """
     if not isinstance(problem, LeastSquares) or type(problem).weights is not LeastSquares.weights:
+        return None
+    if any(map(is_multiprocess_array, jax.tree.leaves(problem))):  # The Jacobian would bring all rows to each process.
         return None
     size = jax.eval_shape(problem.residuals, x).size
     is_pure_sum = isinstance(problem, TracedSquares) and bool(problem.program.find_square_terms(up_to_constant=False))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import collections
 import contextlib
-import hashlib
 from collections.abc import Callable, Hashable
 
 import numpy as np
@@ -14,6 +13,7 @@ from ...core.arrays import trees
 from ...core.objectives._plain_calls import find_trace_mismatch
 from ...core.objectives.binding import may_differ_from_trace
 from ...core.objectives.host_functions import Flattener
+from ...core.tracing.fingerprint import fingerprint
 from .compiled import Compiled
 from .swallowed_errors import swallows_tracing_error
 
@@ -81,11 +81,9 @@ def _identify_trace(function: Compiled, user_function: object) -> Hashable:
 
     If tracing freezes random noise, the key changes with each trace.
     """
-    constants_digest = hashlib.blake2b()
-    for array in function.problem.consts:
-        constants_digest.update(b"" if trees.is_random_key(array) else np.ascontiguousarray(array).tobytes())
+    constants = [array for array in function.problem.consts if not trees.is_random_key(array)]
     code = getattr(user_function, "__code__", type(user_function))
-    return function.signature, code, constants_digest.digest()
+    return function.signature, code, fingerprint(*constants)
 
 
 def _remember_as_verified(key: Hashable) -> None:

@@ -15,6 +15,7 @@ from ...core.arrays import trees
 from ...core.compilation._bounded_jit import BoundedCacheJit
 from ...core.compilation._forking import check_not_forked
 from ...core.errors import InputError, is_inside_jax_transform
+from ...core.running.hosts import gather_full_array
 from ...core.tracing.program import StaticPart
 
 __all__ = [
@@ -132,7 +133,9 @@ class CompiledDerivative:
             self._is_differentiable = False
             return None
         self._has_run = True
-        return results
+
+        # A result with an entry for each row is spread over processes as the rows are.
+        return jax.tree.map(gather_full_array, results) if jax.distributed.is_initialized() else results
 
 
 @functools.lru_cache(maxsize=_MAX_PROGRAMS)

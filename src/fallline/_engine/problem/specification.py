@@ -20,6 +20,7 @@ from ...core.objectives.constrained import Constrained
 from ...core.objectives.constraint_forms import ConstraintSpec, list_named_constraints
 from ...core.objectives.prepared import PreparedProblem, prepare_problem
 from ...core.objectives.problem import Objective, Problem
+from ...core.running.hosts import ProcessTeam
 from ...core.tracing._masked_derivatives import masking_derivatives
 from ...core.tracing.pointwise import needs_32_bits
 from .bounds import check_within_bounds, clip_to_bounds, fix_variables_at_start, flat_bounds
@@ -29,7 +30,7 @@ from .differences import Numerical
 from .functions import Stacked
 from .problem import Constraints, HostProblem
 
-__all__ = ["ProblemSpec", "full_precision", "open_host_problem"]
+__all__ = ["ProblemSpec", "find_processes", "full_precision", "open_host_problem"]
 
 
 def full_precision() -> contextlib.AbstractContextManager[None]:
@@ -169,6 +170,12 @@ def open_host_problem(spec: ProblemSpec, *, may_use_float64: bool = True) -> Gen
                     yield problem
                     return
         yield spec.to_host_problem()
+
+
+def find_processes(spec: ProblemSpec, problem: HostProblem) -> ProcessTeam:
+    """Return the processes of JAX that share the problem's data, which are given or captured by its function."""
+    traced_data = [getattr(function, "data", None) for function in problem.unstacked_functions]
+    return ProcessTeam([spec.problem, spec.args, traced_data])
 
 
 def _needs_32_bits(problem: HostProblem) -> bool:

@@ -6,14 +6,15 @@ import contextlib
 import dataclasses
 
 import jax
-import numpy as np
 from jaxtyping import PyTree
 
 from ..errors import InputError
 from ..objectives.problem import FiniteSum, Objective
+from ..objectives.stream import Stream
 from ..results.certificate import Certificate
 from ._torch_point import export_point, measure_running_statistics
-from ._torch_sampled import BridgedLoss, bridge_problem
+from ._torch_row_mean import build_row_mean, is_mean_of_rows
+from ._torch_sampled import bridge_problem
 from .tensors import Module, Tensor, import_torch, is_tensor, is_torch_module, map_arrays, without_tensors
 from .torch_model import TorchModel, copy_with_parameters
 from .torch_problem import TorchProblem
@@ -53,27 +54,31 @@ class TorchCall:
 
 
 def recognize_torch_call(
-    problem: object, x: PyTree, args: tuple, has_aux: bool, *, copies_module: bool = False
+    problem: object, x: PyTree, args: tuple, has_aux: bool, *, copies_module: bool = False, reads_streams: bool = False
 ) -> TorchCall | None:
     """Return the call of a loss of a module, or of a function that needs tensors. Return None for any other call.
 
     With `copies_module`, the loss gets a copy, so that it may read the original as an anchor or a teacher.
+    With `reads_streams`, the problem may be a `Stream`.
     """
-    bridged = bridge_problem(problem, x)
-    if bridged is not None:
-        problem = _average_over_all_rows(bridged.problem)
+    has_rows = is_mean_of_rows(problem, x) and (reads_streams or not isinstance(problem, Stream))
+    if not has_rows and bridge_problem(problem, x) is not None:
+        raise InputError("problem", got="a bilevel problem", expected="a solver for it in minimize, such as bo_rep()")
 
     leaves, structure = jax.tree.flatten(x)
     if any(map(is_torch_module, leaves)) and not is_torch_module(x):
         raise InputError("x0", got="PyTorch modules in a container", expected="one module, such as an nn.ModuleList")
     if not (is_torch_module(x) or (leaves and all(map(is_tensor, leaves)))):
         return None
+    if has_rows:
+        assert isinstance(problem, FiniteSum | Stream)
+        return _call_on_rows(problem, x, has_options=bool(args or has_aux), copies_module=copies_module)
     if isinstance(problem, Objective):
         objective = problem
     elif callable(problem):
         objective = Objective(problem, args, has_aux=has_aux)
     elif is_torch_module(x):
-        expected = "a function of the module that returns a scalar tensor, or a plain FiniteSum"
+        expected = "a function of the module that returns a scalar tensor, a plain FiniteSum, or a Stream and no solver"
         raise InputError("problem", got=type(problem).__name__, expected=expected)
     else:
         return None
@@ -93,20 +98,30 @@ def recognize_torch_call(
     def loss(parameters: Module) -> Tensor:
         return objective.value(structure.unflatten(parameters))
 
-    if any(leaf.is_complex() for leaf in leaves):
-        raise InputError("x0", got="complex tensors", expected="real ones: use torch.view_as_complex in the function")
-    start = jax.tree.map(_copy_as_floats, x)
-    holder = import_torch().nn.ParameterList(jax.tree.leaves(start))
+    start, holder = _hold_tensors(x)
     return TorchCall(objective, start, TorchProblem(holder, loss, structure, lower_bound=objective.lower_bound))
 
 
-def _average_over_all_rows(problem: object) -> Objective:
-    """Return a bridged `FiniteSum` as an objective in PyTorch again, which makes one pass over all its data."""
-    if not (isinstance(problem, FiniteSum) and isinstance(problem.loss, BridgedLoss)):
-        raise InputError("problem", got="a bilevel problem", expected="a solver for it in minimize, such as bo_rep()")
-    call = problem.loss.call
-    indices = np.arange(problem.size)
-    return Objective(lambda point: call(point, indices).mean(), lower_bound=problem.lower_bound)
+def _hold_tensors(x: PyTree) -> tuple[PyTree, Module]:
+    """Return a copy of a pytree of tensors, and a module whose parameters share the memory of the copy's leaves."""
+    if any(leaf.is_complex() for leaf in jax.tree.leaves(x)):
+        raise InputError("x0", got="complex tensors", expected="real ones: use torch.view_as_complex in the function")
+    start = jax.tree.map(_copy_as_floats, x)
+    return start, import_torch().nn.ParameterList(jax.tree.leaves(start))
+
+
+def _call_on_rows(problem: FiniteSum | Stream, x: PyTree, *, has_options: bool, copies_module: bool) -> TorchCall:
+    """Return the call of a mean loss over rows. With `copies_module`, all ranks start from the point of the first."""
+    if has_options:
+        raise InputError("args", got="args or has_aux", expected=f"neither: {problem.label} has its own data")
+    if is_torch_module(x):
+        start, structure = x, None
+        module = copy_with_parameters(x, {}) if copies_module else x
+    else:
+        structure = jax.tree.structure(x)
+        start, module = _hold_tensors(x)
+    mean = build_row_mean(problem, module, structure, may_overwrite=copies_module)
+    return TorchCall(Objective(mean.model.run_all_blocks), start, mean)
 
 
 def _refuse_detached_loss(model: TorchModel) -> None:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import math
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 
+import equinox as eqx
 import jax
 import numpy as np
 from jaxtyping import Array, PyTree
@@ -17,11 +18,13 @@ from ..errors import InputError, summarize_error
 from ..objectives._host_rows import HostRows, number_rows
 from ..objectives.host_calls import reraising_callback_errors
 from ..objectives.prepared import prepare_problem
-from ..objectives.problem import FiniteSum, Problem
+from ..objectives.problem import FiniteSum, Problem, refuse_group
+from ._torch_blocks import read_rows
 from ._torch_bridge import TORCH_CALL_LOCK, Bridge
 from ._torch_point import TorchPoint, export_point, find_normalizations, measure_running_statistics
 from ._torch_private import count_writes, is_batch_norm
-from .tensors import Tensor, import_torch, is_tensor, is_torch_module, move_batch, without_tensors
+from .tensors import Tensor, import_torch, is_tensor, is_torch_module, without_tensors
+from .torch_model import TorchModel
 
 _STATISTICS_BATCHES = 50  # The mean of so many batches is more precise than PyTorch's moving average, of about 20.
 
@@ -54,7 +57,8 @@ class BridgedLoss:
         identity = [function, str(point.holder), modes, list(point.holder.state_dict().values()), jax.tree.leaves(data)]
         self._bridge = Bridge(point.holder, self._compute, self._set_mode, identity)
         with TORCH_CALL_LOCK, self._bridge.model.using_parameters(self._bridge.model.x):
-            self._shape = self._inspect_pass()
+            result = refuse_unusable_pass(name, self._bridge.model, lambda: self.call(point.tree, self._batches[0]))
+            self._shape = tuple(result.shape)
             identity.append(self._read_batch(self._batches[0]))  # A `Dataset` may be too large to read in full.
 
     def __call__(self, *arguments: PyTree) -> Array:
@@ -67,20 +71,9 @@ class BridgedLoss:
 
     def call(self, point: PyTree, indices: np.ndarray) -> Tensor:
         """Call the user's function at a point in PyTorch on these rows, and check its result."""
-        is_per_row = self._name == "loss"
-        expected = 'a tensor with one loss for each row: pass reduction="none"' if is_per_row else "a real tensor"
-        try:
-            with import_torch().enable_grad():  # A loss may hold derivatives, as a gradient penalty does.
-                result = self._function(*([point] if is_per_row else point), *self._read_batch(indices))
-        except import_torch().OutOfMemoryError:
-            raise
-        except Exception as error:
-            got = f"a function that fails with {summarize_error(error)}"
-            raise InputError(self._name, got, expected="one that accepts x0 and a batch of its data") from error
-        if not is_tensor(result) or not result.is_floating_point() or (is_per_row and result.shape != indices.shape):
-            got = f"{result.dtype} of shape {tuple(result.shape)}" if is_tensor(result) else type(result).__name__
-            raise InputError(self._name, got=f"a function that returns {got}", expected=expected)
-        return result
+        if self._name == "loss":
+            return call_checked(self._name, self._function, [point, *self._read_batch(indices)], indices.shape)
+        return call_checked(self._name, self._function, [*point, *self._read_batch(indices)])
 
     def export(self, x: PyTree) -> PyTree:
         """Return a solver's point in PyTorch, with running statistics from this function's data."""
@@ -92,13 +85,7 @@ class BridgedLoss:
 
     def _read_batch(self, indices: np.ndarray) -> list[PyTree]:
         """Return the arguments that follow the point: these rows on the point's device, or nothing without data."""
-        if self._data is None:
-            return []
-        if isinstance(self._data, HostRows):
-            (batch,) = import_torch().utils.data.DataLoader(self._data.dataset, batch_sampler=[indices.tolist()])
-        else:
-            batch = jax.tree.map(lambda array: np.asarray(array)[indices], self._data)
-        return [move_batch(batch, self.point.first_parameter)]
+        return [] if self._data is None else [read_rows(self._data, indices, self.point.first_parameter)]
 
     def _compute(self, rows: HostRows) -> Tensor:
         # The last block of a pass may have one row, which batch normalization refuses. Two copies have the same mean.
@@ -108,23 +95,44 @@ class BridgedLoss:
     def _set_mode(self, rows: HostRows) -> contextlib.AbstractContextManager[None]:
         return contextlib.nullcontext() if rows.seeds[0] else _without_dropout(self.point.tree)
 
-    def _inspect_pass(self) -> tuple[int, ...]:
-        """Return the shape of the function's result. Refuse a detached one, and a state that the run would lose."""
-        holder = self.point.holder
-        self.call(self.point.tree, self._batches[0])  # The first pass may fill caches.
-        before = {name: (buffer, count_writes(buffer), buffer.clone()) for name, buffer in holder.named_buffers()}
-        result = self.call(self.point.tree, self._batches[0])
-        if not self._bridge.model.reaches_parameters(result):
-            got = "a function that does not depend on the point that it is given"
-            raise InputError(self._name, got, expected="one that uses its arguments, and does not detach them")
 
-        statistics = {id(buffer) for layer in find_normalizations(holder) for buffer in layer.buffers()}
-        for name, (buffer, writes, values) in before.items():
-            has_same_values = holder.get_buffer(name).to_dense().equal(values.to_dense())
-            if id(buffer) not in statistics and (count_writes(buffer) > writes or not has_same_values):
-                got = f"a module whose buffer {name.partition('.')[2]} changes in each pass"
-                raise InputError("x0", got, expected="that layer in evaluation mode, since a run keeps no such state")
-        return tuple(result.shape)
+def call_checked(
+    name: str, function: Callable[..., Tensor], arguments: Sequence[PyTree], shape: tuple[int, ...] | None = None
+) -> Tensor:
+    """Call the user's function, the argument `name`, and check its result. One with a `shape` has a loss per row."""
+    expected = "a real tensor" if shape is None else 'a tensor with one loss for each row: pass reduction="none"'
+    try:
+        with import_torch().enable_grad():  # A loss may hold derivatives, as a gradient penalty does.
+            result = function(*arguments)
+    except import_torch().OutOfMemoryError:
+        raise
+    except Exception as error:
+        got = f"a function that fails with {summarize_error(error)}"
+        raise InputError(name, got, expected="one that accepts x0 and a batch of its data") from error
+    if not is_tensor(result) or not result.is_floating_point() or shape not in (None, result.shape):
+        got = f"{result.dtype} of shape {tuple(result.shape)}" if is_tensor(result) else type(result).__name__
+        raise InputError(name, got=f"a function that returns {got}", expected=expected)
+    return result
+
+
+def refuse_unusable_pass(name: str, model: TorchModel, run_pass: Callable[[], Tensor]) -> Tensor:
+    """Return the result of a pass of the model. Refuse a detached one, and a state that the run would lose."""
+    module = model.module
+    run_pass()  # The first pass may fill caches.
+    before = {path: (buffer, count_writes(buffer), buffer.clone()) for path, buffer in module.named_buffers()}
+    result = run_pass()
+    if not model.reaches_parameters(result):
+        got = "a function that does not depend on the point that it is given"
+        raise InputError(name, got, expected="one that uses its arguments, and does not detach them")
+
+    statistics = {id(buffer) for layer in find_normalizations(module) for buffer in layer.buffers()}
+    for path, (buffer, writes, values) in before.items():
+        has_same_values = module.get_buffer(path).to_dense().equal(values.to_dense())
+        if id(buffer) not in statistics and (count_writes(buffer) > writes or not has_same_values):
+            is_in_container = type(module) is import_torch().nn.ModuleList
+            got = f"a module whose buffer {path.partition('.')[2] if is_in_container else path} changes in each pass"
+            raise InputError("x0", got, expected="that layer in evaluation mode, since a run keeps no such state")
+    return result
 
 
 @contextlib.contextmanager
@@ -159,12 +167,13 @@ class BridgedProblem:
 def bridge_problem(problem: object, x0: PyTree) -> BridgedProblem | None:
     """Convert a `FiniteSum` or a `Bilevel` that computes in PyTorch. Return None for any other problem."""
     bridge_levels = getattr(problem, "_bridge_levels", None)  # `Bilevel` lies in a higher layer.
-    if not (type(problem) is FiniteSum or bridge_levels) or not _computes_in_pytorch(problem, x0):
+    if not (type(problem) is FiniteSum or bridge_levels) or not computes_in_pytorch(problem, x0):
         return None
     if bridge_levels:
         return bridge_levels(x0)
 
     assert isinstance(problem, FiniteSum)
+    refuse_group(problem)
     if problem.tangents is not None:
         raise InputError("symmetry", got="one for a loss in PyTorch", expected="None, or a loss in JAX")
     loss = BridgedLoss("loss", problem.loss, TorchPoint(x0), problem.data, problem.batch_size)
@@ -172,7 +181,7 @@ def bridge_problem(problem: object, x0: PyTree) -> BridgedProblem | None:
     return BridgedProblem(bridged, loss.point.arrays, loss.export)
 
 
-def _computes_in_pytorch(problem: PyTree, x0: PyTree) -> bool:
+def computes_in_pytorch(problem: PyTree, x0: PyTree) -> bool:
     """Tell whether the point has a module, or has tensors and the problem works neither in JAX nor in NumPy."""
     leaves = jax.tree.leaves(x0)
     has_dataset = any(isinstance(field, HostRows) and field.dataset is not None for field in vars(problem).values())
@@ -180,6 +189,13 @@ def _computes_in_pytorch(problem: PyTree, x0: PyTree) -> bool:
         if has_dataset:
             raise InputError("x0", got="no module or tensor", expected="a point in PyTorch, to go with the Dataset")
         return False
+    if isinstance(problem, FiniteSum):
+        if has_dataset or problem.group is not None:
+            return True
+
+        # With a batch size, the loss must never get more rows than that.
+        first_rows = jax.tree.map(lambda array: array[: problem.batch_size], problem.data)
+        problem = eqx.tree_at(lambda whole: whole.data, problem, first_rows)
     with contextlib.suppress(InputError), recorded_warnings():
         prepare_problem(problem, x0, required_oracles=frozenset({"value"}))
         return False

@@ -44,21 +44,31 @@ class TorchProblem(Oracles):
     model: TorchModel = eqx.field(static=True)
     _structure: PyTree = eqx.field(static=True, default=None)
 
-    def __init__(self, module: Module, loss: Callable[[Module], Tensor], structure: PyTree = None, **declared: Any):
+    def __init__(
+        self,
+        module: Module,
+        loss: Callable[[Module], Tensor],
+        structure: PyTree = None,
+        *,
+        adapter: TorchModel | None = None,
+        **declared: Any,
+    ):
         """Define the value, gradient and Hessian product of `loss(module)` as functions of the parameters by name.
 
         `declared` holds known properties of the loss, such as a lower bound, and is passed to the base class. With the
-        `structure` of a pytree, a point is such a tree, whose leaves are the parameters in their order.
+        `structure` of a pytree, a point is such a tree, whose leaves are the parameters in their order. A subclass may
+        bring the `adapter` that computes the loss, and then checks that itself.
         """
         if not callable(loss):
             raise InputError("loss", got=repr(loss), expected="a function of the module that returns a scalar tensor")
 
         # `TorchModel` passes a batch to its loss, and this loss needs none.
-        model = TorchModel(module, lambda module, _: loss(module), key=0, argument="module")
+        model = adapter or TorchModel(module, lambda module, _: loss(module), key=0, argument="module")
         model.uses_full_precision = True  # as the bounds on the rounding errors of a certificate assume
         self.model = model
         self._structure = structure
-        _refuse_random_loss(model)
+        if adapter is None:
+            refuse_random_loss(model)
 
         # Computing a gradient also gives the loss, which a solver usually asks for next. Each thread caches that loss.
         last_gradient = threading.local()
@@ -98,10 +108,19 @@ class TorchProblem(Oracles):
     @property
     def start(self) -> dict[str, np.ndarray]:
         """The module's parameters as they were when the problem was made."""
-        return _unflatten(self.model, self._structure, self.model.x)
+        return self.unflatten_point(self.model.x)
+
+    def unflatten_point(self, vector: np.ndarray) -> PyTree:
+        """Split a vector in the order of the module's parameters into a point."""
+        return _unflatten(self.model, self._structure, vector)
 
     def estimate_work(self) -> DerivativeWork:
         """Estimate the work of the loss from the tensors that autograd saves. It counts as a network."""
+        work = self.estimate_batch_work(None)
+        return DerivativeWork(work, work, multiplies_matrices=True)
+
+    def estimate_batch_work(self, batch: PyTree) -> int:
+        """Estimate the work of the loss of one batch, in array entries."""
         sizes = [self.model.size]
 
         def count(tensor: Tensor) -> Tensor:
@@ -113,9 +132,8 @@ class TorchProblem(Oracles):
             contextlib.suppress(InputError),
             import_torch().autograd.graph.saved_tensors_hooks(count, lambda saved: saved),
         ):
-            self.model.loss(self.model.x, batch=None, seed=0)
-        work = _ENTRIES_PER_CALL + sum(sizes) + _ENTRIES_PER_SAVED_TENSOR * len(sizes)
-        return DerivativeWork(work, work, multiplies_matrices=True)
+            self.model.loss(self.model.x, batch, seed=0)
+        return _ENTRIES_PER_CALL + sum(sizes) + _ENTRIES_PER_SAVED_TENSOR * len(sizes)
 
     def flatten_point(self, x: PyTree) -> np.ndarray:
         """Concatenate a dictionary of parameter arrays into one flat vector, in the order of the module's parameters.
@@ -190,14 +208,14 @@ def _extend_domain(function: Callable[..., PyTree], undefined: Callable[[], PyTr
         try:
             return function(*points)
         except InputError as error:
-            if error.__cause__ is None or not _is_domain_error(error.__cause__):
+            if error.__cause__ is None or not is_domain_error(error.__cause__):
                 raise
             return undefined()
 
     return extended
 
 
-def _is_domain_error(error: BaseException) -> bool:
+def is_domain_error(error: BaseException) -> bool:
     """Return whether a factorization has failed, or a distribution or a loss has refused the range of its input."""
     *_, (innermost_frame, _) = traceback.walk_tb(error.__traceback__)
     is_from_distribution = innermost_frame.f_globals.get("__name__", "").startswith("torch.distributions")
@@ -214,7 +232,7 @@ def _unflatten(model: TorchModel, structure: PyTree, vector: np.ndarray) -> PyTr
     return arrays if structure is None else structure.unflatten(arrays.values())
 
 
-def _refuse_random_loss(model: TorchModel) -> None:
+def refuse_random_loss(model: TorchModel) -> None:
     """Raise `InputError` if the loss at the model's current parameters differs between two random seeds."""
     first = model.loss(model.x, batch=None, seed=0)
     second = model.loss(model.x, batch=None, seed=1)

@@ -24,6 +24,7 @@ __all__ = [
     "choose_block_size",
     "choose_subsample_size",
     "evenly_spread_rows",
+    "golden_ratio_stride",
     "gradient_in_blocks",
     "losses_in_blocks",
     "mean_of_blocks",
@@ -70,7 +71,7 @@ def evenly_spread_rows(count: int, num_rows: int | Int[Array, "*lead 1"]) -> Int
     return jnp.minimum((fractions * num_rows).astype(jnp.int32), num_rows - 1)
 
 
-def _golden_ratio_stride(num_rows: int) -> int:
+def golden_ratio_stride(num_rows: int) -> int:
     """Return a number near `num_rows` over the golden ratio whose multiples modulo `num_rows` meet every row once."""
     return next(n for n in itertools.count(num_rows * _GOLDEN_STEP // 2**32) if math.gcd(n, num_rows) == 1)
 
@@ -114,7 +115,7 @@ def _shuffle_into_blocks(num_rows: int, block_rows: int) -> Int[Array, "blocks b
 
     Position j holds the index j · stride modulo `num_rows`, where the stride is coprime to `num_rows`.
     """
-    return _stride_multiples(_golden_ratio_stride(num_rows), num_rows, block_rows)
+    return _stride_multiples(golden_ratio_stride(num_rows), num_rows, block_rows)
 
 
 def _find_shuffled_positions(num_rows: int, block_rows: int) -> Int[Array, " rows"]:
@@ -122,7 +123,7 @@ def _find_shuffled_positions(num_rows: int, block_rows: int) -> Int[Array, " row
 
     Position j holds row j · stride, so row i is at position i · stride⁻¹, both modulo `num_rows`.
     """
-    inverse_stride = pow(_golden_ratio_stride(num_rows), -1, num_rows)
+    inverse_stride = pow(golden_ratio_stride(num_rows), -1, num_rows)
     padded_positions = _stride_multiples(inverse_stride, num_rows, block_rows).ravel()
     return padded_positions[:num_rows]
 

@@ -25,7 +25,7 @@ from ..tracing.program import MIXED_PRECISION_MESSAGE, Program, mixes_precisions
 from ..tracing.sums_of_squares import Term
 from ._plain_calls import find_trace_mismatch, may_change_when_traced, real_vector
 from .host_functions import Flattener
-from .problem import EmpiricalRisk, FiniteSum, Objective, Problem
+from .problem import EmpiricalRisk, FiniteSum, Objective, Problem, refuse_group
 from .residuals import Residuals
 from .squares import LeastSquares
 
@@ -158,6 +158,8 @@ def _trace_problem_with_data(
 
     `rebuild(x)` is the point as the user's code expects it.
     """
+    refuse_group(user_problem)
+
     # The examples of an empirical risk must be finite. The arrays of other problems may be infinite, but not NaN.
     check_data = inputs.check_finite if isinstance(user_problem, EmpiricalRisk) else inputs.check_no_nan
     problem = cast(Problem, inputs.cast_to_run_precision(user_problem))

@@ -14,6 +14,7 @@ from ..._deprecated import serve_old_names
 from ..arrays import trees
 from ..arrays.inputs import as_numpy, as_unrounded_arrays, detached
 from ..errors import InputError, is_traced
+from ..running.hosts import replicate_over_processes
 
 __all__ = ["FitData", "as_days", "as_numeric_array", "prepare_fit_data", "whitening_matrix"]
 
@@ -113,6 +114,10 @@ def prepare_fit_data(inputs: PyTree, targets: object, sigma: object, sigma_x: ob
     `sigma` has the uncertainties of the targets, or their covariance matrix, and `sigma_x` those of the inputs; both
     may be None. Masked entries are always left out. NaN is left out with `omits_missing`, and refused without it.
     """
+    # Each process will hold the Jacobian of all points, beside which their data are small.
+    if jax.distributed.is_initialized() and not is_traced((inputs, targets, sigma, sigma_x)):
+        inputs, targets, sigma, sigma_x = jax.tree.map(replicate_over_processes, (inputs, targets, sigma, sigma_x))
+
     # The conversion turns masked entries into NaN, so count them first, to tell them from the user's own NaN.
     num_masked = _count_masked((inputs, targets, sigma, sigma_x))
     data = _convert_to_arrays(inputs, targets, sigma, sigma_x)

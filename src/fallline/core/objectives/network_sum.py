@@ -13,7 +13,7 @@ from jaxtyping import Array, Float, PyTree
 from ..arrays import trees
 from ..errors import InputError
 from . import model_state
-from .problem import EmpiricalRisk, FiniteSum, Problem
+from .problem import EmpiricalRisk, FiniteSum, Problem, refuse_group
 
 __all__ = ["NetworkSum"]
 
@@ -27,6 +27,7 @@ class NetworkSum(EmpiricalRisk):
     rebuild: Any = None
 
     def __init__(self, problem: FiniteSum, rebuild: Any):
+        refuse_group(problem)
         super().__init__(problem.data, problem.batch_size)
         self.loss = problem.loss
         self.rebuild = rebuild

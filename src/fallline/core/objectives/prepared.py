@@ -66,7 +66,7 @@ def prepare_problem(
     # A stream has no data yet, so it is traced later, when the run opens it.
     if isinstance(problem, Stream):
         if not has_solver or args or has_aux or constraints is not None:
-            expected = "a solver with a stream, and no args, has_aux or constraints"
+            expected = "a stream without args or has_aux, outside of jit, and without constraints if a solver is given"
             raise InputError("problem", got=problem.label, expected=expected)
         x, rebuild = model_state.split_model_state(x0)
         return PreparedProblem(problem=problem, x=x, rebuild=rebuild, user_problem=problem)

@@ -7,8 +7,9 @@ symmetry); `FiniteSum` is a mean of per-example losses. If you have oracles in c
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Mapping
-from typing import Any, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import equinox as eqx
 import jax
@@ -29,6 +30,9 @@ from ._row_blocks import (
     gradient_in_blocks,
     losses_in_blocks,
 )
+
+if TYPE_CHECKING:
+    from torch.distributed import ProcessGroup
 
 __all__ = [
     "Declared",
@@ -288,16 +292,17 @@ class EmpiricalRisk(Declared):
         if not leaves:
             raise InputError("data", got="a pytree without leaves", expected="arrays with a leading axis of examples")
 
-        # A scalar counts as length 0, and so is refused.
-        lengths = {np.shape(leaf)[0] if np.ndim(leaf) else 0 for leaf in leaves}
-        if len(lengths) != 1 or 0 in lengths:
+        # One of several ranks may have few rows, or none.
+        has_all_rows = getattr(self, "group", None) is None
+        lengths = {np.shape(leaf)[:1] for leaf in leaves}
+        if len(lengths) != 1 or () in lengths or (has_all_rows and (0,) in lengths):
             shapes = ", ".join(dict.fromkeys(map(trees.describe_array, leaves)))
             raise InputError("data", got=shapes, expected="arrays that share one leading axis of at least one example")
 
         if batch_size is not None:
             check_count("batch_size", batch_size, 1)
             num_examples = len(leaves[0])
-            if batch_size > num_examples:
+            if has_all_rows and batch_size > num_examples:
                 raise InputError(
                     "batch_size", got=batch_size, expected=f"at most the number of examples, {num_examples}"
                 )
@@ -412,9 +417,12 @@ class FiniteSum(EmpiricalRisk):
     - `batch_size`: rows of a minibatch, drawn uniformly with replacement; with None the problem is
       deterministic and methods see the full objective. With a batch size, passes over large data run in blocks.
     - `lower_bound`, `symmetry`: as for `Objective`.
+    - `group`: a process group of `torch.distributed`, for the default solver and a loss in PyTorch. Each of its ranks
+      passes its own rows, in any number, and the mean is over the rows of all. They start from the first rank's point.
     """
 
     loss: Callable[..., Any] = eqx.field(static=True, default=None)  # type: ignore[assignment]
+    group: ProcessGroup | None = eqx.field(static=True, default=None)
 
     def __init__(
         self,
@@ -424,20 +432,34 @@ class FiniteSum(EmpiricalRisk):
         *,
         lower_bound: float | None = None,
         symmetry: Callable[..., Any] | None = None,
+        group: ProcessGroup | None = None,
     ):
         if not callable(loss):
             raise InputError(
                 "loss", got=type(loss).__name__, expected="a callable loss(x, batch) -> per-example losses"
             )
+        torch = sys.modules.get("torch")
+        if group is not None and not (torch and isinstance(group, torch.distributed.ProcessGroup)):
+            expected = "a process group of torch.distributed that has this rank, such as torch.distributed.group.WORLD"
+            raise InputError("group", got=repr(group), expected=expected)
+        self.group = group
         super().__init__(data, batch_size, lower_bound=lower_bound, symmetry=symmetry)
         self.loss = loss
 
     def losses(self, x: PyTree, batch: PyTree) -> Float[Array, " rows"]:
+        refuse_group(self)
         return self.loss(x, batch)
 
     @property
     def label(self) -> str:
         return f"FiniteSum({getattr(self.loss, '__name__', type(self.loss).__name__)})"
+
+
+def refuse_group(problem: object) -> None:
+    """Raise `InputError` if other ranks hold rows of a problem too, for a method that would see only those of one."""
+    if isinstance(problem, FiniteSum) and problem.group is not None:
+        expected = "None, except with the default solver or certify, a plain FiniteSum, and a point in PyTorch"
+        raise InputError("group", got="a process group", expected=expected)
 
 
 class _Minibatch(Problem):

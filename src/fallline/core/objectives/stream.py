@@ -13,7 +13,9 @@ from jaxtyping import Array, Float, PyTree
 
 from ..algorithms.optimizer import Optimizer
 from ..algorithms.solver import Solver
+from ..arrays import inputs, trees
 from ..errors import InputError, check_count
+from ..models.tensors import without_tensors
 from ..results.calls import Calls
 from . import model_state
 from .problem import Problem
@@ -22,17 +24,21 @@ __all__ = ["Stream"]
 
 
 class Stream(Problem):
-    """The mean loss over batches from any iterable, for `minimize` with an `optimizer`. A step takes one batch.
+    """The mean loss over batches from any iterable, of which only a few are in memory at a time.
 
-    The `value` of a step is the loss of its batch before the update. A network may be in training mode: its running
-    statistics follow the steps. A resumed run continues at its position in a list, a `StatefulDataLoader` of torchdata
-    or a Grain loader; with another loader it warns and starts at the first batch.
+    The default solver and `certify` read all batches for each gradient, and weight each by its number of rows. Every
+    pass must have the same rows, in any order. The loss may be in PyTorch, with a module or tensors as the point.
+
+    With an `optimizer`, a step takes one batch, and its `value` is the loss of that batch before the update. A network
+    may then be in training mode: its running statistics follow the steps. A resumed run continues at its position in a
+    list, a `StatefulDataLoader` of torchdata or a Grain loader; with another loader it warns and starts at the first
+    batch.
 
     **Arguments:**
     - `loss`: `loss(x, batch)` returns the loss of each row, or their mean. It may take a `key` too, as for `FiniteSum`.
     - `batches`: such as a PyTorch `DataLoader`; each is a pytree of arrays or tensors. It starts again when it is
       exhausted; an iterator ends the run instead. Each new shape of a batch compiles the step once more.
-    - `prefetch`: the number of batches that a background thread prepares.
+    - `prefetch`: the number of batches that a background thread prepares for an `optimizer`.
 
     ```pycon
     >>> import fallline as fl, numpy as np, optax
@@ -40,6 +46,9 @@ class Stream(Problem):
     >>> stream = fl.Stream(lambda x, rows: (x - rows) ** 2, batches)
     >>> run = fl.minimize(stream, 0.0, fl.optimizer(optax.sgd, learning_rate=0.1), steps=100, key=0)
     >>> round(float(run.x), 3)
+    3.0
+    >>> batches = [np.array([1.0, 2.0, 3.0]), np.array([6.0])]
+    >>> print(fl.minimize(fl.Stream(lambda x, rows: (x - rows) ** 2, batches), 0.0).x)
     3.0
     ```
     """
@@ -72,7 +81,7 @@ class Stream(Problem):
 
     def value(self, x: PyTree) -> Float[Array, ""]:
         raise InputError(
-            "problem", got=self.label, expected="one with all its data; a stream works in minimize, with a solver"
+            "problem", got=self.label, expected="one with all its data; a stream works in minimize and certify"
         )
 
     def check_solver(self, solver: Solver) -> None:
@@ -90,6 +99,21 @@ class Stream(Problem):
     def problem_of(self, data: PyTree) -> Problem:
         """The problem of one step. It has the field `data` and the method `advance_statistics`."""
         return _OneBatch(self.loss, data, None)
+
+
+def convert_batch(batch: PyTree) -> PyTree:
+    """Turn a batch from the user's loader into arrays in the run's precision.
+
+    **Raises:** `InputError` if it contains objects, text, dates or durations.
+    """
+    arrays = inputs.as_arrays(without_tensors(dict(batch) if isinstance(batch, Mapping) else batch))
+    nonnumeric_kinds = "OSUMm"
+    for leaf in jax.tree.leaves(arrays):
+        dtype = np.dtype(getattr(leaf, "dtype", type(leaf)))
+        if dtype.kind in nonnumeric_kinds:
+            got = f"one with {trees.describe_array(leaf)}"
+            raise InputError("batches", got, expected="pytrees of arrays of numbers")
+    return arrays
 
 
 class _OneBatch(Problem):

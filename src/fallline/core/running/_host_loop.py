@@ -22,7 +22,7 @@ from ..errors import InputError
 from ..results.records import format_metrics
 from ..results.status import Ending
 from . import pacing
-from ._job import current_job, set_job
+from ._job import current_job, current_team, set_job
 from .hosts import ProcessTeam
 from .options import WatchOptions
 from .progress import Progress, ProgressBar, compile_clock
@@ -72,7 +72,7 @@ class HostLoop:
         self.stop_reason: Ending | None = None
         self._get_progress = get_view
         self._display_options = display_options
-        self._hosts = hosts or ProcessTeam(None)
+        self._hosts = hosts or current_team()
         self._checkpoint_manager: CheckpointManager | None = None
         self._reported_step = -1
         self._save: Callable[[], None] = lambda: None
@@ -193,7 +193,8 @@ class HostLoop:
         """
 
         def check() -> None:
-            if _seconds_without_compiling() - self._last_checked < _LONG_STEP_SECONDS or not may_stop():
+            (step_seconds,) = self.job.team.max_over_processes(_seconds_without_compiling() - self._last_checked)
+            if step_seconds < _LONG_STEP_SECONDS or not may_stop():
                 return
             self._reported_step = -1
             self._report_if_due()
@@ -223,6 +224,7 @@ class HostLoop:
         """Show the end of the iteration to the callback."""
         if self._callback is not None:
             self._call_back(self._get_progress())
+        self.job.team.max_over_processes()  # The others learn of an error in the callback before they compute on.
 
     def _agree_on_stop_and_checkpoint(self, *, is_last: bool) -> bool:
         """Agree with the other processes on `stop_reason`, and return whether a checkpoint is due."""

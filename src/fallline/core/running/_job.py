@@ -28,15 +28,18 @@ from ..results.solution import Solution
 from ..results.status import NO_STOPPING_RULE, Ending
 from ._interrupts import deferring_interrupts
 from ._metric_log import MetricLog
+from .hosts import ProcessTeam
 from .options import WatchOptions, suggesting_keywords
 from .progress import check_progress_option
 
 __all__ = [
     "Job",
     "accepts_run_options",
+    "acting_together",
     "check_interruption",
     "current_job",
     "current_stop_reason",
+    "current_team",
     "is_stop_requested",
     "mark_if_stopped",
     "set_job",
@@ -71,6 +74,7 @@ class Job:
         self.is_canceled = False  # whether the user's callback has asked to stop
         self.stop_reason: Ending | None = None
         self.check_interruption: Callable[[], None] = lambda: None  # see `HostLoop.interrupting_long_steps`
+        self.team = ProcessTeam(None)  # the processes that must stop together; see `acting_together`
 
         # These attributes track the progress of the call.
         self.has_advanced = False  # whether a checkpoint was saved or, without checkpoints, a step was taken
@@ -89,13 +93,17 @@ class Job:
         self._deadline = _compute_deadline(self.start_time, options.get("seconds"))
 
     def reason_to_stop(self) -> Ending | None:
-        """Return `INTERRUPTED` after Ctrl-C or a callback's true answer, `BUDGET` after the time limit, else None."""
+        """Return `INTERRUPTED` after Ctrl-C or a callback's true answer, `BUDGET` after the time limit, else None.
+
+        All processes of the `team` must ask, and get the same answer.
+        """
         is_interrupted = self.is_canceled or self.is_interrupted()  # reading the flag marks Ctrl-C as noticed
         if self.stop_reason:
             return self.stop_reason
+        is_interrupted, is_late = self.team.max_over_processes(is_interrupted, time.perf_counter() >= self._deadline)
         if is_interrupted:
             return Ending.INTERRUPTED
-        return Ending.BUDGET if time.perf_counter() >= self._deadline else None
+        return Ending.BUDGET if is_late else None
 
     @functools.cached_property
     def checkpoint(self) -> Checkpoint | None:
@@ -158,6 +166,27 @@ def current_job() -> Generator[Job]:
         return
     with _start(Job({})) as job:
         yield job
+
+
+@contextmanager
+def acting_together(team: ProcessTeam) -> Generator[None]:
+    """Run a block in which the processes of a team stop together, for whichever reason one of them has."""
+    if not team.is_multiprocess:
+        yield
+        return
+    with current_job() as job, team.failing_together():
+        outer_team = job.team
+        job.team = team
+        try:
+            yield
+        finally:
+            job.team = outer_team
+
+
+def current_team() -> ProcessTeam:
+    """The processes that make the current call together."""
+    job = _current_job.get()
+    return ProcessTeam(None) if job is None else job.team
 
 
 def accepts_run_options(function: Callable[_P, _T]) -> Callable[_P, _T]:

@@ -14,17 +14,16 @@ from jaxtyping import Array, PyTree
 
 from ..._deprecated import serve_old_names
 from ..algorithms.solver import Solver, State
-from ..arrays import inputs, trees
+from ..arrays import trees
 from ..checkpoints.resume import VerifiedCheckpoint
 from ..checkpoints.saved_run import SavedRun
 from ..errors import InputError, warn_user
-from ..models.tensors import without_tensors
 from ..objectives import model_state
 from ..objectives.batch_reader import BatchReader
 from ..objectives.binding import trace_problem
 from ..objectives.prepared import PreparedProblem
 from ..objectives.problem import Problem
-from ..objectives.stream import Stream
+from ..objectives.stream import Stream, convert_batch
 from ..results.solution import Solution
 from ..results.status import Ending
 from ._programs import select_chunk_program
@@ -53,13 +52,9 @@ def open_stream(
 
     def convert(batch: PyTree) -> PyTree:
         """Turn a batch from the user's loader into numeric arrays on their devices."""
-        plain_batch = without_tensors(dict(batch) if isinstance(batch, Mapping) else batch)
-
         # This function may run in another thread, and JAX's precision is set for each thread separately.
         with jax.enable_x64(uses_64_bits):
-            arrays = inputs.as_arrays(plain_batch)
-            _check_numeric_batch(arrays)
-            return place_on_device(arrays)
+            return place_on_device(convert_batch(batch))
 
     reader = BatchReader(stream.source(), convert, stream.prefetch, tracks_position=tracks_position)
     batch_problem = trace_problem(stream.problem_of(reader.first_batch), prepared.x, prepared.rebuild)
@@ -68,16 +63,6 @@ def open_stream(
     tracks_loss_and_statistics = stream.follows_steps
     batch_solver = _Streamed(solver) if tracks_loss_and_statistics else solver
     return dataclasses.replace(prepared, problem=batch_problem), batch_solver, reader
-
-
-def _check_numeric_batch(batch: PyTree) -> None:
-    """Raise `InputError` if a batch contains objects, text, dates or durations."""
-    nonnumeric_kinds = "OSUMm"
-    for leaf in jax.tree.leaves(batch):
-        dtype = np.dtype(getattr(leaf, "dtype", type(leaf)))
-        if dtype.kind in nonnumeric_kinds:
-            got = f"one with {trees.describe_array(leaf)}"
-            raise InputError("batches", got, expected="pytrees of arrays of numbers")
 
 
 class StreamState(State):

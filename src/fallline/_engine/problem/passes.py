@@ -1,0 +1,250 @@
+"""`PassFunction`: an objective whose rows are read again for each value, from a `Stream` or in PyTorch.
+
+No program of all rows exists, so neither sparsity nor kinks can be read from one. The solver and the certificate see
+only values, gradients and products with the Hessian. One pass gives the products with many vectors.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Hashable, Iterator
+from typing import Protocol
+
+import equinox as eqx
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import Array, Float, PyTree
+
+from ...core.arrays import trees
+from ...core.models._torch_blocks import RowBlocks
+from ...core.models._torch_row_mean import RowMeanProblem
+from ...core.objectives._passes import StreamPasses, count_rows
+from ...core.objectives.binding import check_against_plain_call, trace_problem
+from ...core.objectives.host_functions import Flattener
+from ...core.objectives.oracles import Oracles
+from ...core.objectives.problem import Objective, Problem
+from ...core.objectives.stream import Stream, convert_batch
+from ...core.tracing._derivative_work import DerivativeWork
+from .compiled import Compiled
+from .differences import Numerical
+from .hessian_cost import HessianCost
+
+__all__ = ["PassFunction", "read_in_passes"]
+
+_UNIT_WEIGHT = np.ones(1)
+
+
+class _Rows(Protocol):
+    """The mean loss of some rows as a function of a flat point. Each call is one pass."""
+
+    def value(self, x: np.ndarray) -> float: ...
+
+    def value_and_gradient(self, x: np.ndarray) -> tuple[float, np.ndarray]: ...
+
+    def products(self, x: np.ndarray, vectors: np.ndarray) -> np.ndarray: ...
+
+
+class PassFunction(Numerical):
+    """The mean loss of `rows`, which is computed in the precision `dtype`."""
+
+    def __init__(self, rows: _Rows, lower: np.ndarray, upper: np.ndarray, dtype: np.dtype):
+        self._rows = rows
+        self._dtype = dtype
+        self._last_value = b"", np.nan  # the point of the last gradient, and the value that came with it
+        super().__init__(
+            self._compute_value,
+            lower,
+            upper,
+            jacobian=self._compute_gradient,
+            product=lambda x, weights, v: self.block_products(x, weights, v[None])[0],
+            is_scalar=True,
+        )
+
+    def _compute_value(self, x: np.ndarray) -> np.ndarray:
+        point_bytes, value = self._last_value
+        return np.array([value if point_bytes == x.tobytes() else self._rows.value(x)], self._dtype)
+
+    def _compute_gradient(self, x: np.ndarray) -> np.ndarray:
+        value, gradient = self._rows.value_and_gradient(x)
+        self._last_value = x.tobytes(), value
+        return np.asarray(gradient, np.float64)[None]
+
+    def as_oracles(self, flattener: Flattener) -> Oracles:
+        """Return the same objective as a problem of the points that `flattener` converts."""
+
+        def flatten(point: PyTree) -> np.ndarray:
+            return flattener.flatten(point).astype(np.float64)
+
+        return Oracles(
+            lambda x: self.probe(flatten(x))[0],
+            lambda x: flattener.unflatten(self.jacobian(flatten(x))[0], keeps_dtypes=True),
+            lambda x, v: flattener.unflatten(self.products(flatten(x), _UNIT_WEIGHT)(flatten(v)), keeps_dtypes=True),
+        )
+
+    @property
+    def derivatives(self) -> tuple[str, ...]:
+        return ("autograd" if isinstance(self._rows, _TorchRows) else "automatic differentiation",)
+
+    @property
+    def gains_from_blocks(self) -> bool:
+        return True
+
+    def block_products(self, x: np.ndarray, weights: np.ndarray, rows: np.ndarray) -> np.ndarray:
+        self.num_products += len(rows)
+        return weights[0] * np.asarray(self._rows.products(x, rows), np.float64)
+
+    def curvature(self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None = None) -> np.ndarray:
+        columns = np.eye(len(x)) if basis is None else basis
+        products = self.block_products(x, weights, columns.T) if columns.size else columns.T
+        matrix = products if basis is None else products @ basis
+        return (matrix + matrix.T) / 2
+
+    def measure_nondeterminism(self, x: np.ndarray) -> float:
+        return 0.0  # A random loss was refused, and another order of the rows changes only the rounding.
+
+    @property
+    def num_blocks(self) -> int:
+        return self._rows.num_blocks if isinstance(self._rows, _TorchRows) else 1
+
+    def on_blocks(self, indices: range) -> PassFunction:
+        assert isinstance(self._rows, _TorchRows)
+        sample = PassFunction(self._rows.on_blocks(indices), self.lower, self.upper, self._dtype)
+        sample.hessian_cost = self.hessian_cost
+        return sample
+
+
+def read_in_passes(
+    problem: Stream | RowMeanProblem,
+    x: PyTree,
+    rebuild: Callable[[PyTree], PyTree],
+    lower: np.ndarray,
+    upper: np.ndarray,
+) -> tuple[PassFunction, HessianCost]:
+    """Return a problem's objective with the cost of its Hessian. `rebuild` gives the point `x` the user's form."""
+    n = len(lower)
+    dtype = np.dtype(trees.real_dtype(x))
+    if isinstance(problem, RowMeanProblem):
+        problem.check(x)
+        function = PassFunction(_TorchRows(problem, Flattener(x)), lower, upper, dtype)
+        return function, HessianCost(problem.estimate_work(), n, products=n, is_batched=False)
+
+    rows = _StreamRows(problem, x, rebuild, lower, upper)
+    function = PassFunction(rows, lower, upper, dtype)
+
+    # The first pass traces and counts the batches, and its gradient is the solver's first. The second finds a stream
+    # that changes, also if the start is a minimum already.
+    function.jacobian(Flattener(x).flatten(x).astype(np.float64))
+    for _ in rows.passes:
+        pass
+    function.is_smooth = rows.is_smooth
+    return function, HessianCost(rows.work, n, products=n)
+
+
+class _TorchRows:
+    """The rows of a problem in PyTorch. `flattener` converts between its points and flat vectors."""
+
+    def __init__(self, problem: RowMeanProblem, flattener: Flattener):
+        self._problem = problem
+        self._flattener = flattener
+
+    @property
+    def num_blocks(self) -> int:
+        model = self._problem.model
+        return model.blocks.num_blocks if isinstance(model.blocks, RowBlocks) and model.ranks is None else 1
+
+    def on_blocks(self, indices: range) -> _TorchRows:
+        return _TorchRows(self._problem.on_blocks(indices), self._flattener)
+
+    def value(self, x: np.ndarray) -> float:
+        return float(self._problem.functions.value(self._flattener.unflatten(x)))
+
+    def value_and_gradient(self, x: np.ndarray) -> tuple[float, np.ndarray]:
+        gradient = self._problem.functions.call_by_name("gradient", self._flattener.unflatten(x))
+        return self.value(x), self._flattener.flatten(gradient)  # The problem remembers the value of a gradient.
+
+    def products(self, x: np.ndarray, vectors: np.ndarray) -> np.ndarray:
+        products = self._problem.multiply_all(self._flattener.unflatten(x), map(self._flattener.unflatten, vectors))
+        return np.array([self._flattener.flatten(product) for product in products])
+
+
+class _StreamRows:
+    """The batches of a stream with a loss in JAX, which is compiled once for each shape of a batch."""
+
+    def __init__(
+        self, stream: Stream, x: PyTree, rebuild: Callable[[PyTree], PyTree], lower: np.ndarray, upper: np.ndarray
+    ):
+        self.passes = StreamPasses(stream, convert_batch)
+        self.is_smooth = True
+        self._mean_loss = _average_losses(stream.loss)
+        self._template = x
+        self._rebuild = rebuild
+        self._bounds = lower, upper
+        self._functions: dict[Hashable, Compiled] = {}
+        self._batches_per_shape: dict[Hashable, int] = {}  # in the last pass
+
+    @property
+    def work(self) -> DerivativeWork:
+        """The work of the last pass."""
+        works = [(self._functions[shape].work, count) for shape, count in self._batches_per_shape.items()]
+        first_work, _ = works[0]
+        return first_work._replace(
+            evaluation=sum(count * work.evaluation for work, count in works),
+            tangent=sum(count * work.tangent for work, count in works),
+        )
+
+    def value(self, x: np.ndarray) -> float:
+        return self.value_and_gradient(x)[0]  # A second program would round differently, and save little.
+
+    def value_and_gradient(self, x: np.ndarray) -> tuple[float, np.ndarray]:
+        mean = self._average(lambda function: np.append(function.jacobian(x)[0], function.values(x)))
+        return float(mean[-1]), mean[:-1]
+
+    def products(self, x: np.ndarray, vectors: np.ndarray) -> np.ndarray:
+        return self._average(lambda function: function.block_products(x, _UNIT_WEIGHT, vectors))
+
+    def _average(self, compute_mean: Callable[[Compiled], np.ndarray]) -> np.ndarray:
+        """Return the mean of an array over all rows, given its mean for the function of one batch."""
+        total = np.zeros(())
+        num_rows = 0
+        for function, batch_rows in self._iterate_batches():
+            total = total + batch_rows * compute_mean(function)
+            num_rows += batch_rows
+        return total / num_rows
+
+    def _iterate_batches(self) -> Iterator[tuple[Compiled, int]]:
+        """Yield the mean loss of each batch as a function, with the number of its rows."""
+        self._batches_per_shape = {}
+        for batch in self.passes:
+            arrays, structure = jax.tree.flatten(batch)
+            shape = structure, trees.shapes_and_dtypes(arrays)
+            if shape not in self._functions:
+                self._functions[shape] = self._compile(batch)
+            self._batches_per_shape[shape] = self._batches_per_shape.get(shape, 0) + 1
+            function = self._functions[shape]
+            yield function.with_data((function.problem[0], arrays)), count_rows(batch)
+
+    def _compile(self, batch: PyTree) -> Compiled:
+        declared = Objective(self._mean_loss, (batch,))
+        traced = trace_problem(declared, self._template, self._rebuild)
+        self.is_smooth &= not traced.kinks(self._template)
+        if not self._functions:
+            check_against_plain_call(declared, traced, self._template, self._rebuild)
+        data = _with_batch(traced, []), jax.tree.leaves(batch)
+        return Compiled(_mean_loss_of_batch, data, self._template, 1, *self._bounds, is_scalar=True)
+
+
+def _average_losses(loss: Callable[[PyTree, PyTree], Array]) -> Callable[[PyTree, PyTree], Array]:
+    @functools.wraps(loss)  # Messages name the user's function, and the checks of its code find it.
+    def mean_loss(x: PyTree, batch: PyTree) -> Array:
+        return jnp.mean(loss(x, batch))
+
+    return mean_loss
+
+
+def _with_batch(traced: Problem, arrays: list[Array]) -> Problem:
+    return eqx.tree_at(lambda problem: problem.args, traced, arrays)
+
+
+def _mean_loss_of_batch(problem_and_batch: tuple[Problem, list[Array]], x: PyTree) -> Float[Array, " 1"]:
+    return _with_batch(*problem_and_batch).value(x)[None]

@@ -1,0 +1,70 @@
+"""`RowBlocks`: the data of a `FiniteSum` in PyTorch, cut into blocks that are read one at a time."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Iterator
+
+import jax
+import numpy as np
+from jaxtyping import PyTree
+
+from ..objectives._host_rows import HostRows
+from ..objectives._row_blocks import golden_ratio_stride, row_count
+from .tensors import Tensor, arrays_by_path, import_torch, move_batch
+
+__all__ = ["RowBlocks", "read_rows"]
+
+_BLOCK_ENTRIES = 2**18  # The activations of a convolutional network are up to a few hundred times its inputs.
+_MIN_BLOCK_ROWS = 64  # With fewer, PyTorch's kernels lose their speed.
+_MAX_BLOCK_ROWS = 8192  # From here on, the time to start PyTorch's operations hardly counts.
+
+
+def read_rows(data: PyTree, indices: np.ndarray, parameter: Tensor) -> PyTree:
+    """Return these rows of arrays or of a `Dataset` as one batch of tensors, on the device of a `parameter`."""
+    if isinstance(data, HostRows):
+        (batch,) = import_torch().utils.data.DataLoader(data.dataset, batch_sampler=[indices.tolist()])
+    else:
+        batch = jax.tree.map(lambda array: np.take(array, indices, axis=0), data)
+    return move_batch(batch, parameter)
+
+
+@dataclasses.dataclass(frozen=True)
+class RowBlocks:
+    """The rows of `data`, shuffled and cut into `num_blocks` blocks of nearly equal size, for the `parameter`'s device.
+
+    An iteration yields the `selected` blocks, or all of them. No permutation is stored: position j has the row
+    j · stride modulo the number of rows.
+    """
+
+    data: PyTree
+    parameter: Tensor
+    num_blocks: int
+    selected: range | None = None
+
+    @staticmethod
+    def of_size(data: PyTree, parameter: Tensor, max_rows: int | None) -> RowBlocks:
+        """Cut the data into blocks of at most `max_rows` rows, or with None of a size that suits the width of a row."""
+        num_rows = row_count(data)
+        if num_rows and max_rows is None:
+            first_row = read_rows(data, np.arange(1), parameter)
+            row_entries = sum(math.prod(array.shape) for array in arrays_by_path(first_row).values())
+            max_rows = int(np.clip(_BLOCK_ENTRIES // max(row_entries, 1), _MIN_BLOCK_ROWS, _MAX_BLOCK_ROWS))
+        return RowBlocks(data, parameter, math.ceil(num_rows / (max_rows or 1)))
+
+    def __iter__(self) -> Iterator[PyTree]:
+        for block in range(self.num_blocks) if self.selected is None else self.selected:
+            yield self.read(self.indices_of(block))
+
+    def indices_of(self, block: int) -> np.ndarray:
+        """Return the rows of a block in ascending order, in which a file or the memory gives them fastest."""
+        num_rows = row_count(self.data)
+        positions = np.arange(block * num_rows // self.num_blocks, (block + 1) * num_rows // self.num_blocks)
+        if self.num_blocks == 1:
+            return positions
+        return np.sort(positions * golden_ratio_stride(num_rows) % num_rows)
+
+    def read(self, indices: np.ndarray) -> PyTree:
+        """Return these rows as one batch."""
+        return read_rows(self.data, indices, self.parameter)

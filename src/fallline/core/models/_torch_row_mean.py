@@ -1,0 +1,269 @@
+"""The mean loss of all rows of a `FiniteSum` or a `Stream` in PyTorch, for the default solver and the certificate.
+
+Value, gradient and Hessian are linear in the losses. So each is a weighted sum over the blocks of rows, of which one is
+in memory at a time, and then over the ranks that hold rows.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import copy
+import dataclasses
+import math
+from collections.abc import Callable, Generator, Iterable, Sequence
+
+import equinox as eqx
+import jax
+import numpy as np
+from jaxtyping import ArrayLike, PyTree
+
+from ..arrays import inputs
+from ..errors import InputError
+from ..objectives._passes import StreamPasses, count_rows, sum_bit_patterns
+from ..objectives.problem import FiniteSum
+from ..objectives.stream import Stream
+from ..running._job import check_interruption, current_team
+from ..running._ranks import RankTeam
+from ..tracing._derivative_work import DerivativeWork
+from ._torch_blocks import RowBlocks
+from ._torch_sampled import call_checked, computes_in_pytorch, refuse_unusable_pass
+from .model import Vector
+from .tensors import Module, Tensor, as_array, is_tensor, is_torch_module, move_batch
+from .torch_model import TorchModel
+from .torch_problem import TorchProblem, is_domain_error, refuse_random_loss
+
+__all__ = ["RowMeanProblem", "build_row_mean", "is_mean_of_rows", "share_running_statistics"]
+
+_PROBE_DISTANCE = 0.1  # of a generic point from the start, at which weights of 0 may hide that rows interact
+_SAME_LOSS_IN_EPSILONS = 100  # A matrix product rounds a row differently in batches of different sizes.
+_CHECKSUM_MODULUS = 2**53  # Messages between ranks are in float64.
+
+
+class RowMeanModel(TorchModel):
+    """A module whose loss for the batch None is the mean over all `blocks`, and over the rows of all `ranks`.
+
+    With the `structure` of a pytree, the user's loss gets the module's parameters as such a tree.
+    """
+
+    def __init__(self, module: Module, problem: FiniteSum | Stream, structure: PyTree):
+        super().__init__(module, problem.loss, key=0, argument="x0")
+        self.uses_full_precision = True
+        self.point_of_loss = self.module if structure is None else structure.unflatten(self.module)
+        self._has_succeeded_once = False
+        self.num_rows = 0  # of all ranks, as the last pass has counted them
+        team = current_team()
+        self.ranks = team if isinstance(team, RankTeam) else None
+
+        parameter = next(iter(self.parameters.values()))
+        self.blocks: RowBlocks | StreamPasses
+        if isinstance(problem, Stream):
+            self.blocks = StreamPasses(problem, lambda batch: move_batch(batch, parameter))
+            return
+        inputs.check_finite("data", problem.data)
+        with self.using_parameters(self.x):  # A `Dataset` may draw random numbers.
+            self.blocks = RowBlocks.of_size(problem.data, parameter, problem.batch_size)
+
+        # Without a batch size, the loss was promised all rows at once.
+        if problem.batch_size is None and self.blocks.num_blocks > 1 and not self._treats_rows_separately(self.blocks):
+            self.blocks = RowBlocks(problem.data, parameter, num_blocks=1)
+
+    def _treats_rows_separately(self, blocks: RowBlocks) -> bool:
+        """Return whether two blocks have the losses of their union, at the start and at a generic point near it."""
+        first, second = blocks.indices_of(0), blocks.indices_of(1)
+        offset = _PROBE_DISTANCE * np.random.default_rng(0).standard_normal(self.size)
+
+        def compute_losses(indices: np.ndarray) -> np.ndarray:
+            return as_array(self.call(self.point_of_loss, blocks.read(indices)))
+
+        for x in (self.x, self.moved(self.x, offset * np.where(self.x, np.abs(self.x), 1))):
+            try:
+                with self.using_parameters(x):
+                    apart = np.concatenate([compute_losses(first), compute_losses(second)])
+                    together = compute_losses(np.concatenate([first, second]))
+            except InputError:
+                return False
+            tolerance = _SAME_LOSS_IN_EPSILONS * self.machine_epsilon
+            if not np.allclose(apart, together, rtol=tolerance, atol=tolerance * np.abs(together).mean()):
+                return False
+        return True
+
+    def call(self, point: PyTree, batch: PyTree) -> Tensor:
+        """Return the user's losses of a batch. Those of a stream may be averaged already."""
+        shape = (count_rows(batch),) if isinstance(self.blocks, RowBlocks) else None
+        return call_checked("loss", self.loss_function, [point, batch], shape)
+
+    def loss_tensor(self, batch: PyTree, function: Callable[..., Tensor] | None = None) -> Tensor:
+        value = self.call(self.point_of_loss, self._prepare_batch(batch)).mean()
+        self._read_precision(value)
+        return value
+
+    def run_all_blocks(self, point: PyTree) -> None:
+        """Call the loss on each block of this process, which updates the running statistics of a `point`."""
+        with self.random_state_kept(getattr(self.blocks, "loader", None)):
+            for block in self.blocks:
+                self.call(point, self._prepare_batch(block))
+
+    @contextlib.contextmanager
+    def reading_blocks(self, x: Vector, seed: int = 0) -> Generator[None]:
+        """Run a block in which the module has the parameters `x`, and a loader shuffles as the `seed` says."""
+        with self.random_state_kept(getattr(self.blocks, "loader", None)), self.using_parameters(x, seed):
+            yield
+
+    def on_blocks(self, selected: range) -> RowMeanModel:
+        """Return the same module with the mean over some blocks of this process."""
+        assert isinstance(self.blocks, RowBlocks)
+        sample = copy.copy(self)
+        sample.blocks = dataclasses.replace(self.blocks, selected=selected)
+        sample.ranks = None
+        return sample
+
+    # ---- passes over all rows ----------------------------------------------------------------------
+
+    def loss(self, x: Vector, batch: PyTree, seed: int) -> float:
+        if batch is not None:
+            return super().loss(x, batch, seed)
+        return float(self._average(lambda block: float(self.loss_tensor(block).detach()), (), x, seed))
+
+    def gradient(self, x: Vector, batch: PyTree, seed: int) -> tuple[float, Vector]:
+        if batch is not None:
+            return super().gradient(x, batch, seed)
+
+        def value_and_gradient(block: PyTree) -> np.ndarray:
+            value = self.loss_tensor(block)
+            return np.append(float(value.detach()), self.flat_gradient_of(value))
+
+        mean = self._average(value_and_gradient, (1 + self.size,), x, seed)
+        return float(mean[0]), mean[1:].astype(self.dtype)
+
+    def products(self, x: Vector, vectors: Sequence[Vector], seed: int = 0) -> np.ndarray:
+        """Return the products of the Hessian with several vectors as rows, from one pass."""
+
+        def multiply(block: PyTree) -> np.ndarray:
+            with self.hessian(x, block, seed, retain=len(vectors) > 1) as product:
+                return np.array([product(v) for v in vectors])
+
+        rows = self._average(multiply, (len(vectors), self.size), x, seed)
+        if self.ranks is not None:  # A rank without rows would never learn that the products are differences.
+            (uses_differences,) = self.ranks.max_over_processes(not self.has_exact_hvp)
+            self.has_exact_hvp = not uses_differences
+        return rows.astype(self.dtype)
+
+    @contextlib.contextmanager
+    def hessian(
+        self, x: Vector, batch: PyTree, seed: int, retain: bool = True
+    ) -> Generator[Callable[[Vector], Vector]]:
+        if batch is None:
+            yield lambda v: self.products(x, [v], seed)[0]
+            return
+        with super().hessian(x, batch, seed, retain) as product:
+            yield product
+
+    def _average(
+        self, compute_mean: Callable[[PyTree], np.ndarray | float], shape: tuple[int, ...], x: Vector, seed: int
+    ) -> np.ndarray:
+        """Return the mean over all rows of an array of this `shape`, given its mean over a block at the point `x`."""
+        check_interruption()
+        sums = np.zeros(math.prod(shape) + 1)  # The last entry counts the rows.
+        try:
+            with self.reading_blocks(x, seed):
+                for block in self.blocks:
+                    if self.ranks is None:  # Ranks stop by a joint decision, and have unequal numbers of blocks.
+                        check_interruption()
+                    sums[:-1] += count_rows(block) * np.ravel(compute_mean(block)).astype(np.float64)
+                    sums[-1] += count_rows(block)
+        except Exception as error:
+            if self.ranks is None:
+                raise
+
+            # The other ranks wait for this one's sums, so they must learn of the error even if a caller catches it.
+            is_outside_domain = error.__cause__ is not None and is_domain_error(error.__cause__)
+            if not (is_outside_domain and self._has_succeeded_once):
+                self.ranks.announce_failure(error)
+                raise
+            sums[:] = np.nan
+
+        if self.ranks is not None:
+            sums = self.ranks.sum_over_ranks(sums)
+        if not sums[-1]:
+            raise InputError("data", got="no rows in any rank", expected="at least one example")
+        self._has_succeeded_once = True
+        self.num_rows = int(sums[-1]) if np.isfinite(sums[-1]) else self.num_rows
+        return (sums[:-1] / sums[-1]).reshape(shape)
+
+
+class RowMeanProblem(TorchProblem):
+    """The problem of a `RowMeanModel`. With the `structure` of a pytree, a point is such a tree."""
+
+    model: RowMeanModel = eqx.field(static=True)  # pyright: ignore[reportIncompatibleVariableOverride]
+
+    def __init__(self, model: RowMeanModel, structure: PyTree, lower_bound: ArrayLike | None):
+        super().__init__(model.module, model.loss_function, structure, adapter=model, lower_bound=lower_bound)
+
+    def check_loss(self) -> None:
+        """Refuse a loss that is detached or random, a state that the run would lose, and rows that change."""
+        model = self.model
+        with model.reading_blocks(model.x):
+            first_block = next(iter(model.blocks), None)
+            if first_block is not None:
+                refuse_unusable_pass("loss", model, lambda: model.loss_tensor(first_block))
+
+            # The loader's generator has moved on, so that this pass draws other numbers than all later ones.
+            if isinstance(model.blocks, StreamPasses):
+                collections.deque(model.blocks, maxlen=0)
+        refuse_random_loss(model)
+
+    def multiply_all(self, x: PyTree, directions: Iterable[PyTree]) -> list[PyTree]:
+        """Return the products of the Hessian at `x` with several directions, from one pass."""
+        products = self.model.products(self.flatten_point(x), list(map(self.flatten_point, directions)))
+        return list(map(self.unflatten_point, products))
+
+    def on_blocks(self, selected: range) -> RowMeanProblem:
+        """Return the problem of some blocks of this process."""
+        return RowMeanProblem(self.model.on_blocks(selected), self._structure, lower_bound=None)
+
+    def estimate_work(self) -> DerivativeWork:
+        """Estimate the work of all rows from that of one block. All ranks get the same answer."""
+        model = self.model
+        with model.reading_blocks(model.x):
+            block = next(iter(model.blocks), None)
+        work = 0.0 if block is None else self.estimate_batch_work(block) * model.num_rows / count_rows(block)
+        if model.ranks is not None:
+            (work,) = model.ranks.max_over_processes(work)
+        return DerivativeWork(int(work), int(work), multiplies_matrices=True)
+
+
+def is_mean_of_rows(problem: object, x: PyTree) -> bool:
+    """Tell whether a problem is a plain `FiniteSum` or a `Stream` that computes in PyTorch at the point `x`."""
+    if isinstance(problem, Stream):
+        return any(is_tensor(leaf) or is_torch_module(leaf) for leaf in jax.tree.leaves(x))
+    return type(problem) is FiniteSum and computes_in_pytorch(problem, x)
+
+
+def build_row_mean(
+    problem: FiniteSum | Stream, module: Module, structure: PyTree, *, may_overwrite: bool
+) -> RowMeanProblem:
+    """Return the checked problem of a module, or of the parameters that it holds for a pytree of this `structure`.
+
+    If ranks have different modules, each gets the values of the first with `may_overwrite`, and else an `InputError`.
+    """
+    if isinstance(problem, FiniteSum) and problem.tangents is not None:
+        raise InputError("symmetry", got="one for a loss in PyTorch", expected="None, or a loss in JAX")
+    if isinstance(ranks := current_team(), RankTeam):
+        if may_overwrite:
+            ranks.broadcast([*module.parameters(), *module.buffers()])
+        else:
+            checksum = sum_bit_patterns(list(module.parameters())) % _CHECKSUM_MODULUS
+            ranks.check_same("x", checksum, expected="the same point in all of them")
+
+    mean = RowMeanProblem(RowMeanModel(module, problem, structure), structure, problem.lower_bound)
+    mean.check_loss()
+    return mean
+
+
+def share_running_statistics(problem: TorchProblem, point: PyTree) -> None:
+    """Give the final module of each rank the running statistics of the first rank that has rows."""
+    model = problem.model
+    if isinstance(model, RowMeanModel) and model.ranks is not None and is_torch_module(point):
+        assert isinstance(model.blocks, RowBlocks)
+        model.ranks.broadcast(list(point.buffers()), may_send=model.blocks.num_blocks > 0)
