@@ -108,8 +108,8 @@ def test_a_bad_batch_is_named():
     for batches, words in ([], "none"), ([["a"]], "one with str"), ([BATCHES[0], (BATCHES[0],)], "at step 2"):
         with pytest.raises(fl.InputError, match=f"batches: .*{words}"):
             run(batches, 5)
-    with pytest.raises(fl.InputError, match="Stream"):
-        fl.certify(fl.Stream(location, BATCHES), np.zeros(1))
+    with pytest.raises(fl.InputError, match="only once"):
+        fl.certify(fl.Stream(location, iter(BATCHES)), np.zeros(1))
 
 
 @pytest.mark.slow
