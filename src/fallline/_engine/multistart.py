@@ -13,6 +13,7 @@ from .._deprecated import serve_old_names
 from .._global.explorers import latin_hypercube
 from ..core.arrays import inputs, trees
 from ..core.errors import InputError, check_count
+from ..core.objectives.trial_errors import evaluate_trial
 from ..core.results.certificate import Certificate
 from ..core.results.status import Ending
 from ..core.running._host_loop import HostLoop, ProgressView
@@ -46,7 +47,10 @@ def solve_from_starts(solver: DefaultSolver, starts: np.ndarray) -> tuple[Solved
     is_same_point = _make_point_comparison(starts)
 
     # Many short runs are quicker as one compiled sweep.
-    endpoints = _explore_in_one_sweep(solver, starts) if len(starts) >= _MIN_STARTS_FOR_SWEEP else None
+    endpoints = None
+    if len(starts) >= _MIN_STARTS_FOR_SWEEP:
+        # An error at one trial point ends the whole sweep.
+        endpoints = evaluate_trial(lambda: _explore_in_one_sweep(solver, starts), lambda: None, is_start=lambda: False)
     if endpoints is None:
         endpoints = _explore_one_by_one(solver, starts)
 

@@ -21,6 +21,7 @@ from .._engine.solver import DEFAULT_STEPS
 from ..core.compilation.debugging import allows_nonfinite
 from ..core.errors import InputError, check_choice, check_count, check_flag
 from ..core.objectives.constraint_forms import list_named_constraints
+from ..core.objectives.trial_errors import tolerating_trial_errors
 from ..core.running._job import accepts_run_options, current_stop_reason, mark_if_stopped
 from ._data_set_groups import Grouped, Stack
 from ._fits import Fits
@@ -208,13 +209,15 @@ def fit(
             raise InputError("shared", got=list(shared), expected="none without several data sets: give by= too")
         else:
             deadline = math.inf if seconds is None else start_time + seconds
-            return _fit_and_prove(task, all_data, proof_seconds, deadline, progress)
+            with tolerating_trial_errors():
+                return _fit_and_prove(task, all_data, proof_seconds, deadline, progress)
 
         if proof_seconds is not None:
             raise InputError("prove", got=prove, expected="False for several data sets: prove the fit of each alone")
         _check_number_of_starts(task.start, len(data_sets))
         if shared:
-            return _mark_if_stopped(fit_shared(task, data_sets, shared, progress))
+            with tolerating_trial_errors():
+                return _mark_if_stopped(fit_shared(task, data_sets, shared, progress))
         return fit_many(task, data_sets, mesh, progress)
 
 

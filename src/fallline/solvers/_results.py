@@ -18,6 +18,7 @@ from .._engine.solver import DefaultSolver, Solved
 from ..core.algorithms.solver import State
 from ..core.models._torch_call import TorchCall
 from ..core.models._torch_row_mean import share_running_statistics
+from ..core.objectives.trial_errors import current_trial_errors
 from ..core.results.calls import Calls
 from ..core.results.certificate import Certificate
 from ..core.results.solution import Solution
@@ -63,7 +64,7 @@ def build_solution(solver: DefaultSolver, solved: Solved, minima: tuple[Certific
         certificate=solved.certificate,
         uncertainty=parameter_uncertainty,
         minima=minima,
-        warnings=warnings,
+        warnings=warnings + current_trial_errors().warnings,
         derivatives=_describe_derivatives(problem),
         # `x` will later be converted to JAX's precision, which may be float32. This copy keeps all digits.
         x64=to_user_form(run.x) if problem.dtype == np.float64 else None,

@@ -57,6 +57,7 @@ from ..core.running.setup import prepare_run
 from ..core.running.stopping import StoppingRule
 from ..parts.released_runs import with_defaults_of_run
 from ..parts.tuning.tuned import Tuned
+from ._blocked_run import raise_if_blocked
 from ._results import build_solution, export_to_torch, finalize_solution
 from .review import review_bilevel_training, review_final_point
 
@@ -135,6 +136,9 @@ def minimize(
     - `progress`: a bar on stderr; `"auto"` shows it in a terminal or a notebook after a second.
     - `seconds`: a time limit for this call, compiling included. It returns the point so far, with the status "budget".
     - `throw`: raise `RunError` unless the run converged.
+
+    If a function in JAX or PyTorch raises a numerical error at a trial point, the default solver shortens its step, and
+    `warnings` names the error. If every shorter step fails too, the error is raised, with the best point as its `x`.
 
     Derivatives with respect to `args` pass through the default solver, by the implicit function theorem.
 
@@ -333,11 +337,12 @@ def _run_default_on_host(
         solver = DefaultSolver(problem, steps, options)
         if starts is None:
             flat_initial_point = problem.flattener.flatten(problem.template).astype(np.float64)
-            solution = build_solution(solver, solver.solve(flat_initial_point, checkpoint))
+            best, minima = solver.solve(flat_initial_point, checkpoint), ()
         else:
             best, minima = solve_from_starts(solver, _initial_points(problem, starts, options.key))
-            solution = build_solution(solver, best, minima)
+        solution = build_solution(solver, best, minima)
 
+        raise_if_blocked(problem, best.run)
         if solution.status.ending is Ending.DIVERGED:
             _raise_at_first_nan_if_debugging(problem)
 

@@ -18,6 +18,8 @@ from ...core.arrays import trees
 from ...core.arrays.memory import check_fits_in_memory
 from ...core.compilation._bounded_jit import BoundedCacheJit
 from ...core.compilation.compiling import MatmulHeavyJit, QuickCompileJit
+from ...core.objectives._plain_calls import real_vector
+from ...core.objectives.trial_errors import evaluate_trial
 from ...core.running._job import check_interruption
 from ...core.tracing._derivative_work import DerivativeWork, estimate_derivative_work
 from ...core.tracing.fingerprint import fingerprint
@@ -123,6 +125,7 @@ class Compiled(Function):
         self.is_scalar = is_scalar
         self.magnitude = magnitude
         self._bounds = (lower, upper)
+        self._template = template
 
         # JAX's trace of a function may give other values than direct calls. If that is possible, the check
         # `trace_matches_plain_calls` stores a function here that compares the two near a given point.
@@ -304,6 +307,21 @@ class Compiled(Function):
             self._missing_modes.add(mode)
         return result
 
+    def _run_trial(
+        self, mode: DifferentiationMode, x: np.ndarray, *arrays: np.ndarray
+    ) -> tuple[Array | None, Array | None] | None:
+        """Run a mode of differentiation. The results are NaN if the program raises a numerical error at this point."""
+
+        def undefined() -> tuple[Array, Array]:
+            shape = len(arrays[0]) if arrays else 0, self.padded_size if mode is forward_mode else self.n
+            return jax.device_put((np.full(self.padded_size, np.nan), np.full(shape, np.nan)))
+
+        def is_start() -> bool:
+            return np.array_equal(x.astype(self.dtype), real_vector(self._template))
+
+        # JAX raises an error only when the results are awaited.
+        return evaluate_trial(lambda: jax.block_until_ready(self._run_mode(mode, x, *arrays)), undefined, is_start)
+
     def _run_in_blocks(
         self, mode: DifferentiationMode, x: np.ndarray, seeds: np.ndarray, *weights: np.ndarray
     ) -> tuple[Array | None, np.ndarray] | None:
@@ -327,7 +345,7 @@ class Compiled(Function):
         values = None
         product_blocks = []
         for block_start in range(0, len(padded_seeds), block_size):
-            result = self._run_mode(mode, x, padded_seeds[block_start : block_start + block_size], *weights)
+            result = self._run_trial(mode, x, padded_seeds[block_start : block_start + block_size], *weights)
             if result is None:
                 return None
             values, products = result
@@ -348,7 +366,7 @@ class Compiled(Function):
 
     def values_without_derivatives(self, x: np.ndarray) -> np.ndarray:
         """The values, from a program that computes no derivative."""
-        result = self._run_mode(value_mode, x)
+        result = self._run_trial(value_mode, x)
         assert result is not None
         return np.asarray(result[0], np.float64)[: self.num_outputs]
 

@@ -20,6 +20,7 @@ from ...core.objectives.constrained import Constrained
 from ...core.objectives.constraint_forms import ConstraintSpec, list_named_constraints
 from ...core.objectives.prepared import PreparedProblem, prepare_problem
 from ...core.objectives.problem import Objective, Problem
+from ...core.objectives.trial_errors import tolerating_trial_errors
 from ...core.running.hosts import ProcessTeam
 from ...core.tracing._masked_derivatives import masking_derivatives
 from ...core.tracing.pointwise import needs_32_bits
@@ -159,7 +160,7 @@ def open_host_problem(spec: ProblemSpec, *, may_use_float64: bool = True) -> Gen
     With `may_use_float64`, a float64 initial point switches JAX to 64 bits. JAX stays at 32 bits if the function fails
     in 64 bits, or would compute something else.
     """
-    with full_precision(), masking_derivatives():
+    with full_precision(), masking_derivatives(), tolerating_trial_errors():
         if may_use_float64 and not jax.config.read("jax_enable_x64") and inputs.is_float64(spec.x0):
             with jax.enable_x64(True):
                 try:

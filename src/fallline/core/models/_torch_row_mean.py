@@ -23,6 +23,7 @@ from ..errors import InputError
 from ..objectives._passes import StreamPasses, count_rows, sum_bit_patterns
 from ..objectives.problem import FiniteSum
 from ..objectives.stream import Stream
+from ..objectives.trial_errors import evaluate_trial
 from ..running._job import check_interruption, current_team
 from ..running._ranks import RankTeam
 from ..tracing._derivative_work import DerivativeWork
@@ -31,7 +32,7 @@ from ._torch_sampled import call_checked, computes_in_pytorch, refuse_unusable_p
 from .model import Vector
 from .tensors import Module, Tensor, as_array, is_tensor, is_torch_module, move_batch
 from .torch_model import TorchModel
-from .torch_problem import TorchProblem, is_domain_error, refuse_random_loss
+from .torch_problem import TorchProblem, refuse_random_loss
 
 __all__ = ["RowMeanProblem", "build_row_mean", "is_mean_of_rows", "share_running_statistics"]
 
@@ -50,7 +51,6 @@ class RowMeanModel(TorchModel):
         super().__init__(module, problem.loss, key=0, argument="x0")
         self.uses_full_precision = True
         self.point_of_loss = self.module if structure is None else structure.unflatten(self.module)
-        self._has_succeeded_once = False
         self.num_rows = 0  # of all ranks, as the last pass has counted them
         team = current_team()
         self.ranks = team if isinstance(team, RankTeam) else None
@@ -165,29 +165,28 @@ class RowMeanModel(TorchModel):
         """Return the mean over all rows of an array of this `shape`, given its mean over a block at the point `x`."""
         check_interruption()
         sums = np.zeros(math.prod(shape) + 1)  # The last entry counts the rows.
-        try:
+
+        def add_blocks() -> np.ndarray:
             with self.reading_blocks(x, seed):
                 for block in self.blocks:
                     if self.ranks is None:  # Ranks stop by a joint decision, and have unequal numbers of blocks.
                         check_interruption()
                     sums[:-1] += count_rows(block) * np.ravel(compute_mean(block)).astype(np.float64)
                     sums[-1] += count_rows(block)
-        except Exception as error:
-            if self.ranks is None:
-                raise
+            return sums
 
-            # The other ranks wait for this one's sums, so they must learn of the error even if a caller catches it.
-            is_outside_domain = error.__cause__ is not None and is_domain_error(error.__cause__)
-            if not (is_outside_domain and self._has_succeeded_once):
+        if self.ranks is None:
+            add_blocks()
+        else:
+            # The other ranks wait for this one's sums, so they must learn of an error even if a caller catches it.
+            try:
+                sums = evaluate_trial(add_blocks, lambda: np.nan * sums, is_start=lambda: np.array_equal(x, self.x))
+            except Exception as error:
                 self.ranks.announce_failure(error)
                 raise
-            sums[:] = np.nan
-
-        if self.ranks is not None:
             sums = self.ranks.sum_over_ranks(sums)
         if not sums[-1]:
             raise InputError("data", got="no rows in any rank", expected="at least one example")
-        self._has_succeeded_once = True
         self.num_rows = int(sums[-1]) if np.isfinite(sums[-1]) else self.num_rows
         return (sums[:-1] / sums[-1]).reshape(shape)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import threading
-import traceback
 from collections.abc import Callable, Mapping
 from typing import Any, TypeAlias
 
@@ -18,6 +17,7 @@ from ..._deprecated import serve_old_names
 from ..errors import InputError
 from ..objectives.oracles import Oracles
 from ..objectives.problem import DerivativeErrors
+from ..objectives.trial_errors import evaluate_trial
 from ..results.calls import Calls
 from ..tracing._derivative_work import DerivativeWork
 from .tensors import Module, Tensor, import_torch
@@ -98,10 +98,13 @@ class TorchProblem(Oracles):
         def undefined_vector() -> PyTree:
             return _unflatten(model, structure, np.full(model.size, np.nan, model.dtype))
 
+        def is_start(x: _Point) -> bool:
+            return np.array_equal(flatten(x), model.x)
+
         super().__init__(
-            _extend_domain(value, lambda: np.asarray(np.nan, model.dtype)),
-            _extend_domain(gradient, undefined_vector),
-            _extend_domain(hvp, undefined_vector),
+            _extend_domain(value, lambda: np.asarray(np.nan, model.dtype), is_start),
+            _extend_domain(gradient, undefined_vector, is_start),
+            _extend_domain(hvp, undefined_vector, is_start),
             **declared,
         )
 
@@ -200,27 +203,16 @@ def _flatten(model: TorchModel, x: _Point) -> np.ndarray:
     return np.concatenate([np.ravel(x[layer.name]) for layer in model.layers], dtype=model.dtype)
 
 
-def _extend_domain(function: Callable[..., PyTree], undefined: Callable[[], PyTree]) -> Callable[..., PyTree]:
-    """Return `undefined()` for a point that PyTorch finds outside the domain, so that solvers step back."""
+def _extend_domain(
+    function: Callable[..., PyTree], undefined: Callable[[], PyTree], is_start: Callable[[PyTree], bool]
+) -> Callable[..., PyTree]:
+    """Return `undefined()` for a trial point at which the loss raises a numerical error, so that solvers step back."""
 
     @functools.wraps(function)
-    def extended(*points: PyTree) -> PyTree:
-        try:
-            return function(*points)
-        except InputError as error:
-            if error.__cause__ is None or not is_domain_error(error.__cause__):
-                raise
-            return undefined()
+    def extended(x: PyTree, *directions: PyTree) -> PyTree:
+        return evaluate_trial(lambda: function(x, *directions), undefined, lambda: is_start(x))
 
     return extended
-
-
-def is_domain_error(error: BaseException) -> bool:
-    """Return whether a factorization has failed, or a distribution or a loss has refused the range of its input."""
-    *_, (innermost_frame, _) = traceback.walk_tb(error.__traceback__)
-    is_from_distribution = innermost_frame.f_globals.get("__name__", "").startswith("torch.distributions")
-    is_from_loss = innermost_frame.f_code.co_name in ("binary_cross_entropy", "gaussian_nll_loss")
-    return is_from_distribution or is_from_loss or isinstance(error, import_torch().linalg.LinAlgError)
 
 
 def _name_leaves(model: TorchModel, structure: PyTree, x: PyTree) -> _Point:
