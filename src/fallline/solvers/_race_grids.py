@@ -6,14 +6,19 @@ import dataclasses
 import numbers
 from collections.abc import Iterator, Mapping, Sequence
 
+import numpy as np
+
 from ..core.algorithms.solver import Solver, label_solvers
+from ..core.arrays import inputs
 from ..core.errors import InputError
 from ._race_optimizer import TorchFactory, TorchSolver, is_torch_factory
+from ._race_parameters import HostParameters
+from ._race_start import Start
 
 Entry = Solver | TorchFactory
 
 
-def expand_solvers(entries: Mapping[str, Entry | Sequence[Entry]]) -> dict[str, dict[str, Solver]]:
+def expand_solvers(entries: Mapping[str, Entry | Sequence[Entry]], start: Start) -> dict[str, dict[str, Solver]]:
     """Return for each entry its solvers by name. Those of a list are named after the settings in which they differ."""
     if not isinstance(entries, Mapping):
         raise InputError("solvers", got=type(entries).__name__, expected="a dictionary of solvers by name")
@@ -25,18 +30,19 @@ def expand_solvers(entries: Mapping[str, Entry | Sequence[Entry]]) -> dict[str, 
         if not isinstance(name, str):
             raise InputError("solvers", got=f"the name {name!r}", expected="names as text")
         if isinstance(entry, list | tuple) and entry and not hasattr(entry, "update"):  # Optax's rules are tuples.
-            solvers = [_as_solver(name, candidate) for candidate in entry]
+            solvers = [_as_solver(name, candidate, start) for candidate in entry]
             grids[name] = {f"{name}, {label}": s for label, s in zip(_label_distinctly(solvers), solvers, strict=True)}
         else:
-            grids[name] = {name: _as_solver(name, entry)}
+            grids[name] = {name: _as_solver(name, entry, start)}
     return grids
 
 
-def _as_solver(name: str, entry: object) -> Solver:
+def _as_solver(name: str, entry: object, start: Start) -> Solver:
     if isinstance(entry, Solver):
         return entry
     if is_torch_factory(entry):
-        return TorchSolver(entry)
+        x, _ = inputs.split_parameters(start.x0)
+        return TorchSolver(entry, HostParameters(x, start.original, None).in_order)
     expected = (
         "a fallline solver; wrap Optax ones in optimizer(...), "
         "and give those of PyTorch as functools.partial(torch.optim.Adam, lr=...)"
@@ -57,7 +63,19 @@ def _find_axes(solvers: Sequence[Solver]) -> dict[str, list[float]]:
     """Return the numeric settings that all solvers have and in which they differ, with the value of each solver."""
     settings = [dict(_list_numbers(solver, ())) for solver in solvers]
     shared = {path: [s[path] for s in settings] for path in settings[0] if all(path in s for s in settings)}
-    return {path[-1]: values for path, values in shared.items() if len(set(values)) > 1}
+    axes: dict[str, list[float]] = {}
+    for path, values in shared.items():
+        name = path[-1]
+
+        # The rates of several groups of parameters are one axis if they are multiples of one rate.
+        if len(set(values)) > 1 and not (name in axes and _are_proportional(axes[name], values)):
+            axes[f"{name} of {path[-2]}" if name in axes and len(path) > 1 else name] = values
+    return axes
+
+
+def _are_proportional(first: Sequence[float], second: Sequence[float]) -> bool:
+    products = np.outer(first, second)
+    return np.allclose(products, products.T, atol=0)
 
 
 def _list_numbers(setting: object, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], float]]:

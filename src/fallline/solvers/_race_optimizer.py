@@ -6,13 +6,12 @@ call, with the same keys, so that all see the same batches and dropout.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import inspect
 import sys
 import time
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, ClassVar, TypeGuard, cast
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, ClassVar, NamedTuple, TypeGuard, cast
 
 import equinox as eqx
 import jax
@@ -22,7 +21,7 @@ from jaxtyping import Array, PyTree
 from ..core.algorithms.solver import ONE_GRADIENT_CALL, ONE_MINIBATCH_CALL, Solver, State
 from ..core.compilation._bounded_jit import BoundedCacheJit
 from ..core.errors import InputError, summarize_error
-from ..core.models.tensors import Tensor, import_torch, is_torch_module
+from ..core.models.tensors import Tensor, import_torch
 from ..core.objectives.model_state import has_running_statistics
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
@@ -33,14 +32,18 @@ from ..core.running.progress import compile_clock
 from ..core.running.setup import RunSetup
 from ..core.running.stopping import RunObservation
 from ..core.tracing.program import StaticPart
-from ._race_start import seeding_torch
+from ._race_parameters import HostParameters
+from ._race_start import Start, seeding_torch
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer  # pyright: ignore[reportMissingImports]
     from torch.optim.lr_scheduler import LRScheduler  # pyright: ignore[reportMissingImports]
 
-TorchFactory = Callable[[list[Tensor]], "Optimizer | LRScheduler"]
+TorchFactory = Callable[[list[Tensor]], "Optimizer | LRScheduler | Sequence[Optimizer | LRScheduler]"]
 Reporter = Callable[[int, Mapping[str, PyTree]], bool]  # shows a step and its measures; true ends the run
+
+# A scheduler overwrites a group's rate, and keeps the user's in the first of these that it has.
+_SCHEDULED_RATE_NAMES = ("max_lr", "initial_lr")
 
 
 def is_torch_factory(entry: object) -> TypeGuard[TorchFactory]:
@@ -56,90 +59,155 @@ class TorchSolver(Solver):
     factory: TorchFactory = eqx.field(static=True)
     settings: dict[str, object] = eqx.field(static=True)
 
-    def __init__(self, factory: TorchFactory):
+    def __init__(self, factory: TorchFactory, parameters: list[Tensor]):
+        """Try the factory on `parameters` like those of the runs, and read its settings, which label a grid."""
         self.factory = factory
         self.settings = {}
+        with seeding_torch(jax.random.key(0)):
+            optimizers, _ = self.make(parameters)
+        groups = [group for optimizer in optimizers for group in optimizer.param_groups if group["params"]]
+        self.settings = {f"group {index}": _read_settings(group) for index, group in enumerate(groups)}
 
-        # The settings only label a grid. `TorchRun` reports a factory that also fails for the real parameters.
-        with contextlib.suppress(InputError):
-            optimizer, _ = self.make([import_torch().zeros(2, 2, requires_grad=True)])
-            self.settings = optimizer.defaults
-
-    def make(self, parameters: list[Tensor]) -> tuple[Optimizer, LRScheduler | None]:
-        """Make the optimizer of these parameters, and its scheduler if it has one."""
+    def make(self, parameters: list[Tensor]) -> tuple[list[Optimizer], list[LRScheduler]]:
+        """Make the optimizers of these parameters, and their schedulers."""
         optim = import_torch().optim
-        expected = "a fallline solver, or a function from parameters to an optimizer of PyTorch or to its scheduler"
+        expected = "a fallline solver, or a function from parameters to optimizers of PyTorch or to their schedulers"
         try:
-            result = self.factory(parameters)
+            parts = jax.tree.leaves(self.factory(list(parameters)), is_leaf=lambda part: part is None)
         except Exception as error:
             raise InputError("solvers", f"a function that fails with {summarize_error(error)}", expected) from error
-        if isinstance(result, optim.lr_scheduler.ReduceLROnPlateau):
-            raise InputError("solvers", "ReduceLROnPlateau, which needs a metric", "a scheduler that counts steps")
-        scheduler = cast("LRScheduler", result) if isinstance(result, optim.lr_scheduler.LRScheduler) else None
-        optimizer = cast("Optimizer", result) if scheduler is None else scheduler.optimizer
-        if not isinstance(optimizer, optim.Optimizer):
-            raise InputError("solvers", f"a function that returns {type(result).__name__}", expected)
-        if {id(p) for group in optimizer.param_groups for p in group["params"]}.isdisjoint(map(id, parameters)):
+
+        for part in parts:
+            if isinstance(part, optim.lr_scheduler.ReduceLROnPlateau):
+                raise InputError("solvers", "ReduceLROnPlateau, which needs a metric", "a scheduler that counts steps")
+            if not isinstance(part, optim.Optimizer | optim.lr_scheduler.LRScheduler):
+                raise InputError("solvers", f"a function that returns {type(part).__name__}", expected)
+        schedulers = [part for part in parts if not isinstance(part, optim.Optimizer)]
+        optimizers = list(dict.fromkeys(part.optimizer if part in schedulers else part for part in parts))
+
+        groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+        if {id(p) for group in groups for p in group["params"]}.isdisjoint(map(id, parameters)):
             raise InputError("solvers", "a function that does not use the parameters that it is given", expected)
-        return optimizer, scheduler
+        return optimizers, schedulers
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> State:
         return State(x, Calls())
 
 
-class TorchRun:
-    """One run of a `TorchSolver`, on copies of the parameters on the host. `original` is the user's initial point."""
+def _read_settings(group: Mapping[str, object]) -> dict[str, object]:
+    """Return the settings of a group of parameters as the user has chosen them."""
+    scheduled_rates = [group[name] for name in _SCHEDULED_RATE_NAMES if name in group]
+    settings = {
+        name: value for name, value in group.items() if name not in ("params", "min_lr", *_SCHEDULED_RATE_NAMES)
+    }
+    return settings | {"lr": scheduled_rates[0]} if scheduled_rates else settings
 
-    def __init__(self, solver: TorchSolver, setup: RunSetup, original: PyTree):
+
+class _Evaluation(NamedTuple):
+    """The `loss` at the point `x`, and the `gradients` of the parameters in their order."""
+
+    x: PyTree
+    loss: Array
+    gradients: list[Tensor | None]
+
+
+class TorchRun:
+    """One run of a `TorchSolver` from a `start`, on copies of the parameters on the host."""
+
+    def __init__(self, solver: TorchSolver, setup: RunSetup, start: Start):
         if has_running_statistics(setup.rebuild):
             expected = "solvers of fallline, since this problem has running statistics"
             raise InputError("solvers", got="an optimizer of PyTorch", expected=expected)
-        torch = import_torch()
         self._setup = setup
         self._key = cast(Array, setup.settings.key)
         self._problem_leaves, self._static = StaticPart.split(setup.problem)
-        self._tensors = jax.tree.map(lambda array: torch.nn.Parameter(torch.tensor(np.asarray(array))), setup.x)
+        self._parameters = HostParameters(setup.x, start.original, start.model)
         self._step = 0
         self._calls = Calls()
         self._rule_states = [rule.init() for rule in setup.settings.rules]
-        self._last_evaluation: tuple[PyTree, Array, PyTree] | None = None  # the point, its loss and its gradient
-
-        parameters = jax.tree.leaves(self._tensors)
-        if is_torch_module(original):  # JAX sorts them by name, but a factory may rely on the module's order.
-            by_name = {path[-1].key: tensor for path, tensor in jax.tree.leaves_with_path(self._tensors)}
-            parameters = [by_name[name] for name, _ in original.named_parameters() if name in by_name] or parameters
+        self._last_evaluation: _Evaluation | None = None
+        self._has_called_closure = False  # in the current step
         with seeding_torch(jax.random.fold_in(self._key, 0)):
-            self._optimizer, self._scheduler = solver.make(parameters)
+            self._optimizers, self._schedulers = solver.make(self._parameters.in_order)
+        self._set_mode("train")
+
+    def _set_mode(self, mode: str) -> None:
+        """Call "train" or "eval" of the optimizers that train at one point and evaluate at another."""
+        for optimizer in self._optimizers:
+            if hasattr(optimizer, "train") and hasattr(optimizer, "eval"):
+                getattr(optimizer, mode)()
 
     def _read_point(self) -> PyTree:
-        return jax.tree.map(lambda tensor: tensor.detach().numpy().copy(), self._tensors)
+        """Return the point that the optimizers offer for evaluation."""
+        training_point = self._parameters.read()
+        self._set_mode("eval")
+        point = self._parameters.read()
+        self._set_mode("train")
+        self._parameters.write(training_point)  # The way back has rounding errors, so records would change the run.
+        return point
+
+    def _is_at_last_evaluation(self) -> bool:
+        last = self._last_evaluation
+        return last is not None and jax.tree.all(jax.tree.map(np.array_equal, self._parameters.read(), last.x))
+
+    def _evaluate(self) -> _Evaluation:
+        """Evaluate the current point. Asking again for the same point and batch costs nothing."""
+        if self._last_evaluation is None or not self._is_at_last_evaluation():
+            x = self._parameters.read()
+            self._parameters.forget_backward_passes()
+            loss, gradient = _evaluate(self._problem_leaves, x, self._key, self._step, static=self._static)
+            gradients = self._parameters.as_autograd_gives(jax.block_until_ready(gradient))
+            self._last_evaluation = _Evaluation(x, loss, gradients)
+            self._calls += ONE_MINIBATCH_CALL if self._setup.problem.random else ONE_GRADIENT_CALL
+        return self._last_evaluation
+
+    def _set_gradients(self) -> None:
+        for parameter, gradient in zip(self._parameters.in_order, self._evaluate().gradients, strict=True):
+            parameter.grad = None if gradient is None else gradient.clone()
 
     def _closure(self) -> Tensor:
-        """Set the gradients and return the loss. Asking again for the same point and batch costs nothing."""
-        torch = import_torch()
-        x = self._read_point()
-        if self._last_evaluation is None or not jax.tree.all(jax.tree.map(np.array_equal, x, self._last_evaluation[0])):
-            self._last_evaluation = x, *_evaluate(self._problem_leaves, x, self._key, self._step, static=self._static)
-            self._calls += ONE_MINIBATCH_CALL if self._setup.problem.random else ONE_GRADIENT_CALL
+        """Set the gradients and return the loss.
 
-        _, loss, gradient = self._last_evaluation
-        for tensor, array in zip(jax.tree.leaves(self._tensors), jax.tree.leaves(gradient), strict=True):
-            tensor.grad = torch.tensor(np.asarray(array))
-        return torch.tensor(np.asarray(loss))
+        Most optimizers call a closure once, for the gradients that a plain loop computes before `step()`. That call
+        must keep what has been done since, such as a clipping before the step of a base class.
+        """
+        caller = sys._getframe(1).f_globals.get("__name__", "")  # pyright: ignore[reportPrivateUsage]
+        needs_no_closure = caller.startswith("torch.optim.") and caller != "torch.optim.lbfgs"
+        has_gradients = any(p.grad is not None and p.grad.any() for p in self._parameters.in_order)
+        is_first_request = has_gradients and not self._has_called_closure
+        self._has_called_closure = True
+        if not (is_first_request and (needs_no_closure or self._is_at_last_evaluation())):
+            self._set_gradients()
+        return import_torch().tensor(np.asarray(cast(_Evaluation, self._last_evaluation).loss))
+
+    def _takes_closure(self, optimizer: Optimizer) -> bool:
+        """Whether `step` gets a closure. Several optimizers share one gradient, unless one cannot do without it."""
+        _, *arguments = inspect.signature(type(optimizer).step).parameters.values()
+        if not arguments:
+            return False
+        is_required = arguments[0].name == "closure" and arguments[0].default is inspect.Parameter.empty
+        return is_required or len(self._optimizers) == 1
 
     def _take_step(self) -> None:
         self._step += 1
         if self._setup.problem.random:
             self._last_evaluation = None
-        self._closure()
-        takes_closure = len(inspect.signature(type(self._optimizer).step).parameters) > 1
-        self._optimizer.step(*([self._closure] if takes_closure else []))
-        if self._scheduler is not None:
-            self._scheduler.step()
+        self._set_gradients()
+        first_evaluation = self._last_evaluation
+
+        self._has_called_closure = False
+        for optimizer in self._optimizers:
+            optimizer.step(*([self._closure] if self._takes_closure(optimizer) else []))
+        for scheduler in self._schedulers:
+            scheduler.step()
+
+        # A plain loop also pays for a step that does not move. If it were free, the budget would never end the run.
+        if self._last_evaluation is first_evaluation and self._is_at_last_evaluation():
+            self._last_evaluation = None
 
     def _measure(self, x: PyTree) -> dict[str, np.ndarray]:
         if not self._setup.problem.random:
-            self._closure()  # The other solvers also pay for the gradient at a point before it counts.
+            self._evaluate()  # The other solvers also pay for the gradient at a point before it counts.
         return jax.tree.map(np.asarray, _measure(self._problem_leaves, x, static=self._static))
 
     def _observe(self, measures: dict[str, np.ndarray], seconds: PyTree) -> RunObservation:
@@ -189,9 +257,8 @@ class TorchRun:
         if rule_index != NO_STOPPING_RULE:
             ending = Ending.CONVERGED if setup.settings.rules[rule_index].converges else Ending.BUDGET
         steps = np.int32(self._step)
-        status = Status(
-            np.int32(ending), steps, np.int32(rule_index), setup.rule_descriptions, type(self._optimizer).__name__
-        )
+        name = " and ".join(type(optimizer).__name__ for optimizer in self._optimizers)
+        status = Status(np.int32(ending), steps, np.int32(rule_index), setup.rule_descriptions, name)
         warn_if_diverged(status)
         return Solution(
             x=setup.rebuild(x),

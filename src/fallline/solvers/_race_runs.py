@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import functools
 import itertools
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import jax
@@ -34,6 +35,8 @@ from ._race_start import Start
 Metric = Callable[[PyTree], ArrayLike]
 
 _MIN_RECORDS = 20  # of a run over minibatches, if that is more than one for each pass over the data
+_MAX_RECORDS_PER_PASS = 2  # Each record is a pass over the data too.
+_MAX_CHEAP_ENTRIES = 10_000  # of data in JAX, over which a pass takes microseconds
 
 
 class RaceRunner:
@@ -67,7 +70,7 @@ class RaceRunner:
         self._states = {name: state_shapes(setup) for name, setup in self._setups.items()}
         for name, solver in solvers.items():
             if isinstance(solver, TorchSolver):
-                TorchRun(solver, self._setups[name], starts[0].original)
+                TorchRun(solver, self._setups[name], starts[0])
 
         first_setup = next(iter(self._setups.values()))
         self.initial_point = starts[0].export(first_setup.rebuild(first_setup.x))
@@ -78,7 +81,7 @@ class RaceRunner:
         self._stop = self._budget if stop is None else stop | self._budget
 
     def _prepare(self, solver: Solver, key_index: int, stop: StoppingRule | None, every: int | None) -> RunSetup:
-        _, problem, x0, args, has_aux, _ = self._starts[key_index]
+        _, problem, x0, args, has_aux, *_ = self._starts[key_index]
         return prepare_run(problem, x0, solver, args, has_aux, self._steps, stop, self._keys[key_index], None, every)
 
     def run_all(
@@ -121,9 +124,10 @@ class RaceRunner:
         solver = self._solvers[name]
         start = self._starts[key_index]
         state = self._states[name]
-        every = _choose_record_interval(self._setups[name], state, self._budget.cost, self._budget.weights["minibatch"])
+        minibatch_price = self._budget.weights["minibatch"]
+        every = _choose_record_interval(self._setups[name], start, state, self._budget.cost, minibatch_price)
         if isinstance(solver, TorchSolver):
-            return TorchRun(solver, self._prepare(solver, key_index, self._stop, every), start.original).run(report)
+            return TorchRun(solver, self._prepare(solver, key_index, self._stop, every), start).run(report)
         return loop.run(
             start.problem,
             start.x0,
@@ -154,11 +158,11 @@ def oracle_prices(weights: Mapping[str, float], minibatch_fraction: float) -> di
     return {**weights, "minibatch": weights["minibatch"] * minibatch_fraction}
 
 
-def _choose_record_interval(setup: RunSetup, state: State, cost: float, minibatch_price: float) -> int:
+def _choose_record_interval(setup: RunSetup, start: Start, state: State, cost: float, minibatch_price: float) -> int:
     """Choose the number of steps between two records of a run with this budget `cost`.
 
     It is 1 if the solver computes the metrics itself. Otherwise it is that of `minimize`, or less if the budget would
-    end before there are enough records for a curve.
+    end before there are enough records for a curve, as far as these cost at most twice the training.
     """
     if state_has_metrics(setup.problem, state):
         return 1
@@ -166,8 +170,16 @@ def _choose_record_interval(setup: RunSetup, state: State, cost: float, minibatc
     if default_interval == 1 or minibatch_price == 0:
         return default_interval
     batches_per_step = getattr(setup.solver, "local_steps", None) or 1  # A step may be a federated round.
-    max_interval = int(cost / (_MIN_RECORDS * batches_per_step * minibatch_price))
-    return max(1, min(default_interval, max_interval))
+    num_steps = cost / (batches_per_step * minibatch_price)
+    is_in_jax = start.x0 is start.original
+    if is_in_jax and sum(map(np.size, jax.tree.leaves(setup.problem))) <= _MAX_CHEAP_ENTRIES:
+        return max(1, min(default_interval, int(num_steps / _MIN_RECORDS)))
+
+    # The first and the last point are recorded in any case.
+    num_passes = cost / minibatch_price * minibatch_fraction(setup.problem)
+    affordable_intervals = max(1, round(_MAX_RECORDS_PER_PASS * num_passes) - 2)
+    affordable_interval = math.ceil(num_steps / affordable_intervals)
+    return max(affordable_interval, min(default_interval, int(num_steps / _MIN_RECORDS)))
 
 
 def _are_equal(first: Start, second: Start) -> bool:

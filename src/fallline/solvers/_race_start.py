@@ -16,13 +16,17 @@ from ..core.errors import warn_user
 from ..core.models._torch_call import recognize_torch_call
 from ..core.models._torch_sampled import bridge_problem
 from ..core.models.tensors import is_torch_module
+from ..core.models.torch_model import TorchModel
 from ..core.models.torch_state import preserving_random_state
 from ..core.objectives.problem import Problem
 from ..core.running.sweep import is_start_sampler
 
 
 class Start(NamedTuple):
-    """The arguments of a run. `export` gives a point the form of `original`, which is the user's initial point."""
+    """The arguments of a run. `export` gives a point the form of `original`, which is the user's initial point.
+
+    `model` computes the gradients of a loss in PyTorch.
+    """
 
     original: PyTree
     problem: Problem | Callable[..., PyTree]
@@ -30,6 +34,7 @@ class Start(NamedTuple):
     args: tuple = ()
     has_aux: bool = False
     export: Callable[[PyTree], PyTree] = lambda x: x
+    model: TorchModel | None = None
 
 
 def make_starts(
@@ -74,7 +79,7 @@ def _convert(problem: Problem | Callable[..., PyTree], x0: PyTree, args: tuple, 
             object.__setattr__(clients, "loss", loss)
             return Start(x0, clients, loss.initial_weights, args, has_aux, loss.export_module)
     if bridged := bridge_problem(problem, x0):
-        return Start(x0, bridged.problem, bridged.x0, args, has_aux, bridged.export)
+        return Start(x0, bridged.problem, bridged.x0, args, has_aux, bridged.export, bridged.model)
     if call := recognize_torch_call(problem, x0, args, has_aux, copies_module=True):
-        return Start(x0, call.problem, call.problem.start, export=call.export)
+        return Start(x0, call.problem, call.problem.start, export=call.export, model=call.problem.model)
     return Start(x0, problem, x0, args, has_aux)

@@ -417,7 +417,8 @@ def race(
     - `solvers`: a dictionary from names, as the results show them, to solvers. A list under one name is a grid, such as
       one solver for each learning rate, of which the best stays. By default the solver of `minimize` is compared with
       L-BFGS, and Adam with three learning rates. An optimizer of PyTorch is a function of a list of parameters, such
-      as `functools.partial(torch.optim.Adam, lr=0.01)`. It may return a scheduler, which advances with each step.
+      as `functools.partial(torch.optim.Adam, lr=0.01)`. It may return a scheduler, which advances with each step, or
+      a list of optimizers and schedulers, which share each gradient.
     - `cost`: what each run may spend, in gradients; a run ends with the step that reaches it.
     - `weights`: the cost of one call by oracle name. By default a gradient costs 1, a value 0.5, a Hessian–vector
       product 2 and a minibatch 1 times its fraction of the data; the problem's `prices` hold those of other oracles.
@@ -464,7 +465,6 @@ def race(
     if seconds is not None:
         check_positive("seconds", seconds)
     deadline = np.inf if seconds is None else time.perf_counter() + float(seconds)
-    grids = expand_solvers(_default_solvers() if solvers is None else solvers)
     if stop is not None and not isinstance(stop, StoppingRule):
         raise InputError("stop", got=repr(stop), expected="a stopping rule, or None")
     _check_selection(select, maximize, metrics)
@@ -473,6 +473,8 @@ def race(
 
     random_keys = [as_random_key(key, "the benchmark") for key in all_keys]
     starts = make_starts(problem, x0, args, has_aux, random_keys)
+    with keep_torch_precision(starts[0]):
+        grids = expand_solvers(_default_solvers() if solvers is None else solvers, starts[0])
     entrants = {name: solver for grid in grids.values() for name, solver in grid.items()}
     tuned_names = [name for grid in grids.values() if len(grid) > 1 for name in grid]
     is_tuned_separately = bool(separate_keys and tuned_names)

@@ -15,6 +15,9 @@ from .tensors import Tensor, import_torch, promote_to_float32
 _LOSS_SCALES = tuple(2.0**exponent for exponent in range(12, 97, 12))
 _MIN_PEAK = 4.0
 
+NO_DERIVATIVE_NODES = ("torch::autograd::Error", "torch::autograd::NotImplemented")
+REENTRANT_CHECKPOINT_NODE = "CheckpointFunctionBackward"  # it works with `backward` only, and once only
+
 
 def walk_autograd_graph(*tensors: Tensor | None) -> Iterator[Any]:
     """Yield the nodes of autograd's graph behind tensors, breadth first. Their attributes depend on their kind."""

@@ -69,6 +69,11 @@ def count_writes(tensor: Tensor) -> int:
     return tensor._version
 
 
+def list_gradient_hooks(tensor: Tensor) -> list[Callable[[Tensor], Tensor | None]]:
+    """List the functions that `register_hook` has given to a tensor."""
+    return list((tensor._backward_hooks or {}).values())
+
+
 def get_sparse_entries(tensor: Tensor) -> Tensor:
     """Return the stored entries of a sparse tensor. Unlike `values`, this does not need them coalesced."""
     return tensor._values()

@@ -56,6 +56,7 @@ class BridgedLoss:
         modes = [part.training for part in point.holder.modules()]
         identity = [function, str(point.holder), modes, list(point.holder.state_dict().values()), jax.tree.leaves(data)]
         self._bridge = Bridge(point.holder, self._compute, self._set_mode, identity)
+        self.model = self._bridge.model
         with TORCH_CALL_LOCK, self._bridge.model.using_parameters(self._bridge.model.x):
             result = refuse_unusable_pass(name, self._bridge.model, lambda: self.call(point.tree, self._batches[0]))
             self._shape = tuple(result.shape)
@@ -155,6 +156,7 @@ class BridgedProblem:
     problem: Problem
     x0: PyTree
     export: Callable[[PyTree], PyTree]
+    model: TorchModel | None = None  # of a single loss
 
     @contextlib.contextmanager
     def precision(self) -> Generator[None]:
@@ -178,7 +180,7 @@ def bridge_problem(problem: object, x0: PyTree) -> BridgedProblem | None:
         raise InputError("symmetry", got="one for a loss in PyTorch", expected="None, or a loss in JAX")
     loss = BridgedLoss("loss", problem.loss, TorchPoint(x0), problem.data, problem.batch_size)
     bridged = FiniteSum(loss, loss.rows, problem.batch_size, lower_bound=problem.lower_bound)
-    return BridgedProblem(bridged, loss.point.arrays, loss.export)
+    return BridgedProblem(bridged, loss.point.arrays, loss.export, loss.model)
 
 
 def computes_in_pytorch(problem: PyTree, x0: PyTree) -> bool:

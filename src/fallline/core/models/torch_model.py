@@ -22,7 +22,14 @@ from ..running.setup import as_random_key
 from . import _lightning
 from ._torch_copy import copy_module
 from ._torch_devices import using_autocast, without_tf32
-from ._torch_gradients import find_backward_dtypes, search_loss_scale, walk_autograd_graph
+from ._torch_gradients import (
+    NO_DERIVATIVE_NODES,
+    REENTRANT_CHECKPOINT_NODE,
+    find_backward_dtypes,
+    search_loss_scale,
+    walk_autograd_graph,
+)
+from ._torch_ties import Ties
 from .model import Layer, Model, Vector
 from .tensors import Module, Tensor, arrays_by_path, as_tensor, import_torch, is_tensor, is_torch_module, map_arrays
 from .torch_state import preserving_module, preserving_random_state, without_cudnn
@@ -36,8 +43,6 @@ _TRANSPOSED_LAYER_TYPES = (
     "ConvTranspose2d",
     "ConvTranspose3d",
 )  # inputs come first in their weights
-_NO_DERIVATIVE_NODES = ("torch::autograd::Error", "torch::autograd::NotImplemented")
-_REENTRANT_CHECKPOINT_NODE = "CheckpointFunctionBackward"  # it works with `backward` only, and once only
 _MAX_PRODUCT_ERROR = 0.1  # relative distance from a difference of gradients at which a product is wrong
 
 
@@ -99,9 +104,13 @@ class TorchModel(Model):
     `has_exact_hvp` turns False if an operation has no second derivative, or a custom one has a wrong one. Products
     with the Hessian then come from central differences of the gradient. A backward pass through float16 gets a loss
     scale, unless `loss_scale` fixes one. `uses_full_precision` turns off TF32 and an enclosing autocast.
+
+    With `ties`, duplicates in a vector are ignored, and their sources get their gradients. `gradient_layouts` collects
+    the layout of each parameter's gradient, by name, as backward passes reach it.
     """
 
     uses_full_precision = False
+    ties: Ties | None = None
     _uses_float16: bool | None = None  # unknown until a loss has been computed
 
     def __init__(
@@ -135,6 +144,7 @@ class TorchModel(Model):
         self.dtype = np.dtype(np.float64 if torch.float64 in dtypes else np.float32)
         self.has_exact_hvp = True  # until Hessian products turn out to need finite differences
         self.loss_scale: float | None = None
+        self.gradient_layouts: dict[str, object] = {}
         self._is_lightning = _lightning.is_lightning_module(module)
         self._seed = None if key is None else _derive_seed(key)
 
@@ -193,6 +203,7 @@ class TorchModel(Model):
             """
             if gradient is None:
                 return None
+            self.gradient_layouts[layout.name] = gradient.layout
             flat[layout.flat_slice].view(layout.shape).copy_(gradient.detach().to_dense())
 
             # A dense placeholder cannot stand in for a sparse gradient.
@@ -209,11 +220,21 @@ class TorchModel(Model):
             is_unused_parameter = kept_gradient is None
             if is_unused_parameter:
                 flat[layout.flat_slice] = 0
-        return self._as_vector(flat)
+        return self._add_to_sources(self._as_vector(flat))
+
+    def _add_to_sources(self, gradient: Vector) -> Vector:
+        """Move the entries of duplicates in a gradient to their sources, in place."""
+        if self.ties is not None:
+            np.add.at(gradient, self.ties.sources, gradient[self.ties.duplicates])
+            gradient[self.ties.duplicates] = 0
+        return gradient
 
     def split_into_tensors(self, vector: Vector) -> list[Tensor]:
         """Split a vector into a tensor like each parameter: a view, unless dtype, device or memory format differ."""
         flat = vector if is_tensor(vector) else as_tensor(vector)
+        if self.ties is not None:
+            flat = flat.clone()
+            flat[self.ties.duplicates] = flat[self.ties.sources]
         tensors = []
         for layer, p in zip(self.layers, self.parameters.values(), strict=True):
             piece = flat[layer.flat_slice].view(layer.shape)
@@ -366,9 +387,11 @@ class TorchModel(Model):
         # Reentrant checkpointing works only with `backward`, which leaves the gradient in the parameters.
         value.backward(retain_graph=retain)
         gradients = [p.grad for p in self.parameters.values()]
-        for p in self.parameters.values():
+        for name, p in self.parameters.items():
+            if p.grad is not None:
+                self.gradient_layouts[name] = p.grad.layout
             p.grad = None
-        return self.join_into_vector(gradients)
+        return self._add_to_sources(self.join_into_vector(gradients))
 
     def reaches_parameters(self, value: Tensor) -> bool:
         """Whether autograd may lead from a scalar to a parameter. A reentrant checkpoint hides those inside it."""
@@ -379,7 +402,7 @@ class TorchModel(Model):
     def _has_reentrant_checkpoint(self, value: Tensor) -> bool:
         """Whether the loss uses reentrant activation checkpointing, which rules out exact Hessian products."""
         if self._is_reentrant is None:
-            self._is_reentrant = _has_node([value], lambda node: node.name() == _REENTRANT_CHECKPOINT_NODE)
+            self._is_reentrant = _has_node([value], lambda node: node.name() == REENTRANT_CHECKPOINT_NODE)
             self.has_exact_hvp &= not self._is_reentrant
         return self._is_reentrant
 
@@ -470,7 +493,7 @@ class TorchModel(Model):
 
         # The following checks are made only until they have succeeded once.
         needs_checks = not self._has_verified_graph
-        if needs_checks and _has_node(gradients, lambda node: node.name() in _NO_DERIVATIVE_NODES):
+        if needs_checks and _has_node(gradients, lambda node: node.name() in NO_DERIVATIVE_NODES):
             return False
 
         # A custom operation may have a wrong second derivative. To detect that, the Hessian times a test vector is
