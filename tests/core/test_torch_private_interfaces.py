@@ -63,6 +63,13 @@ def test_views_writes_and_sparse_entries():
     assert private.get_sparse_entries(repeated).tolist() == [1, 2]
 
 
+def test_the_gradient_hooks_of_a_tensor():
+    tensor = torch.zeros(1, requires_grad=True)
+    assert private.list_gradient_hooks(tensor) == []
+    tensor.register_hook(abs)
+    assert private.list_gradient_hooks(tensor) == [abs]
+
+
 def test_the_nodes_of_autograd():
     logits = torch.zeros(2, 3, requires_grad=True).log_softmax(1)
     labels = torch.tensor([2, 0])

@@ -118,8 +118,9 @@ def test_a_loss_may_read_the_original_module_as_its_anchor():
     anchor, _, _ = make_regression()
     solution = fl.minimize(lambda module: (module.weight**2 + (module.weight - anchor.weight) ** 2).sum(), anchor)
     torch.testing.assert_close(solution.x.weight, anchor.weight / 2)
+    assert "where they were constants" in solution.warnings[0]
     with pytest.raises(fl.InputError, match="does not depend on the module that it is given"):
-        fl.minimize(lambda _: anchor.weight.square().sum(), anchor)
+        fl.minimize(lambda _: anchor.weight.detach().square().sum(), anchor)
 
 
 @pytest.mark.parametrize("to_deviation", [lambda p: p, lambda p: torch.linalg.cholesky(p.diag()).diag() ** 2])

@@ -109,7 +109,8 @@ class RaceRunner:
             else:
                 label = f"{name}, key {len(solver_runs) + 1} of {len(key_indices)}"
                 run = self._run(name, key_index, functools.partial(report, label))
-                run = dataclasses.replace(run, x=self._starts[key_index].export(run.x))
+                start = self._starts[key_index]
+                run = dataclasses.replace(run, x=start.export(run.x), warnings=run.warnings + start.collect_warnings())
             solver_runs.append(run)
             self._finished_count += 1
 

@@ -25,7 +25,7 @@ from ..core.running.sweep import is_start_sampler
 class Start(NamedTuple):
     """The arguments of a run. `export` gives a point the form of `original`, which is the user's initial point.
 
-    `model` computes the gradients of a loss in PyTorch.
+    `model` computes the gradients of a loss in PyTorch. `collect_warnings` names parameters that a run has missed.
     """
 
     original: PyTree
@@ -35,6 +35,7 @@ class Start(NamedTuple):
     has_aux: bool = False
     export: Callable[[PyTree], PyTree] = lambda x: x
     model: TorchModel | None = None
+    collect_warnings: Callable[[], tuple[str, ...]] = tuple
 
 
 def make_starts(
@@ -79,7 +80,11 @@ def _convert(problem: Problem | Callable[..., PyTree], x0: PyTree, args: tuple, 
             object.__setattr__(clients, "loss", loss)
             return Start(x0, clients, loss.initial_weights, args, has_aux, loss.export_module)
     if bridged := bridge_problem(problem, x0):
-        return Start(x0, bridged.problem, bridged.x0, args, has_aux, bridged.export, bridged.model)
+        return Start(
+            x0, bridged.problem, bridged.x0, args, has_aux, bridged.export, bridged.model, bridged.collect_warnings
+        )
     if call := recognize_torch_call(problem, x0, args, has_aux, copies_module=True):
-        return Start(x0, call.problem, call.problem.start, export=call.export, model=call.problem.model)
+        return Start(
+            x0, call.problem, call.problem.start, (), False, call.export, call.problem.model, call.collect_warnings
+        )
     return Start(x0, problem, x0, args, has_aux)

@@ -134,7 +134,7 @@ def export_to_torch(solution: Solution, call: TorchCall) -> Solution:
         solution,
         x=x,
         x64=None if solution.x64 is None else x,
-        aux=call.compute_aux(x),
+        aux=call.compute_aux(x, solution.x),
         derivatives=solution.derivatives.replace("given derivatives", "autograd"),
         certificate=solution.certificate and call.export_certificate(solution.certificate, x),
         minima=tuple(call.export_certificate(minimum, call.export(minimum.x)) for minimum in solution.minima),

@@ -58,7 +58,8 @@ from ..core.running.stopping import StoppingRule
 from ..parts.released_runs import with_defaults_of_run
 from ..parts.tuning.tuned import Tuned
 from ._blocked_run import raise_if_blocked
-from ._results import build_solution, export_to_torch, finalize_solution
+from ._results import build_solution, finalize_solution
+from ._torch_run import run_in_torch
 from .review import review_bilevel_training, review_final_point
 
 __all__ = ["minimize"]
@@ -189,7 +190,9 @@ def minimize(
     if bridged is not None:
         with bridged.precision(), using_point_transform(lambda x: x, bridged.export):
             solution = run(dataclasses.replace(spec, problem=bridged.problem, x0=bridged.x0), starts)
-        return dataclasses.replace(solution, x=bridged.export(solution.x))
+        return dataclasses.replace(
+            solution, x=bridged.export(solution.x), warnings=solution.warnings + bridged.collect_warnings()
+        )
 
     with acting_together(find_ranks(problem)):
         torch_call = recognize_torch_call(problem, x0, args, has_aux, copies_module=True, reads_streams=solver is None)
@@ -199,7 +202,11 @@ def minimize(
             expected = "float32 or float64: convert them by .float(), and use no autocast"
             raise InputError("x0", got="parameters of 16 bits, or a loss that computes in 16 bits", expected=expected)
         with keep_module_precision(torch_call.problem), using_point_transform(lambda x: x, torch_call.export):
-            return export_to_torch(run(spec.for_torch(torch_call), without_tensors(starts)), torch_call)
+            run_arrays = functools.partial(run, starts=without_tensors(starts))
+            solution = run_in_torch(
+                run_arrays, spec.for_torch(torch_call), torch_call, is_default_solver=solver is None
+            )
+        return solution.raise_for_status() if throw else solution
 
 
 def _run(

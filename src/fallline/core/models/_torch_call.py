@@ -4,19 +4,26 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
+from collections.abc import Callable, Generator, Iterable
 
 import jax
+import numpy as np
 from jaxtyping import PyTree
 
 from ..errors import InputError
 from ..objectives.problem import FiniteSum, Objective
 from ..objectives.stream import Stream
 from ..results.certificate import Certificate
-from ._torch_point import export_point, measure_running_statistics
-from ._torch_row_mean import build_row_mean, is_mean_of_rows
-from ._torch_sampled import bridge_problem
+from ..running._job import current_team
+from ..running._ranks import RankTeam
+from ._torch_copy import copy_module
+from ._torch_point import export_point, hold_tensors, measure_running_statistics
+from ._torch_reach import choose_working_point, describe_unreached, find_leaves
+from ._torch_row_mean import RowMeanModel, build_row_mean, is_mean_of_rows
+from ._torch_sampled import bridge_problem, compute_first_losses
 from .tensors import Module, Tensor, import_torch, is_tensor, is_torch_module, map_arrays, without_tensors
-from .torch_model import TorchModel, copy_with_parameters
+from .torch_model import TorchModel
 from .torch_problem import TorchProblem
 from .torch_state import preserving_module
 
@@ -25,17 +32,34 @@ __all__ = ["TorchCall", "recognize_torch_call"]
 
 @dataclasses.dataclass(frozen=True)
 class TorchCall:
-    """The user's `objective` of `start`, which is a module or a pytree of tensors, and its `problem` of arrays."""
+    """The user's `objective` of `start`, which is a module or a pytree of tensors, and its `problem` of arrays.
+
+    `warnings` are about the parameters that the objective reads. Since it may read those of the module in which the
+    problem is evaluated, that module has a point's parameters during each call of the objective.
+    """
 
     objective: Objective
     start: PyTree
     problem: TorchProblem
+    warnings: tuple[str, ...] = ()
 
     def export(self, x: PyTree) -> PyTree:
         """Return a point of the problem as new tensors, or as a copy of the module, on the devices of the start."""
-        point = export_point(self.problem.model.module if is_torch_module(self.start) else self.start, x)
-        measure_running_statistics(point, lambda args: self.objective.fn(point, *args), [self.objective.args])
+        if not is_torch_module(self.start):
+            return export_point(self.start, x)
+        model = self.problem.model
+        point = export_point(model.module, x)
+
+        def run(args: tuple) -> None:
+            self.objective.fn(model.module, *args)
+
+        measure_running_statistics(point, model, self.problem.flatten_point(x), run, [self.objective.args])
         return point
+
+    def collect_warnings(self) -> tuple[str, ...]:
+        """Return the `warnings`, and after a run one about the parameters that have had no gradient."""
+        model = self.problem.model
+        return self.warnings + describe_unreached(model, model.module if is_torch_module(self.start) else self.start)
 
     def export_certificate(self, certificate: Certificate, point: PyTree) -> Certificate:
         """Return the certificate of an exported point. The direction of a module stays a dictionary of arrays."""
@@ -44,13 +68,39 @@ class TorchCall:
             direction = self.export(direction)
         return dataclasses.replace(certificate, x=point, direction=direction)
 
-    def compute_aux(self, point: PyTree) -> PyTree:
-        """Return the auxiliary output of the user's function at an exported point, or None if it has none."""
+    def compute_losses(self, point: PyTree, x: np.ndarray, seeds: Iterable[int]) -> list[float]:
+        """Call the user's loss on an exported point with the parameters `x` for each seed, and then restore it."""
+        model = self.problem.model
+
+        def compute_loss(seed: int) -> float:
+            if isinstance(model, RowMeanModel):
+                return model.loss_of_point(point, x, seed)
+            with model.using_parameters(x, seed):
+                return float(model.loss_tensor(None, lambda *_: self.objective.value(point)).detach())
+
+        with _preserving(point):
+            return list(map(compute_loss, seeds))
+
+    def compute_aux(self, point: PyTree, x: PyTree) -> PyTree:
+        """Return the auxiliary output of the user's function at the exported point `x`, or None if it has none."""
         if not self.objective.has_aux:
             return None
-        with preserving_module(point) if is_torch_module(point) else contextlib.nullcontext():
+        with self.problem.model.using_parameters(self.problem.flatten_point(x)), _preserving(point):
             _, aux = self.objective.fn(point, *self.objective.args)
         return map_arrays(lambda _, array: array.detach() if is_tensor(array) else array, aux)
+
+
+@contextlib.contextmanager
+def _preserving(point: PyTree) -> Generator[None]:
+    """Run a block that may use an exported point freely. Its tensors require gradients meanwhile, as in the run."""
+    if is_torch_module(point):
+        with preserving_module(point):
+            yield
+        return
+    with contextlib.ExitStack() as undo:
+        for tensor in jax.tree.leaves(point):
+            undo.callback(tensor.requires_grad_().requires_grad_, False)
+        yield
 
 
 def recognize_torch_call(
@@ -58,7 +108,8 @@ def recognize_torch_call(
 ) -> TorchCall | None:
     """Return the call of a loss of a module, or of a function that needs tensors. Return None for any other call.
 
-    With `copies_module`, the loss gets a copy, so that it may read the original as an anchor or a teacher.
+    With `copies_module`, the loss gets a copy, so that it may read the original as an anchor or a teacher. A
+    loss that reads the original as its model gets the original, which is restored after each evaluation.
     With `reads_streams`, the problem may be a `Stream`.
     """
     has_rows = is_mean_of_rows(problem, x) and (reads_streams or not isinstance(problem, Stream))
@@ -88,9 +139,11 @@ def recognize_torch_call(
     if objective.tangents is not None or objective.is_likelihood or (objective is problem and (args or has_aux)):
         got = "an Objective of PyTorch with a symmetry, is_likelihood, or args and has_aux outside of it"
         raise InputError("problem", got, expected="none of these, or a function in JAX or NumPy")
+    start, module, warnings = _choose_module(x, objective.value, copies_module=copies_module)
     if is_torch_module(x):
-        module = copy_with_parameters(x, {}) if copies_module else x
-        call = TorchCall(objective, x, TorchProblem(module, objective.value, lower_bound=objective.lower_bound))
+        call = TorchCall(
+            objective, x, TorchProblem(module, objective.value, lower_bound=objective.lower_bound), warnings
+        )
         if copies_module:
             _refuse_detached_loss(call.problem.model)
         return call
@@ -98,30 +151,44 @@ def recognize_torch_call(
     def loss(parameters: Module) -> Tensor:
         return objective.value(structure.unflatten(parameters))
 
-    start, holder = _hold_tensors(x)
-    return TorchCall(objective, start, TorchProblem(holder, loss, structure, lower_bound=objective.lower_bound))
+    return TorchCall(
+        objective, start, TorchProblem(module, loss, structure, lower_bound=objective.lower_bound), warnings
+    )
 
 
-def _hold_tensors(x: PyTree) -> tuple[PyTree, Module]:
-    """Return a copy of a pytree of tensors, and a module whose parameters share the memory of the copy's leaves."""
+def _choose_module(
+    x: PyTree, loss: Callable[[PyTree], Tensor] | None, *, copies_module: bool
+) -> tuple[PyTree, Module, tuple[str, ...]]:
+    """Return the start with tensors as floats, the module in which its `loss` is evaluated, and warnings about that."""
+    torch = import_torch()
+    if is_torch_module(x):
+        if not copies_module:
+            return x, x, ()
+        original = x.module if isinstance(x, torch.nn.parallel.DistributedDataParallel) else x
+        with torch.inference_mode(False):
+            duplicate = copy_module(original)
+        return x, *choose_working_point(original, duplicate, loss)
+
     if any(leaf.is_complex() for leaf in jax.tree.leaves(x)):
         raise InputError("x0", got="complex tensors", expected="real ones: use torch.view_as_complex in the function")
-    start = jax.tree.map(_copy_as_floats, x)
-    return start, import_torch().nn.ParameterList(jax.tree.leaves(start))
+    with torch.inference_mode(False):
+        start = jax.tree.map(_copy_as_floats, x)
+        duplicate = jax.tree.map(torch.nn.Parameter, start)
+    tensors, warnings = choose_working_point(x, duplicate, loss)
+    return start, hold_tensors(jax.tree.leaves(tensors)), warnings
 
 
 def _call_on_rows(problem: FiniteSum | Stream, x: PyTree, *, has_options: bool, copies_module: bool) -> TorchCall:
     """Return the call of a mean loss over rows. With `copies_module`, all ranks start from the point of the first."""
     if has_options:
         raise InputError("args", got="args or has_aux", expected=f"neither: {problem.label} has its own data")
-    if is_torch_module(x):
-        start, structure = x, None
-        module = copy_with_parameters(x, {}) if copies_module else x
-    else:
-        structure = jax.tree.structure(x)
-        start, module = _hold_tensors(x)
+
+    # Ranks overwrite their modules, and could not agree on what the loss reads if one of them has no rows.
+    first_losses = None if isinstance(current_team(), RankTeam) else functools.partial(compute_first_losses, problem)
+    start, module, warnings = _choose_module(x, first_losses, copies_module=copies_module)
+    structure = None if is_torch_module(x) else jax.tree.structure(x)
     mean = build_row_mean(problem, module, structure, may_overwrite=copies_module)
-    return TorchCall(Objective(mean.model.run_all_blocks), start, mean)
+    return TorchCall(Objective(mean.model.run_all_blocks), start, mean, warnings)
 
 
 def _refuse_detached_loss(model: TorchModel) -> None:
@@ -151,6 +218,8 @@ def _needs_tensors(objective: Objective, x: PyTree) -> bool:
         return True
     if not is_tensor(value):
         return False
+    if {leaf.data_ptr() for leaf in jax.tree.leaves(x)} & {leaf.data_ptr() for leaf in find_leaves(value).values()}:
+        return True  # It reads the tensors of the start themselves.
 
     # The function takes arrays and returns a tensor. It needs differences if it cuts the graph to its argument.
     tensors = jax.tree.map(lambda leaf: _copy_as_floats(leaf).requires_grad_(), x)

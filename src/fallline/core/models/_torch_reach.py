@@ -7,21 +7,81 @@ original. It may also read the original as an anchor or a teacher, which must ke
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
+
+import jax
+from jaxtyping import PyTree
 
 from ..errors import join_first_names
 from ._torch_gradients import NO_DERIVATIVE_NODES, REENTRANT_CHECKPOINT_NODE, walk_autograd_graph
-from .tensors import Tensor, import_torch
+from ._torch_private import list_gradient_hooks
+from ._torch_ties import tie_copies
+from .tensors import Tensor, import_torch, is_tensor, is_torch_module
+from .torch_model import TorchModel
+from .torch_state import copying_inference_tensors, preserving_module, preserving_random_state
 
-MAX_NAMES_SHOWN = 3  # in a message
+_MAX_NAMES_SHOWN = 3  # in a message
 
 
-class Reach(NamedTuple):
-    """Whether the loss `needs_original` as its model, and `warnings` about the parameters that it reads."""
+class WorkingPoint(NamedTuple):
+    """The `tree` of modules and tensors in which a loss is evaluated, and `warnings` about what the loss reads."""
 
-    needs_original: bool = False
+    tree: PyTree
     warnings: tuple[str, ...] = ()
+
+
+def choose_working_point(start: PyTree, copy: PyTree, loss: Callable[[PyTree], Tensor] | None) -> WorkingPoint:
+    """Give the `copy` of a `start` its ties and gradient hooks. Return it, unless the `loss` needs the original."""
+    torch = import_torch()
+    with torch.inference_mode(False):
+        tie_copies(list_module_parameters(start), list_module_parameters(copy))
+    for original, duplicate in zip(list_module_parameters(start), list_module_parameters(copy), strict=True):
+        for hook in list_gradient_hooks(original) if original.requires_grad else ():
+            duplicate.register_hook(hook)
+    if loss is None:
+        return WorkingPoint(copy)
+
+    is_in_inference_mode = torch.is_inference_mode_enabled()
+    with contextlib.ExitStack() as stack:
+        modules = torch.nn.ModuleList(filter(is_torch_module, jax.tree.leaves((start, copy))))
+        stack.enter_context(preserving_module(modules))
+        stack.enter_context(preserving_random_state(0))
+        if is_in_inference_mode:
+            stack.enter_context(copying_inference_tensors())
+        try:
+            value = loss(copy)
+        except Exception:  # The first evaluation of the problem reports it.
+            return WorkingPoint(copy)
+        return _trace_reach(value, start, copy) if is_tensor(value) else WorkingPoint(copy)
+
+
+def list_module_parameters(point: PyTree) -> list[Tensor]:
+    """List the parameters of all modules in a pytree."""
+    return [p for module in filter(is_torch_module, jax.tree.leaves(point)) for p in module.parameters()]
+
+
+def describe_unreached(model: TorchModel, start: PyTree) -> tuple[str, ...]:
+    """Return a warning about the parameters of `start` that no backward pass of its model has reached."""
+    pairs = zip(_name_trainable(start), model.parameters, strict=False)
+    names = [name for name, name_in_model in pairs if name_in_model not in model.gradient_layouts]
+    if not names or not model.gradient_layouts:
+        return ()
+    listing = join_first_names(names, _MAX_NAMES_SHOWN)
+    return (f"autograd gives no gradient for {listing}; freeze them if they are not meant to be trained",)
+
+
+def _name_trainable(point: PyTree) -> dict[str, Tensor]:
+    """Return the trainable parameters of a point's modules, and its other leaves, by their names in messages."""
+    named = {}
+    for path, leaf in jax.tree.leaves_with_path(point):
+        prefix = f"x0{jax.tree_util.keystr(path)}"
+        if is_torch_module(leaf):
+            parameters = leaf.named_parameters(prefix if path else "")
+            named.update({name: p for name, p in parameters if p.requires_grad and p.numel()})
+        else:
+            named[prefix] = leaf
+    return named
 
 
 def find_leaves(*tensors: Tensor | None) -> dict[int, Tensor]:
@@ -32,29 +92,47 @@ def find_leaves(*tensors: Tensor | None) -> dict[int, Tensor]:
     return {id(leaf): leaf for leaf in leaves}
 
 
-def trace_reach(value: Tensor, originals: Mapping[str, Tensor], copies: Mapping[str, Tensor]) -> Reach:
-    """Follow autograd from the loss of a copy to the trainable parameters of both, which have the same names."""
+def _trace_reach(value: Tensor, start: PyTree, copy: PyTree) -> WorkingPoint:
+    """Follow autograd from the loss of the `copy` to its parameters and to those of the `start`."""
     leaves = find_leaves(value)
+
+    # A tensor of the start may have been detached, but still has the memory of the user's.
+    unmatched = {
+        (leaf.data_ptr(), leaf.shape): leaf for leaf in leaves.values() if leaf.layout is import_torch().strided
+    }
+
+    def find_original(part: PyTree, duplicate: PyTree) -> PyTree:
+        if is_torch_module(part):
+            return part
+        return unmatched.pop((part.data_ptr(), part.shape), duplicate) if is_tensor(part) else duplicate
+
+    original = jax.tree.map(find_original, start, copy)
+    copies = _name_trainable(copy)
+    originals = {name: p for name, p in _name_trainable(original).items() if p is not copies[name]}
     known_ids = set(map(id, [*originals.values(), *copies.values()]))
     others = [leaf for key, leaf in leaves.items() if key not in known_ids and _is_parameter(leaf)]
     warnings: tuple[str, ...] = ()
     if others:
-        shapes = join_first_names([str(tuple(parameter.shape)) for parameter in others], MAX_NAMES_SHOWN)
+        shapes = join_first_names([str(tuple(parameter.shape)) for parameter in others], _MAX_NAMES_SHOWN)
         warnings += (f"the loss has parameters outside x0, of shapes {shapes}; add them to x0 to train them too",)
 
-    read_names = [name for name, original in originals.items() if id(original) in leaves]
+    read_names = [name for name, parameter in originals.items() if id(parameter) in leaves]
     if not read_names:
-        return Reach(False, warnings)
+        return WorkingPoint(copy, warnings)
 
     # An anchor is compared with its copy. A term of the original alone would be a constant, which nobody means.
     has_both_of_each = all(id(copies[name]) in leaves for name in read_names)
     hides_leaves = any(node.name() == REENTRANT_CHECKPOINT_NODE for node in walk_autograd_graph(value))
-    names = join_first_names(read_names, MAX_NAMES_SHOWN)
+    names = join_first_names(read_names, _MAX_NAMES_SHOWN)
     if hides_leaves or (has_both_of_each and _may_couple(value, originals, copies)):
         advice = "read them from the loss's argument to train them there too, or detach them"
-        return Reach(False, (*warnings, f"the loss reads {names} from x0 itself, where they were constants; {advice}"))
+        return WorkingPoint(
+            copy, (*warnings, f"the loss reads {names} from x0 itself, where they were constants; {advice}")
+        )
     advice = "copy the result into x0 before you call the loss again"
-    return Reach(True, (*warnings, f"the loss reads {names} from x0 itself, which keeps its initial values; {advice}"))
+    return WorkingPoint(
+        original, (*warnings, f"the loss reads {names} from x0 itself, which keeps its initial values; {advice}")
+    )
 
 
 def _is_parameter(tensor: Tensor) -> bool:

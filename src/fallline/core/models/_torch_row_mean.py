@@ -125,6 +125,14 @@ class RowMeanModel(TorchModel):
             return super().loss(x, batch, seed)
         return float(self._average(lambda block: float(self.loss_tensor(block).detach()), (), x, seed))
 
+    def loss_of_point(self, point: PyTree, x: Vector, seed: int) -> float:
+        """Return the mean loss of another `point`, whose parameters are `x`."""
+
+        def compute_mean(block: PyTree) -> float:
+            return float(self.call(point, self._prepare_batch(block)).detach().mean())
+
+        return float(self._average(compute_mean, (), x, seed))
+
     def gradient(self, x: Vector, batch: PyTree, seed: int) -> tuple[float, Vector]:
         if batch is not None:
             return super().gradient(x, batch, seed)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import math
 from collections.abc import Callable, Generator, Sequence
 
@@ -16,15 +17,26 @@ from .._warning_filters import recorded_warnings
 from ..arrays import inputs
 from ..errors import InputError, summarize_error
 from ..objectives._host_rows import HostRows, number_rows
+from ..objectives._passes import StreamPasses
 from ..objectives.host_calls import reraising_callback_errors
 from ..objectives.prepared import prepare_problem
 from ..objectives.problem import FiniteSum, Problem, refuse_group
-from ._torch_blocks import read_rows
+from ..objectives.stream import Stream
+from ._torch_blocks import RowBlocks, read_rows
 from ._torch_bridge import TORCH_CALL_LOCK, Bridge
-from ._torch_point import TorchPoint, export_point, find_normalizations, measure_running_statistics
+from ._torch_dropout import without_dropout
+from ._torch_point import (
+    TorchPoint,
+    export_point,
+    find_first_parameter,
+    find_normalizations,
+    measure_running_statistics,
+)
 from ._torch_private import count_writes, is_batch_norm
-from .tensors import Tensor, import_torch, is_tensor, is_torch_module, without_tensors
+from ._torch_reach import describe_unreached
+from .tensors import Tensor, import_torch, is_tensor, is_torch_module, move_batch, without_tensors
 from .torch_model import TorchModel
+from .torch_state import list_generators, preserving_random_state
 
 _STATISTICS_BATCHES = 50  # The mean of so many batches is more precise than PyTorch's moving average, of about 20.
 
@@ -80,8 +92,10 @@ class BridgedLoss:
         """Return a solver's point in PyTorch, with running statistics from this function's data."""
         with TORCH_CALL_LOCK:
             point = export_point(self.point.tree, x)
-            with _without_dropout(point):
-                measure_running_statistics(point, lambda indices: self.call(point, indices), self._batches)
+            flat = np.concatenate([np.ravel(array) for array in self.point.order_arrays(x)])
+            with without_dropout(self.point.tree):
+                run = functools.partial(self.call, self.point.tree)
+                measure_running_statistics(point, self.model, flat, run, self._batches)
         return point
 
     def _read_batch(self, indices: np.ndarray) -> list[PyTree]:
@@ -94,7 +108,7 @@ class BridgedLoss:
         return self.call(self.point.tree, np.tile(rows.indices, copies))
 
     def _set_mode(self, rows: HostRows) -> contextlib.AbstractContextManager[None]:
-        return contextlib.nullcontext() if rows.seeds[0] else _without_dropout(self.point.tree)
+        return contextlib.nullcontext() if rows.seeds[0] else without_dropout(self.point.tree)
 
 
 def call_checked(
@@ -136,17 +150,14 @@ def refuse_unusable_pass(name: str, model: TorchModel, run_pass: Callable[[], Te
     return result
 
 
-@contextlib.contextmanager
-def _without_dropout(point: PyTree) -> Generator[None]:
-    """Run a block with a point's modules in evaluation mode, except for the layers with running statistics."""
-    parts = {part for module in filter(is_torch_module, jax.tree.leaves(point)) for part in module.modules()}
-    with contextlib.ExitStack() as undo:
-        for part in parts.difference(find_normalizations(point)):
-            # cuDNN has no backward pass for a recurrent layer in evaluation mode.
-            name, value = ("dropout", 0.0) if isinstance(part, import_torch().nn.RNNBase) else ("training", False)
-            undo.callback(setattr, part, name, getattr(part, name))
-            setattr(part, name, value)
-        yield
+def compute_first_losses(problem: FiniteSum | Stream, point: PyTree) -> Tensor:
+    """Return the losses of one block of a problem's rows."""
+    parameter = find_first_parameter(point)
+    if isinstance(problem, FiniteSum):
+        return problem.loss(point, next(iter(RowBlocks.of_size(problem.data, parameter, problem.batch_size))))
+    blocks = StreamPasses(problem, lambda batch: move_batch(batch, parameter))
+    with preserving_random_state(None, extra_generators=list_generators(blocks.loader)):
+        return problem.loss(point, next(iter(blocks)))
 
 
 @dataclasses.dataclass(frozen=True)
@@ -157,6 +168,7 @@ class BridgedProblem:
     x0: PyTree
     export: Callable[[PyTree], PyTree]
     model: TorchModel | None = None  # of a single loss
+    collect_warnings: Callable[[], tuple[str, ...]] = tuple  # after a run, about the parameters that it has reached
 
     @contextlib.contextmanager
     def precision(self) -> Generator[None]:
@@ -178,9 +190,16 @@ def bridge_problem(problem: object, x0: PyTree) -> BridgedProblem | None:
     refuse_group(problem)
     if problem.tangents is not None:
         raise InputError("symmetry", got="one for a loss in PyTorch", expected="None, or a loss in JAX")
-    loss = BridgedLoss("loss", problem.loss, TorchPoint(x0), problem.data, problem.batch_size)
+    point = TorchPoint(x0, functools.partial(compute_first_losses, problem))
+    loss = BridgedLoss("loss", problem.loss, point, problem.data, problem.batch_size)
     bridged = FiniteSum(loss, loss.rows, problem.batch_size, lower_bound=problem.lower_bound)
-    return BridgedProblem(bridged, loss.point.arrays, loss.export, loss.model)
+    return BridgedProblem(
+        bridged,
+        point.arrays,
+        loss.export,
+        loss.model,
+        lambda: point.warnings + describe_unreached(loss.model, point.tree),
+    )
 
 
 def computes_in_pytorch(problem: PyTree, x0: PyTree) -> bool:

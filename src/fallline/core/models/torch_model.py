@@ -32,7 +32,13 @@ from ._torch_gradients import (
 from ._torch_ties import Ties
 from .model import Layer, Model, Vector
 from .tensors import Module, Tensor, arrays_by_path, as_tensor, import_torch, is_tensor, is_torch_module, map_arrays
-from .torch_state import preserving_module, preserving_random_state, without_cudnn
+from .torch_state import (
+    copying_inference_tensors,
+    list_generators,
+    preserving_module,
+    preserving_random_state,
+    without_cudnn,
+)
 
 __all__ = ["TorchModel", "assign_parameters", "copy_with_parameters", "trainable_parameters"]
 
@@ -146,6 +152,7 @@ class TorchModel(Model):
         self.loss_scale: float | None = None
         self.gradient_layouts: dict[str, object] = {}
         self._is_lightning = _lightning.is_lightning_module(module)
+        self._is_in_inference_mode = torch.is_inference_mode_enabled()
         self._seed = None if key is None else _derive_seed(key)
 
         # Whether the loss accepts NumPy arrays. This is None until the first evaluation of the loss.
@@ -261,12 +268,7 @@ class TorchModel(Model):
 
     def random_state_kept(self, loader: object) -> contextlib.AbstractContextManager[Any]:
         """Return a context for reading a loader, after which its generators and the global ones are as before."""
-        batch_sampler = getattr(loader, "batch_sampler", None)
-        owners = (loader, getattr(loader, "sampler", None), getattr(batch_sampler, "sampler", None))
-        candidates = (getattr(owner, "generator", None) for owner in owners)
-        return preserving_random_state(
-            None, self._devices, [g for g in candidates if isinstance(g, self._torch.Generator)]
-        )
+        return preserving_random_state(None, self._devices, list_generators(loader))
 
     def kept(self, batch: PyTree, name: str) -> PyTree:
         return _clone_batch(batch)
@@ -321,6 +323,8 @@ class TorchModel(Model):
             if self.uses_full_precision:
                 precision.enter_context(without_tf32())
                 precision.enter_context(using_autocast({}))
+            if self._is_in_inference_mode:
+                precision.enter_context(copying_inference_tensors())
             for p, piece in zip(self.parameters.values(), self.split_into_tensors(x), strict=True):
                 p.data = piece
             if self._is_lightning:

@@ -20,13 +20,14 @@ from ..objectives.problem import DerivativeErrors
 from ..objectives.trial_errors import evaluate_trial
 from ..results.calls import Calls
 from ..tracing._derivative_work import DerivativeWork
+from ._torch_ties import find_ties
 from .tensors import Module, Tensor, import_torch
 from .torch_model import TorchModel
 
 __all__ = ["TorchProblem"]
 
 _ERROR_SAFETY_FACTOR = 3  # the error of differences counts as so many times the one that was measured
-_REPEATABILITY_TOLERANCE = 1e-4  # relative difference of two evaluations that the order of parallel sums can explain
+REPEATABILITY_TOLERANCE = 1e-4  # relative difference of two evaluations that the order of parallel sums can explain
 _ENTRIES_PER_SAVED_TENSOR = 5000  # PyTorch takes as long to start an operation and its backward pass
 _ENTRIES_PER_CALL = 100_000  # as long as it takes to put a point into the module, and to restore that
 _MAX_NAMES_SHOWN = 3  # in a message
@@ -65,6 +66,7 @@ class TorchProblem(Oracles):
         # `TorchModel` passes a batch to its loss, and this loss needs none.
         model = adapter or TorchModel(module, lambda module, _: loss(module), key=0, argument="module")
         model.uses_full_precision = True  # as the bounds on the rounding errors of a certificate assume
+        model.ties = find_ties(list(model.parameters.values()))
         self.model = model
         self._structure = structure
         if adapter is None:
@@ -228,7 +230,7 @@ def refuse_random_loss(model: TorchModel) -> None:
     """Raise `InputError` if the loss at the model's current parameters differs between two random seeds."""
     first = model.loss(model.x, batch=None, seed=0)
     second = model.loss(model.x, batch=None, seed=1)
-    if not np.allclose(first, second, rtol=_REPEATABILITY_TOLERANCE, atol=0, equal_nan=True):
+    if not np.allclose(first, second, rtol=REPEATABILITY_TOLERANCE, atol=0, equal_nan=True):
         expected = "the same value at each call; `module.eval()` turns dropout off"
         raise InputError("loss", got=f"{first:.6g}, then {second:.6g} at the same point", expected=expected)
 

@@ -13,7 +13,8 @@ import numpy as np
 from ..._deprecated import serve_old_names
 from ._torch_devices import list_accelerators
 from ._torch_private import get_buffer_table, is_compiler_loaded
-from .tensors import Module, Tensor, import_torch
+from ._torch_products import intercept_torch_calls
+from .tensors import Module, Tensor, arrays_by_path, import_torch, is_tensor, map_arrays
 
 __all__ = ["is_in_library_call", "preserving_module", "preserving_random_state"]
 
@@ -45,6 +46,20 @@ def without_cudnn() -> contextlib.AbstractContextManager[None]:
     was_enabled = cudnn.enabled
     cudnn.enabled = False
     return _restoring(lambda: setattr(cudnn, "enabled", was_enabled))
+
+
+def copying_inference_tensors() -> contextlib.AbstractContextManager[object]:
+    """Return a context in which autograd gets copies of data from inference mode, which it refuses to save."""
+
+    def call(function: Callable, args: tuple, kwargs: dict) -> object:
+        tensors = list(filter(is_tensor, arrays_by_path((args, kwargs)).values()))
+        if any(tensor.requires_grad for tensor in tensors) and any(tensor.is_inference() for tensor in tensors):
+            args, kwargs = map_arrays(
+                lambda _, a: a.clone() if is_tensor(a) and a.is_inference() else a, (args, kwargs)
+            )
+        return function(*args, **kwargs)
+
+    return intercept_torch_calls(call)
 
 
 @contextlib.contextmanager
@@ -106,6 +121,14 @@ def _replace_buffers_by_copies(submodules: list[Module]) -> None:
         for name, buffer in buffers.items():
             if buffer is not None:
                 buffers[name] = copies.setdefault(id(buffer), buffer.clone())
+
+
+def list_generators(loader: object) -> list[object]:
+    """List the random generators of a data loader and of its samplers."""
+    batch_sampler = getattr(loader, "batch_sampler", None)
+    owners = (loader, getattr(loader, "sampler", None), getattr(batch_sampler, "sampler", None))
+    candidates = (getattr(owner, "generator", None) for owner in owners)
+    return [candidate for candidate in candidates if isinstance(candidate, import_torch().Generator)]
 
 
 @contextlib.contextmanager
