@@ -1,50 +1,61 @@
 """The descent where a Hessian costs many gradients: quasi-Newton steps, and Newton's only while they pay.
 
 1. Quasi-Newton steps run until the value no longer falls.
-2. If they progress poorly after the cost of a few Hessians, Newton's method takes over.
-3. If that gains less for its cost, quasi-Newton steps take the rest of the run.
+2. If they progress poorly, and have cost as much as Newton's method would, that takes over.
+3. If it gains less for its cost, quasi-Newton steps take the rest of the run.
 
 An end that the certificate does not accept is finished by Newton's method, within a budget.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import enum
+import functools
+from collections.abc import Callable
 
 import numpy as np
 
 from ..core.results.status import Ending
 from ..parts._quasi_newton import DenseInverse, LimitedInverse, QuasiNewton
+from .constrained.barrier_host import barrier_on_host
+from .constrained.best_point import run_keeping_best_point
+from .growing_samples import MIN_BLOCKS, GrowingSamples
 from .kinks.method import solve_with_kinks
 from .loop import IterationMonitor
-from .plan import is_dense_spectrum_affordable, keeps_dense_inverse
-from .problem.hessian_cost import HessianCost
+from .plan import cost_of, is_dense_spectrum_affordable, keeps_dense_inverse
 from .problem.problem import HostProblem
+from .settling import CONVERGENCE_WINDOW, VALUE_ERROR_IN_EPSILONS, has_settled
 from .trust_region.host import trust_region_on_host
 from .trust_region.quasi_newton import iterate_quasi_newton
 from .trust_region.step import Box
 
-__all__ = ["can_finish_by_newton", "descend_by_quasi_newton", "finish_by_newton"]
+__all__ = [
+    "build_quasi_newton",
+    "can_finish_by_newton",
+    "descend_by_quasi_newton",
+    "finish_by_newton",
+    "is_progress_poor",
+    "limit_detection",
+    "work_so_far",
+]
 
 _PAIR_RANGE = (10, 30)  # of L-BFGS; networks need a third of the steps with the longer memory
 _MAX_PAIR_ENTRIES = 10_000_000  # of the stored steps, unless they are the fewest: 160 MB with the gradients' changes
-_VALUE_ERROR_IN_EPSILONS = 2  # A value changes by so much when only its last additions round differently.
-
-_CONVERGENCE_WINDOW = 10  # steps; a single one may gain nothing, far from a minimum
-_MIN_SMOOTH_DECREASE = 1e-12  # relative, in that window; the rounding errors of a long program come close to it
-# Across kinks the steps never converge. At this relative decrease, 10,000 more would gain a thousandth.
-_KINK_WINDOW = 100
-_MIN_KINK_DECREASE = 1e-5
+_UPDATE_WORK_PER_VARIABLE = 100  # array entries that a step handles beside its gradient, mostly in those pairs
 
 _HESSIANS_BEFORE_NEWTON = 4  # About half of what Newton's method needs where it does well.
 _MIN_STEPS_BEFORE_NEWTON = 200  # Compiling the Hessian costs at least so many gradients.
 _MAX_NEWTON_STEP_COST = 1000  # in gradients, of the longest step by conjugate gradients
-_PROGRESS_CHECK_INTERVAL = 50  # steps, since each check reads the whole history
+_PROGRESS_CHECK_INTERVAL = 25  # steps, since each check reads the whole history
 _GOOD_REDUCTION = 0.1  # A method that brings the value or the gradient to this fraction is doing well.
+_STIFF_DISCOUNT = 0.1  # A descent that shows no end pays only this fraction of the price of a sparse factor.
 _NEWTON_WINDOW = 8  # steps, of which the first few only find the trust radius
 
 _MIN_FINISHING_WORK = 3e9  # in array entries: some ten seconds
 _MIN_FINISHING_PRODUCTS = 2000  # a few steps by conjugate gradients
+_BARRIER_STEPS = 30  # The interior-point method needs about so many Hessians, also from a good start.
+_MIN_BARRIER_WORK = 3e10  # in array entries: about a minute
 
 
 class _Phase(enum.IntEnum):
@@ -61,18 +72,39 @@ def descend_by_quasi_newton(problem: HostProblem, x: np.ndarray, monitor: Iterat
     The `monitor` ends the run. Checkpoints store its `notes`, so a resumed run skips to the phase that it was in.
     """
     notes = monitor.notes
+    if monitor.restart_state is not None and "phase" not in notes:  # An earlier release has begun with another method.
+        x, monitor.restart_state = monitor.x, None
+        notes["sample_blocks"] = problem.objective.function.num_blocks
     notes.setdefault("phase", _Phase.DESCENT)
     notes.setdefault("earlier_gradients", problem.objective.calls["gradient"])
 
+    try:
+        _run_phases(problem, x, monitor)
+    finally:
+        limit_detection(problem, max(work_so_far(problem), notes.get("detection_budget", 0)))
+
+
+def _run_phases(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> None:
+    notes = monitor.notes
+    is_smooth = problem.objective.function.is_smooth
     monitor.name_algorithm("self-scaling-bfgs" if keeps_dense_inverse(problem) else "l-bfgs")
+    if problem.objective.function.num_blocks >= MIN_BLOCKS:
+        monitor.name_algorithm("adaptive-sample-size")
     if notes["phase"] == _Phase.DESCENT:
-        _run_quasi_newton(problem, x, monitor, may_hand_over=problem.objective.function.is_smooth)
+        # The relaxation of a network's kinks takes longer than the whole descent.
+        may_hand_over = is_smooth or not cost_of(problem).program.multiplies_matrices
+        _run_quasi_newton(problem, x, monitor, may_hand_over=may_hand_over)
         if monitor.has_ended:
             return
         notes.update(phase=_Phase.NEWTON, decrease_to_beat=_recent_decrease_per_gradient(monitor))
+        notes["detection_budget"] = work_so_far(problem) / (_STIFF_DISCOUNT if _is_sparse(monitor) else 1)
         _begin_newton_window(monitor)
 
     monitor.name_algorithm("trust-region")
+    limit_detection(problem, notes.get("detection_budget", 0))
+    if not is_smooth:
+        solve_with_kinks(trust_region_on_host, problem, monitor.x, monitor)
+        return
     if notes["phase"] == _Phase.NEWTON:
         has_newton_lost = _run_newton_while_it_pays(problem, monitor)
         can_continue = has_newton_lost and monitor.reopen()
@@ -83,31 +115,62 @@ def descend_by_quasi_newton(problem: HostProblem, x: np.ndarray, monitor: Iterat
     _run_quasi_newton(problem, monitor.x, monitor, may_hand_over=False)
 
 
+def work_so_far(problem: HostProblem) -> float:
+    """Return the work of all quasi-Newton steps of a call, in array entries."""
+    cost = cost_of(problem)
+    return problem.objective.calls["gradient"] * (cost.gradient_work + _UPDATE_WORK_PER_VARIABLE * cost.n)
+
+
+def limit_detection(problem: HostProblem, budget: float) -> None:
+    """Let the problem's functions detect their sparsity only for this much work."""
+    for function in problem.unstacked_functions:
+        function.detection_budget = budget
+
+
 def can_finish_by_newton(problem: HostProblem) -> bool:
-    """Return False for a large network with kinks, whose relaxation would take far longer than the whole run."""
-    is_network_with_kinks = _cost_of(problem).program.multiplies_matrices and not problem.objective.function.is_smooth
-    return not is_network_with_kinks or is_dense_spectrum_affordable(problem, len(problem.lower))
+    """Return False where Newton's method would take far longer than the whole run.
+
+    That holds for the relaxation of a large network's kinks, and for an interior-point method without a cheap factor.
+    """
+    cost = cost_of(problem)
+    is_smooth = all(function.is_smooth for function in problem.functions)
+    if cost.program.multiplies_matrices and not is_smooth and not is_dense_spectrum_affordable(problem, cost.n):
+        return False
+    if problem.constraints is None:
+        return True
+
+    budget = max(_MIN_BARRIER_WORK, work_so_far(problem))
+    limit_detection(problem, budget)
+    function = problem.objective.function
+    start = problem.flat_start
+    is_affordable = _BARRIER_STEPS * cost.work <= budget or function.has_short_columns(start)
+    return is_affordable and function.has_matrices(start)
 
 
-def finish_by_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> None:
-    """Finish a run from `x` by the trust-region Newton method. A network gets only a budget of Hessian products.
+def finish_by_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> np.ndarray | None:
+    """Finish a run from `x` by Newton's method, and return the multipliers of its constraints.
 
-    A network may have no minimum that Newton's method can reach, and the step limit would take hours.
+    A network gets only a budget of Hessian products. It may have no minimum that Newton's method can reach, and the
+    step limit would take hours.
     """
     calls = problem.objective.calls
-    cost = _cost_of(problem)
-    budget = max(_MIN_FINISHING_PRODUCTS, _MIN_FINISHING_WORK / cost.gradient_work)
-    max_products = monitor.notes.setdefault("max_products", calls["hvp"] + budget)  # A resumed run keeps its limit.
-    monitor.name_algorithm("trust-region")
-    is_network = cost.program.multiplies_matrices
-    with monitor.handing_over_if(lambda: is_network and calls["hvp"] > max_products):
-        solve_with_kinks(trust_region_on_host, problem, x, monitor)
+    cost = cost_of(problem)
+    notes = monitor.notes  # A resumed run keeps its limits.
+    limit_detection(problem, notes.setdefault("detection_budget", max(_MIN_FINISHING_WORK, work_so_far(problem))))
+    min_products = _MIN_FINISHING_PRODUCTS if problem.constraints is None else _BARRIER_STEPS * cost.n
+    budget = max(min_products, _MIN_FINISHING_WORK / cost.gradient_work)
+    max_products = notes.setdefault("max_products", calls["hvp"] + budget)
 
+    def is_over_budget() -> bool:
+        return cost.program.multiplies_matrices and calls["hvp"] > max_products
 
-def _cost_of(problem: HostProblem) -> HessianCost:
-    cost = problem.objective.function.hessian_cost
-    assert cost is not None  # The plan has chosen this module's methods by it.
-    return cost
+    with monitor.handing_over_if(is_over_budget):
+        if problem.constraints is None:
+            monitor.name_algorithm("trust-region")
+            return solve_with_kinks(trust_region_on_host, problem, x, monitor)
+        monitor.name_algorithm("filter-line-search")
+        run = functools.partial(solve_with_kinks, barrier_on_host, problem, x, monitor)
+        return run_keeping_best_point(run, x, monitor, is_cut_short=is_over_budget)
 
 
 # ---- quasi-Newton steps ------------------------------------------------------------------------------
@@ -118,73 +181,89 @@ def _run_quasi_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMon
 
     A line search may fail because the estimate of the Hessian is spoiled, so the method then restarts with a new one.
     """
+    objective = problem.objective
+    values: list[float] = []
     while True:
         restart_step = monitor.notes.setdefault("first_step_of_estimate", monitor.step)  # Checkpoints store the notes.
-        for _ in iterate_quasi_newton(_build_method(problem), x, monitor):
-            if _has_value_settled(monitor):
+
+        # Nearly every trial is accepted, so its gradient is computed with its value, and then read from the cache.
+        method = build_quasi_newton(
+            problem, lambda x: objective.first_order(x)[0], lambda x: objective.function.jacobian(x)[0]
+        )
+        step = GrowingSamples(method, objective, monitor.notes).step
+        for previous, current in iterate_quasi_newton(method, x, monitor, step):
+            values += [float(value) for value, *_ in monitor.history_rows[len(values) :]]
+            if has_settled(problem, values, previous.x, current.x):
                 monitor.termination = Ending.CONVERGED
                 return
-            if may_hand_over and _is_progress_poor(monitor):
+            if may_hand_over and is_progress_poor(monitor):
                 return
 
         # No iterate was recorded if the initial value or gradient is not finite. To record it ends the run as diverged.
         if not monitor.history_rows:
-            value, gradient = problem.objective.first_order(x)
+            value, gradient = objective.first_order(x)
             monitor(x, value, np.linalg.norm(gradient))
         if monitor.has_ended:
             return
 
         # If even a fresh estimate has failed within a few steps, the value cannot be lowered further.
-        if monitor.step - restart_step < _CONVERGENCE_WINDOW:
+        if monitor.step - restart_step < CONVERGENCE_WINDOW:
             monitor.termination = Ending.CONVERGED
             return
         monitor.notes["first_step_of_estimate"] = monitor.step
         x = monitor.x
 
 
-def _build_method(problem: HostProblem) -> QuasiNewton:
-    """Return the quasi-Newton method for a problem, without any curvature yet."""
-    objective = problem.objective
+def build_quasi_newton(
+    problem: HostProblem, value: Callable[[np.ndarray], float], gradient: Callable[[np.ndarray], np.ndarray]
+) -> QuasiNewton:
+    """Return the quasi-Newton method for a function of the problem's variables, without any curvature yet."""
     box = Box(problem.lower, problem.upper) if problem.is_bounded else Box()
     is_dense = keeps_dense_inverse(problem)
     num_pairs = int(np.clip(_MAX_PAIR_ENTRIES // len(problem.lower), *_PAIR_RANGE))
     return QuasiNewton(
-        # Nearly every trial is accepted, so its gradient is computed with its value, and then read from the cache.
-        value=lambda x: objective.first_order(x)[0],
-        gradient=lambda x: objective.function.jacobian(x)[0],
+        value,
+        gradient,
         inverse=DenseInverse() if is_dense else LimitedInverse(num_pairs),
         project=problem.clip_to_bounds,
         is_free=box.is_free,
-        relative_value_error=_VALUE_ERROR_IN_EPSILONS * problem.machine_epsilon,
+        relative_value_error=VALUE_ERROR_IN_EPSILONS * problem.machine_epsilon,
         # A dense estimate learns a kink only from steps that cross it, which bisection finds.
-        interpolates=objective.function.is_smooth or not is_dense,
+        interpolates=all(function.is_smooth for function in problem.functions) or not is_dense,
     )
 
 
-def _has_value_settled(monitor: IterationMonitor) -> bool:
-    """Return whether the latest steps have gained only rounding errors or, across kinks, hardly anything."""
-    eps = monitor.problem.machine_epsilon
-    value = _value_at(monitor, monitor.step)
-
-    # Without a floor, a value that converges to 0 would seem to become ever more accurate.
-    value_scale = max(abs(value), eps * abs(monitor.first_value))
-
-    def has_gained_at_most(fraction: float, window: int) -> bool:
-        return monitor.step >= window and _value_at(monitor, monitor.step - window) - value <= fraction * value_scale
-
-    if has_gained_at_most(max(_MIN_SMOOTH_DECREASE, _VALUE_ERROR_IN_EPSILONS * eps), _CONVERGENCE_WINDOW):
-        return True
-    may_have_kinks = not monitor.problem.objective.function.is_smooth or _cost_of(monitor.problem).program.has_norm
-    return may_have_kinks and has_gained_at_most(_MIN_KINK_DECREASE, _KINK_WINDOW)
-
-
-def _is_progress_poor(monitor: IterationMonitor) -> bool:
-    """Return whether the run has cost a few Newton steps, and its second half has made no good progress."""
-    newton_step_cost = min(_cost_of(monitor.problem).in_gradients, _MAX_NEWTON_STEP_COST)
-    min_steps = max(_MIN_STEPS_BEFORE_NEWTON, _HESSIANS_BEFORE_NEWTON * newton_step_cost)
-    if monitor.step < min_steps or monitor.step % _PROGRESS_CHECK_INTERVAL:
+def is_progress_poor(monitor: IterationMonitor) -> bool:
+    """Return whether the run has cost as much as Newton's method, and its second half has made no good progress."""
+    if monitor.step % _PROGRESS_CHECK_INTERVAL or _has_fallen_tenfold_since(monitor, monitor.step // 2):
         return False
-    return not _has_fallen_tenfold_since(monitor, monitor.step // 2)
+    problem = monitor.problem
+    newton_step_cost = min(cost_of(problem).in_gradients, _MAX_NEWTON_STEP_COST)
+    if monitor.step >= max(_MIN_STEPS_BEFORE_NEWTON, _HESSIANS_BEFORE_NEWTON * newton_step_cost):
+        return True
+
+    if problem.constraints is not None and cost_of(problem).program.multiplies_matrices:
+        return False
+
+    # A sparse factor costs little more than the detection of its pattern.
+    price = problem.objective.function.detection_work
+    if problem.constraints is None and _shows_no_end(monitor):
+        price *= _STIFF_DISCOUNT
+    elif monitor.step < _MIN_STEPS_BEFORE_NEWTON:
+        return False
+    return work_so_far(problem) >= price and _is_sparse(monitor)
+
+
+def _shows_no_end(monitor: IterationMonitor) -> bool:
+    """Return whether the gain of a step has not fallen since the run's second quarter, as on a stiff problem."""
+    at_quarter, at_half, latest = (_value_at(monitor, monitor.step // divisor) for divisor in (4, 2, 1))
+    return at_half - latest >= 1.5 * (at_quarter - at_half)  # A constant gain has the ratio 2.
+
+
+def _is_sparse(monitor: IterationMonitor) -> bool:
+    if "is_sparse" not in monitor.notes:
+        monitor.notes["is_sparse"] = monitor.problem.objective.function.has_short_columns(monitor.x)
+    return bool(monitor.notes["is_sparse"])
 
 
 def _has_fallen_tenfold_since(monitor: IterationMonitor, step: int) -> bool:
@@ -226,9 +305,19 @@ def _run_newton_while_it_pays(problem: HostProblem, monitor: IterationMonitor) -
         return has_lost
 
     with monitor.handing_over_if(judge_finished_window):
-        trust_region_on_host(problem, monitor.x, monitor)
+        trust_region_on_host(_for_gauss_newton(problem, monitor.x), monitor.x, monitor)
     monitor.restart_state = None  # A checkpoint of this phase is of no use to the next.
     return has_lost
+
+
+def _for_gauss_newton(problem: HostProblem, x: np.ndarray) -> HostProblem:
+    """Return a fit as its sum of squares, whose Jacobian the standard errors need anyway. Other problems stay."""
+    squares = problem.objective.as_squares
+    if squares is None or not squares.function.has_matrices(x):
+        return problem
+    squares.calls = problem.objective.calls
+    squares.function.jacobian(x)  # A resumed run must read the residuals from the same program.
+    return dataclasses.replace(problem, objective=squares)
 
 
 def _has_window_paid(monitor: IterationMonitor) -> bool:
@@ -236,7 +325,7 @@ def _has_window_paid(monitor: IterationMonitor) -> bool:
     notes = monitor.notes
     first_step = int(notes["window_step"])
     products = monitor.problem.objective.calls["hvp"] - notes["window_products"]
-    cost_in_gradients = products * _cost_of(monitor.problem).gradients_per_product
+    cost_in_gradients = products * cost_of(monitor.problem).gradients_per_product
     decrease = _value_at(monitor, first_step) - _value_at(monitor, monitor.step)
     quasi_newton_decrease = notes["decrease_to_beat"] * cost_in_gradients
     return decrease >= quasi_newton_decrease or _has_fallen_tenfold_since(monitor, first_step)

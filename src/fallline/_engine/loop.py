@@ -25,6 +25,7 @@ from .named_arrays import NamedArrays, extract_section, join_sections
 from .problem.problem import HostProblem
 
 __all__ = [
+    "FinalPoint",
     "HostMethod",
     "HostState",
     "IterationMonitor",
@@ -116,6 +117,14 @@ class Run(NamedTuple):
         return self._replace(
             status=status, history=history, start=previous_run.start, first_value=previous_run.first_value
         )
+
+
+class FinalPoint(NamedTuple):
+    """A point at which a run ends instead of at its last iterate, with its metrics and the reason."""
+
+    x: np.ndarray
+    metrics: Sequence[Scalar]
+    remark: str = ""
 
 
 class Restart(NamedTuple):
@@ -217,6 +226,8 @@ class IterationMonitor:
 
         self._handover_tests = list[Callable[[], bool]]()
         self.notes = dict[str, float]()  # what a method of several phases remembers; each restart point stores it
+        self.array_notes = dict[str, np.ndarray]()
+        self.final_point: FinalPoint | None = None
         self.algorithm_ids: tuple[str, ...] = ()  # those that have run, in their order
 
         self.step = -1  # the initial point will be step 0
@@ -326,9 +337,10 @@ class IterationMonitor:
     @property
     def metrics(self) -> dict[str, np.floating]:
         """Measures of the last point, by name."""
-        return {
-            name: self.problem.dtype.type(a) for name, a in zip(self.metric_names, self.history_rows[-1], strict=False)
-        }
+        return self._name_metrics(self.history_rows[-1])
+
+    def _name_metrics(self, row: Sequence[Scalar]) -> dict[str, np.floating]:
+        return {name: self.problem.dtype.type(a) for name, a in zip(self.metric_names, row, strict=False)}
 
     def _extra_value(self, name: str) -> Scalar:
         """Return the current value of a recorded scalar that is no measure; NaN if the method does not have it."""
@@ -348,6 +360,8 @@ class IterationMonitor:
         history = {name: table[:, column_names.index(name)] for name in self.recorded_names}
         history["step"] = np.arange(self.step + 1)
 
+        final_point = self.final_point or FinalPoint(self.x, self.history_rows[-1])
+
         # The status says how the run has ended. If a stopping rule has ended it, `test` is its index in `tests`.
         rule_descriptions = tuple(rule.describe() for rule in self.stopping_rules)
         status = Status(
@@ -356,11 +370,12 @@ class IterationMonitor:
             test=np.int32(self.stopping_test_index),
             rule_descriptions=rule_descriptions,
             solver=self.name,
+            cause=final_point.remark,
             algorithm_ids=self.algorithm_ids,
         )
         return Run(
-            x=self.x,
-            measures=self.metrics,
+            x=final_point.x,
+            measures=self._name_metrics(final_point.metrics),
             status=status,
             history=history,
             multipliers=multipliers,
@@ -387,6 +402,7 @@ class IterationMonitor:
             "method": get_state(),
             "monitor": monitor_arrays,
             "notes": self.notes,
+            "array_notes": self.array_notes,
             "rules": rule_arrays,
             "problem": self.problem.export_state(),
         }
@@ -409,6 +425,7 @@ class IterationMonitor:
         self.x = restart.arrays["monitor/x"]
         self.restart_state = extract_section(restart.arrays, "method")
         self.notes = {name: float(note) for name, note in extract_section(restart.arrays, "notes").items()}
+        self.array_notes = dict(extract_section(restart.arrays, "array_notes"))
         self.start_time -= float(restart.arrays["monitor/seconds"])
         tree = jax.tree.structure(self.rule_states)
         self.rule_states = tree.unflatten([restart.arrays[f"rules/{i}"] for i in range(tree.num_leaves)])

@@ -6,6 +6,7 @@ The problem chooses; `checkpoint=`, `record=` and the entry point do not.
 
 from __future__ import annotations
 
+import dataclasses
 import enum
 import functools
 from collections.abc import Callable
@@ -15,25 +16,28 @@ import numpy as np
 
 from ..core.errors import call_or_raise_input_error
 from ..core.objectives.oracles import Oracles
+from ..core.tracing._derivative_work import DerivativeWork
 from .problem.compiled import Compiled
 from .problem.functions import MAX_DENSE_VARIABLES
 from .problem.hessian_cost import HessianCost
 from .problem.matrices import dense, equilibrated, scaled
-from .problem.problem import HostProblem
+from .problem.problem import Constraints, HostProblem
 
 __all__ = [
     "MAX_DENSE_SPECTRUM_SIZE",
     "MAX_SMALL_PROBLEM_SIZE",
     "PLANS",
     "Algorithm",
+    "CostJudge",
     "CurvatureSource",
     "LinearAlgebra",
     "Plan",
     "ProblemTraits",
     "choose_plan",
+    "cost_of",
     "is_dense_spectrum_affordable",
-    "is_hessian_costly",
     "keeps_dense_inverse",
+    "uses_products",
 ]
 
 # variables and constraints up to which dense compiled derivatives of the constraints take seconds
@@ -46,6 +50,7 @@ _MAX_CHEAP_HESSIAN_COST = 40
 _MAX_NETWORK_HESSIAN_COST = 6
 _MAX_NETWORK_JACOBIAN_COST = 15  # Gauss–Newton steps cope better there.
 _MIN_HEAVY_HESSIAN_WORK = 5e7  # array entries, or a fifth of a second; from here on the lowest limit applies too
+_MAX_STENCIL_WORK = 100  # array entries for each variable; a model of data has many more
 _MAX_FACTORIZED_HESSIAN_COST = 2000  # in gradients: twice the longest step by conjugate gradients
 _LANCZOS_COST = 700  # in gradients, of a typical certificate from products
 _NEGLIGIBLE_HESSIAN_WORK = 3e8  # array entries, which take about a second
@@ -62,6 +67,7 @@ class Algorithm(enum.StrEnum):
     INTERIOR_POINT = "trust-region interior point"
     NONSMOOTH_SEARCH = "BFGS across kinks"
     QUASI_NEWTON = "quasi-Newton"
+    AUGMENTED_LAGRANGIAN = "augmented Lagrangian"
     NEWTON_FINISH = "trust region within a budget"
 
 
@@ -96,6 +102,7 @@ class ProblemTraits:
         self.has_kinks = not all(function.is_smooth for function in problem.functions)
 
         cost = problem.objective.function.hessian_cost
+        self.descends_first = cost is not None
         self.has_costly_hessian = cost is not None and not self.is_constrained
         self.hessian_in_gradients = 0.0 if cost is None else cost.in_gradients
 
@@ -161,12 +168,19 @@ class Plan(NamedTuple):
         return self.linear_algebra is LinearAlgebra.DENSE or CurvatureSource.FACTORIZATION in self.curvature_sources
 
 
-_TRUST_REGION, _BARRIER, _INTERIOR_POINT, _, _QUASI_NEWTON, _ = Algorithm
+_TRUST_REGION, _BARRIER, _INTERIOR_POINT, _, _QUASI_NEWTON, _AUGMENTED_LAGRANGIAN, _ = Algorithm
 _DENSE, _FACTORIZED, _PRODUCTS = LinearAlgebra
 _FACTORIZATION, _SPECTRUM = CurvatureSource
 
 # The first row that applies counts.
 PLANS = (
+    Plan(
+        "constraints; a costly Hessian",
+        lambda p: p.is_constrained and p.descends_first,
+        (_AUGMENTED_LAGRANGIAN,),
+        _FACTORIZED,
+        (_FACTORIZATION,),
+    ),
     Plan(
         f"constraints; JAX; up to {MAX_SMALL_PROBLEM_SIZE} variables and constraints; float32; "
         "kinks, or a constraint that is no `LinearConstraint`",
@@ -227,20 +241,59 @@ PLANS = (
 )
 
 
-def is_hessian_costly(cost: HessianCost, *, has_kinks: bool) -> bool:
-    """Return whether quasi-Newton steps are likely to reach a minimum sooner than Newton's."""
-    program = cost.program
-    if not cost.is_dense:
-        # Other sparse Hessians are mostly those of stiff differential operators, which need their factor.
-        return program.multiplies_matrices and cost.in_gradients > _MAX_CHEAP_HESSIAN_COST
-    if program.multiplies_matrices:
-        return cost.in_gradients > (_MAX_NETWORK_JACOBIAN_COST if cost.is_gauss_newton else _MAX_NETWORK_HESSIAN_COST)
+@dataclasses.dataclass(frozen=True)
+class CostJudge:
+    """The decision whether a problem of `n` variables with these `constraints` descends before it buys a Hessian."""
 
-    # The kinks of a regression are mostly convex, and their relaxation soon ends exactly on them.
-    if program.is_mostly_linear and (has_kinks or program.has_norm):
-        return False
-    is_heavy = not cost.is_gauss_newton and cost.work >= _MIN_HEAVY_HESSIAN_WORK
-    return cost.in_gradients > (_MAX_NETWORK_HESSIAN_COST if is_heavy else _MAX_CHEAP_HESSIAN_COST)
+    n: int
+    constraints: Constraints | None = None
+
+    def __call__(
+        self, work: DerivativeWork, *, is_smooth: bool = True, is_squares: bool = False, is_batched: bool = True
+    ) -> HessianCost | None:
+        """Return the cost of a dense Hessian for an objective of this `work`, or None if Newton's method begins."""
+        constraints = self.constraints
+        if constraints is not None:
+            work = work.plus(constraints.function.work)
+            is_smooth &= constraints.function.is_smooth
+        cost = HessianCost(work, self.n, is_batched=is_batched)
+        if self._is_cheap(cost._replace(is_gauss_newton=is_squares and constraints is None)):
+            return None
+        if constraints is not None and constraints.keep_feasible.any():  # Only a barrier keeps them.
+            return None
+
+        # Across kinks and under constraints a descent converges only slowly. A regression or a discretized equation
+        # would need Newton's method in the end, and its set-up costs no more than such a descent.
+        converges_slowly = not is_smooth or work.has_norm or constraints is not None
+        is_stencil = self.n > MAX_DENSE_VARIABLES and work.evaluation <= _MAX_STENCIL_WORK * self.n
+        has_simple_structure = not work.multiplies_matrices and (work.is_mostly_linear or is_stencil)
+        return None if converges_slowly and has_simple_structure else cost
+
+    @staticmethod
+    def _is_cheap(cost: HessianCost) -> bool:
+        if cost.program.multiplies_matrices:
+            limit = _MAX_NETWORK_JACOBIAN_COST if cost.is_gauss_newton else _MAX_NETWORK_HESSIAN_COST
+        else:
+            is_heavy = not cost.is_gauss_newton and cost.work >= _MIN_HEAVY_HESSIAN_WORK
+            limit = _MAX_NETWORK_HESSIAN_COST if is_heavy else _MAX_CHEAP_HESSIAN_COST
+        return cost.in_gradients <= limit
+
+
+def cost_of(problem: HostProblem) -> HessianCost:
+    """Return the cost of the Hessian of a problem that descends first."""
+    cost = problem.objective.function.hessian_cost
+    assert cost is not None
+    return cost
+
+
+def uses_products(problem: HostProblem, x: np.ndarray) -> bool:
+    """Return whether Newton's steps come from conjugate gradients, because no factor of the Hessian is affordable."""
+    function = problem.objective.function
+    if not function.has_matrices(x):
+        return True
+    cost = function.hessian_cost
+    is_dense_too_costly = cost is not None and cost.in_gradients > _MAX_FACTORIZED_HESSIAN_COST
+    return is_dense_too_costly and not function.has_sparse_curvature(x)
 
 
 def keeps_dense_inverse(problem: HostProblem) -> bool:
@@ -257,7 +310,7 @@ def is_dense_spectrum_affordable(problem: HostProblem, n: int) -> bool:
     cost = problem.objective.function.hessian_cost
     if cost is None:
         return True
-    free_cost = cost._replace(n=n, products=n)
+    free_cost = cost._replace(n=n)
     return free_cost.work <= _NEGLIGIBLE_HESSIAN_WORK or free_cost.in_gradients <= _LANCZOS_COST
 
 

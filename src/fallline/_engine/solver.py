@@ -28,6 +28,7 @@ from .certificate.examine import certify_point
 from .certificate.limits import CertificateLimits
 from .certificate.rule import default_tolerance
 from .compiled_solver import DEFAULT_STEPS, CompiledSolver
+from .constrained.augmented_lagrangian import descend_under_constraints
 from .constrained.barrier_host import barrier_on_host
 from .constrained.interior_point_host import interior_point_on_host, is_interior_point_restart
 from .costly_hessian import can_finish_by_newton, descend_by_quasi_newton, finish_by_newton
@@ -71,6 +72,7 @@ _METHODS: dict[Algorithm, tuple[str, HostMethod]] = {
     Algorithm.INTERIOR_POINT: ("InteriorPoint", interior_point_on_host),
     Algorithm.NONSMOOTH_SEARCH: ("BFGS", nonsmooth_search),
     Algorithm.QUASI_NEWTON: ("QuasiNewton", descend_by_quasi_newton),
+    Algorithm.AUGMENTED_LAGRANGIAN: ("AugmentedLagrangian", descend_under_constraints),
     Algorithm.NEWTON_FINISH: ("TrustRegion", finish_by_newton),
 }
 
@@ -449,7 +451,9 @@ def _is_unresolved(certificate: Certificate) -> bool:
 
 def _check_kkt_matrix_fits(problem: HostProblem, x: np.ndarray) -> None:
     """Raise an `InputError` if a constrained problem needs a dense KKT matrix that would not fit into memory."""
-    if problem.constraints is None or all(function.has_matrices(x) for function in problem.functions):
+    if problem.constraints is None or problem.objective.function.hessian_cost is not None:
+        return
+    if all(function.has_matrices(x) for function in problem.functions):
         return
     num_constraints = len(problem.constraints.lower_limits)
     description = f"{len(x)} variables with dense derivatives and {num_constraints} constraints"

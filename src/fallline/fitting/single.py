@@ -10,7 +10,6 @@ import numpy as np
 from .._deprecated import serve_old_names
 from .._engine.certificate.examine import is_factorized_minimum
 from .._engine.loop import Run, RunOptions
-from .._engine.problem.conversion import HessianUse
 from .._engine.problem.problem import HostProblem
 from .._engine.problem.specification import ProblemSpec
 from .._engine.solver import DEFAULT_STEPS, MIN_RELATIVE_DECREASE, DefaultSolver, Solved
@@ -61,7 +60,7 @@ def build_host_problem(task: Task, residuals: Residuals, start: np.ndarray) -> H
         constraints=constraints,
         lower=task.lower,
         upper=task.upper,
-        hessian_use=HessianUse.AT_EACH_STEP,
+        may_descend_first=False,
     ).to_host_problem()
     return dataclasses.replace(problem, given_names=task.model.names)
 

@@ -62,6 +62,7 @@ class DenseInverse:
         curvature = s @ y
         if self._matrix is None:
             self._matrix = curvature / (y @ y) * np.eye(len(s), order="F")
+            self._factor = 1.0
         elif model_curvature > curvature:
             self._factor *= model_curvature / curvature
         if self._factor > _MAX_FACTOR:
@@ -72,6 +73,10 @@ class DenseInverse:
         predicted_step = self.multiply(y)
         w = ((1 + y @ predicted_step / curvature) / 2 * s - predicted_step) / curvature
         self._matrix = dsyr2(1 / self._factor, s, w, a=self._matrix, overwrite_a=True)
+
+    def scale(self, factor: float) -> None:
+        """Multiply H by a positive number."""
+        self._factor *= factor
 
     def export_state(self) -> dict[str, np.ndarray]:
         """Return a copy of the estimate for a checkpoint."""

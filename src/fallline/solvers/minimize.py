@@ -17,7 +17,6 @@ from .._engine.certificate.by_spectrum.large_models import keep_module_precision
 from .._engine.compiled_solver import DEFAULT_STEPS, CompiledSolver
 from .._engine.loop import RunOptions
 from .._engine.multistart import draw_starts, flatten_starts, solve_from_starts
-from .._engine.problem.conversion import HessianUse
 from .._engine.problem.problem import HostProblem
 from .._engine.problem.programs import NO_DERIVATIVE_ERRORS
 from .._engine.problem.specification import ProblemSpec, find_processes, full_precision, open_host_problem
@@ -330,10 +329,9 @@ def _run_default_on_host(
     """
     compile_seconds_before = compile_clock.seconds
 
-    # A stored run continues in its precision and with its algorithm, although an earlier release had other defaults.
+    # A stored run continues in its precision, although an earlier release had other defaults.
     saved = _read_if_present(checkpoint)
-    if revision_of_run("default solver", saved) == 1:
-        spec = dataclasses.replace(spec, hessian_use=HessianUse.AT_EACH_STEP)
+    revision_of_run("default solver", saved)  # It refuses a run of a later release.
 
     with (
         open_host_problem(spec, may_use_float64=saved is None or not _is_float32(saved.x)) as problem,

@@ -53,6 +53,14 @@ class AugmentedLagrangian(Function):
         jacobian = self.constraints.function.jacobian(x)
         return (self.objective.gradient(x) + self.updated_multipliers(x) @ jacobian)[None]
 
+    def value_and_gradient(self, x: np.ndarray) -> tuple[float, np.ndarray]:
+        """Return the value and the gradient, from one product with the constraints' Jacobian and no matrix."""
+        gradient = self.objective.gradient(x)
+        multipliers = self.updated_multipliers(x)
+        if multipliers.any() and np.isfinite(multipliers).all():
+            gradient = gradient + self.constraints.function.pull_back(x, multipliers)
+        return float(self.values(x)[0]), gradient
+
     def _active_penalties(self, x: np.ndarray) -> np.ndarray:
         """Return the penalties, with 0 for the inactive inequalities."""
         is_equation = self.constraints.lower_limits == self.constraints.upper_limits

@@ -26,7 +26,7 @@ from ...core.tracing.fingerprint import fingerprint
 from ...core.tracing.program import StaticPart
 from ..named_arrays import NamedArrays, extract_section, join_sections
 from .differences import Numerical
-from .fill import prefers_products
+from .fill import MIN_ROWS_FOR_FILL_TEST, prefers_products
 from .functions import MAX_DENSE_VARIABLES, Function
 from .linearized import MIN_WORK_TO_LINEARIZE, linearize_gradient
 from .matrices import Matrix, as_csr, entries, is_dense, submatrix
@@ -42,7 +42,7 @@ from .programs import (
     shared_derivative,
     value_mode,
 )
-from .sparsity import MAX_SPARSE_DENSITY, Coloring, VerifiedColoring, detected
+from .sparsity import DETECTION_SLOWDOWN, MAX_DETECTION_WORK, MAX_SPARSE_DENSITY, Coloring, VerifiedColoring, detected
 
 __all__ = ["Compiled", "OutputFunction"]
 
@@ -63,6 +63,7 @@ _MAX_ASYMMETRY = 1e-3  # of a Hessian, relative to its largest entry; far above 
 _BYTES_PER_JACOBIAN_ENTRY = 16.0  # for two copies in float64
 _BYTES_PER_HESSIAN_ENTRY = 32.0  # for four copies in float64
 _PROBE_STEP = 1e-2  # relative; it changes each gradient entry that depends on the variable, also in float32
+_MAX_SHORT_COLUMN = 40  # entries; the widest common stencil has 27
 _NUM_PROBED_COLUMNS = 5  # their median is that of a typical column, also if one is dense
 
 
@@ -148,6 +149,10 @@ class Compiled(Function):
 
         # The colorings of the Jacobian and of the Hessian are found on demand.
         self._colorings: tuple[VerifiedColoring | None, VerifiedColoring | None] | None = None
+
+        # If conjugate gradients may replace a sparse factor, its fill is tested on demand. The point is fixed, so that
+        # a resumed run decides alike.
+        self.fill_test_point: np.ndarray | None = None
         self._clear_point_caches()
 
     def _clear_point_caches(self) -> None:
@@ -262,15 +267,23 @@ class Compiled(Function):
         """Whether one program computes both, which saves a compilation."""
         return self.n <= _MAX_FUSED_VARIABLES and self._is_tiny
 
-    def _choose_compiler(self, mode: DifferentiationMode) -> type[BoundedCacheJit] | None:
+    @property
+    def _takes_values_from_gradient(self) -> bool:
+        """Whether values come from the gradient's program. Quasi-Newton steps need too few to repay another one."""
+        return self.is_scalar and self.hessian_cost is not None and reverse_mode not in self._missing_modes
+
+    @property
+    def _repays_linearization(self) -> bool:
+        return self._work_estimate >= MIN_WORK_TO_LINEARIZE
+
+    def _choose_compiler(self) -> type[BoundedCacheJit] | None:
         """Return a variant of `jax.jit` that compiles a derivative with fewer optimizations, or None for all."""
         if self._is_tiny:
             return QuickCompileJit
 
-        # Quasi-Newton steps run only the gradient (reverse mode) often enough to repay all optimizations.
+        # The medium effort compiles the gradient of a model in half the time, and it runs about as fast.
         takes_quasi_newton_steps = self.hessian_cost is not None
-        is_run_rarely = takes_quasi_newton_steps and mode is not reverse_mode
-        return MatmulHeavyJit if is_run_rarely else None
+        return MatmulHeavyJit if takes_quasi_newton_steps else None
 
     @property
     def gains_from_blocks(self) -> bool:
@@ -296,13 +309,19 @@ class Compiled(Function):
         self, mode: DifferentiationMode, x: np.ndarray, *arrays: np.ndarray
     ) -> tuple[Array | None, Array | None] | None:
         """Run a mode of differentiation on `x` and its seeds. Return None if JAX cannot take that derivative."""
+        return self.run_on_data(self.data, mode, x, *arrays)
+
+    def run_on_data(
+        self, data: list[Array], mode: DifferentiationMode, x: np.ndarray, *arrays: np.ndarray
+    ) -> tuple[Array | None, Array | None] | None:
+        """Run a mode of differentiation with other `data` of the same shapes."""
         if mode in self._missing_modes:
             return None
         check_interruption()
         key = mode, len(arrays[0]) if arrays else 0
         if key not in self._derivatives:
-            self._derivatives[key] = shared_derivative(self.signature, *key, self._choose_compiler(mode))
-        result = self._derivatives[key](self.data, *(np.asarray(a, self.dtype) for a in (x, *arrays)))
+            self._derivatives[key] = shared_derivative(self.signature, *key, self._choose_compiler())
+        result = self._derivatives[key](data, *(np.asarray(a, self.dtype) for a in (x, *arrays)))
         if result is None:
             self._missing_modes.add(mode)
         return result
@@ -365,15 +384,18 @@ class Compiled(Function):
     # ---- values ------------------------------------------------------------------------------------
 
     def values_without_derivatives(self, x: np.ndarray) -> np.ndarray:
-        """The values, from a program that computes no derivative."""
-        result = self._run_trial(value_mode, x)
+        """Return the values, and keep nothing in the caches."""
+        result = self._run_trial(reverse_mode, x, _identity(1)) if self._takes_values_from_gradient else None
+        result = result or self._run_trial(value_mode, x)
         assert result is not None
         return np.asarray(result[0], np.float64)[: self.num_outputs]
 
     def values(self, x: np.ndarray) -> np.ndarray:
         """Return the cached values at `x`. A tiny function computes its Jacobian with them."""
         key = x.tobytes()
-        if self._cached_linearization[0] != key and self._fuses_values_with_jacobian:
+        if self._cached_linearization[0] != key and (
+            self._fuses_values_with_jacobian or self._takes_values_from_gradient
+        ):
             self._linearize(x)
         if self._cached_linearization[0] == key:
             return self._cached_linearization[1]
@@ -413,6 +435,13 @@ class Compiled(Function):
 
         self._may_have_nan = False
         return jacobian
+
+    def pull_back(self, x: np.ndarray, weights: np.ndarray) -> np.ndarray:
+        result = self._run_in_blocks(reverse_mode, x, self._pad_weights(weights)[None])
+        if result is None or np.isnan(result[1]).any():  # The Jacobian falls back on differences.
+            return super().pull_back(x, weights)
+        self._note_method("automatic differentiation")
+        return result[1][0]
 
     def _note_method(self, description: str) -> None:
         """Add a way of computing derivatives to those that the result reports, each once and in order."""
@@ -672,7 +701,7 @@ class Compiled(Function):
         @functools.cache
         def linearize() -> Callable[[np.ndarray], np.ndarray] | None:
             """Linearize the gradient at the first product, if the problem is large enough for that to pay."""
-            if self._work_estimate < MIN_WORK_TO_LINEARIZE or self._missing_modes:
+            if not self._repays_linearization or self._missing_modes:
                 return None
             return linearize_gradient(
                 self.signature, self.data, x.astype(self.dtype), self._pad_weights(weights).astype(self.dtype)
@@ -691,9 +720,23 @@ class Compiled(Function):
 
     # ---- sparsity ----------------------------------------------------------------------------------
 
+    @property
+    def detection_work(self) -> float:
+        return DETECTION_SLOWDOWN * self.work.evaluation
+
+    @property
+    def _may_detect_sparsity(self) -> bool:
+        return self.n > MAX_DENSE_VARIABLES and self.detection_work <= min(self.detection_budget, MAX_DETECTION_WORK)
+
     def has_matrices(self, x: np.ndarray) -> bool:
+        if self.fill_test_point is not None and self.n >= MIN_ROWS_FOR_FILL_TEST and self._may_detect_sparsity:
+            self._estimate_fill(self.fill_test_point)
+            self.fill_test_point = None
         is_small = self.n <= _MAX_FACTORIZED_VARIABLES and self.n * self.padded_size <= _MAX_JACOBIAN_ENTRIES
-        return not self.has_large_fill_in and (is_small or self._get_colorings(x)[1] is not None)
+        return not self.has_large_fill_in and (is_small or self.has_sparse_curvature(x))
+
+    def has_sparse_curvature(self, x: np.ndarray) -> bool:
+        return self._get_colorings(x)[1] is not None
 
     def detect_sparsity(self, x: np.ndarray) -> None:
         """Detect the patterns now, so that functions `with_data` share them."""
@@ -702,7 +745,9 @@ class Compiled(Function):
     def _get_colorings(self, x: np.ndarray) -> tuple[VerifiedColoring | None, VerifiedColoring | None]:
         """The colorings of the Jacobian and of the curvature, each None where that matrix is dense."""
         if self._colorings is None:
-            structure = _SparsityStructure() if self.n <= MAX_DENSE_VARIABLES else self._find_structure(x)
+            if not self._may_detect_sparsity:
+                return None, None
+            structure = self._find_structure(x)
             eps = float(np.finfo(self.dtype).eps)
             self._colorings = (
                 structure.jacobian and VerifiedColoring(structure.jacobian, eps, is_symmetric=False),
@@ -718,20 +763,21 @@ class Compiled(Function):
             shared.is_known = True
         return shared
 
-    def estimate_fill(self, x: np.ndarray) -> bool:
-        """Use only products with the Hessian of an objective if its factor would fill in; whether it would."""
-        exact = self._exact_products(self._draw_nearby_point(x), np.ones(1))
+    def _estimate_fill(self, x: np.ndarray) -> None:
+        """Use only products with the Hessian of an objective if its factor would fill in."""
+        exact = self._exact_products(self.draw_nearby_point(x), np.ones(1))
 
         def multiply(v: np.ndarray) -> np.ndarray:
             image = exact(v)
             return np.zeros(self.n) if image is None else image
 
         self.has_large_fill_in = prefers_products(multiply, self.n)
-        return self.has_large_fill_in
 
-    def count_column_entries(self, x: np.ndarray) -> int:
-        """Return the number of nonzeros in a typical column of an objective's Hessian, from gradients alone."""
-        center = self._draw_nearby_point(x)
+    def has_short_columns(self, x: np.ndarray) -> bool:
+        """Guess from a few gradients near `x` whether an objective's Hessian is as sparse as that of a stencil."""
+        if self.n <= MAX_DENSE_VARIABLES:
+            return False
+        center = self.draw_nearby_point(x)
         gradient = self.jacobian(center)
         lower, upper = self._bounds
         movable = np.flatnonzero(lower < upper)
@@ -741,9 +787,9 @@ class Compiled(Function):
             step = _PROBE_STEP * max(abs(center[i]), 1)
             point[i] += step if upper[i] - center[i] >= center[i] - lower[i] else -step
             counts.append(np.count_nonzero(self.jacobian(np.clip(point, lower, upper)) != gradient))
-        return int(np.median(counts or [0]))
+        return bool(np.median(counts or [0]) <= _MAX_SHORT_COLUMN)
 
-    def _draw_nearby_point(self, x: np.ndarray) -> np.ndarray:
+    def draw_nearby_point(self, x: np.ndarray) -> np.ndarray:
         """A random point near the start. At the start itself, often 0, many derivatives vanish by accident."""
         offset = 1e-3 * np.maximum(np.abs(x), 1) * np.random.default_rng(0).standard_normal(self.n)
         return np.clip(x + offset, *self._bounds)
@@ -755,7 +801,7 @@ class Compiled(Function):
         """
         # Detection is slow on dense patterns, so cheap probes come first. The probes use a random point nearby, because
         # many derivatives may vanish at `x` by accident.
-        nearby_point = self._draw_nearby_point(x)
+        nearby_point = self.draw_nearby_point(x)
         # If a few columns of the Hessian look dense, skip the detection for both matrices.
         if not self._has_sparse_columns(nearby_point):
             return None, None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -16,25 +16,39 @@ from ...core.errors import InputError, summarize_error
 from ...core.objectives._plain_calls import real_vector
 from ...core.objectives.constrained import trace_constraints
 from ...core.objectives.constraint_forms import ConstraintSpec, check_constraint_output, parse_constraints
+from ...core.objectives.host_functions import Flattener
 from .compiled import Compiled
 from .differences import Numerical
 from .faithfulness import trace_matches_plain_calls
 from .functions import MAX_DENSE_VARIABLES, Function, Linear, Stacked
 from .matrices import Matrix, dense
-from .problem import Constraints, HostProblem
+from .problem import Constraints
 
-__all__ = ["as_matrix", "host_constraints"]
+__all__ = ["Variables", "as_matrix", "host_constraints"]
 
 _Shapes = list[jax.ShapeDtypeStruct]
 
 
+class Variables(NamedTuple):
+    """The initial point as a pytree of arrays, a function that gives such a tree the user's form, and flat bounds."""
+
+    template: PyTree
+    rebuild: Callable[[PyTree], PyTree]
+    lower: np.ndarray
+    upper: np.ndarray
+
+    @property
+    def flat_start(self) -> np.ndarray:
+        """The initial point as a vector."""
+        return Flattener(self.template).flatten(self.template).astype(np.float64)
+
+
 def host_constraints(
-    problem: HostProblem, constraints: object, args: tuple, *, traces: bool = True
+    variables: Variables, constraints: object, args: tuple, *, traces: bool = True
 ) -> Constraints | None:
     """Convert the argument `constraints` of `minimize` to one vector function with lower and upper limits.
 
     **Arguments:**
-    - `problem`: supplies the initial point and the bounds.
     - `args`: the extra arguments of the user's functions.
     - `traces`: if True, compile each function that JAX can trace. All other functions get finite differences.
 
@@ -43,9 +57,9 @@ def host_constraints(
     **Raises:** `InputError` for anything but constraints, for a function that fails at the initial point, and if that
     point violates a constraint with `keep_feasible`.
     """
-    flat_start = problem.flattener.flatten(problem.template).astype(np.float64)
-    specs = parse_constraints(constraints, len(flat_start))
-    converted = [_convert_constraint(spec, problem, args, len(flat_start), traces=traces) for spec in specs]
+    n = len(variables.lower)
+    specs = parse_constraints(constraints, n)
+    converted = [_convert_constraint(spec, variables, args, n, traces=traces) for spec in specs]
 
     functions = [constraint.function for constraint in converted]
     sizes = [len(constraint.lower_limits) for constraint in converted]
@@ -57,12 +71,12 @@ def host_constraints(
     keep_feasible = np.concatenate([constraint.keep_feasible for constraint in converted])
 
     combined = Constraints(function, lower_limits, upper_limits, keep_feasible)
-    _check_initial_point(combined, flat_start)
+    _check_initial_point(combined, variables.flat_start)
     return combined
 
 
 def _convert_constraint(
-    constraint: ConstraintSpec, problem: HostProblem, args: tuple, n: int, *, traces: bool
+    constraint: ConstraintSpec, variables: Variables, args: tuple, n: int, *, traces: bool
 ) -> Constraints:
     """Convert one of the user's constraints to a function of flat vectors of length `n`, with its limits.
 
@@ -70,10 +84,10 @@ def _convert_constraint(
     """
     if constraint.matrix is not None:
         function, shapes = _linear_constraint(constraint.matrix, n)
-    elif traces and (compiled := _compile_constraint(constraint, problem, args)) is not None:
+    elif traces and (compiled := _compile_constraint(constraint, variables, args)) is not None:
         function, shapes = compiled
     else:
-        function, shapes = _numerical_constraint(constraint, problem, args)
+        function, shapes = _numerical_constraint(constraint, variables, args)
 
     lower, upper = check_constraint_output(
         constraint.name, constraint.function, shapes, constraint.lower, constraint.upper
@@ -119,19 +133,19 @@ def _flat_values(traced: Callable[[PyTree], PyTree], x: PyTree) -> Array:
 
 
 def _compile_constraint(
-    constraint: ConstraintSpec, problem: HostProblem, args: tuple
+    constraint: ConstraintSpec, variables: Variables, args: tuple
 ) -> tuple[Function, _Shapes] | None:
     """Return a constraint as a compiled function of flat points, with the shapes and dtypes of its results.
 
     `args` are passed on if the constraint takes them. Return None if JAX cannot trace the function, or if the trace
     gives other values than a plain call.
     """
-    initial_point = problem.template
+    initial_point = variables.template
     extra_args = args if constraint.takes_args else ()
 
     # The results are validated by the caller.
     make_trace = functools.partial(
-        trace_constraints, constraint.function, initial_point, problem.rebuild, extra_args, is_checked=False
+        trace_constraints, constraint.function, initial_point, variables.rebuild, extra_args, is_checked=False
     )
     try:
         traced_constraint = make_trace()
@@ -143,7 +157,7 @@ def _compile_constraint(
         return None
     num_values = sum(shape.size for shape in result_shapes)
     compiled = Compiled(
-        _flat_values, traced_constraint, initial_point, size=num_values, lower=problem.lower, upper=problem.upper
+        _flat_values, traced_constraint, initial_point, size=num_values, lower=variables.lower, upper=variables.upper
     )
     compiled.is_smooth = not traced_constraint.program.nonsmooth_operations()
 
@@ -152,22 +166,23 @@ def _compile_constraint(
         return compiled, result_shapes
 
     def call_plainly(x: PyTree) -> np.ndarray:
-        return real_vector(constraint.evaluate(problem.rebuild(x), *args))
+        return real_vector(constraint.evaluate(variables.rebuild(x), *args))
 
     is_trace_faithful = trace_matches_plain_calls(
         compiled,
         evaluate_traced=compiled.probe,
         evaluate_plain=call_plainly,
         start=initial_point,
-        bounds=(problem.lower, problem.upper),
+        bounds=(variables.lower, variables.upper),
         user_function=constraint.function,
+        traced=traced_constraint,
         retrace=make_trace,
     )
     return (compiled, result_shapes) if is_trace_faithful else None
 
 
 def _numerical_constraint(
-    constraint: ConstraintSpec, problem: HostProblem, args: tuple
+    constraint: ConstraintSpec, variables: Variables, args: tuple
 ) -> tuple[Function, _Shapes | None]:
     """Wrap a constraint that JAX does not trace as a function of flat NumPy vectors.
 
@@ -176,17 +191,18 @@ def _numerical_constraint(
     Return the function and the shapes of its results, or None for the result None. Raise an `InputError` if it fails
     at the initial point.
     """
-    n = len(problem.lower)
+    n = len(variables.lower)
     jacobian = constraint.jacobian
     hessian = constraint.hessian
+    flattener = Flattener(variables.template)
 
     def to_user_point(x: np.ndarray) -> PyTree:
         """Convert a flat vector to a pytree of arrays, and then to the form of the user's point."""
-        return problem.rebuild(problem.flattener.unflatten(x))
+        return variables.rebuild(flattener.unflatten(x))
 
     try:
         # Send the initial point through the same conversion as all later points.
-        initial_point = to_user_point(problem.flattener.flatten(problem.template))
+        initial_point = to_user_point(variables.flat_start)
         first_result = constraint.evaluate(initial_point, *args)
     except Exception as error:
         got = f"{constraint.label}, which fails at x0 with {summarize_error(error)}"
@@ -198,7 +214,7 @@ def _numerical_constraint(
     flat_jacobian = jacobian and (lambda x: as_matrix(jacobian(to_user_point(x)), n))
     flat_hessian = hessian and (lambda x, weights: as_matrix(hessian(to_user_point(x), weights), n))
 
-    function = Numerical(flat_values, problem.lower, problem.upper, jacobian=flat_jacobian, curvature=flat_hessian)
+    function = Numerical(flat_values, variables.lower, variables.upper, jacobian=flat_jacobian, curvature=flat_hessian)
     if first_result is None:
         return function, None
     shapes = [

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import enum
 import functools
 from collections.abc import Callable
 from typing import Any
@@ -31,20 +30,18 @@ from ...core.objectives.squares import LeastSquares
 from ...core.objectives.stream import Stream
 from ...core.running.hosts import is_multiprocess_array
 from ...core.tracing.pointwise import has_same_arithmetic, treats_rows_independently
-from ..plan import is_hessian_costly
+from ..plan import CostJudge
 from .blocked_squares import MAX_VARIABLES, MIN_POINTS, POINTS_PER_BLOCK, BlockedSquares, Blocks
 from .compiled import Compiled
 from .differences import Numerical
 from .faithfulness import trace_matches_plain_calls
-from .fill import MIN_ROWS_FOR_FILL_TEST
-from .functions import MAX_DENSE_VARIABLES, Function
-from .hessian_cost import HessianCost
+from .functions import Function
 from .objectives import Loss, Scalar, Squares
 from .passes import read_in_passes
 from .problem import HostProblem, Statistics
-from .sparsity import MAX_SPARSE_DENSITY
+from .row_sums import split_into_blocks
 
-__all__ = ["HessianUse", "check_given", "host_problem", "of_oracles", "real_vector", "robust_loss"]
+__all__ = ["check_given", "host_problem", "of_oracles", "real_vector", "robust_loss"]
 
 _PADDED_LENGTHS = (
     256,
@@ -55,22 +52,13 @@ _PADDED_LENGTHS = (
     16384,
     32768,
 )  # to which data are padded, so that fits share compiled code
-_COLORS_PER_ENTRY = 2  # of a typical column, in a coloring of an irregular pattern
-_MAX_SMALL_FIT_PARAMETERS = 100  # Such a fit takes Gauss–Newton steps at any cost, which cope best with a poor start.
+_MAX_SMALL_FIT_PARAMETERS = 100  # A larger fit is rarely read one parameter at a time.
 _DATA_FIELDS = ("inputs", "targets", "sigma", "sigma_x")  # the fields of `Residuals` with an entry for each point
 _Rebuild = Callable[[PyTree], PyTree]
 """Gives a pytree of arrays the form of the user's point."""
 
 _AuxFunction = Callable[[np.ndarray], PyTree]
 """Returns the auxiliary output of the user's function at a flat point."""
-
-
-class HessianUse(enum.Enum):
-    """What the solver must do with the Hessian."""
-
-    FACTORIZE = enum.auto()  # as under constraints
-    AT_EACH_STEP = enum.auto()  # by its factor or by products, as in `fit`, and in a stored run that has begun so
-    IF_IT_PAYS = enum.auto()
 
 
 def host_problem(
@@ -80,7 +68,7 @@ def host_problem(
     lower: np.ndarray,
     upper: np.ndarray,
     *,
-    hessian_use: HessianUse = HessianUse.FACTORIZE,
+    judge_cost: CostJudge | None = None,
 ) -> HostProblem:
     """Convert a problem without constraints to a `HostProblem`, whose functions take one flat NumPy vector.
 
@@ -88,6 +76,7 @@ def host_problem(
     - `x`: the initial point, as a pytree of arrays.
     - `rebuild`: gives such a pytree the user's form.
     - `lower`, `upper`: the bounds, as flat vectors.
+    - `judge_cost`: decides whether the run descends before it buys a Hessian. Without it, each step has one.
 
     **Raises:** `InputError` if the function works neither with JAX's tracers nor with NumPy's arrays.
     """
@@ -102,11 +91,10 @@ def host_problem(
         jax_problem = problem
         objective = _objective_from_oracles(problem, x, lower, upper)
         compute_aux = _no_aux
-        if isinstance(problem, TorchProblem) and hessian_use is HessianUse.IF_IT_PAYS:
-            cost = HessianCost(problem.estimate_work(), len(lower), products=len(lower), is_batched=False)
-            objective.function.hessian_cost = cost if is_hessian_costly(cost, has_kinks=False) else None
+        if isinstance(problem, TorchProblem) and judge_cost is not None:
+            objective.function.hessian_cost = judge_cost(problem.estimate_work(), is_batched=False)
     else:
-        jax_problem, objective, compute_aux = _compile_or_difference(problem, x, rebuild, lower, upper, hessian_use)
+        jax_problem, objective, compute_aux = _compile_or_difference(problem, x, rebuild, lower, upper, judge_cost)
     prepared = None if jax_problem is None else PreparedProblem(jax_problem, x, rebuild, user_problem=problem)
     statistics = _describe_statistics(problem)
 
@@ -159,7 +147,7 @@ def _compile_or_difference(
     rebuild: _Rebuild,
     lower: np.ndarray,
     upper: np.ndarray,
-    hessian_use: HessianUse,
+    judge_cost: CostJudge | None,
 ) -> tuple[Problem | None, Scalar, _AuxFunction]:
     """Compile a problem if JAX can trace it correctly, and otherwise give it finite differences.
 
@@ -181,7 +169,7 @@ def _compile_or_difference(
 
     try:
         traced = trace_problem(problem, x, rebuild)
-        objective = _compile_objective(problem, traced, x, rebuild, lower, upper, hessian_use)
+        objective = _compile_objective(problem, traced, x, rebuild, lower, upper, judge_cost)
     except InputError as error:
         # If the function itself has raised an error on JAX's tracers, it may still work on NumPy's arrays.
         has_failed_on_tracers = error.__cause__ is not None
@@ -197,7 +185,7 @@ def _compile_or_difference(
         raise
 
     if isinstance(problem, Objective | Residuals) and not _matches_plain_calls(
-        problem, objective, x, rebuild, (lower, upper)
+        problem, traced, objective, x, rebuild, (lower, upper)
     ):
         return use_differences(problem, "problem")
 
@@ -208,6 +196,7 @@ def _compile_or_difference(
 
 def _matches_plain_calls(
     declared_problem: Objective | Residuals,
+    traced_problem: Problem,
     objective: Scalar,
     x: PyTree,
     rebuild: _Rebuild,
@@ -218,7 +207,7 @@ def _matches_plain_calls(
     A fit is compared by its residuals, and any other problem by its value.
 
     **Arguments:**
-    - `declared_problem`: the problem as the user gave it.
+    - `declared_problem`: the problem as the user gave it, and `traced_problem` its trace.
     - `rebuild`: converts a pytree of arrays to the type of the user's point.
     - `bounds`: the bounds within which all test points lie.
     """
@@ -231,6 +220,7 @@ def _matches_plain_calls(
         start=x,
         bounds=bounds,
         user_function=declared_problem.model if isinstance(declared_problem, Residuals) else declared_problem.fn,
+        traced=traced_problem,
         retrace=functools.partial(trace_problem, declared_problem, x, rebuild),
     )
 
@@ -315,7 +305,7 @@ def _compile_objective(
     rebuild: _Rebuild,
     lower: np.ndarray,
     upper: np.ndarray,
-    hessian_use: HessianUse,
+    judge_cost: CostJudge | None,
 ) -> Scalar:
     """Compile the traced form of the user's `declared_problem` to an objective for the host solvers.
 
@@ -342,59 +332,30 @@ def _compile_objective(
     else:
         squares = _compile_unweighted_squares(traced_problem, x, lower, upper, compile_value)
 
-    may_avoid_hessian = hessian_use is HessianUse.IF_IT_PAYS
-    is_small_fit = is_fit and len(lower) <= _MAX_SMALL_FIT_PARAMETERS
-    if may_avoid_hessian and not is_small_fit and _has_costly_hessian(compile_value(), start, is_squares=bool(squares)):
-        objective = _without_hessians(compile_value())
-        objective.as_squares = squares if is_fit else None
-        return objective
+    if judge_cost is not None and not (is_fit and _is_small_fit(squares, len(lower))):
+        function = compile_value()
+        function.hessian_cost = judge_cost(function.work, is_smooth=is_smooth, is_squares=squares is not None)
+        if function.hessian_cost is not None:
+            # Standard errors and kinks need the factor of a sparse Hessian, however much it fills in.
+            needs_factor = is_fit or getattr(declared_problem, "is_likelihood", False) or not is_smooth
+            function.fill_test_point = None if needs_factor else start
+            objective = Scalar(split_into_blocks(function, declared_problem, x, rebuild))
+            objective.as_squares = squares if is_fit else None
+            return objective
 
-    # A factorization is required on request, for standard errors, and for kinks. Otherwise, test whether the sparse
-    # factor of a large Hessian would be nearly dense ("fill in").
-    has_standard_errors = is_fit or getattr(declared_problem, "is_likelihood", False)
-    must_factorize = hessian_use is HessianUse.FACTORIZE or has_standard_errors or not is_smooth
-    tests_fill = not must_factorize and len(lower) >= MIN_ROWS_FOR_FILL_TEST
-    factor_fills_in = tests_fill and compile_value().estimate_fill(start)
-
-    if squares is not None and not factor_fills_in and squares.function.has_matrices(start):
-        objective = squares
-        objective.function.is_smooth = is_smooth
-    elif may_avoid_hessian and is_smooth and _has_only_costly_products(compile_value(), start):
-        objective = _without_hessians(compile_value())
-    else:
-        objective = Scalar(compile_value())
-    if is_fit and objective is not squares:
-        objective.as_squares = squares
-    if tests_fill:
-        objective.calls["hvp"] += compile_value().num_products
+    if squares is not None and squares.function.has_matrices(start):
+        squares.function.is_smooth = is_smooth
+        return squares
+    objective = Scalar(compile_value())
+    objective.as_squares = squares if is_fit else None
     return objective
 
 
-def _has_costly_hessian(function: Compiled, x: np.ndarray, *, is_squares: bool) -> bool:
-    """Return whether the plan finds an objective's Hessian costly, also after a probe of its sparsity near `x`."""
-    n = function.n
-    has_kinks = not function.is_smooth
-    dense_cost = HessianCost(function.work, n, products=n, is_gauss_newton=is_squares)
-    if not is_hessian_costly(dense_cost, has_kinks=has_kinks):
-        return False
-
-    column_entries = n if n <= MAX_DENSE_VARIABLES else function.count_column_entries(x)
-    if column_entries > MAX_SPARSE_DENSITY * n:
-        return True
-    sparse_cost = HessianCost(function.work, n, products=_COLORS_PER_ENTRY * column_entries)
-    return is_hessian_costly(sparse_cost, has_kinks=has_kinks)
-
-
-def _has_only_costly_products(function: Compiled, x: np.ndarray) -> bool:
-    """Return whether a Hessian cannot be factorized after all, and is costly as a dense one."""
-    dense_cost = HessianCost(function.work, function.n, products=function.n)
-    return not function.has_matrices(x) and is_hessian_costly(dense_cost, has_kinks=False)
-
-
-def _without_hessians(function: Compiled) -> Scalar:
-    """Return an objective for which the plan chooses quasi-Newton steps."""
-    function.hessian_cost = HessianCost(function.work, function.n, products=function.n)
-    return Scalar(function)
+def _is_small_fit(squares: Squares | None, n: int) -> bool:
+    """Return whether a fit takes Gauss–Newton steps at any cost, since they cope best with a poor start."""
+    assert squares is not None and isinstance(squares.function, Compiled)
+    has_many_points = squares.function.num_outputs >= MIN_POINTS
+    return n <= (MAX_VARIABLES if has_many_points else _MAX_SMALL_FIT_PARAMETERS)
 
 
 def _compile_fit(

@@ -17,6 +17,7 @@ from ...core.objectives._differences import (
     estimate_noise_over_step,
     estimate_partial_derivative,
 )
+from ...core.running._job import check_interruption
 from ...core.tracing.sparsity_library import import_asdex
 from ..named_arrays import NamedArrays
 from .domain_errors import is_domain_error, log_failure
@@ -123,6 +124,7 @@ class Numerical(Function):
         Once a call has succeeded, a domain error such as that of log(−1) gives NaN, so that the solver can step back.
         Any other exception is raised, as is any exception before the first success.
         """
+        check_interruption()  # A Hessian by differences takes many calls.
         try:
             values = self.function(x.copy())
         except Exception as error:

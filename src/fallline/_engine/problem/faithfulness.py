@@ -14,6 +14,7 @@ from ...core.objectives._plain_calls import find_trace_mismatch
 from ...core.objectives.binding import may_differ_from_trace
 from ...core.objectives.host_functions import Flattener
 from ...core.tracing.fingerprint import fingerprint
+from ...core.tracing.program import StaticPart
 from .compiled import Compiled
 from .swallowed_errors import swallows_tracing_error
 
@@ -30,7 +31,8 @@ def trace_matches_plain_calls(
     start: PyTree,
     bounds: tuple[np.ndarray, np.ndarray],
     user_function: object,
-    retrace: Callable[[], object],
+    traced: PyTree,
+    retrace: Callable[[], PyTree],
 ) -> bool:
     """Return whether a compiled function gives the same values near `start` as plain calls of the user's function.
 
@@ -39,7 +41,7 @@ def trace_matches_plain_calls(
     - `evaluate_traced`: evaluates `function` at a flat point.
     - `evaluate_plain`: evaluates `user_function` at a pytree.
     - `bounds`: the bounds of the test points.
-    - `retrace`: lets JAX trace `user_function` again.
+    - `traced`: the trace of `user_function`. `retrace` makes another.
     """
 
     def agrees_near(point: PyTree) -> bool:
@@ -56,24 +58,30 @@ def trace_matches_plain_calls(
         function.matches_plain_calls_near = agrees_near_flat_point
         return agrees_near(start) and not swallows_tracing_error(retrace)
 
-    # A plain call compiles each `scan` anew, so a successful comparison is remembered.
+    # A plain call compiles each operation, which can take as long as the run. Nothing in this code is suspect, so it is
+    # needed only if a second trace is.
     key = _identify_trace(function, user_function)
+    is_verified = key in _verified_functions or _is_trace_repeatable(traced, retrace) or agrees_near(start)
+    if is_verified:
+        _remember_as_verified(key)
+    return is_verified
 
-    def verify_once(point: PyTree) -> bool:
-        is_verified = key in _verified_functions or agrees_near(point)
-        if is_verified:
-            _remember_as_verified(key)
-        return is_verified
 
-    if function.hessian_cost is None:
-        return verify_once(start)
+def _is_trace_repeatable(first_trace: PyTree, retrace: Callable[[], PyTree]) -> bool:
+    """Return whether a second trace catches no error of a tracer, and has the same program and captured arrays.
 
-    # A plain call compiles each operation, which takes as long as a thousand quasi-Newton steps. Nothing in the code is
-    # suspect, so the comparison waits until a verdict rests on it.
-    function.matches_plain_calls_near = lambda flat_x: verify_once(
-        Flattener(start).unflatten(flat_x, keeps_dtypes=True)
+    The two differ if tracing freezes random numbers, or another state.
+    """
+    traces = []
+    if swallows_tracing_error(lambda: traces.append(retrace())):
+        return False
+    (second_trace,) = traces
+    if StaticPart.split(first_trace)[1] != StaticPart.split(second_trace)[1]:
+        return False
+    pairs = zip(first_trace.consts, second_trace.consts, strict=True)
+    return all(
+        first is second or trees.is_random_key(first) or np.array_equal(first, second) for first, second in pairs
     )
-    return True
 
 
 def _identify_trace(function: Compiled, user_function: object) -> Hashable:

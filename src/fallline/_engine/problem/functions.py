@@ -5,11 +5,13 @@ An objective, the residuals of a fit and a block of constraints are all such fun
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Sequence
 
 import numpy as np
 
 from ..._deprecated import serve_old_names
+from ...core.tracing._derivative_work import DerivativeWork
 from ..named_arrays import NamedArrays, extract_section, join_sections
 from .hessian_cost import HessianCost
 from .matrices import Matrix, dense, is_dense, stacked, summed
@@ -32,8 +34,8 @@ class Function:
     is_smooth: bool = True
     has_hessian_jumps: bool = False
     is_linear: bool = False
-    # whether the factor of its sparse curvature would cost more than conjugate gradients
-    has_large_fill_in: bool = False
+    has_large_fill_in: bool = False  # whether the factor of its sparse curvature costs more than conjugate gradients
+    detection_budget: float = np.inf  # the most work for which its sparsity is detected; otherwise it counts as dense
     num_products: int = 0  # of the curvature with a vector so far, where it is computed from such products
     hessian_cost: HessianCost | None = None  # set only for an objective whose Hessian is too costly for each step
 
@@ -47,6 +49,25 @@ class Function:
         """In words, how the derivatives so far were computed."""
         return ()
 
+    @property
+    def work(self) -> DerivativeWork:
+        """The work of its program, as far as that is known."""
+        return DerivativeWork(evaluation=0, tangent=0)
+
+    @property
+    def detection_work(self) -> float:
+        """An estimate of the work of detecting its sparsity; infinite if that cannot be done."""
+        return np.inf
+
+    @property
+    def num_blocks(self) -> int:
+        """The number of shuffled blocks of rows over which an objective is a sum."""
+        return 1
+
+    def on_blocks(self, indices: range) -> Function:
+        """Return the estimate of the objective from some of its blocks, without the last, which may be short."""
+        raise NotImplementedError
+
     def values(self, x: np.ndarray) -> np.ndarray:
         """F(x), of shape `(m,)`; NaN where it is not defined."""
         raise NotImplementedError
@@ -58,6 +79,10 @@ class Function:
     def jacobian(self, x: np.ndarray) -> Matrix:
         """The Jacobian, of shape `(m, n)`."""
         raise NotImplementedError
+
+    def pull_back(self, x: np.ndarray, weights: np.ndarray) -> np.ndarray:
+        """The gradient of weights · F, without the Jacobian where possible."""
+        return weights @ self.jacobian(x)
 
     def rough_jacobian(self, x: np.ndarray, step: np.ndarray | float) -> Matrix:
         """The Jacobian at the least cost: by forward differences with these relative steps, unless it is exact."""
@@ -79,6 +104,14 @@ class Function:
     def has_matrices(self, x: np.ndarray) -> bool:
         """Whether Jacobian and curvature are small or sparse enough to compute at each step."""
         return True
+
+    def has_sparse_curvature(self, x: np.ndarray) -> bool:
+        """Whether a sparsity pattern of the curvature is detected within the `detection_budget`."""
+        return False
+
+    def has_short_columns(self, x: np.ndarray) -> bool:
+        """Whether a cheap probe suggests that an objective's Hessian has few entries in each column."""
+        return False
 
     def parts_at(self, x: np.ndarray) -> list[tuple[Function, np.ndarray]]:
         """The functions that this one consists of, each with its own variables."""
@@ -149,6 +182,10 @@ class Stacked(Function):
     def derivatives(self) -> tuple[str, ...]:
         return tuple(dict.fromkeys(method for part in self.parts for method in part.derivatives))
 
+    @property
+    def work(self) -> DerivativeWork:
+        return functools.reduce(DerivativeWork.plus, (part.work for part in self.parts))
+
     def _split_point(self, x: np.ndarray) -> list[tuple[Function, np.ndarray]]:
         """Pair each function with the entries of `x` that it takes."""
         return [
@@ -167,6 +204,19 @@ class Stacked(Function):
 
     def jacobian(self, x: np.ndarray) -> Matrix:
         return self._join_jacobians(x, [part.jacobian(part_x) for part, part_x in self._split_point(x)])
+
+    def pull_back(self, x: np.ndarray, weights: np.ndarray) -> np.ndarray:
+        if self.variable_indices is not None:
+            return super().pull_back(x, weights)
+        pairs = zip(self.parts, np.split(weights, self.part_ends), strict=True)
+        return sum((part.pull_back(x, part_weights) for part, part_weights in pairs), np.zeros(len(x)))
+
+    def products(self, x: np.ndarray, weights: np.ndarray) -> Callable[[np.ndarray], np.ndarray]:
+        if self.variable_indices is not None:
+            return super().products(x, weights)
+        pairs = zip(self.parts, np.split(weights, self.part_ends), strict=True)
+        terms = [part.products(x, part_weights) for part, part_weights in pairs]
+        return lambda v: sum((term(v) for term in terms), np.zeros(len(x)))
 
     def rough_jacobian(self, x: np.ndarray, step: np.ndarray | float) -> Matrix:
         parts = zip(self._split_point(x), self._split_point(np.full(len(x), step)), strict=True)

@@ -15,25 +15,18 @@ _FACTORIZATION_WORK_PER_CUBE = 0.01  # times n³, for the few factorizations of 
 
 
 class HessianCost(NamedTuple):
-    """The cost of the matrix for one Newton step, in units in which a gradient costs `program.evaluation`.
+    """The cost of the dense matrix for one Newton step, in units in which a gradient costs `program.evaluation`.
 
     **Fields:**
     - `n`: the number of variables.
-    - `products`: the number of products that determine the matrix, which is below `n` for a sparse one.
     - `is_gauss_newton`: whether the Jacobian of residuals suffices.
     - `is_batched`: whether compiled code takes many products in one call.
     """
 
     program: DerivativeWork
     n: int
-    products: int
     is_gauss_newton: bool = False
     is_batched: bool = True
-
-    @property
-    def is_dense(self) -> bool:
-        """Whether each variable needs a product of its own."""
-        return self.products == self.n
 
     @property
     def gradient_work(self) -> float:
@@ -42,15 +35,15 @@ class HessianCost(NamedTuple):
 
     @property
     def gradients_per_product(self) -> float:
-        """The cost of one of the `products`, as a number of gradients."""
+        """The cost of one product, as a number of gradients."""
         passes = _GRADIENTS_PER_TANGENT if self.is_gauss_newton else _GRADIENTS_PER_PRODUCT
         return passes * self.program.tangent / self.gradient_work if self.is_batched else passes
 
     @property
     def work(self) -> float:
         """The work of computing the matrix and of factorizing it."""
-        product_work = self.products * self.gradients_per_product * self.gradient_work
-        return product_work + _FACTORIZATION_WORK_PER_CUBE * self.n * self.products**2
+        product_work = self.n * self.gradients_per_product * self.gradient_work
+        return product_work + _FACTORIZATION_WORK_PER_CUBE * self.n**3
 
     @property
     def in_gradients(self) -> float:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable
 
@@ -32,6 +33,10 @@ MIN_ENTRIES_FOR_GRAM = 20_000
 _MIN_GRAM_EIGENVALUE = 1e-7
 # fraction of a step for the second difference of the residuals along it (Transtrum and Sethna 2012)
 GEODESIC_PROBE_FRACTION = 0.1
+
+_SAMPLE_DIVISOR = 16  # The Hessian of a sixteenth of many rows is right to some percent.
+_MAX_SAMPLE_PASSES = 30  # A quasi-Newton method that starts from it saves at least so many passes.
+_PASSES_PER_PRODUCT = 2
 
 
 class Scalar:
@@ -89,6 +94,19 @@ class Scalar:
             return product(v)
 
         return counted
+
+    def sample_hessian(self, x: np.ndarray) -> np.ndarray | None:
+        """Return the Hessian of a small sample of the rows, or None if there is no such sample or it costs too much."""
+        function = self.function
+        passes_per_block = _PASSES_PER_PRODUCT * len(x) / function.num_blocks
+        num_blocks = min(max(1, function.num_blocks // _SAMPLE_DIVISOR), int(_MAX_SAMPLE_PASSES / passes_per_block))
+        if not 0 < num_blocks < function.num_blocks:
+            return None
+
+        product = function.on_blocks(range(num_blocks)).products(x, _UNIT_WEIGHT)
+        rows = np.array([product(unit_vector) for unit_vector in np.eye(len(x))])
+        self.calls["hvp"] += math.ceil(len(x) * num_blocks / function.num_blocks)
+        return (rows + rows.T) / 2 if np.isfinite(rows).all() else None
 
     def noise(self, x: np.ndarray) -> float:
         """The error of the value beyond its own rounding, as far as it is known."""

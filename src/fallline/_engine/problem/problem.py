@@ -152,6 +152,11 @@ class HostProblem:
         return Flattener(self.template)
 
     @property
+    def flat_start(self) -> np.ndarray:
+        """The initial point as a vector."""
+        return self.flattener.flatten(self.template).astype(np.float64)
+
+    @property
     def functions(self) -> list[Function]:
         """The function of the objective, and that of the constraints if there are any."""
         return [self.objective.function, *([self.constraints.function] if self.constraints else [])]

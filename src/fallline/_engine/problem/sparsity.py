@@ -12,12 +12,27 @@ import jax
 import numpy as np
 
 from ...core.arrays.memory import check_fits_in_memory
-from ...core.tracing.sparsity_library import import_asdex
+from ...core.running._job import check_interruption
+from ...core.tracing.sparsity_library import import_asdex, watching_detection
 from .matrices import Matrix
 
-__all__ = ["MAX_SPARSE_DENSITY", "Coloring", "Products", "VerifiedColoring", "detected"]
+__all__ = [
+    "DETECTION_SLOWDOWN",
+    "MAX_DETECTION_WORK",
+    "MAX_SPARSE_DENSITY",
+    "Coloring",
+    "Products",
+    "VerifiedColoring",
+    "detected",
+]
 
 MAX_SPARSE_DENSITY = 0.2  # fraction of nonzero entries above which dense linear algebra is faster
+
+# Detection builds a Python set for each entry of each array. Work is counted in entries of compiled code.
+_WORK_PER_INDEX_SET = 1500
+_WORK_PER_INDEX = 100
+DETECTION_SLOWDOWN = 3 * _WORK_PER_INDEX_SET  # beside one evaluation, since a gradient has three times its entries
+MAX_DETECTION_WORK = 1e11  # some minutes, in which the sets fill about 10 GB
 
 # units of rounding by which two products may differ: sums of derivatives run in different orders
 _PRODUCT_ERROR_IN_EPSILONS = 1e3
@@ -29,14 +44,24 @@ Products = Callable[[np.ndarray], np.ndarray]
 
 
 def detected(function: Callable[[jax.Array], jax.Array], x: np.ndarray) -> Matrix | None:
-    """The pattern of the Jacobian of a JAX function at all points; None where its program cannot be read."""
+    """Return the pattern of a JAX function's Jacobian at all points, or None if that is unknown or takes too long."""
     from scipy import sparse
 
     if (asdex := import_asdex()) is None:
         return None
+    work = 0.0
+
+    def count_work(index_sets: list[set[int]]) -> None:
+        nonlocal work
+        check_interruption()
+        work += _WORK_PER_INDEX_SET * len(index_sets) + _WORK_PER_INDEX * sum(map(len, index_sets))
+        if work > MAX_DETECTION_WORK:
+            raise MemoryError
+
     try:
-        pattern = asdex.jacobian_sparsity(function, x)
-    except Exception:  # an operation that asdex does not know; errors of the function itself have shown before
+        with watching_detection(count_work):
+            pattern = asdex.jacobian_sparsity(function, x)
+    except Exception:  # also an operation that asdex does not know; errors of the function itself have shown before
         return None
     return sparse.csr_array((np.ones(pattern.nnz), (pattern.rows, pattern.cols)), shape=pattern.shape)
 

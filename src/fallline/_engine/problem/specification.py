@@ -24,9 +24,10 @@ from ...core.objectives.trial_errors import tolerating_trial_errors
 from ...core.running.hosts import ProcessTeam
 from ...core.tracing._masked_derivatives import masking_derivatives
 from ...core.tracing.pointwise import needs_32_bits
+from ..plan import CostJudge
 from .bounds import check_within_bounds, clip_to_bounds, fix_variables_at_start, flat_bounds
-from .constraints import host_constraints
-from .conversion import HessianUse, host_problem
+from .constraints import Variables, host_constraints
+from .conversion import host_problem
 from .differences import Numerical
 from .functions import Stacked
 from .problem import Constraints, HostProblem
@@ -41,7 +42,11 @@ def full_precision() -> contextlib.AbstractContextManager[None]:
 
 @dataclasses.dataclass(frozen=True)
 class ProblemSpec:
-    """The arguments of `minimize` that state a problem. With `may_clip_start`, a point is clipped to its bounds."""
+    """The arguments of `minimize` that state a problem.
+
+    With `may_clip_start`, a point is clipped to its bounds. Without `may_descend_first`, each step has a Hessian,
+    whatever that costs.
+    """
 
     problem: Problem | Callable[..., PyTree]
     x0: PyTree
@@ -52,7 +57,7 @@ class ProblemSpec:
     upper: PyTree = None
     fixed: PyTree = None
     may_clip_start: bool = True
-    hessian_use: HessianUse = HessianUse.IF_IT_PAYS
+    may_descend_first: bool = True
 
     def for_torch(self, call: TorchCall) -> ProblemSpec:
         """The same arguments in arrays, for a call in PyTorch. Its problem holds `args` and knows of `has_aux`."""
@@ -90,13 +95,10 @@ class ProblemSpec:
             lower = np.broadcast_to(-np.inf, len(upper))
         bounds = np.asarray(lower, np.float64), np.asarray(upper, np.float64)
 
-        # The method for constraints always factorizes the Hessian.
-        has_constraints = bool(list_named_constraints(constraints))
-        hessian_use = HessianUse.FACTORIZE if has_constraints else self.hessian_use
-        unconstrained_problem = host_problem(objective, x, rebuild, *bounds, hessian_use=hessian_use)
-        if not has_constraints:
-            return unconstrained_problem
-        flat_constraints = host_constraints(unconstrained_problem, constraints, self.args)
+        variables = Variables(x, rebuild, *bounds)
+        flat_constraints = host_constraints(variables, constraints, self.args)
+        judge_cost = CostJudge(len(bounds[0]), flat_constraints) if self.may_descend_first else None
+        unconstrained_problem = host_problem(objective, x, rebuild, *bounds, judge_cost=judge_cost)
         if flat_constraints is None:
             return unconstrained_problem
 

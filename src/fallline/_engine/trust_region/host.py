@@ -10,7 +10,7 @@ import numpy as np
 
 from ..loop import IterationMonitor
 from ..named_arrays import NamedArrays
-from ..plan import LinearAlgebra, choose_plan
+from ..plan import uses_products
 from ..problem.differences import Numerical
 from ..problem.functions import MAX_DENSE_VARIABLES
 from ..problem.matrices import MAX_SMALL_MATRIX_ROWS, Matrix, dense
@@ -90,8 +90,7 @@ def _run_iterations(
     """
     monitor.name_algorithm("trust-region")
     function = oracle.objective.function
-    uses_products = choose_plan(oracle.problem, current.x).linear_algebra is LinearAlgebra.PRODUCTS
-    propose_step = _step_by_products if uses_products else _step_by_matrices
+    propose_step = _step_by_products if uses_products(oracle.problem, current.x) else _step_by_matrices
     is_large_least_squares = oracle.is_least_squares and len(function.values(current.x)) > _MANY_RESIDUALS
 
     while not monitor.has_ended:

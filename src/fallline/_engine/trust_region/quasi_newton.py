@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import numpy as np
 
@@ -24,13 +24,14 @@ _MIN_COUNTED_VARIABLES = 10  # a smaller problem gets as many iterations as one 
 
 
 def iterate_quasi_newton(
-    method: QuasiNewton, x: np.ndarray, monitor: IterationMonitor
+    method: QuasiNewton, x: np.ndarray, monitor: IterationMonitor, step: Callable[[Point], Point | None] | None = None
 ) -> Iterator[tuple[Point, Point]]:
     """Take steps from `x`, or from the monitor's checkpoint, and yield the points before and after each.
 
     The steps end when the `monitor` ends the run, or when a line search fails. An initial point whose value or gradient
-    is not finite is not reported.
+    is not finite is not reported. `step` replaces that of the `method`.
     """
+    step = step or method.step
 
     def measure(point: Point) -> tuple[float, float]:
         free_gradient = np.where(method.is_free(point.x, point.gradient), point.gradient, 0)
@@ -51,7 +52,7 @@ def iterate_quasi_newton(
         current = Point(monitor.x, float(checkpoint["value"]), checkpoint["gradient"])
         method.inverse.restore_state(checkpoint)
 
-    while accepted := method.step(current):
+    while accepted := step(current):
         has_ended = monitor(accepted.x, *measure(accepted))
         if has_ended:
             return

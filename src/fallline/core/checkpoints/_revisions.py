@@ -14,7 +14,7 @@ REVISIONS_FIELD = "revisions"
 
 # An algorithm without a row has revision 1, as all had in release 0.6.0.
 REVISIONS = {
-    "default solver": 2,  # takes quasi-Newton steps where a Hessian is costly
+    "default solver": 3,  # descends before it buys a Hessian, also under constraints
     "variational fit": 2,  # fits automatic normal guides on fixed draws
 }
 

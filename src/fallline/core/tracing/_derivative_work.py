@@ -41,6 +41,15 @@ class DerivativeWork(NamedTuple):
     multiplies_matrices: bool = False
     has_norm: bool = False
 
+    def plus(self, other: DerivativeWork) -> DerivativeWork:
+        """Return the work of this program and another together."""
+        return DerivativeWork(
+            self.evaluation + other.evaluation,
+            self.tangent + other.tangent,
+            self.multiplies_matrices or other.multiplies_matrices,
+            self.has_norm or other.has_norm,
+        )
+
     @property
     def is_mostly_linear(self) -> bool:
         """Whether a pass spends most of its time on reading matrices of data, as in a regression."""

@@ -4,22 +4,29 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import contextvars
 import functools
 import importlib
 import shutil
+import sys
 import tempfile
 import threading
 import warnings
+from collections.abc import Callable, Generator, Mapping
 from types import ModuleType
 from typing import Any
 
 import jax
 import jax.core
+import jax.extend.core as jex
 
 from ..._deprecated import serve_old_names
 from ._private_jax import lend_closed_jaxpr
 
-__all__ = ["import_asdex"]
+__all__ = ["import_asdex", "watching_detection"]
+
+_Observer = Callable[[list[set[int]]], None]
+_current_observer = contextvars.ContextVar[_Observer | None]("detection_observer", default=None)
 
 _IMPORT_LOCK = threading.Lock()  # the import changes two other modules for a moment
 
@@ -29,11 +36,42 @@ def import_asdex() -> Any:
     """Import and return the module `asdex`. Where it does not work with this JAX, warn and return None."""
     try:
         with _IMPORT_LOCK, jax.core.eval_context(), lend_closed_jaxpr():
-            return _import_with_cache_folder()
+            asdex = _import_with_cache_folder()
+            _report_equations(asdex)
+            return asdex
     except (AttributeError, ImportError, OSError, RuntimeError, TypeError) as error:
         cause = f"asdex cannot be imported with JAX {jax.__version__} ({error}); upgrade asdex or use an older JAX"
         warnings.warn(f"sparsity is not used, which makes large problems slow: {cause}", stacklevel=2)
         return None
+
+
+@contextlib.contextmanager
+def watching_detection(observer: _Observer) -> Generator[None]:
+    """In this block, `observer` gets the results of each equation that asdex has analyzed, and may raise an error.
+
+    They are the sets of the variables on which the entries of the equation's outputs depend.
+    """
+    token = _current_observer.set(observer)
+    try:
+        yield
+    finally:
+        _current_observer.reset(token)
+
+
+def _report_equations(asdex: ModuleType) -> None:
+    """Let the private loop of asdex call the current observer. Other users of asdex have none, and notice nothing."""
+    interpreter = sys.modules.get(f"{asdex.__name__}.detection._interpret")
+    analyze = getattr(interpreter, "_prop_dispatch", None)
+    if interpreter is None or analyze is None:  # Another version still detects, but without a bound.
+        return
+
+    def analyze_and_report(eqn: jex.JaxprEqn, index_sets: Mapping[jex.Var, list[set[int]]], *state: object) -> None:
+        analyze(eqn, index_sets, *state)
+        if observer := _current_observer.get():
+            for variable in eqn.outvars:
+                observer(index_sets.get(variable, []))
+
+    vars(interpreter)["_prop_dispatch"] = analyze_and_report
 
 
 def _import_with_cache_folder() -> ModuleType:

@@ -30,7 +30,7 @@ from ...core.objectives._row_blocks import (
     losses_in_blocks,
     row_count,
 )
-from ...core.objectives.problem import Problem
+from ...core.objectives.problem import FiniteSum, Problem
 from ...core.results.calls import DEFAULT_ORACLE_COSTS, Calls
 from ...core.running.placement import take_rows_aligned
 from ...parts._number_types import Count, Scalar
@@ -212,6 +212,13 @@ class Sharded(Problem):
     def losses(self, x: PyTree, batch: PyTree) -> Float[Array, " rows"]:
         """Compute the loss of each row. Far more rows than a minibatch has are evaluated in blocks."""
         return losses_in_blocks(lambda rows: self._block_losses(x, rows), batch, self.rows_per_block(x, batch))
+
+    def _pool_rows(self) -> FiniteSum | None:
+        """Return the mean over the rows of all workers, or None if they are on other devices or may differ in weight."""
+        if type(self) is not Sharded or self.workers.mesh is not None:
+            return None
+        rows = jax.tree.map(lambda array: np.reshape(array, (-1, *array.shape[2:])), self.data)
+        return FiniteSum(self._block_losses, rows, self.batch_size)
 
     def without_blocks(self) -> Sharded:
         """Return the problem whose `losses` take all rows at once, for code that reads layers off their trace."""

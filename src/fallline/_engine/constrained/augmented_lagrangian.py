@@ -1,0 +1,234 @@
+"""The descent under constraints where a Hessian is costly: the method of multipliers around quasi-Newton steps.
+
+Each round lowers the augmented Lagrangian within the bounds, and then updates the multipliers y. A constraint whose
+gradient has the norm s gets the penalty ρ / s², so that its units do not matter. Its *error* is the change of y times
+s / ρ, which is the distance from the constraint if that is violated or binding.
+
+- A round ends when its steps gain little beside the penalty of the errors, since the next update changes that much.
+- The ρ of a constraint grows tenfold if a round has not halved its error, or if that has grown large.
+- The estimate of the Hessian is kept from round to round.
+
+If progress is poor, or no penalty suffices, the interior-point method takes over where its factor is affordable.
+
+Source: Birgin and Martínez, *Practical Augmented Lagrangian Methods for Constrained Optimization* (2014), chapter 4.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+
+import numpy as np
+
+from ...core.results.status import Ending
+from ...parts._quasi_newton import DenseInverse, Point
+from ..certificate.rule import default_tolerance
+from ..costly_hessian import build_quasi_newton, can_finish_by_newton, is_progress_poor, limit_detection, work_so_far
+from ..kinks.method import solve_with_kinks
+from ..kinks.penalized import AugmentedLagrangian
+from ..loop import IterationMonitor
+from ..named_arrays import NamedArrays
+from ..problem.active_set import variable_sizes_of
+from ..problem.problem import HostProblem
+from ..settling import CONVERGENCE_WINDOW, has_settled, recent_decrease
+from .barrier_host import barrier_on_host
+from .best_point import constraint_scales, restore_feasibility, run_keeping_best_point
+
+__all__ = ["descend_under_constraints"]
+
+_PENALTY_GROWTH = 10  # These two are the factors of Birgin and Martínez.
+_MIN_ERROR_REDUCTION = 0.5
+_MAX_ERROR = 0.1  # Farther from a nonlinear constraint, the iterates may be caught where its gradient vanishes.
+_MAX_PENALTY_RATIO = 1e10  # to the first penalty; beyond it, the objective is lost in the rounding of the penalty
+_MIN_ROUND_DECREASE = 0.1  # of the penalty of the errors; a round that gains more in its window goes on
+_FINAL_ERROR_FRACTION = 1e-2  # of the step that a certificate calls short; a restoration removes the rest
+
+
+def descend_under_constraints(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> np.ndarray | None:
+    """Descend from `x` or from the monitor's checkpoint. Return the multipliers of the constraints, if known."""
+    notes = monitor.notes
+    if monitor.restart_state is not None and "is_newton_phase" not in notes:  # An earlier release has stored the run.
+        x, monitor.restart_state = monitor.x, None
+    notes.setdefault("is_newton_phase", False)
+    monitor.name_algorithm("augmented-lagrangian")
+
+    def run_phases() -> np.ndarray | None:
+        if not notes["is_newton_phase"]:
+            multipliers = _MethodOfMultipliers(problem, x, monitor).solve()
+            if monitor.has_ended:
+                return multipliers
+            notes.update(is_newton_phase=True, detection_budget=problem.objective.function.detection_budget)
+        monitor.name_algorithm("filter-line-search")
+        limit_detection(problem, notes["detection_budget"])
+        return solve_with_kinks(barrier_on_host, problem, monitor.x, monitor)
+
+    try:
+        return run_keeping_best_point(run_phases, x, monitor)
+    finally:
+        limit_detection(problem, max(work_so_far(problem), notes.get("detection_budget", 0)))
+
+
+@dataclasses.dataclass
+class _Controls:
+    """The numbers that steer the rounds. The steps are counted from the start of the run."""
+
+    first_penalty: float
+    max_error: float = _MAX_ERROR
+    last_error: float = np.inf
+    first_step_of_round: float = 0
+    first_step_of_estimate: float = 0
+
+
+class _MethodOfMultipliers:
+    """One run of the method.
+
+    `values` has the augmented Lagrangian after each step. An update of the multipliers shifts all of them alike, so
+    that their differences remain the gains of the steps.
+    """
+
+    def __init__(self, problem: HostProblem, x: np.ndarray, monitor: IterationMonitor):
+        assert problem.constraints is not None
+        self.problem = problem
+        self.constraints = problem.constraints
+        self.monitor = monitor
+        self.scales = constraint_scales(problem, monitor, x)
+        self.method = build_quasi_newton(problem, self._compute_value, lambda _: self._latest_gradient)
+        self._latest_gradient = np.zeros(0)
+
+        checkpoint, monitor.restart_state = monitor.restart_state, None
+        if checkpoint is None:
+            self.controls = _Controls(first_penalty=_choose_first_penalty(problem, x))
+            self.penalties = np.full(len(self.scales), self.controls.first_penalty)
+            self._set_multipliers(np.zeros(len(self.scales)))
+            self.controls.max_error = max(_MAX_ERROR, 2 * self._compute_errors(x).max())
+            self.current = self._evaluate(x)
+            self.values = [self.current.value]
+        else:
+            self.controls = _Controls(*checkpoint["controls"])
+            self.penalties = checkpoint["penalties"]
+            self._set_multipliers(checkpoint["multipliers"])
+            self.values = checkpoint["values"].tolist()
+            self.current = Point(monitor.x, self.values[-1], checkpoint["gradient"])
+            self.method.inverse.restore_state(checkpoint)
+
+    def _export_state(self) -> NamedArrays:
+        return {
+            "controls": np.array(dataclasses.astuple(self.controls), np.float64),
+            "multipliers": self.lagrangian.multipliers,
+            "penalties": self.penalties,
+            "values": np.array(self.values),
+            "gradient": self.current.gradient,
+            **self.method.inverse.export_state(),
+        }
+
+    def _set_multipliers(self, multipliers: np.ndarray) -> None:
+        penalties = self.penalties / self.scales**2
+        self.lagrangian = AugmentedLagrangian(self.problem.objective, self.constraints, multipliers, penalties)
+
+    def _compute_value(self, x: np.ndarray) -> float:
+        value, self._latest_gradient = self.lagrangian.value_and_gradient(x)
+        return value
+
+    def _evaluate(self, x: np.ndarray) -> Point:
+        return Point(x, *self.lagrangian.value_and_gradient(x))
+
+    def solve(self) -> np.ndarray:
+        """Take steps until the monitor ends the run, or Newton's method should. Return the latest multipliers."""
+        monitor = self.monitor
+        if not monitor.history_rows:
+            self._report(self.current)
+        while not monitor.has_ended:
+            previous = self.current
+            accepted = self.method.step(previous)
+            if accepted is not None:
+                self.current = accepted
+                self.values.append(accepted.value)
+                if self._report(accepted):
+                    break
+            self._update_round(previous.x, has_moved=accepted is not None)
+            if monitor.has_ended:
+                break
+
+            is_penalty_futile = self.penalties.max() > _MAX_PENALTY_RATIO * self.controls.first_penalty
+            is_slow = accepted is not None and is_progress_poor(monitor)
+            if (is_penalty_futile or is_slow) and can_finish_by_newton(self.problem):
+                break
+            if is_penalty_futile:  # The certificate tells whether the point is infeasible.
+                monitor.termination = Ending.CONVERGED
+            elif accepted is not None:
+                monitor.mark_restart_point(self._export_state)
+        return self.lagrangian.updated_multipliers(self.current.x)
+
+    def _report(self, point: Point, *, done: bool = False) -> bool:
+        """Record an iteration, and return whether the monitor ends the run."""
+        is_free = self.method.is_free(point.x, point.gradient)
+        stationarity = np.linalg.norm(np.where(is_free, point.gradient, 0))
+        infeasibility = np.linalg.norm(self.constraints.excess(point.x))
+        value = self.problem.objective.uncounted_value(point.x)
+        return self.monitor(point.x, value, stationarity, infeasibility, done=done, penalty=self.penalties.max())
+
+    def _compute_errors(self, x: np.ndarray) -> np.ndarray:
+        changes = self.lagrangian.updated_multipliers(x) - self.lagrangian.multipliers
+        return np.abs(changes) * self.scales / self.penalties
+
+    def _update_round(self, previous_x: np.ndarray, *, has_moved: bool) -> None:
+        """End the round or the run if that is due after a line search."""
+        controls = self.controls
+        x = self.current.x
+        step = len(self.values) - 1
+
+        # A line search may fail because the estimate of the Hessian is spoiled.
+        if not has_moved and step - controls.first_step_of_estimate >= CONVERGENCE_WINDOW:
+            controls.first_step_of_estimate = step
+            self.method.inverse.restore_state({})
+            return
+
+        # The slower a run converges, the longer it takes to answer a change of the multipliers.
+        window = max(CONVERGENCE_WINDOW, step // 10)
+        if has_moved and step - controls.first_step_of_round < window:
+            return
+
+        errors = self._compute_errors(x)
+        if errors.max() > controls.max_error:
+            self._begin_round(self.lagrangian.multipliers, needs_penalty=errors > controls.max_error)
+            return
+
+        multipliers = self.lagrangian.updated_multipliers(x)
+        max_final_error = _FINAL_ERROR_FRACTION * default_tolerance(self.problem.machine_epsilon) ** 0.5
+        is_settled = not has_moved or has_settled(self.problem, self.values, previous_x, x)
+        if is_settled and errors.max() <= max_final_error:
+            self._end_on_constraints(multipliers)
+        elif is_settled or recent_decrease(self.values, window) <= _MIN_ROUND_DECREASE * (self.penalties @ errors**2):
+            expected_error = max(_MIN_ERROR_REDUCTION * controls.last_error, max_final_error)
+            controls.last_error = errors.max()
+            self._begin_round(multipliers, needs_penalty=errors > expected_error)
+
+    def _begin_round(self, multipliers: np.ndarray, needs_penalty: np.ndarray) -> None:
+        """Adopt the `multipliers`, and raise the penalties of the constraints in the mask `needs_penalty`."""
+        self.controls.first_step_of_round = len(self.values) - 1
+        self.penalties = np.where(needs_penalty, _PENALTY_GROWTH * self.penalties, self.penalties)
+        if needs_penalty.any() and isinstance(self.method.inverse, DenseInverse):
+            self.method.inverse.scale(1 / _PENALTY_GROWTH)  # Self-scaling corrects only steps that are too short.
+
+        self._set_multipliers(multipliers)
+        self.current = self._evaluate(self.current.x)
+        shift = self.current.value - self.values[-1]
+        self.values = [value + shift for value in self.values[:-1]] + [self.current.value]
+
+    def _end_on_constraints(self, multipliers: np.ndarray) -> None:
+        """End the run at the nearest point that meets all constraints, and lies on those with a multiplier."""
+        lower, upper = self.constraints.lower_limits, self.constraints.upper_limits
+        binding = dataclasses.replace(
+            self.constraints,
+            lower_limits=np.where(multipliers > 0, upper, lower),
+            upper_limits=np.where(multipliers < 0, lower, upper),
+        )
+        x = restore_feasibility(self.problem, binding, self.scales, self.current.x)
+        self._set_multipliers(multipliers)
+        self.current = self._evaluate(x)
+        self._report(self.current, done=True)
+
+
+def _choose_first_penalty(problem: HostProblem, x: np.ndarray) -> float:
+    """Return the penalty that balances a typical derivative of the objective at the largest error that is accepted."""
+    gradient = np.nan_to_num(problem.objective.gradient(x), posinf=0, neginf=0)
+    return float(np.sqrt(np.mean(gradient**2))) / _MAX_ERROR or 1.0

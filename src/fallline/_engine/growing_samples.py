@@ -1,0 +1,119 @@
+"""Quasi-Newton steps for a sum over many rows, which begin on samples of growing size.
+
+1. A stage descends on a sample, until as many unseen rows gain no more. The next has four times the rows, and keeps the
+   estimate of the Hessian.
+2. The last stage has all rows, and starts from the Hessian of a sample where that is cheap.
+
+A stage on a sample counts as one step, or as a few if it is long. Its end is kept only if it is lower on all rows, so
+every recorded value belongs to them.
+
+Source: Jin and Mokhtari, "Exploiting local convergence of quasi-Newton methods globally: adaptive sample size
+approach", NeurIPS 2021.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import math
+from collections.abc import Iterator
+
+import numpy as np
+
+from ..parts._quasi_newton import DenseInverse, Point, QuasiNewton
+from .problem.objectives import Scalar
+
+__all__ = ["MIN_BLOCKS", "GrowingSamples"]
+
+_GROWTH_FACTOR = 4  # It halves the sampling error of the minimum.
+MIN_BLOCKS = 3  # A sample has at most a third of the rows, or its stage would save less than it costs.
+_VALIDATION_INTERVAL = 5  # steps, so that the unseen rows add a fifth to their cost
+_PATIENCE = 1  # passes over all rows that a stage may spend without a gain, since it may be crossing a plateau
+_MAX_PASSES_PER_STEP = 10  # A stopped run loses no more work than so many passes over all rows.
+_MIN_RELATIVE_EIGENVALUE = 1e-4  # A sample misses the curvature of rare features, whose steps must stay bounded.
+
+
+@dataclasses.dataclass(frozen=True)
+class GrowingSamples:
+    """The steps of the `method` for all rows of an `objective`, after stages on samples.
+
+    The `notes` hold the number of blocks in the current sample, and a checkpoint stores them.
+    """
+
+    method: QuasiNewton
+    objective: Scalar
+    notes: dict[str, float]
+
+    def step(self, current: Point) -> Point | None:
+        """Return the next point, with the value and the gradient of all rows; or None if there is no lower one."""
+        num_blocks = self.objective.function.num_blocks
+        notes = self.notes
+        while (sample_size := int(notes.setdefault("sample_blocks", 1))) < num_blocks:
+            if MIN_BLOCKS * sample_size > num_blocks:
+                notes["sample_blocks"] = num_blocks
+                self._start_from_sample_hessian(current)
+                break
+
+            x, is_exhausted = self._descend_on_sample(current.x, sample_size)
+            value = current.value if x is current.x else self.method.value(x)
+            is_lower = value < current.value
+            if is_exhausted or not is_lower:
+                notes["sample_blocks"] = min(_GROWTH_FACTOR * sample_size, num_blocks - 1)
+            if is_lower:
+                return Point(x, value, self.method.gradient(x))
+        return self.method.step(current)
+
+    def _descend_on_sample(self, x: np.ndarray, sample_size: int) -> tuple[np.ndarray, bool]:
+        """Descend on the first blocks. Return the best point for unseen rows, and whether these gain no more."""
+        function = self.objective.function
+        sample = Scalar(function.on_blocks(range(sample_size)))
+        unseen = Scalar(function.on_blocks(range(sample_size, 2 * sample_size)))
+        method = dataclasses.replace(
+            self.method, value=lambda x: sample.first_order(x)[0], gradient=lambda x: sample.function.jacobian(x)[0]
+        )
+
+        def count_passes() -> float:
+            return (sample.calls.total() + unseen.calls.total()) * sample_size / function.num_blocks
+
+        best_x, best_value = x, unseen.value(x)
+        passes_at_best = 0.0
+        is_exhausted = True
+        for point in _take_steps(method, x):
+            value = unseen.value(point.x)
+            if value < best_value:
+                best_x, best_value = point.x, value
+                passes_at_best = count_passes()
+            elif count_passes() - passes_at_best >= _PATIENCE:
+                break
+            if count_passes() >= _MAX_PASSES_PER_STEP:
+                is_exhausted = False
+                break
+
+        self.objective.calls["gradient"] += math.ceil(count_passes())
+        return best_x, is_exhausted
+
+    def _start_from_sample_hessian(self, current: Point) -> None:
+        """Replace a dense estimate by the inverse of a sample's Hessian, with the magnitudes of its eigenvalues."""
+        inverse = self.method.inverse
+        if not isinstance(inverse, DenseInverse):
+            return
+        hessian = self.objective.sample_hessian(current.x)
+        if hessian is None:
+            return
+        eigenvalues, vectors = np.linalg.eigh(hessian)
+        curvatures = np.abs(eigenvalues) + _MIN_RELATIVE_EIGENVALUE * np.abs(eigenvalues).max()
+        if curvatures.all():
+            inverse.restore_state({"inverse": (vectors / curvatures) @ vectors.T})
+
+
+def _take_steps(method: QuasiNewton, x: np.ndarray) -> Iterator[Point]:
+    """Yield every few points of a descent from `x`, and the last one before a line search fails."""
+    point = Point(x, method.value(x), method.gradient(x))
+    for step in itertools.count(1):
+        following = method.step(point)
+        if following is None:
+            yield point
+            return
+        point = following
+        if step % _VALIDATION_INTERVAL == 0:
+            yield point

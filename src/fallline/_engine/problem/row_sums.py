@@ -1,0 +1,269 @@
+"""`RowSum`: an objective that adds up the losses of many rows, block by block, with one compiled program.
+
+A block stays in the processor's cache, so a pass is faster than one program for all rows, and its memory does not grow
+with their number. The rows are shuffled once, so that the first blocks are a random sample.
+"""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import math
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+import equinox as eqx
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import Array, Float, PyTree
+
+from ...core.compilation.compiling import QuickCompileJit
+from ...core.errors import InputError
+from ...core.objectives._row_blocks import row_count
+from ...core.objectives.binding import TracedFiniteSum, trace_problem
+from ...core.objectives.host_functions import Flattener
+from ...core.objectives.losses import LOSSES
+from ...core.objectives.problem import EmpiricalRisk, Problem
+from ...core.objectives.residuals import Residuals
+from ...core.running.hosts import is_sharded
+from ...core.tracing._convolutions import with_fast_convolutions
+from ...core.tracing.pointwise import has_same_arithmetic
+from ...core.tracing.program import StaticPart
+from .compiled import Compiled
+from .programs import DifferentiationMode, shared_derivative, value_mode
+
+__all__ = ["MIN_ROWS", "ROWS_PER_BLOCK", "RowSum", "split_into_blocks"]
+
+ROWS_PER_BLOCK = 2048  # Their intermediate arrays stay in the second-level cache.
+MIN_ROWS = 4 * ROWS_PER_BLOCK  # With fewer, a sample saves less than the test of the rows' independence costs.
+_BLOCKS_IN_FLIGHT = 8  # More save no time, and their results take memory.
+_SUM_ERROR_IN_EPSILONS = 100  # of a sum of losses, relative to the sum of their magnitudes
+_ORACLES = ("value", "value_and_gradient", "gradient", "hvp", "hessian")
+_FIT_FIELDS = ("inputs", "targets", "sigma")
+
+_Rebuild = Callable[[PyTree], PyTree]
+
+
+class _Block(NamedTuple):
+    """Some `rows` of the data with their `weights`, and a `problem` that was traced for so many rows."""
+
+    problem: Problem
+    rows: PyTree
+    weights: Float[Array, " rows"] | np.ndarray
+
+
+class RowSum(Compiled):
+    """The objective `whole`, evaluated as a sum over blocks. Each derivative is the sum of those of the blocks.
+
+    `block` is the function of the first block, and `blocks` has the arrays of each. Sparsity and kinks are still read
+    from the program of all rows.
+    """
+
+    def __init__(self, whole: Compiled, block: Compiled, blocks: list[list[Array]], num_rows: int):
+        vars(self).update(vars(whole))
+        block.hessian_cost = whole.hessian_cost  # It decides the compiler's effort.
+        self._block = block
+        self._blocks = blocks
+        self._num_rows = num_rows
+        self._scale = 1.0
+        self._clear_point_caches()
+
+    @property
+    def num_blocks(self) -> int:
+        return len(self._blocks)
+
+    def on_blocks(self, indices: range) -> RowSum:
+        sample = copy.copy(self)
+        sample._blocks = [self._blocks[i] for i in indices]
+        sample._scale = self._num_rows / (len(indices) * len(self._block.problem.weights))
+        sample._clear_point_caches()
+        return sample
+
+    def _iterate_blocks(self) -> Iterable[list[Array]]:
+        return self._blocks
+
+    def _run_mode(
+        self, mode: DifferentiationMode, x: np.ndarray, *arrays: np.ndarray
+    ) -> tuple[np.ndarray | None, np.ndarray | None] | None:
+        """Add up the results of the blocks in float64."""
+        values = products = None
+        blocks = iter(self._iterate_blocks())
+
+        # Waiting for each block would cost as much as a cheap one takes, so several are started at once.
+        while group := list(itertools.islice(blocks, _BLOCKS_IN_FLIGHT)):
+            for result in [self._block.run_on_data(data, mode, x, *arrays) for data in group]:
+                if result is None:
+                    self._missing_modes.add(mode)
+                    return None
+                values = self._add(values, result[0])
+                products = self._add(products, result[1])
+        return values, products
+
+    def _add(self, total: np.ndarray | None, term: Array | None) -> np.ndarray | None:
+        if term is None:
+            return None
+        scaled_term = self._scale * np.asarray(term, np.float64)
+        return scaled_term if total is None else total + scaled_term
+
+    @property
+    def _max_block_size(self) -> int:
+        return self._block._max_block_size
+
+    @property
+    def _repays_linearization(self) -> bool:
+        return False  # It would store the intermediate arrays of all rows.
+
+
+def split_into_blocks(whole: Compiled, declared: Problem, x: PyTree, rebuild: _Rebuild) -> Compiled:
+    """Return the objective `whole` as a `RowSum` if it has many rows that are independent, and otherwise as it is.
+
+    `declared` is the problem as the user gave it, `x` the initial point, and `rebuild` gives that the user's form.
+    """
+    try:
+        rows = _find_rows(declared, whole.problem, x, rebuild)
+        block_size = rows and _choose_block_size(rows, x, whole.n)
+        if not rows or not block_size:
+            return whole
+        order = np.random.default_rng(0).permutation(row_count(rows.data))
+        problem = rows.trace(_take(rows.data, order[:block_size]))
+        union_problem = rows.trace(_take(rows.data, order[: 2 * block_size]))
+    except InputError:  # The loss needs all rows, for example because it captures an array of that length.
+        return whole
+    if not _has_same_arithmetic(problem, rows.problem):
+        return whole
+
+    def make_block(problem: Problem, indices: np.ndarray, size: int) -> _Block:
+        """Return the block of these rows. If it is short, repeated rows with the weight 0 fill it."""
+        weights = np.where(np.arange(size) < len(indices), rows.weight, 0).astype(whole.dtype)
+        return _Block(problem, _take(rows.data, np.resize(indices, size)), weights)
+
+    def compile_block(block: _Block) -> Compiled:
+        function = whole.derive_function(Compiled, _weighted_loss, block, size=1, template=x)
+        function.is_scalar = True
+        return function
+
+    block = compile_block(make_block(problem, order[:block_size], block_size))
+    num_shared_arrays = len(StaticPart.split(problem)[0])
+    blocks = []
+    for first in range(0, len(order), block_size):
+        _, block_rows, weights = make_block(problem, order[first : first + block_size], block_size)
+        blocks.append(block.data[:num_shared_arrays] + jax.device_put(jax.tree.leaves((block_rows, weights))))
+    row_sum = RowSum(whole, block, blocks, len(order))
+
+    # The union is sorted, so that a loss of neighboring rows shows too.
+    union = compile_block(make_block(union_problem, np.sort(order[: 2 * block_size]), 2 * block_size))
+    test_point = whole.draw_nearby_point(Flattener(x).flatten(x).astype(np.float64))
+    return row_sum if _adds_up(row_sum, union, test_point) else whole
+
+
+class _Rows(NamedTuple):
+    """The rows of a traced `problem`: their `data`, the `weight` of each, and a function that traces some of them."""
+
+    problem: Problem
+    data: PyTree
+    weight: float
+    trace: Callable[[PyTree], Problem]
+
+
+def _find_rows(declared: Problem, traced: Problem, x: PyTree, rebuild: _Rebuild) -> _Rows | None:
+    """Return the rows over which the objective is a plain sum, or None if it is of another kind."""
+    if isinstance(declared, Residuals) and isinstance(traced, Residuals):
+        return _find_rows_of_fit(declared, traced, x, rebuild)
+
+    pool_rows = getattr(traced, "_pool_rows", None)  # `Sharded` has it, and lies in a package that is loaded on demand.
+    if pool_rows and (pooled := pool_rows()):
+        declared, rebuild = pooled, lambda x: x
+        traced = trace_problem(declared, x, rebuild)
+
+    if not (isinstance(declared, EmpiricalRisk) and isinstance(traced, EmpiricalRisk)):
+        return None
+    if any(getattr(type(traced), name) is not getattr(EmpiricalRisk, name) for name in _ORACLES):
+        return None
+
+    def trace(rows: PyTree) -> Problem:
+        return trace_problem(_with_rows(declared, rows), x, rebuild)
+
+    return _Rows(traced, traced.data, 1 / traced.size, trace)
+
+
+def _find_rows_of_fit(declared: Residuals, traced: Residuals, x: PyTree, rebuild: _Rebuild) -> _Rows | None:
+    """Return the points of a fit, if they are real and complete, and their errors are independent."""
+    special_fields = (traced.whitener, traced.observed_indices, traced.sigma_x)
+    is_plain = type(declared) is Residuals and all(field is None for field in special_fields)
+    if not is_plain or traced.targets is None or not np.ndim(traced.targets):
+        return None
+    if jax.eval_shape(traced.residuals, x).size != np.size(traced.targets):  # A complex residual counts twice.
+        return None
+
+    data = {name: getattr(traced, name) for name in _FIT_FIELDS}
+    data = {name: field for name, field in data.items() if name != "sigma" or np.ndim(field)}
+    if any(np.shape(leaf)[:1] != np.shape(traced.targets)[:1] for leaf in jax.tree.leaves(data)):
+        return None
+
+    def trace(rows: PyTree) -> Problem:
+        return declared.replaced(**rows, is_integer_input=()).of_arrays(x, rebuild)
+
+    return _Rows(traced, data, 1.0, trace)
+
+
+def _choose_block_size(rows: _Rows, x: PyTree, n: int) -> int | None:
+    """Return the number of rows in a block, or None if the data are too few to divide, or lie on several devices."""
+    num_rows = row_count(rows.data)
+    if num_rows < MIN_ROWS or any(map(is_sharded, jax.tree.leaves(rows.data))):
+        return None
+
+    # Each block has a gradient of its own, which must not cost more than the rows do.
+    size = ROWS_PER_BLOCK * math.ceil(n / ROWS_PER_BLOCK)
+    if isinstance(rows.problem, EmpiricalRisk) and (batch_size := rows.problem.batch_size):
+        size = min(batch_size * math.ceil(size / batch_size), rows.problem.rows_per_block(x))
+    return size if 2 * size <= num_rows else None
+
+
+def _take(data: PyTree, indices: np.ndarray) -> PyTree:
+    return jax.tree.map(lambda array: np.asarray(array)[indices], data)
+
+
+def _with_rows(problem: EmpiricalRisk, rows: PyTree) -> EmpiricalRisk:
+    return eqx.tree_at(lambda risk: risk.data, problem, rows)
+
+
+def _weighted_loss(block: _Block, x: PyTree) -> Float[Array, " 1"]:
+    return jnp.vdot(block.weights, _compute_losses(block.problem, block.rows, x))[None]
+
+
+def _compute_losses(problem: Problem, rows: PyTree, x: PyTree) -> Float[Array, " rows"]:
+    """Return the loss of each row. A loss with a batch size gets one batch at a time."""
+    if isinstance(problem, Residuals):
+        squares = problem.replaced(**rows).residuals(x).reshape(row_count(rows), -1) ** 2
+        if problem.is_robust:
+            squares = problem.loss_scale**2 * LOSSES[problem.loss](squares / problem.loss_scale**2)
+        return squares.sum(axis=1) / 2
+
+    assert isinstance(problem, EmpiricalRisk)
+    batch_size = problem.batch_size
+    if batch_size in (None, row_count(rows)):
+        return problem.losses(x, rows)
+    batches = jax.tree.map(lambda array: array.reshape(-1, batch_size, *array.shape[1:]), rows)
+    return with_fast_convolutions(jax.lax.map)(lambda batch: problem.losses(x, batch), batches).ravel()
+
+
+def _has_same_arithmetic(part: Problem, whole: Problem) -> bool:
+    """Return False if the traces of a loss show that it computes with the number of its rows."""
+    if isinstance(part, TracedFiniteSum) and isinstance(whole, TracedFiniteSum):
+        return has_same_arithmetic(part.programs[part.size].jaxpr, whole.programs[whole.size].jaxpr)
+    if isinstance(part, Residuals) and isinstance(whole, Residuals):
+        return has_same_arithmetic(part.model.jaxpr, whole.model.jaxpr)  # pyright: ignore[reportFunctionMemberAccess]
+    return True
+
+
+def _adds_up(row_sum: RowSum, union: Compiled, x: np.ndarray) -> bool:
+    """Return whether the losses of the first two blocks add up to that of their `union` at the point `x`."""
+    terms = [row_sum.on_blocks(range(i, i + 1)) for i in range(2)]
+    with np.errstate(all="ignore"):
+        sums = np.array([term.values(x)[0] / term._scale for term in terms])
+    program = shared_derivative(union.signature, value_mode, 0, QuickCompileJit)
+    result = program(union.data, x.astype(union.dtype))
+    assert result is not None
+    error = abs(float(np.asarray(result[0])[0]) - sums.sum())
+    return bool(error <= _SUM_ERROR_IN_EPSILONS * np.finfo(union.dtype).eps * np.abs(sums).sum())

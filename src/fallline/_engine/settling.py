@@ -1,0 +1,74 @@
+"""When a quasi-Newton descent ends, judged from the `values` of its steps. An added constant does not end it sooner."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from .certificate.rule import default_tolerance, is_step_short
+from .plan import cost_of
+from .problem.problem import HostProblem
+
+__all__ = ["CONVERGENCE_WINDOW", "VALUE_ERROR_IN_EPSILONS", "has_settled", "recent_decrease"]
+
+VALUE_ERROR_IN_EPSILONS = 2  # A value changes by so much when only its last additions round differently.
+CONVERGENCE_WINDOW = 10  # steps; a single one may gain nothing, far from a minimum
+_MIN_SMOOTH_DECREASE = 1e-12  # relative, in that window; the rounding errors of a long program come close to it
+
+# Across kinks the steps never converge. At this decrease, 10,000 more would add a hundredth to the gain so far.
+_KINK_WINDOW = 100
+_MIN_KINK_DECREASE = 1e-4
+
+_NEGLIGIBLE_WORK = 1e8  # array entries, or less than compiling takes; up to here a run computes all digits
+_TOLERANCE_MARGIN = 0.1  # of the decrease that a certificate neglects, since a run only estimates what remains
+_MIN_TOLERANCE_WINDOW = 3  # steps, in which a superlinear method gains more than in all later ones
+
+
+def has_settled(problem: HostProblem, values: Sequence[float], previous_x: np.ndarray, x: np.ndarray) -> bool:
+    """Return whether a descent whose last step has led from `previous_x` to `x` should end."""
+    return (
+        _gains_only_rounding_errors(problem, values)
+        or _creeps_along_kinks(problem, values)
+        or _is_within_tolerance(problem, values, x - previous_x, x)
+    )
+
+
+def recent_decrease(values: Sequence[float], window: int) -> float:
+    """Return the decrease in so many of the latest steps, or infinity if there are fewer."""
+    return values[-1 - window] - values[-1] if len(values) > window else np.inf
+
+
+def _gains_only_rounding_errors(problem: HostProblem, values: Sequence[float]) -> bool:
+    eps = problem.machine_epsilon
+
+    # Without a floor, a value that converges to 0 would seem to become ever more accurate.
+    rounding_error = VALUE_ERROR_IN_EPSILONS * eps * max(abs(values[-1]), eps * abs(values[0]))
+    min_decrease = max(_MIN_SMOOTH_DECREASE * _value_scale(values), rounding_error)
+    return recent_decrease(values, CONVERGENCE_WINDOW) <= min_decrease
+
+
+def _creeps_along_kinks(problem: HostProblem, values: Sequence[float]) -> bool:
+    """Return whether the latest steps have gained hardly anything, beside all steps after the first fast descent."""
+    may_have_kinks = cost_of(problem).program.has_norm or not all(part.is_smooth for part in problem.functions)
+    if not may_have_kinks or len(values) <= 2 * _KINK_WINDOW:
+        return False
+    return recent_decrease(values, _KINK_WINDOW) <= _MIN_KINK_DECREASE * (values[_KINK_WINDOW] - values[-1])
+
+
+def _is_within_tolerance(problem: HostProblem, values: Sequence[float], step: np.ndarray, x: np.ndarray) -> bool:
+    """Return whether a costly run is so near a minimum that further steps would not matter to a certificate.
+
+    A run that converges linearly gains less after the last tenth of its steps than in that tenth.
+    """
+    if problem.objective.calls["gradient"] * cost_of(problem).gradient_work < _NEGLIGIBLE_WORK:
+        return False
+    tolerance = default_tolerance(problem.machine_epsilon)
+    window = max(_MIN_TOLERANCE_WINDOW, len(values) // 10)
+    is_decrease_small = recent_decrease(values, window) <= _TOLERANCE_MARGIN * tolerance * _value_scale(values)
+    return is_decrease_small and bool(is_step_short(window * step, x, tolerance))
+
+
+def _value_scale(values: Sequence[float]) -> float:
+    """Return the last value's magnitude, but at most the decrease so far, which no constant can raise."""
+    return min(abs(values[-1]), values[0] - values[-1])
