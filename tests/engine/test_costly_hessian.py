@@ -112,7 +112,7 @@ def test_a_costly_fit_has_the_standard_errors_of_its_jacobian():
 )
 def test_the_plan_follows_the_work_of_the_program(function, n, is_costly):
     with open_host_problem(ProblemSpec(function, np.ones(n))) as problem:
-        assert plan.ProblemTraits(problem, np.ones(n)).has_costly_hessian == is_costly
+        assert (problem.objective.function.hessian_cost is not None) == is_costly
 
 
 def test_newton_takes_over_an_ill_conditioned_problem(monkeypatch):
@@ -128,7 +128,7 @@ def test_newton_takes_over_an_ill_conditioned_problem(monkeypatch):
 @pytest.mark.parametrize("is_dense", [True, False])
 def test_a_run_keeps_its_bits_when_it_is_resumed_in_each_phase(is_dense, tmp_path, monkeypatch):
     monkeypatch.setattr(costly_hessian, "keeps_dense_inverse", lambda _: is_dense)
-    monkeypatch.setattr(costly_hessian, "_is_progress_poor", lambda monitor: monitor.step == 12)
+    monkeypatch.setattr(costly_hessian, "is_progress_poor", lambda monitor: monitor.step == 12)
     call = network(jnp.tanh) | {"record": ("value", "calls.hvp")}
     unbroken = fl.minimize(**call, steps=40)
     newton_steps = 1 + np.flatnonzero(np.diff(unbroken.history["calls.hvp"]))
@@ -155,7 +155,7 @@ def test_a_request_to_stop_is_obeyed_between_two_products(place, by, monkeypatch
     monkeypatch.setattr(_host_loop, "_LONG_STEP_SECONDS", -np.inf)
     monkeypatch.setattr(pacing, "CHUNK_SECONDS", 0)
     if place == "hessian":
-        monkeypatch.setattr(costly_hessian, "_is_progress_poor", lambda monitor: True)
+        monkeypatch.setattr(costly_hessian, "is_progress_poor", lambda monitor: True)
 
     # Each product seems to take an hour.
     products = []

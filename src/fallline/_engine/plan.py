@@ -248,6 +248,11 @@ class CostJudge:
     n: int
     constraints: Constraints | None = None
 
+    @property
+    def needs_barrier(self) -> bool:
+        """Whether the objective may be evaluated only within some constraints, which a penalty cannot promise."""
+        return self.constraints is not None and bool(self.constraints.keep_feasible.any())
+
     def __call__(
         self, work: DerivativeWork, *, is_smooth: bool = True, is_squares: bool = False, is_batched: bool = True
     ) -> HessianCost | None:
@@ -259,7 +264,7 @@ class CostJudge:
         cost = HessianCost(work, self.n, is_batched=is_batched)
         if self._is_cheap(cost._replace(is_gauss_newton=is_squares and constraints is None)):
             return None
-        if constraints is not None and constraints.keep_feasible.any():  # Only a barrier keeps them.
+        if self.needs_barrier:
             return None
 
         # Across kinks and under constraints a descent converges only slowly. A regression or a discretized equation

@@ -27,7 +27,6 @@ from ..kinks.method import solve_with_kinks
 from ..kinks.penalized import AugmentedLagrangian
 from ..loop import IterationMonitor
 from ..named_arrays import NamedArrays
-from ..problem.active_set import variable_sizes_of
 from ..problem.problem import HostProblem
 from ..settling import CONVERGENCE_WINDOW, has_settled, recent_decrease
 from .barrier_host import barrier_on_host

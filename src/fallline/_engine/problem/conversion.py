@@ -84,7 +84,7 @@ def host_problem(
     if isinstance(problem, Stream | RowMeanProblem):
         function, cost = read_in_passes(problem, x, rebuild, lower, upper)
         jax_problem = problem if isinstance(problem, Oracles) else function.as_oracles(Flattener(x))
-        function.hessian_cost = cost if hessian_use is HessianUse.IF_IT_PAYS else None
+        function.hessian_cost = None if judge_cost is None or judge_cost.needs_barrier else cost
         objective = Scalar(function)
         compute_aux = _no_aux
     elif isinstance(problem, Oracles):  # The user has given the derivatives.

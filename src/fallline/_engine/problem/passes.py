@@ -127,7 +127,7 @@ def read_in_passes(
     if isinstance(problem, RowMeanProblem):
         problem.check(x)
         function = PassFunction(_TorchRows(problem, Flattener(x)), lower, upper, dtype)
-        return function, HessianCost(problem.estimate_work(), n, products=n, is_batched=False)
+        return function, HessianCost(problem.estimate_work(), n, is_batched=False)
 
     rows = _StreamRows(problem, x, rebuild, lower, upper)
     function = PassFunction(rows, lower, upper, dtype)
@@ -138,7 +138,7 @@ def read_in_passes(
     for _ in rows.passes:
         pass
     function.is_smooth = rows.is_smooth
-    return function, HessianCost(rows.work, n, products=n)
+    return function, HessianCost(rows.work, n)
 
 
 class _TorchRows:
