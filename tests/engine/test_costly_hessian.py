@@ -105,10 +105,11 @@ def test_a_costly_fit_has_the_standard_errors_of_its_jacobian():
         (lambda x: jnp.logaddexp(0, TABLE @ x).sum(), 30, False),
         (lambda x: jnp.sum((TABLE.T @ x - 1) ** 2) + jnp.sum(jnp.diff(x) ** 4), 900, True),
         (lambda x: jnp.sum((TABLE.T @ x - 1) ** 2) + jnp.abs(x).sum(), 900, False),
-        (lambda x: jnp.cosh(jnp.diff(x)).sum(), 900, False),
+        (lambda x: jnp.cosh(jnp.diff(x)).sum(), 900, True),
+        (lambda x: jnp.abs(jnp.diff(x)).sum(), 900, False),
         (lambda x: jnp.linalg.slogdet(jnp.eye(400) + (ROWS * x) @ ROWS.T)[1], 6, True),
     ],
-    ids=["regression", "wide", "lasso", "chain", "kernel"],
+    ids=["regression", "wide", "lasso", "chain", "total variation", "kernel"],
 )
 def test_the_plan_follows_the_work_of_the_program(function, n, is_costly):
     with open_host_problem(ProblemSpec(function, np.ones(n))) as problem:

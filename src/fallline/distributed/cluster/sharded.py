@@ -214,7 +214,7 @@ class Sharded(Problem):
         return losses_in_blocks(lambda rows: self._block_losses(x, rows), batch, self.rows_per_block(x, batch))
 
     def _pool_rows(self) -> FiniteSum | None:
-        """Return the mean over the rows of all workers, or None if they are on other devices or may differ in weight."""
+        """Return the mean over the rows of all workers, or None if they are remote or may differ in weight."""
         if type(self) is not Sharded or self.workers.mesh is not None:
             return None
         rows = jax.tree.map(lambda array: np.reshape(array, (-1, *array.shape[2:])), self.data)
