@@ -34,6 +34,9 @@ _NARROW_VALLEY_RATIO = 1e-3
 _MAX_ACCELERATION = 0.75  # α of Transtrum and Sethna (2012): the largest ratio of twice the acceleration to the step
 # ratio of scales that the curvature of variables in one unit reaches, as in a cluster of atoms
 _SAME_UNITS_RATIO = 30.0
+# Evening out the scales raises the condition number by up to the fourth power of that ratio, which float32 cannot hold.
+_SAME_UNITS_RATIO_IN_FLOAT32 = 2.0
+_FLOAT64_EPS = float(np.finfo(np.float64).eps)
 # of a variable in a step with negative curvature, relative to its size: it cannot leave its scale
 _MAX_RELATIVE_MOVE = 0.5
 _MIN_FLOW_GAIN = 1e-4  # relative gain of a step along the flow, below which ten thousand of them would be needed
@@ -290,9 +293,14 @@ def newton_scale(diagonal: Array, x: Array, gradient: Array, machine_epsilon: fl
     """
     xp = backend_of(x).xp
     curvature = xp.maximum(xp.abs(diagonal), xp.abs(gradient) / xp.maximum(xp.abs(x), 1))
-    scale = xp.sqrt(xp.maximum(curvature, machine_epsilon**2 * curvature.max()))
+
+    # A variable in small units, such as farads, has a huge curvature, beside which the others are no rounding errors.
+    small_sizes = xp.where(x == 0, 1, xp.minimum(xp.abs(x), 1))
+    min_curvature = xp.maximum(machine_epsilon**2 * small_sizes**2, _FLOAT64_EPS**2) * curvature
+    scale = xp.sqrt(xp.maximum(curvature, min_curvature.max()))
     scale = xp.where(scale > 0, scale, 1)
-    return xp.clip(xp.median(scale), scale / _SAME_UNITS_RATIO, scale * _SAME_UNITS_RATIO)
+    ratio = _SAME_UNITS_RATIO if machine_epsilon <= _FLOAT64_EPS else _SAME_UNITS_RATIO_IN_FLOAT32
+    return xp.clip(xp.median(scale), scale / ratio, scale * ratio)
 
 
 def _newton_model(oracle: Oracle, current: Iterate, is_free: Array, scale: Array | None = None) -> Model:
