@@ -57,6 +57,28 @@ def test_a_state_that_changes_the_next_call_is_no_success():
     assert not solution.success and solution.x.calls == 0
 
 
+class Centered(nn.Linear):
+    """Sets its bias in its first call, and keeps its last output in a cache, as GPyTorch's variational models do."""
+
+    is_initialized = False
+
+    def forward(self, inputs):
+        if not self.is_initialized:
+            self.bias.data.fill_(5)
+            self.is_initialized = True
+        self.cache = {"outputs": [super().forward(inputs)]}
+        return self.cache["outputs"][0]
+
+
+def test_a_module_that_initializes_itself_must_have_been_run():
+    model = Centered(3, 1).double()
+    with pytest.raises(fl.InputError, match="call the loss on it once"):
+        fl.minimize(lambda _: squares(model), model)
+    assert not model.is_initialized and model.bias < 5
+    squares(model)
+    assert fl.minimize(squares, model).x.bias.abs() < 0.1
+
+
 def test_an_exact_fit_is_a_success():
     assert fl.minimize(
         lambda model: F.mse_loss(model(X.float()), X.float() @ WEIGHTS.T.float()), nn.Linear(3, 1)

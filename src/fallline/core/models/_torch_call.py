@@ -23,9 +23,9 @@ from ._torch_reach import choose_working_point, describe_unreached, find_leaves
 from ._torch_row_mean import RowMeanModel, build_row_mean, is_mean_of_rows
 from ._torch_sampled import bridge_problem, compute_first_losses
 from .tensors import Module, Tensor, import_torch, is_tensor, is_torch_module, map_arrays, without_tensors
-from .torch_model import TorchModel
+from .torch_model import TorchModel, trainable_parameters
 from .torch_problem import TorchProblem
-from .torch_state import preserving_module
+from .torch_state import preserving_module, preserving_random_state
 
 __all__ = ["TorchCall", "recognize_torch_call"]
 
@@ -34,8 +34,7 @@ __all__ = ["TorchCall", "recognize_torch_call"]
 class TorchCall:
     """The user's `objective` of `start`, which is a module or a pytree of tensors, and its `problem` of arrays.
 
-    `warnings` are about the parameters that the objective reads. Since it may read those of the module in which the
-    problem is evaluated, that module has a point's parameters during each call of the objective.
+    `warnings` are about the parameters that the objective reads.
     """
 
     objective: Objective
@@ -72,35 +71,42 @@ class TorchCall:
         """Call the user's loss on an exported point with the parameters `x` for each seed, and then restore it."""
         model = self.problem.model
 
-        def compute_loss(seed: int) -> float:
+        def compute_loss(argument: PyTree, seed: int) -> float:
             if isinstance(model, RowMeanModel):
-                return model.loss_of_point(point, x, seed)
-            with model.using_parameters(x, seed):
-                return float(model.loss_tensor(None, lambda *_: self.objective.value(point)).detach())
+                return model.loss_of_point(argument, x, seed)
+            with preserving_random_state(seed):
+                return float(model.loss_tensor(None, lambda *_: self.objective.value(argument)).detach())
 
-        with _preserving(point):
-            return list(map(compute_loss, seeds))
+        with self._as_argument(point, x) as argument:
+            return [compute_loss(argument, seed) for seed in seeds]
 
     def compute_aux(self, point: PyTree, x: PyTree) -> PyTree:
         """Return the auxiliary output of the user's function at the exported point `x`, or None if it has none."""
         if not self.objective.has_aux:
             return None
-        with self.problem.model.using_parameters(self.problem.flatten_point(x)), _preserving(point):
-            _, aux = self.objective.fn(point, *self.objective.args)
+        with self._as_argument(point, self.problem.flatten_point(x)) as argument:
+            _, aux = self.objective.fn(argument, *self.objective.args)
         return map_arrays(lambda _, array: array.detach() if is_tensor(array) else array, aux)
 
+    @contextlib.contextmanager
+    def _as_argument(self, point: PyTree, x: np.ndarray) -> Generator[PyTree]:
+        """Yield an exported point with the parameters `x` for calls of the objective, and restore it afterward.
 
-@contextlib.contextmanager
-def _preserving(point: PyTree) -> Generator[None]:
-    """Run a block that may use an exported point freely. Its tensors require gradients meanwhile, as in the run."""
-    if is_torch_module(point):
-        with preserving_module(point):
-            yield
-        return
-    with contextlib.ExitStack() as undo:
-        for tensor in jax.tree.leaves(point):
-            undo.callback(tensor.requires_grad_().requires_grad_, False)
-        yield
+        An objective that reads the user's own module gets that, with the state of the point, as the user would load it.
+        """
+        model = self.problem.model
+        with model.using_parameters(x), contextlib.ExitStack() as undo:
+            if not is_torch_module(point):
+                for tensor in jax.tree.leaves(point):  # The loss may differentiate with respect to them.
+                    undo.callback(tensor.requires_grad_().requires_grad_, False)
+                yield point
+            elif model.module in self.start.modules():
+                for name, buffer in point.named_buffers():
+                    model.module.get_buffer(name).data = buffer.detach().clone()
+                yield model.module
+            else:
+                undo.enter_context(preserving_module(point))
+                yield point
 
 
 def recognize_torch_call(
@@ -165,6 +171,7 @@ def _choose_module(
         if not copies_module:
             return x, x, ()
         original = x.module if isinstance(x, torch.nn.parallel.DistributedDataParallel) else x
+        trainable_parameters(original, "module")  # It refuses lazy and sharded ones, before they are copied.
         with torch.inference_mode(False):
             duplicate = copy_module(original)
         return x, *choose_working_point(original, duplicate, loss)

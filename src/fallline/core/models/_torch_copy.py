@@ -18,7 +18,7 @@ from typing import cast
 from ..errors import InputError, summarize_error
 from ._torch_private import is_compiled_function
 from ._torch_products import intercept_torch_calls
-from .tensors import Module, Tensor, arrays_by_path, import_torch, is_tensor
+from .tensors import Module, Tensor, arrays_by_path, import_torch
 
 _MAX_DEPTH = 8  # of references followed from a module's attribute; stacked decorators need two each
 
@@ -32,10 +32,8 @@ def copy_module(module: Module, replacements: Mapping[int, object] = {}, argumen
     """
     attributes = [value for part in module.modules() for value in vars(part).values()]
 
-    # `memo` maps the id of an object to the substitute that `deepcopy` uses for it. `deepcopy` fails on tensors with an
-    # autograd history, so these get detached copies as substitutes.
-    memo = _detach_computed_tensors(attributes)
-    memo.update(replacements)
+    # `memo` maps the id of an object to the substitute that `deepcopy` uses for it.
+    memo = dict(replacements)
 
     # `deepcopy` does not copy functions, so a hook that captures the module would keep using the original module. Find
     # such functions, strip `torch.compile` from them, and copy them in two stages.
@@ -52,14 +50,19 @@ def copy_module(module: Module, replacements: Mapping[int, object] = {}, argumen
         return copy.deepcopy(value, memo) if references.leads_to_module(value) else value
 
     try:
-        module_copy = copy.deepcopy(module, memo)
+        with intercept_torch_calls(_detach_before_copying):
+            module_copy = copy.deepcopy(module, memo)
 
-        # Stage 2: fill in the captured variables of the blank functions. They can now refer to the module's copy.
-        for key, function_copy in function_copies_by_id.items():
-            _fill_blank_function(function_copy, original_functions_by_id[key], copy_if_linked_to_module)
+            # Stage 2: fill in the captured variables of the blank functions. They can now refer to the module's copy.
+            for key, function_copy in function_copies_by_id.items():
+                _fill_blank_function(function_copy, original_functions_by_id[key], copy_if_linked_to_module)
     except (TypeError, RuntimeError, copy.Error) as error:
         got = f"a module whose copy fails with {summarize_error(error)}"
         raise InputError(argument, got, expected="one that `copy.deepcopy` can copy") from error
+
+    for parameter in module_copy.parameters():
+        if not parameter.is_leaf:  # TorchScript leaves its copies in the original's graph.
+            parameter.detach_().requires_grad_()
 
     _unwrap_compiled_forwards(module, module_copy, function_copies_by_id)  # This lets the new module be pickled.
     _check_independent(module, module_copy, replacements, argument)
@@ -75,12 +78,14 @@ def share_frozen_parameters(module: Module) -> dict[int, Tensor]:
     return {id(p): plain(p.detach(), requires_grad=False) if type(p) is plain else p for p in frozen}
 
 
-def _detach_computed_tensors(values: list[Tensor]) -> dict[int, object]:
-    """Return a detached copy of each value that is a tensor with an autograd history, keyed by the original's id.
+def _detach_before_copying(function: Callable, args: tuple, kwargs: dict) -> object:
+    """Make a call of PyTorch, but copy a tensor with an autograd history without it, where `deepcopy` would fail.
 
-    `deepcopy` cannot copy such tensors. Weight normalization, for example, stores them in a module.
+    Weight normalization stores such tensors in a module, and GPyTorch has them deep inside its caches.
     """
-    return {id(value): value.detach().clone() for value in values if is_tensor(value) and not value.is_leaf}
+    if getattr(function, "__name__", "") == "__deepcopy__" and not args[0].is_leaf:
+        return args[0].detach().clone()
+    return function(*args, **kwargs)
 
 
 def _unwrap_compiled_forwards(module: Module, duplicate: Module, function_copies: Mapping[int, object]) -> None:

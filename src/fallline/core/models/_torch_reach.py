@@ -13,7 +13,7 @@ from typing import NamedTuple
 import jax
 from jaxtyping import PyTree
 
-from ..errors import join_first_names
+from ..errors import InputError, join_first_names
 from ._torch_gradients import NO_DERIVATIVE_NODES, REENTRANT_CHECKPOINT_NODE, walk_autograd_graph
 from ._torch_private import list_gradient_hooks
 from ._torch_ties import tie_copies
@@ -49,10 +49,23 @@ def choose_working_point(start: PyTree, copy: PyTree, loss: Callable[[PyTree], T
         stack.enter_context(preserving_random_state(0))
         if is_in_inference_mode:
             stack.enter_context(copying_inference_tensors())
+        parameters = [p for p in modules.parameters() if p.requires_grad]
+        initial_data = [p.data for p in parameters]
+
+        def call_loss() -> tuple[Tensor, bool]:
+            """Return the loss, and whether it has overwritten a parameter. It gets copies of them for that reason."""
+            for parameter, data in zip(parameters, initial_data, strict=True):
+                parameter.data = data.clone()
+            return loss(copy), not all(map(torch.equal, parameters, initial_data))
+
         try:
-            value = loss(copy)
+            value, has_overwritten = call_loss()
+            initializes_itself = has_overwritten and not call_loss()[1]
         except Exception:  # The first evaluation of the problem reports it.
             return WorkingPoint(copy)
+        if initializes_itself:  # Each evaluation would be a first call, since the module is restored after it.
+            got = "a module that initializes its parameters in its first call"
+            raise InputError("x0", got, expected="one that has been run: call the loss on it once before")
         return _trace_reach(value, start, copy) if is_tensor(value) else WorkingPoint(copy)
 
 

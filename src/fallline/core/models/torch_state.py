@@ -102,9 +102,10 @@ def _snapshot_module(module: Module) -> Callable[[], None]:
 
     def restore() -> None:
         for table, saved in saved_tables:
-            for added_name in table.keys() - saved.keys():
+            for added_name in set(table.keys()) - saved.keys():
                 del table[added_name]
-            table.update(saved)
+            for name, value in saved.items():  # The tables of TorchScript have no `update`.
+                table[name] = value
         for parameter, data, gradient in saved_parameters:
             parameter.data = data
             parameter.grad = gradient
