@@ -72,9 +72,6 @@ def descend_by_quasi_newton(problem: HostProblem, x: np.ndarray, monitor: Iterat
     The `monitor` ends the run. Checkpoints store its `notes`, so a resumed run skips to the phase that it was in.
     """
     notes = monitor.notes
-    if monitor.restart_state is not None and "phase" not in notes:  # An earlier release has begun with another method.
-        x, monitor.restart_state = monitor.x, None
-        notes["sample_blocks"] = problem.objective.function.num_blocks
     notes.setdefault("phase", _Phase.DESCENT)
     notes.setdefault("earlier_gradients", problem.objective.calls["gradient"])
 

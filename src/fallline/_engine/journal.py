@@ -44,7 +44,7 @@ from .problem.functions import Linear
 from .problem.matrices import entries
 from .problem.problem import HostProblem
 
-__all__ = ["Journal", "is_host_journal"]
+__all__ = ["Journal", "has_descended_first", "is_host_journal"]
 
 _SOLVER_NAME = "default solver on the host"
 _LAYOUT_VERSION = "1"  # of the restart points, so that a later version can tell which arrays they have
@@ -55,6 +55,12 @@ _NOISE_MARGIN = 10  # a stored value may differ by this multiple of the noise th
 def is_host_journal(saved: SavedRun) -> bool:
     """Whether a checkpoint is a journal. Releases up to 0.2.0 stored the state of the compiled solver."""
     return saved.about["solver"] == _SOLVER_NAME
+
+
+def has_descended_first(saved: SavedRun) -> bool:
+    """Whether a stored run has begun without Hessians. That decides the form in which its objective is recognized."""
+    software = saved.about.get("software")
+    return isinstance(software, dict) and software.get("journal") == _QUASI_NEWTON_LAYOUT_VERSION
 
 
 @dataclasses.dataclass

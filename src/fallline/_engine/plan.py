@@ -243,28 +243,40 @@ PLANS = (
 
 @dataclasses.dataclass(frozen=True)
 class CostJudge:
-    """The decision whether a problem of `n` variables with these `constraints` descends before it buys a Hessian."""
+    """The decision whether a problem of `n` variables with these `constraints` descends before it buys a Hessian.
+
+    `descends_first` makes the decision in advance, for `fit` and for a stored run.
+    """
 
     n: int
     constraints: Constraints | None = None
+    descends_first: bool | None = None
 
     @property
-    def needs_barrier(self) -> bool:
-        """Whether the objective may be evaluated only within some constraints, which a penalty cannot promise."""
-        return self.constraints is not None and bool(self.constraints.keep_feasible.any())
+    def allows_descent(self) -> bool:
+        """False if Newton's method begins whatever the objective costs."""
+        if self.descends_first is not None or self.constraints is None:
+            return self.descends_first is not False
+
+        # Only a barrier keeps constraints feasible. By differences, a Hessian costs about n/2 Jacobians.
+        has_cheap_differences = self.constraints.function.uses_differences and self.n / 2 <= _MAX_CHEAP_HESSIAN_COST
+        return not (self.constraints.keep_feasible.any() or has_cheap_differences)
 
     def __call__(
         self, work: DerivativeWork, *, is_smooth: bool = True, is_squares: bool = False, is_batched: bool = True
     ) -> HessianCost | None:
-        """Return the cost of a dense Hessian for an objective of this `work`, or None if Newton's method begins."""
+        """Return the cost of a dense Hessian for an objective of this `work`, or None if Newton's method begins.
+
+        Ask only if the judge `allows_descent`.
+        """
         constraints = self.constraints
         if constraints is not None:
             work = work.plus(constraints.function.work)
             is_smooth &= constraints.function.is_smooth
         cost = HessianCost(work, self.n, is_batched=is_batched)
+        if self.descends_first:
+            return cost
         if self._is_cheap(cost._replace(is_gauss_newton=is_squares and constraints is None)):
-            return None
-        if self.needs_barrier:
             return None
 
         # Across kinks and under constraints a descent converges only slowly. A regression or a discretized equation

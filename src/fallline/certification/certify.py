@@ -125,7 +125,9 @@ def _certify_in_its_library(
 ) -> tuple[Certificate, PyTree]:
     """Certify the point `spec.x0`, which may be in PyTorch. Return the certificate, and the point that it reports."""
     x = spec.x0
-    torch_call = recognize_torch_call(spec.problem, x, spec.args, spec.has_aux, reads_streams=True)
+    torch_call = recognize_torch_call(
+        spec.problem, x, spec.args, spec.has_aux, reads_streams=True, constraints=spec.bind_constraints()
+    )
     if torch_call is not None:
         spec = spec.for_torch(torch_call)
 

@@ -60,7 +60,7 @@ def build_host_problem(task: Task, residuals: Residuals, start: np.ndarray) -> H
         constraints=constraints,
         lower=task.lower,
         upper=task.upper,
-        may_descend_first=False,
+        descends_first=False,
     ).to_host_problem()
     return dataclasses.replace(problem, given_names=task.model.names)
 

@@ -15,6 +15,7 @@ from jaxtyping import Array, PyTree
 
 from .._engine.certificate.by_spectrum.large_models import keep_module_precision
 from .._engine.compiled_solver import DEFAULT_STEPS, CompiledSolver
+from .._engine.journal import has_descended_first
 from .._engine.loop import RunOptions
 from .._engine.multistart import draw_starts, flatten_starts, solve_from_starts
 from .._engine.problem.problem import HostProblem
@@ -194,7 +195,15 @@ def minimize(
         )
 
     with acting_together(find_ranks(problem)):
-        torch_call = recognize_torch_call(problem, x0, args, has_aux, copies_module=True, reads_streams=solver is None)
+        torch_call = recognize_torch_call(
+            problem,
+            x0,
+            args,
+            has_aux,
+            copies_module=True,
+            reads_streams=solver is None,
+            constraints=spec.bind_constraints(),
+        )
         if torch_call is None:
             return run(spec, starts)
         if torch_call.problem.model.machine_epsilon > np.finfo(np.float32).eps:
@@ -329,9 +338,11 @@ def _run_default_on_host(
     """
     compile_seconds_before = compile_clock.seconds
 
-    # A stored run continues in its precision, although an earlier release had other defaults.
+    # A stored run continues in its precision and with its first algorithm, although an earlier release had others.
     saved = _read_if_present(checkpoint)
-    revision_of_run("default solver", saved)  # It refuses a run of a later release.
+    if saved is not None:
+        revision_of_run("default solver", saved)  # It refuses a run of a later release.
+        spec = dataclasses.replace(spec, descends_first=has_descended_first(saved))
 
     with (
         open_host_problem(spec, may_use_float64=saved is None or not _is_float32(saved.x)) as problem,

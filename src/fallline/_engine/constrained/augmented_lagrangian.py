@@ -45,8 +45,6 @@ _FINAL_ERROR_FRACTION = 1e-2  # of the step that a certificate calls short; a re
 def descend_under_constraints(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> np.ndarray | None:
     """Descend from `x` or from the monitor's checkpoint. Return the multipliers of the constraints, if known."""
     notes = monitor.notes
-    if monitor.restart_state is not None and "is_newton_phase" not in notes:  # An earlier release has stored the run.
-        x, monitor.restart_state = monitor.x, None
     notes.setdefault("is_newton_phase", False)
     monitor.name_algorithm("augmented-lagrangian")
 

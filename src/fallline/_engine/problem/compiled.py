@@ -26,7 +26,7 @@ from ...core.tracing.fingerprint import fingerprint
 from ...core.tracing.program import StaticPart
 from ..named_arrays import NamedArrays, extract_section, join_sections
 from .differences import Numerical
-from .fill import MIN_ROWS_FOR_FILL_TEST, prefers_products
+from .fill import prefers_products
 from .functions import MAX_DENSE_VARIABLES, Function
 from .linearized import MIN_WORK_TO_LINEARIZE, linearize_gradient
 from .matrices import Matrix, as_csr, entries, is_dense, submatrix
@@ -153,6 +153,7 @@ class Compiled(Function):
         # If conjugate gradients may replace a sparse factor, its fill is tested on demand. The point is fixed, so that
         # a resumed run decides alike.
         self.fill_test_point: np.ndarray | None = None
+        self._prefers_products = False
         self._clear_point_caches()
 
     def _clear_point_caches(self) -> None:
@@ -729,9 +730,6 @@ class Compiled(Function):
         return self.n > MAX_DENSE_VARIABLES and self.detection_work <= min(self.detection_budget, MAX_DETECTION_WORK)
 
     def has_matrices(self, x: np.ndarray) -> bool:
-        if self.fill_test_point is not None and self.n >= MIN_ROWS_FOR_FILL_TEST and self._may_detect_sparsity:
-            self._estimate_fill(self.fill_test_point)
-            self.fill_test_point = None
         is_small = self.n <= _MAX_FACTORIZED_VARIABLES and self.n * self.padded_size <= _MAX_JACOBIAN_ENTRIES
         return not self.has_large_fill_in and (is_small or self.has_sparse_curvature(x))
 
@@ -763,15 +761,18 @@ class Compiled(Function):
             shared.is_known = True
         return shared
 
-    def _estimate_fill(self, x: np.ndarray) -> None:
-        """Use only products with the Hessian of an objective if its factor would fill in."""
-        exact = self._exact_products(self.draw_nearby_point(x), np.ones(1))
+    @property
+    def has_large_fill_in(self) -> bool:
+        if self.fill_test_point is not None and self._may_detect_sparsity:
+            exact = self._exact_products(self.draw_nearby_point(self.fill_test_point), np.ones(1))
 
-        def multiply(v: np.ndarray) -> np.ndarray:
-            image = exact(v)
-            return np.zeros(self.n) if image is None else image
+            def multiply(v: np.ndarray) -> np.ndarray:
+                image = exact(v)
+                return np.zeros(self.n) if image is None else image
 
-        self.has_large_fill_in = prefers_products(multiply, self.n)
+            self._prefers_products = prefers_products(multiply, self.n)
+            self.fill_test_point = None
+        return self._prefers_products
 
     def has_short_columns(self, x: np.ndarray) -> bool:
         """Guess from a few gradients near `x` whether an objective's Hessian is as sparse as that of a stencil."""

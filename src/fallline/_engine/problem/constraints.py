@@ -13,6 +13,7 @@ from jaxtyping import Array, PyTree
 
 from ...core.arrays import trees
 from ...core.errors import InputError, summarize_error
+from ...core.models.torch_problem import TorchProblem
 from ...core.objectives._plain_calls import real_vector
 from ...core.objectives.constrained import trace_constraints
 from ...core.objectives.constraint_forms import ConstraintSpec, check_constraint_output, parse_constraints
@@ -23,19 +24,25 @@ from .faithfulness import trace_matches_plain_calls
 from .functions import MAX_DENSE_VARIABLES, Function, Linear, Stacked
 from .matrices import Matrix, dense
 from .problem import Constraints
+from .torch_constraints import TorchConstraint
 
 __all__ = ["Variables", "as_matrix", "host_constraints"]
 
+_ACCEPTS_START = "a function that accepts x0"
 _Shapes = list[jax.ShapeDtypeStruct]
 
 
 class Variables(NamedTuple):
-    """The initial point as a pytree of arrays, a function that gives such a tree the user's form, and flat bounds."""
+    """The initial point as a pytree of arrays, a function that gives such a tree the user's form, and flat bounds.
+
+    `in_torch` is the objective, if that computes in PyTorch.
+    """
 
     template: PyTree
     rebuild: Callable[[PyTree], PyTree]
     lower: np.ndarray
     upper: np.ndarray
+    in_torch: TorchProblem | None = None
 
     @property
     def flat_start(self) -> np.ndarray:
@@ -86,6 +93,8 @@ def _convert_constraint(
         function, shapes = _linear_constraint(constraint.matrix, n)
     elif traces and (compiled := _compile_constraint(constraint, variables, args)) is not None:
         function, shapes = compiled
+    elif variables.in_torch is not None and constraint.jacobian is None:
+        function, shapes = _torch_constraint(constraint, variables, variables.in_torch, args)
     else:
         function, shapes = _numerical_constraint(constraint, variables, args)
 
@@ -181,6 +190,34 @@ def _compile_constraint(
     return (compiled, result_shapes) if is_trace_faithful else None
 
 
+def _torch_constraint(
+    constraint: ConstraintSpec, variables: Variables, problem: TorchProblem, args: tuple
+) -> tuple[Function, _Shapes | None]:
+    """Give a constraint the module or the tensors that the loss gets, or else arrays. Return it with its shapes.
+
+    It gets finite differences unless autograd has the right derivatives.
+    """
+    bounds = variables.lower, variables.upper
+    try:
+        function = TorchConstraint(
+            lambda x: constraint.evaluate(x, *args), problem, Flattener(variables.template), *bounds
+        )
+    except Exception as error:  # of any kind, since a function of arrays may refuse tensors in any way
+        try:
+            return _numerical_constraint(constraint, variables, args)
+        except InputError as array_error:
+            got = f"{constraint.label}, which fails in PyTorch with {summarize_error(error)}"
+            on_arrays = summarize_error(array_error.__cause__ or array_error)
+            raise InputError(constraint.name, f"{got}, and on arrays with {on_arrays}", _ACCEPTS_START) from error
+
+    if function.has_right_derivatives():
+        return function, function.shapes
+    if function.reads_other_parameters:
+        got = f"{constraint.label}, which does not depend on the parameters that it is given"
+        raise InputError(constraint.name, got, expected="a function that uses its first argument, as the loss does")
+    return Numerical(function.function, *bounds), function.shapes
+
+
 def _numerical_constraint(
     constraint: ConstraintSpec, variables: Variables, args: tuple
 ) -> tuple[Function, _Shapes | None]:
@@ -206,7 +243,7 @@ def _numerical_constraint(
         first_result = constraint.evaluate(initial_point, *args)
     except Exception as error:
         got = f"{constraint.label}, which fails at x0 with {summarize_error(error)}"
-        raise InputError(constraint.name, got, expected="a function that accepts x0") from error
+        raise InputError(constraint.name, got, _ACCEPTS_START) from error
 
     def flat_values(x: np.ndarray) -> np.ndarray:
         return real_vector(constraint.evaluate(to_user_point(x), *args))

@@ -35,6 +35,7 @@ from .blocked_squares import MAX_VARIABLES, MIN_POINTS, POINTS_PER_BLOCK, Blocke
 from .compiled import Compiled
 from .differences import Numerical
 from .faithfulness import trace_matches_plain_calls
+from .fill import MIN_ROWS_FOR_FILL_TEST
 from .functions import Function
 from .objectives import Loss, Scalar, Squares
 from .passes import read_in_passes
@@ -68,7 +69,7 @@ def host_problem(
     lower: np.ndarray,
     upper: np.ndarray,
     *,
-    judge_cost: CostJudge | None = None,
+    judge: CostJudge | None = None,
 ) -> HostProblem:
     """Convert a problem without constraints to a `HostProblem`, whose functions take one flat NumPy vector.
 
@@ -76,25 +77,27 @@ def host_problem(
     - `x`: the initial point, as a pytree of arrays.
     - `rebuild`: gives such a pytree the user's form.
     - `lower`, `upper`: the bounds, as flat vectors.
-    - `judge_cost`: decides whether the run descends before it buys a Hessian. Without it, each step has one.
+    - `judge`: decides whether the run descends before it buys a Hessian. Without it, each step has one.
 
     **Raises:** `InputError` if the function works neither with JAX's tracers nor with NumPy's arrays.
     """
+    judge = judge or CostJudge(len(lower), descends_first=False)
+
     # `jax_problem` is the form that JAX-based methods use. It is None if the function gets finite differences.
     if isinstance(problem, Stream | RowMeanProblem):
         function, cost = read_in_passes(problem, x, rebuild, lower, upper)
         jax_problem = problem if isinstance(problem, Oracles) else function.as_oracles(Flattener(x))
-        function.hessian_cost = None if judge_cost is None or judge_cost.needs_barrier else cost
+        function.hessian_cost = cost if judge.allows_descent else None
         objective = Scalar(function)
         compute_aux = _no_aux
     elif isinstance(problem, Oracles):  # The user has given the derivatives.
         jax_problem = problem
         objective = _objective_from_oracles(problem, x, lower, upper)
         compute_aux = _no_aux
-        if isinstance(problem, TorchProblem) and judge_cost is not None:
-            objective.function.hessian_cost = judge_cost(problem.estimate_work(), is_batched=False)
+        if isinstance(problem, TorchProblem) and judge.allows_descent:
+            objective.function.hessian_cost = judge(problem.estimate_work(), is_batched=False)
     else:
-        jax_problem, objective, compute_aux = _compile_or_difference(problem, x, rebuild, lower, upper, judge_cost)
+        jax_problem, objective, compute_aux = _compile_or_difference(problem, x, rebuild, lower, upper, judge)
     prepared = None if jax_problem is None else PreparedProblem(jax_problem, x, rebuild, user_problem=problem)
     statistics = _describe_statistics(problem)
 
@@ -147,7 +150,7 @@ def _compile_or_difference(
     rebuild: _Rebuild,
     lower: np.ndarray,
     upper: np.ndarray,
-    judge_cost: CostJudge | None,
+    judge: CostJudge,
 ) -> tuple[Problem | None, Scalar, _AuxFunction]:
     """Compile a problem if JAX can trace it correctly, and otherwise give it finite differences.
 
@@ -169,7 +172,7 @@ def _compile_or_difference(
 
     try:
         traced = trace_problem(problem, x, rebuild)
-        objective = _compile_objective(problem, traced, x, rebuild, lower, upper, judge_cost)
+        objective = _compile_objective(problem, traced, x, rebuild, lower, upper, judge)
     except InputError as error:
         # If the function itself has raised an error on JAX's tracers, it may still work on NumPy's arrays.
         has_failed_on_tracers = error.__cause__ is not None
@@ -305,7 +308,7 @@ def _compile_objective(
     rebuild: _Rebuild,
     lower: np.ndarray,
     upper: np.ndarray,
-    judge_cost: CostJudge | None,
+    judge: CostJudge,
 ) -> Scalar:
     """Compile the traced form of the user's `declared_problem` to an objective for the host solvers.
 
@@ -332,18 +335,23 @@ def _compile_objective(
     else:
         squares = _compile_unweighted_squares(traced_problem, x, lower, upper, compile_value)
 
-    if judge_cost is not None and not (is_fit and _is_small_fit(squares, len(lower))):
+    # Constraints, kinks and standard errors need the factor of a sparse Hessian, however much it fills in.
+    has_standard_errors = is_fit or getattr(declared_problem, "is_likelihood", False)
+    may_avoid_factor = is_smooth and judge.constraints is None and not has_standard_errors
+    tests_fill = may_avoid_factor and len(lower) >= MIN_ROWS_FOR_FILL_TEST
+    if tests_fill:
+        compile_value().fill_test_point = start
+
+    if judge.allows_descent and (judge.descends_first or not (is_fit and _is_small_fit(squares, len(lower)))):
         function = compile_value()
-        function.hessian_cost = judge_cost(function.work, is_smooth=is_smooth, is_squares=squares is not None)
+        function.hessian_cost = judge(function.work, is_smooth=is_smooth, is_squares=squares is not None)
         if function.hessian_cost is not None:
-            # Standard errors and kinks need the factor of a sparse Hessian, however much it fills in.
-            needs_factor = is_fit or getattr(declared_problem, "is_likelihood", False) or not is_smooth
-            function.fill_test_point = None if needs_factor else start
             objective = Scalar(split_into_blocks(function, declared_problem, x, rebuild))
             objective.as_squares = squares if is_fit else None
             return objective
 
-    if squares is not None and squares.function.has_matrices(start):
+    factor_fills_in = tests_fill and compile_value().has_large_fill_in
+    if squares is not None and not factor_fills_in and squares.function.has_matrices(start):
         squares.function.is_smooth = is_smooth
         return squares
     objective = Scalar(compile_value())

@@ -34,7 +34,6 @@ class Function:
     is_smooth: bool = True
     has_hessian_jumps: bool = False
     is_linear: bool = False
-    has_large_fill_in: bool = False  # whether the factor of its sparse curvature costs more than conjugate gradients
     detection_budget: float = np.inf  # the most work for which its sparsity is detected; otherwise it counts as dense
     num_products: int = 0  # of the curvature with a vector so far, where it is computed from such products
     hessian_cost: HessianCost | None = None  # set only for an objective whose Hessian is too costly for each step
@@ -53,6 +52,11 @@ class Function:
     def work(self) -> DerivativeWork:
         """The work of its program, as far as that is known."""
         return DerivativeWork(evaluation=0, tangent=0)
+
+    @property
+    def has_large_fill_in(self) -> bool:
+        """Whether the factor of its sparse curvature would cost more than conjugate gradients."""
+        return False
 
     @property
     def detection_work(self) -> float:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import inspect
 from collections.abc import Callable, Generator
 
 import jax
@@ -16,6 +17,7 @@ from ...core.arrays import inputs, trees
 from ...core.errors import InputError, check_flag
 from ...core.models import without_tensors
 from ...core.models._torch_call import TorchCall
+from ...core.models.torch_problem import TorchProblem
 from ...core.objectives.constrained import Constrained
 from ...core.objectives.constraint_forms import ConstraintSpec, list_named_constraints
 from ...core.objectives.prepared import PreparedProblem, prepare_problem
@@ -44,8 +46,8 @@ def full_precision() -> contextlib.AbstractContextManager[None]:
 class ProblemSpec:
     """The arguments of `minimize` that state a problem.
 
-    With `may_clip_start`, a point is clipped to its bounds. Without `may_descend_first`, each step has a Hessian,
-    whatever that costs.
+    With `may_clip_start`, a point is clipped to its bounds. `descends_first` says whether the run begins without
+    Hessians; by default their cost decides.
     """
 
     problem: Problem | Callable[..., PyTree]
@@ -57,13 +59,26 @@ class ProblemSpec:
     upper: PyTree = None
     fixed: PyTree = None
     may_clip_start: bool = True
-    may_descend_first: bool = True
+    descends_first: bool | None = None
 
     def for_torch(self, call: TorchCall) -> ProblemSpec:
         """The same arguments in arrays, for a call in PyTorch. Its problem holds `args` and knows of `has_aux`."""
         lower, upper, fixed = without_tensors((self.lower, self.upper, self.fixed))
         start = call.problem.start
-        return ProblemSpec(call.problem, start, (), False, self.constraints, lower, upper, fixed, self.may_clip_start)
+        constraints = self.bind_constraints()
+        return ProblemSpec(call.problem, start, (), False, constraints, lower, upper, fixed, self.may_clip_start)
+
+    def bind_constraints(self) -> object:
+        """Return the constraints as a list, in which the functions that need `args` have them already."""
+        if self.constraints is None:
+            return None
+
+        def bind(constraint: object) -> object:
+            if not (self.args and callable(constraint) and _needs_more_arguments(constraint)):
+                return constraint
+            return functools.wraps(constraint)(lambda x: constraint(x, *self.args))
+
+        return [bind(constraint) for _, constraint in list_named_constraints(self.constraints)]
 
     def clipped_point_and_bounds(self, x: PyTree) -> tuple[PyTree, ArrayLike | None, ArrayLike | None]:
         """The point within its bounds, and the flat bounds, or both None."""
@@ -95,10 +110,10 @@ class ProblemSpec:
             lower = np.broadcast_to(-np.inf, len(upper))
         bounds = np.asarray(lower, np.float64), np.asarray(upper, np.float64)
 
-        variables = Variables(x, rebuild, *bounds)
+        variables = Variables(x, rebuild, *bounds, objective if isinstance(objective, TorchProblem) else None)
         flat_constraints = host_constraints(variables, constraints, self.args)
-        judge_cost = CostJudge(len(bounds[0]), flat_constraints) if self.may_descend_first else None
-        unconstrained_problem = host_problem(objective, x, rebuild, *bounds, judge_cost=judge_cost)
+        judge = CostJudge(len(variables.lower), flat_constraints, self.descends_first)
+        unconstrained_problem = host_problem(objective, x, rebuild, *bounds, judge=judge)
         if flat_constraints is None:
             return unconstrained_problem
 
@@ -147,6 +162,17 @@ class ProblemSpec:
             # This call does not return: it detects the same mistakes, and raises the error that names the argument.
             self.prepare_for_jax()
         return problem, constraints
+
+
+def _needs_more_arguments(function: Callable[..., object]) -> bool:
+    """Return whether a function cannot be called with a point alone."""
+    try:
+        inspect.signature(function).bind(None)
+    except TypeError:
+        return True
+    except ValueError:  # A built-in function may have no signature.
+        return False
+    return False
 
 
 def _can_be_compiled(constraints: Constraints) -> bool:

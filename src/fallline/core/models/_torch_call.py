@@ -12,6 +12,7 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ..errors import InputError
+from ..objectives.constraint_forms import ConstraintSpec, parse_constraints
 from ..objectives.problem import FiniteSum, Objective
 from ..objectives.stream import Stream
 from ..results.certificate import Certificate
@@ -110,13 +111,20 @@ class TorchCall:
 
 
 def recognize_torch_call(
-    problem: object, x: PyTree, args: tuple, has_aux: bool, *, copies_module: bool = False, reads_streams: bool = False
+    problem: object,
+    x: PyTree,
+    args: tuple,
+    has_aux: bool,
+    *,
+    copies_module: bool = False,
+    reads_streams: bool = False,
+    constraints: object = None,
 ) -> TorchCall | None:
     """Return the call of a loss of a module, or of a function that needs tensors. Return None for any other call.
 
     With `copies_module`, the loss gets a copy, so that it may read the original as an anchor or a teacher. A
     loss that reads the original as its model gets the original, which is restored after each evaluation.
-    With `reads_streams`, the problem may be a `Stream`.
+    With `reads_streams`, the problem may be a `Stream`. The `constraints` may need tensors too, and take no `args`.
     """
     has_rows = is_mean_of_rows(problem, x) and (reads_streams or not isinstance(problem, Stream))
     if not has_rows and bridge_problem(problem, x) is not None:
@@ -140,7 +148,7 @@ def recognize_torch_call(
     else:
         return None
 
-    if not (is_torch_module(x) or _needs_tensors(objective, x)):
+    if not (is_torch_module(x) or _needs_tensors(objective, x) or _refuse_arrays(constraints, x)):
         return None
     if objective.tangents is not None or objective.is_likelihood or (objective is problem and (args or has_aux)):
         got = "an Objective of PyTorch with a symmetry, is_likelihood, or args and has_aux outside of it"
@@ -209,6 +217,21 @@ def _refuse_detached_loss(model: TorchModel) -> None:
 
 def _copy_as_floats(tensor: Tensor) -> Tensor:
     return 1.0 * tensor.detach()
+
+
+def _refuse_arrays(constraints: object, x: PyTree) -> bool:
+    """Return whether one of the constraints works on the tensors `x`, but not on their arrays."""
+    tensors = jax.tree.map(_copy_as_floats, x)
+
+    def accepts(constraint: ConstraintSpec, point: PyTree) -> bool:
+        with contextlib.suppress(Exception):
+            constraint.evaluate(point)
+            return True
+        return False
+
+    specs = parse_constraints(constraints, sum(leaf.numel() for leaf in jax.tree.leaves(x)))
+    functions = [spec for spec in specs if spec.matrix is None]
+    return any(not accepts(spec, without_tensors(tensors)) and accepts(spec, tensors) for spec in functions)
 
 
 def _needs_tensors(objective: Objective, x: PyTree) -> bool:

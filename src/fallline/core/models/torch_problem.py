@@ -119,6 +119,10 @@ class TorchProblem(Oracles):
         """Split a vector in the order of the module's parameters into a point."""
         return _unflatten(self.model, self._structure, vector)
 
+    def to_user_point(self, module: Module) -> PyTree:
+        """Return what the user's functions get while the model evaluates them: its module, or the tensors in that."""
+        return module if self._structure is None else self._structure.unflatten(module)
+
     def estimate_work(self) -> DerivativeWork:
         """Estimate the work of the loss from the tensors that autograd saves. It counts as a network."""
         work = self.estimate_batch_work(None)

@@ -218,7 +218,7 @@ class Sharded(Problem):
         if type(self) is not Sharded or self.workers.mesh is not None:
             return None
         rows = jax.tree.map(lambda array: np.reshape(array, (-1, *array.shape[2:])), self.data)
-        return FiniteSum(self._block_losses, rows, self.batch_size)
+        return FiniteSum(lambda x, batch: self._block_losses(x, batch), rows, self.batch_size)
 
     def without_blocks(self) -> Sharded:
         """Return the problem whose `losses` take all rows at once, for code that reads layers off their trace."""

@@ -1,0 +1,101 @@
+"""A constraint in PyTorch is written like the loss."""
+
+import time
+
+import numpy as np
+import pytest
+from scipy.optimize import NonlinearConstraint
+
+import fallline as fl
+
+torch = pytest.importorskip("torch")
+pytestmark = pytest.mark.slow
+
+TARGET = np.arange(1.0, 7.0)
+NEAREST_ON_SPHERE = TARGET / np.linalg.norm(TARGET)
+
+
+def linear_module():
+    torch.manual_seed(0)
+    return torch.nn.Linear(6, 1, bias=False).double()
+
+
+def distance(weights):
+    return (weights.ravel() - torch.tensor(TARGET)).square().sum()
+
+
+def weights_of(solution):
+    return solution.x.weight.detach().numpy().ravel()
+
+
+def test_a_constraint_gets_the_module_and_autograd():
+    module = linear_module()
+    before = module.weight.detach().clone()
+    ball = NonlinearConstraint(lambda module: module(torch.eye(6).double()).norm(), -np.inf, 1)
+    solution = fl.minimize(lambda module: distance(module.weight), module, constraints=ball)
+    assert solution.success and solution.certificate.is_minimum and solution.derivatives == "autograd"
+    np.testing.assert_allclose(weights_of(solution), NEAREST_ON_SPHERE, atol=1e-5)
+    assert torch.equal(module.weight, before)
+
+
+def test_a_constraint_of_a_dictionary_of_arrays_still_gets_that():
+    def sphere(arrays):
+        return np.linalg.norm(arrays["weight"]) - 1
+
+    solution = fl.minimize(lambda module: distance(module.weight), linear_module(), constraints=sphere)
+    np.testing.assert_allclose(weights_of(solution), NEAREST_ON_SPHERE, atol=1e-5)
+
+
+def test_a_constraint_gets_tensors_and_the_arguments():
+    def sphere(w, radius):
+        return torch.linalg.vector_norm(w) - radius
+
+    solution = fl.minimize(lambda w, _: distance(w), torch.ones(6).double(), constraints=sphere, args=(2.0,))
+    assert solution.success
+    np.testing.assert_allclose(solution.x, 2 * NEAREST_ON_SPHERE, atol=1e-5)
+
+
+def test_a_loss_of_plain_arithmetic_takes_a_constraint_that_needs_tensors():
+    solution = fl.minimize(lambda w: -w.sum(), torch.ones(4).double(), constraints=lambda w: w.pow(2).sum() - 1)
+    np.testing.assert_allclose(solution.x, 0.5, atol=1e-6)
+
+
+def test_a_term_that_autograd_misses_gets_differences():
+    def sphere(module):
+        w = module.weight.ravel()
+        return w[:3].square().sum() + np.sum(w[3:].detach().numpy() ** 2) - 1
+
+    solution = fl.minimize(lambda module: distance(module.weight), linear_module(), constraints=sphere)
+    assert "finite differences" in solution.derivatives
+    np.testing.assert_allclose(weights_of(solution), NEAREST_ON_SPHERE, atol=1e-5)
+
+
+def test_a_constraint_of_another_module_is_refused():
+    other = linear_module()
+    with pytest.raises(fl.InputError, match="does not depend on the parameters that it is given"):
+        fl.minimize(lambda module: distance(module.weight), linear_module(), constraints=lambda _: other.weight.sum())
+
+
+def test_the_error_of_a_constraint_of_a_module_names_its_cause():
+    with pytest.raises(fl.InputError, match=r"fails in PyTorch with .*no attribute 'wieght'"):
+        fl.minimize(lambda module: distance(module.weight), linear_module(), constraints=lambda module: module.wieght)
+
+
+@pytest.mark.parametrize("takes_tensors", [True, False])
+def test_a_time_limit_holds_under_a_constraint(takes_tensors, monkeypatch):
+    """Each call of the constraint seems to take a second. A Hessian by differences would take 40,000 calls."""
+    rows = torch.tensor(np.random.default_rng(0).normal(size=(100, 200)))
+    calls = []
+    clock = time.perf_counter
+    monkeypatch.setattr(time, "perf_counter", lambda: clock() + len(calls))
+
+    def constraint(w):
+        calls.append(None)
+        return torch.tanh(rows @ torch.as_tensor(w if takes_tensors else np.asarray(w))).mean() - 0.1
+
+    start = torch.full((200,), 0.01, dtype=torch.float64)
+    seconds = 60 if takes_tensors else 3000
+    solution = fl.minimize(
+        lambda w: torch.nn.functional.softplus(rows @ w).mean(), start, constraints=constraint, seconds=seconds
+    )
+    assert solution.status.name == "budget" and len(calls) < seconds + 10
