@@ -140,8 +140,9 @@ def can_finish_by_newton(problem: HostProblem) -> bool:
     limit_detection(problem, budget)
     function = problem.objective.function
     start = problem.flat_start
-    is_affordable = _BARRIER_STEPS * cost.work <= budget or function.has_short_columns(start)
-    return is_affordable and function.has_matrices(start)
+    if _BARRIER_STEPS * cost.work <= budget:
+        return function.has_matrices(start)
+    return not cost.program.multiplies_matrices and function.has_sparse_curvature(start)
 
 
 def finish_by_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> np.ndarray | None:
