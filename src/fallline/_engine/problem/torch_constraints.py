@@ -8,7 +8,7 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
-from ...core.models._missed_terms import contradicts_differences
+from ...core.models._missed_terms import _contradicts_differences
 from ...core.models.tensors import Module, Tensor, import_torch, is_tensor
 from ...core.models.torch_model import TorchModel
 from ...core.models.torch_problem import TorchProblem
@@ -55,7 +55,7 @@ class TorchConstraint(Numerical):
 
     def has_right_derivatives(self) -> bool:
         """Return whether autograd agrees with differences, which it does not if a term leaves its graph."""
-        return self._reaches_parameters and not contradicts_differences(self._model)
+        return self._reaches_parameters and not _contradicts_differences(self._model)
 
     def _call(self, module: Module) -> list[Tensor]:
         results = jax.tree.leaves(self._constraint(self._problem.to_user_point(module)))
