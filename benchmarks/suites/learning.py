@@ -1,187 +1,137 @@
-"""The default `minimize` on 16 non-convex problems of machine learning, beside the everyday solver for each.
+"""The default `minimize` on non-convex problems of machine learning, beside the everyday solver for each.
 
-    python -m benchmarks.suites.learning [--float32 | --float64] [--default-peer] [NAME ...]
+    python -m benchmarks.suites.learning [--small] [--many-rows] [--constraints] [options] [NAME ...]
 
-The peer is SciPy's L-BFGS-B with a compiled gradient, `least_squares` with a compiled Jacobian, or `torch.optim.LBFGS`
-with its strong Wolfe search. Each side runs once in a new process, from the same start. Times are CPU seconds with
-compiling. We are level if our value is at most 1% above that of the peer's defaults, with at most twice its memory, and
+Each side runs once in a new process, from the same start. Times are CPU seconds with compiling. "Success" includes a
+verdict of second order. An open-ended problem, such as a network, needs none: it is judged by its point when it is
+stopped, and the call must return within 2 s more. We are level on these terms:
 
-- a network has that value when it is stopped after the peer's time plus 2 s, and returns within 2 s more;
-- any other problem ends with success and a verdict of second order, within three times the peer's time plus 5 s.
+--small: 16 problems in both precisions, beside L-BFGS-B, `least_squares` or `torch.optim.LBFGS`. Our value is at most
+  1% above the peer's, with at most twice its memory. We succeed within twice its time plus 1.5 s, or are stopped after
+  its time plus 2 s if the problem is open-ended. A tight peer, with 30 pairs and small tolerances, runs for comparison.
 
-The peer also runs with 30 pairs and tight tolerances. Only a run of everything is recorded.
+--many-rows: 9 problems, beside L-BFGS-B with 30 pairs. Our value is above the peer's by at most 0.2% of its decrease,
+  with at most 1.5 times its memory. We succeed within 1.25 times its time plus 2 s on a `FiniteSum`, and within 2.5
+  times plus 2 s on a closure. The group also measures whether ten times the rows take at most ten times as long.
+
+--constraints: 12 problems, beside SLSQP or an augmented Lagrangian around L-BFGS-B. No constraint is violated by over
+  1e-5, and our value is at most 1% above the peer's, with at most twice its memory. We succeed within three times its
+  time plus 5 s, or are stopped after its time plus 5 s if the problem is open-ended.
+
+Without a group, all run. A group is recorded unless names or options restrict it; the others keep their tables.
 """
 
-from __future__ import annotations
-
+import argparse
+import functools
 import json
-import resource
-import subprocess
-import sys
-import time
-import warnings
-from typing import NamedTuple
 
-import jax
-import numpy as np
-from jax.flatten_util import ravel_pytree
-from scipy import optimize
+import fallline
+from benchmarks.learning import constrained, many_rows, races, small
+from benchmarks.recording import RESULTS, record
 
-from benchmarks.learning_problems import DEVELOPMENT, HELD_OUT
-from benchmarks.timing import report
-from fallline import Residuals, Verdict, minimize
-
-PEER_SECONDS = 20
-KILL_SECONDS = 90
-PROBLEMS = {problem.__name__: problem for problem in DEVELOPMENT + HELD_OUT}
+GROUPS = {"small": small, "many-rows": many_rows, "constraints": constrained}
+PRECISIONS = ("float64", "float32")
 
 
-class Outcome(NamedTuple):
-    value: float
-    success: bool
-    algorithm: str
-    seconds: float
-    megabytes: float
-    is_network: bool
+def parse_arguments():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("names", nargs="*", metavar="NAME", help="run only these problems")
+    for group in GROUPS:
+        parser.add_argument(f"--{group}", dest="groups", action="append_const", const=group)
+    parser.add_argument("--development", action="store_true", help="leave out the held-out problems")
+    parser.add_argument("--precision", choices=PRECISIONS, help="run the small problems only in this precision")
+    parser.add_argument("--default-peer", action="store_true", help="leave out the tight peer of the small problems")
+    parser.add_argument("--form", choices=races.ROW_FORMS, help="pass many rows only in this form")
+    arguments = parser.parse_intermixed_args()
+
+    arguments.groups = arguments.groups or list(GROUPS)
+    known = [problem.__name__ for group in arguments.groups for problem in list_problems(group, arguments.development)]
+    if unknown := [name for name in arguments.names if name not in known]:
+        parser.error(f"There is no problem {', '.join(unknown)}. Choose from {', '.join(known)}.")
+    return arguments
 
 
-def run_scipy(task, is_late, is_tight):
-    x0, unravel = ravel_pytree(task.start)
-
-    def compile_for_scipy(transform):
-        compiled = jax.jit(transform(lambda x: task.function(unravel(x))))
-        return lambda x: jax.tree.map(lambda part: np.array(part, float), compiled(x.astype(x0.dtype)))
-
-    def stop_if_late(_):
-        if is_late():
-            raise StopIteration
-
-    start = np.asarray(x0, float)
-    if task.form == "residuals":
-        options = {"ftol": 1e-15, "xtol": 1e-15, "gtol": 1e-15, "x_scale": "jac"} if is_tight else {}
-        residuals, jacobian = compile_for_scipy(lambda function: function), compile_for_scipy(jax.jacfwd)
-        result = optimize.least_squares(residuals, start, jacobian, callback=stop_if_late, **options)
-        return result.cost, result.success, "least_squares"
-
-    result = optimize.minimize(
-        compile_for_scipy(jax.value_and_grad),
-        start,
-        jac=True,
-        method="L-BFGS-B",
-        bounds=None if task.lower is None else optimize.Bounds(task.lower),
-        callback=stop_if_late,
-        options={"maxcor": 30, "ftol": 1e-15, "gtol": 1e-12, "maxiter": 10**6, "maxfun": 10**6} if is_tight else {},
-    )
-    return result.fun, result.success, "L-BFGS-B"
+def list_problems(group, only_development):
+    problems = GROUPS[group]
+    return problems.DEVELOPMENT if only_development else problems.DEVELOPMENT + problems.HELD_OUT
 
 
-def run_torch(task, is_late, is_tight):
-    import torch
-
-    is_module = isinstance(task.start, torch.nn.Module)
-    parameters = task.start.parameters() if is_module else [tensor.requires_grad_() for tensor in task.start]
-    options = {"history_size": 30, "tolerance_grad": 1e-12, "tolerance_change": 1e-15} if is_tight else {}
-    optimizer = torch.optim.LBFGS(parameters, max_iter=10**6, line_search_fn="strong_wolfe", **options)
-    values = []
-
-    def closure():
-        if is_late():
-            raise TimeoutError
-        optimizer.zero_grad()
-        loss = task.function(task.start)
-        loss.backward()
-        values.append(loss.item())
-        return loss
-
-    try:
-        optimizer.step(closure)
-    except TimeoutError:
-        return np.nanmin(values), False, "LBFGS"
-    return np.nanmin(values), True, "LBFGS"
+def choose_race(group, arguments):
+    if group == "small":
+        precisions = [arguments.precision] if arguments.precision else PRECISIONS
+        return functools.partial(races.race_small, precisions=precisions, with_tight_peer=not arguments.default_peer)
+    if group == "many-rows":
+        return functools.partial(races.race_many_rows, forms=[arguments.form] if arguments.form else races.ROW_FORMS)
+    return races.race_constrained
 
 
-def run_ours(task, is_late):
-    problem = Residuals(task.function) if task.form == "residuals" else task.function
-    solution = minimize(problem, task.start, lower=task.lower, callback=lambda _: is_late())
-    certificate = solution.certificate
-    is_certified = certificate and (certificate.is_minimum or certificate.verdict is Verdict.SECOND_ORDER_STATIONARY)
-    return solution.value, solution.success and is_certified, solution.algorithm
+def print_row(title, name, row):
+    cells = [f"{column} {cell:.3g}" if isinstance(cell, float) else f"{column} {cell}" for column, cell in row.items()]
+    print(f"{name} ({title}): {'; '.join(cells)}", flush=True)
 
 
-def run_side(name, precision, side, budget):
-    """Run one side in this process, and print its outcome."""
-    warnings.simplefilter("ignore")
-    jax.config.update("jax_enable_x64", precision == "float64")
-    if name.startswith("torch"):
-        import torch
+def run_races(group, arguments):
+    """Return the tables of a group's chosen problems, and print how many are level."""
+    race = choose_race(group, arguments)
+    tables = {}
+    for problem in list_problems(group, arguments.development):
+        if arguments.names and problem.__name__ not in arguments.names:
+            continue
+        is_held_out = problem in GROUPS[group].HELD_OUT
+        for title, row in race(problem).items():
+            print_row(title, problem.__name__, row)
+            table = tables.setdefault(title, {})
+            table[problem.__name__.replace("_", " ")] = {"held out": "yes" if is_held_out else "no"} | row
 
-        torch.set_default_dtype(getattr(torch, precision))
-        torch.optim.SGD([torch.zeros(1)])  # The first optimizer imports the compiler, and imports are not timed.
-    task = PROBLEMS[name](np.random.default_rng(0))
-    if task.form != "torch":  # From a start in float64, `minimize` would compute in float64 whatever JAX is set to.
-        task = task._replace(start=jax.tree.map(lambda leaf: np.asarray(leaf, precision), task.start))
-
-    began = time.process_time()
-    resource.setrlimit(resource.RLIMIT_CPU, (int(began) + KILL_SECONDS,) * 2)
-
-    def is_late():
-        return time.process_time() - began > float(budget)
-
-    run_peer = run_torch if task.form == "torch" else run_scipy
-    value, success, algorithm = run_ours(task, is_late) if side == "ours" else run_peer(task, is_late, side == "tight")
-    seconds = time.process_time() - began
-    megabytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1000
-    print(json.dumps(Outcome(float(value), bool(success), algorithm, seconds, megabytes, task.is_network)))
+    for title, table in tables.items():
+        for kind, mark in (("development", "no"), ("held-out", "yes")):
+            if levels := [row["level"] for row in table.values() if row["held out"] == mark]:
+                print(f"{title}: level on {levels.count('yes')} of {len(levels)} {kind} problems", flush=True)
+    return tables
 
 
-def measure(name, precision, side, budget):
-    command = [sys.executable, "-m", "benchmarks.suites.learning", "--side", name, precision, side, str(budget)]
-    child = subprocess.run(command, stdout=subprocess.PIPE, text=True)
-    if child.returncode:
-        return Outcome(np.nan, False, "no answer", np.nan, np.nan, False)
-    return Outcome(*json.loads(child.stdout))
+def run_further_measurements(group):
+    """Return the tables that a whole group has beside its races."""
+    if group == "small":
+        title = "the physics-informed network, stopped at the peer's end"
+        table = races.race_to_the_peers_end(small.physics_informed)
+    elif group == "many-rows":
+        title = "ten times the rows"
+        table = {problem.__name__: races.measure_growth(problem) for problem in many_rows.LARGEST}
+    else:
+        return {}
+    for name, row in table.items():
+        print_row(title, name, row)
+    return {title: table}
 
 
-def race(name, precision, with_tight_peer):
-    """Return the row of one problem."""
-    peer = measure(name, precision, "default", PEER_SECONDS)
-    budget = peer.seconds + 2 if peer.is_network else 3 * peer.seconds + 5
-    ours = measure(name, precision, "ours", budget)
-    is_low = ours.value <= peer.value + 0.01 * abs(peer.value)
-    is_cheap = ours.seconds <= budget + 2 * peer.is_network and ours.megabytes <= 2 * peer.megabytes
-    row = {
-        "level": "yes" if is_low and is_cheap and (ours.success or peer.is_network) else "no",
-        "algorithm": ours.algorithm,
-        "value": f"{ours.value:.4g}",
-        "CPU s": ours.seconds,
-        "success": ours.success,
-        "memory / peer's": ours.megabytes / peer.megabytes,
-        "peer": f"{peer.value:.4g}",
-        "peer, s": peer.seconds,
+def with_version(tables, version):
+    """Name the version in each row that has none, since the groups may be recorded with different ones."""
+    return {
+        title: {name: row | {"version": row.get("version", version)} for name, row in table.items()}
+        for title, table in tables.items()
     }
-    if with_tight_peer:
-        tight = measure(name, precision, "tight", PEER_SECONDS)
-        row |= {"tight peer": f"{tight.value:.4g}", "tight peer, s": tight.seconds}
-    print(name, precision, row, flush=True)
-    return row
 
 
-def main(arguments):
-    if arguments[:1] == ["--side"]:
-        return run_side(*arguments[1:])
-    names = [name for name in PROBLEMS if name in arguments] or PROBLEMS
-    precisions = [name for name in ("float64", "float32") if f"--{name}" in arguments] or ("float64", "float32")
-    for precision in precisions:
-        rows = {name.replace("_", " "): race(name, precision, "--default-peer" not in arguments) for name in names}
-        if not arguments:
-            report(precision, rows)
+def record_group(tables):
+    """Record these tables, and keep the others. The file is read only now, so groups may run side by side."""
+    file = RESULTS / "suites" / "learning.json"
+    kept = {}
+    if file.exists():
+        recorded = json.loads(file.read_text("utf-8"))
+        kept = with_version(recorded["tables"], recorded["versions"]["fallline"])
+    for title, table in (kept | with_version(tables, fallline.__version__)).items():
+        record(title, table)
 
-    if not arguments:
-        peer = measure("physics_informed", "float64", "default", PEER_SECONDS)
-        ours = measure("physics_informed", "float64", "ours", peer.seconds)
-        rows = {side.algorithm: {"loss": f"{side.value:.2g}", "CPU s": side.seconds} for side in (ours, peer)}
-        report("the physics-informed network, stopped at the peer's end", rows, "a thousand times lower")
+
+def main():
+    arguments = parse_arguments()
+    restrictions = arguments.names, arguments.development, arguments.precision, arguments.default_peer, arguments.form
+    for group in arguments.groups:
+        tables = run_races(group, arguments)
+        if not any(restrictions):
+            record_group(tables | run_further_measurements(group))
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    main()
