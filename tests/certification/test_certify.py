@@ -13,9 +13,8 @@ import pytest
 
 import fallline as fl
 from fallline import Verdict
-from fallline._engine import plan
 from fallline._engine.certificate import examine
-from fallline._engine.certificate.by_spectrum import spectral, spectrum
+from fallline._engine.certificate.by_products import source
 
 
 @pytest.fixture(autouse=True)
@@ -27,8 +26,8 @@ def _double():
 @pytest.fixture
 def lanczos(monkeypatch):
     """Every problem is treated as a large dense one."""
-    monkeypatch.setattr(examine, "choose_plan", lambda *_: plan.PLANS[-2])
-    monkeypatch.setattr(spectral, "MAX_DENSE_SPECTRUM_SIZE", 1)
+    monkeypatch.setattr(examine, "_should_factorize", lambda _: False)
+    monkeypatch.setattr(source, "MAX_DENSE_SPECTRUM_SIZE", 1)
 
 
 def quadratic(d):
@@ -432,10 +431,10 @@ def test_an_end_before_the_question_is_settled_keeps_what_is_known(n, monkeypatc
     late = fl.certify(lambda x, d: 0.5 * jnp.sum(d * x**2), np.zeros(n), args=(d,), key=0, seconds=1e-9)
     assert late.verdict is Verdict.INCONCLUSIVE and "time limit" in late.reason
     monkeypatch.setattr("fallline._engine.certificate.limits.deferring_interrupts", pressed)
-    monkeypatch.setattr(examine, "choose_plan", lambda *_: plan.PLANS[-2])  # a factorization is not cut short
+    monkeypatch.setattr(examine, "_should_factorize", lambda _: False)  # a factorization is not cut short
     c = fl.certify(lambda x, d: 0.5 * jnp.sum(d * x**2), np.zeros(n), args=(d,), key=0)
     assert c.verdict is Verdict.INCONCLUSIVE and "interrupted" in c.reason
-    assert c.value == c.gradient_norm == 0 and c.gradient_scale == pytest.approx(1, rel=0.1)
+    assert c.value == c.gradient_norm == 0 and c.calls.hvp <= 3  # Those have probed the sparsity.
 
 
 def test_smooth_can_be_declared_and_is_still_checked():

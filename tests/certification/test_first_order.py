@@ -17,6 +17,7 @@ import fallline as fl
 from fallline._engine.certificate import examine
 from fallline._engine.certificate.kkt.compiled_check import meets_first_order_conditions
 from fallline._engine.certificate.kkt.first_order import FirstOrderCheck
+from fallline._engine.certificate.measurements import Finding, Shape
 from fallline._engine.constrained.interior_point_state import Point
 from fallline._engine.problem.linearization import linearize
 from fallline._engine.problem.specification import ProblemSpec
@@ -89,15 +90,14 @@ def test_generated_programs_agree_with_highs_and_enumeration(library, seeds):
 )
 def test_the_verdict_trusts_neither_the_face_nor_the_multipliers(x, multiplier, is_minimum, unit, monkeypatch):
     """Maximize x + 2y with x + y ≤ 1, while the tests of curvature and of nearby values accept everything."""
-    examine_by_plan = examine._examine_by_plan
+    measure = examine._measure
 
     def accept(*arguments):
-        claim = {"verdict": fl.Verdict.LOCAL_MINIMUM, "multipliers": {"constraint 0": -multiplier}, "step": None}
-        certificate = examine_by_plan(*arguments).certificate
-        return examine.CertificateWithModel(dataclasses.replace(certificate, **claim))
+        claim = {"on_face": Finding(Shape.RISES, "claimed"), "multipliers": {"constraint 0": -multiplier}}
+        return dataclasses.replace(measure(*arguments).measurements, **claim), None
 
-    monkeypatch.setattr(examine, "_examine_by_plan", accept)
-    monkeypatch.setattr(examine, "check_by_values", lambda problem, x, assessment, *_, **__: assessment)
+    monkeypatch.setattr(examine, "_measure", accept)
+    monkeypatch.setattr(examine, "check_by_values", lambda problem, x, measurements, finding, *_, **__: finding)
     budget = LinearConstraint(np.ones(2) / unit, ub=1)
     certificate = fl.certify(lambda x: -np.asarray(x) @ [1, 2] / unit, unit * np.array(x), lower=0, constraints=budget)
     assert certificate.is_minimum == is_minimum
@@ -304,20 +304,19 @@ def find_users(*names):
     return users
 
 
-def test_only_the_rule_makes_the_verdict_of_a_minimum():
+def test_one_function_names_the_verdict():
+    certificate_files = {file.name for file in (SOURCE / "_engine" / "certificate").rglob("*.py")}
+    assert find_users(*(verdict.name for verdict in fl.Verdict)) & certificate_files == {"verdict.py"}
+
     minima = (fl.Verdict.LOCAL_MINIMUM, fl.Verdict.MINIMUM_MODULO_SYMMETRY, fl.Verdict.GLOBAL_MINIMUM)
     spellings = [text for minimum in minima for text in (minimum.name, minimum.value)]
-    assert find_users(*spellings, "MINIMUM_VERDICTS") == {"rule.py", "certificate.py"}
+    assert find_users(*spellings) == {"verdict.py", "certificate.py"}
+    assert find_users("NONDEGENERATE_MINIMUM", "PROVED_LOWEST") == {"verdict.py", "_batch_fits.py", "outcome.py"}
 
 
-def test_only_code_before_the_verdict_asks_the_rule():
-    by_factorization = {"factorization.py", "evidence.py", "on_kinks.py"}
-    sources = by_factorization | {"spectral.py", "stages.py", "examination.py", "second_order.py"}
-    without_minima = {"module_curvature.py"}
-    assert (
-        find_users("decide_verdict", "ON_CONE", "AT_VERTEX", "AT_LOWER_BOUND") == {"rule.py"} | sources | without_minima
-    )
+def test_the_measurements_of_a_source_lead_through_the_conditions():
     callers = {"examine.py", "on_kinks.py"}
-    assert find_users("certify_by_factorization", "certify_by_spectrum") == callers | {"second_order.py"}
+    assert find_users("measure_by_factorization", "measure_by_products") == callers | {"second_order.py"}
     assert find_users("check_kkt_conditions") == callers
-    assert find_users("NONDEGENERATE_MINIMUM", "PROVED_LOWEST") == {"rule.py", "_batch_fits.py", "outcome.py"}
+    without_minima = {"module_curvature.py", "large_models.py"}
+    assert find_users("issue_certificate") == {"examine.py"} | without_minima

@@ -157,7 +157,7 @@ def test_certify_does_not_blame_derivatives_for_the_rounding_of_bfloat16():
 )
 def test_certify_of_a_large_module_with_a_known_hessian(curvatures, offset, verdict, monkeypatch):
     """The last point is far along a flat valley, where no step against the gradient gains enough."""
-    monkeypatch.setattr("fallline._engine.certificate.by_spectrum.module_curvature._MIN_LARGE_PARAMETERS", 2000)
+    monkeypatch.setattr("fallline._engine.certificate.by_products.module_curvature._MIN_LARGE_PARAMETERS", 2000)
     model = nn.Linear(1000, 3, bias=False).double()
     diagonal = torch.tensor(curvatures).double()[:, None]
     model.weight.data = offset * torch.tensor([1e-5, 0, 0.1]).double()[:, None].repeat(1, 1000)

@@ -11,7 +11,7 @@ from sklearn.datasets import load_breast_cancer
 
 import fallline as fl
 from fallline._engine import costly_hessian, plan
-from fallline._engine.certificate.by_spectrum.lanczos_bound import bound_least_eigenvalue
+from fallline._engine.certificate.by_products.lanczos import bound_least_eigenvalue
 from fallline._engine.problem.compiled import Compiled
 from fallline._engine.problem.specification import ProblemSpec, open_host_problem
 from fallline.core.running import _host_loop, pacing

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import jax.numpy as jnp
 from jaxtyping import Array, ArrayLike, PyTree
@@ -17,6 +18,25 @@ def _count_component_calls(state: PyTree) -> Array:
 # The `doc` of a property is what its warning recommends.
 component_calls = property(_count_component_calls, doc="ProximalState.calls.component, or calls.block with RapDual")
 independence = property(lambda system: jnp.ravel(system.gram_eigenvalues)[0], doc="System.gram_eigenvalues[0]")
+
+
+class Certified(NamedTuple):
+    """A certificate, and the diagonal of the Hessian, which is no longer kept."""
+
+    certificate: object
+    curvatures: ArrayLike | None = None
+
+
+def certified(
+    prepared: PyTree, lower: ArrayLike | None, upper: ArrayLike | None, limits: object, clock: float
+) -> Certified:
+    """Certify the point of a prepared problem within flat bounds. The time limit counts from now."""
+    unflatten = load("core.arrays.trees:unflatten")
+    lower, upper = (None if bound is None else unflatten(jnp.asarray(bound), prepared.x) for bound in (lower, upper))
+    certify = load("certification.certify:certify")
+    return Certified(
+        certify(prepared.user_problem, prepared.rebuild(prepared.x), lower=lower, upper=upper, **vars(limits))
+    )
 
 
 @renamed_keywords(given="initial_values")

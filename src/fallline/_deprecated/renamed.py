@@ -200,9 +200,6 @@ NAMES: dict[str, str] = {
     "structure.scores:Wanted": "structure.scores:Regression",
     "structure.scores:lasso": "structure.scores:solve_lasso",
     "transport.sparsity_constrained_ot:solve": "_deprecated.removed_helpers:solve",
-    "certification.bounds:Box": "_engine.certificate.by_spectrum.free_variables:Box",
-    "certification.certify:Certified": "_engine.certificate.by_spectrum.spectral:Certified",
-    "certification.curvature:minimum": "_engine.certificate.by_spectrum.stages:judge",
     "core.host_functions:Form": "core.objectives.host_functions:Flattener",
     "parts.host.functions:MOST_DENSE": "_engine.problem.functions:MAX_DENSE",
     "parts.host.matrices:Factor": "_engine.problem.factor:Factor",
@@ -359,13 +356,6 @@ NAMES: dict[str, str] = {
     "recovery.robust_pca:RobustPCAState": "recovery.low_rank.robust_pca:TrimmedGradientState",
     "recovery.whitening:is_watched": "_deprecated.removed:is_watched",
     "transport.map_fitting:falling_adam": "parts.adam:decaying_adam",
-    "_engine.certificate.by_spectrum.free_variables:Box": (
-        "_engine.certificate.by_spectrum.free_variables:FreeVariables"
-    ),
-    "_engine.certificate.by_spectrum.spectral:Certified": (
-        "_engine.certificate.by_spectrum.spectral:SpectralCertificate"
-    ),
-    "_engine.certificate.by_spectrum.stages:judge": "_engine.certificate.by_spectrum.stages:judge_by_spectrum",
     "_engine.constrained.barrier:barrier_on_host": "_engine.constrained.barrier_host:barrier_on_host",
     "_engine.problem.functions:MAX_DENSE": "_engine.problem.functions:MAX_DENSE_VARIABLES",
     "_engine.trust_region.batched:Evaluate": "_engine.trust_region.batched:NormalEquationsFunction",
@@ -391,8 +381,58 @@ NAMES: dict[str, str] = {
     "blackbox.consensus_based_optimization:consensus": "blackbox.consensus_based_optimization:compute_consensus",
     "blackbox.problem:at_sample": "blackbox.problem:evaluate_on_sample",
     "blackbox.problem:nearest_allowed": "blackbox.problem:project_to_feasible_set",
+    "certification.bounds:Box": "_engine.certificate.by_products.face:Face",
+    "certification.certify:Certified": "_deprecated.removed_helpers:Certified",
+    "certification.certify:certified": "_deprecated.removed_helpers:certified",
+    "certification.curvature:claimed": "_engine.certificate.by_products.curvature:confirm_by_value_search",
+    "certification.curvature:minimum": "_engine.certificate.rule:classify_face",
+    "certification.curvature:saddle": "_engine.certificate.by_products.curvature:judge_negative_curvature",
+    "certification.derivative_check:disagreement": (
+        "_engine.certificate.by_products.derivative_check:describe_hessian_mismatch"
+    ),
+    "certification.examination:Finding": "_engine.certificate.measurements:Finding",
+    "certification.examination:MOST_AXES": "_engine.certificate.by_products.value_search:MAX_AXES_SEARCHED",
+    "certification.examination:ORDINARY": "_engine.certificate.by_products.examination:MAX_ORDINARY_POINT_NORM",
+    "certification.examination:Settings": "_engine.certificate.by_products.examination:ExaminationSettings",
+    "certification.examination:Subject": "_engine.certificate.by_products.face:Face",
+    "certification.large_models:Slope": "_engine.certificate.by_products.large_models:GradientAtPoint",
+    "certification.large_models:first_test": "_engine.certificate.by_products.large_models:certify_by_gradient_step",
+    "certification.large_models:is_large": "_engine.certificate.by_products.large_models:is_large_network",
+    "certification.large_models:is_near_zero": "_engine.certificate.by_products.large_models:is_value_near_zero",
+    "certification.large_models:precision_of": "_engine.certificate.by_products.large_models:keep_module_precision",
+    "certification.large_models:slope_of": "_engine.certificate.by_products.large_models:evaluate_jax_gradient",
+    "certification.large_models:slope_of_module": (
+        "_engine.certificate.by_products.large_models:evaluate_module_gradient"
+    ),
+    "certification.newton_step:Newton": "_engine.certificate.by_products.newton_step:NewtonStep",
+    "certification.newton_step:first_order": "_engine.certificate.by_products.large_models:shifted_value_and_gradient",
+    "certification.newton_step:newton": "_engine.certificate.by_products.newton_step:take_newton_step",
+    "certification.scaling:Rescaled": "_engine.certificate.at_kinks.traced:Rescaled",
+    "certification.scaling:equilibrate": "_engine.certificate.by_products.units:choose_units",
+    "certification.scaling:in_user_units": "_engine.certificate.by_products.spectrum:find_eigenvalues_in_user_units",
+    "certification.spectrum:Report": "_engine.certificate.limits:ProgressCallback",
+    "certification.spectrum:dense_hessian": "_engine.certificate.by_products.face:Face.hessian_from_products",
+    "certification.spectrum:hessian_product": "_engine.certificate.by_products.face:Face.hessian_product",
+    "certification.spectrum:hessian_rows": "_engine.certificate.by_products.face:Face.hessian_from_products",
+    "certification.spectrum:hessian_scale": "_engine.certificate.by_products.lanczos:estimate_norm",
+    "certification.spectrum:lanczos_spectrum": "_engine.certificate.by_products.lanczos:lanczos_spectrum",
+    "certification.spectrum:projected_product": "_engine.certificate.by_products.face:Face.hessian_product",
+    "certification.spectrum:unit_rows": "_engine.certificate.by_products.examination:draw_unit_vector",
+    "certification.stages:judge": "_engine.certificate.rule:classify_face",
+    "certification.stages:small_hessian": "_engine.certificate.by_products.face:Face.hessian_matrix",
+    "certification.stationarity:Negligible": "_engine.certificate.by_products.stationarity:NegligibleGainReason",
+    "certification.stationarity:descent": "_engine.certificate.by_products.stationarity:find_first_order_descent",
+    "certification.stationarity:falling": "_engine.certificate.by_values.asymptote:find_asymptote",
+    "certification.stationarity:has_arrived": "_engine.certificate.by_products.stationarity:is_newton_step_short",
+    "certification.stationarity:is_steep": "_engine.certificate.by_products.stationarity:is_gradient_large",
+    "certification.stationarity:negligible": "_engine.certificate.by_products.stationarity:explain_negligible_gain",
+    "certification.stationarity:unfinished": "_engine.certificate.by_products.stationarity:report_remaining_gain",
+    "certification.value_search:Lower": "_engine.certificate.by_products.examination:DescentStep",
+    "certification.value_search:falls_forever": "_engine.certificate.by_values.asymptote:find_asymptote",
+    "certification.value_search:lower_value": "_engine.certificate.by_products.value_search:find_lower_point_nearby",
+    "certification.value_search:revived": "_engine.certificate.at_kinks.relu_networks:judge_zero_weight_units",
+    "certification.value_search:values_along": "_engine.certificate.by_products.face:Face.value",
     "certification.certify:Limits": "_engine.certificate.limits:CertificateLimits",
-    "certification.certify:certified": "_engine.certificate.by_spectrum.spectral:certify_by_spectrum",
     "cli.activity:Activity": "cli.activity:ProcessActivity",
     "cli.activity:activities": "cli.activity:read_process_activities",
     "cli.app:EXIT": "cli.app:EXIT_CODES",
@@ -914,60 +954,8 @@ NAMES: dict[str, str] = {
     "_engine.problem.bounds:check_inside": "_engine.problem.bounds:check_within_bounds",
     "_engine.problem.bounds:held_at_start": "_engine.problem.bounds:fix_variables_at_start",
     "_engine.problem.bounds:moved_inside": "_engine.problem.bounds:clip_to_bounds",
-    "_engine.certificate.by_spectrum.constraint_manifold:Surface": (
-        "_engine.certificate.by_spectrum.constraint_manifold:ConstraintSurface"
-    ),
-    "_engine.certificate.by_spectrum.curvature:claimed": (
-        "_engine.certificate.by_spectrum.curvature:confirm_by_value_search"
-    ),
-    "_engine.certificate.by_spectrum.curvature:saddle": (
-        "_engine.certificate.by_spectrum.curvature:judge_negative_curvature"
-    ),
-    "_engine.certificate.by_spectrum.derivative_check:disagreement": (
-        "_engine.certificate.by_spectrum.derivative_check:describe_hessian_mismatch"
-    ),
-    "_engine.certificate.by_spectrum.examination:MOST_AXES": (
-        "_engine.certificate.by_spectrum.examination:MAX_AXES_SEARCHED"
-    ),
-    "_engine.certificate.by_spectrum.examination:ORDINARY": (
-        "_engine.certificate.by_spectrum.examination:MAX_ORDINARY_POINT_NORM"
-    ),
-    "_engine.certificate.by_spectrum.examination:Settings": (
-        "_engine.certificate.by_spectrum.examination:ExaminationSettings"
-    ),
-    "_engine.certificate.by_spectrum.examination:Subject": (
-        "_engine.certificate.by_spectrum.examination:ExaminedProblem"
-    ),
     "_engine.certificate.by_factorization.factorization:certify_by_factors": (
-        "_engine.certificate.by_factorization.factorization:certify_by_factorization"
-    ),
-    "_engine.certificate.by_spectrum.large_models:Slope": (
-        "_engine.certificate.by_spectrum.large_models:GradientAtPoint"
-    ),
-    "_engine.certificate.by_spectrum.large_models:first_test": (
-        "_engine.certificate.by_spectrum.large_models:certify_by_gradient_step"
-    ),
-    "_engine.certificate.by_spectrum.large_models:is_large": (
-        "_engine.certificate.by_spectrum.large_models:is_large_network"
-    ),
-    "_engine.certificate.by_spectrum.large_models:is_near_zero": (
-        "_engine.certificate.by_spectrum.large_models:is_value_near_zero"
-    ),
-    "_engine.certificate.by_spectrum.large_models:precision_of": (
-        "_engine.certificate.by_spectrum.large_models:keep_module_precision"
-    ),
-    "_engine.certificate.by_spectrum.large_models:slope_of": (
-        "_engine.certificate.by_spectrum.large_models:evaluate_jax_gradient"
-    ),
-    "_engine.certificate.by_spectrum.large_models:slope_of_module": (
-        "_engine.certificate.by_spectrum.large_models:evaluate_module_gradient"
-    ),
-    "_engine.certificate.by_spectrum.newton_step:Newton": "_engine.certificate.by_spectrum.newton_step:NewtonStep",
-    "_engine.certificate.by_spectrum.newton_step:first_order": (
-        "_engine.certificate.by_spectrum.newton_step:shifted_value_and_gradient"
-    ),
-    "_engine.certificate.by_spectrum.newton_step:newton": (
-        "_engine.certificate.by_spectrum.newton_step:take_newton_step"
+        "_engine.certificate.by_factorization.factorization:measure_by_factorization"
     ),
     "_engine.certificate.at_kinks.nonsmooth:beside_kinks": (
         "_engine.certificate.at_kinks.second_order:check_adjacent_pieces"
@@ -987,61 +975,6 @@ NAMES: dict[str, str] = {
     "_engine.certificate.at_kinks.nonsmooth:sloped": "_engine.certificate.at_kinks.nonsmooth:judge_nonstationary_point",
     "_engine.certificate.at_kinks.nonsmooth:units_asleep": (
         "_engine.certificate.at_kinks.relu_networks:judge_zero_weight_units"
-    ),
-    "_engine.certificate.by_spectrum.scaling:equilibrate": (
-        "_engine.certificate.by_spectrum.scaling:find_equilibrating_units"
-    ),
-    "_engine.certificate.by_spectrum.scaling:in_user_units": (
-        "_engine.certificate.by_spectrum.scaling:convert_fields_to_user_units"
-    ),
-    "_engine.certificate.by_spectrum.spectrum:Report": "_engine.certificate.by_spectrum.spectrum:ProgressCallback",
-    "_engine.certificate.by_spectrum.spectrum:hessian_product": (
-        "_engine.certificate.by_spectrum.spectrum:deflated_hessian_product"
-    ),
-    "_engine.certificate.by_spectrum.spectrum:hessian_rows": (
-        "_engine.certificate.by_spectrum.spectrum:hessian_times_rows"
-    ),
-    "_engine.certificate.by_spectrum.spectrum:hessian_scale": (
-        "_engine.certificate.by_spectrum.spectrum:estimate_hessian_norm"
-    ),
-    "_engine.certificate.by_spectrum.spectrum:projected_product": (
-        "_engine.certificate.by_spectrum.spectrum:projected_hessian_product"
-    ),
-    "_engine.certificate.by_spectrum.spectrum:unit_rows": "_engine.certificate.by_spectrum.spectrum:draw_unit_vectors",
-    "_engine.certificate.by_spectrum.stages:small_hessian": "_engine.certificate.by_spectrum.stages:hessian_if_cheap",
-    "_engine.certificate.by_spectrum.stationarity:Negligible": (
-        "_engine.certificate.by_spectrum.stationarity:NegligibleGainReason"
-    ),
-    "_engine.certificate.by_spectrum.stationarity:descent": (
-        "_engine.certificate.by_spectrum.stationarity:find_first_order_descent"
-    ),
-    "_engine.certificate.by_spectrum.stationarity:falling": (
-        "_engine.certificate.by_spectrum.stationarity:describe_falling_variable"
-    ),
-    "_engine.certificate.by_spectrum.stationarity:has_arrived": (
-        "_engine.certificate.by_spectrum.stationarity:is_newton_step_short"
-    ),
-    "_engine.certificate.by_spectrum.stationarity:is_steep": (
-        "_engine.certificate.by_spectrum.stationarity:is_gradient_large"
-    ),
-    "_engine.certificate.by_spectrum.stationarity:negligible": (
-        "_engine.certificate.by_spectrum.stationarity:explain_negligible_gain"
-    ),
-    "_engine.certificate.by_spectrum.stationarity:unfinished": (
-        "_engine.certificate.by_spectrum.stationarity:report_remaining_gain"
-    ),
-    "_engine.certificate.by_spectrum.value_search:Lower": "_engine.certificate.by_spectrum.value_search:DescentStep",
-    "_engine.certificate.by_spectrum.value_search:falls_forever": (
-        "_engine.certificate.by_spectrum.value_search:find_endless_descent"
-    ),
-    "_engine.certificate.by_spectrum.value_search:lower_value": (
-        "_engine.certificate.by_spectrum.value_search:search_rays_for_descent"
-    ),
-    "_engine.certificate.by_spectrum.value_search:revived": (
-        "_engine.certificate.by_spectrum.value_search:search_zero_weights_for_descent"
-    ),
-    "_engine.certificate.by_spectrum.value_search:values_along": (
-        "_engine.certificate.by_spectrum.value_search:evaluate_along_rays"
     ),
     "core.checkpoints.array_file:FORMAT": "core.checkpoints.array_file:FORMAT_VERSION",
     "core.checkpoints.array_file:PART": "core.checkpoints.array_file:PARTIAL_FILE_SUFFIX",
@@ -1236,6 +1169,8 @@ NAMES: dict[str, str] = {
 
 # What to use in place of a name that only `_deprecated` still defines.
 REPLACEMENTS: dict[str, str] = {
+    "_deprecated.removed_helpers:Certified": "fallline.Certificate",
+    "_deprecated.removed_helpers:certified": "fallline.certify",
     "_deprecated.removed:BEAT_SECONDS": "fallline launch --heartbeat",
     "_deprecated.removed:COUNTED": 'the names "calls.<oracle>" for the oracles in Calls.counts',
     "_deprecated.removed:MEASURED": "Problem.measures",

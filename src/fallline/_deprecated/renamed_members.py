@@ -7,8 +7,7 @@ from .stored_names import Stored
 # With `Stored("new")`, checkpoints and saved results keep the old name of the field.
 MEMBERS: dict[str, dict[str, dict[str, str]]] = {
     "_engine.certificate.limits": {"CertificateLimits": {"tolerance_in": "tolerance_for_dtype"}},
-    "_engine.certificate.by_spectrum.spectral": {"SpectralCertificate": {"curvatures": "hessian_diagonal"}},
-    "_engine.certificate.by_spectrum.spectrum": {
+    "_engine.certificate.by_products.spectrum": {
         "Spectrum": {"rayleigh": "least_curvature", "lower": "eigenvalue_lower_bound", "largest": "hessian_norm"}
     },
     "_engine.constrained.barrier": {

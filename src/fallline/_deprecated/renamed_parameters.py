@@ -4,7 +4,6 @@
 # keyword is ignored. The constructor of a dataclass or named tuple needs no row, since `MEMBERS` has its fields.
 KEYWORDS: dict[str, dict[str, dict[str, str]]] = {
     "_deprecated.flat_sides": {"find_flat_side_min_curvature": {"found": "conditions"}},
-    "_engine.certificate.by_spectrum.spectral": {"certify_by_spectrum": {"clock": "start_time"}},
     "_engine.problem.compiled": {"Compiled.__init__": {"like": "template", "kept": "num_outputs"}},
     "_engine.problem.functions": {"Stacked.__init__": {"places": "variable_indices"}},
     "_engine.problem.problem": {"HostProblem.with_fixed_variable": {"place": "index"}},

@@ -23,8 +23,8 @@ from ..core.errors import check_count
 from ..core.results.certificate import Certificate, Verdict
 from ..core.results.status import NO_STOPPING_RULE, Ending
 from ..core.running._host_loop import HostLoop
-from .certificate.by_values.plateau import check_plateau
-from .certificate.examine import certify_point
+from .certificate.budget import RunSummary
+from .certificate.examine import ExaminedPoint, certify_point
 from .certificate.limits import CertificateLimits
 from .certificate.rule import default_tolerance
 from .compiled_solver import DEFAULT_STEPS, CompiledSolver
@@ -54,6 +54,11 @@ _MAX_ESCAPES = 10  # each one lowers the value; more mean a function without a m
 _ESCAPES_BEFORE_SEARCH = 2  # a run that stops again and again above a lower point is jammed on kinks
 _ESCAPE_NOISE = 1e-3  # random part of the step out of a saddle, which opens its other descent directions too
 _RESTART_DISTANCES = (0.1, 0.3, 1.0)  # distances of restarts from a flat end, relative to each variable's size
+_PERTURBATION = 0.1  # the root mean square of the move along flat directions, relative to each variable's size
+_MIN_PERTURBED_STEPS = 30  # A flat saddle is left within so many, and a symmetry wastes no more.
+_PERTURBED_STEP_FRACTION = 0.25  # of a longer run's steps
+_MIN_PERTURBED_GAIN = 10  # times a certificate's tolerance; a network gains less from any further steps
+_NEWTON_ALGORITHMS = {"trust-region", "filter-interior-point", "trust-region-interior-point"}  # They form Hessians.
 _NEGLIGIBLE_WORK = 2e8  # array entries, which take about a second in a Hessian
 _MAX_PRODUCT_ERROR = 1e-2  # relative to the largest curvature; larger errors of differences can hide a saddle
 _SEARCH_STEPS_PER_VARIABLE = 200  # of BFGS across kinks, whose linear rate falls with the number of variables
@@ -112,13 +117,17 @@ class Solved(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class DefaultSolver:
-    """The default solver for one problem. `steps` limits the iterations of all its runs together."""
+    """The default solver for one problem. `steps` limits the iterations of all its runs together.
+
+    Unless it `certifies`, a run ends where its algorithm has converged, and has no certificate.
+    """
 
     problem: HostProblem
     steps: int = DEFAULT_STEPS
     options: RunOptions = RunOptions(progress=False)
     step_callback: StepCallback | None = None
     journal: Journal | None = None
+    certifies: bool = True
 
     def solve(self, start: np.ndarray, checkpoint: Checkpoint | str | Path | None = None) -> Solved:
         """Minimize from a flat point, and certify the result."""
@@ -247,14 +256,16 @@ class DefaultSolver:
 
     # ---- the certificate ---------------------------------------------------------------------------
 
-    def certify(self, run: Run) -> Solved:
-        """Certify the last point of a run. Around a flat point, also look for the edge of a plateau."""
+    def _examine(self, run: Run) -> ExaminedPoint:
+        """Certify the last point of a run, for at most a few times the work so far."""
+        has_newton_steps = not _NEWTON_ALGORITHMS.isdisjoint(run.status.algorithm_ids)
+        summary = RunSummary(self.problem.objective.calls.copy(), has_newton_steps, run.start, run.first_value)
         limits = CertificateLimits(key=0, progress=self.options.progress)
-        certificate, model = certify_point(self.problem, run.x, run.multipliers, limits, time.perf_counter())
-        is_flat = certificate.verdict is Verdict.SECOND_ORDER_STATIONARY or certificate.obstacle == "plateau"
-        if is_flat and certificate.step is None and certificate.obstacle != "corner":
-            with np.errstate(all="ignore"):
-                certificate = check_plateau(self.problem, run.x, run.first_value, certificate, run.start)
+        return certify_point(self.problem, run.x, run.multipliers, limits, time.perf_counter(), summary)
+
+    def certify(self, run: Run) -> Solved:
+        """Certify the last point of a run, without any escape."""
+        certificate, model, _ = self._examine(run)
         return Solved(run, certificate, model)
 
     @contextlib.contextmanager
@@ -276,33 +287,36 @@ class DefaultSolver:
         Each escape uses the first of these ways that applies and succeeds:
         1. a search across kinks, which is made at most once,
         2. the descent step that the certificate has found,
-        3. restarts nearby.
+        3. restarts nearby, or in a large or costly problem one short descent from a perturbed point.
 
-        Where the Hessian is costly, Newton's method finishes the run once, in the place of the first and the last.
+        Where the Hessian is costly, Newton's method finishes the run once, in the place of the first.
 
         Return the last run with its certificate. A run that has diverged or was stopped gets no certificate.
         """
-        step_limit = self.steps
+        if not self.certifies:
+            return Solved(_mark_if_infeasible(run, self.problem))
         solved = Solved(run)
-        has_costly_hessian = ProblemTraits(self.problem, run.x).has_costly_hessian
-        may_finish_by_newton = has_costly_hessian and can_finish_by_newton(self.problem)
-        may_search_kinks = not has_costly_hessian
+        flat_direction = None
+        is_costly = self.problem.objective.function.hessian_cost is not None
+        may_finish_by_newton = is_costly and self.problem.constraints is None and can_finish_by_newton(self.problem)
+        may_search_kinks = not is_costly
         for num_escapes in range(_MAX_ESCAPES + 1):
             if run.status.ending not in (Ending.CONVERGED, Ending.STEP_LIMIT):
                 return Solved(run)
             with self.interruptible_after(run) as loop:
-                solved = self.certify(run)
+                certificate, model, flat_direction = self._examine(run)
+                solved = Solved(run, certificate, model)
             if loop.stop_reason:
                 return Solved(run._replace(status=dataclasses.replace(run.status, code=np.int32(loop.stop_reason))))
+            assert solved.certificate is not None
             certificate = solved.certificate
-            assert certificate is not None
-            remaining_steps = step_limit - run.steps
+            remaining_steps = self.steps - run.steps
             if remaining_steps <= 0 or num_escapes == _MAX_ESCAPES or solved.passes_tests_of_minimum:
                 break
 
             has_converged = _has_converged_by_own_test(run)
             lower_run = None
-            if has_converged and may_finish_by_newton and _is_unresolved(certificate):
+            if has_converged and may_finish_by_newton and _may_gain_from_newton(certificate):
                 may_finish_by_newton = False
                 lower_run = self.run_algorithm(run.x, remaining_steps, run, algorithm=Algorithm.NEWTON_FINISH)
             if has_converged and may_search_kinks and self._should_search_kinks(certificate, num_escapes):
@@ -311,8 +325,8 @@ class DefaultSolver:
             if lower_run is None and certificate.step is not None:
                 escape_point = self._choose_escape_point(run, certificate)
                 lower_run = self.run_algorithm(escape_point, remaining_steps, previous_run=run)
-            if lower_run is None and has_converged and not has_costly_hessian:
-                lower_run = self._restart_nearby(run, certificate.verdict)
+            if lower_run is None and has_converged:
+                lower_run = self._restart_nearby(run, certificate, flat_direction)
             if lower_run is None:
                 break
             run = lower_run
@@ -392,34 +406,50 @@ class DefaultSolver:
                     return candidate
         return problem.clip_to_bounds(lower_point)
 
-    def _restart_nearby(self, run: Run, verdict: Verdict) -> Run | None:
-        """Restart the solver at or near the end of a run that has this `verdict`. Return the first run that ends lower.
+    def _restart_nearby(self, run: Run, certificate: Certificate, flat_direction: np.ndarray | None) -> Run | None:
+        """Restart at or near the end of a run, and return the first run that ends lower; None if there is none."""
+        problem = self.problem
+        is_costly = problem.objective.function.hessian_cost is not None
+        traits = ProblemTraits(problem, run.x)
 
-        The restarts are short and tentative. One that is lower and no less feasible is continued with all remaining
-        steps. Return None if there is none, or if a restart cannot help with this verdict.
-        """
-        distances = self._choose_restart_distances(verdict, run.x)
-        if not distances:
+        # Where the Hessian is singular, a curved path may still lead down.
+        is_flat = certificate.verdict is Verdict.SECOND_ORDER_STATIONARY
+        if is_flat and (is_costly or not traits.is_small):
+            if problem.is_quadratic_program:  # It has no higher derivatives.
+                return None
+            steps = max(_MIN_PERTURBED_STEPS, int(_PERTURBED_STEP_FRACTION * run.steps))
+            min_gain = _MIN_PERTURBED_GAIN * certificate.tolerance
+            return self._try_restarts(run, [_perturb(run.x, flat_direction)], steps, min_gain)
+        if is_costly:
             return None
 
-        # A unit vector has entries of about 1/√n, so this direction moves each variable by about its size.
-        n = run.x.size
-        direction = np.sqrt(n) * variable_sizes_of(run.x) * _random_direction(n)
+        has_run_away = certificate.obstacle == "asymptote" and certificate.verdict is Verdict.INCONCLUSIVE
+        if (is_flat or has_run_away) and traits.is_small and not traits.is_convex_quadratic_program:
+            # A unit vector has entries of about 1/√n, so this direction moves each variable by about its size.
+            direction = np.sqrt(traits.n) * variable_sizes_of(run.x) * _random_direction(traits.n)
+            starts = [run.x + distance * direction for distance in _RESTART_DISTANCES]
+        elif certificate.verdict is Verdict.NOT_STATIONARY and not traits.is_constrained:
+            starts = [run.x]  # Even this can help, because it resets the trust radius and the scaling.
+        else:
+            return None
+        return self._try_restarts(
+            run, starts, self._affordable_restart_steps(run) // len(starts), MIN_RELATIVE_DECREASE
+        )
+
+    def _try_restarts(self, run: Run, starts: list[np.ndarray], steps: int, min_relative_gain: float) -> Run | None:
+        """Make short, tentative runs from `starts`. Continue the first that is lower and no less feasible."""
         max_infeasibility = max(_NEGLIGIBLE_INFEASIBILITY, float(run.measures.get("infeasibility", 0)))
 
         # The limit applies to all runs together, and the `steps` of a run include those of its previous runs.
-        step_limit = self.steps
-        trial_steps = min(
-            step_limit - run.steps, self._affordable_restart_steps(run) // len(distances), SHORT_RUN_STEPS
-        )
-        for distance in distances:
-            restart = self.run_algorithm(run.x + distance * direction, trial_steps, previous_run=run, is_tentative=True)
-            is_lower = restart.value < run.value - MIN_RELATIVE_DECREASE * abs(run.value)
+        trial_steps = min(self.steps - run.steps, steps, SHORT_RUN_STEPS)
+        for start in starts:
+            restart = self.run_algorithm(start, trial_steps, previous_run=run, is_tentative=True)
+            is_lower = restart.value < run.value - min_relative_gain * abs(run.value)
             is_feasible = restart.measures.get("infeasibility", 0) <= max_infeasibility
             if not (is_lower and is_feasible):
                 continue
-            if restart.status.ending is Ending.STEP_LIMIT and restart.steps < step_limit:
-                return self.run_algorithm(restart.x, step_limit - restart.steps, previous_run=restart)
+            if restart.status.ending is Ending.STEP_LIMIT and restart.steps < self.steps:
+                return self.run_algorithm(restart.x, self.steps - restart.steps, previous_run=restart)
             return restart
         return None
 
@@ -431,18 +461,20 @@ class DefaultSolver:
         work_per_step = max(function.n * function.work.tangent, 1)
         return max(run.steps, int(_NEGLIGIBLE_WORK / work_per_step))
 
-    def _choose_restart_distances(self, verdict: Verdict, x: np.ndarray) -> tuple[float, ...]:
-        """Return the relative distances at which to restart from a point with this verdict; none if that is useless."""
-        traits = ProblemTraits(self.problem, x)
 
-        # Where the Hessian is singular, a curved path may still lead down.
-        if verdict is Verdict.SECOND_ORDER_STATIONARY and traits.is_small and not traits.is_convex_quadratic_program:
-            return _RESTART_DISTANCES
+def _perturb(x: np.ndarray, flat_direction: np.ndarray | None) -> np.ndarray:
+    """Move a point along a direction without curvature, or at random. A symmetry then hardly raises the value."""
+    sizes = variable_sizes_of(x)
+    relative_move = _random_direction(len(x)) if flat_direction is None else flat_direction / sizes
+    root_mean_square = np.linalg.norm(relative_move) / np.sqrt(len(x))
+    return x + sizes * np.clip(_PERTURBATION * relative_move / root_mean_square, -1, 1)
 
-        # Even a restart at the same point can help, because it resets the trust radius and the scaling.
-        if verdict is Verdict.NOT_STATIONARY and not traits.is_constrained:
-            return (0.0,)
-        return ()
+
+def _may_gain_from_newton(certificate: Certificate) -> bool:
+    """Return whether a point is unresolved, and not merely beyond the certificate's budget or on an asymptote."""
+    has_small_gradient = certificate.predicted_decrease is not None
+    is_settled = certificate.obstacle in ("budget", "asymptote") and has_small_gradient
+    return _is_unresolved(certificate) and not is_settled
 
 
 def _is_unresolved(certificate: Certificate) -> bool:
@@ -482,6 +514,17 @@ def _began_feasible(run: Run, problem: HostProblem) -> bool:
     """Whether the initial point meets the constraints exactly, which shows that the problem is not infeasible."""
     assert problem.constraints is not None
     return run.start is not None and not problem.constraints.excess(run.start).any()
+
+
+def _mark_if_infeasible(run: Run, problem: HostProblem) -> Run:
+    """Return a run without a certificate, which has not converged if it violates the constraints."""
+    if problem.constraints is None or run.status.ending is not Ending.CONVERGED:
+        return run
+    if problem.infeasibility(run.x) <= default_tolerance(problem.machine_epsilon):
+        return run
+    ending = Ending.UNCERTIFIED if _began_feasible(run, problem) else Ending.INFEASIBLE
+    status = dataclasses.replace(run.status, code=np.int32(ending), cause="the last point violates the constraints")
+    return run._replace(status=status)
 
 
 def _match_status_to_certificate(solved: Solved, problem: HostProblem) -> Solved:

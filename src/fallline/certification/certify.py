@@ -1,6 +1,6 @@
 """`certify` says what kind of point an optimizer stopped at; `escape` steps from a saddle to a lower value.
 
-The default solver gets its certificates from the same function of the engine, `examine`.
+The default solver gets its certificates from the same function of the engine, `certify_point`.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from .._deprecated import serve_old_names
-from .._engine.certificate.by_spectrum.large_models import (
+from .._engine.certificate.by_products.large_models import (
     certify_by_gradient_step,
     evaluate_jax_gradient,
     evaluate_module_gradient,
     is_large_network,
     keep_module_precision,
 )
-from .._engine.certificate.by_spectrum.module_curvature import certify_module, is_large_module
+from .._engine.certificate.by_products.module_curvature import certify_module, is_large_module
 from .._engine.certificate.examine import certify_point
 from .._engine.certificate.limits import CertificateLimits
 from .._engine.certificate.rule import check_lower_bound

@@ -10,7 +10,7 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
-from .._engine.certificate.rule import NONDEGENERATE_MINIMUM
+from .._engine.certificate.verdict import NONDEGENERATE_MINIMUM
 from ..core.objectives.losses import deviance_residuals
 from ._data_set_groups import Grouped, Stack
 from ._fits import Fits

@@ -31,6 +31,7 @@ __all__ = ["build_solution", "export_to_torch", "finalize_solution"]
 
 _MAX_COSTLY_PROFILES = 100  # parameters; a larger model is rarely read one parameter at a time
 _MAX_COSTLY_FIT_PARAMETERS = 3000  # Beyond, their Jacobian would take minutes.
+_UNCHECKED_WARNING = "the point is unchecked, since certify=False: it may be a saddle, or lie on an asymptote"
 
 
 def build_solution(solver: DefaultSolver, solved: Solved, minima: tuple[Certificate, ...] = ()) -> Solution:
@@ -45,6 +46,8 @@ def build_solution(solver: DefaultSolver, solved: Solved, minima: tuple[Certific
     with np.errstate(all="ignore"), solver.interruptible_after(run):
         parameter_uncertainty, warnings = _estimate_uncertainty(problem, solved)
         warnings += _noise_warnings(problem, run.x)
+    if not solver.certifies:
+        warnings += (_UNCHECKED_WARNING,)
 
     def to_user_form(flat_x: np.ndarray) -> PyTree:
         """Give a flat vector the structure and the types of the user's initial point."""

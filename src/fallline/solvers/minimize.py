@@ -13,7 +13,7 @@ import jax
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from .._engine.certificate.by_spectrum.large_models import keep_module_precision
+from .._engine.certificate.by_products.large_models import keep_module_precision
 from .._engine.compiled_solver import DEFAULT_STEPS, CompiledSolver
 from .._engine.journal import has_descended_first
 from .._engine.loop import RunOptions
@@ -89,6 +89,7 @@ def minimize(
     progress: bool | str = "auto",
     seconds: float | None = None,
     throw: bool = False,
+    certify: bool = True,
 ) -> Solution:
     """Minimize an objective from an initial point.
 
@@ -137,6 +138,8 @@ def minimize(
     - `progress`: a bar on stderr; `"auto"` shows it in a terminal or a notebook after a second.
     - `seconds`: a time limit for this call, compiling included. It returns the point so far, with the status "budget".
     - `throw`: raise `RunError` unless the run converged.
+    - `certify`: False skips the default solver's certificate, and its escapes from saddles. `success` then means only
+      that the descent has converged, and a warning in the solution says so. It has no effect inside `jit` and `vmap`.
 
     If a function in JAX or PyTorch raises a numerical error at a trial point, the default solver shortens its step, and
     `warnings` names the error. If every shorter step fails too, the error is raised, with the best point as its `x`.
@@ -179,10 +182,18 @@ def minimize(
     """
     start_time = time.perf_counter()
     check_flag("throw", throw)
+    check_flag("certify", certify)
     options = RunOptions(stop, key, record, every, callback, progress, seconds)
     spec = ProblemSpec(problem, x0, args, has_aux, constraints, lower, upper, fixed)
     run = functools.partial(
-        _run, solver=solver, steps=steps, options=options, checkpoint=checkpoint, start_time=start_time, throw=throw
+        _run,
+        solver=solver,
+        steps=steps,
+        options=options,
+        checkpoint=checkpoint,
+        start_time=start_time,
+        throw=throw,
+        certify=certify,
     )
 
     warn_if_ranks_fit_alone(problem, x0)
@@ -227,6 +238,7 @@ def _run(
     checkpoint: Checkpoint | str | Path | None,
     start_time: float,
     throw: bool,
+    certify: bool,
 ) -> Solution:
     """Run the user's solver, or else the default one: compiled inside a JAX transformation, or on the host."""
     if solver is not None:
@@ -243,7 +255,7 @@ def _run(
         can_raise = not is_traced(solution.status.code)
         return solution.raise_for_status() if throw and can_raise else solution
 
-    solution = _run_default_on_host(spec, starts, max_steps, options, checkpoint, start_time)
+    solution = _run_default_on_host(spec, starts, max_steps, options, checkpoint, start_time, certify=certify)
     if throw:
         return solution.raise_for_status()
     warn_if_diverged(solution.status)
@@ -330,6 +342,8 @@ def _run_default_on_host(
     options: RunOptions,
     checkpoint: Checkpoint | str | Path | None,
     start_time: float,
+    *,
+    certify: bool,
 ) -> Solution:
     """Run the default solver from Python, from the initial point or from several `starts`, and certify the result.
 
@@ -350,7 +364,7 @@ def _run_default_on_host(
         suppress_divergence_warnings(),
     ):
         _check_shared_checkpoint(checkpoint, saved)
-        solver = DefaultSolver(problem, steps, options)
+        solver = DefaultSolver(problem, steps, options, certifies=certify)
         if starts is None:
             flat_initial_point = problem.flattener.flatten(problem.template).astype(np.float64)
             best, minima = solver.solve(flat_initial_point, checkpoint), ()

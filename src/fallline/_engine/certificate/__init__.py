@@ -10,7 +10,8 @@
 "Positive" means above a bound on the error, which includes the change along Newton's step to the exact point. Known
 convexity replaces 2, and a value at a lower bound needs only feasibility.
 
-`examine.py` first gets a *preliminary* certificate for a guess of the active limits, which are *held* fixed. It comes
-from `by_factorization`, `by_spectrum` or `at_kinks`, each through `rule.py`. `verdict.py` then tests 1 and 2 without
-that guess, and the verdict is made after 3. A refutation needs a feasible lower point (`by_values/witness.py`).
+`examine.py` first takes `Measurements` on a *face*: a guess of the active limits, which are *held* fixed. Their source
+is `by_factorization` or `by_products` (with `at_kinks`), and `rule.py` reads the face's `Shape` from them. `kkt/` then
+tests 1 and 2 without that guess, and `by_values/` tests 3. Each returns a `Finding`, from which `verdict.py` names the
+verdict. A refutation on limits needs a feasible lower point (`by_values/witness.py`).
 """

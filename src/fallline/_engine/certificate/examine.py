@@ -1,4 +1,4 @@
-"""`certify_point`: certify a point of a problem, by a factorization of its Hessian, by its spectrum, or by both."""
+"""`certify_point`: measure a point by a factorization of its Hessian or by products, and test the theorem on that."""
 
 from __future__ import annotations
 
@@ -6,111 +6,92 @@ import dataclasses
 import time
 from typing import NamedTuple
 
-import jax
 import numpy as np
 
-from ...core.errors import InputError
 from ...core.results.calls import Calls
-from ...core.results.certificate import Certificate, Verdict
+from ...core.results.certificate import Certificate
 from ...parts.kinks import nearest_kinks
 from ..constrained.multipliers import estimate_multipliers, move_onto_nearby_bounds
 from ..kinks.relaxation import Relaxation
-from ..plan import MAX_DENSE_SPECTRUM_SIZE, CurvatureSource, ProblemTraits, choose_plan
+from ..plan import MAX_DENSE_SPECTRUM_SIZE, ProblemTraits
 from ..problem.active_set import ActiveSetModel
+from ..problem.differences import Numerical
+from ..problem.functions import MAX_DENSE_VARIABLES
 from ..problem.problem import HostProblem
-from ..problem.programs import NO_DERIVATIVE_ERRORS
-from .by_factorization.factorization import certify_by_factorization, note_dependent_constraints
-from .by_factorization.on_kinks import certify_on_kinks
-from .by_spectrum.host_derivatives import HostDerivatives
-from .by_spectrum.spectral import certify_by_spectrum
+from .budget import Budget, RunSummary
+from .by_factorization.factorization import measure_by_factorization, note_dependent_constraints
+from .by_factorization.on_kinks import measure_on_kinks
+from .by_products.source import measure_by_products
+from .by_products.symmetry import call_declared_symmetry
+from .by_values.asymptote import find_asymptote
+from .by_values.plateau import find_plateau
 from .by_values.value_check import check_by_values
+from .kkt.conditions import check_kkt_conditions
 from .limits import CertificateLimits
-from .rule import Assessment
-from .verdict import check_kkt_conditions
+from .measurements import Finding, Measurements, Shape
+from .verdict import issue_certificate
 
-__all__ = ["CertificateWithModel", "certify_point", "is_factorized_minimum"]
+__all__ = ["ExaminedPoint", "certify_point", "is_factorized_minimum"]
+
+_MAX_DENSE_NORMAL_ENTRIES = 2e7  # of the constraints' Jacobian, whose singular values then take some seconds
 
 
-class CertificateWithModel(NamedTuple):
-    """A certificate, and the quadratic model at its point if one was built."""
+class ExaminedPoint(NamedTuple):
+    """A certificate, the quadratic model at its point if one was built, and a direction without curvature if known."""
 
     certificate: Certificate
+    model: ActiveSetModel | None
+    flat_direction: np.ndarray | None
+
+
+class _Measured(NamedTuple):
+    """The measurements on a face, and the quadratic model there if one was built."""
+
+    measurements: Measurements
     model: ActiveSetModel | None = None
 
 
+@np.errstate(all="ignore")  # Far trial points overflow, and the tests discard what is not finite.
 def certify_point(
-    problem: HostProblem, x: np.ndarray, multipliers: np.ndarray | None, limits: CertificateLimits, start_time: float
-) -> CertificateWithModel:
-    """Certify the point `x` by derivatives, and then check the verdict against values of the user's function.
+    problem: HostProblem,
+    x: np.ndarray,
+    multipliers: np.ndarray | None,
+    limits: CertificateLimits,
+    start_time: float,
+    run: RunSummary | None = None,
+) -> ExaminedPoint:
+    """Measure the point `x`, test the conditions of the theorem in their order, and name the verdict.
 
     Missing `multipliers` of the constraints are estimated. The time limit in `limits` counts from `start_time`, a
-    reading of `time.perf_counter`.
-
-    Return the certificate, which counts only the calls made here, and the quadratic model at `x` if one was built.
+    reading of `time.perf_counter`. The `run` that has found the point sets a ceiling on the work.
     """
-    previous_calls = problem.objective.calls.copy()
+    earlier_calls = problem.objective.calls.copy()
+    budget = Budget(problem, x, limits, start_time, run)
 
-    on_kinks = _certify_if_on_kinks(problem, x, limits, start_time)
-    if on_kinks is not None and on_kinks.is_minimum:
-        preliminary, model = on_kinks, None
-    else:
-        preliminary, model = _examine_by_plan(problem, x, multipliers, limits, start_time)
+    # A flat point on convex kinks needs the general test too, which may find a minimum or a lower point.
+    on_kinks = _measure_if_on_kinks(budget)
+    is_minimum_on_kinks = on_kinks is not None and on_kinks.on_face.is_minimum
+    measurements, model = _Measured(on_kinks) if on_kinks and is_minimum_on_kinks else _measure(budget, multipliers)
+    if on_kinks is not None and not measurements.on_face.is_minimum and measurements.on_face.lower_point is None:
+        measurements, model = on_kinks, None
 
-    # A flat point on kinks keeps that verdict, unless the general test has found a minimum or a lower point.
-    is_conclusive = preliminary.is_minimum or preliminary.step is not None
-    if on_kinks is not None and (on_kinks.is_minimum or not is_conclusive):
-        model = None
-        assessment = check_by_values(problem, x, Assessment.accept(on_kinks), model, has_tested_kinks=True)
-    else:
-        assessment = check_kkt_conditions(problem, x, preliminary, model, limits)
-        assessment = check_by_values(problem, x, assessment, model, has_tested_kinks=False)
-    calls = Calls(**(problem.objective.calls - previous_calls))
-    return CertificateWithModel(dataclasses.replace(assessment.conclude(), calls=calls), model)
+    has_tested_kinks = measurements is on_kinks  # That test includes conditions 1 and 2.
+    finding = measurements.on_face if has_tested_kinks else check_kkt_conditions(budget, measurements, model)
+    finding = check_by_values(problem, x, measurements, finding, model, has_tested_kinks=has_tested_kinks)
+    on_plateau = run and find_plateau(problem, x, measurements, finding, run)
+    finding = on_plateau or find_asymptote(problem, x, measurements, finding, run) or finding
 
-
-def _certify_if_on_kinks(
-    problem: HostProblem, x: np.ndarray, limits: CertificateLimits, start_time: float
-) -> Certificate | None:
-    """Return the certificate of `x` if it is a minimum or a flat point on convex kinks, and else None.
-
-    The test needs factorizations. It is skipped if they would exceed the `limits`, which count from `start_time`.
-    """
-    if _factorization_exceeds_budget(problem, limits, start_time):
-        return None
-    relaxation = Relaxation.from_problem(problem, x)
-    if relaxation is None:
-        return None
-    return certify_on_kinks(relaxation, x, limits)
-
-
-def _examine_by_plan(
-    problem: HostProblem, x: np.ndarray, multipliers: np.ndarray | None, limits: CertificateLimits, start_time: float
-) -> CertificateWithModel:
-    """Certify a point by a factorization of its KKT matrix, by its Hessian's spectrum, or by both in turn.
-
-    `choose_plan` says which of the two methods suit the problem. The factorization runs first, and the spectrum follows
-    only if the factorization is not decisive. If neither method suits the problem, the result is inconclusive.
-    """
-    methods = choose_plan(problem, x).curvature_sources
-    if not methods:
-        return CertificateWithModel(_inconclusive_for_size(problem, x, limits))
-
-    # The spectrum also stands in for a factorization that the user's limits do not allow.
-    if CurvatureSource.FACTORIZATION not in methods or _factorization_exceeds_budget(problem, limits, start_time):
-        return _examine_by_spectrum(problem, x, multipliers, limits, start_time, factorization_result=None)
-    factorization_result = _examine_by_factorization(problem, x, multipliers, limits)
-
-    # The factorization may have revealed that JAX lacks some derivatives, which changes the plan.
-    updated_methods = choose_plan(problem, x).curvature_sources
-    if CurvatureSource.SPECTRUM in updated_methods and not _is_decisive(problem, x, factorization_result.certificate):
-        return _examine_by_spectrum(problem, x, multipliers, limits, start_time, factorization_result)
-
-    # A factorization does not look for kinks. So it proves a minimum only if some other test covers the kinks.
-    face = factorization_result.certificate
-    if not face.is_minimum or _has_located_kinks(problem, updated_methods):
-        return factorization_result
-    reason = "the derivatives indicate a local minimum, but the functions have kinks that were not located"
-    return factorization_result._replace(certificate=Assessment.without_proof(face, reason).certificate)
+    measurements.calls = Calls(**(problem.objective.calls - earlier_calls))
+    measurements.seconds = time.perf_counter() - start_time
+    certificate = issue_certificate(problem.rebuild(problem.tree(x)), measurements, finding)
+    if finding.lower_point is not None:
+        move = finding.lower_point.x - x
+        step = float(np.linalg.norm(move))
+        direction = problem.tree(move / step)
+        certificate = dataclasses.replace(
+            certificate, direction=direction, step=step, decrease=finding.lower_point.decrease
+        )
+    return ExaminedPoint(certificate, model, measurements.loose_directions.flat_direction)
 
 
 def is_factorized_minimum(
@@ -119,63 +100,138 @@ def is_factorized_minimum(
     """Whether a factorization alone proves a minimum: a quick test that compiles nothing more, and explains nothing."""
     if not problem.objective.function.has_matrices(x):
         return False
-    limits = CertificateLimits(tolerance=tolerance)
-    face, model = _examine_by_factorization(problem, x, multipliers, limits)
-    return face.is_minimum and check_kkt_conditions(problem, x, face, model, limits).proof is not None
+    budget = Budget(problem, x, CertificateLimits(tolerance=tolerance), time.perf_counter())
+    measurements, model = _factorize(budget, multipliers)
+    return measurements.on_face.is_minimum and check_kkt_conditions(budget, measurements, model).is_minimum
 
 
-def _factorization_exceeds_budget(problem: HostProblem, limits: CertificateLimits, start_time: float) -> bool:
-    """Whether the user's limits leave no room for a factorization, which cannot be cut short as Lanczos' method can."""
-    is_late = limits.seconds is not None and time.perf_counter() - start_time > limits.seconds
-    has_few_products = limits.max_hvp < min(len(problem.lower), MAX_DENSE_SPECTRUM_SIZE)
-    return (is_late or has_few_products) and problem.traced() is not None
+def _measure_if_on_kinks(budget: Budget) -> Measurements | None:
+    """Return the measurements of a minimum or a flat point on convex kinks, and else None."""
+    if _limits_forbid_factorization(budget):
+        return None
+    relaxation = Relaxation.from_problem(budget.problem, budget.x)
+    return None if relaxation is None else measure_on_kinks(relaxation, budget.x, budget.limits)
 
 
-def _examine_by_factorization(
-    problem: HostProblem, x: np.ndarray, multipliers: np.ndarray | None, limits: CertificateLimits
-) -> CertificateWithModel:
-    """Certify a point by factorizations of its KKT matrix.
-
-    If a constrained problem comes without `multipliers`, `x` is moved onto the nearby bounds, and the multipliers are
-    estimated.
-
-    Return the certificate and the quadratic model at the point.
-    """
-    with np.errstate(all="ignore"):
-        problem.objective.function.noise(x)  # The steps of differences may be left from another run.
-        if problem.constraints is not None and multipliers is None:
-            x = move_onto_nearby_bounds(problem, x)
-            multipliers = estimate_multipliers(problem, x, limits.tolerance_for_dtype(problem.dtype))
-        model = ActiveSetModel(problem, x, multipliers)
-        certificate = certify_by_factorization(model, limits.tolerance, limits.curvature_tolerance)
-        return CertificateWithModel(note_dependent_constraints(certificate, model), model)
+# ---- the source of curvature -------------------------------------------------------------------------
 
 
-def _is_decisive(problem: HostProblem, x: np.ndarray, certificate: Certificate) -> bool:
-    """Return whether a factorization's certificate is final, so that the Hessian's spectrum need not be tested.
+def _measure(budget: Budget, multipliers: np.ndarray | None) -> _Measured:
+    """Measure a point on its face. A cheap Hessian is factorized, and gets its spectrum only if that leaves a doubt."""
+    problem = budget.problem
+    x = budget.x
+    if not _should_factorize(budget):
+        if _has_products(problem):
+            return _Measured(measure_by_products(budget, multipliers))
+        return _Measured(_measure_only_gradient(budget))
 
-    The certificate must prove a minimum, with no kink between `x` and that minimum. It must not depend on a symmetry
-    or a lower bound that the user has declared, since only the spectrum tests such declarations.
+    factorized, model = _factorize(budget, multipliers)
+    assert model is not None
+    if _has_spectrum(budget):  # This is known only now, since JAX may have turned out to lack some derivatives.
+        if _is_decisive(problem, x, factorized):
+            return _Measured(factorized, model)
+        spectral = measure_by_products(budget, multipliers, model)
+        return _Measured(factorized if _is_more_telling(factorized, spectral, model) else spectral, model)
+
+    # A factorization does not look for kinks. Without constraints, values have shown them.
+    has_kinks = not all(function.is_smooth for function in problem.functions)
+    if factorized.on_face.is_minimum and has_kinks and problem.constraints is not None and problem.traced() is not None:
+        reason = "the derivatives indicate a local minimum, but the functions have kinks that were not located"
+        factorized.on_face = Finding(Shape.FLAT, reason)
+    return _Measured(factorized, model)
+
+
+def _should_factorize(budget: Budget) -> bool:
+    """Return whether the Hessian is cheap and a factorization suits the problem, or whether nothing else does."""
+    problem = budget.problem
+    constraints = problem.constraints
+    if constraints is not None:
+        has_large_jacobian = len(constraints.lower_limits) * len(budget.x) > _MAX_DENSE_NORMAL_ENTRIES
+        if has_large_jacobian or constraints.keep_feasible.any():  # Products are taken on a dense tangent space.
+            return True
+    if not budget.has_cheap_hessian or _limits_forbid_factorization(budget):
+        return False
+
+    # The spectrum of a small problem is quick, and copes better with kinks and with float32.
+    traits = ProblemTraits(problem, budget.x)
+    if constraints is None:
+        prefers_spectrum = traits.n <= MAX_DENSE_VARIABLES and (traits.has_kinks or traits.is_float32)
+    else:
+        prefers_spectrum = (
+            traits.is_small and traits.is_float32 and (traits.has_kinks or not traits.has_linear_constraints)
+        )
+    return not (prefers_spectrum and traits.has_jax_hessians)
+
+
+def _limits_forbid_factorization(budget: Budget) -> bool:
+    """Whether the user's limits leave no room for a factorization, which cannot be cut short as products can."""
+    limits = budget.limits
+    is_late = limits.seconds is not None and time.perf_counter() - budget.start_time > limits.seconds
+    has_few_products = limits.max_hvp < min(len(budget.x), MAX_DENSE_SPECTRUM_SIZE)
+    return (is_late or has_few_products) and budget.problem.traced() is not None
+
+
+def _has_products(problem: HostProblem) -> bool:
+    """Return False where a product with the Hessian would need gradients by differences, or was never asked for."""
+    function = problem.objective.function
+    if not isinstance(function, Numerical) or function.hessian_cost is not None:
+        return True
+    return function.given_jacobian is not None and problem.traced() is not None
+
+
+def _has_spectrum(budget: Budget) -> bool:
+    """Return whether the spectrum can follow a factorization, and can show what that has left open."""
+    problem = budget.problem
+    traits = ProblemTraits(problem, budget.x)
+    if problem.constraints is not None:
+        return traits.is_small and traits.has_jax_hessians
+    if problem.objective.function.hessian_cost is not None or _has_declared_symmetry(problem, budget.x):
+        return True
+    return traits.has_jax_hessians and (traits.n <= MAX_DENSE_SPECTRUM_SIZE or traits.has_kinks)
+
+
+def _has_declared_symmetry(problem: HostProblem, x: np.ndarray) -> bool:
+    return call_declared_symmetry(problem, x) is not None
+
+
+@np.errstate(all="ignore")
+def _factorize(budget: Budget, multipliers: np.ndarray | None) -> _Measured:
+    """Measure by factorizations of the KKT matrix. Missing `multipliers` are estimated on the nearby bounds."""
+    problem = budget.problem
+    limits = budget.limits
+    x = budget.x
+    problem.objective.function.noise(x)  # The steps of differences may be left from another run.
+    if problem.constraints is not None and multipliers is None:
+        x = move_onto_nearby_bounds(problem, x)
+        multipliers = estimate_multipliers(problem, x, limits.tolerance_for_dtype(problem.dtype))
+    model = ActiveSetModel(problem, x, multipliers)
+    measurements = measure_by_factorization(model, limits.tolerance, limits.curvature_tolerance)
+    note_dependent_constraints(measurements, model)
+    return _Measured(measurements, model)
+
+
+def _is_decisive(problem: HostProblem, x: np.ndarray, factorized: Measurements) -> bool:
+    """Return whether a factorization has left nothing for the spectrum to show.
+
+    It must prove a minimum, with no kink between `x` and that minimum. It must not depend on a symmetry or a lower
+    bound that the user has declared, since only the spectrum tests such declarations.
 
     A flat point of a convex quadratic program is final too, and so is a violation of linear constraints.
     """
     traits = ProblemTraits(problem, x)
-    if traits.has_linear_constraints and (certificate.infeasibility or 0) > certificate.tolerance:
+    on_face = factorized.on_face
+    if traits.has_linear_constraints and not factorized.is_feasible:
         return True
-    if certificate.verdict is Verdict.SECOND_ORDER_STATIONARY and problem.lower_bound is None:
+    if on_face.shape is Shape.FLAT and problem.lower_bound is None:
         return traits.is_convex_quadratic_program
 
     # A data fit, which has `statistics`, gets its lower bound from its loss and not from the user.
-    is_data_fit = problem.statistics is not None
-    meets_declared_bound = certificate.verdict is Verdict.GLOBAL_MINIMUM and not is_data_fit
-    min_eigenvalue_bound = certificate.lower or 0
-    is_positive_definite = min_eigenvalue_bound > 0
+    meets_declared_bound = on_face.shape is Shape.AT_LOWER_BOUND and problem.statistics is None
+    is_positive_definite = (factorized.lower or 0) > 0
     depends_on_declared_bound = meets_declared_bound and not is_positive_definite
-    if not certificate.is_minimum or depends_on_declared_bound or traits.has_symmetry:
+    if not on_face.is_minimum or depends_on_declared_bound or _has_declared_symmetry(problem, x):
         return False
-    if all(function.is_smooth for function in problem.functions):
-        return True
-    return _is_free_of_kinks(problem, x, radius=certificate.distance or 0)
+    return not traits.has_kinks or _is_free_of_kinks(problem, x, radius=factorized.distance or 0)
 
 
 def _is_free_of_kinks(problem: HostProblem, x: np.ndarray, radius: float) -> bool:
@@ -183,105 +239,34 @@ def _is_free_of_kinks(problem: HostProblem, x: np.ndarray, radius: float) -> boo
 
     Kinks can be located only if JAX has traced the problem, and if the problem has no constraints.
     """
-    jax_form = problem.traced()
-    if jax_form is None or problem.constraints is not None:
+    prepared = problem.traced()
+    if prepared is None or problem.constraints is not None:
         return False
-    x_as_pytree = problem.tree(x)
-    kinks = nearest_kinks(jax_form.problem, x_as_pytree, np.random.default_rng(0), size=float(np.linalg.norm(x)))
-    is_on_kink = bool(kinks.operations_at_kink)
-    has_unlocated_kinks = bool(kinks.unsupported_operations)
-    distance_to_nearest_kink = kinks.clearance
-    return not is_on_kink and not has_unlocated_kinks and distance_to_nearest_kink > radius
+    kinks = nearest_kinks(prepared.problem, problem.tree(x), np.random.default_rng(0), size=float(np.linalg.norm(x)))
+    return not kinks.operations_at_kink and not kinks.unsupported_operations and kinks.clearance > radius
 
 
-def _has_located_kinks(problem: HostProblem, sources: tuple[CurvatureSource, ...]) -> bool:
-    """False for a constrained problem with kinks and no second source. Without constraints, values have shown them."""
-    is_smooth = all(function.is_smooth for function in problem.functions)
-    return is_smooth or CurvatureSource.SPECTRUM in sources or problem.constraints is None or problem.traced() is None
-
-
-def _examine_by_spectrum(
-    problem: HostProblem,
-    x: np.ndarray,
-    multipliers: np.ndarray | None,
-    limits: CertificateLimits,
-    start_time: float,
-    factorization_result: CertificateWithModel | None,
-) -> CertificateWithModel:
-    """Certify a point by its Hessian's spectrum, which needs a problem that JAX can trace.
-
-    `factorization_result` holds the certificate and the quadratic model of an earlier test, or is None. That result is
-    returned instead if it shows a descent that the spectrum misses, or if JAX cannot differentiate the problem.
-    """
-    jax_problem = problem.traced()
-    assert jax_problem is not None
-
-    # Avoid the dense Hessian if a sparse factorization would fill in too much. The dense Hessian takes n Hessian–vector
-    # products, so a limit of n − 1 products forces Lanczos' method.
-    if problem.objective.function.has_large_fill_in:
-        limits = dataclasses.replace(limits, max_hvp=min(limits.max_hvp, len(x) - 1))
-
-    try:
-        x_as_pytree = problem.tree(x)
-        problem_at_x = jax_problem.with_point(x_as_pytree)
-        lower, upper = problem.traced_bounds
-        host = HostDerivatives(problem, x) if ProblemTraits(problem, x).has_costly_hessian else None
-        certificate = certify_by_spectrum(problem_at_x, lower, upper, limits, start_time, host).certificate
-    except InputError as error:
-        # Where JAX lacks a derivative, a factorization can use finite differences, if the Hessian is small or sparse.
-        lacks_derivative = isinstance(error.__cause__, NO_DERIVATIVE_ERRORS)
-        can_factorize_instead = lacks_derivative and problem.objective.function.has_matrices(x)
-        if can_factorize_instead:
-            return factorization_result or _examine_by_factorization(problem, x, multipliers, limits)
-        raise
-
-    # `calls` is a `Counter`, so `update` adds to its counts.
-    problem.objective.calls.update(certificate.calls.as_dict())
-
-    # Convert to NumPy, since JAX would round a float64 direction to float32 once its 64-bit mode is off.
-    if certificate.direction is not None:
-        certificate = dataclasses.replace(certificate, direction=jax.tree.map(np.asarray, certificate.direction))
-
-    if factorization_result is None:
-        return CertificateWithModel(certificate)
-    earlier_certificate, quadratic_model = factorization_result
-    if quadratic_model is not None and _has_missed_descent(certificate, earlier_certificate, quadratic_model):
-        return factorization_result
-
-    # Without curvature along the constraints, even a rounding error is a large gradient. Condition 1 decides.
-    has_judged_gradient_alone = certificate.verdict is Verdict.NOT_STATIONARY and certificate.method is None
-    is_flat = earlier_certificate.verdict is Verdict.SECOND_ORDER_STATIONARY
-    is_smooth = all(function.is_smooth for function in problem.functions)
-    if has_judged_gradient_alone and is_flat and is_smooth and problem.constraints is not None:
-        return factorization_result
-    return CertificateWithModel(certificate, quadratic_model)
-
-
-def _has_missed_descent(spectral: Certificate, factorized: Certificate, model: ActiveSetModel) -> bool:
-    """Return whether the `spectral` certificate misses a descent that the `factorized` certificate shows.
-
-    `model` is the quadratic model that was factorized. A certificate has a `step` if it has measured a lower point.
-    """
-    if spectral.is_minimum and factorized.step is not None:
+def _is_more_telling(factorized: Measurements, spectral: Measurements, model: ActiveSetModel) -> bool:
+    """Return whether the factorization of a `model` has measured a descent that the spectrum misses."""
+    if spectral.on_face.is_minimum and factorized.on_face.lower_point is not None:
         return True
 
     # The whitened coordinates of a fit can show a slope that the Hessian loses in its flat directions.
-    has_whitened_slope = factorized.verdict is Verdict.NOT_STATIONARY and model.whitening_basis is not None
-    has_positive_curvature = (spectral.lower or 0) > 0
-    is_flat = spectral.verdict is Verdict.SECOND_ORDER_STATIONARY and not has_positive_curvature
-    return has_whitened_slope and is_flat and spectral.step is None
+    has_whitened_slope = factorized.on_face.shape is Shape.SLOPED and model.whitening_basis is not None
+    is_singular = spectral.on_face.shape is Shape.FLAT and (spectral.lower or 0) <= 0
+    return has_whitened_slope and is_singular and spectral.on_face.lower_point is None
 
 
-def _inconclusive_for_size(problem: HostProblem, x: np.ndarray, limits: CertificateLimits) -> Certificate:
-    """Return the certificate of a problem that is too large for a Hessian by finite differences."""
-    value, gradient = problem.objective.first_order(x)
-    return Certificate(
-        verdict=Verdict.INCONCLUSIVE,
-        reason=f"second derivatives of {len(x)} variables by differences would take too long: give the gradient",
-        x=problem.rebuild(problem.tree(x)),
+def _measure_only_gradient(budget: Budget) -> Measurements:
+    """Return the measurements of a problem that is too large for a Hessian by finite differences."""
+    problem = budget.problem
+    n = len(budget.x)
+    value, gradient = problem.objective.first_order(budget.x)
+    reason = f"second derivatives of {n} variables by differences would take too long: give the gradient"
+    return Measurements(
         value=value,
+        tolerance=budget.limits.tolerance_for_dtype(problem.dtype),
+        dimension=n,
         gradient_norm=float(np.linalg.norm(gradient)),
-        gradient_scale=np.nan,
-        tolerance=limits.tolerance_for_dtype(problem.dtype),
-        dimension=len(x),
+        on_face=Finding(Shape.UNKNOWN, reason),
     )

@@ -19,7 +19,10 @@ from ...core.running.progress import ProgressBar, check_progress_option, deferri
 from ...core.running.setup import as_random_key
 from .rule import default_tolerance
 
-__all__ = ["CertificateLimits", "ExaminationStopped"]
+__all__ = ["CertificateLimits", "ExaminationStopped", "ProgressCallback"]
+
+ProgressCallback = Callable[[int, int], None]
+"""Is called with the number of products so far and the largest number. An exception ends the work."""
 
 
 class ExaminationStopped(Exception):
@@ -56,11 +59,12 @@ class CertificateLimits:
         return default_tolerance(float(np.spacing(np.ones((), dtype))))
 
     @contextmanager
-    def watching(self, start_time: float) -> Generator[tuple[Callable[[int, int], None], Callable[[], None]]]:
-        """Show a progress bar. Both yielded functions raise `ExaminationStopped` after Ctrl-C or the time limit."""
+    def watching(self, start_time: float) -> Generator[ProgressCallback]:
+        """Yield a function that shows progress, and raises `ExaminationStopped` after Ctrl-C or the time limit."""
         with deferring_interrupts() as interrupted, closing(ProgressBar("certify", self.max_hvp, self.progress)) as bar:
 
-            def check_stop() -> None:
+            def report_progress(num_products: int, max_products: int) -> None:
+                bar.update(num_products, f"of at most {max_products} products")
                 check_interruption()
                 is_late = self.seconds is not None and time.perf_counter() - start_time > self.seconds
                 is_interrupted, is_late = current_team().max_over_processes(interrupted(), is_late)
@@ -69,11 +73,7 @@ class CertificateLimits:
                     cause = "interrupted" if is_interrupted else f"{limit} was reached"
                     raise ExaminationStopped(f"{cause} before the verdict was certain")
 
-            def report_progress(num_products: int, max_products: int) -> None:
-                bar.update(num_products, f"of at most {max_products} products")
-                check_stop()
-
-            yield report_progress, check_stop
+            yield report_progress
 
     def random_generator(self) -> np.random.Generator:
         """Random numbers from the key, on the host, where nothing has to be compiled for them."""

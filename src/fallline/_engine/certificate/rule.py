@@ -1,6 +1,6 @@
-"""The rule that turns evidence into a finding, for `minimize`, `certify`, `fit` and `compat.scipy`.
+"""The rule that reads the shape of a face from its measurements, for `minimize`, `certify`, `fit` and `compat.scipy`.
 
-A source of curvature measures `Evidence` on one face, and `decide_verdict` judges the problem that is restricted to
+A source of curvature measures `Evidence` on one face, and `classify_face` judges the problem that is restricted to
 that face. A minimum there needs all of:
 
 1. the curvature along the active constraints is positive beyond its errors;
@@ -8,14 +8,13 @@ that face. A minimum there needs all of:
 3. the Hessian hardly changes along that step, so that a minimum is near (Kantorovich 1948);
 4. no measured value contradicts the derivatives.
 
-Whether the face suffices is for `verdict.py` to show. The thresholds are functions of arrays, so that batches of fits
+Whether the face suffices is for `kkt/` to show. The thresholds are functions of arrays, so that batches of fits
 and compiled code apply the same ones.
 """
 
 from __future__ import annotations
 
 import abc
-import dataclasses
 import enum
 from typing import NamedTuple
 
@@ -23,37 +22,30 @@ import numpy as np
 from jaxtyping import Array
 
 from ...core.errors import InputError
-from ...core.results.certificate import Certificate, Verdict
 from ...parts.backends import backend_of
+from .measurements import Finding, Shape
 
 __all__ = [
     "AT_LOWER_BOUND",
     "AT_VERTEX",
-    "PROVED_LOWEST",
     "MAX_CONTRACTION",
     "MAX_HESSIAN_CHANGE",
-    "MINIMUM_VERDICTS",
     "ON_CONE",
-    "Assessment",
     "CurvatureDescent",
     "CurvatureSign",
     "Evidence",
-    "Finding",
     "check_lower_bound",
-    "decide_verdict",
+    "classify_face",
     "default_tolerance",
     "describe_saddle",
     "is_gain_negligible",
     "is_violation_small",
     "is_nondegenerate_minimum",
-    "NONDEGENERATE_MINIMUM",
     "is_step_short",
     "judge_curvature_descent",
     "length_scales",
-    "without_lower_point",
 ]
 
-MINIMUM_VERDICTS = (Verdict.LOCAL_MINIMUM, Verdict.MINIMUM_MODULO_SYMMETRY, Verdict.GLOBAL_MINIMUM)
 MAX_HESSIAN_CHANGE = 0.25  # half of Kantorovich's limit, since the change is measured at the step's end only
 MAX_CONTRACTION = 0.25  # of the second Newton step over the first; beside x⁴ the ratio is 8/27
 
@@ -127,66 +119,10 @@ def check_lower_bound(value: float, bound: float | None, tolerance: float, error
 # ---- evidence ----------------------------------------------------------------------------------------
 
 
-class Finding(NamedTuple):
-    """A verdict and its reason. One that rests on values `holds_in_any_units`, and needs no test after rescaling."""
-
-    verdict: Verdict
-    reason: str
-    holds_in_any_units: bool = False
-
-    @property
-    def is_decided(self) -> bool:
-        """Whether the verdict is a minimum or a strict saddle."""
-        return self.verdict in (Verdict.STRICT_SADDLE, *MINIMUM_VERDICTS)
-
-
 # The findings that need no `Evidence`.
-NONDEGENERATE_MINIMUM = Finding(Verdict.LOCAL_MINIMUM, "all curvature is positive")
-AT_VERTEX = Finding(Verdict.LOCAL_MINIMUM, "every variable is fixed by an active bound or constraint")
-ON_CONE = Finding(Verdict.LOCAL_MINIMUM, "the curvature is positive in every feasible direction without a slope")
-AT_LOWER_BOUND = Finding(Verdict.GLOBAL_MINIMUM, "the value meets the declared lower bound")
-PROVED_LOWEST = Finding(Verdict.GLOBAL_MINIMUM, "interval arithmetic excludes a lower value, up to the gap")
-
-
-def without_lower_point(certificate: Certificate) -> Certificate:
-    """Return the certificate without its step to a lower point."""
-    return dataclasses.replace(certificate, direction=None, step=None, decrease=None)
-
-
-class Assessment(NamedTuple):
-    """A certificate that never names a minimum, and the `proof` of one if all conditions so far were shown."""
-
-    certificate: Certificate
-    proof: Finding | None = None
-
-    @classmethod
-    def accept(cls, certificate: Certificate) -> Assessment:
-        """Accept the verdict of a certificate. That of a minimum becomes the proof, which later tests may drop."""
-        if not certificate.is_minimum:
-            return cls(certificate)
-        pending = dataclasses.replace(without_lower_point(certificate), verdict=Verdict.SECOND_ORDER_STATIONARY)
-        return cls(pending, proof=Finding(certificate.verdict, certificate.reason))
-
-    @classmethod
-    def with_proof(cls, certificate: Certificate, proof: Finding) -> Assessment:
-        """Keep the measurements of a certificate, but replace its verdict by the `proof` of a minimum."""
-        return cls.accept(dataclasses.replace(certificate, verdict=proof.verdict, reason=proof.reason, obstacle=None))
-
-    @classmethod
-    def without_proof(
-        cls, certificate: Certificate, reason: str, verdict: Verdict = Verdict.SECOND_ORDER_STATIONARY
-    ) -> Assessment:
-        """Keep the measurements of a certificate, with the `reason` why a condition of a minimum was not shown."""
-        return cls(dataclasses.replace(certificate, verdict=verdict, reason=reason, distance=None))
-
-    @property
-    def may_be_minimum(self) -> bool:
-        """Whether the point is stationary, with no negative curvature and no known step to a lower point."""
-        return self.certificate.verdict is Verdict.SECOND_ORDER_STATIONARY and self.certificate.step is None
-
-    def conclude(self) -> Certificate:
-        """Return the final certificate, which names a minimum only with a proof."""
-        return dataclasses.replace(self.certificate, verdict=self.proof.verdict) if self.proof else self.certificate
+AT_VERTEX = Finding(Shape.RISES, "every variable is fixed by an active bound or constraint")
+ON_CONE = Finding(Shape.RISES, "the curvature is positive in every feasible direction without a slope")
+AT_LOWER_BOUND = Finding(Shape.AT_LOWER_BOUND, "the value meets the declared lower bound")
 
 
 class CurvatureSign(enum.Enum):
@@ -207,7 +143,7 @@ class CurvatureDescent(NamedTuple):
 
 
 class Evidence(abc.ABC):
-    """Measurements at one point. `decide_verdict` asks for each at most once, in the order of the methods here."""
+    """Measurements at one point. `classify_face` asks for each at most once, in the order of the methods here."""
 
     has_symmetry = False  # whether directions of a symmetry were left out
     confidence_text = ""  # words that qualify a statement on the curvature, such as its probability
@@ -254,8 +190,8 @@ class Evidence(abc.ABC):
 # ---- the rule ----------------------------------------------------------------------------------------
 
 
-def decide_verdict(evidence: Evidence) -> Finding:
-    """Return the verdict on a point. The measurements are asked for one by one, until one of them settles it.
+def classify_face(evidence: Evidence) -> Finding:
+    """Return the shape of a face. The measurements are asked for one by one, until one of them settles it.
 
     Each `check_…` method returns a finding if its test fails, and otherwise None. Before a minimum is reported,
     `confirm_by_values` samples the objective around the point, and weakens the finding if the values contradict it.
@@ -270,9 +206,8 @@ def decide_verdict(evidence: Evidence) -> Finding:
         return judge_curvature_descent(evidence.search_curvature_descent())
 
     # If constraints, kinks and symmetries leave no direction to move in (a vertex), there is no curvature to test.
-    minimum_verdict = Verdict.MINIMUM_MODULO_SYMMETRY if evidence.has_symmetry else Verdict.LOCAL_MINIMUM
     if sign_or_finding is CurvatureSign.NO_DIRECTION:
-        return evidence.confirm_by_values(Finding(minimum_verdict, evidence.vertex_reason))
+        return evidence.confirm_by_values(Finding(Shape.RISES, evidence.vertex_reason))
 
     # The strict test of the declared lower bound: a value at the bound is a global minimum, whatever the gradient.
     if evidence.is_at_lower_bound():
@@ -286,16 +221,16 @@ def decide_verdict(evidence: Evidence) -> Finding:
     if evidence.meets_lower_bound():
         return evidence.confirm_by_values(AT_LOWER_BOUND)
     if sign_or_finding is CurvatureSign.FLAT:
-        return evidence.confirm_by_values(Finding(Verdict.SECOND_ORDER_STATIONARY, evidence.flat_reason))
+        return evidence.confirm_by_values(Finding(Shape.FLAT, evidence.flat_reason))
 
     # The curvature is positive. The predicted minimum must also be close to the point.
     if finding := evidence.check_remaining_distance():
         return finding
-    return evidence.confirm_by_values(_apply_kantorovich_test(evidence, minimum_verdict))
+    return evidence.confirm_by_values(_apply_kantorovich_test(evidence))
 
 
-def _apply_kantorovich_test(evidence: Evidence, minimum: Verdict) -> Finding:
-    """Return the verdict `minimum` if a minimum is proved to be near, and otherwise "second-order stationary".
+def _apply_kantorovich_test(evidence: Evidence) -> Finding:
+    """Return that the face rises if a minimum is proved to be near, and otherwise that it is flat.
 
     The Hessian must be positive definite. By Kantorovich's theorem, a minimum is near if the Hessian hardly changes
     along Newton's step. In addition, the second Newton step must be much shorter than the first.
@@ -304,22 +239,22 @@ def _apply_kantorovich_test(evidence: Evidence, minimum: Verdict) -> Finding:
     is_minimum_near = hessian_change <= MAX_HESSIAN_CHANGE and second_to_first_step <= MAX_CONTRACTION
     if is_minimum_near:
         scope = " across the symmetry" if evidence.has_symmetry else ""
-        return Finding(minimum, f"all curvature{scope} is positive{evidence.confidence_text}")
+        return Finding(Shape.RISES, f"all curvature{scope} is positive{evidence.confidence_text}")
     reason = (
         f"all curvature is positive{evidence.confidence_text}, but its relative change along Newton's step is "
         f"{hessian_change:.2g}: it is not proved that a minimum is near"
     )
-    return Finding(Verdict.SECOND_ORDER_STATIONARY, reason)
+    return Finding(Shape.FLAT, reason)
 
 
 def judge_curvature_descent(descent: CurvatureDescent) -> Finding:
-    """The verdict at negative curvature: a saddle only if the value was measured to fall because of it."""
+    """The finding at negative curvature: a saddle only if the value was measured to fall because of it."""
     if descent.remaining_decrease is not None:
         return descent.remaining_decrease
     if not descent.has_lower_value:
         reason = "negative curvature, but no step along it lowers the value by more than rounding"
-        return Finding(Verdict.INCONCLUSIVE, reason)
-    return Finding(Verdict.STRICT_SADDLE, describe_saddle(descent.curvature))
+        return Finding(Shape.UNKNOWN, reason)
+    return Finding(Shape.CURVES_DOWN, describe_saddle(descent.curvature))
 
 
 def describe_saddle(curvature: float) -> str:

@@ -9,7 +9,8 @@ import numpy as np
 from ...core.results._proof import Proof
 from ...core.results.certificate import Certificate, Verdict
 from ...core.results.status import NO_STOPPING_RULE, Ending
-from ..certificate.rule import PROVED_LOWEST, default_tolerance
+from ..certificate.rule import default_tolerance
+from ..certificate.verdict import PROVED_LOWEST
 from ..solver import DefaultSolver, Solved
 
 __all__ = ["conclude_run"]

@@ -19,7 +19,7 @@ import numpy as np
 from ..._deprecated import with_stored_names
 from ...core.results.status import Ending
 from ...core.tracing._slope_sets import SubgradientSet
-from ..certificate.by_factorization.on_kinks import certify_on_kinks
+from ..certificate.by_factorization.on_kinks import measure_on_kinks
 from ..certificate.limits import CertificateLimits
 from ..certificate.rule import default_tolerance
 from ..loop import HostMethod, IterationMonitor, RunOptions
@@ -187,12 +187,10 @@ class _MethodOfMultipliers:
     def ends_at_start(self) -> bool:
         """Record the start unless a method already has. Return whether the run ends there, as it does at a minimum."""
         x = self.stage.x
-        certificate = (
-            certify_on_kinks(self.relaxation, x, CertificateLimits()) if len(x) <= MAX_DENSE_VARIABLES else None
-        )
+        measured = measure_on_kinks(self.relaxation, x, CertificateLimits()) if len(x) <= MAX_DENSE_VARIABLES else None
         self._update_best(x)
-        if certificate is not None and certificate.is_minimum:
-            return self._report_iteration(x, certificate.gradient_norm, done=True)
+        if measured is not None and measured.on_face.is_minimum:
+            return self._report_iteration(x, measured.gradient_norm, done=True)
         gradient = self.relaxation.relaxed_problem(self.stage.relaxation_state).objective.gradient(x)
         return self.monitor.step < 0 and self._report_iteration(x, float(np.linalg.norm(gradient)))
 

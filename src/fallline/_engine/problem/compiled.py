@@ -249,6 +249,14 @@ class Compiled(Function):
         """Whether JAX has given exact second derivatives so far, forward over reverse."""
         return not (self._missing_modes or self._has_differenced_jacobian or self._has_differenced_curvature)
 
+    @property
+    def has_exact_products(self) -> bool:
+        return self.has_all_modes
+
+    @property
+    def has_sparse_hessian(self) -> bool:
+        return self._colorings is not None and self._colorings[1] is not None
+
     @functools.cached_property
     def work(self) -> DerivativeWork:
         """The work of the traced program."""

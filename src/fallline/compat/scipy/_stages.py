@@ -572,7 +572,7 @@ class MinimizeStages:
 
             clipped_x = problem.clip_to_bounds(x)
             limits = CertificateLimits(key=0)  # a fixed random seed makes the certificate reproducible
-            certificate, model = certify_point(
+            certificate, model, _ = certify_point(
                 problem, clipped_x, multipliers=None, limits=limits, start_time=time.perf_counter()
             )
             multipliers = None if model is None else model.multipliers

@@ -36,10 +36,11 @@ class Certificate(Outcome):
 
     **The verdict and its reason:** `verdict`, `reason` (one sentence); `obstacle`: "kink" or "plateau" where finite
     differences or the values around the point have shown one, and it has prevented a verdict; "corner" at a minimum
-    along the active limits that lacks a proof, since they are degenerate or have too many faces.
+    along the active limits that lacks a proof, since they are degenerate or have too many faces; "asymptote"
+    where variables run away; "budget" where the allowed products did not suffice.
 
     **First order:** `value`; `gradient_norm`; `gradient_scale`: the gradient counts as zero at
-    `tolerance` times this, which is at most ‖H‖ · max(‖x‖, 1). `predicted_decrease`: what Newton's step would
+    `tolerance` times this, which is usually ‖H‖ · max(‖x‖, 1). `predicted_decrease`: what Newton's step would
     still gain; None where it was not computed.
 
     **Second order** (on the complement of the declared symmetry, dimension `dimension`):
@@ -49,7 +50,8 @@ class Certificate(Outcome):
       inertia of LDLᵀ), in which rounding errors are included, or "lanczos"
       (holds with probability at least 1 − `failure_probability`, from `lanczos_steps` steps with a random
       start, and `spread`, the range of the spectrum).
-    - `curvature_tolerance`: the curvature that counts as zero: the given relative tolerance times ‖H‖.
+    - `curvature_tolerance`: the negative curvature that counts as zero: the given relative tolerance times ‖H‖. A
+      curvature counts as positive if `lower` is, however small that is.
     - `symmetry_dimension`: the number of directions left out because the objective declares them symmetric;
       `symmetry_residual`: the largest ‖Ht‖/‖H‖ measured on unit tangents t (None without symmetry, and at kinks).
 
@@ -102,7 +104,7 @@ class Certificate(Outcome):
     decrease: float | None = None
     calls: Calls = dataclasses.field(default_factory=Calls)
     seconds: float = 0.0
-    obstacle: Literal["kink", "plateau", "corner"] | None = None
+    obstacle: Literal["kink", "plateau", "corner", "asymptote", "budget"] | None = None
     predicted_decrease: float | None = None
 
     @property
@@ -149,10 +151,13 @@ class Certificate(Outcome):
         rows = []
 
         # The first row gives the Rayleigh quotient of the approximate eigenvector v, with the residual ‖Hv − (vᵀHv)v‖
-        # and the threshold below which a curvature counts as zero.
+        # and the threshold that has decided. A positive curvature only has to exceed its error, down to the bound.
         curvature = self.rayleigh
         if curvature is not None:
-            accuracy = f"residual {self.residual:.1e}; zero at {self.curvature_tolerance:.1e}"
+            threshold = self.curvature_tolerance
+            if self.lower is not None and self.lower > 0:
+                threshold = max(curvature - self.lower, 0)
+            accuracy = f"residual {self.residual:.1e}; zero at {threshold:.1e}"
             rows.append(("curvature vᵀHv", f"{curvature:.6e}  ({accuracy})"))
 
         eigenvalue_bound = self.lower

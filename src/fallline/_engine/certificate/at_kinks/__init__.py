@@ -1,1 +1,1 @@
-"""The tests that the spectral certificate adds where the objective has no derivative."""
+"""The tests that the examination by products adds where the objective has no derivative."""

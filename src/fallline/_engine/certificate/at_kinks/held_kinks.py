@@ -11,11 +11,9 @@ from jaxtyping import Array, ArrayLike, PyTree
 from ....core.arrays import trees
 from ....core.objectives.constrained import Constrained
 from ....core.objectives.problem import Problem
-from ....core.results.calls import Calls
-from ....core.results.certificate import Verdict
 from ....parts.kinks import nearest_kinks
-from ..by_spectrum.examination import ExaminationSettings
-from ..rule import MINIMUM_VERDICTS, Finding
+from ...problem.problem import HostProblem
+from ..measurements import Finding, Shape
 from .adjacent_pieces import AdjacentPieces, KinkSelection, PieceShape, evaluate_gaps
 from .piece_classifier import find_worst_outcome
 
@@ -78,36 +76,32 @@ def locate_kinks_and_limits(
 
 
 def check_kinks_at_active_limits(
-    finding: Finding,
-    problem: Problem,
-    point: PyTree,
-    lower: np.ndarray | None,
-    upper: np.ndarray | None,
-    settings: ExaminationSettings,
-) -> tuple[Finding, Calls]:
+    problem: HostProblem, x: np.ndarray, tolerance: float, curvature_tolerance: float
+) -> Finding | None:
     """Check that a minimum along the free directions survives the kinks at the active bounds and constraints.
 
     For example, −|x| subject to x ≥ 0 has a kink on its bound. JAX returns an arbitrary subgradient there, which may
     suggest a minimum. So each smooth piece of the objective that is feasible at the point is tested separately.
 
-    Return `finding`, weakened if a piece fails the test, and the count of evaluations.
+    Return the finding on a piece that fails the test, or None.
     """
-    has_no_descent = finding.verdict in (*MINIMUM_VERDICTS, Verdict.SECOND_ORDER_STATIONARY)
-    if not has_no_descent or finding.verdict is Verdict.GLOBAL_MINIMUM or not problem.kinks(point):
-        return finding, Calls()
+    if all(function.is_smooth for function in problem.functions):
+        return None
 
-    located = locate_kinks_and_limits(problem, point, lower, upper)
+    prepared = problem.traced()
+    point = problem.tree(x)
+    located = None if prepared is None else locate_kinks_and_limits(prepared.problem, point, *problem.traced_bounds)
+    if located is None or located.indices is None:
+        return Finding(Shape.UNKNOWN, "kinks at the active bounds or constraints cannot be tested")
     if not located.has_kinks:
-        return finding, Calls(value=1)
-    with_slacks, indices, first_slack_index = located
-    if indices is None:
-        return Finding(Verdict.INCONCLUSIVE, "kinks at the active bounds or constraints cannot be tested"), Calls()
+        return None
 
-    eps = float(np.finfo(trees.real_dtype(point)).eps)
-    pieces = AdjacentPieces(with_slacks, point, eps, settings.tolerance, settings.curvature_tolerance)
+    with_slacks = located.with_slacks
+    pieces = AdjacentPieces(with_slacks, point, problem.machine_epsilon, tolerance, curvature_tolerance)
     fixed_axes = _unit_vectors_at(with_slacks.lower == with_slacks.upper)
-    weaker_finding = _test_feasible_pieces(pieces, indices, first_slack_index, fixed_axes)
-    return weaker_finding or finding, pieces.calls
+    finding = _test_feasible_pieces(pieces, located.indices, located.first_slack_index, fixed_axes)
+    problem.objective.calls.update(pieces.calls.as_dict())
+    return finding
 
 
 def _unit_vectors_at(mask: np.ndarray) -> np.ndarray:
@@ -133,7 +127,7 @@ def _test_feasible_pieces(
     situation = "the point is on kinks at active bounds or constraints"
     hidden_indices = pieces.find_hidden_kinks(indices_at_point)
     if hidden_indices is None:
-        return Finding(Verdict.INCONCLUSIVE, f"{situation}, some of which cannot be tested")
+        return Finding(Shape.UNKNOWN, f"{situation}, some of which cannot be tested")
 
     # Both sides of a kink are tested, but only the feasible side of a constraint. The test skips all
     # `symmetry_directions`, so pass the axes of the fixed variables under that name.
@@ -146,7 +140,7 @@ def _test_feasible_pieces(
     )
     outcome = find_worst_outcome(pieces, selection)
     if outcome.shape is PieceShape.FLAT:
-        return Finding(Verdict.SECOND_ORDER_STATIONARY, f"{situation}, beside which higher derivatives decide")
+        return Finding(Shape.FLAT, f"{situation}, beside which higher derivatives decide")
     if outcome.shape in (PieceShape.UNKNOWN, PieceShape.CURVES_DOWN):
-        return Finding(Verdict.INCONCLUSIVE, f"{situation}, and {outcome.reason}")
+        return Finding(Shape.UNKNOWN, f"{situation}, and {outcome.reason}")
     return None

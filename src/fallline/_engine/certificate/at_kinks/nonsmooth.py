@@ -5,21 +5,22 @@ The exact conditions are published methods of `landscape`, which is imported at 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from ...._deprecated import serve_old_names
 from ....core.results.calls import Calls
-from ....core.results.certificate import Verdict
 from ....parts.kinks import Kinks, nearest_kinks
 from ...rounding import POINT_ERROR_IN_EPSILONS, SUM_ERROR_IN_EPSILONS
-from ..by_spectrum.examination import MAX_ORDINARY_POINT_NORM, Examination
-from ..by_spectrum.newton_step import shifted_value_and_gradient
-from ..by_spectrum.stationarity import find_first_order_descent
-from ..by_spectrum.value_search import DescentStep
-from ..rule import Finding, is_gain_negligible
+from ..by_products.examination import MAX_ORDINARY_POINT_NORM, DescentStep, Examination
+from ..by_products.face import Face
+from ..by_products.stationarity import find_first_order_descent
+from ..by_products.value_search import judge_by_values
+from ..measurements import Finding, Shape
+from ..rule import is_gain_negligible
 from .adjacent_pieces import can_enumerate_pieces
+from .traced import KinkState, face_of_piece, trace_face
 
 if TYPE_CHECKING:
     from ....landscape.relu_local_optimality import KinkConditions
@@ -33,6 +34,7 @@ __all__ = [
     "judge_first_order_on_kinks",
     "judge_kink_by_values",
     "judge_nonstationary_point",
+    "list_kink_normals",
     "locate_nearby_kinks",
 ]
 
@@ -44,27 +46,31 @@ _MAX_CHEAP_KINKS = 6  # all pieces of so many take less time than compiling the 
 _SLOPE_HEADROOM = 1.01  # keeps a tolerance just above a slope that it must accept
 
 
-class _KinkDescent(NamedTuple):
-    """A direction along which the value falls to first order at a point on kinks."""
-
-    direction: np.ndarray
-    is_confirmed_by_values: bool
-
-
 def locate_nearby_kinks(examination: Examination) -> Kinks:
-    """Locate the kinks around the point, if the objective has any, and record their distance."""
-    if not examination.problem.kinks(examination.point):
+    """Locate the kinks around the point, if the problem has any, and record their distance."""
+    problem = examination.face.problem
+    if all(function.is_smooth for function in problem.functions):
         return Kinks()
-    examination.kinks = kinks = nearest_kinks(
-        examination.problem, examination.point, examination.random, examination.point_norm, examination.machine_epsilon
-    )
-    examination.certificate_fields.update(smooth_radius=kinks.radius)
+    prepared = problem.traced()
+    if prepared is None:
+        return Kinks(radius=0.0, unsupported_operations=("a function that is not traced as a whole",))
+
+    objective, point = trace_face(examination.face, prepared)
+    kinks = nearest_kinks(objective, point, examination.random, examination.point_norm, examination.machine_epsilon)
+    examination.kink_state = KinkState(objective, point, kinks)
+    examination.measurements.smooth_radius = kinks.radius
     return kinks
+
+
+def list_kink_normals(examination: Examination) -> np.ndarray:
+    """Return, as rows, the directions across the kinks at the point, with those that revive a unit of zero weights."""
+    conditions = examination.kink_state and examination.kink_state.conditions
+    return np.concatenate([conditions.normals, conditions.asleep]) if conditions else np.zeros((0, examination.n))
 
 
 def can_test_kinks_exactly(examination: Examination, kinks: Kinks) -> bool:
     """Whether the exact test for points on kinks applies: there are some, and their gradients fit into memory."""
-    if kinks.gap_indices is None or not examination.examined.is_unconstrained or examination.dtype != np.float64:
+    if kinks.gap_indices is None or examination.face.has_limits or examination.dtype != np.float64:
         return False
     return 0 < kinks.gap_indices.size * examination.n <= _MAX_NORMAL_ENTRIES
 
@@ -75,6 +81,13 @@ def judge_first_order_on_kinks(examination: Examination, kinks: Kinks) -> Findin
     Otherwise return None. The `examination` then uses a smooth function that equals the objective along the kinks,
     ready for the second-order tests.
     """
+    try:
+        return _test_first_order(examination, kinks)
+    except FloatingPointError:
+        return judge_by_values(examination, "the point is on kinks, and a piece beside them has no finite gradient")
+
+
+def _test_first_order(examination: Examination, kinks: Kinks) -> Finding | None:
     situation = f"the point is on kinks ({describe_kinks(kinks)})"
 
     slope_tolerance = _choose_slope_tolerance(examination)
@@ -85,24 +98,27 @@ def judge_first_order_on_kinks(examination: Examination, kinks: Kinks) -> Findin
     # expensive, fall back on a derivative-free search for lower values.
     why_inapplicable = initial_conditions.unclear
     if why_inapplicable and not are_pieces_cheap_to_test(examination, sum(kinks.operations_at_kink.values())):
-        return examination.judge_by_values(f"{situation}, and {why_inapplicable}")
+        return judge_by_values(examination, f"{situation}, and {why_inapplicable}")
 
     conditions, descent = _find_descent_across_kinks(examination, kinks, initial_conditions, slope_tolerance)
     if descent is not None:
         # A comparison may make the objective jump, so values must confirm that the descent is real.
-        if "comparison" in kinks.operations_at_kink and not is_first_change_a_decrease(examination, descent.direction):
+        if "comparison" in kinks.operations_at_kink and not is_first_change_a_decrease(examination, descent):
             reason = f"{situation}, and one piece falls to first order, but the objective may jump"
-            return examination.judge_by_values(reason)
-        reason_with_advice = _record_kink_descent(examination, descent.direction, situation)
-
-        return Finding(Verdict.NOT_STATIONARY, reason_with_advice, holds_in_any_units=descent.is_confirmed_by_values)
+            return judge_by_values(examination, reason)
+        return Finding(Shape.SLOPED, _record_kink_descent(examination, descent, situation))
 
     # The point may only be near the kinks. The smooth function along the kinks is then lower than the objective.
-    if not _piece_has_same_value(examination, conditions):
+    state = examination.kink_state
+    assert state is not None
+    piece = face_of_piece(conditions.piece, state.point, examination.face)
+    if not _piece_has_same_value(examination, piece, conditions):
         reason = "the point is close to kinks, but the value can still fall on the way to them: rescale small variables"
-        return Finding(Verdict.INCONCLUSIVE, reason, holds_in_any_units=True)
+        return Finding(Shape.UNKNOWN, reason)
 
-    _restrict_examination_to_kinks(examination, kinks, conditions)
+    state.conditions = conditions
+    examination.restrict_to_piece(piece, gradient=np.asarray(conditions.rest, np.float64))
+    examination.reason_suffix = f", and the value rises across the kinks at this point ({describe_kinks(kinks)})"
     return None
 
 
@@ -122,21 +138,8 @@ def _record_gradient_along_kinks(examination: Examination, conditions: KinkCondi
     A certificate accepts gradients up to tolerance · scale. So the scale makes that product `slope_tolerance`.
     """
     gradient_along_kinks = conditions.rest
-    examination.certificate_fields.update(
-        gradient_norm=float(np.linalg.norm(gradient_along_kinks)),
-        gradient_scale=slope_tolerance / examination.settings.tolerance,
-    )
-
-
-def _restrict_examination_to_kinks(examination: Examination, kinks: Kinks, conditions: KinkConditions) -> None:
-    """Replace the examined objective by the smooth function that agrees with it along the kinks."""
-    smooth_function = conditions.piece
-    gradient_along_kinks = conditions.rest
-    examination.kink_conditions = conditions
-    examination.problem = smooth_function
-    examination.gradient = gradient_along_kinks
-    examination.hessian = None  # The Hessian of the smooth function is yet to be computed.
-    examination.reason_suffix = f", and the value rises across the kinks at this point ({describe_kinks(kinks)})"
+    examination.measurements.gradient_norm = float(np.linalg.norm(gradient_along_kinks / examination.face.units))
+    examination.measurements.gradient_scale = slope_tolerance / examination.settings.tolerance
 
 
 def _record_kink_descent(examination: Examination, direction: np.ndarray, situation: str) -> str:
@@ -144,58 +147,56 @@ def _record_kink_descent(examination: Examination, direction: np.ndarray, situat
 
     The reason begins with `situation`, a phrase that names the kinks at the point.
     """
-    (decreases,) = examination.measure_decreases(direction[None], examination.trial_steps)
-    best = int(np.argmax(decreases))
-    advice = examination.describe_endless_descent() or "continue with fallline.landscape.polish"
-    reason = f"{situation}, and the value falls to first order: {advice}"
-    if decreases[best] > 0:
-        descent = DescentStep(direction, step=float(examination.trial_steps[best]), decrease=float(decreases[best]))
-        reason += examination.record_descent(descent)
-    return reason
+    reason = f"{situation}, and the value falls to first order: continue with fallline.landscape.polish"
+    descent = _search_all_steps(examination, direction)
+    return reason + examination.record_descent(descent if descent.decrease > 0 else None)
+
+
+def _search_all_steps(examination: Examination, direction: np.ndarray) -> DescentStep:
+    """Return the best of all trial steps along a direction. Between kinks, no model tells which of them matter."""
+    steps = examination.trial_steps.tolist()
+    descents = (DescentStep(direction, step, examination.measure_decrease(step * direction)) for step in steps)
+    return max(descents, key=lambda descent: descent.decrease)
 
 
 def _compute_kink_conditions(examination: Examination, kinks: Kinks, derivative_tolerance: float) -> KinkConditions:
     """Compute the first-order conditions at the kinks, in which slopes up to `derivative_tolerance` count as 0."""
     from ....landscape.relu_local_optimality import check_kink_conditions
 
-    assert kinks.gap_indices is not None
-    examination.calls += Calls(gradient=2 * kinks.gap_indices.size + 2)
-    return check_kink_conditions(examination.problem, examination.point, kinks.gap_indices, derivative_tolerance)
+    state = examination.kink_state
+    assert state is not None and kinks.gap_indices is not None
+    examination.count(Calls(gradient=2 * kinks.gap_indices.size + 2))
+    return check_kink_conditions(state.objective, state.point, kinks.gap_indices, derivative_tolerance)
 
 
 def _find_descent_across_kinks(
     examination: Examination, kinks: Kinks, conditions: KinkConditions, slope_tolerance: float
-) -> tuple[KinkConditions, _KinkDescent | None]:
+) -> tuple[KinkConditions, np.ndarray | None]:
     """Look for a direction of first-order descent at a point on kinks.
 
     `conditions` are the first-order conditions, in which slopes up to `slope_tolerance` count as 0. If the outcome may
     depend on the tolerance, they are computed again with a second one, which does not depend on the variables' units.
 
-    Return two things: the conditions for the later tests, and the descent that was found or None. The second conditions
+    Return two things: the conditions for the later tests, and the direction of descent or None. The second conditions
     replace the given ones only if they show no descent.
     """
 
-    def run_line_search(direction: np.ndarray) -> _KinkDescent:
-        """Return the direction, and whether a line search along it really finds a lower value."""
-        lower_point = find_first_order_descent(examination, [direction])
-        return _KinkDescent(direction, is_confirmed_by_values=lower_point is not None)
+    def lowers_value(direction: np.ndarray) -> bool:
+        return find_first_order_descent(examination, [direction]) is not None
 
-    # `slope_tolerance` depends on the variables' units, so trust its descent at once only if they were not rescaled.
-    if conditions.descent is not None and not examination.examined.is_rescaled:
-        return conditions, run_line_search(conditions.descent)
+    if conditions.descent is not None and lowers_value(conditions.descent):
+        return conditions, conditions.descent
 
     second_conditions = _recheck_close_case(examination, kinks, conditions, slope_tolerance)
-    if second_conditions is not None:
-        if second_conditions.descent is None:
-            return second_conditions, None
-        second_descent = run_line_search(second_conditions.descent)
-        if second_descent.is_confirmed_by_values:
-            return conditions, second_descent
-
-    # The second test has settled nothing, so the first result stands.
-    if conditions.descent is None:
-        return conditions, None
-    return conditions, run_line_search(conditions.descent)
+    if second_conditions is not None and second_conditions.descent is None:
+        return second_conditions, None
+    if (
+        second_conditions is not None
+        and second_conditions.descent is not None
+        and lowers_value(second_conditions.descent)
+    ):
+        return conditions, second_conditions.descent
+    return conditions, conditions.descent
 
 
 def _recheck_close_case(
@@ -231,16 +232,13 @@ def _recheck_close_case(
     return None if why_inapplicable else new_conditions
 
 
-def _piece_has_same_value(examination: Examination, kink_conditions: KinkConditions) -> bool:
+def _piece_has_same_value(examination: Examination, piece: Face, kink_conditions: KinkConditions) -> bool:
     """Return whether moving the point exactly onto its kinks would lower the value only negligibly.
 
     A point near a kink can be mistaken for a point on it: |x| at x = 1e-12 looks like |x| at 0. To detect this, the
-    objective is compared with `kink_conditions.piece`, the smooth function that equals the objective on the kinks.
+    objective is compared with `piece`, the smooth function that equals the objective on the kinks.
     """
-    no_shift = np.zeros(examination.n, examination.dtype)
-    value, _, _ = shifted_value_and_gradient(kink_conditions.piece, examination.point, no_shift)
-    value_on_kinks = float(value)
-    examination.calls += Calls(gradient=1)
+    value_on_kinks, _ = piece.value_and_gradient(np.zeros(examination.n))
     tolerance = examination.settings.tolerance
 
     # Assume that the error of each variable is proportional to its magnitude. If the value on the kinks is practically
@@ -272,33 +270,25 @@ def judge_nonstationary_point(examination: Examination, kinks: Kinks) -> Finding
     # On a kink, the first measurable change along −∇f must be a decrease. Otherwise the kink blocks the descent.
     if is_on_kink and not is_first_change_a_decrease(examination, downhill):
         reason = f"no step along −∇f lowers the value: there is a kink at the point ({kink_names})"
-        return examination.judge_by_values(reason)
+        return judge_by_values(examination, reason)
 
     # With a kink nearby, the requirement is weaker: some step along −∇f, of any length, must lower the value.
     if distance_to_next_kink < examination.point_scale and not _does_any_step_lower_value(examination, downhill):
         location = f"at the point ({kink_names})" if kink_names else f"about {distance_to_next_kink:.1e} away"
-        return examination.judge_by_values(f"no step along −∇f lowers the value: there is a kink {location}")
+        return judge_by_values(examination, f"no step along −∇f lowers the value: there is a kink {location}")
 
-    reason = f"the gradient norm is {examination.gradient_norm:.2e}"
-    why_no_finite_minimum = examination.describe_endless_descent()
-    if why_no_finite_minimum:
-        reason += f", but {why_no_finite_minimum}"
-    else:
-        reason += ": keep minimizing"
-        if distance_to_next_kink < _CLOSE_KINK_DISTANCE * examination.point_scale:
-            reason += (
-                f"; there are kinks {distance_to_next_kink:.1e} away: "
-                "fallline.landscape.polish leads to a minimum on them"
-            )
-
-    return Finding(Verdict.NOT_STATIONARY, reason, holds_in_any_units=True)
+    reason = f"the gradient norm is {examination.measurements.gradient_norm:.2e}: keep minimizing"
+    if distance_to_next_kink < _CLOSE_KINK_DISTANCE * examination.point_scale:
+        reason += (
+            f"; there are kinks {distance_to_next_kink:.1e} away: fallline.landscape.polish leads to a minimum on them"
+        )
+    return Finding(Shape.SLOPED, reason)
 
 
 def _does_any_step_lower_value(examination: Examination, direction: np.ndarray) -> bool:
     """Return whether any trial step along `direction` lowers the value by more than its rounding error."""
-    decreases = examination.measure_decreases(direction[None], examination.trial_steps)
     rounding_error = SUM_ERROR_IN_EPSILONS * examination.machine_epsilon * abs(examination.value)
-    return bool(decreases.max() > rounding_error)
+    return any(examination.measure_decrease(step * direction) > rounding_error for step in examination.trial_steps)
 
 
 def judge_kink_by_values(examination: Examination, kinks: Kinks) -> Finding:
@@ -308,7 +298,7 @@ def judge_kink_by_values(examination: Examination, kinks: Kinks) -> Finding:
         reason = f"the distance to the kinks of {names} is unknown, and at a kink the Hessian proves nothing"
     else:
         reason = f"the point is at a kink, where the Hessian proves nothing: {names}"
-    return examination.judge_by_values(reason)
+    return judge_by_values(examination, reason)
 
 
 def are_pieces_cheap_to_test(examination: Examination, kinks: int) -> bool:
@@ -318,13 +308,10 @@ def are_pieces_cheap_to_test(examination: Examination, kinks: int) -> bool:
 
 def is_first_change_a_decrease(examination: Examination, direction: np.ndarray) -> bool:
     """Whether the first change of the value along a direction that exceeds its errors is a decrease."""
-    steps = examination.trial_steps  # the shortest is last
-    # The backward steps are not needed, but with them the program of the other searches can be reused.
-    decreases = examination.measure_decreases(direction[None], np.concatenate([steps, -steps]))[0, : len(steps)]
     kink_error = examination.hessian_norm * (RANK_TOLERANCE * examination.point_norm) ** 2
     noise = examination.value_rounding_error(examination.value) + 100 * examination.value_noise + kink_error
-    significant = decreases[np.abs(decreases) > noise]
-    return bool(len(significant) and significant[-1] > 0)
+    decreases = (examination.measure_decrease(step * direction) for step in examination.trial_steps)
+    return next((decrease > 0 for decrease in decreases if abs(decrease) > noise), False)
 
 
 def describe_kinks(kinks: Kinks) -> str:

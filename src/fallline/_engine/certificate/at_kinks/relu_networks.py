@@ -5,16 +5,14 @@ from __future__ import annotations
 import numpy as np
 
 from ....core.errors import join_first_names
-from ....core.results.calls import Calls
-from ....core.results.certificate import Verdict
 from ....parts.linalg import row_basis
-from ..by_spectrum.curvature import judge_negative_curvature
-from ..by_spectrum.examination import Examination
-from ..by_spectrum.newton_step import shifted_value_and_gradient
-from ..by_spectrum.spectrum import Spectrum
-from ..by_spectrum.value_search import search_zero_weights_for_descent
-from ..rule import Finding
+from ...rounding import SUM_ERROR_IN_EPSILONS
+from ..by_products.curvature import judge_negative_curvature
+from ..by_products.examination import DescentStep, Examination
+from ..by_products.spectrum import Spectrum
+from ..measurements import Finding, Shape
 from .nonsmooth import RANK_TOLERANCE
+from .traced import KinkState
 
 __all__ = ["find_duplicate_unit_symmetries", "find_relu_symmetries", "judge_zero_weight_units"]
 
@@ -25,8 +23,14 @@ _ZERO_WEIGHT_SIZE = RANK_TOLERANCE  # relative to the point's norm; a smaller we
 _MIN_RESCALING_LENGTH = RANK_TOLERANCE**0.5  # relative to the point's norm; a shorter direction counts as 0
 _MAX_NAMES_SHOWN = 4  # in the reason for a verdict
 
+# The search for small weights that revive a unit whose weights are all 0.
+_NUM_RANDOM_STARTS = 8  # random starts
+_SPHERE_STEPS = 30  # gradient steps from each, after which the steps have shrunk to a twentieth
+_TRIAL_WEIGHT_SIZE = 1e-4  # relative size of the weights; terms of degree 2 then keep half of their digits
+_SPHERE_STEP_DECAY = 0.9  # each gradient step on the sphere is this fraction of the step before
 
-def _are_variables_without_effect(examination: Examination, is_unused: np.ndarray) -> bool:
+
+def _are_variables_without_effect(examination: Examination, state: KinkState, is_unused: np.ndarray) -> bool:
     """Return whether the variables in the mask `is_unused` really have no effect on the objective near the point.
 
     Their first and second derivatives are 0, but that is not enough. In x² − x·y² at 0, the variable y has an effect
@@ -35,40 +39,34 @@ def _are_variables_without_effect(examination: Examination, is_unused: np.ndarra
     """
     max_offsets = _PROBE_LENGTH * (np.abs(examination.flat_point) + 1)
 
-    # Away from kinks, there are no `kink_conditions`, and the step must not reach a kink. Dividing by √n bounds its
-    # Euclidean norm. On kinks, `examination.problem` is a smooth stand-in, so no limit is needed.
-    if examination.kink_conditions is None:
-        distance_to_nearest_kink = examination.kinks.clearance
+    # Away from kinks, the step must not reach one. Dividing by √n bounds its Euclidean norm. On kinks, the gradient is
+    # that of a smooth piece, so no limit is needed.
+    if state.conditions is None:
+        distance_to_nearest_kink = state.kinks.clearance
         max_offsets = np.minimum(max_offsets, distance_to_nearest_kink / np.sqrt(examination.n))
-    step = (is_unused * max_offsets * np.random.default_rng(0).uniform(-1, 1, examination.n)).astype(examination.dtype)
+    step = is_unused * max_offsets * np.random.default_rng(0).uniform(-1, 1, examination.n)
 
-    no_step = 0 * step
-    _, gradient, _ = shifted_value_and_gradient(examination.problem, examination.point, no_step)
-    _, gradient_after, _ = shifted_value_and_gradient(examination.problem, examination.point, step)
-    examination.calls += Calls(gradient=2)
-    gradient_change = np.asarray(gradient_after) - np.asarray(gradient)
+    _, gradient = examination.smooth_face.value_and_gradient(0 * step)
+    _, gradient_after = examination.smooth_face.value_and_gradient(step)
+    gradient_change = gradient_after - gradient
     if gradient_change[is_unused].any():
         return False
 
-    if examination.kink_conditions is None:
+    if state.conditions is None:
         orthonormal_normals = np.zeros((0, examination.n))
     else:
-        orthonormal_normals = row_basis(examination.kink_conditions.normals, RANK_TOLERANCE)
+        orthonormal_normals = row_basis(state.conditions.normals, RANK_TOLERANCE)
     normal_coordinates = orthonormal_normals @ gradient_change
     tangential_change = gradient_change - normal_coordinates @ orthonormal_normals
     return bool(np.linalg.norm(tangential_change) <= RANK_TOLERANCE * np.linalg.norm(gradient_change))
 
 
 def _may_be_relu_network(examination: Examination) -> bool:
-    """Whether to look for the symmetries of a network: the objective has kinks, 64 bits and no constraints."""
-    return (
-        examination.dtype == np.float64
-        and examination.examined.is_unconstrained
-        and bool(examination.full_objective.kinks(examination.point))
-    )
+    """Whether to look for the symmetries of a function with kinks: it has 64 bits, and no bounds or constraints."""
+    return examination.dtype == np.float64 and not examination.face.has_limits
 
 
-def find_relu_symmetries(examination: Examination, hessian: np.ndarray) -> np.ndarray:
+def find_relu_symmetries(examination: Examination, spectrum: Spectrum) -> np.ndarray:
     """Return, as rows, the directions in which a ReLU network stays the same function.
 
     There are two kinds of such directions:
@@ -80,28 +78,30 @@ def find_relu_symmetries(examination: Examination, hessian: np.ndarray) -> np.nd
     the certificate's explanation.
     """
     no_directions = np.zeros((0, examination.n))
-    if not _may_be_relu_network(examination):
+    state = examination.kink_state
+    hessian = examination.hessian
+    if state is None or hessian is None or not _may_be_relu_network(examination):
         return no_directions
     from ....landscape.unit_scalings import find_rescaling_directions, name_unused_slices
 
-    conditions = examination.kink_conditions
+    conditions = state.conditions
     # Away from kinks, a row of zeros stands in for the normals.
     normals = np.zeros((1, examination.n)) if conditions is None else conditions.normals
-    is_used = hessian.any(axis=0) | normals.any(axis=0) | (np.asarray(examination.gradient) != 0)
+    is_used = hessian.any(axis=0) | normals.any(axis=0) | (examination.gradient != 0)
     is_unused = ~is_used
 
     # Such a variable may still act through higher derivatives, and is then no symmetry.
-    if is_unused.any() and not _are_variables_without_effect(examination, is_unused):
+    if is_unused.any() and not _are_variables_without_effect(examination, state, is_unused):
         return no_directions
 
-    names = name_unused_slices(examination.point, is_unused) if examination.examined.has_named_arrays else None
+    names = name_unused_slices(state.point, is_unused) if examination.face.is_whole else None
     if names:
         listed_names = join_first_names(names, _MAX_NAMES_SHOWN)
         examination.reason_suffix += f"; units are inactive, so that {listed_names} have no effect here"
 
     # Each unused variable gets its own unit vector, so zero its entry in the rescalings. Drop rescalings that vanish.
     unused_unit_vectors = np.eye(len(is_unused))[is_unused]
-    all_rescalings = find_rescaling_directions(examination.full_objective, examination.point, examination.random)
+    all_rescalings = find_rescaling_directions(state.objective, state.point, examination.random)
     rescalings = all_rescalings * is_used
     is_nonzero = np.linalg.norm(rescalings, axis=1) > _MIN_RESCALING_LENGTH * examination.point_scale
     return np.concatenate([unused_unit_vectors, rescalings[is_nonzero]])
@@ -118,7 +118,7 @@ def find_duplicate_unit_symmetries(examination: Examination, spectrum: Spectrum)
     appended to the certificate's explanation.
     """
     no_directions = np.zeros((0, examination.n))
-    if not _may_be_relu_network(examination) or spectrum.eigendecomposition is None:
+    if examination.kink_state is None or not _may_be_relu_network(examination) or spectrum.eigendecomposition is None:
         return no_directions
     from ....landscape.unit_scalings import find_rotation_directions
 
@@ -129,8 +129,7 @@ def find_duplicate_unit_symmetries(examination: Examination, spectrum: Spectrum)
 
     def measure_rises(displacements: np.ndarray) -> np.ndarray:
         """Return f(x + d) − f(x) for each row d, and exactly 0 for a rounding error."""
-        full_step = np.ones(1)
-        rises = -examination.measure_decreases(directions=displacements, steps=full_step).ravel()
+        rises = -np.array([examination.measure_decrease(displacement) for displacement in displacements])
         return np.where(np.abs(rises) <= _SAME_VALUE_TOLERANCE * abs(examination.value), 0, rises)
 
     circle_tangents = find_rotation_directions(examination.flat_point, null_vectors, measure_rises)
@@ -147,38 +146,55 @@ def judge_zero_weight_units(examination: Examination) -> Finding | None:
 
     Return None if there are no such units.
     """
-    if examination.kink_conditions is None:
-        return None
-
-    directions_of_zero_units = examination.kink_conditions.asleep
-    if not len(directions_of_zero_units):
+    state = examination.kink_state
+    if state is None or state.conditions is None or not len(state.conditions.asleep):
         return None
     from ....landscape.unit_scalings import name_unused_slices
 
     is_zero = np.abs(examination.flat_point) <= _ZERO_WEIGHT_SIZE * examination.point_scale
     if not is_zero.any():
         return None
-    descent, calls = search_zero_weights_for_descent(
-        problem=examination.full_objective,
-        x=examination.point,
-        value=examination.value,
-        indices=np.flatnonzero(is_zero),
-        point_scale=examination.point_scale,
-        random=examination.random,
-    )
-    examination.calls += calls
-
-    names = join_first_names(name_unused_slices(examination.point, is_zero), _MAX_NAMES_SHOWN)
+    descent = _search_zero_weights(examination, is_zero)
+    names = join_first_names(name_unused_slices(state.point, is_zero), _MAX_NAMES_SHOWN)
 
     if descent is not None:
         curvature = -2 * descent.decrease / descent.step**2  # of the parabola through the lower point
         finding = judge_negative_curvature(examination, descent.direction, curvature)
         reason = f"units have no weights, {names} are 0, but small ones lower the value: {finding.reason}"
-        return Finding(finding.verdict, reason)
+        return Finding(finding.shape, reason)
 
     earlier_remarks = examination.reason_suffix
     reason = (
         f"without the units that have no weights, {names}, this is a local minimum{earlier_remarks}; a search found "
         "no weights for them that lower the value, which proves nothing: remove these units to certify the rest"
     )
-    return Finding(Verdict.INCONCLUSIVE, reason)
+    return Finding(Shape.UNKNOWN, reason)
+
+
+def _search_zero_weights(examination: Examination, is_zero: np.ndarray) -> DescentStep | None:
+    """Try to lower the value by giving small values to the weights that the mask `is_zero` marks.
+
+    A ReLU unit computes b · relu(a·z). If a step t·v sets both a and b, the output is proportional to t². So the length
+    t does not matter, and only the direction v is optimized: by gradient steps on the unit sphere, from a few random
+    starts.
+    """
+    distance = _TRIAL_WEIGHT_SIZE * examination.point_scale
+    best = DescentStep(np.zeros(examination.n), distance, decrease=-np.inf)
+    for _ in range(_NUM_RANDOM_STARTS):
+        v = is_zero * examination.random.standard_normal(examination.n)
+        for iteration in range(_SPHERE_STEPS):
+            v = v / np.linalg.norm(v)
+            value, gradient = examination.face.value_and_gradient(distance * v)
+            if examination.value - value > best.decrease:
+                best = DescentStep(v, distance, examination.value - value)
+
+            # Step against the part of the gradient that is tangent to the sphere, with a shrinking length.
+            tangent = np.where(is_zero, gradient, 0)
+            tangent -= (tangent @ v) * v
+            tangent_norm = float(np.linalg.norm(tangent))
+            if not tangent_norm > 0:
+                break
+            v = v - tangent / tangent_norm * _SPHERE_STEP_DECAY**iteration
+
+    rounding_error = SUM_ERROR_IN_EPSILONS * float(np.finfo(examination.dtype).eps) * abs(examination.value)
+    return best if best.decrease > rounding_error else None

@@ -6,16 +6,22 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from ....core.results.certificate import Verdict
 from ....parts.linalg import row_basis
-from ..by_spectrum.curvature import judge_negative_curvature
-from ..by_spectrum.examination import MAX_ORDINARY_POINT_NORM, Examination
-from ..rule import Finding
+from ..by_products.curvature import judge_negative_curvature
+from ..by_products.examination import MAX_ORDINARY_POINT_NORM, Examination
+from ..by_products.value_search import judge_by_values
+from ..measurements import Finding, Shape
 from .adjacent_pieces import AdjacentPieces, KinkSelection, PieceOutcome, PieceShape
 from .continuity import are_switches_continuous
-from .nonsmooth import RANK_TOLERANCE, are_pieces_cheap_to_test, describe_kinks, is_first_change_a_decrease
+from .nonsmooth import (
+    RANK_TOLERANCE,
+    are_pieces_cheap_to_test,
+    describe_kinks,
+    is_first_change_a_decrease,
+)
 from .piece_classifier import find_worst_outcome
 from .relu_networks import judge_zero_weight_units
+from .traced import KinkState
 
 if TYPE_CHECKING:
     from ....landscape.relu_local_optimality import KinkConditions
@@ -26,59 +32,39 @@ __all__ = ["check_adjacent_pieces", "check_saddle_on_kinks"]
 _WEAK_DERIVATIVE_FRACTION = 1e-3
 
 
-def check_adjacent_pieces(
-    examination: Examination, curvature_tolerance: float, deflated_rows: np.ndarray | None = None
-) -> Finding | None:
+def check_adjacent_pieces(examination: Examination, symmetries: np.ndarray) -> Finding | None:
     """Test the smooth pieces on all sides of the kinks, at a point that is a minimum along the kinks.
 
-    **Arguments:**
-    - `curvature_tolerance`: the relative curvature that counts as 0.
-    - `deflated_rows`: an orthonormal basis, as rows, of the kinks' normals and the symmetries together. By default
-      there are no symmetries.
+    The rows of `symmetries` are orthonormal, and orthogonal to the kinks' normals.
 
     Return None if the point is on no kink, or if it is a minimum of all pieces. Otherwise return the finding that
     replaces the verdict "minimum".
     """
-    if examination.kink_conditions is None:
+    state = examination.kink_state
+    if state is None or state.conditions is None:
         return None
-
-    # Collect the normals of all kinks.
-    normals_of_zero_units = examination.kink_conditions.asleep
-    normals = row_basis(np.concatenate([examination.kink_conditions.normals, normals_of_zero_units]), RANK_TOLERANCE)
-
-    # Removing the normals from the deflated directions leaves the symmetries.
-    normals_and_symmetries = normals if deflated_rows is None else deflated_rows
-    symmetries = _remove_subspace(normals_and_symmetries, normals)
-
+    settings = examination.settings
     pieces = AdjacentPieces(
-        examination.full_objective,
-        examination.point,
+        state.objective,
+        state.point,
         examination.machine_epsilon,
-        examination.settings.tolerance,
-        curvature_tolerance,
+        settings.tolerance,
+        settings.limits.curvature_tolerance,
     )
-
-    worst_outcome = _test_uncovered_pieces(examination, pieces, symmetries)
-    examination.calls += pieces.calls
+    worst_outcome = _test_uncovered_pieces(examination, state, state.conditions, pieces, symmetries)
+    examination.count(pieces.calls)
 
     # On a LEVEL piece the value never falls, but is constant in some direction. Accept such a piece only if the kinks
     # and symmetries leave no direction free.
-    has_no_free_direction = len(normals_and_symmetries) == examination.n
+    has_no_free_direction = examination.measurements.dimension == 0
     if worst_outcome.shape is PieceShape.RISES or (worst_outcome.shape is PieceShape.LEVEL and has_no_free_direction):
         return None
-    return _judge_failed_piece(examination, worst_outcome)
+    why_undecided = state.conditions.unclear or worst_outcome.reason
+    reason = f"the point is on kinks ({describe_kinks(state.kinks)}), and {why_undecided}"
+    return _judge_failed_piece(examination, worst_outcome, reason)
 
 
-def _remove_subspace(basis: np.ndarray, subspace: np.ndarray) -> np.ndarray:
-    """Return the orthogonal complement of `subspace` within the span of `basis`. All three have orthonormal rows."""
-    projected = basis - basis @ subspace.T @ subspace
-
-    # The singular values are 1 for the directions that remain, and 0 for the directions that were projected out.
-    _, singular_values, rows = np.linalg.svd(projected, full_matrices=False)
-    return rows[singular_values > 0.5]
-
-
-def _judge_failed_piece(examination: Examination, outcome: PieceOutcome) -> Finding:
+def _judge_failed_piece(examination: Examination, outcome: PieceOutcome, why_undecided: str) -> Finding:
     """Return the verdict on a point on kinks, after one smooth piece beside the kinks has failed to prove a rise.
 
     `outcome` is the result of the test of that piece.
@@ -86,22 +72,22 @@ def _judge_failed_piece(examination: Examination, outcome: PieceOutcome) -> Find
     # Negative curvature of the piece makes a saddle if the objective itself falls in that direction.
     ray = outcome.descent_ray
     if ray is not None and ray.direction is not None and is_first_change_a_decrease(examination, ray.direction):
-        return judge_negative_curvature(examination, ray.direction.astype(examination.dtype), ray.curvature)
+        return judge_negative_curvature(examination, ray.direction, ray.curvature)
 
     has_zero_curvature = outcome.shape in (PieceShape.FLAT, PieceShape.LEVEL)
     if has_zero_curvature:
         reason = "no curvature is negative, but beside a kink the value is flat; higher derivatives decide"
-        return Finding(Verdict.SECOND_ORDER_STATIONARY, reason)
-
-    # Derivatives decide nothing. If the first-order conditions did not apply, report their reason.
-    why_first_order_failed = examination.kink_conditions.unclear
-    why_undecided = why_first_order_failed or outcome.reason
-    reason = f"the point is on kinks ({describe_kinks(examination.kinks)}), and {why_undecided}"
-
-    return judge_zero_weight_units(examination) or examination.judge_by_values(reason)
+        return Finding(Shape.FLAT, reason)
+    return judge_zero_weight_units(examination) or judge_by_values(examination, why_undecided)
 
 
-def _test_uncovered_pieces(examination: Examination, pieces: AdjacentPieces, symmetries: np.ndarray) -> PieceOutcome:
+def _test_uncovered_pieces(
+    examination: Examination,
+    state: KinkState,
+    conditions: KinkConditions,
+    pieces: AdjacentPieces,
+    symmetries: np.ndarray,
+) -> PieceOutcome:
     """Test the smooth pieces around a point on kinks that the first-order conditions do not already cover.
 
     A kink is "held" if these conditions show that the value rises to first order on both of its sides, as for |x|.
@@ -110,13 +96,11 @@ def _test_uncovered_pieces(examination: Examination, pieces: AdjacentPieces, sym
 
     Return the outcome of the piece that is least like a minimum.
     """
-    conditions = examination.kink_conditions
-
-    assert examination.kinks.gap_indices is not None
-    hidden_kinks = pieces.find_hidden_kinks(examination.kinks.gap_indices)
+    assert state.kinks.gap_indices is not None
+    hidden_kinks = pieces.find_hidden_kinks(state.kinks.gap_indices)
     if hidden_kinks is None:
         return PieceOutcome(PieceShape.UNKNOWN, "an adjacent piece has kinks that cannot be tested")
-    all_kinks = np.concatenate([examination.kinks.gap_indices, hidden_kinks])
+    all_kinks = np.concatenate([state.kinks.gap_indices, hidden_kinks])
 
     # Split the kinks into held ones and the rest. `is_held` has an entry for each kink that the first-order conditions
     # have used. Their indices are followed by padding.
@@ -126,9 +110,12 @@ def _test_uncovered_pieces(examination: Examination, pieces: AdjacentPieces, sym
     held_kinks = used_kinks[is_held]
     unheld_kinks = np.setdiff1d(all_kinks, held_kinks)
 
-    if len(unheld_kinks) and examination.host is not None and not examination.settings.uses_dense_hessian:
+    settings = examination.settings
+    if len(unheld_kinks) and not (settings.uses_dense_hessian or settings.has_cheap_hessian):
         return PieceOutcome(PieceShape.UNKNOWN, "the Hessians of the adjacent pieces are too costly")
-    if _should_test_all_sides(examination, num_kinks=len(all_kinks), are_all_held=len(unheld_kinks) == 0):
+    if conditions.unclear or _should_test_all_sides(
+        examination, state, num_kinks=len(all_kinks), are_all_held=len(unheld_kinks) == 0
+    ):
         return find_worst_outcome(pieces, KinkSelection(all_kinks, symmetries))
     if not len(unheld_kinks):
         return PieceOutcome(PieceShape.RISES)
@@ -137,18 +124,14 @@ def _test_uncovered_pieces(examination: Examination, pieces: AdjacentPieces, sym
     return find_worst_outcome(pieces, selection)
 
 
-def _should_test_all_sides(examination: Examination, *, num_kinks: int, are_all_held: bool) -> bool:
+def _should_test_all_sides(examination: Examination, state: KinkState, *, num_kinks: int, are_all_held: bool) -> bool:
     """Return whether to test both sides of every kink, instead of relying on the first-order conditions.
 
     `are_all_held` is True if these conditions show that the value rises on both sides of every kink. The conditions are
     valid only if the objective is continuous.
     """
-    why_conditions_are_inapplicable = examination.kink_conditions.unclear
-    if why_conditions_are_inapplicable:
-        return True
-
     # Only a comparison such as x > 0 can make the objective jump.
-    may_jump = "comparison" in examination.kinks.operations_at_kink
+    may_jump = "comparison" in state.kinks.operations_at_kink
 
     # If some test of the sides is needed and the kinks are few, testing all sides is quicker than a selective test.
     needs_further_test = may_jump or not are_all_held
@@ -158,8 +141,8 @@ def _should_test_all_sides(examination: Examination, *, num_kinks: int, are_all_
         return False
 
     # With many kinks, test all sides only if the comparisons cannot be shown to leave the objective continuous.
-    distance_to_other_kinks = examination.kinks.clearance
-    return not are_switches_continuous(examination.full_objective, examination.point, distance_to_other_kinks)
+    distance_to_other_kinks = state.kinks.clearance
+    return not are_switches_continuous(state.objective, state.point, distance_to_other_kinks)
 
 
 def _mark_held_kinks(examination: Examination, conditions: KinkConditions) -> np.ndarray:
@@ -180,14 +163,16 @@ def check_saddle_on_kinks(examination: Examination, direction: np.ndarray) -> Fi
 
     Return None if the saddle is real: the kinks are regular and continuous, or the value falls along `direction`.
     """
-    if examination.kink_conditions is None or examination.kinks.gap_indices is None:
+    state = examination.kink_state
+    if state is None or state.conditions is None or state.kinks.gap_indices is None:
         return None
-    rank = len(row_basis(examination.kink_conditions.normals, RANK_TOLERANCE))
-    has_independent_normals = rank == len(examination.kinks.gap_indices)
-    if has_independent_normals and "comparison" not in examination.kinks.operations_at_kink:
+    rank = len(row_basis(state.conditions.normals, RANK_TOLERANCE))
+    has_independent_normals = rank == len(state.kinks.gap_indices)
+    if has_independent_normals and "comparison" not in state.kinks.operations_at_kink:
         return None
     if is_first_change_a_decrease(examination, direction) or is_first_change_a_decrease(examination, -direction):
         return None
-    return examination.judge_by_values(
-        f"the point is on kinks ({describe_kinks(examination.kinks)}), and one piece has negative curvature along them"
+    return judge_by_values(
+        examination,
+        f"the point is on kinks ({describe_kinks(state.kinks)}), and one piece has negative curvature along them",
     )

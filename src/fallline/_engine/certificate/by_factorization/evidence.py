@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import functools
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
-from ....core.results.certificate import Verdict
 from ...problem.active_set import ActiveSetModel, max_absolute_row_sum, variable_sizes_of
 from ...problem.differences import Numerical
 from ...problem.factor import Factor
@@ -17,12 +16,12 @@ from ...problem.matrices import Matrix
 from ...rounding import POINT_ERROR_IN_EPSILONS
 from ..kkt.feasibility import Feasibility
 from ..kkt.zero_minimum import NEGLIGIBLE_VALUE
+from ..measurements import Finding, LooseDirections, LowerPoint, Measurements, Shape
 from ..rule import (
     AT_LOWER_BOUND,
     CurvatureDescent,
     CurvatureSign,
     Evidence,
-    Finding,
     is_gain_negligible,
     is_step_short,
     length_scales,
@@ -95,21 +94,22 @@ class FactorizationEvidence(Evidence):
     _factor: Factor  # of the Hessian, shifted to be positive definite; `classify_curvature` sets it
 
     def __init__(self, model: ActiveSetModel, tolerance: float, curvature_tolerance: float):
-        """Record the first-order fields of the certificate. The curvature is measured on demand."""
+        """Record the measurements of first order. The curvature is measured on demand."""
         self.model = model
         self.problem = model.problem
         self.tolerance = tolerance
         self.curvature_tolerance = curvature_tolerance
         self._feasibility = measure_feasibility(model)
-        self.certificate_fields: dict[str, Any] = {
-            "value": model.value,
-            "lower_bound": self.problem.lower_bound,
-            "multipliers": _named_multipliers(model),
-            "gradient_norm": float(np.linalg.norm(model.lagrangian_gradient[model.is_free])),
-            "gradient_scale": np.nan,  # This is unknown until the Hessian's norm is measured.
-            "dimension": max(model.num_free - model.num_active, 0),
-            "infeasibility": self._feasibility.infeasibility if self._feasibility else None,
-        }
+        self.measurements = Measurements(
+            value=model.value,
+            tolerance=tolerance,
+            dimension=max(model.num_free - model.num_active, 0),
+            gradient_norm=float(np.linalg.norm(model.lagrangian_gradient[model.is_free])),
+            lower_bound=self.problem.lower_bound,
+            multipliers=_named_multipliers(model),
+            infeasibility=self._feasibility.infeasibility if self._feasibility else None,
+        )
+        self.lower_point: LowerPoint | None = None
 
         # `classify_curvature` sets a positive lower bound on the curvature, if it can prove one. It then also sets the
         # direction of least curvature, unless the active constraints leave no direction.
@@ -124,10 +124,10 @@ class FactorizationEvidence(Evidence):
         """Return a finding if the point is infeasible, or if its value or its derivatives are not finite."""
         model = self.model
         if not np.isfinite(model.value):
-            return Finding(Verdict.NOT_STATIONARY, "the value is not finite here")
+            return Finding(Shape.SLOPED, "the value is not finite here")
 
         if self._feasibility and self._feasibility.infeasibility > self.tolerance:
-            return Finding(Verdict.NOT_STATIONARY, self._feasibility.describe_violation(self.tolerance))
+            return Finding(Shape.SLOPED, self._feasibility.describe_violation(self.tolerance))
 
         if model.num_free and not model.is_finite:
             return self._judge_without_derivatives("the derivatives are not finite here")
@@ -137,7 +137,7 @@ class FactorizationEvidence(Evidence):
         """The finding where the derivatives are of no use: only a declared lower bound can decide."""
         if self.model.value == self.problem.lower_bound:
             return AT_LOWER_BOUND
-        return Finding(Verdict.INCONCLUSIVE, reason)
+        return Finding(Shape.UNKNOWN, reason)
 
     # ---- curvature ---------------------------------------------------------------------------------
 
@@ -150,19 +150,21 @@ class FactorizationEvidence(Evidence):
         Return the sign, or a `Finding` if the sign cannot be determined.
         """
         model = self.model
-        fields = self.certificate_fields
+        measurements = self.measurements
         if not model.num_free:
             return CurvatureSign.NO_DIRECTION
         hessian = hessian_in_user_variables(model)
         self._estimate_value_errors(hessian)
-        record_hessian(fields, model, hessian, self.curvature_tolerance)
+        record_hessian(measurements, model, hessian, self.curvature_tolerance)
+        curvatures = np.full(len(model.x), np.inf)
+        curvatures[model.is_free] = np.abs(hessian.diagonal())
+        measurements.loose_directions = LooseDirections(curvatures=curvatures)
 
         if self._prove_positive_definite():
             return CurvatureSign.POSITIVE
         if model.eigenvalue_error > _MAX_HESSIAN_ERROR:
             reason = "second differences do not agree: a kink at this point, or a function too inexact for them"
-            fields["obstacle"] = "kink"
-            return self._judge_without_derivatives(reason)
+            return self._judge_without_derivatives(reason)._replace(obstacle="kink")
 
         # The curvature counts as 0 if a shift up to `max_flat_shift` makes the Hessian positive definite. Try a tiny
         # shift first, because a smaller shift distorts Newton's step less.
@@ -175,10 +177,9 @@ class FactorizationEvidence(Evidence):
             # Rounding errors can let a factorization succeed wrongly. So verify the result, with a factor of 2 to
             # spare.
             if not model.proves_curvature_above(-twice_max_flat_shift):
-                return Finding(Verdict.INCONCLUSIVE, "the factorization of the Hessian is too inexact for a verdict")
+                return Finding(Shape.UNKNOWN, "the factorization of the Hessian is too inexact for a verdict")
             self._factor = factor
-            tolerance_in_user_units = fields["curvature_tolerance"]
-            fields["lower"] = -tolerance_in_user_units  # the lower bound on the least eigenvalue
+            measurements.lower = -(measurements.curvature_tolerance or 0.0)
             return CurvatureSign.FLAT
 
         # The curvature is negative. Double the shift until a factorization exists, which then yields the direction.
@@ -189,7 +190,7 @@ class FactorizationEvidence(Evidence):
                 self._factor = factor
                 return CurvatureSign.NEGATIVE
             shift *= 2
-        return Finding(Verdict.INCONCLUSIVE, "the Hessian could not be factorized")
+        return Finding(Shape.UNKNOWN, "the Hessian could not be factorized")
 
     def _estimate_value_errors(self, hessian: Matrix) -> None:
         """Estimate two errors of the objective's value: the effect of rounding x, and the noise of an evaluation.
@@ -238,7 +239,7 @@ class FactorizationEvidence(Evidence):
             self._withdraw_curvature_bound()
             return False
 
-        record_curvature_bound(self.certificate_fields, model, self._proved_curvature, self._lowest_direction)
+        record_curvature_bound(self.measurements, model, self._proved_curvature, self._lowest_direction)
         return True
 
     def _find_provable_bound(self, candidates: list[float]) -> float | None:
@@ -371,7 +372,9 @@ class FactorizationEvidence(Evidence):
         With a positive definite Hessian, the decrease (gain) that Newton's step predicts decides.
         """
         predicted_gain = self._newton_step.predicted_decrease
-        self.certificate_fields["predicted_decrease"] = predicted_gain
+        self.measurements.predicted_decrease = predicted_gain
+        loose_directions = self.measurements.loose_directions
+        self.measurements.loose_directions = loose_directions._replace(newton_step=self._newton_step.change)
         if not self._is_positive_definite:
             return self._check_decrease_with_singular_hessian()
         return self._report_gain(predicted_gain) if self._has_significant_gain() else None
@@ -401,22 +404,21 @@ class FactorizationEvidence(Evidence):
             if finding := self._search_for_gain(step / relative_length):
                 return finding
             reason = "differences show a slope, but no value along it is lower: a kink, or the edge of a plateau"
-            self.certificate_fields["obstacle"] = "kink"
-            return Finding(Verdict.INCONCLUSIVE, reason)
+            return Finding(Shape.UNKNOWN, reason, obstacle="kink")
 
         # Case 3: the predicted decrease can be trusted.
         return self._report_gain(predicted_decrease)
 
     def _search_for_gain(self, longest_step: np.ndarray) -> Finding | None:
         """Try fractions of `longest_step`. Return "not stationary" if the value falls significantly, and else None."""
-        if not self._find_lower_value([longest_step], self.tolerance):
+        self.lower_point = self._find_lower_point([longest_step], self.tolerance)
+        if self.lower_point is None:
             return None
-        measured_gain = self.certificate_fields["decrease"]  # The search has recorded its lowest point.
-        return self._report_gain(measured_gain)
+        return self._report_gain(self.lower_point.decrease)
 
     def _report_gain(self, gain: float) -> Finding:
         """Return the finding for a point from which the value can still fall by `gain`."""
-        return Finding(Verdict.NOT_STATIONARY, f"the value can still fall by {gain:.1e}: keep minimizing")
+        return Finding(Shape.SLOPED, f"the value can still fall by {gain:.1e}: keep minimizing")
 
     def meets_lower_bound(self) -> bool:
         """Return whether the value equals the lower bound that the user has declared, up to its errors.
@@ -432,7 +434,7 @@ class FactorizationEvidence(Evidence):
 
         predicted_decrease = self._newton_step.predicted_decrease if self._is_positive_definite else 0.0
         allowed_error = self._allowed_error_at_bound(bound, predicted_decrease)
-        self.certificate_fields["value_tolerance"] = allowed_error
+        self.measurements.value_tolerance = allowed_error
 
         is_bound_refuted = self.model.value < bound - allowed_error
         return not is_bound_refuted and self.model.value - predicted_decrease <= bound + allowed_error
@@ -454,7 +456,7 @@ class FactorizationEvidence(Evidence):
         reason = (
             f"the gradient is small, but a variable is still wrong by {np.max(np.abs(self._newton_step.change)):.1e}"
         )
-        return Finding(Verdict.NOT_STATIONARY, f"{reason}: keep minimizing; there may be no minimum")
+        return Finding(Shape.SLOPED, f"{reason}: keep minimizing; there may be no minimum")
 
     @property
     def _newton_step_plus_rounding(self) -> np.ndarray:
@@ -485,20 +487,19 @@ class FactorizationEvidence(Evidence):
         Return "inconclusive" if the values do not rise as the Hessian predicts, and otherwise the finding. For a local
         minimum, also record a bound on the distance to the exact minimum, from Kantorovich's theorem.
         """
-        if not self._is_positive_definite or finding.verdict is Verdict.GLOBAL_MINIMUM:
+        if not self._is_positive_definite or finding.shape is Shape.AT_LOWER_BOUND:
             return finding
         direction = self._lowest_direction  # None if the active constraints fix all variables (a vertex)
         if direction is not None and not rises_as_predicted(
             self.model, self._factor, direction, self._choose_target_rises()
         ):
             reason = "the values around the point do not rise as the derivatives say: it may be a kink"
-            self.certificate_fields["obstacle"] = "kink"
-            return Finding(Verdict.INCONCLUSIVE, reason)
-        if finding.verdict is not Verdict.LOCAL_MINIMUM:
+            return Finding(Shape.UNKNOWN, reason, obstacle="kink")
+        if finding.shape is not Shape.RISES:
             return finding
 
         step_length = float(np.linalg.norm(self._newton_step_plus_rounding))
-        self.certificate_fields["distance"] = _KANTOROVICH_FACTOR * step_length
+        self.measurements.distance = _KANTOROVICH_FACTOR * step_length
         return finding._replace(reason=self.vertex_reason) if direction is None else finding
 
     def _choose_target_rises(self) -> list[float]:
@@ -518,15 +519,15 @@ class FactorizationEvidence(Evidence):
     def search_curvature_descent(self) -> CurvatureDescent:
         """Find a direction of negative curvature by inverse iteration, and run a line search along that direction.
 
-        The curvature and any lower point are recorded in the fields of the certificate. If Newton's step predicts a
+        The curvature and any lower point are recorded in the measurements. If Newton's step predicts a
         significant decrease, the point is no saddle, and the result includes a "not stationary" finding.
         """
         model = self.model
-        fields = self.certificate_fields
+        measurements = self.measurements
 
         has_exact_eigenvalues = model.num_free <= MAX_DENSE_VARIABLES
         if has_exact_eigenvalues:
-            record_eigenvalue_bound(fields)
+            record_eigenvalue_bound(measurements)
 
         # A saddle needs an accurate direction, and thus more iterations. Elsewhere any direction of descent will do.
         # The iterations use the stored factorization, in the scaled variables of the quadratic `model`.
@@ -537,23 +538,25 @@ class FactorizationEvidence(Evidence):
             scaled_direction, scaled_curvature = model.estimate_min_curvature(self._factor)
         direction = model.step_to_user_units(scaled_direction)
         curvature = scaled_curvature / float(direction @ direction)
-        fields["rayleigh"] = curvature  # the Rayleigh quotient of the direction, in the user's units
+        measurements.rayleigh = curvature  # the Rayleigh quotient of the direction, in the user's units
+        measurements.curvature_tolerance = self.curvature_tolerance / float(direction @ direction)
 
         # Scale the direction so that the variable that moves most does so by its own size.
         direction /= np.max(np.abs(direction) / variable_sizes_of(model.x))
-        has_lower_value = scaled_curvature < 0 and self._find_lower_value([direction, -direction], tolerance=0.0)
+        if scaled_curvature < 0:
+            self.lower_point = self._find_lower_point([direction, -direction], tolerance=0.0)
+        has_lower_value = self.lower_point is not None
 
         if not self._has_significant_gain():
             return CurvatureDescent(curvature, has_lower_value)
         predicted_decrease = self._newton_step.predicted_decrease
         reason = f"negative curvature, and the value can fall by {predicted_decrease:.1e}: keep minimizing"
-        return CurvatureDescent(curvature, has_lower_value, Finding(Verdict.NOT_STATIONARY, reason))
+        return CurvatureDescent(curvature, has_lower_value, Finding(Shape.SLOPED, reason))
 
-    def _find_lower_value(self, directions: list[np.ndarray], tolerance: float) -> bool:
-        """Run a line search along each of the `directions`, and return whether it finds a lower feasible point.
+    def _find_lower_point(self, directions: list[np.ndarray], tolerance: float) -> LowerPoint | None:
+        """Run a line search along each of the `directions`, and return the lowest feasible point, or None.
 
-        The decrease must exceed `tolerance` · |value| plus the errors of the value. The lowest point is recorded in the
-        fields of the certificate, as a unit `direction`, the length of the `step`, and the `decrease`.
+        The decrease must exceed `tolerance` · |value| plus the errors of the value.
         """
         model = self.model
         problem = self.problem
@@ -561,11 +564,4 @@ class FactorizationEvidence(Evidence):
         noise_allowance = NOISE_MARGIN_FOR_SEARCHES * self._value_noise
         merit_to_beat = model.value - tolerance * abs(model.value) - noise_allowance - self._error_from_rounding_x
         best_point = find_lowest_point(model, self._factor, directions, merit_to_beat)
-        if best_point is None:
-            return False
-
-        distance = float(np.linalg.norm(best_point - model.x))
-        decrease = model.value - problem.objective.value(best_point)
-        direction_as_pytree = problem.tree((best_point - model.x) / distance)
-        self.certificate_fields.update(direction=direction_as_pytree, step=distance, decrease=decrease)
-        return True
+        return None if best_point is None else LowerPoint(best_point, model.value - problem.objective.value(best_point))

@@ -1,19 +1,18 @@
 """What a certificate by factorization reports about the Hessian, in the user's units.
 
-The model's coordinates are scaled, so its own curvatures do not serve. These functions fill in the fields of a
-`Certificate`, of which `rayleigh` estimates the least eigenvalue, `residual` is the error of that estimate, `lower` is
+The model's coordinates are scaled, so its own curvatures do not serve. These functions fill in the
+`Measurements`, of which `rayleigh` estimates the least eigenvalue, `residual` is the error of that estimate, `lower` is
 a bound on that eigenvalue, and `largest` is the norm of the Hessian.
 """
 
 from __future__ import annotations
-
-from typing import Any
 
 import numpy as np
 
 from ...problem.active_set import ActiveSetModel, max_absolute_row_sum
 from ...problem.functions import MAX_DENSE_VARIABLES
 from ...problem.matrices import Matrix, dense
+from ..measurements import Measurements
 
 __all__ = [
     "EIGENVALUE_ERROR_MARGIN",
@@ -24,8 +23,6 @@ __all__ = [
 ]
 
 EIGENVALUE_ERROR_MARGIN = 3  # times the estimated error of the Hessian's eigenvalues
-
-_Fields = dict[str, Any]
 
 
 def hessian_in_user_variables(model: ActiveSetModel) -> Matrix:
@@ -40,18 +37,23 @@ def hessian_in_user_variables(model: ActiveSetModel) -> Matrix:
     return inverse_basis.T @ model.unscaled_hessian @ inverse_basis
 
 
-def record_hessian(fields: _Fields, model: ActiveSetModel, hessian: Matrix, curvature_tolerance: float) -> None:
+def record_hessian(
+    measurements: Measurements, model: ActiveSetModel, hessian: Matrix, curvature_tolerance: float
+) -> None:
     """Record the extreme eigenvalues of the `hessian` in the user's variables, and the errors of the derivatives."""
     # These crude values are valid since all eigenvalues lie in ±norm_bound.
     norm_bound = max_absolute_row_sum(hessian)
-    fields.update(rayleigh=norm_bound, residual=2 * norm_bound, largest=norm_bound, method="factorization")
+    measurements.rayleigh = norm_bound
+    measurements.residual = 2 * norm_bound
+    measurements.largest = norm_bound
+    measurements.method = "factorization"
 
     if model.num_free <= MAX_DENSE_VARIABLES:
-        _record_eigenvalues(fields, model, hessian)
-    _record_derivative_errors(fields, model, curvature_tolerance)
+        _record_eigenvalues(measurements, model, hessian)
+    _record_derivative_errors(measurements, model, curvature_tolerance)
 
 
-def _record_eigenvalues(fields: _Fields, model: ActiveSetModel, hessian: Matrix) -> None:
+def _record_eigenvalues(measurements: Measurements, model: ActiveSetModel, hessian: Matrix) -> None:
     """Diagonalize a small Hessian along the active constraints, and record the extreme eigenvalues."""
     if model.num_active:
         # The model's basis of the tangent space is in scaled variables. Undo the scaling, and orthonormalize again.
@@ -60,33 +62,34 @@ def _record_eigenvalues(fields: _Fields, model: ActiveSetModel, hessian: Matrix)
     else:
         reduced_hessian = hessian
     eigenvalues = np.linalg.eigvalsh(dense(reduced_hessian))
-    fields["dimension"] = len(eigenvalues)
+    measurements.dimension = len(eigenvalues)
     if not len(eigenvalues):
         return
 
     least_eigenvalue = float(eigenvalues[0])
     norm = float(np.max(np.abs(eigenvalues)))
     eigenvalue_error = model.num_free * model.problem.machine_epsilon * norm
-    fields.update(rayleigh=least_eigenvalue, largest=norm, spread=float(np.ptp(eigenvalues)), residual=eigenvalue_error)
+    measurements.rayleigh = least_eigenvalue
+    measurements.largest = norm
+    measurements.spread = float(np.ptp(eigenvalues))
+    measurements.residual = eigenvalue_error
 
 
-def _record_derivative_errors(fields: _Fields, model: ActiveSetModel, curvature_tolerance: float) -> None:
+def _record_derivative_errors(measurements: Measurements, model: ActiveSetModel, curvature_tolerance: float) -> None:
     """Record the errors of finite differences, and the scales against which gradient and curvature are judged."""
-    hessian_norm = fields["largest"]
+    hessian_norm = measurements.largest or 0.0
     uses_differences = any(function.uses_differences for function in model.problem.functions)
     gradient_errors = model.problem.objective.gradient_error(model.x)[model.is_free]
     hvp_error = model.eigenvalue_error * hessian_norm * int(uses_differences)  # 0 with exact derivatives
     point_norm = float(np.linalg.norm(np.abs(model.x[model.is_free])))
-    fields.update(
-        gradient_error=float(np.linalg.norm(gradient_errors)),
-        product_error=hvp_error,
-        curvature_tolerance=curvature_tolerance * hessian_norm + EIGENVALUE_ERROR_MARGIN * hvp_error,
-        gradient_scale=hessian_norm * max(point_norm, 1),  # the size of a typical gradient
-    )
+    measurements.gradient_error = float(np.linalg.norm(gradient_errors))
+    measurements.product_error = hvp_error
+    measurements.curvature_tolerance = curvature_tolerance * hessian_norm + EIGENVALUE_ERROR_MARGIN * hvp_error
+    measurements.gradient_scale = hessian_norm * max(point_norm, 1)
 
 
 def record_curvature_bound(
-    fields: _Fields, model: ActiveSetModel, proved_curvature: float, lowest_direction: np.ndarray | None
+    measurements: Measurements, model: ActiveSetModel, proved_curvature: float, lowest_direction: np.ndarray | None
 ) -> None:
     """Record a lower bound on the Hessian's least eigenvalue in the user's units, as the certificate's `lower`.
 
@@ -96,7 +99,7 @@ def record_curvature_bound(
         scaling_norm = np.max(model.scales)
     else:
         scaling_norm = np.linalg.norm(model.whitening_basis * model.scales)
-    fields["lower"] = proved_curvature / float(scaling_norm) ** 2
+    measurements.lower = proved_curvature / float(scaling_norm) ** 2
 
     if lowest_direction is None:
         return
@@ -104,23 +107,23 @@ def record_curvature_bound(
     has_exact_eigenvalues = model.num_free <= MAX_DENSE_VARIABLES
     if has_exact_eigenvalues:
         # The computed eigenvalue minus its errors may be a closer bound. `eigenvalue_error` is relative to ‖H‖.
-        least_eigenvalue = fields["rayleigh"]
-        rounding_error = fields["residual"]
-        hessian_norm = fields["largest"]
+        least_eigenvalue = measurements.rayleigh or 0.0
+        rounding_error = measurements.residual or 0.0
+        hessian_norm = measurements.largest or 0.0
         error = rounding_error + model.eigenvalue_error * hessian_norm
-        fields["lower"] = max(fields["lower"], least_eigenvalue - error)
+        measurements.lower = max(measurements.lower, least_eigenvalue - error)
     else:
         # Estimate the least eigenvalue by the Rayleigh quotient zᵀHz / ‖S z‖², which is in the user's units.
-        fields["rayleigh"] = float(
+        measurements.rayleigh = float(
             lowest_direction
             @ (model.hessian @ lowest_direction)
             / np.sum(model.step_to_user_units(lowest_direction) ** 2)
         )
 
 
-def record_eigenvalue_bound(fields: _Fields) -> None:
+def record_eigenvalue_bound(measurements: Measurements) -> None:
     """Record the computed least eigenvalue minus its errors, as the certificate's lower bound on the curvature."""
-    least_eigenvalue = fields["rayleigh"]
-    rounding_error = fields["residual"]
-    finite_difference_error = fields["product_error"]
-    fields["lower"] = least_eigenvalue - rounding_error - finite_difference_error
+    least_eigenvalue = measurements.rayleigh or 0.0
+    rounding_error = measurements.residual or 0.0
+    finite_difference_error = measurements.product_error
+    measurements.lower = least_eigenvalue - rounding_error - finite_difference_error

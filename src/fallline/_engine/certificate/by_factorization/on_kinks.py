@@ -1,4 +1,4 @@
-"""Certify a point on convex kinks, such as |z| at 0, by factorizations of the smooth problem along them."""
+"""Measure a point on convex kinks, such as |z| at 0, by factorizations of the smooth problem along them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import time
 
 import numpy as np
 
-from ....core.results.certificate import Certificate, Verdict
 from ....parts.linalg import row_basis
 from ...constrained.multipliers import move_onto_nearby_bounds
 from ...kinks.face import Face, locate_kinks, solve_kink_conditions
@@ -18,12 +17,14 @@ from ...problem.matrices import Matrix, as_csr, dense, submatrix
 from ...problem.objectives import Scalar
 from ...problem.problem import Constraints, HostProblem
 from ...rounding import POINT_ERROR_IN_EPSILONS
+from ..budget import Budget
+from ..kkt.conditions import check_kkt_conditions
 from ..limits import CertificateLimits
+from ..measurements import Measurements, Shape
 from ..rule import AT_LOWER_BOUND, check_lower_bound
-from ..verdict import check_kkt_conditions
-from .factorization import certify_by_factorization
+from .factorization import measure_by_factorization
 
-__all__ = ["certify_on_kinks"]
+__all__ = ["measure_on_kinks"]
 
 _MAX_COLUMNS = 3000  # free variables whose Hessian is built from products; as many as any dense Hessian may have
 _RANK_TOLERANCE = 1e-8  # singular value of the unit normals that counts as 0
@@ -34,14 +35,13 @@ _MAX_SLOPE_VARIATION = 0.1  # relative; slopes at different distances that diffe
 _MIN_KINK_ACCURACY = 1e-9  # relative distance within which a point always counts as being on its kinks
 
 
-def certify_on_kinks(relaxation: Relaxation, x: np.ndarray, limits: CertificateLimits) -> Certificate | None:
-    """Certify a point on kinks as a minimum or as second-order stationary. Return None if it is neither.
+def measure_on_kinks(relaxation: Relaxation, x: np.ndarray, limits: CertificateLimits) -> Measurements | None:
+    """Measure a point on kinks, and test conditions 1 and 2. Return None unless it is a minimum or a flat point.
 
     `relaxation` describes the convex kinks of the user's problem, such as |z|. Each kink is replaced by θ·z, with a
-    subgradient θ that makes `x` stationary. This gives a smooth problem, which is certified subject to z = 0. The
-    certificate is then translated back to the user's problem.
+    subgradient θ that makes `x` stationary. This gives a smooth problem, which is measured subject to z = 0. The
+    measurements are then translated back to the user's problem.
     """
-    start_time = time.perf_counter()
     problem = relaxation.problem
     tolerance = limits.tolerance_for_dtype(problem.dtype)
     with np.errstate(all="ignore"):
@@ -66,27 +66,26 @@ def certify_on_kinks(relaxation: Relaxation, x: np.ndarray, limits: CertificateL
         num_constraints = 0 if constraints is None else len(constraints.lower_limits)
         num_kink_equations = num_constraints - len(solution.multipliers)
         model = ActiveSetModel(restricted_problem, x, np.pad(solution.multipliers, (0, num_kink_equations)))
-        certificate = certify_by_factorization(model, limits.tolerance, limits.curvature_tolerance)
-        certificate = check_kkt_conditions(restricted_problem, x, certificate, model, limits).conclude()
-        if not _holds_for_problem(certificate, relaxation, model, solution, tolerance):
+        measurements = measure_by_factorization(model, limits.tolerance, limits.curvature_tolerance)
+        budget = Budget(restricted_problem, x, limits, time.perf_counter())
+        measurements.on_face = check_kkt_conditions(budget, measurements, model)
+        if not _holds_for_problem(measurements, relaxation, model, solution, tolerance):
             return None
 
-    restated = _restate_for_problem(certificate, problem, model, solution, tolerance)
-    return dataclasses.replace(restated, seconds=time.perf_counter() - start_time)
+    return _restate_for_problem(measurements, problem, model, solution, tolerance)
 
 
 def _holds_for_problem(
-    certificate: Certificate, relaxation: Relaxation, model: ActiveSetModel, face: Face, tolerance: float
+    measurements: Measurements, relaxation: Relaxation, model: ActiveSetModel, face: Face, tolerance: float
 ) -> bool:
-    """Whether the smooth piece's certificate finds no descent, and carries over to the problem with its kinks."""
-    is_flat = certificate.verdict is Verdict.SECOND_ORDER_STATIONARY
-    if certificate.step is not None or not (certificate.is_minimum or is_flat):
+    """Whether the smooth piece's measurements show no descent, and carry over to the problem with its kinks."""
+    if not measurements.on_face.may_be_minimum:
         return False
-    if not relaxation.distance_to_other_kinks(model.x, face.relaxation_state) > (certificate.distance or 0):
+    if not relaxation.distance_to_other_kinks(model.x, face.relaxation_state) > (measurements.distance or 0):
         return False
     if _has_wrong_gradient(relaxation.problem, model, face):
         return False
-    if not certificate.is_minimum:
+    if not measurements.on_face.is_minimum:
         return True
 
     # The piece has its exact minimum about one Newton step away, so the kinks must allow a minimum there too.
@@ -95,9 +94,9 @@ def _holds_for_problem(
 
 
 def _restate_for_problem(
-    certificate: Certificate, problem: HostProblem, model: ActiveSetModel, face: Face, tolerance: float
-) -> Certificate:
-    """Translate the certificate of a smooth stand-in into a certificate of the user's nonsmooth `problem`.
+    measurements: Measurements, problem: HostProblem, model: ActiveSetModel, face: Face, tolerance: float
+) -> Measurements:
+    """Translate the measurements of a smooth stand-in into those of the user's nonsmooth `problem`.
 
     The stand-in agrees with `problem` on the kinks. The new explanation mentions the kinks. The value, the lower bound
     and the infeasibility become those of `problem`.
@@ -106,33 +105,31 @@ def _restate_for_problem(
     - `model`: the quadratic model of the stand-in. It has the user's constraints, and then equations for kinks.
     - `face`: the solution of the first-order conditions, with the multipliers of the user's constraints.
     """
-    verdict = certificate.verdict
-    reason = certificate.reason
+    finding = measurements.on_face
 
     # `dimension` counts the directions along the kinks. `normals` has a row for each kink across which the value rises.
-    has_direction_along_kinks = bool(certificate.dimension)
+    has_direction_along_kinks = bool(measurements.dimension)
     num_kinks_with_rising_sides, _ = face.normals.shape
-    if verdict is Verdict.LOCAL_MINIMUM and not has_direction_along_kinks:
-        reason = "the value rises across the kinks in all feasible directions"
-    elif certificate.is_minimum or num_kinks_with_rising_sides > 0:
-        reason += ", and the value rises across the kinks at this point"
+    if finding.shape is Shape.RISES and not has_direction_along_kinks:
+        finding = finding._replace(reason="the value rises across the kinks in all feasible directions")
+    elif measurements.on_face.is_minimum or num_kinks_with_rising_sides > 0:
+        finding = finding._replace(reason=f"{finding.reason}, and the value rises across the kinks at this point")
 
     value = problem.objective.uncounted_value(model.x)
     value_error = face.value_rounding_error
     if problem.lower_bound is not None and value <= problem.lower_bound + value_error:
         # This raises an error if the value is clearly below the bound.
         check_lower_bound(value, problem.lower_bound, tolerance, value_error)
-        verdict, reason, _ = AT_LOWER_BOUND
+        finding = AT_LOWER_BOUND
 
     # The multipliers of the equations for kinks are not reported.
     num_user_constraints = len(face.multipliers)
     num_all_constraints = len(model.multipliers)
     kink_constraints = {f"constraint {i}" for i in range(num_user_constraints, num_all_constraints)}
-    multipliers = {name: number for name, number in certificate.multipliers.items() if name not in kink_constraints}
+    multipliers = {name: number for name, number in measurements.multipliers.items() if name not in kink_constraints}
     return dataclasses.replace(
-        certificate,
-        verdict=verdict,
-        reason=reason,
+        measurements,
+        on_face=finding,
         value=value,
         lower_bound=problem.lower_bound,
         multipliers=multipliers,

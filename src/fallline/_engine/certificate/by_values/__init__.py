@@ -1,1 +1,1 @@
-"""The last test: values of the user's function around the point, which can only withdraw a verdict."""
+"""The last tests: values of the user's function around the point, which can refute a minimum but prove none."""

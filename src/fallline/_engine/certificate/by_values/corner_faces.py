@@ -14,14 +14,14 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ....core.results.certificate import Certificate
 from ...problem.differences import Numerical
 from ...problem.functions import MAX_DENSE_VARIABLES
 from ...problem.linearization import ActiveLimits, Linearization, linearize
 from ..kkt.cones import null_space
+from ..measurements import LowerPoint, Measurements
 from .differentiability import PROBE_DISTANCES, is_differentiable_along
 from .direction_search import search_descent_directions
-from .neighborhood import FeasibleRay, LowerPoint, Neighborhood
+from .neighborhood import FeasibleRay, Neighborhood
 
 __all__ = ["FaceSearch", "find_shortening_ratios", "search_faces"]
 
@@ -46,7 +46,7 @@ class FaceSearch(NamedTuple):
 
 
 def search_faces(
-    neighborhood: Neighborhood, gradient: np.ndarray, certificate: Certificate, random: np.random.Generator
+    neighborhood: Neighborhood, gradient: np.ndarray, measurements: Measurements, random: np.random.Generator
 ) -> FaceSearch:
     """Search the faces at the point of a certificate, unless JAX has traced all functions and so knows their kinks."""
     problem = neighborhood.problem
@@ -62,7 +62,7 @@ def search_faces(
 
     jacobian = None if problem.constraints is None else neighborhood.constraint_jacobian
     point = linearize(problem, neighborhood.x, gradient, jacobian)
-    edges = _find_edges(point.find_active_limits(neighborhood.length_scales, certificate.tolerance), random)
+    edges = _find_edges(point.find_active_limits(neighborhood.length_scales, measurements.tolerance), random)
     directions = edges.directions * neighborhood.length_scales
     directions /= find_shortening_ratios(np.abs(directions @ point.gradient))[:, None]
 
@@ -75,7 +75,7 @@ def search_faces(
         mixtures = faces[:_MAX_LISTED_FACES] + [random.permutation(len(directions)) < size for size in sizes]
     rays = _find_rays_with_kinks(neighborhood, point, [weights @ directions for weights in mixtures])
     for ray in rays:
-        if lower_point := ray.follow_descent() or _search_face(ray, certificate, random):
+        if lower_point := ray.follow_descent() or _search_face(ray, measurements, random):
             return FaceSearch(is_complete, has_kinks=True, lower_point=lower_point)
     return FaceSearch(is_complete, has_kinks=bool(rays))
 
@@ -165,7 +165,7 @@ def _find_rays_with_kinks(
     return list(itertools.islice(with_kinks, _MAX_SEARCHED_FACES))
 
 
-def _search_face(ray: FeasibleRay, certificate: Certificate, random: np.random.Generator) -> LowerPoint | None:
+def _search_face(ray: FeasibleRay, measurements: Measurements, random: np.random.Generator) -> LowerPoint | None:
     """Search for a direction of descent in which the variables that the `ray` leaves on their bounds stay there."""
     neighborhood = ray.neighborhood
     problem = neighborhood.problem
@@ -178,4 +178,4 @@ def _search_face(ray: FeasibleRay, certificate: Certificate, random: np.random.G
         problem, lower=np.where(is_fixed, x, problem.lower), upper=np.where(is_fixed, x, problem.upper)
     )
     jacobian = None if problem.constraints is None else neighborhood.constraint_jacobian
-    return search_descent_directions(Neighborhood(face, x, neighborhood.value, certificate, jacobian), random)
+    return search_descent_directions(Neighborhood(face, x, neighborhood.value, measurements, jacobian), random)

@@ -14,7 +14,8 @@ import numpy as np
 
 from ....core._warning_filters import recorded_warnings
 from ...problem.functions import MAX_DENSE_VARIABLES
-from .neighborhood import FeasibleRay, LowerPoint, Neighborhood
+from ..measurements import LowerPoint
+from .neighborhood import FeasibleRay, Neighborhood
 
 __all__ = ["search_descent_directions"]
 

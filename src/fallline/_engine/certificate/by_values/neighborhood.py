@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 from collections.abc import Callable
-from typing import NamedTuple
 
 import numpy as np
 
 from ....core.objectives._differences import estimate_noise
-from ....core.results.certificate import Certificate
 from ...problem.active_set import snap_to_nearby_bounds, variable_sizes_of
 from ...problem.derivative_errors import bound_jacobian_error
 from ...problem.least_norm import LeastNormSolver
@@ -19,9 +16,10 @@ from ...problem.matrices import Matrix, dense, entries, scaled, submatrix
 from ...problem.problem import HostProblem, relative_violations_of
 from ...rounding import SUM_ERROR_IN_EPSILONS
 from ..kkt.cones import normalize_rows
+from ..measurements import LowerPoint, Measurements
 from ..rule import default_tolerance
 
-__all__ = ["CLEAR_DECREASE_FACTOR", "FeasibleRay", "LowerPoint", "Neighborhood", "read_multipliers", "with_lower_point"]
+__all__ = ["CLEAR_DECREASE_FACTOR", "FeasibleRay", "Neighborhood"]
 
 _NEGLIGIBLE_VARIABLE_SIZE = 1e-9  # a smaller variable may be 0 up to a solver's accuracy, so its magnitude is no length
 _NEARLY_ACTIVE_GAP = 1e-4  # relative gap of a constraint that even the short steps of a ray may violate
@@ -39,24 +37,6 @@ _FAR_STEP_FACTOR = 100  # Constraints that touch within rounding have clearly pa
 _MIN_FAR_DISTANCE = 0.1  # or else at this relative distance.
 
 
-class LowerPoint(NamedTuple):
-    """A feasible point, and the amount by which its value is below that of the candidate."""
-
-    x: np.ndarray
-    decrease: float
-
-
-def with_lower_point(certificate: Certificate, problem: HostProblem, move: np.ndarray, decrease: float) -> Certificate:
-    """Return the certificate with the move to a point whose value is lower by `decrease`."""
-    step = float(np.linalg.norm(move))
-    return dataclasses.replace(certificate, direction=problem.tree(move / step), step=step, decrease=decrease)
-
-
-def read_multipliers(certificate: Certificate, num_constraints: int) -> np.ndarray:
-    """Return a certificate's multipliers of the constraints as the vector λ of the Lagrangian f + λᵀc."""
-    return -np.array([certificate.multipliers.get(f"constraint {row}", 0.0) for row in range(num_constraints)])
-
-
 class Neighborhood:
     """The surroundings of the point `x` of a certificate, where the objective has this `value`.
 
@@ -68,17 +48,17 @@ class Neighborhood:
     """
 
     def __init__(
-        self, problem: HostProblem, x: np.ndarray, value: float, certificate: Certificate, jacobian: Matrix | None
+        self, problem: HostProblem, x: np.ndarray, value: float, measurements: Measurements, jacobian: Matrix | None
     ):
         """Find the bounds that `x` is at, and choose a length scale for each variable.
 
-        `value` is the objective at `x`, and `certificate` holds the verdict to be checked. `jacobian` is the Jacobian
+        `value` is the objective at `x`, and `measurements` say which decreases are excused. `jacobian` is the Jacobian
         of the constraints at `x`, or None to compute it on demand.
         """
         self.problem = problem
         self.x = x
         self.value = value
-        self._certificate = certificate
+        self._measurements = measurements
         self._known_jacobian = jacobian
         self._values: dict[bytes, float] = {}  # a cache of the objective, by the bytes of the point
 
@@ -167,7 +147,7 @@ class Neighborhood:
     @functools.cached_property
     def multipliers(self) -> np.ndarray:
         """The multipliers λ of the Lagrangian f + λᵀc."""
-        return read_multipliers(self._certificate, len(self.constraint_values))
+        return self._measurements.constraint_multipliers(len(self.constraint_values))
 
     # ---- which decreases count ---------------------------------------------------------------------
 
@@ -178,7 +158,7 @@ class Neighborhood:
         because `x` is slightly beside a kink, slightly inside of the constraints, or not exactly stationary.
         """
         decrease = -self.value_change_at(point)
-        tolerated_decrease = CLEAR_DECREASE_FACTOR * self._certificate.tolerance * abs(self.value)
+        tolerated_decrease = CLEAR_DECREASE_FACTOR * self._measurements.tolerance * abs(self.value)
         cheap_threshold = tolerated_decrease + self.value_rounding_error + self.kink_offset_error
         may_be_clearly_lower = decrease > cheap_threshold
         if not may_be_clearly_lower:  # The costlier terms below could only raise the threshold.
@@ -248,7 +228,7 @@ class Neighborhood:
 
     def _gain_from_gradient(self, point: np.ndarray) -> float:
         """Bound the decrease from `x` to `point` that comes from the small gradient which the certificate accepted."""
-        max_slope = np.nan_to_num(self._certificate.gradient_norm + self._certificate.gradient_error, posinf=0)
+        max_slope = np.nan_to_num(self._measurements.gradient_norm + self._measurements.gradient_error, posinf=0)
         return float(_SLOPE_MARGIN * max_slope * np.linalg.norm(point - self.x))
 
     @functools.cached_property

@@ -1,28 +1,25 @@
 """Condition 3 of the theorem: the functions follow their derivatives, and no feasible point nearby is lower.
 
 Where the function follows its derivatives in mixed directions, a few calls suffice. Where it does not, its
-derivatives are no evidence, and the verdict stands only after a search over the feasible directions.
+derivatives are no evidence, and a minimum stands only after a search over the feasible directions.
 """
 
 from __future__ import annotations
 
-import dataclasses
-
 import numpy as np
 
 from ....core.objectives._plain_calls import TraceMismatch
-from ....core.results.certificate import Certificate, Verdict
 from ...problem.active_set import ActiveSetModel
 from ...problem.compiled import Compiled
 from ...problem.differences import Numerical
 from ...problem.functions import MAX_DENSE_VARIABLES
 from ...problem.problem import HostProblem
-from ..rule import Assessment
+from ..measurements import Finding, LowerPoint, Measurements, Shape
 from .corner_faces import find_shortening_ratios, search_faces
 from .differentiability import PROBE_DISTANCES, is_differentiable_along
 from .direction_search import search_descent_directions
-from .neighborhood import FeasibleRay, LowerPoint, Neighborhood, with_lower_point
-from .plateau import check_discontinuity
+from .neighborhood import FeasibleRay, Neighborhood
+from .plateau import find_discontinuity
 
 __all__ = ["check_by_values"]
 
@@ -40,41 +37,47 @@ _UNTESTED_FACES_NOTE = (
 
 @np.errstate(all="ignore")
 def check_by_values(
-    problem: HostProblem, x: np.ndarray, assessment: Assessment, model: ActiveSetModel | None, *, has_tested_kinks: bool
-) -> Assessment:
-    """Compare an assessment by derivatives with values of the user's function around `x`.
+    problem: HostProblem,
+    x: np.ndarray,
+    measurements: Measurements,
+    finding: Finding,
+    model: ActiveSetModel | None,
+    *,
+    has_tested_kinks: bool,
+) -> Finding:
+    """Return the `finding` of the derivatives if values of the user's function around `x` agree, and else theirs.
 
     `model` is the quadratic model behind it, if any. `has_tested_kinks` says that an exact test covers the kinks.
     """
-    certificate = assessment.certificate
-    if not assessment.may_be_minimum:
+    if not finding.may_be_minimum:
         # At a jump or on a plateau, finite differences show a slope or a curvature that does not exist.
-        is_feasible = (certificate.infeasibility or 0) <= certificate.tolerance
-        may_be_artifact = certificate.verdict in (Verdict.NOT_STATIONARY, Verdict.INCONCLUSIVE)
-        if may_be_artifact and is_feasible and problem.objective.function.uses_differences:
-            return Assessment(check_discontinuity(problem, x, certificate))
-        if _is_gradient_contradicted(problem, x, certificate):
+        may_be_artifact = finding.shape in (Shape.SLOPED, Shape.UNKNOWN)
+        if may_be_artifact and measurements.is_feasible and problem.objective.function.uses_differences:
+            discontinuity = find_discontinuity(problem, x, measurements.tolerance)
+            return finding if discontinuity is None else discontinuity._replace(lower_point=finding.lower_point)
+        if _is_gradient_contradicted(problem, x, measurements, finding):
             reason = "the gradient is not 0, but the value rises against it: a kink at this point, or a wrong gradient"
-            return Assessment.without_proof(certificate, reason, Verdict.INCONCLUSIVE)
-        return assessment
+            return Finding(Shape.UNKNOWN, reason)
+        return finding
 
     if not _agrees_with_plain_calls(problem, x):
-        reason = f"here a function {TraceMismatch.TRACING}; start again from this point"
-        return Assessment.without_proof(certificate, reason, Verdict.INCONCLUSIVE)
+        return Finding(Shape.UNKNOWN, f"here a function {TraceMismatch.TRACING}; start again from this point")
     if np.all(problem.lower == problem.upper):
-        return assessment
-    are_kinks_covered = has_tested_kinks or _holds_at_kinks(problem, assessment)
-    return _search_around(problem, x, assessment, model, are_kinks_covered)
+        return finding
+    are_kinks_covered = has_tested_kinks or _holds_at_kinks(problem, finding)
+    return _search_around(problem, x, measurements, finding, model, are_kinks_covered)
 
 
-def _is_gradient_contradicted(problem: HostProblem, x: np.ndarray, certificate: Certificate) -> bool:
-    """Return whether "not stationary" rests on a gradient against which the value rises, as for x + 2|x| at 0."""
-    rests_on_gradient = certificate.verdict is Verdict.NOT_STATIONARY and certificate.step is None
+def _is_gradient_contradicted(
+    problem: HostProblem, x: np.ndarray, measurements: Measurements, finding: Finding
+) -> bool:
+    """Return whether a slope rests on a gradient against which the value rises, as for x + 2|x| at 0."""
+    rests_on_gradient = finding.shape is Shape.SLOPED and finding.lower_point is None
     is_untraced = isinstance(problem.objective.function, Numerical)  # JAX would have located the kink.
     if not (rests_on_gradient and is_untraced and problem.constraints is None):
         return False
     gradient = problem.objective.gradient(x)
-    neighborhood = Neighborhood(problem, x, certificate.value, certificate, jacobian=None)
+    neighborhood = Neighborhood(problem, x, measurements.value, measurements, jacobian=None)
     ray = FeasibleRay(neighborhood, -gradient / np.max(np.abs(gradient)))
     changes = (neighborhood.value_change_at(ray.point_in_bounds(distance)) for distance in PROBE_DISTANCES)
     return all(change >= 0 for change in changes) and not is_differentiable_along(ray, gradient)
@@ -90,23 +93,27 @@ def _agrees_with_plain_calls(problem: HostProblem, x: np.ndarray) -> bool:
     return True
 
 
-def _holds_at_kinks(problem: HostProblem, assessment: Assessment) -> bool:
-    """Whether an assessment rests on a declared lower bound, or on kinks that were located in the traced program."""
-    if assessment.proof and assessment.proof.verdict is Verdict.GLOBAL_MINIMUM and assessment.certificate.obstacle:
+def _holds_at_kinks(problem: HostProblem, finding: Finding) -> bool:
+    """Whether a finding rests on a declared lower bound, or on kinks that were located in the traced program."""
+    if finding.shape is Shape.AT_LOWER_BOUND and finding.obstacle:
         return True
     has_exact_derivatives = not any(function.uses_differences for function in problem.functions)
     return has_exact_derivatives and not all(function.is_smooth for function in problem.functions)
 
 
 def _search_around(
-    problem: HostProblem, x: np.ndarray, assessment: Assessment, model: ActiveSetModel | None, has_tested_kinks: bool
-) -> Assessment:
+    problem: HostProblem,
+    x: np.ndarray,
+    measurements: Measurements,
+    finding: Finding,
+    model: ActiveSetModel | None,
+    has_tested_kinks: bool,
+) -> Finding:
     """Look for a lower point: on a few rays if the derivatives can be trusted, and else in all feasible directions."""
-    certificate, proof = assessment
     if model is None:
-        neighborhood = Neighborhood(problem, x, problem.objective.value(x), certificate, jacobian=None)
+        neighborhood = Neighborhood(problem, x, problem.objective.value(x), measurements, jacobian=None)
     else:
-        neighborhood = Neighborhood(problem, model.x, model.value, certificate, model.constraint_jacobian)
+        neighborhood = Neighborhood(problem, model.x, model.value, measurements, model.constraint_jacobian)
     random = np.random.default_rng(0)
 
     if has_tested_kinks:
@@ -124,28 +131,25 @@ def _search_around(
         # Where bounds meet, a slope into the feasible region may be so small that higher-order terms overturn it.
         are_derivatives_trusted = is_differentiable and not _is_degenerate_corner(ray_off_bounds, gradient)
 
-        faces = search_faces(neighborhood, gradient, certificate, random)
+        faces = search_faces(neighborhood, gradient, measurements, random)
         if faces.lower_point is not None:
-            return _refute_minimum(certificate, problem, x, faces.lower_point)
+            return _refute_minimum(x, faces.lower_point)
         are_derivatives_trusted &= not faces.has_kinks
         has_untested_faces = not faces.is_complete
 
     better_point = _probe_rays(rays) if are_derivatives_trusted else search_descent_directions(neighborhood, random)
     if better_point is not None:
-        return _refute_minimum(certificate, problem, x, better_point)
+        return _refute_minimum(x, better_point)
 
     # Nothing lower was found. Without trusted derivatives, the certificate must say that it rests on the search.
     if not are_derivatives_trusted:
         if _is_too_large_to_search(problem):
             reason = f"the function has no derivative here, and {len(x)} variables are too many to search"
-            return Assessment.without_proof(
-                dataclasses.replace(certificate, obstacle="kink"), reason, Verdict.INCONCLUSIVE
-            )
-        certificate = dataclasses.replace(certificate, reason=f"{certificate.reason}; {_SEARCH_NOTE}")
-    if has_untested_faces and proof and proof.verdict is not Verdict.GLOBAL_MINIMUM:
-        reason = f"{certificate.reason}; {_UNTESTED_FACES_NOTE}"
-        return Assessment.without_proof(dataclasses.replace(certificate, obstacle="corner"), reason)
-    return Assessment(certificate, proof)
+            return Finding(Shape.UNKNOWN, reason, obstacle="kink")
+        finding = finding._replace(reason=f"{finding.reason}; {_SEARCH_NOTE}")
+    if has_untested_faces and finding.shape is Shape.RISES:
+        return Finding(Shape.FLAT, f"{finding.reason}; {_UNTESTED_FACES_NOTE}", obstacle="corner")
+    return finding
 
 
 def _draw_two_directions(
@@ -200,17 +204,14 @@ def _probe_rays(rays: list[FeasibleRay]) -> LowerPoint | None:
     return None
 
 
-def _refute_minimum(
-    certificate: Certificate, problem: HostProblem, x: np.ndarray, lower_point: LowerPoint
-) -> Assessment:
-    """Return "not stationary", with the step to the lower point."""
+def _refute_minimum(x: np.ndarray, lower_point: LowerPoint) -> Finding:
+    """Return the finding that the value falls from `x` to a lower point."""
     distance = np.linalg.norm(lower_point.x - x)
     reason = (
         f"the derivatives show no way down, but the value falls by {lower_point.decrease:.2g} over a distance of "
         f"{distance:.1e} in a feasible direction"
     )
-    refuted = dataclasses.replace(certificate, verdict=Verdict.NOT_STATIONARY, reason=reason, distance=None)
-    return Assessment(with_lower_point(refuted, problem, lower_point.x - x, lower_point.decrease))
+    return Finding(Shape.SLOPED, reason, lower_point)
 
 
 def _is_too_large_to_search(problem: HostProblem) -> bool:

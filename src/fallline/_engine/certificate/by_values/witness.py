@@ -8,15 +8,14 @@ from collections.abc import Callable
 import numpy as np
 
 from ....core.objectives._differences import estimate_noise
-from ....core.results.certificate import Certificate, Verdict
 from ...problem.active_set import variable_sizes_of
 from ...problem.linearization import Linearization
 from ...problem.problem import HostProblem
-from ..rule import without_lower_point
+from ..measurements import Finding, LowerPoint, Measurements, Shape
 from .direction_search import search_descent_directions
-from .neighborhood import CLEAR_DECREASE_FACTOR, FeasibleRay, Neighborhood, with_lower_point
+from .neighborhood import CLEAR_DECREASE_FACTOR, FeasibleRay, Neighborhood
 
-__all__ = ["find_witness", "has_witness", "withdraw_refutation"]
+__all__ = ["explain_missing_witness", "find_witness", "has_witness", "refute"]
 
 _ERROR_MARGIN = 10  # since a search picks the most favorable of many rounding errors
 _STEP_FRACTIONS = 4.0 ** np.arange(-15, 1)  # A rise is missed only if it lies between two of these.
@@ -25,30 +24,32 @@ _STEP_FRACTIONS = 4.0 ** np.arange(-15, 1)  # A rise is missed only if it lies b
 def find_witness(
     problem: HostProblem,
     point: Linearization,
-    certificate: Certificate,
+    measurements: Measurements,
     direction: np.ndarray | None,
     path: Callable[[float], np.ndarray] | None = None,
-) -> Certificate | None:
-    """Search for a feasible lower point, and return the certificate "not stationary" with it, or else None.
+) -> LowerPoint | None:
+    """Search for a feasible lower point, and return it, or else None.
 
     The search follows `direction`, or the curve `path(t)` that has this tangent. Without a direction, it tries many.
     """
-    neighborhood = _make_neighborhood(problem, point, certificate, min_relative_decrease=certificate.tolerance)
+    neighborhood = _make_neighborhood(problem, point, measurements, min_relative_decrease=measurements.tolerance)
     if direction is None:
         lower_point = search_descent_directions(neighborhood, np.random.default_rng(0))
     else:
         lower_point = FeasibleRay(neighborhood, direction, path).follow_descent()
-    if lower_point is None or not _is_certainly_lower(neighborhood, point, lower_point.x):
-        return None
-    if certificate.verdict is not Verdict.NOT_STATIONARY:
-        reason = "the value falls along a feasible direction: keep minimizing"
-        certificate = dataclasses.replace(certificate, verdict=Verdict.NOT_STATIONARY, reason=reason, distance=None)
-    return with_lower_point(certificate, problem, lower_point.x - point.x, lower_point.decrease)
+    return lower_point if lower_point and _is_certainly_lower(neighborhood, point, lower_point.x) else None
 
 
-def has_witness(problem: HostProblem, point: Linearization, refutation: Certificate) -> bool:
-    """Return whether a certificate names a feasible lower point, and the value falls on the way before it rises."""
-    ray = _find_ray_to_lower_point(problem, point, refutation)
+def refute(finding: Finding, witness: LowerPoint) -> Finding:
+    """Return the finding that the value falls to a `witness`. One that has already seen a slope keeps its reason."""
+    has_slope = finding.shape is Shape.SLOPED
+    reason = finding.reason if has_slope else "the value falls along a feasible direction: keep minimizing"
+    return Finding(Shape.SLOPED, reason, witness, finding.obstacle)
+
+
+def has_witness(problem: HostProblem, point: Linearization, measurements: Measurements) -> bool:
+    """Return whether the face has a feasible lower point, and the value falls on the way before it rises."""
+    ray = _find_ray_to_lower_point(problem, point, measurements)
     if ray is None:
         return False
     neighborhood = ray.neighborhood
@@ -59,8 +60,8 @@ def has_witness(problem: HostProblem, point: Linearization, refutation: Certific
     value_error += _ERROR_MARGIN * np.nan_to_num(abs(neighborhood.value_change_at(rounded_x)))
 
     # At a saddle, a change counts only if it is twice what the small remaining gradient can cause.
-    is_saddle = refutation.verdict is Verdict.STRICT_SADDLE
-    ignored_slope = 2 * (refutation.gradient_norm + refutation.gradient_error) if is_saddle else 0.0
+    is_saddle = measurements.on_face.shape is Shape.CURVES_DOWN
+    ignored_slope = 2 * (measurements.gradient_norm + measurements.gradient_error) if is_saddle else 0.0
 
     for fraction in _STEP_FRACTIONS:
         x = ray.feasible_point(fraction)
@@ -75,22 +76,24 @@ def has_witness(problem: HostProblem, point: Linearization, refutation: Certific
     return True  # Nothing has risen before the lower point.
 
 
-def withdraw_refutation(problem: HostProblem, point: Linearization, refutation: Certificate) -> Certificate:
-    """Make a refutation without a witness "inconclusive". A lower point behind a rise is kept, for the solver's use."""
-    inconclusive = dataclasses.replace(refutation, verdict=Verdict.INCONCLUSIVE)
-    if _find_ray_to_lower_point(problem, point, refutation) is not None:
+def explain_missing_witness(problem: HostProblem, point: Linearization, measurements: Measurements) -> Finding:
+    """Return the finding on a descent without a witness. A lower point behind a rise is kept, for the solver's use."""
+    undecided = measurements.on_face._replace(shape=Shape.UNKNOWN)
+    if _find_ray_to_lower_point(problem, point, measurements) is not None:
         reason = "a lower point was found, but no downhill path to it, so this one may still be a local minimum"
-        return dataclasses.replace(inconclusive, reason=reason)
+        return undecided._replace(reason=reason)
     reason = "the derivatives suggest a way down, but no feasible point along it is lower by more than its errors"
-    return dataclasses.replace(without_lower_point(inconclusive), reason=reason)
+    return undecided._replace(reason=reason, lower_point=None)
 
 
-def _find_ray_to_lower_point(problem: HostProblem, point: Linearization, claim: Certificate) -> FeasibleRay | None:
-    """Return the ray that reaches the lower point of a certificate at t = 1, or None if that point is not lower."""
-    if claim.step is None:
+def _find_ray_to_lower_point(
+    problem: HostProblem, point: Linearization, measurements: Measurements
+) -> FeasibleRay | None:
+    """Return the ray that reaches the lower point of the face at t = 1, or None if that point is not lower."""
+    if measurements.on_face.lower_point is None:
         return None
-    move = claim.step * problem.flattener.flatten(claim.direction).astype(np.float64)
-    neighborhood = _make_neighborhood(problem, point, claim, min_relative_decrease=0.0)
+    move = measurements.on_face.lower_point.x - point.x
+    neighborhood = _make_neighborhood(problem, point, measurements, min_relative_decrease=0.0)
 
     # The point may violate constraints slightly, and its decrease must survive the projection onto them.
     relative_length = float(np.max(np.abs(move) / variable_sizes_of(point.x)))
@@ -101,12 +104,12 @@ def _find_ray_to_lower_point(problem: HostProblem, point: Linearization, claim: 
 
 
 def _make_neighborhood(
-    problem: HostProblem, point: Linearization, certificate: Certificate, min_relative_decrease: float
+    problem: HostProblem, point: Linearization, measurements: Measurements, min_relative_decrease: float
 ) -> Neighborhood:
     """Return a neighborhood of the point in which every decrease above this fraction of the value counts."""
     # The gradient's norm mixes the units of all variables, so it may excuse no decrease.
     tolerance = min_relative_decrease / CLEAR_DECREASE_FACTOR
-    strict = dataclasses.replace(certificate, gradient_norm=0.0, gradient_error=0.0, tolerance=tolerance)
+    strict = dataclasses.replace(measurements, gradient_norm=0.0, gradient_error=0.0, tolerance=tolerance)
     return Neighborhood(problem, point.x, point.value, strict, point.jacobian)
 
 

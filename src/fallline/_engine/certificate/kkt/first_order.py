@@ -57,10 +57,19 @@ class FirstOrderCheck:
     """The conditions at one `point` of a `problem`, with the relative `tolerance` of a certificate.
 
     Near a minimum of value 0 no decrease is small beside the value. So `accepted_decrease`, which Newton's step
-    predicts and the test of its length has accepted, does not count either.
+    predicts and the test of its length has accepted, does not count either. Up to `max_single_probes` variables are
+    moved one by one, and more of them together.
     """
 
-    def __init__(self, problem: HostProblem, point: Linearization, tolerance: float, accepted_decrease: float):
+    def __init__(
+        self,
+        problem: HostProblem,
+        point: Linearization,
+        tolerance: float,
+        accepted_decrease: float,
+        max_single_probes: int = MAX_DENSE_VARIABLES,
+    ):
+        self.max_single_probes = max_single_probes
         self.problem = problem
         self.point = point
         self.tolerance = tolerance
@@ -177,9 +186,9 @@ class FirstOrderCheck:
         return Residuals(failure, negligible_slopes)
 
     def _find_falling_variables(self, slopes: np.ndarray, multipliers: np.ndarray) -> np.ndarray:
-        """Return the mask of the variables along which L falls by what counts. Very many are moved together."""
+        """Return the mask of the variables along which L falls by what counts."""
         indices = np.flatnonzero(slopes)
-        groups = indices[:, None] if len(indices) <= MAX_DENSE_VARIABLES else [indices]
+        groups = indices[:, None] if len(indices) <= self.max_single_probes else [indices]
         sizes = variable_sizes_of(self.point.x)
         is_falling = np.zeros(len(slopes), bool)
         for group in groups:

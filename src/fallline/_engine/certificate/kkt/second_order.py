@@ -1,26 +1,24 @@
 """Condition 2 of the theorem: the Lagrangian's curvature is positive on the critical cone.
 
-The preliminary certificate covers that cone if all limits that it holds are binding. Otherwise a small problem is
+The measurements on a face cover that cone if all limits that the face holds are binding. Otherwise a small problem is
 tested on the cone itself, and a large one on the subspace that the binding limits leave free.
 """
 
 from __future__ import annotations
 
-import dataclasses
-
 import numpy as np
 
-from ....core.results.certificate import Certificate, Verdict
 from ...constrained.multipliers import bound_multiplier_errors
-from ...plan import MAX_SMALL_PROBLEM_SIZE, ProblemTraits, choose_plan
+from ...plan import MAX_SMALL_PROBLEM_SIZE, ProblemTraits
 from ...problem.active_set import ActiveSetModel, max_absolute_row_sum, variable_sizes_of
 from ...problem.functions import MAX_DENSE_VARIABLES
 from ...rounding import SUM_ERROR_IN_EPSILONS
 from ..at_kinks.held_kinks import locate_kinks_and_limits
-from ..by_factorization.factorization import certify_by_factorization
-from ..by_values.neighborhood import read_multipliers
-from ..by_values.witness import find_witness, has_witness
-from ..rule import AT_VERTEX, MAX_HESSIAN_CHANGE, ON_CONE, Assessment, default_tolerance, describe_saddle, is_step_short
+from ..budget import Budget
+from ..by_factorization.factorization import measure_by_factorization
+from ..by_values.witness import find_witness, has_witness, refute
+from ..measurements import Finding, Measurements, Shape
+from ..rule import AT_VERTEX, MAX_HESSIAN_CHANGE, ON_CONE, default_tolerance, describe_saddle, is_step_short
 from .critical_cone import CriticalCone, build_critical_cone
 from .first_order import FirstOrderCheck
 
@@ -31,171 +29,177 @@ _UNPROVED = "the curvature is not proved positive in every feasible direction wi
 
 
 def check_second_order(
-    check: FirstOrderCheck, multipliers: np.ndarray, preliminary: Certificate, curvature_tolerance: float
-) -> Assessment:
+    check: FirstOrderCheck, multipliers: np.ndarray, measurements: Measurements, budget: Budget
+) -> Finding:
     """Test the Lagrangian's curvature at a point that meets the first-order conditions with these `multipliers`.
 
-    The `preliminary` certificate has measured the curvature only along the bounds and constraints to which it gave a
+    The `measurements` cover the curvature only along the bounds and constraints to which they give a
     multiplier. That is too lenient if one of them is really 0, and too strict if other limits are active too.
     """
     problem, point = check.problem, check.point
     traits = ProblemTraits(problem, point.x)
-    reported_multipliers = _read_all_multipliers(check, preliminary)
+    curvature_tolerance = budget.limits.curvature_tolerance
+    reported_multipliers = _read_all_multipliers(check, measurements)
 
     is_on_bound = (np.minimum(*point.bound_slacks) <= 0) & (problem.lower < problem.upper)
     has_limits = traits.is_constrained or is_on_bound.any() or reported_multipliers.any()
-    if not has_limits or (preliminary.is_minimum and traits.is_convex_quadratic_program):
-        return Assessment.accept(preliminary)
+    if not has_limits or (measurements.on_face.is_minimum and traits.is_convex_quadratic_program):
+        return measurements.on_face
 
     # The cone takes dense linear algebra, so a minimum with exact derivatives in many variables first tries without.
-    can_build_cone = _can_build_cone(check, preliminary)
-    is_cone_costly = traits.n > MAX_DENSE_VARIABLES and traits.has_jax_hessians and not traits.is_float32
-    if preliminary.is_minimum and (is_cone_costly or not can_build_cone):
-        assessment = _check_subspace(check, multipliers, preliminary, curvature_tolerance)
-        if assessment.proof or not can_build_cone:
-            return assessment
+    can_build_cone = budget.has_cheap_hessian and _can_build_cone(check, measurements)
+    is_cone_costly = (
+        can_build_cone and traits.n > MAX_DENSE_VARIABLES and traits.has_jax_hessians and not traits.is_float32
+    )
+    if measurements.on_face.is_minimum and (is_cone_costly or not can_build_cone):
+        finding = _check_subspace(check, multipliers, measurements, budget)
+        if finding.is_minimum or not can_build_cone:
+            return finding
 
     cone = build_critical_cone(problem, point, multipliers, reported_multipliers != 0) if can_build_cone else None
-    return _leave_unproved(preliminary) if cone is None else _check_cone(check, cone, preliminary, curvature_tolerance)
+    return (
+        _leave_unproved(measurements) if cone is None else _check_cone(check, cone, measurements, curvature_tolerance)
+    )
 
 
-def _read_all_multipliers(check: FirstOrderCheck, certificate: Certificate) -> np.ndarray:
-    """Return a certificate's multipliers as one vector: first of each variable's bound, and then of each constraint."""
+def _read_all_multipliers(check: FirstOrderCheck, measurements: Measurements) -> np.ndarray:
+    """Return the measured multipliers as one vector: first of each variable's bound, and then of each constraint."""
     of_bounds = np.zeros(len(check.point.x))
-    if certificate.multipliers:  # Otherwise the names, of which there may be millions, need not be listed.
-        of_bounds = [certificate.multipliers.get(name, 0.0) for name in check.problem.names]
-    return np.concatenate([of_bounds, read_multipliers(certificate, len(check.point.constraint_values))])
+    if measurements.multipliers:  # Otherwise the names, of which there may be millions, need not be listed.
+        of_bounds = [measurements.multipliers.get(name, 0.0) for name in check.problem.names]
+    return np.concatenate([of_bounds, measurements.constraint_multipliers(len(check.point.constraint_values))])
 
 
-def _can_build_cone(check: FirstOrderCheck, preliminary: Certificate) -> bool:
-    """Return whether the problem is small and smooth, and has finite derivatives and an affordable Hessian."""
+def _can_build_cone(check: FirstOrderCheck, measurements: Measurements) -> bool:
+    """Return whether the problem is small and smooth, and has finite derivatives that agree with each other."""
     problem, x = check.problem, check.point.x
     if len(x) > MAX_SMALL_PROBLEM_SIZE or ProblemTraits(problem, x).has_kinks:
         return False
-    has_finite_slopes = np.isfinite([preliminary.gradient_norm, *preliminary.multipliers.values()]).all()
-
-    # This obstacle, before any `method` has measured the curvature, means that the Hessian contradicts the gradients.
-    has_wrong_hessian = preliminary.obstacle == "kink" and preliminary.method is None
-    return bool(has_finite_slopes) and not has_wrong_hessian and choose_plan(problem, x).forms_hessian
+    has_finite_slopes = np.isfinite([measurements.gradient_norm, *measurements.multipliers.values()]).all()
+    return bool(has_finite_slopes) and not measurements.has_wrong_hessian
 
 
 def _check_subspace(
-    check: FirstOrderCheck, multipliers: np.ndarray, minimum: Certificate, curvature_tolerance: float
-) -> Assessment:
-    """Confirm a preliminary `minimum` after releasing the bounds and constraints whose multipliers may be 0."""
+    check: FirstOrderCheck, multipliers: np.ndarray, measurements: Measurements, budget: Budget
+) -> Finding:
+    """Confirm the minimum on a face after releasing the bounds and constraints whose multipliers may be 0."""
     problem, point = check.problem, check.point
-    if _may_curvatures_cancel(check, minimum):
-        return _leave_unproved(minimum)
+    if _may_curvatures_cancel(check, measurements, budget):
+        return _leave_unproved(measurements)
 
-    reported_multipliers = _read_all_multipliers(check, minimum)
-    errors = bound_multiplier_errors(problem, point, reported_multipliers, minimum.distance or 0.0)
+    reported_multipliers = _read_all_multipliers(check, measurements)
+    errors = bound_multiplier_errors(problem, point, reported_multipliers, measurements.distance or 0.0)
     is_binding = (np.abs(reported_multipliers) > errors) | np.isinf(reported_multipliers)
     must_be_released = (reported_multipliers != 0) & ~is_binding
-    if not must_be_released.any() or _is_proved_by_pieces(check, minimum):
-        return Assessment.accept(minimum)
-    if not choose_plan(problem, point.x).forms_hessian:
-        return _leave_unproved(minimum)
+    if not must_be_released.any() or _is_proved_by_pieces(check, measurements):
+        return measurements.on_face
+    if not budget.has_cheap_hessian:
+        return _leave_unproved(measurements)
 
     is_binding_bound, is_binding_constraint = np.split(is_binding, [len(point.x)])
     model = ActiveSetModel(problem, point.x, multipliers * is_binding_constraint, may_be_held=is_binding_bound)
-    after_release = certify_by_factorization(model, minimum.tolerance, curvature_tolerance)
-    if after_release.is_minimum:
-        return Assessment.accept(minimum)
-    return Assessment(after_release) if has_witness(problem, point, after_release) else _leave_unproved(minimum)
+    after_release = measure_by_factorization(model, measurements.tolerance, budget.limits.curvature_tolerance)
+    if after_release.on_face.is_minimum:
+        return measurements.on_face
+    return after_release.on_face if has_witness(problem, point, after_release) else _leave_unproved(measurements)
 
 
-def _is_proved_by_pieces(check: FirstOrderCheck, minimum: Certificate) -> bool:
+def _is_proved_by_pieces(check: FirstOrderCheck, measurements: Measurements) -> bool:
     """Return whether a minimum lies on kinks, where each smooth piece was tested with its own multipliers and cone."""
     problem, x = check.problem, check.point.x
     prepared = problem.traced()
-    if prepared is None or minimum.method == "factorization" or not ProblemTraits(problem, x).has_kinks:
+    if prepared is None or measurements.method == "factorization" or not ProblemTraits(problem, x).has_kinks:
         return False
     return locate_kinks_and_limits(prepared.problem, problem.tree(x), *problem.traced_bounds).has_kinks
 
 
-def _may_curvatures_cancel(check: FirstOrderCheck, minimum: Certificate) -> bool:
+def _may_curvatures_cancel(check: FirstOrderCheck, measurements: Measurements, budget: Budget) -> bool:
     """Return whether the proved curvature may be the rounding error of ∇²f + Σ λᵢ∇²cᵢ, whose terms can cancel."""
     problem = check.problem
-    if problem.constraints is None or problem.constraints.function.is_linear or not minimum.dimension:
+    if problem.constraints is None or problem.constraints.function.is_linear or not measurements.dimension:
         return False
-    term_size = max_absolute_row_sum(problem.objective.hessian(check.point.x))
-    return (minimum.lower or 0) < SUM_ERROR_IN_EPSILONS * problem.machine_epsilon * term_size
+    if budget.has_cheap_hessian:
+        term_size = max_absolute_row_sum(problem.objective.hessian(budget.x))
+    else:  # A product with random signs has about the Euclidean norm of each row.
+        signs = np.random.default_rng(0).choice([-1.0, 1.0], len(budget.x))
+        term_size = float(np.max(np.abs(problem.objective.products(budget.x)(signs))))
+    return (measurements.lower or 0) < SUM_ERROR_IN_EPSILONS * problem.machine_epsilon * term_size
 
 
-def _leave_unproved(preliminary: Certificate) -> Assessment:
-    """Weaken the verdict of a minimum to "second-order stationary", and leave any other verdict as it is."""
-    if not preliminary.is_minimum:
-        return Assessment(preliminary)
-    return Assessment.without_proof(dataclasses.replace(preliminary, obstacle="corner"), _UNPROVED)
+def _leave_unproved(measurements: Measurements) -> Finding:
+    """Return the finding on the face, unless that is a minimum, which is then only flat in the feasible directions."""
+    on_face = measurements.on_face
+    return Finding(Shape.FLAT, _UNPROVED, obstacle="corner") if on_face.is_minimum else on_face
 
 
 def _check_cone(
-    check: FirstOrderCheck, cone: CriticalCone, preliminary: Certificate, curvature_tolerance: float
-) -> Assessment:
+    check: FirstOrderCheck, cone: CriticalCone, measurements: Measurements, curvature_tolerance: float
+) -> Finding:
     """Prove a minimum by positive curvature on the critical cone, or else look for a lower point in that cone."""
-    if _is_minimum_on_whole_cone(preliminary, cone):
-        return Assessment.accept(preliminary)
+    if _is_minimum_on_whole_cone(measurements, cone):
+        return measurements.on_face
 
-    is_stationary = _is_stationary(check, cone, preliminary)
+    is_stationary = _is_stationary(check, cone, measurements)
     is_vertex = cone.dimension == 0
     if is_vertex and is_stationary:
-        return Assessment.with_proof(dataclasses.replace(preliminary, dimension=0), AT_VERTEX)
+        measurements.dimension = 0
+        return AT_VERTEX
     if is_vertex or not np.isfinite(cone.coordinates.hessian_errors).all():
-        return _leave_unproved(preliminary)
+        return _leave_unproved(measurements)
     if is_stationary and _has_positive_curvature(cone):
-        return Assessment.accept(preliminary) if preliminary.is_minimum else Assessment.with_proof(preliminary, ON_CONE)
+        return measurements.on_face if measurements.on_face.is_minimum else ON_CONE
 
-    has_slope = preliminary.verdict is Verdict.NOT_STATIONARY and cone.newton_step.any()
-    if has_slope and (refutation := _refute_along(cone, cone.newton_step, preliminary, is_saddle=False)):
-        return Assessment(refutation)
-    return _search_lowest_ray(cone, preliminary, curvature_tolerance, is_stationary=is_stationary)
+    has_slope = measurements.on_face.shape is Shape.SLOPED and cone.newton_step.any()
+    if has_slope and (refutation := _refute_along(cone, cone.newton_step, measurements, is_saddle=False)):
+        return refutation
+    return _search_lowest_ray(cone, measurements, curvature_tolerance, is_stationary=is_stationary)
 
 
-def _is_minimum_on_whole_cone(preliminary: Certificate, cone: CriticalCone) -> bool:
-    """Return whether a certificate has already proved positive curvature on a subspace that contains the cone."""
-    is_contained = cone.is_subspace and cone.dimension <= preliminary.dimension
+def _is_minimum_on_whole_cone(measurements: Measurements, cone: CriticalCone) -> bool:
+    """Return whether the measurements prove positive curvature on a subspace that contains the cone."""
+    is_contained = cone.is_subspace and cone.dimension <= measurements.dimension
 
     # That proof's error bound does not allow for cancellation between the curvatures of objective and constraints.
     coordinates = cone.coordinates
     may_cancel = cone.dimension > 0 and coordinates.constraint_hessian.any()
     max_error = default_tolerance(coordinates.problem.machine_epsilon) * max_absolute_row_sum(coordinates.hessian_terms)
-    exceeds_error = preliminary.product_error == 0 and (preliminary.lower or 0) > max_error
-    return preliminary.is_minimum and is_contained and (exceeds_error or not may_cancel)
+    exceeds_error = measurements.product_error == 0 and (measurements.lower or 0) > max_error
+    return measurements.on_face.is_minimum and is_contained and (exceeds_error or not may_cancel)
 
 
 def _search_lowest_ray(
-    cone: CriticalCone, preliminary: Certificate, curvature_tolerance: float, *, is_stationary: bool
-) -> Assessment:
+    cone: CriticalCone, measurements: Measurements, curvature_tolerance: float, *, is_stationary: bool
+) -> Finding:
     """Look for a lower point along the cone's direction of least curvature, where no minimum could be proved."""
     ray = cone.find_lowest_ray(cone.coordinates.hessian_errors, curvature_tolerance, is_upper_bound=True)
     is_negative = ray.curvature < -curvature_tolerance
     is_saddle = is_negative and is_stationary
     if ray.direction is not None:
         for direction in filter(cone.contains, (ray.direction, -ray.direction)):
-            if refutation := _refute_along(cone, cone.scales * direction, preliminary, is_saddle=is_saddle):
-                return Assessment(refutation)
+            if refutation := _refute_along(cone, cone.scales * direction, measurements, is_saddle=is_saddle):
+                return refutation
 
-    # The preliminary test may object to a tiny gradient beside a flat minimum, or to curvature outside of the cone.
-    objects_to_slope = preliminary.verdict is Verdict.NOT_STATIONARY
-    is_undecided = preliminary.verdict is Verdict.INCONCLUSIVE and preliminary.obstacle is None
+    # The face may show a tiny gradient beside a flat minimum, or curvature outside of the cone.
+    objects_to_slope = measurements.on_face.shape is Shape.SLOPED
+    is_undecided = measurements.on_face.shape is Shape.UNKNOWN and measurements.on_face.obstacle is None
     objects_to_curvature = is_undecided and not cone.is_subspace
     if (objects_to_slope or objects_to_curvature) and is_stationary and not is_negative:
-        return Assessment.without_proof(preliminary, _UNPROVED, Verdict.SECOND_ORDER_STATIONARY)
-    return _leave_unproved(preliminary)
+        return measurements.on_face._replace(shape=Shape.FLAT, reason=_UNPROVED)
+    return _leave_unproved(measurements)
 
 
-def _is_stationary(check: FirstOrderCheck, cone: CriticalCone, preliminary: Certificate) -> bool:
+def _is_stationary(check: FirstOrderCheck, cone: CriticalCone, measurements: Measurements) -> bool:
     """Return whether Newton's step onto and along all active limits is short, and lowers the value negligibly."""
     coordinates = cone.coordinates
     step_in_x = coordinates.axes @ cone.newton_step
     if not is_step_short(step_in_x, check.point.x, check.tolerance):
         return False
-    if preliminary.is_minimum:
+    if measurements.on_face.is_minimum:
         return True
 
-    # The final certificate reports the preliminary multipliers, which are wrong if a binding limit was overlooked.
-    if preliminary.verdict is Verdict.NOT_STATIONARY:
-        reported = read_multipliers(preliminary, len(coordinates.multipliers))
+    # The certificate reports the multipliers of the face, which are wrong if a binding limit was overlooked.
+    if measurements.on_face.shape is Shape.SLOPED:
+        reported = measurements.constraint_multipliers(len(coordinates.multipliers))
         errors = np.abs(coordinates.to_multipliers(coordinates.slope_errors))
         if not np.allclose(coordinates.multipliers, reported, rtol=check.tolerance**0.5, atol=errors):
             return False
@@ -221,20 +225,19 @@ def _has_positive_curvature(cone: CriticalCone) -> bool:
     return cone.find_lowest_ray(margins, _EIGENVALUE_ERROR).curvature > _EIGENVALUE_ERROR
 
 
-def _refute_along(
-    cone: CriticalCone, dz: np.ndarray, certificate: Certificate, *, is_saddle: bool
-) -> Certificate | None:
+def _refute_along(cone: CriticalCone, dz: np.ndarray, measurements: Measurements, *, is_saddle: bool) -> Finding | None:
     """Search for a lower point along the direction `dz` of the cone's coordinates, which follow curved constraints.
 
-    Return a refutation, or None. Its verdict is "strict saddle" if `is_saddle`, and otherwise "not stationary".
+    Return a refutation, or None. It blames the curvature if `is_saddle`, and otherwise the slope.
     """
     coordinates = cone.coordinates
     point = coordinates.point
     relative_length = np.max(np.abs(coordinates.axes @ dz) / variable_sizes_of(point.x))
     dz = dz / relative_length
     dx = coordinates.axes @ dz
-    refutation = find_witness(coordinates.problem, point, certificate, dx, path=lambda t: coordinates.move(t * dz))
-    if refutation is None or not is_saddle:
-        return refutation
-    reason = describe_saddle(curvature=float(dz @ coordinates.hessian @ dz / (dx @ dx)))
-    return dataclasses.replace(refutation, verdict=Verdict.STRICT_SADDLE, reason=reason, rayleigh=None, lower=None)
+    witness = find_witness(coordinates.problem, point, measurements, dx, path=lambda t: coordinates.move(t * dz))
+    if witness is None:
+        return None
+    if not is_saddle:
+        return refute(measurements.on_face, witness)
+    return Finding(Shape.CURVES_DOWN, describe_saddle(float(dz @ coordinates.hessian @ dz / (dx @ dx))), witness)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from ....core.results.certificate import Certificate
 from ...problem.linearization import Linearization
 from ...problem.problem import relative_violations_of
+from ..measurements import Measurements
 
 __all__ = ["NEGLIGIBLE_VALUE", "find_accepted_decrease"]
 
@@ -14,11 +14,10 @@ NEGLIGIBLE_VALUE = 1e-16  # of a sum of squares whose variables are as near to 0
 _MAX_RELATIVE_REST = 0.02  # of a decrease that takes the value to 0: the accuracy of the quadratic model there
 
 
-def find_accepted_decrease(
-    point: Linearization, multipliers: np.ndarray, certificate: Certificate, machine_epsilon: float
-) -> float:
+def find_accepted_decrease(point: Linearization, measurements: Measurements, machine_epsilon: float) -> float:
     """Return the decrease that comes from steps so short that the point counts as being at their end."""
     resolution = machine_epsilon**0.5  # A barrier method stops about so far from its limits.
+    multipliers = measurements.constraint_multipliers(len(point.constraint_values))
     slopes = point.gradient + multipliers @ point.jacobian
     distances = point.bound_slacks.toward(-slopes)
     slacks = point.constraint_slacks.toward(multipliers)
@@ -27,13 +26,13 @@ def find_accepted_decrease(
     gap = float(np.abs(slopes[is_blocked]) @ distances[is_blocked] + np.abs(multipliers[is_near]) @ slacks[is_near])
 
     # Newton's step must be short beside the variables. Where both they and the value go to 0, only limits have a size.
-    newton_decrease = float(np.fmax(certificate.predicted_decrease or 0.0, 0.0))
+    newton_decrease = float(np.fmax(measurements.predicted_decrease or 0.0, 0.0))
     sizes = np.maximum(np.abs(point.x), resolution)
     if _is_whole_value(newton_decrease, point.value):
         sizes = np.maximum(sizes, _distances_of_limits_from_origin(point, resolution))
-    elif not certificate.is_minimum:  # A singular Hessian can predict any decrease, so these sizes need a cap.
+    elif not measurements.on_face.is_minimum:  # A singular Hessian can predict any decrease, so these sizes need a cap.
         sizes = np.maximum(sizes, np.minimum(_distances_of_limits_from_origin(point, resolution), 1))
-    max_decrease = certificate.tolerance**0.5 * float(np.abs(slopes[~is_blocked]) @ sizes[~is_blocked])
+    max_decrease = measurements.tolerance**0.5 * float(np.abs(slopes[~is_blocked]) @ sizes[~is_blocked])
     return min(newton_decrease, max_decrease) + (gap if _is_whole_value(gap, point.value) else 0.0)
 
 

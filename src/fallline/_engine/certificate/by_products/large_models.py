@@ -13,16 +13,19 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
-from jaxtyping import PyTree
+from jaxtyping import Array, PyTree
 
 from ...._deprecated import serve_old_names
 from ....core.arrays import trees
+from ....core.compilation.compiling import jit_with_problem
 from ....core.errors import InputError
 from ....core.models.torch_problem import TorchProblem
 from ....core.objectives.prepared import PreparedProblem
+from ....core.objectives.problem import Problem
 from ....core.results.calls import Calls
-from ....core.results.certificate import Certificate, Verdict
-from .newton_step import shifted_value_and_gradient
+from ....core.results.certificate import Certificate
+from ..measurements import Finding, Measurements, Shape
+from ..verdict import issue_certificate
 
 __all__ = [
     "GradientAtPoint",
@@ -105,6 +108,14 @@ def evaluate_jax_gradient(prepared: PreparedProblem) -> GradientAtPoint:
     )
 
 
+@jit_with_problem
+def shifted_value_and_gradient(problem: Problem, x: PyTree, shift: np.ndarray) -> tuple[Array, Array, Array]:
+    """Return the value and the flat gradient at x + shift, and x as one vector."""
+    flat = trees.flatten(x)
+    value, gradient = problem.value_and_gradient(trees.unflatten(flat + shift, x))
+    return value, trees.flatten(gradient), flat
+
+
 def evaluate_module_gradient(problem: TorchProblem, x: PyTree) -> GradientAtPoint:
     """Compute the value and the gradient of a PyTorch module's loss, without a detour through JAX."""
     model = problem.model
@@ -133,24 +144,17 @@ def certify_by_gradient_step(
     gradient_norm = float(np.linalg.norm(evaluation.gradient))
     calls = Calls(gradient=1)
 
-    def conclude(verdict: Verdict, reason: str, gradient_scale: float = np.nan) -> Certificate:
-        return Certificate(
-            verdict=verdict,
-            reason=reason,
-            x=x,
-            value=value,
-            gradient_norm=gradient_norm,
-            gradient_scale=gradient_scale,
-            tolerance=tolerance,
-            dimension=evaluation.gradient.size,
-            calls=calls,
-            seconds=time.perf_counter() - start_time,
+    def conclude(shape: Shape, reason: str, gradient_scale: float = np.nan) -> Certificate:
+        measurements = Measurements(
+            value, tolerance, evaluation.gradient.size, gradient_norm, gradient_scale, calls=calls
         )
+        measurements.seconds = time.perf_counter() - start_time
+        return issue_certificate(x, measurements, Finding(shape, reason))
 
     if not np.isfinite(value):
-        return conclude(Verdict.NOT_STATIONARY, "the value is not finite here")
+        return conclude(Shape.SLOPED, "the value is not finite here")
     if not np.isfinite(gradient_norm):
-        return conclude(Verdict.INCONCLUSIVE, "the gradient is not finite here")
+        return conclude(Shape.UNKNOWN, "the gradient is not finite here")
 
     # Near a minimum of value 0 every decrease is large relative to the value, so this test says nothing there.
     is_near_zero_minimum, probe_calls = _detect_zero_minimum(evaluation, tolerance)
@@ -165,7 +169,7 @@ def certify_by_gradient_step(
     while gradient_norm > 0 and relative_decrease > min_relative_decrease:
         if seconds is not None and time.perf_counter() - start_time > seconds:
             reason = f"the time limit of {seconds:g} s was reached before the verdict was certain"
-            return conclude(Verdict.INCONCLUSIVE, reason)
+            return conclude(Shape.UNKNOWN, reason)
 
         predicted = relative_decrease * abs(value)
         calls += Calls(value=1)
@@ -177,12 +181,12 @@ def certify_by_gradient_step(
                 f"the gradient norm is {gradient_norm:.2e}, and a step against it lowers the value by {decrease:.2g}"
             )
             gradient_scale = _infer_gradient_scale(gradient_norm, decrease, value, tolerance)
-            return conclude(Verdict.NOT_STATIONARY, f"{reason}: keep minimizing", gradient_scale)
+            return conclude(Shape.SLOPED, f"{reason}: keep minimizing", gradient_scale)
         relative_decrease *= _STEP_FACTOR
 
     if is_half_precision:
         reason = "no step against the gradient lowers the value by more than 16 bits resolve: call module.float() first"
-        return conclude(Verdict.INCONCLUSIVE, reason)
+        return conclude(Shape.UNKNOWN, reason)
     return None
 
 

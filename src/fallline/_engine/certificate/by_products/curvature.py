@@ -2,44 +2,33 @@
 
 from __future__ import annotations
 
+import functools
+
 import numpy as np
 
 from ...._deprecated import serve_old_names
-from ....core.results.certificate import Verdict
 from ...rounding import SUM_ERROR_IN_EPSILONS
-from ..rule import CurvatureDescent, Finding, judge_curvature_descent
-from .examination import Examination
+from ..measurements import Finding, Shape
+from ..rule import CurvatureDescent, judge_curvature_descent
+from .examination import DescentStep, Examination
 from .newton_step import NewtonStep, take_newton_step
-from .spectrum import Spectrum
 from .stationarity import NegligibleGainReason, explain_negligible_gain, find_first_order_descent, report_remaining_gain
-from .value_search import DescentStep
+from .value_search import find_lower_point_nearby
 
-__all__ = ["confirm_by_value_search", "examine_newton_step", "judge_negative_curvature", "search_negative_curvature"]
+__all__ = ["confirm_by_value_search", "judge_negative_curvature", "search_negative_curvature"]
 
 _NOISE_MARGIN = 3  # since a search picks the most favorable of many rounding errors
 _MIN_DEPTH_FRACTION = 1e-3  # a gain below this fraction of the depth of the valley under a saddle does not count
+_FIRST_DECREASE = 1e-2  # of the value: what the first step along negative curvature aims at
+_MIN_MODEL_FRACTION = 0.25  # of the decrease that the curvature predicts; a step that gains less is too long
+_FALLS_BY_GRADIENT = Finding(
+    Shape.SLOPED, "negative curvature, but the value falls because of the gradient: keep minimizing"
+)
 
 
-def examine_newton_step(examination: Examination, spectrum: Spectrum, deflated_rows: np.ndarray) -> NewtonStep:
-    """Newton's step from the examined point, orthogonal to the rows of `deflated_rows`."""
-    newton_step, calls = take_newton_step(
-        examination.derivatives,
-        examination.point,
-        examination.gradient,
-        spectrum,
-        deflated_rows,
-        examination.gradient_noise,
-        examination.random,
-    )
-    examination.calls += calls
-    return newton_step
-
-
-def judge_negative_curvature(
-    examination: Examination, v: np.ndarray, curvature: float, deflated_rows: np.ndarray | None = None
-) -> Finding:
+def judge_negative_curvature(examination: Examination, v: np.ndarray, curvature: float) -> Finding:
     """The verdict for negative curvature along `v`."""
-    return judge_curvature_descent(search_negative_curvature(examination, v, curvature, deflated_rows))
+    return judge_curvature_descent(search_negative_curvature(examination, v, curvature))
 
 
 def search_negative_curvature(
@@ -57,10 +46,9 @@ def search_negative_curvature(
     Return the curvature in the user's units, and whether a lower value exists. If the gradient is the cause, the
     result's `remaining_decrease` holds a `Finding` with the verdict "not stationary".
     """
-    v_in_user_units = v / examination.examined.user_unit_lengths
-    user_curvature = curvature / float(np.sum(v_in_user_units**2))
+    user_curvature = curvature / float(np.sum((v * examination.face.units) ** 2))
 
-    descent, has_line_minimum = _search_both_ways(examination, v)
+    descent, has_line_minimum = _search_both_ways(examination, v, curvature)
     rounding_error = SUM_ERROR_IN_EPSILONS * examination.machine_epsilon * abs(examination.value)
     is_significant = descent.decrease > rounding_error
     if not is_significant:
@@ -69,13 +57,13 @@ def search_negative_curvature(
     is_due_to_slope = _is_descent_due_to_gradient(examination, descent, curvature)
     spectrum = examination.spectrum
     if deflated_rows is not None and spectrum is not None and spectrum.eigendecomposition is not None:
-        newton_step = examine_newton_step(examination, spectrum, deflated_rows)
+        newton_step = take_newton_step(examination, spectrum, deflated_rows)
         not_stationary_finding = _check_gradient_in_all_directions(
             examination, newton_step, descent, falls_by_slope=is_due_to_slope, has_line_minimum=has_line_minimum
         )
     else:
         examination.record_descent(descent)
-        not_stationary_finding = _blame_gradient(holds_in_any_units=False) if is_due_to_slope else None
+        not_stationary_finding = _FALLS_BY_GRADIENT if is_due_to_slope else None
     return CurvatureDescent(user_curvature, has_lower_value=True, remaining_decrease=not_stationary_finding)
 
 
@@ -110,7 +98,7 @@ def _check_gradient_in_all_directions(
     is_slope_above_rounding = reason_to_ignore is not NegligibleGainReason.ROUNDING
     if is_newton_decrease_significant or (falls_by_slope and is_slope_above_rounding):
         examination.record_descent(descent)
-        return _blame_gradient(holds_in_any_units=is_newton_decrease_significant)
+        return _FALLS_BY_GRADIENT
 
     # Newton's step leaves out the directions without curvature, so a line search covers these directions.
     zero_curvature_descent = find_first_order_descent(
@@ -124,25 +112,39 @@ def _check_gradient_in_all_directions(
     return None
 
 
-def _blame_gradient(*, holds_in_any_units: bool) -> Finding:
-    """Return the finding for a point that has negative curvature, but is no saddle because its gradient is not 0."""
-    reason = "negative curvature, but the value falls because of the gradient: keep minimizing"
-    return Finding(Verdict.NOT_STATIONARY, reason, holds_in_any_units=holds_in_any_units)
+def _search_both_ways(examination: Examination, direction: np.ndarray, curvature: float) -> tuple[DescentStep, bool]:
+    """Search both ways along negative curvature. Return the best step, and whether it ends in a valley."""
+    searches = (_search_ray(examination, sign * direction, curvature) for sign in (1, -1))
+    return max(searches, key=lambda search: search[0].decrease)
 
 
-def _search_both_ways(examination: Examination, direction: np.ndarray) -> tuple[DescentStep, bool]:
-    """Try steps of both signs along a direction. Return the best step, and whether that step ends in a valley.
+def _search_ray(examination: Examination, direction: np.ndarray, curvature: float) -> tuple[DescentStep, bool]:
+    """Shorten a step until the value falls as the curvature predicts, and then follow the trial steps downhill.
 
-    The step ends in a valley if the next longer step has a finite value, which is then no lower.
+    Return the best step, and whether it ends in a valley: the next longer step has a finite value, which is no lower.
     """
-    trial_steps = examination.trial_steps  # They run from long to short.
-    steps = np.concatenate([trial_steps, -trial_steps])
-    (decreases,) = examination.measure_decreases(direction[None], steps)
-    best = int(np.argmax(decreases))
+    steps = examination.trial_steps
+    predicted = -curvature * steps**2 / 2
+    uphill_slope = max(float(direction @ examination.gradient), 0)
+    min_measurable = SUM_ERROR_IN_EPSILONS * examination.machine_epsilon * abs(examination.value) + uphill_slope * steps
 
-    has_longer_step = best % len(trial_steps) > 0
-    has_valley = has_longer_step and bool(np.isfinite(decreases[best - 1]))
-    return DescentStep(direction, step=float(steps[best]), decrease=float(decreases[best])), has_valley
+    @functools.cache
+    def decrease_at(index: int) -> float:
+        return examination.measure_decrease(steps[index] * direction) if 0 <= index < len(steps) else -np.inf
+
+    target = _FIRST_DECREASE * abs(examination.value) or np.inf
+    first = max(int(np.count_nonzero((predicted <= target) & (steps <= examination.point_scale))) - 1, 0)
+    best = first
+    for index in range(first, -1, -2):
+        best = max(best, index, key=decrease_at)
+        if decrease_at(index) >= _MIN_MODEL_FRACTION * predicted[index] or predicted[index] < min_measurable[index]:
+            break
+
+    while (neighbor := max(best + 1, best - 1, key=decrease_at)) >= 0 and decrease_at(neighbor) > max(
+        decrease_at(best), 0
+    ):
+        best = neighbor
+    return DescentStep(direction, float(steps[best]), decrease_at(best)), bool(np.isfinite(decrease_at(best + 1)))
 
 
 def _is_descent_due_to_gradient(examination: Examination, descent: DescentStep, curvature: float) -> bool:
@@ -150,9 +152,9 @@ def _is_descent_due_to_gradient(examination: Examination, descent: DescentStep, 
 
     That is so if the slope explains half of the decrease, or if the stationary point along the direction is far.
     """
-    direction = np.asarray(descent.direction, np.float64)
-    slope = float(direction @ np.asarray(examination.gradient, np.float64))
-    min_size = float(np.min(examination.examined.user_unit_lengths))
+    direction = descent.direction
+    slope = float(direction @ examination.gradient)
+    min_size = 1 / float(np.max(examination.face.units))
     point_size = max(abs(float(direction @ examination.flat_point)), min_size)
 
     is_stationary_point_far = abs(slope / curvature) > max(examination.step_tolerance, 0.1) * point_size
@@ -161,34 +163,36 @@ def _is_descent_due_to_gradient(examination: Examination, descent: DescentStep, 
 
 
 def confirm_by_value_search(
-    examination: Examination, verdict: Verdict, reason: str, newton_step: NewtonStep | None, deflated_rows: np.ndarray
+    examination: Examination, finding: Finding, newton_step: NewtonStep | None, symmetries: np.ndarray | None
 ) -> Finding:
-    """Confirm a verdict by a search for lower values around the point.
+    """Confirm a finding by a search for lower values around the point.
 
-    A lower value makes the verdict of a minimum "inconclusive". A decrease of up to twice the prediction of
-    `newton_step` is expected, and does not count. The search includes the directions in `deflated_rows`.
+    A lower value leaves a minimum undecided. A decrease of up to twice the prediction of
+    `newton_step` is expected, and does not count. The search includes the rows of `symmetries`.
     """
     known_gain = 0.0 if newton_step is None else 2 * newton_step.predicted_decrease
-    lower_point = examination.find_lower_point_nearby(deflated_rows, known_gain) or _search_weak_curvature(examination)
+    is_smooth = examination.kink_state is None
+    lower_point = find_lower_point_nearby(examination, symmetries, known_gain, trusts_curvature=is_smooth)
+    lower_point = lower_point or _search_weak_curvature(examination)
     descent_note = examination.record_descent(lower_point)
-    if lower_point is not None and verdict is not Verdict.SECOND_ORDER_STATIONARY:
-        contradiction = f"the derivatives indicate a {verdict}{descent_note}"
-        return Finding(Verdict.INCONCLUSIVE, contradiction, holds_in_any_units=True)
+    if lower_point is not None and finding.is_minimum:
+        contradiction = f"the derivatives indicate a minimum{descent_note}"
+        return Finding(Shape.UNKNOWN, contradiction)
 
     if newton_step is not None and newton_step.proves_minimum:
-        examination.certificate_fields.update(distance=newton_step.distance_to_minimum)
-    return Finding(verdict, reason + descent_note)
+        examination.measurements.distance = newton_step.distance_to_minimum * float(np.max(examination.face.units))
+    return finding._replace(reason=finding.reason + descent_note)
 
 
 def _search_weak_curvature(examination: Examination) -> DescentStep | None:
     """Return a step along a negative curvature within the tolerance, if it lowers the value clearly.
 
-    Such saddles are common in factorizations of raw data. A small problem leaves them by its restarts nearby.
+    Such saddles are common in factorizations of raw data.
     """
     spectrum = examination.spectrum
-    if examination.host is None or spectrum is None or spectrum.direction is None or spectrum.least_curvature >= 0:
+    if spectrum is None or spectrum.direction is None or spectrum.least_curvature >= -spectrum.rounding_error:
         return None
-    descent, _ = _search_both_ways(examination, spectrum.direction)
+    descent, _ = _search_both_ways(examination, spectrum.direction, spectrum.least_curvature)
     value_error = examination.rise_from_rounding(1) + examination.value_noise
     min_decrease = examination.settings.tolerance * abs(examination.value) + _NOISE_MARGIN * value_error
     return descent if descent.decrease > min_decrease else None

@@ -5,10 +5,8 @@ from __future__ import annotations
 import numpy as np
 
 from ...._deprecated import serve_old_names
-from ....core.results.calls import Calls
-from .examination import Examination
-from .newton_step import shifted_value_and_gradient
-from .spectrum import draw_unit_vectors
+from .examination import Examination, draw_unit_vector
+from .face import deflate
 
 __all__ = ["describe_hessian_mismatch"]
 
@@ -29,7 +27,7 @@ def describe_hessian_mismatch(examination: Examination, kink_distance: float) ->
     Return a sentence for the certificate, or an empty string if the Hessian matches.
     """
     # The error of a Hessian–vector product is nonzero only if the product comes from finite differences.
-    hvp_error = examination.derivative_errors.hvp
+    hvp_error = examination.product_error
     if hvp_error > _MAX_RELATIVE_PRODUCT_ERROR * examination.hessian_norm:
         return (
             f"differences of the gradient are off by {hvp_error:.1e}: a kink at this point, or functions "
@@ -47,7 +45,7 @@ def describe_hessian_mismatch(examination: Examination, kink_distance: float) ->
 
     # If neighboring floats are farther apart than the required accuracy, the precision is to blame, and not a kink.
     float_spacing = examination.machine_epsilon * examination.point_norm
-    required_accuracy = examination.step_tolerance * np.min(examination.examined.user_unit_lengths)
+    required_accuracy = examination.step_tolerance / np.max(examination.face.units)
     if float_spacing > required_accuracy:
         return (
             f"{examination.dtype} does not resolve a point of size {examination.point_norm:.1e} finely enough: "
@@ -67,22 +65,27 @@ def _measure_hessian_mismatch(examination: Examination, kink_distance: float) ->
     Return the norm of the mismatch, or 0 if rounding errors and higher derivatives explain the mismatch at some step.
     """
     hessian_norm = examination.hessian_norm
-    point_scale = examination.point_scale  # max(‖x‖, 1)
+    point_scale = examination.point_scale
     relative_step = examination.machine_epsilon ** (1 / 3)  # This relative step is the best for a central difference.
     first_step = min(relative_step * point_scale, kink_distance / 2)
 
-    (direction,) = draw_unit_vectors(examination.random, 1, examination.n, examination.dtype)
-    would_cross_bound = examination.examined.distances_to_bounds <= first_step * np.abs(direction)
-    direction[would_cross_bound] = 0
+    face = examination.face
+    direction = draw_unit_vector(examination.random, examination.n)
+    would_cross_bound = face.distances_to_bounds <= first_step * np.abs(direction)
+    direction = deflate(np.where(would_cross_bound, 0, direction), face.normals)
     if not direction.any():
         return 0.0
-    product = examination.hessian_times(direction) if examination.hessian is None else examination.hessian @ direction
+    product = deflate(examination.hessian_times(direction), face.normals)
 
     def measure_mismatch(h: float) -> float:
-        return float(np.linalg.norm(_differentiate_gradient(examination, direction, h) - product))
+        _, forward = examination.smooth_face.value_and_gradient(h * direction)
+        _, backward = examination.smooth_face.value_and_gradient(-h * direction)
+        return float(np.linalg.norm((forward - backward) / (2 * h) - product))
 
     # Accept a small mismatch, or a mismatch that halves with the step. At a kink, the mismatch would not fall.
     first_mismatch = measure_mismatch(first_step)
+    if len(face.normals) and np.isnan(first_mismatch):  # The direction leaves a limit that has no multiplier.
+        return 0.0
     tolerance = _TRUNCATION_ALLOWANCE * relative_step * max(hessian_norm, examination.machine_epsilon)
     is_within_tolerance = first_mismatch <= tolerance + _estimate_gradient_error(examination, point_scale) / first_step
     if is_within_tolerance or measure_mismatch(first_step / 2) <= 0.5 * first_mismatch:
@@ -106,22 +109,8 @@ def _measure_hessian_mismatch(examination: Examination, kink_distance: float) ->
 
 def _estimate_gradient_error(examination: Examination, point_norm: float) -> float:
     """Estimate the gradient's error at a point of this norm, from rounding the point and from finite differences."""
-    rounding_error = _GRADIENT_ERROR_IN_EPSILONS * examination.machine_epsilon * examination.hessian_norm * point_norm
-    return rounding_error + examination.derivative_errors.gradient
-
-
-def _differentiate_gradient(examination: Examination, direction: np.ndarray, h: float) -> np.ndarray:
-    """Return the central difference (∇f(x + h · direction) − ∇f(x − h · direction)) / 2h at the examined point x."""
-
-    def gradient_at(length: float) -> np.ndarray:
-        step = examination.dtype.type(length) * direction
-        _, gradient, _ = shifted_value_and_gradient(examination.derivatives, examination.point, step)
-        return np.asarray(gradient)
-
-    forward = gradient_at(h)
-    backward = gradient_at(-h)
-    examination.calls += Calls(gradient=2)
-    return (forward.astype(np.float64) - backward) / (2 * h)
+    terms = examination.hessian_norm * point_norm + examination.face.gradient_terms
+    return _GRADIENT_ERROR_IN_EPSILONS * examination.machine_epsilon * terms + examination.gradient_error
 
 
 serve_old_names(__name__)

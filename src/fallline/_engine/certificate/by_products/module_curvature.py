@@ -7,23 +7,27 @@ is "second-order stationary", which is also the most that can be said of a netwo
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import time
 from collections.abc import Callable, Generator
-from typing import Any
 
 import numpy as np
 from jaxtyping import PyTree
 
 from ....core.models.torch_problem import TorchProblem
 from ....core.results.calls import Calls
-from ....core.results.certificate import Certificate, Verdict
+from ....core.results.certificate import Certificate
 from ....parts.lanczos_in_place import combination, follow_in_place, inner, start_in_place
 from ....parts.linalg import tridiagonal_eigh
 from ...rounding import POINT_ERROR_IN_EPSILONS, SUM_ERROR_IN_EPSILONS
-from ..limits import CertificateLimits, ExaminationStopped
-from ..rule import CurvatureDescent, CurvatureSign, Evidence, Finding, decide_verdict
+from ..limits import CertificateLimits, ExaminationStopped, ProgressCallback
+from ..measurements import Finding, Measurements, Shape
+from ..rule import CurvatureDescent, CurvatureSign, Evidence, classify_face
+from ..verdict import issue_certificate
+from .examination import DescentStep
+from .lanczos import MAX_LANCZOS_STEPS, LanczosGoal, run_lanczos
 from .large_models import is_value_near_zero
-from .spectrum import MAX_LANCZOS_STEPS, LanczosGoal, ProgressCallback, Spectrum, run_lanczos
+from .spectrum import Spectrum
 
 __all__ = ["certify_module", "is_large_module"]
 
@@ -55,22 +59,33 @@ def certify_module(
     - `x`: the object to store as the certificate's `x`. It plays no part in the tests.
     - `start_time`: the reading of `time.perf_counter` from which the time limit counts.
     """
-    with limits.watching(start_time) as (report_progress, _):
+    with limits.watching(start_time) as report_progress:
         evidence = _ModuleEvidence(problem, point, limits, int(random.integers(2**62)), report_progress)
         try:
-            verdict, reason, _ = decide_verdict(evidence)
+            finding = classify_face(evidence)
         except ExaminationStopped as stop:
-            verdict = Verdict.INCONCLUSIVE
-            reason = str(stop)
-    seconds = time.perf_counter() - start_time
-    return Certificate(verdict, reason, x, calls=evidence.calls, seconds=seconds, **evidence.certificate_fields)
+            finding = Finding(Shape.UNKNOWN, str(stop))
+    evidence.measurements.on_face = finding
+    evidence.measurements.seconds = time.perf_counter() - start_time
+    certificate = issue_certificate(x, evidence.measurements, finding)
+    if evidence.descent is None:
+        return certificate
+    direction, step, decrease = evidence.descent
+    return dataclasses.replace(
+        certificate, direction=problem.model.split_by_name(direction), step=step, decrease=decrease
+    )
 
 
 class _ModuleEvidence(Evidence):
-    """`certificate_fields` collects the fields of the certificate."""
+    """The `measurements` of a module, and the `descent` from a saddle."""
 
     def __init__(
-        self, problem: TorchProblem, point: PyTree, limits: CertificateLimits, seed: int, report: ProgressCallback
+        self,
+        problem: TorchProblem,
+        point: PyTree,
+        limits: CertificateLimits,
+        seed: int,
+        report: ProgressCallback,
     ):
         """Compute the value and the gradient's norm at `point`, the module's parameters by name.
 
@@ -83,7 +98,6 @@ class _ModuleEvidence(Evidence):
         self.report_progress = report
         self.model = problem.model
         self.tolerance = limits.tolerance_for_dtype(self.model.dtype)
-        self.calls = Calls()
 
         self.flat_point = problem.flatten_point(point)
         point_norm = inner(self.flat_point, self.flat_point) ** 0.5
@@ -96,27 +110,22 @@ class _ModuleEvidence(Evidence):
         # These are placeholders until the Hessian has been examined.
         self.hessian_norm = 0.0
         self.negative_curvature_direction = np.zeros(0)
-        self.certificate_fields: dict[str, Any] = {
-            "value": self.value,
-            "gradient_norm": self.gradient_norm,
-            "gradient_scale": np.nan,  # This becomes ‖H‖·‖x‖ once the Hessian's norm is known.
-            "tolerance": self.tolerance,
-            "dimension": self.model.size,
-        }
+        self.descent: DescentStep | None = None
+        self.measurements = Measurements(self.value, self.tolerance, self.model.size, self.gradient_norm)
 
     def check_first_order(self) -> Finding | None:
         if self.gradient_norm and (gain := self._measure_newton_decrease()):
-            return Finding(Verdict.NOT_STATIONARY, f"Newton's step lowers the value by {gain:.1e}: keep minimizing")
+            return Finding(Shape.SLOPED, f"Newton's step lowers the value by {gain:.1e}: keep minimizing")
         return None
 
     def classify_curvature(self) -> CurvatureSign | Finding:
         """Return NEGATIVE or FLAT by Lanczos' method, or a finding if it cannot tell. POSITIVE is never proved."""
         errors = self.problem.errors(self.point)  # They are 0 unless the products come from finite differences.
-        self.calls += errors.calls
+        self.measurements.calls += errors.calls
         with self._hessian_product() as product:
             spectrum, ritz_coordinates = self._run_lanczos(product)
             if not spectrum.is_finite:
-                return Finding(Verdict.INCONCLUSIVE, "the Hessian is not finite here")
+                return Finding(Shape.UNKNOWN, "the Hessian is not finite here")
             zero_threshold = self._record_spectrum(spectrum, errors.hvp)
             if spectrum.least_curvature < -zero_threshold:
                 self.negative_curvature_direction = combination(product, self._draw_lanczos_start(), ritz_coordinates)
@@ -128,7 +137,7 @@ class _ModuleEvidence(Evidence):
             if nonstationary_finding := self.check_remaining_decrease():
                 return nonstationary_finding
             reason = f"no negative curvature was found, but λ_min may be as low as {lower_bound:.2e}; raise max_hvp"
-            return Finding(Verdict.INCONCLUSIVE, reason)
+            return Finding(Shape.UNKNOWN, reason)
         self.flat_reason = (
             f"no curvature is below −{zero_threshold:.1e} with probability at least "
             f"{1 - self.limits.failure_probability:g}; for so large a module a minimum is not proved"
@@ -137,7 +146,7 @@ class _ModuleEvidence(Evidence):
 
     def check_remaining_decrease(self) -> Finding | None:
         if self._is_gradient_large():
-            return Finding(Verdict.NOT_STATIONARY, f"the gradient norm is {self.gradient_norm:.2e}: keep minimizing")
+            return Finding(Shape.SLOPED, f"the gradient norm is {self.gradient_norm:.2e}: keep minimizing")
         return None
 
     def _is_gradient_large(self) -> bool:
@@ -150,14 +159,14 @@ class _ModuleEvidence(Evidence):
         with self.model.hessian(self.flat_point, None, 0) as product:
 
             def counted(v: np.ndarray) -> np.ndarray:
-                self.report_progress(int(self.calls.hvp), self.limits.max_hvp)
-                self.calls += Calls(hvp=1)
+                self.report_progress(int(self.measurements.calls.hvp), self.limits.max_hvp)
+                self.measurements.calls += Calls(hvp=1)
                 return product(v)
 
             yield counted
 
     def _compute_gradient(self) -> np.ndarray:
-        self.calls += Calls(gradient=1)
+        self.measurements.calls += Calls(gradient=1)
         return self.model.gradient(self.flat_point, None, 0)[1]
 
     def _draw_lanczos_start(self) -> np.ndarray:
@@ -166,8 +175,8 @@ class _ModuleEvidence(Evidence):
 
     def _measure_decrease(self, v: np.ndarray, step: float) -> float:
         """Return f(x) − f(x + step · v); −∞ where that is not finite."""
-        self.report_progress(int(self.calls.hvp), self.limits.max_hvp)
-        self.calls += Calls(value=1)
+        self.report_progress(int(self.measurements.calls.hvp), self.limits.max_hvp)
+        self.measurements.calls += Calls(value=1)
         point_after = step * v
         decrease = self.value - self.model.loss(np.add(point_after, self.flat_point, out=point_after), None, 0)
         return decrease if np.isfinite(decrease) else -np.inf
@@ -190,7 +199,7 @@ class _ModuleEvidence(Evidence):
             ritz_values, ritz_vectors, _ = tridiagonal_eigh(lanczos)
             del lanczos  # frees its vectors
             self.hessian_norm = float(np.max(np.abs(ritz_values)))
-            self.certificate_fields.update(gradient_scale=self.hessian_norm * self.point_scale)
+            self.measurements.gradient_scale = self.hessian_norm * self.point_scale
             if not self.hessian_norm:
                 return 0.0
 
@@ -246,19 +255,26 @@ class _ModuleEvidence(Evidence):
     def _run_lanczos(self, product: Callable[[np.ndarray], np.ndarray]) -> tuple[Spectrum, np.ndarray]:
         """Run Lanczos' method with half of the remaining products, since the Ritz vector takes a second pass."""
         limits, model = self.limits, self.model
-        steps = max(1, min((limits.max_hvp - int(self.calls.hvp)) // 2, MAX_LANCZOS_STEPS))
+        steps = max(1, min((limits.max_hvp - int(self.measurements.calls.hvp)) // 2, MAX_LANCZOS_STEPS))
         goal = LanczosGoal(
             model.size, self.hessian_norm, limits.curvature_tolerance, limits.failure_probability, model.machine_epsilon
         )
-        return run_lanczos(product, start_in_place(self._draw_lanczos_start(), steps), goal, lambda *_: None)
+        return run_lanczos(product, start_in_place(self._draw_lanczos_start(), steps), goal)
 
     def _record_spectrum(self, spectrum: Spectrum, product_error: float) -> float:
         """Put a spectrum into the certificate, and return the largest curvature that counts as 0."""
         self.hessian_norm = spectrum.hessian_norm
         spectrum.eigenvalue_lower_bound -= product_error
-        zero_threshold = self.limits.curvature_tolerance * self.hessian_norm + product_error
-        self.certificate_fields.update(
-            spectrum.to_certificate_fields(),
+        zero_threshold = self.limits.curvature_tolerance * self.hessian_norm + spectrum.rounding_error + product_error
+        self.measurements = dataclasses.replace(
+            self.measurements,
+            rayleigh=spectrum.least_curvature,
+            residual=spectrum.residual,
+            lower=spectrum.eigenvalue_lower_bound,
+            largest=spectrum.hessian_norm,
+            spread=spectrum.spread,
+            method=spectrum.method,
+            lanczos_steps=spectrum.steps,
             curvature_tolerance=zero_threshold,
             failure_probability=self.limits.failure_probability,
             product_error=product_error,
@@ -275,7 +291,7 @@ class _ModuleEvidence(Evidence):
         direction = self.negative_curvature_direction
         direction /= inner(direction, direction) ** 0.5  # in place, to save memory
         slope = inner(direction, self._compute_gradient())
-        least_ritz_value = self.certificate_fields["rayleigh"]
+        least_ritz_value = float(self.measurements.rayleigh or 0)
 
         downhill_sign = -1 if slope > 0 else 1
         trial_steps = [float(step) for step in downhill_sign * self.point_scale * _LINE_SEARCH_STEPS]
@@ -284,15 +300,13 @@ class _ModuleEvidence(Evidence):
         is_significant = best_decrease > SUM_ERROR_IN_EPSILONS * self.model.machine_epsilon * abs(self.value)
         if not is_significant:
             return CurvatureDescent(least_ritz_value, has_lower_value=False)
-        self.certificate_fields.update(
-            direction=self.model.split_by_name(direction), step=best_step, decrease=best_decrease
-        )
+        self.descent = DescentStep(direction, best_step, best_decrease)
 
         # The gradient is the cause if the slope explains more than half of the decrease, or if the gradient is large.
         decrease_from_slope = -slope * best_step
         is_mostly_due_to_slope = 2 * decrease_from_slope > best_decrease
         if is_mostly_due_to_slope or self._is_gradient_large():
             reason = "negative curvature, but the value falls because of the gradient: keep minimizing"
-            not_stationary_finding = Finding(Verdict.NOT_STATIONARY, reason)
+            not_stationary_finding = Finding(Shape.SLOPED, reason)
             return CurvatureDescent(least_ritz_value, has_lower_value=True, remaining_decrease=not_stationary_finding)
         return CurvatureDescent(least_ritz_value, has_lower_value=True)

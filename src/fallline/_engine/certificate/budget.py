@@ -1,0 +1,94 @@
+"""`Budget`: what a certificate may spend on curvature. It is counted and never timed, so that all processes agree."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import numpy as np
+
+from ..problem.problem import HostProblem
+from .limits import CertificateLimits
+
+__all__ = ["Budget", "RunSummary"]
+
+_GRADIENTS_PER_PRODUCT = 2
+
+# The ceiling after a run: a multiple of its work, but enough for a short run too.
+_MAX_WORK_IN_RUNS = 4
+_MIN_PRODUCTS = 200  # Most models of data need under half of them.
+_MIN_WORK = 2e9  # array entries, which take a few seconds
+
+# A dense Hessian is formed if it takes so little work, or so few gradients.
+_NEGLIGIBLE_WORK = 3e8  # array entries, which take about a second
+_NEGLIGIBLE_WORK_AFTER_RUN = 3e7  # A short run takes no longer than the larger number.
+_MAX_DENSE_GRADIENTS = 700  # as many as Lanczos' method takes for an even spectrum
+_MAX_DENSE_WORK_IN_RUNS = 0.5
+_MAX_FACTORIZED_GRADIENTS = 2000  # Beyond, Newton's method has taken its steps by conjugate gradients.
+
+
+class RunSummary(NamedTuple):
+    """The run that has found a point: the calls of the problem so far, its method, and where it began."""
+
+    calls: Mapping[str, int]
+    has_newton_steps: bool
+    start: np.ndarray | None
+    first_value: float
+
+    @property
+    def gradients(self) -> float:
+        """The work of these calls, as a number of gradients."""
+        return self.calls["gradient"] + _GRADIENTS_PER_PRODUCT * self.calls["hvp"]
+
+
+@dataclasses.dataclass(frozen=True)
+class Budget:
+    """The budget for the point `x`. The time limit counts from `start_time`. Without a `run`, only `limits` apply."""
+
+    problem: HostProblem
+    x: np.ndarray
+    limits: CertificateLimits
+    start_time: float
+    run: RunSummary | None = None
+
+    @functools.cached_property
+    def has_cheap_hessian(self) -> bool:
+        """Whether the Hessian may be compiled, formed as a matrix and factorized."""
+        problem = self.problem
+        function = problem.objective.function
+        cost = function.hessian_cost
+        if cost is None:
+            return problem.constraints is not None or function.has_matrices(self.x)
+
+        # Only Newton's method has compiled a costly Hessian, and has looked for its sparsity.
+        if self.run is None or not self.run.has_newton_steps:
+            return False
+        is_affordable = cost.in_gradients <= _MAX_FACTORIZED_GRADIENTS or function.has_sparse_hessian
+        return is_affordable and function.has_matrices(self.x)
+
+    def affords_dense_hessian(self, n: int) -> bool:
+        """Return whether the whole Hessian of `n` free variables costs little, or no more than Lanczos' method."""
+        cost = self.problem.objective.function.hessian_cost
+        if cost is None or self.has_cheap_hessian:
+            return True
+        dense_cost = cost._replace(n=n, products=n, is_gauss_newton=False)
+        if self.run is None:
+            return dense_cost.work <= _NEGLIGIBLE_WORK or dense_cost.in_gradients <= _MAX_DENSE_GRADIENTS
+        max_gradients = min(_MAX_DENSE_WORK_IN_RUNS * self.run.gradients, _MAX_DENSE_GRADIENTS)
+        return dense_cost.work <= _NEGLIGIBLE_WORK_AFTER_RUN or dense_cost.in_gradients <= max_gradients
+
+    @property
+    def max_products(self) -> int:
+        """The number of Hessian products after which Lanczos' method gives up."""
+        cost = self.problem.objective.function.hessian_cost
+        if self.run is None or cost is None:
+            return self.limits.max_hvp
+        gradients = max(_MAX_WORK_IN_RUNS * self.run.gradients, _MIN_WORK / cost.gradient_work)
+        return int(np.clip(gradients / _GRADIENTS_PER_PRODUCT, _MIN_PRODUCTS, self.limits.max_hvp))
+
+    @property
+    def advice_on_products(self) -> str:
+        """How the user can allow more products, by an option that the call has."""
+        return "raise max_hvp" if self.run is None else "fallline.certify can examine this point for longer"

@@ -1,0 +1,149 @@
+"""The entry of the examination by products: find the face of a point, choose how to measure, and measure once.
+
+The two signs of the curvature have different evidence:
+
+- One vector proves negative curvature: by its Rayleigh quotient, and by a measured decrease along it that the gradient
+  does not explain.
+- A lower bound on λ_min comes from the dense Hessian's spectrum where that is cheap, rounding errors included.
+  Otherwise it holds with a stated probability over Lanczos' random start.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+
+import jax
+import numpy as np
+
+from ....core.errors import InputError
+from ...plan import MAX_DENSE_SPECTRUM_SIZE
+from ...problem.active_set import ActiveSetModel
+from ...problem.linearization import linearize
+from ...problem.matrices import Matrix
+from ..at_kinks.held_kinks import check_kinks_at_active_limits
+from ..at_kinks.traced import retrace_in_float64
+from ..budget import Budget
+from ..kkt.feasibility import Feasibility
+from ..limits import ExaminationStopped
+from ..measurements import Finding, Measurements, Shape
+from ..rule import AT_VERTEX, classify_face
+from .evidence import ProductEvidence
+from .examination import Examination, ExaminationSettings
+from .face import Face, find_face_within_bounds
+from .surface import find_surface
+
+__all__ = ["measure_by_products"]
+
+_MAX_DENSE_WITHOUT_SAMPLE = 48  # variables; Lanczos' method and Newton's step take at least so many products
+_MAX_DENSE_WITH_SAMPLE = 16  # the same with a preconditioner
+
+
+def measure_by_products(
+    budget: Budget, multipliers: np.ndarray | None, model: ActiveSetModel | None = None
+) -> Measurements:
+    """Examine the point of a `budget` on the face of its active limits.
+
+    The constraints' `multipliers` suggest that face, if they are known. A `model` supplies its Hessian.
+    """
+    problem = budget.problem
+    x = budget.x
+    if problem.constraints is None:
+        has_whole_hessian = model is not None and model.whitening_basis is None and model.is_free.all()
+        hessian = model.unscaled_hessian if model is not None and has_whole_hessian else None
+        return _measure_on_face(find_face_within_bounds(problem, x), budget, hessian)
+
+    point = linearize(problem, x, problem.objective.gradient(x), jacobian=None)
+    feasibility = Feasibility(point.constraint_slacks, point.jacobian, x, problem.machine_epsilon)
+    tolerance = budget.limits.tolerance_for_dtype(problem.dtype)
+    if violation := feasibility.describe_violation(tolerance):
+        measurements = Measurements(point.value, tolerance, dimension=len(x), on_face=Finding(Shape.SLOPED, violation))
+    else:
+        # A small problem gets a guess of its own, which may succeed where that of a barrier method has failed.
+        surface = find_surface(problem, point, None if budget.has_cheap_hessian else multipliers)
+        measurements = _measure_on_face(surface, budget, known_hessian=None)
+        if dependence := feasibility.describe_dependence():
+            measurements.on_face = measurements.on_face._replace(reason=f"{measurements.on_face.reason}; {dependence}")
+    measurements.infeasibility = feasibility.infeasibility
+    return measurements
+
+
+def _measure_on_face(face: Face, budget: Budget, known_hessian: Matrix | None) -> Measurements:
+    """Examine the center of a face, and then the kinks in the directions that the face leaves out."""
+    problem = face.problem
+    limits = budget.limits
+    tolerance = limits.tolerance_for_dtype(problem.dtype)
+    if face.n == len(face.normals):
+        value = problem.objective.value(budget.x)
+        measurements = Measurements(
+            value, tolerance, 0, gradient_norm=0.0, multipliers=face.multipliers, on_face=AT_VERTEX
+        )
+    else:
+        measurements = _examine_in_enough_precision(face, _choose_settings(face, budget, known_hessian), budget)
+
+    on_face = measurements.on_face
+    needs_kink_test = not face.is_whole and on_face.shape in (Shape.FLAT, Shape.RISES)
+    if needs_kink_test and (
+        finding := check_kinks_at_active_limits(problem, budget.x, tolerance, limits.curvature_tolerance)
+    ):
+        measurements.on_face = finding._replace(lower_point=on_face.lower_point)
+    return measurements
+
+
+def _choose_settings(face: Face, budget: Budget, known_hessian: Matrix | None) -> ExaminationSettings:
+    """Choose between all eigenvalues and Lanczos' method, by their counted costs."""
+    problem = face.problem
+    function = problem.objective.function
+    limits = budget.limits
+    may_be_dense = face.n <= min(MAX_DENSE_SPECTRUM_SIZE, limits.max_hvp) and not function.has_large_fill_in
+    if limits.key is None and not may_be_dense:
+        expected = f"a key or a seed: with {face.n} real variables Lanczos starts at random"
+        raise InputError("key", got=None, expected=expected)
+
+    is_dense = may_be_dense and (face.n <= _MAX_DENSE_WITH_SAMPLE or budget.affords_dense_hessian(face.n))
+    sample_hessian = None if is_dense else function.sample_hessian(face.center)
+    if sample_hessian is None or not np.isfinite(sample_hessian).all():
+        sample_hessian = None
+        is_dense = is_dense or (may_be_dense and face.n <= _MAX_DENSE_WITHOUT_SAMPLE)
+
+    return ExaminationSettings(
+        limits=limits,
+        tolerance=limits.tolerance_for_dtype(problem.dtype),
+        machine_epsilon=problem.machine_epsilon,
+        uses_dense_hessian=is_dense,
+        has_cheap_hessian=budget.has_cheap_hessian,
+        max_products=budget.max_products,
+        sample_hessian=sample_hessian,
+        known_hessian=known_hessian,
+        advice_on_products=budget.advice_on_products,
+    )
+
+
+def _examine_in_enough_precision(face: Face, settings: ExaminationSettings, budget: Budget) -> Measurements:
+    """Examine a face. Low precision cannot tell whether a point is on a kink, so a small problem is then widened."""
+    problem = face.problem
+    is_unconstrained = problem.constraints is None and not problem.is_bounded
+    has_blurred_kinks = problem.dtype != np.float64 and not problem.objective.function.is_smooth
+    prepared = problem.traced() if has_blurred_kinks and is_unconstrained and settings.uses_dense_hessian else None
+    if prepared is not None:
+        with jax.enable_x64(True):
+            if widened := retrace_in_float64(problem, prepared):
+                widened_face = find_face_within_bounds(widened, face.center)
+                return _examine(
+                    widened_face, dataclasses.replace(settings, has_cheap_hessian=False, known_hessian=None), budget
+                )
+    return _examine(face, settings, budget)
+
+
+def _examine(face: Face, settings: ExaminationSettings, budget: Budget) -> Measurements:
+    """Examine a face under a progress bar. If the user or the clock ends the tests, the point stays undecided."""
+    examination = Examination(face, settings)
+    with settings.limits.watching(budget.start_time) as report_progress:
+        face.before_call = lambda: report_progress(examination.num_products, settings.max_products)
+        try:
+            finding = classify_face(ProductEvidence(examination))
+        except ExaminationStopped as stop:
+            finding = Finding(Shape.UNKNOWN, str(stop))
+    examination.measurements.on_face = (
+        finding if finding.is_minimum else finding._replace(lower_point=examination.lower_point)
+    )
+    return examination.measurements

@@ -1,0 +1,216 @@
+"""Asymptotes: rays on which the objective falls forever toward a limit, as a separated logit's does with its weight.
+
+Far out on such a ray the derivatives are negligible, and the point looks like a flat minimum. Only values tell the two
+apart. They must not rise outward, and inward they must leave their limit gradually. A symmetry does not leave it at
+all, and a hinge leaves it at a definite point.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import jax
+import numpy as np
+
+from ....core.errors import join_first_names
+from ...problem.problem import HostProblem
+from ...rounding import SUM_ERROR_IN_EPSILONS
+from ..budget import RunSummary
+from ..measurements import Finding, LowerPoint, Measurements, Shape
+
+__all__ = ["find_asymptote"]
+
+# Candidates for the variables that run away.
+_MAX_LOOSE_RISE_IN_TOLERANCES = 1e3  # of Hᵢᵢxᵢ² / |f|; on e⁻ˣ that is x² times the remaining gain
+_MIN_RELATIVE_MOVE = 0.03  # of the largest in a direction; smaller entries are errors of the converged variables
+_MIN_GROWTH = 10.0  # of a variable since the start
+_MAX_SINGLE_VARIABLES = 3
+_MAX_ARRAY_GROUPS = 3
+
+_OUTWARD_FACTORS = 4.0 ** np.arange(0.5, 20)  # by which the variables grow, up to about 1e12
+_MIN_FACTOR = 1e-20  # by which they shrink
+_LIMIT_ACCURACY = 1e-6  # of the fall so far; a smaller further fall has reached the limit
+_CLEAR_RELATIVE_DECREASE = 1e-3  # of a point further inside; it is far above the tolerance of a certificate
+
+# The excess over the limit grows tenfold over two successive intervals. The inner one is as long as the outer on e⁻ˣ
+# and shorter on 1/x, but over twice as long on a hinge up to the third power.
+_MAX_INTERVAL_RATIO = 1.6
+_BISECTIONS = 14  # They locate a factor to 0.4%.
+_MIN_INTERVAL = 0.015  # relative; a shorter one is not resolved
+
+_MAX_NAMES_TESTED = 8
+_MAX_NAMES_SHOWN = 4
+
+
+class _Limit(NamedTuple):
+    """The change of the value far out on a ray, its error, and the factor at which it was reached."""
+
+    change: float
+    error: float
+    factor: float
+
+
+class _Ray:
+    """The points x + (factor − 1) · direction. The variable that moves most is multiplied by the factor."""
+
+    def __init__(self, problem: HostProblem, x: np.ndarray, value: float, direction: np.ndarray):
+        self.problem = problem
+        self.x = x
+        self.value = value
+        self.direction = direction
+        self.change_at = functools.cache(lambda factor: problem.objective.value(self.point_at(factor)) - value)
+
+    def point_at(self, factor: float) -> np.ndarray:
+        return self.problem.clip_to_bounds(self.x - self.direction + factor * self.direction)
+
+
+def find_asymptote(
+    problem: HostProblem, x: np.ndarray, measurements: Measurements, finding: Finding, run: RunSummary | None
+) -> Finding | None:
+    """Return the finding that names the variables which run away from a flat, sloped or undecided point; or None."""
+    is_candidate = finding.shape in (Shape.SLOPED, Shape.UNKNOWN) or (finding.may_be_minimum and not finding.is_minimum)
+    is_measured = np.isfinite(measurements.gradient_scale) and finding.obstacle in (None, "budget")
+    if not (is_candidate and is_measured) or problem.constraints is not None:
+        return None
+
+    value = problem.objective.uncounted_value(x)
+    noise = SUM_ERROR_IN_EPSILONS * problem.machine_epsilon * abs(value) + problem.objective.noise(x)
+    noise += float(np.finfo(problem.dtype).tiny) ** 0.5  # A smaller value may have underflowed on the way.
+    for direction in _list_unbounded_directions(problem, x, measurements, run):
+        ray = _Ray(problem, x, value, direction)
+        if finding.shape is Shape.FLAT and (lower_point := _search_inward(ray)):
+            reason = "the objective levels off as variables grow without bound, and is lower where they are smaller"
+            return Finding(Shape.UNKNOWN, reason, lower_point, obstacle="asymptote")
+
+        limit = _follow_outward(ray, noise)
+        if limit is not None and _approaches_gradually(ray, limit):
+            names = _name_runaways(ray, noise)
+            reason = (
+                f"the loss has no finite minimum here, but keeps falling with {names} growing without bound: "
+                "add a penalty such as weight decay, bound the variables, or start elsewhere"
+            )
+            shape = Shape.SLOPED if finding.shape is Shape.SLOPED else Shape.UNKNOWN
+            return Finding(shape, reason, finding.lower_point, obstacle="asymptote")
+    return None
+
+
+def _list_unbounded_directions(
+    problem: HostProblem, x: np.ndarray, measurements: Measurements, run: RunSummary | None
+) -> Iterator[np.ndarray]:
+    """Yield the distinct candidates for an asymptote, without the variables that a bound would stop."""
+    seen: set[int] = set()
+    for candidate in _list_candidates(problem, x, measurements, run):
+        direction = np.where(np.isinf(np.where(candidate > 0, problem.upper, problem.lower)), candidate, 0)
+        if direction.any() and (fingerprint := hash(direction.tobytes())) not in seen:
+            seen.add(fingerprint)
+            yield direction
+
+
+def _list_candidates(
+    problem: HostProblem, x: np.ndarray, measurements: Measurements, run: RunSummary | None
+) -> Iterator[np.ndarray]:
+    """Yield directions in which variables may have run away. They only need to be good guesses."""
+    loose = measurements.loose_directions
+    if loose.curvatures is not None:
+        max_rise = _MAX_LOOSE_RISE_IN_TOLERANCES * measurements.tolerance * abs(measurements.value)
+        loose_part = np.where(loose.curvatures * x**2 <= max_rise, x, 0)
+        yield loose_part
+        for index in np.argsort(-np.abs(loose_part))[:_MAX_SINGLE_VARIABLES]:
+            yield np.where(np.arange(len(x)) == index, loose_part, 0)
+
+    for direction in (loose.newton_step, loose.flat_part):
+        if direction is not None:
+            yield _normalize_outward(direction, x)
+    if run is not None and run.start is not None:
+        yield np.where(np.abs(x) > _MIN_GROWTH * np.where(run.start == 0, 1, np.abs(run.start)), x, 0)
+    yield x
+    yield from _list_downhill_arrays(problem, x)
+
+
+def _normalize_outward(direction: np.ndarray, x: np.ndarray) -> np.ndarray:
+    """Scale a direction so that it doubles the variable that grows most, and drop its negligible entries."""
+    relative_moves = np.nan_to_num(direction / x, posinf=0, neginf=0)
+    max_growth = np.max(relative_moves[relative_moves <= 2], initial=0)  # A variable that moves more is near 0.
+    is_kept = np.abs(relative_moves) > _MIN_RELATIVE_MOVE * max_growth
+    return np.where(is_kept, direction, 0) / max_growth if max_growth > 0 else np.zeros(len(x))
+
+
+def _list_downhill_arrays(problem: HostProblem, x: np.ndarray) -> Iterator[np.ndarray]:
+    """Yield the single arrays and the neighboring pairs, such as weights and biases, whose growth gains most."""
+    sizes = [np.size(leaf) for leaf in jax.tree.leaves(problem.template)]
+    if len(sizes) == 1 or sum(sizes) != len(x):  # Complex numbers take two entries each, and are not handled.
+        return
+    ends = np.cumsum([0, *sizes]).tolist()
+    groups = [slice(*pair) for pair in (*itertools.pairwise(ends), *zip(ends, ends[2:], strict=False))]
+    gradient = problem.objective.gradient(x)
+
+    def slope_of(group: slice) -> float:
+        return float(gradient[group] @ x[group] / (np.linalg.norm(x[group]) or 1))
+
+    for group in sorted(groups, key=slope_of)[:_MAX_ARRAY_GROUPS]:
+        if slope_of(group) < 0:
+            yield np.pad(x[group], (group.start, len(x) - group.stop))
+
+
+def _search_inward(ray: _Ray) -> LowerPoint | None:
+    """Return a clearly lower point with the ray's variables divided by a power of 10, if they are large."""
+    size = float(np.max(np.abs(ray.direction)))
+    factors = [factor for factor in np.geomspace(0.1, _MIN_FACTOR, 20).tolist() if factor * size >= 1]
+    lower_factors = [factor for factor in factors if ray.change_at(factor) < -_CLEAR_RELATIVE_DECREASE * abs(ray.value)]
+    lowest = min(lower_factors, key=ray.change_at, default=None)
+    return None if lowest is None else LowerPoint(ray.point_at(lowest), -ray.change_at(lowest))
+
+
+def _follow_outward(ray: _Ray, noise: float) -> _Limit | None:
+    """Return the limit of the values on a ray, or None if they rise again or reach none."""
+    previous_change = 0.0
+    for factor in _OUTWARD_FACTORS.tolist():
+        change = ray.change_at(factor)
+        if not change <= noise:
+            return None
+
+        # An inexact direction makes the values rise a little, but less than they have fallen.
+        further_fall = previous_change - change
+        if factor > _OUTWARD_FACTORS[0] and further_fall <= noise + _LIMIT_ACCURACY * abs(change):
+            return _Limit(min(change, previous_change), noise + 2 * abs(further_fall), factor)
+        previous_change = change
+    return None
+
+
+def _approaches_gradually(ray: _Ray, limit: _Limit) -> bool:
+    """Return whether the values approach their limit as on an asymptote, and not at a definite point."""
+    excesses = limit.error * np.array([1, 10, 100])
+    if ray.change_at(_MIN_FACTOR) - limit.change <= excesses[-1]:
+        return False
+    outer, middle, inner = (_locate_change(ray, limit.change + excess, limit.factor) for excess in excesses)
+    return outer - middle > _MIN_INTERVAL * outer and 0 < middle - inner < _MAX_INTERVAL_RATIO * (outer - middle)
+
+
+def _locate_change(ray: _Ray, change: float, max_factor: float) -> float:
+    """Return the factor at which the falling values on a ray pass this `change`, by bisection of its logarithm."""
+    too_small = _MIN_FACTOR
+    large_enough = max_factor
+    for _ in range(_BISECTIONS):
+        factor = (too_small * large_enough) ** 0.5
+        if ray.change_at(factor) <= change:
+            large_enough = factor
+        else:
+            too_small = factor
+    return large_enough
+
+
+def _name_runaways(ray: _Ray, noise: float) -> str:
+    """Name the variables that move most on a ray. If they are few, leave out those without an effect."""
+    moving = np.flatnonzero(ray.direction)
+    moving = moving[np.argsort(-np.abs(ray.direction[moving]))].tolist()
+
+    def has_effect(index: int) -> bool:
+        single_ray = _Ray(ray.problem, ray.x, ray.value, np.where(np.arange(len(ray.x)) == index, ray.direction, 0))
+        return not abs(single_ray.change_at(0.0)) <= max(noise, _LIMIT_ACCURACY * abs(ray.change_at(_MIN_FACTOR)))
+
+    if len(moving) <= _MAX_NAMES_TESTED:
+        moving = list(filter(has_effect, moving)) or moving
+    return join_first_names([ray.problem.names[index] for index in moving], _MAX_NAMES_SHOWN)

@@ -1,0 +1,115 @@
+"""`Measurements`: the bounds, errors and witnesses that a source of curvature returns. They hold no verdict."""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+from typing import Literal, NamedTuple
+
+import numpy as np
+
+from ...core.results.calls import Calls
+
+__all__ = ["Finding", "LooseDirections", "LowerPoint", "Measurements", "Shape"]
+
+
+class LowerPoint(NamedTuple):
+    """A feasible point, and the amount by which its value is below that of the examined point."""
+
+    x: np.ndarray
+    decrease: float
+
+
+class Shape(enum.Enum):
+    """What a test has shown of the objective around a point, in the directions that it covers."""
+
+    SLOPED = enum.auto()  # The value falls to first order, or the point is infeasible or has no finite value.
+    CURVES_DOWN = enum.auto()  # The value falls because of negative curvature.
+    UNKNOWN = enum.auto()
+    FLAT = enum.auto()  # Neither a slope nor a negative curvature counts, but no rise is proved.
+    RISES = enum.auto()  # apart from symmetries
+    AT_LOWER_BOUND = enum.auto()
+
+
+class Finding(NamedTuple):
+    """A shape and the reason for it, with a lower point if one was measured, and what has prevented a proof."""
+
+    shape: Shape
+    reason: str
+    lower_point: LowerPoint | None = None
+    obstacle: Literal["kink", "plateau", "corner", "asymptote", "budget"] | None = None
+
+    @property
+    def is_minimum(self) -> bool:
+        """Whether the point is a minimum in the directions that the test covers."""
+        return self.shape in (Shape.RISES, Shape.AT_LOWER_BOUND)
+
+    @property
+    def may_be_minimum(self) -> bool:
+        """Whether the point is stationary, with no negative curvature and no known lower point."""
+        return self.is_minimum or (self.shape is Shape.FLAT and self.lower_point is None)
+
+
+class LooseDirections(NamedTuple):
+    """Where the Hessian may leave the point undetermined, in the user's variables. Each is None if it is unknown.
+
+    **Fields:**
+    - `newton_step`: Newton's step, which stays long on an asymptote.
+    - `curvatures`: about the magnitudes of the Hessian's diagonal; infinite for a variable that a bound holds.
+    - `flat_part`: the projection of the point onto the directions without curvature.
+    - `flat_direction`: a random direction without curvature.
+    """
+
+    newton_step: np.ndarray | None = None
+    curvatures: np.ndarray | None = None
+    flat_part: np.ndarray | None = None
+    flat_direction: np.ndarray | None = None
+
+
+@dataclasses.dataclass
+class Measurements:
+    """The numbers of a `Certificate`, which defines them, in the user's units. A source fills them in as it goes."""
+
+    value: float
+    tolerance: float
+    dimension: int
+    gradient_norm: float = np.nan
+    gradient_scale: float = np.nan
+    gradient_error: float = 0.0
+    predicted_decrease: float | None = None
+    lower_bound: float | None = None
+    value_tolerance: float | None = None
+
+    method: str | None = None
+    rayleigh: float | None = None
+    residual: float | None = None
+    lower: float | None = None
+    largest: float | None = None
+    spread: float | None = None
+    curvature_tolerance: float | None = None
+    product_error: float = 0.0
+    lanczos_steps: int | None = None
+    failure_probability: float | None = None
+    symmetry_dimension: int = 0
+    symmetry_residual: float | None = None
+
+    distance: float | None = None
+    smooth_radius: float | None = None
+    multipliers: dict[str, float] = dataclasses.field(default_factory=dict)
+    infeasibility: float | None = None
+    calls: Calls = dataclasses.field(default_factory=Calls)
+    seconds: float = 0.0
+
+    # These are no fields of a certificate.
+    on_face: Finding = Finding(Shape.UNKNOWN, "nothing was measured")
+    loose_directions: LooseDirections = LooseDirections()
+    has_wrong_hessian: bool = False  # whether differences of the gradient contradict it
+
+    @property
+    def is_feasible(self) -> bool:
+        """Whether the constraints hold within the tolerance."""
+        return (self.infeasibility or 0) <= self.tolerance
+
+    def constraint_multipliers(self, num_constraints: int) -> np.ndarray:
+        """Return the multipliers of the constraints as the vector λ of the Lagrangian f + λᵀc."""
+        return -np.array([self.multipliers.get(f"constraint {row}", 0.0) for row in range(num_constraints)])

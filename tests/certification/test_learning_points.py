@@ -1,0 +1,176 @@
+"""Flat saddles and asymptotes of learning problems have no success, and their check costs about as much as the run."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from scipy.optimize import LinearConstraint
+from sklearn import datasets
+
+import fallline as fl
+from fallline import Verdict
+from fallline._engine.certificate import budget
+from fallline._engine.problem.compiled import Compiled
+
+pytestmark = pytest.mark.usefixtures("x64")
+
+RANDOM = np.random.default_rng(0)
+ROWS = RANDOM.standard_normal((3000, 120)) @ (np.eye(120) + RANDOM.standard_normal((120, 120)) / 12)
+TARGETS = ROWS @ RANDOM.standard_normal(120) / 10 + RANDOM.standard_t(2, 3000)
+
+
+def standardize(x):
+    return (x - x.mean(0)) / x.std(0)
+
+
+def robust_loss(w, rows=ROWS, targets=TARGETS):
+    return jnp.mean(jnp.log1p((rows @ jnp.sinh(w) - targets) ** 2 / 9))
+
+
+# ---- flat saddles ------------------------------------------------------------------------------------
+
+
+def test_a_network_of_zeros_leaves_chance_level():
+    """With two hidden layers the Hessian in the weights is 0, and the loss falls in third order."""
+    x, labels = datasets.load_digits(return_X_y=True)
+    x, targets = x[:300] / 16, np.eye(10)[labels[:300]]
+
+    def loss(p):
+        hidden = jnp.tanh(jnp.tanh(x @ p["w0"] + p["b0"]) @ p["w1"] + p["b1"])
+        return -(targets * jax.nn.log_softmax(hidden @ p["w2"] + p["b2"])).sum(1).mean()
+
+    start = {"w0": np.zeros((64, 10)), "w1": np.zeros((10, 10)), "w2": np.zeros((10, 10))}
+    start |= {"b0": np.zeros(10), "b1": np.zeros(10), "b2": np.log(targets.mean(0))}
+    assert fl.minimize(loss, start, steps=60).value < 2
+
+
+@pytest.mark.slow
+def test_coinciding_components_part_in_pytorch():
+    """Petal lengths have two modes. The point of value 0.5 fits one."""
+    torch = pytest.importorskip("torch")
+    lengths = torch.tensor(standardize(datasets.load_iris().data[:, 2]))
+
+    def loss(p):
+        densities = -((lengths[:, None] - p["mean"]) ** 2) / 2 * torch.exp(-2 * p["spread"]) - p["spread"]
+        return -torch.logsumexp(torch.log_softmax(p["weight"], 0) + densities, 1).mean()
+
+    shapes = {"mean": 2, "weight": 2, "spread": ()}
+    found = fl.minimize(loss, {name: torch.zeros(shape, dtype=torch.float64) for name, shape in shapes.items()})
+    assert found.value < 0.49
+
+
+def test_a_flat_saddle_of_a_large_sparse_problem_is_left():
+    """The value falls only along the curve y = x², on which it is x⁶ − x⁴."""
+
+    def loss(p):
+        return jnp.sum(p[2:] ** 2) + 4 * (p[1] - p[0] ** 2) ** 2 - p[0] ** 4 + p[0] ** 6
+
+    assert fl.minimize(loss, np.zeros(600)).value == pytest.approx(-4 / 27)
+
+
+# ---- asymptotes --------------------------------------------------------------------------------------
+
+
+def flagged_flowers(unit=1.0):
+    """Three flowers of one species have a flag, the last column. The rows have the signs of their labels."""
+    x, labels = datasets.load_iris(return_X_y=True)
+    columns = np.c_[standardize(x[50:]), np.ones(100), unit * (np.arange(100) < 3)]
+    return columns * np.where(labels[50:] == 1, 1, -1)[:, None]
+
+
+@pytest.mark.parametrize("unit", [1e-4, 1.0, 1e4])
+@pytest.mark.parametrize("softplus", [jax.nn.softplus, lambda z: np.logaddexp(0, z)], ids=["JAX", "NumPy"])
+def test_a_category_of_one_class_has_no_finite_weight(softplus, unit):
+    rows = flagged_flowers(unit)
+    found = fl.minimize(lambda w: softplus(-rows @ w).mean(), np.zeros(6))
+    assert not found.success and found.certificate.obstacle == "asymptote"
+    assert "no finite minimum" in found.certificate.reason and "with x[5] growing" in found.certificate.reason
+
+
+def test_a_reference_category_of_one_class_has_two_weights_that_run_away():
+    rows = flagged_flowers()
+    rows[:, 5] = rows[:, 4] - rows[:, 5]
+    found = fl.minimize(lambda w: jax.nn.softplus(-rows @ w).mean(), np.zeros(6))
+    assert not found.success and "x[4]" in found.certificate.reason and "x[5]" in found.certificate.reason
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("precision", ["float32", "float64"])
+def test_a_separating_dummy_has_no_success_in_pytorch(precision):
+    torch = pytest.importorskip("torch")
+    torch.manual_seed(0)
+    dtype = getattr(torch, precision)
+    rows = torch.randn(300, 3, dtype=dtype)
+    rows[:, 2] = torch.rand(300) < 0.1
+    labels = ((torch.rand(300) < rows[:, 0].sigmoid()) | (rows[:, 2] == 1)).to(dtype)
+    criterion = torch.nn.BCEWithLogitsLoss()
+    found = fl.minimize(lambda model: criterion(model(rows)[:, 0], labels), torch.nn.Linear(3, 1).to(dtype))
+    assert not found.success and found.certificate.obstacle == "asymptote"
+
+
+def test_a_penalty_or_a_hinge_is_no_asymptote():
+    rows = flagged_flowers()
+    assert fl.minimize(lambda w: jax.nn.softplus(-rows @ w).mean() + 1e-9 * w @ w, np.zeros(6)).success
+    assert fl.minimize(lambda w: jnp.mean(jax.nn.relu(1 - rows @ w) ** 2), np.zeros(6)).success
+
+
+# ---- the work of the check ---------------------------------------------------------------------------
+
+
+@pytest.fixture
+def only_products(monkeypatch):
+    """No Hessian is cheap, and none may be compiled."""
+    monkeypatch.setattr(budget, "_NEGLIGIBLE_WORK_AFTER_RUN", 0)
+    monkeypatch.setattr(budget, "_MAX_DENSE_WORK_IN_RUNS", 0)
+    monkeypatch.setattr(Compiled, "curvature", lambda *_: pytest.fail("A Hessian was formed."))
+
+
+def factorization(p):
+    return jnp.mean((p[0] @ p[1] - ROWS[:200, :40]) ** 2) + 1e-4 * sum(jnp.sum(factor**2) for factor in p)
+
+
+FACTORS = RANDOM.standard_normal((200, 3)), RANDOM.standard_normal((3, 40))
+
+
+def test_a_symmetry_costs_dozens_of_values_and_about_the_run(only_products):
+    unchecked = fl.minimize(factorization, FACTORS, certify=False)
+    found = fl.minimize(factorization, FACTORS)
+    assert found.success and found.certificate.verdict is Verdict.SECOND_ORDER_STATIONARY
+    assert found.certificate.calls.value <= 60 and found.calls.hvp <= 160
+    assert found.calls.gradient <= unchecked.calls.gradient + 60
+
+
+def test_the_hessian_of_a_sample_saves_products(only_products, monkeypatch):
+    def certify():
+        return fl.minimize(lambda w: robust_loss(w) + 1e-6 * jnp.sum(jnp.outer(w, w) @ w), np.zeros(120)).certificate
+
+    plain = certify()
+    sample_hessian = jax.jit(jax.hessian(lambda w: robust_loss(w, ROWS[:1500], TARGETS[:1500])))
+    monkeypatch.setattr(Compiled, "sample_hessian", lambda self, x: np.asarray(sample_hessian(x)))
+    preconditioned = certify()
+    assert plain.method == preconditioned.method == "lanczos" and preconditioned.verdict is plain.verdict
+    assert preconditioned.lanczos_steps <= 30 < plain.lanczos_steps
+    assert preconditioned.lower <= np.linalg.eigvalsh(jax.hessian(robust_loss)(preconditioned.x))[0] + 1e-5
+
+
+def test_the_ceiling_gives_advice_that_minimize_can_follow(only_products, monkeypatch):
+    monkeypatch.setattr(budget.Budget, "max_products", 20)
+    found = fl.minimize(factorization, FACTORS)
+    assert not found.success and found.certificate.obstacle == "budget"
+    assert "max_hvp" not in found.certificate.reason and "fallline.certify" in found.certificate.reason
+
+
+def test_an_unchecked_result_says_so():
+    found = fl.minimize(lambda x: x[0] ** 2 - x[1] ** 2 + x[1] ** 4, [1.0, 0.0], certify=False)
+    assert found.success and found.certificate is None and "unchecked" in str(found)
+
+    contradiction = LinearConstraint(np.ones((2, 2)), [0, 1], [0, 1])
+    assert not fl.minimize(lambda x: x @ x, [1.0, 0.0], constraints=contradiction, certify=False).success
+    with pytest.raises(fl.InputError, match="certify"):
+        fl.minimize(lambda x: x @ x, [1.0], certify="no")
+
+
+def test_a_positive_curvature_is_printed_above_its_threshold():
+    certificate = fl.certify(lambda x: x[0] ** 2 + 1e-6 * x[1] ** 2, np.zeros(2))
+    (row,) = (line for line in str(certificate).splitlines() if "vᵀHv" in line)
+    assert certificate.is_minimum and float(row.rpartition("zero at ")[2].rstrip(")")) < certificate.rayleigh
