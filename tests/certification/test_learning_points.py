@@ -11,6 +11,7 @@ import fallline as fl
 from fallline import Verdict
 from fallline._engine.certificate import budget
 from fallline._engine.problem.compiled import Compiled
+from fallline._engine.problem.objectives import Scalar
 
 pytestmark = pytest.mark.usefixtures("x64")
 
@@ -146,7 +147,7 @@ def test_the_hessian_of_a_sample_saves_products(only_products, monkeypatch):
 
     plain = certify()
     sample_hessian = jax.jit(jax.hessian(lambda w: robust_loss(w, ROWS[:1500], TARGETS[:1500])))
-    monkeypatch.setattr(Compiled, "sample_hessian", lambda self, x: np.asarray(sample_hessian(x)))
+    monkeypatch.setattr(Scalar, "sample_hessian", lambda self, x: np.asarray(sample_hessian(x)))
     preconditioned = certify()
     assert plain.method == preconditioned.method == "lanczos" and preconditioned.verdict is plain.verdict
     assert preconditioned.lanczos_steps <= 30 < plain.lanczos_steps

@@ -125,7 +125,5 @@ def test_the_manual_shows_the_table_of_plans():
         cells = (
             plan.problem,
             ", then ".join(plan.algorithms),
-            plan.linear_algebra,
-            ", then ".join(plan.curvature_sources) or "none",
         )
         assert f"| {' | '.join(cells)} |" in page

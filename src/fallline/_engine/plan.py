@@ -1,4 +1,4 @@
-"""The one table that maps a problem to its algorithm, its linear algebra and its source of curvature.
+"""The one table that maps a problem to its algorithms.
 
 The problem chooses; `checkpoint=`, `record=` and the entry point do not.
 `docs/reference/default_solver.md` shows this table.
@@ -14,8 +14,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ..core.errors import call_or_raise_input_error
-from ..core.objectives.oracles import Oracles
 from ..core.tracing._derivative_work import DerivativeWork
 from .problem.compiled import Compiled
 from .problem.functions import MAX_DENSE_VARIABLES
@@ -29,8 +27,6 @@ __all__ = [
     "PLANS",
     "Algorithm",
     "CostJudge",
-    "CurvatureSource",
-    "LinearAlgebra",
     "Plan",
     "ProblemTraits",
     "choose_plan",
@@ -71,21 +67,6 @@ class Algorithm(enum.StrEnum):
     NEWTON_FINISH = "trust region within a budget"
 
 
-class LinearAlgebra(enum.StrEnum):
-    """How a step is computed."""
-
-    DENSE = "dense"
-    FACTORIZED = "Cholesky or LDLᵀ, sparse if detected"
-    PRODUCTS = "conjugate gradients"
-
-
-class CurvatureSource(enum.StrEnum):
-    """Where a certificate's curvature comes from. Above `MAX_DENSE_SPECTRUM_SIZE`, the spectrum is from Lanczos."""
-
-    FACTORIZATION = "factorization"
-    SPECTRUM = "spectrum"
-
-
 class ProblemTraits:
     """The properties of a problem at a point by which its plan is chosen. Costly ones are computed on demand."""
 
@@ -100,16 +81,7 @@ class ProblemTraits:
         )
         self.is_float32 = problem.dtype != np.float64
         self.has_kinks = not all(function.is_smooth for function in problem.functions)
-
-        cost = problem.objective.function.hessian_cost
-        self.descends_first = cost is not None
-        self.has_costly_hessian = cost is not None and not self.is_constrained
-        self.hessian_in_gradients = 0.0 if cost is None else cost.in_gradients
-
-    @functools.cached_property
-    def can_factorize(self) -> bool:
-        """Whether the derivatives are few or sparse enough to be factorized."""
-        return self._problem.objective.function.has_matrices(self._x)
+        self.descends_first = problem.objective.function.hessian_cost is not None
 
     @functools.cached_property
     def has_jax_hessians(self) -> bool:
@@ -130,47 +102,16 @@ class ProblemTraits:
         eigenvalues = np.linalg.eigvalsh(scaled(hessian, scales, scales))
         return bool(eigenvalues[0] >= -self.n * self._problem.machine_epsilon * eigenvalues[-1])
 
-    @functools.cached_property
-    def has_symmetry(self) -> bool:
-        """Whether the objective declares one, and its problem can be compiled."""
-        prepared = self._problem.traced()
-        if prepared is None or not (self.has_jax_hessians or isinstance(prepared.user_problem, Oracles)):
-            return False
-        point = prepared.rebuild(self._problem.tree(self._x))
-        return (
-            call_or_raise_input_error("symmetry", "a function", lambda: prepared.user_problem.symmetry(point))
-            is not None
-        )
-
-    @functools.cached_property
-    def has_hessian_products(self) -> bool:
-        """Whether compiled code can have products with the Hessian, from JAX or from a gradient of the user's."""
-        if self.has_jax_hessians:
-            return True
-        prepared = self._problem.traced()
-        if prepared is None:
-            return False
-        return isinstance(prepared.user_problem, Oracles) and prepared.user_problem.functions.gradient is not None
-
 
 class Plan(NamedTuple):
-    """A row of the table. A second algorithm runs if the first fails, and a second source if the first is unsure."""
+    """A row of the table. A second algorithm runs if the first fails."""
 
     problem: str
     applies: Callable[[ProblemTraits], bool]
     algorithms: tuple[Algorithm, ...]
-    linear_algebra: LinearAlgebra
-    curvature_sources: tuple[CurvatureSource, ...]
-
-    @property
-    def forms_hessian(self) -> bool:
-        """Whether the Hessian is affordable as a matrix."""
-        return self.linear_algebra is LinearAlgebra.DENSE or CurvatureSource.FACTORIZATION in self.curvature_sources
 
 
 _TRUST_REGION, _BARRIER, _INTERIOR_POINT, _, _QUASI_NEWTON, _AUGMENTED_LAGRANGIAN, _ = Algorithm
-_DENSE, _FACTORIZED, _PRODUCTS = LinearAlgebra
-_FACTORIZATION, _SPECTRUM = CurvatureSource
 
 # The first row that applies counts.
 PLANS = (
@@ -178,8 +119,6 @@ PLANS = (
         "constraints; a costly Hessian",
         lambda p: p.is_constrained and p.descends_first,
         (_AUGMENTED_LAGRANGIAN,),
-        _FACTORIZED,
-        (_FACTORIZATION,),
     ),
     Plan(
         f"constraints; JAX; up to {MAX_SMALL_PROBLEM_SIZE} variables and constraints; float32; "
@@ -192,52 +131,15 @@ PLANS = (
             and p.has_jax_hessians
         ),
         (_INTERIOR_POINT,),
-        _DENSE,
-        (_SPECTRUM,),
     ),
     Plan(
         f"constraints; JAX; up to {MAX_SMALL_PROBLEM_SIZE} variables and constraints",
         lambda p: p.is_constrained and p.is_small and p.has_jax_hessians,
         (_BARRIER, _INTERIOR_POINT),
-        _FACTORIZED,
-        (_FACTORIZATION, _SPECTRUM),
     ),
-    Plan("other constraints", lambda p: p.is_constrained, (_BARRIER,), _FACTORIZED, (_FACTORIZATION,)),
-    Plan(
-        f"a costly Hessian of up to {_MAX_FACTORIZED_HESSIAN_COST:,} gradients",
-        lambda p: p.has_costly_hessian and p.hessian_in_gradients <= _MAX_FACTORIZED_HESSIAN_COST,
-        (_QUASI_NEWTON,),
-        _FACTORIZED,
-        (_SPECTRUM,),
-    ),
-    Plan("a costlier Hessian", lambda p: p.has_costly_hessian, (_QUASI_NEWTON,), _PRODUCTS, (_SPECTRUM,)),
-    Plan(
-        f"JAX; up to {MAX_DENSE_VARIABLES} variables; kinks or float32",
-        lambda p: p.n <= MAX_DENSE_VARIABLES and (p.has_kinks or p.is_float32) and p.has_jax_hessians,
-        (_TRUST_REGION,),
-        _DENSE,
-        (_SPECTRUM,),
-    ),
-    Plan(
-        "a sparse or small Hessian; a symmetry, or JAX with kinks, "
-        f"or JAX with up to {MAX_DENSE_SPECTRUM_SIZE:,} variables",
-        lambda p: (
-            p.can_factorize
-            and ((p.has_jax_hessians and (p.n <= MAX_DENSE_SPECTRUM_SIZE or p.has_kinks)) or p.has_symmetry)
-        ),
-        (_TRUST_REGION,),
-        _FACTORIZED,
-        (_FACTORIZATION, _SPECTRUM),
-    ),
-    Plan("a sparse or small Hessian", lambda p: p.can_factorize, (_TRUST_REGION,), _FACTORIZED, (_FACTORIZATION,)),
-    Plan(
-        "a large dense Hessian; exact gradient",
-        lambda p: p.has_hessian_products,
-        (_TRUST_REGION,),
-        _PRODUCTS,
-        (_SPECTRUM,),
-    ),
-    Plan("a large dense Hessian; no exact gradient", lambda p: True, (_TRUST_REGION,), _PRODUCTS, ()),
+    Plan("other constraints", lambda p: p.is_constrained, (_BARRIER,)),
+    Plan("a costly Hessian", lambda p: p.descends_first, (_QUASI_NEWTON,)),
+    Plan("any other", lambda p: True, (_TRUST_REGION,)),
 )
 
 

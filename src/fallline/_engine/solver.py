@@ -58,7 +58,7 @@ _PERTURBATION = 0.1  # the root mean square of the move along flat directions, r
 _MIN_PERTURBED_STEPS = 30  # A flat saddle is left within so many, and a symmetry wastes no more.
 _PERTURBED_STEP_FRACTION = 0.25  # of a longer run's steps
 _MIN_PERTURBED_GAIN = 10  # times a certificate's tolerance; a network gains less from any further steps
-_NEWTON_ALGORITHMS = {"trust-region", "filter-interior-point", "trust-region-interior-point"}  # They form Hessians.
+_NEWTON_ALGORITHMS = {"trust-region", "filter-line-search"}  # those that can follow a descent, and form Hessians
 _NEGLIGIBLE_WORK = 2e8  # array entries, which take about a second in a Hessian
 _MAX_PRODUCT_ERROR = 1e-2  # relative to the largest curvature; larger errors of differences can hide a saddle
 _SEARCH_STEPS_PER_VARIABLE = 200  # of BFGS across kinks, whose linear rate falls with the number of variables
@@ -298,7 +298,7 @@ class DefaultSolver:
         solved = Solved(run)
         flat_direction = None
         is_costly = self.problem.objective.function.hessian_cost is not None
-        may_finish_by_newton = is_costly and self.problem.constraints is None and can_finish_by_newton(self.problem)
+        may_finish_by_newton = is_costly
         may_search_kinks = not is_costly
         for num_escapes in range(_MAX_ESCAPES + 1):
             if run.status.ending not in (Ending.CONVERGED, Ending.STEP_LIMIT):
@@ -318,7 +318,8 @@ class DefaultSolver:
             lower_run = None
             if has_converged and may_finish_by_newton and _may_gain_from_newton(certificate):
                 may_finish_by_newton = False
-                lower_run = self.run_algorithm(run.x, remaining_steps, run, algorithm=Algorithm.NEWTON_FINISH)
+                if can_finish_by_newton(self.problem):
+                    lower_run = self.run_algorithm(run.x, remaining_steps, run, algorithm=Algorithm.NEWTON_FINISH)
             if has_converged and may_search_kinks and self._should_search_kinks(certificate, num_escapes):
                 may_search_kinks = False
                 lower_run = self._search_across_kinks(run)

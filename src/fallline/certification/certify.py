@@ -208,7 +208,7 @@ def _certify_large_point_by_gradient(
         with reraising_callback_errors():
             evaluation = evaluate_jax_gradient(prepared)
             return certify_by_gradient_step(
-                evaluation, x=None, tolerance=tolerance, seconds=limits.seconds, start_time=start_time
+                evaluation, x=None, tolerance=tolerance, limits=limits, start_time=start_time
             )
 
 
@@ -234,7 +234,7 @@ def _try_low_memory_tests(
             evaluate_module_gradient(problem, x),
             x=None,
             tolerance=tolerance,
-            seconds=limits.seconds,
+            limits=limits,
             start_time=start_time,
         )
         if certificate:

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from ..plan import uses_products
 from ..problem.problem import HostProblem
 from .limits import CertificateLimits
 
@@ -26,7 +27,6 @@ _NEGLIGIBLE_WORK = 3e8  # array entries, which take about a second
 _NEGLIGIBLE_WORK_AFTER_RUN = 3e7  # A short run takes no longer than the larger number.
 _MAX_DENSE_GRADIENTS = 700  # as many as Lanczos' method takes for an even spectrum
 _MAX_DENSE_WORK_IN_RUNS = 0.5
-_MAX_FACTORIZED_GRADIENTS = 2000  # Beyond, Newton's method has taken its steps by conjugate gradients.
 
 
 class RunSummary(NamedTuple):
@@ -58,22 +58,23 @@ class Budget:
         """Whether the Hessian may be compiled, formed as a matrix and factorized."""
         problem = self.problem
         function = problem.objective.function
-        cost = function.hessian_cost
-        if cost is None:
+        if function.hessian_cost is None:
             return problem.constraints is not None or function.has_matrices(self.x)
+        if self.run is not None and self.run.has_newton_steps:  # They have compiled the Hessian already.
+            return not uses_products(problem, self.x)
+        if problem.constraints is not None:
+            return self.run is None and function.has_matrices(self.x)
 
-        # Only Newton's method has compiled a costly Hessian, and has looked for its sparsity.
-        if self.run is None or not self.run.has_newton_steps:
-            return False
-        is_affordable = cost.in_gradients <= _MAX_FACTORIZED_GRADIENTS or function.has_sparse_hessian
-        return is_affordable and function.has_matrices(self.x)
+        # Lanczos' method fails on a stiff sparse Hessian, which is factorized if the run has paid for its detection.
+        may_be_sparse = function.detection_work <= function.detection_budget and function.has_short_columns(self.x)
+        return may_be_sparse and function.has_matrices(self.x) and function.has_sparse_curvature(self.x)
 
     def affords_dense_hessian(self, n: int) -> bool:
         """Return whether the whole Hessian of `n` free variables costs little, or no more than Lanczos' method."""
         cost = self.problem.objective.function.hessian_cost
         if cost is None or self.has_cheap_hessian:
             return True
-        dense_cost = cost._replace(n=n, products=n, is_gauss_newton=False)
+        dense_cost = cost._replace(n=n, is_gauss_newton=False)
         if self.run is None:
             return dense_cost.work <= _NEGLIGIBLE_WORK or dense_cost.in_gradients <= _MAX_DENSE_GRADIENTS
         max_gradients = min(_MAX_DENSE_WORK_IN_RUNS * self.run.gradients, _MAX_DENSE_GRADIENTS)

@@ -166,16 +166,17 @@ def _should_factorize(budget: Budget) -> bool:
 def _limits_forbid_factorization(budget: Budget) -> bool:
     """Whether the user's limits leave no room for a factorization, which cannot be cut short as products can."""
     limits = budget.limits
-    is_late = limits.seconds is not None and time.perf_counter() - budget.start_time > limits.seconds
     has_few_products = limits.max_hvp < min(len(budget.x), MAX_DENSE_SPECTRUM_SIZE)
-    return (is_late or has_few_products) and budget.problem.traced() is not None
+    return (limits.is_late(budget.start_time) or has_few_products) and _has_products(budget.problem)
 
 
 def _has_products(problem: HostProblem) -> bool:
     """Return False where a product with the Hessian would need gradients by differences, or was never asked for."""
     function = problem.objective.function
-    if not isinstance(function, Numerical) or function.hessian_cost is not None:
+    if function.hessian_cost is not None:
         return True
+    if not isinstance(function, Numerical):
+        return problem.traced() is not None
     return function.given_jacobian is not None and problem.traced() is not None
 
 

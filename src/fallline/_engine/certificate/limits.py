@@ -58,6 +58,13 @@ class CertificateLimits:
             return float(self.tolerance)
         return default_tolerance(float(np.spacing(np.ones((), dtype))))
 
+    def is_late(self, start_time: float) -> bool:
+        """Return whether the time limit has passed on any of the processes, which must all take the same steps."""
+        if self.seconds is None:
+            return False
+        (is_late,) = current_team().max_over_processes(time.perf_counter() - start_time > self.seconds)
+        return bool(is_late)
+
     @contextmanager
     def watching(self, start_time: float) -> Generator[ProgressCallback]:
         """Yield a function that shows progress, and raises `ExaminationStopped` after Ctrl-C or the time limit."""

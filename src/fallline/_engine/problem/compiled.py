@@ -253,10 +253,6 @@ class Compiled(Function):
     def has_exact_products(self) -> bool:
         return self.has_all_modes
 
-    @property
-    def has_sparse_hessian(self) -> bool:
-        return self._colorings is not None and self._colorings[1] is not None
-
     @functools.cached_property
     def work(self) -> DerivativeWork:
         """The work of the traced program."""

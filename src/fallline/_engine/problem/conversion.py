@@ -86,8 +86,8 @@ def host_problem(
     # `jax_problem` is the form that JAX-based methods use. It is None if the function gets finite differences.
     if isinstance(problem, Stream | RowMeanProblem):
         function, cost = read_in_passes(problem, x, rebuild, lower, upper)
-        jax_problem = problem if isinstance(problem, Oracles) else function.as_oracles(Flattener(x))
         function.hessian_cost = cost if judge.allows_descent else None
+        jax_problem = problem if isinstance(problem, Oracles) else None
         objective = Scalar(function)
         compute_aux = _no_aux
     elif isinstance(problem, Oracles):  # The user has given the derivatives.

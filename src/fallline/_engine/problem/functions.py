@@ -49,11 +49,6 @@ class Function:
         return self.is_linear
 
     @property
-    def has_sparse_hessian(self) -> bool:
-        """Whether earlier calls have found the Hessian to be sparse."""
-        return False
-
-    @property
     def derivatives(self) -> tuple[str, ...]:
         """In words, how the derivatives so far were computed."""
         return ()
@@ -114,10 +109,6 @@ class Function:
     def block_products(self, x: np.ndarray, weights: np.ndarray, rows: np.ndarray) -> np.ndarray:
         """The products of `curvature` with each of the `rows`, as rows."""
         return np.array(list(map(self.products(x, weights), rows)))
-
-    def sample_hessian(self, x: np.ndarray) -> np.ndarray | None:
-        """The dense Hessian of a small sample of the rows; None where there are no rows or too many variables."""
-        return None
 
     def has_matrices(self, x: np.ndarray) -> bool:
         """Whether Jacobian and curvature are small or sparse enough to compute at each step."""

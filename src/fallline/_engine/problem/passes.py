@@ -22,7 +22,6 @@ from ...core.models._torch_row_mean import RowMeanProblem
 from ...core.objectives._passes import StreamPasses, count_rows
 from ...core.objectives.binding import check_against_plain_call, trace_problem
 from ...core.objectives.host_functions import Flattener
-from ...core.objectives.oracles import Oracles
 from ...core.objectives.problem import Objective, Problem
 from ...core.objectives.stream import Stream, convert_batch
 from ...core.tracing._derivative_work import DerivativeWork
@@ -69,18 +68,6 @@ class PassFunction(Numerical):
         value, gradient = self._rows.value_and_gradient(x)
         self._last_value = x.tobytes(), value
         return np.asarray(gradient, np.float64)[None]
-
-    def as_oracles(self, flattener: Flattener) -> Oracles:
-        """Return the same objective as a problem of the points that `flattener` converts."""
-
-        def flatten(point: PyTree) -> np.ndarray:
-            return flattener.flatten(point).astype(np.float64)
-
-        return Oracles(
-            lambda x: self.probe(flatten(x))[0],
-            lambda x: flattener.unflatten(self.jacobian(flatten(x))[0], keeps_dtypes=True),
-            lambda x, v: flattener.unflatten(self.products(flatten(x), _UNIT_WEIGHT)(flatten(v)), keeps_dtypes=True),
-        )
 
     @property
     def derivatives(self) -> tuple[str, ...]:

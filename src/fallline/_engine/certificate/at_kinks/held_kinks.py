@@ -85,13 +85,13 @@ def check_kinks_at_active_limits(
 
     Return the finding on a piece that fails the test, or None.
     """
-    if all(function.is_smooth for function in problem.functions):
+    prepared = None if all(function.is_smooth for function in problem.functions) else problem.traced()
+    if prepared is None:
         return None
 
-    prepared = problem.traced()
     point = problem.tree(x)
-    located = None if prepared is None else locate_kinks_and_limits(prepared.problem, point, *problem.traced_bounds)
-    if located is None or located.indices is None:
+    located = locate_kinks_and_limits(prepared.problem, point, *problem.traced_bounds)
+    if located.indices is None:
         return Finding(Shape.UNKNOWN, "kinks at the active bounds or constraints cannot be tested")
     if not located.has_kinks:
         return None

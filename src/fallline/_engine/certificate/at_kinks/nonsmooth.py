@@ -49,11 +49,9 @@ _SLOPE_HEADROOM = 1.01  # keeps a tolerance just above a slope that it must acce
 def locate_nearby_kinks(examination: Examination) -> Kinks:
     """Locate the kinks around the point, if the problem has any, and record their distance."""
     problem = examination.face.problem
-    if all(function.is_smooth for function in problem.functions):
+    prepared = None if all(function.is_smooth for function in problem.functions) else problem.traced()
+    if prepared is None:  # Without a trace, only values and differences of the gradient can show a kink.
         return Kinks()
-    prepared = problem.traced()
-    if prepared is None:
-        return Kinks(radius=0.0, unsupported_operations=("a function that is not traced as a whole",))
 
     objective, point = trace_face(examination.face, prepared)
     kinks = nearest_kinks(objective, point, examination.random, examination.point_norm, examination.machine_epsilon)

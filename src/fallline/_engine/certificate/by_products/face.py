@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import numpy as np
 
+from ...problem.compiled import Compiled
 from ...problem.matrices import Matrix, dense, submatrix
 from ...problem.problem import HostProblem
 
@@ -141,9 +142,11 @@ class Face:
     @property
     def _gains_from_blocks(self) -> bool:
         function = self.problem.objective.function
-        if function.hessian_cost is None or self.problem.constraints is not None:
+        if function.hessian_cost is None or self.problem.constraints is not None or not function.gains_from_blocks:
             return False
-        return self.n * function.hessian_cost.gradient_work >= _MIN_WORK_FOR_BLOCKS and function.gains_from_blocks
+        return (
+            not isinstance(function, Compiled) or self.n * function.hessian_cost.gradient_work >= _MIN_WORK_FOR_BLOCKS
+        )
 
 
 def find_face_within_bounds(problem: HostProblem, x: np.ndarray) -> Face:

@@ -24,6 +24,7 @@ from ....core.objectives.prepared import PreparedProblem
 from ....core.objectives.problem import Problem
 from ....core.results.calls import Calls
 from ....core.results.certificate import Certificate
+from ..limits import CertificateLimits
 from ..measurements import Finding, Measurements, Shape
 from ..verdict import issue_certificate
 
@@ -131,14 +132,14 @@ def evaluate_module_gradient(problem: TorchProblem, x: PyTree) -> GradientAtPoin
 
 
 def certify_by_gradient_step(
-    evaluation: GradientAtPoint, x: PyTree, tolerance: float, seconds: float | None, start_time: float
+    evaluation: GradientAtPoint, x: PyTree, tolerance: float, limits: CertificateLimits, start_time: float
 ) -> Certificate | None:
     """Try shorter and shorter steps against the gradient, for one that lowers the value about as predicted.
 
     `evaluation` holds the value and the gradient at `x`, and computes the value after a step.
 
-    Return the certificate of `x` if such a step exists, if the precision is too low for more tests, or if the `seconds`
-    since `start_time` are over. Return None if the Hessian must decide.
+    Return the certificate of `x` if such a step exists, if the precision is too low for more tests, or if the time
+    limit since `start_time` is over. Return None if the Hessian must decide.
     """
     value = evaluation.value
     gradient_norm = float(np.linalg.norm(evaluation.gradient))
@@ -167,8 +168,8 @@ def certify_by_gradient_step(
     min_relative_decrease = max(tolerance, evaluation.machine_epsilon / 2)
     min_ratio, max_ratio = _LINEAR_DECREASE_RANGE
     while gradient_norm > 0 and relative_decrease > min_relative_decrease:
-        if seconds is not None and time.perf_counter() - start_time > seconds:
-            reason = f"the time limit of {seconds:g} s was reached before the verdict was certain"
+        if limits.is_late(start_time):
+            reason = f"the time limit of {limits.seconds:g} s was reached before the verdict was certain"
             return conclude(Shape.UNKNOWN, reason)
 
         predicted = relative_decrease * abs(value)

@@ -100,9 +100,8 @@ def _choose_settings(face: Face, budget: Budget, known_hessian: Matrix | None) -
         raise InputError("key", got=None, expected=expected)
 
     is_dense = may_be_dense and (face.n <= _MAX_DENSE_WITH_SAMPLE or budget.affords_dense_hessian(face.n))
-    sample_hessian = None if is_dense else function.sample_hessian(face.center)
-    if sample_hessian is None or not np.isfinite(sample_hessian).all():
-        sample_hessian = None
+    sample_hessian = None if is_dense else problem.objective.sample_hessian(face.center)
+    if sample_hessian is None:
         is_dense = is_dense or (may_be_dense and face.n <= _MAX_DENSE_WITHOUT_SAMPLE)
 
     return ExaminationSettings(

@@ -98,7 +98,8 @@ def _holds_at_kinks(problem: HostProblem, finding: Finding) -> bool:
     if finding.shape is Shape.AT_LOWER_BOUND and finding.obstacle:
         return True
     has_exact_derivatives = not any(function.uses_differences for function in problem.functions)
-    return has_exact_derivatives and not all(function.is_smooth for function in problem.functions)
+    has_kinks = not all(function.is_smooth for function in problem.functions)
+    return has_exact_derivatives and has_kinks and problem.traced() is not None
 
 
 def _search_around(
