@@ -9,6 +9,7 @@ from sklearn import datasets
 
 import fallline as fl
 from fallline import Verdict
+from fallline._engine import plan
 from fallline._engine.certificate import budget
 from fallline._engine.problem.compiled import Compiled
 from fallline._engine.problem.objectives import Scalar
@@ -16,7 +17,7 @@ from fallline._engine.problem.objectives import Scalar
 pytestmark = pytest.mark.usefixtures("x64")
 
 RANDOM = np.random.default_rng(0)
-ROWS = RANDOM.standard_normal((3000, 120)) @ (np.eye(120) + RANDOM.standard_normal((120, 120)) / 12)
+ROWS = RANDOM.standard_normal((3000, 120)) @ (np.eye(120) + RANDOM.standard_normal((120, 120)) / 20)
 TARGETS = ROWS @ RANDOM.standard_normal(120) / 10 + RANDOM.standard_t(2, 3000)
 
 
@@ -25,7 +26,7 @@ def standardize(x):
 
 
 def robust_loss(w, rows=ROWS, targets=TARGETS):
-    return jnp.mean(jnp.log1p((rows @ jnp.sinh(w) - targets) ** 2 / 9))
+    return jnp.mean(jnp.log1p((rows @ w - targets) ** 2 / 9))
 
 
 # ---- flat saddles ------------------------------------------------------------------------------------
@@ -143,15 +144,16 @@ def test_a_symmetry_costs_dozens_of_values_and_about_the_run(only_products):
 
 def test_the_hessian_of_a_sample_saves_products(only_products, monkeypatch):
     def certify():
-        return fl.minimize(lambda w: robust_loss(w) + 1e-6 * jnp.sum(jnp.outer(w, w) @ w), np.zeros(120)).certificate
+        return fl.minimize(robust_loss, np.zeros(120)).certificate
 
+    monkeypatch.setattr(plan, "_MAX_CHEAP_HESSIAN_COST", 1)
     plain = certify()
     sample_hessian = jax.jit(jax.hessian(lambda w: robust_loss(w, ROWS[:1500], TARGETS[:1500])))
     monkeypatch.setattr(Scalar, "sample_hessian", lambda self, x: np.asarray(sample_hessian(x)))
     preconditioned = certify()
     assert plain.method == preconditioned.method == "lanczos" and preconditioned.verdict is plain.verdict
     assert preconditioned.lanczos_steps <= 30 < plain.lanczos_steps
-    assert preconditioned.lower <= np.linalg.eigvalsh(jax.hessian(robust_loss)(preconditioned.x))[0] + 1e-5
+    assert preconditioned.lower <= np.linalg.eigvalsh(jax.hessian(robust_loss)(preconditioned.x))[0]
 
 
 def test_the_ceiling_gives_advice_that_minimize_can_follow(only_products, monkeypatch):

@@ -167,7 +167,7 @@ def run_lanczos(
         image = multiply(run.current)
         if basis is not None:
             basis[run.steps] = run.current
-            image = deflate(image, basis[: max(run.steps - 1, 0)])  # The recurrence removes the last two vectors.
+            image = _reorthogonalize(image, run, basis[: run.steps + 1])
         run = follow_in_place(run, image)
         if not np.isfinite(run.diagonal).all():
             return Spectrum(method="lanczos", steps=run.steps), np.zeros(0)
@@ -177,6 +177,13 @@ def run_lanczos(
             spectrum, coordinates = _ritz_spectrum(run, goal)
             if is_last_step or _is_sign_clear(spectrum, goal.tolerance):
                 return spectrum, coordinates
+
+
+def _reorthogonalize(image: np.ndarray, run: PyTree, basis: np.ndarray) -> np.ndarray:
+    """Return a product whose only parts along the `basis` are those that the recurrence will subtract."""
+    new_part = deflate(deflate(image, basis), basis)  # One projection leaves too much of a nearly exhausted space.
+    previous_part = run.offdiagonal[run.steps - 1] * run.previous if run.steps else 0.0
+    return new_part + (run.current @ image) * run.current + previous_part
 
 
 def _is_sign_clear(spectrum: Spectrum, tolerance: float) -> bool:
