@@ -152,7 +152,7 @@ def test_the_hessian_of_a_sample_saves_products(only_products, monkeypatch):
     monkeypatch.setattr(Scalar, "sample_hessian", lambda self, x: np.asarray(sample_hessian(x)))
     preconditioned = certify()
     assert plain.method == preconditioned.method == "lanczos" and preconditioned.verdict is plain.verdict
-    assert preconditioned.lanczos_steps <= 30 < plain.lanczos_steps
+    assert preconditioned.lanczos_steps <= 0.7 * plain.lanczos_steps
     assert preconditioned.lower <= np.linalg.eigvalsh(jax.hessian(robust_loss)(preconditioned.x))[0]
 
 

@@ -58,7 +58,7 @@ def test_a_peak_that_widens_without_bound_is_no_minimum():
     t = np.linspace(0, 5, 60)
     peak = np.exp(-((t - 2) ** 2))
     lost = fl.minimize(lambda p: jnp.sum((jnp.exp(-((t - p[0]) ** 2) / p[1] ** 2) - peak) ** 2), [300.0, 0.5])
-    assert not lost.success and "grow without bound" in lost.certificate.reason
+    assert not lost.success and "growing without bound" in lost.certificate.reason
 
     ratio = fl.minimize(lambda p: 1 + (p[0] / p[1] - 2) ** 2, [3e12, 1e12])
     assert ratio.success and ratio.value == pytest.approx(1)

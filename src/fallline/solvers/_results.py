@@ -20,7 +20,7 @@ from ..core.models._torch_call import TorchCall
 from ..core.models._torch_row_mean import share_running_statistics
 from ..core.objectives.trial_errors import current_trial_errors
 from ..core.results.calls import Calls
-from ..core.results.certificate import Certificate
+from ..core.results.certificate import Certificate, Verdict
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
 from ..core.running.progress import compile_clock
@@ -91,7 +91,10 @@ def _describe_derivatives(problem: HostProblem) -> str:
 
 def _estimate_uncertainty(problem: HostProblem, solved: Solved) -> tuple[Uncertainty | None, tuple[str, ...]]:
     """Estimate the uncertainty of the parameters of a converged fit, with warnings. Other runs have none."""
-    if solved.termination is not Ending.CONVERGED or problem.statistics is None:
+    # On an asymptote, such as the length scale of an irrelevant input, the other parameters have converged.
+    certificate = solved.certificate
+    is_at_limit = certificate and certificate.obstacle == "asymptote" and certificate.verdict is Verdict.INCONCLUSIVE
+    if not (solved.termination is Ending.CONVERGED or is_at_limit) or problem.statistics is None:
         return None, ()
 
     run, _, active_set = solved

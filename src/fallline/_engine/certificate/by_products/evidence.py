@@ -424,9 +424,12 @@ def _record_flat_directions(examination: Examination, spectrum: Spectrum) -> Non
     if spectrum.eigendecomposition is not None:
         eigenvalues, eigenvectors = spectrum.eigendecomposition
         flat_basis = eigenvectors[:, eigenvalues <= max(examination.zero_curvature, eigenvalues[0])]
-        mixture = flat_basis @ examination.random.standard_normal(flat_basis.shape[1])
+
+        # In the face's units, the variables without any curvature would hide the others.
+        user_basis, _ = np.linalg.qr(to_user_step(flat_basis.T).T)
+        mixture = user_basis @ examination.random.standard_normal(flat_basis.shape[1])
         flat_part = flat_basis @ (examination.flat_point @ flat_basis)
-        examination.record_loose_directions(flat_direction=to_user_step(mixture), flat_part=to_user_step(flat_part))
+        examination.record_loose_directions(flat_direction=mixture, flat_part=to_user_step(flat_part))
     elif spectrum.direction is not None:
         examination.record_loose_directions(flat_direction=to_user_step(spectrum.direction))
 
