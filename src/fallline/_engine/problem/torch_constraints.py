@@ -45,6 +45,7 @@ class TorchConstraint(Numerical):
         self._model = TorchModel(problem.model.module, self._compute_weighted_sum)
         self._model.uses_full_precision = True
         self._model.ties = problem.model.ties
+        self._model.gradient_layouts = problem.model.gradient_layouts  # A constraint alone may train a parameter.
 
         with self._model.using_parameters(self._model.x):
             results = self._call(self._model.module)

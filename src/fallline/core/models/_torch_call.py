@@ -155,19 +155,16 @@ def recognize_torch_call(
         raise InputError("problem", got, expected="none of these, or a function in JAX or NumPy")
     start, module, warnings = _choose_module(x, objective.value, copies_module=copies_module)
     if is_torch_module(x):
-        call = TorchCall(
-            objective, x, TorchProblem(module, objective.value, lower_bound=objective.lower_bound), warnings
-        )
+        torch_problem = TorchProblem(module, objective.value, lower_bound=objective.lower_bound)
         if copies_module:
-            _refuse_detached_loss(call.problem.model)
-        return call
+            _refuse_detached_loss(torch_problem.model)
+        return TorchCall(objective, x, torch_problem, warnings)
 
     def loss(parameters: Module) -> Tensor:
         return objective.value(structure.unflatten(parameters))
 
-    return TorchCall(
-        objective, start, TorchProblem(module, loss, structure, lower_bound=objective.lower_bound), warnings
-    )
+    torch_problem = TorchProblem(module, loss, structure, lower_bound=objective.lower_bound)
+    return TorchCall(objective, start, torch_problem, warnings)
 
 
 def _choose_module(
@@ -182,7 +179,8 @@ def _choose_module(
         trainable_parameters(original, "module")  # It refuses lazy and sharded ones, before they are copied.
         with torch.inference_mode(False):
             duplicate = copy_module(original)
-        return x, *choose_working_point(original, duplicate, loss)
+        module, warnings = choose_working_point(original, duplicate, loss)
+        return x, module, warnings
 
     if any(leaf.is_complex() for leaf in jax.tree.leaves(x)):
         raise InputError("x0", got="complex tensors", expected="real ones: use torch.view_as_complex in the function")
