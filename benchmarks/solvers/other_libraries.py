@@ -15,7 +15,7 @@ import fallline as fl
 from benchmarks.recording import read_recorded, record
 from benchmarks.timing import report, timed
 
-STEPS = 200  # of `minimize` on a network, whose loss can fall forever
+STEPS = 100  # of `minimize` on a network, whose loss can fall forever
 
 
 def compare(minimize, train, peer_name, loss, error):
@@ -99,8 +99,8 @@ def spiral():
 
     return compare(
         lambda: fl.minimize(loss, field, steps=STEPS),
-        lambda: train_in_torch(field, loss, torch.optim.RMSprop(field.parameters(), lr=1e-3), 2000),
-        "2,000 steps of RMSprop",
+        lambda: train_in_torch(field, loss, torch.optim.RMSprop(field.parameters(), lr=1e-3), 500),
+        "500 steps of RMSprop",
         lambda field: loss(field).item(),
         lambda field: (field(0, path) - path**3 @ rotation).square().mean().sqrt().item(),
     )
@@ -175,14 +175,14 @@ def poisson():
         return model.outputs_losses_train(*data.train_next_batch())[1].sum()
 
     def train():
-        model.train(iterations=10_000, verbose=0)
+        model.train(iterations=5000, verbose=0)
         return model.net
 
     grid = torch.linspace(-1, 1, 101)[:, None]
     return compare(
         lambda: fl.minimize(loss, model.net, steps=STEPS),
         train,
-        "10,000 steps of Adam",
+        "5,000 steps of Adam",
         lambda network: loss(network).item(),
         lambda network: (network(grid) - torch.sin(np.pi * grid)).abs().max().item(),
     )
