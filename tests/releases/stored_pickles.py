@@ -269,7 +269,7 @@ def write(file, *names):
             kept = {name: archive.read(name) for name in archive.namelist() if name not in names}
     numbers = json.loads(kept.pop("numbers.json", "{}"))
     calls = {name: call for name, call in list_calls().items() if name in names or not names}
-    results_file = file.replace("_pickles.zip", "_results.zip")
+    results_file = file.replace("_pickles.zip", "_results.zip") if hasattr(fl, "Result") else io.BytesIO()
     with (
         zipfile.ZipFile(file, "w", zipfile.ZIP_DEFLATED) as archive,
         zipfile.ZipFile(results_file, "a" if names else "w", zipfile.ZIP_DEFLATED) as results,

@@ -104,24 +104,35 @@ def test_the_fields_of_solvers_and_states_keep_their_stored_names():
     assert not fields, "these rows of MEMBERS need `Stored`"
 
 
-@pytest.mark.filterwarnings("ignore:Explicitly requested dtype")  # one case builds its solver from data in float64
+def list_settings(solver):
+    """The numbers that a solver holds, by the expressions that read them."""
+    return {path: checksum(part) for path, part in walk(solver) if checksum(part) is not None}
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")  # three steps are not meant to succeed
 @pytest.mark.parametrize("name", CASES)
-def test_a_pickled_solver_is_todays_or_takes_a_step(name):
+def test_a_pickled_solver_runs_as_a_new_one_with_its_settings(name):
     case = CASES[name]
-    checked = [jax.tree.structure(case.solver())]
-
-    def take_step(solver):
-        problem = case.problem("float32", None)
-        state = solver.init(problem, case.start("float32"), key=jax.random.key(0))
-        return solver.step(problem, state, key=jax.random.key(1)).x
-
+    new = case.solver()
+    expected = case.run(new, "float32", steps=3)
     for release in RELEASES:
-        if f"solver.{name}" in json.loads(read(release, "numbers.json")):
-            solver = load(release, f"solver.{name}")
-            assert isinstance(solver, fl.Solver)
-            if jax.tree.structure(solver) not in checked:
-                checked.append(jax.tree.structure(solver))
-                assert jax.tree.leaves(jax.eval_shape(lambda solver=solver: take_step(solver))), release
+        if f"solver.{name}" not in json.loads(read(release, "numbers.json")):
+            continue
+        solver = load(release, f"solver.{name}")
+        found = case.run(solver, "float32", steps=3)
+        assert found.steps == expected.steps and found.status.ending is expected.status.ending, release
+        if release in RELEASES[-2:] and list_settings(solver).items() <= list_settings(new).items():
+            assert found.algorithm == expected.algorithm, release
+            for one, other in zip(jax.tree.leaves(found.x), jax.tree.leaves(expected.x), strict=True):
+                np.testing.assert_allclose(one, other, rtol=1e-5, err_msg=release)
+
+
+@pytest.mark.parametrize("release", RELEASES[-2:])
+@pytest.mark.parametrize("name", ["bo_rep", "bilevel_penalty"])
+def test_a_pickled_bilevel_solver_without_arguments_converges(release, name):
+    problem = fl.bilevel.Bilevel(lambda x, y: (y - 50) ** 2, lambda x, y: (y - x) ** 2)
+    x, _ = fl.minimize(problem, (jnp.zeros(()), jnp.zeros(())), load(release, f"default.{name}")).x
+    assert x == pytest.approx(50, abs=0.01)
 
 
 @pytest.mark.parametrize("release", RELEASES)

@@ -82,6 +82,7 @@ from .problem import (
     bind_lower_gradient,
     check_positive_or_infinite,
     estimate_max_curvature,
+    has_settings,
     interpolate,
     is_stochastic_training,
     limit_curvature_decrease,
@@ -98,6 +99,18 @@ _DEFAULT_STEP_SIZE = Default(0.02)
 _DEFAULT_SINGLE_LOOP_STEP_SIZE = Default(0.01)
 _ROUNDING_EPSILONS = 4  # machine epsilons, relative to ‖y‖ and ‖z‖ times the curvature
 _MAX_TOLERANCES = 1000  # beyond so many, rounding excuses nothing: one steep coordinate would excuse all others
+
+# With these settings and no step size, the user has chosen nothing that L-BFGS would ignore.
+_UNCHOSEN_SETTINGS = {
+    "sigma": 0.5,
+    "decay": 1 / 3,
+    "lower_steps": 10,
+    "lower_step_size": None,
+    "proximity": math.inf,
+    "averaging": 1.0,
+    "tolerance": 1e-6,
+    "paper": False,
+}
 
 
 class PenaltyState(State):
@@ -259,7 +272,9 @@ class DoubleLoop(_Penalty):
 
     def tuned(self, problem: Problem, x: PyTree) -> Solver:
         """Without arguments, switch to L-BFGS with an exactly solved lower level, if the problem allows it."""
-        has_defaults = are_defaults(self.step_size) and self == bilevel_penalty()
+        has_defaults = (
+            type(self) is DoubleLoop and are_defaults(self.step_size) and has_settings(self, _UNCHOSEN_SETTINGS)
+        )
         replacement = try_reduced_descent(self, cast(Bilevel, problem), x) if has_defaults else None
         return replacement or super().tuned(problem, x)
 
@@ -499,7 +514,11 @@ class _AdaptiveSteps(Solver):
             upper_curvature, lower_curvature = state.curvatures
             curvatures = upper_curvature, limit_curvature_decrease(lower_curvature, measured)
             state = dataclasses.replace(state, curvatures=curvatures, calls=state.calls + Calls(lower_gradient=1))
-        return dataclasses.replace(self.method.step(problem, state, key=key), max_curvature_direction=direction)
+        new = self.method.step(problem, state, key=key)
+
+        # The step of a user's subclass may build its state without the sum.
+        sum_of_squares = state.sum_of_squares if new.sum_of_squares is None else new.sum_of_squares
+        return dataclasses.replace(new, sum_of_squares=sum_of_squares, max_curvature_direction=direction)
 
 
 def _draw_samples(problem: Bilevel, key: Array | None) -> tuple[PyTree, PyTree]:

@@ -41,7 +41,7 @@ where g has small curvatures; `bilevel_penalty` does without it. For training ex
 
 from __future__ import annotations
 
-import dataclasses
+import copy
 import math
 from typing import ClassVar, cast
 
@@ -77,6 +77,7 @@ from .problem import (
     bind_lower_gradient,
     check_positive_or_infinite,
     estimate_max_curvature,
+    has_settings,
     interpolate,
     is_stochastic_training,
     limit_curvature_decrease,
@@ -90,6 +91,19 @@ __all__ = ["bo_rep"]
 
 _DEFAULT_STEP_SIZE = Default(0.03)
 _REFINEMENT_EPOCHS = 3  # of the refinement: 1, 2 and 4 sevenths of its steps
+
+# With these settings and no step size, the user has chosen nothing that L-BFGS would ignore.
+_UNCHOSEN_SETTINGS = {
+    "momentum": 0.9,
+    "period": 2,
+    "lower_steps": 3,
+    "lower_step_size": None,
+    "system_step_size": None,
+    "radius": math.inf,
+    "refinement": 200,
+    "normalized": True,
+    "paper": False,
+}
 
 
 class BoRepState(State):
@@ -119,6 +133,7 @@ class BoRep(Solver):
     refinement: int | Array
     normalized: bool = eqx.field(static=True)
     paper: bool = eqx.field(static=True, default=False, kw_only=True)
+    _has_steady_curvature: bool = eqx.field(static=True, default=False, kw_only=True, repr=False)
 
     @property
     def name(self) -> str:
@@ -145,7 +160,7 @@ class BoRep(Solver):
         if self.uses_measured_curvature and not self.paper and is_stochastic_training(cast(Bilevel, problem), x[1]):
             self.check(problem, x)
             return Tuned(self, _SteadyCurvature(Calls()))
-        has_defaults = are_defaults(self.step_size) and self == bo_rep()
+        has_defaults = type(self) is BoRep and are_defaults(self.step_size) and has_settings(self, _UNCHOSEN_SETTINGS)
         replacement = try_reduced_descent(self, cast(Bilevel, problem), x) if has_defaults else None
         return replacement or self
 
@@ -293,7 +308,10 @@ class BoRep(Solver):
             _, product = problem.lower_product(x, y, v, sample)
             return product
 
-        return power_iteration_step(multiply_hessian, state.max_curvature_direction)
+        direction, curvature = power_iteration_step(multiply_hessian, state.max_curvature_direction)
+        if self._has_steady_curvature:
+            curvature = limit_curvature_decrease(state.max_curvature, curvature)
+        return direction, curvature
 
     def _update_average(self, average: PyTree, hypergradient: PyTree) -> PyTree:
         """Add a hypergradient to an exponential moving average whose decay is `self.momentum`."""
@@ -308,13 +326,9 @@ class _SteadyCurvature(Tuning):
     """Lets the curvature L fall only slowly. A stored run without this tuning takes L from each minibatch alone."""
 
     def solver(self, solver: Solver) -> Solver:
-        return _SteadyBoRep(**{field.name: getattr(solver, field.name) for field in dataclasses.fields(BoRep)})
-
-
-class _SteadyBoRep(BoRep):
-    def _track_curvature(self, problem: Bilevel, state: BoRepState, sample: PyTree) -> tuple[PyTree, Array]:
-        direction, measured = super()._track_curvature(problem, state, sample)
-        return direction, limit_curvature_decrease(state.max_curvature, measured)
+        steady = copy.copy(solver)  # The constructor of a user's subclass may take other arguments.
+        vars(steady)["_has_steady_curvature"] = True
+        return steady
 
 
 def _choose_rate(step_size: Number | None, max_curvature: Number) -> Number:

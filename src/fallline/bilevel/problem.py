@@ -307,6 +307,12 @@ class Bilevel(Problem):
         return function(x, y) if sample is None else function(x, y, sample)
 
 
+def has_settings(solver: object, settings: Mapping[str, float | None]) -> bool:
+    """Tell whether the fields of a solver are these Python numbers. An array, as in a sweep, is the user's choice."""
+    fields = {name: getattr(solver, name) for name in settings}
+    return not any(map(eqx.is_array, fields.values())) and fields == settings
+
+
 def is_stochastic_training(problem: Bilevel, y: PyTree) -> bool:
     """Whether the lower level has minibatches, and is too large or too slow to be solved by Newton's method."""
     return problem.random and (trees.flat_size(y) > MAX_PRECONDITIONED_SIZE or isinstance(problem.lower, BridgedLoss))

@@ -12,6 +12,7 @@ import numpy as np
 
 from ..._deprecated import serve_old_names
 from ..errors import RunError, is_traced, warn_user
+from ._added_members import replaceable
 from ._outcome import Outcome
 from ._references import Citable
 from .status import Ending, Status
@@ -67,6 +68,7 @@ class Result(Outcome, Citable):
         is_batched_or_traced = getattr(converged, "ndim", 0) > 0 or is_traced(converged)
         return converged if is_batched_or_traced else bool(converged)
 
+    @replaceable
     def raise_for_status(self) -> Self:
         """Return the result if it is a `success`, or if all of a batch are. Else raise `RunError` with its text."""
         if not np.all(self.success):

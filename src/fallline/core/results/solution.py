@@ -11,6 +11,7 @@ from jaxtyping import PyTree
 
 from ..._deprecated import accepts_measures_as_fields, serve_old_names
 from ..errors import InputError, RunError, is_traced
+from ._added_members import replaceable
 from ._plots import plot_history
 from ._proof import Proof
 from .calls import Calls
@@ -135,6 +136,7 @@ class Solution(eqx.Module, Result):
             raise InputError("solution", got="one without standard errors", expected=expected)
         return self.uncertainty.interval(name, level, method=method)
 
+    @replaceable
     def plot(self) -> Figure:
         """Draw each quantity of the `history` against the steps, and return Matplotlib's figure."""
         if not self.history.keys() - {"step"}:
