@@ -12,6 +12,7 @@ import numpy as np
 import optax
 import orbax.checkpoint
 import pytest
+from flax import nnx
 from releases.stored_key_paths import build_trees, list_fields, list_state_paths
 
 import fallline as fl
@@ -52,6 +53,29 @@ def test_flax_and_orbax_restore_released_files(release):
         with np.load(folder / "leaves.npz") as stored:
             for leaf, expected in zip(jax.tree.leaves(restored), stored.values(), strict=True):
                 np.testing.assert_array_equal(leaf, expected)
+
+
+@pytest.mark.parametrize("as_tree", [lambda state: state, nnx.to_pure_dict], ids=["state", "dictionary"])
+def test_the_state_of_an_nnx_optimizer_is_restored_from_its_old_names(as_tree, tmp_path):
+    def build_optimizer(seed):
+        model = nnx.Linear(2, 1, rngs=nnx.Rngs(seed))
+        optimizer = nnx.Optimizer(model, fl.descent.m_fac(0.01, m=2, sparse=True), wrt=nnx.Param)
+        if seed:
+            optimizer.update(model, nnx.grad(lambda model: model(np.ones(2)).sum())(model))
+        return nnx.state(optimizer)
+
+    trained = build_optimizer(1)
+    old_names = {"default_damping": "lam", "mask": "alive"}
+    stored = nnx.from_flat_state(
+        {tuple(old_names.get(key, key) for key in path): variable for path, variable in nnx.to_flat_state(trained)}
+    )
+    own = {"mask": np.ones(2)}  # A key of the user's keeps its name.
+    with orbax.checkpoint.StandardCheckpointer() as checkpointer:
+        checkpointer.save(tmp_path / "old", [as_tree(stored), own])
+        checkpointer.wait_until_finished()
+        read = functools.partial(checkpointer.restore, tmp_path / "old")
+        restored = fl.compat.restore(read, [as_tree(build_optimizer(0)), own])
+    jax.tree.map(np.testing.assert_array_equal, restored, [as_tree(trained), own])
 
 
 def test_optax_finds_the_damping_of_m_fac_by_both_names():

@@ -72,16 +72,28 @@ def _format_key(cls: type, key: PyTree) -> str:
 
 
 def with_stored_paths(tree: PyTree) -> PyTree:
-    """Return a pytree with the same leaves, in which each node with renamed fields is a named tuple of the old ones."""
+    """Return a pytree with the same leaves, perhaps in another order, in which renamed fields have their old names."""
     keys_and_children, structure = jax.tree_util.tree_flatten_with_path(tree, lambda node: node is not tree)
     if jax.tree_util.treedef_is_leaf(structure):
         return tree
     cls = type(tree)
     children = [with_stored_paths(child) for _, child in keys_and_children]
+    if isinstance(tree, Mapping) and (renames := _find_renamed_keys(set(tree))):
+        names = [renames.get(key.key, key.key) for (key,), _ in keys_and_children]
+        return cast(PyTree, cls)(dict(zip(names, children, strict=True)))
     if not _stored_names(cls):
         return structure.unflatten(children)
     fields = [(stored_name(cls, key.name), object) for (key,), _ in keys_and_children]
     return cast(PyTree, NamedTuple)(cls.__name__, fields)(*children)
+
+
+def _find_renamed_keys(keys: set[object]) -> dict[str, str]:
+    """Return the stored names if Flax has made these keys of a class's fields. It omits those that are None."""
+    for cls in _STORED_NAMES:
+        fields = {*getattr(cls, "_fields", ()), *getattr(cls, "__dataclass_fields__", ())}
+        if keys <= fields and 2 * len(keys) > len(fields) and keys & _stored_names(cls).keys():
+            return _stored_names(cls)
+    return {}
 
 
 def serve_old_fields_to_optax(cls: PyTree) -> None:

@@ -16,7 +16,7 @@ def restore(read: Callable[[PyTree], PyTree], like: PyTree) -> PyTree:
 
     **Arguments:**
     - `read`: restores the file into a given pytree, such as `lambda like: checkpointer.restore(path, like)`.
-    - `like`: a pytree of today's form. It may hold our states and models anywhere.
+    - `like`: a pytree of today's form. It may hold our states and models anywhere, also as the state of an NNX module.
 
     **Returns:** the stored arrays in the form of `like`.
 
@@ -28,4 +28,9 @@ def restore(read: Callable[[PyTree], PyTree], like: PyTree) -> PyTree:
         return read(like)
     except (KeyError, ValueError):
         restored = read(with_stored_paths(like))
-    return jax.tree.unflatten(jax.tree.structure(like), jax.tree.leaves(restored))
+
+    # JAX sorts the keys of a dictionary, so the old names give the leaves another order.
+    structure = jax.tree.structure(like)
+    indices = jax.tree.leaves(with_stored_paths(structure.unflatten(range(structure.num_leaves))))
+    leaves = dict(zip(indices, jax.tree.leaves(restored), strict=True))
+    return structure.unflatten(leaves[index] for index in range(structure.num_leaves))
