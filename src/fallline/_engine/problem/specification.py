@@ -16,6 +16,7 @@ from ..._deprecated import serve_old_names
 from ...core.arrays import inputs, trees
 from ...core.errors import InputError, check_flag
 from ...core.models import without_tensors
+from ...core.models._missed_terms import choose_derivatives
 from ...core.models._torch_call import TorchCall
 from ...core.models.torch_problem import TorchProblem
 from ...core.objectives.constrained import Constrained
@@ -66,7 +67,8 @@ class ProblemSpec:
         lower, upper, fixed = without_tensors((self.lower, self.upper, self.fixed))
         start = call.problem.start
         constraints = self.bind_constraints()
-        return ProblemSpec(call.problem, start, (), False, constraints, lower, upper, fixed, self.may_clip_start)
+        problem = choose_derivatives(call.problem, lambda x: clip_to_bounds(x, *flat_bounds(lower, upper, x)))
+        return ProblemSpec(problem, start, (), False, constraints, lower, upper, fixed, self.may_clip_start)
 
     def bind_constraints(self) -> object:
         """Return the constraints as a list, in which the functions that need `args` have them already."""
