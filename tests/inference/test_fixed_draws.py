@@ -110,3 +110,27 @@ def test_a_copy_with_other_parameters_draws_from_them():
     found = fit(model, guides.AutoNormal(model), Y)
     moved = dataclasses.replace(found, params=found.params | {"size_auto_loc": np.full(2, 5.0)})
     assert np.log(moved.sample(1000)["size"]).mean(axis=0) == pytest.approx(5, abs=0.1)
+
+
+@pytest.mark.slow
+def test_a_models_own_noise_is_averaged_although_it_has_no_effect_at_the_start():
+    def model(y):
+        gain = jax.numpy.where(jax.random.bernoulli(numpyro.prng_key()), 3.0, 1.0)
+        numpyro.sample("y", dist.Normal(gain * numpyro.sample("mean", dist.Normal(0, 10))), obs=y)
+
+    guide = guides.AutoNormal(model, init_loc_fn=numpyro.infer.init_to_mean)
+    found = fit(model, guide, np.full(40, 2.0, np.float32), steps=600)
+    assert found.params["mean_auto_loc"] == pytest.approx(2.0 * 2 / 5, abs=0.06)  # y E[gain] / E[gain²]
+
+
+@pytest.mark.slow
+def test_a_scan_that_only_passes_its_key_on_keeps_the_fixed_draws():
+    from numpyro.contrib.control_flow import scan
+
+    def model(y):
+        drift = numpyro.sample("drift", dist.Normal(0, 10))
+        scan(lambda last, value: (numpyro.sample("y", dist.Normal(last + drift), obs=value), None), 0.0, y)
+
+    found = fit(model, guides.AutoNormal(model), 2 * jax.numpy.arange(1.0, 21.0))
+    assert found.status.algorithm_ids == ("deterministic-advi",)
+    assert found.params["drift_auto_loc"] == pytest.approx(2, abs=0.02)

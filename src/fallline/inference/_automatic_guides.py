@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Protocol
 
 import jax
 import jax.numpy as jnp
@@ -11,7 +12,6 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ..core.arrays import trees
-from ..core.arrays._keys import split_keys
 from ..core.checkpoints._revisions import revision_of_run
 from ..core.checkpoints.checkpoint import Checkpoint
 from ..core.compilation.compiling import AdaptiveEffortJit
@@ -21,6 +21,7 @@ from ..core.results.status import NO_STOPPING_RULE, Ending, Status
 from ..core.running._host_loop import run_host_loop
 from ..core.running.options import LoopOptions
 from ..core.running.progress import compile_clock
+from ..core.tracing._private_jax import find_used_inputs
 from ..parts.generators import generator
 from ._fixed_draws import BATCH_DRAWS, FixedDraws, NormalFit
 from ._parameters import Constraints, Parameters, call_once, constrain_once, unconstrain, with_params
@@ -31,15 +32,22 @@ from .objectives import Program
 if TYPE_CHECKING:
     from numpyro.infer.autoguide import AutoGuide
 
-    # Saved fits name this class and its module, so it cannot move.
-    from .programmable_vi import _Programs  # pyright: ignore[reportPrivateUsage]
-
 __all__ = ["FIXED_DRAWS", "allows_fixed_draws", "fit_on_fixed_draws", "is_automatic_normal", "set_up_guide"]
 
 FIXED_DRAWS = "deterministic-advi"
 _MAX_FULL_COVARIANCE = 100  # latent values; fixed draws must outnumber them, which costs too much beyond
 
 _call_often = AdaptiveEffortJit(lambda function, *args: function(*args))
+
+
+class _Programs(Protocol):
+    """What a fit on fixed draws needs of the user's model, guide and data."""
+
+    @property
+    def guide(self) -> Program: ...
+    def evaluate_objective(self) -> Array: ...
+    def find_subsampling(self, params: Parameters, key: Array) -> float: ...
+    def trace_user_function(self, function: Callable[..., PyTree], *args: PyTree) -> Traced: ...
 
 
 def is_automatic_normal(guide: Program) -> bool:
@@ -88,15 +96,14 @@ def fit_on_fixed_draws(
 
     batch = np.tile(mean, (BATCH_DRAWS, 1))
     traced = programs.trace_user_function(jax.vmap(jax.value_and_grad(potential), (0, None)), batch, key)
+    *_, uses_key = find_used_inputs(traced.program.jaxpr)
+    if uses_key:  # A model with noise of its own, such as dropout, has no fixed density.
+        return None
+
     traced = jax.device_put(traced)
     seed = int(generator(key, "fit").integers(2**31))
     method = FixedDraws(lambda points: _call_often(traced, points.astype(mean.dtype), key), mean.dtype, seed)
     start = method.start(mean.astype(float), factor.astype(float))
-
-    # A model with noise of its own, such as dropout, has no fixed density.
-    batch[:] = start.mean
-    if not np.array_equal(*(_call_often(traced, batch, other_key)[0] for other_key in split_keys(key, 2))):
-        return None
 
     def to_unconstrained(mean: Array, factor: Array) -> Parameters:
         return {name: unconstrain(value, constraints[name]) for name, value in as_params(mean, factor).items()}

@@ -14,6 +14,7 @@ from typing import Protocol, TypeGuard, runtime_checkable
 import jax
 import jax.extend.core as jex
 from jax.extend.backend import register_backend_factory
+from jax.interpreters import partial_eval
 
 from ..errors import FalllineError
 
@@ -21,6 +22,7 @@ __all__ = [
     "has_started_backend",
     "CALLBACK_LOGGER",
     "FlatCallback",
+    "find_used_inputs",
     "is_debug_callback",
     "is_described_by_text",
     "is_error_check",
@@ -53,6 +55,12 @@ def is_described_by_text(value: object) -> bool:
     """Whether a parameter of an equation has one of the private classes that print all that they hold."""
     cls = type(value)
     return cls.__module__.startswith("jax.") and cls.__name__ in ("UnspecifiedValue", "AbstractMesh", "FTTuple")
+
+
+def find_used_inputs(jaxpr: jex.Jaxpr) -> list[bool]:
+    """Tell for each input of a program whether an output depends on it, also through inner calls and scans."""
+    _, is_used = partial_eval.dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))
+    return is_used
 
 
 @contextlib.contextmanager
