@@ -1,5 +1,6 @@
 """`solve missing-entries` on tables that are not of low rank, and on ratings in long form."""
 
+import csv
 import json
 
 import numpy as np
@@ -207,3 +208,26 @@ def test_a_table_gets_the_answer_of_the_imputer(run):
     assert run("resume", "run", "--out", "again").code == 0 and pd.read_csv("again/completed.csv").equals(filled)
     with np.load("out/point.npz") as point:
         assert point["left"].shape[0] == 96 and point["right"].shape[0] == 4
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(("delimiter", "mark"), [(",", "."), (";", ",")])
+def test_only_the_gaps_of_a_table_change(run, folder, delimiter, mark):
+    header = ["zip", "items", "town  name", "order", "change", "share", "note"]
+    rows = [
+        [f"0{2100 + 37 * i % 90}", str(i + 1), f"Bad  Ort {'abc'[i % 3]}", f"112233445566778{801 + i**2}"]
+        + [f"-{2 * i + 2}{mark}50", f"{i + 10}%", "NA" if i % 2 else "=A1"]
+        for i in range(14)
+    ]
+    rows[3][4] = rows[5][5] = rows[7][0] = ""
+    (folder / "orders.csv").write_text("\n".join(map(delimiter.join, [header, *rows])))
+
+    result = run("solve", "missing-entries", "--data", "orders.csv", "--out", "out")
+
+    found_header, *found = csv.reader((folder / "out" / "completed.csv").read_text().splitlines())
+    change, share = found[3][4], found[5][5]
+    assert mark in change and float(change.replace(mark, ".")) == pytest.approx(-8.5, abs=1)
+    assert float(share.removesuffix("%").replace(mark, ".")) == pytest.approx(15, abs=1) and share.endswith("%")
+    found[3][4] = found[5][5] = ""
+    assert [found_header, *found] == [header, *([cell.replace("=", "'=") for cell in row] for row in rows)]
+    assert "codes in zip are not filled in" in " ".join(result.out.split())

@@ -107,3 +107,99 @@ def test_each_column_of_a_table_is_forecast(tmp_path):
     found = fl.load(tmp_path / "forecasts")
     assert list(found) == ["a", "b"] and found.success and list(found.to_frame().index) == list(HOURS[20:23])
     np.testing.assert_array_equal(found.median()[:, 1], forecast(NOISE[20:40], 3, lags=1).median())
+
+
+DAYS = pd.date_range("2024-03-01 09:00", periods=42, tz="Europe/Berlin")  # Summer time begins on the 31st.
+LOCAL_DAYS = DAYS.tz_localize(None)
+KINDS = {
+    "arrow": LOCAL_DAYS.astype("timestamp[s][pyarrow]"),
+    "arrow with a zone": DAYS.astype("timestamp[us, tz=Europe/Berlin][pyarrow]"),
+    "arrow days": pd.Index(DAYS.date, dtype="date32[pyarrow]"),
+    "arrow text": pd.Index(LOCAL_DAYS.astype(str), dtype="string[pyarrow]"),
+    "offsets as text": pd.Index([day.isoformat() for day in DAYS]),
+    "offsets in another format": DAYS.strftime("%d.%m.%Y %H:%M %z"),
+    "offsets as objects": pd.Index([pd.Timestamp(day.isoformat()) for day in DAYS], dtype=object),
+    "objects": pd.Index(DAYS.to_pydatetime(), dtype=object),
+    "dates": pd.Index(DAYS.date),
+    "categories": pd.CategoricalIndex(DAYS),
+    "periods": LOCAL_DAYS.to_period("D"),
+    "intervals": pd.IntervalIndex.from_arrays(DAYS, DAYS + pd.Timedelta("1h")),
+    "durations": LOCAL_DAYS - LOCAL_DAYS[0],
+}
+
+
+@pytest.mark.parametrize("is_column", [False, True])
+@pytest.mark.parametrize("kind", KINDS)
+def test_each_kind_of_time_orders_a_series(kind, is_column):
+    table = pd.DataFrame({"when": KINDS[kind], "y": 5 * np.arange(42) + NOISE[:42]}).drop([20, 41])[::-1]
+    found = forecast(table if is_column else table.set_index("when"), lags=1, draws=100)["y"]
+    assert found.median() == pytest.approx(205, abs=4) and len(found.record) == 41
+    label = str(found.to_frame().index[0])
+    assert label.startswith("41 days" if kind == "durations" else "2024-04-11")
+    assert "09:00" in label or kind in ("arrow days", "dates", "periods", "durations")
+
+
+def as_weeks(start, count):
+    calendar = pd.date_range(start, periods=count, freq="W-MON").isocalendar().astype(int)
+    return (100 * calendar["year"] + calendar["week"]).to_numpy()
+
+
+COUNTERS = {
+    "weeks": as_weeks("2021-01-04", 106),
+    "weeks after a week 53": as_weeks("2020-06-01", 60),
+    "weeks before a week 53": as_weeks("2019-10-07", 66),
+    "weeks of two-digit years": as_weeks("2021-06-07", 60) - 200_000,
+    "weeks as decimals": as_weeks("2021-06-07", 60) / 100,
+    "quarters": np.add.outer(10 * np.arange(2010, 2021), [1, 2, 3, 4]).ravel()[:-3],
+    "days of the year": pd.date_range("2020-11-01", periods=90).strftime("%Y%j").astype(int),
+    "hours of dates": pd.date_range("2021-01-30", periods=80, freq="h").strftime("%Y%m%d%H").astype(int),
+    "half hours": np.add.outer(100 * np.arange(6, 22), [0, 30]).ravel(),
+    "plain numbers": np.arange(60, 160),
+}
+
+
+@pytest.mark.parametrize("kind", COUNTERS)
+def test_a_counter_has_no_gap_at_its_carry(kind):
+    index = pd.Index(COUNTERS[kind], name="week")
+    series = pd.Series(5 * np.arange(len(index)) + NOISE[: len(index)], index)[:-2]
+    for y in (series, series.drop(index[7])):
+        found = forecast(y, 2, lags=1, draws=100)
+        assert len(found.record) == len(series) and list(found.times) == list(index)
+
+
+def test_a_gap_among_plain_numbers_is_no_carry():
+    steps = pd.Index([*range(1, 90), *range(101, 150)], name="step")
+    assert len(forecast(pd.Series(NOISE[:138], steps), lags=1, draws=100).record) == 149
+
+
+def test_columns_of_years_and_weeks_make_times():
+    years, weeks = np.divmod(as_weeks("2021-06-07", 41), 100)
+    table = pd.DataFrame({"year": years, "week": weeks, "sales": 5 * np.arange(41) + NOISE[:41]})
+    (ahead,) = forecast(table[:-1][::-1], lags=1, draws=100).values()
+    assert ahead.median() == pytest.approx(200, abs=4) and ahead.times[-1] == 100 * years[-1] + weeks[-1]
+
+
+def test_local_hours_stay_when_summer_time_begins(tmp_path):
+    hours = (DAYS[:30].tz_localize(None).to_numpy()[:, None] + np.arange(3).astype("m8[h]")).ravel()
+    series = pd.Series(np.arange(90) + NOISE[:90], pd.DatetimeIndex(hours).tz_localize("Europe/Berlin"))
+    fl.save(tmp_path / "forecast", forecast(series, 3, lags=1, draws=100))
+    times = fl.load(tmp_path / "forecast").to_frame().index
+    assert times.hour.tolist() == [9, 10, 11] and str(times.tz) == "Europe/Berlin"
+
+    months = pd.date_range("2020-01-01 09:30", periods=31, freq="MS")
+    assert forecast(pd.Series(NOISE[:30], months[:30]), lags=1, draws=100).times[-1] == months[-1]
+
+
+@pytest.mark.parametrize(
+    "index",
+    [
+        HOURS[:24].time,
+        pd.Index(np.arange(24) % 12 + 1, name="month"),
+        [f"FY{year}" for year in range(2000, 2024)],
+        [*HOURS[:23].astype(str), "soon"],
+        pd.MultiIndex.from_product([["north"], HOURS[:24]]),
+    ],
+)
+def test_an_index_that_only_looks_like_time_gets_a_warning(index):
+    with pytest.warns(UserWarning, match="not understood as times"):
+        forecast(pd.Series(NOISE[:24], index), lags=1, draws=100)

@@ -10,6 +10,7 @@ from typing import Literal
 from .._deprecated import serve_old_names
 
 __all__ = [
+    "CODE_PATTERN",
     "DAYS_PATTERN",
     "HORIZONTAL_RULE_PATTERN",
     "MISSING_MARKS",
@@ -35,6 +36,9 @@ MISSING_MARKS = frozenset({
 
 MONTH_PATTERN = "(?:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*"
 """The pattern of an English name of a month, in lower case."""
+
+CODE_PATTERN = r"^(?:0\d+|\d{16,})$"
+"""The pattern of digits that are no quantity: they begin with a zero, or are more than a float can hold."""
 
 DAYS_PATTERN = r"\d{1,4}(?: ?d(?:ays?)?,? ?|\.)"
 """The pattern of the whole days of a duration, as Python, pandas and .NET write them."""

@@ -18,6 +18,7 @@ from .arrays import describe_array, read_arrays
 from .reading import ReadSummary, explain_os_error, format_name_list
 
 if TYPE_CHECKING:
+    from ._table_cells import TableCells
     from .table import Table
 
 __all__ = [
@@ -25,6 +26,7 @@ __all__ = [
     "LabeledMatrix",
     "extract_matrix",
     "load_matrix",
+    "split_table",
 ]
 
 _ARGUMENT = "--data"
@@ -87,6 +89,14 @@ def extract_matrix(table: Table, path: Path) -> LabeledMatrix:
 
     Missing cells are the unknown entries. Columns of `table` that share a name are renamed in place.
     """
+    matrix, _ = split_table(table, path)
+    return matrix
+
+
+def split_table(table: Table, path: Path) -> tuple[LabeledMatrix, TableCells]:
+    """Extract the matrix as `extract_matrix` does, and also return the cells from which it was read."""
+    from ._table_cells import TableCells
+
     # Selecting a name that several columns share is an error, so such a name gets the column's number appended.
     unique_names = [
         f"{name}#{number}" if name in table.duplicate_names else name for number, name in enumerate(table.names, 1)
@@ -98,25 +108,25 @@ def extract_matrix(table: Table, path: Path) -> LabeledMatrix:
     columns, row_indices, table_summary = table.select(value_names, keeps_missing=True)
     all_rows = np.column_stack(list(columns.values()))
     all_labels = [np.array(table.read_texts(name), object)[row_indices] for name in label_names]
-    matrix, labels = _drop_spacer_rows(all_rows, all_labels)
+    is_kept = ~_find_spacer_rows(all_rows, all_labels)
+    matrix = all_rows[is_kept]
 
     entries = _extract_known_entries(path, matrix)
     matrix_summary = dataclasses.replace(table_summary, content=_describe_entries(entries), rows=len(matrix))
-    return LabeledMatrix(
+    labeled = LabeledMatrix(
         entries,
         read_summary=matrix_summary.with_notes(*_explain_labels(table, label_names)),
         header=_list_headings(table, [*label_names, *value_names]),
-        labels=tuple(column.tolist() for column in labels),
+        labels=tuple(column[is_kept].tolist() for column in all_labels),
     )
+    return labeled, TableCells(table, row_indices[is_kept], value_names)
 
 
-def _drop_spacer_rows(matrix: np.ndarray, labels: list[np.ndarray]) -> tuple[np.ndarray, list[np.ndarray]]:
-    """Drop the rows that have neither a label nor an entry. A matrix without columns of labels keeps all rows."""
+def _find_spacer_rows(matrix: np.ndarray, labels: list[np.ndarray]) -> np.ndarray:
+    """Mark the rows that have neither a label nor an entry. A matrix without columns of labels has none."""
     if not labels:
-        return matrix, labels
-    has_label = np.any([column != "" for column in labels], axis=0)
-    is_filled = has_label | ~np.isnan(matrix).all(axis=1)
-    return matrix[is_filled], [column[is_filled] for column in labels]
+        return np.zeros(len(matrix), bool)
+    return np.all([column == "" for column in labels], axis=0) & np.isnan(matrix).all(axis=1)
 
 
 def _list_headings(table: Table, names: list[str]) -> list[str] | None:

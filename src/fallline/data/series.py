@@ -10,6 +10,7 @@ import numpy as np
 
 from .._deprecated import serve_old_names
 from ..core.errors import InputError
+from ._counters import find_counter
 from .arrow import pa
 from .cells import MAX_INSPECTED_COLUMNS
 from .dates import SECONDS_PER_UNIT, format_dates, months_if_monthly, read_dates
@@ -372,8 +373,14 @@ def _choose_time_scale(times: np.ndarray) -> _TimeScale:
     """
     are_dates = times.dtype.kind == "M"
     if not are_dates:
-        return _scale_of_compact_dates(times) or _TimeScale(times, "step", to_times=lambda ticks: ticks)
+        return _scale_of_compact_dates(times) or _scale_of_numbers(times)
     days = times.astype("datetime64[D]")
+
+    # Months and weekdays are counted in whole days, and keep a time of day that all share.
+    time_of_day = times[0] - days[0]
+    if time_of_day and np.all(times - days == time_of_day):
+        scale = _choose_time_scale(times - time_of_day)
+        return scale._replace(to_times=lambda ticks: scale.to_times(ticks) + time_of_day)
 
     months = months_if_monthly(times) if len(times) > 1 else None
     if months is not None:
@@ -396,6 +403,13 @@ def _choose_time_scale(times: np.ndarray) -> _TimeScale:
             weekdays, "weekday", to_times=lambda ticks: np.busday_offset(days[0], ticks).astype(times.dtype)
         )
     return _TimeScale(times.astype(np.int64), "microsecond", to_times=lambda ticks: ticks.astype("datetime64[us]"))
+
+
+def _scale_of_numbers(numbers: np.ndarray) -> _TimeScale:
+    counter = find_counter(numbers)
+    if counter is None:
+        return _TimeScale(numbers, "step", to_times=lambda ticks: ticks)
+    return _TimeScale(counter.to_ticks(numbers), "step", lambda ticks: counter.to_numbers(ticks).astype(numbers.dtype))
 
 
 def _scale_of_compact_dates(numbers: np.ndarray) -> _TimeScale | None:

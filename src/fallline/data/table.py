@@ -442,6 +442,19 @@ class Table:
         distinct_texts = np.array([_clean_text(text) for text in encoded.dictionary.to_pylist()], object)
         return distinct_texts[encoded.indices.to_numpy()].tolist()
 
+    def get_cells(self, name: str) -> ChunkedArray:
+        """Return a column as the file has it, without the spaces and quotes around its cells."""
+        return self._columns[self.column_position(name)]
+
+    def get_headings(self) -> list[str] | None:
+        """Return the names of the columns as the user gave them or the file has them, or None if there are none."""
+        if self.options.columns is not None:
+            return self.names
+        if self.layout.header is None:
+            return None
+        cells = [*self.layout.header.cells, *[""] * self._grid_width]
+        return [cells[index].strip() for index in self._grid_indices]
+
     def check_times_unambiguous(self, name: str) -> None:
         """Refuse times such as 1:30 whose unit is in doubt. A caller that needs only their order need not check."""
         dates = self.read_dates(name)

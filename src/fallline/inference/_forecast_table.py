@@ -4,28 +4,38 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Hashable, Iterator, Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 import numpy as np
+from numpy.typing import ArrayLike
 
 from ..core.errors import InputError
 from ..core.results._outcome import Outcome, escape_unprintable
+from ._timeline import find_time_columns
 
 if TYPE_CHECKING:
     import pandas as pd
 
-    from .forecasting import Forecast
-
 __all__ = ["Forecasts", "forecast_columns"]
 
 
+class _ColumnForecast(Protocol):
+    @property
+    def success(self) -> bool: ...
+    def median(self) -> ArrayLike: ...
+    def to_frame(self, level: float) -> pd.DataFrame: ...
+
+
+_Forecast = TypeVar("_Forecast", bound=_ColumnForecast)
+
+
 @dataclasses.dataclass(frozen=True, eq=False)
-class Forecasts(Outcome, Mapping[Hashable, "Forecast"]):
+class Forecasts(Outcome, Mapping[Hashable, _Forecast], Generic[_Forecast]):
     """The `Forecast` of each column of a data frame, by its name."""
 
-    columns: dict[Hashable, Forecast]
+    columns: dict[Hashable, _Forecast]
 
-    def __getitem__(self, name: Hashable) -> Forecast:
+    def __getitem__(self, name: Hashable) -> _Forecast:
         return self.columns[name]
 
     def __iter__(self) -> Iterator[Hashable]:
@@ -53,15 +63,11 @@ class Forecasts(Outcome, Mapping[Hashable, "Forecast"]):
         return "\n\n".join(f"{escape_unprintable(str(name))}\n{forecast}" for name, forecast in self.items())
 
 
-def forecast_columns(table: pd.DataFrame, forecast: Callable[[pd.Series], Forecast]) -> Forecasts:
-    """Forecast each column by itself. A column of dates serves as the index, or else those of years and months."""
+def forecast_columns(table: pd.DataFrame, forecast: Callable[[pd.Series], _Forecast]) -> Forecasts[_Forecast]:
+    """Forecast each column by itself. The columns that give the time serve as the index."""
     if table.empty or not table.columns.is_unique:
         raise InputError("y", got="an empty table, or repeated names", expected="a column with its own name per series")
-    dates = [name for name, dtype in table.dtypes.items() if dtype.kind == "M"][:1]
-    names = {str(name).lower(): name for name in table.columns}
-    if not dates and "year" in names and table.index.dtype.kind in "iu":
-        parts = ("year", "month", "day") if "month" in names else ("year", "quarter")
-        dates = [names[part] for part in parts if part in names]
+    dates = find_time_columns(table)
     forecasts = {}
     for name, column in (table.set_index(dates) if dates else table).items():
         try:

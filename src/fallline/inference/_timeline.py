@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import re
+from collections.abc import Hashable
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -16,10 +18,15 @@ from ._smoothing import Series
 if TYPE_CHECKING:
     import pandas as pd
 
-__all__ = ["Timeline", "as_local_times", "fill_gaps", "read_timeline"]
+    from ..data._pandas_times import Times
+
+__all__ = ["Timeline", "fill_gaps", "find_time_columns", "read_timeline"]
 
 _MAX_REPEATED = 0.01  # of the dates. The end of summer time repeats an hour; more means that series are stacked.
 _USUAL_YEARS = range(1700, 2101)  # Row numbers seldom lie only here.
+_MIN_UNWRAPPED_NUMBER = 1000  # Smaller numbers that are out of order may start anew, as the days of a month do.
+_LABEL_LIKE_TIME = re.compile(r"(?i)\d:\d\d|\d[-/.]\d+[-/.]\d|^\D{0,9}(\d\d?\D+)?(1[7-9]|20)\d\d(\D{0,3}\d\d?)?$")
+_DAY = np.timedelta64(1, "D")
 _LEVEL_WEIGHT = 0.05  # of plain differences beside seasonal ones: they decide only a phase that was never observed
 
 
@@ -33,15 +40,14 @@ class Timeline(NamedTuple):
 
 def read_timeline(y: ArrayLike, steps: int) -> Timeline:
     """Read a series from its first known value to its last, by its index if that holds times."""
-    index = _find_times(y)
+    times = _find_times(getattr(y, "index")) if hasattr(y, "iloc") else None  # noqa: B009
     is_missing = False
     with contextlib.suppress(TypeError, ValueError):  # The conversion below names what is no number.
         is_missing = np.isnan(as_numpy(y))
     numbers = np.where(is_missing, 0, as_numpy(y)) if np.any(is_missing) else y
     values = np.where(is_missing, np.nan, as_float64("y", numbers, "a series of numbers, of shape (n,)", ndim=1))
-    if index is not None:
-        values = values[index.argsort()]
-        index = index.sort_values()
+    order = np.arange(len(values)) if times is None else times.stamps.argsort()
+    values = values[order]
 
     known = np.flatnonzero(~np.isnan(values))
     if not len(known):
@@ -50,87 +56,112 @@ def read_timeline(y: ArrayLike, steps: int) -> Timeline:
         return Timeline(values[known])
     if known[-1] < len(values) - 1:
         warn_user("y ends with missing values, so the forecast begins at the first of them")
-    if index is not None:
-        return _place_on_grid(values[known], index[known], steps)
+    if times is not None:
+        return _place_on_grid(values[known], times.stamps[order[known]], times.clock[order[known]], steps)
     if np.ptp(known) >= 2 * len(known):
         raise InputError("y", got=f"{len(known)} known values among {len(values)}", expected="at least half")
     return Timeline(values[known[0] : known[-1] + 1])
 
 
-def _find_times(y: ArrayLike) -> pd.Index | None:
-    """Return the index of a series if it has dates, or ordered numbers with a name such as `year`."""
-    if not hasattr(y, "iloc"):
-        return None
+def find_time_columns(table: pd.DataFrame) -> list[Hashable]:
+    """Return the name of the first column of dates or durations, or else those of the years and their parts."""
+    from ..data._pandas_times import read_times
+    from ..data.numbers import AmbiguousError
+
+    for name, column in table.items():
+        try:
+            times = read_times(column)
+        except AmbiguousError:  # As an index, the column gets a warning.
+            return [name]
+        is_text_of_numbers = all(isinstance(cell, str) and cell.isdigit() for cell in column.head())
+        if times is not None and not is_text_of_numbers:
+            return [name]
+
+    names = {str(name).lower(): name for name in table.columns}
+    if "year" not in names or table.index.dtype.kind not in "iu":
+        return []
+    parts = ("month", "day") if "month" in names else ("quarter",) if "quarter" in names else ("week",)
+    return [names[part] for part in ("year", *parts) if part in names]
+
+
+def _find_times(index: pd.Index) -> Times | None:
+    """Read an index of times, or of numbers with a name such as `year`. Warn if it only looks like one."""
     import pandas as pd
 
+    from ..data._pandas_times import Times, read_times
+    from ..data.numbers import AmbiguousError
     from ..data.series import TIME_NAME
 
-    index = getattr(y, "index")  # noqa: B009
     if isinstance(index, pd.MultiIndex):
         index = _join_date_parts(index)
-    if index.inferred_type in ("date", "datetime", "string"):
-        with contextlib.suppress(ValueError):
-            index = pd.to_datetime(index, format="ISO8601")
-    if index.inferred_type == "string":
-        index = _parse_dates(index)
-    if isinstance(index, pd.DatetimeIndex | pd.PeriodIndex):
-        if index.hasnans:
+    try:
+        times = read_times(index)
+    except AmbiguousError:
+        warn_user("the dates of y are ignored, since day and month may be swapped; convert them by pandas.to_datetime")
+        return None
+    if times is not None:
+        if times.stamps.hasnans:
             raise InputError("y", got="NaT in the index", expected="a date for each value")
-        return index
-    are_years = index.dtype.kind in "iu" and index.is_unique and index.isin(_USUAL_YEARS).all()
-    if are_years and index.name is None and len(index) > 1 and index.is_monotonic_decreasing:
-        warn_user("the index of y is read as years, the newest first; if it numbers rows, pass y.to_numpy()")
-        return index
-    is_ordered = index.is_unique and (index.is_monotonic_increasing or index.is_monotonic_decreasing)
-    return index if index.dtype.kind in "iuf" and is_ordered and TIME_NAME.fullmatch(str(index.name)) else None
+        return times._replace(stamps=times.stamps.rename(index.name))
+
+    has_time_name = any(TIME_NAME.fullmatch(str(name).replace("_", " ")) for name in index.names)
+    labels = np.asarray(index)
+    if labels.dtype.kind in "iuf" and index.is_unique and not index.hasnans and len(index) > 1:
+        are_falling_years = (
+            labels.dtype.kind != "f" and index.isin(_USUAL_YEARS).all() and index.is_monotonic_decreasing
+        )
+        if are_falling_years and index.name is None:
+            warn_user("the index of y is read as years, the newest first; if it numbers rows, pass y.to_numpy()")
+            return Times(pd.Index(labels), labels)
+        is_ordered = index.is_monotonic_increasing or index.is_monotonic_decreasing
+        if has_time_name and (is_ordered or labels.min() > _MIN_UNWRAPPED_NUMBER):
+            return Times(pd.Index(labels, name=index.name), labels)
+
+    if len(index) > 1 and (has_time_name or any(map(_looks_like_time, np.ravel(np.array(labels[0], object))))):
+        warn_user(
+            f"the index of y, which begins with {labels[0]}, is not understood as times, so its values are taken in "
+            "their order, oldest first; convert it by pandas.to_datetime, or pass y.to_numpy()"
+        )
+    return None
+
+
+def _looks_like_time(label: object) -> bool:
+    return not isinstance(label, int | float) and bool(_LABEL_LIKE_TIME.search(str(label)))
 
 
 def _join_date_parts(index: pd.MultiIndex) -> pd.Index:
-    """Write levels of years, months or quarters, and perhaps days as text. Return any other index unchanged."""
-    if index.nlevels == 1 or not index.get_level_values(0).isin(_USUAL_YEARS).all():
+    """Join levels of years and their weeks, quarters, or months and days. Return any other index unchanged."""
+    first_level = index.get_level_values(0)
+    if index.nlevels == 1:
+        return first_level
+    if not first_level.isin(_USUAL_YEARS).all():
         return index
-    has_quarters = index.nlevels == 2 and set(index.get_level_values(1)) == {1, 2, 3, 4}
+    parts = index.get_level_values(1)
+    if index.nlevels == 2 and str(parts.name).lower() == "week" and parts.dtype.kind in "iu":
+        return (100 * first_level.astype(int) + parts.astype(int)).rename("week")
+    has_quarters = index.nlevels == 2 and set(parts) == {1, 2, 3, 4}
     separator = " q" if has_quarters else " "
     return index.map(lambda parts: separator.join(map(str, parts)))
 
 
-def _parse_dates(labels: pd.Index) -> pd.Index:
-    """Read labels as the dates of a file are read. Return them unchanged unless all are dates."""
+def _place_on_grid(values: Series, index: pd.Index, clock: np.ndarray, steps: int) -> Timeline:
+    """Spread values with sorted times, as in `Times`, over evenly spaced times. Values at one time are averaged."""
     import pandas as pd
 
-    from ..data.arrow import pa
-    from ..data.dates import read_dates
-    from ..data.numbers import AmbiguousError
-
-    try:
-        dates = read_dates(pa.chunked_array([[str(label) for label in labels]], pa.string()), order=None)
-    except AmbiguousError:
-        warn_user("the dates of y are ignored, since day and month may be swapped; convert them by pandas.to_datetime")
-        return labels
-    if dates is None or dates.clock or np.isnat(dates.values).any():
-        return labels
-    return pd.DatetimeIndex(dates.values, name=labels.name)
-
-
-def _place_on_grid(values: Series, index: pd.Index, steps: int) -> Timeline:
-    """Spread values with sorted times over evenly spaced times. Values at one time are averaged."""
-    import pandas as pd
-
+    from ..data._pandas_times import as_local_times
     from ..data.series import fit_time_grid
 
     if index.duplicated().mean() > _MAX_REPEATED:
         got = f"several values at {index[index.duplicated()][0]}"
         raise InputError("y", got, expected="one for each time: sum them, or give each series a column")
 
-    # Across a change to summer time, hours are evenly spaced in UTC, and days on the local clock.
-    stamps = index
+    stamps = clock.astype(np.int64) if isinstance(index, pd.TimedeltaIndex) else clock
     zone = getattr(index, "tz", None)
     if isinstance(index, pd.DatetimeIndex) and zone is not None:
-        in_utc = index.tz_convert("UTC")
-        follows_local_clock = len(set(index.time)) < max(len(set(in_utc.time)), 2)
-        stamps = index if follows_local_clock else in_utc
+        in_utc = as_local_times(index.tz_convert("UTC"))
+        stamps = clock if _follows_local_clock(clock, in_utc) else in_utc
 
-    distinct, groups = np.unique(as_local_times(stamps), return_inverse=True)
+    distinct, groups = np.unique(stamps, return_inverse=True)
     grid = fit_time_grid(distinct)
     if not grid.is_even:
         warn_user("the times of y are not evenly spaced; its values are taken as if they were")
@@ -139,21 +170,26 @@ def _place_on_grid(values: Series, index: pd.Index, steps: int) -> Timeline:
 
     all_times = grid.to_times(np.arange(len(spread) + steps))
     all_times[grid.positions] = distinct
-    times = pd.Index(all_times)
+    times = pd.Index(all_times.astype(clock.dtype) if isinstance(index, pd.TimedeltaIndex) else all_times)
     if isinstance(index, pd.PeriodIndex):
         times = pd.PeriodIndex(times, freq=index.freq)
     elif zone is not None:
-        local = pd.DatetimeIndex(times).tz_localize(zone if stamps is index else "UTC", True, "shift_forward")
+        local = pd.DatetimeIndex(times).tz_localize(zone if stamps is clock else "UTC", True, "shift_forward")
         times = local.tz_convert(zone)
     return Timeline(spread, times.rename(index.name), grid.periods)
 
 
-def as_local_times(index: pd.Index) -> np.ndarray:
-    """Convert an index to NumPy's numbers or dates, which have no time zone."""
-    import pandas as pd
+def _follows_local_clock(clock: np.ndarray, in_utc: np.ndarray) -> bool:
+    """Tell whether times keep their local hours, as days and opening hours do when summer time begins.
 
-    stamps = index.to_timestamp() if isinstance(index, pd.PeriodIndex) else index
-    return np.asarray(stamps.tz_localize(None).as_unit("us") if isinstance(stamps, pd.DatetimeIndex) else stamps)
+    Times that run around the clock stay evenly spaced in UTC instead.
+    """
+    local_hours, utc_hours = (np.unique(times - times.astype("datetime64[D]")) for times in (clock, in_utc))
+    if len(local_hours) != len(utc_hours):
+        return len(local_hours) < len(utc_hours)
+    longest_pause = np.diff(local_hours, append=local_hours[0] + _DAY).max()
+    pauses_daily = longest_pause > np.median(np.diff(in_utc)) and np.ptp(in_utc) >= _DAY
+    return len(local_hours) == 1 or bool(pauses_daily)
 
 
 def fill_gaps(y: Series, period: int = 1) -> Series:

@@ -61,7 +61,7 @@ from ._smoothing import (
     find_likely_period,
     sample_model_forecasts,
 )
-from ._timeline import Timeline, as_local_times, fill_gaps, read_timeline
+from ._timeline import Timeline, fill_gaps, read_timeline
 from .calendar_terms import Terms
 from .predictive import FrozenDistribution, Predictive, check_num_draws, compute_interval_tails
 
@@ -193,10 +193,14 @@ class Forecast(Censored, Result):
 
     def plot(self, level: float = 0.9) -> Figure:
         """Draw the end of the series, the median and the interval of this level, and return Matplotlib's figure."""
+        from ..data._pandas_times import as_local_times
+
         limits = self.interval(level)
         figure = open_figure(7.2, 3.2)
         times = None if self.times is None else as_local_times(self.times)
         label = "step" if self.times is None else str(self.times.name or "time")
+        if times is not None and times.dtype.kind == "m":
+            times, label = times / np.timedelta64(1, "s"), f"{label} in seconds"
         draw_fan_chart(figure.subplots(), "", self.record, self.x, {f"{100 * level:g}%": limits}, times, label)
         return figure
 
@@ -263,7 +267,7 @@ def forecast(  # pyright: ignore[reportOverlappingOverload]
     draws: int = 10_000,
     key: PRNGKeyArray | int = 0,
     paper: bool = False,
-) -> Forecasts: ...
+) -> Forecasts[Forecast]: ...
 @overload
 def forecast(
     y: ArrayLike,
@@ -288,7 +292,7 @@ def forecast(
     draws: int = 10_000,
     key: PRNGKeyArray | int = 0,
     paper: bool = False,
-) -> Forecast | Forecasts:
+) -> Forecast | Forecasts[Forecast]:
     """Compute prediction intervals for the next values of a time series and their total, with parameter uncertainty.
 
     **Arguments:**

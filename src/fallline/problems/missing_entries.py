@@ -12,7 +12,7 @@ import functools
 import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from jaxtyping import Bool, Float
@@ -21,8 +21,9 @@ from .._deprecated import accepts_seed_at
 from ..core.errors import InputError, check_count, check_positive, is_traced, warn_user
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
-from ..data.matrices import LabeledMatrix, extract_matrix, load_matrix
+from ..data.matrices import LabeledMatrix, load_matrix, split_table
 from ..data.packaged import load_indian_pines_scene
+from ..data.reading import format_name_list
 from ..recovery.low_rank._completion import choose_column_scales
 from ..recovery.low_rank._held_out import Compression, HeldOut, choose_compression
 from ..recovery.low_rank._known_entries import KnownEntries, column_means
@@ -45,6 +46,9 @@ from ._ratings import (
     tabulate_recommendations,
 )
 from .instance import Images, Instance, OutputFile, OutputTable, as_default_float, override_termination
+
+if TYPE_CHECKING:
+    from ..data._table_cells import TableCells
 
 __all__ = ["missing_entries"]
 
@@ -100,7 +104,7 @@ def missing_entries(
     _check_fraction("known", known)
     _check_fraction("held_out", held_out)
 
-    file = _read_file(data, read, ratings)
+    file, cells = _read_file(data, read, ratings)
     readings = [] if file is None else [file.read_summary]
     requested_pairs = None
     if pairs is not None:
@@ -204,7 +208,7 @@ def missing_entries(
             warn_user("the completed matrix is too large to write: it is left @ right.T, of the factors in point.npz")
             return {}
         observed = entries if file else training._replace(values=as_default_float(training.values))
-        sheet = _tabulate_completion(x, observed, file)
+        sheet = _tabulate_completion(x, observed, cells)
         return {"completed.csv": OutputFile("the known entries, and the estimates of the others", sheet)}
 
     def driver(**options: Any) -> Solution:
@@ -250,8 +254,8 @@ def _check_fraction(name: str, value: object) -> None:
 
 def _read_file(
     data: str | None, read: Mapping[str, Any] | None, ratings: bool | str | Sequence[str] | None
-) -> LabeledMatrix | Ratings | None:
-    """Read the matrix or the list of ratings in the file `data`. Return None if there is no file.
+) -> tuple[LabeledMatrix | Ratings | None, TableCells | None]:
+    """Read the matrix or the list of ratings in the file `data`, if there is one, and the cells of a matrix's table.
 
     `read` holds the options of the table reader. `ratings` says whether a table has one (user, item, rating) per line:
     True, False, the names of these three columns, or None to guess.
@@ -260,7 +264,7 @@ def _read_file(
     if data is None or Path(str(data)).suffix.lower() in (".mtx", ".npz", ".npy"):
         if ratings:
             raise InputError("ratings", got=repr(ratings), expected="none unless --data is a table")
-        return None if data is None else load_matrix(str(data), read)
+        return None if data is None else load_matrix(str(data), read), None
 
     from ..data.table import read_table
 
@@ -268,14 +272,15 @@ def _read_file(
     table = read_table(path, read, "--data")
     rating_names = find_rating_columns(table, ratings)
     if rating_names:
-        return read_ratings(table, rating_names)
+        return read_ratings(table, rating_names), None
 
-    matrix = extract_matrix(table, path)
-    if len(matrix.entries.values) < np.prod(matrix.entries.shape):
-        return matrix
-    # A matrix without gaps may be a list of ratings that was not recognized.
-    note = "no entry is missing (--option ratings=true if the lines are user, item, rating)"
-    return matrix._replace(read_summary=matrix.read_summary.with_notes(note))
+    matrix, cells = split_table(table, path)
+    notes = []
+    if len(matrix.entries.values) == np.prod(matrix.entries.shape):  # It may be an unrecognized list of ratings.
+        notes.append("no entry is missing (--option ratings=true if the lines are user, item, rating)")
+    if cells.incomplete_code_names:
+        notes.append(f"gaps among the codes in {format_name_list(cells.incomplete_code_names)} are not filled in")
+    return matrix._replace(read_summary=matrix.read_summary.with_notes(*notes)), cells
 
 
 def _load_scene_entries() -> KnownEntries:
@@ -328,8 +333,8 @@ def _compare_with_column_means(
     return HeldOut(test.values / test_scales, predictions / test_scales, means[test.columns])
 
 
-def _tabulate_completion(x: Factors, known: KnownEntries, file: LabeledMatrix | None) -> OutputTable:
-    """Tabulate the known entries and the estimates of the others, with the labels of the file if there is one.
+def _tabulate_completion(x: Factors, known: KnownEntries, cells: TableCells | None) -> OutputTable:
+    """Tabulate the known entries and the estimates of the others, among the cells of the table if there is one.
 
     A row or column without any known entry has no estimate, and stays empty.
     """
@@ -340,9 +345,9 @@ def _tabulate_completion(x: Factors, known: KnownEntries, file: LabeledMatrix | 
     matrix[:, column_counts == 0] = np.nan
     matrix[known.rows, known.columns] = known.values
 
-    if file is None:
+    if cells is None:
         return OutputTable(None, list(matrix.T))
-    return OutputTable(file.header, [*file.labels, *matrix.T])
+    return OutputTable(cells.table.get_headings(), cells.fill_gaps(matrix))
 
 
 def _take_band(matrix: Float[np.ndarray, "pixels bands"]) -> Float[np.ndarray, "height width"]:

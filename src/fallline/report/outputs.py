@@ -15,7 +15,7 @@ from ..problems.instance import OutputFile, OutputTable
 __all__ = ["escape_spreadsheet_formula", "write_outputs", "write_sheet"]
 
 _FORMULA_START = re.compile(r"\s*[=+\-@]|[\t\r]")  # a spreadsheet runs a cell that begins like this
-_NUMBER = re.compile(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?")
+_NUMBER = re.compile(r"[-+]?[$€£¥]?[.,]?\d[\d.,]*([eE][-+]?\d+)?( ?[%$€£¥])?")  # in any usual notation
 _CELLS_PER_BLOCK = 500_000  # are converted to Python objects at once, which takes some tens of megabytes
 
 
@@ -65,7 +65,7 @@ def _as_array(column: np.ndarray | Sequence[object]) -> np.ndarray:
 
 
 def _holds_text(column: np.ndarray) -> bool:
-    return column.dtype.kind in "OU"
+    return column.dtype.kind in "OUT"
 
 
 def _convert_cells(column: np.ndarray) -> list[object]:

@@ -64,3 +64,48 @@ def test_indicators_do_not_vouch_for_each_other():
 def test_a_word_among_numbers_is_refused():
     with pytest.raises(InputError, match="'rent'"):
         LowRankImputer().fit(pd.DataFrame({"rent": ["1.5", "unknown", "2"], "size": [1, 2, 3]}))
+
+
+HOURS = np.random.default_rng(0).integers(0, 100, 120) * 24.0
+TIMES = pd.Timestamp("2020-02-01", tz="UTC").tz_convert("Europe/Berlin") + pd.to_timedelta(HOURS, unit="h")
+DAYS = TIMES.tz_convert(None)
+KINDS = {
+    "zone": TIMES,
+    "arrow": TIMES.astype("timestamp[us, tz=Asia/Tokyo][pyarrow]"),
+    "arrow days": pd.Index(DAYS.date, dtype="date32[pyarrow]"),
+    "arrow durations": (DAYS - DAYS[0]).astype("duration[s][pyarrow]"),
+    "dates": pd.Index(DAYS.date),
+    "offsets": pd.Index([pd.Timestamp(time.isoformat()) for time in TIMES], dtype=object),
+    "periods": DAYS.to_period("D"),
+}
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_time_is_filled_in_its_type_also_into_a_single_row(kind):
+    complete = pd.DataFrame({"hours": HOURS, "time": pd.Series(KINDS[kind], dtype=KINDS[kind].dtype)})
+    table = complete.assign(time=complete["time"].mask(complete.index < 3))
+    imputer = LowRankImputer()
+    filled = imputer.fit_transform(table)
+    row = imputer.transform(pd.DataFrame([{"hours": HOURS[0], "time": None}]))
+
+    pd.testing.assert_frame_equal(filled[3:], complete[3:])
+    assert row["time"].dtype == complete["time"].dtype
+    for time in (filled["time"][0], row["time"][0]):
+        assert time == complete["time"][0] or abs(time - complete["time"][0]) < pd.Timedelta(minutes=50)
+
+
+@pytest.mark.parametrize("codes", [("02100", "0815"), ("10115", "80331"), ("1" * 20, "2" * 19), ("007", "12A")])
+@pytest.mark.parametrize("dtype", [object, "string"])
+def test_codes_stay_codes(codes, dtype):
+    is_late = HOURS > 1200
+    complete = pd.DataFrame(
+        {"hours": HOURS + 9000 * is_late, "code": pd.Series(np.where(is_late, *codes), dtype=dtype)}
+    )
+    table = complete.assign(code=complete["code"].mask(complete.index < 3))
+    pd.testing.assert_frame_equal(LowRankImputer().fit_transform(table), complete)
+
+
+def test_long_integers_among_objects_keep_their_digits():
+    orders = pd.Series([None, *(10**17 + 1 + 1000 * int(hour) for hour in HOURS[1:])], dtype=object)
+    filled = LowRankImputer().fit_transform(pd.DataFrame({"hours": HOURS, "order": orders}))
+    assert filled["order"][1:].tolist() == orders[1:].tolist() and type(filled["order"][0]) is int

@@ -14,7 +14,15 @@ from ..._deprecated import serve_old_names
 from ...core.errors import join_first_names, warn_user
 from ...core.results._references import CitableEstimator
 from ...parts.scaling import column_names
-from ._column_types import Categories, encode_categories, find_categories, list_indicators, restore_types
+from ._column_types import (
+    Categories,
+    TimeSamples,
+    encode_columns,
+    find_categories,
+    find_times,
+    list_indicators,
+    restore_types,
+)
 from ._completion import choose_column_scales, draw_held_out_mask, select_normal_model
 from ._factor_model import FactorModel, compute_row_posteriors, fit_factors
 from ._held_out import HeldOut
@@ -68,8 +76,8 @@ class LowRankImputer(CitableEstimator, TableTransformer):
     entries that all have one sign keeps it: a prediction beyond 0 becomes the known entry nearest to 0. Where
     held-out entries are predicted no better than by the means of the columns, it warns and fills in about these.
 
-    Each column of a data frame keeps its type. Integers are rounded. A column of categories, words or truth values
-    gets the most probable of its 50 commonest values, and enters the model as their indicators.
+    Each column of a data frame keeps its type. Integers are rounded. A column of categories, words, codes such as
+    "02100" or truth values gets the most probable of its 50 commonest values, and enters the model as their indicators.
 
     After `fit`: `rank_`, the number of columns for the full covariance; `n_iter_`; `held_out_error_`, in standard
     deviations of the columns, or NaN for fewer than 200 known entries.
@@ -92,6 +100,7 @@ class LowRankImputer(CitableEstimator, TableTransformer):
     _nearest_to_zero: np.ndarray | float = np.nan  # for imputers that were pickled by release 0.3.0
     _shrinkage_factor: float = 1.0  # and for those of release 0.4.0
     _categories: Categories = {}  # and for those up to release 0.6.0
+    _times: TimeSamples = {}  # and for those up to release 0.7.0
 
     def __init__(self, rank: int | None = None, *, max_iter: int = 200, random_state: Seed = 0):
         self.rank = rank
@@ -104,7 +113,8 @@ class LowRankImputer(CitableEstimator, TableTransformer):
     def fit(self, X: ArrayLike, y: object = None) -> LowRankImputer:
         """Learn how the columns of `X`, of shape (n, d) with NaN for missing entries, predict each other."""
         self._categories = find_categories(X)
-        coded = self._convert_table(encode_categories(X, self._categories), reset=True)
+        self._times = find_times(X, {})
+        coded = self._convert_table(encode_columns(X, self._categories, self._times), reset=True)
 
         rng = check_settings_and_seed(self.rank, self.max_iter, self.random_state, coded.shape)
         is_empty_column = self._warn_of_empty_columns(X, coded)
@@ -230,7 +240,12 @@ class LowRankImputer(CitableEstimator, TableTransformer):
     def transform(self, X: ArrayLike) -> Table | pd.DataFrame:
         """Fill in the NaN of `X`. Each row is filled in alone, and one without a known entry gets the means."""
         check_is_fitted(self)
-        coded = self._convert_table(encode_categories(X, self._categories), reset=False)
+        times = {
+            position: sample
+            for position, sample in find_times(X, self._times).items()
+            if position not in self._categories
+        }
+        coded = self._convert_table(encode_columns(X, self._categories, times), reset=False)
         table, sources, codes = self._expand_categories(coded)
         predictions = self._predict(table)
 
@@ -238,7 +253,7 @@ class LowRankImputer(CitableEstimator, TableTransformer):
         for position in self._categories:
             classifier = self._classifiers.get(position)
             estimates[:, position] = classifier.predict(predictions[:, sources == position]) if classifier else 0
-        return restore_types(X, np.where(np.isnan(coded), estimates, coded), self._categories)
+        return restore_types(X, np.where(np.isnan(coded), estimates, coded), self._categories, times)
 
     def _predict(self, table: Table) -> Table:
         """Predict the missing entries of a table of numbers and indicators."""
