@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import TYPE_CHECKING
+import functools
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
 
@@ -21,14 +22,35 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-    from .race import Race, Row
-
 _LINE_STYLES = ("-", "--", "-.")  # take turns once the colors are used up
 _RACE_POINTS = 300  # of a curve in a race; enough for a smooth line
 _MIN_RELATIVE_VALUE = 1e-16  # values below this fraction of the largest one are rounding errors, and are not shown
 
 
-def plot_race(result: Race, lower_bound: float | None, new_figure: FigureMaker = open_figure) -> Figure:
+class _Row(Protocol):
+    @property
+    def name(self) -> str: ...
+    @property
+    def cost(self) -> float: ...
+
+
+class _Curve(Protocol):
+    @property
+    def cost(self) -> np.ndarray: ...
+
+
+class _Race(Protocol):
+    """What the plot reads of a `Race`."""
+
+    @property
+    def cost(self) -> float: ...
+    @functools.cached_property
+    def curves(self) -> Mapping[str, Sequence[_Curve]]: ...
+    def at(self, cost: np.ndarray) -> Mapping[str, np.ndarray]: ...
+    def table(self) -> Sequence[_Row]: ...
+
+
+def plot_race(result: _Race, lower_bound: float | None, new_figure: FigureMaker = open_figure) -> Figure:
     """Plot, for each solver of a race, the lowest objective value so far against the cost.
 
     A line shows the median over the random seeds, and a band their range. A dot marks where a solver stopped by itself;
@@ -71,7 +93,7 @@ def _find_lowest(values: Mapping[str, np.ndarray]) -> float:
     return float(finite.min()) if len(finite) else 0.0
 
 
-def _draw_solver(axes: Axes, row: Row, rank: int, costs: np.ndarray, values: np.ndarray) -> None:
+def _draw_solver(axes: Axes, row: _Row, rank: int, costs: np.ndarray, values: np.ndarray) -> None:
     """Plot one solver of a race: the median of `values`, of shape (seeds, costs), and a band for their range.
 
     `row` is the solver's row in the table of results, and `row.cost` the cost at which it stopped. `rank`, its position
@@ -105,7 +127,7 @@ def _draw_solver(axes: Axes, row: Row, rank: int, costs: np.ndarray, values: np.
         axes.fill_between(costs, lowest, highest, color=color, alpha=0.25, linewidth=0)
 
 
-def _choose_costs(result: Race) -> np.ndarray:
+def _choose_costs(result: _Race) -> np.ndarray:
     """Choose the costs at which the curves of a race are drawn: those of the records, or fewer if there are many."""
     recorded = [curve.cost for curves in result.curves.values() for curve in curves]
     costs = np.unique(np.append(np.concatenate(recorded), result.cost))
