@@ -50,6 +50,9 @@ def check_result(result, file):
         print(result)
 
     fl.save(file, result)
+    if not isinstance(result, fl.Fit | fl.Fits) and not hasattr(result, "_to_file"):
+        dropped = vars(result).keys() - vars(fl.load(file)).keys()
+        assert not dropped, f"solvers/saved_classes.toml lacks these fields of {type(result).__name__}"
     for other in (fl.load(file), pickle.loads(pickle.dumps(result)), copy.copy(result)):
         assert type(other) is type(result) and str(other) == text
         if isinstance(result, fl.Result):

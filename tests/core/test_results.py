@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import pickle
+import sys
 from typing import NamedTuple
 
 import equinox as eqx
@@ -211,13 +212,20 @@ def test_labels_keep_their_types(labels):
 
 
 @pytest.mark.parametrize(
-    "place", ["this:s", "fallline.__main__:main", "fallline.solvers.saving:Path", "fallline.solvers.saving:load"]
+    "place",
+    [
+        "this:s",
+        "fallline.__main__:main",
+        "fallline.solvers.saving:Path",
+        "fallline.solvers.saving:load",
+        "optax._src.alias_test:AliasTest",
+    ],
 )
 def test_a_file_names_nothing_but_records(place, tmp_path, capsys):
     write_arrays(tmp_path / "file", [], {"kind": "solution", "fields": {"object": encode([place, [], {}], [])}})
     with pytest.raises(fl.CheckpointError, match="a part of a result"):
         fl.load(tmp_path / "file")
-    assert not capsys.readouterr().out
+    assert not capsys.readouterr().out and "optax._src.alias_test" not in sys.modules
 
 
 def test_a_notebook_shows_a_certificate_in_words(tmp_path):

@@ -342,8 +342,6 @@ class VariationalFit(Result):
     def _from_file(self) -> VariationalFit:
         programs = self._programs
         vars(self)["_programs"] = dataclasses.replace(programs, objective=programs.objective or elbo())
-        if hasattr(programs.guide, "prototype_trace"):  # An automatic guide sets itself up in its first call.
-            _initial_parameters(dataclasses.replace(programs, objective=elbo(), strategies={}), jax.random.key(0))
         return self
 
     @functools.cached_property
@@ -354,6 +352,11 @@ class VariationalFit(Result):
         """Raise an `InputError` if the programs draw, or weigh their draws, otherwise than at the end of the fit."""
         with jax.core.eval_context():
             original = self._probe
+
+            # The automatic guide that was given to `load` may be new, and sets itself up in its first call.
+            if getattr(self._programs.guide, "prototype_trace", True) is None:
+                programs = dataclasses.replace(self._programs, objective=elbo(), strategies={})
+                _initial_parameters(programs, jax.random.key(0))
         params = self._probed_params
         if original is not None and params is not None:
             parts = slice(2 if uses_weights else 1)

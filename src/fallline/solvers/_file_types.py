@@ -1,14 +1,10 @@
-"""The classes and functions that a saved result may name, and what stands in for the user's own.
-
-A file is untrusted. So it may name only records, whose constructors are not called, and a few pure functions.
-"""
+"""The functions and time zones that a saved result may name, and what stands in for the user's functions and models."""
 
 from __future__ import annotations
 
 import copy
 import dataclasses
-import enum
-import pkgutil
+import datetime
 import re
 from collections.abc import Callable
 from typing import NoReturn
@@ -20,21 +16,10 @@ from jaxtyping import PyTree
 from ..core.checkpoints.array_file import require_content
 from ..core.errors import InputError, summarize_error
 from ..core.models.tensors import is_torch_module
-from ..core.results._outcome import Outcome
+from ..core.results._outcome import StandIn
 
-# Left out are the modules whose objects use files, processes or the network, or call functions by name.
-_STORABLE_MODULES = re.compile(
-    r"""(?!.*(__|cluster\b|_deployment|_watch))
-    (fallline\.(bilevel|blackbox|clustering|constrained|descent|diagnosis|distributed|federated|inference|landscape
-        |networks|online|parts|policy|recovery|solvers|structure|transport
-        |core\.(algorithms|arrays|objectives|results|running\.sweep)|_engine\.(constrained|loop|trust_region))
-    |equinox\.nn\._(conv|linear|mlp)
-    |optax\.(_src|schedules|transforms))
-    (\.\w+)*""",
-    re.VERBOSE,
-)
-
-_PLAIN_RECORDS = ("StationaryWiener", "Wiener", "_Linear")  # parts of results that are neither dataclasses nor tuples
+# pandas would open any file whose path follows "dateutil/".
+_ZONE_NAME = re.compile(r"(?!dateutil)[A-Za-z][\w+-]*(/[\w+-]+){0,2}|[+-]\d\d:\d\d")
 
 ACTIVATIONS: dict[str, Callable[..., PyTree]] = {
     name: getattr(jax.nn, name)
@@ -42,21 +27,24 @@ ACTIVATIONS: dict[str, Callable[..., PyTree]] = {
 }
 
 
-def is_storable(cls: type) -> bool:
-    """Tell whether a file may hold instances of this class by their attributes."""
-    is_record = (
-        dataclasses.is_dataclass(cls) or issubclass(cls, tuple | enum.Enum | Outcome) or cls.__name__ in _PLAIN_RECORDS
-    )
-    return is_record and cls.__qualname__.isidentifier() and bool(_STORABLE_MODULES.fullmatch(cls.__module__))
+def describe_zone(time: datetime.datetime) -> str | int | None:
+    """Return the name of a time's zone, or else its offset from UTC in seconds, or None if it has no zone."""
+    offset = time.utcoffset()
+    if offset is None:
+        return None
+
+    # These attributes are those of `zoneinfo`, pytz and dateutil.
+    names = (getattr(time.tzinfo, attribute, None) for attribute in ("key", "zone", "_filename"))
+    name = next(filter(None, names), "").rpartition("zoneinfo/")[2]
+    return name if _ZONE_NAME.fullmatch(name) else int(offset.total_seconds())
 
 
-def find_class(place: str) -> PyTree:
-    """Return the class that a file names as `module:name`."""
-    module, _, name = place.partition(":")
-    require_content(_STORABLE_MODULES.fullmatch(module) and name.isidentifier(), f"a part of a result, not {place!r}")
-    cls = pkgutil.resolve_name(place)
-    require_content(isinstance(cls, type) and is_storable(cls), f"a part of a result, not {place!r}")
-    return cls
+def check_zone(zone: str | int) -> str | datetime.timezone:
+    """Check what `describe_zone` has returned, and return it as a name or as a fixed offset."""
+    if isinstance(zone, int):
+        return datetime.timezone(datetime.timedelta(seconds=zone))
+    require_content(_ZONE_NAME.fullmatch(zone), "the name of a time zone")
+    return zone
 
 
 def name_activation(function: object) -> str | None:
@@ -69,7 +57,7 @@ def name_activation(function: object) -> str | None:
 
 
 @dataclasses.dataclass(frozen=True)
-class MissingCode:
+class MissingCode(StandIn):
     """Stands for a function that the file could not hold, and asks for it when it is called."""
 
     name: str

@@ -302,7 +302,8 @@ class Race(Outcome):
         # The first solver of a grid compiles for all, and several keys may share one run.
         trials = {} if self.tuning is None else self.tuning.solutions
         grid_runs = [trials.get(other, ()) for other in self.grids.get(self._find_method(name), ())]
-        distinct_runs = {id(run): run for run in itertools.chain(runs, *grid_runs)}.values()
+        # Their times tell them apart, since a loaded race has copies of a shared run.
+        distinct_runs = {(run.seconds, run.compile_seconds): run for run in itertools.chain(runs, *grid_runs)}.values()
         return Row(
             name=name,
             value=quantile(0.5),

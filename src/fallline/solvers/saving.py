@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import os
 from pathlib import Path
@@ -13,8 +14,10 @@ from .._deprecated import serve_old_names
 from ..core.checkpoints.array_file import read_arrays, reporting_damaged_file, require_content, write_arrays
 from ..core.errors import InputError
 from ..core.results.solution import Solution
-from ._encoding import Decoder, Encoder
-from ._file_types import MissingCode, is_storable
+from ._decoding import decode_content
+from ._encoding import Encoder
+from ._file_types import MissingCode
+from ._saved_classes import find_tag
 
 __all__ = ["as_file_path", "decode", "encode", "load", "save", "write_encoded"]
 
@@ -24,7 +27,7 @@ _FILE_KIND = "solution"
 def save(path: str | Path, solution: object) -> None:
     """Save any result but a fit, as `fallline.save` describes."""
     results = solution if isinstance(solution, list) else [solution]
-    if not results or not all(is_storable(type(result)) for result in results):
+    if not results or not all(find_tag(type(result)) for result in results):
         raise InputError("solution", got=type(solution).__name__, expected="a result of fallline")
     if isinstance(solution, Solution):
         solution = dataclasses.replace(solution, state=None, aux=None)
@@ -53,13 +56,20 @@ def load(path: str | Path, *, model: object = None) -> Any:
     arrays, header = read_arrays(as_file_path(path))
     if header.get("kind") != _FILE_KIND:
         raise InputError("path", got=os.fspath(path), expected="a file written by save")
+
+    def decode_with(model: object) -> object:
+        return decode_content(header["fields"], list(arrays.values()), *_sort_user_code(model, header))
+
     with reporting_damaged_file(Path(path)):
+        # The file is checked without the user's code, so that nothing in it can call that code.
+        result = decode_with(None)
+        parts = result if isinstance(result, list) else [result]
+        require_content(parts and all(find_tag(type(part)) for part in parts), "a result")
         try:
-            decoder = Decoder(list(arrays.values()), *_sort_user_code(model, header))
-            result = decoder.decode(header["fields"])
-            require_content(isinstance(result, list) or is_storable(type(result)), "a result")
-            str(result)  # reads most fields, so that one of a wrong type fails here and not in the user's code
-            return result
+            # A large transport plan cannot be printed without its cost function.
+            with contextlib.suppress(InputError) if model is not None else contextlib.nullcontext():
+                str(result)  # reads most fields, so that one of a wrong type fails here and not in the user's code
+            return result if model is None else decode_with(model)
         except InputError as error:
             if model is None and not header.get("functions"):
                 raise
@@ -73,7 +83,7 @@ def _sort_user_code(model: Any, header: dict[str, Any]) -> tuple[list[object], l
     class_names = header.get("models", [])
     given = [part for part in (model if type(model) is tuple else (model,)) if part is not None]
     models = [part for part in given if type(part).__name__ in class_names]
-    functions = [part for part in given if type(part).__name__ not in class_names and not is_storable(type(part))]
+    functions = [part for part in given if type(part).__name__ not in class_names and not find_tag(type(part))]
 
     needs = [*function_names, *(f"a {name}" for name in class_names)] or ["None"]
     argument = needs[0] if len(needs) == 1 else f"({', '.join(needs)})"
@@ -97,7 +107,7 @@ def encode(value: Any, arrays: list[np.ndarray]) -> Any:
 
 def decode(value: Any, arrays: list[np.ndarray]) -> Any:
     """Rebuild what `encode` has converted."""
-    return Decoder(arrays).decode(value)
+    return decode_content(value, arrays)
 
 
 serve_old_names(__name__)

@@ -25,6 +25,7 @@ from ..core.arrays._columns import ColumnNames, column_names, reorder_columns
 from ..core.arrays.inputs import as_floats
 from ..core.compilation.compiling import jit_run_once
 from ..core.errors import InputError, call_or_raise_input_error, is_inside_jax_transform
+from ..core.results._outcome import StandIn
 from ..core.results._unchanged import check_unchanged
 from ..parts._ignored import warn_of_ignored_options
 from ._tensors import refuses_torch_gradients
@@ -244,11 +245,7 @@ class PointCosts(Distances):
 
     def _from_file(self) -> Cost:
         matrix = vars(self).pop("matrix")
-        try:
-            _check_cost_function(self.function, self.x[0], self.y[0])
-        except InputError:
-            return self if matrix is None else matrix
-        return self
+        return matrix if matrix is not None and isinstance(self.function, StandIn) else self
 
     def scores(self, v: Float[Array, " m"], start: int | Array, size: int) -> Float[Array, "size m"]:
         def cost(x: Array, y: Array) -> Array:

@@ -12,14 +12,15 @@ from typing import Self, SupportsIndex, cast
 
 from .._spelling import spell_for_stdout
 
-__all__ = ["Outcome", "escape_unprintable"]
+__all__ = ["Outcome", "StandIn", "escape_unprintable"]
 
 
 class Outcome:
     """The base of results, certificates and reports. A subclass defines `__str__`, which a notebook displays too.
 
-    `fallline.save` stores the attributes. A subclass that holds closures defines `_to_file`, which returns other
-    attributes to store, and `_from_file`, which completes the loaded object and returns it.
+    `fallline.save` stores the attributes that `solvers/saved_classes.toml` lists. A subclass that holds closures
+    defines `_to_file`, which returns other attributes to store, and `_from_file`, which completes the loaded object and
+    returns it. That must not call a function of the user's, since the file would choose the arguments.
     """
 
     def __init_subclass__(cls, **options: object) -> None:
@@ -56,6 +57,10 @@ class Outcome:
         if rest and rest[0]:
             vars(duplicate).update(copy.deepcopy(rest[0], memo))
         return duplicate
+
+
+class StandIn:
+    """The base of what a loaded result holds in place of a function that `load` was not given."""
 
 
 def escape_unprintable(text: str) -> str:

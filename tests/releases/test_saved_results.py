@@ -1,0 +1,65 @@
+"""The results that each release saved load whole, also after they are saved again."""
+
+import json
+import re
+import zipfile
+from pathlib import Path
+
+import numpy as np
+import pytest
+from releases.stored_pickles import checksum, walk
+from releases.stored_runs import race_own_solver
+
+import fallline as fl
+from fallline.core.checkpoints.array_file import read_arrays
+from fallline.solvers._saved_classes import find_class, find_tag_of_place, select_fields
+
+pytestmark = pytest.mark.slow
+
+FILES = Path(__file__).parent / "files"
+RELEASES = ("55a992f",)
+
+
+def list_objects(content):
+    """Yield the place and the attributes of each object in the header of a file of 0.7.0."""
+    if isinstance(content, dict) and content.keys() == {"object"}:
+        place, _, attributes = content["object"]["list"]
+        yield place, attributes["dict"]
+    if isinstance(content, dict | list):
+        for part in content.values() if isinstance(content, dict) else content:
+            yield from list_objects(part)
+
+
+def list_numbers(result):
+    return {path: checksum(part) for path, part in walk(result)}
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_every_saved_result_loads_whole(release, tmp_path, subtests):
+    with zipfile.ZipFile(FILES / f"{release}_results.zip") as archive:
+        archive.extractall(tmp_path)
+    texts = sorted(tmp_path.glob("*.txt"))
+    assert len(texts) > 80
+    for text in texts:
+        with subtests.test(text.stem):
+            file = text.with_suffix("")
+            for place, attributes in list_objects(read_arrays(file)[1]["fields"]):
+                assert select_fields(find_class(find_tag_of_place(place) or place), attributes) == attributes
+
+            result = fl.load(file)
+            numbers = re.compile(r"\d[\d.]*(?:e[-+]\d+)?")  # The wording may change.
+            assert set(numbers.findall(text.read_text("utf-8"))) <= set(numbers.findall(str(result)))
+
+            fl.save(tmp_path / "again", result)
+            assert ":" not in "".join(re.findall(r'"fallline\.[^"]*"', json.dumps(read_arrays(tmp_path / "again")[1])))
+            again = fl.load(tmp_path / "again")
+            assert str(again) == str(result) and list_numbers(again) == list_numbers(result)
+
+
+def test_a_race_with_the_users_solver_loads(tmp_path):
+    race = race_own_solver()
+    fl.save(tmp_path / "race", race)
+    for file in (FILES / "55a992f" / "own_solver.race", tmp_path / "race"):
+        (row,) = fl.load(file).table()
+        assert row.calls.as_dict() == {"gradient": 5} and row.cost == 5
+        np.testing.assert_allclose(row.value, race.table()[0].value, rtol=1e-5)
