@@ -55,11 +55,12 @@ def test_flax_and_orbax_restore_released_files(release):
                 np.testing.assert_array_equal(leaf, expected)
 
 
+@pytest.mark.parametrize("is_sparse", [False, True])
 @pytest.mark.parametrize("as_tree", [lambda state: state, nnx.to_pure_dict], ids=["state", "dictionary"])
-def test_the_state_of_an_nnx_optimizer_is_restored_from_its_old_names(as_tree, tmp_path):
+def test_the_state_of_an_nnx_optimizer_is_restored_from_its_old_names(as_tree, is_sparse, tmp_path):
     def build_optimizer(seed):
         model = nnx.Linear(2, 1, rngs=nnx.Rngs(seed))
-        optimizer = nnx.Optimizer(model, fl.descent.m_fac(0.01, m=2, sparse=True), wrt=nnx.Param)
+        optimizer = nnx.Optimizer(model, fl.descent.m_fac(0.01, m=2, sparse=is_sparse), wrt=nnx.Param)
         if seed:
             optimizer.update(model, nnx.grad(lambda model: model(np.ones(2)).sum())(model))
         return nnx.state(optimizer)

@@ -91,7 +91,8 @@ def _find_renamed_keys(keys: set[object]) -> dict[str, str]:
     """Return the stored names if Flax has made these keys of a class's fields. It omits those that are None."""
     for cls in _STORED_NAMES:
         fields = {*getattr(cls, "_fields", ()), *getattr(cls, "__dataclass_fields__", ())}
-        if keys <= fields and 2 * len(keys) > len(fields) and keys & _stored_names(cls).keys():
+        has_enough_keys = len(keys) >= max(2, len(fields) / 2)  # A user's dictionary may share a few by chance.
+        if keys <= fields and has_enough_keys and keys & _stored_names(cls).keys():
             return _stored_names(cls)
     return {}
 
