@@ -167,6 +167,10 @@ def test_a_counter_has_no_gap_at_its_carry(kind):
         assert len(found.record) == len(series) and list(found.times) == list(index)
 
 
+def test_numbers_of_rows_are_no_times_even_if_they_look_like_years():
+    assert forecast(pd.Series(NOISE[:24], np.arange(2000, 2024)), lags=1, draws=100).times is None
+
+
 def test_a_gap_among_plain_numbers_is_no_carry():
     steps = pd.Index([*range(1, 90), *range(101, 150)], name="step")
     assert len(forecast(pd.Series(NOISE[:138], steps), lags=1, draws=100).record) == 149
@@ -196,6 +200,7 @@ def test_local_hours_stay_when_summer_time_begins(tmp_path):
         HOURS[:24].time,
         pd.Index(np.arange(24) % 12 + 1, name="month"),
         [f"FY{year}" for year in range(2000, 2024)],
+        as_weeks("2021-10-04", 24)[::-1],
         [*HOURS[:23].astype(str), "soon"],
         pd.MultiIndex.from_product([["north"], HOURS[:24]]),
     ],

@@ -51,3 +51,16 @@ def test_a_loss_that_logs_its_value_keeps_autograd():
 
     network = torch.nn.Sequential(torch.nn.Linear(2, 8), torch.nn.ReLU(), torch.nn.Linear(8, 1))
     assert "autograd" in fl.minimize(loss, network, steps=2).derivatives
+
+
+def test_a_term_in_scipy_keeps_to_bounds_and_constraints():
+    points = []
+
+    def loss(x):
+        points.append(x.detach().clone())
+        return of_tensors(x)
+
+    start = torch.tensor([1.0, 4.0], dtype=torch.float64)
+    solution = fl.minimize(loss, start, lower=1.0, upper=4.0, constraints=lambda x: torch.sum(x) - 4)
+    np.testing.assert_allclose(solution.x, 2, atol=1e-4)
+    assert torch.stack(points).min() >= 1 and torch.stack(points).max() <= 4

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import calendar
 import contextlib
 import re
 from collections.abc import Hashable
@@ -26,6 +27,7 @@ _MAX_REPEATED = 0.01  # of the dates. The end of summer time repeats an hour; mo
 _USUAL_YEARS = range(1700, 2101)  # Row numbers seldom lie only here.
 _MIN_UNWRAPPED_NUMBER = 1000  # Smaller numbers that are out of order may start anew, as the days of a month do.
 _LABEL_LIKE_TIME = re.compile(r"(?i)\d:\d\d|\d[-/.]\d+[-/.]\d|^\D{0,9}(\d\d?\D+)?(1[7-9]|20)\d\d(\D{0,3}\d\d?)?$")
+_MONTH_NAMES = {name.lower() for name in (*calendar.month_name[1:], *calendar.month_abbr[1:])}
 _DAY = np.timedelta64(1, "D")
 _LEVEL_WEIGHT = 0.05  # of plain differences beside seasonal ones: they decide only a phase that was never observed
 
@@ -104,7 +106,11 @@ def _find_times(index: pd.Index) -> Times | None:
             raise InputError("y", got="NaT in the index", expected="a date for each value")
         return times._replace(stamps=times.stamps.rename(index.name))
 
-    has_time_name = any(TIME_NAME.fullmatch(str(name).replace("_", " ")) for name in index.names)
+    has_time_name = any(
+        TIME_NAME.fullmatch(name.replace("_", " ")) or name.lower().endswith("week") for name in map(str, index.names)
+    )
+    if has_time_name and all(isinstance(label, str) and label.isdecimal() for label in index):
+        index = index.map(int)
     labels = np.asarray(index)
     if labels.dtype.kind in "iuf" and index.is_unique and not index.hasnans and len(index) > 1:
         are_falling_years = (
@@ -117,7 +123,7 @@ def _find_times(index: pd.Index) -> Times | None:
         if has_time_name and (is_ordered or labels.min() > _MIN_UNWRAPPED_NUMBER):
             return Times(pd.Index(labels, name=index.name), labels)
 
-    if len(index) > 1 and (has_time_name or any(map(_looks_like_time, np.ravel(np.array(labels[0], object))))):
+    if len(index) > 1 and (has_time_name or _looks_like_time(labels)):
         warn_user(
             f"the index of y, which begins with {labels[0]}, is not understood as times, so its values are taken in "
             "their order, oldest first; convert it by pandas.to_datetime, or pass y.to_numpy()"
@@ -125,8 +131,14 @@ def _find_times(index: pd.Index) -> Times | None:
     return None
 
 
-def _looks_like_time(label: object) -> bool:
-    return not isinstance(label, int | float) and bool(_LABEL_LIKE_TIME.search(str(label)))
+def _looks_like_time(labels: np.ndarray) -> bool:
+    """Tell by the first label, or by its levels. Numbers may count rows, and rising ones are in order anyway."""
+    if labels.dtype.kind in "biuf":
+        extremes = [str(labels.min()), str(labels.max())]
+        are_falling = labels.dtype.kind in "iu" and np.all(labels[1:] < labels[:-1])
+        return bool(are_falling) and all(len(text) > 4 and _LABEL_LIKE_TIME.search(text) for text in extremes)
+    parts = labels[0] if isinstance(labels[0], tuple) else (labels[0],)
+    return any(str(part).lower() in _MONTH_NAMES or _LABEL_LIKE_TIME.search(str(part)) for part in parts)
 
 
 def _join_date_parts(index: pd.MultiIndex) -> pd.Index:

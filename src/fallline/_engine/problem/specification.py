@@ -16,9 +16,8 @@ from ..._deprecated import serve_old_names
 from ...core.arrays import inputs, trees
 from ...core.errors import InputError, check_flag
 from ...core.models import without_tensors
-from ...core.models._missed_terms import choose_derivatives
+from ...core.models._missed_terms import choose_derivatives, find_torch_problem
 from ...core.models._torch_call import TorchCall
-from ...core.models.torch_problem import TorchProblem
 from ...core.objectives.constrained import Constrained
 from ...core.objectives.constraint_forms import ConstraintSpec, list_named_constraints
 from ...core.objectives.prepared import PreparedProblem, prepare_problem
@@ -112,7 +111,7 @@ class ProblemSpec:
             lower = np.broadcast_to(-np.inf, len(upper))
         bounds = np.asarray(lower, np.float64), np.asarray(upper, np.float64)
 
-        variables = Variables(x, rebuild, *bounds, objective if isinstance(objective, TorchProblem) else None)
+        variables = Variables(x, rebuild, *bounds, find_torch_problem(objective))
         flat_constraints = host_constraints(variables, constraints, self.args)
         judge = CostJudge(len(variables.lower), flat_constraints, self.descends_first)
         unconstrained_problem = host_problem(objective, x, rebuild, *bounds, judge=judge)

@@ -8,7 +8,7 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
-from ...core.models._missed_terms import _contradicts_differences
+from ...core.models._missed_terms import contradicts_differences
 from ...core.models.tensors import Module, Tensor, import_torch, is_tensor
 from ...core.models.torch_model import TorchModel
 from ...core.models.torch_problem import TorchProblem
@@ -40,6 +40,7 @@ class TorchConstraint(Numerical):
         self._constraint = constraint
         self._problem = problem
         self._flattener = flattener
+        self._bounds = lower, upper
 
         # To the adapter, the weighted sum of the results is a loss, and the weights are its batch.
         self._model = TorchModel(problem.model.module, self._compute_weighted_sum)
@@ -56,7 +57,11 @@ class TorchConstraint(Numerical):
 
     def has_right_derivatives(self) -> bool:
         """Return whether autograd agrees with differences, which it does not if a term leaves its graph."""
-        return self._reaches_parameters and not _contradicts_differences(self._model)
+
+        def clip(vector: np.ndarray) -> np.ndarray:
+            return self._to_model(np.clip(self._from_model(vector), *self._bounds))
+
+        return self._reaches_parameters and not contradicts_differences(self._model, clip)
 
     def _call(self, module: Module) -> list[Tensor]:
         results = jax.tree.leaves(self._constraint(self._problem.to_user_point(module)))
