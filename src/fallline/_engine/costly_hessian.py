@@ -84,9 +84,9 @@ def descend_by_quasi_newton(problem: HostProblem, x: np.ndarray, monitor: Iterat
 def _run_phases(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> None:
     notes = monitor.notes
     is_smooth = problem.objective.function.is_smooth
-    monitor.name_algorithm("self-scaling-bfgs" if keeps_dense_inverse(problem) else "l-bfgs")
     if problem.objective.function.num_blocks >= MIN_BLOCKS:
         monitor.name_algorithm("adaptive-sample-size")
+    monitor.name_algorithm("self-scaling-bfgs" if keeps_dense_inverse(problem) else "l-bfgs")
     if notes["phase"] == _Phase.DESCENT:
         # The relaxation of a network's kinks takes longer than the whole descent.
         may_hand_over = is_smooth or not cost_of(problem).program.multiplies_matrices

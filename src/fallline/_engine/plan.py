@@ -17,7 +17,7 @@ import numpy as np
 from ..core.tracing._derivative_work import DerivativeWork
 from .problem.compiled import Compiled
 from .problem.functions import MAX_DENSE_VARIABLES
-from .problem.hessian_cost import HessianCost
+from .problem.hessian_cost import HOST_WORK_PER_STEP, HessianCost
 from .problem.matrices import dense, equilibrated, scaled
 from .problem.problem import Constraints, HostProblem
 
@@ -221,7 +221,11 @@ def keeps_dense_inverse(problem: HostProblem) -> bool:
     cost = problem.objective.function.hessian_cost
     if cost is None or problem.is_bounded:  # Many changes of the active bounds outdate the matrix.
         return n <= MAX_DENSE_VARIABLES
-    return n <= _MAX_DENSE_INVERSE_SIZE and n**2 <= _INVERSE_ENTRIES_PER_WORK * cost.gradient_work
+
+    # The steps on a sample of the rows update the matrix too.
+    work = cost.gradient_work / problem.objective.function.num_blocks
+    is_update_cheap = n**2 <= _INVERSE_ENTRIES_PER_WORK * max(work, HOST_WORK_PER_STEP)
+    return n <= _MAX_DENSE_INVERSE_SIZE and is_update_cheap
 
 
 def is_dense_spectrum_affordable(problem: HostProblem, n: int) -> bool:

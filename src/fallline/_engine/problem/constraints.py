@@ -23,7 +23,7 @@ from .differences import Numerical
 from .faithfulness import trace_matches_plain_calls
 from .functions import MAX_DENSE_VARIABLES, Function, Linear, Stacked
 from .matrices import Matrix, dense
-from .problem import Constraints
+from .problem import Constraints, HostProblem
 from .torch_constraints import TorchConstraint
 
 __all__ = ["Variables", "as_matrix", "host_constraints"]
@@ -51,11 +51,12 @@ class Variables(NamedTuple):
 
 
 def host_constraints(
-    variables: Variables, constraints: object, args: tuple, *, traces: bool = True
+    problem: HostProblem | Variables, constraints: object, args: tuple, *, traces: bool = True
 ) -> Constraints | None:
     """Convert the argument `constraints` of `minimize` to one vector function with lower and upper limits.
 
     **Arguments:**
+    - `problem`: supplies the initial point and the bounds.
     - `args`: the extra arguments of the user's functions.
     - `traces`: if True, compile each function that JAX can trace. All other functions get finite differences.
 
@@ -64,6 +65,9 @@ def host_constraints(
     **Raises:** `InputError` for anything but constraints, for a function that fails at the initial point, and if that
     point violates a constraint with `keep_feasible`.
     """
+    variables = problem
+    if isinstance(variables, HostProblem):
+        variables = Variables(variables.template, variables.rebuild, variables.lower, variables.upper)
     n = len(variables.lower)
     specs = parse_constraints(constraints, n)
     converted = [_convert_constraint(spec, variables, args, n, traces=traces) for spec in specs]

@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 from ...core.tracing._derivative_work import DerivativeWork
 
-__all__ = ["HessianCost"]
+__all__ = ["HOST_WORK_PER_STEP", "HessianCost"]
 
-_HOST_WORK_PER_STEP = 50_000  # Python takes as long for a step as the gradient of a program with so many entries.
+HOST_WORK_PER_STEP = 50_000  # Python takes as long for a step as the gradient of a program with so many entries.
 _GRADIENTS_PER_PRODUCT = 2.0  # forward over reverse mode
 _GRADIENTS_PER_TANGENT = 0.7  # forward mode alone, for a column of the Jacobian
 _FACTORIZATION_WORK_PER_CUBE = 0.01  # times n³, for the few factorizations of one step
@@ -31,7 +31,7 @@ class HessianCost(NamedTuple):
     @property
     def gradient_work(self) -> float:
         """The work of a step that takes one gradient."""
-        return self.program.evaluation + _HOST_WORK_PER_STEP
+        return self.program.evaluation + HOST_WORK_PER_STEP
 
     @property
     def gradients_per_product(self) -> float:

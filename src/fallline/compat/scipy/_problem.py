@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ..._engine.problem.constraints import Variables, as_matrix, host_constraints
+from ..._engine.problem.constraints import as_matrix, host_constraints
 from ..._engine.problem.conversion import check_given
 from ..._engine.problem.differences import Numerical
 from ..._engine.problem.objectives import Scalar
@@ -117,8 +117,7 @@ def problem_of(
     has_constraints = bool(list_named_constraints(constraints))
     if has_constraints:
         # The constraints are NumPy functions, so JAX must not try to trace them.
-        variables = Variables(problem.template, problem.rebuild, problem.lower, problem.upper)
-        stacked_constraints = host_constraints(variables, constraints, args=(), traces=False)
+        stacked_constraints = host_constraints(problem, constraints, args=(), traces=False)
         return dataclasses.replace(problem, constraints=stacked_constraints)
 
     # Always attach a form of the problem that JAX can call. It is used only if the Hessian is too large to be formed:
