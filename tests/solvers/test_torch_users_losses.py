@@ -94,6 +94,25 @@ def test_a_loss_that_calls_eval_keeps_the_running_statistics(kind):
     assert squares(solution.x.eval()).item() == pytest.approx(float(solution.value))
 
 
+class Square(torch.autograd.Function):
+    """Saves its derivative without a graph, as GPyTorch's kernels do, so that its second derivative is 0."""
+
+    @staticmethod
+    def forward(context, x):
+        context.save_for_backward(2 * x)
+        return x**2
+
+    @staticmethod
+    def backward(context, cotangent):
+        return cotangent * context.saved_tensors[0]
+
+
+def test_a_wrong_second_derivative_of_one_parameter_does_not_prevent_success():
+    model = nn.Linear(3, 1).double()
+    model.scale = nn.Parameter(X.new_ones(()))
+    assert fl.minimize(lambda model: 10 * squares(model) + Square.apply(model.scale - 1), model).certificate.is_minimum
+
+
 # ---- every parameter is reached
 
 

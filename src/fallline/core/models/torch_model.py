@@ -50,6 +50,7 @@ _TRANSPOSED_LAYER_TYPES = (
     "ConvTranspose3d",
 )  # inputs come first in their weights
 _MAX_PRODUCT_ERROR = 0.1  # relative distance from a difference of gradients at which a product is wrong
+_MIN_PART_OF_PRODUCT = 0.01  # of its norm; a parameter's smaller part is mostly rounding errors
 
 
 def trainable_parameters(
@@ -501,9 +502,12 @@ class TorchModel(Model):
             return False
 
         # A custom operation may have a wrong second derivative. To detect that, the Hessian times a test vector is
-        # compared with finite differences. The gradient serves as the test vector.
+        # compared with finite differences. The gradient serves as the test vector, except for a certificate: near a
+        # minimum it may lack the very direction whose curvature is wrong.
         must_test_custom_operation = needs_checks and _has_node([value], _is_extension_node)
         test_vector = self.join_into_vector(list(gradients)) if must_test_custom_operation else None
+        if test_vector is not None and self.uses_full_precision:
+            test_vector = self.point(np.random.default_rng(0).choice([-1.0, 1.0], self.size))
         edges.extend(map(_find_gradient_edge, gradients))
         del gradients  # Only their graph is needed from here on, so free their memory.
 
@@ -537,7 +541,14 @@ class TorchModel(Model):
         """Whether a Hessian `product` with `v` equals that by central differences, within the error of those."""
         coarse = self._multiply_by_differences(x, v, batch, seed, length=1.0)
         fine = self._multiply_by_differences(x, v, batch, seed, length=0.5)
-        return _norm(product - fine) <= _MAX_PRODUCT_ERROR * _norm(fine) + 2 * _norm(coarse - fine)
+
+        def agrees(part: slice) -> bool:
+            size = max(_norm(fine[part]), _MIN_PART_OF_PRODUCT * _norm(fine))
+            return _norm(product[part] - fine[part]) <= _MAX_PRODUCT_ERROR * size + 2 * _norm(coarse[part] - fine[part])
+
+        # For a certificate, a network must not hide the wrong curvature of one scalar, such as a kernel's length scale.
+        parts = [layer.flat_slice for layer in self.layers] if self.uses_full_precision else [slice(None)]
+        return all(map(agrees, parts))
 
     def _multiply_by_differences(self, x: Vector, v: Vector, batch: PyTree, seed: int, length: float = 1.0) -> Vector:
         """Approximate the Hessian at `x` times `v` by a central difference of the gradient g.
