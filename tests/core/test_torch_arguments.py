@@ -25,22 +25,19 @@ def test_a_refusal_names_the_users_module_and_what_the_tool_takes():
     module = torch.nn.Sequential(torch.nn.Linear(2, 3), torch.nn.ReLU(), torch.nn.Linear(3, 1))
     message = r"got Sequential, a PyTorch module, which this tool cannot take; .* Equinox"
     with pytest.raises(fl.InputError, match=message):
-        fl.networks.shallow_to_cnn(module)
-    with pytest.raises(fl.InputError, match=message):
         fl.networks.unit_axes(module, np.ones(2, np.float32))
     with pytest.raises(fl.InputError, match="got Sequential, a PyTorch module"):
         fl.inference.adversarial_risk(module, np.eye(2, dtype=np.float32), [1, -1], 0.1, held_out=True)
 
 
-def test_a_module_serves_as_a_critic_in_the_form_that_its_refusal_advises():
+def test_a_module_serves_as_a_critic_also_inside_a_function():
     module = torch.nn.Flatten()
     x = np.random.default_rng(0).normal(size=(64, 2)).astype(np.float32)
-    with pytest.raises(fl.InputError, match=r"critic: got Flatten, a PyTorch module.*lambda rows"):
-        fl.inference.critic_distance(x, x + 1, module)
     wrapped = fl.inference.critic_distance(
         x, x + 1, lambda rows: module(torch.tensor(rows, requires_grad=True).float())
     )
     assert str(wrapped) == str(fl.inference.critic_distance(x, x + 1, lambda rows: rows))
+    assert str(wrapped) == str(fl.inference.critic_distance(x, x + 1, module))
 
 
 @pytest.mark.parametrize("convert", [inputs.as_numpy, inputs.masked_to_nan])

@@ -498,3 +498,15 @@ def test_a_problem_without_targets_is_refused(x64):
     for problem in (lambda x: jnp.sum(x**2), finite_sum):
         with pytest.raises(fl.InputError, match="without the oracle 'target_gradient'"):
             fl.minimize(problem, X0, fl.descent.target_surrogate(1.0))
+
+
+def test_a_simulator_in_numpy_gives_the_minimum():
+    inputs = np.random.default_rng(0).normal(size=(50, 3)).astype(np.float32)
+    weights = np.float32([[1, 0], [2, -1], [0, 3]])
+
+    def simulate(targets, goals):
+        return np.sum((np.asarray(targets) - np.asarray(goals)) ** 2, axis=1) / 2
+
+    problem = fl.descent.TargetLoss(lambda w, x: x @ w, simulate, (inputs, inputs @ weights))
+    found = fl.minimize(problem, np.zeros_like(weights), fl.descent.target_surrogate(1.0), steps=10)
+    np.testing.assert_allclose(found.x, weights, atol=1e-3)

@@ -81,8 +81,9 @@ def test_a_pytorch_kernel_is_read_in_its_own_layout():
         assert fl.networks.conv_singular_values(given, (5, 5))[0] == pytest.approx(norm, rel=1e-5)
     clipped = fl.networks.clip_conv_norm(layer.weight, (5, 5), norm / 2, enforce=True)
     assert clipped.shape == layer.weight.shape and fl.networks.conv_singular_values(clipped, (5, 5))[0] < 0.501 * norm
-    with pytest.raises(fl.InputError, match=r"kernel: got Conv2d.*stride=\(2, 2\)"):
-        fl.networks.clip_conv_norm(nn.Conv2d(3, 4, 3, 2), (6, 6), 1.0)
+    strided = nn.Conv2d(3, 4, 3, 2)
+    strided.weight.data = fl.networks.clip_conv_norm(strided, (6, 6), 0.1, enforce=True)
+    assert fl.networks.conv_singular_values(strided, (6, 6))[0] == pytest.approx(0.1, rel=1e-3)
     with pytest.raises(fl.InputError, match=r"multiples of the stride \(2, 2\), such as \(6, 6\)"):
         fl.networks.conv_singular_values(nn.Conv2d(3, 4, 3, 2), (5, 5))
 

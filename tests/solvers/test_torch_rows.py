@@ -1,7 +1,6 @@
 """The default solver reads the rows of a loss in PyTorch in blocks: tensors, a `Dataset` or a `DataLoader`."""
 
 import numpy as np
-import optax
 import pytest
 
 import fallline as fl
@@ -98,7 +97,6 @@ REFUSALS = {
     "drop_last": lambda: fl.minimize(stream(Pairs(), **SAMPLING), line()),
     "other rows": lambda: fl.minimize(stream(Pairs(noise=1e-6)), line()),
     "dropout": lambda: fl.minimize(stream(Pairs()), torch.nn.Sequential(torch.nn.Dropout(), line())),
-    "no solver": lambda: fl.minimize(stream(Pairs()), line(), fl.optimizer(optax.sgd, learning_rate=0.1)),
     "does not depend": lambda: fl.minimize(fl.FiniteSum(lambda _, batch: squares(line(), batch), (X, Y)), line()),
     "reduction": lambda: fl.minimize(fl.FiniteSum(lambda *a: squares(*a).mean(), (X, Y)), line()),
     "process group": lambda: fl.FiniteSum(squares, (X, Y), group="world"),

@@ -132,3 +132,21 @@ def test_unequal_errors_are_named_and_no_success():
     with pytest.warns(UserWarning, match="contradict the assumption of equal errors.*not to be trusted"):
         graph = notears_topo(table)
     assert not graph.success and "chance" not in str(graph)
+
+
+@pytest.mark.parametrize("constant", [0.0, -100.0])
+def test_the_users_score_finds_edges_that_no_line_shows(constant):
+    """A constant in the score changes nothing, although it makes the loss negative."""
+    X = np.random.default_rng(0).normal(size=(500, 3))
+    X[:, 0] += X[:, 2] ** 2
+    X[:, 1] += X[:, 0]
+
+    def score(parents, child):
+        features = np.column_stack([np.ones(len(child)), parents, parents**2])
+        return constant + np.mean((child - features @ np.linalg.lstsq(features, child)[0]) ** 2) / 2
+
+    graph = notears_topo(X, score=score)
+    assert graph.success and {edge[:2] for edge in graph.edges} == {(2, 0), (0, 1)}
+    assert graph.baseline == pytest.approx(3 * constant + X.var(0).sum() / 2)
+    with pytest.raises(InputError, match=r"score: .*\(n, 0\)"):
+        notears_topo(X, score=lambda parents, child: parents[0, 0])

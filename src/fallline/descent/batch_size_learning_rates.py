@@ -54,6 +54,7 @@ from ..core.arrays import trees
 from ..core.arrays.inputs import as_arrays
 from ..core.compilation.compiling import jit_run_once
 from ..core.errors import InputError, check_choice, check_count, check_nonnegative, check_positive, is_traced
+from ..core.models.entry import on_parameters, takes_modules
 from ..core.running.setup import as_random_key
 from ..parts._number_types import Count, Scalar
 from ..parts.curvature import Estimate, hessian, per_example_hvp, probe
@@ -252,6 +253,7 @@ class CurvatureNoise(NamedTuple):
         )
 
 
+@takes_modules("x", functions=["loss"])
 def noise_variance(
     loss: Loss, x: PyTree, data: PyTree, *, key: Array | int = 0, probes: int = 8, steps: int = 30
 ) -> CurvatureNoise:
@@ -261,7 +263,7 @@ def noise_variance(
     noise s₁ that acts on u. The function can be used inside `jit`.
 
     **Arguments:**
-    - `loss`: `loss(x, batch) -> per-example losses`; `x`: real arrays; `data`: arrays with a leading axis of N rows.
+    - `loss`: `loss(x, batch) -> per-example losses`; `x`: a model or real arrays; `data`: arrays with N rows.
     - `probes`: the number of random sign vectors, each of which takes one product for every example.
     - `steps`: Lanczos steps for λ₁ and u, on all data.
 
@@ -273,6 +275,7 @@ def noise_variance(
         raise InputError("loss", got=type(loss).__name__, expected="a callable loss(x, batch) -> per-example losses")
 
     data = as_arrays(data)
+    loss, x = on_parameters(loss, x, "x")
     x = as_arrays(x)
     example_count = _count_examples(data)
     check_real_arrays("x", x)

@@ -47,6 +47,8 @@ With m = 1 and a fixed inner step it is SGD, for any η.
 
 from __future__ import annotations
 
+import contextlib
+import copy
 from collections.abc import Callable, Mapping
 from typing import ClassVar, NamedTuple, cast
 
@@ -61,11 +63,22 @@ from .._deprecated import renamed_keywords, serve_old_names
 from ..core.algorithms.optimizer import Optimizer, optimizer
 from ..core.algorithms.solver import ONE_GRADIENT_CALL, ONE_MINIBATCH_CALL, Solver, State
 from ..core.arrays import trees
-from ..core.errors import InputError, check_choice, check_count, check_fraction, check_nonnegative, check_positive
+from ..core.errors import (
+    InputError,
+    call_or_raise_input_error,
+    check_choice,
+    check_count,
+    check_fraction,
+    check_nonnegative,
+    check_positive,
+    is_traced,
+)
+from ..core.models.stand_in import Bridged
 from ..core.objectives.problem import FiniteSum, Problem
 from ..core.results.calls import Calls, counts_as_int32
 from ..parts._number_types import Count, Scalar
 from ..parts.control import in_place
+from ._simulated_loss import SimulatedLoss
 
 __all__ = ["Surrogate", "TargetLoss", "armijo", "target_surrogate"]
 
@@ -87,7 +100,8 @@ class TargetLoss(FiniteSum):
     - `batch_size`: as for `FiniteSum`.
     - `lower_bound`: as for `Objective`.
 
-    `x` is any pytree of arrays; for an Equinox model take the first part of `eqx.partition(net, eqx.is_array)`.
+    `x` is a pytree of arrays, or a model of Equinox, Flax NNX or PyTorch. With a PyTorch module, both functions take
+    tensors. `loss` may also be a simulator in NumPy, whose gradient then takes two runs for each target of a row.
 
     **Raises:** `InputError` for arguments of another kind; during a run, if targets or losses do not have one row for
     each example.
@@ -96,6 +110,7 @@ class TargetLoss(FiniteSum):
     oracles: ClassVar[frozenset[str]] = FiniteSum.oracles | {"targets", "target_gradient"}
 
     model: Callable[..., Array] = eqx.field(static=True, default=None)  # type: ignore[assignment]
+    _rebuild: Callable[[PyTree], PyTree] | None = None  # makes a model of its arrays; `of_arrays` sets it
 
     def __init__(
         self,
@@ -117,6 +132,31 @@ class TargetLoss(FiniteSum):
         super().__init__(loss, data, batch_size, lower_bound=lower_bound)
         self.model = model
 
+    def _bridge_functions(self) -> TargetLoss:
+        """Return the problem for the stand-in of a PyTorch module."""
+        return self._replace(model=Bridged(self.model, "model"), loss=Bridged(self.loss, "loss"))
+
+    def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> TargetLoss:
+        """Return the problem for the arrays of a model. A loss that cannot be differentiated is run as a simulator."""
+        is_plain_function = jax.tree_util.all_leaves([rebuild])
+        problem = self if is_plain_function else self._replace(_rebuild=rebuild)
+        inputs, labels = jax.tree.map(lambda array: array[: self.batch_size], self.data)
+        targets = call_or_raise_input_error("problem", self.label, lambda: jax.eval_shape(problem.targets, x, inputs))
+        try:
+            jax.eval_shape(self.loss, targets, labels)
+        except Exception:  # Code in NumPy refuses tracers in many ways.
+            simulator = SimulatedLoss(self.loss.function if isinstance(self.loss, Bridged) else self.loss)
+            if not is_traced((x, self.data)):
+                with contextlib.suppress(InputError):  # The error of the loss itself is reported later.
+                    simulator.run(np.asarray(problem.targets(x, inputs)), labels)
+                    return problem._replace(loss=simulator)
+        return problem
+
+    def _replace(self, **fields: object) -> TargetLoss:
+        other = copy.copy(self)
+        vars(other).update(fields)
+        return other
+
     @property
     def prices(self) -> Mapping[str, float]:
         """`target_gradient` costs nothing by itself: it is part of a pass that is counted too."""
@@ -124,7 +164,7 @@ class TargetLoss(FiniteSum):
 
     def targets(self, x: PyTree, inputs: PyTree) -> Float[Array, "rows ..."]:
         """Compute the model's outputs for these inputs, and check that there is a real row for each."""
-        targets = self.model(x, inputs)
+        targets = self.model(x if self._rebuild is None else self._rebuild(x), inputs)
         rows = _count_rows(inputs)
         if not trees.is_floating(targets) or jnp.iscomplexobj(targets) or jnp.shape(targets)[:1] != (rows,):
             raise InputError(

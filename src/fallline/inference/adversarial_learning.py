@@ -41,11 +41,12 @@ from typing import NamedTuple, Unpack
 
 import equinox as eqx
 import numpy as np
-from jaxtyping import Array
+from jaxtyping import Array, PyTree
 from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_nonnegative
+from ..core.models.entry import takes_modules
 from ..core.running.options import WatchOptions
 from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts.balancing import outlier_warnings
@@ -85,6 +86,7 @@ class _ExtraLossTerm(NamedTuple):
     num_critic_inputs: int
 
 
+@takes_modules("decoder", "encoder", results=["decoder", "encoder"])
 def alice(
     x: ArrayLike,
     latent: int = 2,
@@ -95,8 +97,8 @@ def alice(
     pairs: tuple[ArrayLike, ArrayLike] | None = None,
     pairing: str = "explicit",
     loss: str = "gan",
-    decoder: eqx.Module | None = None,
-    encoder: eqx.Module | None = None,
+    decoder: PyTree | None = None,
+    encoder: PyTree | None = None,
     width: int = 64,
     hidden: int = 2,
     key: Array | int = 0,
@@ -180,13 +182,14 @@ def alice(
     )
 
 
+@takes_modules("decoder", "encoder", results=["decoder", "encoder"])
 def symmetric_vae(
     x: ArrayLike,
     latent: int = 2,
     *,
     likelihood: float = 0.1,
-    decoder: eqx.Module | None = None,
-    encoder: eqx.Module | None = None,
+    decoder: PyTree | None = None,
+    encoder: PyTree | None = None,
     width: int = 64,
     hidden: int = 2,
     key: Array | int = 0,
@@ -237,12 +240,13 @@ def symmetric_vae(
     )
 
 
+@takes_modules("decoder", results=["decoder"])
 def gan(
     x: ArrayLike,
     latent: int = 2,
     *,
     loss: str = "gan",
-    decoder: eqx.Module | None = None,
+    decoder: PyTree | None = None,
     width: int = 64,
     hidden: int = 2,
     key: Array | int = 0,

@@ -29,6 +29,7 @@ from ..core.arrays._columns import ColumnNames, column_names, reorder_columns
 from ..core.arrays.inputs import as_floats
 from ..core.arrays.memory import check_fits_in_memory
 from ..core.errors import InputError, check_choice, summarize_error
+from ..core.models.entry import takes_modules, to_jax
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending, Status
 from ..core.running.options import WatchOptions
@@ -117,6 +118,15 @@ class _Quadratic(eqx.Module):
         return jnp.sum((x @ self.matrix / math.sqrt(len(x)) + self.vector) * x) + self.constant
 
 
+class _SingleOutput(eqx.Module):
+    """The one output of a `network` as a scalar."""
+
+    network: PyTree
+
+    def __call__(self, x: Array) -> Array:
+        return self.network(x)[0]
+
+
 class NetworkFactory:
     """A factory of dense networks of one width and depth, which also checks networks that the user gives instead."""
 
@@ -138,7 +148,7 @@ class NetworkFactory:
             return self._draw_perceptron(num_inputs, num_outputs)
 
         shape = () if num_outputs == "scalar" else (num_outputs,)
-        expected = f"an Equinox module with weights, from shape ({num_inputs},) to shape {shape}"
+        expected = f"a model with weights, from shape ({num_inputs},) to shape {shape}"
         has_weights = any(eqx.is_inexact_array(leaf) for leaf in jax.tree.leaves(user_network))
         if not (callable(user_network) and has_weights):
             raise InputError(name, got=trees.describe_array(user_network), expected=expected)
@@ -148,6 +158,8 @@ class NetworkFactory:
             raise InputError(
                 name, got=f"a module that fails with {summarize_error(error)}", expected=expected
             ) from error
+        if not shape and getattr(output, "shape", None) == (1,):  # Only Equinox has layers with a scalar output.
+            return _SingleOutput(user_network)
         if getattr(output, "shape", None) != shape:
             raise InputError(name, got=f"a module that returns {trees.describe_array(output)}", expected=expected)
         return user_network
@@ -239,7 +251,7 @@ class LogRatio(Result):
         """Return the log ratio at each of the points."""
         points = reorder_columns("points", points, self.names)
         rows = read_sample_matrix("points", points, num_columns=len(self.units.center))
-        return apply_to_rows(self.critic, self.units(rows))
+        return apply_to_rows(to_jax(self.critic), self.units(rows)).reshape(len(rows))
 
     @property
     def accuracy(self) -> float:
@@ -262,10 +274,11 @@ class LogRatio(Result):
         return f"<LogRatio: accuracy {self.accuracy:.1%}; symmetric KL {self.divergence()}>"
 
 
+@takes_modules("critic", results=["critic"])
 def log_ratio(
     x: ArrayLike,
     y: ArrayLike,
-    critic: str | eqx.Module = "network",
+    critic: str | PyTree = "network",
     *,
     fit: str = "js",
     width: int = 64,
@@ -322,7 +335,7 @@ def log_ratio(
     run = train_players(problem, (initial_critic,), learning_rate, steps, rng, options)
     (trained_critic,) = run.x
     ratio = LogRatio(
-        critic=trained_critic,
+        critic=trained_critic.network if isinstance(trained_critic, _SingleOutput) else trained_critic,
         units=standardization,
         held_out=tuple(np.asarray(apply_to_rows(trained_critic, rows)) for rows in (x_held_out, y_held_out)),
         training=tuple(np.asarray(apply_to_rows(trained_critic, rows)) for rows in (x_training, y_training)),

@@ -56,6 +56,7 @@ from ..core.arrays import trees
 from ..core.arrays.inputs import as_float64, as_floats
 from ..core.arrays.memory import check_fits_in_memory
 from ..core.errors import InputError, check_choice, check_flag, check_positive, summarize_error
+from ..core.models.entry import takes_modules
 from ..core.results.result import Result
 from ..core.running._job import accepts_run_options
 from ..core.running.options import WatchOptions
@@ -99,6 +100,7 @@ _FIXED_POINT_ITERATIONS = 100  # far more than n = c log n needs to converge
 Statistics = Callable[[np.ndarray], ArrayLike]
 
 
+@takes_modules("critic", form="rows")
 def critic_distance(
     generated: ArrayLike,
     real: ArrayLike,
@@ -284,9 +286,6 @@ def _sum_mean_differences(on_x: Float[Array, "n starts"], on_y: Float[Array, "m 
 
 def _evaluate_statistics(function: Statistics, rows: np.ndarray) -> np.ndarray:
     """Apply the user's function of statistics to the rows, and check that it returns one finite row for each."""
-    if description := trees.describe_torch_module(function):
-        expected = "a function of NumPy rows, such as `lambda rows: module(torch.tensor(rows).float())`"
-        raise InputError("critic", f"{description}, which this tool cannot take", expected)
     try:
         output = function(rows)
     except Exception as error:

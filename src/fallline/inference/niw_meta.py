@@ -63,6 +63,8 @@ from ..core.errors import (
     is_traced,
     warn_user,
 )
+from ..core.models.entry import bridge_for, from_jax, takes_modules, to_jax
+from ..core.models.stand_in import Bridged
 from ..core.results._unchanged import check_unchanged
 from ..core.results.result import Quality, Result
 from ..core.results.solution import Solution
@@ -157,26 +159,28 @@ class _Belief(Result):
         """Store the mean in the form of `x0`, and the user's loss, in place of the functions that are made of them."""
         state = vars(self) | {"_unflatten": self.x}
         if "_trace" in state:
-            state["loss"] = state.pop("_trace").args[0]
+            loss = state.pop("_trace").args[0]
+            state["loss"] = loss.function if isinstance(loss, Bridged) else loss
         return state
 
     def _from_file(self) -> _Belief:
         state = vars(self)
-        x, rebuild = inputs.split_parameters(state["_unflatten"])
+        model = to_jax(state["_unflatten"])
+        x, rebuild = inputs.split_parameters(model)
         state["_unflatten"] = functools.partial(_unflatten_model, x, rebuild)
         if "loss" in state:
-            state["_trace"] = functools.partial(_trace_losses, state.pop("loss"), x, rebuild)
+            state["_trace"] = functools.partial(_trace_losses, bridge_for(model, state.pop("loss"), "loss"), x, rebuild)
         return self
 
     @property
     def x(self) -> PyTree:
         """The mean, in the form of `x0`."""
-        return self._unflatten(self.gaussian.mean)
+        return from_jax(self._unflatten(self.gaussian.mean))
 
     @property
     def spread(self) -> PyTree:
         """The standard deviation of each parameter, in the form of `x0`."""
-        return self._unflatten(jnp.sqrt(self.gaussian.variance))
+        return from_jax(self._unflatten(jnp.sqrt(self.gaussian.variance)))
 
     @property
     def status(self) -> Status:
@@ -219,6 +223,7 @@ class _Belief(Result):
         """
         check_count("samples", samples, 2)
         keys = jax.random.split(as_random_key(key, "predict"), int(samples))
+        fn = bridge_for(self._unflatten(self.gaussian.mean), fn, "fn")
 
         def evaluate_draw(key: Array) -> Array:
             return fn(self._unflatten(self.gaussian.draw(key)))
@@ -239,7 +244,7 @@ class _Belief(Result):
         if len(means) > _MAX_LISTED_PARAMETERS:
             lines.append(f"{len(means)} parameters, with a median spread of {np.median(spreads):.3g}")
         else:
-            parameter_arrays, _ = inputs.split_parameters(self.x)
+            parameter_arrays, _ = inputs.split_parameters(self._unflatten(self.gaussian.mean))
             for name, mean, spread in zip(trees.coordinate_names(parameter_arrays), means, spreads, strict=True):
                 lines.append(f"{name}: {mean:.5g}, spread {spread:.4g}")
         return "\n".join(lines)
@@ -335,6 +340,7 @@ class LearntPrior(_Belief):
 # ---- the call --------------------------------------------------------------------------------------
 
 
+@takes_modules("x0", functions=["loss"])
 @accepts_run_options
 def niw_meta(
     loss: RowLosses,
@@ -356,7 +362,7 @@ def niw_meta(
     **Arguments:**
     - `loss`: `loss(x, task) -> losses` of shape `(rows,)`, each a negative log-likelihood, such as (y − f)² / (2σ²).
       Its scale matters: it says how much a row counts against the prior.
-    - `x0`: the first mean; any pytree of floating arrays, or an Equinox or Flax NNX model.
+    - `x0`: the first mean; any pytree of floating arrays, or a model of Equinox, Flax NNX or PyTorch.
     - `tasks`: a list with a pytree of arrays for each task, such as `(X, y)`, of any lengths. Or a function that
       samples a task from a key of `jax.random`.
     - `curvature`: `"sgld"`, or `langevin(…)` with other settings than those for small networks; or `"exact"` for the

@@ -42,6 +42,7 @@ from numpy.typing import ArrayLike
 
 from ..core.arrays.inputs import as_float64, as_floats
 from ..core.errors import InputError, check_count, check_nonnegative, is_traced, warn_user
+from ..core.models.entry import takes_modules
 from ..core.results._outcome import Outcome
 from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from .arc_cosine import arc_cosine_kernel
@@ -89,6 +90,7 @@ class Diversity(Outcome):
         )
 
 
+@takes_modules("model", functions=["predict"])
 def diversity(
     predict: Callable[[PyTree, PyTree], Array], model: PyTree, inputs: PyTree, targets: ArrayLike
 ) -> Diversity:

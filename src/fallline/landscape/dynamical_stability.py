@@ -59,6 +59,7 @@ from ..core.errors import (
     is_traced,
     warn_user,
 )
+from ..core.models.entry import on_parameters, takes_modules
 from ..core.models.tensors import without_tensors
 from ..core.results._outcome import Outcome
 from ..core.running.setup import as_random_key
@@ -155,6 +156,7 @@ def _format_estimate(estimate: Estimate) -> str:
     return f"{text} ± {float(estimate.error):.2g}" if float(estimate.error) else text
 
 
+@takes_modules("params", functions=["predict"])
 def dynamical_stability(
     predict: Predict,
     params: PyTree,
@@ -175,8 +177,8 @@ def dynamical_stability(
     of the squared loss is H = (1/n) Σ gᵢgᵢᵀ.
 
     **Arguments:**
-    - `predict`: `predict(params, inputs) -> outputs` of shape `(n,)`, one real number for each example; `params`: any
-      pytree of real arrays (for a model, its array part); `inputs`: with a leading axis of n examples; `targets`: shape
+    - `predict`: `predict(params, inputs) -> outputs` of shape `(n,)`, one real number for each example; `params`: a
+      model, or any pytree of real arrays; `inputs`: with a leading axis of n examples; `targets`: shape
       `(n,)`.
     - `step_size`: η.
     - `batch_size`: B, or None for gradient descent.
@@ -212,7 +214,8 @@ def dynamical_stability(
     check_flag("replacement", replacement)
     check_positive("step_size", step_size)
     refuse_torch_modules("predict", predict)
-    refuse_torch_modules("params", params)
+    if callable(predict):
+        predict, params = on_parameters(predict, params, "params")
     params = without_tensors(params)
     inputs = as_arrays(inputs)
     targets = as_arrays(targets)

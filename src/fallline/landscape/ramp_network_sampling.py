@@ -47,6 +47,7 @@ from numpy.typing import ArrayLike
 
 from ..core.arrays import inputs, trees
 from ..core.errors import InputError, check_count, check_flag, check_nonnegative
+from ..core.models.entry import takes_modules
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending, Status
 from ..core.running.progress import check_progress_option, iterate_with_progress
@@ -162,6 +163,7 @@ def risk_bound(model: PyTree, bound: ArrayLike, examples: int, noise: float = 1.
     return variation * noise * math.sqrt(depth**3 * math.log(max(width, 2)) / examples)
 
 
+@takes_modules("model", results=["model"], form="layers")
 def sample_sparse(
     model: PyTree,
     paths: int,

@@ -23,6 +23,7 @@ from numpy.typing import ArrayLike
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats, as_numpy
 from ..core.errors import InputError, check_nonnegative, summarize_error
+from ..core.models.entry import takes_modules
 from ..core.results._outcome import Outcome
 from ..core.running.progress import check_progress_option, iterate_with_progress
 from ..parts.attack import worst_inputs
@@ -89,6 +90,7 @@ class RobustnessReport(Outcome):
         return "\n".join(lines)
 
 
+@takes_modules("model", form="rows")
 def robustness_report(model: Classifier, task: LabeledData, eps: float) -> RobustnessReport:
     """Measure a model's accuracy when attacks may move each input by `eps` in the Euclidean norm.
 

@@ -38,6 +38,7 @@ from numpy.typing import ArrayLike
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_float64, split_parameters
 from ..core.errors import InputError, check_count, check_positive, warn_user
+from ..core.models.entry import takes_modules
 from ..core.results._outcome import Outcome
 from .linearized import Linearization, Predict, as_targets, linearize
 
@@ -148,6 +149,7 @@ class TrainingPath(Outcome):
         return "\n".join(lines)
 
 
+@takes_modules("start", "trained", "checkpoints", functions=["predict"])
 def shortest_path(
     predict: Predict,
     start: PyTree,

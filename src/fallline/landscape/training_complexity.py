@@ -47,6 +47,7 @@ from jaxtyping import Array, Float, Int, PRNGKeyArray, PyTree
 
 from ..core.arrays.inputs import split_parameters
 from ..core.errors import InputError, call_or_raise_input_error, check_choice, check_count, check_counts, check_positive
+from ..core.models.entry import takes_modules
 from ..core.results._outcome import Outcome
 from ..core.running.setup import as_random_key
 from ._hermite import orthonormal_hermite
@@ -358,6 +359,7 @@ class GradientSignal(Outcome):
         )
 
 
+@takes_modules("model", functions=["predict"])
 def gradient_signal(
     predict: Callable[[PyTree, Array], Array],
     model: PyTree,

@@ -57,8 +57,8 @@ from jaxtyping import Array, PyTree, Scalar
 from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
-from ..core.arrays.inputs import refuse_torch_modules
 from ..core.errors import InputError, check_choice, check_count, check_flag, check_fraction, check_positive
+from ..core.models.entry import takes_modules
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..core.running._job import accepts_run_options
@@ -517,6 +517,7 @@ def policy_gradient(
     )
 
 
+@takes_modules("policy", results=["x"])
 @accepts_run_options
 def normalized_policy_gradient(
     environment: EnvironmentLike,
@@ -567,7 +568,6 @@ def normalized_policy_gradient(
     True
     ```
     """
-    refuse_torch_modules("policy", policy)
     problem = PolicyProblem(environment, discount)
 
     def setup(discrete_solver: Solver, uses_current_defaults: bool) -> tuple[PyTree, Solver]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -12,14 +11,13 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ..core.arrays._keys import numpy_seed_from_key
-from ..core.errors import warn_user
 from ..core.models._torch_call import recognize_torch_call
-from ..core.models._torch_sampled import bridge_problem
 from ..core.models.tensors import is_torch_module
 from ..core.models.torch_model import TorchModel
 from ..core.models.torch_state import preserving_random_state
 from ..core.objectives.problem import Problem
 from ..core.running.sweep import is_start_sampler
+from ._module_problems import bridge_for_solvers
 
 
 class Start(NamedTuple):
@@ -68,18 +66,7 @@ def _draw_point(draw: Callable[[Array], PyTree], key: Array) -> PyTree:
 
 
 def _convert(problem: Problem | Callable[..., PyTree], x0: PyTree, args: tuple, has_aux: bool) -> Start:
-    if is_torch_module(x0) and hasattr(problem, "workers"):  # The package takes long to import.
-        from ..federated._modules.jax_callback import TorchLoss
-        from ..federated.clients import Clients
-
-        if isinstance(problem, Clients):
-            loss = TorchLoss(x0, problem.loss)
-            if names := loss.find_changing_buffers(problem.rows):
-                warn_user(f"a race does not carry the buffers {', '.join(names)}, which keep their initial values")
-            clients = copy.copy(problem)
-            object.__setattr__(clients, "loss", loss)
-            return Start(x0, clients, loss.initial_weights, args, has_aux, loss.export_module)
-    if bridged := bridge_problem(problem, x0):
+    if bridged := bridge_for_solvers(problem, x0):
         return Start(
             x0, bridged.problem, bridged.x0, args, has_aux, bridged.export, bridged.model, bridged.collect_warnings
         )

@@ -31,13 +31,12 @@ from ..core.compilation.debugging import allows_nonfinite, rerun_with_nan_debugg
 from ..core.errors import InputError, check_flag, is_inside_jax_transform, is_traced
 from ..core.models import without_tensors
 from ..core.models._torch_call import recognize_torch_call
-from ..core.models._torch_sampled import bridge_problem
 from ..core.objectives._sparse_arguments import trace_with_sparse
 from ..core.objectives.binding import check_against_plain_call
 from ..core.objectives.constrained import Constrained
 from ..core.objectives.constraint_forms import list_named_constraints
 from ..core.objectives.prepared import PreparedProblem, prepare_problem
-from ..core.objectives.problem import Problem
+from ..core.objectives.problem import FiniteSum, Problem
 from ..core.objectives.stream import Stream
 from ..core.results.result import suppress_divergence_warnings, warn_if_diverged
 from ..core.results.solution import Solution
@@ -58,6 +57,7 @@ from ..core.running.stopping import StoppingRule
 from ..parts.released_runs import with_defaults_of_run
 from ..parts.tuning.tuned import Tuned
 from ._blocked_run import raise_if_blocked
+from ._module_problems import bridge_for_solvers
 from ._results import build_solution, finalize_solution
 from ._torch_run import run_in_torch
 from .review import review_bilevel_training, review_final_point
@@ -197,7 +197,11 @@ def minimize(
     )
 
     warn_if_ranks_fit_alone(problem, x0)
-    bridged = None if solver is None else bridge_problem(problem, x0)
+
+    # The default solver reads the rows of these problems in PyTorch itself.
+    is_read_in_passes = solver is None and (type(problem) is FiniteSum or isinstance(problem, Stream))
+    is_bilevel_without_solver = solver is None and hasattr(problem, "_bridge_levels")
+    bridged = None if is_read_in_passes or is_bilevel_without_solver else bridge_for_solvers(problem, x0)
     if bridged is not None:
         with bridged.precision(), using_point_transform(lambda x: x, bridged.export):
             solution = run(dataclasses.replace(spec, problem=bridged.problem, x0=bridged.x0), starts)

@@ -50,7 +50,7 @@ def search_by_insertions(score: Score, order: Order, rng: np.random.Generator) -
         current_position = state.order.tolist().index(variable)
         current_loss = loss_by_position[current_position]
         best_position = np.argmin(loss_by_position)
-        if loss_by_position[best_position] < current_loss * (1 - score.rounding):
+        if loss_by_position[best_position] < current_loss - score.rounding * abs(current_loss):
             others = state.order[state.order != variable]
             state = state._replace(order=np.insert(others, best_position, variable), has_moved=True)
         return state._replace(unvisited=state.unvisited[1:])
@@ -177,7 +177,7 @@ def _try_steepest_edge(score: Score, order: Order, loss: float) -> Order | None:
         adjacency[steepest_edge] = True
 
     new_order = topological_order(adjacency)
-    if new_order is not None and score.loss(new_order) < loss * (1 - score.rounding):
+    if new_order is not None and score.loss(new_order) < loss - score.rounding * abs(loss):
         return new_order
     return None
 
@@ -188,7 +188,7 @@ def _try_moves(score: Score, order: Order, moves: Sequence[Move], loss: float) -
     for start in range(0, len(moves), batch_size):
         batch = moves[start : start + batch_size]
         changes = score.changes(order, batch)
-        improving_moves = [batch[k] for k in np.argsort(changes) if changes[k] < -score.rounding * loss]
+        improving_moves = [batch[k] for k in np.argsort(changes) if changes[k] < -score.rounding * abs(loss)]
         if improving_moves:
             return _apply_disjoint_moves(order, improving_moves)
     return None

@@ -38,7 +38,7 @@ class Graph(Result):
     - `weights`: W, of shape (d, d). `weights[i, j]` is the edge from i to j, and 0 where there is none.
     - `names`: the names of the columns, or their numbers.
     - `unevenness`: the ratio of the largest to the smallest standard deviation of the variables' residuals. The graph
-      with the best score is the true one only if this is near 1. It is None for binary data.
+      with the best score is the true one only if this is near 1. It is None for binary data and for your own score.
     - `by_chance`: the expected number of false edges in a table with this many rows. It is None for binary data, for
       networks, and unless there are more rows than columns.
     - `fit`: the final order, its loss, and all its weights, including those below the threshold.

@@ -64,17 +64,20 @@ from ..core.running.setup import as_random_key
 from ..parts._ignored import warn_of_ignored_options
 from ._order_search import MOVE_KINDS, Score, search_by_insertions, search_by_swaps
 from ._significance import EXPECTED_FALSE_EDGES, describe_unequal_errors, fit_significant_weights
+from ._user_score import LocalScore, UserScore
 from .cycles import ACYCLICITY_KINDS, as_weights, kkt_residual, repair
 from .graph import Graph, OrderFit
 from .order import Order, OrderLoss, as_order
 from .scores import LassoScore, LogisticScore, NetworkScore
-from .table import Table, read_table
+from .table import Table, read_columns, read_table
 
 __all__ = ["notears_topo"]
 
 
 SCORES = ("linear", "lasso", "logistic", "networks")
 _LINEAR_SCORES = ("linear", "lasso")
+_USER_SCORE = "a function"
+_SCORES_WITHOUT_VARIANCES = ("logistic", _USER_SCORE)
 
 _DEFAULT_PENALTY = 0.1
 _DEFAULT_THRESHOLD = 0.3
@@ -91,7 +94,7 @@ _STANDARDIZED_TOLERANCE = 1e-4  # data count as standardized if their standard d
 def notears_topo(
     X: ArrayLike,
     *,
-    score: str = "linear",
+    score: str | LocalScore = "linear",
     penalty: float = _DEFAULT_PENALTY,
     threshold: float | None = None,
     x0: ArrayLike | None = None,
@@ -109,7 +112,8 @@ def notears_topo(
     **Arguments:**
     - `X`: the table, of shape (n, d), a column for each variable. A data frame keeps its names.
     - `score`: "linear"; "lasso"; "logistic", for binary data; "networks", for relations of any form, which takes
-      minutes from 20 variables on.
+      minutes from 20 variables on. Or a function `score(parents, child)` of arrays of shapes (n, k) and (n,), with k
+      from 0 on, that fits a model and returns its mean loss. An edge that saves ΔQ of it has the weight √(2 ΔQ).
     - `penalty`: λ of the lasso, in units of the least variance of a column.
     - `threshold`: smaller weights are left out of the graph; 0.3 by default, 0.5 for networks. By default
       the linear score first drops the edges that are not significant, and fits the others again.
@@ -145,7 +149,11 @@ def notears_topo(
     """
     check_flag("paper", paper)
     check_options(options, WatchOptions)
-    check_choice("score", score, SCORES)
+    user_score = score if callable(score) else None
+    if callable(score):
+        score = _USER_SCORE
+    else:
+        check_choice("score", score, SCORES)
     check_choice("moves", moves, MOVE_KINDS)
     check_choice("acyclicity", acyclicity, ACYCLICITY_KINDS)
     check_positive("penalty", penalty)
@@ -165,7 +173,9 @@ def notears_topo(
     rng = np.random.default_rng(seed)
 
     # The order by increasing variance is a possible start, and a baseline for the result.
-    scorer = _make_scorer(table, score, float(penalty))
+    scorer = (
+        _make_scorer(table, score, float(penalty)) if user_score is None else UserScore(user_score, read_columns(X)[0])
+    )
     variance_order = np.argsort(table.deviations, kind="stable")
     algorithm_ids = ("notears-topo", "edge-tests") if tests_edges else ("notears-topo",)
     if x0 is not None:
@@ -187,11 +197,12 @@ def notears_topo(
     ending = current_stop_reason() or Ending.CONVERGED
 
     # The table was divided by `table.unit`. Squared errors are reported in the user's units.
-    loss_scale = 1.0 if score == "logistic" else table.unit**2
+    loss_scale = 1.0 if score in _SCORES_WITHOUT_VARIANCES else table.unit**2
     fit = OrderFit(order, scorer.loss(order) * loss_scale, scorer.weights(order))
     variance_fit = OrderFit(variance_order, scorer.loss(variance_order) * loss_scale, scorer.weights(variance_order))
     weights, false_edges = _select_edges(table, score, fit, threshold, tests_edges=tests_edges)
 
+    baseline = scorer.loss_without_edges() if isinstance(scorer, UserScore) else _loss_without_edges(table, score)
     errors = scorer.errors(order)
     warnings = _check_equal_errors(table, score, order, errors)
     for message in warnings:
@@ -200,13 +211,13 @@ def notears_topo(
     return Graph(
         weights=weights,
         names=table.names,
-        unevenness=None if score == "logistic" else _deviation_ratio(errors),
+        unevenness=None if score in _SCORES_WITHOUT_VARIANCES else _deviation_ratio(errors),
         by_chance=false_edges,
         fit=fit,
         by_variance=variance_fit,
         losses=np.array(losses) * loss_scale,
         kkt=kkt_residual(fit.weights, scorer.slopes(order)),
-        baseline=_loss_without_edges(table, score) * loss_scale,
+        baseline=baseline * loss_scale,
         ending=ending,
         warnings=tuple(warnings),
         algorithm_ids=algorithm_ids,
@@ -300,7 +311,7 @@ def _check_equal_errors(table: Table, score: str, order: Order, errors: Float[np
 
     `errors` is half the mean squared residual of each variable, when it is predicted from its predecessors in `order`.
     """
-    if score == "logistic":  # binary data have no noise variance
+    if score in _SCORES_WITHOUT_VARIANCES:
         return []
     rows, columns = table.values.shape
     warnings = []

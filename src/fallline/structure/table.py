@@ -49,7 +49,7 @@ def read_table(X: ArrayLike, *, require_independent: bool, is_binary: bool) -> T
 
     **Raises:** `InputError` for data that cannot be used. The message names the columns at fault.
     """
-    values, names = _read_columns(X)
+    values, names = read_columns(X)
     rows, columns = values.shape
     if is_binary and not np.all((values == 0) | (values == 1)):
         raise InputError("X", got="other numbers than 0 and 1", expected="bits, for this score")
@@ -96,7 +96,7 @@ def _compute_correlations(
     return covariance / deviations / deviations[:, None] * np.min(deviations) ** 2
 
 
-def _read_columns(X: ArrayLike) -> tuple[Float[np.ndarray, "n d"], tuple[Hashable, ...]]:
+def read_columns(X: ArrayLike) -> tuple[Float[np.ndarray, "n d"], tuple[Hashable, ...]]:
     """Convert a table to finite float64 numbers. Return them with the names of the columns, or else their indices."""
     expected = "a table of real numbers, of shape (n, d)"
     try:

@@ -155,3 +155,14 @@ def test_spectral_normalization_leaves_a_layer_whose_norm_is_three():
 def test_a_shape_that_suggests_the_other_layout_gets_a_warning():
     with pytest.warns(UserWarning, match="is read as 8 × 8 pixels"):
         conv_singular_values(np.ones((8, 8, 3, 3), np.float32), (8, 8))
+
+
+@pytest.mark.parametrize("options", [{"stride": 2}, {"dilation": 2}, {"groups": 2, "stride": (2, 1)}], ids=str)
+def test_a_layer_with_stride_dilation_or_groups_is_clipped(options):
+    kernel = np.random.default_rng(0).normal(size=(3, 3, 2, 4)).astype(np.float32)
+    norm = float(conv_singular_values(kernel, (8, 8), **options)[0])
+    np.testing.assert_allclose(clip_conv_norm(kernel, (8, 8), 2 * norm, **options), kernel, atol=1e-5)
+
+    clipped = clip_conv_norm(kernel, (8, 8), norm / 2, steps=20, enforce=True, **options)
+    assert conv_singular_values(clipped, (8, 8), **options)[0] == pytest.approx(norm / 2, rel=1e-3)
+    assert np.linalg.norm(clipped - kernel) < np.linalg.norm(kernel) / 2  # nearer than a scaled kernel

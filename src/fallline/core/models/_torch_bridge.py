@@ -8,7 +8,6 @@ all modes of differentiation compose, and each gradient or Hessian–vector prod
 from __future__ import annotations
 
 import functools
-import threading
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import NamedTuple
@@ -22,12 +21,10 @@ from jax.interpreters import ad, batching, mlir
 from jaxtyping import Array, ArrayLike, PyTree
 
 from ..objectives.host_calls import pure_host_callback, recording_callback_error
+from ._torch_function import TORCH_CALL_LOCK
 from ._torch_gradients import compute_gradients
 from .tensors import Module, Tensor, as_array, import_torch, promote_to_float32
 from .torch_model import TorchModel
-
-# A call changes the module and PyTorch's generator, and XLA or the nodes of one process may make several at once.
-TORCH_CALL_LOCK = threading.RLock()
 
 
 class Bridge:

@@ -143,7 +143,7 @@ def recognize_torch_call(
     elif callable(problem):
         objective = Objective(problem, args, has_aux=has_aux)
     elif is_torch_module(x):
-        expected = "a function of the module that returns a scalar tensor, a plain FiniteSum, or a Stream and no solver"
+        expected = "a function of the module that returns a scalar tensor, a FiniteSum or a Stream"
         raise InputError("problem", got=type(problem).__name__, expected=expected)
     else:
         return None

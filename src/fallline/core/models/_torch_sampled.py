@@ -34,7 +34,8 @@ from ._torch_point import (
 )
 from ._torch_private import count_writes, is_batch_norm
 from ._torch_reach import describe_unreached
-from .tensors import Tensor, import_torch, is_tensor, is_torch_module, move_batch, without_tensors
+from .stand_in import Bridged, StandIn
+from .tensors import Module, Tensor, as_tensor, import_torch, is_tensor, is_torch_module, move_batch, without_tensors
 from .torch_model import TorchModel
 from .torch_state import list_generators, preserving_random_state
 
@@ -69,6 +70,8 @@ class BridgedLoss:
         identity = [function, str(point.holder), modes, list(point.holder.state_dict().values()), jax.tree.leaves(data)]
         self._bridge = Bridge(point.holder, self._compute, self._set_mode, identity)
         self.model = self._bridge.model
+        self._example = Bridged(functools.partial(_read_example, data), "data")
+        self._loss_of_example = Bridged(functools.partial(_call_on_parts, function, point), name)
         with TORCH_CALL_LOCK, self._bridge.model.using_parameters(self._bridge.model.x):
             result = refuse_unusable_pass(name, self._bridge.model, lambda: self.call(point.tree, self._batches[0]))
             self._shape = tuple(result.shape)
@@ -80,6 +83,12 @@ class BridgedLoss:
         if self._name == "loss" and shape == (1,) and self._has_batch_norm:
             got = "batch normalization in training mode, where the run needs the losses of single examples"
             raise InputError("x0", got, expected="these layers in evaluation mode, or GroupNorm")
+
+        # Single examples come in batches of JAX, which take one pass if the loss is pure and needs no loss scale.
+        if self._name == "loss" and shape == (1,) and self.model.machine_epsilon <= np.finfo(np.float32).eps:
+            parameters = dict(zip(self.model.parameters, self.point.order_arrays(x), strict=True))
+            with contextlib.suppress(InputError):
+                return self._loss_of_example(StandIn(parameters, self.point.holder), self._example(rows.indices))
         return self._bridge(self.point.order_arrays(x), rows, rows.seeds[0], math.prod(shape)).reshape(shape)
 
     def call(self, point: PyTree, indices: np.ndarray) -> Tensor:
@@ -109,6 +118,20 @@ class BridgedLoss:
 
     def _set_mode(self, rows: HostRows) -> contextlib.AbstractContextManager[None]:
         return contextlib.nullcontext() if rows.seeds[0] else without_dropout(self.point.tree)
+
+
+def _read_example(data: PyTree, index: Tensor) -> PyTree:
+    """Return the row with this index, a tensor of one entry, as a batch of tensors."""
+    if isinstance(data, HostRows):
+        return import_torch().utils.data.default_collate([data.dataset[index.item()]])
+    return jax.tree.map(lambda array: as_tensor(np.take(array, index.tolist(), axis=0)), data)
+
+
+def _call_on_parts(function: Callable[..., Tensor], point: TorchPoint, holder: Module, batch: PyTree) -> Tensor:
+    """Call a loss on the parts of a point's `holder`, whose tensors may have replaced those of the point's tree."""
+    leaves, structure = jax.tree.flatten(point.tree)
+    parts = [part[0] if is_tensor(leaf) else part for leaf, part in zip(leaves, holder, strict=True)]
+    return function(structure.unflatten(parts), batch)
 
 
 def call_checked(
@@ -173,7 +196,7 @@ class BridgedProblem:
     @contextlib.contextmanager
     def precision(self) -> Generator[None]:
         """Run a block in which parameters of 64 bits keep them, and callbacks raise their own errors."""
-        has_float64 = any(leaf.dtype == np.float64 for leaf in jax.tree.leaves(self.x0))
+        has_float64 = any(getattr(leaf, "dtype", None) == np.float64 for leaf in jax.tree.leaves(self.x0))
         with jax.enable_x64(True) if has_float64 else contextlib.nullcontext(), reraising_callback_errors():
             yield
 

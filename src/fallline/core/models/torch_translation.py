@@ -1,7 +1,7 @@
 """A feedforward PyTorch module as a JAX function, for the tools that read a network's operations to prove bounds.
 
 The module runs once on zeros. Each ATen operation that depends on the input is repeated in JAX; all others, those on
-the weights included, give constants.
+the weights included, give constants, unless JAX's arrays stand for the weights too.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -33,11 +33,16 @@ _EXPECTED_MODULE = (
 class TranslatedModule:
     """A module in evaluation mode as a JAX function of one input without a batch axis.
 
+    `parameters` by name take the place of the module's own, and may have other shapes.
+
     **Raises:** when called, `InputError` that names a layer with an operation that has no translation.
     """
 
-    def __init__(self, module: Module):
+    parameters: Mapping[str, Array | np.ndarray] = {}
+
+    def __init__(self, module: Module, parameters: Mapping[str, Array | np.ndarray] = {}):
         self.module = module
+        self.parameters = parameters
 
     def __call__(self, x: Array) -> Array:
         """Evaluate the module on one input `x`.
@@ -48,7 +53,7 @@ class TranslatedModule:
         failures: list[Exception] = []
         for adds_batch_axis in (True, False):
             try:
-                output = _translate(self.module, x[None] if adds_batch_axis else x)
+                output = _translate(self.module, self.parameters, x[None] if adds_batch_axis else x)
                 removes_batch_axis = adds_batch_axis and output.shape[:1] == (1,)
                 return output[0] if removes_batch_axis else output
             except InputError:
@@ -86,7 +91,7 @@ def track_running_layer(module: Module) -> Generator[list[str]]:
         yield running
 
 
-def _translate(module: Module, x: Array) -> Array:
+def _translate(module: Module, parameters: Mapping[str, Array | np.ndarray], x: Array) -> Array:
     """Run a module on zeros shaped like the batch `x`, repeat its operations on `x` in JAX, and return the output."""
     torch = import_torch()
 
@@ -104,6 +109,11 @@ def _translate(module: Module, x: Array) -> Array:
         torch.no_grad(),
     ):
         translator = _Translator(zeros, x, running)
+        for name, array in parameters.items():
+            parameter = module.get_parameter(name)
+            if parameter.shape != array.shape:
+                parameter.data = parameter.new_zeros(array.shape)
+            translator.track(parameter, jnp.asarray(array, x.dtype))
 
         def dispatch(
             translation_mode: object, function: object, types: object, args: tuple = (), kwargs: dict | None = None
@@ -132,6 +142,10 @@ class _Translator:
         self._running = running
         # The tensors are held too, so that no `id` is used again. None marks one whose value cannot be followed.
         self._values: dict[int, tuple[Tensor, Array | None]] = {id(zeros): (zeros, x)}
+
+    def track(self, tensor: Tensor, value: Array) -> None:
+        """Let a JAX value stand for a further tensor."""
+        self._values[id(tensor)] = (tensor, value)
 
     def look_up(self, operand: Tensor) -> Tensor:
         """Return the JAX value of a tensor, a constant for one that does not depend on the input, or a non-tensor."""

@@ -24,6 +24,7 @@ from jaxtyping import PyTree
 from ..arrays.inputs import detached
 from ..checkpoints.checkpoint import Checkpoint, checkpoint_for_stage
 from ..errors import InputError, check_positive, is_inside_jax_transform
+from ..models.entry import from_jax
 from ..results.solution import Solution
 from ..results.status import NO_STOPPING_RULE, Ending
 from ._interrupts import deferring_interrupts
@@ -83,7 +84,7 @@ class Job:
 
         # A loop may work in transformed variables. `using_point_transform` then sets these attributes.
         self.point_maps: list[Callable[[PyTree], PyTree]] = []  # from the loop's point to the user's variables
-        self.export_model: Callable[[PyTree], PyTree] = lambda point: point  # from the user's variables to a model
+        self.export_model: Callable[[PyTree], PyTree] = from_jax  # from the user's variables to a model
         self.metrics: MetricLog | None = None  # the user's metrics of that model
 
         callback = options.get("callback")

@@ -39,8 +39,8 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Complex, Float, PyTree
 
-from ...core.arrays.inputs import refuse_torch_modules
 from ...core.errors import InputError, call_or_raise_input_error, check_count, check_positive
+from ...core.models.entry import takes_modules
 from ...core.results._outcome import Outcome
 from ...core.running.setup import as_random_key
 from ...parts.dense import DenseNetwork, as_network, dense_network
@@ -100,6 +100,7 @@ class ConvolutionalTwin(Outcome):
         return "; ".join([headline, *self.warnings, f"{size:,} numbers"])
 
 
+@takes_modules("model", form="layers")
 def shallow_to_cnn(model: PyTree, filter_length: int = 4, radius: float = 1.0) -> ConvolutionalTwin:
     """Convert a network with one hidden layer to a deep convolutional network that computes the same function.
 
@@ -191,7 +192,6 @@ def ridge_network(
 
 def _read_shallow_network(model: PyTree) -> DenseNetwork:
     """Return the layers of the user's model, which must have one hidden layer of ReLUs."""
-    refuse_torch_modules("model", model)
     network = as_network(model)
     if not isinstance(network, DenseNetwork):
         network = dense_layers(network, _find_example_input(network))

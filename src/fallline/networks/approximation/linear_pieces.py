@@ -15,6 +15,7 @@ from jaxtyping import Array, Float, PyTree
 
 from ...core.arrays import inputs, trees
 from ...core.errors import InputError
+from ...core.models.entry import takes_modules
 from ...core.results._outcome import Outcome
 from ...parts.dense import as_network
 from ...parts.layers import cut
@@ -39,6 +40,7 @@ class LinearPieces(Outcome):
         return f"{len(self)} linear pieces; the steepest has the slope {np.abs(self.slopes).max():.3g}"
 
 
+@takes_modules("model", form="layers")
 def linear_pieces(model: PyTree, x0: npt.ArrayLike, x1: npt.ArrayLike) -> LinearPieces:
     """Find the linear pieces of a network f along a segment: those of f(x₀ + t (x₁ − x₀)) for t from 0 to 1.
 

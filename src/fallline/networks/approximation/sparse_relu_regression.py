@@ -51,6 +51,7 @@ from ...core.arrays.inputs import as_float64
 from ...core.arrays.memory import check_fits_in_memory
 from ...core.compilation.compiling import jit_adaptive_effort
 from ...core.errors import InputError, check_count
+from ...core.models.entry import takes_modules
 from ...core.results.result import Quality, Result
 from ...core.results.status import Ending, Status
 from ...core.running._host_loop import run_host_loop
@@ -200,6 +201,7 @@ class SparseRegression(Result):
 
 @renamed_keywords(start="x0")
 @model_named("x0")
+@takes_modules("x0", results=["model"], form="layers")
 @accepts_run_options
 def sparse_relu(
     X: npt.ArrayLike,

@@ -47,6 +47,7 @@ from jaxtyping import Array, Float, PyTree
 from ..._deprecated import renamed_keywords
 from ...core.arrays.memory import check_fits_in_memory
 from ...core.errors import InputError, check_count, check_flag, check_nonnegative, check_positive
+from ...core.models.entry import takes_modules
 from ...core.results.result import Quality, Result
 from ...core.results.status import Ending, Status
 from ...core.running._job import accepts_run_options, stop_flags, termination_from_flags
@@ -164,6 +165,7 @@ class ConvexNetwork(Result):
 
 @renamed_keywords(start="x0")
 @model_named("x0")
+@takes_modules("x0", results=["model"], form="layers")
 @accepts_run_options
 def convex_relu(
     x: npt.ArrayLike,

@@ -30,6 +30,7 @@ from scipy.optimize import nnls
 from ..._deprecated import serve_old_names
 from ...core.arrays.memory import check_fits_in_memory
 from ...core.errors import check_positive
+from ...core.models.entry import takes_modules
 from ...core.results._outcome import Outcome
 from ...parts.bounded_quadratic import bounded_quadratic
 from ...parts.generators import generator
@@ -85,6 +86,7 @@ class GlobalGap(Outcome):
         return f"value {self.value:.6g}; {verdict}"
 
 
+@takes_modules("model", form="layers")
 def global_gap(
     model: PyTree,
     x: npt.ArrayLike,

@@ -48,8 +48,9 @@ from ..._deprecated import serve_old_names
 from ...core.algorithms.optimizer import optimizer
 from ...core.algorithms.solver import Solver, State, evaluate
 from ...core.arrays import trees
-from ...core.arrays.inputs import as_floats, refuse_torch_modules
+from ...core.arrays.inputs import as_floats
 from ...core.errors import InputError, check_count, check_counts, check_positive, summarize_error
+from ...core.models.entry import takes_modules
 from ...core.objectives.problem import EmpiricalRisk, Problem
 from ...core.results.calls import Calls
 from ...core.results.solution import Solution
@@ -188,6 +189,7 @@ class ConjugateDirections(Solver):
         return "the operator is not positive definite along a direction"
 
 
+@takes_modules("network")
 def conjugate_directions(
     network: Callable[[Grid], Grid], tolerance: float = 1e-4, *, memory: int = 2
 ) -> ConjugateDirections:
@@ -198,7 +200,6 @@ def conjugate_directions(
 
     **Raises:** `InputError` for what is no function, and numbers out of range.
     """
-    refuse_torch_modules("network", network)
     if not callable(network):
         raise InputError(
             "network", got=type(network).__name__, expected="a function from a grid to a grid of the same shape"

@@ -28,8 +28,7 @@ clips once, and accepts the norm that cutting leaves. The paper's test errors on
 
 Use it to see how much a layer can amplify its input, and to limit that during training, for example every hundred
 steps. Layers for spectral normalization use the norm of the kernel reshaped to a matrix, which is neither equal to this
-norm nor a bound on it. Layers with stride, dilation or groups cannot be clipped. In float32 small singular values are
-inaccurate.
+norm nor a bound on it. In float32 small singular values are inaccurate.
 """
 
 from __future__ import annotations
@@ -94,26 +93,50 @@ def conv_singular_values(
     (64,) [9.   7.24 7.24]
     ```
     """
-    stride = _as_pair("stride", _read_option(kernel, "stride", stride))
-    dilation = _as_pair("dilation", _read_option(kernel, "dilation", dilation))
-    group_count = _read_option(kernel, "groups", groups)
-    check_count("groups", group_count, 1)
-
     weights, layout = _read_kernel(kernel, layout)
-    spatial_first = _move_spatial_axes_first(weights, layout, input_shape)
-    hwio_kernel = spatial_first.mT if layout == "OIHW" else spatial_first
-    output_channels = hwio_kernel.shape[3]
+    hwio_kernel = _to_hwio(weights, layout, input_shape)
+    geometry = _read_geometry(kernel, hwio_kernel.shape[3], input_shape, stride, dilation, groups)
+    return _singular_values(hwio_kernel, *geometry)
+
+
+class _Geometry(NamedTuple):
+    """How a kernel moves over its input."""
+
+    output_shape: _Pair
+    stride: _Pair
+    dilation: _Pair
+    groups: int
+
+
+def _read_geometry(
+    layer: object,
+    output_channels: int,
+    input_shape: _Pair,
+    stride: int | _Pair | None,
+    dilation: int | _Pair | None,
+    groups: int | None,
+) -> _Geometry:
+    """Check the user's options, whose defaults are those of a PyTorch `layer`."""
+    stride = _as_pair("stride", _read_option(layer, "stride", stride))
+    dilation = _as_pair("dilation", _read_option(layer, "dilation", dilation))
+    group_count = _read_option(layer, "groups", groups)
+    check_count("groups", group_count, 1)
     if output_channels % group_count:
         raise InputError("groups", got=group_count, expected=f"a divisor of the {output_channels} output channels")
 
     # With circular padding, the stride must divide the sides of the input.
-    output_shape = tuple(math.ceil(side / step) for side, step in zip(input_shape, stride, strict=True))
+    output_shape = math.ceil(input_shape[0] / stride[0]), math.ceil(input_shape[1] / stride[1])
     if any(side % step for side, step in zip(input_shape, stride, strict=True)):
         next_valid_shape = tuple(side * step for side, step in zip(output_shape, stride, strict=True))
         raise InputError(
             "input_shape", got=input_shape, expected=f"multiples of the stride {stride}, such as {next_valid_shape}"
         )
-    return _singular_values(hwio_kernel, output_shape, stride, dilation, int(group_count))
+    return _Geometry(output_shape, stride, dilation, int(group_count))
+
+
+def _to_hwio(weights: Array, layout: str, input_shape: _Pair) -> Array:
+    spatial_first = _move_spatial_axes_first(weights, layout, input_shape)
+    return spatial_first.mT if layout == "OIHW" else spatial_first
 
 
 def _read_option(layer: object, name: str, value: _Option | None) -> _Option | int:
@@ -187,6 +210,9 @@ def clip_conv_norm(
     dykstra: bool = False,
     enforce: bool = False,
     layout: str | None = None,
+    stride: int | tuple[int, int] | None = None,
+    dilation: int | tuple[int, int] | None = None,
+    groups: int | None = None,
 ) -> Float[Array, "h w a b"]:
     """Change a kernel so that its layer has a spectral norm of about `bound`, or less.
 
@@ -195,14 +221,14 @@ def clip_conv_norm(
 
     **Arguments:**
     - `kernel`: the layer's weights, or a `torch.nn.Conv2d`. For PyTorch the result is a tensor.
-    - `input_shape`, `layout`: as for `conv_singular_values`.
+    - `input_shape`, `layout`, `stride`, `dilation`, `groups`: as for `conv_singular_values`.
     - `bound`: the largest allowed norm, above 0.
     - `steps`: the number of steps. More steps bring the norm closer to the bound.
     - `dykstra`: whether to use Dykstra's algorithm, which converges to the nearest kernel that meets the bound.
     - `enforce`: whether the result is scaled down at the end, so that the bound holds.
 
-    **Raises:** `InputError` as `conv_singular_values`, for values out of range, and for a layer with stride, dilation
-    or groups.
+    **Raises:** `InputError` as `conv_singular_values`, for values out of range, and for a dilated kernel that is
+    larger than the input.
     """
     check_positive("bound", bound)
     check_count("steps", steps, 1)
@@ -212,33 +238,36 @@ def clip_conv_norm(
     # Dykstra's correction acts only from the second step on.
     is_single_step = isinstance(steps, int) and steps == 1
     warn_of_ignored_options("with steps=1", dykstra=dykstra and is_single_step)
-    for name in ("stride", "dilation", "groups"):
-        if np.any(np.not_equal(_read_option(kernel, name, None), 1)):
-            raise InputError("kernel", got=repr(kernel)[:120], expected="a Conv2d without stride, dilation or groups")
 
-    # Work with the spatial axes first. The order of the two channel axes does not affect singular values.
     weights, layout = _read_kernel(kernel, layout)
-    spatial_first = _move_spatial_axes_first(weights, layout, input_shape)
-    clipped = _project_alternately(spatial_first, input_shape, bound, steps, dykstra)
+    hwio_kernel = _to_hwio(weights, layout, input_shape)
+    geometry = _read_geometry(kernel, hwio_kernel.shape[3], input_shape, stride, dilation, groups)
+    span = (np.array(hwio_kernel.shape[:2]) - 1) * geometry.dilation + 1
+    if np.any(span > input_shape):
+        raise InputError("input_shape", got=input_shape, expected=f"at least the dilated kernel's size, {span}")
+
+    # The polyphase form only moves the entries of the kernel, so its transpose moves them back.
+    polyphase, move_back = jax.vjp(lambda kernel: _to_polyphase(kernel, *geometry), hwio_kernel)
+    support = _to_polyphase(jnp.ones_like(hwio_kernel), *geometry)
+    (clipped,) = move_back(_project_alternately(polyphase, support, geometry.output_shape, bound, steps, dykstra))
 
     # The cropping may have raised the norm, which is the first singular value, above the bound.
     if enforce:
-        norm = conv_singular_values(clipped, input_shape, layout="HWIO")[0]
-        clipped = clipped * jnp.minimum(1, bound / norm)
+        clipped = clipped * jnp.minimum(1, bound / _singular_values(clipped, *geometry)[0])
 
-    clipped = jnp.moveaxis(clipped, (0, 1), _SPATIAL_AXES[layout])
+    clipped = jnp.moveaxis(clipped.mT if layout == "OIHW" else clipped, (0, 1), _SPATIAL_AXES[layout])
     return as_tensor(clipped).to(weights, copy=True) if is_tensor(weights) else clipped
 
 
 def _project_alternately(
-    kernel: Float[Array, "h w a b"], input_shape: _Pair, bound: float, steps: int, dykstra: bool
+    kernel: Float[Array, "h w groups a b"], support: Array, input_shape: _Pair, bound: float, steps: int, dykstra: bool
 ) -> Array:
     """Bring a convolution's spectral norm toward `bound` by alternating projections, and return the new kernel.
 
     Each of the `steps` steps makes two projections:
     1. Clip the singular values of the channel matrix at each Fourier frequency. This enlarges the kernel to the size
        `input_shape` of the input image.
-    2. Crop the kernel to its original height and width.
+    2. Crop the kernel to its original height and width, and to the entries where `support` is 1.
 
     With `dykstra`, each step first adds back what the previous clipping removed. The steps then converge to the nearest
     kernel that meets the bound.
@@ -256,7 +285,7 @@ def _project_alternately(
         clipped = jnp.fft.irfft2(clipped_spectrum, s=input_shape, axes=(0, 1))
         if dykstra:
             correction = full_kernel - clipped
-        return clipped[:height, :width], correction
+        return support * clipped[:height, :width], correction
 
     no_correction = jnp.zeros((*input_shape, *kernel.shape[2:]), kernel.dtype)
     clipped, _ = jax.lax.fori_loop(0, steps, step, (kernel, no_correction))

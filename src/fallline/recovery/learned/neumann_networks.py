@@ -62,9 +62,10 @@ from ..._deprecated import serve_old_names
 from ...core.algorithms.optimizer import optimizer
 from ...core.arrays import trees
 from ...core.arrays._keys import split_keys
-from ...core.arrays.inputs import as_floats, refuse_torch_modules
+from ...core.arrays.inputs import as_floats
 from ...core.compilation.compiling import jit_adaptive_effort, jit_run_once
 from ...core.errors import InputError, check_choice, check_count, check_positive, summarize_error, warn_user
+from ...core.models.entry import takes_modules, to_jax
 from ...core.objectives.problem import EmpiricalRisk, Problem
 from ...core.results._unchanged import check_unchanged
 from ...core.results.calls import Calls
@@ -267,7 +268,8 @@ class Restorer(Result):
         stack, is_single = self.wiener.stack_measurements(y)
         signal_offset, measurement_offset = self.offset
         back_projections = _back_project(self.gram, self.op, stack - measurement_offset) / self.scale
-        signals = signal_offset + self.scale * self.units * _apply_model(self.training.x, self.gram, back_projections)
+        model = to_jax(self.training.x)
+        signals = signal_offset + self.scale * self.units * _apply_model(model, self.gram, back_projections)
         return signals[0] if is_single else signals
 
     def __str__(self) -> str:
@@ -297,6 +299,7 @@ def _apply_model(model: Unrolled, gram: Gram, back_projection: Array) -> Array:
     return jax.lax.map(lambda v: model(gram, v), back_projection, batch_size=SIGNALS_PER_BATCH)
 
 
+@takes_modules("network", results=["training"])
 @accepts_run_options
 def neumann_networks(
     op: Operator | PyTree,
@@ -317,7 +320,7 @@ def neumann_networks(
     - `op`: X, a matrix of shape (m, n), or an `Operator`, such as `FromFunctions`.
     - `y`, `signals`: the measurements of each example, of shape (examples, *out_shape), and the real signals, of shape
       (examples, *shape). A fifth of them, drawn at random, is held out to test the answer.
-    - `network`: R, any Equinox module or function from a signal to an array of its shape. It sees signals of root mean
+    - `network`: R, any model or function from a signal to an array of its shape. It sees signals of root mean
       square 1. By default three convolutions for gray or color images of 32 × 32 pixels or more, and else a dense
       network with two hidden layers of 128; if the entries have different units and `op` is a matrix, that sees each in
       its own.
@@ -488,7 +491,6 @@ def _convert_examples(
 def _check_network(network: Callable[[Signal], Signal], shape: tuple[int, ...], dtype: DTypeLike) -> None:
     """Raise `InputError` unless the network maps a signal of this shape and dtype to an array of the same shape."""
     expected = f"a function from a signal to an array of its shape, {shape}"
-    refuse_torch_modules("network", network)
     if not callable(network):
         raise InputError("network", got=type(network).__name__, expected=expected)
     try:

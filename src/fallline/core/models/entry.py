@@ -1,0 +1,118 @@
+"""The one entry for models: a tool that computes in JAX gets a stand-in for each PyTorch module, and returns modules.
+
+Models of Equinox and Flax NNX pass as they are.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+import inspect
+from collections.abc import Callable, Sequence
+from typing import ParamSpec, TypeVar
+
+import equinox as eqx
+import jax
+from jaxtyping import Array, PyTree
+
+from ..arrays import inputs
+from ..objectives.host_calls import reraising_callback_errors
+from .stand_in import Bridged, Form, StandIn
+from .tensors import is_torch_module
+
+__all__ = ["bridge_for", "from_jax", "on_parameters", "takes_modules", "to_jax"]
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
+
+def to_jax(tree: PyTree, argument: str = "model", form: Form = "example") -> PyTree:
+    """Replace each PyTorch module in a pytree by its stand-in. A tree without one is returned as it is."""
+    if not _has_node(tree, is_torch_module):
+        return tree
+    return jax.tree.map(lambda leaf: StandIn.of(leaf, argument, form) if is_torch_module(leaf) else leaf, tree)
+
+
+def from_jax(tree: PyTree) -> PyTree:
+    """Replace each stand-in in a pytree by a new module. A tree without one is returned as it is."""
+    if not _has_node(tree, _is_stand_in):
+        return tree
+    return jax.tree.map(lambda node: node.to_module() if _is_stand_in(node) else node, tree, is_leaf=_is_stand_in)
+
+
+def bridge_for(model: PyTree, function: Callable[..., PyTree], argument: str) -> Callable[..., PyTree]:
+    """Return the user's function of a model for JAX. It is written in PyTorch if the model has a stand-in."""
+    needs_bridge = _has_node(model, _is_stand_in) and callable(function) and not isinstance(function, Bridged)
+    return Bridged(function, argument) if needs_bridge else function
+
+
+def takes_modules(
+    *models: str, functions: Sequence[str] = (), results: Sequence[str] = (), form: Form = "example"
+) -> Callable[[Callable[_P, _T]], Callable[_P, _T]]:
+    """Decorate a tool that computes in JAX, so that it takes PyTorch modules.
+
+    **Arguments:**
+    - `models`: the arguments that hold models. The tool calls them in this `form`.
+    - `functions`: the arguments that are the user's functions of a model.
+    - `results`: the fields of the tool's result that hold models.
+    """
+
+    def decorate(tool: Callable[_P, _T]) -> Callable[_P, _T]:
+        signature = inspect.signature(tool)
+
+        @functools.wraps(tool)
+        def call(*args: _P.args, **kwargs: _P.kwargs) -> _T:
+            arguments: dict[str, PyTree] = dict(zip(signature.parameters, args, strict=False)) | kwargs
+            if not _has_node([arguments.get(name) for name in models], is_torch_module):
+                return tool(*args, **kwargs)
+
+            converted = {name: to_jax(arguments[name], name, form) for name in models if name in arguments}
+            stand_ins = list(converted.values())
+            converted |= {name: bridge_for(stand_ins, arguments[name], name) for name in functions if name in arguments}
+            new_args = [converted.get(name, value) for name, value in zip(signature.parameters, args, strict=False)]
+            new_kwargs = {name: converted.get(name, value) for name, value in kwargs.items()}
+            with reraising_callback_errors():
+                result = tool(*new_args, *args[len(new_args) :], **new_kwargs)  # pyright: ignore[reportCallIssue]
+            return _export_fields(result, results)
+
+        return call
+
+    return decorate
+
+
+def _export_fields(result: _T, names: Sequence[str]) -> _T:
+    """Return a result, which may be frozen, with modules in the place of the stand-ins in some fields."""
+    if not names:
+        return result
+    exported = copy.copy(result)
+    for name in names:
+        object.__setattr__(exported, name, from_jax(getattr(result, name)))
+    return exported
+
+
+def on_parameters(function: Callable[..., Array], model: PyTree, name: str) -> tuple[Callable[..., Array], PyTree]:
+    """Return `function(model, *rest)` as a function of the model's parameters, and these. Plain arrays stay.
+
+    The parameters of a PyTorch module are a dictionary by name.
+    """
+    if _is_stand_in(model):
+        rebuild = eqx.Partial(StandIn, module=model.module, form=model.form, forward=model.forward)
+        return eqx.Partial(_call_rebuilt, function, rebuild), model.parameters
+    if not (inputs.is_nnx_module(model) or _has_node(model, lambda node: isinstance(node, eqx.Module))):
+        return function, model
+    parameters, rebuild = inputs.split_parameters(model, name=name)
+    return eqx.Partial(_call_rebuilt, function, rebuild), parameters
+
+
+def _call_rebuilt(
+    function: Callable[..., Array], rebuild: Callable[[PyTree], PyTree], parameters: PyTree, *rest: PyTree
+) -> Array:
+    return function(rebuild(parameters), *rest)
+
+
+def _is_stand_in(node: object) -> bool:
+    return isinstance(node, StandIn)
+
+
+def _has_node(tree: PyTree, is_wanted: Callable[[object], bool]) -> bool:
+    return any(map(is_wanted, jax.tree.leaves(tree, is_leaf=is_wanted)))

@@ -1,0 +1,64 @@
+"""A problem with a module of PyTorch as its point, as a problem in JAX that all solvers take."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from typing import Any
+
+import jax
+from jaxtyping import PyTree
+
+from ..core.errors import warn_user
+from ..core.models._torch_sampled import BridgedProblem, bridge_problem
+from ..core.models.entry import from_jax, to_jax
+from ..core.models.tensors import Module, Tensor, is_tensor, is_torch_module
+from ..core.objectives._passes import count_rows
+from ..core.objectives.stream import Stream
+
+__all__ = ["bridge_for_solvers"]
+
+
+def bridge_for_solvers(problem: object, x0: PyTree) -> BridgedProblem | None:
+    """Convert a problem with data that computes in PyTorch. Return None for any other problem."""
+    if is_torch_module(x0) and (isinstance(problem, Stream) or hasattr(problem, "workers")):
+        return _bridge_batches(problem, x0)
+
+    bridge_functions = getattr(problem, "_bridge_functions", None)  # `TargetLoss` is in a package that loads on demand.
+    if bridge_functions and any(map(is_torch_module, jax.tree.leaves(x0))):
+        return BridgedProblem(bridge_functions(), to_jax(x0, "x0"), from_jax)
+    return bridge_problem(problem, x0)
+
+
+def _bridge_batches(problem: Any, module: Module) -> BridgedProblem | None:
+    """Convert a `Stream`, a `Sharded` problem or `Clients`, whose loss gets batches of arrays."""
+    from ..distributed import Sharded  # These packages take long to import.
+    from ..federated._modules.jax_callback import TorchLoss
+    from ..federated.clients import Clients
+
+    if not isinstance(problem, Stream | Sharded):
+        return None
+    loss = TorchLoss(module, _for_each_row(problem.loss) if isinstance(problem, Stream) else problem.loss)
+    if isinstance(problem, Sharded):
+        rows = problem.rows if isinstance(problem, Clients) else jax.tree.map(_first_local_rows, problem.data)
+        if names := loss.find_changing_buffers(rows):
+            warn_user(f"the run does not carry the buffers {', '.join(names)}, which keep their initial values")
+    bridged = copy.copy(problem)
+    object.__setattr__(bridged, "loss", loss)
+    return BridgedProblem(bridged, loss.initial_weights, loss.export_module)
+
+
+def _first_local_rows(array: PyTree) -> PyTree:
+    """Return the rows of this process's first worker, from an array of shape (workers, rows, …)."""
+    return jax.device_get(array.addressable_data(0) if isinstance(array, jax.Array) else array)[0]
+
+
+def _for_each_row(loss: Callable[[Module, PyTree], Tensor]) -> Callable[[Module, PyTree], Tensor]:
+    """Give each row the mean loss of its batch, since a stream's loss may return that mean itself."""
+
+    def losses(module: Module, batch: PyTree) -> Tensor:
+        result = loss(module, batch)
+        return result.mean().expand(count_rows(batch)) if is_tensor(result) else result
+
+    losses.__name__ = getattr(loss, "__name__", "loss")
+    return losses
