@@ -45,8 +45,9 @@ def robust(**options):
     return fl.minimize(fl.FiniteSum(losses, shard(rows)), jnp.zeros(3), **options)
 
 
+many_rows = shard(np.tile(rows, (10, 1)))  # Large arrays take another way to the device.
 CALLS = {
-    "squares": lambda: fl.minimize(lambda x, rows: jnp.mean((rows - x) ** 2), jnp.zeros(3), args=(shard(rows),)),
+    "squares": lambda: fl.minimize(lambda x, rows: jnp.mean((rows - x) ** 2), jnp.zeros(3), args=(many_rows,)),
     "fit": lambda: fl.minimize(fl.Residuals(lambda x, t: x * t, shard(rows[:, 0]), shard(rows[:, 1])), jnp.zeros(())),
     "kinks": lambda: fl.minimize(lower_quartile_loss, jnp.zeros(()), args=(shard(rows[:50, 0]),)),
     "effects": fit_effects,

@@ -21,6 +21,7 @@ from ...core.compilation.compiling import MatmulHeavyJit, QuickCompileJit
 from ...core.objectives._plain_calls import real_vector
 from ...core.objectives.trial_errors import evaluate_trial
 from ...core.running._job import check_interruption
+from ...core.running.hosts import is_multiprocess_array
 from ...core.tracing._derivative_work import DerivativeWork, estimate_derivative_work
 from ...core.tracing.fingerprint import fingerprint
 from ...core.tracing.program import StaticPart
@@ -883,7 +884,7 @@ class Compiled(Function):
 
 
 def _move_to_device(data: list[Array]) -> list[Array]:
-    return [jax.device_put(a) if np.size(a) > _MAX_QUICK_WORK else a for a in data]
+    return [jax.device_put(a) if np.size(a) > _MAX_QUICK_WORK and not is_multiprocess_array(a) else a for a in data]
 
 
 def _keep_if_sparse(pattern: Matrix | None) -> Matrix | None:
