@@ -55,7 +55,14 @@ class Budget:
 
     @functools.cached_property
     def has_cheap_hessian(self) -> bool:
-        """Whether the Hessian may be compiled, formed as a matrix and factorized."""
+        """Whether the Hessian may be compiled, formed as a matrix and factorized. Finding out may take products."""
+        objective = self.problem.objective
+        earlier_products = objective.function.num_products
+        is_cheap = self._is_hessian_cheap()
+        objective.calls["hvp"] += objective.function.num_products - earlier_products
+        return is_cheap
+
+    def _is_hessian_cheap(self) -> bool:
         problem = self.problem
         function = problem.objective.function
         if function.hessian_cost is None:
