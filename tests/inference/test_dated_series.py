@@ -132,7 +132,7 @@ KINDS = {
 @pytest.mark.parametrize("kind", KINDS)
 def test_each_kind_of_time_orders_a_series(kind, is_column):
     table = pd.DataFrame({"when": KINDS[kind], "y": 5 * np.arange(42) + NOISE[:42]}).drop([20, 41])[::-1]
-    found = forecast(table if is_column else table.set_index("when"), lags=1, draws=100)["y"]
+    found = forecast(table if is_column else table[["y"]].set_axis(KINDS[kind][table.index]), lags=1, draws=100)["y"]
     assert found.median() == pytest.approx(205, abs=4) and len(found.record) == 41
     label = str(found.to_frame().index[0])
     assert label.startswith("41 days" if kind == "durations" else "2024-04-11")
@@ -161,7 +161,7 @@ COUNTERS = {
 @pytest.mark.parametrize("kind", COUNTERS)
 def test_a_counter_has_no_gap_at_its_carry(kind):
     index = pd.Index(COUNTERS[kind], name="week")
-    series = pd.Series(5 * np.arange(len(index)) + NOISE[: len(index)], index)[:-2]
+    series = pd.Series(5 * np.arange(len(index)) + NOISE[: len(index)], index).iloc[:-2]
     for y in (series, series.drop(index[7])):
         found = forecast(y, 2, lags=1, draws=100)
         assert len(found.record) == len(series) and list(found.times) == list(index)

@@ -163,7 +163,7 @@ def test_a_time_keeps_its_zone(copy, time):
 )
 def test_a_table_keeps_its_types_and_repeated_names(copy, columns, index, is_empty):
     table = pd.DataFrame({position: column for position, (_, column) in enumerate(columns)}, range(4))
-    table = table.set_axis([name for name, _ in columns], axis=1).set_axis(index)[: 0 if is_empty else 4]
+    table = table.set_axis([name for name, _ in columns], axis=1).set_axis(index).iloc[: 0 if is_empty else 4]
     pd.testing.assert_frame_equal(copy(table), table, check_exact=True, check_index_type=True)
 
 

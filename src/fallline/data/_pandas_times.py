@@ -82,10 +82,11 @@ def _read_texts(texts: pd.Series) -> Times | None:
     if clock is None or not offset_count:
         return None if clock is None else _with_clock(clock)
 
-    offset_by_text = {text: pd.Timestamp(f"2000-01-01T00:00{text}").utcoffset() for text in parts[1].dropna().unique()}
+    distinct = parts[1].dropna().unique()
+    offset_by_text = {text: datetime.time.fromisoformat(f"00:00{text}").utcoffset() for text in distinct}
     offsets = pd.TimedeltaIndex([offset_by_text.get(text) for text in parts[1]])
     instants = (clock - offsets).tz_localize("UTC")
-    zone = datetime.timezone(offsets[instants.argmax()].to_pytimedelta())
+    zone = datetime.timezone(offset_by_text[parts[1].iloc[instants.argmax()]] or datetime.timedelta())
     return Times(instants.tz_convert(zone), as_local_times(clock))
 
 

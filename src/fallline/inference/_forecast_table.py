@@ -69,7 +69,7 @@ def forecast_columns(table: pd.DataFrame, forecast: Callable[[pd.Series], _Forec
         raise InputError("y", got="an empty table, or repeated names", expected="a column with its own name per series")
     dates = find_time_columns(table)
     forecasts = {}
-    for name, column in (table.set_index(dates) if dates else table).items():
+    for name, column in (table.infer_objects().set_index(dates) if dates else table).items():
         try:
             forecasts[name] = forecast(column)
         except InputError as error:

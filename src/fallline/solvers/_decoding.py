@@ -174,7 +174,7 @@ def _construct(cls: PyTree, stored: dict[str, PyTree]) -> object:
 def _build_record(cls: PyTree, stored: dict[str, PyTree]) -> object:
     """Build an object as `pickle` does, so that the same tables convert those of earlier releases."""
     fields = select_fields(cls, with_current_names(cls, stored))
-    if issubclass(cls, tuple):
+    if hasattr(cls, "_fields"):  # of a named tuple
         instance: PyTree = cls(**{name: fields.pop(name) for name in cls._fields if name in fields})
     else:
         instance = object.__new__(cls)

@@ -6,6 +6,7 @@ The parts of an object are a list that begins with a word for its kind. These wo
 from __future__ import annotations
 
 import contextlib
+import datetime
 import re
 
 import numpy as np
@@ -56,7 +57,7 @@ def _split_column(column: PyTree) -> list[PyTree]:
         case pd.CategoricalDtype():
             return ["categories", array.codes, array.categories, array.ordered]
         case pd.DatetimeTZDtype():
-            return ["zoned", array.tz_convert(None).to_numpy(), describe_zone(pd.Timestamp("2000", tz=dtype.tz))]
+            return ["zoned", array.tz_convert(None).to_numpy(), describe_zone(datetime.datetime.now(dtype.tz))]
         case pd.PeriodDtype():
             return ["periods", array.asi8, array.freqstr]
         case pd.IntervalDtype():
@@ -157,7 +158,7 @@ def _join_column(parts: list[PyTree]) -> PyTree:
 
 def _with_frequency(index: pd.Index, frequency: str | None) -> pd.Index:
     """Give an index of times its frequency again, unless that needs more than a name, such as the holidays."""
-    if isinstance(index, pd.DatetimeIndex | pd.TimedeltaIndex):
+    if frequency and isinstance(index, pd.DatetimeIndex | pd.TimedeltaIndex):
         with contextlib.suppress(ValueError):
             return type(index)(index, freq=frequency)
     return index

@@ -68,5 +68,5 @@ def select_fields(cls: type, attributes: Mapping[str, PyTree]) -> dict[str, PyTr
 def _list_fields(cls: PyTree) -> frozenset[str]:
     rows = [read_schema()[tag] for tag in map(find_tag, cls.__mro__) if tag]
     if rows[0].fields is None:
-        return frozenset(cls._fields if issubclass(cls, tuple) else (field.name for field in dataclasses.fields(cls)))
+        return frozenset(cls._fields if hasattr(cls, "_fields") else (f.name for f in dataclasses.fields(cls)))
     return frozenset(name for row in rows for name in row.fields or ())

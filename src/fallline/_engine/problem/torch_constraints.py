@@ -40,7 +40,6 @@ class TorchConstraint(Numerical):
         self._constraint = constraint
         self._problem = problem
         self._flattener = flattener
-        self._bounds = lower, upper
 
         # To the adapter, the weighted sum of the results is a loss, and the weights are its batch.
         self._model = TorchModel(problem.model.module, self._compute_weighted_sum)
@@ -59,7 +58,7 @@ class TorchConstraint(Numerical):
         """Return whether autograd agrees with differences, which it does not if a term leaves its graph."""
 
         def clip(vector: np.ndarray) -> np.ndarray:
-            return self._to_model(np.clip(self._from_model(vector), *self._bounds))
+            return self._to_model(np.clip(self._from_model(vector), self.lower, self.upper))
 
         return self._reaches_parameters and not contradicts_differences(self._model, clip)
 

@@ -44,7 +44,9 @@ def find_categories(X: ArrayLike) -> Categories:
         if column.count() == 0:
             continue
         kind = pd.api.types.infer_dtype(column)
-        if kind in ("categorical", "boolean") or (kind == "string" and _are_words_or_codes(column.dropna().unique())):
+        if kind in ("categorical", "boolean") or (
+            kind == "string" and _are_words_or_codes([*column.dropna().unique()])
+        ):
             counts = column.astype(object).value_counts()
             repeated_count = np.sum(counts > 1)  # The indicator of a single row would only add noise.
             categories[position] = counts.index[: np.clip(repeated_count, 1, _MAX_CATEGORIES)].infer_objects()
@@ -100,7 +102,9 @@ def _to_seconds(column: pd.Series) -> np.ndarray:
         got = f"{column.dropna().iloc[0]!r} in the column {column.name!r}"
         raise InputError("X", got, expected="times as in `fit`: convert them by pandas.to_datetime")
     stamps = times.stamps
-    in_utc = as_local_times(stamps.tz_convert("UTC")) if getattr(stamps, "tz", None) else times.clock
+    in_utc = times.clock
+    if isinstance(stamps, pd.DatetimeIndex) and stamps.tz is not None:
+        in_utc = as_local_times(stamps.tz_convert("UTC"))
     return np.where(np.isnat(in_utc), np.nan, in_utc.astype(np.int64) / 1e6)
 
 
