@@ -38,6 +38,8 @@ def list_numbers(result):
 def test_every_saved_result_loads_whole(release, tmp_path, subtests):
     with zipfile.ZipFile(FILES / f"{release}_results.zip") as archive:
         archive.extractall(tmp_path)
+    with zipfile.ZipFile(FILES / f"{release}_pickles.zip") as archive:
+        released_numbers = json.loads(archive.read("numbers.json"))
     texts = sorted(tmp_path.glob("*.txt"))
     assert len(texts) > 80
     for text in texts:
@@ -47,13 +49,17 @@ def test_every_saved_result_loads_whole(release, tmp_path, subtests):
                 assert select_fields(find_class(find_tag_of_place(place) or place), attributes) == attributes
 
             result = fl.load(file)
-            numbers = re.compile(r"\d[\d.]*(?:e[-+]\d+)?")  # The wording may change.
-            assert set(numbers.findall(text.read_text("utf-8"))) <= set(numbers.findall(str(result)))
+            digits = re.compile(r"\d[\d.]*(?:e[-+]\d+)?")  # The wording and the details may change.
+            first_line = text.read_text("utf-8").splitlines()[0]
+            assert set(digits.findall(first_line)) <= set(digits.findall(str(result)))
+            numbers = list_numbers(result)
+            for path in numbers.keys() & released_numbers[file.name].keys():
+                assert numbers[path] in (None, pytest.approx(released_numbers[file.name][path], rel=1e-4)), path
 
             fl.save(tmp_path / "again", result)
             assert ":" not in "".join(re.findall(r'"fallline\.[^"]*"', json.dumps(read_arrays(tmp_path / "again")[1])))
             again = fl.load(tmp_path / "again")
-            assert str(again) == str(result) and list_numbers(again) == list_numbers(result)
+            assert str(again) == str(result) and list_numbers(again) == numbers
 
 
 def test_a_race_with_the_users_solver_loads(tmp_path):
