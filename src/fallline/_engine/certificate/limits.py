@@ -60,9 +60,8 @@ class CertificateLimits:
 
     def is_late(self, start_time: float) -> bool:
         """Return whether the time limit has passed on any of the processes, which must all take the same steps."""
-        if self.seconds is None:
-            return False
-        (is_late,) = current_team().max_over_processes(time.perf_counter() - start_time > self.seconds)
+        is_late_here = self.seconds is not None and time.perf_counter() - start_time > self.seconds
+        (is_late,) = current_team().max_over_processes(is_late_here)  # Another process may have a limit.
         return bool(is_late)
 
     @contextmanager
