@@ -58,6 +58,11 @@ class CertificateLimits:
             return float(self.tolerance)
         return default_tolerance(float(np.spacing(np.ones((), dtype))))
 
+    @property
+    def time_limit_text(self) -> str:
+        """The time limit for a message. It may be that of another process."""
+        return "the time limit" if self.seconds is None else f"the time limit of {self.seconds:g} s"
+
     def is_late(self, start_time: float) -> bool:
         """Return whether the time limit has passed on any of the processes, which must all take the same steps."""
         is_late_here = self.seconds is not None and time.perf_counter() - start_time > self.seconds
@@ -75,8 +80,7 @@ class CertificateLimits:
                 is_late = self.seconds is not None and time.perf_counter() - start_time > self.seconds
                 is_interrupted, is_late = current_team().max_over_processes(interrupted(), is_late)
                 if is_interrupted or is_late:
-                    limit = "the time limit" if self.seconds is None else f"the time limit of {self.seconds:g} s"
-                    cause = "interrupted" if is_interrupted else f"{limit} was reached"
+                    cause = "interrupted" if is_interrupted else f"{self.time_limit_text} was reached"
                     raise ExaminationStopped(f"{cause} before the verdict was certain")
 
             yield report_progress

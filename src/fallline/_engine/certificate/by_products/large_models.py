@@ -169,7 +169,7 @@ def certify_by_gradient_step(
     min_ratio, max_ratio = _LINEAR_DECREASE_RANGE
     while gradient_norm > 0 and relative_decrease > min_relative_decrease:
         if limits.is_late(start_time):
-            reason = f"the time limit of {limits.seconds:g} s was reached before the verdict was certain"
+            reason = f"{limits.time_limit_text} was reached before the verdict was certain"
             return conclude(Shape.UNKNOWN, reason)
 
         predicted = relative_decrease * abs(value)
