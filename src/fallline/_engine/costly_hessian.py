@@ -188,8 +188,10 @@ def _run_quasi_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMon
         method = build_quasi_newton(
             problem, lambda x: objective.first_order(x)[0], lambda x: objective.function.jacobian(x)[0]
         )
-        step = GrowingSamples(method, objective, monitor.notes).step
-        for previous, current in iterate_quasi_newton(method, x, monitor, step):
+        stages = GrowingSamples(method, objective, monitor.notes)
+        for previous, current in iterate_quasi_newton(method, x, monitor, stages.step):
+            if not stages.has_all_rows:
+                continue
             values += [float(value) for value, *_ in monitor.history_rows[len(values) :]]
             if has_settled(problem, values, previous.x, current.x):
                 monitor.termination = Ending.CONVERGED

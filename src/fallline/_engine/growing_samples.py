@@ -44,24 +44,30 @@ class GrowingSamples:
     objective: Scalar
     notes: dict[str, float]
 
-    def step(self, current: Point) -> Point | None:
-        """Return the next point, with the value and the gradient of all rows; or None if there is no lower one."""
-        num_blocks = self.objective.function.num_blocks
-        notes = self.notes
-        while (sample_size := int(notes.setdefault("sample_blocks", 1))) < num_blocks:
-            if MIN_BLOCKS * sample_size > num_blocks:
-                notes["sample_blocks"] = num_blocks
-                self._start_from_sample_hessian(current)
-                break
+    @property
+    def has_all_rows(self) -> bool:
+        """Whether the last stage has begun."""
+        return self.notes.get("sample_blocks", 1) >= self.objective.function.num_blocks
 
-            x, is_exhausted = self._descend_on_sample(current.x, sample_size)
-            value = current.value if x is current.x else self.method.value(x)
-            is_lower = value < current.value
-            if is_exhausted or not is_lower:
-                notes["sample_blocks"] = min(_GROWTH_FACTOR * sample_size, num_blocks - 1)
-            if is_lower:
-                return Point(x, value, self.method.gradient(x))
-        return self.method.step(current)
+    def step(self, current: Point) -> Point | None:
+        """Return the next point, with the value and the gradient of all rows; or None if a line search on these fails.
+
+        After a stage that has gained nothing, that is the `current` point.
+        """
+        num_blocks = self.objective.function.num_blocks
+        sample_size = int(self.notes.setdefault("sample_blocks", 1))
+        if MIN_BLOCKS * sample_size > num_blocks:
+            if sample_size < num_blocks:
+                self.notes["sample_blocks"] = num_blocks
+                self._start_from_sample_hessian(current)
+            return self.method.step(current)
+
+        x, is_exhausted = self._descend_on_sample(current.x, sample_size)
+        value = current.value if x is current.x else self.method.value(x)
+        is_lower = value < current.value
+        if is_exhausted or not is_lower:
+            self.notes["sample_blocks"] = min(_GROWTH_FACTOR * sample_size, num_blocks - 1)
+        return Point(x, value, self.method.gradient(x)) if is_lower else current
 
     def _descend_on_sample(self, x: np.ndarray, sample_size: int) -> tuple[np.ndarray, bool]:
         """Descend on the first blocks. Return the best point for unseen rows, and whether these gain no more."""

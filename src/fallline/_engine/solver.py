@@ -32,6 +32,7 @@ from .constrained.augmented_lagrangian import descend_under_constraints
 from .constrained.barrier_host import barrier_on_host
 from .constrained.interior_point_host import interior_point_on_host, is_interior_point_restart
 from .costly_hessian import can_finish_by_newton, descend_by_quasi_newton, finish_by_newton
+from .growing_samples import MIN_BLOCKS
 from .journal import Journal, is_host_journal
 from .kinks.method import solve_with_kinks
 from .loop import HostMethod, Run, RunOptions, StepCallback, run_on_host, view_of_point
@@ -57,6 +58,7 @@ _RESTART_DISTANCES = (0.1, 0.3, 1.0)  # distances of restarts from a flat end, r
 _PERTURBATION = 0.3  # the root mean square of the move along flat directions, relative to each variable's size
 _MIN_PERTURBED_STEPS = 30  # A flat saddle is left within so many, and a symmetry wastes no more.
 _PERTURBED_STEP_FRACTION = 0.25  # of a longer run's steps
+_PERTURBED_SAMPLE_STAGES = 2  # With many rows, each such step is a whole descent on a sample.
 _MIN_PERTURBED_GAIN = 10  # times a certificate's tolerance; a network gains less from any further steps
 _NEWTON_ALGORITHMS = {"trust-region", "filter-line-search"}  # those that can follow a descent, and form Hessians
 _NEGLIGIBLE_WORK = 2e8  # array entries, which take about a second in a Hessian
@@ -419,6 +421,8 @@ class DefaultSolver:
             if problem.is_quadratic_program:  # It has no higher derivatives.
                 return None
             steps = max(_MIN_PERTURBED_STEPS, int(_PERTURBED_STEP_FRACTION * run.steps))
+            if problem.objective.function.num_blocks >= MIN_BLOCKS:
+                steps = _PERTURBED_SAMPLE_STAGES
             min_gain = _MIN_PERTURBED_GAIN * certificate.tolerance
             return self._try_restarts(run, [_perturb(run.x, flat_direction)], steps, min_gain)
         if is_costly:

@@ -49,6 +49,7 @@ __all__ = ["Compiled", "OutputFunction"]
 
 _MAX_QUICK_WORK = 20_000  # numbers in data and derivatives up to which compiling takes longer than computing
 _MAX_FUSED_VARIABLES = 16  # variables up to which a Jacobian costs less than compiling the values separately
+_MAX_WORK_WITHOUT_VALUE_PROGRAM = 3e6  # array entries; some dozens of such gradients take as long as compiling
 _MAX_PRODUCTS_PER_BLOCK = 256  # products at once; more gain no speed
 _MIN_PRODUCTS_PER_BLOCK = 16  # so that the pass for the values, which each block repeats, hardly counts
 _FAST_BLOCK_ENTRIES = 20_000_000  # in all intermediate arrays of a block; a larger block waits for the memory
@@ -275,8 +276,10 @@ class Compiled(Function):
 
     @property
     def _takes_values_from_gradient(self) -> bool:
-        """Whether values come from the gradient's program. Quasi-Newton steps need too few to repay another one."""
-        return self.is_scalar and self.hessian_cost is not None and reverse_mode not in self._missing_modes
+        """Whether values come from the gradient's program, since a quasi-Newton run has too few to repay another."""
+        cost = self.hessian_cost
+        is_cheap = cost is not None and cost.gradient_work <= _MAX_WORK_WITHOUT_VALUE_PROGRAM
+        return self.is_scalar and is_cheap and reverse_mode not in self._missing_modes
 
     @property
     def _repays_linearization(self) -> bool:

@@ -48,7 +48,7 @@ _STEPS_PER_CHECK = 16  # After k steps, the bound is computed at every (1 + k / 
 _MAX_RELATIVE_RESIDUAL = 1e-2  # of a negative Ritz value that counts as converged
 _MIN_STEPS_AT_SADDLE = 16  # The first negative direction is seldom the steepest.
 _MIN_BOUND_FRACTION = 0.25  # of a positive Ritz value; a weaker bound would fail the test of Kantorovich
-_DAMPING_IN_SHIFTS = 10  # A sample's least eigenvalues are mostly error, and M's least one scales the bound.
+_DAMPING_IN_SHIFTS = 4  # A sample's least eigenvalues are mostly error, and M's least one scales the bound.
 _MAX_STORED_ENTRIES = 10**7  # of all Lanczos vectors: 80 MB
 
 

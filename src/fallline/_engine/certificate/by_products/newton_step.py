@@ -32,6 +32,7 @@ _MAX_FLAT_PART = 1e-6  # of a variable in the flat directions, up to which it is
 _MAX_CG_STEPS = 100  # of conjugate gradients; what they leave unsolved shows in the contraction
 _MAX_SINGULAR_CG_STEPS = 40  # without a positive bound on the curvature they would not converge
 _CG_TOLERANCE = 1e-3  # the residual of Newton's equation, relative to the gradient
+_MAX_CG_TOLERANCE = 0.1  # It still gives the gain and the direction of the step roughly.
 
 _POWER_METHOD_STEPS = 6  # They estimate the norm of the Hessian's change to a factor of 2.
 _MAX_POWER_SHORTFALL = 1e4  # A random unit vector has less than 1 / (10⁴ √n) of a direction once in 12,000 times.
@@ -161,8 +162,13 @@ def _solve_by_products(
 
     gradient = deflate(examination.gradient, deflated_rows)
     max_steps = _MAX_CG_STEPS if is_positive_definite else _MAX_SINGULAR_CG_STEPS
+    tolerance = _CG_TOLERANCE
+    if not is_positive_definite:
+        squared_norm = float(gradient @ precondition(gradient))
+        first_gain = squared_norm / 2 if preconditioner else _divide_norms(squared_norm, 2 * spectrum.hessian_norm)
+        tolerance = _relax_tolerance(examination, first_gain)
     zero = np.zeros(examination.n)
-    step, _ = conjugate_gradient(multiply, zero, -gradient, _CG_TOLERANCE, max_steps, precondition, backend_of(zero))
+    step, _ = conjugate_gradient(multiply, zero, -gradient, tolerance, max_steps, precondition, backend_of(zero))
     value_after_step, next_gradient = examination.smooth_face.value_and_gradient(step)
     predicted_decrease = -0.5 * float(gradient @ step)
 
@@ -182,6 +188,16 @@ def _solve_by_products(
         valley_widths=float(np.sqrt(2 * max(predicted_decrease, 0) / valley_curvature)),
         is_determined=is_positive_definite,
     )
+
+
+def _relax_tolerance(examination: Examination, first_gain: float) -> float:
+    """Return the relative residual that suffices where only the gain matters, and a first step promises `first_gain`.
+
+    The absolute residual is that of a point whose gain is just negligible.
+    """
+    negligible_gain = examination.settings.tolerance * abs(examination.value)
+    margin = _divide_norms(negligible_gain, first_gain) ** 0.5
+    return float(np.clip(_CG_TOLERANCE * margin, _CG_TOLERANCE, _MAX_CG_TOLERANCE))
 
 
 def _divide_norms(numerator: float, denominator: float) -> float:
