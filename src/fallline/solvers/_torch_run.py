@@ -28,11 +28,14 @@ _ROUNDING_MARGIN = 10  # times the largest change of the loss when its parameter
 
 
 def run_in_torch(
-    run: Callable[[ProblemSpec], Solution], spec: ProblemSpec, call: TorchCall, *, is_default_solver: bool
+    run: Callable[[ProblemSpec], Solution], spec: ProblemSpec, call: TorchCall, *, is_default_solver: bool, may_fix: bool
 ) -> Solution:
-    """Solve the problem of a call by `run`, and return the solution in PyTorch. `spec` holds arrays."""
+    """Solve the problem of a call by `run`, and return the solution in PyTorch. `spec` holds arrays.
+
+    With `may_fix`, bounds hold the entries that autograd does not train.
+    """
     idle = _IdleEntries(call.problem, spec) if is_default_solver and is_torch_module(call.start) else None
-    solution = run(spec if idle is None else idle.fix_withheld())
+    solution = run(idle.fix_withheld() if idle is not None and may_fix else spec)
     if idle is not None and spec.constraints is None:
         solution = dataclasses.replace(solution, x=idle.restore(solution.x))
 

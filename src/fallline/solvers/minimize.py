@@ -226,9 +226,12 @@ def minimize(
             raise InputError("x0", got="parameters of 16 bits, or a loss that computes in 16 bits", expected=expected)
         with keep_module_precision(torch_call.problem), using_point_transform(lambda x: x, torch_call.export):
             run_arrays = functools.partial(run, starts=without_tensors(starts))
-            solution = run_in_torch(
-                run_arrays, spec.for_torch(torch_call), torch_call, is_default_solver=solver is None
-            )
+            is_default = solver is None
+
+            # The bounds identify a stored run, and earlier releases have set none for entries without a gradient.
+            may_fix = is_default and revision_of_run("default solver", _read_if_present(checkpoint)) >= 3
+            torch_spec = spec.for_torch(torch_call)
+            solution = run_in_torch(run_arrays, torch_spec, torch_call, is_default_solver=is_default, may_fix=may_fix)
         return solution.raise_for_status() if throw else solution
 
 
