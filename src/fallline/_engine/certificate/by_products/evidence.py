@@ -175,6 +175,7 @@ class ProductEvidence(Evidence):
             failure_probability=limits.failure_probability,
             product_epsilon=float(np.finfo(examination.dtype).eps),
             preconditioner=self._preconditioner,
+            harmless_curvature=2 * settings.tolerance * abs(examination.value) / examination.point_scale**2,
         )
         max_products = settings.max_products - examination.num_products
         return lanczos_spectrum(examination.hessian_times, self._deflated_rows, goal, max_products, examination.random)

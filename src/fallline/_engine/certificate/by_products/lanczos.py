@@ -80,6 +80,7 @@ class LanczosGoal(NamedTuple):
     failure_probability: float  # of the lower bound on the least eigenvalue
     product_epsilon: float  # the relative rounding error of a product
     preconditioner: Preconditioner | None = None
+    harmless_curvature: float = 0.0  # A negative curvature up to this size lowers the value by nothing that counts.
 
 
 def estimate_norm(multiply: Product, start: np.ndarray, steps: int) -> float:
@@ -116,7 +117,8 @@ def lanczos_spectrum(
         return np.random.default_rng(seed).standard_normal(n)
 
     spectrum, coordinates = run_lanczos(operator, start_in_place(draw_start(), max_steps), goal, basis)
-    if not spectrum.is_finite or (basis is None and spectrum.least_curvature >= -spectrum.rounding_error):
+    max_harmless = max(spectrum.rounding_error, min(goal.harmless_curvature, goal.tolerance * goal.hessian_norm))
+    if not spectrum.is_finite or (basis is None and spectrum.least_curvature >= -max_harmless):
         return spectrum
 
     if basis is None:
