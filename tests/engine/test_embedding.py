@@ -99,7 +99,8 @@ def first(x):
 
 first(0)
 import fallline as fl
-found = fl.minimize(lambda x: jnp.sum(jnp.cosh(x - 1)), np.zeros(3001))
+targets = np.linspace(0, 1, 3001)
+found = fl.minimize(lambda x: jnp.sum((x - targets) ** 2) + 1e7 * jnp.sum(jnp.diff(x, 2) ** 2), np.zeros(3001))
 assert found.certificate.method == "factorization" and found.success
 """
     # Numba then looks neither beside the package nor in the home folder, as if both were read-only.

@@ -26,6 +26,7 @@ __all__ = ["find_asymptote"]
 # Candidates for the variables that run away.
 _MAX_LOOSE_RISE_IN_TOLERANCES = 1e3  # of Hᵢᵢxᵢ² / |f|; on e⁻ˣ that is x² times the remaining gain
 _MIN_RELATIVE_MOVE = 0.03  # of the largest in a direction; smaller entries are errors of the converged variables
+_MAX_SCALING_ERROR = 1e-3  # relative; a flat direction is known no better than the point is
 _MIN_GROWTH = 10.0  # of a variable since the start
 _MAX_SINGLE_VARIABLES = 3
 _MAX_ARRAY_GROUPS = 3
@@ -134,8 +135,13 @@ def _normalize_outward(direction: np.ndarray, x: np.ndarray) -> np.ndarray:
     """Scale a direction so that it doubles the variable that grows most, and drop its negligible entries."""
     relative_moves = np.nan_to_num(direction / x, posinf=0, neginf=0)
     max_growth = np.max(relative_moves[relative_moves <= 2], initial=0)  # A variable that moves more is near 0.
+    if not max_growth > 0:
+        return np.zeros(len(x))
     is_kept = np.abs(relative_moves) > _MIN_RELATIVE_MOVE * max_growth
-    return np.where(is_kept, direction, 0) / max_growth if max_growth > 0 else np.zeros(len(x))
+
+    # A ray that just misses the origin would leave a symmetry of scale gradually, as if that were an asymptote.
+    is_scaled = np.abs(relative_moves / max_growth - 1) <= _MAX_SCALING_ERROR
+    return np.select([is_scaled, is_kept], [x, direction / max_growth], 0)
 
 
 def _list_downhill_arrays(problem: HostProblem, x: np.ndarray) -> Iterator[np.ndarray]:
