@@ -129,7 +129,12 @@ evidence: .venv/dev.stamp  ## Measure the methods whose evidence is stale; up to
 	@$(BIN)/fallline claim --stale --commit || [ $$? -eq 6 ]
 	@$(BIN)/python docs/generated_tables.py
 
-release-check: docs-executed claims test-oldest test-newest test-windows evidence-check  ## The six targets below; about two hours on two cores
+# Stale evidence comes first: its cure is a new commit, on which all targets run again.
+RELEASE_CHECKS := evidence-check docs-executed claims test-oldest test-newest test-windows
+
+# With $(MAKE) in place of $(MAKE_COMMAND), `make -n` would run the script, and record targets that never ran.
+release-check:  ## The six targets below; about two hours on two cores, and resumable
+	@MAKE="$(MAKE_COMMAND)" bash scripts/release_check.sh "$(OLDEST) $(NEWEST)" $(RELEASE_CHECKS)
 
 evidence-check: .venv/dev.stamp  ## Fail if any evidence is stale
 	@$(BIN)/python -m scripts.evidence
