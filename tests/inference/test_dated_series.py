@@ -201,6 +201,9 @@ def test_local_hours_stay_when_summer_time_begins(tmp_path):
         pd.Index(np.arange(24) % 12 + 1, name="month"),
         [f"FY{year}" for year in range(2000, 2024)],
         as_weeks("2021-10-04", 24)[::-1],
+        pd.date_range("2023-10-20", periods=24).strftime("%Y%m%d").astype(int)[::-1],
+        1_700_000_000 - 60 * np.arange(24),
+        pd.date_range("2023-10-20", periods=24).strftime("%b %d"),
         [*HOURS[:23].astype(str), "soon"],
         pd.MultiIndex.from_product([["north"], HOURS[:24]]),
     ],
@@ -208,3 +211,12 @@ def test_local_hours_stay_when_summer_time_begins(tmp_path):
 def test_an_index_that_only_looks_like_time_gets_a_warning(index):
     with pytest.warns(UserWarning, match="not understood as times"):
         forecast(pd.Series(NOISE[:24], index), lags=1, draws=100)
+
+
+@pytest.mark.parametrize("kind", [int, str])
+@pytest.mark.parametrize(("name", "form"), [("date", "%Y%m%d"), ("week", "%G%V")])
+def test_a_column_of_times_as_digits_is_the_index(name, form, kind):
+    times = pd.date_range("2021-10-04", periods=40, freq="W-MON").strftime(form).astype(kind)
+    table = pd.DataFrame({name: times, "y": np.arange(40) + 0.2 * NOISE[:40]})
+    result = forecast(table[::-1], lags=1, draws=100)
+    assert list(result) == ["y"] and result.median().item() == pytest.approx(40, abs=1)

@@ -15,6 +15,7 @@ from .dates import read_dates
 __all__ = ["Times", "as_local_times", "read_times"]
 
 _CLOCK_AND_OFFSET = r"^(.*\d:\d\d(?:[.,]\d+)?) ?(Z|[+-]\d\d(?::?\d\d)?)$"
+_MONTH_AND_NUMBER = r"[A-Za-z]+\W*\d\d?"
 
 
 class Times(NamedTuple):
@@ -97,4 +98,14 @@ def _parse_dates(texts: pd.Series) -> pd.DatetimeIndex | None:
     dates = read_dates(pa.chunked_array([texts.to_numpy(object, na_value=None)], pa.string()), order=None)
     if dates is None or dates.clock or np.isnat(dates.values).sum() > texts.isna().sum():
         return None
-    return pd.DatetimeIndex(dates.values)
+    stamps = pd.DatetimeIndex(dates.values)
+    return None if _are_days_without_years(texts.dropna(), stamps.dropna()) else stamps
+
+
+def _are_days_without_years(texts: pd.Series, stamps: pd.DatetimeIndex) -> bool:
+    """Tell whether texts such as "Oct 21" run through the days of their months, and so were wrongly read as years."""
+    is_sorted = stamps.is_monotonic_increasing or stamps.is_monotonic_decreasing
+    if is_sorted or not texts.str.fullmatch(_MONTH_AND_NUMBER).all():
+        return False
+    months = stamps.to_numpy().astype("datetime64[M]").astype(int) % 12
+    return bool(np.mean(np.diff(months) == 0) > 0.5)

@@ -27,6 +27,7 @@ _MAX_REPEATED = 0.01  # of the dates. The end of summer time repeats an hour; mo
 _USUAL_YEARS = range(1700, 2101)  # Row numbers seldom lie only here.
 _MIN_UNWRAPPED_NUMBER = 1000  # Smaller numbers that are out of order may start anew, as the days of a month do.
 _LABEL_LIKE_TIME = re.compile(r"(?i)\d:\d\d|\d[-/.]\d+[-/.]\d|^\D{0,9}(\d\d?\D+)?(1[7-9]|20)\d\d(\D{0,3}\d\d?)?$")
+_NUMBER_LIKE_TIME = re.compile(r"(1[7-9]|20)\d{3,6}|1\d{9}(\d{3})*")  # as 202152, 20211231 or a Unix time
 _MONTH_NAMES = {name.lower() for name in (*calendar.month_name[1:], *calendar.month_abbr[1:])}
 _DAY = np.timedelta64(1, "D")
 _LEVEL_WEIGHT = 0.05  # of plain differences beside seasonal ones: they decide only a phase that was never observed
@@ -80,10 +81,26 @@ def find_time_columns(table: pd.DataFrame) -> list[Hashable]:
             return [name]
 
     names = {str(name).lower(): name for name in table.columns}
-    if "year" not in names or table.index.dtype.kind not in "iu":
+    if table.index.dtype.kind not in "iu":
         return []
+    if "year" not in names:
+        named_columns = ((name, column) for name, column in table.items() if _is_time_name(name))
+        return [name for name, column in named_columns if _are_numbered_times(column)][:1]
     parts = ("month", "day") if "month" in names else ("quarter",) if "quarter" in names else ("week",)
     return [names[part] for part in ("year", *parts) if part in names]
+
+
+def _is_time_name(name: Hashable) -> bool:
+    from ..data.series import TIME_NAME
+
+    return bool(TIME_NAME.fullmatch(str(name).replace("_", " "))) or str(name).lower().endswith("week")
+
+
+def _are_numbered_times(column: pd.Series) -> bool:
+    """Tell whether a column holds times as integers. Measured durations, which have such names too, are not sorted."""
+    if not all(_NUMBER_LIKE_TIME.fullmatch(str(cell)) for cell in column):
+        return False
+    return column.is_unique and (column.is_monotonic_increasing or column.is_monotonic_decreasing)
 
 
 def _find_times(index: pd.Index) -> Times | None:
@@ -92,7 +109,6 @@ def _find_times(index: pd.Index) -> Times | None:
 
     from ..data._pandas_times import Times, read_times
     from ..data.numbers import AmbiguousError
-    from ..data.series import TIME_NAME
 
     if isinstance(index, pd.MultiIndex):
         index = _join_date_parts(index)
@@ -106,9 +122,7 @@ def _find_times(index: pd.Index) -> Times | None:
             raise InputError("y", got="NaT in the index", expected="a date for each value")
         return times._replace(stamps=times.stamps.rename(index.name))
 
-    has_time_name = any(
-        TIME_NAME.fullmatch(name.replace("_", " ")) or name.lower().endswith("week") for name in map(str, index.names)
-    )
+    has_time_name = any(map(_is_time_name, index.names))
     if has_time_name and all(isinstance(label, str) and label.isdecimal() for label in index):
         index = index.map(int)
     labels = np.asarray(index)
@@ -136,9 +150,10 @@ def _looks_like_time(labels: np.ndarray) -> bool:
     if labels.dtype.kind in "biuf":
         extremes = [str(labels.min()), str(labels.max())]
         are_falling = labels.dtype.kind in "iu" and np.all(labels[1:] < labels[:-1])
-        return bool(are_falling) and all(len(text) > 4 and _LABEL_LIKE_TIME.search(text) for text in extremes)
+        return bool(are_falling) and all(map(_NUMBER_LIKE_TIME.fullmatch, extremes))
     parts = labels[0] if isinstance(labels[0], tuple) else (labels[0],)
-    return any(str(part).lower() in _MONTH_NAMES or _LABEL_LIKE_TIME.search(str(part)) for part in parts)
+    texts = [str(part).lower() for part in parts]
+    return any(text.rstrip("0123456789 -./") in _MONTH_NAMES or _LABEL_LIKE_TIME.search(text) for text in texts)
 
 
 def _join_date_parts(index: pd.MultiIndex) -> pd.Index:
