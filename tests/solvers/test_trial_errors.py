@@ -132,3 +132,16 @@ def test_a_trial_point_at_which_diffrax_gives_up_shortens_the_step():
         return jnp.mean((path - observed) ** 2)
 
     np.testing.assert_allclose(fl.minimize(loss, np.array([0.5, 0.2])).x, [0.8, 0.08], rtol=0.01)
+
+
+@pytest.mark.parametrize("is_batched", [False, True])
+def test_each_of_several_fits_steps_back(is_batched):
+    def decay(t, size, squared_rate):
+        return size * jnp.exp(-jnp.sqrt(eqx.error_if(squared_rate, squared_rate <= 0, "a negative rate")) * t)
+
+    t = np.linspace(0, 2, 12)
+    y = np.array([2 * np.exp(-0.1 * t), 3 * np.exp(-0.2 * t)]) + 1e-4 * np.sin(40 * t)
+    mesh = jax.sharding.Mesh(jax.devices()[:1], "sets") if is_batched else None
+    fits = fl.fit(decay, t, y, p0=[1.0, 4.0], local=True, mesh=mesh)
+    np.testing.assert_allclose(fits.values, [[2, 0.01], [3, 0.04]], rtol=1e-2)
+    assert "a negative rate" in fits.reasons[0]

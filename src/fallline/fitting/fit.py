@@ -215,10 +215,10 @@ def fit(
         if proof_seconds is not None:
             raise InputError("prove", got=prove, expected="False for several data sets: prove the fit of each alone")
         _check_number_of_starts(task.start, len(data_sets))
-        if shared:
-            with tolerating_trial_errors():
+        with tolerating_trial_errors():
+            if shared:
                 return _mark_if_stopped(fit_shared(task, data_sets, shared, progress))
-        return fit_many(task, data_sets, mesh, progress)
+            return fit_many(task, data_sets, mesh, progress)
 
 
 def _fit_and_prove(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -11,6 +12,7 @@ import numpy as np
 
 from .._deprecated import serve_old_names
 from ..core.errors import InputError
+from ..core.objectives.trial_errors import evaluate_trial, tolerating_trial_errors
 from ..core.results.status import Ending
 from ..core.running._host_loop import HostLoop, ProgressView
 from ._batch_fits import fit_in_batch, trace_batch
@@ -58,10 +60,14 @@ def fit_many(task: Task, data_sets: Grouped | Stack, mesh: jax.sharding.Mesh | N
         for block_indices in _split_into_blocks(data_sets):  # Each block of data sets fits in memory.
             unsolved_indices = block_indices
             if compiled_fitter is not None and candidate_starts is not None and not report_and_check_stop():
+                # An error at one trial point ends a compiled batch, whose data sets are then fitted one by one.
+                fit_block = functools.partial(
+                    fit_in_batch, fits, compiled_fitter, data_sets, block_indices, candidate_starts
+                )
                 with np.errstate(all="ignore"):
-                    unsolved_indices, is_suspect[block_indices] = fit_in_batch(
-                        fits, compiled_fitter, data_sets, block_indices, candidate_starts
-                    )
+                    outcome = evaluate_trial(fit_block, undefined=lambda: None, is_start=lambda: False)
+                if outcome is not None:
+                    unsolved_indices, is_suspect[block_indices] = outcome
                 finished_count += len(block_indices) - len(unsolved_indices)
 
             # `_fit_one_data_set` records an error as a status.
@@ -124,7 +130,8 @@ def _fit_one_data_set(fits: Fits, task: Task, data_sets: Grouped | Stack, index:
     """Fit one data set with the default solver, and store its result, or its error, in `fits`."""
     label = data_sets.labels[index]
     try:
-        fit = fit_one(task, data_sets[index])
+        with tolerating_trial_errors():  # so that its warnings name only its own errors
+            fit = fit_one(task, data_sets[index])
     except Exception as error:  # whatever the model raises for one data set, the others go on
         fits.status[index] = "bad input"
         fits.reasons[label] = str(error)
