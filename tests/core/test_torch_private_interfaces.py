@@ -39,6 +39,12 @@ def test_the_dtypes_of_the_gradients_of_a_node():
     assert private.list_gradient_dtypes(torch.ones(1, requires_grad=True).half().grad_fn) == [torch.float16]
 
 
+def test_the_view_of_a_parameter():
+    weight = nn.Parameter(torch.ones(2))
+    values = (weight[1:], weight, 2 * weight, weight.detach()[1:], None)
+    assert list(map(private.is_view_of_parameter, values)) == [True, False, False, False, False]
+
+
 def test_the_method_that_calls_a_module():
     module = nn.Identity()
     module.forward = sys._getframe

@@ -176,6 +176,20 @@ def test_weights_that_share_memory_stay_tied(kind):
     torch.testing.assert_close(encoder[0].abs(), torch.linalg.svd(scales * X).Vh[0].abs(), atol=1e-4, rtol=0)
 
 
+@pytest.mark.parametrize("is_renewed", [False, True])
+def test_a_stored_view_of_a_parameter_is_named_unless_each_call_renews_it(is_renewed):
+    model = nn.Linear(3, 1, bias=False).double()
+    model.last = model.weight[:, 2:]
+
+    def loss(model):
+        if is_renewed:
+            model.last = model.weight[:, 2:]
+        return F.mse_loss(X[:, :2] @ model.weight[:, :2].T + X[:, 2:] * model.last, Y)
+
+    warnings = fl.minimize(loss, model).warnings
+    assert any("the views last" in warning for warning in warnings) != is_renewed
+
+
 def test_the_padding_vector_of_an_embedding_stays():
     embedding = nn.Embedding(4, 1, padding_idx=0).double()
     solution = fl.minimize(lambda table: F.mse_loss(table(torch.arange(3)), X.new_tensor([[3], [1], [2]])), embedding)

@@ -59,6 +59,12 @@ def has_packed_weights(module: Module) -> bool:
 # ---- tensors and autograd
 
 
+def is_view_of_parameter(value: object) -> bool:
+    """Whether this is a tensor through which autograd reaches a parameter in the same memory."""
+    base = getattr(value, "_base", None)
+    return isinstance(base, import_torch().nn.Parameter) and getattr(value, "grad_fn", None) is not None
+
+
 def get_view_base(tensor: Tensor) -> Tensor | None:
     """Return the tensor whose memory a view shares, or None if this is no view."""
     return tensor._base

@@ -15,7 +15,7 @@ from jaxtyping import PyTree
 
 from ..errors import InputError, join_first_names
 from ._torch_gradients import NO_DERIVATIVE_NODES, REENTRANT_CHECKPOINT_NODE, walk_autograd_graph
-from ._torch_private import list_gradient_hooks
+from ._torch_private import is_view_of_parameter, list_gradient_hooks
 from ._torch_ties import tie_copies
 from .tensors import Tensor, import_torch, is_tensor, is_torch_module
 from .torch_model import TorchModel
@@ -129,6 +129,10 @@ def _trace_reach(value: Tensor, start: PyTree, copy: PyTree) -> WorkingPoint:
         shapes = join_first_names([str(tuple(parameter.shape)) for parameter in others], _MAX_NAMES_SHOWN)
         warnings += (f"the loss has parameters outside x0, of shapes {shapes}; add them to x0 to train them too",)
 
+    if view_names := _name_stored_views(start, copy):
+        views = join_first_names(view_names, _MAX_NAMES_SHOWN)
+        warnings += (f"the views {views} of parameters were constants; take them in `forward` to train through them",)
+
     read_names = [name for name, parameter in originals.items() if id(parameter) in leaves]
     if not read_names:
         return WorkingPoint(copy, warnings)
@@ -146,6 +150,18 @@ def _trace_reach(value: Tensor, start: PyTree, copy: PyTree) -> WorkingPoint:
     return WorkingPoint(
         original, (*warnings, f"the loss reads {names} from x0 itself, which keeps its initial values; {advice}")
     )
+
+
+def _name_stored_views(start: PyTree, copy: PyTree) -> list[str]:
+    """Name the attributes that are views of trained parameters in a module, but not in its copy after a call."""
+    if not is_torch_module(start):
+        return []
+    return [
+        f"{prefix}.{name}".lstrip(".")
+        for (prefix, part), copied_part in zip(start.named_modules(), copy.modules(), strict=False)
+        for name, value in vars(part).items()
+        if is_tensor(value) and is_view_of_parameter(value) and not is_view_of_parameter(vars(copied_part).get(name))
+    ]
 
 
 def _is_parameter(tensor: Tensor) -> bool:
