@@ -1,6 +1,6 @@
 """PyTorch optimizers, DDP hooks and CO2, interrupted. Run with a release's code, this writes `files/<commit>_torch`.
 
-    stored_torch.py optimizers FOLDER              store each optimizer
+    stored_torch.py optimizers FOLDER              store each optimizer, and a run of `minimize`
     stored_torch.py store FOLDER SCRATCH RANK      store each hook and CO2, as one of two Gloo processes
     stored_torch.py resume FOLDER SCRATCH RANK     load those of all releases in FOLDER, and compare the later weights
 
@@ -88,6 +88,15 @@ def store_optimizers(folder):
         train(module, optimizer, BEFORE)
         stored = copy.deepcopy({"module": module.state_dict(), "state": optimizer.state_dict()})
         torch.save({**stored, "later": train(module, optimizer, AFTER)}, folder / f"{name}.pt")
+    if Version(fl.__version__) >= Version("0.7.0"):
+        fit_embedding(folder / "embedding", steps=2)
+
+
+def fit_embedding(folder, steps):
+    """Begin or continue a run of `minimize` on an embedding, whose loss depends on its padding vector."""
+    table = nn.Embedding.from_pretrained(torch.zeros(3, 1).double(), freeze=False, padding_idx=0)
+    tokens = torch.arange(3)
+    return fl.minimize(lambda t: (t(tokens)[:, 0] - tokens - 1).cosh().sum(), table, steps=steps, checkpoint=folder)
 
 
 class Process:

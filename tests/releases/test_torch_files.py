@@ -1,5 +1,6 @@
 """The `state_dict`s of a release's PyTorch optimizers, DDP hooks and CO2 load, and continue as in the release."""
 
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -55,3 +56,11 @@ def test_the_hooks_and_co2_continue_on_two_processes(tmp_path, child_environment
         for process in processes:
             process.kill()
             process.wait()
+
+
+def test_a_run_on_an_embedding_with_padding_continues(tmp_path):
+    folder = shutil.copytree(FILES / "55a992f_torch" / "embedding", tmp_path / "run")
+    for steps in (4, 20):  # The second call reads what the first has written.
+        solution = stored_torch.fit_embedding(folder, steps)
+        assert any("padding_idx" in warning for warning in solution.warnings)
+    np.testing.assert_allclose(solution.x.weight.detach()[1:, 0], [2, 3], atol=1e-2)

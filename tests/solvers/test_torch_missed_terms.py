@@ -64,3 +64,13 @@ def test_a_term_in_scipy_keeps_to_bounds_and_constraints():
     solution = fl.minimize(loss, start, lower=1.0, upper=4.0, constraints=lambda x: torch.sum(x) - 4)
     np.testing.assert_allclose(solution.x, 2, atol=1e-4)
     assert torch.stack(points).min() >= 1 and torch.stack(points).max() <= 4
+
+
+def test_a_term_that_begins_far_from_the_start_is_minimized_too():
+    def loss(x):
+        x = torch.as_tensor(x)
+        return torch.sum((x - 3) ** 2) + float(np.sum(np.maximum(x.detach().numpy() - 2, 0) ** 2))
+
+    solution = fl.minimize(loss, torch.zeros(2, dtype=torch.float64))
+    np.testing.assert_allclose(solution.x, 2.5, atol=1e-5)
+    assert solution.success

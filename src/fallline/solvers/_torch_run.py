@@ -12,6 +12,7 @@ from jaxtyping import PyTree
 
 from .._engine.problem.specification import ProblemSpec
 from ..core.errors import InputError
+from ..core.models._missed_terms import choose_derivatives
 from ..core.models._torch_call import TorchCall
 from ..core.models.tensors import is_torch_module
 from ..core.models.torch_problem import REPEATABILITY_TOLERANCE, TorchProblem
@@ -25,17 +26,33 @@ from ._results import export_to_torch
 _PROBE_DISTANCE = 1e-2  # relative; it leaves a start of zeros, at which many derivatives vanish by accident
 _NUM_ROUNDING_PROBES = 3
 _ROUNDING_MARGIN = 10  # times the largest change of the loss when its parameters are rounded differently
+_UNFIXED_WARNING = (
+    "the checkpoint is of an earlier release, whose runs may move entries without a gradient, such as those at "
+    "padding_idx; use a new folder to keep them"
+)
 
 
 def run_in_torch(
-    run: Callable[[ProblemSpec], Solution], spec: ProblemSpec, call: TorchCall, *, is_default_solver: bool, may_fix: bool
+    run: Callable[[ProblemSpec], Solution],
+    spec: ProblemSpec,
+    call: TorchCall,
+    *,
+    is_default_solver: bool,
+    may_fix: bool,
+    may_restart: bool,
 ) -> Solution:
     """Solve the problem of a call by `run`, and return the solution in PyTorch. `spec` holds arrays.
 
-    With `may_fix`, bounds hold the entries that autograd does not train.
+    With `may_fix`, bounds hold the entries that autograd does not train. With `may_restart`, a second run may follow.
     """
     idle = _IdleEntries(call.problem, spec) if is_default_solver and is_torch_module(call.start) else None
-    solution = run(idle.fix_withheld() if idle is not None and may_fix else spec)
+    fixed_spec = spec if idle is None else idle.fix_withheld()
+    solved_spec = fixed_spec if may_fix else spec
+    solution = run(solved_spec)
+    if may_restart and solution.status.ending in (Ending.UNCERTIFIED, Ending.STALLED):
+        solution = _restart_if_term_is_missed(run, solved_spec, solution)
+    if solved_spec is not fixed_spec:
+        solution = dataclasses.replace(solution, warnings=(*solution.warnings, _UNFIXED_WARNING))
     if idle is not None and spec.constraints is None:
         solution = dataclasses.replace(solution, x=idle.restore(solution.x))
 
@@ -45,6 +62,18 @@ def run_in_torch(
         return exported
     mismatch = _describe_mismatch(call, exported.x, call.problem.flatten_point(solution.x), float(solution.value))
     return exported if mismatch is None else _withdraw_success(exported, mismatch)
+
+
+def _restart_if_term_is_missed(run: Callable[[ProblemSpec], Solution], spec: ProblemSpec, failed: Solution) -> Solution:
+    """Solve again by differences if autograd misses a term where a run has failed. It may be flat at the start."""
+    if not isinstance(spec.problem, TorchProblem):
+        return failed
+    problem = choose_derivatives(spec.problem, lambda x: spec.clipped_point_and_bounds(x)[0], near=failed.x)
+    if problem is spec.problem:
+        return failed
+    solution = run(dataclasses.replace(spec, problem=problem))
+    better = solution if solution.value <= failed.value else failed
+    return dataclasses.replace(better, calls=failed.calls + solution.calls)
 
 
 class _IdleEntries:

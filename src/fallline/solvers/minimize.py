@@ -231,7 +231,14 @@ def minimize(
             # The bounds identify a stored run, and earlier releases have set none for entries without a gradient.
             may_fix = is_default and revision_of_run("default solver", _read_if_present(checkpoint)) >= 3
             torch_spec = spec.for_torch(torch_call)
-            solution = run_in_torch(run_arrays, torch_spec, torch_call, is_default_solver=is_default, may_fix=may_fix)
+            solution = run_in_torch(
+                run_arrays,
+                torch_spec,
+                torch_call,
+                is_default_solver=is_default,
+                may_fix=may_fix,
+                may_restart=is_default and checkpoint is None,
+            )
         return solution.raise_for_status() if throw else solution
 
 

@@ -39,14 +39,20 @@ def find_torch_problem(problem: object) -> TorchProblem | None:
     return problem if isinstance(problem, TorchProblem) else None
 
 
-def choose_derivatives(problem: TorchProblem, clip: Callable[[PyTree], PyTree]) -> Oracles:
-    """Return the problem, or its values alone if autograd misses a term. `clip` moves a point within the bounds."""
+def choose_derivatives(problem: TorchProblem, clip: Callable[[PyTree], PyTree], near: PyTree = None) -> Oracles:
+    """Return the problem, or its values alone if autograd misses a term `near` a point, by default the start.
+
+    `clip` moves a point within the bounds.
+    """
     model = problem.model
+    x = None if near is None else problem.flatten_point(near)
 
     def clip_vector(x: np.ndarray) -> np.ndarray:
         return problem.flatten_point(clip(problem.unflatten_point(x)))
 
-    if type(model) is not TorchModel or not (_converts_tensors(model) and contradicts_differences(model, clip_vector)):
+    if type(model) is not TorchModel or not _converts_tensors(model):
+        return problem
+    if not contradicts_differences(model, clip_vector, x):
         return problem
     if model.size > _MAX_DIFFERENCED_SIZE:
         warn_user("autograd misses a term of the loss, which has too many parameters for finite differences")
@@ -74,17 +80,19 @@ def _converts_tensors(model: TorchModel) -> bool:
     return bool(names & _CONVERSIONS)
 
 
-def contradicts_differences(model: TorchModel, clip: Callable[[np.ndarray], np.ndarray]) -> bool:
-    """Compare the slope on a segment near the start with central differences, whose scatter shows their error.
+def contradicts_differences(
+    model: TorchModel, clip: Callable[[np.ndarray], np.ndarray], near: np.ndarray | None = None
+) -> bool:
+    """Compare the slope on a segment `near` a point with central differences, whose scatter shows their error.
 
-    `clip` moves a vector of the model's parameters within the bounds.
+    The point is by default the start. `clip` moves a vector of the model's parameters within the bounds.
     """
 
     def clip_vector(x: np.ndarray) -> np.ndarray:
         return clip(x.astype(model.dtype)).astype(float)
 
     # The segment reaches to both sides of the start, so that a bound leaves one, and its middle is not the start.
-    start = clip_vector(model.x)
+    start = clip_vector(model.x if near is None else near)
     generator = np.random.default_rng(0)
     offset = _OFFSET * np.where(start == 0, 1, start) * generator.uniform(0.5, 1, model.size)
     first, last = clip_vector(start - offset / 4), clip_vector(start + offset)
