@@ -614,6 +614,8 @@ class Compiled(Function):
         # With a coloring of its sparsity pattern, one product for each color determines the Hessian.
         _jacobian_coloring, coloring = self._get_colorings(x)
         if coloring is not None:
+            if self.hessian_cost is not None:
+                self._note_method("sparse Hessian")
             return coloring.recover_matrix(multiply(coloring.seeds), multiply)
 
         if self.n > MAX_DENSE_VARIABLES:

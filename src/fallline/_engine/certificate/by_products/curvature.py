@@ -20,6 +20,7 @@ __all__ = ["confirm_by_value_search", "judge_negative_curvature", "search_negati
 _NOISE_MARGIN = 3  # since a search picks the most favorable of many rounding errors
 _MIN_DEPTH_FRACTION = 1e-3  # a gain below this fraction of the depth of the valley under a saddle does not count
 _FIRST_DECREASE = 1e-2  # of the value: what the first step along negative curvature aims at
+_MIN_DECREASE_IN_ROUNDINGS = 100  # A value near 0 may be mere rounding error, and its step would not move the point.
 _MIN_MODEL_FRACTION = 0.25  # of the decrease that the curvature predicts; a step that gains less is too long
 _FALLS_BY_GRADIENT = Finding(
     Shape.SLOPED, "negative curvature, but the value falls because of the gradient: keep minimizing"
@@ -132,13 +133,16 @@ def _search_ray(examination: Examination, direction: np.ndarray, curvature: floa
     def decrease_at(index: int) -> float:
         return examination.measure_decrease(steps[index] * direction) if 0 <= index < len(steps) else -np.inf
 
-    target = _FIRST_DECREASE * abs(examination.value) or np.inf
+    min_target = _MIN_DECREASE_IN_ROUNDINGS * examination.rise_from_rounding()
+    target = max(_FIRST_DECREASE * abs(examination.value), min_target) if examination.value else np.inf
     first = max(int(np.count_nonzero((predicted <= target) & (steps <= examination.point_scale))) - 1, 0)
     best = first
     for index in range(first, -1, -2):
         best = max(best, index, key=decrease_at)
         if decrease_at(index) >= _MIN_MODEL_FRACTION * predicted[index] or predicted[index] < min_measurable[index]:
             break
+    if decrease_at(best) <= 0 and examination.settings.has_cheap_hessian:  # Noise may hide all of the shorter steps.
+        best = max(range(first, len(steps)), key=decrease_at)
 
     while (neighbor := max(best + 1, best - 1, key=decrease_at)) >= 0 and decrease_at(neighbor) > max(
         decrease_at(best), 0
@@ -170,6 +174,8 @@ def confirm_by_value_search(
     A lower value leaves a minimum undecided. A decrease of up to twice the prediction of
     `newton_step` is expected, and does not count. The search includes the rows of `symmetries`.
     """
+    if not np.isfinite(examination.rise_from_rounding()):  # No decrease could then count as significant.
+        return Finding(Shape.UNKNOWN, "the point is so large that its errors overflow: there may be no minimum")
     known_gain = 0.0 if newton_step is None else 2 * newton_step.predicted_decrease
     is_smooth = examination.kink_state is None
     lower_point = find_lower_point_nearby(examination, symmetries, known_gain, trusts_curvature=is_smooth)

@@ -255,7 +255,7 @@ class Examination:
 
         # Hutchinson's estimate, from one vector of random signs.
         v = sizes / self.point_scale * self.random.choice([-1.0, 1.0], self.n)
-        return 0.5 * self.point_scale**2 * abs(float(np.nan_to_num(v @ self.hessian_times(v))))
+        return 0.5 * float(np.square(self.point_scale)) * abs(float(np.nan_to_num(v @ self.hessian_times(v))))
 
     def rise_from_rounding(self, num_epsilons: float = POINT_ERROR_IN_EPSILONS) -> float:
         """How far the value rises from a minimum when each variable is off by so many units of rounding."""

@@ -105,6 +105,11 @@ def take_newton_step(
     longest_step = newton.step + np.copysign(1, step_error @ newton.step) * step_error
     hessian_change = _measure_hessian_change(examination, spectrum, deflated_rows, longest_step)
 
+    # A step that is mostly error may cross a flat minimum, and end where the curvature is the same by symmetry.
+    if hessian_change <= MAX_HESSIAN_CHANGE and np.linalg.norm(step_error) > np.linalg.norm(newton.step):
+        halfway_change = _measure_hessian_change(examination, spectrum, deflated_rows, longest_step / 2)
+        hessian_change = max(hessian_change, halfway_change)
+
     # The theorem bounds the distance in the norm of H. Dividing by √λ_min gives a Euclidean bound.
     length_in_hessian_norm = np.sqrt(2 * max(newton.predicted_decrease, 0))
     max_length = length_in_hessian_norm / np.sqrt(newton.min_curvature) + np.linalg.norm(step_error)

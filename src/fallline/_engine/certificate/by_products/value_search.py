@@ -100,7 +100,8 @@ def _bound_rounding_error(examination: Examination) -> float:
 
     # A point that misses a minimum by δ has a value that is too high by up to ½‖H‖δ².
     point_error = POINT_ERROR_IN_EPSILONS * examination.machine_epsilon * examination.point_scale
-    return SUM_ERROR_IN_EPSILONS * examination.machine_epsilon * term_size + 0.5 * hessian_norm * point_error**2
+    rise = 0.5 * hessian_norm * float(np.square(point_error))  # Python's power would raise an error at an overflow.
+    return SUM_ERROR_IN_EPSILONS * examination.machine_epsilon * term_size + rise
 
 
 def _choose_distances(examination: Examination) -> np.ndarray:
