@@ -90,6 +90,14 @@ def store_optimizers(folder):
         torch.save({**stored, "later": train(module, optimizer, AFTER)}, folder / f"{name}.pt")
     if Version(fl.__version__) >= Version("0.7.0"):
         fit_embedding(folder / "embedding", steps=2)
+        fit_tied_weights(folder / "tied", steps=2)
+
+
+def fit_tied_weights(folder, steps):
+    """Begin or continue a run of `minimize` on two parameters that share their memory."""
+    weights = torch.zeros(2).double()
+    pair = nn.ParameterList([nn.Parameter(weights), nn.Parameter(weights)])
+    return fl.minimize(lambda p: (p[0] + 2 * p[1] - 3).cosh().sum() + p[1] @ p[1], pair, steps=steps, checkpoint=folder)
 
 
 def fit_embedding(folder, steps):

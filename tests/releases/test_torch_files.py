@@ -64,3 +64,10 @@ def test_a_run_on_an_embedding_with_padding_continues(tmp_path):
         solution = stored_torch.fit_embedding(folder, steps)
         assert any("padding_idx" in warning for warning in solution.warnings)
     np.testing.assert_allclose(solution.x.weight.detach()[1:, 0], [2, 3], atol=1e-2)
+
+
+def test_a_run_that_has_untied_weights_continues_and_says_so(tmp_path):
+    folder = shutil.copytree(FILES / "55a992f_torch" / "tied", tmp_path / "run")
+    solution = stored_torch.fit_tied_weights(folder, steps=50)
+    assert solution.value == pytest.approx(2) and not solution.success
+    assert any("untie weights" in warning for warning in solution.warnings)

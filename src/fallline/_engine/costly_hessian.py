@@ -182,7 +182,7 @@ def _run_quasi_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMon
     objective = problem.objective
     values: list[float] = []
     while True:
-        restart_step = monitor.notes.setdefault("first_step_of_estimate", monitor.step)  # Checkpoints store the notes.
+        monitor.notes.setdefault("first_step_of_estimate", monitor.step)  # Checkpoints store the notes.
 
         # Nearly every trial is accepted, so its gradient is computed with its value, and then read from the cache.
         method = build_quasi_newton(
@@ -192,7 +192,8 @@ def _run_quasi_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMon
         for previous, current in iterate_quasi_newton(method, x, monitor, stages.step):
             if not stages.has_all_rows:
                 continue
-            values += [float(value) for value, *_ in monitor.history_rows[len(values) :]]
+            new_rows = monitor.history_rows[len(values) :]
+            values += [float(value) for value, *_ in new_rows]
             if has_settled(problem, values, previous.x, current.x):
                 monitor.termination = Ending.CONVERGED
                 return
@@ -207,7 +208,7 @@ def _run_quasi_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMon
             return
 
         # If even a fresh estimate has failed within a few steps, the value cannot be lowered further.
-        if monitor.step - restart_step < CONVERGENCE_WINDOW:
+        if monitor.step - monitor.notes["first_step_of_estimate"] < CONVERGENCE_WINDOW:
             monitor.termination = Ending.CONVERGED
             return
         monitor.notes["first_step_of_estimate"] = monitor.step

@@ -37,7 +37,7 @@ _MIN_RELATIVE_EIGENVALUE = 1e-4  # A sample misses the curvature of rare feature
 class GrowingSamples:
     """The steps of the `method` for all rows of an `objective`, after stages on samples.
 
-    The `notes` hold the number of blocks in the current sample, and a checkpoint stores them.
+    The `notes` hold the current sample's number of blocks, and whether the last stage has begun, for checkpoints.
     """
 
     method: QuasiNewton
@@ -47,26 +47,28 @@ class GrowingSamples:
     @property
     def has_all_rows(self) -> bool:
         """Whether the last stage has begun."""
-        return self.notes.get("sample_blocks", 1) >= self.objective.function.num_blocks
+        return bool(self.notes.get("has_all_rows")) or self.objective.function.num_blocks < MIN_BLOCKS
 
     def step(self, current: Point) -> Point | None:
-        """Return the next point, with the value and the gradient of all rows; or None if a line search on these fails.
-
-        After a stage that has gained nothing, that is the `current` point.
-        """
-        num_blocks = self.objective.function.num_blocks
-        sample_size = int(self.notes.setdefault("sample_blocks", 1))
-        if MIN_BLOCKS * sample_size > num_blocks:
-            if sample_size < num_blocks:
-                self.notes["sample_blocks"] = num_blocks
-                self._start_from_sample_hessian(current)
+        """Return the next point with the value and the gradient of all rows, or None if a line search has failed."""
+        if self.has_all_rows:
             return self.method.step(current)
 
+        sample_size = int(self.notes.get("sample_blocks", 1))
+        if MIN_BLOCKS * sample_size <= self.objective.function.num_blocks:
+            return self._step_on_sample(current, sample_size)
+
+        self.notes["has_all_rows"] = True
+        self._start_from_sample_hessian(current)
+        return self.method.step(current)
+
+    def _step_on_sample(self, current: Point, sample_size: int) -> Point:
+        """Return the end of a descent on a sample, or the `current` point if that end is no lower on all rows."""
         x, is_exhausted = self._descend_on_sample(current.x, sample_size)
         value = current.value if x is current.x else self.method.value(x)
         is_lower = value < current.value
         if is_exhausted or not is_lower:
-            self.notes["sample_blocks"] = min(_GROWTH_FACTOR * sample_size, num_blocks - 1)
+            self.notes["sample_blocks"] = _GROWTH_FACTOR * sample_size
         return Point(x, value, self.method.gradient(x)) if is_lower else current
 
     def _descend_on_sample(self, x: np.ndarray, sample_size: int) -> tuple[np.ndarray, bool]:

@@ -313,6 +313,10 @@ class IterationMonitor:
         finally:
             self._handover_tests.pop()
 
+    def observing(self, observe: Callable[[], None]) -> contextlib.AbstractContextManager[None]:
+        """In this block, call `observe` after each iteration that the method itself does not end."""
+        return self.handing_over_if(lambda: bool(observe()))
+
     def name_algorithm(self, algorithm_id: str) -> None:
         """Add an algorithm to those that the result names."""
         if algorithm_id not in self.algorithm_ids:

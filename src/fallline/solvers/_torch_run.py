@@ -28,7 +28,7 @@ _NUM_ROUNDING_PROBES = 3
 _ROUNDING_MARGIN = 10  # times the largest change of the loss when its parameters are rounded differently
 _UNFIXED_WARNING = (
     "the checkpoint is of an earlier release, whose runs may move entries without a gradient, such as those at "
-    "padding_idx; use a new folder to keep them"
+    "padding_idx, and untie weights that share memory; use a new folder to avoid that"
 )
 
 
@@ -43,15 +43,21 @@ def run_in_torch(
 ) -> Solution:
     """Solve the problem of a call by `run`, and return the solution in PyTorch. `spec` holds arrays.
 
-    With `may_fix`, bounds hold the entries that autograd does not train. With `may_restart`, a second run may follow.
+    With `may_fix`, bounds hold the entries that autograd does not train, and weights that share memory stay tied. With
+    `may_restart`, a second run may follow.
     """
+    model = call.problem.model
+    drops_ties = is_default_solver and not may_fix and model.ties is not None
+    if drops_ties:
+        model.ties = None
+
     idle = _IdleEntries(call.problem, spec) if is_default_solver and is_torch_module(call.start) else None
     fixed_spec = spec if idle is None else idle.fix_withheld()
     solved_spec = fixed_spec if may_fix else spec
     solution = run(solved_spec)
     if may_restart and solution.status.ending in (Ending.UNCERTIFIED, Ending.STALLED):
         solution = _restart_if_term_is_missed(run, solved_spec, solution)
-    if solved_spec is not fixed_spec:
+    if drops_ties or solved_spec is not fixed_spec:
         solution = dataclasses.replace(solution, warnings=(*solution.warnings, _UNFIXED_WARNING))
     if idle is not None and spec.constraints is None:
         solution = dataclasses.replace(solution, x=idle.restore(solution.x))

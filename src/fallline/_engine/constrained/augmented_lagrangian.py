@@ -1,11 +1,11 @@
 """The descent under constraints where a Hessian is costly: the method of multipliers around quasi-Newton steps.
 
 Each round lowers the augmented Lagrangian within the bounds, and then updates the multipliers y. A constraint whose
-gradient has the norm s gets the penalty ρ / s², so that its units do not matter. Its *error* is the change of y times
-s / ρ, which is the distance from the constraint if that is violated or binding.
+gradient has the norm s gets the penalty ρ / s², so that its units do not matter. Its *violation* is the change of y
+times s / ρ: the distance from the constraint, also from within if it has a multiplier.
 
-- A round ends when its steps gain little beside the penalty of the errors, since the next update changes that much.
-- The ρ of a constraint grows tenfold if a round has not halved its error, or if that has grown large.
+- A round ends when its steps gain little beside the penalty of the violations, which the next update changes.
+- The ρ of a constraint grows tenfold if a round has not halved its violation, or if that has grown large.
 - The estimate of the Hessian is kept from round to round.
 
 If progress is poor, or no penalty suffices, the interior-point method takes over where its factor is affordable.
@@ -35,11 +35,11 @@ from .best_point import constraint_scales, restore_feasibility, run_keeping_best
 __all__ = ["descend_under_constraints"]
 
 _PENALTY_GROWTH = 10  # These two are the factors of Birgin and Martínez.
-_MIN_ERROR_REDUCTION = 0.5
-_MAX_ERROR = 0.1  # Farther from a nonlinear constraint, the iterates may be caught where its gradient vanishes.
+_MIN_VIOLATION_REDUCTION = 0.5
+_MAX_VIOLATION = 0.1  # Farther from a nonlinear constraint, the iterates may be caught where its gradient vanishes.
 _MAX_PENALTY_RATIO = 1e10  # to the first penalty; beyond it, the objective is lost in the rounding of the penalty
-_MIN_ROUND_DECREASE = 0.1  # of the penalty of the errors; a round that gains more in its window goes on
-_FINAL_ERROR_FRACTION = 1e-2  # of the step that a certificate calls short; a restoration removes the rest
+_MIN_ROUND_DECREASE = 0.1  # of the penalty of the violations; a round that gains more in its window goes on
+_FINAL_VIOLATION_FRACTION = 1e-2  # of the step that a certificate calls short; a restoration removes the rest
 
 
 def descend_under_constraints(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> np.ndarray | None:
@@ -69,8 +69,8 @@ class _Controls:
     """The numbers that steer the rounds. The steps are counted from the start of the run."""
 
     first_penalty: float
-    max_error: float = _MAX_ERROR
-    last_error: float = np.inf
+    max_violation: float = _MAX_VIOLATION
+    last_violation: float = np.inf
     first_step_of_round: float = 0
     first_step_of_estimate: float = 0
 
@@ -96,7 +96,7 @@ class _MethodOfMultipliers:
             self.controls = _Controls(first_penalty=_choose_first_penalty(problem, x))
             self.penalties = np.full(len(self.scales), self.controls.first_penalty)
             self._set_multipliers(np.zeros(len(self.scales)))
-            self.controls.max_error = max(_MAX_ERROR, 2 * self._compute_errors(x).max())
+            self.controls.max_violation = max(_MAX_VIOLATION, 2 * self._compute_violations(x).max())
             self.current = self._evaluate(x)
             self.values = [self.current.value]
         else:
@@ -163,7 +163,7 @@ class _MethodOfMultipliers:
         value = self.problem.objective.uncounted_value(point.x)
         return self.monitor(point.x, value, stationarity, infeasibility, done=done, penalty=self.penalties.max())
 
-    def _compute_errors(self, x: np.ndarray) -> np.ndarray:
+    def _compute_violations(self, x: np.ndarray) -> np.ndarray:
         changes = self.lagrangian.updated_multipliers(x) - self.lagrangian.multipliers
         return np.abs(changes) * self.scales / self.penalties
 
@@ -184,20 +184,21 @@ class _MethodOfMultipliers:
         if has_moved and step - controls.first_step_of_round < window:
             return
 
-        errors = self._compute_errors(x)
-        if errors.max() > controls.max_error:
-            self._begin_round(self.lagrangian.multipliers, needs_penalty=errors > controls.max_error)
+        violations = self._compute_violations(x)
+        if violations.max() > controls.max_violation:
+            self._begin_round(self.lagrangian.multipliers, needs_penalty=violations > controls.max_violation)
             return
 
         multipliers = self.lagrangian.updated_multipliers(x)
-        max_final_error = _FINAL_ERROR_FRACTION * default_tolerance(self.problem.machine_epsilon) ** 0.5
+        max_final_violation = _FINAL_VIOLATION_FRACTION * default_tolerance(self.problem.machine_epsilon) ** 0.5
+        min_decrease = _MIN_ROUND_DECREASE * (self.penalties @ violations**2)
         is_settled = not has_moved or has_settled(self.problem, self.values, previous_x, x)
-        if is_settled and errors.max() <= max_final_error:
+        if is_settled and violations.max() <= max_final_violation:
             self._end_on_constraints(multipliers)
-        elif is_settled or recent_decrease(self.values, window) <= _MIN_ROUND_DECREASE * (self.penalties @ errors**2):
-            expected_error = max(_MIN_ERROR_REDUCTION * controls.last_error, max_final_error)
-            controls.last_error = errors.max()
-            self._begin_round(multipliers, needs_penalty=errors > expected_error)
+        elif is_settled or recent_decrease(self.values, window) <= min_decrease:
+            expected_violation = max(_MIN_VIOLATION_REDUCTION * controls.last_violation, max_final_violation)
+            controls.last_violation = violations.max()
+            self._begin_round(multipliers, needs_penalty=violations > expected_violation)
 
     def _begin_round(self, multipliers: np.ndarray, needs_penalty: np.ndarray) -> None:
         """Adopt the `multipliers`, and raise the penalties of the constraints in the mask `needs_penalty`."""
@@ -226,6 +227,6 @@ class _MethodOfMultipliers:
 
 
 def _choose_first_penalty(problem: HostProblem, x: np.ndarray) -> float:
-    """Return the penalty that balances a typical derivative of the objective at the largest error that is accepted."""
+    """Return the penalty that balances a typical derivative of the objective at the largest accepted violation."""
     gradient = np.nan_to_num(problem.objective.gradient(x), posinf=0, neginf=0)
-    return float(np.sqrt(np.mean(gradient**2))) / _MAX_ERROR or 1.0
+    return float(np.sqrt(np.mean(gradient**2))) / _MAX_VIOLATION or 1.0

@@ -76,22 +76,22 @@ def run_keeping_best_point(
     monitor: IterationMonitor,
     is_cut_short: Callable[[], bool] = lambda: False,
 ) -> np.ndarray | None:
-    """Call a `run` from `x`, and return its multipliers. If stopped, or `is_cut_short`, it ends at its best point."""
+    """Call a `run` that begins at `x`, and return its multipliers.
+
+    A run that does not finish ends at its best point instead of its last. That is one which the user or a limit has
+    stopped, or for which `is_cut_short()` holds.
+    """
     best = _BestPoint(monitor, constraint_scales(monitor.problem, monitor, x))
-
-    def observe() -> bool:
-        best.offer(monitor.x, np.array(monitor.history_rows[-1][:3], np.float64))
-        return False
-
     multipliers = None
-    with monitor.loop.interrupting_long_steps(monitor.may_abandon_step), monitor.handing_over_if(observe):
+    with monitor.loop.interrupting_long_steps(monitor.may_abandon_step), monitor.observing(best.offer_last_iterate):
         multipliers = run()
 
     is_stopped = monitor.loop.stop_reason or monitor.termination not in (Ending.CONVERGED, Ending.DIVERGED)
     if not (is_stopped or is_cut_short()) or monitor.step <= 0:
         return multipliers
-    observe()
-    best.publish()
+
+    best.offer_last_iterate()
+    best.publish()  # A request to stop may abandon the restoration too.
     best.offer_restored_point()
     best.publish()
     return None  # The multipliers belong to another point.
@@ -120,6 +120,11 @@ class _BestPoint:
         rank = np.array([self._measure_distance(x), metrics[0]])
         if np.isfinite(rank).all() and tuple(rank) < tuple(notes.get("best_rank", (np.inf, np.inf))):
             notes.update(best_rank=rank, best_x=x, best_metrics=metrics)
+
+    def offer_last_iterate(self) -> None:
+        """Offer the point that the monitor has recorded last."""
+        value, stationarity, infeasibility, *_ = self.monitor.history_rows[-1]
+        self.offer(self.monitor.x, np.array([value, stationarity, infeasibility], np.float64))
 
     def offer_restored_point(self) -> None:
         """Offer the last point after a restoration. Its stationarity is taken to be that of the last point."""

@@ -192,6 +192,8 @@ class ProductEvidence(Evidence):
         _record_spectrum(examination, spectrum, self._symmetries)
 
         if spectrum.least_curvature < -examination.zero_curvature and spectrum.direction is not None:
+            self._prefer_user_eigenvector(spectrum)
+
             # On kinks, the negative curvature may belong to a smooth branch that the objective does not follow.
             if finding := second_order.check_saddle_on_kinks(examination, spectrum.direction):
                 return finding
@@ -216,6 +218,21 @@ class ProductEvidence(Evidence):
         )
         _record_flat_directions(examination, spectrum)
         return CurvatureSign.POSITIVE if spectrum.eigenvalue_lower_bound > 0 else CurvatureSign.FLAT
+
+    def _prefer_user_eigenvector(self, spectrum: Spectrum) -> None:
+        """Point a saddle's direction along the lowest eigenvector in the user's units, if that is clearly negative."""
+        examination = self.examination
+        units = examination.face.units
+        hessian = examination.hessian
+        if hessian is None or len(self._deflated_rows) or np.max(units) == 1:
+            return
+        eigenvalues, vectors = np.linalg.eigh(hessian / np.outer(units, units))
+        direction = vectors[:, 0] / units / np.linalg.norm(vectors[:, 0] / units)
+        curvature = float(direction @ hessian @ direction)
+        max_zero = examination.settings.limits.curvature_tolerance * np.max(np.abs(eigenvalues))
+        if eigenvalues[0] < -max_zero and curvature < -examination.zero_curvature:
+            spectrum.direction = direction
+            spectrum.least_curvature = curvature
 
     def _is_magnified_rounding_error(self) -> bool:
         """Return whether a curvature is negative only in the new units, and no value along it is lower."""

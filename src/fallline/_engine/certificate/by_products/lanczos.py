@@ -118,7 +118,8 @@ def lanczos_spectrum(
 
     spectrum, coordinates = run_lanczos(operator, start_in_place(draw_start(), max_steps), goal, basis)
     max_harmless = max(spectrum.rounding_error, min(goal.harmless_curvature, goal.tolerance * goal.hessian_norm))
-    if not spectrum.is_finite or (basis is None and spectrum.least_curvature >= -max_harmless):
+    is_worth_second_pass = spectrum.least_curvature < -max_harmless
+    if not spectrum.is_finite or (basis is None and not is_worth_second_pass):
         return spectrum
 
     if basis is None:

@@ -58,7 +58,9 @@ def find_lower_point_nearby(
     **Arguments:**
     - `symmetries`: further directions to search, as rows.
     - `known_gain`: a decrease that is known already and does not count.
-    - `trusts_curvature`: whether a ray may begin where its curvature becomes measurable. A wrong slope shows there too.
+    - `trusts_curvature`: whether the Hessian describes the function. A ray then begins only where its curvature becomes
+      measurable. Otherwise it begins at the rounding of the point, these shortest steps measure the noise, and the
+      coordinate axes are searched too.
     """
     distances = _choose_distances(examination)
     rays = _choose_rays(examination, symmetries, searches_axes=not trusts_curvature)
