@@ -104,7 +104,7 @@ def problem(
 
     **Raises:** `InputError` for a module without such parameters, and for a random loss, as dropout makes it.
     """
-    torch_problem = TorchProblem(module, loss, **declared)
+    torch_problem = TorchProblem(module, loss, adapter=None, **declared)
     return torch_problem, torch_problem.start
 
 

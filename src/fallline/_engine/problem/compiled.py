@@ -255,9 +255,12 @@ class Compiled(Function):
     def has_exact_products(self) -> bool:
         return self.has_all_modes
 
-    @functools.cached_property
+    @property
     def work(self) -> DerivativeWork:
-        """The work of the traced program."""
+        return self._traced_work
+
+    @functools.cached_property
+    def _traced_work(self) -> DerivativeWork:
         cache = _shared_work(self.signature)
         if not cache:
             cache.append(estimate_derivative_work(self.signature.call, self.data, np.zeros(self.n, self.dtype)))
@@ -383,11 +386,11 @@ class Compiled(Function):
             return values, product_blocks[0]
         return values, np.concatenate(product_blocks)[:num_seeds]
 
-    @functools.cached_property
+    @property
     def _max_block_size(self) -> int:
         """The number of products at once that the program's intermediate arrays allow."""
         entries = self.work.tangent + self.n
-        fast_size = np.clip(_FAST_BLOCK_ENTRIES / entries, _MIN_PRODUCTS_PER_BLOCK, _MAX_PRODUCTS_PER_BLOCK)
+        fast_size = min(max(_FAST_BLOCK_ENTRIES / entries, _MIN_PRODUCTS_PER_BLOCK), _MAX_PRODUCTS_PER_BLOCK)
         return max(1, int(min(fast_size, _MAX_BLOCK_ENTRIES / entries)))
 
     # ---- values ------------------------------------------------------------------------------------

@@ -211,7 +211,8 @@ def _torch_constraint(
             return _numerical_constraint(constraint, variables, args)
         except InputError as array_error:
             got = f"{constraint.label}, which fails in PyTorch with {summarize_error(error)}"
-            on_arrays = summarize_error(array_error.__cause__ or array_error)
+            cause = array_error.__cause__
+            on_arrays = summarize_error(cause if isinstance(cause, Exception) else array_error)
             raise InputError(constraint.name, f"{got}, and on arrays with {on_arrays}", _ACCEPTS_START) from error
 
     if function.has_right_derivatives():

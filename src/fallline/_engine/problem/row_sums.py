@@ -9,8 +9,8 @@ from __future__ import annotations
 import copy
 import itertools
 import math
-from collections.abc import Callable, Iterable
-from typing import NamedTuple
+from collections.abc import Callable
+from typing import NamedTuple, cast
 
 import equinox as eqx
 import jax
@@ -80,15 +80,17 @@ class RowSum(Compiled):
         sample._clear_point_caches()
         return sample
 
-    def _iterate_blocks(self) -> Iterable[list[Array]]:
-        return self._blocks
+    def sum_block(self, index: int, x: np.ndarray) -> float:
+        """Return what one block adds to the value at `x`."""
+        sample = self.on_blocks(range(index, index + 1))
+        return float(sample.values(x)[0]) / sample._scale
 
     def _run_mode(
         self, mode: DifferentiationMode, x: np.ndarray, *arrays: np.ndarray
-    ) -> tuple[np.ndarray | None, np.ndarray | None] | None:
+    ) -> tuple[Array | None, Array | None] | None:
         """Add up the results of the blocks in float64."""
         values = products = None
-        blocks = iter(self._iterate_blocks())
+        blocks = iter(self._blocks)
 
         # Waiting for each block would cost as much as a cheap one takes, so several are started at once.
         while group := list(itertools.islice(blocks, _BLOCKS_IN_FLIGHT)):
@@ -98,7 +100,7 @@ class RowSum(Compiled):
                     return None
                 values = self._add(values, result[0])
                 products = self._add(products, result[1])
-        return values, products
+        return cast("Array | None", values), cast("Array | None", products)  # Callers read both kinds alike.
 
     def _add(self, total: np.ndarray | None, term: Array | None) -> np.ndarray | None:
         if term is None:
@@ -259,9 +261,8 @@ def _has_same_arithmetic(part: Problem, whole: Problem) -> bool:
 
 def _adds_up(row_sum: RowSum, union: Compiled, x: np.ndarray) -> bool:
     """Return whether the losses of the first two blocks add up to that of their `union` at the point `x`."""
-    terms = [row_sum.on_blocks(range(i, i + 1)) for i in range(2)]
     with np.errstate(all="ignore"):
-        sums = np.array([term.values(x)[0] / term._scale for term in terms])
+        sums = np.array([row_sum.sum_block(index, x) for index in range(2)])
     program = shared_derivative(union.signature, value_mode, 0, QuickCompileJit)
     result = program(union.data, x.astype(union.dtype))
     assert result is not None

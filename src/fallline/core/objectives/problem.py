@@ -32,7 +32,7 @@ from ._row_blocks import (
 )
 
 if TYPE_CHECKING:
-    from torch.distributed import ProcessGroup
+    from torch.distributed import ProcessGroup  # pyright: ignore[reportMissingImports]
 
 __all__ = [
     "Declared",

@@ -14,7 +14,7 @@ from ..objectives.problem import FiniteSum
 from .hosts import ProcessTeam
 
 if TYPE_CHECKING:
-    from torch.distributed import ProcessGroup
+    from torch.distributed import ProcessGroup  # pyright: ignore[reportMissingImports]
 
 __all__ = ["RankTeam", "find_ranks", "warn_if_ranks_fit_alone"]
 
