@@ -158,15 +158,22 @@ class Journal:
         is_same_software = saved.about["software"] == header["software"]
         if is_same_software and saved.about["data"] != header["data"]:
             return "problem"
-        if has_replaced_array(saved.about["summaries"]["data"], header["summaries"]["data"]):
+        stored_data, current_data = saved.about["summaries"]["data"], header["summaries"]["data"]
+        if has_replaced_array(stored_data, current_data):
             return "problem"
-        return None if self._reproduces_stored_values(identity) else "problem"
 
-    def _reproduces_stored_values(self, identity: NamedArrays) -> bool:
+        # Release 0.6.0 rounded the NumPy arrays of a closure to float32, even in a run of float64.
+        rounding = self._problem.machine_epsilon
+        if not is_same_software and stored_data != current_data:
+            rounding = max(rounding, float(np.finfo(np.float32).eps))
+        return None if self._reproduces_stored_values(identity, rounding) else "problem"
+
+    def _reproduces_stored_values(self, identity: NamedArrays, rounding: float) -> bool:
         """Return whether the problem's functions still give the values that a checkpoint has stored to identify them.
 
         `identity` is the part of the checkpoint that identifies the problem. It holds test points, and a table with a
-        row for each function and point. The columns are checksums of the function's outputs.
+        row for each function and point. The columns are checksums of the function's outputs. `rounding` is the machine
+        epsilon with which they are compared.
         """
         problem = self._problem
 
@@ -181,7 +188,7 @@ class Journal:
             return _summarize_values(problem, clipped_points)[:, :num_columns]
 
         # `reproduces_values` tries the factor 1 first. On a mismatch, it measures the noise with factors near 1.
-        return reproduces_values(stored_sums, recompute_table, rounding=problem.machine_epsilon, error=tolerances)
+        return reproduces_values(stored_sums, recompute_table, rounding=rounding, error=tolerances)
 
     def open_next_entry(self, start: np.ndarray, previous_run: Run | None, *, is_tentative: bool) -> _JournalEntry:
         """Return the journal's entry for the solver's next run, and attach a callback that writes checkpoints.
