@@ -67,7 +67,14 @@ def test_products_come_from_differences_where_torch_has_no_second_derivative():
     torch.manual_seed(0)
     module = torch.nn.EmbeddingBag(4, 2)
     tokens = torch.tensor([[0, 1], [2, 3]])
-    assert fl.certify(lambda module: (module(tokens) ** 2).mean(), module).product_error > 0
+    targets = module(tokens).detach()  # The curvature is examined only at a stationary point.
+
+    def loss(module):  # Differences of a quadratic would be exact.
+        residuals = 30 * (module(tokens) - targets)
+        return (residuals.exp() - residuals - 1).mean()
+
+    certificate = fl.certify(loss, module)
+    assert certificate.product_error > 0 and certificate.verdict is not Verdict.STRICT_SADDLE
 
 
 def test_certify_and_escape_take_the_module(autoencoder):
