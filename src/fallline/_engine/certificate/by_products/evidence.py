@@ -224,9 +224,15 @@ class ProductEvidence(Evidence):
         examination = self.examination
         units = examination.face.units
         hessian = examination.hessian
-        if hessian is None or len(self._deflated_rows) or np.max(units) == 1:
+        deflates_only_symmetries = len(self._deflated_rows) == len(self._symmetries)
+        if hessian is None or not deflates_only_symmetries or np.max(units) == 1:
             return
-        eigenvalues, vectors = np.linalg.eigh(hessian / np.outer(units, units))
+        user_hessian = hessian / np.outer(units, units)
+        if len(self._symmetries):
+            user_symmetries, _ = np.linalg.qr((self._symmetries * units).T)
+            projector = np.eye(len(units)) - user_symmetries @ user_symmetries.T
+            user_hessian = projector @ user_hessian @ projector
+        eigenvalues, vectors = np.linalg.eigh(user_hessian)
         direction = vectors[:, 0] / units / np.linalg.norm(vectors[:, 0] / units)
         curvature = float(direction @ hessian @ direction)
         max_zero = examination.settings.limits.curvature_tolerance * np.max(np.abs(eigenvalues))
