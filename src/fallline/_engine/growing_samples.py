@@ -83,7 +83,8 @@ class GrowingSamples:
         def count_passes() -> float:
             return (sample.calls.total() + unseen.calls.total()) * sample_size / function.num_blocks
 
-        best_x, best_value = x, unseen.value(x)
+        best_x = x
+        best_value = unseen.value(x)
         passes_at_best = 0.0
         is_exhausted = True
         for point in _take_steps(method, x):

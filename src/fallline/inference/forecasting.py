@@ -200,7 +200,8 @@ class Forecast(Censored, Result):
         times = None if self.times is None else as_local_times(self.times)
         label = "step" if self.times is None else str(self.times.name or "time")
         if times is not None and times.dtype.kind == "m":
-            times, label = times / np.timedelta64(1, "s"), f"{label} in seconds"
+            times = times / np.timedelta64(1, "s")
+            label = f"{label} in seconds"
         draw_fan_chart(figure.subplots(), "", self.record, self.x, {f"{100 * level:g}%": limits}, times, label)
         return figure
 

@@ -381,7 +381,8 @@ def _run_default_on_host(
         solver = DefaultSolver(problem, steps, options, certifies=certify)
         if starts is None:
             flat_initial_point = problem.flattener.flatten(problem.template).astype(np.float64)
-            best, minima = solver.solve(flat_initial_point, checkpoint), ()
+            best = solver.solve(flat_initial_point, checkpoint)
+            minima = ()
         else:
             best, minima = solve_from_starts(solver, _initial_points(problem, starts, options.key))
         solution = build_solution(solver, best, minima)
