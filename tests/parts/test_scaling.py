@@ -39,3 +39,15 @@ def test_a_pixel_that_is_seldom_set_has_the_unit_of_the_others_and_a_flag_beside
     assert warn_if_unscaled("X", pixels) == ()
     with pytest.warns(UserWarning, match="far more than column 1"):
         warn_if_unscaled("X", pixels * [1000, 1])
+
+
+def test_saturated_pixels_and_rare_relu_features_have_one_unit_and_a_price_beside_them_has_not():
+    rng = np.random.default_rng(0)
+    pixels = rng.normal(100, 150, (200, 30)).clip(0, 255)
+    pixels[5:, 0] = rng.integers(252, 256, 195)
+    features = rng.normal(size=(200, 30)).clip(0)
+    features[:, 0] = 1e-3 * (np.arange(200) == 0)
+    for table in (pixels, (pixels - 33) / 78, features):
+        assert warn_if_unscaled("X", table, origin_matters=True) == ()
+    with pytest.warns(UserWarning, match="column 30 varies far more"):
+        warn_if_unscaled("X", np.column_stack([features, 1e4 * features[:, 1]]))

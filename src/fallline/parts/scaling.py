@@ -22,6 +22,9 @@ _MIN_SAMPLE_ROWS = 1000
 
 _UNEVEN_SCALES = 30.0  # from this ratio on, a column hides another one, or its center hides its variation
 UNEVEN_RANGES = 300.0  # the same for the ranges of columns: those of pixels differ by up to 255
+# Pixels and ReLU features are many columns that rise from one floor, none of them far higher than the median one.
+_MIN_FLOORED_COLUMNS = 16
+_MAX_HEIGHT_RATIO = 10.0
 _MAX_NAMED_COLUMNS = 4  # keeps a message on one line
 
 
@@ -106,7 +109,8 @@ def unscaled(table: ArrayLike, *, origin_matters: bool = False) -> tuple[str, ..
     max_range_ratio = UNEVEN_RANGES
     clauses = []
 
-    varies_too_little = varies & (max_ratio * deviations < deviations.max(initial=0, where=varies))
+    is_suspect = varies & ~find_intensities(rows)
+    varies_too_little = is_suspect & (max_ratio * deviations < deviations.max(initial=0, where=varies))
     if varies_too_little.any():
         # A sparse column, which is mostly constant, has a small deviation even if its unit is fine. So do not report a
         # sparse column whose range is normal.
@@ -119,10 +123,26 @@ def unscaled(table: ArrayLike, *, origin_matters: bool = False) -> tuple[str, ..
         widest = names[int(np.argmax(np.where(varies, deviations, 0)))]
         clauses.append(f"in these units {widest} varies far more than {_list_names(names, varies_too_little)}")
 
-    is_far_from_origin = varies & (np.abs(scales.center) > max_ratio * deviations)
+    is_far_from_origin = is_suspect & (np.abs(scales.center) > max_ratio * deviations)
     if origin_matters and is_far_from_origin.any():
         clauses.append(f"in these units the origin is far from the values of {_list_names(names, is_far_from_origin)}")
     return tuple(clauses)
+
+
+def find_intensities(rows: np.ndarray) -> np.ndarray:
+    """Mark the columns that share one unit as pixels or ReLU features do, even if they are seldom on or saturated."""
+    varies = np.any(rows != rows[:1], axis=0)
+    floor = rows.min(initial=np.inf)
+    is_at_floor = rows == floor
+    floored_count = np.sum(varies & is_at_floor.any(axis=0))
+    if floored_count < max(_MIN_FLOORED_COLUMNS, varies.sum() / 2):
+        return np.zeros_like(varies)
+
+    heights = rows.max(axis=0) - floor
+    has_even_heights = heights.max() <= _MAX_HEIGHT_RATIO * np.median(heights[varies])
+    is_seldom_on = is_at_floor.mean(axis=0) > 0.5
+    has_usual_height = _UNEVEN_SCALES * heights >= heights.max()
+    return has_even_heights & (is_seldom_on | has_usual_height)
 
 
 def _sample_table(table: ArrayLike) -> np.ndarray:
