@@ -103,6 +103,7 @@ def test_power_k_means_takes_the_place_of_k_means_in_a_search_over_a_pipeline():
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*no better than guessing")  # which is true while the column hides the others
 @pytest.mark.parametrize("make", [lambda **k: PowerKMeans(2, **k), TransductiveFewShot, SimpleBinaryClassifier])
 def test_a_column_that_hides_the_others_is_named_or_standardized(make):
     truth = np.arange(60) % 2

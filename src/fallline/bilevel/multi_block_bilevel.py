@@ -30,7 +30,8 @@ for the steps since the last visit; on a noisy quadratic problem with I = m/10 i
 for α = 0.5. The estimates begin with a sample of every block. d_i is at most 2 m/I, or a rare visit would take too long
 a step. τ is I/(2 m L) by default, with the largest curvature L of the blocks measured at the start by 20 Hessian–vector
 products for each; λ is L/1000. In version 2 without τ and V, a badly conditioned y_i of up to 64 entries steps in the
-metric of g_i (`bilevel.metric`), with L = 1.
+metric of g_i (`bilevel.metric`), with L = 1. Where x has more than 12 entries, as a shared network has, the default η
+is AdaGrad-Norm's, and L is measured again at each visit, since it grows in training.
 
 Use it where there are too many lower problems to visit all in a step. On a small quadratic problem a plain method with
 one tuned average (SOBA) was as good, and better under strong noise. Version 1 inverts a matrix for each block and step:
@@ -40,6 +41,7 @@ only for a y_i of some dozens.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import math
 from typing import ClassVar, NamedTuple, cast
 
@@ -55,7 +57,8 @@ from ..core.errors import InputError, check_count, check_flag, check_nonnegative
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls, counts_as_int32
 from ..core.running.stopping import StoppingRule
-from ..parts.tuning.tuned import Default
+from ..parts._power_iteration import power_iteration
+from ..parts.tuning.tuned import Default, Tuned, Tuning, are_defaults
 from ._kinks import warn_of_kink
 from .blocks import BilevelBlocks
 from .metric import (
@@ -77,13 +80,15 @@ from .problem import (
     take_projected_step,
 )
 from .recursive_momentum import msvr, storm
-from .tuning import tune_step_size
+from .tuning import MAX_TUNED_SIZE, tune_step_size
 
 __all__ = ["multi_block_bilevel"]
 
 _DEFAULT_STEP_SIZE = Default(0.02)
 _MAX_MATRIX_SIZE = 500  # entries of a block's y in version 1, which decomposes a matrix for each block and step
 _DEFAULT_CONDITION = 1000  # by default, version 1 takes the smallest curvature to be the largest divided by this
+_FIRST_MOVE = 0.1  # of max(‖x‖, 1), for adaptive steps that visit all blocks; y cannot follow much longer ones
+_VISIT_PRODUCTS = 3  # power iterations from a block's gradient; few suffice, since an unstable direction dominates it
 
 
 class BlocksState(State):
@@ -100,6 +105,7 @@ class BlocksState(State):
     min_eigenvalue: Float[Array, ""]  # λ
     hypergradient_norm: Float[Array, ""]  # ‖z‖
     preconditioners: Metric | None = None  # of each block
+    sum_of_squares: Float[Array, ""] | None = None  # of all ‖z‖ so far; None if the step sizes are fixed
 
 
 class _Derivatives(NamedTuple):
@@ -126,6 +132,7 @@ class MultiBlockBilevel(Solver):
     smallest_curvature: Number | None
     blocks_per_step: int | None = eqx.field(static=True)
     stores_hessians: bool = eqx.field(static=True)
+    paper: bool = eqx.field(static=True, default=False, kw_only=True)
 
     @property
     def name(self) -> str:
@@ -135,6 +142,12 @@ class MultiBlockBilevel(Solver):
         return None  # the gradient is only estimated
 
     def tuned(self, problem: Problem, x: PyTree) -> Solver:
+        """Measure the default step size of a small x, and make that of a large one adaptive."""
+        if self.paper:
+            return self
+        if are_defaults(self.step_size) and trees.flat_size(x[0]) > MAX_TUNED_SIZE:
+            self.check(problem, x)
+            return Tuned(self, tuning=_AdaptiveDefaults(calls=Calls()))
         return tune_step_size(self, cast(BilevelBlocks, problem), x)
 
     def _count_drawn(self, problem: BilevelBlocks) -> int:
@@ -240,7 +253,7 @@ class MultiBlockBilevel(Solver):
             products += NUM_POWER_ITERATIONS * problem.blocks
 
         preconditioners = None
-        if has_default_step_size and not self.stores_hessians:
+        if has_default_step_size and not self.stores_hessians and not self.paper:
             preconditioners = jax.vmap(measure_preconditioner)(y, problem.lower_data)
             if preconditioners is not None:
                 # A preconditioner is built from several Hessians, each at one product per entry of its block. Here y
@@ -270,30 +283,46 @@ class MultiBlockBilevel(Solver):
         lower_gradients = _set_blocks(state.s, drawn, drawn_lower_gradients)
 
         # With stored Hessians, y moves in all blocks. Otherwise y and v move in the drawn blocks only.
+        follows_curvature = state.sum_of_squares is not None and self.lower_step_size is None
+        lower_rate = state.lower_rate
         if self.stores_hessians:
-            new_y = take_projected_step(y, lower_gradients, state.lower_rate, feasible_set=None)
+            if follows_curvature:
+                curvature = jnp.max(jnp.linalg.eigvalsh(drawn_hessians_or_residuals))
+                lower_rate = jnp.minimum(lower_rate, drawn_count / (2 * problem.blocks * curvature))
+            new_y = take_projected_step(y, lower_gradients, lower_rate, feasible_set=None)
             new_v = None
             preconditioners = None
             products = 0
         else:
             preconditioners, products = _refresh_preconditioners(problem, state, drawn_count)
             drawn_residuals = drawn_hessians_or_residuals  # The residual of a system is the gradient for its v.
+            gradients = (drawn_lower_gradients, drawn_residuals)
+            if follows_curvature:
+                damp = functools.partial(_damp_gradients, problem, x, drawn_count / (2 * problem.blocks * lower_rate))
+                _, lower_samples = samples
+                gradients = jax.vmap(damp)(drawn_y, lower_samples, _take_blocks(preconditioners, drawn), gradients)
+                products += _VISIT_PRODUCTS * drawn_count
             moved = self._move_drawn_blocks(
                 problem,
                 state,
                 drawn,
                 preconditioners,
                 y_and_v=(drawn_y, drawn_v),
-                gradients=(drawn_lower_gradients, drawn_residuals),
+                gradients=gradients,
             )
             new_y, new_v = _set_blocks((y, state.v), drawn, moved)
+
+        step_size = self.step_size
+        sum_of_squares = state.sum_of_squares
+        if sum_of_squares is not None:
+            step_size, sum_of_squares = _adapt_step_size(state, hypergradient, drawn_count / problem.blocks)
 
         previous_point = (x, y, state.v)
         step_of_last_visit = state.last_visits.at[drawn].set(state.count + 1)
         calls = self._count_calls(state.x, problem.blocks, evaluations=2 * drawn_count)
         return dataclasses.replace(
             state,
-            x=(take_projected_step(x, hypergradient, self.step_size, problem.x_set), new_y),
+            x=(take_projected_step(x, hypergradient, step_size, problem.x_set), new_y),
             calls=state.calls + calls + Calls(lower_gradient=products),
             s=lower_gradients,
             hessians_or_residuals=_set_blocks(state.hessians_or_residuals, drawn, drawn_hessians_or_residuals),
@@ -302,6 +331,8 @@ class MultiBlockBilevel(Solver):
             previous_point=previous_point,
             last_visits=step_of_last_visit,
             count=state.count + 1,
+            lower_rate=lower_rate,
+            sum_of_squares=sum_of_squares,
             hypergradient_norm=trees.norm(hypergradient),
             preconditioners=preconditioners,
         )
@@ -466,6 +497,59 @@ class MultiBlockBilevel(Solver):
         return Calls(upper_gradient=evaluations, lower_gradient=evaluations, lower_product=evaluations * products)
 
 
+class _AdaptiveDefaults(Tuning):
+    """Makes the step sizes adaptive. A stored run without this tuning keeps its fixed ones."""
+
+    def solver(self, solver: Solver) -> Solver:
+        return _AdaptiveSteps(solver)
+
+
+class _AdaptiveSteps(Solver):
+    """Starts the method with a sum of squares in its state, which makes its steps adaptive."""
+
+    method: Solver
+
+    def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> State:
+        state = self.method.init(problem, x, key=key)
+        return dataclasses.replace(state, sum_of_squares=jnp.zeros((), trees.real_dtype(x)))
+
+    def step(self, problem: Problem, state: BlocksState, *, key: Array | None) -> State:
+        return self.method.step(problem, state, key=key)
+
+
+def _adapt_step_size(state: BlocksState, hypergradient: PyTree, drawn_fraction: float) -> tuple[Array, Array]:
+    """Return AdaGrad-Norm's step size of x, and the new sum of the hypergradients' squared norms."""
+    assert state.sum_of_squares is not None
+    squared_norm = trees.norm(hypergradient) ** 2
+    sum_of_squares = state.sum_of_squares + squared_norm
+    first_move = _FIRST_MOVE * math.sqrt(drawn_fraction) * jnp.maximum(trees.norm(state.x[0]), 1)
+
+    # A hypergradient above the average moves no farther than an average one. Otherwise y lags, and it grows further.
+    divisor = jnp.sqrt(jnp.maximum(sum_of_squares, (state.count + 1) * squared_norm))
+    return first_move / jnp.where(divisor > 0, divisor, 1), sum_of_squares
+
+
+def _damp_gradients(
+    problem: BilevelBlocks,
+    x: PyTree,
+    initial_curvature: Array,
+    y: PyTree,
+    sample: PyTree,
+    preconditioner: Metric | None,
+    gradients: tuple[PyTree, PyTree],
+) -> tuple[PyTree, PyTree]:
+    """Divide a block's gradients for y and v by the factor by which its curvature exceeds the assumed one."""
+
+    def multiply(direction: PyTree) -> PyTree:
+        _, product = problem.lower_product(x, y, direction, sample)
+        return apply_preconditioner(preconditioner, product)
+
+    _, curvature = power_iteration(multiply, apply_preconditioner(preconditioner, gradients[0]), _VISIT_PRODUCTS)
+    assumed_curvature = preconditioned_curvature(preconditioner, problem.batch_size, fallback=initial_curvature)
+    growth = jnp.maximum(curvature / assumed_curvature, 1)
+    return jax.tree.map(lambda leaf: (leaf / growth).astype(leaf.dtype), gradients)
+
+
 def _take_blocks(tree: PyTree, indices: Array) -> PyTree:
     return jax.tree.map(lambda leaf: leaf[indices], tree)
 
@@ -528,6 +612,7 @@ def multi_block_bilevel(
     matrices: bool = False,
     radius: float = math.inf,
     smallest_curvature: float | None = None,
+    paper: bool = False,
 ) -> MultiBlockBilevel:
     """BSVRB (Hu et al. 2023) for `BilevelBlocks`; needs a PRNG `key`.
 
@@ -540,7 +625,7 @@ def multi_block_bilevel(
 
     **Arguments:**
     - `step_size`: the step size of x. On a small problem `minimize` divides the default by the measured curvature, and
-      begins with a line search (`bilevel.tuning`).
+      begins with a line search (`bilevel.tuning`). For a larger x the default step sizes adapt during the run.
     - `blocks`: the number of blocks that each step draws, by default a tenth of all blocks.
     - `weight`: the weight α in (0, 1) of a new sample in a block's estimates.
     - `gamma`: the weight of the variance-reducing correction in these estimates, by default 1 − α. With 0 the
@@ -551,6 +636,7 @@ def multi_block_bilevel(
       If False, improve v_i by gradient steps (version 2).
     - `radius`: an upper bound on ‖v_i‖, for `matrices=False`.
     - `smallest_curvature`: a lower bound on the eigenvalues of each ∇²_yy g_i, for `matrices=True`.
+    - `paper`: whether to keep the step sizes fixed, with no line search and no preconditioner for y.
 
     A step evaluates each drawn block at two points. Each evaluation takes a gradient of f_i, a gradient of g_i, and a
     product with second derivatives of g_i. With `matrices=True` it takes one more product for each entry of y_i.
@@ -588,6 +674,7 @@ def multi_block_bilevel(
         if number is not None:
             check_positive(name, number)
     check_flag("matrices", matrices)
+    check_flag("paper", paper)
     check_positive_or_infinite("radius", radius)
     return MultiBlockBilevel(
         step_size=step_size,
@@ -599,6 +686,7 @@ def multi_block_bilevel(
         smallest_curvature=smallest_curvature,
         blocks_per_step=None if blocks is None else int(blocks),
         stores_hessians=bool(matrices),
+        paper=bool(paper),
     )
 
 

@@ -31,7 +31,7 @@ from .problem import NUM_POWER_ITERATIONS, Bilevel, estimate_max_curvature, spli
 
 __all__ = ["rescale_by_curvature", "tune_step_size"]
 
-_MAX_X_SIZE = 12  # entries of x; each takes several solutions of the lower level
+MAX_TUNED_SIZE = 12  # entries of x; each takes several solutions of the lower level
 _STABLE_CURVATURE = 8.0  # in the pair, at which the default steps of `lv_hba` are safe
 _ROUNDING_EPSILONS = 1000  # machine epsilons of the value: a smaller difference tells nothing
 _MAX_WIDENINGS = 12  # of the finite differences by a factor of 4, which covers seven decades
@@ -64,7 +64,7 @@ def tune_step_size(solver: Any, problem: Bilevel, point: PyTree) -> Solver:
     if not are_defaults(solver.step_size) or problem.random or not _has_one_float_dtype(point):
         return solver
     reduced_objective, x = problem.reduced(point)  # the function x ↦ f(x, y*(x)) or None, and the x to start from
-    if reduced_objective is None or trees.flat_size(x) > _MAX_X_SIZE:
+    if reduced_objective is None or trees.flat_size(x) > MAX_TUNED_SIZE:
         return solver
     solver.check(problem, point)
     dtype = trees.real_dtype(x)

@@ -134,7 +134,7 @@ class TransductiveFewShot(CitableEstimator, ClassifierMixin, BaseEstimator):
         jax_dtype = jax.dtypes.canonicalize_dtype(np.float64)
         result = transductive_few_shot(scaled_points.astype(jax_dtype), labels, len(self.classes_), **options)
 
-        if not result.success:
+        if not result.is_settled:
             warn_user(f"the prototypes have not come to rest ({result.status})")
 
         # If prototypes do not suit the points, `transductive_few_shot` labels them in another way and leaves a notice.

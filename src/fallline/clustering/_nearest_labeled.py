@@ -22,12 +22,20 @@ from ._propagation import (
     has_enough_points,
 )
 
-__all__ = ["Replacement", "find_better_labeling", "is_graph_worse_than_baseline", "unchecked_labels_warning"]
+__all__ = [
+    "Replacement",
+    "find_better_labeling",
+    "guessing_warning",
+    "is_graph_worse_than_baseline",
+    "unchecked_labels_warning",
+]
 
 _SAMPLE_SIZE = 500  # points whose neighbors are examined; a fraction of 10% is then known to about 1%
 _NEIGHBOR_COUNT = 5
 _MAX_LOW_DIMENSION = 8  # up to here, normalizing the points loses so much that the graph is always tried
 _MAX_UNCHECKED_FRACTION = 0.1  # a labeling loses at most as much accuracy as the fraction of its labels that differ
+_MIN_JUDGED_LABELS = 20  # with fewer, even useful features often do no better than chance
+_MIN_LEAD = 1.5  # standard errors above guessing; a stricter test would fail weak but useful features
 
 # Without more held-out errors than the baseline, a labeling loses only if its cut is larger by such a factor.
 _CUT_MARGIN_LOW_DIMENSION = 1.1
@@ -141,6 +149,37 @@ def is_graph_worse_than_baseline(graph: Propagation, predictions: Labels, points
     baseline = _NearestLabelBaseline(points, labels)
     errors = baseline.count_errors(graph.held_out_labels(labels)[baseline.held_out_rows])
     return baseline.beats(predictions, errors)
+
+
+def guessing_warning(points: Points, labels: Labels, features: Points) -> str:
+    """Return a warning text if no method predicts held-out labels better than guessing does, and otherwise "".
+
+    The methods are the nearest class mean of the `features`, the nearest labeled point, and label propagation.
+    """
+    if not _MIN_JUDGED_LABELS <= np.sum(labels >= 0) < len(labels):
+        return ""
+    rows = np.flatnonzero(assign_folds(labels) >= 0)
+    classes, known_labels, class_sizes = np.unique(labels[rows], return_inverse=True, return_counts=True)
+    if len(rows) < _MIN_JUDGED_LABELS or len(classes) < 2:
+        return ""
+
+    # A guess draws each class with its frequency.
+    chance = np.sum((class_sizes / len(rows)) ** 2)
+    max_errors = len(rows) * (1 - chance) - _MIN_LEAD * np.sqrt(len(rows) * chance * (1 - chance))
+
+    # Only labeled points make up the means, since the predictions for the others depend on the held-out label.
+    nearest_means = _predict_leaving_out(features[rows], known_labels, np.arange(len(rows)), len(classes))
+    errors = int(np.sum(nearest_means != known_labels))
+    if errors > max_errors:
+        errors = min(errors, _NearestLabelBaseline(points, labels).num_errors)
+    if errors > max_errors and has_enough_points(len(points), labels.max() + 1):
+        errors = min(errors, int(np.sum(Propagation(points).held_out_labels(labels)[rows] != labels[rows])))
+    if errors <= max_errors:
+        return ""
+    return (
+        f"{len(rows) - errors} of {len(rows)} held-out labels are predicted correctly, which is no better than "
+        "guessing: use other features, or label more points"
+    )
 
 
 def unchecked_labels_warning(predictions: Labels, points: Points, labels: Labels) -> str:

@@ -94,7 +94,7 @@ class FewShot(Result, eqx.Module):
     because these did not suit the points. `x` is the labels.
 
     The scores can be confident where the features say nothing of the classes: `few_shot_accuracy` estimates the
-    accuracy.
+    accuracy. With 20 labels or more, it is no success if held-out ones are predicted no better than by guessing.
     """
 
     labels: Int[Array, " n"]
@@ -107,6 +107,7 @@ class FewShot(Result, eqx.Module):
     out_of_time: bool = eqx.field(static=True, default=False, kw_only=True)
     replaced: str = eqx.field(static=True, default="", kw_only=True)
     _doubt: str = eqx.field(static=True, default="", kw_only=True)
+    _is_outdone: bool = eqx.field(static=True, default=False, kw_only=True)  # by guessing, as `_doubt` then says
 
     x = property(lambda self: self.labels)
 
@@ -115,9 +116,10 @@ class FewShot(Result, eqx.Module):
 
     @property
     def status(self) -> Status:
-        """How the run ended. It has converged if the energy has settled."""
+        """How the run ended. It has converged if the energy has settled, unless the labels are mere guesses."""
         unsettled_ending = termination_from_flags(self.interrupted, self.out_of_time) or Ending.STEP_LIMIT
-        code = jnp.where(self.is_settled, Ending.CONVERGED.value, unsettled_ending.value)
+        settled_ending = Ending.POOR_FIT if self._is_outdone else Ending.CONVERGED
+        code = jnp.where(self.is_settled, settled_ending.value, unsettled_ending.value)
         return Status(code, self.steps, NO_STOPPING_RULE, solver="transductive_few_shot")
 
     @property
@@ -293,7 +295,8 @@ def _check_against_baseline(
 
     `labels` is −1 for an unlabeled point. The flag `directions` says whether the prototypes saw normalized points.
     """
-    from ._nearest_labeled import find_better_labeling, unchecked_labels_warning  # here, because SciPy imports slowly
+    # The import is here because SciPy loads slowly.
+    from ._nearest_labeled import find_better_labeling, guessing_warning, unchecked_labels_warning
 
     # Scale all coordinates into [−1, 1].
     points = points / (np.max(np.abs(points)) or 1.0)
@@ -310,8 +313,9 @@ def _check_against_baseline(
         predictions = jax.device_put(np.argmax(replacement.scores, axis=1).astype(result.labels.dtype))
         result = dataclasses.replace(result, labels=predictions, scores=scores, replaced=replacement.reason)
 
-    warning = unchecked_labels_warning(np.asarray(result.labels), points, labels)
-    return dataclasses.replace(result, _doubt=warning)
+    shortfall = guessing_warning(points, labels, features)
+    warning = shortfall or unchecked_labels_warning(np.asarray(result.labels), points, labels)
+    return dataclasses.replace(result, _doubt=warning, _is_outdone=bool(shortfall))
 
 
 class _SoFar(NamedTuple):

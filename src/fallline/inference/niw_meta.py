@@ -103,6 +103,7 @@ _CONVEXITY_TOLERANCE = 1e-4  # a negative eigenvalue below this fraction of the 
 _NUM_POOLED_TASKS = 32
 _MAX_CORRELATION = 0.95
 
+_MIN_GAIN = 0.01  # nats for a task, which makes its data only 1% more probable
 _MAX_EM_CHANGE = 1e-2  # a prior that changes by less in a step of EM, in units of its spread, is usable
 _MAX_MODE_ERROR = 1e-2  # in nats; a point that Newton's method could still improve by more is no mode
 _MAX_LISTED_PARAMETERS = 12  # so that a printed result stays short
@@ -189,7 +190,7 @@ class _Belief(Result):
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """Signs that the training has not come to rest."""
+        """Signs that the training has not come to rest, or has learned nothing."""
         run = self.run
         if run is None or not _is_concrete_scalar(run.status.code) or is_traced(run.status) or run.status.converged:
             return ()
@@ -197,6 +198,10 @@ class _Belief(Result):
             return (run.status.advice,)
         if "change" in run.measures and not run.measures["change"] < _MAX_EM_CHANGE:
             return (f"EM still changes the prior by {float(run.measures['change']):.2g} of its spread in a step",)
+        quality = self.quality
+        is_gradient_run = "change" not in run.measures  # EM may start at its answer, and has its own test above
+        if is_gradient_run and quality is not None and not quality.value < quality.baseline - _MIN_GAIN:
+            return ("the objective is no better than at the start: raise `steps`, or change the solver's step size",)
         return tuple(describe_last_quarter(run)[1:])  # the line that says that the parameters were still moving, if any
 
     @property

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver
+from ..core.checkpoints._revisions import revision_of_run
 from ..core.checkpoints.checkpoint import Checkpoint
 from ..core.checkpoints.saved_run import STAGED_HEADER_FIELD
 from ..core.running._job import current_job
@@ -46,6 +47,12 @@ def has_stored_field(checkpoint: Checkpoint | str | Path | None, field: str) -> 
     """Tell whether the newest checkpoint of a folder has an array in a field of this name."""
     saved = None if checkpoint is None else Checkpoint.of(checkpoint).load()
     return saved is not None and any(f".{field}" in path for path in saved.arrays)
+
+
+def has_first_revision(algorithm: str, checkpoint: Checkpoint | str | Path | None) -> bool:
+    """Tell whether a folder has a run that began with the form which the algorithm had in release 0.6.0."""
+    saved = None if checkpoint is None else Checkpoint.of(checkpoint).load()
+    return revision_of_run(algorithm, saved) == 1
 
 
 def is_legacy_checkpoint(checkpoint: Checkpoint | str | Path | None) -> bool:

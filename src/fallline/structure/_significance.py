@@ -10,12 +10,18 @@ from scipy.special import chdtrc, stdtrit
 
 from .order import Order
 
-__all__ = ["EXPECTED_FALSE_EDGES", "describe_unequal_errors", "fit_significant_weights"]
+__all__ = ["EXPECTED_FALSE_EDGES", "choose_test_level", "describe_unequal_errors", "fit_significant_weights"]
 
 EXPECTED_FALSE_EDGES = 0.1  # in the whole graph; the level of each t test is this divided by the number of pairs
 _MAX_TEST_LEVEL = 0.05  # the customary level, for graphs with very few pairs
 _BARTLETT_LEVEL = 1e-3  # a low level, since a rejection makes the result a failure
 _MAX_HARMLESS_RATIO = 1.25  # of standard deviations: a long table proves such a ratio, but it seldom reverses an edge
+
+
+def choose_test_level(variable_count: int) -> float:
+    """Return the significance level for one edge, with Bonferroni's correction for the number of pairs."""
+    pair_count = max(variable_count * (variable_count - 1) / 2, 1)
+    return min(EXPECTED_FALSE_EDGES / pair_count, _MAX_TEST_LEVEL)
 
 
 def fit_significant_weights(covariance: Float[np.ndarray, "d d"], order: Order, rows: int) -> Float[np.ndarray, "d d"]:
@@ -28,8 +34,7 @@ def fit_significant_weights(covariance: Float[np.ndarray, "d d"], order: Order, 
     deviations = np.sqrt(np.diagonal(covariance))
     correlations = covariance / deviations / deviations[:, None]
 
-    pair_count = max(d * (d - 1) / 2, 1)
-    level = min(EXPECTED_FALSE_EDGES / pair_count, _MAX_TEST_LEVEL)  # Bonferroni's correction
+    level = choose_test_level(d)
 
     # The regressions use the correlations, so their coefficients are those of standardized variables.
     standardized_weights = np.zeros((d, d))

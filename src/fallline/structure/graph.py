@@ -32,7 +32,8 @@ class OrderFit(NamedTuple):
 class Graph(Result):
     """The graph that `notears_topo` found, a `Result` whose `x` are the weights.
 
-    It is a success if the search was not stopped, and the data do not contradict that all errors have equal variance.
+    It is a success if the search was not stopped, the data do not contradict that all errors have equal variance, and
+    the edges are better than chance. Those of networks must not predict clearly worse than those of a linear graph.
 
     **Fields:**
     - `weights`: W, of shape (d, d). `weights[i, j]` is the edge from i to j, and 0 where there is none.

@@ -29,8 +29,8 @@ Guarantee: Q falls with every step, so the search ends, for convex scores at a K
 exchange of two variables lowers Q at the end. There never is a cycle.
 
 Departures: the moves to best positions are ours, as is the step to a KKT point. Without the former the search ends far
-above the true graph's Q from 100 variables on. Nothing tests |∂Q/∂W_ij| before a pair is tried. Networks have 10 hidden
-units, not 40.
+above the true graph's Q from 100 variables on. Nothing tests |∂Q/∂W_ij| before a pair is tried. Networks have fixed
+hidden units, which are selected by significance; with `paper` they have 10 trained ones, not 40.
 
 Use it where all variables have the same units and errors of about the same size: then the least Q is that of the true
 graph, if the table is long enough. `Graph.unevenness` says how far the data are from that; standardized data are far
@@ -62,6 +62,8 @@ from ..core.running._job import accepts_run_options, current_stop_reason
 from ..core.running.options import WatchOptions, check_options
 from ..core.running.setup import as_random_key
 from ..parts._ignored import warn_of_ignored_options
+from ..parts.released_runs import has_first_revision
+from ._grown_networks import GrownNetworkScore
 from ._order_search import MOVE_KINDS, Score, search_by_insertions, search_by_swaps
 from ._significance import EXPECTED_FALSE_EDGES, describe_unequal_errors, fit_significant_weights
 from ._user_score import LocalScore, UserScore
@@ -82,10 +84,13 @@ _SCORES_WITHOUT_VARIANCES = ("logistic", _USER_SCORE)
 _DEFAULT_PENALTY = 0.1
 _DEFAULT_THRESHOLD = 0.3
 _DEFAULT_NETWORK_THRESHOLD = 0.5
+_DEFAULT_GROWN_THRESHOLD = 0.2  # lower, since these edges have passed a test of significance
 _MAX_SMALL_SEARCH = 100  # pairs that are tried in each step, by default
 _MAX_LARGE_SEARCH = 400  # pairs that are tried once the small search finds nothing, by default
 
 _MAX_ERROR_RATIO = 5.0  # if two variables' errors differ by more, their units decide the edges between them
+_MAX_LINEAR_RATIO = 1.05  # of held-out squared errors; graphs that differ in a weak edge stay below it
+_MIN_EXPLAINED = 1e-6  # of the variance; edges that explain less predict nothing but rounding
 _STANDARDIZED_TOLERANCE = 1e-4  # data count as standardized if their standard deviations agree to this relative error
 
 
@@ -111,12 +116,12 @@ def notears_topo(
 
     **Arguments:**
     - `X`: the table, of shape (n, d), a column for each variable. A data frame keeps its names.
-    - `score`: "linear"; "lasso"; "logistic", for binary data; "networks", for relations of any form, which takes
+    - `score`: "linear"; "lasso"; "logistic", for binary data; "networks", for nonlinear relations, which takes
       minutes from 20 variables on. Or a function `score(parents, child)` of arrays of shapes (n, k) and (n,), with k
       from 0 on, that fits a model and returns its mean loss. An edge that saves ΔQ of it has the weight √(2 ΔQ).
     - `penalty`: λ of the lasso, in units of the least variance of a column.
-    - `threshold`: smaller weights are left out of the graph; 0.3 by default, 0.5 for networks. By default
-      the linear score first drops the edges that are not significant, and fits the others again.
+    - `threshold`: smaller weights are left out of the graph; 0.3 by default, 0.2 for networks, or 0.5 with `paper`.
+      By default the linear score first drops the edges that are not significant, and fits the others again.
     - `x0`: the weights that another method found, of shape (d, d), with cycles or without; or an order of the
       columns. By default a random order, in which each variable is first moved to its best position.
     - `moves`: how a pair of variables is reordered. "swap" exchanges them, "after" moves the earlier one right behind
@@ -126,7 +131,7 @@ def notears_topo(
       and 400.
     - `searches`: how many times the search may be widened to `large` pairs.
     - `key`: a JAX PRNG key or an integer seed, for the random order.
-    - `paper`: whether to begin the swaps at a plain random order, and to select the edges by the threshold alone.
+    - `paper`: whether to begin at a random order, train all weights of networks, and select edges by threshold alone.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, as for `minimize`.
 
     **Returns:** a `Graph` with `weights`, `edges` and `unevenness`. Everything is computed in float64 on the host.
@@ -161,7 +166,12 @@ def notears_topo(
 
     # By default, the edges of a linear model must pass a t test as well as the threshold.
     tests_edges = threshold is None and score == "linear" and not paper
-    if threshold is None:
+    grows_networks = (
+        score == "networks" and not paper and not has_first_revision("graph of networks", options.get("checkpoint"))
+    )
+    if threshold is None and grows_networks:
+        threshold = _DEFAULT_GROWN_THRESHOLD
+    elif threshold is None:
         threshold = _DEFAULT_NETWORK_THRESHOLD if score == "networks" else _DEFAULT_THRESHOLD
     check_nonnegative("threshold", threshold)
 
@@ -172,12 +182,17 @@ def notears_topo(
     seed = np.asarray(jax.random.key_data(as_random_key(key, "notears_topo"))).tolist()
     rng = np.random.default_rng(seed)
 
-    # The order by increasing variance is a possible start, and a baseline for the result.
-    scorer = (
-        _make_scorer(table, score, float(penalty)) if user_score is None else UserScore(user_score, read_columns(X)[0])
-    )
-    variance_order = np.argsort(table.deviations, kind="stable")
     algorithm_ids = ("notears-topo", "edge-tests") if tests_edges else ("notears-topo",)
+    if user_score is not None:
+        scorer = UserScore(user_score, read_columns(X)[0])
+    elif grows_networks:
+        scorer = GrownNetworkScore(table.values)
+        algorithm_ids = (*algorithm_ids, "grown-networks")
+    else:
+        scorer = _make_scorer(table, score, float(penalty))
+
+    # The order by increasing variance is a possible start, and a baseline for the result.
+    variance_order = np.argsort(table.deviations, kind="stable")
     if x0 is not None:
         initial_order = _read_initial_order(x0, d)
     elif paper:
@@ -207,6 +222,7 @@ def notears_topo(
     warnings = _check_equal_errors(table, score, order, errors)
     for message in warnings:
         warn_user(message)
+    warnings += _compare_with_simple_graphs(table, score, weights, false_edges)
 
     return Graph(
         weights=weights,
@@ -304,6 +320,38 @@ def _select_edges(
     if tests_edges:
         expected_false_edges = min(expected_false_edges, EXPECTED_FALSE_EDGES)
     return weights, expected_false_edges
+
+
+def _compare_with_simple_graphs(
+    table: Table, score: str, weights: Float[np.ndarray, "d d"], false_edges: float | None
+) -> list[str]:
+    """Return a warning if the edges are no better than none, or those of networks clearly worse than linear ones."""
+    edge_count = np.count_nonzero(weights)
+    advice = "use more rows, or a higher `threshold`"
+    if score == _USER_SCORE:  # it may measure any kind of dependence, and only the user can judge that
+        return []
+    if false_edges is not None:
+        is_mostly_chance = 0 < edge_count < 2 * false_edges
+        message = f"chance alone would give {false_edges:.2g} edges, and the graph has {edge_count}; {advice}"
+        return [message] if is_mostly_chance else []
+
+    # All graphs are judged by the same regressions, so that only their edges differ.
+    regressions = GrownNetworkScore(table.values)
+    error = regressions.held_out_error(weights)
+    if edge_count and error > (1 - _MIN_EXPLAINED) * np.trace(table.covariance):
+        return [f"the edges predict held-out rows no better than no edges do; {advice}"]
+
+    rows, columns = table.values.shape
+    if score != "networks" or np.linalg.matrix_rank(table.covariance) < columns:
+        return []
+    linear_weights = fit_significant_weights(table.covariance, np.argsort(table.deviations), rows)
+    ratio = error / regressions.held_out_error(np.abs(linear_weights) >= _DEFAULT_THRESHOLD)
+    if ratio > _MAX_LINEAR_RATIO:
+        return [
+            f"the edges predict held-out rows with {ratio:.3g} times the squared error of a linear graph's edges; "
+            'try a lower `threshold`, or score="linear"'
+        ]
+    return []
 
 
 def _check_equal_errors(table: Table, score: str, order: Order, errors: Float[np.ndarray, " d"]) -> list[str]:

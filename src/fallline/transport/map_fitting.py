@@ -167,10 +167,13 @@ def _compute_discrepancy(x: Float[Array, "n d"], y: Float[Array, "n d"], fit: st
 
     def mean_kernel(x: Array, y: Array) -> Array:
         squares = jnp.sum((x[:, None] - y) ** 2, axis=2)
-        if fit == "energy":
+        if fit != "mmd":
             return -jnp.mean(jnp.sqrt(squares + jnp.finfo(x.dtype).eps))
         return jnp.mean(sum(jnp.exp(-squares / (2 * bandwidth)) for bandwidth in _SQUARED_BANDWIDTHS))
 
+    # A point's distance from itself is 0. Counting it weakens the repulsion within a batch, which shrinks the cloud.
+    if fit == "unbiased energy":
+        return mean_kernel(x, x) * len(x) / max(len(x) - 1, 1) - 2 * mean_kernel(x, y)
     return mean_kernel(x, x) - 2 * mean_kernel(x, y)
 
 

@@ -25,7 +25,8 @@ Guarantee: if Δ and the gap at ε = 0 are both 0, T is an optimal map from x to
 Departures: Δ and M are in units of the standard deviation of the points, so that λ does not depend on the user's. For
 the squared distance, M is computed for centered clouds, which does not change it, but its ε. The term of the divergence
 that does not depend on T is left out. In few dimensions the default fits T to an optimal assignment of the samples,
-for which Δ and M are 0.
+for which Δ and M are 0. In more, Sinkhorn's divergence of batches shrinks the cloud, so the default Δ is the energy
+distance. T then starts as the optimal map between Gaussians, and stays so unless training helps on held-out points.
 
 Use it to move points that were not there when it was learned, or in the loss of any network, by `gap`. To match two
 given clouds, `sinkhorn_newton_sparse` is faster. With ε > 0 the gap is never 0: compare at equal `epsilon`, or take
@@ -34,6 +35,7 @@ given clouds, `sinkhorn_newton_sparse` is faster. With ε > 0 the gap is never 0
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Unpack
 
 import jax
@@ -59,15 +61,18 @@ from ..core.errors import (
     is_traced,
     warn_user,
 )
+from ..core.results.solution import Solution
 from ..core.results.status import Ending
 from ..core.running import loop
-from ..core.running._job import accepts_run_options
+from ..core.running._job import accepts_run_options, current_stop_reason
 from ..core.running.options import WatchOptions, check_options
 from ..core.running.setup import as_random_key
 from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts.adam import decaying_adam
 from ..parts.nets import Perceptron
+from ..parts.released_runs import has_first_revision
 from ..parts.scaling import column_scales, unscaled, warn_if_unscaled
+from ._affine_map import add_affine_map, compare_images
 from ._matched_pairs import PairFitting, has_dense_clouds, match_points
 from ._tensors import refuses_torch_gradients
 from .cost import Cost, Pair, costs
@@ -83,6 +88,15 @@ _MAX_TEST_POINTS = 1000  # since the exact gap takes the cube of their number
 # The misfit of a success is at most _MAX_MISFIT + _CHANCE_MISFIT / n. Two samples of n points have about 1/n by chance.
 _MAX_MISFIT = 0.03
 _CHANCE_MISFIT = 3.0
+
+# A map is clearly worse than the affine one if its misfit is so many times larger, by so many standard errors.
+_MAX_MISFIT_RATIO = 2.0
+_CLEAR_DIFFERENCE = 3.0
+_MAX_REMAINING_MISFIT = 0.8  # of that of not moving; a map that leaves more has done next to nothing
+_MIN_NETWORK_GAIN = 1.0  # standard errors; a network that gains less over its affine start has mostly learned noise
+
+# The last steps take in the held-out points. They are few and short, so that the verdict still holds after them.
+_FINAL_FRACTION = 0.1
 
 
 @refuses_torch_gradients
@@ -183,15 +197,15 @@ def monge_gap(
     - `form`: "structured", T(x) = x − ∇h*(F(x)), for a power of the distance above 1, where it is the default;
       "residual", x + F(x), the default for other costs; or "free", F(x).
     - `fit`: how the moved points are compared with the targets: "sinkhorn", as in the paper, "energy" or "mmd".
-      "auto" is the first, except for many points in few dimensions (n ≥ 20^(d/2)) with the defaults of `cost`,
-      `strength`, `form` and `epsilon`: then the network is fitted to an optimal assignment of the points.
+      "auto" is the second, or the first for many points in few dimensions (n ≥ 20^(d/2)). There, with the defaults of
+      `cost`, `strength`, `form` and `epsilon`, the network is fitted to an optimal assignment of the points.
     - `epsilon`: ε of the gap, as a fraction of the mean cost.
     - `width`, `hidden`: of the network's layers, and their number.
     - `batch_size`, `learning_rate`, `steps`: of Adam. The rate is 0.001 by default, and 0.01 for an assignment.
     - `key`: the PRNG key or seed for all random choices.
     - `standardize`: for a power of the distance, whether it counts each coordinate in its standard deviation. The map
       takes and gives points in their units. Without it there is a warning where one coordinate hides another.
-    - `paper`: whether the network is trained with the Monge gap on any data, so that "auto" means "sinkhorn".
+    - `paper`: whether to train with the Monge gap on any data: "auto" is "sinkhorn", with no affine start.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, as for `minimize`.
 
     **Returns:** a `MongeMap`, to be called with any points. Check its `success` and `excess`.
@@ -227,7 +241,10 @@ def monge_gap(
     power = 0.0 if callable(cost) or isinstance(cost, str) else read_cost_power(cost)
     has_defaults = fit == "auto" and form is None and power == 2 and strength == 1 and epsilon == _DEFAULT_EPSILON
     fits_pairs = has_defaults and not paper and has_dense_clouds(sources, targets)
-    fit = "sinkhorn" if fit == "auto" else fit
+    is_plain = paper or has_first_revision("Monge map", options.get("checkpoint"))
+    if fit == "auto":
+        fit = "sinkhorn" if is_plain or has_dense_clouds(sources, targets) else "unbiased energy"
+    starts_affine = fit == "unbiased energy" and power == 2 and form != "free"
     learning_rate = learning_rate or (1e-2 if fits_pairs else 1e-3)
     form = _choose_form(form, power)
     if callable(cost):
@@ -254,40 +271,91 @@ def monge_gap(
     batch_size = min(int(batch_size), len(train_x), len(train_y))
     cost_unit = _measure_cost_unit(train_x, train_y, frame, function)
 
-    if fits_pairs:  # all targets take part in the assignment, but the test sources are not trained on
+    affine_frame = add_affine_map(frame, train_x, train_y)
+    if starts_affine:
+        frame = affine_frame
+
+    all_x, all_y = sources, targets
+    if fits_pairs:  # all targets take part in the assignment, but the test sources are held out
         source_indices, target_indices = match_points(sources, targets, rng)
         is_trained = source_indices >= len(sources) - len(train_x)
-        train_x = sources[source_indices[is_trained]]
-        train_y = targets[target_indices[is_trained]]
+        all_x, all_y = sources[source_indices], targets[target_indices]
+        train_x, train_y = all_x[is_trained], all_y[is_trained]
     problem_type = PairFitting if fits_pairs else MapFitting
     problem = problem_type(
         train_x, train_y, frame, float(strength), cost_unit, float(epsilon), function, fit, batch_size
     )
 
-    steps = int(steps)
-    adam = optimizer(decaying_adam, learning_rate=float(learning_rate), steps=steps)
-    run = loop.run(problem, network, adam, steps=steps, stop=None, every=100, key=int(rng.integers(2**31)), **options)
+    has_held_out = max(len(sources), len(targets)) >= _MIN_POINTS_TO_HOLD_OUT
+    final_steps = int(_FINAL_FRACTION * steps) if has_held_out and not is_plain else 0
+    run = _train(problem, network, learning_rate, int(steps) - final_steps, rng, options)
+    steps_taken = int(run.status.step)
+
+    moved = np.asarray(_apply_map_once(frame, run.x, jnp.asarray(test_x)))
+    affine_images = affine_frame.apply_affine_map(test_x)
+    algorithm_ids = ("assignment-regression",) if fits_pairs else ("monge-gap",)
+    if starts_affine and compare_images(moved, affine_images, test_y) < _MIN_NETWORK_GAIN:
+        frame = add_affine_map(_make_frame(sources, targets, power, form, on_sphere=False), sources, targets)
+        moved = affine_images
+        algorithm_ids = ("affine-map",)
+    else:
+        if final_steps and run.status.ending is Ending.STEP_LIMIT and not current_stop_reason():
+            # The held-out points come first. With as many points as before, nothing compiles again.
+            problem = dataclasses.replace(problem, x=all_x[: len(train_x)], y=all_y[: len(train_y)])
+            run = _train(problem, run.x, _FINAL_FRACTION * learning_rate, final_steps, rng, options)
+            steps_taken += int(run.status.step)
+        network = run.x
+        if starts_affine:
+            algorithm_ids = ("affine-map", *algorithm_ids)
+
     status = run.status
     if status.ending not in (Ending.STEP_LIMIT, Ending.BUDGET):
-        warn_user(f"steps: the training ended after {int(status.step)} of {steps}: {status.name}. {status.advice}")
+        warn_user(f"steps: the training ended after {steps_taken} of {steps}: {status.name}. {status.advice}")
 
-    moved = _apply_map_once(frame, run.x, jnp.asarray(test_x))
-    map_cost, exact_gap = _compute_exact_gap(jnp.asarray(test_x), moved, function)
+    map_cost, exact_gap = _compute_exact_gap(jnp.asarray(test_x), jnp.asarray(moved), function)
+    shortfalls = _compare_with_simple_maps(moved, affine_images, test_x, test_y)
     return MongeMap(
-        network=run.x,
+        network=network,
         frame=frame,
-        misfit=_measure_misfit(np.asarray(moved), test_y),
+        misfit=_measure_misfit(moved, test_y),
         cost=map_cost,
         excess=exact_gap / map_cost if map_cost > 0 else 0.0,
         units=units,
         allowed=_MAX_MISFIT + _CHANCE_MISFIT / min(len(test_x), len(test_y)),
-        standardized_misfits=_measure_standardized_misfits(np.asarray(moved), test_x, test_y),
+        standardized_misfits=_measure_standardized_misfits(moved, test_x, test_y),
         ending=status.ending,
-        steps=int(status.step),
-        warnings=warnings,
+        steps=steps_taken,
+        warnings=(*warnings, *shortfalls),
         names=column_names(x),
-        algorithm_ids=("assignment-regression",) if fits_pairs else ("monge-gap",),
+        algorithm_ids=algorithm_ids,
+        _is_outdone=bool(shortfalls),
     )
+
+
+def _train(
+    problem: MapFitting, network: Perceptron, rate: float, steps: int, rng: np.random.Generator, options: WatchOptions
+) -> Solution:
+    """Run Adam with a learning rate that falls from `rate` to 0."""
+    adam = optimizer(decaying_adam, learning_rate=float(rate), steps=steps)
+    return loop.run(problem, network, adam, steps=steps, stop=None, every=100, key=int(rng.integers(2**31)), **options)
+
+
+def _compare_with_simple_maps(
+    moved: np.ndarray, affine_images: np.ndarray, sources: np.ndarray, targets: np.ndarray
+) -> tuple[str, ...]:
+    """Return a warning if the moved sources fit clearly worse than their affine images, or no better than unmoved."""
+    advice = "more `steps`, a lower `strength` or another `fit` may help"
+    misfit = _measure_misfit(moved, targets)
+    affine_misfit = _measure_misfit(affine_images, targets)
+    is_much_worse = misfit > _MAX_MISFIT_RATIO * affine_misfit
+    if is_much_worse and compare_images(affine_images, moved, targets) > _CLEAR_DIFFERENCE:
+        return (f"the misfit {misfit:.2g} is clearly worse than that of an affine map, {affine_misfit:.2g}; {advice}",)
+
+    unmoved_misfit = _measure_misfit(sources, targets)
+    do_clouds_differ = unmoved_misfit > _MAX_MISFIT_RATIO * _CHANCE_MISFIT / min(len(sources), len(targets))
+    if do_clouds_differ and misfit > _MAX_REMAINING_MISFIT * unmoved_misfit:
+        return (f"the misfit {misfit:.2g} is hardly better than that of not moving, {unmoved_misfit:.2g}; {advice}",)
+    return ()
 
 
 def _check_clouds(x: ArrayLike, y: ArrayLike, cost: float | str | Pair) -> tuple[np.ndarray, np.ndarray]:

@@ -163,11 +163,11 @@ class MongeMap(eqx.Module, Result):
     - `excess`: the fraction of it that another map between the same points would save: the exact Monge gap over the
       cost.
 
-    All three are measured on points that were left out of the training, if there are at least 100 of each cloud.
+    With at least 100 points in each cloud, all three are measured on points that the training has not seen until then.
     Of a fit to an assignment only the sources are left out.
 
-    It is a `Result` whose `x` is the map itself. Its quality is the misfit of standardized coordinates, so that none
-    hides another; it is a success if that is below `allowed`, which grows as the points get fewer.
+    It is a `Result` whose `x` is the map itself. Its quality is the misfit of standardized coordinates. For a success
+    that is below `allowed`, below that of not moving if the clouds differ, and not clearly above an affine map's.
     `units`: what the coordinates are divided by for the network and the costs; `names`: those of a data frame.
     """
 
@@ -185,6 +185,7 @@ class MongeMap(eqx.Module, Result):
     warnings: tuple[str, ...] = eqx.field(static=True, default=())
     names: ColumnNames = eqx.field(static=True, default=())
     algorithm_ids: tuple[str, ...] = eqx.field(static=True, default=NOT_RECORDED)
+    _is_outdone: bool = eqx.field(static=True, default=False)  # by a simple map, which a warning names
 
     def _algorithm_ids(self) -> tuple[str, ...]:
         return self.algorithm_ids
@@ -199,7 +200,7 @@ class MongeMap(eqx.Module, Result):
 
     @property
     def success(self) -> bool:
-        return bool(max(self.misfit, self.standardized_misfits[0]) <= self.allowed)
+        return bool(max(self.misfit, self.standardized_misfits[0]) <= self.allowed) and not self._is_outdone
 
     @property
     def quality(self) -> Quality:

@@ -130,6 +130,7 @@ def test_an_answer_that_is_no_good_says_so(examples, x32):
     matrix, y, signals = examples
     found = learned(matrix, y, signals, 1)
     assert found.error > found.wiener_error and "the Wiener filter is better" in str(found)
+    assert not found.success
     with pytest.warns(UserWarning, match="the measurements differ from op"):
         learned(matrix, y[::-1], signals, 1)
 

@@ -28,7 +28,7 @@ def _build_laplace(scale: Scale, seeds: int) -> Built:
 
 
 def _measure_laplace(track: Track, samples: Any, steps: int, gammas: Any) -> Measured:
-    f = learned_proximal_networks(samples, 1.0, hidden=32, batch_size=500, steps=steps, gammas=gammas)
+    f = learned_proximal_networks(samples, 1.0, hidden=32, batch_size=500, steps=steps, gammas=gammas, paper=True)
     denoised = np.asarray(f(GRID.astype(np.float32)), float)
     points = np.linspace(-2, 2, 41)
     prior = np.asarray(f.prior(points.astype(np.float32)), float)
@@ -88,7 +88,8 @@ def _train_on_digits(steps: int) -> tuple[LearnedProximal, Float[np.ndarray, "n 
     digits: Any = load_digits()
     images = (digits.images / 16).astype(np.float32)
     images = np.random.default_rng(0).permutation(images)
-    return learned_proximal_networks(images[:1500], NOISE, hidden=128, steps=steps), images[:1500], images[1500:]
+    denoiser = learned_proximal_networks(images[:1500], NOISE, hidden=128, steps=steps, paper=True)
+    return denoiser, images[:1500], images[1500:]
 
 
 def _build_scored(scale: Scale, seeds: int) -> Built:

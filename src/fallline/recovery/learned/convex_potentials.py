@@ -41,6 +41,9 @@ from ...parts.nets import convolve, halved
 
 __all__ = ["ConvexPotential", "Potential", "RidgePotential", "adam_within_convex", "compute_convex_conjugates"]
 
+_KNOTS = 4  # of each entry's spline, which is enough for a dead zone and a saturation
+_MIN_GAIN = 0.05  # directions that the Wiener filter damps more cost time, and hold hardly any signal
+
 
 class ConvexPotential(eqx.Module):
     """An input-convex network ψ, which maps one signal to a number.
@@ -166,7 +169,58 @@ class ColorPotential(eqx.Module):
         return jnp.sum(jnp.stack([potential(plane) for potential, plane in zip(self.planes, planes, strict=True)]))
 
 
-Potential = ConvexPotential | RidgePotential | ColorPotential
+class WienerPotential(eqx.Module):
+    """A dense network N with further convex terms, so that the gradient starts as the Wiener filter of some signals.
+
+        ψ(u) = N(u) + ½ a Σ_k g_k ⟨v_k, u − μ⟩² + Σ_i h_i(u_i) + ⟨b, u⟩
+
+    ∇N lies in the span of its input weights, so a narrow network cannot even copy a long signal. The signals' principal
+    directions v_k do that, and the quadratic splines h_i learn which values each entry takes.
+    """
+
+    network: ConvexPotential
+    mean: Float[np.ndarray, " n"]  # μ; this and the next two are not trained
+    directions: Float[np.ndarray, "k n"]
+    knots: Float[np.ndarray, " knots"]
+    offset: Float[np.ndarray, " n"]  # b
+    mixing: list[np.ndarray]  # a, g, and the splines' curvatures between the knots; all must stay nonnegative
+    is_dense: ClassVar[bool] = True
+
+    def __init__(self, network: ConvexPotential, signals: Float[np.ndarray, "count ..."], noise: float):
+        """Set the gains g to those of the Wiener filter for this noise, and the network's output weights to 0."""
+        rows = signals.reshape(len(signals), -1)
+        self.network = eqx.tree_at(lambda tree: tree.mixing[-1], network, replace_fn=np.zeros_like)
+        self.mean = rows.mean(axis=0)
+        low, high = np.quantile(rows, [0.01, 0.99])  # so that an outlier does not spread the knots
+        self.knots = np.linspace(low, high, _KNOTS).astype(rows.dtype)
+
+        _, singular_values, directions = np.linalg.svd(rows - self.mean, full_matrices=False)
+        gains = singular_values**2 / (singular_values**2 + len(rows) * noise**2)
+        is_kept = gains > _MIN_GAIN
+        self.directions = directions[is_kept]
+
+        # The network's term α‖u‖² already passes the fraction 2α of each signal.
+        self.offset = (1 - 2 * network.convexity) * self.mean
+        gains = np.maximum(gains[is_kept] - 2 * network.convexity, 0)
+        curvatures = np.zeros((_KNOTS - 1, len(self.mean)))
+        self.mixing = [np.asarray(weights, rows.dtype) for weights in (1.0, gains, curvatures)]
+
+    def __call__(self, u: Float[Array, ...]) -> Float[Array, ""]:
+        entries = u.reshape(-1)
+        mean, directions, knots = jax.lax.stop_gradient((self.mean, self.directions, self.knots))
+        common_gain, gains, curvatures = self.mixing
+        value = self.network(u) + entries @ self.offset
+        value += common_gain * jnp.sum(gains * (directions @ (entries - mean)) ** 2) / 2
+
+        # The derivative of each piece is a ramp. It is 0 at the mean, so that its weight does not shift the output.
+        for k, curvature in enumerate(curvatures):
+            clipped = jnp.clip(entries, knots[k], knots[k + 1])
+            piece = clipped * (entries - clipped / 2) - jnp.clip(mean, knots[k], knots[k + 1]) * entries
+            value += piece @ curvature
+        return value
+
+
+Potential = ConvexPotential | RidgePotential | ColorPotential | WienerPotential
 
 
 @jax.custom_jvp
@@ -188,7 +242,7 @@ def adam_within_convex(learning_rate: float, steps: int) -> optax.GradientTransf
 
 def _is_mixing(network: PyTree) -> PyTree:
     """Return a tree that says for each array of the network whether it belongs to the field `mixing`."""
-    return jax.tree_util.tree_map_with_path(lambda path, _: getattr(path[0], "name", "") == "mixing", network)
+    return jax.tree_util.tree_map_with_path(lambda path, _: jax.tree_util.GetAttrKey("mixing") in path, network)
 
 
 class Inversion(Problem):

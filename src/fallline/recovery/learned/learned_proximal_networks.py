@@ -28,7 +28,8 @@ is the one of −σ² log p. With α > 0, `plug_and_play` with proximal gradient
 
 Departures: weights that must not be negative are projected by Optax after each update, as in the paper, but start
 larger. The learning rate falls within each stage. The network sees signals in units of the samples' standard deviation.
-Its first layer has a bias, and ψ lacks the linear term of the authors' dense network.
+Its first layer has a bias, and ψ lacks the linear term of the authors' dense network. Unless `paper`, a dense ψ has
+further convex terms by which f starts as the Wiener filter: the network alone cannot copy a signal wider than itself.
 
 Use it where examples are plenty and their density is wanted, or a denoiser with which `plug_and_play` converges.
 For denoising alone an unconstrained network is better. On digits of 8 × 8 pixels the prior rose with noise, but not for
@@ -40,7 +41,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any, ClassVar, Unpack
+from typing import Any, ClassVar, NamedTuple, Unpack
 
 import equinox as eqx
 import jax
@@ -71,19 +72,22 @@ from ...core.running._job import accepts_run_options, current_stop_reason
 from ...core.running.options import WatchOptions, check_options
 from ...core.running.setup import as_random_key
 from ...parts._ignored import differs_from_default, warn_of_ignored_options
+from ...parts._paper import check_paper
 from ...parts.balancing import balance
 from ...parts.endings import ended
-from ...parts.released_runs import has_stored_field
-from ...parts.scaling import column_scales
+from ...parts.released_runs import has_first_revision, has_stored_field
+from ...parts.scaling import column_scales, find_intensities
 from .convex_potentials import (
     ColorPotential,
     ConvexPotential,
     Potential,
     RidgePotential,
+    WienerPotential,
     adam_within_convex,
     compute_convex_conjugates,
 )
 from .images import cut_into_tiles, find_color_axis, is_image
+from .wiener import Wiener
 
 __all__ = ["LearnedProximal", "learned_proximal_networks"]
 
@@ -92,6 +96,7 @@ _KERNEL_WIDTH = 3
 _RIDGE_KERNEL_WIDTH = 5
 # samples of a step, or tiles
 _BATCH_SIZE = 200
+_WIENER_BATCH_SIZE = 64
 _RIDGE_BATCH_SIZE = 4
 _MAX_SPREAD_OF_MEANS = 3.0  # entries are centered one by one if all numbers spread this much more than one entry
 _MAX_SCALE_RATIO = 10.0  # entries whose scales differ by more than this are taken to have different units
@@ -102,6 +107,11 @@ _MATCHING_LEARNING_RATE = 5e-4
 _GAMMAS_FOR_NUMBERS = (0.5, 0.4, 0.3, 0.2, 0.1)
 _GAMMAS_FOR_SIGNALS = (6.4, 3.2, 1.6, 0.8)
 _INVERSION_TOLERANCE = 0.01  # a point counts as reached by f up to this share of the samples' spread
+# Matching seeks modes, whose error is a little above that of the means which the Wiener filter estimates.
+_MAX_WIENER_RATIO = 1.15
+_MAX_REMAINING_NOISE = 0.99  # a denoiser that leaves more has done nothing that could be measured
+_MAX_WIENER_ENTRIES = 2**22  # of the samples from which that filter is computed for comparison, which takes seconds
+_FINAL_FRACTION = 0.05  # of the steps take in the held-out samples; they are few, so that `error` still holds
 
 
 class ProximalMatching(EmpiricalRisk):
@@ -145,7 +155,8 @@ class LearnedProximal(eqx.Module, Result):
     **Fields:** `noise`: σ, that it was trained with; `error`: what it leaves of it, the root mean square of f(y) − x on
     samples that were held out; `shape`: of a signal; `potential`, `center`, `spread`: f(y) = c + s ∇ψ((y − c)/s).
     For entries in different units, `noise`, `error` and `spread` have the shape of a signal.
-    It is a `Result` whose `x` is the denoiser itself, and a success if it leaves less noise than it was given.
+    It is a `Result` whose `x` is the denoiser itself, and a success if it removes noise, and not clearly less than
+    the Wiener filter does.
     """
 
     potential: Potential
@@ -157,6 +168,11 @@ class LearnedProximal(eqx.Module, Result):
     ending: Ending = eqx.field(static=True, default=Ending.STEP_LIMIT)
     steps: int = eqx.field(static=True, default=0)
     warnings: tuple[str, ...] = eqx.field(static=True, default=())
+    _is_outdone: bool = eqx.field(static=True, default=False)  # by a simple answer, which a warning names
+
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        start = ("wiener-start",) if isinstance(self.potential, WienerPotential) else ()
+        return (*start, *super()._algorithm_ids())
 
     @property
     def x(self) -> LearnedProximal:
@@ -168,7 +184,7 @@ class LearnedProximal(eqx.Module, Result):
 
     @property
     def success(self) -> bool:
-        return self.quality.beats_baseline
+        return self.quality.beats_baseline and not self._is_outdone
 
     @property
     def quality(self) -> Quality:
@@ -235,11 +251,10 @@ class LearnedProximal(eqx.Module, Result):
     def __str__(self) -> str:
         noise, error, spread = (float(np.max(a)) for a in (self.noise, self.error, self.spread))
         shrunk = 1 / math.hypot(1, noise / spread)
-        verdict = "" if error < noise else "; that is no denoiser: more samples or steps may help"
         return self.summary(
             f"denoiser of signals of shape {self.shape}: of noise {noise:.3g} it leaves {error:.3g} "
             f"({error / noise:.0%}) on samples that it has not seen; shrinking all numbers towards their mean leaves "
-            f"{shrunk:.0%}{verdict}"
+            f"{shrunk:.0%}"
         )
 
 
@@ -263,12 +278,13 @@ def learned_proximal_networks(
     steps: int | None = None,
     batch_size: int | None = None,
     key: Array | int = 0,
+    paper: bool = False,
     **options: Unpack[WatchOptions],
 ) -> LearnedProximal:
     """Learn a denoiser, and the prior of which it is the proximal map, from examples (Fang, Buchanan and Sulam 2024).
 
     **Arguments:**
-    - `samples`: clean signals, of shape (count, *signal); a tenth of them is held out.
+    - `samples`: clean signals, of shape (count, *signal); a tenth of them is held out until the last steps.
     - `noise`: σ, the standard deviation of the noise to be removed; by default half that of the samples, or
       for a dense network that of each entry, if the entries have different units.
     - `kind`: `"dense"`; `"convolutional"` for grids, also of other sizes than the samples'; or `"ridge"`, a single
@@ -278,8 +294,9 @@ def learned_proximal_networks(
     - `sharpness`: β, of the softplus; `convexity`: α; both see signals in units of the samples' standard deviation.
     - `gammas`: γ of each stage of matching, falling, in units of σ√n; by default 0.5, 0.4, 0.3, 0.2, 0.1 for single
       numbers, and 6.4, 3.2, 1.6, 0.8 for signals. With none the training ends after the first stage, at medians.
-    - `steps`: of Adam, half of them in the first stage: 6,000, or 2,000 for `"ridge"`.
-    - `batch_size`: samples in each step: 200, or 4 tiles. `key`: for all that is random.
+    - `steps`: of Adam, half of them in the first stage: 6,000, or 2,000 for `"ridge"` and from the Wiener filter.
+    - `batch_size`: samples in each step: 200, 64 from the Wiener filter, or 4 tiles. `key`: for all that is random.
+    - `paper`: whether ψ is the input-convex network alone, convolutional for images, and never sees the held-out tenth.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, as for `minimize`.
 
     **Returns:** a `LearnedProximal`, to be called with noisy signals, or given to `plug_and_play`.
@@ -301,14 +318,22 @@ def learned_proximal_networks(
     check_options(options, WatchOptions)
     if kind is None and has_stored_field(options.get("checkpoint"), "skips"):
         kind = "dense"  # which color images got up to release 0.5.0
-    data, kind = _convert_samples(samples, kind)
+    check_paper(paper, "the paper's network is deep", kind=isinstance(kind, str) and kind == "ridge")
+    data, kind = _convert_samples(samples, kind, image_kind="convolutional" if paper else "ridge")
     is_ridge = kind == "ridge"
+    is_earlier_run = has_first_revision("learned denoiser", options.get("checkpoint"))
+    is_plain = paper or is_earlier_run
+    starts_as_wiener = kind == "dense" and data[0].size > 1 and not is_plain
     if steps is None:
-        steps = 2000 if is_ridge else 6000
-    if batch_size is None:
+        steps = 2000 if is_ridge or starts_as_wiener else 6000
+    if batch_size is None and starts_as_wiener:
+        batch_size = _WIENER_BATCH_SIZE
+    elif batch_size is None:
         batch_size = _RIDGE_BATCH_SIZE if is_ridge else _BATCH_SIZE
 
-    units = _find_entry_units(data) if noise is None and kind == "dense" else 1.0
+    may_have_units = noise is None and kind == "dense"
+    are_pixels = may_have_units and not is_earlier_run and find_intensities(data.reshape(len(data), -1)).all()
+    units = _find_entry_units(data) if may_have_units and not are_pixels else 1.0
     data = data / units
     center, spread, warnings = _find_center_and_deviation(data, per_entry=kind == "dense")
     if not spread > 1e-6 * np.max(np.abs(center)):
@@ -362,12 +387,24 @@ def learned_proximal_networks(
         network = RidgePotential(len(shape), _RIDGE_KERNEL_WIDTH, sigma, convexity)
     else:
         network = ConvexPotential(rng, shape, int(hidden), int(layers), kernel, sharpness, convexity)
-    network, ending, steps_taken = _train(
-        network, training_pairs, sigma, gammas, int(steps), int(batch_size), rng, options
-    )
+        if starts_as_wiener:
+            network = WienerPotential(network, training_pairs[0], sigma)
+
+    final_steps = 0 if is_plain else int(_FINAL_FRACTION * steps)
+    stages = _plan_stages(gammas, sigma, math.prod(shape), int(steps) - final_steps)
+    network, ending, steps_taken = _train(network, training_pairs, sigma, stages, int(batch_size), rng, options)
 
     test_errors = np.asarray(_denoise_stack(network, test_noisy)) - test_clean
     error = spread * float(np.sqrt(np.mean(test_errors**2)))
+    shortfalls = _compare_with_simple_denoisers(test_errors, test_clean, test_noisy, training_pairs[0], sigma)
+
+    if final_steps and ending is Ending.STEP_LIMIT:
+        # The held-out samples come first. With as many samples as before, nothing compiles again.
+        final_pairs = pairs[:, : training_pairs.shape[1]]
+        final_rate = min(stages[-1].learning_rate, _MATCHING_LEARNING_RATE)
+        final_stage = stages[-1]._replace(learning_rate=final_rate, steps=final_steps)
+        network, ending, final_steps = _train(network, final_pairs, sigma, [final_stage], int(batch_size), rng, options)
+        steps_taken += final_steps
     return LearnedProximal(
         potential=network,
         center=units * center,
@@ -377,17 +414,18 @@ def learned_proximal_networks(
         shape=shape,
         ending=ending,
         steps=steps_taken,
-        warnings=warnings,
+        warnings=(*warnings, *shortfalls),
+        _is_outdone=bool(shortfalls),
     )
 
 
-def _convert_samples(samples: npt.ArrayLike, kind: str | None) -> tuple[np.ndarray, str]:
+def _convert_samples(samples: npt.ArrayLike, kind: str | None, image_kind: str) -> tuple[np.ndarray, str]:
     """Return the training signals and the kind of network. For the kind "ridge", images are cut into tiles."""
     expected = f"a real array of shape (count, *signal) with a count of at least {_MIN_SAMPLES}"
     data = np.asarray(as_floats("samples", samples, expected))
     are_images = is_image(data.shape[1:])
     if kind is None:
-        kind = "ridge" if are_images else "dense"
+        kind = image_kind if are_images else "dense"
     check_choice("kind", kind, ("convolutional", "dense", "ridge"))
 
     signals = cut_into_tiles(data) if kind == "ridge" and are_images else data
@@ -398,34 +436,57 @@ def _convert_samples(samples: npt.ArrayLike, kind: str | None) -> tuple[np.ndarr
     return signals, kind
 
 
+def _compare_with_simple_denoisers(
+    errors: np.ndarray, clean: np.ndarray, noisy: np.ndarray, examples: np.ndarray, sigma: float
+) -> tuple[str, ...]:
+    """Return a warning if the `errors` on held-out signals equal the noise, or exceed the examples' Wiener filter's."""
+    rows = examples.reshape(len(examples), -1)
+    rows = rows[: max(_MAX_WIENER_ENTRIES // rows.shape[1], _MIN_SAMPLES)]
+    filtered = Wiener(rows, rows, sigma**2)(noisy.reshape(len(noisy), -1)).reshape(clean.shape)
+    noise_norm = np.linalg.norm(noisy - clean)
+    remaining = np.linalg.norm(errors) / noise_norm
+    wiener_remaining = np.linalg.norm(filtered - clean) / noise_norm
+    if remaining <= min(_MAX_REMAINING_NOISE, _MAX_WIENER_RATIO * wiener_remaining):
+        return ()
+    return (
+        f"the denoiser leaves {remaining:.0%} of the noise, and the Wiener filter {wiener_remaining:.0%}; "
+        "more `samples` or `steps`, or another `kind`, may help",
+    )
+
+
+class _Stage(NamedTuple):
+    inverse_gamma: float  # 0 selects the absolute error
+    learning_rate: float
+    steps: int
+
+
+def _plan_stages(gammas: Sequence[float], sigma: float, entry_count: int, steps: int) -> list[_Stage]:
+    """Give half of the steps to the absolute error, and the others to proximal matching with each width γ.
+
+    The widths are in units of the expected norm of the noise, σ √entries. The learning rate falls in proportion to γ.
+    """
+    stages = [_Stage(0.0, _FIRST_LEARNING_RATE, max(steps // 2, 1))]
+    for gamma in gammas:
+        inverse_gamma = 1 / (gamma * sigma * math.sqrt(entry_count))
+        learning_rate = _MATCHING_LEARNING_RATE * gamma / gammas[0]
+        stages.append(_Stage(inverse_gamma, learning_rate, max(steps // 2 // len(gammas), 1)))
+    return stages
+
+
 def _train(
     network: Potential,
     pairs: np.ndarray,
     sigma: float,
-    gammas: Sequence[float],
-    steps: int,
+    stages: Sequence[_Stage],
     batch_size: int,
     rng: np.random.Generator,
     options: WatchOptions,
 ) -> tuple[Potential, Ending, int]:
-    """Train a denoiser on the absolute error for half of the steps, then by proximal matching with each width γ.
-
-    Proximal matching minimizes 1 − exp(−‖f(y) − x‖²/γ²) for the denoiser f, clean signals x and noisy ones y. `pairs`
-    stacks the clean signals and their copies with noise of the standard deviation `sigma`. The widths `gammas` are in
-    units of the expected norm of that noise, sigma · √(entries of a signal).
+    """Train on `pairs`, which stacks clean signals and their copies with noise of the standard deviation `sigma`.
 
     **Returns:** the trained network, how the training ended, and the number of steps taken.
     """
     clean, noisy = pairs
-    sqrt_entry_count = math.sqrt(math.prod(clean.shape[1:]))
-
-    # Each stage is a triple (1/γ, learning rate, steps), where 1/γ = 0 selects the absolute error. In the matching
-    # stages, the learning rate falls in proportion to γ.
-    stages = [(0.0, _FIRST_LEARNING_RATE, max(steps // 2, 1))]
-    for gamma in gammas:
-        inverse_gamma = 1 / (gamma * sigma * sqrt_entry_count)
-        stages.append((inverse_gamma, _MATCHING_LEARNING_RATE * gamma / gammas[0], max(steps // 2 // len(gammas), 1)))
-
     steps_taken = 0
     for inverse_gamma, learning_rate, stage_steps in stages:
         problem = ProximalMatching(clean, sigma, inverse_gamma, min(batch_size, len(clean)), noisy)

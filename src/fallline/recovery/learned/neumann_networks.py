@@ -98,7 +98,11 @@ _BATCH_SIZE = 32
 _PIXELS_PER_BATCH = 8192
 _TILES_PER_BATCH = 4  # of 32 × 32 pixels in a step: from different images they tell about as much as one whole image
 _MAX_MEAN_RATIO = 3.0  # a mean signal of so many times the variation around it is taken out
-_WIENER_MARGIN = 0.25  # the share of the mean's error by which a success may be worse than the Wiener filter
+# A success is worse than the Wiener filter by at most a factor, plus a fraction of the mean's error. The latter
+# matters where that filter is nearly exact.
+_MAX_WIENER_RATIO = 1.15
+_WIENER_MARGIN = 0.1
+_MAX_REMAINING_ERROR = 0.98  # of the mean's error; smaller gains come by chance
 _MAX_NOISE = 0.5  # noise above this share of the measurements is worth a warning
 
 
@@ -247,7 +251,8 @@ class Restorer(Result):
     @property
     def success(self) -> bool:
         trivial = min(self.mean_error, 1.0)  # an outlier can make the mean worse than 0
-        return self.error < trivial and self.error <= self.wiener_error + _WIENER_MARGIN * trivial
+        is_near_wiener = self.error <= _MAX_WIENER_RATIO * self.wiener_error + _WIENER_MARGIN * trivial
+        return self.error < _MAX_REMAINING_ERROR * trivial and is_near_wiener
 
     @property
     def undetermined(self) -> dict[str, np.ndarray]:
@@ -279,6 +284,8 @@ class Restorer(Result):
         ]
         if self.error >= self.wiener_error:
             lines.insert(1, "the Wiener filter is better: use `wiener`, or train with more signals or steps")
+        elif not self.success:
+            lines.insert(1, "that is no better than a constant signal: the measurements may say too little")
         if self.training.status.ending is Ending.DIVERGED:
             lines.insert(0, f"the training {self.training.status}; a smaller `learning_rate` may help")
         return self.summary(*lines)
