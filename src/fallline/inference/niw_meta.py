@@ -190,7 +190,7 @@ class _Belief(Result):
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """Signs that the training has not come to rest, or has learned nothing."""
+        """Signs that the training has not come to rest."""
         run = self.run
         if run is None or not _is_concrete_scalar(run.status.code) or is_traced(run.status) or run.status.converged:
             return ()
@@ -198,10 +198,6 @@ class _Belief(Result):
             return (run.status.advice,)
         if "change" in run.measures and not run.measures["change"] < _MAX_EM_CHANGE:
             return (f"EM still changes the prior by {float(run.measures['change']):.2g} of its spread in a step",)
-        quality = self.quality
-        is_gradient_run = "change" not in run.measures  # EM may start at its answer, and has its own test above
-        if is_gradient_run and quality is not None and not quality.value < quality.baseline - _MIN_GAIN:
-            return ("the objective is no better than at the start: raise `steps`, or change the solver's step size",)
         return tuple(describe_last_quarter(run)[1:])  # the line that says that the parameters were still moving, if any
 
     @property
@@ -280,6 +276,7 @@ class LearntPrior(_Belief):
     _has_full_covariance: bool
     _column_warnings: tuple[str, ...] = ()
     _probe: tuple[Array, PyTree, Array] | None = None  # the mean at the end of the training, a task, and its losses
+    _shortfalls: tuple[str, ...] = ()
 
     def _algorithm_ids(self) -> tuple[str, ...]:
         if self.status.solver == EM().name:
@@ -288,8 +285,8 @@ class LearntPrior(_Belief):
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """Signs that the training has not come to rest, and what in the columns of the tasks may spoil it."""
-        return (*super().warnings, *self._column_warnings)
+        """Signs that the training has not come to rest or not learned, and what in the tasks' columns may spoil it."""
+        return (*super().warnings, *self._shortfalls, *self._column_warnings)
 
     def __repr__(self) -> str:
         if self._is_exact:
@@ -462,6 +459,11 @@ def niw_meta(
     )
     if is_traced((run.status, task_source)):
         return prior
+    quality = None if isinstance(solver, EM) else prior.quality  # EM may start at its answer, and has its own test
+    if quality is not None and quality.value > quality.baseline - _MIN_GAIN:
+        shortfall = "the objective is no better than at the start: raise `steps`, or change the solver's step size"
+        prior = dataclasses.replace(prior, _shortfalls=(shortfall,))
+
     known_task = jax.tree.map(np.array, as_task("tasks", tasks(key)) if callable(tasks) else example_task)
     known_mean = prior.gaussian.mean
     prior = dataclasses.replace(prior, _probe=(known_mean, known_task, episodes.losses(known_mean, known_task)))

@@ -50,7 +50,7 @@ def has_stored_field(checkpoint: Checkpoint | str | Path | None, field: str) -> 
 
 
 def has_first_revision(algorithm: str, checkpoint: Checkpoint | str | Path | None) -> bool:
-    """Tell whether a folder has a run that began with the form which the algorithm had in release 0.6.0."""
+    """Tell whether a folder has a run that began with the algorithm's first revision."""
     saved = None if checkpoint is None else Checkpoint.of(checkpoint).load()
     return revision_of_run(algorithm, saved) == 1
 

@@ -102,6 +102,7 @@ _MAX_MEAN_RATIO = 3.0  # a mean signal of so many times the variation around it 
 # matters where that filter is nearly exact.
 _MAX_WIENER_RATIO = 1.15
 _WIENER_MARGIN = 0.1
+_MAX_WIENER_MARGIN = 0.25  # both together; stored results of earlier releases are judged by this alone
 _MAX_REMAINING_ERROR = 0.98  # of the mean's error; smaller gains come by chance
 _MAX_NOISE = 0.5  # noise above this share of the measurements is worth a warning
 
@@ -235,6 +236,7 @@ class Restorer(Result):
     warnings: tuple[str, ...] = ()
     units: Any = 1.0
     _probe: tuple[np.ndarray, np.ndarray] | None = None  # a signal, and its measurements by the user's functions
+    _is_outdone: bool = False  # by the Wiener filter or a constant
 
     def _algorithm_ids(self) -> tuple[str, ...]:
         baselines = {"gradient descent": "unrolled-gradient-descent", "modl": "modl"}
@@ -251,8 +253,8 @@ class Restorer(Result):
     @property
     def success(self) -> bool:
         trivial = min(self.mean_error, 1.0)  # an outlier can make the mean worse than 0
-        is_near_wiener = self.error <= _MAX_WIENER_RATIO * self.wiener_error + _WIENER_MARGIN * trivial
-        return self.error < _MAX_REMAINING_ERROR * trivial and is_near_wiener
+        is_near_wiener = self.error <= self.wiener_error + _MAX_WIENER_MARGIN * trivial
+        return self.error < trivial and is_near_wiener and not self._is_outdone
 
     @property
     def undetermined(self) -> dict[str, np.ndarray]:
@@ -449,7 +451,10 @@ def _add_test_errors(restorer: Restorer, y: np.ndarray, signals: np.ndarray) -> 
     """Fill in the relative errors with which the network and the Wiener filter restore `signals` from `y`."""
     errors = [float(np.linalg.norm(np.asarray(restore(y)) - signals)) for restore in (restorer, restorer.wiener)]
     error, wiener_error = np.nan_to_num(errors, nan=np.inf) / float(np.linalg.norm(signals))
-    return dataclasses.replace(restorer, error=float(error), wiener_error=float(wiener_error))
+    trivial = min(restorer.mean_error, 1.0)
+    max_error = min(_MAX_WIENER_RATIO * wiener_error + _WIENER_MARGIN * trivial, _MAX_REMAINING_ERROR * trivial)
+    is_outdone = bool(error > max_error)
+    return dataclasses.replace(restorer, error=float(error), wiener_error=float(wiener_error), _is_outdone=is_outdone)
 
 
 class _ColorsFirst(eqx.Module):
