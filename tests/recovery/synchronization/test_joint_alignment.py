@@ -200,3 +200,17 @@ def test_two_halves_whose_links_contradict_each_other_are_in_doubt():
     i, j = np.column_stack([within, within + 8, [0, 8], [1, 9]])
     found = joint_alignment(i, j, np.r_[np.zeros(len(i) - 1, int), 1], 4)
     assert not found.success and np.sum(found.doubts) > 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("noise", [0.2, 1.7])
+def test_doubts_count_the_errors_where_pairs_share_the_noise_of_their_signals(noise):
+    rng = np.random.default_rng(0)
+    signal = rng.normal(size=32)
+    shifts = rng.integers(32, size=100)
+    spectra = np.fft.fft([np.roll(signal, shift) + noise * rng.normal(size=32) for shift in shifts])
+    first, second = np.triu_indices(100, 1)
+    result = joint_alignment(first, second, np.fft.ifft(spectra[first] * spectra[second].conj()).real)
+    errors = 100 - np.bincount((result.x - shifts) % 32).max()
+    assert result.success == (errors == 0) == (noise < 1)
+    assert np.sum(result.doubts) == pytest.approx(errors, rel=0.5, abs=0.01)

@@ -76,6 +76,7 @@ _SAMPLED_PAIRS = 2000
 _MAX_INVERSE_TEMPERATURE = 1e3  # relative to the largest score; it makes a difference as good as certain
 _BISECTIONS = 40
 
+_MIN_DESIGN_EFFECT = 2  # Independent errors give estimates near 1, which chance rarely doubles.
 _MAX_EXPONENT = 700  # exp overflows float64 a little above it
 
 
@@ -88,7 +89,7 @@ class Aligned(Result):
     - `agreement`: the fraction of the pairs whose most likely difference is that of x.
     - `doubts`: for each item the probability that its label is another one, alone or with a group of items that is
       shifted as a whole, if those of the others are correct. It follows from the distribution of errors, which is
-      estimated from the answer if it is not given.
+      estimated from the answer if it is not given. Pairs that share the noise of their item count as fewer pairs.
     - `status`: how the run ended. "converged" only if fewer than half a label is expected to be wrong, and random pairs
       would hardly ever fit as well: two or three items have too few pairs for that.
     - `baseline`: the agreement of random labels, 1/m.
@@ -185,10 +186,11 @@ def joint_alignment(
     # The log-likelihoods are the scores times an inverse temperature, which is 1 if the noise distribution is given.
     answer_scores = scores[np.arange(pair_count), (x[i] - x[j]) % label_count]
     inverse_temperature = 1.0 if noise is not None else _estimate_inverse_temperature(scores, answer_scores, item_count)
+    design_effect = _estimate_design_effect(i, j, scores, x)
 
     # An item's chance of being wrong is the largest over all groupings that were tried.
     error_probabilities = np.max(
-        [_compute_error_probabilities(grouping, inverse_temperature) for grouping in groupings], axis=0
+        [_compute_error_probabilities(grouping, inverse_temperature / design_effect) for grouping in groupings], axis=0
     )
 
     # Only differences of labels are determined, so the first item gets the label 0.
@@ -315,7 +317,8 @@ def _estimate_inverse_temperature(
     # Those scores are no evidence, so subtract them before averaging.
     tree_pair_count = item_count - 1
     other_pair_count = len(scores) - tree_pair_count
-    total_score_by_chance = tree_pair_count * np.mean(scores.max(axis=1) - mean_scores)
+    peak_scores = scores.max(axis=1) - mean_scores
+    total_score_by_chance = tree_pair_count * np.mean(peak_scores)
 
     # The + 1 shrinks the average slightly toward 0, and avoids a division by 0.
     target_score = (np.sum(found_scores - mean_scores) - total_score_by_chance) / (other_pair_count + 1)
@@ -323,6 +326,9 @@ def _estimate_inverse_temperature(
     stride = max(len(scores) // _SAMPLED_PAIRS, 1)
     sampled_scores = (scores - mean_scores[:, None])[::stride]
     scale = float(np.max(np.abs(sampled_scores))) or 1.0
+
+    # If the sample's peaks were lower than those of all pairs, no β might reach the target.
+    target_score += np.mean(peak_scores[::stride]) - np.mean(peak_scores)
 
     # The expected score grows with β. Bisect on β · scale, which does not depend on the units of the scores.
     low = 0.0
@@ -336,6 +342,29 @@ def _estimate_inverse_temperature(
         else:
             high = middle
     return low / scale
+
+
+def _estimate_design_effect(
+    first: np.ndarray, second: np.ndarray, scores: Float[np.ndarray, "pairs m"], x: Int[np.ndarray, " n"]
+) -> float:
+    """Estimate how many pairs of an item carry the evidence of one independent pair.
+
+    The noise of a signal enters all its cross-correlations, and tilts them the same way. A pair's tilt is its score at
+    the answer's difference plus s, less that at minus s. The design effect is the variance of the sum of an item's
+    tilts, divided by that for independent pairs. Unlike the height of a peak, a tilt does not measure signal strength.
+    """
+    pair_count, label_count = scores.shape
+    pairs = np.arange(pair_count)
+    differences = x[first] - x[second]
+    variance = 0.0
+    independent_variance = float(np.finfo(np.float32).eps * pair_count * np.var(scores))  # Rounding is no tilt.
+    for shift in range(1, (label_count + 1) // 2):
+        tilts = scores[pairs, (differences + shift) % label_count] - scores[pairs, (differences - shift) % label_count]
+        tilts = tilts - tilts.mean()  # A skewed distribution of errors tilts all pairs alike.
+        item_tilts = np.bincount(first, tilts, len(x)) - np.bincount(second, tilts, len(x))
+        variance += float(item_tilts @ item_tilts)
+        independent_variance += 2 * float(tilts @ tilts)
+    return variance / independent_variance if variance > _MIN_DESIGN_EFFECT * independent_variance else 1.0
 
 
 def _bound_chance_fit(
