@@ -178,3 +178,12 @@ def test_a_path_from_strength_zero_does_not_spoil_the_next_strength():
     assert separate.success and tied.success
     np.testing.assert_allclose(separate.x, np.c_[np.zeros((20, 3)), y], atol=0.02)
     assert tied.value == pytest.approx(alone.value, rel=1e-3)
+
+
+@pytest.mark.slow
+def test_models_that_overfit_their_nodes_are_no_success():
+    rng = np.random.default_rng(0)
+    clients = [(rng.normal(size=(20, 10)).astype("f"), rng.normal(size=20).astype("f")) for _ in range(16)]
+    result = train(linear_loss(), np.zeros(11, "f"), clients, network_lasso(0.01), rounds=500)
+    assert result.status.converged and not result.success
+    assert "worse than the initial one on held-out rows" in result.warnings[0]

@@ -11,6 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
+from scipy.special import stdtrit
 
 from ..._deprecated import serve_old_names
 from ...core.algorithms.solver import Solver
@@ -40,6 +41,8 @@ _TRIAL_STEP_LENGTHS = 2.0 ** np.arange(-8, 8)  # in whitened variables
 # Integer targets count as classes if they have few different values, each on enough rows.
 _MAX_CLASSES = 100
 _MIN_ROWS_PER_CLASS = 10
+
+_OVERFITTING_CONFIDENCE = 0.975  # of a paired t-test over the clients: two standard errors if they are many
 
 
 @jit_run_once
@@ -97,6 +100,18 @@ def find_failure_reasons(setup: ConditionedSetup, z: PyTree, sample: Sample, *, 
             f"no minimum: one step on all clients' data lowers the training loss {final_value:.4g} to {best_value:.4g}",
         )
     return ()
+
+
+def find_overfitting(final_losses: np.ndarray, initial_losses: np.ndarray) -> tuple[str, ...]:
+    """Return a sentence if the clients' own models have clearly higher held-out losses than the initial model."""
+    increases = final_losses - initial_losses
+    increases = increases[np.isfinite(increases)]
+    if len(increases) < 2:
+        return ()
+    standard_error = np.std(increases, ddof=1) / np.sqrt(len(increases))
+    if np.mean(increases) <= stdtrit(len(increases) - 1, _OVERFITTING_CONFIDENCE) * standard_error:
+        return ()
+    return ("the clients' models are worse than the initial one on held-out rows: couple or regularize them more",)
 
 
 def _subsample_large_data(problem: Clients, z: PyTree) -> Clients:

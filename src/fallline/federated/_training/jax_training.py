@@ -36,7 +36,7 @@ from .._modules.rounds import DEFAULT_RECORD_INTERVAL
 from ..clients import Clients, SealedClients, count_examples, take_rows
 from ..conditioning import ConditionedSetup, Sample, condition_problem, draw_row_sample
 from ..trained import Trained
-from .assessment import find_failure_reasons
+from .assessment import find_failure_reasons, find_overfitting
 from .client_data import ClientData
 from .result import Evaluation, find_data_warnings, mark_diverged, report_excluded_clients
 from .user_model import UserModel
@@ -105,6 +105,8 @@ def train_in_jax(
             data.original, trees.real_dtype(user_model.x), advice, failure_reasons, status
         )
         evaluation = _test_models(user_model, data, models)
+        if models.personal is not None and data.has_test_rows and not failure_reasons:
+            failure_reasons = find_overfitting(evaluation.final_losses, evaluation.initial_losses)
     loader_warnings = run.warnings if data.loaders else ()
 
     has_server = isinstance(method, Federation)
