@@ -1,5 +1,8 @@
 """LV-HBA: first-order bilevel optimization with constraints that couple x and y.
 
+It takes no minibatches, and some hundred constraints at most. With a constraint for each example, as in the paper's
+support vector machines, that limits the training set.
+
 Solves min f(x, y) over (x, y) ∈ C, where y minimizes g(x, ·) under the constraints h(x, ·) ≤ 0 of C. g and h are convex
 in y, not strongly, so that the lower level may have many solutions. A point solves it if g does not exceed a smoothed
 value of the lower level,

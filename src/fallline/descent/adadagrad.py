@@ -1,5 +1,7 @@
 """AdAdaGrad and AdAdaGradNorm: AdaGrad with batches that grow as the gradient falls below their noise.
 
+It needs the gradients of single examples, so batch normalization must be in evaluation mode, or become `GroupNorm`.
+
 Solves min F(x) = E f(x; z) for smooth F, over the examples of a `FiniteSum`. Step k has a batch of b_k examples, of
 gradients g_i and mean g:
 

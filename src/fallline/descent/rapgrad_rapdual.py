@@ -1,5 +1,7 @@
 """RapGrad and RapDual: a proximal point method whose subproblems are solved by an accelerated randomized loop.
 
+Write the loss in JAX: a step makes thousands of calls on single examples, which take milliseconds each in PyTorch.
+
 RapGrad minimizes a finite sum f(x) = (1/m) Σ f_i(x) over a set X, and uses the gradient of one component at a time.
 RapDual minimizes Σ f_i(x_i) + f_m(x_m) over blocks with Σ A_i x_i + x_m = b, and solves the subproblem of one block at
 a time. In both every part is μ-weakly convex, so that adding a quadratic around the center makes it strongly convex.

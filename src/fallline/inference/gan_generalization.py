@@ -1,5 +1,7 @@
 """Check a generator: how many different samples it has, and how far it is from the data for a critic made for it.
 
+The critics are three built-in classes, or fixed statistics of yours. It does not train a critic that you design.
+
 A class F of critics gives a distance between two distributions:
 
     W_F(p, q) = sup_{f ∈ F} |E_p f − E_q f|

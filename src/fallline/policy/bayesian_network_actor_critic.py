@@ -1,5 +1,7 @@
 """Cooperative multi-agent learning: each agent sees the actions of its parents in a DAG, which is learned too.
 
+It trains only its own `TeamPolicy`, with discrete actions. Unlike the paper, it adds no graph to your own actors.
+
     π(a | s) = Π_i π_i(a_i | s, a_j for the parents j of i)
 
 Without edges these are independent agents; a complete graph can represent any joint policy. For a tabular game,

@@ -175,7 +175,7 @@ def linear_loss(kind: str = "squared", *, ridge: float | None = None, outliers: 
     **Arguments:**
     - `kind`: `"squared"`, (s − y)²/2, for data `(X, y)`; `"logistic"` or `"hinge"` for two classes, y > 0 and y ≤ 0;
       `"one-class"`, b + max(0, −s)/ν, for data `X`: a support vector machine that gives unusual rows a negative score.
-      For a Gaussian kernel pass the rows through `fallline.federated._fzoos.fourier.fourier_features`.
+      For a Gaussian kernel pass the rows through scikit-learn's `RBFSampler`.
     - `ridge`: each loss has `ridge`/2 ‖w‖² added. By default 1 for one class, 0 for squares, and 0.01 for the others.
     - `outliers`: ν in (0, 1], about the fraction of the training rows that get a negative score.
 

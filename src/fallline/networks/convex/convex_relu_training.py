@@ -1,5 +1,7 @@
 """The best network with one hidden layer of ReLUs, by convex programs.
 
+The network has one output, and memory grows with the square of the number of examples.
+
     min over u_j, a_j, c:  Σ_k ℓ(f(x_k), y_k) + β/2 (Σ_j ‖u_j‖² + a_j² + c²),   f(x) = Σ_j a_j max(u_jᵀx, 0) + c
 
 Which units are on for which examples is their activation pattern d. For fixed patterns f is linear in v_j = |a_j| u_j,
@@ -27,8 +29,7 @@ logistic loss the first line of ADMM is coordinate descent in its dual, example 
 gradient steps for random blocks of units: the hinge has no gradient at its kink. ADMM solves the sampled program too.
 
 Use it for few examples and inputs, where it proves the optimum, and to continue from a trained network: on the breast
-cancer data Adam's value of 1.23 fell to 1.11. From nothing Adam finds networks as good there, and sooner. Memory grows
-with the square of the number of examples.
+cancer data Adam's value of 1.23 fell to 1.11. From nothing Adam finds networks as good there, and sooner.
 """
 
 from __future__ import annotations

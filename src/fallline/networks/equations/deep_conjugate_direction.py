@@ -1,5 +1,8 @@
 """Deep conjugate directions: a network that has learned one linear system proposes the directions for solving others.
 
+The solver takes any trained network, but the library trains only its own. The paper's systems with millions of unknowns
+have not been run.
+
 For Ax = b with A symmetric and positive definite, a function on grids, and a network f with f(r) ≈ c A⁻¹r for some c:
 
     d = f(r/‖r‖) − Σ_j (⟨f(r/‖r‖), A d_j⟩ / ⟨d_j, A d_j⟩) d_j      over the last two directions d_j

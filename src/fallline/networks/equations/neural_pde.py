@@ -1,5 +1,7 @@
 """Solve a nonlinear elliptic equation by a network with one hidden layer, whose error is known.
 
+`neural_pde` takes at most six dimensions. The paper's high dimensions need periodic boundaries here.
+
 The equation is −Δu + r(u) = f on the unit cube, with u = 0 on the boundary. For a reaction r that does not fall its
 solution is the minimum of a convex energy, where R′ = r:
 

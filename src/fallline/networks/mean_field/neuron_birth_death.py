@@ -1,5 +1,7 @@
 """Birth–death dynamics: hidden units that hurt are removed during training, those that help are copied.
 
+It is an Optax transformation for dense layers in JAX, and has no form for PyTorch.
+
 Solves min E(θ₁, …, θₙ) for a wide layer whose units θᵢ = (cᵢ, yᵢ) enter the output as a sum, f(x) = Σ cᵢ φ(x, yᵢ). The
 potential Vᵢ is the derivative of the loss as the fraction of unit i grows. After each step of the user's optimizer
 
