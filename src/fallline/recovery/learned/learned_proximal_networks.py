@@ -1,5 +1,7 @@
 """Learned proximal networks: from examples of a signal alone, a denoiser and the prior that it stands for.
 
+It trains only the library's own networks, since they must be convex in their input.
+
 The denoiser is the gradient of a convex network ψ, f = ∇ψ. Then it is the proximal map of some function R, convex or
 not, whatever the weights are:
 
