@@ -17,6 +17,7 @@ from flax import nnx
 
 import fallline as fl
 from fallline.claims.registry import catalog
+from fallline.parts.prox import L1
 
 torch = pytest.importorskip("torch")
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]  # The runs are far too short.
@@ -106,6 +107,8 @@ def generate(lib, tool, decoder_inputs, encoder_inputs=None):
     networks = {"decoder": lib.network(decoder_inputs, 2)}
     if encoder_inputs:
         networks["encoder"] = lib.network(encoder_inputs, 1)
+    else:
+        networks["critic"] = lib.network()
     result = tool(X, 1, steps=2, width=4, **networks)
     assert result.sample(3).shape == (3, 2)
     return lib.read(result.decoder.network, decoder_inputs)
@@ -147,6 +150,32 @@ def measure_signal(lib):
     return fl.landscape.gradient_signal(lib.predict, lib.network(), family, targets=2, examples=20).noise
 
 
+def sharded(lib):
+    return fl.distributed.Sharded(lib.losses, fl.distributed.shard((X, Y), 2))
+
+
+def follow_lasso_path(lib):
+    (result,) = fl.distributed.network_lasso_path(sharded(lib), lib.network(), [0.1], steps=2, local_steps=2)
+    if lib.name == "pytorch":
+        assert [lib.read(model).shape for model in result.x] == [(40, 1)] * 2
+    return result.value
+
+
+def play_online(lib):
+    result = fl.online.play_stream(lib.losses, lib.network(), (X[:4], Y[:4]), fl.online.optimistic_omd(0.1))
+    if lib.name == "pytorch":
+        assert lib.read(result.x).shape == lib.read(result.best).shape
+    return result.losses
+
+
+def fit_robustly(lib):
+    x, y = lib.data()
+    problem = fl.constrained.Composite(lambda model: lib.predict(model, x) - y, L1(1.0), fl.constrained.L1Ball(20.0))
+    result = fl.minimize(problem, lib.network(), fl.constrained.model_function_cg(), steps=1)
+    np.testing.assert_allclose(np.abs(np.asarray(lib.read(result.x))[:, 0] - Y).sum(), result.value, rtol=1e-4)
+    return result.history["value"][0]  # The convex model has many minima, among which rounding chooses.
+
+
 def squares(targets, labels):
     return (targets - labels) ** 2
 
@@ -156,7 +185,7 @@ CALLS = {
     "minimize, Stream": lambda lib: train(lib, fl.Stream(lib.mean_loss, [lib.data()])),
     "minimize, Sharded": lambda lib: train(
         lib,
-        fl.distributed.Sharded(lib.losses, fl.distributed.shard((X, Y), 2)),
+        sharded(lib),
         fl.distributed.double_squeeze(0.1, fl.distributed.Plain()),
     ),
     "minimize, FiniteSum": lambda lib: train(lib, fl.FiniteSum(lib.losses, (X, Y), 8), fl.descent.adadagrad(0.1)),
@@ -167,6 +196,12 @@ CALLS = {
     "diagnosis.top_eigenvalues": lambda lib: fl.diagnosis.top_eigenvalues(
         lib.mean_loss, lib.network(), [lib.data()]
     ).largest[0],
+    "minimize, Composite": fit_robustly,
+    "distributed.co2_overlapped": lambda lib: lib.read(
+        fl.distributed.co2_overlapped(sharded(lib), lib.network(), fl.distributed.co2(0.05), rounds=2, key=0)
+    ),
+    "distributed.network_lasso_path": follow_lasso_path,
+    "online.play_stream": play_online,
     "inference.alice": lambda lib: generate(lib, fl.inference.alice, 2, 3),
     "inference.gan": lambda lib: generate(lib, fl.inference.gan, 1),
     "inference.symmetric_vae": lambda lib: generate(lib, fl.inference.symmetric_vae, 1, 2),
@@ -203,13 +238,10 @@ CALLS = {
 
 
 OWN_NETWORK = "Its bounds need the library's own network, which `monotone_network` builds from arrays."
-STACKED = "Its result stacks the arrays of many models."
 EXCEPTIONS = {
     "descent.m_fac_prune": "It takes arrays with their gradients; `prune` takes a model.",
     "descent.refresh": "It is a step of an Optax transformation, on arrays.",
     "diagnosis.inspect": "It names each library's own layers, and tests/diagnosis has a file for each library.",
-    "distributed.co2_overlapped": "Its form for PyTorch is the optimizer `CO2`.",
-    "distributed.network_lasso_path": STACKED,
     "federated.fed_curricula": "The expert has the form of the trained model; tests/federated covers both libraries.",
     "federated.train": "It trains a module in PyTorch itself; tests/federated compares that with JAX.",
     "inference.adversarial_risk": OWN_NETWORK,
@@ -223,8 +255,7 @@ EXCEPTIONS = {
     "inference.supremum_transform": OWN_NETWORK,
     "inference.tree_transform": OWN_NETWORK,
     "networks.robust_accuracy": "It attacks a module in PyTorch itself; tests/networks compares that with JAX.",
-    "networks.unit_axes": "It describes the pytree of a JAX model; `prune` and `compact` find a module's units.",
-    "online.play_stream": STACKED,
+    "networks.unit_axes": "Its result configures `birth_death`, an Optax transformation of JAX's arrays.",
 }
 MODEL_ARGUMENT = re.compile(r"model|network|params|policy|critic|decoder|encoder|expert")
 START_IS_MODEL = re.compile(r"^(co2|network_lasso|train$|niw|play|convex_relu|sparse_relu)")

@@ -13,6 +13,7 @@ from numpy.testing import assert_allclose
 import fallline as fl
 from fallline.core.models.entry import from_jax, to_jax
 from fallline.core.models.stand_in import Bridged
+from fallline.core.models.torch_problem import TorchProblem
 
 torch = pytest.importorskip("torch")
 nn = torch.nn
@@ -101,11 +102,59 @@ def test_the_users_module_and_its_frozen_weights_stay_as_they_are():
 @pytest.mark.parametrize(
     "layer", [nn.Dropout(), nn.BatchNorm1d(4), nn.utils.spectral_norm(nn.Linear(4, 4))], ids=lambda m: type(m).__name__
 )
-def test_a_module_whose_passes_differ_is_refused_until_it_is_in_evaluation_mode(layer):
+def test_a_module_in_training_mode_runs_and_returns_in_evaluation_mode(layer):
     module = nn.Sequential(nn.Linear(4, 4), layer)
-    with pytest.raises(fl.InputError, match=r"model\.eval"):
-        to_jax(module)(X[0, 0])
-    assert_allclose(to_jax(module.eval())(X[0, 0]), module(torch.tensor(X[0, :1]))[0].detach(), rtol=1e-5)
+    with pytest.warns(UserWarning, match=f"evaluation mode, which changes its {type(layer).__name__}"):
+        model = to_jax(module)
+    assert layer.training
+    row = torch.tensor(X[0, :1])
+    expected = module.eval()(row)[0].detach()
+    for output in (model(X[0, 0]), from_jax(model)(row)[0].detach(), to_jax(module)(X[0, 0])):
+        assert_allclose(output, expected, rtol=1e-5)
+
+
+def test_a_function_that_is_random_in_evaluation_mode_is_refused():
+    with pytest.raises(fl.InputError, match="draws random numbers"):
+        Bridged(nn.functional.dropout, "loss")(X)
+
+
+def test_a_constrained_module_reaches_the_minimum_on_a_circle():
+    module = nn.Linear(2, 1, bias=False)
+    module.weight.data = torch.tensor([[-2.0, -0.5]])
+    problem = fl.constrained.Constrained(lambda net: net.weight.sum(), lambda net: net.weight.square().sum() - 2)
+    solution = fl.minimize(problem, module, fl.constrained.exact_augmented_lagrangian())
+    assert_allclose(solution.x.weight.detach(), -1, atol=1e-3)
+
+
+def test_polish_moves_a_module_onto_the_kink_of_its_minimum():
+    module = nn.Linear(1, 1, bias=False).double()
+    nn.init.constant_(module.weight, 0.7)
+    one = torch.ones(1).double()
+
+    def loss(net):  # 3 max(w, 0) + (w − 1)² has the derivatives −2 and 1 at 0.
+        return 3 * net(one).relu().sum() + nn.functional.mse_loss(net(one), one)
+
+    polished = fl.minimize(loss, module, fl.landscape.polish()).x
+    conditions = fl.landscape.relu_local_optimality(loss, polished)
+    assert abs(polished.weight.item()) < 1e-12 and conditions.descent is None
+    assert_allclose([conditions.multipliers, conditions.limits], [[2], [3]])
+
+
+def test_a_translated_loss_has_the_value_and_the_gradient_of_autograd():
+    labels = torch.tensor([0, 2, 1, 1])
+
+    def loss(net):
+        z = net(torch.tensor(X[0]))
+        entropy = nn.functional.cross_entropy(z, labels, reduction="sum")
+        logistic = nn.functional.binary_cross_entropy_with_logits(z[:, 0], labels / 2)
+        return entropy + logistic + (1 - z[0]).clamp(min=0) @ z[1].maximum(z[2]) + z.exp().sum().log()
+
+    torch.manual_seed(0)
+    module = nn.Linear(4, 3)
+    problem = TorchProblem(module, loss)
+    value, gradient = jax.jit(jax.value_and_grad(problem.translated().value))(problem.start)
+    assert_allclose(value, loss(module).item(), rtol=1e-5)
+    assert_allclose(gradient["weight"], torch.autograd.grad(loss(module), module.weight)[0], atol=1e-5)
 
 
 def test_a_run_with_a_module_resumes_with_its_bits_and_shows_modules_to_its_callback(tmp_path):

@@ -16,6 +16,7 @@ with `lmo` and `project`, or a pytree of sets, one for each part of the point.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Mapping
 from typing import ClassVar, NamedTuple, cast
 
@@ -28,6 +29,7 @@ from numpy.typing import ArrayLike
 
 from ..core.arrays import inputs, trees
 from ..core.errors import InputError, check_finite_number
+from ..core.models.entry import bridge_fields
 from ..core.objectives.binding import trace_problem
 from ..core.objectives.problem import Objective, Problem
 from ..core.results.calls import DEFAULT_ORACLE_COSTS, Calls
@@ -183,6 +185,9 @@ class Smooth(Built):
         self.objective = objective if isinstance(objective, Problem) else Objective(objective, args)
         self.within = product(within)
 
+    def _bridge_functions(self) -> Smooth:
+        return bridge_fields(self, "objective")
+
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Problem:
         return eqx.tree_at(lambda problem: problem.objective, self, trace_problem(self.objective, x, rebuild))
 
@@ -223,6 +228,9 @@ class Additive(Built):
         self.convex = convex
         self.within = product(within)
 
+    def _bridge_functions(self) -> Additive:
+        return bridge_fields(self, "objective")
+
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Problem:
         return eqx.tree_at(lambda problem: problem.objective, self, trace_problem(self.objective, x, rebuild))
 
@@ -247,6 +255,7 @@ class Composite(Built):
     convex: Prox
     within: Within
     args: tuple
+    _rebuild: Callable[[PyTree], PyTree] | None = None  # makes a model of its arrays; `of_arrays` sets it
 
     def __init__(self, inner: Callable[..., PyTree], convex: Prox, within: PyTree, args: tuple = ()):
         if not callable(inner):
@@ -259,14 +268,28 @@ class Composite(Built):
         self.within = product(within)
         self.args = inputs.as_arrays(args)
 
+    def _bridge_functions(self) -> Composite:
+        return bridge_fields(self, "inner")
+
+    def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Problem:
+        is_whole_model = jax.tree.structure(rebuild(x)) == jax.tree.structure(x)
+        if is_whole_model:
+            return self
+        problem = copy.copy(self)
+        object.__setattr__(problem, "_rebuild", rebuild)
+        return problem
+
+    def _residual(self, x: PyTree) -> PyTree:
+        return self.inner(x if self._rebuild is None else self._rebuild(x), *self.args)
+
     def value(self, x: PyTree) -> Float[Array, ""]:
-        return self.convex.value(self.inner(x, *self.args))
+        return self.convex.value(self._residual(x))
 
     def pieces(self, x: PyTree) -> tuple[Float[Array, ""], Pieces]:
         def flat_inner(v: Array) -> Array:
-            return trees.flatten(self.inner(trees.unflatten(v, x), *self.args))
+            return trees.flatten(self._residual(trees.unflatten(v, x)))
 
-        residual = self.inner(x, *self.args)
+        residual = self._residual(x)
         flat_x = trees.flatten(x)
         jacobian = jax.jacfwd(flat_inner)(flat_x)
         return self.convex.value(residual), _convex_pieces(self.convex, residual, jacobian, jnp.zeros_like(flat_x))
@@ -318,6 +341,9 @@ class Hybrid(ModelFunction):
     @property
     def within(self) -> Within:  # type: ignore[override]
         return self.base.within
+
+    def _bridge_functions(self) -> Hybrid:
+        return bridge_fields(self, "base")
 
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Problem:
         return eqx.tree_at(lambda problem: problem.base, self, self.base.of_arrays(x, rebuild))

@@ -73,6 +73,7 @@ from ..core.errors import (
     check_positive,
     is_traced,
 )
+from ..core.models.entry import bridge_fields
 from ..core.models.stand_in import Bridged
 from ..core.objectives.problem import FiniteSum, Problem
 from ..core.results.calls import Calls, counts_as_int32
@@ -134,7 +135,7 @@ class TargetLoss(FiniteSum):
 
     def _bridge_functions(self) -> TargetLoss:
         """Return the problem for the stand-in of a PyTorch module."""
-        return self._replace(model=Bridged(self.model, "model"), loss=Bridged(self.loss, "loss"))
+        return bridge_fields(self, "model", "loss")
 
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> TargetLoss:
         """Return the problem for the arrays of a model. A loss that cannot be differentiated is run as a simulator."""

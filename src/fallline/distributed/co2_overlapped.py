@@ -20,6 +20,7 @@ from ..core.checkpoints.array_file import read_arrays
 from ..core.checkpoints.checkpoint import Checkpoint, restore_leaves
 from ..core.checkpoints.run_identity import build_identity_header, has_same_settings
 from ..core.errors import InputError, RunError, check_count, warn_user
+from ..core.models.entry import from_jax, takes_modules
 from ..core.objectives import model_state
 from ..core.running._host_loop import HostLoop, ProgressView
 from ..core.running._job import accepts_run_options
@@ -35,6 +36,7 @@ from .co2 import CO2, CO2State
 __all__ = ["co2_overlapped"]
 
 
+@takes_modules("x0", functions=["problem"])
 @accepts_run_options
 def co2_overlapped(
     problem: Sharded,
@@ -53,7 +55,7 @@ def co2_overlapped(
     The iterates are those of `minimize` with the same arguments, but there are no records. `checkpoint`, `callback`,
     `progress` and `seconds` are as there; since there is no status, a run that is stopped early warns.
 
-    **Returns:** the model after the last exchange, in the form of `x0`.
+    **Returns:** the model after the last exchange, in the form of `x0`. A PyTorch module runs in evaluation mode.
 
     **Raises:** `InputError` as `minimize`, and for another solver; `RunError` naming the workers who sent NaN. Without
     a step size it warns of columns whose units do not suit the default, since unlike `train` it does not rescale them.
@@ -66,7 +68,7 @@ def co2_overlapped(
     setup = prepare_run(problem, x0, solver, (), False, rounds, None, key, None, None)
     if solver.tunable:
         setup = _with_default_step_size(setup, stored_settings)
-    return _OverlappedRun(setup).run(rounds, checkpoint)
+    return from_jax(_OverlappedRun(setup).run(rounds, checkpoint))
 
 
 class _OverlappedRun:

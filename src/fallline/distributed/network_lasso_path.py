@@ -16,6 +16,7 @@ from .._deprecated import renamed_keywords
 from ..core.algorithms.solver import numbers_as_arrays
 from ..core.arrays import inputs, trees
 from ..core.errors import InputError, check_count, warn_user
+from ..core.models.entry import from_jax_stacked, takes_modules
 from ..core.objectives.binding import trace_problem
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending, Status
@@ -103,7 +104,7 @@ def _summarize_run(
     value = node_count * float(_mean_objective(problem, models))
     return Clustered(
         strength=solver.strength,
-        x=rebuild(solver.to_original_units(models)),
+        x=from_jax_stacked(rebuild(solver.to_original_units(models))),
         clusters=labels,
         value=value,
         status=status,
@@ -113,6 +114,7 @@ def _summarize_run(
 
 
 @renamed_keywords(rounds="steps")
+@takes_modules("x0", functions=["problem"])
 @accepts_run_options
 def network_lasso_path(
     problem: Sharded,
@@ -129,7 +131,7 @@ def network_lasso_path(
 
     **Arguments:**
     - `problem`: a `Sharded` problem or `fallline.federated.Clients`. The weights of `Clients` are not used.
-    - `x0`: the model with which all nodes start.
+    - `x0`: the model with which all nodes start. For a PyTorch module, each `x` is a list of modules.
     - `strengths`: values of λ, best in rising order, such as `[0, 0.01, 0.1, 1, 10]`.
     - `steps`: the step limit of each run; a warning names the strengths that did not converge.
     - `graph`: as for `network_lasso`.
@@ -179,7 +181,7 @@ def network_lasso_path(
             initial_admm = _initial_admm(coupled_problem.method, coupled_problem, x)
 
         # Callbacks see the models in the user's units.
-        with using_point_transform(solver.to_original_units):
+        with using_point_transform(solver.to_original_units, from_jax_stacked):
             warm_solver = dataclasses.replace(solver, warm_start=initial_admm)
             run = loop.run(coupled_problem, x, warm_solver, steps=steps, every=_RECORD_EVERY, **loop_options)
         path.append(_summarize_run(solver, coupled_problem, run.state, run.status, rebuild, objective_at_x0))

@@ -1,5 +1,7 @@
 """Adversarial learning: a critic estimates a log density ratio, and a generator minimizes a divergence.
 
+The networks see each sample as a flat vector, so a convolutional one must reshape it. The default networks are dense.
+
 Data q(x) and an encoder have the joint distribution q(x) q(z|x); standard normal latent variables p(z) and a decoder
 have p(z) p(x|z). A critic that makes E_q log σ(f) + E_p log(1 − σ(f)) large is f = log q/p. In turns with it, the two
 networks descend on
@@ -86,7 +88,7 @@ class _ExtraLossTerm(NamedTuple):
     num_critic_inputs: int
 
 
-@takes_modules("decoder", "encoder", results=["decoder", "encoder"])
+@takes_modules("decoder", "encoder", "critic", results=["decoder", "encoder"])
 def alice(
     x: ArrayLike,
     latent: int = 2,
@@ -182,7 +184,7 @@ def alice(
     )
 
 
-@takes_modules("decoder", "encoder", results=["decoder", "encoder"])
+@takes_modules("decoder", "encoder", "critic", results=["decoder", "encoder"])
 def symmetric_vae(
     x: ArrayLike,
     latent: int = 2,
@@ -240,7 +242,7 @@ def symmetric_vae(
     )
 
 
-@takes_modules("decoder", results=["decoder"])
+@takes_modules("decoder", "critic", results=["decoder"])
 def gan(
     x: ArrayLike,
     latent: int = 2,

@@ -34,6 +34,7 @@ from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_nonnegative
+from ..core.models.torch_problem import TorchProblem
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..core.running.stopping import StoppingRule
@@ -154,6 +155,11 @@ class _KinkTest(NamedTuple):
     stationarity: Scalar  # the size of the steepest descent along or across the kinks, in the original coordinates
 
 
+def _with_kinks(problem: Problem) -> Kinked:
+    """Return a problem whose kinks can be read. A call of PyTorch would hide them, so its loss is translated."""
+    return Kinked.of(problem.translated() if isinstance(problem, TorchProblem) else problem)
+
+
 class Polish(Solver):
     """The solver that `polish` builds. The module's docstring has the algorithm."""
 
@@ -179,6 +185,8 @@ class Polish(Solver):
         unsupported = self._find_unsupported_kinks(problem, x)
         if unsupported:
             expected = "kinks of relu, leaky_relu, abs, clip, maximum or where; write max pooling with jnp.maximum"
+            if any("callback" in name for name in unsupported):
+                expected = "a loss in JAX, or a plain function of a PyTorch module: other code hides its kinks"
             raise InputError(
                 "problem", got=f"an objective with kinks of {', '.join(sorted(unsupported))}", expected=expected
             )
@@ -188,7 +196,7 @@ class Polish(Solver):
         """Name the objective's nonsmooth operations for which the smooth piece on a given side cannot be evaluated."""
         # Tracing the objective makes `kinks` record the nonsmooth operations.
         kinks = Pieces()
-        objective = Kinked.of(problem).objective
+        objective = _with_kinks(problem).objective
         jax.eval_shape(lambda x: kinks.gaps(objective, x), x)
 
         operations = zip(kinks.operation_names, kinks.has_sides, strict=True)
@@ -205,7 +213,7 @@ class Polish(Solver):
         """
         value, gradient = problem.value_and_gradient(x)
 
-        piecewise_loss = Kinked.of(problem)
+        piecewise_loss = _with_kinks(problem)
         preactivations, representative_twins = piecewise_loss.with_twins(x)
         is_on_positive_side = preactivations > 0
         on_kink_tolerances = _rounding_error(preactivations)  # The point lies on a kink if |z| is at most this.
@@ -231,7 +239,7 @@ class Polish(Solver):
         A kink is a surface z = 0 of a pre-activation z. An active kink is treated as an equality constraint. A kink
         becomes active when the line search stops on it, and is released when the loss falls across it.
         """
-        piecewise_loss = Kinked.of(problem)
+        piecewise_loss = _with_kinks(problem)
         flat_x = trees.flatten(state.x)
         n = flat_x.size
         no_kink = state.preactivations.size  # an index that is out of range

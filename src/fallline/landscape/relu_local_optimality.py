@@ -1,5 +1,7 @@
 """Local optimality at nondifferentiable points (kinks): an exact test for ReLU networks of any depth.
 
+The point must lie exactly on its kinks. `polish` moves it there, for at most 5,000 parameters.
+
 At a minimum of such a loss many pre-activations z_b are exactly 0. On each side of these kinks the loss is smooth. F is
 its piece with every z_b ≤ 0, continued beyond. Let the gradients ∇z_b be linearly independent, and
 
@@ -37,6 +39,7 @@ import dataclasses
 from collections.abc import Callable
 from typing import NamedTuple
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Bool, Float, PyTree, Scalar
@@ -46,8 +49,10 @@ from .._deprecated import serve_old_names
 from ..core.arrays import inputs, trees
 from ..core.compilation.compiling import jit_with_problem
 from ..core.errors import InputError
+from ..core.models.tensors import is_torch_module
+from ..core.models.torch_problem import TorchProblem
 from ..core.objectives.binding import trace_problem
-from ..core.objectives.problem import Problem
+from ..core.objectives.problem import Objective, Problem
 from ..core.results._outcome import Outcome
 from ..core.tracing.pieces import Kinked, Piece
 from ..parts.kinks import nearest_kinks
@@ -142,7 +147,7 @@ def relu_local_optimality(loss: Problem | Callable[..., Scalar], x: PyTree, *, a
 
     **Arguments:**
     - `loss`: a function `loss(x, *args) -> scalar`, or a `Problem`.
-    - `x`: a pytree of arrays, or a model, in float64.
+    - `x`: a pytree of arrays, or a model, in float64. The direction of a PyTorch module has its arrays by name.
     - `args`: further arguments of `loss`.
 
     **Returns:** a `KinkConditions` with the multipliers, and a descent direction if there is one.
@@ -163,6 +168,11 @@ def relu_local_optimality(loss: Problem | Callable[..., Scalar], x: PyTree, *, a
     [1.] [3.] None
     ```
     """
+    if is_torch_module(x) and callable(loss):
+        in_torch = TorchProblem(x, Objective(loss, args).value)
+        with jax.enable_x64(in_torch.model.dtype == np.float64):
+            return relu_local_optimality(in_torch.translated(), in_torch.start)
+
     point, rebuild = inputs.split_parameters(x)
     problem = trace_problem(loss, point, rebuild, args=args)
     point_scale = max(float(trees.norm(point)), 1.0)

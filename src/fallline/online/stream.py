@@ -20,6 +20,7 @@ from jaxtyping import Array, Float, PyTree
 
 from ..core.arrays import inputs, trees
 from ..core.compilation.compiling import AdaptiveEffortJit, QuickCompileJit, jit_run_once
+from ..core.models.entry import from_jax, takes_modules
 from ..core.objectives.binding import trace_problem
 from ..core.objectives.problem import EmpiricalRisk, FiniteSum
 from ..core.results._references import NOT_RECORDED
@@ -91,7 +92,7 @@ class Played(Result):
 
     @property
     def x(self) -> PyTree:
-        return _last_row(self.points)
+        return from_jax(_last_row(self.points))
 
     @property
     def status(self) -> Status:
@@ -161,6 +162,7 @@ class Played(Result):
         return self.summary(*lines)
 
 
+@takes_modules("x0", functions=["loss"], results=["best"])
 @accepts_run_options
 def play_stream(
     loss: Callable[[PyTree, PyTree], Array],
@@ -174,7 +176,8 @@ def play_stream(
     **Arguments:**
     - `loss`: `loss(x, rows) -> losses`, one for each row, as for `FiniteSum`. Unless it is convex, the result's `best`
       may be only a local minimum.
-    - `x0`: the first point, a floating array or a pytree of them.
+    - `x0`: the first point, a floating array, a pytree of them, or a model. For a PyTorch module, the result's `x` and
+      `best` are modules, and `points.parameters` has the arrays by name.
     - `data`: a pytree of arrays with one leading axis, the rounds.
     - `learner`: a learner such as `optimistic_omd(Ball(2.0))`, or only a feasible set, or the diameter of a ball.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, as for `minimize`.

@@ -127,7 +127,7 @@ def recognize_torch_call(
     With `reads_streams`, the problem may be a `Stream`. The `constraints` may need tensors too, and take no `args`.
     """
     has_rows = is_mean_of_rows(problem, x) and (reads_streams or not isinstance(problem, Stream))
-    if not has_rows and bridge_problem(problem, x) is not None:
+    if hasattr(problem, "_bridge_levels") and bridge_problem(problem, x) is not None:
         raise InputError("problem", got="a bilevel problem", expected="a solver for it in minimize, such as bo_rep()")
 
     leaves, structure = jax.tree.flatten(x)

@@ -18,6 +18,7 @@ from ..arrays import inputs
 from ..errors import InputError, summarize_error
 from ..objectives._host_rows import HostRows, number_rows
 from ..objectives._passes import StreamPasses
+from ..objectives.constrained import Constrained
 from ..objectives.host_calls import reraising_callback_errors
 from ..objectives.prepared import prepare_problem
 from ..objectives.problem import FiniteSum, Problem, refuse_group
@@ -34,6 +35,7 @@ from ._torch_point import (
 )
 from ._torch_private import count_writes, is_batch_norm
 from ._torch_reach import describe_unreached
+from .entry import bridge_fields, from_jax, to_jax
 from .stand_in import Bridged, StandIn
 from .tensors import Module, Tensor, as_tensor, import_torch, is_tensor, is_torch_module, move_batch, without_tensors
 from .torch_model import TorchModel
@@ -202,7 +204,10 @@ class BridgedProblem:
 
 
 def bridge_problem(problem: object, x0: PyTree) -> BridgedProblem | None:
-    """Convert a `FiniteSum` or a `Bilevel` that computes in PyTorch. Return None for any other problem."""
+    """Convert a `FiniteSum`, `Bilevel` or `Constrained` that computes in PyTorch. Return None for any other."""
+    if isinstance(problem, Constrained) and is_torch_module(x0):
+        return BridgedProblem(bridge_fields(problem, "objective", "constraints"), to_jax(x0, "x0"), from_jax)
+
     bridge_levels = getattr(problem, "_bridge_levels", None)  # `Bilevel` lies in a higher layer.
     if not (type(problem) is FiniteSum or bridge_levels) or not computes_in_pytorch(problem, x0):
         return None

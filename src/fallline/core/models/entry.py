@@ -17,10 +17,11 @@ from jaxtyping import Array, PyTree
 
 from ..arrays import inputs
 from ..objectives.host_calls import reraising_callback_errors
+from ..objectives.problem import FiniteSum, Objective
 from .stand_in import Bridged, Form, StandIn
 from .tensors import is_torch_module
 
-__all__ = ["bridge_for", "from_jax", "on_parameters", "takes_modules", "to_jax"]
+__all__ = ["bridge_fields", "bridge_for", "from_jax", "from_jax_stacked", "on_parameters", "takes_modules", "to_jax"]
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -40,10 +41,39 @@ def from_jax(tree: PyTree) -> PyTree:
     return jax.tree.map(lambda node: node.to_module() if _is_stand_in(node) else node, tree, is_leaf=_is_stand_in)
 
 
+def from_jax_stacked(models: PyTree) -> PyTree:
+    """Return stand-ins that are stacked along a leading axis as a list of modules. Other models stay stacked."""
+    if not _has_node(models, _is_stand_in):
+        return models
+    leaves, structure = jax.tree.flatten(jax.device_get(models))
+    return [from_jax(structure.unflatten(rows)) for rows in zip(*leaves, strict=True)]
+
+
 def bridge_for(model: PyTree, function: Callable[..., PyTree], argument: str) -> Callable[..., PyTree]:
     """Return the user's function of a model for JAX. It is written in PyTorch if the model has a stand-in."""
-    needs_bridge = _has_node(model, _is_stand_in) and callable(function) and not isinstance(function, Bridged)
-    return Bridged(function, argument) if needs_bridge else function
+    return _bridge(function, argument) if _has_node(model, _is_stand_in) else function
+
+
+def bridge_fields(problem: _T, *names: str) -> _T:
+    """Return a problem for stand-ins. The named fields hold its functions in PyTorch, or problems that have such.
+
+    A problem takes modules if its method `_bridge_functions` returns this.
+    """
+    bridged = copy.copy(problem)
+    for name in names:
+        object.__setattr__(bridged, name, _bridge(getattr(problem, name), name))
+    return bridged
+
+
+def _bridge(function: PyTree, argument: str) -> PyTree:
+    """Convert a function in PyTorch, or those of a problem. Anything else is left to the checks of the tool."""
+    if hasattr(function, "_bridge_functions"):
+        return function._bridge_functions()
+    if isinstance(function, Objective):
+        return bridge_fields(function, "fn")
+    if isinstance(function, FiniteSum):
+        return bridge_fields(function, "loss")
+    return Bridged(function, argument) if callable(function) and not isinstance(function, Bridged) else function
 
 
 def takes_modules(
@@ -53,7 +83,7 @@ def takes_modules(
 
     **Arguments:**
     - `models`: the arguments that hold models. The tool calls them in this `form`.
-    - `functions`: the arguments that are the user's functions of a model.
+    - `functions`: the arguments that are the user's functions of a model, or problems that hold them.
     - `results`: the fields of the tool's result that hold models.
     """
 

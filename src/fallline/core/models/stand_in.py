@@ -17,10 +17,10 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ..arrays import inputs
-from ..errors import InputError, is_traced, summarize_error
+from ..errors import InputError, is_traced, summarize_error, warn_user
 from ._torch_copy import copy_module, share_frozen_parameters
 from ._torch_function import TORCH_CALL_LOCK, call_from_jax
-from ._torch_private import is_batch_norm
+from ._torch_private import is_dropout
 from .tensors import Module, Tensor, as_array, as_tensor, import_torch, is_tensor, move_batch
 from .torch_model import trainable_parameters
 from .torch_state import preserving_module, preserving_random_state, without_cudnn
@@ -31,7 +31,8 @@ __all__ = ["Bridged", "Form", "StandIn"]
 Form: TypeAlias = Literal["example", "rows", "layers"]
 """How a tool calls a model: on one example, on rows of them, or on one example in order to read its layers."""
 
-_EVALUATION_MODE = "a model in evaluation mode: call model.eval()"
+_EXPECTED_PASS = "one that is the same each time in evaluation mode: let it depend on `self.training`"
+_TRAINED_BUFFER_SUFFIXES = ("running_mean", "_u")  # of normalization by statistics, and of spectral normalization
 _SIZE_ATTRIBUTES = ("out_features", "in_features")  # of a dense layer, in the order of the axes of its weight
 
 
@@ -48,15 +49,20 @@ class StandIn(eqx.Module):
 
     @staticmethod
     def of(module: Module, argument: str, form: Form = "example") -> StandIn:
-        """Return the stand-in for a user's module, the `argument`, which is not changed."""
+        """Return the stand-in for a user's module, the `argument`, which is not changed.
+
+        The copy is in evaluation mode: methods pass single examples, and repeat a pass for each of its derivatives.
+        """
         if isinstance(module, import_torch().nn.parallel.DistributedDataParallel):
             module = module.module
-        for layer in module.modules():
-            if layer.training and (is_batch_norm(layer) or getattr(layer, "track_running_stats", False)):
-                got = f"a {type(module).__name__} whose {type(layer).__name__} is in training mode"
-                raise InputError(argument, got, expected=_EVALUATION_MODE)
+        if names := sorted({type(layer).__name__ for layer in module.modules() if _uses_training_mode(layer)}):
+            warn_user(
+                f"{argument}: this method runs the module in evaluation mode, which changes its {', '.join(names)}: "
+                "dropout is off, and normalization keeps its statistics. Call .eval() first to avoid this warning"
+            )
 
         private = copy_module(module, share_frozen_parameters(module), argument)
+        private.eval()
         is_translated = form == "layers"
         has_parameters = any(p.requires_grad or is_translated for p in private.parameters())
         tensors = trainable_parameters(private, argument, includes_frozen=is_translated) if has_parameters else {}
@@ -80,6 +86,14 @@ class StandIn(eqx.Module):
         if self.form == "layers":
             return TranslatedModule(self.module, self.parameters)(x)
         return self.forward(self, x)
+
+
+def _uses_training_mode(layer: Module) -> bool:
+    """Tell whether a layer is in training mode, and is known to compute something else in evaluation mode."""
+    probability = layer.p if is_dropout(layer) else getattr(layer, "dropout", None)
+    has_dropout = isinstance(probability, float) and probability > 0
+    has_statistics = any(name.endswith(_TRAINED_BUFFER_SUFFIXES) for name, _ in layer.named_buffers(recurse=False))
+    return layer.training and (has_dropout or has_statistics)
 
 
 def _apply(module: Module, x: Tensor) -> PyTree:
@@ -189,11 +203,11 @@ class _Call:
             generator_state = torch.get_rng_state()
             result = self._run(tensors)
             if not torch.equal(generator_state, torch.get_rng_state()):
-                raise InputError(self._argument, "a pass that draws random numbers, as dropout does", _EVALUATION_MODE)
+                raise InputError(self._argument, "a pass that draws random numbers, as dropout does", _EXPECTED_PASS)
             for name, values in buffers.items():
                 if not holder.get_buffer(name).to_dense().equal(values):
                     got = f"a pass that changes the buffer {name.partition('.')[2]}"
-                    raise InputError(self._argument, got, _EVALUATION_MODE)
+                    raise InputError(self._argument, got, _EXPECTED_PASS)
         return result
 
     def _run(self, tensors: Sequence[Tensor]) -> PyTree:

@@ -16,13 +16,14 @@ from jaxtyping import PyTree
 from ..._deprecated import serve_old_names
 from ..errors import InputError
 from ..objectives.oracles import Oracles
-from ..objectives.problem import DerivativeErrors
+from ..objectives.problem import DerivativeErrors, Objective
 from ..objectives.trial_errors import evaluate_trial
 from ..results.calls import Calls
 from ..tracing._derivative_work import DerivativeWork
 from ._torch_ties import find_ties
 from .tensors import Module, Tensor, import_torch
 from .torch_model import TorchModel
+from .torch_translation import translate_loss
 
 __all__ = ["TorchProblem"]
 
@@ -122,6 +123,19 @@ class TorchProblem(Oracles):
     def to_user_point(self, module: Module) -> PyTree:
         """Return what the user's functions get while the model evaluates them: its module, or the tensors in that."""
         return module if self._structure is None else self._structure.unflatten(module)
+
+    def translated(self) -> Objective:
+        """Return the loss in the operations of JAX, for a method that must see its kinks."""
+        if self.model.ties is not None:
+            raise InputError("x0", got="parameters that share memory", expected="one Parameter for each tied weight")
+
+        def loss(x: PyTree) -> jax.Array:
+            model = self.model
+            parameters = _name_leaves(model, self._structure, x)
+            with model.using_parameters(model.x):
+                return translate_loss(lambda module: model.loss_function(module, None), model.module, parameters)
+
+        return Objective(loss)
 
     def estimate_work(self) -> DerivativeWork:
         """Estimate the work of the loss from the tensors that autograd saves. It counts as a network."""

@@ -23,7 +23,7 @@ from ._torch_private import get_dispatch_mode_class
 from .tensors import Module, Tensor, as_array, first_tensor, import_torch, is_tensor
 from .torch_state import preserving_module, preserving_random_state
 
-__all__ = ["TranslatedModule", "track_running_layer"]
+__all__ = ["TranslatedModule", "track_running_layer", "translate_loss"]
 
 _EXPECTED_MODULE = (
     "linear and convolutional layers, batch normalization, pooling, sums of branches and elementwise activations"
@@ -98,7 +98,6 @@ def _translate(module: Module, parameters: Mapping[str, Array | np.ndarray], x: 
     # The zeros get the dtype and the device of the module's weights.
     weight = next((p for p in module.parameters() if p.is_floating_point()), torch.zeros(()))
     zeros = torch.zeros(x.shape, dtype=weight.dtype, device=weight.device)
-    base_mode_class = get_dispatch_mode_class()
 
     # The module and the random generators are restored afterward. `running` tracks which layer is being run, so that an
     # error message can name it.
@@ -115,20 +114,20 @@ def _translate(module: Module, parameters: Mapping[str, Array | np.ndarray], x: 
                 parameter.data = parameter.new_zeros(array.shape)
             translator.track(parameter, jnp.asarray(array, x.dtype))
 
-        def dispatch(
-            translation_mode: object, function: object, types: object, args: tuple = (), kwargs: dict | None = None
-        ) -> object:
-            """Pass one operation to the translator. This is a method, whose first argument is `self`."""
-            return translator.run(function, args, kwargs or {})
+        return translator.translate(lambda: first_tensor(module(zeros)))
 
-        # Define a subclass of `TorchDispatchMode` with `dispatch` as its `__torch_dispatch__` method. It cannot be
-        # defined at the top level, since PyTorch is imported only on demand.
-        translation_mode = type("Translation", (base_mode_class,), {"__torch_dispatch__": dispatch})
 
-        # While an instance of that class is active, PyTorch hands every low-level operation to `dispatch`.
-        with translation_mode():
-            output = module(zeros)
-        return jnp.asarray(translator.look_up(first_tensor(output)))
+def translate_loss(
+    loss: Callable[[Module], Tensor], module: Module, parameters: Mapping[str, Array | np.ndarray]
+) -> Array:
+    """Compute `loss(module)` in JAX, which shows its kinks, with these `parameters` by name in the module's place."""
+    with track_running_layer(module) as running, import_torch().no_grad():
+        tensors = dict(module.named_parameters())
+        first, *others = [(tensors[name], jnp.asarray(array)) for name, array in parameters.items()]
+        translator = _Translator(*first, running, is_loss=True)
+        for tensor, array in others:
+            translator.track(tensor, array)
+        return translator.translate(lambda: loss(module)).reshape(())
 
 
 class _Translator:
@@ -137,15 +136,32 @@ class _Translator:
     The last entry of `running` names the layer that is running, for messages.
     """
 
-    def __init__(self, zeros: Tensor, x: Array, running: list[str]):
+    def __init__(self, zeros: Tensor, x: Array, running: list[str], *, is_loss: bool = False):
         self._dtype = x.dtype
         self._running = running
+        self._rules = _RULES | _LOSS_RULES if is_loss else _RULES
         # The tensors are held too, so that no `id` is used again. None marks one whose value cannot be followed.
         self._values: dict[int, tuple[Tensor, Array | None]] = {id(zeros): (zeros, x)}
 
     def track(self, tensor: Tensor, value: Array) -> None:
         """Let a JAX value stand for a further tensor."""
         self._values[id(tensor)] = (tensor, value)
+
+    def translate(self, compute: Callable[[], Tensor]) -> Array:
+        """Run a computation in PyTorch, and return the JAX value of its result."""
+
+        def dispatch(
+            translation_mode: object, function: object, types: object, args: tuple = (), kwargs: dict | None = None
+        ) -> object:
+            return self.run(function, args, kwargs or {})
+
+        # This subclass of `TorchDispatchMode` cannot be defined at the top level, since PyTorch is imported on demand.
+        translation_mode = type("Translation", (get_dispatch_mode_class(),), {"__torch_dispatch__": dispatch})
+
+        # While an instance of that class is active, PyTorch hands every low-level operation to `dispatch`.
+        with translation_mode():
+            result = compute()
+        return jnp.asarray(self.look_up(result))
 
     def look_up(self, operand: Tensor) -> Tensor:
         """Return the JAX value of a tensor, a constant for one that does not depend on the input, or a non-tensor."""
@@ -171,7 +187,7 @@ class _Translator:
             return function(*args, **options)
 
         # A trailing underscore marks the in-place form of an operation, which has the same rule.
-        jax_rule = _RULES.get(name.removesuffix("_"))
+        jax_rule = self._rules.get(name.removesuffix("_"))
         if jax_rule is None:
             raise self._refuse(f"the operation {name!r}")
 
@@ -361,6 +377,33 @@ def _product(a: Any, b: Any) -> Array:
     return jnp.matmul(a, b, precision="highest")
 
 
+def _reduce_losses(losses: Array, reduction: int) -> Array:
+    """Apply ATen's code of a reduction: 0 for none, 1 for the mean, and 2 for the sum."""
+    return (jnp.asarray, jnp.mean, jnp.sum)[reduction](losses)
+
+
+def _negative_log_likelihood(
+    shape: Shape, log_probabilities: Array, labels: np.ndarray, weights: Array | None, reduction: int, ignored: int
+) -> Array:
+    if weights is not None or np.any(labels == ignored):
+        raise NotImplementedError("class weights or ignored labels")
+    is_label = labels[..., None] == np.arange(log_probabilities.shape[-1])
+    return _reduce_losses(-jnp.sum(log_probabilities * is_label, axis=-1), reduction)
+
+
+def _logistic_loss(
+    shape: Shape,
+    logits: Array,
+    targets: Array,
+    weights: Array | None = None,
+    positive_weights: Array | None = None,
+    reduction: int = 1,
+) -> Array:
+    if weights is not None or positive_weights is not None:
+        raise NotImplementedError("a weighted logistic loss")
+    return _reduce_losses(jax.nn.softplus(logits) - targets * logits, reduction)
+
+
 def _rule_for(function: Callable[..., Array]) -> Callable[..., Array]:
     """Return the rule for an operation whose arguments are those of a function of JAX."""
     return lambda shape, *operands: function(*operands)
@@ -404,6 +447,20 @@ _RULES: dict[str, Callable[..., Array]] = {
     "softplus": lambda shape, x, beta=1, *_: _scale(jax.nn.softplus(_scale(x, beta)), 1 / beta),
     "tanh": _rule_for(jnp.tanh),
     "sigmoid": _rule_for(jax.nn.sigmoid),
+}
+
+# Only a loss may have these operations, since the tools that bound a network have no rules for them.
+_LOSS_RULES: dict[str, Callable[..., Array]] = {
+    "mse_loss": lambda shape, a, b, reduction=1: _reduce_losses((a - b) ** 2, reduction),
+    "nll_loss_forward": _negative_log_likelihood,
+    "binary_cross_entropy_with_logits": _logistic_loss,
+    "_log_softmax": lambda shape, x, axis, _: jax.nn.log_softmax(x, axis),
+    "rsub": lambda shape, a, b, alpha=1: jnp.subtract(b, _scale(a, alpha)),
+    "clamp": _rule_for(jnp.clip),
+    "maximum": _rule_for(jnp.maximum),
+    "dot": _rule_for(_product),
+    "exp": _rule_for(jnp.exp),
+    "log": _rule_for(jnp.log),
 }
 
 

@@ -21,6 +21,7 @@ from ..._deprecated import accepts_rebuild_alone
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_arrays, as_floats, as_unrounded_arrays
 from ...core.errors import InputError, check_count, check_finite_number, check_flag
+from ...core.models.entry import bridge_fields
 from ...core.objectives import model_state
 from ...core.objectives._row_blocks import (
     choose_block_size,
@@ -176,6 +177,9 @@ class Sharded(Problem):
     @property
     def label(self) -> str:
         return f"Sharded({getattr(self.loss, '__name__', type(self.loss).__name__)})"
+
+    def _bridge_functions(self) -> Sharded:
+        return bridge_fields(self, "loss")
 
     @accepts_rebuild_alone
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Sharded:
