@@ -54,7 +54,7 @@ class PieceShape(enum.IntEnum):
 
 
 class PieceOutcome(NamedTuple):
-    """A shape, the reason why it is unknown, and the ray along which it curves down."""
+    """A shape, a reason that can follow "the point is on kinks, and", and the ray along which the piece curves down."""
 
     shape: PieceShape
     reason: str = ""
@@ -115,6 +115,7 @@ class AdjacentPieces:
         self.curvature_tolerance = curvature_tolerance
         self.flat_point = np.asarray(trees.flatten(point))
         self.gaps = np.asarray(evaluate_gaps(problem, point, None, 0 * self.flat_point))
+        self.variable_sizes = np.abs(self.flat_point) + 1
         self.calls = Calls(value=1)
         self.random = np.random.default_rng(0)
 
@@ -127,9 +128,8 @@ class AdjacentPieces:
     def find_hidden_kinks(self, gap_indices: np.ndarray) -> np.ndarray | None:
         """Find the kinks at the point that are missing from the known kinks, `gap_indices`.
 
-        Each kink has an argument, called its gap, which is 0 on the kink. In |max(x, 0)| at x = 0, the gap of the outer
-        kink stays 0 for all x < 0. A step in that direction therefore does not reveal the kink. So this method fixes
-        the signs of the gaps in several ways, and looks for gaps that become nonzero after a short step.
+        In |max(x, 0)| at x = 0, the gap of the outer kink stays 0 for all x < 0, so a step that way does not reveal it.
+        This method therefore takes short steps on several pieces, and looks for gaps that become nonzero.
 
         Return the indices of the new kinks. Return None if the branches of a new kink's operation cannot be selected.
         """
@@ -137,17 +137,14 @@ class AdjacentPieces:
         if not len(candidate_indices):
             return candidate_indices
 
-        shortest_distance = min(PROBE_DISTANCES)
         zero_gap_indices = np.concatenate([gap_indices, candidate_indices])
         has_become_nonzero = np.zeros(len(candidate_indices), bool)
         for sign_pattern in self._choose_sign_patterns(len(zero_gap_indices)):
-            # `sides` is True for each gap that is taken as positive. This choice selects one smooth piece.
             sides = self.gaps > 0
             sides[zero_gap_indices] = sign_pattern
-            step = self.draw_random_step(shortest_distance * (np.abs(self.flat_point) + 1))
-            gaps_after_step = np.asarray(evaluate_gaps(self.problem, self.point, sides, step))
+            step = self.draw_random_step(min(PROBE_DISTANCES) * self.variable_sizes)
+            (gaps_after_step,) = self._sample_gaps(sides, [step])
             has_become_nonzero |= gaps_after_step[candidate_indices] != 0
-            self.calls += Calls(value=1)
 
         new_indices = candidate_indices[has_become_nonzero]
         layout = describe_gaps(self.problem, self.point)
@@ -173,21 +170,17 @@ class AdjacentPieces:
 
         Return the smaller selection. Return `selection` itself if the reduction is too small or is not safe.
         """
-        steps = [self.draw_random_step(distance * (np.abs(self.flat_point) + 1)) for distance in PROBE_DISTANCES]
-        sides_at_point = self.gaps > 0
-        reference_samples = self._sample_gaps(sides_at_point, steps)
-        feasible_side_by_kink = self._find_feasible_sides(selection, reference_samples)
-        one_sided_indices = list(feasible_side_by_kink.keys())
-        two_sided_indices = np.setdiff1d(selection.two_sided_indices, one_sided_indices)
+        steps = [self.draw_random_step(distance * self.variable_sizes) for distance in PROBE_DISTANCES]
+        reference_samples = self._sample_gaps(self.gaps > 0, steps)
+        feasible_sides = self._find_feasible_sides(selection, reference_samples)
+        two_sided_indices = np.setdiff1d(selection.two_sided_indices, list(feasible_sides))
         if not can_enumerate_pieces(len(two_sided_indices), len(self.flat_point)):
             return selection
-        reduced = dataclasses.replace(
-            selection, two_sided_indices=two_sided_indices, feasible_sides=feasible_side_by_kink
-        )
+        reduced = dataclasses.replace(selection, two_sided_indices=two_sided_indices, feasible_sides=feasible_sides)
 
         # The multiples were found on one piece only. To be safe, require that these arguments and the slacks have the
         # same sampled values on every other piece.
-        columns = [*one_sided_indices, *selection.slack_indices]
+        columns = [*feasible_sides, *selection.slack_indices]
         for sides in reduced.list_sides(self.gaps):
             samples = self._sample_gaps(sides, steps)
             if not np.array_equal(samples[:, columns], reference_samples[:, columns]):
@@ -195,23 +188,15 @@ class AdjacentPieces:
         return reduced
 
     def _sample_gaps(self, sides: np.ndarray, steps: list[np.ndarray]) -> np.ndarray:
-        """Evaluate the arguments of all kinks after each of the `steps`, on the piece that `sides` selects.
-
-        Return an array with a row for each step and a column for each kink.
-        """
+        """Return the gaps on the piece with these `sides`, with a row for each step and a column for each kink."""
         self.calls += Calls(value=len(steps))
         return np.array([evaluate_gaps(self.problem, self.point, sides, step) for step in steps])
 
     def _find_feasible_sides(self, selection: KinkSelection, gaps: np.ndarray) -> dict[int, bool]:
-        """Find the continuous kinks whose argument is a constant multiple of a constraint's slack.
+        """Return the feasible side of each continuous kink whose sampled `gaps` are a constant multiple of a slack.
 
-        A slack is never negative at a feasible point. So the sign of the multiple is the feasible sign of the argument.
-
-        `gaps` is a table of samples, with a row for each point. Each column holds the argument of a kink, or a slack.
-
-        Return a dictionary that maps the column of each such kink to True if the multiple is positive, else to False.
+        A slack is never negative at a feasible point, so that side is positive (True) if the multiple is.
         """
-        # Only the positive side of a slack is tested, whereas both sides of a kink are tested.
         slacks = gaps[:, selection.slack_indices]
 
         # A comparison such as x > 0 is the only operation that may jump.

@@ -46,14 +46,10 @@ def _are_hinges_continuous(problem: Problem, x: PyTree, steps: Array) -> Array:
 
     flat_x = trees.flatten(x)
     jaxpr, constants = trace_inlined(flat_objective, flat_x)
-    operations = FlatProgram(jaxpr)
-    has_only_hinges = operations.hinges and operations.compares_only_in_hinges
-    if not has_only_hinges:
+    program = FlatProgram(jaxpr)
+    if not (program.hinges and program.compares_only_in_hinges):
         return jnp.array(False)
-    evaluator = FlatTrace(operations, constants)
-
-    # Each array has a row for each sample point, and a column for each comparison.
-    margins, p, q = _sample_hinges(operations, evaluator, flat_x, steps)
+    margins, p, q = _sample_hinges(program, FlatTrace(program, constants), flat_x, steps)
 
     # Fit p − q = factor · margin by least squares.
     branch_differences = p - q
@@ -61,7 +57,6 @@ def _are_hinges_continuous(problem: Problem, x: PyTree, steps: Array) -> Array:
     residual = jnp.abs(branch_differences - factor * margins).max(axis=0)
     is_proportional = residual <= _MAX_RESIDUAL * jnp.abs(branch_differences).max(axis=0)
 
-    # A comparison is far from switching if its margin at `x` is at least the spread (max − min) of its sampled margins.
     is_far_from_switch = jnp.abs(margins[0]) >= jnp.ptp(margins, axis=0)
     return jnp.all(is_proportional | is_far_from_switch)
 

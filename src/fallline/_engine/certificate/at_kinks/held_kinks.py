@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import jax.numpy as jnp
 import numpy as np
-from jaxtyping import Array, ArrayLike, PyTree
+from jaxtyping import Array, PyTree
 
 from ....core.arrays import trees
 from ....core.objectives.constrained import Constrained
@@ -53,26 +53,24 @@ class _KinksAndLimits(NamedTuple):
     indices: np.ndarray | None
     first_slack_index: int
 
-    @property
-    def has_kinks(self) -> bool:
-        """Whether the point is on a kink of the user's functions, and not only on bounds and constraints."""
-        return self.indices is None or bool(np.any(self.indices < self.first_slack_index))
 
-
-def locate_kinks_and_limits(
-    problem: Problem, point: PyTree, lower: ArrayLike | None, upper: ArrayLike | None
-) -> _KinksAndLimits:
-    """Find the kinks at a point, together with its active bounds and constraints, which are treated as kinks too."""
+def locate_kinks_and_limits(problem: HostProblem, x: np.ndarray) -> _KinksAndLimits | None:
+    """Find the kinks at `x`, with its active bounds and constraints as further kinks. Return None without any kink."""
+    prepared = None if all(function.is_smooth for function in problem.functions) else problem.traced()
+    if prepared is None:
+        return None
+    traced = prepared.problem
+    point = problem.tree(x)
     flat_point = np.asarray(trees.flatten(point))
-    lower = np.full_like(flat_point, -np.inf) if lower is None else np.asarray(lower)
-    upper = np.full_like(flat_point, np.inf) if upper is None else np.asarray(upper)
-    with_slacks = _WithSlacks(problem, lower, upper)
+    with_slacks = _WithSlacks(traced, problem.lower.astype(problem.dtype), problem.upper.astype(problem.dtype))
     kinks = nearest_kinks(with_slacks, point, np.random.default_rng(0), size=float(np.linalg.norm(flat_point)))
 
     # The slacks come last. Each variable and each constraint has one for its lower limit, and one for its upper limit.
-    num_constraints = len(problem.lower_limits) if isinstance(problem, Constrained) else 0
+    num_constraints = len(traced.lower_limits) if isinstance(traced, Constrained) else 0
     num_gaps = len(evaluate_gaps(with_slacks, point, None, 0 * flat_point))
-    return _KinksAndLimits(with_slacks, kinks.gap_indices, num_gaps - 2 * (len(flat_point) + num_constraints))
+    first_slack_index = num_gaps - 2 * (len(x) + num_constraints)
+    is_on_kink = kinks.gap_indices is None or np.any(kinks.gap_indices < first_slack_index)
+    return _KinksAndLimits(with_slacks, kinks.gap_indices, first_slack_index) if is_on_kink else None
 
 
 def check_kinks_at_active_limits(
@@ -85,59 +83,34 @@ def check_kinks_at_active_limits(
 
     Return the finding on a piece that fails the test, or None.
     """
-    prepared = None if all(function.is_smooth for function in problem.functions) else problem.traced()
-    if prepared is None:
+    located = locate_kinks_and_limits(problem, x)
+    if located is None:
         return None
-
-    point = problem.tree(x)
-    located = locate_kinks_and_limits(prepared.problem, point, *problem.traced_bounds)
     if located.indices is None:
         return Finding(Shape.UNKNOWN, "kinks at the active bounds or constraints cannot be tested")
-    if not located.has_kinks:
-        return None
 
     with_slacks = located.with_slacks
-    pieces = AdjacentPieces(with_slacks, point, problem.machine_epsilon, tolerance, curvature_tolerance)
-    fixed_axes = _unit_vectors_at(with_slacks.lower == with_slacks.upper)
-    finding = _test_feasible_pieces(pieces, located.indices, located.first_slack_index, fixed_axes)
+    pieces = AdjacentPieces(with_slacks, problem.tree(x), problem.machine_epsilon, tolerance, curvature_tolerance)
+    finding = _test_feasible_pieces(pieces, located)
     problem.objective.calls.update(pieces.calls.as_dict())
     return finding
 
 
-def _unit_vectors_at(mask: np.ndarray) -> np.ndarray:
-    """Return the rows of the identity matrix that a boolean `mask` selects, without building the whole matrix."""
-    indices = np.flatnonzero(mask)
-    rows = np.zeros((len(indices), len(mask)))
-    rows[np.arange(len(indices)), indices] = 1
-    return rows
-
-
-def _test_feasible_pieces(
-    pieces: AdjacentPieces, indices_at_point: np.ndarray, first_constraint_index: int, fixed_axes: np.ndarray
-) -> Finding | None:
-    """Test whether a point is a minimum of each feasible smooth piece of the objective that meets there.
-
-    **Arguments:**
-    - `indices_at_point`: the indices of the kinks and of the active constraints that the point is known to lie on.
-    - `first_constraint_index`: indices from this one on stand for bounds or constraints, and lower ones for kinks.
-    - `fixed_axes`: the unit vectors of the fixed variables, as rows.
-
-    Return None if all pieces pass. Otherwise return a finding: "second-order stationary" or "inconclusive".
-    """
+def _test_feasible_pieces(pieces: AdjacentPieces, located: _KinksAndLimits) -> Finding | None:
+    """Return None if the point is a minimum of each feasible piece that meets there, and else the worst finding."""
+    assert located.indices is not None
     situation = "the point is on kinks at active bounds or constraints"
-    hidden_indices = pieces.find_hidden_kinks(indices_at_point)
+    hidden_indices = pieces.find_hidden_kinks(located.indices)
     if hidden_indices is None:
         return Finding(Shape.UNKNOWN, f"{situation}, some of which cannot be tested")
 
-    # Both sides of a kink are tested, but only the feasible side of a constraint. The test skips all
-    # `symmetry_directions`, so pass the axes of the fixed variables under that name.
-    indices = np.concatenate([indices_at_point, hidden_indices])
-    is_constraint = indices >= first_constraint_index
-    selection = KinkSelection(
-        two_sided_indices=indices[~is_constraint],
-        symmetry_directions=fixed_axes,
-        slack_indices=indices[is_constraint],
-    )
+    # Like symmetries, the fixed variables need no test. A whole identity matrix might not fit into memory.
+    is_fixed = located.with_slacks.lower == located.with_slacks.upper
+    fixed_axes = np.equal.outer(np.flatnonzero(is_fixed), np.arange(len(is_fixed))).astype(float)
+
+    indices = np.concatenate([located.indices, hidden_indices])
+    is_slack = indices >= located.first_slack_index
+    selection = KinkSelection(indices[~is_slack], symmetry_directions=fixed_axes, slack_indices=indices[is_slack])
     outcome = find_worst_outcome(pieces, selection)
     if outcome.shape is PieceShape.FLAT:
         return Finding(Shape.FLAT, f"{situation}, beside which higher derivatives decide")

@@ -88,15 +88,17 @@ def judge_first_order_on_kinks(examination: Examination, kinks: Kinks) -> Findin
 def _test_first_order(examination: Examination, kinks: Kinks) -> Finding | None:
     situation = f"the point is on kinks ({describe_kinks(kinks)})"
 
-    slope_tolerance = _choose_slope_tolerance(examination)
+    # Slopes up to tolerance · ‖H‖·‖x‖ count as 0. The norm ‖x‖ is capped, so that a far origin does not loosen this.
+    tolerance = examination.settings.tolerance
+    capped_point_norm = min(examination.point_scale, MAX_ORDINARY_POINT_NORM)
+    slope_tolerance = max(tolerance * examination.hessian_norm * capped_point_norm, examination.gradient_noise)
     initial_conditions = _compute_kink_conditions(examination, kinks, slope_tolerance)
-    _record_gradient_along_kinks(examination, initial_conditions, slope_tolerance)
+    examination.measurements.gradient_norm = float(np.linalg.norm(initial_conditions.rest / examination.face.units))
+    examination.measurements.gradient_scale = slope_tolerance / tolerance
 
-    # If the conditions do not apply, the only exact test left is to try all sides of the kinks. If that is too
-    # expensive, fall back on a derivative-free search for lower values.
-    why_inapplicable = initial_conditions.unclear
-    if why_inapplicable and not are_pieces_cheap_to_test(examination, sum(kinks.operations_at_kink.values())):
-        return judge_by_values(examination, f"{situation}, and {why_inapplicable}")
+    # If the conditions do not apply, the only exact test left is to try all sides of the kinks.
+    if initial_conditions.unclear and not are_pieces_cheap_to_test(examination, sum(kinks.operations_at_kink.values())):
+        return judge_by_values(examination, f"{situation}, and {initial_conditions.unclear}")
 
     conditions, descent = _find_descent_across_kinks(examination, kinks, initial_conditions, slope_tolerance)
     if descent is not None:
@@ -104,7 +106,8 @@ def _test_first_order(examination: Examination, kinks: Kinks) -> Finding | None:
         if "comparison" in kinks.operations_at_kink and not is_first_change_a_decrease(examination, descent):
             reason = f"{situation}, and one piece falls to first order, but the objective may jump"
             return judge_by_values(examination, reason)
-        return Finding(Shape.SLOPED, _record_kink_descent(examination, descent, situation))
+        reason = f"{situation}, and the value falls to first order: continue with fallline.landscape.polish"
+        return Finding(Shape.SLOPED, reason + examination.record_descent(_search_all_steps(examination, descent)))
 
     # The point may only be near the kinks. The smooth function along the kinks is then lower than the objective.
     state = examination.kink_state
@@ -120,41 +123,12 @@ def _test_first_order(examination: Examination, kinks: Kinks) -> Finding | None:
     return None
 
 
-def _choose_slope_tolerance(examination: Examination) -> float:
-    """Return the largest slope that counts as 0: tolerance · ‖H‖·‖x‖, or the gradient's noise if that is more.
-
-    The norm ‖x‖ is capped, so that a far origin does not loosen the test.
-    """
-    capped_point_norm = min(examination.point_scale, MAX_ORDINARY_POINT_NORM)
-    tolerated_slope = examination.settings.tolerance * examination.hessian_norm * capped_point_norm
-    return max(tolerated_slope, examination.gradient_noise)
-
-
-def _record_gradient_along_kinks(examination: Examination, conditions: KinkConditions, slope_tolerance: float) -> None:
-    """Record the norm of the gradient along the kinks in the certificate, with the scale that it is judged against.
-
-    A certificate accepts gradients up to tolerance · scale. So the scale makes that product `slope_tolerance`.
-    """
-    gradient_along_kinks = conditions.rest
-    examination.measurements.gradient_norm = float(np.linalg.norm(gradient_along_kinks / examination.face.units))
-    examination.measurements.gradient_scale = slope_tolerance / examination.settings.tolerance
-
-
-def _record_kink_descent(examination: Examination, direction: np.ndarray, situation: str) -> str:
-    """Record the best trial step along a `direction` of first-order descent, and return the reason for the verdict.
-
-    The reason begins with `situation`, a phrase that names the kinks at the point.
-    """
-    reason = f"{situation}, and the value falls to first order: continue with fallline.landscape.polish"
-    descent = _search_all_steps(examination, direction)
-    return reason + examination.record_descent(descent if descent.decrease > 0 else None)
-
-
-def _search_all_steps(examination: Examination, direction: np.ndarray) -> DescentStep:
-    """Return the best of all trial steps along a direction. Between kinks, no model tells which of them matter."""
+def _search_all_steps(examination: Examination, direction: np.ndarray) -> DescentStep | None:
+    """Return the best trial step that lowers the value. Between kinks, no model tells which of the steps matter."""
     steps = examination.trial_steps.tolist()
     descents = (DescentStep(direction, step, examination.measure_decrease(step * direction)) for step in steps)
-    return max(descents, key=lambda descent: descent.decrease)
+    best = max(descents, key=lambda descent: descent.decrease)
+    return best if best.decrease > 0 else None
 
 
 def _compute_kink_conditions(examination: Examination, kinks: Kinks, derivative_tolerance: float) -> KinkConditions:
@@ -179,20 +153,16 @@ def _find_descent_across_kinks(
     replace the given ones only if they show no descent.
     """
 
-    def lowers_value(direction: np.ndarray) -> bool:
-        return find_first_order_descent(examination, [direction]) is not None
+    def lowers_value(direction: np.ndarray | None) -> bool:
+        return direction is not None and find_first_order_descent(examination, [direction]) is not None
 
-    if conditions.descent is not None and lowers_value(conditions.descent):
+    if lowers_value(conditions.descent):
         return conditions, conditions.descent
 
     second_conditions = _recheck_close_case(examination, kinks, conditions, slope_tolerance)
     if second_conditions is not None and second_conditions.descent is None:
         return second_conditions, None
-    if (
-        second_conditions is not None
-        and second_conditions.descent is not None
-        and lowers_value(second_conditions.descent)
-    ):
+    if second_conditions is not None and lowers_value(second_conditions.descent):
         return conditions, second_conditions.descent
     return conditions, conditions.descent
 
@@ -211,23 +181,19 @@ def _recheck_close_case(
     significant_slope = float(np.sqrt(2 * examination.hessian_norm * value_tolerance * abs(examination.value)))
 
     # A later test judges the gradient along the kinks, so keep the new tolerance above its norm.
-    gradient_along_kinks = conditions.rest
-    slope_along_kinks = float(np.linalg.norm(gradient_along_kinks))
+    slope_along_kinks = float(np.linalg.norm(conditions.rest))
     new_tolerance = max(significant_slope, examination.gradient_noise, _SLOPE_HEADROOM * slope_along_kinks)
 
     # The new tolerance can matter if it is stricter, or if it accepts that gradient and the old one has not.
     can_new_tolerance_matter = new_tolerance < old_tolerance or slope_along_kinks > old_tolerance
 
-    kinks_with_flat_side = conditions.flat
-    slope_jumps = conditions.limits
-    has_nonconvex_kink = (slope_jumps <= 0).any()
-    is_outcome_sensitive = bool(kinks_with_flat_side) or conditions.descent is not None or has_nonconvex_kink
+    has_nonconvex_kink = (conditions.limits <= 0).any()
+    is_outcome_sensitive = bool(conditions.flat) or conditions.descent is not None or has_nonconvex_kink
     if not (can_new_tolerance_matter and is_outcome_sensitive):
         return None
 
     new_conditions = _compute_kink_conditions(examination, kinks, new_tolerance)
-    why_inapplicable = new_conditions.unclear
-    return None if why_inapplicable else new_conditions
+    return None if new_conditions.unclear else new_conditions
 
 
 def _piece_has_same_value(examination: Examination, piece: Face, kink_conditions: KinkConditions) -> bool:
@@ -245,8 +211,7 @@ def _piece_has_same_value(examination: Examination, piece: Face, kink_conditions
     sizes = np.full(examination.n, examination.point_norm) if is_zero_on_kinks else np.abs(examination.flat_point)
 
     # An error δx changes the argument of a kink by normal · δx, and the value by that times the jump of the slope.
-    slope_jumps = kink_conditions.limits
-    sensitivity = float(np.abs(slope_jumps) @ np.abs(kink_conditions.normals) @ sizes)
+    sensitivity = float(np.abs(kink_conditions.limits) @ np.abs(kink_conditions.normals) @ sizes)
     relative_error = max(_MIN_KINK_ARGUMENT_ERROR, POINT_ERROR_IN_EPSILONS * examination.machine_epsilon)
     absolute_floor = examination.machine_epsilon**2
     value_error = relative_error * sensitivity + absolute_floor
@@ -262,24 +227,19 @@ def judge_nonstationary_point(examination: Examination, kinks: Kinks) -> Finding
     """
     downhill = -examination.gradient / examination.gradient_norm
     kink_names = describe_kinks(kinks)
-    is_on_kink = bool(kinks.operations_at_kink)
-    distance_to_next_kink = kinks.radius  # to the nearest kink that is not at the point
 
-    # On a kink, the first measurable change along −∇f must be a decrease. Otherwise the kink blocks the descent.
-    if is_on_kink and not is_first_change_a_decrease(examination, downhill):
+    if kinks.operations_at_kink and not is_first_change_a_decrease(examination, downhill):
         reason = f"no step along −∇f lowers the value: there is a kink at the point ({kink_names})"
         return judge_by_values(examination, reason)
 
     # With a kink nearby, the requirement is weaker: some step along −∇f, of any length, must lower the value.
-    if distance_to_next_kink < examination.point_scale and not _does_any_step_lower_value(examination, downhill):
-        location = f"at the point ({kink_names})" if kink_names else f"about {distance_to_next_kink:.1e} away"
+    if kinks.radius < examination.point_scale and not _does_any_step_lower_value(examination, downhill):
+        location = f"at the point ({kink_names})" if kink_names else f"about {kinks.radius:.1e} away"
         return judge_by_values(examination, f"no step along −∇f lowers the value: there is a kink {location}")
 
     reason = f"the gradient norm is {examination.measurements.gradient_norm:.2e}: keep minimizing"
-    if distance_to_next_kink < _CLOSE_KINK_DISTANCE * examination.point_scale:
-        reason += (
-            f"; there are kinks {distance_to_next_kink:.1e} away: fallline.landscape.polish leads to a minimum on them"
-        )
+    if kinks.radius < _CLOSE_KINK_DISTANCE * examination.point_scale:
+        reason += f"; there are kinks {kinks.radius:.1e} away: fallline.landscape.polish leads to a minimum on them"
     return Finding(Shape.SLOPED, reason)
 
 
@@ -314,12 +274,8 @@ def is_first_change_a_decrease(examination: Examination, direction: np.ndarray) 
 
 def describe_kinks(kinks: Kinks) -> str:
     """Name the kinks at the point, and those that cannot be located, for a message."""
-    return ", ".join(
-        [
-            *(f"{count} of {name}" for name, count in sorted(kinks.operations_at_kink.items())),
-            *kinks.unsupported_operations,
-        ]
-    )
+    located = [f"{count} of {name}" for name, count in sorted(kinks.operations_at_kink.items())]
+    return ", ".join([*located, *kinks.unsupported_operations])
 
 
 serve_old_names(__name__)

@@ -1,4 +1,9 @@
-"""Classify the smooth pieces at a point on kinks by their first and second derivatives: do they rise, or curve down?"""
+"""Classify the smooth pieces at a point on kinks by their first and second derivatives: do they rise, or curve down?
+
+The argument of a kink is its *gap*, and the gap's gradient its *normal*. A *piece* is the region in which each gap has
+a fixed sign; its `sides` are True for the positive gaps. So each kink is an inequality constraint of a piece, except
+that a *held* kink, across which the value is known to rise, is an equation.
+"""
 
 from __future__ import annotations
 
@@ -58,14 +63,8 @@ class _CriticalCone(NamedTuple):
 
 
 def find_worst_outcome(pieces: AdjacentPieces, selection: KinkSelection) -> PieceOutcome:
-    """Test all pieces of the selected kinks, and return the outcome of the piece that is least like a minimum.
-
-    A piece is a region on which the argument of each kink has a fixed sign, so that the objective is smooth. With k
-    kinks of which both signs are tested (`two_sided_indices`), there are 2ᵏ pieces. The outcome is UNKNOWN if that
-    is too much work.
-    """
+    """Test all 2ᵏ pieces of k two-sided kinks, and return the outcome of the one that is least like a minimum."""
     num_variables = len(pieces.flat_point)
-
     has_constraints = len(selection.slack_indices) > 0
 
     # Zero kinks give 2⁰ = 1 piece. With many variables, even that one piece may be too expensive.
@@ -76,7 +75,6 @@ def find_worst_outcome(pieces: AdjacentPieces, selection: KinkSelection) -> Piec
     if has_constraints and can_test_one_piece and not can_test_all_pieces:
         selection = pieces.drop_infeasible_sides(selection)
 
-    # The caller completes the reason: "the point is on kinks, and the pieces of 20 of them are too many to test".
     num_kinks = len(selection.two_sided_indices)
     if not can_enumerate_pieces(num_kinks, num_variables):
         return PieceOutcome(PieceShape.UNKNOWN, f"the pieces of {num_kinks} of them are too many to test")
@@ -87,30 +85,27 @@ def find_worst_outcome(pieces: AdjacentPieces, selection: KinkSelection) -> Piec
 
 
 class _PieceClassifier:
-    """The test of all pieces of one request. The gaps that are not held are the inequalities of a piece."""
+    """The test of all pieces of a selection. Derivatives are with respect to x / `_units`.
+
+    In the methods, `expansion` holds a piece's derivatives at the point, and `perturbed` holds them after a random step
+    within the point's error. Their difference estimates the errors of the derivatives.
+    """
 
     def __init__(self, pieces: AdjacentPieces, selection: KinkSelection):
-        """Choose a scale for each variable, and the tolerances for testing the pieces.
-
-        `pieces` evaluates the smooth pieces of the objective around the point, and `selection` says which kinks to
-        test. Each selected kink becomes a constraint on its argument (gap). The kinks in `selection.held_indices` give
-        equations gap = 0, and the other kinks give inequalities.
-        """
+        """Choose a unit for each variable, and the tolerances for testing the pieces."""
         self._pieces = pieces
         self._selection = selection
         self._gap_indices = selection.gap_indices
-        num_equations = len(selection.held_indices)
-        self._num_inequalities = len(self._gap_indices) - num_equations
+        self._num_inequalities = len(self._gap_indices) - len(selection.held_indices)
         self._relative_error = SUM_ERROR_IN_EPSILONS * pieces.machine_epsilon
 
-        # `_expand_piece` differentiates with respect to x / `_units`. Start with units of 1, to measure in x itself.
         self._units = np.ones(len(pieces.flat_point))
         self._expansion_at_point = self._expand_piece(sides=pieces.gaps > 0)
         self._value = float(_evaluate_objective(pieces.problem, pieces.point))
         self._point_error = self._estimate_point_error()  # the uncertainty of each variable
         curvatures, gradient_sizes = self._measure_largest_derivatives()
 
-        # Now choose the real units. Later expansions use them, but `_expansion_at_point` stays unscaled.
+        # Later expansions use the real units, but `_expansion_at_point` stays unscaled.
         self._units = self._choose_units(curvatures)
         self._gradient_sizes = gradient_sizes * self._units
         self._slope_tolerance, self._curvature_tolerance = self._choose_tolerances(curvatures)
@@ -121,8 +116,7 @@ class _PieceClassifier:
         A variable without curvature is scaled so that the largest derivative of a gap is 1. If no gap depends on the
         variable either, its factor is 1.
         """
-        gap_jacobian = self._expansion_at_point.normals
-        largest_gap_derivatives = np.abs(gap_jacobian).max(axis=0)
+        largest_gap_derivatives = np.abs(self._expansion_at_point.normals).max(axis=0)
         inverse_units = np.where(curvatures > 0, np.sqrt(curvatures), largest_gap_derivatives)
         return 1 / np.where(inverse_units > 0, inverse_units, 1)
 
@@ -159,7 +153,8 @@ class _PieceClassifier:
         `curvatures` holds the largest second derivative of each variable, over all pieces.
         """
         pieces = self._pieces
-        remaining_slope = self._measure_slope_along_kinks()
+        first_piece = self._expand_piece(next(self._list_all_sides()))
+        remaining_slope = np.linalg.norm(first_piece.gradient @ null_space(first_piece.normals))
         rounding_error = self._relative_error * np.linalg.norm(self._gradient_sizes)
 
         # A typical gradient is |g| + curvature · |x|. Slopes refer to variables that are scaled by 1 / √curvature,
@@ -167,7 +162,6 @@ class _PieceClassifier:
         variable_sizes = np.maximum(np.abs(pieces.flat_point), 1)
         typical_gradient_norm = np.linalg.norm(self._gradient_sizes + np.sqrt(curvatures) * variable_sizes)
 
-        # Tolerate slopes as large as the remaining slope, but at most a small fraction of the typical gradient.
         tolerated_slope = min(remaining_slope, pieces.tolerance * typical_gradient_norm)
         slope_tolerance = _ERROR_MARGIN * tolerated_slope + rounding_error
 
@@ -175,13 +169,6 @@ class _PieceClassifier:
         is_exactly_stationary = remaining_slope <= rounding_error
         curvature_tolerance = _MIN_CURVATURE if is_exactly_stationary else pieces.curvature_tolerance
         return slope_tolerance, max(curvature_tolerance, self._relative_error)
-
-    def _measure_slope_along_kinks(self) -> np.floating:
-        """Return the norm of the first piece's gradient, projected onto the directions that stay on all kinks."""
-        first_sides = next(self._list_all_sides())
-        expansion = self._expand_piece(first_sides)
-        tangent_basis = null_space(expansion.normals)
-        return np.linalg.norm(expansion.gradient @ tangent_basis)
 
     def _list_all_sides(self) -> Iterator[np.ndarray]:
         return self._selection.list_sides(self._pieces.gaps)
@@ -200,25 +187,17 @@ class _PieceClassifier:
     def _expand_piece(
         self, sides: np.ndarray, multipliers: np.ndarray | float = 0.0, step: np.ndarray | None = None
     ) -> _PieceExpansion:
-        """Return the second-order Taylor expansion of a piece's Lagrangian, in the variables x / `self._units`.
+        """Expand a piece's Lagrangian, for these `multipliers` of its inequalities, at the point or after a `step`.
 
-        A piece is a region on which the argument (gap) of each kink has a fixed sign. The constraints sign · gap ≥ 0
-        define this region. The result also has the values (`gaps`) and the gradients (`normals`) of these constraints.
-        Raise a `FloatingPointError` if the derivatives are not finite at the point itself.
-
-        **Arguments:**
-        - `sides`: True for each gap with the sign +1. It covers all kinks, of which only `self._gap_indices` are
-          constraints.
-        - `multipliers`: the Lagrange multipliers of the constraints. With the default 0, the Lagrangian is the
-          objective.
-        - `step`: the offset of the expansion from the point. By default there is no offset.
+        The gaps and normals have the signs with which gap ≥ 0 on the piece. Raise a `FloatingPointError` if the
+        derivatives are not finite at the point itself.
         """
         pieces = self._pieces
         if step is None:
             step = 0 * pieces.flat_point
 
-        _, padded_indices, padded_multipliers = self._lagrangian_fields(sides, multipliers)
-        arrays = _compute_piece_expansion(pieces.problem, pieces.point, step, sides, padded_indices, padded_multipliers)
+        fields = self._lagrangian_fields(sides, multipliers)
+        arrays = _compute_piece_expansion(pieces.problem, pieces.point, step, *fields)
         pieces.calls += Calls(gradient=1, hvp=len(step))
         value, gradient, hessian, padded_gaps, padded_normals = (np.asarray(array, np.float64) for array in arrays)
 
@@ -248,55 +227,36 @@ class _PieceClassifier:
         return worst
 
     def _classify_piece(self, sides: np.ndarray) -> PieceOutcome:
-        """Test whether the point is a minimum of one smooth piece: first for a jump, then by the KKT conditions.
-
-        `sides` selects the piece. It is True for each kink whose argument is positive on the piece.
-        """
+        """Test whether the point is a minimum of one smooth piece: first for a jump, then by the KKT conditions."""
         expansion = self._expand_piece(sides)
-
-        # The point is known only up to `_point_error`. To estimate the errors of the derivatives, compute them again
-        # after a random step of that size.
         if self._point_error.any():
-            perturbed_expansion = self._expand_piece(sides, step=self._pieces.draw_random_step(self._point_error))
+            perturbed = self._expand_piece(sides, step=self._pieces.draw_random_step(self._point_error))
         else:
-            perturbed_expansion = expansion
-
-        jump_outcome = self._check_continuity(sides, expansion)
-        if jump_outcome is not None:
-            return jump_outcome
-        return self._test_kkt_conditions(sides, expansion, perturbed_expansion)
+            perturbed = expansion
+        return self._check_continuity(sides, expansion) or self._test_kkt_conditions(sides, expansion, perturbed)
 
     def _test_kkt_conditions(
         self, sides: np.ndarray, expansion: _PieceExpansion, perturbed: _PieceExpansion
     ) -> PieceOutcome:
-        """Test the first- and second-order KKT conditions for a minimum of one smooth piece of the objective.
+        """Test the first- and second-order KKT conditions for a minimum of one smooth piece of the objective."""
+        normal_errors = np.linalg.norm(perturbed.normals - expansion.normals, axis=1)
+        is_reliable = np.linalg.norm(expansion.normals, axis=1) > normal_errors
+        normals, equation_normals = np.split(expansion.normals * is_reliable[:, None], [self._num_inequalities])
 
-        The piece is the region where the argument of each kink has a given sign, so each kink is an inequality
-        constraint. A kink across which the value is known to rise is "held": it is an equality constraint instead. A
-        normal is the gradient of such a constraint.
-
-        **Arguments:**
-        - `sides`: True for each kink whose argument is positive on the piece.
-        - `expansion`: the piece's derivatives at the point, in the scaled variables x / `self._units`.
-        - `perturbed`: the same derivatives at a point close by, for estimating their errors.
-        """
         # First order: the gradient must be a nonnegative combination of the inequalities' normals.
-        normals, equation_normals = self._split_reliable_normals(expansion, perturbed)
         multipliers, multipliers_times_norms = self._fit_multipliers(expansion.gradient, normals, equation_normals)
         slope_error = self._estimate_slope_error(expansion, equation_normals)
         is_stationary = np.linalg.norm(expansion.gradient - multipliers @ normals) <= slope_error
         if not is_stationary:
             return PieceOutcome(PieceShape.UNKNOWN, "an adjacent piece may fall to first order")
         if len(equation_normals) and not self._rises_across_held_kinks(sides, multipliers, equation_normals):
-            # The caller prefixes the reason with a phrase such as "the point is on kinks, and".
             return PieceOutcome(PieceShape.UNKNOWN, "on an adjacent piece the value may fall across one of them")
 
         # Second order: the critical cone is tangent to the equations and to the strongly active inequalities.
         is_strongly_active = multipliers_times_norms > _ERROR_MARGIN * slope_error
         binding_normals = np.concatenate([equation_normals, normals[is_strongly_active]])
 
-        # A symmetry is a direction along which the objective is constant. Symmetries are left out of the cone, which is
-        # valid only if this piece is constant along them too.
+        # Symmetries are left out of the cone, which is valid only if this piece is constant along them too.
         if not self._keeps_symmetries(sides, multipliers, null_space(binding_normals), float(slope_error)):
             return PieceOutcome(PieceShape.UNKNOWN, "variables without effect on one piece have one on another")
         scaled_symmetries = self._selection.symmetry_directions * self._units
@@ -304,35 +264,13 @@ class _PieceClassifier:
         if not cone_basis.size:  # Every direction has a positive slope.
             return PieceOutcome(PieceShape.RISES)
 
-        cone = _CriticalCone(
-            cone_basis, weak_normals=normals[~is_strongly_active], normals=normals, multipliers=multipliers
-        )
+        cone = _CriticalCone(cone_basis, normals[~is_strongly_active], normals, multipliers)
         return self._classify_curvature(sides, expansion, perturbed, cone)
-
-    def _split_reliable_normals(
-        self, piece: _PieceExpansion, perturbed: _PieceExpansion
-    ) -> tuple[np.ndarray, np.ndarray]:
-        """Return the gradients (normals) of a piece's inequality constraints, and those of its equality constraints.
-
-        `perturbed` expands the same piece within the error of the point. A normal that changes by its own length
-        between the two expansions is unreliable, and is set to 0.
-        """
-        lengths = np.linalg.norm(piece.normals, axis=1)
-        errors = np.linalg.norm(perturbed.normals - piece.normals, axis=1)
-        is_reliable = lengths > errors
-        normals, held_normals = np.split(piece.normals * is_reliable[:, None], [self._num_inequalities])
-        return normals, held_normals
 
     def _fit_multipliers(
         self, gradient: np.ndarray, normals: np.ndarray, held_normals: np.ndarray
     ) -> tuple[np.ndarray, np.ndarray]:
-        """Fit gradient ≈ Σ λᵢ normalsᵢ with λ ≥ 0, by least squares along the equality constraints.
-
-        The rows of `normals` are the gradients of the inequalities. The rows of `held_normals` are the gradients of the
-        equality constraints.
-
-        Return the multipliers λᵢ, and the products λᵢ ‖normalsᵢ‖.
-        """
+        """Fit gradient ≈ Σ λᵢ normalsᵢ with λ ≥ 0 along the held kinks. Return λ, and the products λᵢ ‖normalsᵢ‖."""
         from scipy.optimize import nnls
 
         tangent_basis = null_space(held_normals)
@@ -340,13 +278,10 @@ class _PieceClassifier:
         norms[norms == 0] = 1
         projected_normals = normals @ tangent_basis / norms[:, None]
 
-        if projected_normals.size:
-            multipliers_times_norms, _ = nnls(
-                projected_normals.T, gradient @ tangent_basis, maxiter=100 * len(projected_normals)
-            )
-        else:
-            multipliers_times_norms = 0 * norms
-        return multipliers_times_norms / norms, multipliers_times_norms
+        if not projected_normals.size:
+            return 0 * norms, 0 * norms
+        products, _ = nnls(projected_normals.T, gradient @ tangent_basis, maxiter=100 * len(normals))
+        return products / norms, products
 
     def _estimate_slope_error(self, piece: _PieceExpansion, held_normals: np.ndarray) -> float | np.floating:
         """Estimate the error of the gradient of a piece's Lagrangian.
@@ -361,17 +296,7 @@ class _PieceClassifier:
     def _classify_curvature(
         self, sides: np.ndarray, expansion: _PieceExpansion, perturbed: _PieceExpansion, cone: _CriticalCone
     ) -> PieceOutcome:
-        """Classify a stationary piece by the least curvature of its Lagrangian on the critical cone.
-
-        `sides` holds the signs of the kinks' arguments on the piece. `expansion` holds the piece's derivatives at the
-        point, and `perturbed` at a point close by. The difference of the two Hessians estimates their error.
-
-        **Returns:** one of these outcomes.
-        - RISES or CURVES_DOWN: the least curvature is positive or negative.
-        - LEVEL (a minimum): the least curvature is 0 and the piece is exactly quadratic, so the value cannot fall.
-        - FLAT (undecided): the least curvature is 0, and higher derivatives may still lower the value.
-        - UNKNOWN: the search of the cone gave up.
-        """
+        """Classify a stationary piece by the least curvature of its Lagrangian on the critical cone."""
         lagrangian = self._expand_piece(sides, cone.multipliers) if cone.multipliers.any() else expansion
         hessian_norm = max(np.linalg.norm(lagrangian.hessian, 2), np.linalg.norm(expansion.hessian, 2), 1.0)
         hessian_error = _ERROR_MARGIN * np.linalg.norm(perturbed.hessian - expansion.hessian)
@@ -387,7 +312,6 @@ class _PieceClassifier:
         if ray.direction is None:  # A search that gives up returns the curvature −∞ and no direction.
             return PieceOutcome(PieceShape.UNKNOWN, "an adjacent piece has too many faces to test")
 
-        # Convert the direction of negative curvature from the scaled variables x / `_units` to x.
         direction = ray.direction * self._units
         length = float(np.linalg.norm(direction))
         descent_ray = CurvatureRay(curvature=ray.curvature / length**2, direction=direction / length)
@@ -405,8 +329,6 @@ class _PieceClassifier:
 
         A minimum is proved if any valid Lagrange multipliers give a curvature above `tolerance`. The multipliers
         `cone.multipliers`, which give `lagrangian_hessian`, are tried first.
-
-        `sides` holds the signs of the kinks' arguments on the piece, and `expansion` holds the piece's derivatives.
         """
 
         def find_lowest_ray(matrix: np.ndarray) -> CurvatureRay:
@@ -416,111 +338,71 @@ class _PieceClassifier:
         if ray.curvature > tolerance:
             return ray
 
-        # Other multipliers exist only if the gradients of the inequalities, `cone.normals`, are linearly dependent. The
-        # search for other multipliers cannot handle kinks that are held at 0 as equality constraints.
+        # The search for other multipliers cannot handle equations.
         has_unique_multipliers = null_space(cone.normals.T).size == 0
-        has_equality_constraints = len(self._selection.held_indices) > 0
-        if has_unique_multipliers or has_equality_constraints:
+        if has_unique_multipliers or len(self._selection.held_indices):
             return ray
 
-        constraint_hessians = self._compute_constraint_hessians(sides, expansion.hessian)
+        # With the i-th unit vector as multipliers, the Lagrangian is L = f − cᵢ. So ∇²cᵢ = ∇²f − ∇²L.
+        lagrangians = (self._expand_piece(sides, multipliers) for multipliers in np.eye(self._num_inequalities))
+        constraint_hessians = np.array([expansion.hessian - lagrangian.hessian for lagrangian in lagrangians])
         return find_best_multipliers(
             expansion.hessian, constraint_hessians, cone.normals, cone.multipliers, find_lowest_ray, tolerance
         )
 
-    def _compute_constraint_hessians(self, sides: np.ndarray, objective_hessian: np.ndarray) -> np.ndarray:
-        """Return the stacked Hessians of the inequalities cᵢ ≥ 0 that bound the piece that `sides` selects.
-
-        With the i-th unit vector as multipliers, the Lagrangian is L = f − cᵢ. So ∇²cᵢ = ∇²f − ∇²L.
-        """
-        constraint_hessians = []
-        for unit_vector in np.eye(self._num_inequalities):
-            lagrangian = self._expand_piece(sides, multipliers=unit_vector)
-            constraint_hessians.append(objective_hessian - lagrangian.hessian)
-        return np.array(constraint_hessians)
-
     def _check_continuity(self, sides: np.ndarray, expansion: _PieceExpansion) -> PieceOutcome | None:
         """Test whether the objective jumps between the point and an adjacent piece.
-
-        `sides` selects the piece, and `expansion` is the Taylor expansion of the piece at the point.
 
         Return None if there is no jump, and RISES if the value clearly jumps up. Return UNKNOWN if the value jumps
         down, or if the argument of a kink jumps.
         """
-        # The argument (gap) of each tested kink should be 0. Its tolerance has two terms: the effect of the error of x,
-        # and a multiple of the argument's actual magnitude. Derivatives refer to x / `_units`.
-        scaled_point_error = self._point_error / self._units
-        argument_magnitudes = np.abs(self._expansion_at_point.gaps)
-        argument_errors = np.abs(expansion.normals) @ scaled_point_error + _ERROR_MARGIN * argument_magnitudes
+        pieces = self._pieces
+        point_error = self._point_error / self._units
+        gap_errors = np.abs(expansion.normals) @ point_error + _ERROR_MARGIN * np.abs(self._expansion_at_point.gaps)
 
-        has_argument_jumped = self._has_argument_jumped(sides, expansion, argument_errors)
-        value_error = self._estimate_value_error(expansion, scaled_point_error, argument_errors)
-        if has_argument_jumped or expansion.value < self._value - value_error:
+        # The tested gaps must stay at 0, and all others must keep their signs.
+        gaps_on_piece = np.asarray(evaluate_gaps(pieces.problem, pieces.point, sides, 0 * pieces.flat_point))
+        has_jumped = np.sign(gaps_on_piece) != np.sign(pieces.gaps)
+        has_jumped[self._gap_indices] = np.abs(expansion.gaps) > gap_errors
+
+        max_gradient = self._gradient_sizes + np.abs(expansion.hessian) @ point_error
+        error_of_held_terms = np.abs(self._selection.held_multipliers) @ gap_errors[self._num_inequalities :]
+        value_error = self._relative_error * abs(self._value) + max_gradient @ point_error + error_of_held_terms
+        if has_jumped.any() or expansion.value < self._value - value_error:
             return PieceOutcome(PieceShape.UNKNOWN, "the objective may jump there")
 
         # A rise below `min_rise` may be a rounding error of terms that cancel.
-        min_rise = self._pieces.tolerance * (abs(self._value) + self._gradient_sizes.sum())
+        min_rise = pieces.tolerance * (abs(self._value) + self._gradient_sizes.sum())
         is_clearly_higher = expansion.value > self._value + value_error + min_rise
         return PieceOutcome(PieceShape.RISES) if is_clearly_higher else None
-
-    def _has_argument_jumped(self, sides: np.ndarray, expansion: _PieceExpansion, argument_errors: np.ndarray) -> bool:
-        """Return whether the argument (gap) of any kink jumps on switching to the piece that `sides` selects.
-
-        The arguments of the tested kinks, which `expansion` holds, must stay within `argument_errors` of 0. All other
-        arguments must keep their signs.
-        """
-        pieces = self._pieces
-        no_step = 0 * pieces.flat_point
-        arguments_before = pieces.gaps
-        arguments_after = np.asarray(evaluate_gaps(pieces.problem, pieces.point, sides, no_step))
-        has_jumped = np.sign(arguments_after) != np.sign(arguments_before)
-        has_jumped[self._gap_indices] = np.abs(expansion.gaps) > argument_errors
-        return bool(has_jumped.any())
-
-    def _estimate_value_error(
-        self, expansion: _PieceExpansion, point_error: np.ndarray, constraint_errors: np.ndarray
-    ) -> np.ndarray:
-        """Estimate the error of the value of a piece's Lagrangian, whose Taylor `expansion` is given.
-
-        The error is rounding + |gradient| · `point_error` + |multipliers| · (errors of the equality constraints).
-        `constraint_errors` lists the inequalities first, and then the equality constraints.
-        """
-        rounding_error = self._relative_error * abs(self._value)
-        max_gradient = self._gradient_sizes + np.abs(expansion.hessian) @ point_error
-        equation_multipliers = self._selection.held_multipliers
-        equation_errors = constraint_errors[self._num_inequalities :]
-        return rounding_error + max_gradient @ point_error + np.abs(equation_multipliers) @ equation_errors
 
     def _rises_across_held_kinks(self, sides: np.ndarray, multipliers: np.ndarray, normals: np.ndarray) -> bool:
         """Whether the jump of the slope across each held kink exceeds its multiplier on this piece too."""
         pieces = self._pieces
-        jumps = np.asarray(
-            _compute_gradient_jumps(pieces.problem, pieces.point, *self._lagrangian_fields(sides, multipliers))
-        )
+        fields = self._lagrangian_fields(sides, multipliers)
+        jumps = np.asarray(_compute_gradient_jumps(pieces.problem, pieces.point, *fields))
         pieces.calls += Calls(gradient=len(self._gap_indices) + 1)
         slope_jumps = -np.sum(jumps[self._num_inequalities : len(self._gap_indices)] * self._units * normals, axis=1)
-        return bool(
-            np.all(slope_jumps > (1 + pieces.tolerance) * self._selection.held_multipliers * np.sum(normals**2, axis=1))
-        )
+        min_jumps = (1 + pieces.tolerance) * self._selection.held_multipliers * np.sum(normals**2, axis=1)
+        return bool(np.all(slope_jumps > min_jumps))
 
     def _keeps_symmetries(self, sides: np.ndarray, multipliers: np.ndarray, critical: np.ndarray, error: float) -> bool:
         """Whether the variables that are left out as symmetries leave the slopes in the critical directions alone."""
         is_left_out = np.isclose(np.sum(self._selection.symmetry_directions**2, axis=0), 1)
         if not is_left_out.any():
             return True
-        step = self._pieces.draw_random_step(PROBE_DISTANCES[1] * is_left_out * (np.abs(self._pieces.flat_point) + 1))
+        step = self._pieces.draw_random_step(PROBE_DISTANCES[1] * is_left_out * self._pieces.variable_sizes)
         change = self._expand_piece(sides, multipliers, step).gradient - self._expand_piece(sides, multipliers).gradient
         return bool(np.linalg.norm(change @ critical) <= error)
 
     def _is_quadratic(self, sides: np.ndarray, piece: _PieceExpansion) -> bool:
         """Whether the Hessian and the normals of a piece, which is analytic, are the same at random points."""
-        steps = (
-            self._pieces.draw_random_step(length * (np.abs(self._pieces.flat_point) + 1)) for length in PROBE_DISTANCES
-        )
-        others = (self._expand_piece(sides, step=step) for step in steps)
-        return all(
-            (other.hessian == piece.hessian).all() and (other.normals == piece.normals).all() for other in others
-        )
+        for distance in PROBE_DISTANCES:
+            step = self._pieces.draw_random_step(distance * self._pieces.variable_sizes)
+            other = self._expand_piece(sides, step=step)
+            if (other.hessian != piece.hessian).any() or (other.normals != piece.normals).any():
+                return False
+        return True
 
 
 @jit_with_problem

@@ -9,6 +9,7 @@ from ....parts.linalg import row_basis
 from ...rounding import SUM_ERROR_IN_EPSILONS
 from ..by_products.curvature import judge_negative_curvature
 from ..by_products.examination import DescentStep, Examination
+from ..by_products.face import deflate
 from ..by_products.spectrum import Spectrum
 from ..measurements import Finding, Shape
 from .nonsmooth import RANK_TOLERANCE
@@ -42,8 +43,7 @@ def _are_variables_without_effect(examination: Examination, state: KinkState, is
     # Away from kinks, the step must not reach one. Dividing by √n bounds its Euclidean norm. On kinks, the gradient is
     # that of a smooth piece, so no limit is needed.
     if state.conditions is None:
-        distance_to_nearest_kink = state.kinks.clearance
-        max_offsets = np.minimum(max_offsets, distance_to_nearest_kink / np.sqrt(examination.n))
+        max_offsets = np.minimum(max_offsets, state.kinks.clearance / np.sqrt(examination.n))
     step = is_unused * max_offsets * np.random.default_rng(0).uniform(-1, 1, examination.n)
 
     _, gradient = examination.smooth_face.value_and_gradient(0 * step)
@@ -52,12 +52,9 @@ def _are_variables_without_effect(examination: Examination, state: KinkState, is
     if gradient_change[is_unused].any():
         return False
 
-    if state.conditions is None:
-        orthonormal_normals = np.zeros((0, examination.n))
-    else:
-        orthonormal_normals = row_basis(state.conditions.normals, RANK_TOLERANCE)
-    normal_coordinates = orthonormal_normals @ gradient_change
-    tangential_change = gradient_change - normal_coordinates @ orthonormal_normals
+    tangential_change = gradient_change
+    if state.conditions is not None:
+        tangential_change = deflate(gradient_change, row_basis(state.conditions.normals, RANK_TOLERANCE))
     return bool(np.linalg.norm(tangential_change) <= RANK_TOLERANCE * np.linalg.norm(gradient_change))
 
 
@@ -69,13 +66,8 @@ def _may_be_relu_network(examination: Examination) -> bool:
 def find_relu_symmetries(examination: Examination, spectrum: Spectrum) -> np.ndarray:
     """Return, as rows, the directions in which a ReLU network stays the same function.
 
-    There are two kinds of such directions:
-
-    - The unit vector of each weight of an inactive unit.
-    - A rescaling, which multiplies a unit's input weights and divides its output weights by the same factor.
-
-    There are no rows if the problem is no ReLU network. As a side effect, a remark on the inactive units is appended to
-    the certificate's explanation.
+    These are the axes of the weights of inactive units, which the certificate's explanation then names, and the
+    rescalings that multiply a unit's input weights and divide its output weights by the same factor.
     """
     no_directions = np.zeros((0, examination.n))
     state = examination.kink_state
@@ -84,10 +76,9 @@ def find_relu_symmetries(examination: Examination, spectrum: Spectrum) -> np.nda
         return no_directions
     from ....landscape.unit_scalings import find_rescaling_directions, name_unused_slices
 
-    conditions = state.conditions
-    # Away from kinks, a row of zeros stands in for the normals.
-    normals = np.zeros((1, examination.n)) if conditions is None else conditions.normals
-    is_used = hessian.any(axis=0) | normals.any(axis=0) | (examination.gradient != 0)
+    is_used = hessian.any(axis=0) | (examination.gradient != 0)
+    if state.conditions is not None:
+        is_used |= state.conditions.normals.any(axis=0)
     is_unused = ~is_used
 
     # Such a variable may still act through higher derivatives, and is then no symmetry.
@@ -139,12 +130,9 @@ def find_duplicate_unit_symmetries(examination: Examination, spectrum: Spectrum)
 
 
 def judge_zero_weight_units(examination: Examination) -> Finding | None:
-    """Return the verdict on a network in which some units have only zero weights, as weight decay leaves them.
+    """Return the verdict on a minimum of the other units if some have only zero weights, and else None.
 
-    The rest of the network is known to be at a minimum. A search tries small nonzero weights for these units. If the
-    value falls, that direction is treated as one of negative curvature. Otherwise the verdict is inconclusive.
-
-    Return None if there are no such units.
+    Small weights for these units that lower the value count as negative curvature. Without any, nothing is proved.
     """
     state = examination.kink_state
     if state is None or state.conditions is None or not len(state.conditions.asleep):

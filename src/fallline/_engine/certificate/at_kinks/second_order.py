@@ -13,12 +13,7 @@ from ..by_products.value_search import judge_by_values
 from ..measurements import Finding, Shape
 from .adjacent_pieces import AdjacentPieces, KinkSelection, PieceOutcome, PieceShape
 from .continuity import are_switches_continuous
-from .nonsmooth import (
-    RANK_TOLERANCE,
-    are_pieces_cheap_to_test,
-    describe_kinks,
-    is_first_change_a_decrease,
-)
+from .nonsmooth import RANK_TOLERANCE, are_pieces_cheap_to_test, describe_kinks, is_first_change_a_decrease
 from .piece_classifier import find_worst_outcome
 from .relu_networks import judge_zero_weight_units
 from .traced import KinkState
@@ -51,7 +46,7 @@ def check_adjacent_pieces(examination: Examination, symmetries: np.ndarray) -> F
         settings.tolerance,
         settings.limits.curvature_tolerance,
     )
-    worst_outcome = _test_uncovered_pieces(examination, state, state.conditions, pieces, symmetries)
+    worst_outcome = _test_uncovered_pieces(examination, state, pieces, symmetries)
     examination.count(pieces.calls)
 
     # On a LEVEL piece the value never falls, but is constant in some direction. Accept such a piece only if the kinks
@@ -59,51 +54,35 @@ def check_adjacent_pieces(examination: Examination, symmetries: np.ndarray) -> F
     has_no_free_direction = examination.measurements.dimension == 0
     if worst_outcome.shape is PieceShape.RISES or (worst_outcome.shape is PieceShape.LEVEL and has_no_free_direction):
         return None
-    why_undecided = state.conditions.unclear or worst_outcome.reason
-    reason = f"the point is on kinks ({describe_kinks(state.kinks)}), and {why_undecided}"
-    return _judge_failed_piece(examination, worst_outcome, reason)
 
-
-def _judge_failed_piece(examination: Examination, outcome: PieceOutcome, why_undecided: str) -> Finding:
-    """Return the verdict on a point on kinks, after one smooth piece beside the kinks has failed to prove a rise.
-
-    `outcome` is the result of the test of that piece.
-    """
     # Negative curvature of the piece makes a saddle if the objective itself falls in that direction.
-    ray = outcome.descent_ray
+    ray = worst_outcome.descent_ray
     if ray is not None and ray.direction is not None and is_first_change_a_decrease(examination, ray.direction):
         return judge_negative_curvature(examination, ray.direction, ray.curvature)
 
-    has_zero_curvature = outcome.shape in (PieceShape.FLAT, PieceShape.LEVEL)
-    if has_zero_curvature:
+    if worst_outcome.shape in (PieceShape.FLAT, PieceShape.LEVEL):
         reason = "no curvature is negative, but beside a kink the value is flat; higher derivatives decide"
         return Finding(Shape.FLAT, reason)
-    return judge_zero_weight_units(examination) or judge_by_values(examination, why_undecided)
+    why_undecided = state.conditions.unclear or worst_outcome.reason
+    reason = f"the point is on kinks ({describe_kinks(state.kinks)}), and {why_undecided}"
+    return judge_zero_weight_units(examination) or judge_by_values(examination, reason)
 
 
 def _test_uncovered_pieces(
-    examination: Examination,
-    state: KinkState,
-    conditions: KinkConditions,
-    pieces: AdjacentPieces,
-    symmetries: np.ndarray,
+    examination: Examination, state: KinkState, pieces: AdjacentPieces, symmetries: np.ndarray
 ) -> PieceOutcome:
     """Test the smooth pieces around a point on kinks that the first-order conditions do not already cover.
 
-    A kink is "held" if these conditions show that the value rises to first order on both of its sides, as for |x|.
-    Usually the test stays on the held kinks, and tries both sides of each other kink. The rows of `symmetries` are
-    directions that need no test.
-
-    Return the outcome of the piece that is least like a minimum.
+    The test usually stays on the held kinks, across which the value rises to first order, and tries both sides of each
+    other kink. The rows of `symmetries` need no test.
     """
-    assert state.kinks.gap_indices is not None
+    conditions = state.conditions
+    assert conditions is not None and state.kinks.gap_indices is not None
     hidden_kinks = pieces.find_hidden_kinks(state.kinks.gap_indices)
     if hidden_kinks is None:
         return PieceOutcome(PieceShape.UNKNOWN, "an adjacent piece has kinks that cannot be tested")
     all_kinks = np.concatenate([state.kinks.gap_indices, hidden_kinks])
 
-    # Split the kinks into held ones and the rest. `is_held` has an entry for each kink that the first-order conditions
-    # have used. Their indices are followed by padding.
     is_held = _mark_held_kinks(examination, conditions)
     padded_indices = np.asarray(conditions.piece.kink_indices)
     used_kinks = padded_indices[: len(is_held)]
@@ -113,8 +92,15 @@ def _test_uncovered_pieces(
     settings = examination.settings
     if len(unheld_kinks) and not (settings.uses_dense_hessian or settings.has_cheap_hessian):
         return PieceOutcome(PieceShape.UNKNOWN, "the Hessians of the adjacent pieces are too costly")
-    if conditions.unclear or _should_test_all_sides(
-        examination, state, num_kinks=len(all_kinks), are_all_held=len(unheld_kinks) == 0
+
+    # The conditions hold only for a continuous objective, and only a comparison such as x > 0 can make it jump.
+    # If a test is needed and the kinks are few, that of all sides is quicker than a selective one.
+    may_jump = "comparison" in state.kinks.operations_at_kink
+    needs_test = may_jump or len(unheld_kinks) > 0
+    if (
+        conditions.unclear
+        or (needs_test and are_pieces_cheap_to_test(examination, len(all_kinks)))
+        or (may_jump and not are_switches_continuous(state.objective, state.point, state.kinks.clearance))
     ):
         return find_worst_outcome(pieces, KinkSelection(all_kinks, symmetries))
     if not len(unheld_kinks):
@@ -122,27 +108,6 @@ def _test_uncovered_pieces(
     held_multipliers = conditions.multipliers[is_held]
     selection = KinkSelection(unheld_kinks, symmetries, held_indices=held_kinks, held_multipliers=held_multipliers)
     return find_worst_outcome(pieces, selection)
-
-
-def _should_test_all_sides(examination: Examination, state: KinkState, *, num_kinks: int, are_all_held: bool) -> bool:
-    """Return whether to test both sides of every kink, instead of relying on the first-order conditions.
-
-    `are_all_held` is True if these conditions show that the value rises on both sides of every kink. The conditions are
-    valid only if the objective is continuous.
-    """
-    # Only a comparison such as x > 0 can make the objective jump.
-    may_jump = "comparison" in state.kinks.operations_at_kink
-
-    # If some test of the sides is needed and the kinks are few, testing all sides is quicker than a selective test.
-    needs_further_test = may_jump or not are_all_held
-    if needs_further_test and are_pieces_cheap_to_test(examination, num_kinks):
-        return True
-    if not may_jump:
-        return False
-
-    # With many kinks, test all sides only if the comparisons cannot be shown to leave the objective continuous.
-    distance_to_other_kinks = state.kinks.clearance
-    return not are_switches_continuous(state.objective, state.point, distance_to_other_kinks)
 
 
 def _mark_held_kinks(examination: Examination, conditions: KinkConditions) -> np.ndarray:
@@ -172,7 +137,5 @@ def check_saddle_on_kinks(examination: Examination, direction: np.ndarray) -> Fi
         return None
     if is_first_change_a_decrease(examination, direction) or is_first_change_a_decrease(examination, -direction):
         return None
-    return judge_by_values(
-        examination,
-        f"the point is on kinks ({describe_kinks(state.kinks)}), and one piece has negative curvature along them",
-    )
+    reason = f"the point is on kinks ({describe_kinks(state.kinks)}), and one piece has negative curvature along them"
+    return judge_by_values(examination, reason)

@@ -38,7 +38,6 @@ def check_second_order(
     """
     problem, point = check.problem, check.point
     traits = ProblemTraits(problem, point.x)
-    curvature_tolerance = budget.limits.curvature_tolerance
     reported_multipliers = _read_all_multipliers(check, measurements)
 
     is_on_bound = (np.minimum(*point.bound_slacks) <= 0) & (problem.lower < problem.upper)
@@ -57,9 +56,9 @@ def check_second_order(
             return finding
 
     cone = build_critical_cone(problem, point, multipliers, reported_multipliers != 0) if can_build_cone else None
-    return (
-        _leave_unproved(measurements) if cone is None else _check_cone(check, cone, measurements, curvature_tolerance)
-    )
+    if cone is None:
+        return _leave_unproved(measurements)
+    return _check_cone(check, cone, measurements, budget.limits.curvature_tolerance)
 
 
 def _read_all_multipliers(check: FirstOrderCheck, measurements: Measurements) -> np.ndarray:
@@ -91,7 +90,11 @@ def _check_subspace(
     errors = bound_multiplier_errors(problem, point, reported_multipliers, measurements.distance or 0.0)
     is_binding = (np.abs(reported_multipliers) > errors) | np.isinf(reported_multipliers)
     must_be_released = (reported_multipliers != 0) & ~is_binding
-    if not must_be_released.any() or _is_proved_by_pieces(check, measurements):
+    if not must_be_released.any():
+        return measurements.on_face
+
+    # On kinks, each smooth piece was tested with its own multipliers and cone.
+    if measurements.method != "factorization" and locate_kinks_and_limits(problem, point.x) is not None:
         return measurements.on_face
     if not budget.has_cheap_hessian:
         return _leave_unproved(measurements)
@@ -102,15 +105,6 @@ def _check_subspace(
     if after_release.on_face.is_minimum:
         return measurements.on_face
     return after_release.on_face if has_witness(problem, point, after_release) else _leave_unproved(measurements)
-
-
-def _is_proved_by_pieces(check: FirstOrderCheck, measurements: Measurements) -> bool:
-    """Return whether a minimum lies on kinks, where each smooth piece was tested with its own multipliers and cone."""
-    problem, x = check.problem, check.point.x
-    prepared = problem.traced()
-    if prepared is None or measurements.method == "factorization" or not ProblemTraits(problem, x).has_kinks:
-        return False
-    return locate_kinks_and_limits(prepared.problem, problem.tree(x), *problem.traced_bounds).has_kinks
 
 
 def _may_curvatures_cancel(check: FirstOrderCheck, measurements: Measurements, budget: Budget) -> bool:
