@@ -51,7 +51,7 @@ def search_faces(
     """Search the faces at the point of a certificate, unless JAX has traced all functions and so knows their kinks."""
     problem = neighborhood.problem
     is_untraced = any(isinstance(part, Numerical) or part.uses_differences for part in problem.unstacked_functions)
-    is_at_limit = neighborhood.inward_signs.any()
+    is_at_limit = neighborhood.is_at_bound.any()
     if problem.constraints is not None:
         is_inequality = problem.constraints.lower_limits < problem.constraints.upper_limits
         is_at_limit |= np.any(neighborhood.is_constraint_active & is_inequality)
@@ -60,8 +60,7 @@ def search_faces(
     if len(neighborhood.x) > MAX_DENSE_VARIABLES:
         return FaceSearch(is_complete=False)
 
-    jacobian = None if problem.constraints is None else neighborhood.constraint_jacobian
-    point = linearize(problem, neighborhood.x, gradient, jacobian)
+    point = linearize(problem, neighborhood.x, gradient, neighborhood.constraint_jacobian)
     edges = _find_edges(point.find_active_limits(neighborhood.length_scales, measurements.tolerance), random)
     directions = edges.directions * neighborhood.length_scales
     directions /= find_shortening_ratios(np.abs(directions @ point.gradient))[:, None]
@@ -155,7 +154,7 @@ def _find_rays_with_kinks(
         predicted_change = float(corner.gradient @ step)
         shortfall = predicted_change - neighborhood.value_change_at(point)
         if constraints is not None and not constraints.function.is_linear:
-            remainders = constraints.function.values(point) - corner.constraint_values - corner.jacobian @ step
+            remainders = neighborhood.constraint_changes_at(point) - corner.jacobian @ step
             shortfall -= float(neighborhood.multipliers @ remainders)
         if shortfall > _MIN_RELATIVE_SHORTFALL * abs(predicted_change) + neighborhood.value_rounding_error:
             suspects.append((shortfall / (abs(predicted_change) + shortfall), ray))
@@ -170,12 +169,11 @@ def _search_face(ray: FeasibleRay, measurements: Measurements, random: np.random
     neighborhood = ray.neighborhood
     problem = neighborhood.problem
     x = neighborhood.x
-    is_moved = ray.direction != 0
-    is_fixed = (neighborhood.inward_signs != 0) & ~is_moved
+    is_fixed = neighborhood.is_at_bound & (ray.direction == 0)
     if not is_fixed.any() or np.count_nonzero(~is_fixed) < 2:  # The search of all directions or the ray covers it.
         return None
     face = dataclasses.replace(
         problem, lower=np.where(is_fixed, x, problem.lower), upper=np.where(is_fixed, x, problem.upper)
     )
-    jacobian = None if problem.constraints is None else neighborhood.constraint_jacobian
-    return search_descent_directions(Neighborhood(face, x, neighborhood.value, measurements, jacobian), random)
+    on_face = Neighborhood(face, x, neighborhood.value, measurements, neighborhood.constraint_jacobian)
+    return search_descent_directions(on_face, random)

@@ -12,14 +12,12 @@ from collections.abc import Callable
 import numpy as np
 
 from ...problem.matrices import submatrix
-from .neighborhood import FeasibleRay, Neighborhood
+from .neighborhood import FeasibleRay
 
 __all__ = ["PROBE_DISTANCES", "is_differentiable_along"]
 
 _DISTANCE_RATIO = 32.0
-PROBE_DISTANCES = 1e-3 / _DISTANCE_RATIO ** np.arange(
-    5
-)  # down to 1e-9, for variables whose own scale is far below their length
+PROBE_DISTANCES = 1e-3 / _DISTANCE_RATIO ** np.arange(5)  # down to 1e-9: a variable's scale may be far below its length
 
 # Between two distances, a smooth remainder falls by `_DISTANCE_RATIO` squared, and one at a kink by that ratio.
 _MIN_SMOOTH_DECAY = _DISTANCE_RATIO**1.75
@@ -37,7 +35,6 @@ def is_differentiable_along(ray: FeasibleRay, gradient: np.ndarray) -> bool:
     if neighborhood.problem.constraints is not None and not _constraints_follow_linear_model(ray):
         return False
     if not neighborhood.may_evaluate(ray.point_in_bounds(PROBE_DISTANCES[0])):
-        # The ray violates a constraint that the user has marked `keep_feasible`, so the objective cannot be tested.
         return True
 
     # The value has its own rounding error, and inherits one from the rounding of the point.
@@ -46,8 +43,7 @@ def is_differentiable_along(ray: FeasibleRay, gradient: np.ndarray) -> bool:
     if _follows_linear_model(ray, neighborhood.value_change_at, gradient, error):
         return True
 
-    # Repeat the test with the function's noise added to the error. This comes last because reading `value_noise`
-    # measures the noise, which costs function calls.
+    # The noise comes last, because measuring it costs calls.
     noise = neighborhood.value_noise
     return noise > 0 and _follows_linear_model(ray, neighborhood.value_change_at, gradient, error + noise)
 
@@ -57,25 +53,21 @@ def _constraints_follow_linear_model(ray: FeasibleRay) -> bool:
 
     The test uses one weighted sum of the constraints, in which each constraint changes by about 1 along the ray.
     """
-    neighborhood: Neighborhood = ray.neighborhood
-    constraints = neighborhood.problem.constraints
-    assert constraints is not None
-    jacobian = neighborhood.constraint_jacobian
+    neighborhood = ray.neighborhood
     is_active = neighborhood.is_constraint_active
-    active_gradients = submatrix(jacobian, is_active, None)
+    if not is_active.any():
+        return True
+    active_gradients = submatrix(neighborhood.constraint_jacobian, is_active, None)
     typical_changes = abs(active_gradients) @ np.abs(ray.direction)
 
     # Unequal weights keep the kinks of two constraints from canceling.
     weights = np.linspace(1, 2, len(typical_changes)) / np.where(typical_changes > 0, typical_changes, 1)
 
     def change_of_sum(point: np.ndarray) -> float:
-        changes = constraints.function.values(point) - neighborhood.constraint_values
-        return float(weights @ changes[is_active])
+        return float(weights @ neighborhood.constraint_changes_at(point)[is_active])
 
     slope_error = _RELATIVE_DERIVATIVE_ERROR * float(weights @ typical_changes)
     rounding_error = float(weights @ neighborhood.constraint_rounding_errors[is_active])
-    if len(weights) == 0:
-        return True
     return _follows_linear_model(ray, change_of_sum, weights @ active_gradients, rounding_error, slope_error)
 
 

@@ -49,32 +49,19 @@ def search_descent_directions(neighborhood: Neighborhood, random: np.random.Gene
     for distance in sorted({_choose_distance(neighborhood, random), _CANDIDATE_DISTANCES[-1]}):
         if lower := _search_at_distance(neighborhood, distance, random):
             return lower
-    return (
-        _search_at_distance(neighborhood, _FAR_DISTANCE, random)
-        if _is_change_lost_in_noise(neighborhood, _CANDIDATE_DISTANCES[-1])
-        else None
-    )
 
-
-def _is_change_lost_in_noise(neighborhood: Neighborhood, distance: float) -> bool:
-    """Whether errors blur the change of the value at a distance, as beside a large constant in single precision."""
-    ray = FeasibleRay(
-        neighborhood,
-        np.where(neighborhood.inward_signs != 0, neighborhood.inward_signs, 1) * neighborhood.length_scales,
-    )
-    return (
-        abs(neighborhood.value_change_at(ray.point_in_bounds(distance)))
-        < _BLURRED_CHANGE_TO_ERROR * neighborhood.value_rounding_error
-    )
+    # Beside a large constant in single precision, errors blur the changes at all of these distances.
+    ray = FeasibleRay(neighborhood, neighborhood.turn_inward(1) * neighborhood.length_scales)
+    if abs(ray.change_at(_CANDIDATE_DISTANCES[-1])) < _BLURRED_CHANGE_TO_ERROR * neighborhood.value_rounding_error:
+        return _search_at_distance(neighborhood, _FAR_DISTANCE, random)
+    return None
 
 
 def _search_at_distance(neighborhood: Neighborhood, distance: float, random: np.random.Generator) -> LowerPoint | None:
     """Search for a clearly lower feasible point, by comparing directions at one relative `distance` from the point.
 
     The best of some random directions get a line search. If that fails in a small problem, SLSQP optimizes the
-    direction.
-
-    Return the lower point, or None.
+    direction within two hyperplanes.
     """
     is_small = len(neighborhood.x) <= MAX_DENSE_VARIABLES
     if is_small:
@@ -85,9 +72,6 @@ def _search_at_distance(neighborhood: Neighborhood, distance: float, random: np.
 
     directions = [direction for direction in _draw_directions(neighborhood, scales, random) if direction.any()]
     changes = np.array([_feasible_change(neighborhood, direction, distance) for direction in directions])
-
-    # If the point lies slightly beside a kink, a step onto the kink lowers the value a little. Store the size of this
-    # effect in `neighborhood`, so that the line searches ignore such a decrease.
     _record_kink_offset_error(neighborhood, changes, distance)
 
     ranked_directions = [directions[index] for index in np.argsort(changes)]
@@ -101,9 +85,15 @@ def _search_at_distance(neighborhood: Neighborhood, distance: float, random: np.
     if not is_small or must_stay_feasible:
         return None
 
-    return _search_two_hyperplanes(
-        neighborhood, scales, random_direction=directions[0], best_direction=ranked_directions[0], distance=distance
-    )
+    # The first hyperplane meets every direction that leaves the active bounds. The second lies across the best one.
+    best_direction = ranked_directions[0]
+    hyperplanes = [(directions[0], neighborhood.inward_signs), (best_direction, np.sign(best_direction))]
+    for start, preferred_normal in hyperplanes:
+        normal = preferred_normal if preferred_normal.any() else np.sign(start)
+        optimized = _minimize_over_directions(neighborhood, scales, start, normal, distance)
+        if lower_point := _follow_if_descending(neighborhood, optimized, distance):
+            return lower_point
+    return None
 
 
 def _record_kink_offset_error(neighborhood: Neighborhood, changes: np.ndarray, distance: float) -> None:
@@ -124,44 +114,18 @@ def _follow_if_descending(neighborhood: Neighborhood, direction: np.ndarray, dis
     return FeasibleRay(neighborhood, direction).follow_descent() if is_descent else None
 
 
-def _search_two_hyperplanes(
-    neighborhood: Neighborhood,
-    units: np.ndarray,
-    random_direction: np.ndarray,
-    best_direction: np.ndarray,
-    distance: float,
-) -> LowerPoint | None:
-    """Optimize the direction of descent within two hyperplanes, and return a clearly lower point or None.
-
-    The first hyperplane passes through `random_direction`, and meets every direction that leaves the active bounds.
-    The second hyperplane lies across `best_direction`. Directions are compared at the relative `distance`.
-    """
-
-    def change_along(direction: np.ndarray) -> float:
-        return _feasible_change(neighborhood, direction, distance)
-
-    hyperplanes = [(random_direction, neighborhood.inward_signs), (best_direction, np.sign(best_direction))]
-    for start, preferred_normal in hyperplanes:
-        normal = preferred_normal if preferred_normal.any() else np.sign(start)
-        iterates = _minimize_over_directions(neighborhood, units, start, normal, distance)
-        if lower_point := _follow_if_descending(neighborhood, min(iterates, key=change_along), distance):
-            return lower_point
-    return None
-
-
 def _choose_distance(neighborhood: Neighborhood, random: np.random.Generator) -> float:
     """Return the shortest candidate distance at which the point and the value both change well beyond their errors.
 
     The change is measured along one random ray. The longest candidate is the fallback.
     """
     ray = FeasibleRay(neighborhood, neighborhood.draw_direction(random))
-    value_error = neighborhood.value_rounding_error + neighborhood.value_noise
+    value_error = neighborhood.value_error
     *shorter_distances, longest_distance = _CANDIDATE_DISTANCES
     for distance in shorter_distances:
         if distance < neighborhood.relative_rounding_error:
             continue
-        change = neighborhood.value_change_at(ray.point_in_bounds(distance))
-        is_lost_in_error = abs(change) <= _MIN_CHANGE_TO_ERROR * value_error
+        is_lost_in_error = abs(ray.change_at(distance)) <= _MIN_CHANGE_TO_ERROR * value_error
         if not is_lost_in_error:
             return distance
     return longest_distance
@@ -174,25 +138,18 @@ def _balance_lengths(neighborhood: Neighborhood, distance: float) -> np.ndarray:
     the value is the target. The scales of the variables with larger changes are reduced to meet the target.
     """
     scales = neighborhood.length_scales
-    is_at_bound = neighborhood.inward_signs != 0
-    signs = np.where(is_at_bound, neighborhood.inward_signs, 1)
-    axis_rays = [FeasibleRay(neighborhood, direction) for direction in np.diag(signs * scales)]
+    axis_rays = [FeasibleRay(neighborhood, direction) for direction in np.diag(neighborhood.turn_inward(1) * scales)]
 
-    def measure_changes(trial_distance: float) -> np.ndarray:
-        points = [ray.point_in_bounds(trial_distance) for ray in axis_rays]
-        return np.abs([neighborhood.value_change_at(point) for point in points])
-
-    changes = measure_changes(distance)
-    halfway_changes = measure_changes(distance / 2)
-    value_error = neighborhood.value_rounding_error + neighborhood.value_noise
-    is_measured = np.isfinite(changes) & (halfway_changes > _MIN_MEASURED_CHANGE_TO_ERROR * value_error)
+    changes = np.abs([ray.change_at(distance) for ray in axis_rays])
+    halfway_changes = np.abs([ray.change_at(distance / 2) for ray in axis_rays])
+    is_measured = np.isfinite(changes) & (halfway_changes > _MIN_MEASURED_CHANGE_TO_ERROR * neighborhood.value_error)
 
     # Assume change ∝ distance**exponent, and solve for the exponent. It is 1 for a slope, and 2 for a curvature.
     growth_exponents = np.clip(np.log2(changes / halfway_changes), _MIN_GROWTH_ORDER, None)
     has_slope = growth_exponents < _MAX_SLOPE_ORDER
 
     # A free variable without a slope changes the value very little, so it would make the target too small.
-    may_set_target = is_measured & (is_at_bound | has_slope)
+    may_set_target = is_measured & (neighborhood.is_at_bound | has_slope)
     if not may_set_target.any():
         return scales
     target_change = changes[may_set_target].min()
@@ -214,15 +171,13 @@ def _adapt_units_to_equations(neighborhood: Neighborhood, scales: np.ndarray, di
     if constraints is None:
         return scales
 
-    is_at_bound = neighborhood.inward_signs != 0
-    is_free = ~is_at_bound
-
+    is_free = ~neighborhood.is_at_bound
     absolute_jacobian = abs(neighborhood.constraint_jacobian)
     change_by_free = absolute_jacobian @ (scales * is_free)
-    change_by_bounded = absolute_jacobian @ (scales * is_at_bound)
+    change_by_bounded = absolute_jacobian @ (scales * neighborhood.is_at_bound)
 
     # Only an equation that involves free variables can be balanced.
-    is_equation = constraints.lower_limits == constraints.upper_limits  # Its lower and upper limits are equal.
+    is_equation = constraints.lower_limits == constraints.upper_limits
     can_balance = is_equation & (change_by_free > 0) & np.isfinite(change_by_free + change_by_bounded)
     ratios = change_by_bounded[can_balance] / change_by_free[can_balance]
     imbalance = min(np.max(ratios, initial=1), _MAX_LENGTH_RATIO)
@@ -248,13 +203,10 @@ def _draw_directions(
     - "log-normal, original scales": as the second kind, but with `neighborhood.length_scales` in place of `units`.
     """
     n = len(neighborhood.x)
-    inward_signs = neighborhood.inward_signs
-    is_at_bound = inward_signs != 0
     num_samples = min(_MIN_SAMPLES + _SAMPLES_PER_VARIABLE * n, _MAX_SAMPLES)
     kinds = itertools.cycle(["even", "log-normal", "sparse", "log-normal, original scales"])
     for kind in itertools.islice(kinds, num_samples):
-        random_signs = random.integers(2, size=n) * 2 - 1
-        signs = np.where(is_at_bound, inward_signs, random_signs)
+        signs = neighborhood.turn_inward(random.integers(2, size=n) * 2 - 1)
 
         weights = random.uniform(_MIN_EVEN_WEIGHT, 1, n)
         if kind == "sparse":
@@ -277,14 +229,12 @@ def _feasible_change(neighborhood: Neighborhood, direction: np.ndarray, distance
 
 def _minimize_over_directions(
     neighborhood: Neighborhood, scales: np.ndarray, start_direction: np.ndarray, normal: np.ndarray, distance: float
-) -> list[np.ndarray]:
-    """Minimize the objective at x + distance · d over the directions d, by SLSQP.
+) -> np.ndarray:
+    """Return the direction d that minimizes the objective at x + distance · d, by SLSQP.
 
     SLSQP works with the scaled direction z = d / `scales`. Fixed variables have the scale 0, and are left out. The
     initial guess z0 is `start_direction`, scaled to a largest entry of 1. To keep z away from 0, z is restricted to the
     hyperplane through z0 that is orthogonal to `normal`.
-
-    Return the directions of all iterates, since at a kink the last iterate may not be the best.
     """
     from scipy.optimize import Bounds
 
@@ -304,8 +254,7 @@ def _minimize_over_directions(
     def point_of(z: np.ndarray) -> np.ndarray:
         return problem.clip_to_bounds(neighborhood.x + distance * direction_of(z))
 
-    # Normalize the objective to a size of about 1. Its change along z0 may be 0, so sample a second direction too. The
-    # size is the largest change that is not NaN, or 1 if that is 0.
+    # The objective is normalized to a size of about 1. Its change along z0 may be 0, so a second direction is sampled.
     second_z = z0 * np.linspace(0, 1, len(z0))
     sample_changes = [neighborhood.value_change_at(point_of(z)) for z in (z0, second_z)]
     typical_change = float(np.nanmax(np.abs([*sample_changes, 0]))) or 1.0
@@ -317,9 +266,7 @@ def _minimize_over_directions(
 
     slsqp_constraints = [{"type": "eq", "fun": lambda z: free_normal @ (z - z0), "jac": lambda z: free_normal}]
     if problem.constraints is not None:
-        equations, inequalities = _scaled_constraints(neighborhood, distance * scales)
-        slsqp_constraints.append({"type": "eq", "fun": lambda z: equations(point_of(z))})
-        slsqp_constraints.append({"type": "ineq", "fun": lambda z: inequalities(point_of(z)) - _INEQUALITY_MARGIN})
+        slsqp_constraints += _scaled_constraints(neighborhood, distance * scales, point_of)
 
     box = Bounds(*_limits_of_directions(neighborhood, distance * scales, is_free))  # pyright: ignore[reportArgumentType]
     iterates = [z0]
@@ -334,7 +281,10 @@ def _minimize_over_directions(
             callback=iterates.append,
             options=options,
         )
-    return [direction_of(z) for z in (*iterates, result.x) if np.isfinite(z).all()]
+
+    # At a kink, the last iterate may not be the best.
+    directions = [direction_of(z) for z in (*iterates, result.x) if np.isfinite(z).all()]
+    return min(directions, key=lambda direction: _feasible_change(neighborhood, direction, distance))
 
 
 def _limits_of_directions(
@@ -352,16 +302,13 @@ def _limits_of_directions(
 
 
 def _scaled_constraints(
-    neighborhood: Neighborhood, lengths: np.ndarray
-) -> tuple[Callable[[np.ndarray], np.ndarray], Callable[[np.ndarray], np.ndarray]]:
-    """Return two functions of a point: the residuals of the equations, and the slacks of the active inequalities.
+    neighborhood: Neighborhood, lengths: np.ndarray, point_of: Callable[[np.ndarray], np.ndarray]
+) -> list[dict]:
+    """Return SLSQP's constraints on z: at `point_of(z)`, equations keep their values and active inequalities hold.
 
-    For a constraint c, the residual is c(point) − c(x), where x is `neighborhood.x`. The slack is the distance of
-    c(point) from the active limit, and is positive on the feasible side. Both are divided by the change of c when each
-    variable moves by its entry of `lengths`. NaN is replaced by a large violation.
+    Each is divided by its change when the variables move by these `lengths`. NaN counts as a large violation.
     """
-    constraints = neighborhood.problem.constraints
-    assert constraints is not None
+    constraints = neighborhood.constraints
     lower_limits, upper_limits = constraints.lower_limits, constraints.upper_limits
     values_at_x = neighborhood.constraint_values
     is_equation = lower_limits == upper_limits
@@ -371,15 +318,15 @@ def _scaled_constraints(
     signs = np.where(is_at_lower_limit, 1, -1)
     typical_changes = _measure_constraint_changes(neighborhood, lengths)
 
-    def equations(point: np.ndarray) -> np.ndarray:
-        residuals = (constraints.function.values(point) - values_at_x) / typical_changes
+    def equations(z: np.ndarray) -> np.ndarray:
+        residuals = neighborhood.constraint_changes_at(point_of(z)) / typical_changes
         return np.nan_to_num(residuals, nan=_NONFINITE_PENALTY)[is_equation]
 
-    def slacks(point: np.ndarray) -> np.ndarray:
-        distances = signs * (constraints.function.values(point) - active_limits) / typical_changes
-        return np.nan_to_num(distances, nan=-_NONFINITE_PENALTY)[is_active_inequality]
+    def slacks(z: np.ndarray) -> np.ndarray:
+        distances = signs * (constraints.function.values(point_of(z)) - active_limits) / typical_changes
+        return np.nan_to_num(distances, nan=-_NONFINITE_PENALTY)[is_active_inequality] - _INEQUALITY_MARGIN
 
-    return equations, slacks
+    return [{"type": "eq", "fun": equations}, {"type": "ineq", "fun": slacks}]
 
 
 def _measure_constraint_changes(neighborhood: Neighborhood, lengths: np.ndarray) -> np.ndarray:
@@ -387,12 +334,7 @@ def _measure_constraint_changes(neighborhood: Neighborhood, lengths: np.ndarray)
 
     The Jacobian is not used, since it may be 0 or infinite at a kink. A constraint that does not change gets 1.
     """
-    constraints = neighborhood.problem.constraints
-    assert constraints is not None
-    is_at_upper_bound = neighborhood.inward_signs < 0
-    changes_by_variable = []
-    for step in np.diag(np.where(is_at_upper_bound, -lengths, lengths)):
-        point = neighborhood.problem.clip_to_bounds(neighborhood.x + step)
-        changes_by_variable.append(np.abs(constraints.function.values(point) - neighborhood.constraint_values))
+    points = neighborhood.problem.clip_to_bounds(neighborhood.x + np.diag(neighborhood.turn_inward(1) * lengths))
+    changes_by_variable = np.abs([neighborhood.constraint_changes_at(point) for point in points])
     total_changes = np.nansum(changes_by_variable, axis=0)
     return np.where(total_changes > 0, total_changes, 1)

@@ -13,7 +13,7 @@ from ...problem.derivative_errors import bound_jacobian_error
 from ...problem.least_norm import LeastNormSolver
 from ...problem.linearization import keep_finite, linearize
 from ...problem.matrices import Matrix, dense, entries, scaled, submatrix
-from ...problem.problem import HostProblem, relative_violations_of
+from ...problem.problem import Constraints, HostProblem, relative_violations_of
 from ...rounding import SUM_ERROR_IN_EPSILONS
 from ..kkt.cones import normalize_rows
 from ..measurements import LowerPoint, Measurements
@@ -50,11 +50,7 @@ class Neighborhood:
     def __init__(
         self, problem: HostProblem, x: np.ndarray, value: float, measurements: Measurements, jacobian: Matrix | None
     ):
-        """Find the bounds that `x` is at, and choose a length scale for each variable.
-
-        `value` is the objective at `x`, and `measurements` say which decreases are excused. `jacobian` is the Jacobian
-        of the constraints at `x`, or None to compute it on demand.
-        """
+        """The `measurements` say which decreases are excused. A `jacobian` of None is computed on demand."""
         self.problem = problem
         self.x = x
         self.value = value
@@ -62,28 +58,28 @@ class Neighborhood:
         self._known_jacobian = jacobian
         self._values: dict[bytes, float] = {}  # a cache of the objective, by the bytes of the point
 
-        # The inward sign is +1 at a lower bound and −1 at an upper bound. It is 0 for a free or fixed variable.
         snapped_x, _ = snap_to_nearby_bounds(problem, x)
         is_at_lower = snapped_x == problem.lower
         is_at_upper = snapped_x == problem.upper
         self.inward_signs = np.select([is_at_lower & is_at_upper, is_at_lower, is_at_upper], [0.0, 1.0, -1.0], 0.0)
+        self.is_at_bound = self.inward_signs != 0
 
         # A variable's length scale is |xᵢ|. At 0 or at a bound, |xᵢ| is meaningless, so max(|xᵢ|, 1) is used instead.
-        # No scale may exceed the distance between the variable's bounds.
-        is_magnitude_meaningful = (np.abs(x) > _NEGLIGIBLE_VARIABLE_SIZE) & (self.inward_signs == 0)
+        is_magnitude_meaningful = (np.abs(x) > _NEGLIGIBLE_VARIABLE_SIZE) & ~self.is_at_bound
         uncapped_scales = np.where(is_magnitude_meaningful, np.abs(x), variable_sizes_of(x))
         self.length_scales = np.minimum(uncapped_scales, problem.upper - problem.lower)
 
         self.relative_rounding_error = SUM_ERROR_IN_EPSILONS * problem.machine_epsilon
         self.value_rounding_error = self.relative_rounding_error * abs(value)
+        self.kink_offset_error = 0.0  # until a search has measured it
 
-        # If `x` narrowly misses a minimum on a kink, nearby values are slightly lower than `value`. A later search
-        # stores the size of this harmless decrease here.
-        self.kink_offset_error = 0.0
+    def turn_inward(self, signs: np.ndarray | int) -> np.ndarray:
+        """Return these signs of a step, but for each variable at a bound the sign that leads away from it."""
+        return np.where(self.is_at_bound, self.inward_signs, signs)
 
     def draw_direction(self, random: np.random.Generator) -> np.ndarray:
         """Draw a direction in which all variables move at once, each by about its length and away from its bound."""
-        signs = np.where(self.inward_signs != 0, self.inward_signs, random.integers(2, size=len(self.x)) * 2 - 1)
+        signs = self.turn_inward(random.integers(2, size=len(self.x)) * 2 - 1)
         return signs * self.length_scales * random.uniform(0.5, 1, len(self.x))
 
     def value_change_at(self, point: np.ndarray) -> float:
@@ -102,19 +98,27 @@ class Neighborhood:
 
     # ---- constraints -------------------------------------------------------------------------------
 
+    @property
+    def constraints(self) -> Constraints:
+        """The constraints, for the callers that know that there are some."""
+        assert self.problem.constraints is not None
+        return self.problem.constraints
+
     @functools.cached_property
     def constraint_values(self) -> np.ndarray:
         """The values of the constraints at `x`."""
-        assert self.problem.constraints is not None
-        return self.problem.constraints.function.values(self.x)
+        return self.constraints.function.values(self.x)
+
+    def constraint_changes_at(self, point: np.ndarray) -> np.ndarray:
+        """Return c(point) − c(x)."""
+        return self.constraints.function.values(point) - self.constraint_values
 
     @functools.cached_property
     def constraint_jacobian(self) -> Matrix:
         """The Jacobian of the constraints at `x`. At a kink it is only a guess."""
-        assert self.problem.constraints is not None
-        if self._known_jacobian is not None:
-            return self._known_jacobian
-        return self.problem.constraints.function.jacobian(self.x)
+        if self.problem.constraints is None:
+            return np.zeros((0, len(self.x)))
+        return self.constraints.function.jacobian(self.x) if self._known_jacobian is None else self._known_jacobian
 
     @functools.cached_property
     def constraint_rounding_errors(self) -> np.ndarray:
@@ -125,24 +129,17 @@ class Neighborhood:
     @functools.cached_property
     def is_constraint_active(self) -> np.ndarray:
         """The mask of the constraints that are at a limit, or nearly so."""
-        constraints = self.problem.constraints
-        assert constraints is not None
-        slack = np.minimum(
-            np.abs(self.constraint_values - constraints.lower_limits),
-            np.abs(self.constraint_values - constraints.upper_limits),
-        )
+        to_lower = np.abs(self.constraint_values - self.constraints.lower_limits)
+        to_upper = np.abs(self.constraint_values - self.constraints.upper_limits)
+        slack = np.minimum(to_lower, to_upper)
         return ~(relative_violations_of(slack, self.constraint_jacobian, self.x) > _NEARLY_ACTIVE_GAP)
 
     def violation_at(self, point: np.ndarray) -> np.ndarray:
         """Return the signed violation of each constraint. One that `x` violates slightly may stay so."""
-        constraints = self.problem.constraints
-        assert constraints is not None
-        rows = constraints.function.values(point)
-        return rows - np.clip(
-            rows,
-            np.minimum(constraints.lower_limits, self.constraint_values),
-            np.maximum(constraints.upper_limits, self.constraint_values),
-        )
+        values = self.constraints.function.values(point)
+        lower_limits = np.minimum(self.constraints.lower_limits, self.constraint_values)
+        upper_limits = np.maximum(self.constraints.upper_limits, self.constraint_values)
+        return values - np.clip(values, lower_limits, upper_limits)
 
     @functools.cached_property
     def multipliers(self) -> np.ndarray:
@@ -160,8 +157,7 @@ class Neighborhood:
         decrease = -self.value_change_at(point)
         tolerated_decrease = CLEAR_DECREASE_FACTOR * self._measurements.tolerance * abs(self.value)
         cheap_threshold = tolerated_decrease + self.value_rounding_error + self.kink_offset_error
-        may_be_clearly_lower = decrease > cheap_threshold
-        if not may_be_clearly_lower:  # The costlier terms below could only raise the threshold.
+        if not decrease > cheap_threshold:  # The costlier terms below could only raise the threshold.
             return False
 
         threshold = cheap_threshold + self.gain_from_constraints(point) + self._gain_from_gradient(point)
@@ -204,10 +200,9 @@ class Neighborhood:
         Repeated constraints are still linearly dependent there, but those that only touch at `x` are not.
         """
         problem = self.problem
-        assert problem.constraints is not None
         factor = max(_FAR_STEP_FACTOR, _MIN_FAR_DISTANCE / self._relative_distance_to(point))
         far_point = problem.clip_to_bounds(self.x + factor * (point - self.x))
-        jacobian = keep_finite(dense(problem.constraints.function.jacobian(far_point)))
+        jacobian = keep_finite(dense(self.constraints.function.jacobian(far_point)))
         block = normalize_rows(jacobian[rows] * self.length_scales)[:, columns]
         return int(np.sum(np.linalg.svdvals(block) > default_tolerance(problem.machine_epsilon)))
 
@@ -219,11 +214,9 @@ class Neighborhood:
 
         A solver ends slightly inside of the constraints. To first order, moving gains λᵀ(c(point) − c(x)).
         """
-        constraints = self.problem.constraints
-        if constraints is None:
+        if self.problem.constraints is None:
             return 0.0
-        constraint_changes = constraints.function.values(point) - self.constraint_values
-        gain = max(float(self.multipliers @ constraint_changes), 0)
+        gain = max(float(self.multipliers @ self.constraint_changes_at(point)), 0)
         return gain + float(np.abs(self.multipliers) @ self.constraint_rounding_errors)
 
     def _gain_from_gradient(self, point: np.ndarray) -> float:
@@ -240,12 +233,21 @@ class Neighborhood:
 
         # Exact derivatives need no estimate of the noise, but a value near 0 may be a difference of large terms.
         if function.is_smooth and not function.uses_differences and not noise:
-
-            def evaluate(point: np.ndarray) -> np.ndarray:
-                return np.array([self.value_change_at(point)])
-
-            noise = estimate_noise(evaluate, self.x, np.zeros(1), problem.lower, problem.upper)
+            noise = self.measure_noise(self.x, change=0.0)
         return 10 * noise
+
+    def measure_noise(self, center: np.ndarray, change: float) -> float:
+        """Return the scatter of the values around a point `center`, where f(center) − f(x) is this `change`."""
+
+        def evaluate(point: np.ndarray) -> np.ndarray:
+            return np.array([self.value_change_at(point)])
+
+        return estimate_noise(evaluate, center, np.array([change]), self.problem.lower, self.problem.upper)
+
+    @property
+    def value_error(self) -> float:
+        """The rounding error of the value plus its noise."""
+        return self.value_rounding_error + self.value_noise
 
 
 class FeasibleRay:
@@ -261,6 +263,10 @@ class FeasibleRay:
     def point_in_bounds(self, distance: float) -> np.ndarray:
         """Return the point at a distance, within the bounds but whatever the constraints."""
         return self.neighborhood.problem.clip_to_bounds(self._path(distance))
+
+    def change_at(self, distance: float) -> float:
+        """Return the change of the value from x to that point."""
+        return self.neighborhood.value_change_at(self.point_in_bounds(distance))
 
     def feasible_point(self, distance: float) -> np.ndarray | None:
         """Return the point at `distance` along this ray, projected onto the constraints, or None if that fails.
@@ -300,8 +306,7 @@ class FeasibleRay:
     @functools.cached_property
     def _variable_weights(self) -> np.ndarray:
         """The lengths in which a chord step is shortest. A variable at a bound has only its move along the ray."""
-        neighborhood = self.neighborhood
-        return np.maximum(np.abs(self.direction), neighborhood.length_scales * (neighborhood.inward_signs == 0))
+        return np.maximum(np.abs(self.direction), self.neighborhood.length_scales * ~self.neighborhood.is_at_bound)
 
     @functools.cached_property
     def _typical_constraint_changes(self) -> np.ndarray:
@@ -334,8 +339,7 @@ class FeasibleRay:
             if distance > _NEAR_DISTANCE:
                 if lowest_point is None or not is_still_falling:
                     break
-                is_already_clearly_lower = neighborhood.is_clearly_lower(lowest_point)
-                if is_already_clearly_lower:
+                if neighborhood.is_clearly_lower(lowest_point):
                     break
 
             point = self.feasible_point(distance)
@@ -345,14 +349,7 @@ class FeasibleRay:
                 continue
 
             change = neighborhood.value_change_at(point)
-            value_error = (
-                neighborhood.value_rounding_error
-                + neighborhood.value_noise
-                + neighborhood.relative_rounding_error * abs(lowest_change)
-            )
-
-            # A rise must also exceed `kink_offset_error`, the change that comes from the origin narrowly missing a
-            # kink.
+            value_error = neighborhood.value_error + neighborhood.relative_rounding_error * abs(lowest_change)
             has_risen = change > lowest_change + value_error + neighborhood.kink_offset_error
             if has_risen:
                 break

@@ -82,41 +82,28 @@ def find_plateau(
     underflow_level = np.finfo(problem.dtype).tiny ** 0.5
     value_error = _VALUE_ERROR_IN_EPSILONS * problem.machine_epsilon * abs(value) + underflow_level
 
-    if not was_marked_as_plateau and not _is_constant_nearby(problem, x, value, directions, value_error):
+    nearby_points = (problem.clip_to_bounds(x + _PLATEAU_PROBE_DISTANCE * direction) for direction in directions)
+    is_level = (abs(problem.objective.value(point) - value) <= value_error for point in nearby_points)
+    if not was_marked_as_plateau and not all(is_level):
         return None
 
     # The point is on a plateau. Look far away for a lower value, and for any sign that the objective varies at all.
-    far_points = _list_far_points(problem, x, directions)
+    toward_origin = [x / 2, x / 10, 0 * x]
+    outward = [x + distance * direction for distance in _EDGE_SEARCH_DISTANCES for direction in directions]
+    far_points = [problem.clip_to_bounds(point) for point in toward_origin + outward]
     changes = np.nan_to_num([problem.objective.value(point) - value for point in far_points], nan=np.inf)
     lowest = int(np.argmin(changes))
-    is_constant_everywhere = bool(np.all(changes <= value_error))
-    seeks_feasibility = is_constant_everywhere and _may_be_feasibility_problem(
-        problem, value, run.start, measurements.tolerance
-    )
     if changes[lowest] < -value_error:
         return _ON_PLATEAU._replace(lower_point=LowerPoint(far_points[lowest], -float(changes[lowest])))
 
-    # A run that has fallen to 0 has succeeded. If an earlier test has blamed the plateau, blame instead the kink that
-    # may lie at the plateau's edge. The field `obstacle` names what has prevented a verdict.
+    # A run that has fallen to 0 has succeeded, so only a kink at the plateau's edge can be to blame.
     has_fallen_to_zero = value == 0 and run.first_value > 0
     if has_fallen_to_zero and was_marked_as_plateau:
         return finding._replace(reason=_ZERO_PLATEAU_REASON, obstacle="kink")
-    return finding if has_fallen_to_zero or seeks_feasibility else _ON_PLATEAU
-
-
-def _is_constant_nearby(
-    problem: HostProblem, x: np.ndarray, value: float, directions: np.ndarray, value_error: float
-) -> bool:
-    """Return whether the objective stays within `value_error` of its `value` after a short step in each direction."""
-    clipped_points = (problem.clip_to_bounds(x + _PLATEAU_PROBE_DISTANCE * direction) for direction in directions)
-    return all(abs(problem.objective.value(point) - value) <= value_error for point in clipped_points)
-
-
-def _list_far_points(problem: HostProblem, x: np.ndarray, directions: np.ndarray) -> list[np.ndarray]:
-    """List points that may lie beyond the edge of a plateau around `x`. All points are clipped to the bounds."""
-    toward_origin = [x / 2, x / 10, 0 * x]
-    outward = [x + distance * direction for distance in _EDGE_SEARCH_DISTANCES for direction in directions]
-    return [problem.clip_to_bounds(point) for point in toward_origin + outward]
+    is_constant_everywhere = np.all(changes <= value_error)
+    if is_constant_everywhere and _may_be_feasibility_problem(problem, value, run.start, measurements.tolerance):
+        return finding
+    return finding if has_fallen_to_zero else _ON_PLATEAU
 
 
 def _may_be_feasibility_problem(problem: HostProblem, value: float, start: np.ndarray | None, tolerance: float) -> bool:

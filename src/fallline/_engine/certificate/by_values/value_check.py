@@ -79,8 +79,8 @@ def _is_gradient_contradicted(
     gradient = problem.objective.gradient(x)
     neighborhood = Neighborhood(problem, x, measurements.value, measurements, jacobian=None)
     ray = FeasibleRay(neighborhood, -gradient / np.max(np.abs(gradient)))
-    changes = (neighborhood.value_change_at(ray.point_in_bounds(distance)) for distance in PROBE_DISTANCES)
-    return all(change >= 0 for change in changes) and not is_differentiable_along(ray, gradient)
+    never_falls = all(ray.change_at(distance) >= 0 for distance in PROBE_DISTANCES)
+    return never_falls and not is_differentiable_along(ray, gradient)
 
 
 def _agrees_with_plain_calls(problem: HostProblem, x: np.ndarray) -> bool:
@@ -119,28 +119,24 @@ def _search_around(
 
     if has_tested_kinks:
         rays = [FeasibleRay(neighborhood, neighborhood.draw_direction(random)) for _ in range(_NUM_RAYS_ON_KINKS)]
-        are_derivatives_trusted = True
-        has_untested_faces = False
-    else:
-        gradient = problem.objective.gradient(x) if model is None else model.objective_gradient
+        lower_point = _probe_rays(rays)
+        return finding if lower_point is None else _refute_minimum(x, lower_point)
 
-        generic_direction, direction_off_bounds = _draw_two_directions(neighborhood, gradient, random)
-        ray_off_bounds = FeasibleRay(neighborhood, direction_off_bounds)
-        rays = [FeasibleRay(neighborhood, generic_direction), ray_off_bounds]
-        is_differentiable = all(is_differentiable_along(ray, gradient) for ray in rays)
+    gradient = problem.objective.gradient(x) if model is None else model.objective_gradient
+    generic_direction, direction_off_bounds = _draw_two_directions(neighborhood, gradient, random)
+    ray_off_bounds = FeasibleRay(neighborhood, direction_off_bounds)
+    rays = [FeasibleRay(neighborhood, generic_direction), ray_off_bounds]
+    is_differentiable = all(is_differentiable_along(ray, gradient) for ray in rays)
+    are_derivatives_trusted = is_differentiable and not _is_degenerate_corner(ray_off_bounds, gradient)
 
-        # Where bounds meet, a slope into the feasible region may be so small that higher-order terms overturn it.
-        are_derivatives_trusted = is_differentiable and not _is_degenerate_corner(ray_off_bounds, gradient)
+    faces = search_faces(neighborhood, gradient, measurements, random)
+    if faces.lower_point is not None:
+        return _refute_minimum(x, faces.lower_point)
+    are_derivatives_trusted &= not faces.has_kinks
 
-        faces = search_faces(neighborhood, gradient, measurements, random)
-        if faces.lower_point is not None:
-            return _refute_minimum(x, faces.lower_point)
-        are_derivatives_trusted &= not faces.has_kinks
-        has_untested_faces = not faces.is_complete
-
-    better_point = _probe_rays(rays) if are_derivatives_trusted else search_descent_directions(neighborhood, random)
-    if better_point is not None:
-        return _refute_minimum(x, better_point)
+    lower_point = _probe_rays(rays) if are_derivatives_trusted else search_descent_directions(neighborhood, random)
+    if lower_point is not None:
+        return _refute_minimum(x, lower_point)
 
     # Nothing lower was found. Without trusted derivatives, the certificate must say that it rests on the search.
     if not are_derivatives_trusted:
@@ -148,7 +144,7 @@ def _search_around(
             reason = f"the function has no derivative here, and {len(x)} variables are too many to search"
             return Finding(Shape.UNKNOWN, reason, obstacle="kink")
         finding = finding._replace(reason=f"{finding.reason}; {_SEARCH_NOTE}")
-    if has_untested_faces and finding.shape is Shape.RISES:
+    if not faces.is_complete and finding.shape is Shape.RISES:
         return Finding(Shape.FLAT, f"{finding.reason}; {_UNTESTED_FACES_NOTE}", obstacle="corner")
     return finding
 
@@ -163,7 +159,7 @@ def _draw_two_directions(
     plain = neighborhood.draw_direction(random)
     balanced = neighborhood.draw_direction(random)
     if np.count_nonzero(neighborhood.inward_signs) > 1:
-        balanced *= neighborhood.inward_signs != 0
+        balanced *= neighborhood.is_at_bound
     rises_off_bounds = np.abs(gradient * balanced * neighborhood.inward_signs)
     return [plain, balanced / find_shortening_ratios(rises_off_bounds)]
 
@@ -178,8 +174,7 @@ def _is_degenerate_corner(ray: FeasibleRay, gradient: np.ndarray) -> bool:
     Only small problems with finite differences are tested.
     """
     neighborhood = ray.neighborhood
-    is_at_bound = neighborhood.inward_signs != 0
-    is_corner = np.count_nonzero(is_at_bound) > 1
+    is_corner = np.count_nonzero(neighborhood.is_at_bound) > 1
     is_small = len(neighborhood.x) <= MAX_DENSE_VARIABLES
     if not (is_corner and is_small and neighborhood.problem.objective.function.uses_differences):
         return False

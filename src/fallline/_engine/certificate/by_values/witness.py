@@ -7,7 +7,6 @@ from collections.abc import Callable
 
 import numpy as np
 
-from ....core.objectives._differences import estimate_noise
 from ...problem.active_set import variable_sizes_of
 from ...problem.linearization import Linearization
 from ...problem.problem import HostProblem
@@ -56,8 +55,7 @@ def has_witness(problem: HostProblem, point: Linearization, measurements: Measur
 
     # Rounding moves the points off the ray, which can raise the value.
     rounded_x = problem.clip_to_bounds(point.x * (1 + problem.machine_epsilon))
-    value_error = neighborhood.value_rounding_error + neighborhood.value_noise
-    value_error += _ERROR_MARGIN * np.nan_to_num(abs(neighborhood.value_change_at(rounded_x)))
+    value_error = neighborhood.value_error + _ERROR_MARGIN * np.nan_to_num(abs(neighborhood.value_change_at(rounded_x)))
 
     # At a saddle, a change counts only if it is twice what the small remaining gradient can cause.
     is_saddle = measurements.on_face.shape is Shape.CURVES_DOWN
@@ -117,11 +115,7 @@ def _is_certainly_lower(neighborhood: Neighborhood, origin: Linearization, x: np
     """Return whether f(origin) − f(x) exceeds the errors of f at both points. Those at `x` may be far larger."""
     if not neighborhood.is_clearly_lower(x):
         return False
-    problem = neighborhood.problem
-
-    def change_at(point: np.ndarray) -> np.ndarray:
-        return np.array([neighborhood.value_change_at(point)])
-
-    noise_at_x = estimate_noise(change_at, x, change_at(x), problem.lower, problem.upper)
-    rounding_error = problem.machine_epsilon * np.abs(origin.gradient) @ (np.abs(origin.x) + np.abs(x))
-    return bool(-neighborhood.value_change_at(x) > _ERROR_MARGIN * (noise_at_x + rounding_error))
+    change = neighborhood.value_change_at(x)
+    noise_at_x = neighborhood.measure_noise(x, change)
+    rounding_error = neighborhood.problem.machine_epsilon * np.abs(origin.gradient) @ (np.abs(origin.x) + np.abs(x))
+    return bool(-change > _ERROR_MARGIN * (noise_at_x + rounding_error))
