@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ...problem.active_set import ActiveSetModel, max_absolute_row_sum, variable_sizes_of
+from ...problem.active_set import ActiveSetModel, max_absolute_row_sum
 from ...problem.differences import Numerical
 from ...problem.factor import Factor
 from ...problem.functions import MAX_DENSE_VARIABLES
@@ -26,13 +26,7 @@ from ..rule import (
     is_step_short,
     length_scales,
 )
-from .hessian_fields import (
-    EIGENVALUE_ERROR_MARGIN,
-    hessian_in_user_variables,
-    record_curvature_bound,
-    record_eigenvalue_bound,
-    record_hessian,
-)
+from .hessian_fields import EIGENVALUE_ERROR_MARGIN, hessian_in_user_variables, record_curvature_bound, record_hessian
 from .model_values import NOISE_MARGIN_FOR_SEARCHES, cancellation_over, find_lowest_point, rises_as_predicted
 
 __all__ = ["FactorizationEvidence", "measure_feasibility"]
@@ -111,12 +105,9 @@ class FactorizationEvidence(Evidence):
         )
         self.lower_point: LowerPoint | None = None
 
-        # `classify_curvature` sets a positive lower bound on the curvature, if it can prove one. It then also sets the
-        # direction of least curvature, unless the active constraints leave no direction.
-        self._proved_curvature = 0.0
-        self._lowest_direction: np.ndarray | None = None
-
-        # `classify_curvature` also estimates these two errors of the objective's value.
+        # `classify_curvature` sets these.
+        self._proved_curvature = 0.0  # a positive lower bound, if there is one
+        self._lowest_direction: np.ndarray | None = None  # with that bound, unless the point is a vertex
         self._value_noise = 0.0
         self._error_from_rounding_x = 0.0
 
@@ -146,8 +137,6 @@ class FactorizationEvidence(Evidence):
 
         The factorization of the scaled Hessian plus shift · I succeeds only if this matrix is positive definite along
         the active constraints. The successful factorization is kept in `self._factor`.
-
-        Return the sign, or a `Finding` if the sign cannot be determined.
         """
         model = self.model
         measurements = self.measurements
@@ -171,19 +160,17 @@ class FactorizationEvidence(Evidence):
         error_allowance = EIGENVALUE_ERROR_MARGIN * model.eigenvalue_error
         max_flat_shift = self.curvature_tolerance + error_allowance
         tiny_shift = min(_TINY_CURVATURE + error_allowance, max_flat_shift)
-        twice_max_flat_shift = 2 * max_flat_shift
         factor = model.factorize_shifted(tiny_shift) or model.factorize_shifted(max_flat_shift)
         if factor is not None:
-            # Rounding errors can let a factorization succeed wrongly. So verify the result, with a factor of 2 to
-            # spare.
-            if not model.proves_curvature_above(-twice_max_flat_shift):
+            # Rounding errors can let a factorization succeed wrongly, so it is verified with a factor of 2 to spare.
+            if not model.proves_curvature_above(-2 * max_flat_shift):
                 return Finding(Shape.UNKNOWN, "the factorization of the Hessian is too inexact for a verdict")
             self._factor = factor
             measurements.lower = -(measurements.curvature_tolerance or 0.0)
             return CurvatureSign.FLAT
 
         # The curvature is negative. Double the shift until a factorization exists, which then yields the direction.
-        shift = twice_max_flat_shift
+        shift = 2 * max_flat_shift
         while shift <= _MAX_SHIFT:
             factor = model.factorize_shifted(shift)
             if factor is not None:
@@ -218,45 +205,28 @@ class FactorizationEvidence(Evidence):
 
         # If the direction is not tangent to the active constraints, no tangent exists: the point is a vertex. There any
         # lower bound on the curvature holds, so a typical value serves as the candidate.
-        direction, estimated_curvature = model.estimate_min_curvature(factor)
+        direction, estimate = model.estimate_min_curvature(factor)
         has_active_constraints = model.num_active > 0
         is_vertex = has_active_constraints and np.linalg.norm(model.jacobian @ direction) > _MAX_TANGENT_RESIDUAL
-        candidate_bounds = (
-            [_TYPICAL_CURVATURE] if is_vertex else [estimated_curvature / divisor for divisor in _ESTIMATE_DIVISORS]
-        )
-        curvature_bound = self._find_provable_bound(candidate_bounds)
+        candidates = [_TYPICAL_CURVATURE] if is_vertex else [estimate / divisor for divisor in _ESTIMATE_DIVISORS]
+        above_errors = [bound for bound in candidates if bound > 2 * model.eigenvalue_error]
+        curvature_bound = next(filter(model.proves_curvature_above, above_errors), None)
         if curvature_bound is None:
             return False
 
         self._factor = factor
         self._proved_curvature = curvature_bound - model.eigenvalue_error
-        self._lowest_direction = None if is_vertex else direction
 
-        # Inexact multipliers can turn a curvature of 0 into a tiny positive one. So undo the assignments above if the
-        # bound is tiny and Newton's method has not converged: its step still lowers the value, or is long.
+        # Inexact multipliers can turn a curvature of 0 into a tiny positive one, until Newton's method has converged.
         may_be_spurious = has_active_constraints and curvature_bound < _TINY_CURVATURE
         if may_be_spurious and (self._has_significant_gain() or not self._is_newton_step_short()):
-            self._withdraw_curvature_bound()
+            self._proved_curvature = 0.0
+            del self._newton_step  # The cached step belongs to this factorization.
             return False
 
+        self._lowest_direction = None if is_vertex else direction
         record_curvature_bound(self.measurements, model, self._proved_curvature, self._lowest_direction)
         return True
-
-    def _find_provable_bound(self, candidates: list[float]) -> float | None:
-        """Return the first candidate that is a proved lower bound on the curvature, or None.
-
-        A candidate must be more than twice the error of the Hessian's eigenvalues.
-        """
-        for bound in candidates:
-            if bound > 2 * self.model.eigenvalue_error and self.model.proves_curvature_above(bound):
-                return bound
-        return None
-
-    def _withdraw_curvature_bound(self) -> None:
-        """Forget the positive bound on the curvature, and the Newton step that was computed with its factorization."""
-        self._proved_curvature = 0.0
-        self._lowest_direction = None
-        del self._newton_step  # Deleting a cached property clears its cache.
 
     def _is_newton_step_short(self) -> bool:
         """Return whether Newton's step is small beside each variable."""
@@ -319,8 +289,6 @@ class FactorizationEvidence(Evidence):
         length of the step decides instead.
         """
         model = self.model
-
-        # Accept if both the step and the value are negligible.
         step_sizes = np.abs(self._newton_step.change)
         if np.max(step_sizes) <= _NEGLIGIBLE_STEP and abs(model.value) <= NEGLIGIBLE_VALUE:
             return True
@@ -342,8 +310,6 @@ class FactorizationEvidence(Evidence):
         if not self._is_positive_definite or has_mixed_coordinates:
             return False
 
-        # Accept if the region where the quadratic model is below the current value is small, and the Hessian hardly
-        # changes along the step.
         if not self._is_sublevel_set_small(step_tolerance):
             return False
         return self._relative_hessian_change <= _MAX_HESSIAN_CHANGE_NEAR_ZERO
@@ -382,13 +348,10 @@ class FactorizationEvidence(Evidence):
     def _check_decrease_with_singular_hessian(self) -> Finding | None:
         """Return a finding if the value can still fall at a point whose Hessian is singular, and otherwise None.
 
-        Newton's step then comes from a regularized Hessian, and the decrease ("gain") that it predicts is unreliable.
-        In doubtful cases, `_search_for_gain` measures the true decrease by a line search along the step.
+        Newton's step then comes from a regularized Hessian, so in doubtful cases a line search tests its prediction.
         """
         model = self.model
         step, _, predicted_decrease = self._newton_step
-        # Dividing the step by this length gives a step that changes some variable by its own size.
-        relative_length = float(np.max(np.abs(step) / variable_sizes_of(model.x)))
 
         # If the value itself is below its noise, finite differences predict a gain that does not exist.
         is_value_in_noise = abs(model.value) < self.problem.objective.noise(model.x)
@@ -396,25 +359,20 @@ class FactorizationEvidence(Evidence):
         is_prediction_noise = is_value_in_noise and has_inexact_gradient
         if not self._has_significant_gain() or is_prediction_noise:
             # Case 1: no real decrease is predicted. But regularization shortens the step, so try longer steps.
-            may_fall_further = relative_length > 0 and not self.meets_lower_bound()
-            return self._search_for_gain(step / relative_length) if may_fall_further else None
+            return self._search_along(step) if np.abs(step).max() > 0 and not self.meets_lower_bound() else None
 
         # Case 2: finite differences predict a decrease. Their error may be the cause, so a line search must confirm it.
         if has_inexact_gradient and step.any():
-            if finding := self._search_for_gain(step / relative_length):
-                return finding
             reason = "differences show a slope, but no value along it is lower: a kink, or the edge of a plateau"
-            return Finding(Shape.UNKNOWN, reason, obstacle="kink")
+            return self._search_along(step) or Finding(Shape.UNKNOWN, reason, obstacle="kink")
 
         # Case 3: the predicted decrease can be trusted.
         return self._report_gain(predicted_decrease)
 
-    def _search_for_gain(self, longest_step: np.ndarray) -> Finding | None:
-        """Try fractions of `longest_step`. Return "not stationary" if the value falls significantly, and else None."""
-        self.lower_point = self._find_lower_point([longest_step], self.tolerance)
-        if self.lower_point is None:
-            return None
-        return self._report_gain(self.lower_point.decrease)
+    def _search_along(self, step: np.ndarray) -> Finding | None:
+        """Return "not stationary" if the value falls significantly in the direction of a step, and else None."""
+        self.lower_point = self._find_lower_point([step], self.tolerance)
+        return None if self.lower_point is None else self._report_gain(self.lower_point.decrease)
 
     def _report_gain(self, gain: float) -> Finding:
         """Return the finding for a point from which the value can still fall by `gain`."""
@@ -451,21 +409,18 @@ class FactorizationEvidence(Evidence):
 
     def check_remaining_distance(self) -> Finding | None:
         """Return "not stationary" unless Newton's step is short beside each variable."""
-        if is_step_short(self._newton_step.change, self.model.x, self.tolerance):
+        if self._is_newton_step_short():
             return None
-        reason = (
-            f"the gradient is small, but a variable is still wrong by {np.max(np.abs(self._newton_step.change)):.1e}"
-        )
+        longest = np.max(np.abs(self._newton_step.change))
+        reason = f"the gradient is small, but a variable is still wrong by {longest:.1e}"
         return Finding(Shape.SLOPED, f"{reason}: keep minimizing; there may be no minimum")
 
     @property
     def _newton_step_plus_rounding(self) -> np.ndarray:
         """Newton's step, lengthened by the rounding of the point."""
-        model = self.model
         change = self._newton_step.change
-        return (
-            change + 10 * self.problem.machine_epsilon * np.abs(model.x) * np.where(change < 0, -1, 1) * model.is_free
-        )
+        rounding_errors = 10 * self.problem.machine_epsilon * np.abs(self.model.x) * self.model.is_free
+        return change + np.where(change < 0, -rounding_errors, rounding_errors)
 
     @functools.cached_property
     def _relative_hessian_change(self) -> float:
@@ -489,10 +444,9 @@ class FactorizationEvidence(Evidence):
         """
         if not self._is_positive_definite or finding.shape is Shape.AT_LOWER_BOUND:
             return finding
-        direction = self._lowest_direction  # None if the active constraints fix all variables (a vertex)
-        if direction is not None and not rises_as_predicted(
-            self.model, self._factor, direction, self._choose_target_rises()
-        ):
+        direction = self._lowest_direction
+        target_rises = self._choose_target_rises()
+        if direction is not None and not rises_as_predicted(self.model, self._factor, direction, target_rises):
             reason = "the values around the point do not rise as the derivatives say: it may be a kink"
             return Finding(Shape.UNKNOWN, reason, obstacle="kink")
         if finding.shape is not Shape.RISES:
@@ -527,10 +481,10 @@ class FactorizationEvidence(Evidence):
 
         has_exact_eigenvalues = model.num_free <= MAX_DENSE_VARIABLES
         if has_exact_eigenvalues:
-            record_eigenvalue_bound(measurements)
+            least_eigenvalue = measurements.rayleigh or 0.0
+            measurements.lower = least_eigenvalue - (measurements.residual or 0.0) - measurements.product_error
 
         # A saddle needs an accurate direction, and thus more iterations. Elsewhere any direction of descent will do.
-        # The iterations use the stored factorization, in the scaled variables of the quadratic `model`.
         is_stationary = not self._has_significant_gain()
         if is_stationary:
             scaled_direction, scaled_curvature = model.estimate_min_curvature(self._factor, _SADDLE_ITERATIONS)
@@ -541,13 +495,11 @@ class FactorizationEvidence(Evidence):
         measurements.rayleigh = curvature  # the Rayleigh quotient of the direction, in the user's units
         measurements.curvature_tolerance = self.curvature_tolerance / float(direction @ direction)
 
-        # Scale the direction so that the variable that moves most does so by its own size.
-        direction /= np.max(np.abs(direction) / variable_sizes_of(model.x))
         if scaled_curvature < 0:
             self.lower_point = self._find_lower_point([direction, -direction], tolerance=0.0)
         has_lower_value = self.lower_point is not None
 
-        if not self._has_significant_gain():
+        if is_stationary:
             return CurvatureDescent(curvature, has_lower_value)
         predicted_decrease = self._newton_step.predicted_decrease
         reason = f"negative curvature, and the value can fall by {predicted_decrease:.1e}: keep minimizing"
@@ -558,10 +510,8 @@ class FactorizationEvidence(Evidence):
 
         The decrease must exceed `tolerance` · |value| plus the errors of the value.
         """
-        model = self.model
-        problem = self.problem
-
+        value = self.model.value
         noise_allowance = NOISE_MARGIN_FOR_SEARCHES * self._value_noise
-        merit_to_beat = model.value - tolerance * abs(model.value) - noise_allowance - self._error_from_rounding_x
-        best_point = find_lowest_point(model, self._factor, directions, merit_to_beat)
-        return None if best_point is None else LowerPoint(best_point, model.value - problem.objective.value(best_point))
+        merit_to_beat = value - tolerance * abs(value) - noise_allowance - self._error_from_rounding_x
+        x = find_lowest_point(self.model, self._factor, directions, merit_to_beat)
+        return None if x is None else LowerPoint(x, value - self.problem.objective.value(x))

@@ -14,13 +14,7 @@ from ...problem.functions import MAX_DENSE_VARIABLES
 from ...problem.matrices import Matrix, dense
 from ..measurements import Measurements
 
-__all__ = [
-    "EIGENVALUE_ERROR_MARGIN",
-    "hessian_in_user_variables",
-    "record_curvature_bound",
-    "record_eigenvalue_bound",
-    "record_hessian",
-]
+__all__ = ["EIGENVALUE_ERROR_MARGIN", "hessian_in_user_variables", "record_curvature_bound", "record_hessian"]
 
 EIGENVALUE_ERROR_MARGIN = 3  # times the estimated error of the Hessian's eigenvalues
 
@@ -58,21 +52,16 @@ def _record_eigenvalues(measurements: Measurements, model: ActiveSetModel, hessi
     if model.num_active:
         # The model's basis of the tangent space is in scaled variables. Undo the scaling, and orthonormalize again.
         tangents, _ = np.linalg.qr(model.balanced_sizes[:, None] * model.tangent_basis)
-        reduced_hessian = tangents.T @ (hessian @ tangents)
-    else:
-        reduced_hessian = hessian
-    eigenvalues = np.linalg.eigvalsh(dense(reduced_hessian))
+        hessian = tangents.T @ (hessian @ tangents)
+    eigenvalues = np.linalg.eigvalsh(dense(hessian))
     measurements.dimension = len(eigenvalues)
     if not len(eigenvalues):
         return
 
-    least_eigenvalue = float(eigenvalues[0])
-    norm = float(np.max(np.abs(eigenvalues)))
-    eigenvalue_error = model.num_free * model.problem.machine_epsilon * norm
-    measurements.rayleigh = least_eigenvalue
-    measurements.largest = norm
+    measurements.rayleigh = float(eigenvalues[0])
+    measurements.largest = float(np.max(np.abs(eigenvalues)))
     measurements.spread = float(np.ptp(eigenvalues))
-    measurements.residual = eigenvalue_error
+    measurements.residual = model.num_free * model.problem.machine_epsilon * measurements.largest
 
 
 def _record_derivative_errors(measurements: Measurements, model: ActiveSetModel, curvature_tolerance: float) -> None:
@@ -114,16 +103,5 @@ def record_curvature_bound(
         measurements.lower = max(measurements.lower, least_eigenvalue - error)
     else:
         # Estimate the least eigenvalue by the Rayleigh quotient zᵀHz / ‖S z‖², which is in the user's units.
-        measurements.rayleigh = float(
-            lowest_direction
-            @ (model.hessian @ lowest_direction)
-            / np.sum(model.step_to_user_units(lowest_direction) ** 2)
-        )
-
-
-def record_eigenvalue_bound(measurements: Measurements) -> None:
-    """Record the computed least eigenvalue minus its errors, as the certificate's lower bound on the curvature."""
-    least_eigenvalue = measurements.rayleigh or 0.0
-    rounding_error = measurements.residual or 0.0
-    finite_difference_error = measurements.product_error
-    measurements.lower = least_eigenvalue - rounding_error - finite_difference_error
+        squared_length = np.sum(model.step_to_user_units(lowest_direction) ** 2)
+        measurements.rayleigh = float(lowest_direction @ (model.hessian @ lowest_direction) / squared_length)

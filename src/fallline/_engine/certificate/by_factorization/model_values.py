@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from ...problem.active_set import ActiveSetModel
+from ...problem.active_set import ActiveSetModel, variable_sizes_of
 from ...problem.factor import Factor
 
 __all__ = ["NOISE_MARGIN_FOR_SEARCHES", "cancellation_over", "find_lowest_point", "rises_as_predicted"]
@@ -12,7 +12,7 @@ __all__ = ["NOISE_MARGIN_FOR_SEARCHES", "cancellation_over", "find_lowest_point"
 NOISE_MARGIN_FOR_SEARCHES = 10  # times the value's noise, which a measured decrease must exceed
 _MAX_RISE_ERROR = 0.3  # of the measured rise relative to the model's; a kink or a wrong derivative is off by far more
 _MAX_CHORD_STEPS = 8  # back to the constraints; each gains as many digits as the step is short
-_LINE_SEARCH_STEPS = [4.0**-k for k in range(16)]  # from 1 down to a billionth
+_LINE_SEARCH_STEPS = [4.0**-k for k in range(16)]  # relative to the variables: from 1 down to a billionth
 _MAX_RELATIVE_VIOLATION = 1e-9  # of a constraint at a trial point that counts as feasible
 _SIZE_OF_ZERO = 1e-6  # in that test, which then allows a variable at 0 a few rounding errors of a variable at 1
 
@@ -30,21 +30,15 @@ def rises_as_predicted(
     if constraints is not None and constraints.keep_feasible.any():
         return True
 
+    pseudorandom = np.cos(np.arange(model.num_free) ** 2.0)  # The sequence cos(k²) has no regular pattern.
+    if model.num_active:  # The solutions of a system with the KKT matrix are tangent to the constraints.
+        pseudorandom = model.inverse_iteration(factor, pseudorandom)
+
     lagrangian_at_x = model.lagrangian(model.x)
-    for direction in (lowest_direction, _make_pseudorandom_tangent(model, factor)):
+    for direction in (lowest_direction, pseudorandom):
         if not any(_matches_predicted_rise(model, direction, rise, lagrangian_at_x) for rise in target_rises):
             return False
     return True
-
-
-def _make_pseudorandom_tangent(model: ActiveSetModel, factor: Factor) -> np.ndarray:
-    """Return a direction along the active constraints that looks random, but is the same in every call."""
-    direction = np.cos(np.arange(model.num_free) ** 2.0)  # The sequence cos(k²) has no regular pattern.
-    if not model.num_active:
-        return direction
-
-    # Inverse iteration solves a system with the factorized KKT matrix, whose solutions are tangent.
-    return model.inverse_iteration(factor, direction)
 
 
 def _matches_predicted_rise(
@@ -61,8 +55,7 @@ def _matches_predicted_rise(
         if not is_within_bounds:
             continue
         measured_rise = model.lagrangian(point) - lagrangian_at_x
-        is_match = abs(measured_rise / predicted_rise - 1) <= _MAX_RISE_ERROR
-        if not is_match:
+        if not abs(measured_rise / predicted_rise - 1) <= _MAX_RISE_ERROR:
             return False
     return True
 
@@ -82,6 +75,7 @@ def find_lowest_point(
 
     best_point = None
     for direction in directions:
+        direction = direction / np.max(np.abs(direction) / variable_sizes_of(model.x))
         for step_length in _LINE_SEARCH_STEPS:
             clipped_point = problem.clip_to_bounds(model.x + direction * step_length)
             x = _restore_feasibility(model, factor, clipped_point)
@@ -103,18 +97,15 @@ def find_lowest_point(
 def _restore_feasibility(model: ActiveSetModel, factor: Factor, x: np.ndarray) -> np.ndarray | None:
     """Move `x` back to the active constraints, and return it. Return None if any constraint stays violated.
 
-    The chord method makes a fixed number of Newton corrections, all with the factorization at `model.x`. A
-    correction is skipped if the constraints are not finite. Feasibility is tested once, after all corrections.
+    The chord method makes a fixed number of Newton corrections, all with the factorization at `model.x`.
     """
     constraints = model.problem.constraints
     if constraints is None:
         return x
 
-    # Each active constraint should satisfy c(x) = target, where the target is its active limit. The model stores
-    # the residuals c(model.x) − target, so the targets follow by subtraction.
-    targets = constraints.function.values(model.x)[model.is_active] - model.constraint_residuals
+    active_limits = constraints.function.values(model.x)[model.is_active] - model.constraint_residuals
     for _ in range(_MAX_CHORD_STEPS):
-        residuals = constraints.function.values(x)[model.is_active] - targets
+        residuals = constraints.function.values(x)[model.is_active] - active_limits
         if np.isfinite(residuals).all():
             scaled_correction, _ = model.newton_step(factor, residuals)
             correction = model.step_to_user_units(scaled_correction)

@@ -96,18 +96,13 @@ def _holds_for_problem(
 def _restate_for_problem(
     measurements: Measurements, problem: HostProblem, model: ActiveSetModel, face: Face, tolerance: float
 ) -> Measurements:
-    """Translate the measurements of a smooth stand-in into those of the user's nonsmooth `problem`.
-
-    The stand-in agrees with `problem` on the kinks. The new explanation mentions the kinks. The value, the lower bound
-    and the infeasibility become those of `problem`.
+    """Translate the measurements of the smooth piece into those of the user's nonsmooth `problem`.
 
     **Arguments:**
-    - `model`: the quadratic model of the stand-in. It has the user's constraints, and then equations for kinks.
+    - `model`: the quadratic model of the piece. It has the user's constraints, and then equations for kinks.
     - `face`: the solution of the first-order conditions, with the multipliers of the user's constraints.
     """
     finding = measurements.on_face
-
-    # `dimension` counts the directions along the kinks. `normals` has a row for each kink across which the value rises.
     has_direction_along_kinks = bool(measurements.dimension)
     num_kinks_with_rising_sides, _ = face.normals.shape
     if finding.shape is Shape.RISES and not has_direction_along_kinks:
@@ -118,14 +113,11 @@ def _restate_for_problem(
     value = problem.objective.uncounted_value(model.x)
     value_error = face.value_rounding_error
     if problem.lower_bound is not None and value <= problem.lower_bound + value_error:
-        # This raises an error if the value is clearly below the bound.
         check_lower_bound(value, problem.lower_bound, tolerance, value_error)
         finding = AT_LOWER_BOUND
 
     # The multipliers of the equations for kinks are not reported.
-    num_user_constraints = len(face.multipliers)
-    num_all_constraints = len(model.multipliers)
-    kink_constraints = {f"constraint {i}" for i in range(num_user_constraints, num_all_constraints)}
+    kink_constraints = {f"constraint {i}" for i in range(len(face.multipliers), len(model.multipliers))}
     multipliers = {name: number for name, number in measurements.multipliers.items() if name not in kink_constraints}
     return dataclasses.replace(
         measurements,
@@ -146,9 +138,8 @@ def _piece_matches_problem(
     if problem.constraints is not None and smooth_problem.constraints is not None:
         if not problem.infeasibility(x) <= tolerance:
             return False
-        excess += face.multipliers @ (
-            problem.constraints.function.values(x) - smooth_problem.constraints.function.values(x)
-        )
+        differences = problem.constraints.function.values(x) - smooth_problem.constraints.function.values(x)
+        excess += face.multipliers @ differences
     return bool(abs(excess) <= tolerance * abs(value) + face.value_rounding_error)
 
 
@@ -175,13 +166,11 @@ def _restrict_to_kinks(smooth_problem: HostProblem, x: np.ndarray, face: Face) -
     remaining_normals = submatrix(normals, entries_per_row > 1, None)
 
     objective = smooth_problem.objective
-    offers_hessian_matrix = objective.function.has_matrices(x)
-    if not offers_hessian_matrix:
+    if not objective.function.has_matrices(x):
         is_free = lower < upper
         if np.count_nonzero(is_free) > _MAX_COLUMNS:
             return None
-        function_with_hessian = _FreeBlockCurvature(objective.function, is_free)
-        objective = Scalar(function_with_hessian)
+        objective = Scalar(_FreeBlockCurvature(objective.function, is_free))
         objective.calls = smooth_problem.objective.calls  # Both objectives share one counter.
 
     constraints = smooth_problem.constraints
@@ -193,17 +182,12 @@ def _restrict_to_kinks(smooth_problem: HostProblem, x: np.ndarray, face: Face) -
 
 def _make_tangent_equations(normals: Matrix, x: np.ndarray) -> Constraints:
     """Return the linear equations normals · x' = normals · x. In a small problem, redundant equations are removed."""
-    matrix = _independent_rows(dense(normals)) if len(x) <= MAX_DENSE_VARIABLES else normals
-    keep_feasible = np.zeros(matrix.shape[0], bool)
-
-    # An equation is a constraint whose lower and upper limits are equal.
-    return Constraints(Linear(matrix), matrix @ x, matrix @ x, keep_feasible)
-
-
-def _independent_rows(rows: np.ndarray) -> np.ndarray:
-    """Independent rows with the same span. The columns are equilibrated, so that their units do not matter."""
-    sizes = np.max(np.abs(rows), axis=0)
-    return row_basis(rows / np.where(sizes > 0, sizes, 1), _RANK_TOLERANCE) * sizes
+    if len(x) <= MAX_DENSE_VARIABLES:
+        rows = dense(normals)
+        column_sizes = np.max(np.abs(rows), axis=0)  # The rank must not depend on the units of the variables.
+        normals = row_basis(rows / np.where(column_sizes > 0, column_sizes, 1), _RANK_TOLERANCE) * column_sizes
+    right_side = normals @ x
+    return Constraints(Linear(normals), right_side, right_side, keep_feasible=np.zeros(len(right_side), bool))
 
 
 def _join_constraints(first: Constraints, second: Constraints) -> Constraints:
@@ -249,8 +233,6 @@ def _has_wrong_gradient(problem: HostProblem, model: ActiveSetModel, face: Face)
 
     With a correct gradient, the missing slope shrinks with the distance. With a wrong gradient, it stays the same. So
     return True if it is measurable at two or more distances, and is about the same at all of them.
-
-    `face` provides the rounding error of the value.
     """
     x = model.x
     lagrangian_at_x = model.lagrangian(x)
@@ -264,9 +246,7 @@ def _has_wrong_gradient(problem: HostProblem, model: ActiveSetModel, face: Face)
         # A gradient in low precision leaves a remainder too, but only a small fraction of the objective's change.
         objective_change = abs(problem.objective.value(point) - model.value)
         min_remainder = _REMAINDER_ERROR_MARGIN * rounding_error + _MIN_REMAINDER_FRACTION * objective_change
-        is_measurable = abs(remainder) > min_remainder
-        # Shorter distances would not be measurable either, so judge by the slopes so far.
-        if not is_measurable:
+        if not abs(remainder) > min_remainder:  # At shorter distances it would not be measurable either.
             break
 
         missing_slopes.append(remainder / distance)
