@@ -75,9 +75,6 @@ def find_min_curvature_in_cone(
 
     The caller only asks whether the minimum exceeds `target_curvature`. So a curvature above that target may be just a
     lower bound, and its direction may be outside the cone.
-
-    Return the direction with its curvature. Two results have no direction: the curvature ∞ means that the cone is {0},
-    and the curvature −∞ means that the search gave up after too many faces.
     """
     # Work in the coordinates of the basis, and drop the inequalities whose normals vanish there.
     all_normals = normalize_rows(cone_normals) @ basis
@@ -102,21 +99,12 @@ def find_min_curvature_in_cone(
             if is_bound_attained or lower_bound > target_curvature:
                 best = CurvatureRay(float(lower_bound), basis @ direction)
             else:
-                faces += _list_subfaces(face, span, normals)
+                # Only rows with a higher index are added, so that each face is visited once.
+                independent_rows = np.flatnonzero(np.linalg.norm(normals @ span, axis=1) > _RANK_TOLERANCE)
+                faces += [[*face, int(row)] for row in independent_rows if row > max(face, default=-1)]
         if not faces:
             return best
     return CurvatureRay(curvature=-np.inf)
-
-
-def _list_subfaces(face: list[int], span: np.ndarray, normals: np.ndarray) -> list[list[int]]:
-    """List the faces of a cone that have one more independent equation than `face`.
-
-    A face is an ascending list of the rows of `normals` that it is orthogonal to. The columns of `span` span `face`.
-    Only rows with a higher index are added, so that a search visits each face once.
-    """
-    independent_rows = np.flatnonzero(np.linalg.norm(normals @ span, axis=1) > _RANK_TOLERANCE)
-    last_row = max(face, default=-1)
-    return [[*face, int(row)] for row in independent_rows if row > last_row]
 
 
 def find_best_multipliers(
@@ -139,6 +127,8 @@ def find_best_multipliers(
 
     Return the direction of least curvature for the best λ.
     """
+    from scipy.optimize import linprog
+
     # Write λ = initial_multipliers + basis · u. The basis is scaled so that a unit of u changes the Hessian by ‖H‖.
     hessian_norm = np.linalg.norm(hessian) or 1.0
     null_basis = null_space(normals.T)
@@ -155,6 +145,8 @@ def find_best_multipliers(
     # A linear program maximizes t = curvature / ‖H‖ over (u, t). Its first inequalities say that λ ≥ 0.
     rows = list(np.column_stack([-basis, np.zeros(len(initial_multipliers))]))
     right_sides = list(initial_multipliers)
+    costs = -np.append(np.zeros(basis.shape[1]), 1)
+    bounds = [(-_MAX_MULTIPLIER_STEP, _MAX_MULTIPLIER_STEP)] * basis.shape[1] + [(None, 1)]
     for _ in range(_MAX_CUTS):
         if best.curvature > target_curvature or ray.direction is None:
             break
@@ -164,12 +156,12 @@ def find_best_multipliers(
         constraint_curvatures = constraint_hessians @ d @ d
         rows.append(np.append(constraint_curvatures @ basis / hessian_norm, 1))
         right_sides.append(d @ initial_hessian @ d / hessian_norm)
-        solution = _solve_cutting_plane_program(np.array(rows), np.array(right_sides))
-        if solution is None:
+        result = linprog(costs, np.array(rows), np.array(right_sides), bounds=bounds)
+        if not result.success:
             break
 
         # The optimal t is an upper bound for every λ. Stop if the best λ so far reaches this bound.
-        u, t = solution
+        u, t = result.x[:-1], result.x[-1]
         if t * hessian_norm <= best.curvature + _MIN_RELATIVE_CHANGE * hessian_norm:
             break
 
@@ -178,20 +170,3 @@ def find_best_multipliers(
         if ray.curvature > best.curvature:
             best = ray
     return best
-
-
-def _solve_cutting_plane_program(matrix: np.ndarray, right_side: np.ndarray) -> tuple[np.ndarray, float] | None:
-    """Maximize t subject to matrix · (u, t) ≤ right_side, t ≤ 1, and |uᵢ| ≤ `_MAX_MULTIPLIER_STEP`.
-
-    Return the vector u and the number t, or None if the solver fails.
-    """
-    from scipy.optimize import linprog
-
-    num_unknowns = matrix.shape[1]
-    u_bounds = [(-_MAX_MULTIPLIER_STEP, _MAX_MULTIPLIER_STEP)] * (num_unknowns - 1)
-    t_bounds = (None, 1)
-    t_axis = np.eye(num_unknowns)[-1]
-    result = linprog(-t_axis, matrix, right_side, bounds=[*u_bounds, t_bounds])
-    if result.status != 0:
-        return None
-    return result.x[:-1], result.x[-1]

@@ -121,9 +121,8 @@ class FirstOrderCheck:
         if np.max(np.abs(step)) > resolution or rise > self.tolerance**0.5:
             return False
         at_zero = np.where((step != 0) & (np.abs(x) <= resolution), 0, x)
-        return (
-            not self.problem.objective.value(self.problem.clip_to_bounds(at_zero)) > max(value, corrected_value) + rise
-        )
+        value_at_zero = self.problem.objective.value(self.problem.clip_to_bounds(at_zero))
+        return not value_at_zero > max(value, corrected_value) + rise
 
     def find_multipliers(self, guess: np.ndarray) -> _MultiplierSearch:
         """Find multipliers that meet the first-order conditions, or a feasible direction along which the value falls.
