@@ -135,7 +135,7 @@ class CurvatureSign(enum.Enum):
 
 
 class CurvatureDescent(NamedTuple):
-    """The search along a direction of negative curvature."""
+    """The search along a direction of negative curvature, which is given in the user's units."""
 
     curvature: float
     has_lower_value: bool
@@ -205,7 +205,6 @@ def classify_face(evidence: Evidence) -> Finding:
     if sign_or_finding is CurvatureSign.NEGATIVE:
         return judge_curvature_descent(evidence.search_curvature_descent())
 
-    # If constraints, kinks and symmetries leave no direction to move in (a vertex), there is no curvature to test.
     if sign_or_finding is CurvatureSign.NO_DIRECTION:
         return evidence.confirm_by_values(Finding(Shape.RISES, evidence.vertex_reason))
 
@@ -213,7 +212,6 @@ def classify_face(evidence: Evidence) -> Finding:
     if evidence.is_at_lower_bound():
         return evidence.confirm_by_values(AT_LOWER_BOUND)
 
-    # Any other point must be stationary: Newton's step may not promise a significant decrease.
     if finding := evidence.check_remaining_decrease():
         return finding
 
@@ -236,8 +234,7 @@ def _apply_kantorovich_test(evidence: Evidence) -> Finding:
     along Newton's step. In addition, the second Newton step must be much shorter than the first.
     """
     hessian_change, second_to_first_step = evidence.measure_hessian_change()
-    is_minimum_near = hessian_change <= MAX_HESSIAN_CHANGE and second_to_first_step <= MAX_CONTRACTION
-    if is_minimum_near:
+    if hessian_change <= MAX_HESSIAN_CHANGE and second_to_first_step <= MAX_CONTRACTION:
         scope = " across the symmetry" if evidence.has_symmetry else ""
         return Finding(Shape.RISES, f"all curvature{scope} is positive{evidence.confidence_text}")
     reason = (

@@ -15,14 +15,14 @@ from .newton_step import NewtonStep, take_newton_step
 from .stationarity import NegligibleGainReason, explain_negligible_gain, find_first_order_descent, report_remaining_gain
 from .value_search import find_lower_point_nearby
 
-__all__ = ["confirm_by_value_search", "judge_negative_curvature", "search_negative_curvature"]
+__all__ = ["FALLS_BY_GRADIENT", "confirm_by_value_search", "judge_negative_curvature", "search_negative_curvature"]
 
 _NOISE_MARGIN = 3  # since a search picks the most favorable of many rounding errors
 _MIN_DEPTH_FRACTION = 1e-3  # a gain below this fraction of the depth of the valley under a saddle does not count
 _FIRST_DECREASE = 1e-2  # of the value: what the first step along negative curvature aims at
 _MIN_DECREASE_IN_ROUNDINGS = 100  # A value near 0 may be mere rounding error, and its step would not move the point.
 _MIN_MODEL_FRACTION = 0.25  # of the decrease that the curvature predicts; a step that gains less is too long
-_FALLS_BY_GRADIENT = Finding(
+FALLS_BY_GRADIENT = Finding(
     Shape.SLOPED, "negative curvature, but the value falls because of the gradient: keep minimizing"
 )
 
@@ -43,73 +43,49 @@ def search_negative_curvature(
     - `curvature`: vᵀHv in the examination's variables, which may be rescaled.
     - `deflated_rows`: directions to ignore, such as symmetries. If they are given, Newton's step tests the gradient in
       all other directions. If they are None, the gradient is tested only along `v`.
-
-    Return the curvature in the user's units, and whether a lower value exists. If the gradient is the cause, the
-    result's `remaining_decrease` holds a `Finding` with the verdict "not stationary".
     """
     user_curvature = curvature / float(np.sum((v * examination.face.units) ** 2))
 
     descent, has_line_minimum = _search_both_ways(examination, v, curvature)
-    rounding_error = SUM_ERROR_IN_EPSILONS * examination.machine_epsilon * abs(examination.value)
-    is_significant = descent.decrease > rounding_error
-    if not is_significant:
+    if not descent.decrease > SUM_ERROR_IN_EPSILONS * examination.machine_epsilon * abs(examination.value):
         return CurvatureDescent(user_curvature, has_lower_value=False)
+    examination.record_descent(descent)
 
     is_due_to_slope = _is_descent_due_to_gradient(examination, descent, curvature)
     spectrum = examination.spectrum
     if deflated_rows is not None and spectrum is not None and spectrum.eigendecomposition is not None:
         newton_step = take_newton_step(examination, spectrum, deflated_rows)
-        not_stationary_finding = _check_gradient_in_all_directions(
-            examination, newton_step, descent, falls_by_slope=is_due_to_slope, has_line_minimum=has_line_minimum
-        )
+        valley_depth = descent.decrease if has_line_minimum else 0.0
+        sloped = _check_whole_gradient(examination, newton_step, valley_depth, is_due_to_slope=is_due_to_slope)
     else:
-        examination.record_descent(descent)
-        not_stationary_finding = _FALLS_BY_GRADIENT if is_due_to_slope else None
-    return CurvatureDescent(user_curvature, has_lower_value=True, remaining_decrease=not_stationary_finding)
+        sloped = FALLS_BY_GRADIENT if is_due_to_slope else None
+    return CurvatureDescent(user_curvature, has_lower_value=True, remaining_decrease=sloped)
 
 
-def _check_gradient_in_all_directions(
-    examination: Examination,
-    newton_step: NewtonStep,
-    descent: DescentStep,
-    *,
-    falls_by_slope: bool,
-    has_line_minimum: bool,
+def _check_whole_gradient(
+    examination: Examination, newton_step: NewtonStep, valley_depth: float, *, is_due_to_slope: bool
 ) -> Finding | None:
     """Return "not stationary" if the gradient lowers the value at a suspected saddle, and None at a true saddle.
 
-    In both cases a lower point is recorded in `examination`. The gradient is tested by Newton's step, by the slope
-    along the negative curvature, and by a line search in the directions of zero curvature.
-
     **Arguments:**
-    - `descent`: the best step along the direction of negative curvature.
-    - `falls_by_slope`: whether the slope along that direction explains the decrease.
-    - `has_line_minimum`: whether `descent` ends at a minimum along its line. If so, decreases that are much smaller
-      than `descent.decrease` are ignored.
+    - `valley_depth`: the decrease to the minimum along the negative curvature, or 0 if that line has no minimum.
+    - `is_due_to_slope`: whether the slope along that line explains why the value falls on it.
     """
-    negligible_decrease = _MIN_DEPTH_FRACTION * descent.decrease if has_line_minimum else 0.0
+    has_scale = valley_depth > 0
+    negligible_decrease = _MIN_DEPTH_FRACTION * valley_depth
 
-    # Find a reason to ignore the decrease (gain) that Newton's step predicts. VALUE means that the decrease is too
-    # small to matter, and ROUNDING that rounding errors explain it. None means that there is no such reason.
     if newton_step.predicted_decrease <= negligible_decrease:
-        reason_to_ignore = NegligibleGainReason.VALUE
+        why_negligible = NegligibleGainReason.VALUE
     else:
-        reason_to_ignore = explain_negligible_gain(examination, newton_step, has_scale=has_line_minimum)
-    is_newton_decrease_significant = reason_to_ignore is None
-    is_slope_above_rounding = reason_to_ignore is not NegligibleGainReason.ROUNDING
-    if is_newton_decrease_significant or (falls_by_slope and is_slope_above_rounding):
-        examination.record_descent(descent)
-        return _FALLS_BY_GRADIENT
+        why_negligible = explain_negligible_gain(examination, newton_step, has_scale=has_scale)
+    if why_negligible is None or (is_due_to_slope and why_negligible is not NegligibleGainReason.ROUNDING):
+        return FALLS_BY_GRADIENT
 
     # Newton's step leaves out the directions without curvature, so a line search covers these directions.
-    zero_curvature_descent = find_first_order_descent(
-        examination, directions=[], newton=newton_step, has_scale=has_line_minimum
-    )
-    if zero_curvature_descent is not None and zero_curvature_descent.decrease > negligible_decrease:
-        examination.record_descent(zero_curvature_descent)
-        return report_remaining_gain(examination, zero_curvature_descent.decrease)
-
-    examination.record_descent(descent)
+    descent = find_first_order_descent(examination, directions=[], newton=newton_step, has_scale=has_scale)
+    if descent is not None and descent.decrease > negligible_decrease:
+        examination.record_descent(descent)
+        return report_remaining_gain(examination, descent.decrease)
     return None
 
 
@@ -144,9 +120,10 @@ def _search_ray(examination: Examination, direction: np.ndarray, curvature: floa
     if decrease_at(best) <= 0 and examination.settings.has_cheap_hessian:  # Noise may hide all of the shorter steps.
         best = max(range(first, len(steps)), key=decrease_at)
 
-    while (neighbor := max(best + 1, best - 1, key=decrease_at)) >= 0 and decrease_at(neighbor) > max(
-        decrease_at(best), 0
-    ):
+    while True:
+        neighbor = max(best + 1, best - 1, key=decrease_at)
+        if decrease_at(neighbor) <= max(decrease_at(best), 0):
+            break
         best = neighbor
     return DescentStep(direction, float(steps[best]), decrease_at(best)), bool(np.isfinite(decrease_at(best + 1)))
 
@@ -182,8 +159,7 @@ def confirm_by_value_search(
     lower_point = lower_point or _search_weak_curvature(examination)
     descent_note = examination.record_descent(lower_point)
     if lower_point is not None and finding.is_minimum:
-        contradiction = f"the derivatives indicate a minimum{descent_note}"
-        return Finding(Shape.UNKNOWN, contradiction)
+        return Finding(Shape.UNKNOWN, f"the derivatives indicate a minimum{descent_note}")
 
     if newton_step is not None and newton_step.proves_minimum:
         examination.measurements.distance = newton_step.distance_to_minimum * float(np.max(examination.face.units))

@@ -136,8 +136,6 @@ def certify_by_gradient_step(
 ) -> Certificate | None:
     """Try shorter and shorter steps against the gradient, for one that lowers the value about as predicted.
 
-    `evaluation` holds the value and the gradient at `x`, and computes the value after a step.
-
     Return the certificate of `x` if such a step exists, if the precision is too low for more tests, or if the time
     limit since `start_time` is over. Return None if the Hessian must decide.
     """
@@ -181,8 +179,9 @@ def certify_by_gradient_step(
             reason = (
                 f"the gradient norm is {gradient_norm:.2e}, and a step against it lowers the value by {decrease:.2g}"
             )
-            gradient_scale = _infer_gradient_scale(gradient_norm, decrease, value, tolerance)
-            return conclude(Shape.SLOPED, f"{reason}: keep minimizing", gradient_scale)
+            # The decrease grows with the square of the gradient, and is negligible up to tolerance · |value|.
+            negligible_norm = gradient_norm * (tolerance * abs(value) / decrease) ** 0.5
+            return conclude(Shape.SLOPED, f"{reason}: keep minimizing", gradient_scale=negligible_norm / tolerance)
         relative_decrease *= _STEP_FACTOR
 
     if is_half_precision:
@@ -196,16 +195,6 @@ def _measure_gradient_step(evaluation: GradientAtPoint, gradient_norm: float, pr
     step = evaluation.gradient / -gradient_norm  # a unit vector, which is scaled in place to save memory
     step *= predicted_decrease / gradient_norm
     return evaluation.value - evaluation.value_after_step(step)
-
-
-def _infer_gradient_scale(gradient_norm: float, decrease: float, value: float, tolerance: float) -> float:
-    """Return the scale s for which a gradient is negligible if its norm is at most `tolerance` · s.
-
-    A gradient with the norm `gradient_norm` has lowered the `value` by `decrease`. The decrease grows with the square
-    of the gradient, and is negligible up to `tolerance` · |value|.
-    """
-    negligible_norm = gradient_norm * (tolerance * abs(value) / decrease) ** 0.5
-    return negligible_norm / tolerance
 
 
 def _detect_zero_minimum(first_order: GradientAtPoint, tolerance: float) -> tuple[bool, Calls]:

@@ -24,6 +24,7 @@ from ..limits import CertificateLimits, ExaminationStopped, ProgressCallback
 from ..measurements import Finding, Measurements, Shape
 from ..rule import CurvatureDescent, CurvatureSign, Evidence, classify_face
 from ..verdict import issue_certificate
+from .curvature import FALLS_BY_GRADIENT
 from .examination import DescentStep
 from .lanczos import MAX_LANCZOS_STEPS, LanczosGoal, run_lanczos
 from .large_models import is_value_near_zero
@@ -31,7 +32,7 @@ from .spectrum import Spectrum
 
 __all__ = ["certify_module", "is_large_module"]
 
-_MIN_LARGE_PARAMETERS = 2**22  # parameters
+_MIN_LARGE_PARAMETERS = 2**22
 _MAX_KRYLOV_DIMENSION = 30  # Lanczos steps for Newton's step, at most
 _NEWTON_BUDGET_DIVISOR = 8  # each Lanczos pass for Newton's step gets at most an eighth of the allowed products
 _LINE_SEARCH_STEPS = 2.0 ** np.arange(2, -22, -2)  # relative to the point's norm: from 4 down to a millionth
@@ -133,11 +134,8 @@ class _ModuleEvidence(Evidence):
 
         lower_bound = spectrum.eigenvalue_lower_bound
         if lower_bound < -zero_threshold:
-            # The sign is unknown. A large gradient still gives the verdict "not stationary".
-            if nonstationary_finding := self.check_remaining_decrease():
-                return nonstationary_finding
             reason = f"no negative curvature was found, but λ_min may be as low as {lower_bound:.2e}; raise max_hvp"
-            return Finding(Shape.UNKNOWN, reason)
+            return self.check_remaining_decrease() or Finding(Shape.UNKNOWN, reason)
         self.flat_reason = (
             f"no curvature is below −{zero_threshold:.1e} with probability at least "
             f"{1 - self.limits.failure_probability:g}; for so large a module a minimum is not proved"
@@ -216,10 +214,8 @@ class _ModuleEvidence(Evidence):
             step = combination(hessian_times, self._compute_gradient(), coefficients)
 
         # The first coefficient belongs to g / ‖g‖, so it gives the first-order decrease of the step.
-        step_component_along_gradient = float(coefficients[0])
-        decrease = self._search_along_step(step, linear_decrease=-self.gradient_norm * step_component_along_gradient)
-        is_at_minimum_of_value_zero = self._is_short_step_to_zero(step)
-        return 0.0 if is_at_minimum_of_value_zero or decrease <= min_decrease else decrease
+        decrease = self._search_along_step(step, linear_decrease=-self.gradient_norm * float(coefficients[0]))
+        return 0.0 if self._is_short_step_to_zero(step) or decrease <= min_decrease else decrease
 
     def _max_negligible_decrease(self) -> float:
         """Return the tolerance for the value, plus the rise ½‖H‖δ² that a rounding error δ of the point can cause."""
@@ -283,11 +279,7 @@ class _ModuleEvidence(Evidence):
         return zero_threshold
 
     def search_curvature_descent(self) -> CurvatureDescent:
-        """Run a line search along the direction of negative curvature, and record the best step in the certificate.
-
-        The point is a saddle only if the curvature makes the value fall. If the gradient is the cause instead, the
-        result includes a "not stationary" finding.
-        """
+        """Search along the negative curvature, store the best step, and tell whether the gradient explains it."""
         direction = self.negative_curvature_direction
         direction /= inner(direction, direction) ** 0.5  # in place, to save memory
         slope = inner(direction, self._compute_gradient())
@@ -297,16 +289,12 @@ class _ModuleEvidence(Evidence):
         trial_steps = [float(step) for step in downhill_sign * self.point_scale * _LINE_SEARCH_STEPS]
         decreases = [self._measure_decrease(direction, step) for step in trial_steps]
         best_decrease, best_step = max(zip(decreases, trial_steps, strict=True))
-        is_significant = best_decrease > SUM_ERROR_IN_EPSILONS * self.model.machine_epsilon * abs(self.value)
-        if not is_significant:
+        if not best_decrease > SUM_ERROR_IN_EPSILONS * self.model.machine_epsilon * abs(self.value):
             return CurvatureDescent(least_ritz_value, has_lower_value=False)
         self.descent = DescentStep(direction, best_step, best_decrease)
 
-        # The gradient is the cause if the slope explains more than half of the decrease, or if the gradient is large.
         decrease_from_slope = -slope * best_step
         is_mostly_due_to_slope = 2 * decrease_from_slope > best_decrease
         if is_mostly_due_to_slope or self._is_gradient_large():
-            reason = "negative curvature, but the value falls because of the gradient: keep minimizing"
-            not_stationary_finding = Finding(Shape.SLOPED, reason)
-            return CurvatureDescent(least_ritz_value, has_lower_value=True, remaining_decrease=not_stationary_finding)
+            return CurvatureDescent(least_ritz_value, has_lower_value=True, remaining_decrease=FALLS_BY_GRADIENT)
         return CurvatureDescent(least_ritz_value, has_lower_value=True)

@@ -58,11 +58,6 @@ class NegligibleGainReason(enum.Enum):
     ROUNDING = enum.auto()
 
 
-def _is_gain_unmeasurable(examination: Examination, gain: float) -> bool:
-    """Whether a gain is so far below the last bit of the value that the gradient itself may be rounding error."""
-    return gain <= examination.machine_epsilon**1.5 * abs(examination.value)
-
-
 def is_gradient_large(examination: Examination) -> bool:
     """Whether the gradient's norm in the user's units alone shows that the point is not stationary. Record the limit.
 
@@ -81,14 +76,15 @@ def is_gradient_large(examination: Examination) -> bool:
         norm_with_gain(examination.machine_epsilon**1.5),
         min(examination.step_tolerance * hessian_norm * min(user_point_norm, 1), norm_with_gain(tolerance)),
     )
-    measurements = examination.measurements
-    measurements.gradient_scale = max_norm / tolerance
+    examination.measurements.gradient_scale = max_norm / tolerance
     return float(np.linalg.norm(examination.gradient / examination.face.units)) > max_norm + examination.gradient_noise
 
 
 def is_newton_step_short(examination: Examination, newton: NewtonStep) -> bool:
     """Whether Newton's step is small beside each variable. A large constant in the value cannot hide this."""
-    if newton.proves_minimum and _is_gain_unmeasurable(examination, newton.predicted_decrease):
+    # So far below the last bit of the value, the gradient itself may be rounding error.
+    is_unmeasurable = newton.predicted_decrease <= examination.machine_epsilon**1.5 * abs(examination.value)
+    if newton.proves_minimum and is_unmeasurable:
         return True
     user_unit_lengths = 1 / examination.face.units
     return bool(is_step_short(newton.step, examination.flat_point, examination.settings.tolerance, user_unit_lengths))
@@ -99,10 +95,7 @@ def explain_negligible_gain(
 ) -> NegligibleGainReason | None:
     """Return the reason why the decrease that Newton's step predicts is negligible, or None if it is significant.
 
-    - VALUE: the decrease is small relative to the value.
-    - STEP: Newton's step is tiny. This covers a minimum of value 0, where the test VALUE cannot pass. A caller that has
-      its own scale for decreases sets `has_scale`, which skips this test.
-    - ROUNDING: the decrease is lost in rounding errors.
+    The module's docstring lists the reasons. `has_scale` rules out STEP, for a caller with its own scale for decreases.
     """
     predicted_decrease = newton.predicted_decrease
 
@@ -118,7 +111,6 @@ def explain_negligible_gain(
         if _is_within_step_tolerance(examination, newton, uncertainty):
             return NegligibleGainReason.STEP
 
-    # The measured decrease must pass with fewer machine epsilons than the predicted decrease.
     measured_decrease = examination.value - newton.value_after_step
     is_prediction_tiny = predicted_decrease <= examination.rise_from_rounding()
     if is_prediction_tiny and measured_decrease <= examination.rise_from_rounding(_SMALL_POINT_ERROR_IN_EPSILONS):
@@ -155,8 +147,7 @@ def _choose_reference_lengths(examination: Examination, newton: NewtonStep) -> n
     magnitudes_at_minimum = np.abs(examination.flat_point + newton.step)
     larger_magnitudes = np.maximum(np.abs(examination.flat_point), magnitudes_at_minimum)
 
-    # Estimate the relative error of Newton's step, which grows as the function departs from a quadratic. Two signs of
-    # that are the ratio of the next step to this one (`contraction`), and the Hessian's relative change.
+    # The error of Newton's step grows as the function departs from a quadratic.
     hessian_change = newton.hessian_change if np.isfinite(newton.hessian_change) else 0
     relative_step_error = max(
         _MIN_RELATIVE_STEP_ERROR,
@@ -220,7 +211,8 @@ def find_first_order_descent(
         direction = candidate / length
 
         # Shorter steps cannot gain enough, unless the gradient is only that of one side of a kink.
-        max_slope = np.inf if newton is None else _bound_downhill_slope(examination, direction)
+        downhill_slope = examination.gradient_error - float(direction @ examination.gradient)
+        max_slope = np.inf if newton is None else 2 * downhill_slope
         descent = _search_linear_decrease(examination, direction, min_decrease, max_slope)
         if descent is None:
             continue
@@ -258,11 +250,6 @@ def _search_linear_decrease(
     first = next((index for index in candidates if abs(decrease_at(index)) > min_decrease), None)
     last = None if first is None or decrease_at(first) < 0 else _find_end_of_linear_decrease(decrease_at, first)
     return None if last is None else DescentStep(direction, float(steps[last]), decrease_at(last))
-
-
-def _bound_downhill_slope(examination: Examination, direction: np.ndarray) -> float:
-    """Return twice the downhill slope along a unit `direction` that the gradient and its error allow."""
-    return 2 * (examination.gradient_error - float(direction @ examination.gradient))
 
 
 def _flat_directions(examination: Examination, newton: NewtonStep) -> list[np.ndarray]:
