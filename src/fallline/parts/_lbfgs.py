@@ -1,23 +1,19 @@
-"""The curvature estimate of L-BFGS: its memory for compiled code, and its recursion for NumPy's arrays or JAX's."""
+"""The curvature estimate of L-BFGS: its memory and its recursion, for compiled code."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 from jaxtyping import Array, Float, PyTree
 
 from .._deprecated import serve_old_names
-from .backends import backend_of
 
 __all__ = ["Memory", "two_loop_recursion"]
 
 _NUM_STORED_PAIRS = 20  # steps that the curvature is estimated from; the upper end of the usual range, 3 to 20
-
-_Array = TypeVar("_Array", Array, np.ndarray)
 
 
 class Memory(NamedTuple):
@@ -65,37 +61,26 @@ class Memory(NamedTuple):
 
 
 def two_loop_recursion(
-    pairs: tuple[PyTree, PyTree, PyTree], g: _Array, initial_inverse: Callable[[_Array], _Array]
-) -> _Array:
+    pairs: tuple[PyTree, PyTree, PyTree], g: Array, initial_inverse: Callable[[Array], Array]
+) -> Array:
     """Multiply `g` by the inverse Hessian of L-BFGS (Nocedal and Wright, *Numerical Optimization*, Algorithm 7.4).
 
     The rows of `pairs` are the steps s, the changes y of the gradient, and ρ = 1 / sᵀy. The oldest row comes first.
     """
-    xp = backend_of(g, *pairs).xp
-    scan = _scan_on_host if xp is np else jax.lax.scan
 
-    def first_loop(vector: _Array, row: Sequence[_Array]) -> tuple[_Array, _Array]:
+    def first_loop(vector: Array, row: Sequence[Array]) -> tuple[Array, Array]:
         s, y, rho = row
-        alpha = rho * xp.vdot(s, vector)
+        alpha = rho * jnp.vdot(s, vector)
         return vector - alpha * y, alpha
 
-    def second_loop(vector: _Array, row: Sequence[_Array]) -> tuple[_Array, None]:
+    def second_loop(vector: Array, row: Sequence[Array]) -> tuple[Array, None]:
         s, y, rho, alpha = row
-        beta = rho * xp.vdot(y, vector)
+        beta = rho * jnp.vdot(y, vector)
         return vector + (alpha - beta) * s, None
 
-    q, alphas = scan(first_loop, g, pairs, reverse=True)
-    product, _ = scan(second_loop, initial_inverse(q), (*pairs, alphas))
+    q, alphas = jax.lax.scan(first_loop, g, pairs, reverse=True)
+    product, _ = jax.lax.scan(second_loop, initial_inverse(q), (*pairs, alphas))
     return product
-
-
-def _scan_on_host(body: Callable, carry: _Array, arrays: Sequence[_Array], *, reverse: bool = False) -> tuple:
-    order = slice(None, None, -1 if reverse else 1)
-    outputs = []
-    for row in list(zip(*arrays, strict=True))[order]:
-        carry, output = body(carry, row)
-        outputs.append(output)
-    return carry, outputs[order]
 
 
 serve_old_names(__name__)

@@ -14,7 +14,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ._lbfgs import two_loop_recursion
 from ._wolfe import Scalar, wolfe_line_search
 
 __all__ = ["DenseInverse", "LimitedInverse", "Point", "QuasiNewton"]
@@ -105,9 +104,19 @@ class LimitedInverse:
         return not self._pairs
 
     def multiply(self, vector: np.ndarray) -> np.ndarray:
-        """Return H times a vector."""
-        steps, changes, weights = zip(*self._pairs, strict=True)
-        return two_loop_recursion((steps, changes, weights), vector, lambda q: self._diagonal * q)
+        """Return H times a vector, by the two-loop recursion. Temporary vectors would double its time."""
+        from scipy.linalg.blas import daxpy, ddot  # pyright: ignore[reportAttributeAccessIssue]
+
+        q = np.array(vector, np.float64)
+        alphas = []
+        for s, y, rho in reversed(self._pairs):
+            alphas.append(rho * ddot(s, q))
+            q = daxpy(y, q, a=-alphas[-1])
+
+        q *= self._diagonal
+        for (s, y, rho), alpha in zip(self._pairs, reversed(alphas), strict=True):
+            q = daxpy(s, q, a=alpha - rho * ddot(y, q))
+        return q
 
     def update(self, s: np.ndarray, y: np.ndarray, model_curvature: float = 0.0) -> None:
         """Add a pair, and fit the diagonal to it. That also scales H, so `model_curvature` is not needed."""
