@@ -30,6 +30,7 @@ MIN_BLOCKS = 3  # A sample has at most a third of the rows, or its stage would s
 _VALIDATION_INTERVAL = 5  # steps, so that the unseen rows add a fifth to their cost
 _PATIENCE = 1  # passes over all rows that a stage may spend without a gain, since it may be crossing a plateau
 _MAX_PASSES_PER_STEP = 10  # A stopped run loses no more work than so many passes over all rows.
+_MIN_RELATIVE_GAIN = 1e-9  # of a stage's gain; smaller steps fill the estimate of the Hessian with rounding errors
 _MIN_RELATIVE_EIGENVALUE = 1e-4  # A sample misses the curvature of rare features, whose steps must stay bounded.
 
 
@@ -116,13 +117,18 @@ class GrowingSamples:
 
 
 def _take_steps(method: QuasiNewton, x: np.ndarray) -> Iterator[Point]:
-    """Yield every few points of a descent from `x`, and the last one before a line search fails."""
-    point = Point(x, method.value(x), method.gradient(x))
+    """Yield every few points of a descent from `x`, until its gains are negligible or a line search fails."""
+    first = point = Point(x, method.value(x), method.gradient(x))
     for step in itertools.count(1):
         following = method.step(point)
         if following is None:
+            method.inverse.restore_state({})  # A spoiled estimate would make the later stages fail too.
             yield point
             return
+        is_negligible = point.value - following.value <= _MIN_RELATIVE_GAIN * (first.value - following.value)
         point = following
+        if is_negligible:
+            yield point
+            return
         if step % _VALIDATION_INTERVAL == 0:
             yield point
