@@ -256,6 +256,11 @@ class Compiled(Function):
         return self.has_all_modes
 
     @property
+    def suits_forward_products(self) -> bool:
+        is_exact = self.dtype == np.float64 and not self._has_differenced_jacobian
+        return self.is_scalar and self.is_smooth and is_exact and not np.isfinite(self._bounds).any()
+
+    @property
     def work(self) -> DerivativeWork:
         return self._traced_work
 

@@ -44,6 +44,11 @@ class Function:
         return False
 
     @property
+    def suits_forward_products(self) -> bool:
+        """Whether this is a smooth objective without bounds, whose gradient is exact to double precision."""
+        return False
+
+    @property
     def has_exact_products(self) -> bool:
         """Whether `products` are known to have only rounding errors."""
         return self.is_linear

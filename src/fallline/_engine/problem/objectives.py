@@ -88,6 +88,18 @@ class Scalar:
         """v ↦ Hv."""
         return self._count_products(self.function.products(x, _UNIT_WEIGHT))
 
+    def forward_products(self, x: np.ndarray) -> Callable[[np.ndarray], np.ndarray]:
+        """Return v ↦ Hv by a forward difference of the gradient: half the digits, for half the work and no program."""
+        function = self.function
+        gradient = function.jacobian(x)[0]
+        max_steps = np.sqrt(_EPS) * np.maximum(np.abs(x), 1)
+
+        def product(v: np.ndarray) -> np.ndarray:
+            inverse_step = np.max(np.abs(v) / max_steps) or 1.0
+            return (function.jacobian(x + v / inverse_step)[0] - gradient) * inverse_step
+
+        return self._count_products(product)
+
     def _count_products(self, product: Callable[[np.ndarray], np.ndarray]) -> Callable[[np.ndarray], np.ndarray]:
         def counted(v: np.ndarray) -> np.ndarray:
             self.calls["hvp"] += 1
@@ -103,7 +115,8 @@ class Scalar:
         if not 0 < num_blocks < function.num_blocks:
             return None
 
-        product = function.on_blocks(range(num_blocks)).products(x, _UNIT_WEIGHT)
+        sample = Scalar(function.on_blocks(range(num_blocks)))
+        product = sample.forward_products(x) if function.suits_forward_products else sample.products(x)
         rows = np.array([product(unit_vector) for unit_vector in np.eye(len(x))])
         self.calls["hvp"] += math.ceil(len(x) * num_blocks / function.num_blocks)
         return (rows + rows.T) / 2 if np.isfinite(rows).all() else None

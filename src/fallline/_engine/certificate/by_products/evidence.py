@@ -59,10 +59,8 @@ class ProductEvidence(Evidence):
             return Finding(Shape.SLOPED, "the value is not finite here")
         if not np.isfinite(examination.gradient_norm):
             return judge_by_values(examination, "the gradient is not finite here")
-        examination.choose_units()
+        examination.measure_scales()
         self._deflated_rows = examination.face.normals
-        examination.measure_hessian_norm()
-        examination.measure_derivative_errors()
 
         kinks = nonsmooth.locate_nearby_kinks(examination)
         if nonsmooth.can_test_kinks_exactly(examination, kinks):

@@ -29,6 +29,7 @@ MAX_ORDINARY_POINT_NORM = 100.0  # beyond this, the size of a point may be only 
 _NUM_NOISE_PROBES = 6  # values whose range shows their rounding error to about a factor 2
 _NORM_ESTIMATE_STEPS = 6  # of Lanczos' method, which finds the largest eigenvalue to about a tenth in so many
 _PRODUCT_ERROR_MARGIN = 3  # times the defect of linearity that one triple of products shows
+_MAX_FORWARD_ERROR = 0.1  # of the curvature that counts as 0, so that differences hardly widen that tolerance
 _MIN_STEP_SCALE = 1e-15  # A point of a smaller norm is 0 in any units, and needs no shorter trial steps.
 
 # Rescaled, a curvature of −1e-4 · ‖H‖ then lowers the value by about the tolerance over the size of its variable.
@@ -142,7 +143,23 @@ class Examination:
 
     # ---- units and the Hessian's scale -------------------------------------------------------------
 
-    def choose_units(self) -> None:
+    def measure_scales(self) -> None:
+        """Choose the units, and measure ‖H‖ and the derivatives' errors. Exact products replace too rough ones."""
+        user_gradient = self.gradient
+        self._choose_units()
+        self.measure_hessian_norm()
+        self._measure_derivative_errors()
+
+        max_error = _MAX_FORWARD_ERROR * self.settings.limits.curvature_tolerance * self.hessian_norm
+        if self.face.takes_forward_products and not self.product_error <= max_error:
+            self.face.takes_forward_products = False
+            self.face.set_units(np.ones(self.n))
+            self._locate_point()
+            self.product_error = 0.0
+            self.restrict_to_piece(self.face, user_gradient)
+            self.measure_scales()
+
+    def _choose_units(self) -> None:
         """Rescale the variables to equal curvatures: those of the Hessian, of its sample, or from a few products."""
         face = self.face
         settings = self.settings
@@ -215,7 +232,7 @@ class Examination:
 
     # ---- errors ------------------------------------------------------------------------------------
 
-    def measure_derivative_errors(self) -> None:
+    def _measure_derivative_errors(self) -> None:
         """Measure the errors that finite differences leave in the gradient and in a product with a unit vector."""
         face = self.face
         objective = face.problem.objective
@@ -227,10 +244,17 @@ class Examination:
             self.product_error = (
                 0.0 if hessian_error is None else float(np.linalg.norm(face.restrict_matrix(hessian_error)))
             )
+        elif face.takes_forward_products:
+            self.product_error = self._measure_forward_error()
         elif not all(function.has_exact_products for function in face.problem.unstacked_functions):
             self.product_error = self._measure_linearity_defect()
         self.measurements.gradient_error = float(np.linalg.norm(gradient_errors[face.is_free]))
         self.measurements.product_error = self.product_error
+
+    def _measure_forward_error(self) -> float:
+        """Compare a forward with a backward difference. The worst row counts, since a mean would hide one variable."""
+        signs = self.random.choice([-1.0, 1.0], self.n)
+        return float(np.max(np.abs(self.hessian_times(signs) + self.hessian_times(-signs))))
 
     def _measure_linearity_defect(self) -> float:
         """Return a multiple of ‖Hu + Hv − H(u + v)‖ for random unit vectors, or 0 if rounding explains it."""

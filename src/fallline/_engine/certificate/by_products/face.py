@@ -33,6 +33,7 @@ class Face:
     - `normals`: orthonormal rows, along which constraints forbid a move. A face of bounds has none.
     - `multipliers`: those of the active bounds and constraints, by name.
     - `gradient_terms`: the norm of the terms that cancel in the gradient.
+    - `takes_forward_products`: whether products with the Hessian are forward differences of the gradient.
     - `before_call()`: is called before each evaluation, and may end the examination by an exception.
     """
 
@@ -45,6 +46,7 @@ class Face:
         self.units = np.broadcast_to(1.0, self.n)
         self.normals = np.zeros((0, self.n))
         self.gradient_terms = 0.0
+        self.takes_forward_products = False
         self.before_call: Callable[[], None] = lambda: None
 
     def set_units(self, units: np.ndarray) -> None:
@@ -74,13 +76,15 @@ class Face:
 
     def to_user_step(self, shift: np.ndarray) -> np.ndarray:
         """Convert shifts on the last axis from u to x."""
+        if self.n == len(self.center):
+            return self.units * shift
         step = np.zeros((*shift.shape[:-1], len(self.center)))
         step[..., self.is_free] = self.units * shift
         return step
 
     def to_face_gradient(self, gradient: np.ndarray) -> np.ndarray:
         """Convert derivatives on the last axis from x to u."""
-        return self.units * gradient[..., self.is_free]
+        return self.units * (gradient if self.n == len(self.center) else gradient[..., self.is_free])
 
     def point_at(self, shift: np.ndarray) -> np.ndarray | None:
         """Return the feasible point x that belongs to a shift, or None if there is none."""
@@ -104,7 +108,9 @@ class Face:
         """Return the product with the Hessian after a shift, or at the center."""
         x = self.center if shift is None else self.point_at(shift)
         assert x is not None
-        return self._in_face_variables(self.problem.objective.products(x))
+        objective = self.problem.objective
+        products_at = objective.forward_products if self.takes_forward_products else objective.products
+        return self._in_face_variables(products_at(x))
 
     def _in_face_variables(self, multiply: Product) -> Product:
         def product(v: np.ndarray) -> np.ndarray:

@@ -135,6 +135,10 @@ def _examine_in_enough_precision(face: Face, settings: ExaminationSettings, budg
 
 def _examine(face: Face, settings: ExaminationSettings, budget: Budget) -> Measurements:
     """Examine a face under a progress bar. If the user or the clock ends the tests, the point stays undecided."""
+    ends_descent = budget.run is not None and not (settings.has_cheap_hessian or settings.uses_dense_hessian)
+    face.takes_forward_products = (
+        ends_descent and face.is_whole and face.problem.objective.function.suits_forward_products
+    )
     examination = Examination(face, settings)
     with settings.limits.watching(budget.start_time) as report_progress:
         face.before_call = lambda: report_progress(examination.num_products, settings.max_products)
