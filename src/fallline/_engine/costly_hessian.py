@@ -18,6 +18,7 @@ import numpy as np
 
 from ..core.results.status import Ending
 from ..parts._quasi_newton import DenseInverse, LimitedInverse, QuasiNewton
+from .collapse import end_if_collapsed
 from .constrained.barrier_host import barrier_on_host
 from .constrained.best_point import run_keeping_best_point
 from .growing_samples import MIN_BLOCKS, GrowingSamples
@@ -194,6 +195,8 @@ def _run_quasi_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMon
                 continue
             new_rows = monitor.history_rows[len(values) :]
             values += [float(value) for value, *_ in new_rows]
+            if end_if_collapsed(monitor):
+                return
             if has_settled(problem, values, previous.x, current.x):
                 monitor.termination = Ending.CONVERGED
                 return

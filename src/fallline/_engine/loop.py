@@ -233,6 +233,7 @@ class IterationMonitor:
         self.step = -1  # the initial point will be step 0
         self.termination = Ending.RUNNING
         self.stopping_test_index = NO_STOPPING_RULE  # what ended the run: the solver's test, or one of the rules
+        self.start = np.zeros(0)
         self.x = np.zeros(0)
         self.method_scalars = dict[str, Scalar]()  # the extras that the method has reported last
         self.start_time = time.perf_counter()
@@ -554,6 +555,7 @@ def run_on_host(
     Far trial points may overflow, which is no reason to warn.
     """
     monitor = IterationMonitor(name, problem, steps, options, step_callback, restart_store)
+    monitor.start = x
     with monitor.loop, np.errstate(all="ignore"):
         multipliers = None
         with monitor.loop.interrupting_long_steps(monitor.may_abandon_step):

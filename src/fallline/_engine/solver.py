@@ -27,6 +27,7 @@ from .certificate.budget import RunSummary
 from .certificate.examine import ExaminedPoint, certify_point
 from .certificate.limits import CertificateLimits
 from .certificate.rule import default_tolerance
+from .collapse import explain_failure_by_collapse
 from .compiled_solver import DEFAULT_STEPS, CompiledSolver
 from .constrained.augmented_lagrangian import descend_under_constraints
 from .constrained.barrier_host import barrier_on_host
@@ -37,6 +38,7 @@ from .journal import Journal, is_host_journal
 from .kinks.method import solve_with_kinks
 from .loop import HostMethod, Run, RunOptions, StepCallback, run_on_host, view_of_point
 from .nonsmooth_search import nonsmooth_search
+from .perturbations import find_dead_moves, perturb, random_direction
 from .plan import Algorithm, ProblemTraits, choose_plan
 from .problem.active_set import ActiveSetModel, variable_sizes_of
 from .problem.compiled import Compiled
@@ -55,7 +57,6 @@ _MAX_ESCAPES = 10  # each one lowers the value; more mean a function without a m
 _ESCAPES_BEFORE_SEARCH = 2  # a run that stops again and again above a lower point is jammed on kinks
 _ESCAPE_NOISE = 1e-3  # random part of the step out of a saddle, which opens its other descent directions too
 _RESTART_DISTANCES = (0.1, 0.3, 1.0)  # distances of restarts from a flat end, relative to each variable's size
-_PERTURBATION = 0.3  # the root mean square of the move along flat directions, relative to each variable's size
 _MIN_PERTURBED_STEPS = 30  # A flat saddle is left within so many, and a symmetry wastes no more.
 _PERTURBED_STEP_FRACTION = 0.25  # of a longer run's steps
 _PERTURBED_SAMPLE_STAGES = 2  # With many rows, each such step is a whole descent on a sample.
@@ -267,8 +268,8 @@ class DefaultSolver:
 
     def certify(self, run: Run) -> Solved:
         """Certify the last point of a run, without any escape."""
-        certificate, model, _ = self._examine(run)
-        return Solved(run, certificate, model)
+        examined = self._examine(run)
+        return Solved(run, examined.certificate, examined.model)
 
     @contextlib.contextmanager
     def interruptible_after(self, run: Run) -> Generator[HostLoop]:
@@ -298,20 +299,20 @@ class DefaultSolver:
         if not self.certifies:
             return Solved(_mark_if_infeasible(run, self.problem))
         solved = Solved(run)
-        flat_direction = None
+        examined = None
         is_costly = self.problem.objective.function.hessian_cost is not None
         may_finish_by_newton = is_costly
         may_search_kinks = not is_costly
         for num_escapes in range(_MAX_ESCAPES + 1):
             if run.status.ending not in (Ending.CONVERGED, Ending.STEP_LIMIT):
-                return Solved(run)
+                return _explain_collapse(Solved(run), self.problem)
             with self.interruptible_after(run) as loop:
-                certificate, model, flat_direction = self._examine(run)
-                solved = Solved(run, certificate, model)
+                examined = self._examine(run)
             if loop.stop_reason:
                 return Solved(run._replace(status=dataclasses.replace(run.status, code=np.int32(loop.stop_reason))))
-            assert solved.certificate is not None
-            certificate = solved.certificate
+            assert examined is not None
+            certificate = examined.certificate
+            solved = Solved(run, certificate, examined.model)
             remaining_steps = self.steps - run.steps
             if remaining_steps <= 0 or num_escapes == _MAX_ESCAPES or solved.passes_tests_of_minimum:
                 break
@@ -329,11 +330,11 @@ class DefaultSolver:
                 escape_point = self._choose_escape_point(run, certificate)
                 lower_run = self.run_algorithm(escape_point, remaining_steps, previous_run=run)
             if lower_run is None and has_converged:
-                lower_run = self._restart_nearby(run, certificate, flat_direction)
+                lower_run = self._restart_nearby(run, examined)
             if lower_run is None:
                 break
             run = lower_run
-        return _match_status_to_certificate(solved, self.problem)
+        return _explain_collapse(_match_status_to_certificate(solved, self.problem), self.problem)
 
     def _should_search_kinks(self, certificate: Certificate, num_escapes: int) -> bool:
         """Return whether to search across kinks from a certified point, after `num_escapes` escapes from other points.
@@ -399,7 +400,7 @@ class DefaultSolver:
         step = certificate.step or 0.0
         decrease = certificate.decrease or 0.0
         lower_point = run.x + step * np.asarray(trees.flatten(certificate.direction), np.float64)
-        random_move = _ESCAPE_NOISE * abs(step) * variable_sizes_of(lower_point) * _random_direction(lower_point.size)
+        random_move = _ESCAPE_NOISE * abs(step) * variable_sizes_of(lower_point) * random_direction(lower_point.size)
 
         # Try ever shorter random moves, until one keeps more than half of the decrease.
         with np.errstate(all="ignore"):
@@ -409,29 +410,31 @@ class DefaultSolver:
                     return candidate
         return problem.clip_to_bounds(lower_point)
 
-    def _restart_nearby(self, run: Run, certificate: Certificate, flat_direction: np.ndarray | None) -> Run | None:
+    def _restart_nearby(self, run: Run, examined: ExaminedPoint) -> Run | None:
         """Restart at or near the end of a run, and return the first run that ends lower; None if there is none."""
         problem = self.problem
+        certificate, _, loose = examined
         is_costly = problem.objective.function.hessian_cost is not None
         traits = ProblemTraits(problem, run.x)
+
+        # No perturbation is long enough to revive a dead variable, so its move is taken back.
+        dead_moves = find_dead_moves(problem, run.start, run.x, run.value, loose.curvatures)
 
         # Where the Hessian is singular, a curved path may still lead down.
         is_flat = certificate.verdict is Verdict.SECOND_ORDER_STATIONARY
         if is_flat and (is_costly or not traits.is_small):
             if problem.is_quadratic_program:  # It has no higher derivatives.
                 return None
-            steps = max(_MIN_PERTURBED_STEPS, int(_PERTURBED_STEP_FRACTION * run.steps))
-            if problem.objective.function.num_blocks >= MIN_BLOCKS:
-                steps = _PERTURBED_SAMPLE_STAGES
-            min_gain = _MIN_PERTURBED_GAIN * certificate.tolerance
-            return self._try_restarts(run, [_perturb(run.x, flat_direction)], steps, min_gain)
+            start = np.where(dead_moves != 0, run.x - dead_moves, perturb(run.x, loose.flat_direction))
+            return self._try_short_descent(run, start, certificate.tolerance)
         if is_costly:
-            return None
+            may_revive = certificate.obstacle == "asymptote" and dead_moves.any()
+            return self._try_short_descent(run, run.x - dead_moves, certificate.tolerance) if may_revive else None
 
         has_run_away = certificate.obstacle == "asymptote" and certificate.verdict is Verdict.INCONCLUSIVE
         if (is_flat or has_run_away) and traits.is_small and not traits.is_convex_quadratic_program:
             # A unit vector has entries of about 1/√n, so this direction moves each variable by about its size.
-            direction = np.sqrt(traits.n) * variable_sizes_of(run.x) * _random_direction(traits.n)
+            direction = np.sqrt(traits.n) * variable_sizes_of(run.x) * random_direction(traits.n)
             starts = [run.x + distance * direction for distance in _RESTART_DISTANCES]
         elif certificate.verdict is Verdict.NOT_STATIONARY and not traits.is_constrained:
             starts = [run.x]  # Even this can help, because it resets the trust radius and the scaling.
@@ -440,6 +443,13 @@ class DefaultSolver:
         return self._try_restarts(
             run, starts, self._affordable_restart_steps(run) // len(starts), MIN_RELATIVE_DECREASE
         )
+
+    def _try_short_descent(self, run: Run, start: np.ndarray, tolerance: float) -> Run | None:
+        """Descend from `start` for a fraction of the run's steps, and continue if that ends clearly below the run."""
+        steps = max(_MIN_PERTURBED_STEPS, int(_PERTURBED_STEP_FRACTION * run.steps))
+        if self.problem.objective.function.num_blocks >= MIN_BLOCKS:
+            steps = _PERTURBED_SAMPLE_STAGES
+        return self._try_restarts(run, [start], steps, _MIN_PERTURBED_GAIN * tolerance)
 
     def _try_restarts(self, run: Run, starts: list[np.ndarray], steps: int, min_relative_gain: float) -> Run | None:
         """Make short, tentative runs from `starts`. Continue the first that is lower and no less feasible."""
@@ -465,14 +475,6 @@ class DefaultSolver:
             return self.steps * len(_RESTART_DISTANCES)
         work_per_step = max(function.n * function.work.tangent, 1)
         return max(run.steps, int(_NEGLIGIBLE_WORK / work_per_step))
-
-
-def _perturb(x: np.ndarray, flat_direction: np.ndarray | None) -> np.ndarray:
-    """Move a point along a direction without curvature, or at random. A symmetry then hardly raises the value."""
-    sizes = variable_sizes_of(x)
-    relative_move = _random_direction(len(x)) if flat_direction is None else flat_direction / sizes
-    root_mean_square = np.linalg.norm(relative_move) / np.sqrt(len(x))
-    return x + sizes * np.clip(_PERTURBATION * relative_move / root_mean_square, -1, 1)
 
 
 def _may_gain_from_newton(certificate: Certificate) -> bool:
@@ -507,12 +509,6 @@ def _has_empty_polyhedron(problem: HostProblem, x: np.ndarray) -> bool:
 
     rows = LinearConstraint(constraints.function.jacobian(x), constraints.lower_limits, constraints.upper_limits)  # pyright: ignore[reportArgumentType]
     return milp(np.zeros(len(x)), constraints=rows, bounds=(problem.lower, problem.upper)).status == _HIGHS_INFEASIBLE
-
-
-def _random_direction(n: int) -> np.ndarray:
-    """Return a random unit vector of length n, the same in every call."""
-    v = np.random.default_rng(n).standard_normal(n)
-    return v / np.linalg.norm(v)
 
 
 def _began_feasible(run: Run, problem: HostProblem) -> bool:
@@ -568,6 +564,20 @@ def _match_status_to_certificate(solved: Solved, problem: HostProblem) -> Solved
 
     new_status = dataclasses.replace(status, code=np.int32(ending), cause=cause)
     return solved._replace(run=solved.run._replace(status=new_status))
+
+
+def _explain_collapse(solved: Solved, problem: HostProblem) -> Solved:
+    """Return a result whose failure is explained by a collapse if there is one, since other reasons would mislead."""
+    run = solved.run
+    has_diverged_without_cause = solved.termination is Ending.DIVERGED and not run.status.cause
+    if run.start is None or not (solved.termination is Ending.UNCERTIFIED or has_diverged_without_cause):
+        return solved
+    reason = explain_failure_by_collapse(problem, run.start, run.x, run.first_value)
+    if not reason:
+        return solved
+    status = dataclasses.replace(run.status, cause=reason)
+    certificate = solved.certificate and dataclasses.replace(solved.certificate, reason=reason, obstacle="asymptote")
+    return solved._replace(run=run._replace(status=status), certificate=certificate)
 
 
 def _has_converged_by_own_test(run: Run) -> bool:

@@ -28,7 +28,7 @@ from .by_values.plateau import find_plateau
 from .by_values.value_check import check_by_values
 from .kkt.conditions import check_kkt_conditions
 from .limits import CertificateLimits
-from .measurements import Finding, Measurements, Shape
+from .measurements import Finding, LooseDirections, Measurements, Shape
 from .verdict import issue_certificate
 
 __all__ = ["ExaminedPoint", "certify_point", "is_factorized_minimum"]
@@ -37,11 +37,11 @@ _MAX_DENSE_NORMAL_ENTRIES = 2e7  # of the constraints' Jacobian, whose singular 
 
 
 class ExaminedPoint(NamedTuple):
-    """A certificate, the quadratic model at its point if one was built, and a direction without curvature if known."""
+    """A certificate, the quadratic model at its point if one was built, and where the point is undetermined."""
 
     certificate: Certificate
     model: ActiveSetModel | None
-    flat_direction: np.ndarray | None
+    loose_directions: LooseDirections
 
 
 class _Measured(NamedTuple):
@@ -91,7 +91,7 @@ def certify_point(
         certificate = dataclasses.replace(
             certificate, direction=direction, step=step, decrease=finding.lower_point.decrease
         )
-    return ExaminedPoint(certificate, model, measurements.loose_directions.flat_direction)
+    return ExaminedPoint(certificate, model, measurements.loose_directions)
 
 
 def is_factorized_minimum(

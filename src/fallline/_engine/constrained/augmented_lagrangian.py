@@ -22,6 +22,7 @@ import numpy as np
 from ...core.results.status import Ending
 from ...parts._quasi_newton import DenseInverse, Point
 from ..certificate.rule import default_tolerance
+from ..collapse import end_if_collapsed
 from ..costly_hessian import build_quasi_newton, can_finish_by_newton, is_progress_poor, limit_detection, work_so_far
 from ..kinks.method import solve_with_kinks
 from ..kinks.penalized import AugmentedLagrangian
@@ -39,6 +40,7 @@ _MIN_VIOLATION_REDUCTION = 0.5
 _MAX_VIOLATION = 0.1  # Farther from a nonlinear constraint, the iterates may be caught where its gradient vanishes.
 _MAX_PENALTY_RATIO = 1e10  # to the first penalty; beyond it, the objective is lost in the rounding of the penalty
 _MIN_ROUND_DECREASE = 0.1  # of the penalty of the violations; a round that gains more in its window goes on
+_MAX_DENSE_JACOBIAN_WORK = 2e7  # array entries; some dozens of such Jacobians take as long as loading the detector
 _FINAL_VIOLATION_FRACTION = 1e-2  # of the step that a certificate calls short; a restoration removes the rest
 
 
@@ -62,6 +64,16 @@ def descend_under_constraints(problem: HostProblem, x: np.ndarray, monitor: Iter
         return run_keeping_best_point(run_phases, x, monitor)
     finally:
         limit_detection(problem, max(work_so_far(problem), notes.get("detection_budget", 0)))
+        if not notes["is_newton_phase"] and _has_cheap_dense_jacobian(problem):
+            limit_detection(problem, 0)
+
+
+def _has_cheap_dense_jacobian(problem: HostProblem) -> bool:
+    """Return whether a certificate gets the constraints' Jacobian sooner row by row than by detecting its pattern."""
+    constraints = problem.constraints
+    assert constraints is not None
+    work_per_row = constraints.function.work.tangent + len(problem.lower)
+    return len(constraints.lower_limits) * work_per_row <= _MAX_DENSE_JACOBIAN_WORK
 
 
 @dataclasses.dataclass
@@ -139,7 +151,7 @@ class _MethodOfMultipliers:
             if accepted is not None:
                 self.current = accepted
                 self.values.append(accepted.value)
-                if self._report(accepted):
+                if self._report(accepted) or end_if_collapsed(monitor):
                     break
             self._update_round(previous.x, has_moved=accepted is not None)
             if monitor.has_ended:

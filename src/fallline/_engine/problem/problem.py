@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import math
 import sys
 from collections.abc import Callable
 
@@ -191,6 +192,12 @@ class HostProblem:
             function.restore_state(extract_section(state, str(i)))  # differences have measured their steps again
         self.objective.calls.clear()
         self.objective.calls.update({name: int(count) for name, count in extract_section(state, "calls").items()})
+
+    @property
+    def array_ends(self) -> list[int]:
+        """The indices between which the user's arrays lie in a flat point. With complex arrays, all count as one."""
+        ends = np.cumsum([0, *map(math.prod, self.flattener.shapes)]).tolist()
+        return ends if ends[-1] == len(self.lower) else [0, len(self.lower)]
 
     def clip_to_bounds(self, x: np.ndarray) -> np.ndarray:
         """The nearest point within the bounds that the precision can hold, in float64."""

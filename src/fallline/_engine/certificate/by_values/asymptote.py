@@ -12,7 +12,6 @@ import itertools
 from collections.abc import Iterator
 from typing import NamedTuple
 
-import jax
 import numpy as np
 
 from ....core.errors import join_first_names
@@ -62,7 +61,14 @@ class _Ray:
         self.x = x
         self.value = value
         self.direction = direction
-        self.change_at = functools.cache(lambda factor: problem.objective.value(self.point_at(factor)) - value)
+        self.change_at = functools.cache(self._measure_change)
+
+    def _measure_change(self, factor: float) -> float:
+        """Return the change of the value, or NaN where a constraint is violated more than at `x`."""
+        point = self.point_at(factor)
+        constraints = self.problem.constraints
+        is_feasible = constraints is None or np.all(abs(constraints.excess(point)) <= abs(constraints.excess(self.x)))
+        return self.problem.objective.value(point) - self.value if is_feasible else np.nan
 
     def point_at(self, factor: float) -> np.ndarray:
         return self.problem.clip_to_bounds(self.x - self.direction + factor * self.direction)
@@ -74,7 +80,7 @@ def find_asymptote(
     """Return the finding that names the variables which run away from a flat, sloped or undecided point; or None."""
     is_candidate = finding.shape in (Shape.SLOPED, Shape.UNKNOWN) or (finding.may_be_minimum and not finding.is_minimum)
     is_measured = np.isfinite(measurements.gradient_scale) and finding.obstacle in (None, "budget")
-    if not (is_candidate and is_measured) or problem.constraints is not None:
+    if not (is_candidate and is_measured and measurements.is_feasible):
         return None
 
     value = problem.objective.uncounted_value(x)
@@ -87,7 +93,8 @@ def find_asymptote(
             return Finding(Shape.UNKNOWN, reason, lower_point, obstacle="asymptote")
 
         limit = _follow_outward(ray, noise)
-        if limit is not None and _approaches_gradually(ray, limit):
+        is_endless = _approaches_gradually(ray, limit) if limit else run is not None and _falls_without_limit(ray)
+        if is_endless:
             names = _name_runaways(ray, noise)
             reason = (
                 f"the loss has no finite minimum here, but keeps falling with {names} growing without bound: "
@@ -146,10 +153,9 @@ def _normalize_outward(direction: np.ndarray, x: np.ndarray) -> np.ndarray:
 
 def _list_downhill_arrays(problem: HostProblem, x: np.ndarray) -> Iterator[np.ndarray]:
     """Yield the single arrays and the neighboring pairs, such as weights and biases, whose growth gains most."""
-    sizes = [np.size(leaf) for leaf in jax.tree.leaves(problem.template)]
-    if len(sizes) == 1 or sum(sizes) != len(x):  # Complex numbers take two entries each, and are not handled.
+    ends = problem.array_ends
+    if ends == [0, len(x)]:
         return
-    ends = np.cumsum([0, *sizes]).tolist()
     groups = [slice(*pair) for pair in (*itertools.pairwise(ends), *zip(ends, ends[2:], strict=False))]
     gradient = problem.objective.gradient(x)
 
@@ -184,6 +190,14 @@ def _follow_outward(ray: _Ray, noise: float) -> _Limit | None:
             return _Limit(min(change, previous_change), noise + 2 * abs(further_fall), factor)
         previous_change = change
     return None
+
+
+def _falls_without_limit(ray: _Ray) -> bool:
+    """Return whether the values on a ray still fall where the squares of its variables are about to overflow."""
+    last_factor = float(np.finfo(ray.problem.dtype).max) ** 0.45 / np.max(np.abs(ray.direction))
+    factors = [*_OUTWARD_FACTORS.tolist(), max(last_factor, 2 * _OUTWARD_FACTORS[-1])]
+    changes = itertools.chain([0.0], map(ray.change_at, factors))
+    return all(outer < inner or outer == -np.inf for inner, outer in itertools.pairwise(changes))
 
 
 def _approaches_gradually(ray: _Ray, limit: _Limit) -> bool:

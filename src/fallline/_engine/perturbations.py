@@ -1,0 +1,50 @@
+"""Moves away from a flat end of a run, after which a descent may find a lower point. They are the same in each call."""
+
+from __future__ import annotations
+
+import itertools
+
+import numpy as np
+
+from .problem.active_set import variable_sizes_of
+from .problem.problem import HostProblem
+
+__all__ = ["find_dead_moves", "perturb", "random_direction"]
+
+_PERTURBATION = 0.3  # the root mean square of the move along flat directions, relative to each variable's size
+_MIN_DEAD_MOVE = 0.1  # relative to a variable's size; a perturbation moves it further than that anyway
+_MAX_DEAD_RISE = 1e-3  # of the value, as the curvature predicts it for all moves together; a few steps regain it
+
+
+def random_direction(n: int) -> np.ndarray:
+    """Return a random unit vector of length n, the same in every call."""
+    v = np.random.default_rng(n).standard_normal(n)
+    return v / np.linalg.norm(v)
+
+
+def perturb(x: np.ndarray, flat_direction: np.ndarray | None) -> np.ndarray:
+    """Move a point along a direction without curvature, or at random. A symmetry then hardly raises the value."""
+    sizes = variable_sizes_of(x)
+    relative_move = random_direction(len(x)) if flat_direction is None else flat_direction / sizes
+    root_mean_square = np.linalg.norm(relative_move) / np.sqrt(len(x))
+    return x + sizes * np.clip(_PERTURBATION * relative_move / root_mean_square, -1, 1)
+
+
+@np.errstate(all="ignore")  # A variable on its bound has an infinite curvature.
+def find_dead_moves(
+    problem: HostProblem, start: np.ndarray | None, x: np.ndarray, value: float, curvatures: np.ndarray | None
+) -> np.ndarray:
+    """Return the moves from `start` to `x` of the variables that have lost all effect, and 0 for the others.
+
+    A dead component of a mixture and a saturated unit are such variables. A move counts from the median move of the
+    other entries of its array, since the weights of a softmax drift together.
+    """
+    if start is None or curvatures is None:
+        return np.zeros(len(x))
+    moves = x - start
+    has_moved = np.abs(moves) > _MIN_DEAD_MOVE * variable_sizes_of(start)
+    is_dead = has_moved & (curvatures * moves**2 <= _MAX_DEAD_RISE * abs(value) / len(x))
+    for array in itertools.starmap(slice, itertools.pairwise(problem.array_ends)):
+        if is_dead[array].any() and not is_dead[array].all():
+            moves[array] -= np.median(moves[array][~is_dead[array]])
+    return np.where(is_dead, moves, 0)
