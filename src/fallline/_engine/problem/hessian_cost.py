@@ -37,7 +37,8 @@ class HessianCost(NamedTuple):
     def gradients_per_product(self) -> float:
         """The cost of one product, as a number of gradients."""
         passes = _GRADIENTS_PER_TANGENT if self.is_gauss_newton else _GRADIENTS_PER_PRODUCT
-        return passes * self.program.tangent / self.gradient_work if self.is_batched else passes
+        has_separate_passes = not self.is_batched or (self.is_gauss_newton and self.program.lacks_forward_mode)
+        return passes if has_separate_passes else passes * self.program.tangent / self.gradient_work
 
     @property
     def work(self) -> float:

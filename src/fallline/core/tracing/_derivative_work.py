@@ -34,12 +34,14 @@ class DerivativeWork(NamedTuple):
     - `multiplies_matrices`: whether a matrix that varies is multiplied by another array that varies, as in a network,
       or is factorized. Such a model is hardly ever convex.
     - `has_norm`: whether the program takes the root of a sum, which may be a kink.
+    - `lacks_forward_mode`: whether the program has a custom rule for reverse mode, as the adjoint of an ODE is.
     """
 
     evaluation: float
     tangent: float
     multiplies_matrices: bool = False
     has_norm: bool = False
+    lacks_forward_mode: bool = False
 
     def plus(self, other: DerivativeWork) -> DerivativeWork:
         """Return the work of this program and another together."""
@@ -48,6 +50,7 @@ class DerivativeWork(NamedTuple):
             self.tangent + other.tangent,
             self.multiplies_matrices or other.multiplies_matrices,
             self.has_norm or other.has_norm,
+            self.lacks_forward_mode or other.lacks_forward_mode,
         )
 
     @property
@@ -68,6 +71,7 @@ def _estimate_program(program: KinkMap) -> DerivativeWork:
     evaluation = 0.0
     tangent = 0.0
     multiplies_matrices = False
+    lacks_forward_mode = False
     for eqn, site in program.sites.items():
         # The inner program of a scatter only says how to combine two numbers.
         bodies = [] if eqn.primitive.name.startswith("scatter") else site.inner_kink_maps
@@ -76,7 +80,9 @@ def _estimate_program(program: KinkMap) -> DerivativeWork:
         evaluation += iterations * sum(part.evaluation for part in parts)
         tangent += iterations * sum(part.tangent for part in parts)
         multiplies_matrices |= any(part.multiplies_matrices for part in parts)
-    return DerivativeWork(evaluation, tangent, multiplies_matrices, program.has_norm)
+        lacks_forward_mode |= eqn.primitive.name.startswith("custom_vjp")
+        lacks_forward_mode |= any(part.lacks_forward_mode for part in parts)
+    return DerivativeWork(evaluation, tangent, multiplies_matrices, program.has_norm, lacks_forward_mode)
 
 
 def _estimate_operation(eqn: jex.JaxprEqn, program: KinkMap) -> DerivativeWork:
