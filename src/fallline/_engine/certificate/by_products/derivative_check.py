@@ -84,7 +84,8 @@ def _measure_hessian_mismatch(examination: Examination, kink_distance: float) ->
 
     # Accept a small mismatch, or a mismatch that halves with the step. At a kink, the mismatch would not fall.
     first_mismatch = measure_mismatch(first_step)
-    if len(face.normals) and np.isnan(first_mismatch):  # The direction leaves a limit that has no multiplier.
+    crosses_weak_constraint = face.problem.constraints is not None and np.isnan(first_mismatch)
+    if crosses_weak_constraint:  # It has no multiplier, so the face does not hold it.
         return 0.0
     tolerance = _TRUNCATION_ALLOWANCE * relative_step * max(hessian_norm, examination.machine_epsilon)
     is_within_tolerance = first_mismatch <= tolerance + _estimate_gradient_error(examination, point_scale) / first_step

@@ -28,6 +28,7 @@ __all__ = ["MAX_ORDINARY_POINT_NORM", "DescentStep", "Examination", "Examination
 MAX_ORDINARY_POINT_NORM = 100.0  # beyond this, the size of a point may be only the distance to its origin
 _NUM_NOISE_PROBES = 6  # values whose range shows their rounding error to about a factor 2
 _NORM_ESTIMATE_STEPS = 6  # of Lanczos' method, which finds the largest eigenvalue to about a tenth in so many
+_NORM_STEPS_FROM_SAMPLE = 2  # They start from a sample's leading eigenvector, which is nearly the true one.
 _PRODUCT_ERROR_MARGIN = 3  # times the defect of linearity that one triple of products shows
 _MAX_FORWARD_ERROR = 0.1  # of the curvature that counts as 0, so that differences hardly widen that tolerance
 _MIN_STEP_SCALE = 1e-15  # A point of a smaller norm is 0 in any units, and needs no shorter trial steps.
@@ -221,7 +222,12 @@ class Examination:
             return deflate(self.hessian_times(deflate(v, normals)), normals)
 
         steps = _NORM_ESTIMATE_STEPS if self.hessian is None else 4 * _NORM_ESTIMATE_STEPS
-        self.set_hessian_norm(estimate_norm(multiply, self.random.standard_normal(self.n), min(steps, self.n)))
+        start = self.random.standard_normal(self.n)
+        if self.settings.sample_hessian is not None:
+            eigenvalues, vectors = np.linalg.eigh(self.face.restrict_matrix(self.settings.sample_hessian))
+            start = vectors[:, np.argmax(np.abs(eigenvalues))].copy()
+            steps = _NORM_STEPS_FROM_SAMPLE
+        self.set_hessian_norm(estimate_norm(multiply, start, min(steps, self.n)))
 
     def set_hessian_norm(self, hessian_norm: float) -> None:
         """Take an estimate of ‖H‖. The length 1 is none of the problem's, so it serves only where no other does."""

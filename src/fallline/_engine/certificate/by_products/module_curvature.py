@@ -135,7 +135,7 @@ class _ModuleEvidence(Evidence):
         lower_bound = spectrum.eigenvalue_lower_bound
         if lower_bound < -zero_threshold:
             reason = f"no negative curvature was found, but λ_min may be as low as {lower_bound:.2e}; raise max_hvp"
-            return self.check_remaining_decrease() or Finding(Shape.UNKNOWN, reason)
+            return self.check_remaining_decrease() or Finding(Shape.UNKNOWN, reason, obstacle="budget")
         self.flat_reason = (
             f"no curvature is below −{zero_threshold:.1e} with probability at least "
             f"{1 - self.limits.failure_probability:g}; for so large a module a minimum is not proved"
