@@ -142,6 +142,24 @@ def test_a_symmetry_costs_dozens_of_values_and_about_the_run(only_products):
     assert found.calls.gradient <= unchecked.calls.gradient + 60
 
 
+def test_a_smooth_descent_is_certified_with_its_gradient_alone(only_products, monkeypatch):
+    monkeypatch.setattr(Compiled, "products", lambda *_: pytest.fail("A program for products was compiled."))
+    monkeypatch.setattr(plan, "_MAX_CHEAP_HESSIAN_COST", 1)
+    certificate = fl.minimize(robust_loss, np.zeros(120)).certificate
+    assert certificate.is_minimum and 0 < certificate.product_error < 1e-5 * certificate.largest
+    assert 0 < certificate.lower <= np.linalg.eigvalsh(jax.hessian(robust_loss)(certificate.x))[0]
+
+
+def test_a_variable_too_fine_for_differences_gets_exact_products(only_products, monkeypatch):
+    monkeypatch.setattr(plan, "_MAX_CHEAP_HESSIAN_COST", 1)
+
+    def loss(w):
+        return robust_loss(w[1:]) + 1e-12 * (jnp.exp(1e6 * w[0]) - 1e6 * w[0])
+
+    certificate = fl.minimize(loss, np.zeros(121)).certificate
+    assert certificate.method == "lanczos" and certificate.product_error == 0
+
+
 def test_the_hessian_of_a_sample_saves_products(only_products, monkeypatch):
     def certify():
         return fl.minimize(robust_loss, np.zeros(120)).certificate
@@ -161,6 +179,47 @@ def test_the_ceiling_gives_advice_that_minimize_can_follow(only_products, monkey
     found = fl.minimize(factorization, FACTORS)
     assert not found.success and found.certificate.obstacle == "budget"
     assert "max_hvp" not in found.certificate.reason and "fallline.certify" in found.certificate.reason
+
+
+def decay_network(torch):
+    """A network u(t) with a rate k, and the loss of u′ = −k·u on data whose rate is 1.5."""
+    torch.manual_seed(0)
+    t = torch.linspace(0, 2, 40)[:, None].requires_grad_()
+    observed = torch.exp(-1.5 * t.detach()) + 0.01 * torch.randn(40, 1)
+    network = torch.nn.Sequential(
+        torch.nn.Linear(1, 8), torch.nn.Tanh(), torch.nn.Linear(8, 8), torch.nn.Tanh(), torch.nn.Linear(8, 1)
+    )
+    network.k = torch.nn.Parameter(torch.tensor(0.5))
+    calls = []
+
+    def loss(network, k):
+        calls.append(None)
+        u = network(t)
+        (slope,) = torch.autograd.grad(u.sum(), t, create_graph=True)
+        return (slope + k * u).square().mean() + (u - observed).square().mean()
+
+    return network, loss, calls
+
+
+@pytest.mark.slow
+def test_a_small_inverse_problem_takes_at_most_ten_times_the_calls_of_lbfgs():
+    """The run and its certificate cost at most ten times what PyTorch's L-BFGS needs for the same rate."""
+    torch = pytest.importorskip("torch")
+    network, loss, calls = decay_network(torch)
+    assert fl.minimize(lambda network: loss(network, network.k), network).x.k.item() == pytest.approx(1.5, abs=0.05)
+    our_calls = len(calls)
+    optimizer = torch.optim.LBFGS(network.parameters(), max_iter=2000, line_search_fn="strong_wolfe")
+
+    def closure():
+        optimizer.zero_grad()
+        value = loss(network, network.k)
+        value.backward()
+        return value
+
+    optimizer.step(closure)
+    their_calls = len(calls) - our_calls
+    assert network.k.item() == pytest.approx(1.5, abs=0.05)
+    assert our_calls <= 10 * their_calls
 
 
 def test_an_unchecked_result_says_so():

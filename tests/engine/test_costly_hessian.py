@@ -162,6 +162,7 @@ def test_a_request_to_stop_is_obeyed_between_two_products(place, by, monkeypatch
     products = []
     multiply, clock = Compiled._curvature_products, time.perf_counter
     monkeypatch.setattr(Compiled, "_curvature_products", lambda *args: products.append(1) or multiply(*args))
+    monkeypatch.setattr(Compiled, "suits_forward_products", False)
     monkeypatch.setattr(time, "perf_counter", lambda: clock() + 3600 * len(products))
     options = {"seconds": 9000} if by == "seconds" else {"callback": lambda _: len(products) >= 3}
 

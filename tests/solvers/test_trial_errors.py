@@ -121,6 +121,20 @@ def test_a_constraint_may_fail_too():
     np.testing.assert_allclose(solution.x, [0.1, 10], rtol=1e-4)
 
 
+def test_a_neural_ode_in_float32_returns_its_fit():
+    """Diffrax has reverse mode only, which the manual supports, so the check of the point raises no TypeError."""
+    times = jnp.linspace(0, 3, 15)
+    observed = (2 / (1 + 3 * jnp.exp(-1.5 * times)))[:, None]
+    options = {"saveat": diffrax.SaveAt(ts=times), "stepsize_controller": diffrax.PIDController(1e-3, 1e-6)}
+
+    def loss(field):
+        term = diffrax.ODETerm(lambda t, u, _: field(u) - 0.05 * u)
+        path = diffrax.diffeqsolve(term, diffrax.Tsit5(), 0.0, 3.0, 0.1, observed[0], **options).ys
+        return jnp.mean((path - observed) ** 2)
+
+    assert float(fl.minimize(loss, eqx.nn.MLP(1, 1, 5, 2, jax.nn.tanh, key=jax.random.key(0))).value) < 1e-4
+
+
 def test_a_trial_point_at_which_diffrax_gives_up_shortens_the_step():
     times = np.linspace(0, 10, 12)
     observed = 10 / (1 + 19 * np.exp(-0.8 * times))

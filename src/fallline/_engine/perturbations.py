@@ -36,8 +36,8 @@ def find_dead_moves(
 ) -> np.ndarray:
     """Return the moves from `start` to `x` of the variables that have lost all effect, and 0 for the others.
 
-    A dead component of a mixture and a saturated unit are such variables. A move counts from the median move of the
-    other entries of its array, since the weights of a softmax drift together.
+    A dead component of a mixture and a saturated unit are such variables. If the other entries of an array have
+    drifted together, as the weights of a softmax do, a move counts from that drift.
     """
     if start is None or curvatures is None:
         return np.zeros(len(x))
@@ -45,6 +45,7 @@ def find_dead_moves(
     has_moved = np.abs(moves) > _MIN_DEAD_MOVE * variable_sizes_of(start)
     is_dead = has_moved & (curvatures * moves**2 <= _MAX_DEAD_RISE * abs(value) / len(x))
     for array in itertools.starmap(slice, itertools.pairwise(problem.array_ends)):
-        if is_dead[array].any() and not is_dead[array].all():
-            moves[array] -= np.median(moves[array][~is_dead[array]])
+        live_moves = moves[array][~is_dead[array]]
+        if len(live_moves) > 1 and np.ptp(live_moves) < abs(live_moves.mean()):
+            moves[array] -= live_moves.mean()
     return np.where(is_dead, moves, 0)

@@ -88,11 +88,13 @@ class Scalar:
         """v ↦ Hv."""
         return self._count_products(self.function.products(x, _UNIT_WEIGHT))
 
-    def forward_products(self, x: np.ndarray) -> Callable[[np.ndarray], np.ndarray]:
-        """Return v ↦ Hv by a forward difference of the gradient: half the digits, for half the work and no program."""
+    def forward_products(self, x: np.ndarray, max_steps: np.ndarray) -> Callable[[np.ndarray], np.ndarray]:
+        """Return v ↦ Hv by a forward difference of the gradient, whose step is as long as `max_steps` allows.
+
+        It has half the digits of an exact product, but takes half the work, and needs no further compiled program.
+        """
         function = self.function
         gradient = function.jacobian(x)[0]
-        max_steps = np.sqrt(_EPS) * np.maximum(np.abs(x), 1)
 
         def product(v: np.ndarray) -> np.ndarray:
             inverse_step = np.max(np.abs(v) / max_steps) or 1.0
@@ -116,7 +118,8 @@ class Scalar:
             return None
 
         sample = Scalar(function.on_blocks(range(num_blocks)))
-        product = sample.forward_products(x) if function.suits_forward_products else sample.products(x)
+        max_steps = np.sqrt(_EPS) * np.maximum(np.abs(x), 1)
+        product = sample.forward_products(x, max_steps) if function.suits_forward_products else sample.products(x)
         rows = np.array([product(unit_vector) for unit_vector in np.eye(len(x))])
         self.calls["hvp"] += math.ceil(len(x) * num_blocks / function.num_blocks)
         return (rows + rows.T) / 2 if np.isfinite(rows).all() else None

@@ -260,7 +260,11 @@ class Examination:
     def _measure_forward_error(self) -> float:
         """Compare a forward with a backward difference. The worst row counts, since a mean would hide one variable."""
         signs = self.random.choice([-1.0, 1.0], self.n)
-        return float(np.max(np.abs(self.hessian_times(signs) + self.hessian_times(-signs))))
+        mismatch = np.max(np.abs(self.hessian_times(signs) + self.hessian_times(-signs)))
+
+        # Both steps are rounded alike, so the comparison does not show that error.
+        relative_step_error = self.machine_epsilon * np.max(np.abs(self.flat_point)) / self.face.forward_step
+        return float(mismatch + relative_step_error * self.hessian_norm)
 
     def _measure_linearity_defect(self) -> float:
         """Return a multiple of ‖Hu + Hv − H(u + v)‖ for random unit vectors, or 0 if rounding explains it."""

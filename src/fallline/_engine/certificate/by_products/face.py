@@ -109,8 +109,16 @@ class Face:
         x = self.center if shift is None else self.point_at(shift)
         assert x is not None
         objective = self.problem.objective
-        products_at = objective.forward_products if self.takes_forward_products else objective.products
-        return self._in_face_variables(products_at(x))
+        if self.takes_forward_products:
+            return self._in_face_variables(objective.forward_products(x, self.forward_step * self.units))
+        return self._in_face_variables(objective.products(x))
+
+    @property
+    def forward_step(self) -> float:
+        """The step in u that balances the truncation in the smallest variable against the rounding of the largest."""
+        min_size = np.min(np.maximum(np.abs(self.point), 1 / self.units))
+        max_size = np.max(np.abs(self.point), initial=min_size)
+        return float(np.sqrt(self.problem.machine_epsilon * min_size * max_size))
 
     def _in_face_variables(self, multiply: Product) -> Product:
         def product(v: np.ndarray) -> np.ndarray:
