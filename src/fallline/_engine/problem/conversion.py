@@ -536,8 +536,9 @@ def _numerical_objective(
         return rebuild(flattener.unflatten(flat_x))
 
     if isinstance(problem, Objective):
+        value = problem.value  # Equinox takes longer to bind a method than a small function takes to run.
         function = Numerical(
-            lambda flat_x: real_vector(problem.value(to_point(flat_x))).reshape(1), lower, upper, is_scalar=True
+            lambda flat_x: real_vector(value(to_point(flat_x))).reshape(1), lower, upper, is_scalar=True
         )
         try:
             function.values(start)  # a test call
