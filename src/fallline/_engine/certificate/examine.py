@@ -44,13 +44,6 @@ class ExaminedPoint(NamedTuple):
     loose_directions: LooseDirections
 
 
-class _Measured(NamedTuple):
-    """The measurements on a face, and the quadratic model there if one was built."""
-
-    measurements: Measurements
-    model: ActiveSetModel | None = None
-
-
 @np.errstate(all="ignore")  # Far trial points overflow, and the tests discard what is not finite.
 def certify_point(
     problem: HostProblem,
@@ -60,7 +53,7 @@ def certify_point(
     start_time: float,
     run: RunSummary | None = None,
 ) -> ExaminedPoint:
-    """Measure the point `x`, test the conditions of the theorem in their order, and name the verdict.
+    """Return the certificate of `x`, from the KKT conditions, nearby values, and tests for plateaus and asymptotes.
 
     Missing `multipliers` of the constraints are estimated. The time limit in `limits` counts from `start_time`, a
     reading of `time.perf_counter`. The `run` that has found the point sets a ceiling on the work.
@@ -68,17 +61,19 @@ def certify_point(
     earlier_calls = problem.objective.calls.copy()
     budget = Budget(problem, x, limits, start_time, run)
 
-    # A flat point on convex kinks needs the general test too, which may find a minimum or a lower point.
     on_kinks = _measure_if_on_kinks(budget)
-    is_minimum_on_kinks = on_kinks is not None and on_kinks.on_face.is_minimum
-    measurements, model = _Measured(on_kinks) if on_kinks and is_minimum_on_kinks else _measure(budget, multipliers)
-    if on_kinks is not None and not measurements.on_face.is_minimum and measurements.on_face.lower_point is None:
+    if on_kinks is not None and on_kinks.on_face.is_minimum:
         measurements, model = on_kinks, None
+    else:
+        measurements, model = _measure(budget, multipliers)
+        is_decided = measurements.on_face.is_minimum or measurements.on_face.lower_point is not None
+        if on_kinks is not None and not is_decided:
+            measurements, model = on_kinks, None
 
-    has_tested_kinks = measurements is on_kinks  # That test includes conditions 1 and 2.
+    has_tested_kinks = measurements is on_kinks  # The test on kinks includes the KKT conditions.
     finding = measurements.on_face if has_tested_kinks else check_kkt_conditions(budget, measurements, model)
     finding = check_by_values(problem, x, measurements, finding, model, has_tested_kinks=has_tested_kinks)
-    on_plateau = run and find_plateau(problem, x, measurements, finding, run)
+    on_plateau = None if run is None else find_plateau(problem, x, measurements, finding, run)
     finding = on_plateau or find_asymptote(problem, x, measurements, finding, run) or finding
 
     measurements.calls = Calls(**(problem.objective.calls - earlier_calls))
@@ -87,9 +82,9 @@ def certify_point(
     if finding.lower_point is not None:
         move = finding.lower_point.x - x
         step = float(np.linalg.norm(move))
-        direction = problem.tree(move / step)
+        decrease = finding.lower_point.decrease
         certificate = dataclasses.replace(
-            certificate, direction=direction, step=step, decrease=finding.lower_point.decrease
+            certificate, direction=problem.tree(move / step), step=step, decrease=decrease
         )
     return ExaminedPoint(certificate, model, measurements.loose_directions)
 
@@ -116,29 +111,29 @@ def _measure_if_on_kinks(budget: Budget) -> Measurements | None:
 # ---- the source of curvature -------------------------------------------------------------------------
 
 
-def _measure(budget: Budget, multipliers: np.ndarray | None) -> _Measured:
-    """Measure a point on its face. A cheap Hessian is factorized, and gets its spectrum only if that leaves a doubt."""
+def _measure(budget: Budget, multipliers: np.ndarray | None) -> tuple[Measurements, ActiveSetModel | None]:
+    """Measure the derivatives along the active constraints. Also return the quadratic model, if one was factorized."""
     problem = budget.problem
-    x = budget.x
     if not _should_factorize(budget):
         if _has_products(problem):
-            return _Measured(measure_by_products(budget, multipliers))
-        return _Measured(_measure_only_gradient(budget))
+            return measure_by_products(budget, multipliers), None
+        return _measure_only_gradient(budget), None
 
     factorized, model = _factorize(budget, multipliers)
-    assert model is not None
-    if _has_spectrum(budget):  # This is known only now, since JAX may have turned out to lack some derivatives.
-        if _is_decisive(problem, x, factorized):
-            return _Measured(factorized, model)
+    if _can_compute_spectrum(budget):
+        if _is_decisive(problem, budget.x, factorized):
+            return factorized, model
         spectral = measure_by_products(budget, multipliers, model)
-        return _Measured(factorized if _is_more_telling(factorized, spectral, model) else spectral, model)
+        preferred = factorized if _is_more_conclusive(factorized, spectral, model) else spectral
+        return preferred, model
 
-    # A factorization does not look for kinks. Without constraints, values have shown them.
+    # A factorization overlooks kinks. A test of values makes up for that, but only if there are no constraints.
     has_kinks = not all(function.is_smooth for function in problem.functions)
-    if factorized.on_face.is_minimum and has_kinks and problem.constraints is not None and problem.traced() is not None:
+    may_hide_kinks = has_kinks and problem.constraints is not None
+    if factorized.on_face.is_minimum and may_hide_kinks and problem.traced() is not None:
         reason = "the derivatives indicate a local minimum, but the functions have kinks that were not located"
         factorized.on_face = Finding(Shape.FLAT, reason)
-    return _Measured(factorized, model)
+    return factorized, model
 
 
 def _should_factorize(budget: Budget) -> bool:
@@ -180,23 +175,19 @@ def _has_products(problem: HostProblem) -> bool:
     return function.given_jacobian is not None and problem.traced() is not None
 
 
-def _has_spectrum(budget: Budget) -> bool:
-    """Return whether the spectrum can follow a factorization, and can show what that has left open."""
+def _can_compute_spectrum(budget: Budget) -> bool:
+    """Return whether the spectrum can add to a factorization. Ask after it, since JAX may prove to lack derivatives."""
     problem = budget.problem
     traits = ProblemTraits(problem, budget.x)
     if problem.constraints is not None:
         return traits.is_small and traits.has_jax_hessians
-    if problem.objective.function.hessian_cost is not None or _has_declared_symmetry(problem, budget.x):
+    if problem.objective.function.hessian_cost is not None or call_declared_symmetry(problem, budget.x) is not None:
         return True
     return traits.has_jax_hessians and (traits.n <= MAX_DENSE_SPECTRUM_SIZE or traits.has_kinks)
 
 
-def _has_declared_symmetry(problem: HostProblem, x: np.ndarray) -> bool:
-    return call_declared_symmetry(problem, x) is not None
-
-
 @np.errstate(all="ignore")
-def _factorize(budget: Budget, multipliers: np.ndarray | None) -> _Measured:
+def _factorize(budget: Budget, multipliers: np.ndarray | None) -> tuple[Measurements, ActiveSetModel]:
     """Measure by factorizations of the KKT matrix. Missing `multipliers` are estimated on the nearby bounds."""
     problem = budget.problem
     limits = budget.limits
@@ -208,7 +199,7 @@ def _factorize(budget: Budget, multipliers: np.ndarray | None) -> _Measured:
     model = ActiveSetModel(problem, x, multipliers)
     measurements = measure_by_factorization(model, limits.tolerance, limits.curvature_tolerance)
     note_dependent_constraints(measurements, model)
-    return _Measured(measurements, model)
+    return measurements, model
 
 
 def _is_decisive(problem: HostProblem, x: np.ndarray, factorized: Measurements) -> bool:
@@ -230,7 +221,7 @@ def _is_decisive(problem: HostProblem, x: np.ndarray, factorized: Measurements) 
     meets_declared_bound = on_face.shape is Shape.AT_LOWER_BOUND and problem.statistics is None
     is_positive_definite = (factorized.lower or 0) > 0
     depends_on_declared_bound = meets_declared_bound and not is_positive_definite
-    if not on_face.is_minimum or depends_on_declared_bound or _has_declared_symmetry(problem, x):
+    if not on_face.is_minimum or depends_on_declared_bound or call_declared_symmetry(problem, x) is not None:
         return False
     return not traits.has_kinks or _is_free_of_kinks(problem, x, radius=factorized.distance or 0)
 
@@ -247,7 +238,7 @@ def _is_free_of_kinks(problem: HostProblem, x: np.ndarray, radius: float) -> boo
     return not kinks.operations_at_kink and not kinks.unsupported_operations and kinks.clearance > radius
 
 
-def _is_more_telling(factorized: Measurements, spectral: Measurements, model: ActiveSetModel) -> bool:
+def _is_more_conclusive(factorized: Measurements, spectral: Measurements, model: ActiveSetModel) -> bool:
     """Return whether the factorization of a `model` has measured a descent that the spectrum misses."""
     if spectral.on_face.is_minimum and factorized.on_face.lower_point is not None:
         return True

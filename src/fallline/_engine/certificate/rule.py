@@ -30,8 +30,8 @@ __all__ = [
     "AT_VERTEX",
     "MAX_CONTRACTION",
     "MAX_HESSIAN_CHANGE",
+    "NO_LOWER_VALUE",
     "ON_CONE",
-    "CurvatureDescent",
     "CurvatureSign",
     "Evidence",
     "check_lower_bound",
@@ -42,7 +42,6 @@ __all__ = [
     "is_violation_small",
     "is_nondegenerate_minimum",
     "is_step_short",
-    "judge_curvature_descent",
     "length_scales",
 ]
 
@@ -123,6 +122,9 @@ def check_lower_bound(value: float, bound: float | None, tolerance: float, error
 AT_VERTEX = Finding(Shape.RISES, "every variable is fixed by an active bound or constraint")
 ON_CONE = Finding(Shape.RISES, "the curvature is positive in every feasible direction without a slope")
 AT_LOWER_BOUND = Finding(Shape.AT_LOWER_BOUND, "the value meets the declared lower bound")
+NO_LOWER_VALUE = Finding(
+    Shape.UNKNOWN, "negative curvature, but no step along it lowers the value by more than rounding"
+)
 
 
 class CurvatureSign(enum.Enum):
@@ -132,14 +134,6 @@ class CurvatureSign(enum.Enum):
     FLAT = enum.auto()  # not below 0 by more than the tolerance
     POSITIVE = enum.auto()
     NO_DIRECTION = enum.auto()  # constraints, kinks and symmetries leave none
-
-
-class CurvatureDescent(NamedTuple):
-    """The search along a direction of negative curvature, which is given in the user's units."""
-
-    curvature: float
-    has_lower_value: bool
-    remaining_decrease: Finding | None = None  # where the gradient explains the decrease
 
 
 class Evidence(abc.ABC):
@@ -159,8 +153,8 @@ class Evidence(abc.ABC):
         """The sign of the least curvature, or why it is not known."""
 
     @abc.abstractmethod
-    def search_curvature_descent(self) -> CurvatureDescent:
-        """The search along negative curvature."""
+    def search_curvature_descent(self) -> Finding:
+        """The finding at negative curvature: a saddle only if the value was measured to fall because of it."""
 
     def is_at_lower_bound(self) -> bool:
         """Whether the value is not above the declared lower bound, whatever the gradient."""
@@ -203,7 +197,7 @@ def classify_face(evidence: Evidence) -> Finding:
     if isinstance(sign_or_finding, Finding):
         return sign_or_finding
     if sign_or_finding is CurvatureSign.NEGATIVE:
-        return judge_curvature_descent(evidence.search_curvature_descent())
+        return evidence.search_curvature_descent()
 
     if sign_or_finding is CurvatureSign.NO_DIRECTION:
         return evidence.confirm_by_values(Finding(Shape.RISES, evidence.vertex_reason))
@@ -242,16 +236,6 @@ def _apply_kantorovich_test(evidence: Evidence) -> Finding:
         f"{hessian_change:.2g}: it is not proved that a minimum is near"
     )
     return Finding(Shape.FLAT, reason)
-
-
-def judge_curvature_descent(descent: CurvatureDescent) -> Finding:
-    """The finding at negative curvature: a saddle only if the value was measured to fall because of it."""
-    if descent.remaining_decrease is not None:
-        return descent.remaining_decrease
-    if not descent.has_lower_value:
-        reason = "negative curvature, but no step along it lowers the value by more than rounding"
-        return Finding(Shape.UNKNOWN, reason)
-    return Finding(Shape.CURVES_DOWN, describe_saddle(descent.curvature))
 
 
 def describe_saddle(curvature: float) -> str:

@@ -19,9 +19,10 @@ from ..kkt.zero_minimum import NEGLIGIBLE_VALUE
 from ..measurements import Finding, LooseDirections, LowerPoint, Measurements, Shape
 from ..rule import (
     AT_LOWER_BOUND,
-    CurvatureDescent,
+    NO_LOWER_VALUE,
     CurvatureSign,
     Evidence,
+    describe_saddle,
     is_gain_negligible,
     is_step_short,
     length_scales,
@@ -470,11 +471,11 @@ class FactorizationEvidence(Evidence):
             rises.append(1e-12)
         return rises
 
-    def search_curvature_descent(self) -> CurvatureDescent:
+    def search_curvature_descent(self) -> Finding:
         """Find a direction of negative curvature by inverse iteration, and run a line search along that direction.
 
         The curvature and any lower point are recorded in the measurements. If Newton's step predicts a
-        significant decrease, the point is no saddle, and the result includes a "not stationary" finding.
+        significant decrease, the point is no saddle, and the finding is "not stationary".
         """
         model = self.model
         measurements = self.measurements
@@ -497,13 +498,11 @@ class FactorizationEvidence(Evidence):
 
         if scaled_curvature < 0:
             self.lower_point = self._find_lower_point([direction, -direction], tolerance=0.0)
-        has_lower_value = self.lower_point is not None
 
         if is_stationary:
-            return CurvatureDescent(curvature, has_lower_value)
-        predicted_decrease = self._newton_step.predicted_decrease
-        reason = f"negative curvature, and the value can fall by {predicted_decrease:.1e}: keep minimizing"
-        return CurvatureDescent(curvature, has_lower_value, Finding(Shape.SLOPED, reason))
+            return Finding(Shape.CURVES_DOWN, describe_saddle(curvature)) if self.lower_point else NO_LOWER_VALUE
+        decrease = self._newton_step.predicted_decrease
+        return Finding(Shape.SLOPED, f"negative curvature, and the value can fall by {decrease:.1e}: keep minimizing")
 
     def _find_lower_point(self, directions: list[np.ndarray], tolerance: float) -> LowerPoint | None:
         """Run a line search along each of the `directions`, and return the lowest feasible point, or None.

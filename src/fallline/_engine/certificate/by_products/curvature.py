@@ -9,13 +9,13 @@ import numpy as np
 from ...._deprecated import serve_old_names
 from ...rounding import SUM_ERROR_IN_EPSILONS
 from ..measurements import Finding, Shape
-from ..rule import CurvatureDescent, judge_curvature_descent
+from ..rule import NO_LOWER_VALUE, describe_saddle
 from .examination import DescentStep, Examination
 from .newton_step import NewtonStep, take_newton_step
 from .stationarity import NegligibleGainReason, explain_negligible_gain, find_first_order_descent, report_remaining_gain
 from .value_search import find_lower_point_nearby
 
-__all__ = ["FALLS_BY_GRADIENT", "confirm_by_value_search", "judge_negative_curvature", "search_negative_curvature"]
+__all__ = ["FALLS_BY_GRADIENT", "confirm_by_value_search", "judge_negative_curvature"]
 
 _NOISE_MARGIN = 3  # since a search picks the most favorable of many rounding errors
 _MIN_DEPTH_FRACTION = 1e-3  # a gain below this fraction of the depth of the valley under a saddle does not count
@@ -27,14 +27,9 @@ FALLS_BY_GRADIENT = Finding(
 )
 
 
-def judge_negative_curvature(examination: Examination, v: np.ndarray, curvature: float) -> Finding:
-    """The verdict for negative curvature along `v`."""
-    return judge_curvature_descent(search_negative_curvature(examination, v, curvature))
-
-
-def search_negative_curvature(
+def judge_negative_curvature(
     examination: Examination, v: np.ndarray, curvature: float, deflated_rows: np.ndarray | None = None
-) -> CurvatureDescent:
+) -> Finding:
     """Search along a direction `v` of negative curvature, and tell whether the curvature or the gradient lowers f.
 
     The point is a saddle only if the curvature is the cause. A lower point is recorded in `examination`.
@@ -48,7 +43,7 @@ def search_negative_curvature(
 
     descent, has_line_minimum = _search_both_ways(examination, v, curvature)
     if not descent.decrease > SUM_ERROR_IN_EPSILONS * examination.machine_epsilon * abs(examination.value):
-        return CurvatureDescent(user_curvature, has_lower_value=False)
+        return NO_LOWER_VALUE
     examination.record_descent(descent)
 
     is_due_to_slope = _is_descent_due_to_gradient(examination, descent, curvature)
@@ -59,7 +54,7 @@ def search_negative_curvature(
         sloped = _check_whole_gradient(examination, newton_step, valley_depth, is_due_to_slope=is_due_to_slope)
     else:
         sloped = FALLS_BY_GRADIENT if is_due_to_slope else None
-    return CurvatureDescent(user_curvature, has_lower_value=True, remaining_decrease=sloped)
+    return Finding(Shape.CURVES_DOWN, describe_saddle(user_curvature)) if sloped is None else sloped
 
 
 def _check_whole_gradient(

@@ -27,16 +27,14 @@ def describe_hessian_mismatch(examination: Examination, kink_distance: float) ->
     Return a sentence for the certificate, or an empty string if the Hessian matches.
     """
     # The error of a Hessian–vector product is nonzero only if the product comes from finite differences.
-    hvp_error = examination.product_error
-    if hvp_error > _MAX_RELATIVE_PRODUCT_ERROR * examination.hessian_norm:
+    if examination.product_error > _MAX_RELATIVE_PRODUCT_ERROR * examination.hessian_norm:
         return (
-            f"differences of the gradient are off by {hvp_error:.1e}: a kink at this point, or functions "
+            f"differences of the gradient are off by {examination.product_error:.1e}: a kink at this point, or functions "
             "too inexact for second derivatives"
         )
 
     # A Hessian that comes from finite differences cannot be checked against finite differences.
-    is_hessian_from_differences = hvp_error != 0
-    if is_hessian_from_differences:
+    if examination.product_error != 0:
         return ""
 
     mismatch = _measure_hessian_mismatch(examination, kink_distance)

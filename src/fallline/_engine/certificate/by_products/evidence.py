@@ -11,8 +11,8 @@ from ....parts.kinks import Kinks
 from ....parts.linalg import row_basis
 from ..at_kinks import nonsmooth, relu_networks, second_order
 from ..measurements import Finding, Shape
-from ..rule import CurvatureDescent, CurvatureSign, Evidence, check_lower_bound
-from .curvature import confirm_by_value_search, search_negative_curvature
+from ..rule import NO_LOWER_VALUE, CurvatureSign, Evidence, check_lower_bound
+from .curvature import confirm_by_value_search, judge_negative_curvature
 from .derivative_check import describe_hessian_mismatch
 from .examination import Examination
 from .lanczos import LanczosGoal, Preconditioner, build_preconditioner, lanczos_spectrum
@@ -243,17 +243,17 @@ class ProductEvidence(Evidence):
         measurements = self.examination.measurements
         assert measurements.lower is not None and measurements.curvature_tolerance is not None
         is_zero_in_user_units = measurements.lower >= -measurements.curvature_tolerance
-        return is_zero_in_user_units and not self._curvature_descent.has_lower_value
+        return is_zero_in_user_units and self._curvature_descent is NO_LOWER_VALUE
 
     @functools.cached_property
-    def _curvature_descent(self) -> CurvatureDescent:
+    def _curvature_descent(self) -> Finding:
         spectrum = self._spectrum
         assert spectrum.direction is not None
-        return search_negative_curvature(
+        return judge_negative_curvature(
             self.examination, spectrum.direction, spectrum.least_curvature, self._deflated_rows
         )
 
-    def search_curvature_descent(self) -> CurvatureDescent:
+    def search_curvature_descent(self) -> Finding:
         return self._curvature_descent
 
     # ---- Newton's step -----------------------------------------------------------------------------

@@ -22,7 +22,7 @@ from ....parts.linalg import tridiagonal_eigh
 from ...rounding import POINT_ERROR_IN_EPSILONS, SUM_ERROR_IN_EPSILONS
 from ..limits import CertificateLimits, ExaminationStopped, ProgressCallback
 from ..measurements import Finding, Measurements, Shape
-from ..rule import CurvatureDescent, CurvatureSign, Evidence, classify_face
+from ..rule import NO_LOWER_VALUE, CurvatureSign, Evidence, classify_face, describe_saddle
 from ..verdict import issue_certificate
 from .curvature import FALLS_BY_GRADIENT
 from .examination import DescentStep
@@ -278,7 +278,7 @@ class _ModuleEvidence(Evidence):
         )
         return zero_threshold
 
-    def search_curvature_descent(self) -> CurvatureDescent:
+    def search_curvature_descent(self) -> Finding:
         """Search along the negative curvature, store the best step, and tell whether the gradient explains it."""
         direction = self.negative_curvature_direction
         direction /= inner(direction, direction) ** 0.5  # in place, to save memory
@@ -290,11 +290,11 @@ class _ModuleEvidence(Evidence):
         decreases = [self._measure_decrease(direction, step) for step in trial_steps]
         best_decrease, best_step = max(zip(decreases, trial_steps, strict=True))
         if not best_decrease > SUM_ERROR_IN_EPSILONS * self.model.machine_epsilon * abs(self.value):
-            return CurvatureDescent(least_ritz_value, has_lower_value=False)
+            return NO_LOWER_VALUE
         self.descent = DescentStep(direction, best_step, best_decrease)
 
         decrease_from_slope = -slope * best_step
         is_mostly_due_to_slope = 2 * decrease_from_slope > best_decrease
         if is_mostly_due_to_slope or self._is_gradient_large():
-            return CurvatureDescent(least_ritz_value, has_lower_value=True, remaining_decrease=FALLS_BY_GRADIENT)
-        return CurvatureDescent(least_ritz_value, has_lower_value=True)
+            return FALLS_BY_GRADIENT
+        return Finding(Shape.CURVES_DOWN, describe_saddle(least_ritz_value))

@@ -8,7 +8,6 @@ the way: if h = ‖H^(−1/2) (H(x + d) − H(x)) H^(−1/2)‖ is at most ¼, t
 from __future__ import annotations
 
 import dataclasses
-from typing import NamedTuple
 
 import numpy as np
 
@@ -75,13 +74,6 @@ class NewtonStep:
         return not (self.hessian_change < _FLAT_MINIMUM_HESSIAN_CHANGE and self.contraction < _FLAT_MINIMUM_CONTRACTION)
 
 
-class _Eigenpairs(NamedTuple):
-    """Ascending eigenvalues, and their eigenvectors as columns."""
-
-    values: np.ndarray
-    vectors: np.ndarray
-
-
 def take_newton_step(
     examination: Examination,
     spectrum: Spectrum,
@@ -92,7 +84,7 @@ def take_newton_step(
     if spectrum.eigendecomposition is None:
         newton = _solve_by_products(examination, spectrum, deflated_rows, preconditioner)
     else:
-        newton = _solve_by_eigenvectors(examination, spectrum, _Eigenpairs(*spectrum.eigendecomposition))
+        newton = _solve_by_eigenvectors(examination, spectrum, *spectrum.eigendecomposition)
     examination.record_loose_directions(newton_step=examination.face.to_user_step(newton.step))
     if spectrum.eigenvalue_lower_bound <= 0:
         return newton
@@ -117,16 +109,18 @@ def take_newton_step(
     return dataclasses.replace(newton, hessian_change=hessian_change, distance_to_minimum=distance)
 
 
-def _solve_by_eigenvectors(examination: Examination, spectrum: Spectrum, eigenpairs: _Eigenpairs) -> NewtonStep:
+def _solve_by_eigenvectors(
+    examination: Examination, spectrum: Spectrum, eigenvalues: np.ndarray, eigenvectors: np.ndarray
+) -> NewtonStep:
     """Return Newton's step without the nearly flat directions, along which it would be rounding error only."""
     is_positive_definite = spectrum.eigenvalue_lower_bound > 0
     cutoff = 0 if is_positive_definite else np.sqrt(np.finfo(examination.dtype).eps) * spectrum.hessian_norm
-    is_curved = np.abs(eigenpairs.values) > max(cutoff, spectrum.rounding_error)
-    curvatures = np.abs(eigenpairs.values[is_curved])
-    basis = eigenpairs.vectors[:, is_curved]
+    is_curved = np.abs(eigenvalues) > max(cutoff, spectrum.rounding_error)
+    curvatures = np.abs(eigenvalues[is_curved])
+    basis = eigenvectors[:, is_curved]
 
     slopes = examination.gradient @ basis
-    step = -basis @ (slopes / eigenpairs.values[is_curved])
+    step = -basis @ (slopes / eigenvalues[is_curved])
     value_after_step, next_gradient = examination.smooth_face.value_and_gradient(step)
 
     # The Newton decrement ‖H^(−1/2) g‖ before and after the step shows how quickly the method contracts.
@@ -144,7 +138,7 @@ def _solve_by_eigenvectors(examination: Examination, spectrum: Spectrum, eigenpa
         contraction=0.0 if has_converged else _divide_norms(next_decrement, decrement),
         min_curvature=float(np.min(curvatures, initial=np.inf)),
         valley_widths=decrement * np.sqrt(inverse_diagonal),
-        is_determined=np.linalg.norm(eigenpairs.vectors[:, ~is_curved], axis=1) <= _MAX_FLAT_PART,
+        is_determined=np.linalg.norm(eigenvectors[:, ~is_curved], axis=1) <= _MAX_FLAT_PART,
     )
 
 
