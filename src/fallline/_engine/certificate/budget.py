@@ -63,17 +63,19 @@ class Budget:
         return is_cheap
 
     def _is_hessian_cheap(self) -> bool:
+        """Return whether the Hessian can be afforded as a matrix. `self.run` is the solver's run, if there was one."""
         problem = self.problem
         function = problem.objective.function
-        if function.hessian_cost is None:
+        if function.hessian_cost is None:  # A cost is recorded only if it is high.
             return problem.constraints is not None or function.has_matrices(self.x)
-        if self.run is not None and self.run.has_newton_steps:  # They have compiled the Hessian already.
+        if self.run is not None and self.run.has_newton_steps:  # The matrix is compiled already if the run has used it.
             return not uses_products(problem, self.x)
         if problem.constraints is not None:
             return self.run is None and function.has_matrices(self.x)
 
-        # Lanczos' method fails on a stiff sparse Hessian, which is factorized if the run has paid for its detection.
-        may_be_sparse = function.detection_work <= function.detection_budget and function.has_short_columns(self.x)
+        # A sparse Hessian is worth factorizing, because Lanczos' method fails on it if it is ill-conditioned.
+        can_detect_sparsity = function.detection_work <= function.detection_budget
+        may_be_sparse = can_detect_sparsity and function.has_short_columns(self.x)
         return may_be_sparse and function.has_matrices(self.x) and function.has_sparse_curvature(self.x)
 
     def affords_dense_hessian(self, n: int) -> bool:

@@ -61,6 +61,7 @@ def certify_point(
     earlier_calls = problem.objective.calls.copy()
     budget = Budget(problem, x, limits, start_time, run)
 
+    # Convex kinks have a special test. Unless it proves a minimum, the general test runs too, and wins if it decides.
     on_kinks = _measure_if_on_kinks(budget)
     if on_kinks is not None and on_kinks.on_face.is_minimum:
         measurements, model = on_kinks, None
@@ -137,12 +138,12 @@ def _measure(budget: Budget, multipliers: np.ndarray | None) -> tuple[Measuremen
 
 
 def _should_factorize(budget: Budget) -> bool:
-    """Return whether the Hessian is cheap and a factorization suits the problem, or whether nothing else does."""
+    """Return whether to test the curvature by a factorization of the Hessian, rather than by its spectrum."""
     problem = budget.problem
     constraints = problem.constraints
     if constraints is not None:
         has_large_jacobian = len(constraints.lower_limits) * len(budget.x) > _MAX_DENSE_NORMAL_ENTRIES
-        if has_large_jacobian or constraints.keep_feasible.any():  # Products are taken on a dense tangent space.
+        if has_large_jacobian or constraints.keep_feasible.any():  # The spectral test cannot handle these.
             return True
     if not budget.has_cheap_hessian or _limits_forbid_factorization(budget):
         return False
@@ -152,9 +153,8 @@ def _should_factorize(budget: Budget) -> bool:
     if constraints is None:
         prefers_spectrum = traits.n <= MAX_DENSE_VARIABLES and (traits.has_kinks or traits.is_float32)
     else:
-        prefers_spectrum = (
-            traits.is_small and traits.is_float32 and (traits.has_kinks or not traits.has_linear_constraints)
-        )
+        has_kinks_or_curved_constraints = traits.has_kinks or not traits.has_linear_constraints
+        prefers_spectrum = traits.is_small and traits.is_float32 and has_kinks_or_curved_constraints
     return not (prefers_spectrum and traits.has_jax_hessians)
 
 
@@ -203,7 +203,7 @@ def _factorize(budget: Budget, multipliers: np.ndarray | None) -> tuple[Measurem
 
 
 def _is_decisive(problem: HostProblem, x: np.ndarray, factorized: Measurements) -> bool:
-    """Return whether a factorization has left nothing for the spectrum to show.
+    """Return whether the result of a factorization is final, so that the Hessian's spectrum need not be computed.
 
     It must prove a minimum, with no kink between `x` and that minimum. It must not depend on a symmetry or a lower
     bound that the user has declared, since only the spectrum tests such declarations.
@@ -211,17 +211,17 @@ def _is_decisive(problem: HostProblem, x: np.ndarray, factorized: Measurements) 
     A flat point of a convex quadratic program is final too, and so is a violation of linear constraints.
     """
     traits = ProblemTraits(problem, x)
-    on_face = factorized.on_face
+    finding = factorized.on_face
     if traits.has_linear_constraints and not factorized.is_feasible:
         return True
-    if on_face.shape is Shape.FLAT and problem.lower_bound is None:
+    if finding.shape is Shape.FLAT and problem.lower_bound is None:
         return traits.is_convex_quadratic_program
 
     # A data fit, which has `statistics`, gets its lower bound from its loss and not from the user.
-    meets_declared_bound = on_face.shape is Shape.AT_LOWER_BOUND and problem.statistics is None
+    meets_declared_bound = finding.shape is Shape.AT_LOWER_BOUND and problem.statistics is None
     is_positive_definite = (factorized.lower or 0) > 0
     depends_on_declared_bound = meets_declared_bound and not is_positive_definite
-    if not on_face.is_minimum or depends_on_declared_bound or call_declared_symmetry(problem, x) is not None:
+    if not finding.is_minimum or depends_on_declared_bound or call_declared_symmetry(problem, x) is not None:
         return False
     return not traits.has_kinks or _is_free_of_kinks(problem, x, radius=factorized.distance or 0)
 

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import abc
 import enum
-from typing import NamedTuple
 
 import numpy as np
 from jaxtyping import Array

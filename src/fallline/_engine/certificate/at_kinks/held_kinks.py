@@ -1,4 +1,4 @@
-"""Kinks in the directions that active bounds and constraints hold, where JAX's gradient is only one of many."""
+"""Kinks at active bounds and constraints. A kink lies where its *gap*, such as the z of |z|, is 0."""
 
 from __future__ import annotations
 
@@ -65,10 +65,12 @@ def locate_kinks_and_limits(problem: HostProblem, x: np.ndarray) -> _KinksAndLim
     with_slacks = _WithSlacks(traced, problem.lower.astype(problem.dtype), problem.upper.astype(problem.dtype))
     kinks = nearest_kinks(with_slacks, point, np.random.default_rng(0), size=float(np.linalg.norm(flat_point)))
 
-    # The slacks come last. Each variable and each constraint has one for its lower limit, and one for its upper limit.
+    # The list of gaps ends with the slacks: two for each variable and constraint, to its lower and its upper limit.
     num_constraints = len(traced.lower_limits) if isinstance(traced, Constrained) else 0
     num_gaps = len(evaluate_gaps(with_slacks, point, None, 0 * flat_point))
     first_slack_index = num_gaps - 2 * (len(x) + num_constraints)
+
+    # The indices are None if the point is on a kink whose smooth pieces are unknown.
     is_on_kink = kinks.gap_indices is None or np.any(kinks.gap_indices < first_slack_index)
     return _KinksAndLimits(with_slacks, kinks.gap_indices, first_slack_index) if is_on_kink else None
 
@@ -104,7 +106,7 @@ def _test_feasible_pieces(pieces: AdjacentPieces, located: _KinksAndLimits) -> F
     if hidden_indices is None:
         return Finding(Shape.UNKNOWN, f"{situation}, some of which cannot be tested")
 
-    # Like symmetries, the fixed variables need no test. A whole identity matrix might not fit into memory.
+    # Fixed variables need no test, so their unit vectors (one in each row) are passed as symmetries.
     is_fixed = located.with_slacks.lower == located.with_slacks.upper
     fixed_axes = np.equal.outer(np.flatnonzero(is_fixed), np.arange(len(is_fixed))).astype(float)
 

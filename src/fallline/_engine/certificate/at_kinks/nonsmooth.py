@@ -86,6 +86,10 @@ def judge_first_order_on_kinks(examination: Examination, kinks: Kinks) -> Findin
 
 
 def _test_first_order(examination: Examination, kinks: Kinks) -> Finding | None:
+    """Test whether a point on kinks is stationary. Return a finding if it is not, or if that cannot be decided.
+
+    Otherwise return None, and restrict the `examination` to the smooth piece of the objective along the kinks.
+    """
     situation = f"the point is on kinks ({describe_kinks(kinks)})"
 
     # Slopes up to tolerance · ‖H‖·‖x‖ count as 0. The norm ‖x‖ is capped, so that a far origin does not loosen this.
@@ -93,12 +97,14 @@ def _test_first_order(examination: Examination, kinks: Kinks) -> Finding | None:
     capped_point_norm = min(examination.point_scale, MAX_ORDINARY_POINT_NORM)
     slope_tolerance = max(tolerance * examination.hessian_norm * capped_point_norm, examination.gradient_noise)
     initial_conditions = _compute_kink_conditions(examination, kinks, slope_tolerance)
-    examination.measurements.gradient_norm = float(np.linalg.norm(initial_conditions.rest / examination.face.units))
+    gradient_along_kinks = initial_conditions.rest
+    examination.measurements.gradient_norm = float(np.linalg.norm(gradient_along_kinks / examination.face.units))
     examination.measurements.gradient_scale = slope_tolerance / tolerance
 
     # If the conditions do not apply, the only exact test left is to try all sides of the kinks.
-    if initial_conditions.unclear and not are_pieces_cheap_to_test(examination, sum(kinks.operations_at_kink.values())):
-        return judge_by_values(examination, f"{situation}, and {initial_conditions.unclear}")
+    why_undecided = initial_conditions.unclear
+    if why_undecided and not are_pieces_cheap_to_test(examination, sum(kinks.operations_at_kink.values())):
+        return judge_by_values(examination, f"{situation}, and {why_undecided}")
 
     conditions, descent = _find_descent_across_kinks(examination, kinks, initial_conditions, slope_tolerance)
     if descent is not None:

@@ -351,10 +351,10 @@ class _PieceClassifier:
         )
 
     def _check_continuity(self, sides: np.ndarray, expansion: _PieceExpansion) -> PieceOutcome | None:
-        """Test whether the objective jumps between the point and an adjacent piece.
+        """Test whether the objective jumps between the point and the adjacent piece on these `sides` of the kinks.
 
-        Return None if there is no jump, and RISES if the value clearly jumps up. Return UNKNOWN if the value jumps
-        down, or if the argument of a kink jumps.
+        A *gap* is the argument of a kink, such as the z of |z|. `expansion` is the piece's Taylor expansion. Return
+        None if nothing jumps, RISES if the value clearly jumps up, and UNKNOWN if it jumps down or a gap jumps.
         """
         pieces = self._pieces
         point_error = self._point_error / self._units
@@ -365,6 +365,7 @@ class _PieceClassifier:
         has_jumped = np.sign(gaps_on_piece) != np.sign(pieces.gaps)
         has_jumped[self._gap_indices] = np.abs(expansion.gaps) > gap_errors
 
+        # The value errs by rounding, by the point's error, and by the terms multiplier · gap of the gaps held at 0.
         max_gradient = self._gradient_sizes + np.abs(expansion.hessian) @ point_error
         error_of_held_terms = np.abs(self._selection.held_multipliers) @ gap_errors[self._num_inequalities :]
         value_error = self._relative_error * abs(self._value) + max_gradient @ point_error + error_of_held_terms

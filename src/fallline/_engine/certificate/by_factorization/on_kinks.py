@@ -107,7 +107,7 @@ def _restate_for_problem(
     num_kinks_with_rising_sides, _ = face.normals.shape
     if finding.shape is Shape.RISES and not has_direction_along_kinks:
         finding = finding._replace(reason="the value rises across the kinks in all feasible directions")
-    elif measurements.on_face.is_minimum or num_kinks_with_rising_sides > 0:
+    elif finding.is_minimum or num_kinks_with_rising_sides > 0:
         finding = finding._replace(reason=f"{finding.reason}, and the value rises across the kinks at this point")
 
     value = problem.objective.uncounted_value(model.x)

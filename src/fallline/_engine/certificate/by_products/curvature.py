@@ -73,7 +73,9 @@ def _check_whole_gradient(
         why_negligible = NegligibleGainReason.VALUE
     else:
         why_negligible = explain_negligible_gain(examination, newton_step, has_scale=has_scale)
-    if why_negligible is None or (is_due_to_slope and why_negligible is not NegligibleGainReason.ROUNDING):
+    is_gain_significant = why_negligible is None
+    is_gain_rounding_error = why_negligible is NegligibleGainReason.ROUNDING
+    if is_gain_significant or (is_due_to_slope and not is_gain_rounding_error):
         return FALLS_BY_GRADIENT
 
     # Newton's step leaves out the directions without curvature, so a line search covers these directions.
@@ -91,7 +93,7 @@ def _search_both_ways(examination: Examination, direction: np.ndarray, curvature
 
 
 def _search_ray(examination: Examination, direction: np.ndarray, curvature: float) -> tuple[DescentStep, bool]:
-    """Shorten a step until the value falls as the curvature predicts, and then follow the trial steps downhill.
+    """Shorten a step until the value falls as the curvature predicts, then lengthen or shorten it while that gains.
 
     Return the best step, and whether it ends in a valley: the next longer step has a finite value, which is no lower.
     """
@@ -104,13 +106,16 @@ def _search_ray(examination: Examination, direction: np.ndarray, curvature: floa
     def decrease_at(index: int) -> float:
         return examination.measure_decrease(steps[index] * direction) if 0 <= index < len(steps) else -np.inf
 
+    # Begin with the longest of the ascending steps whose predicted decrease is a small fraction of the value.
     min_target = _MIN_DECREASE_IN_ROUNDINGS * examination.rise_from_rounding()
     target = max(_FIRST_DECREASE * abs(examination.value), min_target) if examination.value else np.inf
-    first = max(int(np.count_nonzero((predicted <= target) & (steps <= examination.point_scale))) - 1, 0)
+    is_short = (predicted <= target) & (steps <= examination.point_scale)
+    first = max(int(np.count_nonzero(is_short)) - 1, 0)
     best = first
     for index in range(first, -1, -2):
         best = max(best, index, key=decrease_at)
-        if decrease_at(index) >= _MIN_MODEL_FRACTION * predicted[index] or predicted[index] < min_measurable[index]:
+        falls_as_predicted = decrease_at(index) >= _MIN_MODEL_FRACTION * predicted[index]
+        if falls_as_predicted or predicted[index] < min_measurable[index]:
             break
     if decrease_at(best) <= 0 and examination.settings.has_cheap_hessian:  # Noise may hide all of the shorter steps.
         best = max(range(first, len(steps)), key=decrease_at)
@@ -120,7 +125,8 @@ def _search_ray(examination: Examination, direction: np.ndarray, curvature: floa
         if decrease_at(neighbor) <= max(decrease_at(best), 0):
             break
         best = neighbor
-    return DescentStep(direction, float(steps[best]), decrease_at(best)), bool(np.isfinite(decrease_at(best + 1)))
+    ends_in_valley = bool(np.isfinite(decrease_at(best + 1)))
+    return DescentStep(direction, float(steps[best]), decrease_at(best)), ends_in_valley
 
 
 def _is_descent_due_to_gradient(examination: Examination, descent: DescentStep, curvature: float) -> bool:
@@ -151,7 +157,8 @@ def confirm_by_value_search(
     known_gain = 0.0 if newton_step is None else 2 * newton_step.predicted_decrease
     is_smooth = examination.kink_state is None
     lower_point = find_lower_point_nearby(examination, symmetries, known_gain, trusts_curvature=is_smooth)
-    lower_point = lower_point or _search_weak_curvature(examination)
+    if lower_point is None:
+        lower_point = _search_weak_curvature(examination)
     descent_note = examination.record_descent(lower_point)
     if lower_point is not None and finding.is_minimum:
         return Finding(Shape.UNKNOWN, f"the derivatives indicate a minimum{descent_note}")

@@ -29,8 +29,8 @@ def describe_hessian_mismatch(examination: Examination, kink_distance: float) ->
     # The error of a Hessian–vector product is nonzero only if the product comes from finite differences.
     if examination.product_error > _MAX_RELATIVE_PRODUCT_ERROR * examination.hessian_norm:
         return (
-            f"differences of the gradient are off by {examination.product_error:.1e}: a kink at this point, or functions "
-            "too inexact for second derivatives"
+            f"differences of the gradient are off by {examination.product_error:.1e}: a kink at this point, or "
+            "functions too inexact for second derivatives"
         )
 
     # A Hessian that comes from finite differences cannot be checked against finite differences.

@@ -1,4 +1,4 @@
-"""The tests of a point by its Hessian's spectrum, dense or by Lanczos' method, with kinks and symmetries."""
+"""The tests of a point by its Hessian's spectrum, in variables that are the user's divided by `units`."""
 
 from __future__ import annotations
 
@@ -114,7 +114,10 @@ class ProductEvidence(Evidence):
             across_kinks = ", or the value rises across a kink" if len(kink_normals) else ""
             self.vertex_reason = f"every direction is a symmetry{across_kinks}"
             return CurvatureSign.NO_DIRECTION
-        return self._classify_spectrum(spectrum) if spectrum.is_finite else _NONFINITE_HESSIAN_FINDING
+        if not spectrum.is_finite:
+            return _NONFINITE_HESSIAN_FINDING
+        self._adopt_spectrum(spectrum)
+        return self._classify_spectrum(spectrum)
 
     @property
     def _has_no_direction(self) -> bool:
@@ -137,18 +140,21 @@ class ProductEvidence(Evidence):
         self.has_symmetry = len(self._symmetries) > 0
 
     def _measure_spectrum(self) -> Spectrum | None:
-        """Return the spectrum without the deflated directions, or None if a ReLU network's symmetries leave none."""
+        """Return the spectrum after deflating any symmetries of a ReLU network, or None if no direction remains."""
         examination = self.examination
         hessian = examination.hessian
         if hessian is None:
             return self._run_lanczos()
 
         machine_epsilon = float(np.finfo(examination.dtype).eps)
-        max_zero = examination.settings.limits.curvature_tolerance * examination.hessian_norm
+        zero_threshold = examination.settings.limits.curvature_tolerance * examination.hessian_norm
         spectrum = dense_spectrum(hessian, self._deflated_rows, machine_epsilon)
         for find_symmetries in (relu_networks.find_relu_symmetries, relu_networks.find_duplicate_unit_symmetries):
-            is_singular = abs(spectrum.least_curvature) <= max_zero
-            if is_singular and len(symmetries := find_symmetries(examination, spectrum)):
+            is_singular = abs(spectrum.least_curvature) <= zero_threshold
+            if not is_singular:
+                break
+            symmetries = find_symmetries(examination, spectrum)
+            if len(symmetries):
                 self._deflate_symmetries(symmetries)
                 if self._has_no_direction:
                     return None
@@ -178,8 +184,8 @@ class ProductEvidence(Evidence):
         max_products = settings.max_products - examination.num_products
         return lanczos_spectrum(examination.hessian_times, self._deflated_rows, goal, max_products, examination.random)
 
-    def _classify_spectrum(self, spectrum: Spectrum) -> CurvatureSign | Finding:
-        """Record a spectrum, and return the sign of its least eigenvalue, or a finding if that sign is unknown."""
+    def _adopt_spectrum(self, spectrum: Spectrum) -> None:
+        """Record a spectrum, allowing for its errors, and set the size up to which a curvature counts as 0."""
         examination = self.examination
         limits = examination.settings.limits
         self._spectrum = examination.spectrum = spectrum
@@ -189,6 +195,9 @@ class ProductEvidence(Evidence):
         spectrum.eigenvalue_lower_bound -= examination.product_error
         _record_spectrum(examination, spectrum, self._symmetries)
 
+    def _classify_spectrum(self, spectrum: Spectrum) -> CurvatureSign | Finding:
+        """Return the sign of the least eigenvalue, or a finding if it is unknown. Up to `zero_curvature` it is flat."""
+        examination = self.examination
         if spectrum.least_curvature < -examination.zero_curvature and spectrum.direction is not None:
             self._prefer_user_eigenvector(spectrum)
 
@@ -199,16 +208,15 @@ class ProductEvidence(Evidence):
                 _record_negative_curvature(examination, spectrum, spectrum.direction)
                 return CurvatureSign.NEGATIVE
         elif spectrum.eigenvalue_lower_bound < -examination.zero_curvature:
-            reason = (
-                f"no negative curvature was found, but λ_min may be as low as {spectrum.eigenvalue_lower_bound:.2e}"
-            )
-            return self.check_remaining_decrease() or Finding(
-                Shape.UNKNOWN, f"{reason}; {examination.settings.advice_on_products}", obstacle="budget"
-            )
+            if finding := self.check_remaining_decrease():
+                return finding
+            bound = spectrum.eigenvalue_lower_bound
+            reason = f"no negative curvature was found, but λ_min may be as low as {bound:.2e}"
+            return Finding(Shape.UNKNOWN, f"{reason}; {examination.settings.advice_on_products}", obstacle="budget")
 
-        probability = (
-            "" if spectrum.method == "dense" else f" with probability at least {1 - limits.failure_probability:g}"
-        )
+        # No negative curvature counts. Store the wording that the final verdict will use.
+        confidence = 1 - examination.settings.limits.failure_probability
+        probability = "" if spectrum.method == "dense" else f" with probability at least {confidence:g}"
         self.confidence_text = probability + examination.reason_suffix
         self.flat_reason = (
             f"no curvature is below −{examination.measurements.curvature_tolerance:.1e}{self.confidence_text}; "
@@ -218,13 +226,15 @@ class ProductEvidence(Evidence):
         return CurvatureSign.POSITIVE if spectrum.eigenvalue_lower_bound > 0 else CurvatureSign.FLAT
 
     def _prefer_user_eigenvector(self, spectrum: Spectrum) -> None:
-        """Point a saddle's direction along the lowest eigenvector in the user's units, if that is clearly negative."""
+        """Replace `spectrum.direction` by the unscaled Hessian's lowest eigenvector, if that clearly curves down."""
         examination = self.examination
         units = examination.face.units
         hessian = examination.hessian
         deflates_only_symmetries = len(self._deflated_rows) == len(self._symmetries)
-        if hessian is None or not deflates_only_symmetries or np.max(units) == 1:
+        is_unscaled = np.max(units) == 1
+        if hessian is None or is_unscaled or not deflates_only_symmetries:
             return
+
         user_hessian = hessian / np.outer(units, units)
         if len(self._symmetries):
             user_symmetries, _ = np.linalg.qr((self._symmetries * units).T)
@@ -233,8 +243,8 @@ class ProductEvidence(Evidence):
         eigenvalues, vectors = np.linalg.eigh(user_hessian)
         direction = vectors[:, 0] / units / np.linalg.norm(vectors[:, 0] / units)
         curvature = float(direction @ hessian @ direction)
-        max_zero = examination.settings.limits.curvature_tolerance * np.max(np.abs(eigenvalues))
-        if eigenvalues[0] < -max_zero and curvature < -examination.zero_curvature:
+        zero_threshold = examination.settings.limits.curvature_tolerance * np.max(np.abs(eigenvalues))
+        if eigenvalues[0] < -zero_threshold and curvature < -examination.zero_curvature:
             spectrum.direction = direction
             spectrum.least_curvature = curvature
 
@@ -281,10 +291,12 @@ class ProductEvidence(Evidence):
         self._why_gain_is_negligible = explain_negligible_gain(examination, newton)
 
         # With a positive definite Hessian, the prediction is reliable. Otherwise line searches measure the decrease.
-        if self._spectrum.eigenvalue_lower_bound <= 0:
+        may_be_singular = self._spectrum.eigenvalue_lower_bound <= 0
+        is_gain_significant = self._why_gain_is_negligible is None
+        if may_be_singular:
             if finding := self._measure_remaining_decrease():
                 return finding
-        elif self._why_gain_is_negligible is None:
+        elif is_gain_significant:
             return report_remaining_gain(examination, newton.predicted_decrease)
 
         is_hidden_by_rounding = self._why_gain_is_negligible is NegligibleGainReason.ROUNDING
@@ -356,7 +368,8 @@ class ProductEvidence(Evidence):
         3. A search around the point must find no lower value.
         """
         examination = self.examination
-        newton_step = None if examination.measurements.predicted_decrease is None else self._newton_step
+        has_newton_step = examination.measurements.predicted_decrease is not None
+        newton_step = self._newton_step if has_newton_step else None
         is_local_minimum = finding.shape is Shape.RISES
         if is_local_minimum and newton_step is not None and newton_step.distance_to_minimum > self._kink_distance:
             reason = "but there is a kink closer than the predicted minimum"
@@ -371,7 +384,7 @@ class ProductEvidence(Evidence):
             finding = piece_finding
             newton_step = None
 
-        # No move along the normals of constraints is possible, whereas those of kinks are searched like symmetries.
+        # Also search the directions that the spectrum has left out, unless they include normals of constraints.
         searched_rows = None if len(examination.face.normals) else self._deflated_rows
         return confirm_by_value_search(examination, finding, newton_step, searched_rows)
 
@@ -394,8 +407,8 @@ def _check_lower_bound(examination: Examination) -> None:
 def _record_spectrum(examination: Examination, spectrum: Spectrum, symmetries: np.ndarray) -> None:
     """Put a spectrum of DHD into the measurements, as statements on the Hessian H in the user's units.
 
-    All units in the diagonal matrix D are at least 1. So a negative bound holds for H too, and a positive one shrinks
-    by at most the square of the largest unit.
+    D = diag(units) has entries of at least 1. So a negative lower bound on the eigenvalues of DHD holds for H too, and
+    a positive one shrinks by at most the square of the largest unit.
     """
     measurements = examination.measurements
     units = examination.face.units
@@ -411,19 +424,19 @@ def _record_spectrum(examination: Examination, spectrum: Spectrum, symmetries: n
     measurements.spread = spectrum.spread
     measurements.curvature_tolerance = examination.zero_curvature
     measurements.residual = spectrum.residual
-    if max_unit == 1:
+    if max_unit == 1:  # D is the identity.
         return
-
     if spectrum.eigendecomposition is None or examination.hessian is None:
         measurements.residual = (abs(spectrum.least_curvature) + spectrum.residual) / squared_length**0.5
         return
+
+    # With a dense Hessian, the eigenvalues of H itself replace the estimates above.
     _, basis = spectrum.eigendecomposition
     eigenvalues = find_eigenvalues_in_user_units(examination.hessian, basis, symmetries, units)
+    direct_bound = float(eigenvalues[0]) - spectrum.rounding_error - examination.product_error
     measurements.rayleigh = max(float(eigenvalues[0]), measurements.lower)
     measurements.residual = spectrum.rounding_error
-    measurements.lower = max(
-        measurements.lower, float(eigenvalues[0]) - spectrum.rounding_error - examination.product_error
-    )
+    measurements.lower = max(measurements.lower, direct_bound)
     measurements.largest = float(np.max(np.abs(eigenvalues)))
     measurements.spread = float(np.ptp(eigenvalues))
 
@@ -441,18 +454,18 @@ def _record_negative_curvature(examination: Examination, spectrum: Spectrum, dir
 
 
 def _record_flat_directions(examination: Examination, spectrum: Spectrum) -> None:
-    """Record the directions whose curvature counts as 0. The lowest Ritz vector is a random mixture of them."""
+    """Record a random direction without curvature and, given all eigenvectors, the point's part in such directions."""
     to_user_step = examination.face.to_user_step
     if spectrum.eigendecomposition is not None:
         eigenvalues, eigenvectors = spectrum.eigendecomposition
         flat_basis = eigenvectors[:, eigenvalues <= max(examination.zero_curvature, eigenvalues[0])]
 
-        # In the face's units, the variables without any curvature would hide the others.
+        # Draw in the user's variables. In the scaled ones, those without any curvature would dominate the direction.
         user_basis, _ = np.linalg.qr(to_user_step(flat_basis.T).T)
         mixture = user_basis @ examination.random.standard_normal(flat_basis.shape[1])
         flat_part = flat_basis @ (examination.flat_point @ flat_basis)
         examination.record_loose_directions(flat_direction=mixture, flat_part=to_user_step(flat_part))
-    elif spectrum.direction is not None:
+    elif spectrum.direction is not None:  # Lanczos' lowest Ritz vector is a random flat direction already.
         examination.record_loose_directions(flat_direction=to_user_step(spectrum.direction))
 
 

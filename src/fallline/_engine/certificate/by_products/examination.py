@@ -1,4 +1,4 @@
-"""`Examination`: what the tests know about one point, and the measurements that they share."""
+"""`Examination`: what the tests know about a point. Its `face` is the objective in the free, rescaled variables."""
 
 from __future__ import annotations
 
@@ -145,12 +145,13 @@ class Examination:
     # ---- units and the Hessian's scale -------------------------------------------------------------
 
     def measure_scales(self) -> None:
-        """Choose the units, and measure ‖H‖ and the derivatives' errors. Exact products replace too rough ones."""
+        """Rescale the variables, and measure ‖H‖ and the errors of the derivatives."""
         user_gradient = self.gradient
         self._choose_units()
         self.measure_hessian_norm()
         self._measure_derivative_errors()
 
+        # If Hessian products by forward differences are too inexact, undo the scaling and start over with exact ones.
         max_error = _MAX_FORWARD_ERROR * self.settings.limits.curvature_tolerance * self.hessian_norm
         if self.face.takes_forward_products and not self.product_error <= max_error:
             self.face.takes_forward_products = False
@@ -161,11 +162,11 @@ class Examination:
             self.measure_scales()
 
     def _choose_units(self) -> None:
-        """Rescale the variables to equal curvatures: those of the Hessian, of its sample, or from a few products."""
+        """Estimate the curvature along each variable, and rescale the variables so that these become about equal."""
         face = self.face
         settings = self.settings
 
-        # Products cannot tell rounding errors from tiny curvatures, and a costly model is full of both.
+        # Curvatures below the floors may be rounding errors. Only a cheap dense Hessian is accurate enough without any.
         sizes = np.maximum(np.abs(self.flat_point), 1)
         floors = _CURVATURE_FLOOR_IN_TOLERANCES * settings.tolerance * abs(self.value) / sizes**2
         if settings.uses_dense_hessian and face.problem.objective.function.hessian_cost is None:
@@ -187,10 +188,9 @@ class Examination:
         if self.hessian is not None:
             self.hessian = units[:, None] * self.hessian * units
 
-        all_curvatures = np.full(len(face.center), np.inf)
-        all_curvatures[face.is_free] = (
-            curvatures if self.hessian is None else np.abs(self.hessian.diagonal()) / units**2
-        )
+        free_curvatures = curvatures if self.hessian is None else np.abs(self.hessian.diagonal()) / units**2
+        all_curvatures = np.full(len(face.center), np.inf)  # A variable on its bound counts as infinitely stiff.
+        all_curvatures[face.is_free] = free_curvatures
         self.record_loose_directions(curvatures=all_curvatures)
 
     def _form_hessian(self) -> np.ndarray:

@@ -99,8 +99,8 @@ def lanczos_spectrum(
 ) -> Spectrum:
     """Bound the least eigenvalue of the Hessian H on the complement of some orthonormal rows.
 
-    The run stops as soon as its sign is clear. Where the Lanczos vectors are too many to store, half of the products
-    are reserved for a second pass, which builds a direction of negative curvature.
+    The run stops as soon as that eigenvalue's sign is clear. If the Lanczos vectors are too many to store, half of the
+    `max_products` are reserved for a second pass, which builds the lowest Ritz vector if its curvature is negative.
     """
     n = deflated_rows.shape[1]
     hessian_times = _deflate_operator(multiply, deflated_rows, goal.hessian_norm)
@@ -111,21 +111,22 @@ def lanczos_spectrum(
     if not can_store_basis:
         max_steps = max(1, min((max_products - 1) // 2, MAX_LANCZOS_STEPS))
     basis = np.empty((max_steps, n)) if can_store_basis else None
-    seed = random.integers(2**62)
+    seed = random.integers(2**62)  # A second pass must draw the same start again.
 
     def draw_start() -> np.ndarray:
         return np.random.default_rng(seed).standard_normal(n)
 
-    spectrum, coordinates = run_lanczos(operator, start_in_place(draw_start(), max_steps), goal, basis)
-    max_harmless = max(spectrum.rounding_error, min(goal.harmless_curvature, goal.tolerance * goal.hessian_norm))
-    is_worth_second_pass = spectrum.least_curvature < -max_harmless
-    if not spectrum.is_finite or (basis is None and not is_worth_second_pass):
+    spectrum, ritz_coordinates = run_lanczos(operator, start_in_place(draw_start(), max_steps), goal, basis)
+    negligible_curvature = min(goal.harmless_curvature, goal.tolerance * goal.hessian_norm)
+    is_clearly_negative = spectrum.least_curvature < -max(spectrum.rounding_error, negligible_curvature)
+    should_build_direction = can_store_basis or is_clearly_negative
+    if not (spectrum.is_finite and should_build_direction):
         return spectrum
 
     if basis is None:
-        direction = combination(operator, draw_start(), coordinates)
+        direction = combination(operator, draw_start(), ritz_coordinates)
     else:
-        direction = coordinates @ basis[: spectrum.steps]
+        direction = ritz_coordinates @ basis[: spectrum.steps]
     if goal.preconditioner is not None:
         direction = goal.preconditioner.factor @ direction
     direction /= np.linalg.norm(direction)
@@ -202,7 +203,11 @@ def _is_sign_clear(spectrum: Spectrum, tolerance: float) -> bool:
 
 
 def _ritz_spectrum(run: Lanczos, goal: LanczosGoal) -> tuple[Spectrum, np.ndarray]:
-    """Return the `Spectrum` of H that a Lanczos run has shown, and its lowest Ritz vector in the Lanczos basis."""
+    """Return the `Spectrum` of H that a Lanczos run has shown, and its lowest Ritz vector in the Lanczos basis.
+
+    The run was on Cᵀ(H + τI)C, for the preconditioner M = (CCᵀ)⁻¹ with the `factor` C and the `shift` τ. A lower bound
+    μ on that matrix gives H ⪰ μM − τI, where M lies between `min_eigenvalue` and `max_eigenvalue`.
+    """
     ritz_values, vectors, last_off_diagonal = tridiagonal_eigh(run)
     steps = int(run.steps)
     least_ritz_value = float(ritz_values[0])
@@ -221,7 +226,7 @@ def _ritz_spectrum(run: Lanczos, goal: LanczosGoal) -> tuple[Spectrum, np.ndarra
     rounding_error = float(LANCZOS_STEP_ERROR_IN_EPSILONS * relative_error * hessian_norm)
     bound = ritz_bound * (min_eigenvalue if ritz_bound > 0 else max_eigenvalue) - shift - rounding_error
 
-    # From H ⪰ bound · I follows H ⪰ (H + τI) · bound / (bound + τ), and so a bound on CᵀHC.
+    # From H ⪰ bound · I follows H ⪰ (H + τI) · bound / (bound + τ), which scales C to a `whitening` W with WᵀHW ⪰ I.
     whitened_bound = bound * ritz_bound / (bound + shift + rounding_error) if bound > 0 else np.nan
     spectrum = Spectrum(
         least_curvature=least_ritz_value * min_eigenvalue - shift,

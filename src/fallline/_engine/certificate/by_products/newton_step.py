@@ -80,7 +80,7 @@ def take_newton_step(
     deflated_rows: np.ndarray,
     preconditioner: Preconditioner | None = None,
 ) -> NewtonStep:
-    """Take Newton's step orthogonal to some `deflated_rows`, and measure whether a minimum is near."""
+    """Return Newton's step orthogonal to `deflated_rows`. If H ≻ 0, also bound the distance to the minimum."""
     if spectrum.eigendecomposition is None:
         newton = _solve_by_products(examination, spectrum, deflated_rows, preconditioner)
     else:
@@ -102,7 +102,7 @@ def take_newton_step(
         halfway_change = _measure_hessian_change(examination, spectrum, deflated_rows, longest_step / 2)
         hessian_change = max(hessian_change, halfway_change)
 
-    # The theorem bounds the distance in the norm of H. Dividing by √λ_min gives a Euclidean bound.
+    # Kantorovich's theorem bounds the distance in the norm of H. Dividing by √λ_min gives a Euclidean bound.
     length_in_hessian_norm = np.sqrt(2 * max(newton.predicted_decrease, 0))
     max_length = length_in_hessian_norm / np.sqrt(newton.min_curvature) + np.linalg.norm(step_error)
     distance = _kantorovich_factor(hessian_change) * float(max_length)
@@ -145,7 +145,11 @@ def _solve_by_eigenvectors(
 def _solve_by_products(
     examination: Examination, spectrum: Spectrum, deflated_rows: np.ndarray, preconditioner: Preconditioner | None
 ) -> NewtonStep:
-    """Return Newton's step by conjugate gradients. A Hessian that may be singular is shifted slightly."""
+    """Return Newton's step by conjugate gradients, orthogonal to `deflated_rows`. An indefinite H is shifted first.
+
+    The result's `contraction` is the gradient's norm after the step over that before it. Its `valley_widths` bound the
+    radius of the region in which the quadratic model is no higher than at the point.
+    """
     is_positive_definite = spectrum.eigenvalue_lower_bound > 0
     curvature_floor = max(np.sqrt(np.finfo(examination.dtype).eps) * spectrum.hessian_norm, np.finfo(float).tiny)
     min_curvature = spectrum.eigenvalue_lower_bound if is_positive_definite else float(curvature_floor)
@@ -155,17 +159,17 @@ def _solve_by_products(
         return deflate(examination.hessian_times(v), deflated_rows) + shift * v
 
     def precondition(v: np.ndarray) -> np.ndarray:
-        return (
-            v if preconditioner is None else deflate(preconditioner.factor @ (v @ preconditioner.factor), deflated_rows)
-        )
+        if preconditioner is None:
+            return v
+        return deflate(preconditioner.factor @ (v @ preconditioner.factor), deflated_rows)
 
     gradient = deflate(examination.gradient, deflated_rows)
     max_steps = _MAX_CG_STEPS if is_positive_definite else _MAX_SINGULAR_CG_STEPS
     tolerance = _CG_TOLERANCE
-    if not is_positive_definite:
+    if not is_positive_definite:  # No minimum can be proved, so only the size of the decrease must be right.
         squared_norm = float(gradient @ precondition(gradient))
-        first_gain = squared_norm / 2 if preconditioner else _divide_norms(squared_norm, 2 * spectrum.hessian_norm)
-        tolerance = _relax_tolerance(examination, first_gain)
+        gradient_gain = squared_norm / 2 if preconditioner else _divide_norms(squared_norm, 2 * spectrum.hessian_norm)
+        tolerance = _relax_tolerance(examination, gradient_gain)
     zero = np.zeros(examination.n)
     step, _ = conjugate_gradient(multiply, zero, -gradient, tolerance, max_steps, precondition, backend_of(zero))
     value_after_step, next_gradient = examination.smooth_face.value_and_gradient(step)
@@ -173,8 +177,8 @@ def _solve_by_products(
 
     # The gradients are compared in the norm in which conjugate gradients measure their accuracy.
     next_gradient = deflate(next_gradient, deflated_rows)
-    squared_norms = (float(v @ precondition(v)) for v in (next_gradient, gradient))
-    contraction = abs(_divide_norms(*squared_norms)) ** 0.5
+    next_squared_norm = float(next_gradient @ precondition(next_gradient))
+    contraction = abs(_divide_norms(next_squared_norm, float(gradient @ precondition(gradient)))) ** 0.5
     has_converged = contraction <= 2 * _CG_TOLERANCE or np.linalg.norm(next_gradient) <= examination.gradient_noise
 
     valley_curvature = max(min_curvature, _MIN_RELATIVE_CURVATURE * spectrum.hessian_norm)
@@ -212,7 +216,7 @@ def _kantorovich_factor(h: float) -> float:
 def _measure_hessian_change(
     examination: Examination, spectrum: Spectrum, deflated_rows: np.ndarray, step: np.ndarray
 ) -> float:
-    """Estimate ‖Wᵀ (H(x + step) − H(x)) W‖ by the power method, for the `whitening` W of a spectrum."""
+    """Estimate ‖Wᵀ (H(x + step) − H(x)) W‖ by the power method. The whitening W ≈ H^(−1/2) is a matrix or a number."""
     whitening = np.asarray(spectrum.whitening)
     dimension = whitening.shape[1] if whitening.ndim else examination.n
     multiply_after_step = examination.smooth_face.hessian_product(step)
@@ -227,7 +231,8 @@ def _measure_hessian_change(
         if not np.isfinite(norm):
             return np.inf
 
-        # After k steps, the estimate is at least the k-th root of the start's component times the true norm.
+        # After k steps, the true norm is at most the estimate / γ^(1/k), where γ is the start's component along the
+        # dominant eigenvector. Stop if the norm is small enough even for an improbably small γ.
         max_norm = norm * (_MAX_POWER_SHORTFALL * np.sqrt(dimension)) ** (1 / num_steps)
         if max_norm <= MAX_HESSIAN_CHANGE:
             break

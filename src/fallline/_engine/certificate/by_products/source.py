@@ -1,4 +1,4 @@
-"""The entry of the examination by products: find the face of a point, choose how to measure, and measure once.
+"""Examine a point by Hessian–vector products on its *face*: the set where its active bounds and constraints hold.
 
 The two signs of the curvature have different evidence:
 
@@ -41,9 +41,9 @@ _MAX_DENSE_WITH_SAMPLE = 16  # the same with a preconditioner
 def measure_by_products(
     budget: Budget, multipliers: np.ndarray | None, model: ActiveSetModel | None = None
 ) -> Measurements:
-    """Examine the point of a `budget` on the face of its active limits.
+    """Find the face of the point `budget.x`, and return the measurements of the gradient and the curvature on it.
 
-    The constraints' `multipliers` suggest that face, if they are known. A `model` supplies its Hessian.
+    The `multipliers`, if known, suggest which constraints are active. The Hessian of a quadratic `model` is reused.
     """
     problem = budget.problem
     x = budget.x
@@ -58,7 +58,7 @@ def measure_by_products(
     if violation := feasibility.describe_violation(tolerance):
         measurements = Measurements(point.value, tolerance, dimension=len(x), on_face=Finding(Shape.SLOPED, violation))
     else:
-        # A small problem gets a guess of its own, which may succeed where that of a barrier method has failed.
+        # Where that is cheap, the multipliers are fitted anew, since the solver's may suggest a wrong active set.
         surface = find_surface(problem, point, None if budget.has_cheap_hessian else multipliers)
         measurements = _measure_on_face(surface, budget, known_hessian=None)
         if dependence := feasibility.describe_dependence():
@@ -68,29 +68,29 @@ def measure_by_products(
 
 
 def _measure_on_face(face: Face, budget: Budget, known_hessian: Matrix | None) -> Measurements:
-    """Examine the center of a face, and then the kinks in the directions that the face leaves out."""
+    """Measure the point along its face. If it may be a minimum there, also test the kinks that lead off the face."""
     problem = face.problem
     limits = budget.limits
     tolerance = limits.tolerance_for_dtype(problem.dtype)
-    if face.n == len(face.normals):
+    dimension = face.n - len(face.normals)
+    if dimension == 0:
         value = problem.objective.value(budget.x)
-        measurements = Measurements(
-            value, tolerance, 0, gradient_norm=0.0, multipliers=face.multipliers, on_face=AT_VERTEX
-        )
+        measurements = Measurements(value, tolerance, dimension, gradient_norm=0.0, multipliers=face.multipliers)
+        measurements.on_face = AT_VERTEX
     else:
         measurements = _examine_in_enough_precision(face, _choose_settings(face, budget, known_hessian), budget)
 
     on_face = measurements.on_face
-    needs_kink_test = not face.is_whole and on_face.shape in (Shape.FLAT, Shape.RISES)
-    if needs_kink_test and (
-        finding := check_kinks_at_active_limits(problem, budget.x, tolerance, limits.curvature_tolerance)
-    ):
-        measurements.on_face = finding._replace(lower_point=on_face.lower_point)
+    is_constrained = not face.is_whole
+    if is_constrained and on_face.shape in (Shape.FLAT, Shape.RISES):
+        kink_finding = check_kinks_at_active_limits(problem, budget.x, tolerance, limits.curvature_tolerance)
+        if kink_finding is not None:
+            measurements.on_face = kink_finding._replace(lower_point=on_face.lower_point)
     return measurements
 
 
 def _choose_settings(face: Face, budget: Budget, known_hessian: Matrix | None) -> ExaminationSettings:
-    """Choose between all eigenvalues and Lanczos' method, by their counted costs."""
+    """Return the settings of the examination, which choose between a dense eigendecomposition and Lanczos' method."""
     problem = face.problem
     function = problem.objective.function
     limits = budget.limits
@@ -99,10 +99,11 @@ def _choose_settings(face: Face, budget: Budget, known_hessian: Matrix | None) -
         expected = f"a key or a seed: with {face.n} real variables Lanczos starts at random"
         raise InputError("key", got=None, expected=expected)
 
+    # The Hessian of a sample of the data preconditions Lanczos' method. Without one, the dense method pays for longer.
     is_dense = may_be_dense and (face.n <= _MAX_DENSE_WITH_SAMPLE or budget.affords_dense_hessian(face.n))
     sample_hessian = None if is_dense else problem.objective.sample_hessian(face.center)
-    if sample_hessian is None:
-        is_dense = is_dense or (may_be_dense and face.n <= _MAX_DENSE_WITHOUT_SAMPLE)
+    if sample_hessian is None and may_be_dense and face.n <= _MAX_DENSE_WITHOUT_SAMPLE:
+        is_dense = True
 
     return ExaminationSettings(
         limits=limits,
@@ -118,27 +119,28 @@ def _choose_settings(face: Face, budget: Budget, known_hessian: Matrix | None) -
 
 
 def _examine_in_enough_precision(face: Face, settings: ExaminationSettings, budget: Budget) -> Measurements:
-    """Examine a face. Low precision cannot tell whether a point is on a kink, so a small problem is then widened."""
+    """Examine a face. A small unconstrained problem with kinks is traced again in float64, to locate them reliably."""
     problem = face.problem
     is_unconstrained = problem.constraints is None and not problem.is_bounded
-    has_blurred_kinks = problem.dtype != np.float64 and not problem.objective.function.is_smooth
-    prepared = problem.traced() if has_blurred_kinks and is_unconstrained and settings.uses_dense_hessian else None
-    if prepared is not None:
+    needs_float64 = problem.dtype != np.float64 and not problem.objective.function.is_smooth
+    traced = problem.traced() if needs_float64 and is_unconstrained and settings.uses_dense_hessian else None
+    if traced is not None:
         with jax.enable_x64(True):
-            if widened := retrace_in_float64(problem, prepared):
-                widened_face = find_face_within_bounds(widened, face.center)
-                return _examine(
-                    widened_face, dataclasses.replace(settings, has_cheap_hessian=False, known_hessian=None), budget
-                )
+            float64_problem = retrace_in_float64(problem, traced)
+            if float64_problem is not None:
+                float64_face = find_face_within_bounds(float64_problem, face.center)
+                float64_settings = dataclasses.replace(settings, has_cheap_hessian=False, known_hessian=None)
+                return _examine(float64_face, float64_settings, budget)
     return _examine(face, settings, budget)
 
 
 def _examine(face: Face, settings: ExaminationSettings, budget: Budget) -> Measurements:
     """Examine a face under a progress bar. If the user or the clock ends the tests, the point stays undecided."""
-    ends_descent = budget.run is not None and not (settings.has_cheap_hessian or settings.uses_dense_hessian)
-    face.takes_forward_products = (
-        ends_descent and face.is_whole and face.problem.objective.function.suits_forward_products
-    )
+    # After a solver's run, products with a costly Hessian come from forward differences of the gradient, if possible.
+    is_hessian_costly = not (settings.has_cheap_hessian or settings.uses_dense_hessian)
+    prefers_differences = budget.run is not None and is_hessian_costly and face.is_whole
+    face.takes_forward_products = prefers_differences and face.problem.objective.function.suits_forward_products
+
     examination = Examination(face, settings)
     with settings.limits.watching(budget.start_time) as report_progress:
         face.before_call = lambda: report_progress(examination.num_products, settings.max_products)
@@ -146,7 +148,7 @@ def _examine(face: Face, settings: ExaminationSettings, budget: Budget) -> Measu
             finding = classify_face(ProductEvidence(examination))
         except ExaminationStopped as stop:
             finding = Finding(Shape.UNKNOWN, str(stop))
-    examination.measurements.on_face = (
-        finding if finding.is_minimum else finding._replace(lower_point=examination.lower_point)
-    )
+    if not finding.is_minimum:
+        finding = finding._replace(lower_point=examination.lower_point)
+    examination.measurements.on_face = finding
     return examination.measurements

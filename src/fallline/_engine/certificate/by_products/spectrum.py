@@ -60,10 +60,11 @@ def dense_spectrum(raw_hessian: np.ndarray, deflated_rows: np.ndarray, machine_e
         eigenvalues, vectors = np.linalg.eigh(hessian)
     hessian_norm = float(np.max(np.abs(eigenvalues)))
 
-    # The antisymmetric part of the rounding error is visible. The symmetric part grows with the terms that the
-    # projection has canceled.
-    term_size = max(hessian_norm, float(np.max(np.linalg.norm(hessian @ deflated_rows.T, axis=0), initial=0)))
-    symmetric_error = max(np.sqrt(len(hessian)), _MIN_ERROR_IN_EPSILONS) * machine_epsilon * term_size
+    # The antisymmetric part of the rounding error can be measured. The symmetric part is estimated from the size of H,
+    # including its size along the deflated rows.
+    deflated_norms = np.linalg.norm(hessian @ deflated_rows.T, axis=0)
+    full_norm = max(hessian_norm, float(np.max(deflated_norms, initial=0)))
+    symmetric_error = max(np.sqrt(len(hessian)), _MIN_ERROR_IN_EPSILONS) * machine_epsilon * full_norm
     antisymmetric_error = np.linalg.norm(raw_hessian - hessian)
     if antisymmetric_error > symmetric_error:  # The spectral norm is smaller, but costs as much as the eigenvalues.
         antisymmetric_error = np.linalg.norm(raw_hessian - hessian, 2)

@@ -59,9 +59,10 @@ class NegligibleGainReason(enum.Enum):
 
 
 def is_gradient_large(examination: Examination) -> bool:
-    """Whether the gradient's norm in the user's units alone shows that the point is not stationary. Record the limit.
+    """Return whether the gradient g is too large for a stationary point, and record the scale of the threshold.
 
-    A step against the gradient has the length ‖g‖ / ‖H‖, and gains at least ‖g‖² / 2‖H‖.
+    A gradient step has the length ‖g‖ / ‖H‖, and gains at least ‖g‖² / 2‖H‖. The gradient counts as small if that step
+    is tiny beside the point, if its gain is lost in rounding, or if it is both short and of little gain.
     """
     tolerance = examination.settings.tolerance
     hessian_norm = examination.hessian_norm
@@ -70,12 +71,10 @@ def is_gradient_large(examination: Examination) -> bool:
     def norm_with_gain(relative_gain: float) -> float:
         return float(np.sqrt(2 * hessian_norm * relative_gain * abs(examination.value)))
 
-    # The step may be tiny beside the point, or its gain may be lost in rounding, or it may be short and gain little.
-    max_norm = max(
-        tolerance * hessian_norm * max(user_point_norm, 1),
-        norm_with_gain(examination.machine_epsilon**1.5),
-        min(examination.step_tolerance * hessian_norm * min(user_point_norm, 1), norm_with_gain(tolerance)),
-    )
+    norm_of_tiny_step = tolerance * hessian_norm * max(user_point_norm, 1)
+    norm_of_lost_gain = norm_with_gain(examination.machine_epsilon**1.5)
+    norm_of_short_step = examination.step_tolerance * hessian_norm * min(user_point_norm, 1)
+    max_norm = max(norm_of_tiny_step, norm_of_lost_gain, min(norm_of_short_step, norm_with_gain(tolerance)))
     examination.measurements.gradient_scale = max_norm / tolerance
     return float(np.linalg.norm(examination.gradient / examination.face.units)) > max_norm + examination.gradient_noise
 
@@ -248,7 +247,9 @@ def _search_linear_decrease(
 
     candidates = np.flatnonzero(max_slope * steps > min_decrease).tolist()
     first = next((index for index in candidates if abs(decrease_at(index)) > min_decrease), None)
-    last = None if first is None or decrease_at(first) < 0 else _find_end_of_linear_decrease(decrease_at, first)
+    if first is None or decrease_at(first) < 0:  # The first significant change must be a decrease.
+        return None
+    last = _find_end_of_linear_decrease(decrease_at, first)
     return None if last is None else DescentStep(direction, float(steps[last]), decrease_at(last))
 
 

@@ -42,31 +42,35 @@ class Surface(Face):
     """The face of a problem with these `constraints`, on which the limits with a multiplier and the equations hold."""
 
     def __init__(self, problem: HostProblem, constraints: Constraints, x: np.ndarray, active_set: _ActiveSet):
-        """Move `x` onto the active bounds and constraints, which gives the center."""
-        of_constraints, of_bounds = active_set
-        on_bounds = np.select([of_bounds > 0, of_bounds < 0], [problem.upper, problem.lower], x)
-        is_free = (of_bounds == 0) & (problem.lower < problem.upper)
+        """Center the surface at the projection of `x`. A multiplier is > 0 at an upper limit, and < 0 at a lower."""
+        multipliers, bound_multipliers = active_set
+        x_on_bounds = np.select([bound_multipliers > 0, bound_multipliers < 0], [problem.upper, problem.lower], x)
+        is_free = (bound_multipliers == 0) & (problem.lower < problem.upper)
         self._constraints = constraints
-        self._is_active = (of_constraints != 0) | (constraints.lower_limits == constraints.upper_limits)
-        self._limits = np.where(of_constraints > 0, constraints.upper_limits, constraints.lower_limits)[self._is_active]
-        self._weights = of_constraints
+        self._is_active = (multipliers != 0) | (constraints.lower_limits == constraints.upper_limits)
+        self._limits = np.where(multipliers > 0, constraints.upper_limits, constraints.lower_limits)[self._is_active]
+        self._weights = multipliers
 
-        names = {problem.names[i]: -float(of_bounds[i]) for i in np.flatnonzero(of_bounds)}
-        names |= {f"constraint {row}": -float(of_constraints[row]) for row in np.flatnonzero(self._is_active)}
-        super().__init__(problem, on_bounds, is_free, names)
+        # The certificate reports the multipliers by name, and with the opposite sign.
+        reported = {problem.names[i]: -float(bound_multipliers[i]) for i in np.flatnonzero(bound_multipliers)}
+        reported |= {f"constraint {row}": -float(multipliers[row]) for row in np.flatnonzero(self._is_active)}
+        super().__init__(problem, x_on_bounds, is_free, reported)
 
-        self.set_units(self.units)
-        self.center = self._return_to_limits(on_bounds)
+        self._factorize_jacobian()
+        self.center = self._return_to_limits(x_on_bounds)
         self._center_excess = np.abs(constraints.excess(self.center))
-        self.set_units(self.units)
+        self._factorize_jacobian()  # The center has moved.
 
     def set_units(self, units: np.ndarray) -> None:
-        """Change the units, and factorize the Jacobian at the center in them."""
         self.units = units
+        self._factorize_jacobian()
+
+    def _factorize_jacobian(self) -> None:
+        """Store the constraints' rounding errors at the center, and the active ones' normals and pseudoinverse."""
         jacobian = self._constraints.function.jacobian(self.center)
         sizes = counted_sizes_of(self.center, self.problem.machine_epsilon)
-        terms = abs(jacobian) @ sizes + np.abs(self._constraints.function.values(self.center))
-        self._constraint_errors = SUM_ERROR_IN_EPSILONS * self.problem.machine_epsilon * np.nan_to_num(terms)
+        term_sizes = abs(jacobian) @ sizes + np.abs(self._constraints.function.values(self.center))
+        self._constraint_errors = SUM_ERROR_IN_EPSILONS * self.problem.machine_epsilon * np.nan_to_num(term_sizes)
 
         # With rows of norm 1, the Jacobian is U Σ Vᵀ. The normals are Vᵀ, and V Σ⁻¹ Uᵀ is its pseudoinverse.
         self.jacobian = self._active_jacobian(self.center)
@@ -128,7 +132,7 @@ class Surface(Face):
             return np.inf, np.full(self.n, np.nan)
         value, gradient = self.problem.objective.first_order(x)
         jacobian, inverse = self._linearize(x)
-        weights = self._fit_weights(gradient, jacobian, inverse)
+        weights = self._correct_multipliers(gradient, jacobian, inverse)
         return value + self._residual_term(x), self.to_face_gradient(gradient) + weights[self._is_active] @ jacobian
 
     def _linearize(self, x: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -138,7 +142,7 @@ class Surface(Face):
         jacobian = self._active_jacobian(x)
         return jacobian, np.linalg.pinv(jacobian @ self.normals.T / self._row_norms[:, None]) / self._row_norms
 
-    def _fit_weights(self, gradient: np.ndarray, jacobian: np.ndarray, inverse: np.ndarray) -> np.ndarray:
+    def _correct_multipliers(self, gradient: np.ndarray, jacobian: np.ndarray, inverse: np.ndarray) -> np.ndarray:
         """Correct the multipliers, so that the Lagrangian's gradient has no component along the normals."""
         weights = self._weights.copy()
         lagrangian_gradient = self.to_face_gradient(gradient) + weights[self._is_active] @ jacobian
@@ -146,15 +150,18 @@ class Surface(Face):
         return weights
 
     def hessian_product(self, shift: np.ndarray | None = None) -> Product:
-        """Return the product with ZᵀHZ after a shift. At the center, return that with H, which the caller deflates."""
+        """Return v ↦ ZᵀHZv at the center plus `shift`. H is the Lagrangian's Hessian, and Z projects onto the tangents.
+
+        Z = I − Nᵀ(JNᵀ)⁺J, for the Jacobian J and the center's normals N. Without a shift, the caller must apply Z.
+        """
         x = self.center if shift is None else self.point_at(shift)
         if x is None:
             return lambda v: np.full(self.n, np.nan)
         jacobian, inverse = self._linearize(x)
-        weights = self._fit_weights(self.problem.objective.gradient(x), jacobian, inverse)
-        of_objective = self.problem.objective.products(x)
-        of_constraints = self._constraints.function.products(x, weights)
-        multiply = self._in_face_variables(lambda v: of_objective(v) + of_constraints(v))
+        multipliers = self._correct_multipliers(self.problem.objective.gradient(x), jacobian, inverse)
+        objective_product = self.problem.objective.products(x)
+        constraint_product = self._constraints.function.products(x, multipliers)
+        multiply = self._in_face_variables(lambda v: objective_product(v) + constraint_product(v))
         if shift is None:
             return multiply
 
@@ -166,13 +173,13 @@ class Surface(Face):
 
     def hessian_matrix(self) -> np.ndarray:
         x = self.center
-        weights = self._fit_weights(self.problem.objective.gradient(x), self.jacobian, self._center_inverse)
+        weights = self._correct_multipliers(self.problem.objective.gradient(x), self.jacobian, self._center_inverse)
         terms = [self.problem.objective.hessian(x), self._constraints.function.curvature(x, weights)]
         return self.restrict_matrix(summed(terms, len(x)))
 
 
 def find_surface(problem: HostProblem, point: Linearization, multipliers: np.ndarray | None) -> Surface:
-    """Guess the active limits at a feasible point, from the constraints' `multipliers` if they are known."""
+    """Guess which bounds and constraints are active at a feasible point, and return the surface on which they hold."""
     constraints = problem.constraints
     assert constraints is not None
     if multipliers is None and sum(point.jacobian.shape) <= MAX_SMALL_PROBLEM_SIZE:
@@ -180,11 +187,12 @@ def find_surface(problem: HostProblem, point: Linearization, multipliers: np.nda
     if multipliers is None:
         multipliers = estimate_multipliers(problem, point.x, default_tolerance(problem.machine_epsilon))
 
+    # A multiplier's sign selects the lower or upper limit. A constraint must have that limit, and a variable be on it.
     has_limit = np.isfinite(point.constraint_slacks.toward(multipliers))
     multipliers = np.where(has_limit, multipliers, 0)
-    slopes = point.gradient + multipliers @ point.jacobian
-    is_pushed_out = (point.bound_slacks.toward(-slopes) <= 0) & (problem.lower < problem.upper)
-    return Surface(problem, constraints, point.x, _ActiveSet(multipliers, np.where(is_pushed_out, -slopes, 0)))
+    bound_multipliers = -(point.gradient + multipliers @ point.jacobian)
+    is_on_bound = (point.bound_slacks.toward(bound_multipliers) <= 0) & (problem.lower < problem.upper)
+    return Surface(problem, constraints, point.x, _ActiveSet(multipliers, np.where(is_on_bound, bound_multipliers, 0)))
 
 
 def _fit_active_set(point: Linearization, machine_epsilon: float) -> _ActiveSet:

@@ -27,7 +27,7 @@ def call_declared_symmetry(problem: HostProblem, x: np.ndarray) -> PyTree:
 
 
 def find_declared_symmetries(examination: Examination) -> np.ndarray:
-    """Return orthonormal rows that span the declared tangents. Those may violate limits, so there are none with any."""
+    """Return orthonormal rows that span the symmetries' tangents. With bounds or constraints, return no rows."""
     face = examination.face
     problem = face.problem
     has_limits = problem.is_bounded or problem.constraints is not None
@@ -60,16 +60,16 @@ def check_symmetries(examination: Examination, symmetries: np.ndarray) -> None:
     if not len(symmetries):
         return
     units = examination.face.units
-    largest = 0.0
+    max_curvature = 0.0
     for _ in range(min(len(symmetries), _NUM_PROBES)):
         tangent = draw_unit_vector(examination.random, len(symmetries)) @ symmetries
         user_product = examination.hessian_times(tangent) / units
-        largest = max(largest, float(np.linalg.norm(user_product) / np.linalg.norm(units * tangent)))
+        max_curvature = max(max_curvature, float(np.linalg.norm(user_product) / np.linalg.norm(units * tangent)))
 
     settings = examination.settings
-    relative_curvature = largest / examination.hessian_norm if largest else 0.0
+    relative_curvature = max_curvature / examination.hessian_norm if max_curvature else 0.0
     examination.measurements.symmetry_residual = relative_curvature
-    max_zero = (settings.limits.curvature_tolerance + settings.tolerance) * examination.hessian_norm
-    if len(symmetries) < examination.n and largest > max_zero + examination.product_error:
+    zero_threshold = (settings.limits.curvature_tolerance + settings.tolerance) * examination.hessian_norm
+    if len(symmetries) < examination.n and max_curvature > zero_threshold + examination.product_error:
         got = f"tangents with ‖Ht‖/‖H‖ = {relative_curvature:.1e}"
         raise InputError("symmetry", got, expected="directions along which the objective is constant")

@@ -35,35 +35,36 @@ def measure_curvatures(hessian: np.ndarray) -> np.ndarray:
 
 
 def estimate_curvatures(multiply: Product, floors: np.ndarray, random: np.random.Generator) -> np.ndarray:
-    """Estimate such curvatures from products with random signs (Bradley and Murray 2011).
+    """Estimate a curvature cᵢ for each variable, such that the rows of Hᵢⱼ / √(cᵢcⱼ) have about the norm 1.
 
-    No variable is scaled as if its curvature were below its entry of `floors`.
+    Each sweep estimates these norms from products of H with random signs, and corrects the scales √cᵢ (Bradley and
+    Murray 2011). In the scales, no curvature counts as less than its entry of `floors`.
     """
     n = len(floors)
     curvatures = np.ones(n)
-    roots = np.ones(n)
+    scales = np.ones(n)
     for _ in range(_MAX_ESTIMATED_SWEEPS):
-        squares = np.zeros(n)
+        row_squares = np.zeros(n)
         for _ in range(_PROBES_PER_SWEEP):
-            squares += (multiply(random.choice([-1.0, 1.0], n) / roots) / roots) ** 2
-        curvatures = np.nan_to_num(roots**2 * np.sqrt(squares / _PROBES_PER_SWEEP), posinf=0)
+            row_squares += (multiply(random.choice([-1.0, 1.0], n) / scales) / scales) ** 2
+        curvatures = np.nan_to_num(scales**2 * np.sqrt(row_squares / _PROBES_PER_SWEEP), posinf=0)
 
         has_curvature = curvatures > 0
         if not has_curvature.any():
             break
-        new_roots = np.sqrt(np.where(has_curvature, np.maximum(curvatures, floors), curvatures.max()))
-        corrections = (new_roots / roots)[has_curvature] ** 2
-        roots = new_roots
+        new_scales = np.sqrt(np.where(has_curvature, np.maximum(curvatures, floors), curvatures.max()))
+        corrections = (new_scales / scales)[has_curvature] ** 2
+        scales = new_scales
         if corrections.max() <= _MAX_ESTIMATE_NOISE * corrections.min():
             break
     return curvatures
 
 
 def choose_units(curvatures: np.ndarray, floors: np.ndarray, normals: np.ndarray, dtype: np.dtype) -> np.ndarray:
-    """Return the unit of each variable: about 1 / √curvature, and 1 for the stiffest. Powers of 2 round nothing.
+    """Return each variable's unit: √(largest curvature / its curvature), as a power of 2 so that scaling is exact.
 
-    A variable without curvature gets 1 too, unless it has a part in the `normals` of constraints. It then gets the unit
-    in which that part is as large as that of the curved variables, since it would otherwise dominate the tangents.
+    Curvatures count as at least their `floors`. A variable without any gets the unit 1 or, if it occurs in constraints,
+    the largest unit in which it outweighs the curved variables in no row of their Jacobian `normals`.
     """
     has_curvature = curvatures > 0
     if not has_curvature.any():
@@ -71,8 +72,9 @@ def choose_units(curvatures: np.ndarray, floors: np.ndarray, normals: np.ndarray
     floored = np.maximum(curvatures, floors)
     units = np.where(has_curvature, np.sqrt(floored[has_curvature].max() / floored), 1)
 
-    curved_parts = np.max(np.abs(normals) * units * has_curvature, axis=1, keepdims=True)
-    balancing_units = np.min(np.where(curved_parts > 0, curved_parts / np.abs(normals), np.inf), axis=0, initial=np.inf)
+    max_curved_entries = np.max(np.abs(normals) * units * has_curvature, axis=1, keepdims=True)
+    max_units_by_row = np.where(max_curved_entries > 0, max_curved_entries / np.abs(normals), np.inf)
+    balancing_units = np.min(max_units_by_row, axis=0, initial=np.inf)
     units = np.where(has_curvature | np.isinf(balancing_units), units, balancing_units)
 
     max_exponent = int(_MAX_EXPONENT_FRACTION * np.finfo(dtype).maxexp)

@@ -67,8 +67,9 @@ def find_lower_point_nearby(
     if trusts_curvature:
         measured_noise = _SCATTER_MARGIN * examination.value_noise
     else:
-        nearest = [abs(ray.decrease_at(distance)) for ray in rays for distance in distances[:_NUM_NOISE_DISTANCES]]
-        measured_noise = _NOISE_MARGIN * float(np.quantile(nearest, _NOISE_QUANTILE, method="lower"))
+        shortest_distances = distances[:_NUM_NOISE_DISTANCES]
+        nearest_changes = [abs(ray.decrease_at(distance)) for ray in rays for distance in shortest_distances]
+        measured_noise = _NOISE_MARGIN * float(np.quantile(nearest_changes, _NOISE_QUANTILE, method="lower"))
     noise = max(known_gain + _bound_rounding_error(examination), measured_noise)
 
     descents = []

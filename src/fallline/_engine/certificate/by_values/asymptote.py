@@ -77,10 +77,11 @@ class _Ray:
 def find_asymptote(
     problem: HostProblem, x: np.ndarray, measurements: Measurements, finding: Finding, run: RunSummary | None
 ) -> Finding | None:
-    """Return the finding that names the variables which run away from a flat, sloped or undecided point; or None."""
-    is_candidate = finding.shape in (Shape.SLOPED, Shape.UNKNOWN) or (finding.may_be_minimum and not finding.is_minimum)
-    is_measured = np.isfinite(measurements.gradient_scale) and finding.obstacle in (None, "budget")
-    if not (is_candidate and is_measured and measurements.is_feasible):
+    """Search rays from `x` for an asymptote. Return a finding that replaces the derivatives' `finding`, or None."""
+    is_flat = finding.shape is Shape.FLAT and finding.lower_point is None
+    is_candidate = is_flat or finding.shape in (Shape.SLOPED, Shape.UNKNOWN)
+    has_usable_derivatives = np.isfinite(measurements.gradient_scale) and finding.obstacle in (None, "budget")
+    if not (is_candidate and has_usable_derivatives and measurements.is_feasible):
         return None
 
     value = problem.objective.uncounted_value(x)
@@ -88,13 +89,17 @@ def find_asymptote(
     noise += float(np.finfo(problem.dtype).tiny) ** 0.5  # A smaller value may have underflowed on the way.
     for direction in _list_unbounded_directions(problem, x, measurements, run):
         ray = _Ray(problem, x, value, direction)
-        if finding.shape is Shape.FLAT and (lower_point := _search_inward(ray)):
+        lower_point = _search_inward(ray) if is_flat else None
+        if lower_point is not None:
             reason = "the objective levels off as variables grow without bound, and is lower where they are smaller"
             return Finding(Shape.UNKNOWN, reason, lower_point, obstacle="asymptote")
 
         limit = _follow_outward(ray, noise)
-        is_endless = _approaches_gradually(ray, limit) if limit else run is not None and _falls_without_limit(ray)
-        if is_endless:
+        if limit is None:
+            falls_forever = run is not None and _falls_without_limit(ray)
+        else:
+            falls_forever = _approaches_gradually(ray, limit)
+        if falls_forever:
             names = _name_runaways(ray, noise)
             reason = (
                 f"the loss has no finite minimum here, but keeps falling with {names} growing without bound: "
@@ -120,7 +125,11 @@ def _list_unbounded_directions(
 def _list_candidates(
     problem: HostProblem, x: np.ndarray, measurements: Measurements, run: RunSummary | None
 ) -> Iterator[np.ndarray]:
-    """Yield directions in which variables may have run away. They only need to be good guesses."""
+    """Yield guesses of a direction in which `x` diverges. Most are `x` with all but the suspect variables set to 0.
+
+    The guesses are: the *loose* variables, whose Hᵢᵢxᵢ² is negligible, together and singly; Newton's step; the part of
+    `x` without curvature; the variables that have grown in the `run`; all of `x`; and single parameter arrays.
+    """
     loose = measurements.loose_directions
     if loose.curvatures is not None:
         max_rise = _MAX_LOOSE_RISE_IN_TOLERANCES * measurements.tolerance * abs(measurements.value)
@@ -133,7 +142,8 @@ def _list_candidates(
         if direction is not None:
             yield _normalize_outward(direction, x)
     if run is not None and run.start is not None:
-        yield np.where(np.abs(x) > _MIN_GROWTH * np.where(run.start == 0, 1, np.abs(run.start)), x, 0)
+        initial_sizes = np.where(run.start == 0, 1, np.abs(run.start))
+        yield np.where(np.abs(x) > _MIN_GROWTH * initial_sizes, x, 0)
     yield x
     yield from _list_downhill_arrays(problem, x)
 
@@ -152,17 +162,20 @@ def _normalize_outward(direction: np.ndarray, x: np.ndarray) -> np.ndarray:
 
 
 def _list_downhill_arrays(problem: HostProblem, x: np.ndarray) -> Iterator[np.ndarray]:
-    """Yield the single arrays and the neighboring pairs, such as weights and biases, whose growth gains most."""
-    ends = problem.array_ends
-    if ends == [0, len(x)]:
+    """Yield `x` with zeros outside of one or two parameter arrays, for those whose growth lowers the value fastest."""
+    offsets = problem.array_ends
+    if offsets == [0, len(x)]:  # The flat vector holds only one array.
         return
-    groups = [slice(*pair) for pair in (*itertools.pairwise(ends), *zip(ends, ends[2:], strict=False))]
+    single_arrays = [slice(start, stop) for start, stop in itertools.pairwise(offsets)]
+    adjacent_pairs = [
+        slice(start, stop) for start, stop in zip(offsets, offsets[2:], strict=False)
+    ]  # weights and biases
     gradient = problem.objective.gradient(x)
 
     def slope_of(group: slice) -> float:
         return float(gradient[group] @ x[group] / (np.linalg.norm(x[group]) or 1))
 
-    for group in sorted(groups, key=slope_of)[:_MAX_ARRAY_GROUPS]:
+    for group in sorted(single_arrays + adjacent_pairs, key=slope_of)[:_MAX_ARRAY_GROUPS]:
         if slope_of(group) < 0:
             yield np.pad(x[group], (group.start, len(x) - group.stop))
 
@@ -177,7 +190,7 @@ def _search_inward(ray: _Ray) -> LowerPoint | None:
 
 
 def _follow_outward(ray: _Ray, noise: float) -> _Limit | None:
-    """Return the limit of the values on a ray, or None if they rise again or reach none."""
+    """Go outward until the change of the value levels off, and return that limit; None if it rises or falls on."""
     previous_change = 0.0
     for factor in _OUTWARD_FACTORS.tolist():
         change = ray.change_at(factor)
@@ -186,8 +199,9 @@ def _follow_outward(ray: _Ray, noise: float) -> _Limit | None:
 
         # An inexact direction makes the values rise a little, but less than they have fallen.
         further_fall = previous_change - change
-        if factor > _OUTWARD_FACTORS[0] and further_fall <= noise + _LIMIT_ACCURACY * abs(change):
-            return _Limit(min(change, previous_change), noise + 2 * abs(further_fall), factor)
+        has_leveled_off = further_fall <= noise + _LIMIT_ACCURACY * abs(change)
+        if has_leveled_off and factor > _OUTWARD_FACTORS[0]:
+            return _Limit(change=min(change, previous_change), error=noise + 2 * abs(further_fall), factor=factor)
         previous_change = change
     return None
 

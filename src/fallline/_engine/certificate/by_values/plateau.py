@@ -62,7 +62,7 @@ def find_discontinuity(problem: HostProblem, x: np.ndarray, tolerance: float) ->
 def find_plateau(
     problem: HostProblem, x: np.ndarray, measurements: Measurements, finding: Finding, run: RunSummary
 ) -> Finding | None:
-    """Return the finding on a plateau around the flat end `x` of a `run`, with a lower point if there is one; or None.
+    """Test whether a `run` has ended on a plateau at `x`. Return None if not, and otherwise the finding to report.
 
     Two kinds of plateau are genuine minima, and keep the earlier `finding`:
 

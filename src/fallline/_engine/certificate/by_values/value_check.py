@@ -45,9 +45,9 @@ def check_by_values(
     *,
     has_tested_kinks: bool,
 ) -> Finding:
-    """Return the `finding` of the derivatives if values of the user's function around `x` agree, and else theirs.
+    """Check a `finding` from derivatives against function values around `x`. Return it, or a corrected finding.
 
-    `model` is the quadratic model behind it, if any. `has_tested_kinks` says that an exact test covers the kinks.
+    `model` is the quadratic model at `x`, if any. `has_tested_kinks` says that an exact test covers the kinks.
     """
     if not finding.may_be_minimum:
         # At a jump or on a plateau, finite differences show a slope or a curvature that does not exist.

@@ -1,4 +1,4 @@
-"""Conditions 1 and 2 of the theorem in all feasible directions, from the measurements on one face."""
+"""The KKT conditions. A *face* is a guessed active set, and a *witness* a feasible lower point reached downhill."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ __all__ = ["check_kkt_conditions"]
 
 @np.errstate(all="ignore")
 def check_kkt_conditions(budget: Budget, measurements: Measurements, model: ActiveSetModel | None) -> Finding:
-    """Test the Karush–Kuhn–Tucker conditions of first and second order at the point of a `budget`.
+    """Test the conditions of first and second order at `budget.x`, and return the finding for all feasible directions.
 
-    The face of the `measurements` is a guess of the active bounds and constraints, so its shape may differ from that in
-    the feasible directions either way. `model` holds the derivatives at the point, if they were computed already.
+    `measurements.on_face` is the finding along the face only, which may be too favorable or too harsh. `model` holds
+    the derivatives at the point, if they were computed already.
     """
     on_face = measurements.on_face
     if not _may_differ_from_face(budget.problem, measurements):
@@ -75,15 +75,18 @@ def _prepare_first_order_check(
 
 
 def _check_unwitnessed_descent(check: FirstOrderCheck, measurements: Measurements, budget: Budget) -> Finding:
-    """Test a point whose face is sloped or curves down, but has no feasible lower point that is reached downhill."""
+    """Return the finding on a point where the derivatives along the face show a descent that no witness confirms."""
     problem = check.problem
     point = check.point
     on_face = measurements.on_face
+
+    # The face may be the wrong active set, so first test the KKT conditions without trusting its descent.
     without_lower_point = dataclasses.replace(measurements, on_face=on_face._replace(lower_point=None))
     finding = _check_slopes_and_curvature(check, without_lower_point, budget)
     measurements.dimension = without_lower_point.dimension  # It is 0 if the point has turned out to be a vertex.
     is_flat = finding.may_be_minimum and on_face.lower_point is None
-    if finding.is_minimum or finding.lower_point is not None or is_flat:
+    is_decided = finding.is_minimum or finding.lower_point is not None
+    if is_decided or is_flat:
         return finding
 
     # In the interior, a slope only states that the gradient is not 0, which needs no witness.
@@ -91,7 +94,7 @@ def _check_unwitnessed_descent(check: FirstOrderCheck, measurements: Measurement
     if is_interior and on_face.shape is Shape.SLOPED:
         return on_face
 
-    # At kinks, derivatives do not show the way down.
+    # At kinks the derivatives may point the wrong way, so search for a witness without a given direction.
     has_kinks = not all(function.is_smooth for function in problem.functions)
     witness = find_witness(problem, point, measurements, direction=None) if has_kinks else None
     return explain_missing_witness(problem, point, measurements) if witness is None else refute(on_face, witness)
@@ -107,9 +110,11 @@ def _check_slopes_and_curvature(check: FirstOrderCheck, measurements: Measuremen
         return check_second_order(check, outcome.multipliers, measurements, budget)
 
     if outcome.descent_direction is not None:
-        # The search ignores decreases that the measured multipliers explain, but these multipliers are wrong.
-        unexcused = dataclasses.replace(measurements, multipliers={})
-        witness = find_witness(problem, point, unexcused, outcome.descent_direction)
-        if witness := witness or find_witness(problem, point, unexcused, direction=None):
+        # The recorded multipliers are wrong. Drop them, or the search would ignore the decreases that they explain.
+        without_multipliers = dataclasses.replace(measurements, multipliers={})
+        witness = find_witness(problem, point, without_multipliers, outcome.descent_direction)
+        if witness is None:
+            witness = find_witness(problem, point, without_multipliers, direction=None)
+        if witness is not None:
             return refute(on_face, witness)
     return on_face if on_face.shape is Shape.UNKNOWN else on_face._replace(shape=Shape.UNKNOWN, reason=outcome.failure)

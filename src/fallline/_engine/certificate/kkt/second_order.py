@@ -1,4 +1,4 @@
-"""Condition 2 of the theorem: the Lagrangian's curvature is positive on the critical cone.
+"""Positive curvature on the critical cone. `on_face` is the earlier finding, along a guessed active set only.
 
 The measurements on a face cover that cone if all limits that the face holds are binding. Otherwise a small problem is
 tested on the cone itself, and a large one on the subspace that the binding limits leave free.
@@ -45,12 +45,11 @@ def check_second_order(
     if not has_limits or (measurements.on_face.is_minimum and traits.is_convex_quadratic_program):
         return measurements.on_face
 
-    # The cone takes dense linear algebra, so a minimum with exact derivatives in many variables first tries without.
+    # The cone needs dense linear algebra. If that is costly or impossible, try a subspace that contains the cone.
     can_build_cone = budget.has_cheap_hessian and _can_build_cone(check, measurements)
-    is_cone_costly = (
-        can_build_cone and traits.n > MAX_DENSE_VARIABLES and traits.has_jax_hessians and not traits.is_float32
-    )
-    if measurements.on_face.is_minimum and (is_cone_costly or not can_build_cone):
+    is_large = traits.n > MAX_DENSE_VARIABLES
+    prefers_subspace = not can_build_cone or (is_large and traits.has_jax_hessians and not traits.is_float32)
+    if measurements.on_face.is_minimum and prefers_subspace:
         finding = _check_subspace(check, multipliers, measurements, budget)
         if finding.is_minimum or not can_build_cone:
             return finding
@@ -81,7 +80,10 @@ def _can_build_cone(check: FirstOrderCheck, measurements: Measurements) -> bool:
 def _check_subspace(
     check: FirstOrderCheck, multipliers: np.ndarray, measurements: Measurements, budget: Budget
 ) -> Finding:
-    """Confirm the minimum on a face after releasing the bounds and constraints whose multipliers may be 0."""
+    """Test whether a minimum remains one without the active bounds and constraints whose multipliers may be 0.
+
+    Return the earlier finding if it does, a refutation if a feasible lower point turns up, and else "unproved".
+    """
     problem, point = check.problem, check.point
     if _may_curvatures_cancel(check, measurements, budget):
         return _leave_unproved(measurements)
@@ -93,7 +95,7 @@ def _check_subspace(
     if not must_be_released.any():
         return measurements.on_face
 
-    # On kinks, each smooth piece was tested with its own multipliers and cone.
+    # At kinks, the spectral method has already tested the critical cone of each smooth piece.
     if measurements.method != "factorization" and locate_kinks_and_limits(problem, point.x) is not None:
         return measurements.on_face
     if not budget.has_cheap_hessian:
@@ -144,7 +146,8 @@ def _check_cone(
         return measurements.on_face if measurements.on_face.is_minimum else ON_CONE
 
     has_slope = measurements.on_face.shape is Shape.SLOPED and cone.newton_step.any()
-    if has_slope and (refutation := _refute_along(cone, cone.newton_step, measurements, is_saddle=False)):
+    refutation = _refute_along(cone, cone.newton_step, measurements, is_saddle=False) if has_slope else None
+    if refutation is not None:
         return refutation
     return _search_lowest_ray(cone, measurements, curvature_tolerance, is_stationary=is_stationary)
 
