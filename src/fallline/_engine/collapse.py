@@ -31,19 +31,23 @@ _MAX_NAMES_SHOWN = 4
 
 
 def end_if_collapsed(monitor: IterationMonitor) -> bool:
-    """End a run as diverged if it is in a funnel as narrow as rounding errors. Return whether it was ended."""
-    if monitor.step % _CHECK_INTERVAL:
+    """End a run as diverged if it is in a funnel as narrow as rounding errors. Return whether it was ended.
+
+    The test costs evaluations. So it runs only every few steps, and only once the gradient has grown far beyond its
+    initial norm, as it does on the walls of a funnel.
+    """
+    if monitor.step % _CHECK_INTERVAL != 0:
         return False
-    _, first_norm, *_ = monitor.history_rows[0]
-    recent_norm = max(float(norm) for _, norm, *_ in monitor.history_rows[-_CHECK_INTERVAL:])
-    if recent_norm > _MIN_GRADIENT_GROWTH * float(first_norm):
+    _, first_gradient_norm, *_ = monitor.history_rows[0]
+    recent_gradient_norm = max(float(norm) for _, norm, *_ in monitor.history_rows[-_CHECK_INTERVAL:])
+    if recent_gradient_norm > _MIN_GRADIENT_GROWTH * float(first_gradient_norm):
         monitor.notes["has_steepened"] = True
     if not monitor.notes.get("has_steepened"):
         return False
 
     problem = monitor.problem
-    width = SUM_ERROR_IN_EPSILONS * problem.machine_epsilon
-    reason = _describe_collapse(problem, monitor.start, monitor.x, monitor.first_value, width)
+    relative_width = SUM_ERROR_IN_EPSILONS * problem.machine_epsilon
+    reason = _describe_collapse(problem, monitor.start, monitor.x, monitor.first_value, relative_width)
     if reason:
         monitor.termination = Ending.DIVERGED
         monitor.final_point = FinalPoint(monitor.x, monitor.history_rows[-1], reason)
@@ -58,7 +62,12 @@ def explain_failure_by_collapse(problem: HostProblem, start: np.ndarray, x: np.n
 
 @np.errstate(all="ignore")
 def _describe_collapse(problem: HostProblem, start: np.ndarray, x: np.ndarray, first_value: float, width: float) -> str:
-    """Name the variables that run away in a funnel of at most this relative `width`, or return an empty string."""
+    """Return a message if the run from `start` to `x` has ended in a collapse, and otherwise an empty string.
+
+    In a collapse, a perturbation of `x` by the relative amount `width` leaves the funnel and raises the loss. Also, at
+    least one variable *runs away*: its movement still lowers the loss steadily, but only inside the funnel. A change of
+    the loss counts if it exceeds a small fraction of the whole decrease from `first_value`.
+    """
     must_stay_feasible = problem.constraints is not None and problem.constraints.keep_feasible.any()
     if must_stay_feasible or not np.isfinite(x).all():
         return ""
@@ -68,16 +77,18 @@ def _describe_collapse(problem: HostProblem, start: np.ndarray, x: np.ndarray, f
     if not 0 < min_gain < np.inf:
         return ""
 
-    # A variable that has hardly moved, such as a mean that began on its data point, shows no length of its own.
+    # Perturb each variable in proportion to its magnitude, or to its typical size if it has hardly moved.
     sizes = variable_sizes_of(start)
     has_moved = np.abs(x - start) > width * sizes
     lengths = np.where(has_moved, np.maximum(np.abs(x), np.abs(start)), sizes)
-    beside = problem.clip_to_bounds(x + width * lengths)
-    if objective.value(beside) - value <= min_gain:
+    perturbed_x = problem.clip_to_bounds(x + width * lengths)
+    if objective.value(perturbed_x) - value <= min_gain:
         return ""
 
-    ways = _list_ways(start, x, objective.gradient(x), min_gain)
-    names = [problem.names[index] for index, way in ways if _runs_away(problem, x, beside, index, way, min_gain)]
+    names = []
+    for index, path in _list_candidate_paths(start, x, objective.gradient(x), min_gain):
+        if _runs_away(problem, x, perturbed_x, index, path, min_gain):
+            names.append(problem.names[index])
     if not names:
         return ""
     return (
@@ -87,7 +98,7 @@ def _describe_collapse(problem: HostProblem, start: np.ndarray, x: np.ndarray, f
     )
 
 
-def _list_ways(
+def _list_candidate_paths(
     start: np.ndarray, x: np.ndarray, gradient: np.ndarray, min_gain: float
 ) -> Iterator[tuple[int, np.ndarray]]:
     """Yield the variables that have grown or shrunk most, each with the three ends of its last two stretches.
@@ -109,19 +120,24 @@ def _list_ways(
 
 
 def _runs_away(
-    problem: HostProblem, x: np.ndarray, beside: np.ndarray, index: int, way: np.ndarray, min_gain: float
+    problem: HostProblem, x: np.ndarray, perturbed_x: np.ndarray, index: int, path: np.ndarray, min_gain: float
 ) -> bool:
-    """Return whether one variable gains steadily on its `way` to `x`, but not with the others slightly `beside` it."""
+    """Return whether the variable `index` lowers the loss steadily inside the funnel, but not outside of it.
+
+    `path` holds three successive positions of that variable, and ends at `x[index]`. A *gain* is the decrease of the
+    loss from one position to the next. The gains are measured with the other variables at `x`, which is inside the
+    funnel, and at `perturbed_x`, which is just outside.
+    """
     if x[index] in (problem.lower[index], problem.upper[index]):
         return False
 
-    def measure_gains(others: np.ndarray, positions: np.ndarray) -> np.ndarray:
-        points = (np.where(np.arange(len(x)) == index, position, others) for position in positions)
+    def measure_gains(base_point: np.ndarray, positions: np.ndarray) -> np.ndarray:
+        points = (np.where(np.arange(len(x)) == index, position, base_point) for position in positions)
         return -np.diff([problem.objective.value(point) for point in points])
 
-    earlier_gain, last_gain = measure_gains(x, way)
+    earlier_gain, last_gain = measure_gains(x, path)
     is_steady = last_gain > min_gain and 1 / _MAX_GAIN_RATIO <= earlier_gain / last_gain <= _MAX_GAIN_RATIO
     if not is_steady:
         return False
-    (gain_beside,) = measure_gains(beside, way[1:])
-    return not gain_beside > min_gain
+    (perturbed_gain,) = measure_gains(perturbed_x, path[1:])
+    return not perturbed_gain > min_gain

@@ -126,13 +126,15 @@ def limit_detection(problem: HostProblem, budget: float) -> None:
 
 
 def can_finish_by_newton(problem: HostProblem) -> bool:
-    """Return False where Newton's method would take far longer than the whole run.
+    """Return whether Newton's method can finish the run without taking far longer than the run itself.
 
-    That holds for the relaxation of a large network's kinks, and for an interior-point method without a cheap factor.
+    It cannot for a large neural network with kinks. Under constraints it is an interior-point method, whose Hessians
+    must fit into a budget of work or be sparse. That budget also becomes the problem's limit for detecting sparsity.
     """
     cost = cost_of(problem)
-    is_smooth = all(function.is_smooth for function in problem.functions)
-    if cost.program.multiplies_matrices and not is_smooth and not is_dense_spectrum_affordable(problem, cost.n):
+    is_network = cost.program.multiplies_matrices
+    has_kinks = not all(function.is_smooth for function in problem.functions)
+    if is_network and has_kinks and not is_dense_spectrum_affordable(problem, cost.n):
         return False
     if problem.constraints is None:
         return True
@@ -141,27 +143,33 @@ def can_finish_by_newton(problem: HostProblem) -> bool:
     limit_detection(problem, budget)
     function = problem.objective.function
     start = problem.flat_start
-    if _BARRIER_STEPS * cost.work <= budget:
+    are_dense_hessians_affordable = _BARRIER_STEPS * cost.work <= budget
+    if are_dense_hessians_affordable:
         return function.has_matrices(start)
-    return not cost.program.multiplies_matrices and function.has_sparse_curvature(start)
+    return not is_network and function.has_sparse_curvature(start)
 
 
 def finish_by_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> np.ndarray | None:
     """Finish a run from `x` by Newton's method, and return the multipliers of its constraints.
 
-    A network gets only a budget of Hessian products. It may have no minimum that Newton's method can reach, and the
-    step limit would take hours.
+    A neural network may have no minimum that Newton's method can reach, and the step limit would take hours. So its
+    run stops after a limited number of Hessian–vector products.
     """
     calls = problem.objective.calls
     cost = cost_of(problem)
-    notes = monitor.notes  # A resumed run keeps its limits.
-    limit_detection(problem, notes.setdefault("detection_budget", max(_MIN_FINISHING_WORK, work_so_far(problem))))
+    is_network = cost.program.multiplies_matrices
+
+    # Checkpoints store the monitor's notes, so a resumed run keeps the two limits that it had.
+    notes = monitor.notes
+    sparsity_detection_budget = notes.setdefault("detection_budget", max(_MIN_FINISHING_WORK, work_so_far(problem)))
+    limit_detection(problem, sparsity_detection_budget)
+
     min_products = _MIN_FINISHING_PRODUCTS if problem.constraints is None else _BARRIER_STEPS * cost.n
-    budget = max(min_products, _MIN_FINISHING_WORK / cost.gradient_work)
-    max_products = notes.setdefault("max_products", calls["hvp"] + budget)
+    further_products = max(min_products, _MIN_FINISHING_WORK / cost.gradient_work)
+    max_products = notes.setdefault("max_products", calls["hvp"] + further_products)
 
     def is_over_budget() -> bool:
-        return cost.program.multiplies_matrices and calls["hvp"] > max_products
+        return is_network and calls["hvp"] > max_products
 
     with monitor.handing_over_if(is_over_budget):
         if problem.constraints is None:
@@ -238,27 +246,43 @@ def build_quasi_newton(
 
 
 def is_progress_poor(monitor: IterationMonitor) -> bool:
-    """Return whether the run has cost as much as Newton's method, and its second half has made no good progress."""
-    if monitor.step % _PROGRESS_CHECK_INTERVAL or _has_fallen_tenfold_since(monitor, monitor.step // 2):
+    """Return whether a quasi-Newton run should hand over to Newton's method. This is tested only every few steps.
+
+    It should if its second half has made little progress, and it has already cost as much as Newton's method would,
+    with either dense or sparse Hessians.
+    """
+    if monitor.step % _PROGRESS_CHECK_INTERVAL != 0:
         return False
+    if _has_fallen_tenfold_since(monitor, monitor.step // 2):
+        return False
+
+    gradients_per_newton_step = min(cost_of(monitor.problem).in_gradients, _MAX_NEWTON_STEP_COST)
+    break_even_step = max(_MIN_STEPS_BEFORE_NEWTON, _HESSIANS_BEFORE_NEWTON * gradients_per_newton_step)
+    return monitor.step >= break_even_step or _is_sparse_newton_worthwhile(monitor)
+
+
+def _is_sparse_newton_worthwhile(monitor: IterationMonitor) -> bool:
+    """Return whether the Hessian is sparse, and the run has cost as much as the detection of its pattern would.
+
+    That detection is most of the cost of a sparse Newton method. An unconstrained run whose gains per step do not
+    shrink is probably stiff, and needs to have cost only a fraction of it.
+    """
     problem = monitor.problem
-    newton_step_cost = min(cost_of(problem).in_gradients, _MAX_NEWTON_STEP_COST)
-    if monitor.step >= max(_MIN_STEPS_BEFORE_NEWTON, _HESSIANS_BEFORE_NEWTON * newton_step_cost):
-        return True
-
-    if problem.constraints is not None and cost_of(problem).program.multiplies_matrices:
+    is_constrained = problem.constraints is not None
+    is_network = cost_of(problem).program.multiplies_matrices
+    if is_constrained and is_network:
         return False
 
-    # A sparse factor costs little more than the detection of its pattern.
-    price = problem.objective.function.detection_work
-    if problem.constraints is None and _shows_no_end(monitor):
-        price *= _STIFF_DISCOUNT
+    min_work = problem.objective.function.detection_work
+    is_stiff = not is_constrained and _has_steady_gains(monitor)
+    if is_stiff:
+        min_work *= _STIFF_DISCOUNT
     elif monitor.step < _MIN_STEPS_BEFORE_NEWTON:
         return False
-    return work_so_far(problem) >= price and _is_sparse(monitor)
+    return work_so_far(problem) >= min_work and _is_sparse(monitor)
 
 
-def _shows_no_end(monitor: IterationMonitor) -> bool:
+def _has_steady_gains(monitor: IterationMonitor) -> bool:
     """Return whether the gain of a step has not fallen since the run's second quarter, as on a stiff problem."""
     at_quarter, at_half, latest = (_value_at(monitor, monitor.step // divisor) for divisor in (4, 2, 1))
     return at_half - latest >= 1.5 * (at_quarter - at_half)  # A constant gain has the ratio 2.

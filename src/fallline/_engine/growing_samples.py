@@ -73,23 +73,27 @@ class GrowingSamples:
         return Point(x, value, self.method.gradient(x)) if is_lower else current
 
     def _descend_on_sample(self, x: np.ndarray, sample_size: int) -> tuple[np.ndarray, bool]:
-        """Descend on the first blocks. Return the best point for unseen rows, and whether these gain no more."""
+        """Minimize on the first `sample_size` blocks of rows, with early stopping on as many held-out blocks.
+
+        Return the point with the lowest held-out loss, and whether the sample is exhausted. It is unless the limit on
+        the work has cut the descent short. Work is counted in passes over the whole data set.
+        """
         function = self.objective.function
         sample = Scalar(function.on_blocks(range(sample_size)))
-        unseen = Scalar(function.on_blocks(range(sample_size, 2 * sample_size)))
+        held_out = Scalar(function.on_blocks(range(sample_size, 2 * sample_size)))
         method = dataclasses.replace(
             self.method, value=lambda x: sample.first_order(x)[0], gradient=lambda x: sample.function.jacobian(x)[0]
         )
 
         def count_passes() -> float:
-            return (sample.calls.total() + unseen.calls.total()) * sample_size / function.num_blocks
+            return (sample.calls.total() + held_out.calls.total()) * sample_size / function.num_blocks
 
         best_x = x
-        best_value = unseen.value(x)
+        best_value = held_out.value(x)
         passes_at_best = 0.0
         is_exhausted = True
         for point in _take_steps(method, x):
-            value = unseen.value(point.x)
+            value = held_out.value(point.x)
             if value < best_value:
                 best_x, best_value = point.x, value
                 passes_at_best = count_passes()
@@ -117,16 +121,19 @@ class GrowingSamples:
 
 
 def _take_steps(method: QuasiNewton, x: np.ndarray) -> Iterator[Point]:
-    """Yield every few points of a descent from `x`, until its gains are negligible or a line search fails."""
+    """Descend from `x`, and yield every `_VALIDATION_INTERVAL`-th point as well as the last one.
+
+    The descent ends when a line search fails, or when a step gains a negligible fraction of the total decrease.
+    """
     first = point = Point(x, method.value(x), method.gradient(x))
     for step in itertools.count(1):
-        following = method.step(point)
-        if following is None:
-            method.inverse.restore_state({})  # A spoiled estimate would make the later stages fail too.
+        next_point = method.step(point)
+        if next_point is None:
+            method.inverse.restore_state({})  # Reset the inverse Hessian, or later descents would fail too.
             yield point
             return
-        is_negligible = point.value - following.value <= _MIN_RELATIVE_GAIN * (first.value - following.value)
-        point = following
+        is_negligible = point.value - next_point.value <= _MIN_RELATIVE_GAIN * (first.value - next_point.value)
+        point = next_point
         if is_negligible:
             yield point
             return

@@ -167,9 +167,11 @@ class CostJudge:
     def __call__(
         self, work: DerivativeWork, *, is_smooth: bool = True, is_squares: bool = False, is_batched: bool = True
     ) -> HessianCost | None:
-        """Return the cost of a dense Hessian for an objective of this `work`, or None if Newton's method begins.
+        """Return None if the solver should begin with Newton's method, and otherwise the cost of a dense Hessian.
 
-        Ask only if the judge `allows_descent`.
+        A cost means that quasi-Newton steps come first, so call this only if `self.allows_descent`. `work` describes
+        the operations in the objective and its derivatives. `is_squares` says that the objective is a sum of squares,
+        and `is_batched` that several Hessian–vector products can be computed at once.
         """
         constraints = self.constraints
         if constraints is not None:
@@ -178,11 +180,12 @@ class CostJudge:
         cost = HessianCost(work, self.n, is_batched=is_batched)
         if self.descends_first:
             return cost
-        if self._is_cheap(cost._replace(is_gauss_newton=is_squares and constraints is None)):
+        is_gauss_newton = is_squares and constraints is None
+        if self._is_cheap(cost._replace(is_gauss_newton=is_gauss_newton)):
             return None
 
-        # Across kinks and under constraints a descent converges only slowly. A regression or a discretized equation
-        # would need Newton's method in the end, and its set-up costs no more than such a descent.
+        # Quasi-Newton steps converge slowly across kinks and under constraints. A simple problem, such as a regression
+        # or a stencil on a grid, would then need Newton's method in the end, so it begins with that.
         converges_slowly = not is_smooth or work.has_norm or constraints is not None
         is_stencil = self.n > MAX_DENSE_VARIABLES and work.evaluation <= _MAX_STENCIL_WORK * self.n
         has_simple_structure = not work.multiplies_matrices and (work.is_mostly_linear or is_stencil)

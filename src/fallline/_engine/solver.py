@@ -411,28 +411,43 @@ class DefaultSolver:
         return problem.clip_to_bounds(lower_point)
 
     def _restart_nearby(self, run: Run, examined: ExaminedPoint) -> Run | None:
-        """Restart at or near the end of a run, and return the first run that ends lower; None if there is none."""
+        """Restart at or near the end of a run, and return the first run that ends lower; None if there is none.
+
+        At a flat point the Hessian is singular, so a curved path may still lead down. A variable is *dead* if it has
+        moved so far that it has lost all effect, like a saturated unit. No small perturbation revives it, so its move
+        is taken back. A large or costly problem gets at most one short descent.
+        """
         problem = self.problem
-        certificate, _, loose = examined
-        is_costly = problem.objective.function.hessian_cost is not None
+        certificate = examined.certificate
+        directions = examined.loose_directions
+        has_costly_hessian = problem.objective.function.hessian_cost is not None
         traits = ProblemTraits(problem, run.x)
 
-        # No perturbation is long enough to revive a dead variable, so its move is taken back.
-        dead_moves = find_dead_moves(problem, run.start, run.x, run.value, loose.curvatures)
+        dead_moves = find_dead_moves(problem, run.start, run.x, run.value, directions.curvatures)
+        is_dead = dead_moves != 0
 
-        # Where the Hessian is singular, a curved path may still lead down.
         is_flat = certificate.verdict is Verdict.SECOND_ORDER_STATIONARY
-        if is_flat and (is_costly or not traits.is_small):
-            if problem.is_quadratic_program:  # It has no higher derivatives.
+        if is_flat and (has_costly_hessian or not traits.is_small):
+            if problem.is_quadratic_program:  # It has no higher derivatives that could lead down.
                 return None
-            start = np.where(dead_moves != 0, run.x - dead_moves, perturb(run.x, loose.flat_direction))
+            start = np.where(is_dead, run.x - dead_moves, perturb(run.x, directions.flat_direction))
             return self._try_short_descent(run, start, certificate.tolerance)
-        if is_costly:
-            may_revive = certificate.obstacle == "asymptote" and dead_moves.any()
-            return self._try_short_descent(run, run.x - dead_moves, certificate.tolerance) if may_revive else None
 
-        has_run_away = certificate.obstacle == "asymptote" and certificate.verdict is Verdict.INCONCLUSIVE
-        if (is_flat or has_run_away) and traits.is_small and not traits.is_convex_quadratic_program:
+        if not has_costly_hessian:
+            return self._restart_with_cheap_hessian(run, certificate, traits)
+        if certificate.obstacle == "asymptote" and is_dead.any():
+            return self._try_short_descent(run, run.x - dead_moves, certificate.tolerance)
+        return None
+
+    def _restart_with_cheap_hessian(self, run: Run, certificate: Certificate, traits: ProblemTraits) -> Run | None:
+        """Restart a run that has found no minimum, and return the first run that ends lower; None if there is none.
+
+        A small problem that has ended at a flat point or on an asymptote restarts at several distances along a random
+        direction. An unconstrained problem whose end is not stationary restarts at that end.
+        """
+        is_flat = certificate.verdict is Verdict.SECOND_ORDER_STATIONARY
+        is_on_asymptote = certificate.obstacle == "asymptote" and certificate.verdict is Verdict.INCONCLUSIVE
+        if (is_flat or is_on_asymptote) and traits.is_small and not traits.is_convex_quadratic_program:
             # A unit vector has entries of about 1/√n, so this direction moves each variable by about its size.
             direction = np.sqrt(traits.n) * variable_sizes_of(run.x) * random_direction(traits.n)
             starts = [run.x + distance * direction for distance in _RESTART_DISTANCES]
@@ -440,9 +455,8 @@ class DefaultSolver:
             starts = [run.x]  # Even this can help, because it resets the trust radius and the scaling.
         else:
             return None
-        return self._try_restarts(
-            run, starts, self._affordable_restart_steps(run) // len(starts), MIN_RELATIVE_DECREASE
-        )
+        steps_per_start = self._affordable_restart_steps(run) // len(starts)
+        return self._try_restarts(run, starts, steps_per_start, MIN_RELATIVE_DECREASE)
 
     def _try_short_descent(self, run: Run, start: np.ndarray, tolerance: float) -> Run | None:
         """Descend from `start` for a fraction of the run's steps, and continue if that ends clearly below the run."""

@@ -45,27 +45,36 @@ _FINAL_VIOLATION_FRACTION = 1e-2  # of the step that a certificate calls short; 
 
 
 def descend_under_constraints(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> np.ndarray | None:
-    """Descend from `x` or from the monitor's checkpoint. Return the multipliers of the constraints, if known."""
+    """Minimize from `x` or from the monitor's checkpoint. Return the multipliers of the constraints, if known."""
     notes = monitor.notes
     notes.setdefault("is_newton_phase", False)
     monitor.name_algorithm("augmented-lagrangian")
 
-    def run_phases() -> np.ndarray | None:
-        if not notes["is_newton_phase"]:
-            multipliers = _MethodOfMultipliers(problem, x, monitor).solve()
-            if monitor.has_ended:
-                return multipliers
-            notes.update(is_newton_phase=True, detection_budget=problem.objective.function.detection_budget)
-        monitor.name_algorithm("filter-line-search")
-        limit_detection(problem, notes["detection_budget"])
-        return solve_with_kinks(barrier_on_host, problem, monitor.x, monitor)
-
     try:
-        return run_keeping_best_point(run_phases, x, monitor)
+        return run_keeping_best_point(lambda: _run_phases(problem, x, monitor), x, monitor)
     finally:
+        # The test of the final point may spend as much work on detecting sparsity as the run has cost. It needs none
+        # if the run has used no Hessian and the dense Jacobian is cheap.
         limit_detection(problem, max(work_so_far(problem), notes.get("detection_budget", 0)))
         if not notes["is_newton_phase"] and _has_cheap_dense_jacobian(problem):
             limit_detection(problem, 0)
+
+
+def _run_phases(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> np.ndarray | None:
+    """Run the method of multipliers, and then the interior-point method if the first gives up. Return the multipliers.
+
+    Checkpoints store the monitor's `notes`, so a resumed run continues in the phase that it was in.
+    """
+    notes = monitor.notes
+    if not notes["is_newton_phase"]:
+        multipliers = _MethodOfMultipliers(problem, x, monitor).solve()
+        if monitor.has_ended:
+            return multipliers
+        notes.update(is_newton_phase=True, detection_budget=problem.objective.function.detection_budget)
+
+    monitor.name_algorithm("filter-line-search")
+    limit_detection(problem, notes["detection_budget"])
+    return solve_with_kinks(barrier_on_host, problem, monitor.x, monitor)
 
 
 def _has_cheap_dense_jacobian(problem: HostProblem) -> bool:
@@ -95,15 +104,19 @@ class _MethodOfMultipliers:
     """
 
     def __init__(self, problem: HostProblem, x: np.ndarray, monitor: IterationMonitor):
+        """Start at `x` with zero multipliers and equal penalties, or resume from the monitor's checkpoint."""
         assert problem.constraints is not None
         self.problem = problem
         self.constraints = problem.constraints
         self.monitor = monitor
         self.scales = constraint_scales(problem, monitor, x)
+
+        # Each gradient is computed together with its value, and stored until the line search asks for it.
         self.method = build_quasi_newton(problem, self._compute_value, lambda _: self._latest_gradient)
         self._latest_gradient = np.zeros(0)
 
-        checkpoint, monitor.restart_state = monitor.restart_state, None
+        checkpoint = monitor.restart_state
+        monitor.restart_state = None
         if checkpoint is None:
             self.controls = _Controls(first_penalty=_choose_first_penalty(problem, x))
             self.penalties = np.full(len(self.scales), self.controls.first_penalty)
@@ -141,29 +154,35 @@ class _MethodOfMultipliers:
         return Point(x, *self.lagrangian.value_and_gradient(x))
 
     def solve(self) -> np.ndarray:
-        """Take steps until the monitor ends the run, or Newton's method should. Return the latest multipliers."""
+        """Take quasi-Newton steps on the augmented Lagrangian, and return the latest multipliers.
+
+        The loop stops when the monitor ends the run. It stops earlier, so that Newton's method can take over, if that
+        is affordable and the progress is poor or the penalties have grown too large.
+        """
         monitor = self.monitor
         if not monitor.history_rows:
             self._report(self.current)
         while not monitor.has_ended:
             previous = self.current
             accepted = self.method.step(previous)
-            if accepted is not None:
+            has_moved = accepted is not None
+            if has_moved:
                 self.current = accepted
                 self.values.append(accepted.value)
-                if self._report(accepted) or end_if_collapsed(monitor):
+                is_stopped = self._report(accepted)
+                if is_stopped or end_if_collapsed(monitor):
                     break
-            self._update_round(previous.x, has_moved=accepted is not None)
+            self._update_round(previous.x, has_moved=has_moved)
             if monitor.has_ended:
                 break
 
-            is_penalty_futile = self.penalties.max() > _MAX_PENALTY_RATIO * self.controls.first_penalty
-            is_slow = accepted is not None and is_progress_poor(monitor)
-            if (is_penalty_futile or is_slow) and can_finish_by_newton(self.problem):
+            is_penalty_too_large = self.penalties.max() > _MAX_PENALTY_RATIO * self.controls.first_penalty
+            is_slow = has_moved and is_progress_poor(monitor)
+            if (is_penalty_too_large or is_slow) and can_finish_by_newton(self.problem):
                 break
-            if is_penalty_futile:  # The certificate tells whether the point is infeasible.
+            if is_penalty_too_large:  # No step can help. The later test of the point reports any infeasibility.
                 monitor.termination = Ending.CONVERGED
-            elif accepted is not None:
+            elif has_moved:
                 monitor.mark_restart_point(self._export_state)
         return self.lagrangian.updated_multipliers(self.current.x)
 
@@ -180,22 +199,36 @@ class _MethodOfMultipliers:
         return np.abs(changes) * self.scales / self.penalties
 
     def _update_round(self, previous_x: np.ndarray, *, has_moved: bool) -> None:
-        """End the round or the run if that is due after a line search."""
+        """Decide after a line search how the *round* goes on: the series of steps with fixed multipliers and penalties.
+
+        `has_moved` says whether the line search from `previous_x` has succeeded.
+        """
         controls = self.controls
-        x = self.current.x
         step = len(self.values) - 1
 
-        # A line search may fail because the estimate of the Hessian is spoiled.
-        if not has_moved and step - controls.first_step_of_estimate >= CONVERGENCE_WINDOW:
+        # A line search may fail because an old estimate of the Hessian is spoiled, so try again with a fresh one.
+        is_estimate_old = step - controls.first_step_of_estimate >= CONVERGENCE_WINDOW
+        if not has_moved and is_estimate_old:
             controls.first_step_of_estimate = step
             self.method.inverse.restore_state({})
             return
 
-        # The slower a run converges, the longer it takes to answer a change of the multipliers.
-        window = max(CONVERGENCE_WINDOW, step // 10)
-        if has_moved and step - controls.first_step_of_round < window:
+        # A long run converges slowly, so it needs more steps to respond to new multipliers.
+        min_round_steps = max(CONVERGENCE_WINDOW, step // 10)
+        if has_moved and step - controls.first_step_of_round < min_round_steps:
             return
+        self._end_round_if_due(previous_x, window=min_round_steps, has_moved=has_moved)
 
+    def _end_round_if_due(self, previous_x: np.ndarray, window: int, *, has_moved: bool) -> None:
+        """End the current *round*, a series of steps with fixed multipliers and penalties, in one of three cases.
+
+        1. Some constraints are violated far too much. Raise their penalties, and keep the multipliers.
+        2. The steps have settled at a nearly feasible point. End the whole run.
+        3. The steps have settled elsewhere, or the last `window` of them gained little. Update the multipliers, and
+           raise the penalties of the constraints whose violations have not shrunk enough.
+        """
+        controls = self.controls
+        x = self.current.x
         violations = self._compute_violations(x)
         if violations.max() > controls.max_violation:
             self._begin_round(self.lagrangian.multipliers, needs_penalty=violations > controls.max_violation)

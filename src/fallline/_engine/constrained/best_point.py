@@ -47,7 +47,10 @@ def constraint_scales(problem: HostProblem, monitor: IterationMonitor, x: np.nda
 def restore_feasibility(
     problem: HostProblem, constraints: Constraints, scales: np.ndarray, x: np.ndarray
 ) -> np.ndarray:
-    """Move `x` toward the `constraints` by a few quasi-Newton steps. Variables on their bounds stay there."""
+    """Return `x` after a few quasi-Newton steps toward the `constraints`. Variables on their bounds stay there.
+
+    The steps minimize ½‖d‖², where d holds each constraint's violation divided by its entry of `scales`.
+    """
     is_inside = (problem.lower < x) & (x < problem.upper)
 
     def distances(x: np.ndarray) -> np.ndarray:
@@ -61,13 +64,15 @@ def restore_feasibility(
         is_free=lambda x, _: (problem.lower < x) & (x < problem.upper),
     )
     target = _RESTORED_FRACTION * default_tolerance(problem.machine_epsilon)
-    point: Point | None = Point(x, method.value(x), method.gradient(x))
+    point = Point(x, method.value(x), method.gradient(x))
     for _ in range(_MAX_RESTORATION_STEPS):
-        if point is None or np.abs(distances(x)).max() <= target:
+        if np.abs(distances(point.x)).max() <= target:
             break
-        point = method.step(point)
-        x = x if point is None else point.x
-    return x
+        next_point = method.step(point)
+        if next_point is None:  # The line search has failed.
+            break
+        point = next_point
+    return point.x
 
 
 def run_keeping_best_point(
@@ -76,10 +81,10 @@ def run_keeping_best_point(
     monitor: IterationMonitor,
     is_cut_short: Callable[[], bool] = lambda: False,
 ) -> np.ndarray | None:
-    """Call a `run` that begins at `x`, and return its multipliers.
+    """Call the solver `run`, which begins at `x`, and keep track of its best iterate.
 
-    A run that does not finish ends at its best point instead of its last. That is one which the user or a limit has
-    stopped, or for which `is_cut_short()` holds.
+    If the solver finishes, return its multipliers. If the user or a limit stops it, or `is_cut_short()` holds, make the
+    best point the monitor's result, and return None, since the multipliers belong to another point.
     """
     best = _BestPoint(monitor, constraint_scales(monitor.problem, monitor, x))
     multipliers = None
@@ -87,14 +92,17 @@ def run_keeping_best_point(
         multipliers = run()
 
     is_stopped = monitor.loop.stop_reason or monitor.termination not in (Ending.CONVERGED, Ending.DIVERGED)
-    if not (is_stopped or is_cut_short()) or monitor.step <= 0:
+    is_unfinished = is_stopped or is_cut_short()
+    if not is_unfinished or monitor.step <= 0:
         return multipliers
 
     best.offer_last_iterate()
-    best.publish()  # A request to stop may abandon the restoration too.
+    best.publish()
+
+    # Restoring feasibility may give a better point. It can be interrupted, which is why one is published already.
     best.offer_restored_point()
     best.publish()
-    return None  # The multipliers belong to another point.
+    return None
 
 
 @dataclasses.dataclass(frozen=True)

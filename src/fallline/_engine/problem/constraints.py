@@ -197,23 +197,26 @@ def _compile_constraint(
 def _torch_constraint(
     constraint: ConstraintSpec, variables: Variables, problem: TorchProblem, args: tuple
 ) -> tuple[Function, _Shapes | None]:
-    """Give a constraint the module or the tensors that the loss gets, or else arrays. Return it with its shapes.
+    """Convert a constraint of a PyTorch problem to a function of a flat vector. Also return its results' shapes.
 
-    It gets finite differences unless autograd has the right derivatives.
+    The constraint is first called like the loss, with the module or the tensors. If that fails, it is called with NumPy
+    arrays. Its derivatives come from autograd if those are right, and otherwise from finite differences.
     """
     bounds = variables.lower, variables.upper
     try:
         function = TorchConstraint(
             lambda x: constraint.evaluate(x, *args), problem, Flattener(variables.template), *bounds
         )
-    except Exception as error:  # of any kind, since a function of arrays may refuse tensors in any way
+    except Exception as torch_error:  # A function that was written for arrays may refuse tensors with any error.
         try:
             return _numerical_constraint(constraint, variables, args)
         except InputError as array_error:
-            got = f"{constraint.label}, which fails in PyTorch with {summarize_error(error)}"
+            got = f"{constraint.label}, which fails in PyTorch with {summarize_error(torch_error)}"
             cause = array_error.__cause__
-            on_arrays = summarize_error(cause if isinstance(cause, Exception) else array_error)
-            raise InputError(constraint.name, f"{got}, and on arrays with {on_arrays}", _ACCEPTS_START) from error
+            array_failure = summarize_error(cause if isinstance(cause, Exception) else array_error)
+            raise InputError(
+                constraint.name, f"{got}, and on arrays with {array_failure}", _ACCEPTS_START
+            ) from torch_error
 
     if function.has_right_derivatives():
         return function, function.shapes

@@ -110,19 +110,28 @@ class Scalar:
         return counted
 
     def sample_hessian(self, x: np.ndarray) -> np.ndarray | None:
-        """Return the Hessian of a small sample of the rows, or None if there is no such sample or it costs too much."""
+        """Estimate the Hessian of a sum over blocks of data from its first few blocks, by a product for each variable.
+
+        Return None if there is only one block, if even one costs too many passes over the data, or if the estimate is
+        not finite.
+        """
         function = self.function
         passes_per_block = _PASSES_PER_PRODUCT * len(x) / function.num_blocks
-        num_blocks = min(max(1, function.num_blocks // _SAMPLE_DIVISOR), int(_MAX_SAMPLE_PASSES / passes_per_block))
-        if not 0 < num_blocks < function.num_blocks:
+        desired_blocks = max(1, function.num_blocks // _SAMPLE_DIVISOR)
+        affordable_blocks = int(_MAX_SAMPLE_PASSES / passes_per_block)
+        sample_blocks = min(desired_blocks, affordable_blocks)
+        if not 0 < sample_blocks < function.num_blocks:
             return None
 
-        sample = Scalar(function.on_blocks(range(num_blocks)))
-        max_steps = np.sqrt(_EPS) * np.maximum(np.abs(x), 1)
-        product = sample.forward_products(x, max_steps) if function.suits_forward_products else sample.products(x)
-        rows = np.array([product(unit_vector) for unit_vector in np.eye(len(x))])
-        self.calls["hvp"] += math.ceil(len(x) * num_blocks / function.num_blocks)
-        return (rows + rows.T) / 2 if np.isfinite(rows).all() else None
+        sample = Scalar(function.on_blocks(range(sample_blocks)))
+        if function.suits_forward_products:
+            max_difference_steps = np.sqrt(_EPS) * np.maximum(np.abs(x), 1)
+            hessian_times = sample.forward_products(x, max_difference_steps)
+        else:
+            hessian_times = sample.products(x)
+        hessian = np.array([hessian_times(unit_vector) for unit_vector in np.eye(len(x))])
+        self.calls["hvp"] += math.ceil(len(x) * sample_blocks / function.num_blocks)
+        return (hessian + hessian.T) / 2 if np.isfinite(hessian).all() else None
 
     def noise(self, x: np.ndarray) -> float:
         """The error of the value beyond its own rounding, as far as it is known."""

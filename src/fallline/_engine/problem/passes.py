@@ -108,7 +108,11 @@ def read_in_passes(
     lower: np.ndarray,
     upper: np.ndarray,
 ) -> tuple[PassFunction, HessianCost]:
-    """Return a problem's objective with the cost of its Hessian. `rebuild` gives the point `x` the user's form."""
+    """Return an objective that makes one pass over the problem's data for each value, and the cost of its Hessian.
+
+    `x` is the initial point, `rebuild` converts it to the form that the user's loss takes, and `lower` and `upper` are
+    the bounds of the flattened variables.
+    """
     n = len(lower)
     dtype = np.dtype(trees.real_dtype(x))
     if isinstance(problem, RowMeanProblem):
@@ -119,9 +123,11 @@ def read_in_passes(
     rows = _StreamRows(problem, x, rebuild, lower, upper)
     function = PassFunction(rows, lower, upper, dtype)
 
-    # The first pass traces and counts the batches, and its gradient is the solver's first. The second finds a stream
-    # that changes, also if the start is a minimum already.
-    function.jacobian(Flattener(x).flatten(x).astype(np.float64))
+    # A first pass traces and counts the batches. It computes the initial gradient, which the solver needs anyway.
+    flat_start = Flattener(x).flatten(x).astype(np.float64)
+    function.jacobian(flat_start)
+
+    # A second pass only reads the data. It detects a stream that changes between passes, even if no step follows.
     for _ in rows.passes:
         pass
     function.is_smooth = rows.is_smooth

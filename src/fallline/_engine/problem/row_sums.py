@@ -7,7 +7,6 @@ with their number. The rows are shuffled once, so that the first blocks are a ra
 from __future__ import annotations
 
 import copy
-import itertools
 import math
 from collections.abc import Callable
 from typing import NamedTuple, cast
@@ -40,7 +39,6 @@ MIN_ROWS = 4 * ROWS_PER_BLOCK  # With fewer, a sample saves less than the test o
 _BLOCKS_IN_FLIGHT = 8  # More save no time, and their results take memory.
 _SUM_ERROR_IN_EPSILONS = 100  # of a sum of losses, relative to the sum of their magnitudes
 _ORACLES = ("value", "value_and_gradient", "gradient", "hvp", "hessian")
-_FIT_FIELDS = ("inputs", "targets", "sigma")
 
 _Rebuild = Callable[[PyTree], PyTree]
 
@@ -88,19 +86,27 @@ class RowSum(Compiled):
     def _run_mode(
         self, mode: DifferentiationMode, x: np.ndarray, *arrays: np.ndarray
     ) -> tuple[Array | None, Array | None] | None:
-        """Add up the results of the blocks in float64."""
-        values = products = None
-        blocks = iter(self._blocks)
+        """Evaluate a `mode` of differentiation on each block, and return the sums of the values and of the products.
 
-        # Waiting for each block would cost as much as a cheap one takes, so several are started at once.
-        while group := list(itertools.islice(blocks, _BLOCKS_IN_FLIGHT)):
-            for result in [self._block.run_on_data(data, mode, x, *arrays) for data in group]:
+        The products are those of the derivatives at `x` with `arrays`. A sum is None if the mode does not compute it,
+        and the whole result is None if the function does not support the mode.
+        """
+        values = products = None
+
+        # JAX runs asynchronously, so starting a group of blocks before reading any result saves waiting.
+        for first in range(0, len(self._blocks), _BLOCKS_IN_FLIGHT):
+            group = self._blocks[first : first + _BLOCKS_IN_FLIGHT]
+            results = [self._block.run_on_data(data, mode, x, *arrays) for data in group]
+            for result in results:
                 if result is None:
                     self._missing_modes.add(mode)
                     return None
-                values = self._add(values, result[0])
-                products = self._add(products, result[1])
-        return cast("Array | None", values), cast("Array | None", products)  # Callers read both kinds alike.
+                block_values, block_products = result
+                values = self._add(values, block_values)
+                products = self._add(products, block_products)
+
+        # The sums are NumPy arrays in float64, which the callers read like JAX arrays.
+        return cast("Array | None", values), cast("Array | None", products)
 
     def _add(self, total: np.ndarray | None, term: Array | None) -> np.ndarray | None:
         if term is None:
@@ -120,43 +126,63 @@ class RowSum(Compiled):
 def split_into_blocks(whole: Compiled, declared: Problem, x: PyTree, rebuild: _Rebuild) -> Compiled:
     """Return the objective `whole` as a `RowSum` if it has many rows that are independent, and otherwise as it is.
 
-    `declared` is the problem as the user gave it, `x` the initial point, and `rebuild` gives that the user's form.
+    The rows are shuffled and cut into blocks. They count as independent if the losses of the first two blocks add up
+    to the loss of their union. `declared` is the problem as the user gave it, `x` is the initial point, and `rebuild`
+    converts a point to the form that the user's loss takes.
     """
     try:
         rows = _find_rows(declared, whole.problem, x, rebuild)
-        block_size = rows and _choose_block_size(rows, x, whole.n)
-        if not rows or not block_size:
+        if rows is None:
+            return whole
+        block_size = _choose_block_size(rows, x, whole.n)
+        if not block_size:
             return whole
         order = np.random.default_rng(0).permutation(row_count(rows.data))
-        problem = rows.trace(_take(rows.data, order[:block_size]))
+        block_problem = rows.trace(_take(rows.data, order[:block_size]))
         union_problem = rows.trace(_take(rows.data, order[: 2 * block_size]))
     except InputError:  # The loss needs all rows, for example because it captures an array of that length.
         return whole
-    if not _has_same_arithmetic(problem, rows.problem):
+    if not _has_same_arithmetic(block_problem, rows.problem):
         return whole
+    row_sum = _build_row_sum(whole, block_problem, rows, order, block_size, x)
 
-    def make_block(problem: Problem, indices: np.ndarray, size: int) -> _Block:
-        """Return the block of these rows. If it is short, repeated rows with the weight 0 fill it."""
-        weights = np.where(np.arange(size) < len(indices), rows.weight, 0).astype(whole.dtype)
-        return _Block(problem, _take(rows.data, np.resize(indices, size)), weights)
-
-    def compile_block(block: _Block) -> Compiled:
-        function = whole.derive_function(Compiled, _weighted_loss, block, size=1, template=x)
-        function.is_scalar = True
-        return function
-
-    block = compile_block(make_block(problem, order[:block_size], block_size))
-    num_shared_arrays = len(StaticPart.split(problem)[0])
-    blocks = []
-    for first in range(0, len(order), block_size):
-        _, block_rows, weights = make_block(problem, order[first : first + block_size], block_size)
-        blocks.append(block.data[:num_shared_arrays] + jax.device_put(jax.tree.leaves((block_rows, weights))))
-    row_sum = RowSum(whole, block, blocks, len(order))
-
-    # The union is sorted, so that a loss of neighboring rows shows too.
-    union = compile_block(make_block(union_problem, np.sort(order[: 2 * block_size]), 2 * block_size))
+    # The union has its rows in their original order, so that a loss which couples neighboring rows fails the test.
+    union_indices = np.sort(order[: 2 * block_size])
+    union_block = _make_block(union_problem, rows, union_indices, 2 * block_size, whole.dtype)
+    union = _compile_block(whole, union_block, x)
     test_point = whole.draw_nearby_point(Flattener(x).flatten(x).astype(np.float64))
     return row_sum if _adds_up(row_sum, union, test_point) else whole
+
+
+def _build_row_sum(
+    whole: Compiled, block_problem: Problem, rows: _Rows, order: np.ndarray, block_size: int, x: PyTree
+) -> RowSum:
+    """Cut the `rows`, in this `order`, into blocks that all run the compiled program of the first one."""
+    first_block = _make_block(block_problem, rows, order[:block_size], block_size, whole.dtype)
+    block_function = _compile_block(whole, first_block, x)
+
+    # The program takes the problem's own arrays, which all blocks share, and then a block's rows and weights.
+    num_shared_arrays = len(StaticPart.split(block_problem)[0])
+    shared_arrays = block_function.data[:num_shared_arrays]
+    arrays_by_block = []
+    for first in range(0, len(order), block_size):
+        block = _make_block(block_problem, rows, order[first : first + block_size], block_size, whole.dtype)
+        block_arrays = jax.device_put(jax.tree.leaves((block.rows, block.weights)))
+        arrays_by_block.append(shared_arrays + block_arrays)
+    return RowSum(whole, block_function, arrays_by_block, num_rows=len(order))
+
+
+def _make_block(problem: Problem, rows: _Rows, indices: np.ndarray, size: int, dtype: np.dtype) -> _Block:
+    """Return the block of the rows at `indices`. If these are fewer than `size`, repeats with the weight 0 fill it."""
+    weights = np.where(np.arange(size) < len(indices), rows.weight, 0).astype(dtype)
+    return _Block(problem, _take(rows.data, np.resize(indices, size)), weights)
+
+
+def _compile_block(whole: Compiled, block: _Block, x: PyTree) -> Compiled:
+    """Return the weighted loss of a `block`, as a function of the same variables as `whole`."""
+    function = whole.derive_function(Compiled, _weighted_loss, block, size=1, template=x)
+    function.is_scalar = True
+    return function
 
 
 class _Rows(NamedTuple):
@@ -169,44 +195,64 @@ class _Rows(NamedTuple):
 
 
 def _find_rows(declared: Problem, traced: Problem, x: PyTree, rebuild: _Rebuild) -> _Rows | None:
-    """Return the rows over which the objective is a plain sum, or None if it is of another kind."""
+    """Return the rows of data over which the objective is a plain sum, or None if it is no such sum.
+
+    `declared` is the problem as the user gave it, and `traced` is the same problem after tracing at the point `x`.
+    `rebuild` converts a point to the form that the user's loss takes.
+    """
     if isinstance(declared, Residuals) and isinstance(traced, Residuals):
         return _find_rows_of_fit(declared, traced, x, rebuild)
 
-    pool_rows = getattr(traced, "_pool_rows", None)  # `Sharded` has it, and lies in a package that is loaded on demand.
-    if pool_rows and (pooled := pool_rows()):
-        declared, rebuild = pooled, lambda x: x
+    # A `Sharded` problem can pool the rows of its workers. It is recognized by that method, to avoid importing it.
+    pool_rows = getattr(traced, "_pool_rows", None)
+    pooled_problem = None if pool_rows is None else pool_rows()
+    if pooled_problem is not None:
+        declared, rebuild = pooled_problem, lambda x: x  # Its loss converts the point itself.
         traced = trace_problem(declared, x, rebuild)
 
     if not (isinstance(declared, EmpiricalRisk) and isinstance(traced, EmpiricalRisk)):
         return None
-    if any(getattr(type(traced), name) is not getattr(EmpiricalRisk, name) for name in _ORACLES):
+
+    # A subclass with its own value or derivatives may be more than the mean of its rows' losses.
+    overrides_oracle = any(getattr(type(traced), name) is not getattr(EmpiricalRisk, name) for name in _ORACLES)
+    if overrides_oracle:
         return None
 
     def trace(rows: PyTree) -> Problem:
         return trace_problem(_with_rows(declared, rows), x, rebuild)
 
-    return _Rows(traced, traced.data, 1 / traced.size, trace)
+    return _Rows(traced, traced.data, weight=1 / traced.size, trace=trace)
 
 
 def _find_rows_of_fit(declared: Residuals, traced: Residuals, x: PyTree, rebuild: _Rebuild) -> _Rows | None:
-    """Return the points of a fit, if they are real and complete, and their errors are independent."""
-    special_fields = (traced.whitener, traced.observed_indices, traced.sigma_x)
-    is_plain = type(declared) is Residuals and all(field is None for field in special_fields)
-    if not is_plain or traced.targets is None or not np.ndim(traced.targets):
+    """Return the data points of a least-squares fit as rows, or None if the fit cannot be split by points.
+
+    `declared` is the fit as the user gave it, and `traced` is the same fit after tracing at the point `x`.
+    """
+    is_subclass = type(declared) is not Residuals
+    has_correlated_errors = traced.whitener is not None
+    has_missing_targets = traced.observed_indices is not None
+    has_input_errors = traced.sigma_x is not None
+    if is_subclass or has_correlated_errors or has_missing_targets or has_input_errors:
         return None
-    if jax.eval_shape(traced.residuals, x).size != np.size(traced.targets):  # A complex residual counts twice.
+    if traced.targets is None or np.ndim(traced.targets) == 0:
+        return None
+    num_residuals = jax.eval_shape(traced.residuals, x).size
+    if num_residuals != np.size(traced.targets):  # For example, a complex target has two real residuals.
         return None
 
-    data = {name: getattr(traced, name) for name in _FIT_FIELDS}
-    data = {name: field for name, field in data.items() if name != "sigma" or np.ndim(field)}
-    if any(np.shape(leaf)[:1] != np.shape(traced.targets)[:1] for leaf in jax.tree.leaves(data)):
+    data: dict[str, PyTree] = {"inputs": traced.inputs, "targets": traced.targets}
+    if traced.sigma is not None and np.ndim(traced.sigma) > 0:
+        data["sigma"] = traced.sigma
+    num_points = np.shape(traced.targets)[0]
+    has_row_per_point = all(np.shape(leaf)[:1] == (num_points,) for leaf in jax.tree.leaves(data))
+    if not has_row_per_point:
         return None
 
     def trace(rows: PyTree) -> Problem:
         return declared.replaced(**rows, is_integer_input=()).of_arrays(x, rebuild)
 
-    return _Rows(traced, data, 1.0, trace)
+    return _Rows(traced, data, weight=1.0, trace=trace)
 
 
 def _choose_block_size(rows: _Rows, x: PyTree, n: int) -> int | None:

@@ -36,21 +36,27 @@ class TorchConstraint(Numerical):
         lower: np.ndarray,
         upper: np.ndarray,
     ):
+        """Wrap a `constraint` for autograd, and call it once to learn its shapes and which parameters it depends on."""
         super().__init__(self._compute_values, lower, upper, jacobian=self._compute_jacobian, product=self._multiply)
         self._constraint = constraint
         self._problem = problem
         self._flattener = flattener
 
-        # To the adapter, the weighted sum of the results is a loss, and the weights are its batch.
+        # `TorchModel` differentiates a scalar loss(module, batch). Here that loss is wᵀc for the constraint's values c,
+        # and the weights w are passed as the batch.
         self._model = TorchModel(problem.model.module, self._compute_weighted_sum)
         self._model.uses_full_precision = True
         self._model.ties = problem.model.ties
-        self._model.gradient_layouts = problem.model.gradient_layouts  # A constraint alone may train a parameter.
+
+        # This record is shared with the objective's model, since some parameters may occur only in the constraint.
+        self._model.gradient_layouts = problem.model.gradient_layouts
 
         with self._model.using_parameters(self._model.x):
             results = self._call(self._model.module)
             self.shapes = [jax.ShapeDtypeStruct(result.shape, _numpy_dtype(result)) for result in results]
             self._reaches_parameters = any(map(self._model.reaches_parameters, results))
+
+        # A result that needs a gradient but does not depend on this module must come from other trainable tensors.
         self.reads_other_parameters = not self._reaches_parameters and any(result.requires_grad for result in results)
         self._size = sum(shape.size for shape in self.shapes)
 
