@@ -103,7 +103,8 @@ def _estimate_uncertainty(problem: HostProblem, solved: Solved) -> tuple[Uncerta
     are_profiles_costly = problem.objective.function.hessian_cost is not None and len(run.x) > _MAX_COSTLY_PROFILES
     refit = None if are_profiles_costly else functools.partial(refit_with_fixed_variable, problem)
     if squares := problem.objective.as_squares:
-        if len(run.x) > _MAX_COSTLY_FIT_PARAMETERS or not squares.function.has_matrices(run.x):
+        is_large_network = len(run.x) > _MAX_COSTLY_FIT_PARAMETERS and squares.function.work.multiplies_matrices
+        if is_large_network or not squares.function.has_matrices(run.x):
             return None, (f"no standard errors: the Jacobian of these {len(run.x)} parameters is too large",)
         problem = dataclasses.replace(problem, objective=squares)
 

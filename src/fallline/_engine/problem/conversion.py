@@ -53,6 +53,7 @@ _PADDED_LENGTHS = (
     16384,
     32768,
 )  # to which data are padded, so that fits share compiled code
+_MAX_QUICK_DETECTION_WORK = 2e9  # array entries, which take about as long as loading the detector
 _MAX_SMALL_FIT_PARAMETERS = 100  # A larger fit is rarely read one parameter at a time.
 _DATA_FIELDS = ("inputs", "targets", "sigma", "sigma_x")  # the fields of `Residuals` with an entry for each point
 _Rebuild = Callable[[PyTree], PyTree]
@@ -342,7 +343,7 @@ def _compile_objective(
     if tests_fill:
         compile_value().fill_test_point = start
 
-    if judge.allows_descent and (judge.descends_first or not (is_fit and _is_small_fit(squares, len(lower)))):
+    if judge.allows_descent and (judge.descends_first or not (is_fit and _suits_gauss_newton(squares, start))):
         function = compile_value()
         function.hessian_cost = judge(function.work, is_smooth=is_smooth, is_squares=squares is not None)
         if function.hessian_cost is not None:
@@ -359,11 +360,19 @@ def _compile_objective(
     return objective
 
 
-def _is_small_fit(squares: Squares | None, n: int) -> bool:
-    """Return whether a fit takes Gauss–Newton steps at any cost, since they cope best with a poor start."""
+def _suits_gauss_newton(squares: Squares | None, start: np.ndarray) -> bool:
+    """Return whether a fit begins with Gauss–Newton steps, whatever its dense Jacobian would cost.
+
+    A small fit does, since they cope best with a poor start. So does a sparse fit whose pattern is quickly detected,
+    since its standard errors need that pattern anyway.
+    """
     assert squares is not None and isinstance(squares.function, Compiled)
-    has_many_points = squares.function.num_outputs >= MIN_POINTS
-    return n <= (MAX_VARIABLES if has_many_points else _MAX_SMALL_FIT_PARAMETERS)
+    residuals = squares.function
+    has_many_points = residuals.num_outputs >= MIN_POINTS
+    if len(start) <= (MAX_VARIABLES if has_many_points else _MAX_SMALL_FIT_PARAMETERS):
+        return True
+    is_detection_quick = residuals.detection_work <= _MAX_QUICK_DETECTION_WORK
+    return is_detection_quick and not residuals.work.multiplies_matrices and residuals.has_sparse_curvature(start)
 
 
 def _compile_fit(
