@@ -47,7 +47,7 @@ _UPDATE_WORK_PER_VARIABLE = 100  # array entries that a step handles beside its 
 
 _HESSIANS_BEFORE_NEWTON = 4  # About half of what Newton's method needs where it does well.
 _MIN_STEPS_BEFORE_NEWTON = 200  # Compiling the Hessian costs at least so many gradients.
-_MAX_NEWTON_STEP_COST = 1000  # in gradients, of the longest step by conjugate gradients
+_MAX_STEPS_BEFORE_NEWTON = 4000  # They cost as much as four of the longest steps by conjugate gradients.
 _PROGRESS_CHECK_INTERVAL = 25  # steps, since each check reads the whole history
 _GOOD_REDUCTION = 0.1  # A method that brings the value or the gradient to this fraction is doing well.
 _STIFF_DISCOUNT = 0.1  # A descent that shows no end pays only this fraction of the price of a sparse factor.
@@ -256,8 +256,9 @@ def is_progress_poor(monitor: IterationMonitor) -> bool:
     if _has_fallen_tenfold_since(monitor, monitor.step // 2):
         return False
 
-    gradients_per_newton_step = min(cost_of(monitor.problem).in_gradients, _MAX_NEWTON_STEP_COST)
-    break_even_step = max(_MIN_STEPS_BEFORE_NEWTON, _HESSIANS_BEFORE_NEWTON * gradients_per_newton_step)
+    num_hessians = _HESSIANS_BEFORE_NEWTON if monitor.problem.constraints is None else _BARRIER_STEPS / 2
+    newton_cost = num_hessians * cost_of(monitor.problem).in_gradients
+    break_even_step = min(max(newton_cost, _MIN_STEPS_BEFORE_NEWTON), _MAX_STEPS_BEFORE_NEWTON)
     return monitor.step >= break_even_step or _is_sparse_newton_worthwhile(monitor)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from .certificate.rule import default_tolerance, is_step_short
-from .plan import cost_of
+from .plan import cost_of, keeps_dense_inverse
 from .problem.problem import HostProblem
 
 __all__ = ["CONVERGENCE_WINDOW", "VALUE_ERROR_IN_EPSILONS", "has_settled", "recent_decrease"]
@@ -62,6 +62,10 @@ def _is_within_tolerance(problem: HostProblem, values: Sequence[float], step: np
     A run that converges linearly gains less after the last tenth of its steps than in that tenth.
     """
     if problem.objective.calls["gradient"] * cost_of(problem).gradient_work < _NEGLIGIBLE_WORK:
+        return False
+
+    # A certificate needs the minimum to be nearer than any kink, and the last steps of BFGS converge quickly.
+    if not problem.objective.function.is_smooth and keeps_dense_inverse(problem):
         return False
     tolerance = default_tolerance(problem.machine_epsilon)
     window = max(_MIN_TOLERANCE_WINDOW, len(values) // 10)
