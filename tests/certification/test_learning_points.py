@@ -236,3 +236,12 @@ def test_a_positive_curvature_is_printed_above_its_threshold():
     certificate = fl.certify(lambda x: x[0] ** 2 + 1e-6 * x[1] ** 2, np.zeros(2))
     (row,) = (line for line in str(certificate).splitlines() if "vᵀHv" in line)
     assert certificate.is_minimum and float(row.rpartition("zero at ")[2].rstrip(")")) < certificate.rayleigh
+
+
+def test_a_rounding_error_along_a_symmetry_is_no_distance():
+    """Scaling b, c and 1/d alike changes nothing, so the least eigenvalue is a rounding error of either sign."""
+    t = np.linspace(-1.7, 1.7, 23) ** 2
+    y = 15 * t + 2 / (0.08 + t / 0.45) + 10 * np.cos(3 * t)
+    for start in np.random.default_rng(0).uniform(0.5, 2, (12, 4)):
+        found = fl.minimize(lambda p: jnp.sum((p[0] * t + p[1] / (p[2] + t / p[3]) - y) ** 2), start, lower=1e-5)
+        assert found.success, found.status

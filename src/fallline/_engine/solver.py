@@ -419,18 +419,18 @@ class DefaultSolver:
         """
         problem = self.problem
         certificate = examined.certificate
-        directions = examined.loose_directions
+        flatness = examined.flatness
         has_costly_hessian = problem.objective.function.hessian_cost is not None
         traits = ProblemTraits(problem, run.x)
 
-        dead_moves = find_dead_moves(problem, run.start, run.x, run.value, directions.curvatures)
+        dead_moves = find_dead_moves(problem, run.start, run.x, run.value, flatness.curvatures)
         is_dead = dead_moves != 0
 
         is_flat = certificate.verdict is Verdict.SECOND_ORDER_STATIONARY
         if is_flat and (has_costly_hessian or not traits.is_small):
             if problem.is_quadratic_program:  # It has no higher derivatives that could lead down.
                 return None
-            start = np.where(is_dead, run.x - dead_moves, perturb(run.x, directions.flat_direction))
+            start = np.where(is_dead, run.x - dead_moves, perturb(run.x, flatness.flat_direction))
             return self._try_short_descent(run, start, certificate.tolerance)
 
         if not has_costly_hessian:

@@ -66,11 +66,13 @@ class Budget:
         """Return whether the Hessian can be afforded as a matrix. `self.run` is the solver's run, if there was one."""
         problem = self.problem
         function = problem.objective.function
-        if function.hessian_cost is None:  # A cost is recorded only if it is high.
+
+        # A cost is recorded only if it is high. Otherwise Newton's method applies, under constraints with matrices.
+        if function.hessian_cost is None:
             return problem.constraints is not None or function.has_matrices(self.x)
         if self.run is not None and self.run.has_newton_steps:  # The matrix is compiled already if the run has used it.
             return not uses_products(problem, self.x)
-        if problem.constraints is not None:
+        if problem.constraints is not None:  # A costly KKT matrix would exceed the ceiling that a run sets.
             return self.run is None and function.has_matrices(self.x)
 
         # A sparse Hessian is worth factorizing, because Lanczos' method fails on it if it is ill-conditioned.

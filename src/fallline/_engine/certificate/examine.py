@@ -28,7 +28,7 @@ from .by_values.plateau import find_plateau
 from .by_values.value_check import check_by_values
 from .kkt.conditions import check_kkt_conditions
 from .limits import CertificateLimits
-from .measurements import Finding, LooseDirections, Measurements, Shape
+from .measurements import Finding, Flatness, Measurements, Shape
 from .verdict import issue_certificate
 
 __all__ = ["ExaminedPoint", "certify_point", "is_factorized_minimum"]
@@ -41,7 +41,7 @@ class ExaminedPoint(NamedTuple):
 
     certificate: Certificate
     model: ActiveSetModel | None
-    loose_directions: LooseDirections
+    flatness: Flatness
 
 
 @np.errstate(all="ignore")  # Far trial points overflow, and the tests discard what is not finite.
@@ -87,7 +87,7 @@ def certify_point(
         certificate = dataclasses.replace(
             certificate, direction=problem.tree(move / step), step=step, decrease=decrease
         )
-    return ExaminedPoint(certificate, model, measurements.loose_directions)
+    return ExaminedPoint(certificate, model, measurements.flatness)
 
 
 def is_factorized_minimum(

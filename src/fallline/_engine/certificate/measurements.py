@@ -10,7 +10,7 @@ import numpy as np
 
 from ...core.results.calls import Calls
 
-__all__ = ["Finding", "LooseDirections", "LowerPoint", "Measurements", "Shape"]
+__all__ = ["Finding", "Flatness", "LowerPoint", "Measurements", "Shape"]
 
 
 class LowerPoint(NamedTuple):
@@ -50,7 +50,7 @@ class Finding(NamedTuple):
         return self.is_minimum or (self.shape is Shape.FLAT and self.lower_point is None)
 
 
-class LooseDirections(NamedTuple):
+class Flatness(NamedTuple):
     """Where the Hessian may leave the point undetermined, in the user's variables. Each is None if it is unknown.
 
     **Fields:**
@@ -102,7 +102,7 @@ class Measurements:
 
     # These are no fields of a certificate.
     on_face: Finding = Finding(Shape.UNKNOWN, "nothing was measured")
-    loose_directions: LooseDirections = LooseDirections()
+    flatness: Flatness = Flatness()
     has_wrong_hessian: bool = False  # whether differences of the gradient contradict it
 
     @property

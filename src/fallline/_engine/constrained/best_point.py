@@ -87,13 +87,13 @@ def run_keeping_best_point(
     best point the monitor's result, and return None, since the multipliers belong to another point.
     """
     best = _BestPoint(monitor, constraint_scales(monitor.problem, monitor, x))
-    multipliers = None
+    multipliers = None  # An interruption leaves the block below without an exception.
     with monitor.loop.interrupting_long_steps(monitor.may_abandon_step), monitor.observing(best.offer_last_iterate):
         multipliers = run()
 
     is_stopped = monitor.loop.stop_reason or monitor.termination not in (Ending.CONVERGED, Ending.DIVERGED)
-    is_unfinished = is_stopped or is_cut_short()
-    if not is_unfinished or monitor.step <= 0:
+    has_finished = not (is_stopped or is_cut_short())
+    if has_finished or monitor.step <= 0:
         return multipliers
 
     best.offer_last_iterate()

@@ -99,7 +99,11 @@ def check_kinks_at_active_limits(
 
 
 def _test_feasible_pieces(pieces: AdjacentPieces, located: _KinksAndLimits) -> Finding | None:
-    """Return None if the point is a minimum of each feasible piece that meets there, and else the worst finding."""
+    """Return None if the point is a minimum of each feasible piece that meets there, and else the worst finding.
+
+    `located.indices` numbers the kinks at the point, followed by the active limits, whose slacks count as kinks too.
+    A *hidden* kink is one that shows only on some of the pieces.
+    """
     assert located.indices is not None
     situation = "the point is on kinks at active bounds or constraints"
     hidden_indices = pieces.find_hidden_kinks(located.indices)

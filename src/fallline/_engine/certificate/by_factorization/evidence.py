@@ -16,7 +16,7 @@ from ...problem.matrices import Matrix
 from ...rounding import POINT_ERROR_IN_EPSILONS
 from ..kkt.feasibility import Feasibility
 from ..kkt.zero_minimum import NEGLIGIBLE_VALUE
-from ..measurements import Finding, LooseDirections, LowerPoint, Measurements, Shape
+from ..measurements import Finding, Flatness, LowerPoint, Measurements, Shape
 from ..rule import (
     AT_LOWER_BOUND,
     NO_LOWER_VALUE,
@@ -148,7 +148,7 @@ class FactorizationEvidence(Evidence):
         record_hessian(measurements, model, hessian, self.curvature_tolerance)
         curvatures = np.full(len(model.x), np.inf)
         curvatures[model.is_free] = np.abs(hessian.diagonal())
-        measurements.loose_directions = LooseDirections(curvatures=curvatures)
+        measurements.flatness = Flatness(curvatures=curvatures)
 
         if self._prove_positive_definite():
             return CurvatureSign.POSITIVE
@@ -340,8 +340,8 @@ class FactorizationEvidence(Evidence):
         """
         predicted_gain = self._newton_step.predicted_decrease
         self.measurements.predicted_decrease = predicted_gain
-        loose_directions = self.measurements.loose_directions
-        self.measurements.loose_directions = loose_directions._replace(newton_step=self._newton_step.change)
+        flatness = self.measurements.flatness
+        self.measurements.flatness = flatness._replace(newton_step=self._newton_step.change)
         if not self._is_positive_definite:
             return self._check_decrease_with_singular_hessian()
         return self._report_gain(predicted_gain) if self._has_significant_gain() else None

@@ -226,13 +226,13 @@ class ProductEvidence(Evidence):
         return CurvatureSign.POSITIVE if spectrum.eigenvalue_lower_bound > 0 else CurvatureSign.FLAT
 
     def _prefer_user_eigenvector(self, spectrum: Spectrum) -> None:
-        """Replace `spectrum.direction` by the unscaled Hessian's lowest eigenvector, if that clearly curves down."""
+        """Replace `spectrum.direction` by the lowest eigenvector in the user's units, if that clearly curves down."""
         examination = self.examination
         units = examination.face.units
         hessian = examination.hessian
         deflates_only_symmetries = len(self._deflated_rows) == len(self._symmetries)
-        is_unscaled = np.max(units) == 1
-        if hessian is None or is_unscaled or not deflates_only_symmetries:
+        has_user_units = np.all(units == 1)
+        if hessian is None or has_user_units or not deflates_only_symmetries:
             return
 
         user_hessian = hessian / np.outer(units, units)
@@ -351,9 +351,16 @@ class ProductEvidence(Evidence):
 
     def check_remaining_distance(self) -> Finding | None:
         """Return "not stationary" unless Newton's step is short beside each variable."""
-        if is_newton_step_short(self.examination, self._newton_step):
+        examination = self.examination
+        newton = self._newton_step
+
+        # Along an undeclared symmetry, the step is the ratio of two rounding errors.
+        is_nearly_singular = newton.min_curvature <= examination.machine_epsilon**0.5 * examination.hessian_norm
+        gains_nothing = newton.predicted_decrease <= examination.machine_epsilon * abs(examination.value)
+        is_step_noise = is_nearly_singular and gains_nothing and not newton.proves_minimum
+        if is_step_noise or is_newton_step_short(examination, newton):
             return None
-        longest = float(np.max(np.abs(self._newton_step.step) * self.examination.face.units))
+        longest = float(np.max(np.abs(newton.step) * examination.face.units))
         reason = f"the gradient is small for the largest curvature, but a variable is still wrong by {longest:.1e}"
         return Finding(Shape.SLOPED, f"{reason}: keep minimizing")
 
@@ -464,9 +471,9 @@ def _record_flat_directions(examination: Examination, spectrum: Spectrum) -> Non
         user_basis, _ = np.linalg.qr(to_user_step(flat_basis.T).T)
         mixture = user_basis @ examination.random.standard_normal(flat_basis.shape[1])
         flat_part = flat_basis @ (examination.flat_point @ flat_basis)
-        examination.record_loose_directions(flat_direction=mixture, flat_part=to_user_step(flat_part))
+        examination.record_flatness(flat_direction=mixture, flat_part=to_user_step(flat_part))
     elif spectrum.direction is not None:  # Lanczos' lowest Ritz vector is a random flat direction already.
-        examination.record_loose_directions(flat_direction=to_user_step(spectrum.direction))
+        examination.record_flatness(flat_direction=to_user_step(spectrum.direction))
 
 
 serve_old_names(__name__)

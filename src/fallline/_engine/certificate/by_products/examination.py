@@ -191,7 +191,7 @@ class Examination:
         free_curvatures = curvatures if self.hessian is None else np.abs(self.hessian.diagonal()) / units**2
         all_curvatures = np.full(len(face.center), np.inf)  # A variable on its bound counts as infinitely stiff.
         all_curvatures[face.is_free] = free_curvatures
-        self.record_loose_directions(curvatures=all_curvatures)
+        self.record_flatness(curvatures=all_curvatures)
 
     def _form_hessian(self) -> np.ndarray:
         settings = self.settings
@@ -332,9 +332,9 @@ class Examination:
         distance = float(np.linalg.norm(x - self.face.center))
         return f"; but at a distance of {distance:.1e} the value is lower by {descent.decrease:.2g}"
 
-    def record_loose_directions(self, **directions: np.ndarray) -> None:
-        """Store some fields of `LooseDirections` in the measurements."""
-        self.measurements.loose_directions = self.measurements.loose_directions._replace(**directions)
+    def record_flatness(self, **directions: np.ndarray) -> None:
+        """Store some fields of `Flatness` in the measurements."""
+        self.measurements.flatness = self.measurements.flatness._replace(**directions)
 
 
 serve_old_names(__name__)

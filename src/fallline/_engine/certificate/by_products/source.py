@@ -99,7 +99,7 @@ def _choose_settings(face: Face, budget: Budget, known_hessian: Matrix | None) -
         expected = f"a key or a seed: with {face.n} real variables Lanczos starts at random"
         raise InputError("key", got=None, expected=expected)
 
-    # The Hessian of a sample of the data preconditions Lanczos' method. Without one, the dense method pays for longer.
+    # A sample's Hessian preconditions Lanczos' method. Without one, the dense method is cheaper up to a larger size.
     is_dense = may_be_dense and (face.n <= _MAX_DENSE_WITH_SAMPLE or budget.affords_dense_hessian(face.n))
     sample_hessian = None if is_dense else problem.objective.sample_hessian(face.center)
     if sample_hessian is None and may_be_dense and face.n <= _MAX_DENSE_WITHOUT_SAMPLE:

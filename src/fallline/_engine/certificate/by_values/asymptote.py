@@ -130,7 +130,7 @@ def _list_candidates(
     The guesses are: the *loose* variables, whose Hᵢᵢxᵢ² is negligible, together and singly; Newton's step; the part of
     `x` without curvature; the variables that have grown in the `run`; all of `x`; and single parameter arrays.
     """
-    loose = measurements.loose_directions
+    loose = measurements.flatness
     if loose.curvatures is not None:
         max_rise = _MAX_LOOSE_RISE_IN_TOLERANCES * measurements.tolerance * abs(measurements.value)
         loose_part = np.where(loose.curvatures * x**2 <= max_rise, x, 0)
@@ -162,14 +162,12 @@ def _normalize_outward(direction: np.ndarray, x: np.ndarray) -> np.ndarray:
 
 
 def _list_downhill_arrays(problem: HostProblem, x: np.ndarray) -> Iterator[np.ndarray]:
-    """Yield `x` with zeros outside of one or two parameter arrays, for those whose growth lowers the value fastest."""
+    """Yield the steepest directions that scale up one array of `x`, or two such as a layer's weights and biases."""
     offsets = problem.array_ends
     if offsets == [0, len(x)]:  # The flat vector holds only one array.
         return
     single_arrays = [slice(start, stop) for start, stop in itertools.pairwise(offsets)]
-    adjacent_pairs = [
-        slice(start, stop) for start, stop in zip(offsets, offsets[2:], strict=False)
-    ]  # weights and biases
+    adjacent_pairs = [slice(start, stop) for start, stop in zip(offsets, offsets[2:], strict=False)]
     gradient = problem.objective.gradient(x)
 
     def slope_of(group: slice) -> float:
