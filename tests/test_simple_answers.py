@@ -126,3 +126,17 @@ def test_a_prior_that_has_not_left_its_start_is_no_success(rng):
         lambda mean, y: (y - mean) ** 2, 0.0, list(rng.normal(5, 1, (4, 5))), solver=solver, steps=2
     )
     assert not prior.success and "no better than at the start" in str(prior)
+
+
+@pytest.mark.slow
+def test_a_convex_network_is_no_success_on_noise_or_below_a_linear_model(rng):
+    x = rng.normal(size=(80, 5))
+
+    def train(y, penalty):
+        return fl.networks.convex_relu(x, y, penalty=penalty, units=100, steps=200)
+
+    memorized = train(rng.normal(size=80), 0.01)
+    assert memorized.explained > 0.5 and not memorized.success and "held-out rows" in str(memorized)
+    shrunk = train(x[:, 0], 20.0)
+    assert shrunk.explained > 0 and not shrunk.success and "linear model" in str(shrunk)
+    assert train(x[:, 0], 0.01).success

@@ -7,7 +7,7 @@ import math
 import numpy as np
 from jaxtyping import Float
 
-__all__ = ["choose_penalty"]
+__all__ = ["choose_penalty", "estimate_noise_variance"]
 
 _MAX_KERNEL_ROWS = 800  # the eigendecomposition of the kernel matrix then takes a tenth of a second
 _PENALTY_FACTOR = 0.2  # near the least held-out error for the strength of concrete and the houses of Boston
@@ -28,15 +28,22 @@ def choose_penalty(
     input_scale = math.sqrt(np.mean(np.var(rows, axis=0)))
     target_scale = float(np.std(targets))
 
-    # The leave-one-out error of a kernel regression on a random subsample estimates the variance of the noise.
-    sample = random.permutation(len(rows))[:_MAX_KERNEL_ROWS]
-    sample_rows = (rows - rows.mean(axis=0))[sample] / input_scale
-    sample_targets = (targets - targets.mean())[sample]
-    noise_variance = _leave_one_out_error(sample_rows, sample_targets)
+    noise_variance = estimate_noise_variance(rows, targets, random)
     noise_fraction = float(np.clip(noise_variance / target_scale**2, *_NOISE_FRACTION_LIMITS))
 
     penalty_scale = _PENALTY_FACTOR * math.sqrt(len(rows)) * input_scale * target_scale
     return penalty_scale * noise_fraction / math.sqrt(1 - noise_fraction)
+
+
+def estimate_noise_variance(
+    rows: Float[np.ndarray, "n d"], targets: Float[np.ndarray, " n"], random: np.random.Generator
+) -> float:
+    """Return the leave-one-out mean squared error of a kernel regression on a random subsample."""
+    input_scale = math.sqrt(np.mean(np.var(rows, axis=0))) or 1.0
+    sample = random.permutation(len(rows))[:_MAX_KERNEL_ROWS]
+    sample_rows = (rows - rows.mean(axis=0))[sample] / input_scale
+    sample_targets = (targets - targets.mean())[sample]
+    return _leave_one_out_error(sample_rows, sample_targets)
 
 
 def _leave_one_out_error(rows: Float[np.ndarray, "n d"], targets: Float[np.ndarray, " n"]) -> float:

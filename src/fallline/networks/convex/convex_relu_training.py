@@ -51,14 +51,15 @@ from ...core.errors import InputError, check_count, check_flag, check_nonnegativ
 from ...core.models.entry import takes_modules
 from ...core.results.result import Quality, Result
 from ...core.results.status import Ending, Status
-from ...core.running._job import accepts_run_options, stop_flags, termination_from_flags
+from ...core.running._job import accepts_run_options, current_stop_reason, stop_flags, termination_from_flags
 from ...core.running.options import WatchOptions, check_options
 from ...parts._number_types import Count
 from ...parts.dense import model_named
 from ...parts.endings import ended
 from ...parts.generators import generator
 from ...parts.scaling import column_scales, warn_if_unscaled
-from ._noise_penalty import choose_penalty
+from ._linear_baseline import describe_shortfall, measure_errors, predict_left_out
+from ._noise_penalty import choose_penalty, estimate_noise_variance
 from .activation_patterns import count_patterns, list_patterns, sample_patterns
 from .admm import Split, run_admm_in_chunks
 from .convex_losses import evaluate_loss_derivatives
@@ -85,6 +86,11 @@ _RELATIVE_GAP_TOLERANCE = 0.05  # a value has converged if it exceeds its bound 
 _NEGLIGIBLE_GAP = 1e-3  # relative to the loss of a constant; near a value of 0 the relative gap says nothing
 _EXPLAINED_FRACTION_TOLERANCE = 0.05  # explained fractions that differ by less count as about equal
 
+_MIN_JUDGED_ROWS = 60  # of fewer, a held-out quarter tells nothing
+# A second training doubles the time. So it runs only if a kernel regression explains less than this fraction of the
+# variance of held-out rows, or this much less than the network explains of its own rows.
+_SUSPICIOUS_GAP = 0.25
+
 # The memory that a run needs: for each pair of examples, and for each example and unit.
 _BYTES_PER_PAIR = 24.0
 _BYTES_PER_ACTIVATION = 100.0
@@ -109,7 +115,8 @@ class ConvexNetwork(Result):
 
     With a bound, the run has converged if the value is within 5% of it. It is also a success if the gap is a thousandth
     of `constant_loss`, which is about the loss of a constant. Without a bound it is a success if it explains more than
-    a constant, unless it was `interrupted` by Ctrl-C.
+    a constant, unless it was `interrupted` by Ctrl-C. From 60 rows on, it is no success if it predicts no better than
+    a constant or clearly worse than a linear model. If it may have fitted noise, a second training holds out rows.
     """
 
     model: PyTree
@@ -125,6 +132,7 @@ class ConvexNetwork(Result):
     interrupted: bool = False
     out_of_time: bool = False
     penalty: float = _DEFAULT_PENALTY
+    _is_outdone: bool = False  # by a simple answer, which a warning names
 
     @property
     def x(self) -> PyTree:
@@ -143,6 +151,8 @@ class ConvexNetwork(Result):
 
     @property
     def success(self) -> bool:
+        if self._is_outdone:
+            return False
         if self.bound is None:
             is_useful = self.explained > self.baseline or self.explained > 1 - _EXPLAINED_FRACTION_TOLERANCE
             return not self.interrupted and is_useful
@@ -245,17 +255,61 @@ def convex_relu(
         steps = steps or _REGRESSION_STEPS
     penalty = float(penalty or _DEFAULT_PENALTY)
 
-    with jax.enable_x64(True):
-        if has_random_units:
-            run_admm, program_size = _plan_output_fit(task, penalty, units, rng)
-        else:
-            run_admm, program_size = _plan_pattern_fit(task, penalty, all_patterns, sample_size, rng)
+    def train(rows: np.ndarray | slice) -> Units:
+        """Solve the convex program for some rows of the data."""
+        setup = dataclasses.replace(
+            task, inputs=task.inputs[rows], design_matrix=task.design_matrix[rows], targets=task.targets[rows]
+        )
+        with jax.enable_x64(True):
+            if has_random_units:
+                run_admm, program_size = _plan_output_fit(setup, penalty, units, rng)
+            else:
+                listed_patterns = None if all_patterns is None else all_patterns[:, rows]
+                run_admm, program_size = _plan_pattern_fit(setup, penalty, listed_patterns, sample_size, rng)
 
-        # The rough cost of a step decides how many steps run between two updates of the progress display.
-        example_count = len(task.inputs)
-        multiplications_per_step = example_count * (program_size + example_count)
-        solution = run_admm_in_chunks("convex_relu", run_admm, int(steps or _DEFAULT_STEPS), multiplications_per_step)
-    return _make_result(task, solution, penalty, all_patterns, rng)
+            # The rough cost of a step decides how many steps run between two updates of the progress display.
+            example_count = len(setup.inputs)
+            multiplications_per_step = example_count * (program_size + example_count)
+            return run_admm_in_chunks("convex_relu", run_admm, int(steps or _DEFAULT_STEPS), multiplications_per_step)
+
+    result = _make_result(task, train(slice(None)), penalty, all_patterns, rng)
+    shortfall = _compare_with_simple_models(task, result.model, train, rng)
+    warnings = (*result.warnings, shortfall) if shortfall else result.warnings
+    return dataclasses.replace(result, warnings=warnings, _is_outdone=bool(shortfall), **stop_flags())
+
+
+def _compare_with_simple_models(
+    task: _TrainingSetup, model: PyTree, train: Callable[[np.ndarray], Units], rng: np.random.Generator
+) -> str:
+    """Return a warning if the model predicts no better than a constant or clearly worse than a linear model, or ""."""
+    targets = task.targets
+    count = len(targets)
+    if count < _MIN_JUDGED_ROWS or np.ptp(targets) == 0:
+        return ""
+    constant_errors = measure_errors(np.full(count, targets.mean()), targets, task.loss)
+    linear_errors = constant_errors  # A robust network gives up accuracy on purpose, so it need only beat a constant.
+    if not task.radius:
+        linear_errors = measure_errors(predict_left_out(task.inputs, targets), targets, task.loss)
+
+    errors = measure_errors(_read_network(task, model)(task.design_matrix), targets, task.loss)
+    shortfall = describe_shortfall(errors, linear_errors, constant_errors)
+    if shortfall:
+        return f"the network fits {shortfall}; a lower `penalty` or more `steps` may help"
+
+    noise_fraction = estimate_noise_variance(task.inputs, targets, rng) / np.var(targets)
+    unexplained_fraction = errors.mean() / constant_errors.mean()
+    may_overfit = noise_fraction > min(unexplained_fraction + _SUSPICIOUS_GAP, 1 - _SUSPICIOUS_GAP)
+    if not may_overfit or current_stop_reason():
+        return ""
+
+    # Some rows are repeated in the place of the held-out ones, so that nothing compiles again.
+    held_out, others = np.split(rng.permutation(count), [count // 4])
+    network = _to_network(train(np.resize(others, count)), task.initial_network)
+    errors = measure_errors(network(task.design_matrix), targets, task.loss)
+    shortfall = describe_shortfall(errors[held_out], linear_errors[held_out], constant_errors[held_out])
+    if not shortfall or current_stop_reason():
+        return ""
+    return f"such a network predicts held-out rows {shortfall}; a higher `penalty` or more rows may help"
 
 
 def _check_settings(
@@ -526,7 +580,6 @@ def _make_result(
         warnings=_collect_warnings(task, explained_fraction, constant_score),
         constant_loss=constant_loss,
         penalty=penalty,
-        **stop_flags(),
     )
 
 
@@ -540,8 +593,14 @@ def _write_solution_to_model(task: _TrainingSetup, solution: Units) -> tuple[PyT
 
     unstandardized = _to_network(solution, task.initial_network).absorb_standardization(center, scale)
     model = write_weights_to_model(task.model, task.example_input, unstandardized)
+    return model, _read_network(task, model)
+
+
+def _read_network(task: _TrainingSetup, model: PyTree) -> TwoLayerNetwork:
+    """Read a model of the original inputs as a network of the standardized ones."""
+    center, scale = task.input_center, task.input_scale
     _, rounded = read_two_layer_network(model, task.example_input, task.initial_network.has_biases)
-    return model, rounded.absorb_standardization(-center / scale, 1 / scale)
+    return rounded.absorb_standardization(-center / scale, 1 / scale)
 
 
 def _score_constant_prediction(targets: np.ndarray, loss: str) -> tuple[float, float]:
