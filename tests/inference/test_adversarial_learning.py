@@ -134,3 +134,11 @@ def test_an_outlier_is_warned_of():
 def test_columns_are_generated_in_their_own_units():
     model = inference.gan(np.column_stack([1e4 * X, Y]), hidden=0, critic="quadratic")
     np.testing.assert_allclose(model.sample(1000).std(0), [1e4, 1], rtol=0.3)
+
+
+def test_divergences_precede_the_final_steps_on_the_held_out_rows(monkeypatch):
+    final = inference.log_ratio(X + 1, Y[:8000], "quadratic")
+    monkeypatch.setattr("fallline.inference.density_ratio._FINAL_FRACTION", 0)
+    tested = inference.log_ratio(X + 1, Y[:8000], "quadratic")
+    assert final.divergence().value == tested.divergence().value
+    assert not np.array_equal(final.critic.vector, tested.critic.vector)

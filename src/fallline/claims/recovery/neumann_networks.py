@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -95,7 +96,11 @@ def _train_restorer(task: str, form: str, steps: int) -> tuple[Restorer, Any]:
     (pixels, _) = digits()
     y = pixels @ matrix.T + 0.01 * np.random.default_rng(shifted(1)).standard_normal((len(pixels), len(matrix)))
     name, blocks = FORMS[form]
-    return neumann_networks(matrix, y, pixels, form=name, blocks=blocks, steps=steps, key=shifted(0)), y
+    restorer = neumann_networks(matrix, y, pixels, form=name, blocks=blocks, steps=steps, key=shifted(0))
+
+    # The claims need the network from before the final steps, which see the held-out digits.
+    training = dataclasses.replace(restorer.training, x=restorer.training.state.x)
+    return dataclasses.replace(restorer, training=training), y
 
 
 def _build_digits(scale: Scale, seeds: int) -> Built:

@@ -72,6 +72,8 @@ _THEOREM_FACTORS = (1, 2, 4, 8)  # the theorem leaves the factor of its number o
 _DEFAULT_DENSITIES = (1.0, 0.3, 0.1, 0.05)  # the fractions of nonzero weights that are tried
 _HELD_OUT_EVERY = 5  # one of so many examples is held out
 _LEARNING_RATE = 5e-3
+# The last steps are repeated on all examples. They are few and short, so that the verdict still holds after them.
+_FINAL_FRACTION = 0.2
 _BATCH_SIZE = 512
 _STEPS_PER_CHUNK = 100  # between two looks at progress and Ctrl-C
 _PRUNING_INTERVAL = 10  # steps; choosing the largest weights costs more than a step
@@ -158,7 +160,7 @@ class SparseRegression(Result):
     (the change of units makes some biases of the first layer nonzero again); `bound`: F, the largest |y|; `error`: the
     mean squared error on the fifth of the examples that was held out, relative to the variance there; `tried`: for each
     number of nonzero weights the least such error. These errors are too small if `x0` was trained on the same
-    examples.
+    examples. They are measured before the final steps, which use all examples.
     """
 
     model: PyTree
@@ -227,7 +229,7 @@ def sparse_relu(
     - `nonzeros`: the number of weights that may be nonzero. By default 100%, 30%, 10% and 5% of the weights are tried.
       A fifth of the examples is held out to choose the best network.
     - `starts`: the number of trainings, from different initial weights, for each number of nonzero weights.
-    - `steps`: the number of steps of each training.
+    - `steps`: the number of steps of each training. After the choice, the last fifth is repeated on all examples.
     - `key`: a JAX PRNG key or an integer seed.
     - `progress`: as for `minimize`.
 
@@ -270,20 +272,35 @@ def sparse_relu(
     run_networks = [network for _ in nonzero_counts for network in networks]
     run_nonzeros = np.repeat(nonzero_counts, starts)
     run_factors = np.tile(output_factors, len(nonzero_counts))
+    training_first = np.concatenate([training, held_out])
     task = _Task(
         nonzeros=jnp.asarray(run_nonzeros),
         output_factors=jnp.asarray(run_factors),
-        inputs=jnp.asarray(scaling.scale_inputs(rows)[training]),
-        targets=jnp.asarray(scaling.scale_targets(targets)[training]),
+        inputs=jnp.asarray(scaling.scale_inputs(rows)[training_first]),
+        targets=jnp.asarray(scaling.scale_targets(targets)[training_first]),
         key=keys[0],
+        num_used_rows=np.int32(len(training)),
     )
-    trained, status = _train_all_networks(run_networks, task, int(steps))
+    stacked = jax.tree.map(lambda *leaves: jnp.stack(leaves), *run_networks)
+    state = stacked, jax.vmap(optax.scale_by_adam().init)(stacked)
+    state, status = _train_all_networks(state, task, 0, int(steps))
 
-    runs = [
-        _evaluate_candidate(network, int(count), factor, scaling, rows, targets, held_out)
-        for network, count, factor in zip(trained, run_nonzeros, run_factors, strict=True)
-    ]
-    best = min(runs, key=lambda run: run.held_out_error)
+    def evaluate(state: _TrainingState, run: int) -> _TrainedCandidate:
+        network = jax.tree.map(operator.itemgetter(run), state[0])
+        return _evaluate_candidate(network, int(run_nonzeros[run]), run_factors[run], scaling, rows, targets, held_out)
+
+    runs = [evaluate(state, run) for run in range(len(run_networks))]
+    best_run = min(range(len(runs)), key=lambda run: runs[run].held_out_error)
+    best = runs[best_run]
+
+    final_steps = int(_FINAL_FRACTION * steps)
+    if final_steps and status.ending is Ending.STEP_LIMIT:
+        # All networks continue, since the best one alone would compile again.
+        task = task._replace(num_used_rows=np.int32(len(rows)))
+        state, final_status = _train_all_networks(state, task, int(steps) - final_steps, int(steps))
+        status = ended("sparse_relu", final_status.ending, int(steps))
+        if status.ending is Ending.STEP_LIMIT:
+            best = evaluate(state, best_run)._replace(held_out_error=best.held_out_error)
 
     # An Equinox or Flax model gets the new weights written into a copy of itself.
     is_plain_network = x0 is None or isinstance(x0, list | tuple)
@@ -526,26 +543,22 @@ class _Task(NamedTuple):
     inputs: Float[Array, "n d"]
     targets: Float[Array, " n"]
     key: Array
+    num_used_rows: np.int32  # The rows after these are held out.
 
 
 _TrainingState = tuple[DenseNetwork, optax.OptState]
 """All networks stacked on a leading axis, and their states of Adam."""
 
 
-def _train_all_networks(networks: list[DenseNetwork], task: _Task, steps: int) -> tuple[list[DenseNetwork], Status]:
-    """Train the networks side by side, in chunks between which the host loop shows progress and handles Ctrl-C."""
+def _train_all_networks(state: _TrainingState, task: _Task, first: int, steps: int) -> tuple[_TrainingState, Status]:
+    """Train the networks side by side from step `first` on, in chunks between which Ctrl-C is handled."""
 
     def run_chunk(state: _TrainingState, stop: int) -> _TrainingState:
         start = (stop - 1) // _STEPS_PER_CHUNK * _STEPS_PER_CHUNK
-        return jax.block_until_ready(_take_steps(state, task, np.array([start, stop, steps], np.int32)))
+        return jax.block_until_ready(_take_steps(state, task, np.array([first + start, first + stop, steps], np.int32)))
 
-    stacked = jax.tree.map(lambda *leaves: jnp.stack(leaves), *networks)
-    adam_states = jax.vmap(optax.scale_by_adam().init)(stacked)
-    loop = run_host_loop("sparse_relu", (stacked, adam_states), run_chunk, steps, chunk=_STEPS_PER_CHUNK)
-
-    stacked, _ = loop.state
-    trained = [jax.tree.map(operator.itemgetter(index), stacked) for index in range(len(networks))]
-    return trained, ended("sparse_relu", loop.stop_reason or Ending.STEP_LIMIT, loop.step)
+    loop = run_host_loop("sparse_relu", state, run_chunk, steps - first, chunk=_STEPS_PER_CHUNK)
+    return loop.state, ended("sparse_relu", loop.stop_reason or Ending.STEP_LIMIT, loop.step)
 
 
 @jit_adaptive_effort
@@ -558,7 +571,8 @@ def _take_steps(state: _TrainingState, task: _Task, step_numbers: Int[Array, " 3
     """
     start, stop, total_steps = step_numbers
     adam = optax.scale_by_adam()
-    n = len(task.inputs)
+    n = task.num_used_rows
+    training_count = len(task.inputs) - len(task.inputs) // _HELD_OUT_EVERY
 
     def loss(network: DenseNetwork, output_factor: Array, batch: Array) -> Array:
         return jnp.mean((output_factor * network(task.inputs[batch])[:, 0] - task.targets[batch]) ** 2)
@@ -566,9 +580,9 @@ def _take_steps(state: _TrainingState, task: _Task, step_numbers: Int[Array, " 3
     def step(t: Array, state: _TrainingState) -> _TrainingState:
         networks, adam_states = state
 
-        # All networks see the same batch.
-        if n <= _BATCH_SIZE:
-            batch = jnp.arange(n)
+        # All networks see the same batch. For few rows it is a window, which moves once the held-out rows have joined.
+        if training_count <= _BATCH_SIZE:
+            batch = (jnp.arange(training_count) + t * (n - training_count)) % n
         else:
             batch = jax.random.randint(jax.random.fold_in(task.key, t), (_BATCH_SIZE,), 0, n)
 

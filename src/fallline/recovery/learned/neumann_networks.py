@@ -73,13 +73,13 @@ from ...core.results.result import Quality, Result
 from ...core.results.solution import Solution
 from ...core.results.status import Ending, Status
 from ...core.running import loop
-from ...core.running._job import accepts_run_options
+from ...core.running._job import accepts_run_options, current_stop_reason, mark_if_stopped
 from ...core.running.options import WatchOptions, check_options
 from ...core.running.setup import as_random_key
 from ...parts.adam import decaying_adam
 from ...parts.balancing import balance
 from ...parts.nets import ConvNet, Perceptron
-from ...parts.released_runs import has_stored_field
+from ...parts.released_runs import has_first_revision, has_stored_field
 from .._unmeasured import find_unmeasured_coordinates
 from ..operators import Dense, Operator, as_operator
 from ..operators.from_functions import FromFunctions
@@ -105,6 +105,8 @@ _WIENER_MARGIN = 0.1
 _MAX_WIENER_MARGIN = 0.25  # both together; stored results of earlier releases are judged by this alone
 _MAX_REMAINING_ERROR = 0.98  # of the mean's error; smaller gains come by chance
 _MAX_NOISE = 0.5  # noise above this share of the measurements is worth a warning
+# Further steps take in the held-out examples. They are few and short, so that the verdict still holds after them.
+_FINAL_FRACTION = 0.1
 
 
 class Unrolled(eqx.Module):
@@ -210,10 +212,10 @@ class Restorer(Result):
     """What `neumann_networks` returns. Call it with new measurements, of one signal or of many, for the signals.
 
     **Fields:**
-    - `held_out`: the numbers of the examples that training did not see; `error`: ‖β̂ − β‖ / ‖β‖ over these;
+    - `held_out`: the numbers of the examples that only the final steps saw; `error`: their ‖β̂ − β‖ / ‖β‖ until then;
       `wiener_error`: that of the Wiener filter, whose answer is `wiener(y)`; for images it is stationary.
     - `noise`: ‖y − Xβ‖ / ‖y‖ over the examples; `scale`: the root mean square of the signals.
-    - `training`: the `Solution`; its `x` is the trained `Unrolled`.
+    - `training`: the `Solution`; its `x` is the trained `Unrolled`. Its other fields precede the final steps.
     - `mean_error`: the error of the mean of the signals; `offset`: the signal and its measurements that are taken out
       before the network, which is that mean where it is far from 0. `units`: what each entry of a signal is
       divided by for `op` and the network.
@@ -328,7 +330,8 @@ def neumann_networks(
     **Arguments:**
     - `op`: X, a matrix of shape (m, n), or an `Operator`, such as `FromFunctions`.
     - `y`, `signals`: the measurements of each example, of shape (examples, *out_shape), and the real signals, of shape
-      (examples, *shape). A fifth of them, drawn at random, is held out to test the answer.
+      (examples, *shape). A fifth of them, drawn at random, is held out to test the answer. Final steps, a tenth as many
+      as `steps`, then take them in.
     - `network`: R, any model or function from a signal to an array of its shape. It sees signals of root mean
       square 1. By default three convolutions for gray or color images of 32 × 32 pixels or more, and else a dense
       network with two hidden layers of 128; if the entries have different units and `op` is a matrix, that sees each in
@@ -361,6 +364,7 @@ def neumann_networks(
     op = jax.tree.map(lambda leaf: leaf.copy() if eqx.is_array(leaf) else leaf, as_operator(op))  # the result keeps it
     # Up to release 0.5.0, color images got a dense network.
     resumes_dense_network = network is None and has_stored_field(options.get("checkpoint"), "network.layers")
+    is_earlier_run = has_first_revision("Neumann network", options.get("checkpoint"))
     are_images = is_image(op.shape) and not resumes_dense_network
     if steps is None:
         steps = 300 if are_images else 2000
@@ -397,17 +401,22 @@ def neumann_networks(
     if isinstance(op, Dense) and np.ndim(units):
         op = Dense(op.matrix * np.ravel(units), op.signal_shape)
     gram = Gram(op)
-    pairs = _back_project(gram, op, jnp.asarray(y[train] - offset[1])) / scale, targets / scale
-
     batch_size = max(_PIXELS_PER_BATCH // op.size, 1) if are_images else _BATCH_SIZE
-    problem = RestorationLoss(gram, pairs, min(batch_size, len(train)))
-    tiled = gram.transfer_to_tiles(np.asarray(pairs[0]), pairs[1]) if is_convolutional else None
-    if tiled is not None:
-        tile_gram, tile_pairs = tiled
-        problem = RestorationLoss(tile_gram, tile_pairs, min(_TILES_PER_BATCH, len(tile_pairs[0])))
+
+    def fit(model: Unrolled, rows: np.ndarray, rate: float, step_count: int) -> Solution:
+        """Train on the examples with these indices, at a learning rate that falls from `rate` to 0."""
+        back_projections = _back_project(gram, op, jnp.asarray(y[rows] - offset[1]))
+        pairs = back_projections / scale, (signals[rows] - offset[0]) / units / scale
+        problem = RestorationLoss(gram, pairs, min(batch_size, len(rows)))
+        tiled = gram.transfer_to_tiles(np.asarray(pairs[0]), pairs[1]) if is_convolutional else None
+        if tiled is not None:
+            tile_gram, tile_pairs = tiled
+            problem = RestorationLoss(tile_gram, tile_pairs, min(_TILES_PER_BATCH, len(tile_pairs[0])))
+        solver = optimizer(_adam, learning_rate=rate, steps=max(int(step_count), 1), weight_decay=_WEIGHT_DECAY)
+        return loop.run(problem, model, solver, steps=step_count, stop=None, key=run_key, **options)
+
     start = Unrolled(network, np.log(_INITIAL_RATES[form], dtype=signals.dtype), form, int(blocks))
-    solver = optimizer(_adam, learning_rate=learning_rate, steps=max(int(steps), 1), weight_decay=_WEIGHT_DECAY)
-    training = loop.run(problem, start, solver, steps=steps, stop=None, key=run_key, **options)
+    training = fit(start, train, learning_rate, steps)
 
     noise_variance = float(np.mean(residuals[train] ** 2))
     if are_images:
@@ -430,7 +439,18 @@ def neumann_networks(
         units=units,
         _probe=(signals[0].copy(), _call_forward(op, signals[0])) if isinstance(op, FromFunctions) else None,
     )
-    return _add_test_errors(untested, y[test], signals[test])
+    restorer = _add_test_errors(untested, y[test], signals[test])
+
+    final_steps = 0 if is_earlier_run else int(_FINAL_FRACTION * steps)
+    if not final_steps or training.status.ending is not Ending.STEP_LIMIT or current_stop_reason():
+        return restorer
+
+    # The held-out examples come first. With as many examples as before, nothing compiles again.
+    final_rows = np.concatenate([test, train])[: len(train)]
+    final = fit(training.x, final_rows, _FINAL_FRACTION * learning_rate, final_steps)
+    if final.status.ending is Ending.STEP_LIMIT:
+        training = dataclasses.replace(training, x=final.x)
+    return dataclasses.replace(restorer, training=mark_if_stopped(training))
 
 
 def _split_examples(y: np.ndarray, signals: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
