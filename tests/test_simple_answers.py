@@ -8,6 +8,7 @@ import pytest
 from sklearn.datasets import load_digits
 
 import fallline as fl
+from fallline.core.checkpoints._revisions import REVISIONS
 
 pytestmark = [pytest.mark.usefixtures("x32"), pytest.mark.filterwarnings("ignore:64-bit numbers")]
 
@@ -140,3 +141,49 @@ def test_a_convex_network_is_no_success_on_noise_or_below_a_linear_model(rng):
     shrunk = train(x[:, 0], 20.0)
     assert shrunk.explained > 0 and not shrunk.success and "linear model" in str(shrunk)
     assert train(x[:, 0], 0.01).success
+
+
+@pytest.mark.slow
+def test_a_quadratic_network_is_no_success_on_noise_or_below_a_linear_model(rng, tmp_path):
+    x = rng.normal(size=(80, 12))
+    fl.save(tmp_path / "fit", fl.landscape.quadratic_network(x, rng.normal(size=80) ** 2))
+    memorized = fl.load(tmp_path / "fit")
+    assert not memorized.success and "held-out rows" in str(memorized)
+    linear = fl.landscape.quadratic_network(x, 3 + x[:, 0])
+    assert not linear.success and "linear model" in str(linear)
+    assert fl.landscape.quadratic_network(x, x[:, 0] ** 2).success
+
+
+@pytest.mark.slow
+def test_a_prior_that_memorizes_its_tasks_is_no_success(rng):
+    def learn(tasks):
+        solver = fl.optimizer(optax.adam, learning_rate=0.05)
+        options = {"curvature": fl.inference.langevin(2, 0), "solver": solver, "steps": 100}
+        return fl.inference.niw_meta(lambda x, y: ((y - x) ** 2).sum(1) / 2, np.zeros(100), list(tasks), **options)
+
+    noise = rng.normal(size=(8, 1, 100))
+    memorized = learn(noise)
+    assert not memorized.success and "held-out tasks" in str(memorized)
+    assert learn(0.1 * noise + 0.3).success
+
+
+@pytest.mark.slow
+def test_an_untrained_generator_is_no_success(rng):
+    clusters = rng.choice([-1, 1], (200, 2)) + 0.05 * rng.normal(size=(200, 2))
+    model = fl.inference.alice(clusters, hidden=0, cycle=None, generator_steps=1, steps=1)
+    assert not model.success and "told from the data" in str(model)
+
+
+@pytest.mark.slow
+def test_final_steps_fit_the_held_out_signals_and_keep_the_verdict(rng, monkeypatch):
+    signals = rng.normal(size=(20, 4))
+
+    def train():
+        restorer = fl.recovery.neumann_networks(np.eye(4)[:3], signals[:, :3], signals, blocks=1, steps=100)
+        held_out = signals[restorer.held_out]
+        return restorer.error, np.linalg.norm(np.asarray(restorer(held_out[:, :3])) - held_out)
+
+    reported, actual = train()
+    monkeypatch.setitem(REVISIONS, "Neumann network", 1)
+    reported_before, actual_before = train()
+    assert reported == reported_before and actual < actual_before

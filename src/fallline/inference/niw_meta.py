@@ -69,7 +69,7 @@ from ..core.results._unchanged import check_unchanged
 from ..core.results.result import Quality, Result
 from ..core.results.solution import Solution
 from ..core.results.status import NO_STOPPING_RULE, Ending, Status
-from ..core.running._job import accepts_run_options
+from ..core.running._job import accepts_run_options, current_stop_reason
 from ..core.running.options import LoopOptions, check_options
 from ..core.running.setup import as_random_key
 from ..parts._ignored import differs_from_default, warn_of_ignored_options
@@ -104,6 +104,8 @@ _NUM_POOLED_TASKS = 32
 _MAX_CORRELATION = 0.95
 
 _MIN_GAIN = 0.01  # nats for a task, which makes its data only 1% more probable
+_MIN_JUDGED_TASKS = 8  # of fewer, a held-out quarter is a single task
+_CLEAR_LOSS = 3.0  # nats for a task, which makes its data 20 times less probable
 _MAX_EM_CHANGE = 1e-2  # a prior that changes by less in a step of EM, in units of its spread, is usable
 _MAX_MODE_ERROR = 1e-2  # in nats; a point that Newton's method could still improve by more is no mode
 _MAX_LISTED_PARAMETERS = 12  # so that a printed result stays short
@@ -269,6 +271,10 @@ class LearntPrior(_Belief):
     """What `niw_meta` found: `x` is the typical task, and `spread` says how much tasks differ.
 
     `predict` is for a task without any rows, and `adapt` for one with some. `run` is the `Solution` of the training.
+
+    After gradient steps, `success` needs a better objective than at the start. For a sampler it is measured on new
+    tasks. If a list of 8 tasks or more may have been memorized, a second training holds out a quarter of them. After
+    EM, `success` means that the likelihood of the given tasks has settled, as for a mixed model.
     """
 
     _trace: Callable[[PyTree], Traced]  # traces the user's loss for the shapes of a task
@@ -463,6 +469,8 @@ def niw_meta(
     if quality is not None and quality.value > quality.baseline - _MIN_GAIN:
         shortfall = "the objective is no better than at the start: raise `steps`, or change the solver's step size"
         prior = dataclasses.replace(prior, _shortfalls=(shortfall,))
+    elif isinstance(problem, ExpectedLoss) and prior.success and lengths is not None and steps > 0:
+        prior = dataclasses.replace(prior, _shortfalls=_test_on_held_out_tasks(problem, solver, run, key, options))
 
     known_task = jax.tree.map(np.array, as_task("tasks", tasks(key)) if callable(tasks) else example_task)
     known_mean = prior.gaussian.mean
@@ -471,6 +479,50 @@ def niw_meta(
         return prior
     warnings = _warn_of_task_columns(tasks, trace, prior, trees.real_dtype(x), is_exact=is_exact)
     return dataclasses.replace(prior, _column_warnings=warnings)
+
+
+def _test_on_held_out_tasks(
+    problem: ExpectedLoss, solver: Solver, run: Solution, key: Array, options: LoopOptions
+) -> tuple[str, ...]:
+    """Return a warning if such a run does not help on held-out tasks, or its mean is clearly worse there than `x0`."""
+    episodes = problem.estimate
+    assert isinstance(episodes, Episodes)
+    remaining_seconds = (options.get("seconds") or np.inf) - (run.seconds or 0)
+    if episodes.num_tasks < _MIN_JUDGED_TASKS or current_stop_reason() or remaining_seconds <= 0:
+        return ()
+
+    # The user's callback and checkpoints must see only the prior that is returned.
+    test_options: dict[str, Any] = {**options, "callback": None, "checkpoint": None, "seconds": remaining_seconds}
+
+    def train(indices: np.ndarray, start: PyTree, steps: int) -> Solution:
+        repeated = np.resize(indices, episodes.num_tasks)  # With as many tasks as before, nothing compiles again.
+        tasks, lengths = jax.tree.map(lambda stacked: stacked[repeated], (episodes.tasks, episodes.lengths))
+        subset = dataclasses.replace(problem, estimate=dataclasses.replace(episodes, tasks=tasks, lengths=lengths))
+        return minimize_expected_loss(subset, start, solver, steps, key, warns=False, **test_options)
+
+    def evaluate(indices: np.ndarray, prior: PyTree) -> float:
+        return float(train(indices, prior, steps=0).value)
+
+    # A second training doubles the time. It is needless if the mean gains more than chance, a nat for each parameter.
+    initial_mean = problem.start["mean"]
+    gain = evaluate(np.arange(episodes.num_tasks), run.x | {"mean": initial_mean}) - float(run.value)
+    if episodes.num_tasks * gain > initial_mean.size:
+        return ()
+
+    held_out, others = np.split(np.random.default_rng(0).permutation(episodes.num_tasks), [episodes.num_tasks // 4])
+    second = train(others, problem.start, int(run.steps))
+    if second.status.ending in (Ending.INTERRUPTED, Ending.BUDGET):
+        return ()
+    value = evaluate(held_out, second.x)
+    at_start = evaluate(held_out, problem.start)
+    at_initial_mean = evaluate(held_out, second.x | {"mean": initial_mean})
+    if value <= min(at_start - _MIN_GAIN, at_initial_mean + _CLEAR_LOSS):
+        return ()
+    baseline = min(at_start, at_initial_mean)
+    return (
+        f"on held-out tasks such a prior has the objective {value:.4g}, and one centered at `x0` has {baseline:.4g}: "
+        "use more tasks or a smaller model",
+    )
 
 
 def _warn_if_em_unconverged(run: Solution) -> None:

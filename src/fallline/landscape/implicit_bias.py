@@ -80,6 +80,8 @@ _matmul = functools.partial(jnp.matmul, precision="highest")
 class Interpolation(Result):
     """The solution `x` of Xw = y at which mirror descent ends, a `Result`.
 
+    `success` means that `x` solves these equations. It does not say how well `x` predicts new rows.
+
     **Fields:**
     - `divergence`: the Bregman divergence D_ψ(x, w₀) from the initial point, which is the least of all solutions.
     - `misfit`: ‖Xx − y‖ / ‖y‖; `exact`: whether that is only rounding error.

@@ -38,11 +38,12 @@ from ..core.arrays.inputs import as_float64, as_floats
 from ..core.errors import InputError, check_count, check_flag, check_nonnegative, summarize_error, warn_user
 from ..core.objectives.problem import Problem
 from ..core.results.result import Quality, Result
-from ..core.results.status import Status
+from ..core.results.status import Ending, Status
 from ..core.running import loop
 from ..core.running.progress import check_progress_option
 from ..core.running.setup import as_random_key
 from ..core.running.stopping import gradient_norm
+from ..parts._linear_baseline import MIN_JUDGED_ROWS, describe_shortfall, predict_left_out
 from ..parts.scaling import unscaled, warn_if_unscaled
 
 __all__ = ["QuadraticFit", "QuadraticNetwork", "quadratic_network"]
@@ -151,6 +152,9 @@ def predict(weights: Float[Array, "units d"], inputs: Float[Array, "n d"]) -> Fl
 class QuadraticFit(Result):
     """A trained network, a `Result` whose `x` are the weights. It is a success if the gap is small beside its gain.
 
+    From 60 rows on, it must also predict better than a constant, and with the default loss not clearly worse than a
+    linear model. If it may have fitted noise, a second training holds out rows to judge that.
+
     **Fields:**
     - `weights`: W, of shape (units, d); `rank`: that of WᵀW.
     - `value`: the objective; `gap`: an upper bound on its distance from the global optimum.
@@ -165,6 +169,7 @@ class QuadraticFit(Result):
     status: Status
     baseline: float = math.nan
     warnings: tuple[str, ...] = ()
+    _is_outdone: bool = False  # by a simple answer, which a warning names
 
     @property
     def x(self) -> Float[np.ndarray, "units d"]:
@@ -172,6 +177,8 @@ class QuadraticFit(Result):
 
     @property
     def success(self) -> bool:
+        if self._is_outdone:
+            return False
         gain = self.baseline - self.value
         return self.gap <= max(_MAX_RELATIVE_GAP * min(self.value, gain), _NEGLIGIBLE_GAP * self.baseline)
 
@@ -250,12 +257,60 @@ def quadratic_network(
     else:
         training_decay = scaled_user_decay
     scaled_problem = QuadraticNetwork(scaled_inputs, y, training_decay, loss)
-    fit = _train_by_lbfgs(scaled_problem, units, steps, as_random_key(key, "the initial point"), progress)
+
+    def train(problem: QuadraticNetwork) -> QuadraticFit:
+        return _train_by_lbfgs(problem, units, steps, as_random_key(key, "the initial point"), progress)
+
+    fit = train(scaled_problem)
+    shortfalls = _compare_with_simple_models(scaled_problem, fit, train)
 
     if weight_decay is None and not warnings:
         warnings = _check_default_decay(scaled_problem, jnp.asarray(fit.weights))
     weights = (fit.weights @ transform.T).astype(scaled_inputs.dtype)
-    return dataclasses.replace(fit, weights=weights, warnings=warnings)
+    return dataclasses.replace(fit, weights=weights, warnings=(*warnings, *shortfalls), _is_outdone=bool(shortfalls))
+
+
+def _compare_with_simple_models(
+    problem: QuadraticNetwork, fit: QuadraticFit, train: Callable[[QuadraticNetwork], QuadraticFit]
+) -> tuple[str, ...]:
+    """Return a warning if the network predicts no better than a constant, or clearly worse than a linear model."""
+    inputs = np.asarray(problem.inputs)
+    targets = np.asarray(problem.targets)
+    count, columns = inputs.shape
+    if count < MIN_JUDGED_ROWS or np.ptp(targets) == 0 or fit.status.ending is Ending.INTERRUPTED:
+        return ()
+
+    def compute_losses(predictions: Array | np.ndarray) -> np.ndarray:
+        return np.asarray(problem.loss(jnp.asarray(predictions, targets.dtype), jnp.asarray(targets)), float)
+
+    # For a loss with a link function, the best constant is near the mean prediction, and not near the targets.
+    predictions = np.asarray(predict(jnp.asarray(fit.weights), problem.inputs))
+    constants = predictions.mean(), targets.mean(), np.median(targets)
+    constant_losses = min((compute_losses(np.full(count, constant)) for constant in constants), key=np.sum)
+    linear_losses = constant_losses
+    if problem.loss is squared_error:
+        linear_losses = compute_losses(predict_left_out(inputs.astype(float), targets.astype(float)))
+
+    losses = compute_losses(predictions)
+    if shortfall := describe_shortfall(losses, linear_losses, constant_losses):
+        return (f"the network fits {shortfall}; a lower `weight_decay` may help, unless y is no sum of squares",)
+
+    # A second training doubles the time. It is needless if Akaike's estimate of the loss on new rows passes.
+    weight_count = fit.rank * columns
+    if 2 * weight_count < count:  # With fewer rows that estimate is far too low.
+        expected_losses = losses * (count + weight_count) / (count - weight_count)
+        if not describe_shortfall(expected_losses, linear_losses, constant_losses):
+            return ()
+
+    # Some rows are repeated in the place of the held-out ones, so that nothing compiles again.
+    held_out, others = np.split(np.random.default_rng(0).permutation(count), [count // 4])
+    rows = np.resize(others, count)
+    second = train(QuadraticNetwork(inputs[rows], targets[rows], problem.weight_decay, problem.loss))
+    losses = compute_losses(predict(jnp.asarray(second.weights), problem.inputs))
+    shortfall = describe_shortfall(losses[held_out], linear_losses[held_out], constant_losses[held_out])
+    if not shortfall or second.status.ending is Ending.INTERRUPTED:
+        return ()
+    return (f"such a network predicts held-out rows {shortfall}; a higher `weight_decay` or more rows may help",)
 
 
 def _is_badly_scaled(X: ArrayLike, problem: QuadraticNetwork) -> bool:

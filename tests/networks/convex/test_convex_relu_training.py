@@ -186,3 +186,11 @@ def test_the_default_penalty_of_a_regression_follows_the_noise():
     quiet = convex_relu(x, signal + 0.5 * noise, steps=2).penalty
     loud = convex_relu(x, signal + noise, steps=2).penalty
     assert loud / quiet == pytest.approx(4, rel=0.25)  # the ratio of the variances, estimated from 100 rows
+
+
+@pytest.mark.slow
+def test_batch_normalization_is_refused_with_advice():
+    nn = pytest.importorskip("torch").nn
+    model = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4), nn.ReLU(), nn.Linear(4, 1)).eval()
+    with pytest.raises(fl.InputError, match="^x0: got a model with batch normalization.*fold it"):
+        convex_relu(np.eye(3), np.arange(3.0), x0=model)

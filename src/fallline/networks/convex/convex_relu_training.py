@@ -49,16 +49,17 @@ from ..._deprecated import renamed_keywords
 from ...core.arrays.memory import check_fits_in_memory
 from ...core.errors import InputError, check_count, check_flag, check_nonnegative, check_positive
 from ...core.models.entry import takes_modules
+from ...core.models.stand_in import StandIn
 from ...core.results.result import Quality, Result
 from ...core.results.status import Ending, Status
 from ...core.running._job import accepts_run_options, current_stop_reason, stop_flags, termination_from_flags
 from ...core.running.options import WatchOptions, check_options
+from ...parts._linear_baseline import MIN_JUDGED_ROWS, describe_shortfall, measure_errors, predict_left_out
 from ...parts._number_types import Count
 from ...parts.dense import model_named
 from ...parts.endings import ended
 from ...parts.generators import generator
 from ...parts.scaling import column_scales, warn_if_unscaled
-from ._linear_baseline import describe_shortfall, measure_errors, predict_left_out
 from ._noise_penalty import choose_penalty, estimate_noise_variance
 from .activation_patterns import count_patterns, list_patterns, sample_patterns
 from .admm import Split, run_admm_in_chunks
@@ -86,7 +87,6 @@ _RELATIVE_GAP_TOLERANCE = 0.05  # a value has converged if it exceeds its bound 
 _NEGLIGIBLE_GAP = 1e-3  # relative to the loss of a constant; near a value of 0 the relative gap says nothing
 _EXPLAINED_FRACTION_TOLERANCE = 0.05  # explained fractions that differ by less count as about equal
 
-_MIN_JUDGED_ROWS = 60  # of fewer, a held-out quarter tells nothing
 # A second training doubles the time. So it runs only if a kernel regression explains less than this fraction of the
 # variance of held-out rows, or this much less than the network explains of its own rows.
 _SUSPICIOUS_GAP = 0.25
@@ -284,7 +284,7 @@ def _compare_with_simple_models(
     """Return a warning if the model predicts no better than a constant or clearly worse than a linear model, or ""."""
     targets = task.targets
     count = len(targets)
-    if count < _MIN_JUDGED_ROWS or np.ptp(targets) == 0:
+    if count < MIN_JUDGED_ROWS or np.ptp(targets) == 0:
         return ""
     constant_errors = measure_errors(np.full(count, targets.mean()), targets, task.loss)
     linear_errors = constant_errors  # A robust network gives up accuracy on purpose, so it need only beat a constant.
@@ -391,6 +391,7 @@ def _prepare_setup(
             hidden_weights=np.zeros((0, d + 1)), output_weights=np.zeros(0), output_bias=0.0, has_biases=(True, True)
         )
     else:
+        _check_batch_normalization(model, shaped_inputs[0])
         model, initial_network = read_two_layer_network(model, shaped_inputs[0])
 
     has_hidden_biases, _ = initial_network.has_biases
@@ -594,6 +595,28 @@ def _write_solution_to_model(task: _TrainingSetup, solution: Units) -> tuple[PyT
     unstandardized = _to_network(solution, task.initial_network).absorb_standardization(center, scale)
     model = write_weights_to_model(task.model, task.example_input, unstandardized)
     return model, _read_network(task, model)
+
+
+def _check_batch_normalization(model: PyTree, example: np.ndarray) -> None:
+    """Raise `InputError` if the model has batch normalization that cannot take the weights of a wider network."""
+
+    def is_normalization(layer: object) -> bool:
+        return "BatchNorm" in type(layer).__name__  # in PyTorch, Flax and Equinox alike
+
+    layers = model.module.modules() if isinstance(model, StandIn) else jax.tree.leaves(model, is_normalization)
+    if not any(map(is_normalization, layers)):
+        return
+    try:
+        _, network = read_two_layer_network(model, example)
+        units, columns = network.hidden_weights.shape
+        wider = TwoLayerNetwork(np.ones((units + 1, columns)), np.ones(units + 1), 0.0, network.has_biases)
+        write_weights_to_model(model, example, wider)
+    except InputError as error:
+        expected = (
+            "two dense layers with ReLUs between them, since the training replaces the hidden units: remove the "
+            "normalization, or fold it into a dense layer, as torch.nn.utils.fuse_linear_bn_eval does"
+        )
+        raise InputError("x0", got="a model with batch normalization", expected=expected) from error
 
 
 def _read_network(task: _TrainingSetup, model: PyTree) -> TwoLayerNetwork:

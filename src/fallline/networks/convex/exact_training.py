@@ -39,6 +39,8 @@ class ExactFit(Result):
     """The best network with so many units, its sum of squares `loss`, and how many convex `programs` were solved.
 
     It is a `Result` whose `x` is the model; `baseline` is the sum of squares of the mean.
+
+    `success` means that `loss` is the global minimum. So few examples cannot show how well the model predicts new ones.
     """
 
     model: DenseNetwork

@@ -1,14 +1,15 @@
-"""The simple answer against which `convex_relu` is judged: a ridge regression, on rows that it has not fitted."""
+"""The simple answer against which a network is judged: a ridge regression, on rows that it has not fitted."""
 
 from __future__ import annotations
 
 import numpy as np
 from jaxtyping import Float
 
-__all__ = ["describe_shortfall", "measure_errors", "predict_left_out"]
+__all__ = ["MIN_JUDGED_ROWS", "describe_shortfall", "measure_errors", "predict_left_out"]
 
 Vector = Float[np.ndarray, " n"]
 
+MIN_JUDGED_ROWS = 60  # of fewer, a held-out quarter tells nothing
 _RELATIVE_RIDGES = np.logspace(-4, 3, 8)  # from nearly least squares to nearly the mean
 _MIN_GAIN = 0.01  # of the constant's error; a network that gains less is that constant
 _MAX_EXCESS = 0.1  # of the constant's error; a usual penalty costs less, even where a linear model is exact
