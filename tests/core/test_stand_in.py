@@ -125,6 +125,10 @@ def test_a_constrained_module_reaches_the_minimum_on_a_circle():
     solution = fl.minimize(problem, module, fl.constrained.exact_augmented_lagrangian())
     assert_allclose(solution.x.weight.detach(), -1, atol=1e-3)
 
+    by_default = fl.minimize(problem, module)
+    assert by_default.certificate.is_minimum
+    assert_allclose(by_default.x.weight.detach(), -1, atol=1e-3)
+
 
 def test_polish_moves_a_module_onto_the_kink_of_its_minimum():
     module = nn.Linear(1, 1, bias=False).double()

@@ -31,6 +31,7 @@ from ..core.compilation.debugging import allows_nonfinite, rerun_with_nan_debugg
 from ..core.errors import InputError, check_flag, is_inside_jax_transform, is_traced
 from ..core.models import without_tensors
 from ..core.models._torch_call import recognize_torch_call
+from ..core.models.tensors import is_torch_module
 from ..core.objectives._sparse_arguments import trace_with_sparse
 from ..core.objectives.binding import check_against_plain_call
 from ..core.objectives.constrained import Constrained
@@ -184,6 +185,8 @@ def minimize(
     check_flag("throw", throw)
     check_flag("certify", certify)
     options = RunOptions(stop, key, record, every, callback, progress, seconds)
+    if solver is None and constraints is None and isinstance(problem, Constrained) and is_torch_module(x0):
+        problem, constraints = _split_off_constraints(problem)
     spec = ProblemSpec(problem, x0, args, has_aux, constraints, lower, upper, fixed)
     run = functools.partial(
         _run,
@@ -240,6 +243,16 @@ def minimize(
                 may_restart=is_default and checkpoint is None,
             )
         return solution.raise_for_status() if throw else solution
+
+
+def _split_off_constraints(problem: Constrained) -> tuple[Problem, object]:
+    """Return a problem's objective and constraints as the two arguments that the default solver reads in PyTorch."""
+    from scipy.optimize import NonlinearConstraint
+
+    def evaluate(module: PyTree) -> PyTree:
+        return problem.constraints(module, *problem.args)
+
+    return problem.objective, NonlinearConstraint(evaluate, problem.lower_limits, problem.upper_limits)
 
 
 def _run(
