@@ -94,7 +94,8 @@ def test_the_verdict_trusts_neither_the_face_nor_the_multipliers(x, multiplier, 
 
     def accept(*arguments):
         claim = {"on_face": Finding(Shape.RISES, "claimed"), "multipliers": {"constraint 0": -multiplier}}
-        return dataclasses.replace(measure(*arguments).measurements, **claim), None
+        measurements, _ = measure(*arguments)
+        return dataclasses.replace(measurements, **claim), None
 
     monkeypatch.setattr(examine, "_measure", accept)
     monkeypatch.setattr(examine, "check_by_values", lambda problem, x, measurements, finding, *_, **__: finding)

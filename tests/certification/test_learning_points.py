@@ -110,6 +110,12 @@ def test_a_separating_dummy_has_no_success_in_pytorch(precision):
     assert not found.success and found.certificate.obstacle == "asymptote"
 
 
+def test_a_rare_category_has_no_finite_weight_in_float32():
+    """The category's whole part of the loss is below ten thousand rounding errors."""
+    certificate = fl.certify(lambda w: 1 + w[0] ** 2 + 5e-4 * jax.nn.softplus(-w[1]), np.float32([0, 14]))
+    assert certificate.obstacle == "asymptote"
+
+
 def test_a_penalty_or_a_hinge_is_no_asymptote():
     rows = flagged_flowers()
     assert fl.minimize(lambda w: jax.nn.softplus(-rows @ w).mean() + 1e-9 * w @ w, np.zeros(6)).success

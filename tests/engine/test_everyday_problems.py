@@ -217,3 +217,10 @@ def test_differences_at_a_minimum_do_not_take_their_steps_from_a_distant_point()
         run = solver.run_algorithm(start, 100)
         solver.run_algorithm(np.array([2.0, 0.4]), 1)  # where rounding errors are 1e30
         assert solver.certify(run).certificate.is_minimum
+
+
+@pytest.mark.slow
+def test_a_constrained_start_in_float32_works_where_jax_has_float64(x64):
+    found = fl.minimize(lambda w: jnp.sum((w - 2) ** 2), np.zeros(3, np.float32), constraints=lambda w: w.sum() - 3)
+    assert found.success
+    np.testing.assert_allclose(found.x, 1, rtol=1e-4)

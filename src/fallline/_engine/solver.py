@@ -427,7 +427,8 @@ class DefaultSolver:
         is_dead = dead_moves != 0
 
         is_flat = certificate.verdict is Verdict.SECOND_ORDER_STATIONARY
-        if is_flat and (has_costly_hessian or not traits.is_small):
+        may_be_deep_saddle = has_costly_hessian and certificate.obstacle == "plateau"  # as in a deep network of zeros
+        if may_be_deep_saddle or (is_flat and (has_costly_hessian or not traits.is_small)):
             if problem.is_quadratic_program:  # It has no higher derivatives that could lead down.
                 return None
             start = np.where(is_dead, run.x - dead_moves, perturb(run.x, flatness.flat_direction))
@@ -492,9 +493,9 @@ class DefaultSolver:
 
 
 def _may_gain_from_newton(certificate: Certificate) -> bool:
-    """Return whether a point is unresolved, and not merely beyond the certificate's budget or on an asymptote."""
+    """Return whether a point is unresolved, and not merely over budget, on an asymptote or on a plateau."""
     has_small_gradient = certificate.predicted_decrease is not None
-    is_settled = certificate.obstacle in ("budget", "asymptote") and has_small_gradient
+    is_settled = certificate.obstacle in ("budget", "asymptote", "plateau") and has_small_gradient
     return _is_unresolved(certificate) and not is_settled
 
 

@@ -83,7 +83,7 @@ def build_model(problem: Constrained, state: InteriorPointState, distances: Arra
     scaled_hessian = jnp.where(
         jnp.outer(is_free, is_free),
         hessian / jnp.outer(variable_scales, variable_scales),
-        jnp.eye(variable_scales.size),
+        jnp.eye(variable_scales.size, dtype=variable_scales.dtype),
     )
     scaled_gradient = jnp.where(is_free, gradient / variable_scales, 0)
     scaled_jacobian = jnp.where(is_free, point.jacobian / variable_scales, 0) * state.constraint_weights[:, None]

@@ -38,6 +38,7 @@ _CLEAR_RELATIVE_DECREASE = 1e-3  # of a point further inside; it is far above th
 # The excess over the limit grows tenfold over two successive intervals. The inner one is as long as the outer on e⁻ˣ
 # and shorter on 1/x, but over twice as long on a hinge up to the third power.
 _MAX_INTERVAL_RATIO = 1.6
+_EXACT_ERROR_FRACTION = 0.03  # of the bound on the error: three units of rounding, where no value scatters
 _BISECTIONS = 14  # They locate a factor to 0.4%.
 _MIN_INTERVAL = 0.015  # relative; a shorter one is not resolved
 
@@ -51,6 +52,7 @@ class _Limit(NamedTuple):
     change: float
     error: float
     factor: float
+    is_exact: bool  # whether two far points have the same value
 
 
 class _Ray:
@@ -80,7 +82,9 @@ def find_asymptote(
     """Search rays from `x` for an asymptote. Return a finding that replaces the derivatives' `finding`, or None."""
     is_flat = finding.shape is Shape.FLAT and finding.lower_point is None
     is_candidate = is_flat or finding.shape in (Shape.SLOPED, Shape.UNKNOWN)
-    has_usable_derivatives = np.isfinite(measurements.gradient_scale) and finding.obstacle in (None, "budget")
+    is_spurious_kink = measurements.has_wrong_hessian and problem.objective.function.is_smooth
+    has_other_obstacle = finding.obstacle not in (None, "budget") and not is_spurious_kink
+    has_usable_derivatives = np.isfinite(measurements.gradient_scale) and not has_other_obstacle
     if not (is_candidate and has_usable_derivatives and measurements.is_feasible):
         return None
 
@@ -199,7 +203,8 @@ def _follow_outward(ray: _Ray, noise: float) -> _Limit | None:
         further_fall = previous_change - change
         has_leveled_off = further_fall <= noise + _LIMIT_ACCURACY * abs(change)
         if has_leveled_off and factor > _OUTWARD_FACTORS[0]:
-            return _Limit(change=min(change, previous_change), error=noise + 2 * abs(further_fall), factor=factor)
+            error = noise + 2 * abs(further_fall)
+            return _Limit(min(change, previous_change), error, factor, is_exact=further_fall == 0)
         previous_change = change
     return None
 
@@ -214,8 +219,11 @@ def _falls_without_limit(ray: _Ray) -> bool:
 
 def _approaches_gradually(ray: _Ray, limit: _Limit) -> bool:
     """Return whether the values approach their limit as on an asymptote, and not at a definite point."""
+    whole_fall = ray.change_at(_MIN_FACTOR) - limit.change
     excesses = limit.error * np.array([1, 10, 100])
-    if ray.change_at(_MIN_FACTOR) - limit.change <= excesses[-1]:
+    if limit.is_exact and whole_fall <= 2 * excesses[-1]:  # A rare category gains so little in float32.
+        excesses *= _EXACT_ERROR_FRACTION
+    if whole_fall <= excesses[-1]:
         return False
     outer, middle, inner = (_locate_change(ray, limit.change + excess, limit.factor) for excess in excesses)
     return outer - middle > _MIN_INTERVAL * outer and 0 < middle - inner < _MAX_INTERVAL_RATIO * (outer - middle)
