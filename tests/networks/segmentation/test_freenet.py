@@ -11,7 +11,6 @@ import pytest
 from scipy.signal import correlate2d
 
 import fallline as fl
-from fallline.core.checkpoints._revisions import REVISIONS
 from fallline.networks import freenet, masked_loss, stratified_masks
 from fallline.networks.segmentation.scene_labels import choose_held_out_mask
 from fallline.networks.segmentation.scene_network import FreeNet, Layer, convolve
@@ -136,12 +135,3 @@ def test_a_network_of_the_users_learns_by_the_masks():
 def test_bad_input(given, message):
     with pytest.raises(fl.InputError, match=message):
         freenet(**{"image": IMAGE, "labels": LABELS, **GIVEN, **given})
-
-
-def test_final_steps_fit_all_labels_and_keep_the_verdict(monkeypatch):
-    final = freenet(IMAGE, LABELS, **GIVEN)
-    monkeypatch.setitem(REVISIONS, "FreeNet", 1)
-    tested = freenet(IMAGE, LABELS, **GIVEN)
-    labeled = (*np.nonzero(LABELS), LABELS[LABELS > 0] - 1)
-    assert final.accuracy == tested.accuracy
-    assert final.probabilities[labeled].mean() > tested.probabilities[labeled].mean()

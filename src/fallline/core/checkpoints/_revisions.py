@@ -16,7 +16,6 @@ REVISIONS_FIELD = "revisions"
 REVISIONS = {
     "default solver": 3,  # descends before it buys a Hessian, also under constraints
     "density ratio": 2,  # ends on the held-out rows
-    "FreeNet": 2,  # ends on all labels
     "graph of networks": 2,  # grows the networks by stepwise regression
     "learned denoiser": 2,  # starts from the Wiener filter, and ends on the held-out samples
     "Monge map": 2,  # starts from the affine map, and ends on the held-out points

@@ -54,12 +54,11 @@ from ...core.results.calls import Calls, counts_as_int32
 from ...core.results.result import Quality, Result
 from ...core.results.status import Ending, Status
 from ...core.running import loop
-from ...core.running._job import accepts_run_options, current_stop_reason
+from ...core.running._job import accepts_run_options
 from ...core.running.options import WatchOptions, check_options
 from ...core.running.stopping import StoppingRule
 from ...parts.adam import decaying_adam
 from ...parts.endings import ended
-from ...parts.released_runs import has_first_revision
 from .scene_labels import choose_held_out_mask, draw_epoch_masks, make_numpy_rng, masked_loss, read_labels_and_names
 from .scene_network import FreeNet
 
@@ -68,8 +67,6 @@ __all__ = ["FreeNetSetup", "FreeNetTraining", "LandCover", "Scene", "freenet"]
 _MAX_COMPONENTS = 30  # further principal components are mostly noise
 _MIN_RELATIVE_VARIANCE = 1e-6  # smaller components would only enlarge rounding errors
 _LEARNING_RATE = 5e-3
-# Further steps take in the held-out labels. They are few and short, so that the verdict still holds after them.
-_FINAL_FRACTION = 0.2
 _OUTLIER_FACTOR = 5.0  # values are cut at so many times the distance from the median that 1% of them exceed
 _SIGNIFICANCE = 0.05  # a map is useful if guessing reaches its accuracy with a smaller probability
 
@@ -79,7 +76,7 @@ class LandCover(Result):
     """A map of classes, a `Result` whose `x` are the labels; a success if it is `useful`.
 
     `labels`: the class of each pixel, from 1 on; `probabilities`, of shape (height, width, classes); `names` of the
-    classes; `accuracy`: that on the `tested` labels, before the final steps took them in (NaN if
+    classes; `accuracy`: that on the `tested` labels, which were left out of the training (NaN if
     there are none); `guessed`: the fraction that the most common class has of them; `status`: of the training.
     """
 
@@ -155,7 +152,6 @@ def freenet(
     - `size`: how many labels of each class a step sees; `steps`: how many there are.
     - `width`: the channels of the network at full size; the paper has 96.
     - `held_out`: the largest fraction of the labels of each class that is left out of the training to measure the map.
-      Final steps, a fifth as many as `steps`, then train on all labels.
     - `key`: a JAX PRNG key or an integer seed.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, as for `minimize`.
 
@@ -178,29 +174,12 @@ def freenet(
     """
     check_options(options, WatchOptions)
     task = FreeNetSetup.from_arguments(image, labels, names, size, steps, width, held_out, key)
-    is_earlier_run = has_first_revision("FreeNet", options.get("checkpoint"))
     start = jnp.zeros((*task.labels.shape, len(task.class_names)), jnp.float32)
     run = loop.run(task.scene, start, task.solver, steps=steps, **options)
-    land_cover = task.make_land_cover(run.x)
-    steps_taken = run.steps
-
-    final_steps = int(_FINAL_FRACTION * steps) if land_cover.tested and not is_earlier_run else 0
-    if final_steps and run.status.converged and not current_stop_reason():
-        scene = dataclasses.replace(task.scene, labels=task.labels.astype(np.int32))
-        rate = _FINAL_FRACTION * _LEARNING_RATE
-        solver = FreeNetTraining(
-            network=run.state.network,
-            optimizer=optimizer(_make_decaying_adam, learning_rate=rate, steps=final_steps),
-            masks=_draw_masks(task.labels, size, steps, make_numpy_rng(key)),  # Fewer masks would compile again.
-        )
-        run = loop.run(scene, run.x, solver, steps=final_steps, **options)
-        if run.status.ending is Ending.STEP_LIMIT:
-            final = task.make_land_cover(run.x)
-            land_cover = dataclasses.replace(land_cover, labels=final.labels, probabilities=final.probabilities)
 
     # The solver is "done" after its last mask, which is a step limit and no convergence.
     ending = Ending.STEP_LIMIT if run.status.converged else run.status.ending
-    return dataclasses.replace(land_cover, status=ended("freenet", ending, steps_taken))
+    return dataclasses.replace(task.make_land_cover(run.x), status=ended("freenet", ending, run.steps))
 
 
 # ---- the training --------------------------------------------------------------------------------------
@@ -340,11 +319,15 @@ class FreeNetSetup:
         training_labels = np.where(is_held_out, 0, all_labels).astype(np.int32)
         scene = Scene(cast(Array, components), cast(Array, training_labels))
 
-        masks = _draw_masks(training_labels, size, steps, rng)
+        # Each step trains on the pixels in one mask. An epoch is a list of masks that cover all training labels.
+        masks: list[np.ndarray] = []
+        while len(masks) < steps:
+            masks.extend(draw_epoch_masks(training_labels, int(size), rng))
+
         solver = FreeNetTraining(
             network=FreeNet(rng, channel_count, len(class_names), int(width)),
             optimizer=optimizer(_make_decaying_adam, learning_rate=_LEARNING_RATE, steps=int(steps)),
-            masks=masks,
+            masks=cast(Array, np.stack(masks[:steps])),
         )
         return FreeNetSetup(scene, solver, all_labels, class_names)
 
@@ -369,14 +352,6 @@ class FreeNetSetup:
         return LandCover(
             predicted, probabilities, self.class_names, accuracy, tested=len(test_labels), guessed=guessing_accuracy
         )
-
-
-def _draw_masks(labels: np.ndarray, size: int, steps: int, rng: np.random.Generator) -> Array:
-    """Draw the mask of each step's pixels, in epochs that each cover all labels."""
-    masks: list[np.ndarray] = []
-    while len(masks) < steps:
-        masks.extend(draw_epoch_masks(labels, int(size), rng))
-    return cast(Array, np.stack(masks[:steps]))
 
 
 def _read_pixels(image: npt.ArrayLike) -> Float[np.ndarray, "height width bands"]:
