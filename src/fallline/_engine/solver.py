@@ -33,36 +33,27 @@ from .constrained.augmented_lagrangian import descend_under_constraints
 from .constrained.barrier_host import barrier_on_host
 from .constrained.interior_point_host import interior_point_on_host, is_interior_point_restart
 from .costly_hessian import can_finish_by_newton, descend_by_quasi_newton, finish_by_newton
-from .growing_samples import MIN_BLOCKS
 from .journal import Journal, is_host_journal
 from .kinks.method import solve_with_kinks
 from .loop import HostMethod, Run, RunOptions, StepCallback, run_on_host, view_of_point
 from .nonsmooth_search import nonsmooth_search
-from .perturbations import find_dead_moves, perturb, random_direction
-from .plan import Algorithm, ProblemTraits, choose_plan
+from .perturbations import random_direction
+from .plan import Algorithm, choose_plan
 from .problem.active_set import ActiveSetModel, variable_sizes_of
-from .problem.compiled import Compiled
 from .problem.differences import Numerical
 from .problem.functions import MAX_DENSE_VARIABLES
 from .problem.problem import HostProblem
+from .restarts import MIN_RELATIVE_DECREASE, SHORT_RUN_STEPS, Restarts
 from .trust_region.host import trust_region_on_host
 
 __all__ = ["DEFAULT_STEPS", "GIVEN_SOLVER_STEPS", "MIN_RELATIVE_DECREASE", "SHORT_RUN_STEPS", "DefaultSolver", "Solved"]
 
 GIVEN_SOLVER_STEPS = 1000  # the step limit of any other solver
-SHORT_RUN_STEPS = 300  # of each run that only looks for a lower point
-MIN_RELATIVE_DECREASE = 1e-6  # relative difference by which a value counts as lower: the tolerance of a certificate
 _SAME_VALUE_FRACTION = 0.01  # of a certificate's tolerance: 1e-8, or ten units of rounding in float32
 _MAX_ESCAPES = 10  # each one lowers the value; more mean a function without a minimum, or noise
 _ESCAPES_BEFORE_SEARCH = 2  # a run that stops again and again above a lower point is jammed on kinks
 _ESCAPE_NOISE = 1e-3  # random part of the step out of a saddle, which opens its other descent directions too
-_RESTART_DISTANCES = (0.1, 0.3, 1.0)  # distances of restarts from a flat end, relative to each variable's size
-_MIN_PERTURBED_STEPS = 30  # A flat saddle is left within so many, and a symmetry wastes no more.
-_PERTURBED_STEP_FRACTION = 0.25  # of a longer run's steps
-_PERTURBED_SAMPLE_STAGES = 2  # With many rows, each such step is a whole descent on a sample.
-_MIN_PERTURBED_GAIN = 10  # times a certificate's tolerance; a network gains less from any further steps
 _NEWTON_ALGORITHMS = {"trust-region", "filter-line-search"}  # those that can follow a descent, and form Hessians
-_NEGLIGIBLE_WORK = 2e8  # array entries, which take about a second in a Hessian
 _MAX_PRODUCT_ERROR = 1e-2  # relative to the largest curvature; larger errors of differences can hide a saddle
 _SEARCH_STEPS_PER_VARIABLE = 200  # of BFGS across kinks, whose linear rate falls with the number of variables
 _FIRST_METHOD_STEPS = 500  # after which the plan's second algorithm takes over; the first needs a few dozen or fails
@@ -71,7 +62,6 @@ _ESCAPE_NOISE_FRACTIONS = 10.0 ** -np.arange(0, 12, 2)  # tried in turn, down to
 _FINAL_TERMINATIONS = (Ending.CONVERGED, Ending.INTERRUPTED, Ending.BUDGET)  # after which no other algorithm is tried
 _SEARCH_EXTRA_VARIABLES = 5  # are added to the number of variables, so that tiny problems get enough steps too
 _SEARCH_MIN_DECREASE = 1e-3  # of a certificate's tolerance: the relative decrease that makes such a search useful
-_NEGLIGIBLE_INFEASIBILITY = 1e-9  # a restart may always end with this violation of the constraints
 _HIGHS_INFEASIBLE = 2  # a status of `scipy.optimize.milp`
 
 _METHODS: dict[Algorithm, tuple[str, HostMethod]] = {
@@ -169,8 +159,7 @@ class DefaultSolver:
                 return solved
 
             retry = self.run_algorithm(run.start, remaining_steps, previous_run=solved.run, algorithm=algorithms[1])
-            solved_again = self._certify_and_escape(retry)
-            return solved_again if solved_again.termination in _FINAL_TERMINATIONS else solved
+            return _choose_attempt(solved, self._certify_and_escape(retry), self.problem)
 
         if solved.termination is Ending.STEP_LIMIT:
             # No second algorithm can run, so the steps that were reserved for it go back to the first.
@@ -330,7 +319,7 @@ class DefaultSolver:
                 escape_point = self._choose_escape_point(run, certificate)
                 lower_run = self.run_algorithm(escape_point, remaining_steps, previous_run=run)
             if lower_run is None and has_converged:
-                lower_run = self._restart_nearby(run, examined)
+                lower_run = Restarts(self.problem, self.steps, self.run_algorithm).find_lower_run(run, examined)
             if lower_run is None:
                 break
             run = lower_run
@@ -410,86 +399,26 @@ class DefaultSolver:
                     return candidate
         return problem.clip_to_bounds(lower_point)
 
-    def _restart_nearby(self, run: Run, examined: ExaminedPoint) -> Run | None:
-        """Restart at or near the end of a run, and return the first run that ends lower; None if there is none.
 
-        At a flat point the Hessian is singular, so a curved path may still lead down. A variable is *dead* if it has
-        moved so far that it has lost all effect, like a saturated unit. No small perturbation revives it, so its move
-        is taken back. A large or costly problem gets at most one short descent.
-        """
-        problem = self.problem
-        certificate = examined.certificate
-        flatness = examined.flatness
-        has_costly_hessian = problem.objective.function.hessian_cost is not None
-        traits = ProblemTraits(problem, run.x)
+def _choose_attempt(first: Solved, second: Solved, problem: HostProblem) -> Solved:
+    """Choose between a failed attempt and that of a second algorithm, which has begun again at the initial point.
 
-        dead_moves = find_dead_moves(problem, run.start, run.x, run.value, flatness.curvatures)
-        is_dead = dead_moves != 0
+    If the second was stopped, return its status with the lower feasible point, or else the less infeasible one.
+    """
+    if second.termination not in _FINAL_TERMINATIONS:
+        return first
+    if second.termination is Ending.CONVERGED or first.termination is Ending.DIVERGED:
+        return second
+    tolerance = default_tolerance(problem.machine_epsilon)
 
-        is_flat = certificate.verdict is Verdict.SECOND_ORDER_STATIONARY
-        may_be_deep_saddle = has_costly_hessian and certificate.obstacle == "plateau"  # as in a deep network of zeros
-        if may_be_deep_saddle or (is_flat and (has_costly_hessian or not traits.is_small)):
-            if problem.is_quadratic_program:  # It has no higher derivatives that could lead down.
-                return None
-            start = np.where(is_dead, run.x - dead_moves, perturb(run.x, flatness.flat_direction))
-            return self._try_short_descent(run, start, certificate.tolerance)
+    def rank(run: Run) -> tuple[float, float]:
+        infeasibility = 0.0 if problem.constraints is None else problem.infeasibility(run.x)
+        return max(infeasibility, tolerance), run.value
 
-        if not has_costly_hessian:
-            return self._restart_with_cheap_hessian(run, certificate, traits)
-        if certificate.obstacle == "asymptote" and is_dead.any():
-            return self._try_short_descent(run, run.x - dead_moves, certificate.tolerance)
-        return None
-
-    def _restart_with_cheap_hessian(self, run: Run, certificate: Certificate, traits: ProblemTraits) -> Run | None:
-        """Restart a run that has found no minimum, and return the first run that ends lower; None if there is none.
-
-        A small problem that has ended at a flat point or on an asymptote restarts at several distances along a random
-        direction. An unconstrained problem whose end is not stationary restarts at that end.
-        """
-        is_flat = certificate.verdict is Verdict.SECOND_ORDER_STATIONARY
-        is_on_asymptote = certificate.obstacle == "asymptote" and certificate.verdict is Verdict.INCONCLUSIVE
-        if (is_flat or is_on_asymptote) and traits.is_small and not traits.is_convex_quadratic_program:
-            # A unit vector has entries of about 1/√n, so this direction moves each variable by about its size.
-            direction = np.sqrt(traits.n) * variable_sizes_of(run.x) * random_direction(traits.n)
-            starts = [run.x + distance * direction for distance in _RESTART_DISTANCES]
-        elif certificate.verdict is Verdict.NOT_STATIONARY and not traits.is_constrained:
-            starts = [run.x]  # Even this can help, because it resets the trust radius and the scaling.
-        else:
-            return None
-        steps_per_start = self._affordable_restart_steps(run) // len(starts)
-        return self._try_restarts(run, starts, steps_per_start, MIN_RELATIVE_DECREASE)
-
-    def _try_short_descent(self, run: Run, start: np.ndarray, tolerance: float) -> Run | None:
-        """Descend from `start` for a fraction of the run's steps, and continue if that ends clearly below the run."""
-        steps = max(_MIN_PERTURBED_STEPS, int(_PERTURBED_STEP_FRACTION * run.steps))
-        if self.problem.objective.function.num_blocks >= MIN_BLOCKS:
-            steps = _PERTURBED_SAMPLE_STAGES
-        return self._try_restarts(run, [start], steps, _MIN_PERTURBED_GAIN * tolerance)
-
-    def _try_restarts(self, run: Run, starts: list[np.ndarray], steps: int, min_relative_gain: float) -> Run | None:
-        """Make short, tentative runs from `starts`. Continue the first that is lower and no less feasible."""
-        max_infeasibility = max(_NEGLIGIBLE_INFEASIBILITY, float(run.measures.get("infeasibility", 0)))
-
-        # The limit applies to all runs together, and the `steps` of a run include those of its previous runs.
-        trial_steps = min(self.steps - run.steps, steps, SHORT_RUN_STEPS)
-        for start in starts:
-            restart = self.run_algorithm(start, trial_steps, previous_run=run, is_tentative=True)
-            is_lower = restart.value < run.value - min_relative_gain * abs(run.value)
-            is_feasible = restart.measures.get("infeasibility", 0) <= max_infeasibility
-            if not (is_lower and is_feasible):
-                continue
-            if restart.status.ending is Ending.STEP_LIMIT and restart.steps < self.steps:
-                return self.run_algorithm(restart.x, self.steps - restart.steps, previous_run=restart)
-            return restart
-        return None
-
-    def _affordable_restart_steps(self, run: Run) -> int:
-        """Return the number of steps for all restarts together: as many as the run took, or more if they are cheap."""
-        function = self.problem.objective.function
-        if not isinstance(function, Compiled):
-            return self.steps * len(_RESTART_DISTANCES)
-        work_per_step = max(function.n * function.work.tangent, 1)
-        return max(run.steps, int(_NEGLIGIBLE_WORK / work_per_step))
+    if rank(first.run) < rank(second.run):
+        status = dataclasses.replace(second.run.status, cause="the point is the end of the first algorithm")
+        return Solved(first.run._replace(status=status, history=second.run.history))
+    return second
 
 
 def _may_gain_from_newton(certificate: Certificate) -> bool:
