@@ -481,12 +481,12 @@ def trap(n, seed=0):
 @pytest.mark.optimized
 def test_the_trap_is_never_called_a_minimum():
     """One eigenvalue −0.02 under n − 1 in [1, 100]: a few dozen steps see nothing of it, and must say so."""
-    fn, args = quadratic(trap(100_000))
+    fn, args = quadratic(trap(10_000))
     delta = 0.01
     false = 0
     for seed in range(100):
-        c = fl.certify(fn, np.zeros(100_000), args=args, key=seed, failure_probability=delta, max_hvp=58)
-        assert c.lanczos_steps < 58
+        c = fl.certify(fn, np.zeros(10_000), args=args, key=seed, failure_probability=delta, max_hvp=58)
+        assert c.method == "lanczos" and c.lanczos_steps < 58
         false += c.is_minimum or c.verdict is Verdict.SECOND_ORDER_STATIONARY
         assert c.lower <= -0.02
     assert false <= 100 * delta
@@ -580,12 +580,13 @@ def test_million_parameter_network_holds_few_vectors():
 
         n = sum(w.size for w in params)
         assert n > 1_000_000 - 10_000
-        fl.certify(loss, params, args=(data,), key=0, max_hvp=60)  # Compilation is not measured.
+        fl.certify(loss, params, args=(data,), key=0, max_hvp=4)  # Compilation is not measured.
         tracemalloc.start()
-        fl.certify(loss, params, args=(data,), key=0, max_hvp=60)
+        c = fl.certify(loss, params, args=(data,), key=0, max_hvp=60)
         _, peak = tracemalloc.get_traced_memory()
         tracemalloc.stop()
-        assert peak / (8 * n) <= 30
+        assert peak / (8 * n) <= 18 < c.lanczos_steps
+        assert c.verdict is Verdict.NOT_STATIONARY  # Random weights have negative curvature, but are no saddle.
 
 
 # --- bad input ------------------------------------------------------------------------------------------

@@ -97,6 +97,31 @@ def test_a_reference_category_of_one_class_has_two_weights_that_run_away():
 
 
 @pytest.mark.slow
+def test_logits_that_sum_to_zero_run_away_from_an_empty_cell(dtype):
+    counts = np.array([[5, 3, 2], [4, 0, 6]], dtype)
+
+    def loss(logits):
+        return -jnp.mean(counts * jax.nn.log_softmax(logits))
+
+    found = fl.minimize(loss, np.zeros((2, 3), dtype), constraints=lambda logits: logits.sum(1))
+    assert not found.success and "with x[1,1]" in found.certificate.reason
+
+
+def test_a_stop_in_the_second_algorithm_keeps_the_lower_point_of_the_first():
+    def loss(w):
+        return 1 + jnp.exp(-w[0])
+
+    values = []
+
+    def has_begun_again(progress):
+        values.append(float(progress.value))
+        return values[-1] > min(values) + 0.1
+
+    stopped = fl.minimize(loss, np.zeros(2), constraints=lambda w: w.sum(), callback=has_begun_again)
+    assert stopped.status.ending is fl.Ending.INTERRUPTED and stopped.value == pytest.approx(1)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("precision", ["float32", "float64"])
 def test_a_separating_dummy_has_no_success_in_pytorch(precision):
     torch = pytest.importorskip("torch")
@@ -160,9 +185,9 @@ def test_a_variable_too_fine_for_differences_gets_exact_products(only_products, 
     monkeypatch.setattr(plan, "_MAX_CHEAP_HESSIAN_COST", 1)
 
     def loss(w):
-        return robust_loss(w[1:]) + 1e-12 * (jnp.exp(1e6 * w[0]) - 1e6 * w[0])
+        return robust_loss(w[1:], ROWS[:200, :60], TARGETS[:200]) + 1e-12 * (jnp.exp(1e6 * w[0]) - 1e6 * w[0])
 
-    certificate = fl.minimize(loss, np.zeros(121)).certificate
+    certificate = fl.minimize(loss, np.zeros(61)).certificate
     assert certificate.method == "lanczos" and certificate.product_error == 0
 
 

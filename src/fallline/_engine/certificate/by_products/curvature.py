@@ -37,7 +37,7 @@ def judge_negative_curvature(
     **Arguments:**
     - `curvature`: vᵀHv in the examination's variables, which may be rescaled.
     - `deflated_rows`: directions to ignore, such as symmetries. If they are given, Newton's step tests the gradient in
-      all other directions. If they are None, the gradient is tested only along `v`.
+      all other directions. If they are None, only a gradient step does.
     """
     user_curvature = curvature / float(np.sum((v * examination.face.units) ** 2))
 
@@ -53,8 +53,14 @@ def judge_negative_curvature(
         valley_depth = descent.decrease if has_line_minimum else 0.0
         sloped = _check_whole_gradient(examination, newton_step, valley_depth, is_due_to_slope=is_due_to_slope)
     else:
-        sloped = FALLS_BY_GRADIENT if is_due_to_slope else None
+        sloped = FALLS_BY_GRADIENT if is_due_to_slope or _does_gradient_step_gain(examination, descent) else None
     return Finding(Shape.CURVES_DOWN, describe_saddle(user_curvature)) if sloped is None else sloped
+
+
+def _does_gradient_step_gain(examination: Examination, descent: DescentStep) -> bool:
+    """Return whether the least gain of a gradient step, ‖g‖² / 2‖H‖, counts beside the value and beside a `descent`."""
+    min_gain = max(examination.settings.tolerance * abs(examination.value), _MIN_DEPTH_FRACTION * descent.decrease)
+    return examination.gradient_norm > np.sqrt(2 * examination.hessian_norm * min_gain) + examination.gradient_noise
 
 
 def _check_whole_gradient(

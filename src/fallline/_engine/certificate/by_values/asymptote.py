@@ -15,6 +15,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ....core.errors import join_first_names
+from ...problem.feasible_moves import FeasibleMoves
 from ...problem.problem import HostProblem
 from ...rounding import SUM_ERROR_IN_EPSILONS
 from ..budget import RunSummary
@@ -58,9 +59,9 @@ class _Limit(NamedTuple):
 class _Ray:
     """The points x + (factor − 1) · direction. The variable that moves most is multiplied by the factor."""
 
-    def __init__(self, problem: HostProblem, x: np.ndarray, value: float, direction: np.ndarray):
-        self.problem = problem
-        self.x = x
+    def __init__(self, moves: FeasibleMoves, value: float, direction: np.ndarray):
+        self.moves = moves
+        self.problem = moves.problem
         self.value = value
         self.direction = direction
         self.change_at = functools.cache(self._measure_change)
@@ -68,12 +69,10 @@ class _Ray:
     def _measure_change(self, factor: float) -> float:
         """Return the change of the value, or NaN where a constraint is violated more than at `x`."""
         point = self.point_at(factor)
-        constraints = self.problem.constraints
-        is_feasible = constraints is None or np.all(abs(constraints.excess(point)) <= abs(constraints.excess(self.x)))
-        return self.problem.objective.value(point) - self.value if is_feasible else np.nan
+        return self.problem.objective.value(point) - self.value if self.moves.may_reach(point) else np.nan
 
     def point_at(self, factor: float) -> np.ndarray:
-        return self.problem.clip_to_bounds(self.x - self.direction + factor * self.direction)
+        return self.problem.clip_to_bounds(self.moves.x - self.direction + factor * self.direction)
 
 
 def find_asymptote(
@@ -91,8 +90,9 @@ def find_asymptote(
     value = problem.objective.uncounted_value(x)
     noise = SUM_ERROR_IN_EPSILONS * problem.machine_epsilon * abs(value) + problem.objective.noise(x)
     noise += float(np.finfo(problem.dtype).tiny) ** 0.5  # A smaller value may have underflowed on the way.
-    for direction in _list_unbounded_directions(problem, x, measurements, run):
-        ray = _Ray(problem, x, value, direction)
+    moves = FeasibleMoves(problem, x)
+    for direction in _list_unbounded_directions(moves, _list_candidates(problem, x, measurements, run)):
+        ray = _Ray(moves, value, direction)
         lower_point = _search_inward(ray) if is_flat else None
         if lower_point is not None:
             reason = "the objective levels off as variables grow without bound, and is lower where they are smaller"
@@ -114,12 +114,11 @@ def find_asymptote(
     return None
 
 
-def _list_unbounded_directions(
-    problem: HostProblem, x: np.ndarray, measurements: Measurements, run: RunSummary | None
-) -> Iterator[np.ndarray]:
-    """Yield the distinct candidates for an asymptote, without the variables that a bound would stop."""
+def _list_unbounded_directions(moves: FeasibleMoves, candidates: Iterator[np.ndarray]) -> Iterator[np.ndarray]:
+    """Yield the distinct candidates, tangent to the equations and without the variables that a bound would stop."""
+    problem = moves.problem
     seen: set[int] = set()
-    for candidate in _list_candidates(problem, x, measurements, run):
+    for candidate in candidates if problem.is_quadratic_program else map(moves.make_tangent, candidates):
         direction = np.where(np.isinf(np.where(candidate > 0, problem.upper, problem.lower)), candidate, 0)
         if direction.any() and (fingerprint := hash(direction.tobytes())) not in seen:
             seen.add(fingerprint)
@@ -248,7 +247,7 @@ def _name_runaways(ray: _Ray, noise: float) -> str:
     moving = moving[np.argsort(-np.abs(ray.direction[moving]))].tolist()
 
     def has_effect(index: int) -> bool:
-        single_ray = _Ray(ray.problem, ray.x, ray.value, np.where(np.arange(len(ray.x)) == index, ray.direction, 0))
+        single_ray = _Ray(ray.moves, ray.value, np.where(np.arange(ray.direction.size) == index, ray.direction, 0))
         return not abs(single_ray.change_at(0.0)) <= max(noise, _LIMIT_ACCURACY * abs(ray.change_at(_MIN_FACTOR)))
 
     if len(moving) <= _MAX_NAMES_TESTED:
