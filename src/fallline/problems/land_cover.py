@@ -8,6 +8,7 @@ for scores s of the classes. They come from one network for all pixels, which `n
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Unpack
 
 import jax.numpy as jnp
 import numpy as np
@@ -17,9 +18,12 @@ from .._deprecated import serve_old_names
 from ..core.errors import check_count
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
+from ..core.running._job import accepts_run_options
+from ..core.running.options import WatchOptions
+from ..core.running.stopping import StoppingRule
 from ..data.files import LabeledImage, read_labeled_image
 from ..data.reading import ReadSummary
-from ..networks.segmentation.freenet import FreeNetSetup
+from ..networks.segmentation.freenet import FreeNetSetup, LandCover
 from .instance import ClassMap, Images, Instance, OutputFile, OutputTable, override_termination
 
 __all__ = ["generate_scene", "land_cover", "subsample_labels"]
@@ -34,7 +38,7 @@ def land_cover(data: str | None = None, labels: str | None = None, updates: int 
     - `data`: a `.mat` or `.npz` file with an image (height, width, bands) and labels (height, width): the classes 1, 2,
       …, and 0 where it is not known; perhaps with their `class_names`. By default a small synthetic scene.
     - `labels`: the path of a separate file with the labels, if `data` does not contain them.
-    - `updates`: the number of training steps.
+    - `updates`: the number of training steps. A fifth as many follow on all labels, once the map is tested.
     - `seed`: draws the initial weights, and the labels that are left out to test the map.
 
     The scores are computed in float32.
@@ -58,9 +62,23 @@ def land_cover(data: str | None = None, labels: str | None = None, updates: int 
         key=seed,
     )
 
+    # The driver's scores have seen all labels, so their held-out accuracy cannot be computed from them.
+    answers: list[tuple[Array, LandCover]] = []
+
+    @accepts_run_options
+    def driver(
+        *, steps: int = updates, stop: StoppingRule | str = "auto", key: int = 0, **options: Unpack[WatchOptions]
+    ) -> Solution:
+        solution, cover = task._train(steps=steps, stop=stop, key=key, **options)
+        answers.append((solution.x, cover))
+        return solution
+
+    def find_tested_cover(x: Array) -> LandCover:
+        return next((cover for scores, cover in answers if np.array_equal(scores, x)), task.make_land_cover(x))
+
     def measure(x: Array) -> dict[str, float]:
         """Return the accuracy on the labels that were left out, and each class's fraction of the map."""
-        cover = task.make_land_cover(x)
+        cover = find_tested_cover(x)
         measures = {}
         num_test_labels = cover.tested
         if num_test_labels > 0:
@@ -81,7 +99,7 @@ def land_cover(data: str | None = None, labels: str | None = None, updates: int 
 
     def judge(solution: Solution) -> Solution:
         """Call a converged run a poor fit if its map is no better than guessing."""
-        cover = task.make_land_cover(solution.x)
+        cover = find_tested_cover(solution.x)
         if not solution.status.converged:
             return solution
         beats_guessing = cover.useful
@@ -116,6 +134,7 @@ def land_cover(data: str | None = None, labels: str | None = None, updates: int 
         judge=judge,
         readings=() if data is None else (ReadSummary(source, "arrays", content),),
         outputs=outputs,
+        driver=driver,
     )
 
 

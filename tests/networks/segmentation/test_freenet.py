@@ -135,3 +135,13 @@ def test_a_network_of_the_users_learns_by_the_masks():
 def test_bad_input(given, message):
     with pytest.raises(fl.InputError, match=message):
         freenet(**{"image": IMAGE, "labels": LABELS, **GIVEN, **given})
+
+
+def test_a_run_stored_without_final_steps_gets_them_and_keeps_its_accuracy(monkeypatch, tmp_path):
+    with monkeypatch.context() as patch:
+        patch.setattr(f"{freenet.__module__}._FINAL_SCALE", 0)
+        tested = freenet(IMAGE, LABELS, checkpoint=tmp_path, **GIVEN)
+    final = freenet(IMAGE, LABELS, checkpoint=tmp_path, **GIVEN)
+    labeled = (*np.nonzero(LABELS), LABELS[LABELS > 0] - 1)
+    assert final.accuracy == tested.accuracy
+    assert final.probabilities[labeled].mean() > tested.probabilities[labeled].mean()

@@ -52,11 +52,13 @@ from ...core.errors import InputError, check_count, check_fraction
 from ...core.objectives.problem import Problem
 from ...core.results.calls import Calls, counts_as_int32
 from ...core.results.result import Quality, Result
+from ...core.results.solution import Solution
 from ...core.results.status import Ending, Status
 from ...core.running import loop
-from ...core.running._job import accepts_run_options
+from ...core.running._job import accepts_run_options, mark_if_stopped
 from ...core.running.options import WatchOptions, check_options
 from ...core.running.stopping import StoppingRule
+from ...parts._final_steps import take_final_steps
 from ...parts.adam import decaying_adam
 from ...parts.endings import ended
 from .scene_labels import choose_held_out_mask, draw_epoch_masks, make_numpy_rng, masked_loss, read_labels_and_names
@@ -67,6 +69,7 @@ __all__ = ["FreeNetSetup", "FreeNetTraining", "LandCover", "Scene", "freenet"]
 _MAX_COMPONENTS = 30  # further principal components are mostly noise
 _MIN_RELATIVE_VARIANCE = 1e-6  # smaller components would only enlarge rounding errors
 _LEARNING_RATE = 5e-3
+_FINAL_SCALE = 0.2  # the number and the learning rate of the final steps, relative to the others
 _OUTLIER_FACTOR = 5.0  # values are cut at so many times the distance from the median that 1% of them exceed
 _SIGNIFICANCE = 0.05  # a map is useful if guessing reaches its accuracy with a smaller probability
 
@@ -76,7 +79,7 @@ class LandCover(Result):
     """A map of classes, a `Result` whose `x` are the labels; a success if it is `useful`.
 
     `labels`: the class of each pixel, from 1 on; `probabilities`, of shape (height, width, classes); `names` of the
-    classes; `accuracy`: that on the `tested` labels, which were left out of the training (NaN if
+    classes; `accuracy`: that on the `tested` labels, before the final steps took them in (NaN if
     there are none); `guessed`: the fraction that the most common class has of them; `status`: of the training.
     """
 
@@ -152,6 +155,7 @@ def freenet(
     - `size`: how many labels of each class a step sees; `steps`: how many there are.
     - `width`: the channels of the network at full size; the paper has 96.
     - `held_out`: the largest fraction of the labels of each class that is left out of the training to measure the map.
+      Final steps, a fifth as many as `steps`, then train on all labels, and are undone if they lower that accuracy.
     - `key`: a JAX PRNG key or an integer seed.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, as for `minimize`.
 
@@ -174,12 +178,8 @@ def freenet(
     """
     check_options(options, WatchOptions)
     task = FreeNetSetup.from_arguments(image, labels, names, size, steps, width, held_out, key)
-    start = jnp.zeros((*task.labels.shape, len(task.class_names)), jnp.float32)
-    run = loop.run(task.scene, start, task.solver, steps=steps, **options)
-
-    # The solver is "done" after its last mask, which is a step limit and no convergence.
-    ending = Ending.STEP_LIMIT if run.status.converged else run.status.ending
-    return dataclasses.replace(task.make_land_cover(run.x), status=ended("freenet", ending, run.steps))
+    _, land_cover = task._train(steps=steps, **options)
+    return land_cover
 
 
 # ---- the training --------------------------------------------------------------------------------------
@@ -276,6 +276,7 @@ class FreeNetSetup:
     solver: FreeNetTraining
     labels: Int[np.ndarray, "height width"]
     class_names: tuple[str, ...]
+    _final_masks: Sequence[np.ndarray] = dataclasses.field(default=(), repr=False, kw_only=True)
 
     @staticmethod
     def from_arguments(
@@ -319,17 +320,42 @@ class FreeNetSetup:
         training_labels = np.where(is_held_out, 0, all_labels).astype(np.int32)
         scene = Scene(cast(Array, components), cast(Array, training_labels))
 
-        # Each step trains on the pixels in one mask. An epoch is a list of masks that cover all training labels.
-        masks: list[np.ndarray] = []
-        while len(masks) < steps:
-            masks.extend(draw_epoch_masks(training_labels, int(size), rng))
-
+        masks = _draw_masks(training_labels, int(size), steps, rng)
         solver = FreeNetTraining(
             network=FreeNet(rng, channel_count, len(class_names), int(width)),
             optimizer=optimizer(_make_decaying_adam, learning_rate=_LEARNING_RATE, steps=int(steps)),
-            masks=cast(Array, np.stack(masks[:steps])),
+            masks=cast(Array, np.stack(masks)),
         )
-        return FreeNetSetup(scene, solver, all_labels, class_names)
+        final_steps = int(_FINAL_SCALE * steps) if is_held_out.any() else 0
+        final_masks = _draw_masks(all_labels, int(size), final_steps, rng)
+        return FreeNetSetup(scene, solver, all_labels, class_names, _final_masks=final_masks)
+
+    def _train(
+        self, *, steps: int, stop: StoppingRule | str = "auto", key: int | None = None, **options: Unpack[WatchOptions]
+    ) -> tuple[Solution, LandCover]:
+        """Train, test the map, and take the final steps. These change only the map, and the `x` of the solution."""
+        start = jnp.zeros((*self.labels.shape, len(self.class_names)), jnp.float32)
+        run = loop.run(self.scene, start, self.solver, steps=steps, stop=stop, key=key, **options)
+
+        def train_further(count: int) -> Array:
+            scene = dataclasses.replace(self.scene, labels=self.labels)
+            adam = optimizer(_make_decaying_adam, learning_rate=_FINAL_SCALE * _LEARNING_RATE, steps=count)
+            masks = np.resize(self._final_masks, self.solver.masks.shape)  # Fewer masks would compile again.
+            solver = FreeNetTraining(run.state.network, adam, cast(Array, masks))
+            return loop.run(scene, run.x, solver, steps=count, key=key, **options).x
+
+        # The solver is "done" after its last mask, which is a step limit and no convergence.
+        ending = Ending.STEP_LIMIT if run.status.converged else run.status.ending
+        final_steps = len(self._final_masks) if run.status.converged else 0
+        scores, ending = take_final_steps(
+            run.x, ending, final_steps, train_further, lambda scores: 1 - self.make_land_cover(scores).accuracy
+        )
+        land_cover = dataclasses.replace(
+            self.make_land_cover(scores),
+            accuracy=self.make_land_cover(run.x).accuracy,
+            status=ended("freenet", ending, run.steps),
+        )
+        return mark_if_stopped(dataclasses.replace(run, x=scores)), land_cover
 
     def make_land_cover(self, scores: npt.ArrayLike) -> LandCover:
         """Turn `scores` of shape (height, width, classes) into a map of classes, tested on the held-out labels.
@@ -352,6 +378,14 @@ class FreeNetSetup:
         return LandCover(
             predicted, probabilities, self.class_names, accuracy, tested=len(test_labels), guessed=guessing_accuracy
         )
+
+
+def _draw_masks(labels: np.ndarray, size: int, steps: int, rng: np.random.Generator) -> list[np.ndarray]:
+    """Draw the mask of each step's pixels, in epochs that each cover all labels."""
+    masks: list[np.ndarray] = []
+    while len(masks) < steps:
+        masks.extend(draw_epoch_masks(labels, size, rng))
+    return masks[:steps]
 
 
 def _read_pixels(image: npt.ArrayLike) -> Float[np.ndarray, "height width bands"]:
