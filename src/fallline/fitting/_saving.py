@@ -77,6 +77,7 @@ def load(path: str | Path, *, model: Any = None) -> Any:
     - `path`: of the file.
     - `model`: what the file could not hold: your function, a model of your class, or a tuple such as `(model, guide)`.
       Without a function, the methods that need it ask for it. Without a model, its arrays come as a dictionary.
+      Models of one class come in the order of the result's fields, such as `(decoder, encoder)`.
 
     **Returns:** the result. A `Solution` has NumPy arrays.
 

@@ -48,7 +48,9 @@ class _Decoder:
     def __init__(self, arrays: list[np.ndarray], functions: Sequence[object], models: Sequence[object], allowance: int):
         self._arrays = arrays
         self._functions = functions
-        self._models = {type(model).__name__: model for model in models}
+        self._models: dict[str, list[object]] = {}
+        for model in models:
+            self._models.setdefault(type(model).__name__, []).append(model)
         self._allowance = allowance
 
     def decode(self, value: PyTree, uses_jax: bool = False) -> PyTree:
@@ -71,9 +73,15 @@ class _Decoder:
         if kind == "function":
             return self._functions[content]
         if kind == "model":
-            name, arrays = content  # JAX would sort a plain dictionary, but the leaves must keep their order
-            return file_types.fill_model(self._models[name], arrays) if name in self._models else OrderedDict(arrays)
+            return self._build_model(*content)
         return READERS_OF_TEXT[kind](content) if kind in READERS_OF_TEXT else self._build_value(kind, content)
+
+    def _build_model(self, class_name: str, arrays: dict[str, PyTree]) -> PyTree:
+        """Fill the user's next model of this class. The last one serves for all that follow."""
+        models = self._models.get(class_name)
+        if not models:
+            return OrderedDict(arrays)  # JAX would sort a plain dictionary, but the leaves must keep their order.
+        return file_types.fill_model(models.pop(0) if len(models) > 1 else models[0], arrays)
 
     def _try_charge(self, size: int) -> bool:
         """Take so many bytes from the allowance, if it has them."""
