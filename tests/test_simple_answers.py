@@ -8,7 +8,6 @@ import pytest
 from sklearn.datasets import load_digits
 
 import fallline as fl
-from fallline.core.checkpoints._revisions import REVISIONS
 
 pytestmark = [pytest.mark.usefixtures("x32"), pytest.mark.filterwarnings("ignore:64-bit numbers")]
 
@@ -175,15 +174,17 @@ def test_an_untrained_generator_is_no_success(rng):
 
 
 @pytest.mark.slow
-def test_final_steps_fit_the_held_out_signals_and_keep_the_verdict(rng, monkeypatch):
+def test_a_run_stored_without_final_steps_gets_them_and_keeps_its_verdict(rng, monkeypatch, tmp_path):
     signals = rng.normal(size=(20, 4))
 
     def train():
-        restorer = fl.recovery.neumann_networks(np.eye(4)[:3], signals[:, :3], signals, blocks=1, steps=100)
+        options = {"blocks": 1, "steps": 100, "checkpoint": tmp_path}
+        restorer = fl.recovery.neumann_networks(np.eye(4)[:3], signals[:, :3], signals, **options)
         held_out = signals[restorer.held_out]
         return restorer.error, np.linalg.norm(np.asarray(restorer(held_out[:, :3])) - held_out)
 
+    with monkeypatch.context() as patch:
+        patch.setattr(f"{fl.recovery.neumann_networks.__module__}.FINAL_FRACTION", 0)
+        reported_before, actual_before = train()
     reported, actual = train()
-    monkeypatch.setitem(REVISIONS, "Neumann network", 1)
-    reported_before, actual_before = train()
     assert reported == reported_before and actual < actual_before

@@ -6,6 +6,7 @@ The three are the same network with one hidden layer, so each call must give the
 import importlib
 import inspect
 import re
+import tempfile
 
 import equinox as eqx
 import jax
@@ -98,8 +99,21 @@ def train(lib, problem, solver=SGD):
     return lib.read(fl.minimize(problem, lib.network(), solver, steps=3, key=0).x)
 
 
+def check_loading(lib, result, model, use):
+    """A saved result asks for its model, and works with it."""
+    if lib.name != "pytorch":
+        return
+    with tempfile.TemporaryDirectory() as folder:
+        file = f"{folder}/result"
+        fl.save(file, result)
+        with pytest.raises(fl.InputError, match="loaded without its .*model="):
+            use(fl.load(file))
+        use(fl.load(file, model=model))
+
+
 def restore(lib):
     result = fl.recovery.neumann_networks(np.eye(2)[:1], X[:, :1], X, lib.network(2, 2), blocks=1, steps=3)
+    check_loading(lib, result, lib.network(2, 2), lambda loaded: loaded(X[:3, :1]))
     return np.append(lib.read(result.training.x.network), result(X[:3, :1]))
 
 
@@ -111,6 +125,7 @@ def generate(lib, tool, decoder_inputs, encoder_inputs=None):
         networks["critic"] = lib.network()
     result = tool(X, 1, steps=2, width=4, **networks)
     assert result.sample(3).shape == (3, 2)
+    check_loading(lib, result, tuple(networks.values()), lambda loaded: loaded.sample(3))
     return lib.read(result.decoder.network, decoder_inputs)
 
 
@@ -124,6 +139,7 @@ def learn_prior(lib):
 
 def estimate_ratio(lib):
     ratio = fl.inference.log_ratio(X, X + 1, lib.network(), steps=2)
+    check_loading(lib, ratio, lib.network(), lambda loaded: loaded(X))
     return np.append(lib.read(ratio.critic), ratio(X))
 
 

@@ -138,7 +138,7 @@ def test_columns_are_generated_in_their_own_units():
 
 def test_divergences_precede_the_final_steps_on_the_held_out_rows(monkeypatch):
     final = inference.log_ratio(X + 1, Y[:8000], "quadratic")
-    monkeypatch.setattr("fallline.inference.density_ratio._FINAL_FRACTION", 0)
+    monkeypatch.setattr("fallline.inference.density_ratio.FINAL_FRACTION", 0)
     tested = inference.log_ratio(X + 1, Y[:8000], "quadratic")
     assert final.divergence().value == tested.divergence().value
     assert not np.array_equal(final.critic.vector, tested.critic.vector)

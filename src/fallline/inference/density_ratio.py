@@ -21,7 +21,7 @@ from jax.nn import softplus
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float, PyTree
 from numpy.typing import ArrayLike
-from scipy.special import expit
+from scipy.special import expit, log_expit
 
 from .._deprecated import serve_old_names
 from ..core.arrays import trees
@@ -29,14 +29,15 @@ from ..core.arrays._columns import ColumnNames, column_names, reorder_columns
 from ..core.arrays.inputs import as_floats
 from ..core.arrays.memory import check_fits_in_memory
 from ..core.errors import InputError, check_choice, summarize_error
+from ..core.models._loaded import check_model_is_loaded
 from ..core.models.entry import takes_modules, to_jax
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending, Status
-from ..core.running._job import accepts_run_options, current_stop_reason
+from ..core.running._job import accepts_run_options, mark_if_stopped
 from ..core.running.options import WatchOptions
+from ..parts._final_steps import FINAL_FRACTION, take_final_steps
 from ..parts.balancing import outlier_warnings
 from ..parts.generators import generator
-from ..parts.released_runs import has_first_revision
 from .critic import (
     Contrast,
     CriticDistance,
@@ -55,8 +56,6 @@ _LOG_2 = math.log(2)
 _BATCH_SIZE = 256  # rows of each sample in one step
 _MAX_VALIDATION_ROWS = 4000  # of each sample; more would slow the training without telling more about overfitting
 _LEARNING_RATE = 5e-3
-# Further steps take in the held-out rows. They are few and short, so that the verdict still holds after them.
-_FINAL_FRACTION = 0.1
 # exp(15) is three million, so the square of a ratio and the square of that are finite in float32.
 _MAX_LOG_RATIO = 15
 # Above this held-out accuracy the samples overlap too little to determine a ratio.
@@ -254,6 +253,7 @@ class LogRatio(Result):
 
     def __call__(self, points: ArrayLike) -> Float[Array, " n"]:
         """Return the log ratio at each of the points."""
+        check_model_is_loaded(self.critic, "critic")
         points = reorder_columns("points", points, self.names)
         rows = read_sample_matrix("points", points, num_columns=len(self.units.center))
         return apply_to_rows(to_jax(self.critic), self.units(rows)).reshape(len(rows))
@@ -298,8 +298,8 @@ def log_ratio(
 
     A critic is trained to tell the samples apart, and the optimal critic is log q/p. A quarter of the rows is held out
     to estimate divergences. An eighth of the rows serves for validation: the result is the last critic whose validation
-    loss is close to the lowest. Final steps, a tenth as many as `steps`, take in the held-out quarter. The validation
-    rows are never fitted, since they keep those steps from overfitting too.
+    loss is close to the lowest. Final steps, a tenth as many as `steps`, take in the held-out quarter, and are undone
+    if they fit it worse. The validation rows are never fitted, since they keep those steps from overfitting too.
 
     If the result is the initial critic, which is 0, all divergences are exactly 0. Then the distributions are alike, or
     there are too few rows, or `learning_rate` is too large.
@@ -339,35 +339,35 @@ def log_ratio(
     # The training routine takes a tuple of networks, and here the critic is the only one.
     validation_rows = (x_validation, y_validation)
     problem = Contrast(x_training, y_training, _CRITIC_OBJECTIVES[fit], _BATCH_SIZE, validation_rows=validation_rows)
-    is_earlier_run = has_first_revision("density ratio", options.get("checkpoint"))
     run = train_players(problem, (initial_critic,), learning_rate, steps, rng, options)
-    (trained_critic,) = run.x
-    ratio = LogRatio(
-        critic=_unwrap_critic(trained_critic),
-        units=standardization,
-        held_out=tuple(np.asarray(apply_to_rows(trained_critic, rows)) for rows in (x_held_out, y_held_out)),
-        training=tuple(np.asarray(apply_to_rows(trained_critic, rows)) for rows in (x_training, y_training)),
-        status=run.status,
-        names=names,
-    )
+    (judged,) = run.x
 
-    # A critic that validation has kept at 0 stays so, to agree with its divergences.
-    has_learned = any(np.any(values) for values in ratio.training)
-    final_steps = int(_FINAL_FRACTION * steps) if has_learned and not is_earlier_run else 0
-    if final_steps and not current_stop_reason():
-        # The held-out rows come first. With as many rows as before, nothing compiles again.
+    def evaluate(critic: PyTree, *samples: np.ndarray) -> tuple[np.ndarray, ...]:
+        return tuple(np.asarray(apply_to_rows(critic, rows)) for rows in samples)
+
+    def measure_logistic_loss(critic: PyTree) -> float:
+        on_x, on_y = evaluate(critic, x_held_out, y_held_out)
+        return -float(log_expit(on_x).mean() + log_expit(-on_y).mean())
+
+    def train_further(count: int) -> PyTree:
         x_final = np.concatenate([x_held_out, x_training])[: len(x_training)]
         y_final = np.concatenate([y_held_out, y_training])[: len(y_training)]
-        problem = dataclasses.replace(problem, x=x_final, y=y_final)
-        final = train_players(problem, run.x, _FINAL_FRACTION * learning_rate, final_steps, rng, options)
-        status = dataclasses.replace(final.status, step=run.status.step)
-        ratio = dataclasses.replace(ratio, critic=_unwrap_critic(final.x[0]), status=status)
+        game = dataclasses.replace(problem, x=x_final, y=y_final)
+        return train_players(game, run.x, FINAL_FRACTION * learning_rate, count, rng, options).x[0]
+
+    # A critic that validation has kept at 0 stays so, to agree with its divergences.
+    on_training = evaluate(judged, x_training, y_training)
+    final_steps = int(FINAL_FRACTION * steps) if any(map(np.any, on_training)) else 0
+    final, _ = take_final_steps(judged, run.status.ending, final_steps, train_further, measure_logistic_loss)
+    ratio = LogRatio(
+        critic=final.network if isinstance(final, _SingleOutput) else final,
+        units=standardization,
+        held_out=evaluate(judged, x_held_out, y_held_out),
+        training=on_training,
+        status=mark_if_stopped(run).status,
+        names=names,
+    )
     return dataclasses.replace(ratio, warnings=warnings + _warn_of_poor_fit(ratio))
-
-
-def _unwrap_critic(critic: PyTree) -> PyTree:
-    """Return a critic in the form in which the user gave it."""
-    return critic.network if isinstance(critic, _SingleOutput) else critic
 
 
 def _split_rows(rows: np.ndarray, rng: np.random.Generator) -> list[np.ndarray]:

@@ -18,6 +18,7 @@ from scipy.spatial.distance import pdist, squareform
 
 from .._deprecated import serve_old_names
 from ..core.errors import FalllineError
+from ..core.models._loaded import check_model_is_loaded
 from ..core.models.entry import to_jax
 from ..core.results.result import Quality, Result
 from ..core.results.status import Status
@@ -291,6 +292,7 @@ class AdversarialModel(Result):
 
 def _sample_conditional(conditional: Conditional, conditions: np.ndarray, rng: np.random.Generator) -> np.ndarray:
     """Draw one sample of a conditional distribution for each row of `conditions`."""
+    check_model_is_loaded(conditional.network, "network")
     noise = rng.normal(size=(len(conditions), conditional.noises)).astype(conditions.dtype)
     return np.asarray(apply_to_rows(to_jax(conditional), conditions, noise))
 

@@ -71,7 +71,7 @@ def load(path: str | Path, *, model: object = None) -> Any:
                 str(result)  # reads most fields, so that one of a wrong type fails here and not in the user's code
             return result if model is None else decode_with(model)
         except InputError as error:
-            if model is None and not header.get("functions"):
+            if model is None and not header.get("functions") and error.argument != "result":
                 raise
             fault_of_call = error
     raise fault_of_call

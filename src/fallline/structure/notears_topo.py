@@ -166,6 +166,8 @@ def notears_topo(
 
     # By default, the edges of a linear model must pass a t test as well as the threshold.
     tests_edges = threshold is None and score == "linear" and not paper
+
+    # A stored search compares new orders with its stored loss, so it must keep its score.
     grows_networks = (
         score == "networks" and not paper and not has_first_revision("graph of networks", options.get("checkpoint"))
     )

@@ -64,11 +64,13 @@ from ..core.errors import (
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
 from ..core.running import loop
-from ..core.running._job import accepts_run_options, current_stop_reason
+from ..core.running._job import accepts_run_options
 from ..core.running.options import WatchOptions, check_options
 from ..core.running.setup import as_random_key
+from ..parts._final_steps import FINAL_FRACTION, take_final_steps
 from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts.adam import decaying_adam
+from ..parts.endings import ended
 from ..parts.nets import Perceptron
 from ..parts.released_runs import has_first_revision
 from ..parts.scaling import column_scales, unscaled, warn_if_unscaled
@@ -94,9 +96,6 @@ _MAX_MISFIT_RATIO = 2.0
 _CLEAR_DIFFERENCE = 3.0
 _MAX_REMAINING_MISFIT = 0.8  # of that of not moving; a map that leaves more has done next to nothing
 _MIN_NETWORK_GAIN = 1.0  # standard errors; a network that gains less over its affine start has mostly learned noise
-
-# The last steps take in the held-out points. They are few and short, so that the verdict still holds after them.
-_FINAL_FRACTION = 0.1
 
 
 @refuses_torch_gradients
@@ -241,6 +240,7 @@ def monge_gap(
     power = 0.0 if callable(cost) or isinstance(cost, str) else read_cost_power(cost)
     has_defaults = fit == "auto" and form is None and power == 2 and strength == 1 and epsilon == _DEFAULT_EPSILON
     fits_pairs = has_defaults and not paper and has_dense_clouds(sources, targets)
+    # A checkpoint fits only the loss and the schedule with which its run began.
     is_plain = paper or has_first_revision("Monge map", options.get("checkpoint"))
     if fit == "auto":
         fit = "sinkhorn" if is_plain or has_dense_clouds(sources, targets) else "unbiased energy"
@@ -276,22 +276,39 @@ def monge_gap(
         frame = affine_frame
 
     all_x, all_y = sources, targets
+    test_pairs = None
     if fits_pairs:  # all targets take part in the assignment, but the test sources are held out
         source_indices, target_indices = match_points(sources, targets, rng)
         is_trained = source_indices >= len(sources) - len(train_x)
         all_x, all_y = sources[source_indices], targets[target_indices]
         train_x, train_y = all_x[is_trained], all_y[is_trained]
+        test_pairs = source_indices[~is_trained], all_y[~is_trained]
     problem_type = PairFitting if fits_pairs else MapFitting
     problem = problem_type(
         train_x, train_y, frame, float(strength), cost_unit, float(epsilon), function, fit, batch_size
     )
 
     has_held_out = max(len(sources), len(targets)) >= _MIN_POINTS_TO_HOLD_OUT
-    final_steps = int(_FINAL_FRACTION * steps) if has_held_out and not is_plain else 0
+    final_steps = int(FINAL_FRACTION * steps) if has_held_out and not is_plain else 0
     run = _train(problem, network, learning_rate, int(steps) - final_steps, rng, options)
+    ending = run.status.ending
     steps_taken = int(run.status.step)
 
-    moved = np.asarray(_apply_map_once(frame, run.x, jnp.asarray(test_x)))
+    def move_test_points(network: Perceptron) -> np.ndarray:
+        return np.asarray(_apply_map_once(frame, network, jnp.asarray(test_x)))
+
+    def measure_error(network: Perceptron) -> float:
+        images = move_test_points(network)
+        if test_pairs is None:
+            return _measure_misfit(images, test_y)
+        indices, partners = test_pairs  # They show small gains, which the noise of the misfit hides.
+        return float(np.linalg.norm(images[indices] - partners))
+
+    def train_further(count: int) -> Perceptron:
+        held_out_first = dataclasses.replace(problem, x=all_x[: len(train_x)], y=all_y[: len(train_y)])
+        return _train(held_out_first, run.x, FINAL_FRACTION * learning_rate, count, rng, options).x
+
+    moved = move_test_points(run.x)
     affine_images = affine_frame.apply_affine_map(test_x)
     algorithm_ids = ("assignment-regression",) if fits_pairs else ("monge-gap",)
     if starts_affine and compare_images(moved, affine_images, test_y) < _MIN_NETWORK_GAIN:
@@ -299,16 +316,12 @@ def monge_gap(
         moved = affine_images
         algorithm_ids = ("affine-map",)
     else:
-        if final_steps and run.status.ending is Ending.STEP_LIMIT and not current_stop_reason():
-            # The held-out points come first. With as many points as before, nothing compiles again.
-            problem = dataclasses.replace(problem, x=all_x[: len(train_x)], y=all_y[: len(train_y)])
-            run = _train(problem, run.x, _FINAL_FRACTION * learning_rate, final_steps, rng, options)
-            steps_taken += int(run.status.step)
-        network = run.x
+        network, ending = take_final_steps(run.x, ending, final_steps, train_further, measure_error)
+        steps_taken += final_steps if ending is Ending.STEP_LIMIT else 0
         if starts_affine:
             algorithm_ids = ("affine-map", *algorithm_ids)
 
-    status = run.status
+    status = ended("monge_gap", ending, steps_taken)
     if status.ending not in (Ending.STEP_LIMIT, Ending.BUDGET):
         warn_user(f"steps: the training ended after {steps_taken} of {steps}: {status.name}. {status.advice}")
 

@@ -175,7 +175,7 @@ def test_what_the_precision_or_the_memory_cannot_hold_is_refused():
 def test_final_steps_fit_all_rows_and_keep_the_verdict(monkeypatch):
     y = np.sin(9 * X[:, 0])
     final = small_fit(X, y)
-    monkeypatch.setattr(f"{sparse_relu.__module__}._FINAL_FRACTION", 0)
+    monkeypatch.setattr(f"{sparse_relu.__module__}._REPEATED_FRACTION", 0)
     tested = small_fit(X, y)
     assert final.error == tested.error and final.nonzeros <= 60
     assert np.linalg.norm(final.predict(X) - y) < np.linalg.norm(tested.predict(X) - y)

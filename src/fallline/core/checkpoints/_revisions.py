@@ -15,11 +15,9 @@ REVISIONS_FIELD = "revisions"
 # An algorithm without a row has revision 1, as all had in release 0.6.0.
 REVISIONS = {
     "default solver": 3,  # descends before it buys a Hessian, also under constraints
-    "density ratio": 2,  # ends on the held-out rows
     "graph of networks": 2,  # grows the networks by stepwise regression
     "learned denoiser": 2,  # starts from the Wiener filter, and ends on the held-out samples
     "Monge map": 2,  # starts from the affine map, and ends on the held-out points
-    "Neumann network": 2,  # ends on the held-out examples
     "variational fit": 2,  # fits automatic normal guides on fixed draws
 }
 

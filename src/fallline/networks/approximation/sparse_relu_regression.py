@@ -57,6 +57,7 @@ from ...core.results.status import Ending, Status
 from ...core.running._host_loop import run_host_loop
 from ...core.running._job import accepts_run_options
 from ...core.running.setup import as_random_key
+from ...parts._final_steps import take_final_steps
 from ...parts.dense import DenseNetwork, model_named
 from ...parts.endings import ended
 from ...parts.generators import generator
@@ -72,8 +73,7 @@ _THEOREM_FACTORS = (1, 2, 4, 8)  # the theorem leaves the factor of its number o
 _DEFAULT_DENSITIES = (1.0, 0.3, 0.1, 0.05)  # the fractions of nonzero weights that are tried
 _HELD_OUT_EVERY = 5  # one of so many examples is held out
 _LEARNING_RATE = 5e-3
-# The last steps are repeated on all examples. They are few and short, so that the verdict still holds after them.
-_FINAL_FRACTION = 0.2
+_REPEATED_FRACTION = 0.2  # of the steps; over these last ones the learning rate falls from a tenth to 0
 _BATCH_SIZE = 512
 _STEPS_PER_CHUNK = 100  # between two looks at progress and Ctrl-C
 _PRUNING_INTERVAL = 10  # steps; choosing the largest weights costs more than a step
@@ -160,7 +160,7 @@ class SparseRegression(Result):
     (the change of units makes some biases of the first layer nonzero again); `bound`: F, the largest |y|; `error`: the
     mean squared error on the fifth of the examples that was held out, relative to the variance there; `tried`: for each
     number of nonzero weights the least such error. These errors are too small if `x0` was trained on the same
-    examples. They are measured before the final steps, which use all examples.
+    examples. They are measured before the final steps, which use all examples, and are undone if they raise `error`.
     """
 
     model: PyTree
@@ -291,16 +291,15 @@ def sparse_relu(
 
     runs = [evaluate(state, run) for run in range(len(run_networks))]
     best_run = min(range(len(runs)), key=lambda run: runs[run].held_out_error)
-    best = runs[best_run]
 
-    final_steps = int(_FINAL_FRACTION * steps)
-    if final_steps and status.ending is Ending.STEP_LIMIT:
+    def train_further(count: int) -> _TrainedCandidate:
         # All networks continue, since the best one alone would compile again.
-        task = task._replace(num_used_rows=np.int32(len(rows)))
-        state, final_status = _train_all_networks(state, task, int(steps) - final_steps, int(steps))
-        status = ended("sparse_relu", final_status.ending, int(steps))
-        if status.ending is Ending.STEP_LIMIT:
-            best = evaluate(state, best_run)._replace(held_out_error=best.held_out_error)
+        on_all_rows = task._replace(num_used_rows=np.int32(len(rows)))
+        return evaluate(_train_all_networks(state, on_all_rows, int(steps) - count, int(steps))[0], best_run)
+
+    final_steps = int(_REPEATED_FRACTION * steps)
+    judged = runs[best_run]
+    best, ending = take_final_steps(judged, status.ending, final_steps, train_further, lambda run: run.held_out_error)
 
     # An Equinox or Flax model gets the new weights written into a copy of itself.
     is_plain_network = x0 is None or isinstance(x0, list | tuple)
@@ -309,12 +308,12 @@ def sparse_relu(
         nonzeros=best.num_nonzeros,
         weights=weight_count,
         bound=float(np.max(np.abs(targets))),
-        error=best.held_out_error,
+        error=judged.held_out_error,
         tried=tuple(
             (count, min(run.held_out_error for run in runs if run.max_nonzeros == count)) for count in nonzero_counts
         ),
         network=best.network,
-        status=status,
+        status=ended("sparse_relu", ending, status.step),
     )
 
 

@@ -73,6 +73,7 @@ from ...core.running import loop
 from ...core.running._job import accepts_run_options, current_stop_reason
 from ...core.running.options import WatchOptions, check_options
 from ...core.running.setup import as_random_key
+from ...parts._final_steps import FINAL_FRACTION, take_final_steps
 from ...parts._ignored import differs_from_default, warn_of_ignored_options
 from ...parts._paper import check_paper
 from ...parts.balancing import balance
@@ -113,7 +114,6 @@ _INVERSION_TOLERANCE = 0.01  # a point counts as reached by f up to this share o
 _MAX_WIENER_RATIO = 1.15
 _MAX_REMAINING_NOISE = 0.99  # a denoiser that leaves more has done nothing that could be measured
 _MAX_WIENER_ENTRIES = 2**22  # of the samples from which that filter is computed for comparison, which takes seconds
-_FINAL_FRACTION = 0.05  # of the steps take in the held-out samples; they are few, so that `error` still holds
 
 
 class ProximalMatching(EmpiricalRisk):
@@ -286,7 +286,8 @@ def learned_proximal_networks(
     """Learn a denoiser, and the prior of which it is the proximal map, from examples (Fang, Buchanan and Sulam 2024).
 
     **Arguments:**
-    - `samples`: clean signals, of shape (count, *signal); a tenth of them is held out until the last steps.
+    - `samples`: clean signals, of shape (count, *signal); a tenth of them is held out until the last steps, which are
+      undone if they raise its error.
     - `noise`: σ, the standard deviation of the noise to be removed; by default half that of the samples, or
       for a dense network that of each entry, if the entries have different units.
     - `kind`: `"dense"`; `"convolutional"` for grids, also of other sizes than the samples'; or `"ridge"`, a single
@@ -323,6 +324,7 @@ def learned_proximal_networks(
     check_paper(paper, "the paper's network is deep", kind=isinstance(kind, str) and kind == "ridge")
     data, kind = _convert_samples(samples, kind, image_kind="convolutional" if paper else "ridge")
     is_ridge = kind == "ridge"
+    # A checkpoint fits only the potential, the units and the schedule with which its run began.
     is_earlier_run = has_first_revision("learned denoiser", options.get("checkpoint"))
     is_plain = paper or is_earlier_run
     starts_as_wiener = kind == "dense" and data[0].size > 1 and not is_plain
@@ -392,7 +394,7 @@ def learned_proximal_networks(
         if starts_as_wiener:
             network = WienerPotential(network, training_pairs[0], sigma)
 
-    final_steps = 0 if is_plain else int(_FINAL_FRACTION * steps)
+    final_steps = 0 if is_plain else int(FINAL_FRACTION * steps / 2)  # Matching has half of the steps.
     stages = _plan_stages(gammas, sigma, math.prod(shape), int(steps) - final_steps)
     network, ending, steps_taken = _train(network, training_pairs, sigma, stages, int(batch_size), rng, options)
 
@@ -400,22 +402,24 @@ def learned_proximal_networks(
     error = spread * float(np.sqrt(np.mean(test_errors**2)))
     shortfalls = _compare_with_simple_denoisers(test_errors, test_clean, test_noisy, training_pairs[0], sigma)
 
-    if final_steps and ending is Ending.STEP_LIMIT:
-        # The held-out samples come first. With as many samples as before, nothing compiles again.
-        final_pairs = pairs[:, : training_pairs.shape[1]]
-        final_rate = min(stages[-1].learning_rate, _MATCHING_LEARNING_RATE)
-        final_stage = stages[-1]._replace(learning_rate=final_rate, steps=final_steps)
-        network, ending, final_steps = _train(network, final_pairs, sigma, [final_stage], int(batch_size), rng, options)
-        steps_taken += final_steps
+    def train_further(count: int) -> Potential:
+        held_out_first = pairs[:, : training_pairs.shape[1]]
+        stage = _Stage(stages[-1].inverse_gamma, min(stages[-1].learning_rate, _MATCHING_LEARNING_RATE), count)
+        return _train(network, held_out_first, sigma, [stage], int(batch_size), rng, options)[0]
+
+    def measure_error(potential: Potential) -> float:
+        return float(np.linalg.norm(np.asarray(_denoise_stack(potential, test_noisy)) - test_clean))
+
+    potential, ending = take_final_steps(network, ending, final_steps, train_further, measure_error)
     return LearnedProximal(
-        potential=network,
+        potential=potential,
         center=units * center,
         spread=units * spread,
         noise=units * float(noise),
         error=units * error,
         shape=shape,
         ending=ending,
-        steps=steps_taken,
+        steps=steps_taken + final_steps if ending is Ending.STEP_LIMIT else steps_taken,
         warnings=(*warnings, *shortfalls),
         _is_outdone=bool(shortfalls),
     )

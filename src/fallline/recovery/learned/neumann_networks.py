@@ -65,6 +65,7 @@ from ...core.arrays._keys import split_keys
 from ...core.arrays.inputs import as_floats
 from ...core.compilation.compiling import jit_adaptive_effort, jit_run_once
 from ...core.errors import InputError, check_choice, check_count, check_positive, summarize_error, warn_user
+from ...core.models._loaded import check_model_is_loaded
 from ...core.models.entry import takes_modules, to_jax
 from ...core.objectives.problem import EmpiricalRisk, Problem
 from ...core.results._unchanged import check_unchanged
@@ -73,13 +74,14 @@ from ...core.results.result import Quality, Result
 from ...core.results.solution import Solution
 from ...core.results.status import Ending, Status
 from ...core.running import loop
-from ...core.running._job import accepts_run_options, current_stop_reason, mark_if_stopped
+from ...core.running._job import accepts_run_options, mark_if_stopped
 from ...core.running.options import WatchOptions, check_options
 from ...core.running.setup import as_random_key
+from ...parts._final_steps import FINAL_FRACTION, take_final_steps
 from ...parts.adam import decaying_adam
 from ...parts.balancing import balance
 from ...parts.nets import ConvNet, Perceptron
-from ...parts.released_runs import has_first_revision, has_stored_field
+from ...parts.released_runs import has_stored_field
 from .._unmeasured import find_unmeasured_coordinates
 from ..operators import Dense, Operator, as_operator
 from ..operators.from_functions import FromFunctions
@@ -105,8 +107,6 @@ _WIENER_MARGIN = 0.1
 _MAX_WIENER_MARGIN = 0.25  # both together; stored results of earlier releases are judged by this alone
 _MAX_REMAINING_ERROR = 0.98  # of the mean's error; smaller gains come by chance
 _MAX_NOISE = 0.5  # noise above this share of the measurements is worth a warning
-# Further steps take in the held-out examples. They are few and short, so that the verdict still holds after them.
-_FINAL_FRACTION = 0.1
 
 
 class Unrolled(eqx.Module):
@@ -271,6 +271,7 @@ class Restorer(Result):
 
     def __call__(self, y: npt.ArrayLike) -> Signal:
         """Reconstruct a signal from its measurements, or one signal from each of a stack of measurements."""
+        check_model_is_loaded(self.training.x.network, "network")
         if self._probe is not None:
             signal, measured = self._probe
             check_unchanged("op", lambda: _call_forward(self.op, signal), measured)
@@ -331,7 +332,7 @@ def neumann_networks(
     - `op`: X, a matrix of shape (m, n), or an `Operator`, such as `FromFunctions`.
     - `y`, `signals`: the measurements of each example, of shape (examples, *out_shape), and the real signals, of shape
       (examples, *shape). A fifth of them, drawn at random, is held out to test the answer. Final steps, a tenth as many
-      as `steps`, then take them in.
+      as `steps`, then take them in, and are undone if they raise their error.
     - `network`: R, any model or function from a signal to an array of its shape. It sees signals of root mean
       square 1. By default three convolutions for gray or color images of 32 × 32 pixels or more, and else a dense
       network with two hidden layers of 128; if the entries have different units and `op` is a matrix, that sees each in
@@ -364,7 +365,6 @@ def neumann_networks(
     op = jax.tree.map(lambda leaf: leaf.copy() if eqx.is_array(leaf) else leaf, as_operator(op))  # the result keeps it
     # Up to release 0.5.0, color images got a dense network.
     resumes_dense_network = network is None and has_stored_field(options.get("checkpoint"), "network.layers")
-    is_earlier_run = has_first_revision("Neumann network", options.get("checkpoint"))
     are_images = is_image(op.shape) and not resumes_dense_network
     if steps is None:
         steps = 300 if are_images else 2000
@@ -439,18 +439,19 @@ def neumann_networks(
         units=units,
         _probe=(signals[0].copy(), _call_forward(op, signals[0])) if isinstance(op, FromFunctions) else None,
     )
-    restorer = _add_test_errors(untested, y[test], signals[test])
+    judged = _add_test_errors(untested, y[test], signals[test])
 
-    final_steps = 0 if is_earlier_run else int(_FINAL_FRACTION * steps)
-    if not final_steps or training.status.ending is not Ending.STEP_LIMIT or current_stop_reason():
-        return restorer
+    def with_model(model: Unrolled) -> Restorer:
+        return dataclasses.replace(judged, training=mark_if_stopped(dataclasses.replace(training, x=model)))
 
-    # The held-out examples come first. With as many examples as before, nothing compiles again.
-    final_rows = np.concatenate([test, train])[: len(train)]
-    final = fit(training.x, final_rows, _FINAL_FRACTION * learning_rate, final_steps)
-    if final.status.ending is Ending.STEP_LIMIT:
-        training = dataclasses.replace(training, x=final.x)
-    return dataclasses.replace(restorer, training=mark_if_stopped(training))
+    model, _ = take_final_steps(
+        training.x,
+        training.status.ending,
+        steps=int(FINAL_FRACTION * steps),
+        train=lambda count: fit(training.x, np.r_[test, train][: len(train)], FINAL_FRACTION * learning_rate, count).x,
+        measure_error=lambda model: float(np.linalg.norm(np.asarray(with_model(model)(y[test])) - signals[test])),
+    )
+    return with_model(model)
 
 
 def _split_examples(y: np.ndarray, signals: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
