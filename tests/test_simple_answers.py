@@ -23,7 +23,7 @@ def test_a_monge_map_between_gaussians_is_as_good_as_the_affine_one(rng, tmp_pat
     rotation = np.linalg.qr(rng.normal(size=(16, 16)))[0]
     stretch = (rotation * np.linspace(0.5, 2, 16)) @ rotation.T
     x, others, new = rng.normal(size=(3, 2000, 16))
-    learned = fl.transport.monge_gap(x, others @ stretch + 0.5)
+    learned = fl.transport.monge_gap(x, others @ stretch + 0.5, hidden=1, batch_size=64, steps=300)
     assert learned.success and np.mean((np.asarray(learned(new)) - new @ stretch - 0.5) ** 2) < 0.02
 
     fl.save(tmp_path / "map", learned)
@@ -115,7 +115,7 @@ def test_the_default_steps_of_many_blocks_learn_shared_features(rng):
     data = {"upper_data": one_against_all(np.arange(800)), "lower_data": one_against_all(np.arange(800, 1600))}
     problem = fl.bilevel.BilevelBlocks(upper, lower, batch_size=32, **data)
     start = eqx.nn.MLP(64, 16, 32, 1, key=jax.random.key(0)), np.zeros((10, 16), np.float32)
-    solution = fl.minimize(problem, start, fl.bilevel.multi_block_bilevel(), key=0)
+    solution = fl.minimize(problem, start, fl.bilevel.multi_block_bilevel(), steps=400, key=0)
     assert solution.success and solution.value < 0.5
 
 

@@ -1,6 +1,7 @@
 """A command on a user's file gives the answer of its function. Tables and series are tested with their problems."""
 
 import json
+from pathlib import Path
 
 import jax
 import jax.numpy as jnp
@@ -86,6 +87,8 @@ def test_land_cover(run, x64):
     scores = solve(run, "land-cover", "--option=updates=5", image=image, labels=labels)
     expected = fl.networks.freenet(image, labels, steps=5)
     np.testing.assert_allclose(jax.nn.softmax(scores), expected.probabilities, atol=1e-5)
+    measures = json.loads(Path("out/run.json").read_text("utf-8"))["measure"]
+    assert measures[f"share right of {expected.tested} labels left out"] == expected.accuracy
 
 
 def test_color_transfer(run, x64):

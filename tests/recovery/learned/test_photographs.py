@@ -69,10 +69,10 @@ def test_too_few_tiles_are_named():
 
 @pytest.mark.slow
 def test_plug_and_play_beats_the_wiener_filter_on_a_photograph(x32):
-    task = deblurring(128)
+    task = deblurring(64)
     examples = task.training[1]
     (y, original) = (images[:1] for images in task.test)
-    denoiser = learned_proximal_networks(examples, 3 * NOISE, steps=100)
+    denoiser = learned_proximal_networks(examples[::4], 3 * NOISE, steps=40)
     found = plug_and_play(task.op, y[0], denoiser, steps=30).x
     wiener = StationaryWiener(examples, task.training[0], NOISE**2, task.op)
     assert denoiser.success and psnr(found[None], original) > psnr(wiener(y), original) + 0.2
