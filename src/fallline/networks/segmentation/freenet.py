@@ -178,7 +178,7 @@ def freenet(
     """
     check_options(options, WatchOptions)
     task = FreeNetSetup.from_arguments(image, labels, names, size, steps, width, held_out, key)
-    _, land_cover = task._train(steps=steps, **options)
+    _, land_cover = task._train(steps=steps, **options)  # pyright: ignore[reportPrivateUsage]
     return land_cover
 
 
