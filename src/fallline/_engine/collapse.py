@@ -68,8 +68,7 @@ def _describe_collapse(problem: HostProblem, start: np.ndarray, x: np.ndarray, f
     least one variable *runs away*: its movement still lowers the loss steadily, but only inside the funnel. A change of
     the loss counts if it exceeds a small fraction of the whole decrease from `first_value`.
     """
-    must_stay_feasible = problem.constraints is not None and problem.constraints.keep_feasible.any()
-    if must_stay_feasible or not np.isfinite(x).all():
+    if problem.must_stay_feasible or not np.isfinite(x).all():
         return ""
     objective = problem.objective
     value = objective.uncounted_value(x)

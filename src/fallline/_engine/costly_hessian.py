@@ -133,8 +133,7 @@ def can_finish_by_newton(problem: HostProblem) -> bool:
     """
     cost = cost_of(problem)
     is_network = cost.program.multiplies_matrices
-    has_kinks = not all(function.is_smooth for function in problem.functions)
-    if is_network and has_kinks and not is_dense_spectrum_affordable(problem, cost.n):
+    if is_network and problem.has_kinks and not is_dense_spectrum_affordable(problem, cost.n):
         return False
     if problem.constraints is None:
         return True
@@ -241,7 +240,7 @@ def build_quasi_newton(
         is_free=box.is_free,
         relative_value_error=VALUE_ERROR_IN_EPSILONS * problem.machine_epsilon,
         # A dense estimate learns a kink only from steps that cross it, which bisection finds.
-        interpolates=all(function.is_smooth for function in problem.functions) or not is_dense,
+        interpolates=not problem.has_kinks or not is_dense,
     )
 
 

@@ -129,8 +129,7 @@ def _measure(budget: Budget, multipliers: np.ndarray | None) -> tuple[Measuremen
         return preferred, model
 
     # A factorization overlooks kinks. A test of values makes up for that, but only if there are no constraints.
-    has_kinks = not all(function.is_smooth for function in problem.functions)
-    may_hide_kinks = has_kinks and problem.constraints is not None
+    may_hide_kinks = problem.has_kinks and problem.constraints is not None
     if factorized.on_face.is_minimum and may_hide_kinks and problem.traced() is not None:
         reason = "the derivatives indicate a local minimum, but the functions have kinks that were not located"
         factorized.on_face = Finding(Shape.FLAT, reason)

@@ -163,6 +163,26 @@ class HostProblem:
         return [self.objective.function, *([self.constraints.function] if self.constraints else [])]
 
     @property
+    def has_kinks(self) -> bool:
+        """Whether the objective or a constraint is not smooth."""
+        return not all(function.is_smooth for function in self.functions)
+
+    @property
+    def uses_differences(self) -> bool:
+        """Whether the objective or a constraint has derivatives by finite differences."""
+        return any(function.uses_differences for function in self.functions)
+
+    @property
+    def has_limits(self) -> bool:
+        """Whether there are bounds or constraints."""
+        return self.is_bounded or self.constraints is not None
+
+    @property
+    def must_stay_feasible(self) -> bool:
+        """Whether some constraint must hold wherever the objective is evaluated."""
+        return self.constraints is not None and bool(self.constraints.keep_feasible.any())
+
+    @property
     def traced_bounds(self) -> tuple[np.ndarray, np.ndarray] | tuple[None, None]:
         """The bounds as compiled code takes them: in the run's precision, or both None."""
         return (self.lower.astype(self.dtype), self.upper.astype(self.dtype)) if self.is_bounded else (None, None)

@@ -24,6 +24,7 @@ from ....core.results.calls import Calls
 from ....core.tracing.pieces import Pieces
 from ....parts._gap_layout import describe_gaps
 from ...rounding import SUM_ERROR_IN_EPSILONS
+from ..budget import Budget
 from ..kkt.cones import CurvatureRay
 
 __all__ = [
@@ -104,15 +105,13 @@ def can_enumerate_pieces(num_kinks: int, num_variables: int) -> bool:
 class AdjacentPieces:
     """The pieces of a problem around a point, whose relative error is `machine_epsilon`. `calls` counts the work."""
 
-    def __init__(
-        self, problem: Problem, point: PyTree, machine_epsilon: float, tolerance: float, curvature_tolerance: float
-    ):
-        """Evaluate the gaps of all kinks at the point. The tolerances are those of `certify`."""
+    def __init__(self, problem: Problem, point: PyTree, budget: Budget):
+        """Evaluate the gaps of all kinks at the point. The `budget` has the user's precision and tolerances."""
         self.problem = problem
         self.point = point
-        self.machine_epsilon = machine_epsilon
-        self.tolerance = tolerance
-        self.curvature_tolerance = curvature_tolerance
+        self.machine_epsilon = budget.problem.machine_epsilon
+        self.tolerance = budget.limits.tolerance_for_dtype(budget.problem.dtype)
+        self.curvature_tolerance = budget.limits.curvature_tolerance
         self.flat_point = np.asarray(trees.flatten(point))
         self.gaps = np.asarray(evaluate_gaps(problem, point, None, 0 * self.flat_point))
         self.variable_sizes = np.abs(self.flat_point) + 1

@@ -13,6 +13,7 @@ from ....core.objectives.constrained import Constrained
 from ....core.objectives.problem import Problem
 from ....parts.kinks import nearest_kinks
 from ...problem.problem import HostProblem
+from ..budget import Budget
 from ..measurements import Finding, Shape
 from .adjacent_pieces import AdjacentPieces, KinkSelection, PieceShape, evaluate_gaps
 from .piece_classifier import find_worst_outcome
@@ -56,7 +57,7 @@ class _KinksAndLimits(NamedTuple):
 
 def locate_kinks_and_limits(problem: HostProblem, x: np.ndarray) -> _KinksAndLimits | None:
     """Find the kinks at `x`, with its active bounds and constraints as further kinks. Return None without any kink."""
-    prepared = None if all(function.is_smooth for function in problem.functions) else problem.traced()
+    prepared = problem.traced() if problem.has_kinks else None
     if prepared is None:
         return None
     traced = prepared.problem
@@ -75,9 +76,7 @@ def locate_kinks_and_limits(problem: HostProblem, x: np.ndarray) -> _KinksAndLim
     return _KinksAndLimits(with_slacks, kinks.gap_indices, first_slack_index) if is_on_kink else None
 
 
-def check_kinks_at_active_limits(
-    problem: HostProblem, x: np.ndarray, tolerance: float, curvature_tolerance: float
-) -> Finding | None:
+def check_kinks_at_active_limits(budget: Budget) -> Finding | None:
     """Check that a minimum along the free directions survives the kinks at the active bounds and constraints.
 
     For example, −|x| subject to x ≥ 0 has a kink on its bound. JAX returns an arbitrary subgradient there, which may
@@ -85,14 +84,14 @@ def check_kinks_at_active_limits(
 
     Return the finding on a piece that fails the test, or None.
     """
-    located = locate_kinks_and_limits(problem, x)
+    problem = budget.problem
+    located = locate_kinks_and_limits(problem, budget.x)
     if located is None:
         return None
     if located.indices is None:
         return Finding(Shape.UNKNOWN, "kinks at the active bounds or constraints cannot be tested")
 
-    with_slacks = located.with_slacks
-    pieces = AdjacentPieces(with_slacks, problem.tree(x), problem.machine_epsilon, tolerance, curvature_tolerance)
+    pieces = AdjacentPieces(located.with_slacks, problem.tree(budget.x), budget)
     finding = _test_feasible_pieces(pieces, located)
     problem.objective.calls.update(pieces.calls.as_dict())
     return finding

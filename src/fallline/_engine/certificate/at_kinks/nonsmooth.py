@@ -12,7 +12,7 @@ import numpy as np
 from ...._deprecated import serve_old_names
 from ....core.results.calls import Calls
 from ....parts.kinks import Kinks, nearest_kinks
-from ...rounding import POINT_ERROR_IN_EPSILONS, SUM_ERROR_IN_EPSILONS
+from ...rounding import POINT_ERROR_IN_EPSILONS
 from ..by_products.examination import MAX_ORDINARY_POINT_NORM, DescentStep, Examination
 from ..by_products.face import Face
 from ..by_products.stationarity import find_first_order_descent
@@ -49,7 +49,7 @@ _SLOPE_HEADROOM = 1.01  # keeps a tolerance just above a slope that it must acce
 def locate_nearby_kinks(examination: Examination) -> Kinks:
     """Locate the kinks around the point, if the problem has any, and record their distance."""
     problem = examination.face.problem
-    prepared = None if all(function.is_smooth for function in problem.functions) else problem.traced()
+    prepared = problem.traced() if problem.has_kinks else None
     if prepared is None:  # Without a trace, only values and differences of the gradient can show a kink.
         return Kinks()
 
@@ -251,8 +251,8 @@ def judge_nonstationary_point(examination: Examination, kinks: Kinks) -> Finding
 
 def _does_any_step_lower_value(examination: Examination, direction: np.ndarray) -> bool:
     """Return whether any trial step along `direction` lowers the value by more than its rounding error."""
-    rounding_error = SUM_ERROR_IN_EPSILONS * examination.machine_epsilon * abs(examination.value)
-    return any(examination.measure_decrease(step * direction) > rounding_error for step in examination.trial_steps)
+    decreases = (examination.measure_decrease(step * direction) for step in examination.trial_steps)
+    return any(decrease > examination.summation_error for decrease in decreases)
 
 
 def judge_kink_by_values(examination: Examination, kinks: Kinks) -> Finding:

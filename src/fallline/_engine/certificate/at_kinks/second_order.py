@@ -38,14 +38,7 @@ def check_adjacent_pieces(examination: Examination, symmetries: np.ndarray) -> F
     state = examination.kink_state
     if state is None or state.conditions is None:
         return None
-    settings = examination.settings
-    pieces = AdjacentPieces(
-        state.objective,
-        state.point,
-        examination.machine_epsilon,
-        settings.tolerance,
-        settings.limits.curvature_tolerance,
-    )
+    pieces = AdjacentPieces(state.objective, state.point, examination.settings.budget)
     worst_outcome = _test_uncovered_pieces(examination, state, pieces, symmetries)
     examination.count(pieces.calls)
 

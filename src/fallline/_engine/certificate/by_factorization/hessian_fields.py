@@ -67,9 +67,8 @@ def _record_eigenvalues(measurements: Measurements, model: ActiveSetModel, hessi
 def _record_derivative_errors(measurements: Measurements, model: ActiveSetModel, curvature_tolerance: float) -> None:
     """Record the errors of finite differences, and the scales against which gradient and curvature are judged."""
     hessian_norm = measurements.largest or 0.0
-    uses_differences = any(function.uses_differences for function in model.problem.functions)
     gradient_errors = model.problem.objective.gradient_error(model.x)[model.is_free]
-    hvp_error = model.eigenvalue_error * hessian_norm * int(uses_differences)  # 0 with exact derivatives
+    hvp_error = model.eigenvalue_error * hessian_norm * int(model.problem.uses_differences)  # 0 with exact derivatives
     point_norm = float(np.linalg.norm(np.abs(model.x[model.is_free])))
     measurements.gradient_error = float(np.linalg.norm(gradient_errors))
     measurements.product_error = hvp_error

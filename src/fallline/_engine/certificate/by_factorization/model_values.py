@@ -25,9 +25,7 @@ def rises_as_predicted(
     Two directions are tested: the direction of least curvature, and a pseudorandom direction. Each direction must
     match the prediction for at least one of several step lengths. Return True also if no test is possible.
     """
-    # The trial points may be infeasible, so skip the test if any constraint has `keep_feasible` set.
-    constraints = model.problem.constraints
-    if constraints is not None and constraints.keep_feasible.any():
+    if model.problem.must_stay_feasible:  # The trial points may be infeasible.
         return True
 
     pseudorandom = np.cos(np.arange(model.num_free) ** 2.0)  # The sequence cos(k²) has no regular pattern.

@@ -212,7 +212,8 @@ class ProductEvidence(Evidence):
                 return finding
             bound = spectrum.eigenvalue_lower_bound
             reason = f"no negative curvature was found, but λ_min may be as low as {bound:.2e}"
-            return Finding(Shape.UNKNOWN, f"{reason}; {examination.settings.advice_on_products}", obstacle="budget")
+            advice = examination.settings.budget.advice_on_products
+            return Finding(Shape.UNKNOWN, f"{reason}; {advice}", obstacle="budget")
 
         # No negative curvature counts. Store the wording that the final verdict will use.
         confidence = 1 - examination.settings.limits.failure_probability

@@ -12,12 +12,12 @@ from ...._deprecated import serve_old_names
 from ....core.results.calls import Calls
 from ...problem.matrices import Matrix
 from ...rounding import POINT_ERROR_IN_EPSILONS, SUM_ERROR_IN_EPSILONS
+from ..budget import Budget
 from ..limits import CertificateLimits
 from ..measurements import LowerPoint, Measurements
 from .face import Face, Product, deflate
 from .lanczos import estimate_norm
 from .spectrum import Spectrum
-from .surface import Surface
 from .units import choose_units, estimate_curvatures, measure_curvatures
 
 if TYPE_CHECKING:
@@ -42,23 +42,21 @@ class ExaminationSettings:
     """The user's `limits`, and how the curvature is to be measured within them.
 
     **Fields:**
-    - `machine_epsilon`: the relative rounding error of the user's point.
+    - `budget`: holds the user's problem, whose precision sets the rounding error of the point.
     - `uses_dense_hessian`: whether all eigenvalues are computed. Otherwise Lanczos' method takes up to `max_products`.
     - `has_cheap_hessian`: whether the problem offers the Hessian as a matrix at no cost that counts.
     - `sample_hessian`: an approximation of the Hessian, which preconditions Lanczos' method.
     - `known_hessian`: the Hessian, if a factorization has computed it already.
-    - `advice_on_products`: how the user can allow more products.
     """
 
     limits: CertificateLimits
     tolerance: float
-    machine_epsilon: float
+    budget: Budget
     uses_dense_hessian: bool
     has_cheap_hessian: bool
     max_products: int
     sample_hessian: np.ndarray | None
     known_hessian: Matrix | None
-    advice_on_products: str
 
 
 class DescentStep(NamedTuple):
@@ -91,7 +89,7 @@ class Examination:
         self.smooth_face = face
         self.settings = settings
         self.random = settings.limits.random_generator()
-        self.machine_epsilon = settings.machine_epsilon
+        self.machine_epsilon = settings.budget.problem.machine_epsilon
         self.dtype = face.problem.dtype
         self.n = face.n
         self.step_tolerance = settings.tolerance**0.5
@@ -109,6 +107,7 @@ class Examination:
         self.reason_suffix = ""  # text to append to the explanation of the verdict
 
         self.value, self.gradient = face.value_and_gradient(np.zeros(self.n))
+        self.summation_error = SUM_ERROR_IN_EPSILONS * self.machine_epsilon * abs(self.value)
         self._locate_point()
         self.measurements = Measurements(
             value=self.value,
@@ -180,8 +179,7 @@ class Examination:
         else:
             curvatures = estimate_curvatures(face.hessian_product(), floors, self.random)
 
-        jacobian = face.jacobian if isinstance(face, Surface) else face.normals
-        units = choose_units(curvatures, floors, jacobian, self.dtype)
+        units = choose_units(curvatures, floors, face.jacobian, self.dtype)
         face.set_units(units)
         self._locate_point()
         self.gradient = deflate(units * self.gradient, face.normals)

@@ -44,6 +44,7 @@ class Face:
         self.multipliers = multipliers
         self.n = int(np.count_nonzero(is_free))
         self.units = np.broadcast_to(1.0, self.n)
+        self.jacobian = np.zeros((0, self.n))  # of the active constraints
         self.normals = np.zeros((0, self.n))
         self.gradient_terms = 0.0
         self.takes_forward_products = False

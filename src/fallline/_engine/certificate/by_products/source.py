@@ -70,20 +70,19 @@ def measure_by_products(
 def _measure_on_face(face: Face, budget: Budget, known_hessian: Matrix | None) -> Measurements:
     """Measure the point along its face. If it may be a minimum there, also test the kinks that lead off the face."""
     problem = face.problem
-    limits = budget.limits
-    tolerance = limits.tolerance_for_dtype(problem.dtype)
+    tolerance = budget.limits.tolerance_for_dtype(problem.dtype)
     dimension = face.n - len(face.normals)
     if dimension == 0:
         value = problem.objective.value(budget.x)
         measurements = Measurements(value, tolerance, dimension, gradient_norm=0.0, multipliers=face.multipliers)
         measurements.on_face = AT_VERTEX
     else:
-        measurements = _examine_in_enough_precision(face, _choose_settings(face, budget, known_hessian), budget)
+        measurements = _examine_in_enough_precision(face, _choose_settings(face, budget, known_hessian))
 
     on_face = measurements.on_face
     is_constrained = not face.is_whole
     if is_constrained and on_face.shape in (Shape.FLAT, Shape.RISES):
-        kink_finding = check_kinks_at_active_limits(problem, budget.x, tolerance, limits.curvature_tolerance)
+        kink_finding = check_kinks_at_active_limits(budget)
         if kink_finding is not None:
             measurements.on_face = kink_finding._replace(lower_point=on_face.lower_point)
     return measurements
@@ -108,41 +107,39 @@ def _choose_settings(face: Face, budget: Budget, known_hessian: Matrix | None) -
     return ExaminationSettings(
         limits=limits,
         tolerance=limits.tolerance_for_dtype(problem.dtype),
-        machine_epsilon=problem.machine_epsilon,
+        budget=budget,
         uses_dense_hessian=is_dense,
         has_cheap_hessian=budget.has_cheap_hessian,
         max_products=budget.max_products,
         sample_hessian=sample_hessian,
         known_hessian=known_hessian,
-        advice_on_products=budget.advice_on_products,
     )
 
 
-def _examine_in_enough_precision(face: Face, settings: ExaminationSettings, budget: Budget) -> Measurements:
+def _examine_in_enough_precision(face: Face, settings: ExaminationSettings) -> Measurements:
     """Examine a face. A small unconstrained problem with kinks is traced again in float64, to locate them reliably."""
     problem = face.problem
-    is_unconstrained = problem.constraints is None and not problem.is_bounded
     needs_float64 = problem.dtype != np.float64 and not problem.objective.function.is_smooth
-    traced = problem.traced() if needs_float64 and is_unconstrained and settings.uses_dense_hessian else None
+    traced = problem.traced() if needs_float64 and not problem.has_limits and settings.uses_dense_hessian else None
     if traced is not None:
         with jax.enable_x64(True):
             float64_problem = retrace_in_float64(problem, traced)
             if float64_problem is not None:
                 float64_face = find_face_within_bounds(float64_problem, face.center)
                 float64_settings = dataclasses.replace(settings, has_cheap_hessian=False, known_hessian=None)
-                return _examine(float64_face, float64_settings, budget)
-    return _examine(face, settings, budget)
+                return _examine(float64_face, float64_settings)
+    return _examine(face, settings)
 
 
-def _examine(face: Face, settings: ExaminationSettings, budget: Budget) -> Measurements:
+def _examine(face: Face, settings: ExaminationSettings) -> Measurements:
     """Examine a face under a progress bar. If the user or the clock ends the tests, the point stays undecided."""
     # After a solver's run, products with a costly Hessian come from forward differences of the gradient, if possible.
     is_hessian_costly = not (settings.has_cheap_hessian or settings.uses_dense_hessian)
-    prefers_differences = budget.run is not None and is_hessian_costly and face.is_whole
+    prefers_differences = settings.budget.run is not None and is_hessian_costly and face.is_whole
     face.takes_forward_products = prefers_differences and face.problem.objective.function.suits_forward_products
 
     examination = Examination(face, settings)
-    with settings.limits.watching(budget.start_time) as report_progress:
+    with settings.limits.watching(settings.budget.start_time) as report_progress:
         face.before_call = lambda: report_progress(examination.num_products, settings.max_products)
         try:
             finding = classify_face(ProductEvidence(examination))

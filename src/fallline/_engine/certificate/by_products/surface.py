@@ -1,4 +1,4 @@
-"""`Surface`: the face on which the active constraints hold, with the objective on it as an unconstrained function.
+"""`Surface`: the objective on the manifold where the active constraints hold, around a point `center` on it.
 
 A shift u is projected onto the tangent space, and the point then returns to the constraints along their normals at the
 center. The objective there is a function of u alone, whose minima are those of the constrained problem. Its gradient is
@@ -7,8 +7,6 @@ that of the Lagrangian, and its Hessian is ZᵀHZ for the Lagrangian's Hessian H
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 import numpy as np
 
 from ...._deprecated import serve_old_names
@@ -16,7 +14,7 @@ from ...constrained.multipliers import estimate_multipliers, fit_multipliers
 from ...plan import MAX_SMALL_PROBLEM_SIZE
 from ...problem.linearization import Linearization, Slacks
 from ...problem.matrices import dense, submatrix, summed
-from ...problem.problem import Constraints, HostProblem, counted_sizes_of
+from ...problem.problem import HostProblem, counted_sizes_of
 from ...rounding import SUM_ERROR_IN_EPSILONS
 from ..rule import default_tolerance
 from .face import Face, Product, deflate
@@ -31,25 +29,22 @@ _MAX_NEAR_FRACTION = 0.1  # of the interval between two limits; a point that is 
 _GRADIENT_ERROR_IN_EPSILONS = 1e3  # relative to the gradient's largest entry
 
 
-class _ActiveSet(NamedTuple):
-    """The multipliers λ of the constraints and z of the bounds, with ∇f + Jᵀλ + z ≈ 0. They are 0 where inactive."""
-
-    of_constraints: np.ndarray
-    of_bounds: np.ndarray
-
-
 class Surface(Face):
-    """The face of a problem with these `constraints`, on which the limits with a multiplier and the equations hold."""
+    """The face of a constrained problem on which the limits with a multiplier and the equations hold."""
 
-    def __init__(self, problem: HostProblem, constraints: Constraints, x: np.ndarray, active_set: _ActiveSet):
-        """Center the surface at the projection of `x`. A multiplier is > 0 at an upper limit, and < 0 at a lower."""
-        multipliers, bound_multipliers = active_set
+    def __init__(self, problem: HostProblem, x: np.ndarray, multipliers: np.ndarray, bound_multipliers: np.ndarray):
+        """Read the active set from the multipliers λ and z, with ∇f + Jᵀλ + z ≈ 0, and project `x` onto its manifold.
+
+        A multiplier is positive at an upper limit, negative at a lower limit, and 0 where neither is active.
+        """
+        constraints = problem.constraints
+        assert constraints is not None
         x_on_bounds = np.select([bound_multipliers > 0, bound_multipliers < 0], [problem.upper, problem.lower], x)
         is_free = (bound_multipliers == 0) & (problem.lower < problem.upper)
         self._constraints = constraints
         self._is_active = (multipliers != 0) | (constraints.lower_limits == constraints.upper_limits)
         self._limits = np.where(multipliers > 0, constraints.upper_limits, constraints.lower_limits)[self._is_active]
-        self._weights = multipliers
+        self._multipliers = multipliers
 
         # The certificate reports the multipliers by name, and with the opposite sign.
         reported = {problem.names[i]: -float(bound_multipliers[i]) for i in np.flatnonzero(bound_multipliers)}
@@ -58,7 +53,7 @@ class Surface(Face):
 
         self._factorize_jacobian()
         self.center = self._return_to_limits(x_on_bounds)
-        self._center_excess = np.abs(constraints.excess(self.center))
+        self._center_violations = np.abs(constraints.excess(self.center))
         self._factorize_jacobian()  # The center has moved.
 
     def set_units(self, units: np.ndarray) -> None:
@@ -72,7 +67,7 @@ class Surface(Face):
         term_sizes = abs(jacobian) @ sizes + np.abs(self._constraints.function.values(self.center))
         self._constraint_errors = SUM_ERROR_IN_EPSILONS * self.problem.machine_epsilon * np.nan_to_num(term_sizes)
 
-        # With rows of norm 1, the Jacobian is U Σ Vᵀ. The normals are Vᵀ, and V Σ⁻¹ Uᵀ is its pseudoinverse.
+        # With rows of norm 1, the Jacobian is U Σ Vᵀ. Σ⁻¹Uᵀ maps residuals to a correction along the normals Vᵀ.
         self.jacobian = self._active_jacobian(self.center)
         row_norms = np.linalg.norm(self.jacobian, axis=1)
         self._row_norms = np.where(row_norms > 0, row_norms, 1)
@@ -80,7 +75,9 @@ class Surface(Face):
         is_independent = singular_values > _RANK_TOLERANCE
         self.normals = right[is_independent]
         self._center_inverse = (left[:, is_independent] / singular_values[is_independent]).T / self._row_norms
-        self.gradient_terms = float(np.linalg.norm(np.abs(self._weights[self._is_active]) @ np.abs(self.jacobian)))
+
+        canceling_terms = np.abs(self._multipliers[self._is_active]) @ np.abs(self.jacobian)  # |λ|ᵀ|J|, in ∇f + Jᵀλ
+        self.gradient_terms = float(np.linalg.norm(canceling_terms))
 
     def _active_jacobian(self, x: np.ndarray) -> np.ndarray:
         """Return the Jacobian of the active constraints in the variables u. Entries that are not finite become 0."""
@@ -111,7 +108,7 @@ class Surface(Face):
         x = self._return_to_limits(self.problem.clip_to_bounds(self.center + tangent_step))
 
         # Redundant constraints may contradict each other slightly, so the center's own errors are allowed too.
-        allowed_errors = self._constraint_errors + 2 * self._center_excess
+        allowed_errors = self._constraint_errors + 2 * self._center_violations
         is_feasible = np.all(np.abs(self._constraints.excess(x)) <= allowed_errors)
         is_on_surface = np.all(np.abs(self._residuals(x)) <= allowed_errors[self._is_active])
         return x if is_feasible and is_on_surface else None
@@ -123,7 +120,7 @@ class Surface(Face):
 
     def _residual_term(self, x: np.ndarray) -> float:
         """Return the term of the Lagrangian, without which a point slightly beside the surface could seem lower."""
-        return float(self._weights[self._is_active] @ self._residuals(x))
+        return float(self._multipliers[self._is_active] @ self._residuals(x))
 
     def value_and_gradient(self, shift: np.ndarray) -> tuple[float, np.ndarray]:
         self.before_call()
@@ -132,8 +129,8 @@ class Surface(Face):
             return np.inf, np.full(self.n, np.nan)
         value, gradient = self.problem.objective.first_order(x)
         jacobian, inverse = self._linearize(x)
-        weights = self._correct_multipliers(gradient, jacobian, inverse)
-        return value + self._residual_term(x), self.to_face_gradient(gradient) + weights[self._is_active] @ jacobian
+        multipliers = self._correct_multipliers(gradient, jacobian, inverse)
+        return value + self._residual_term(x), self.to_face_gradient(gradient) + multipliers[self._is_active] @ jacobian
 
     def _linearize(self, x: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Return the active Jacobian J at a point, and the pseudoinverse of J Nᵀ for the center's normals N."""
@@ -144,10 +141,10 @@ class Surface(Face):
 
     def _correct_multipliers(self, gradient: np.ndarray, jacobian: np.ndarray, inverse: np.ndarray) -> np.ndarray:
         """Correct the multipliers, so that the Lagrangian's gradient has no component along the normals."""
-        weights = self._weights.copy()
-        lagrangian_gradient = self.to_face_gradient(gradient) + weights[self._is_active] @ jacobian
-        weights[self._is_active] -= (self.normals @ lagrangian_gradient) @ inverse
-        return weights
+        multipliers = self._multipliers.copy()
+        lagrangian_gradient = self.to_face_gradient(gradient) + multipliers[self._is_active] @ jacobian
+        multipliers[self._is_active] -= (self.normals @ lagrangian_gradient) @ inverse
+        return multipliers
 
     def hessian_product(self, shift: np.ndarray | None = None) -> Product:
         """Return v ↦ ZᵀHZv at the center plus `shift`. H is the Lagrangian's Hessian, and Z projects onto the tangents.
@@ -155,9 +152,9 @@ class Surface(Face):
         Z = I − Nᵀ(JNᵀ)⁺J, for the Jacobian J and the center's normals N. Without a shift, the caller must apply Z.
         """
         x = self.center if shift is None else self.point_at(shift)
-        if x is None:
+        if x is None:  # The shifted point could not be projected onto the manifold.
             return lambda v: np.full(self.n, np.nan)
-        jacobian, inverse = self._linearize(x)
+        jacobian, inverse = self._linearize(x)  # J and (JNᵀ)⁺
         multipliers = self._correct_multipliers(self.problem.objective.gradient(x), jacobian, inverse)
         objective_product = self.problem.objective.products(x)
         constraint_product = self._constraints.function.products(x, multipliers)
@@ -173,30 +170,28 @@ class Surface(Face):
 
     def hessian_matrix(self) -> np.ndarray:
         x = self.center
-        weights = self._correct_multipliers(self.problem.objective.gradient(x), self.jacobian, self._center_inverse)
-        terms = [self.problem.objective.hessian(x), self._constraints.function.curvature(x, weights)]
+        multipliers = self._correct_multipliers(self.problem.objective.gradient(x), self.jacobian, self._center_inverse)
+        terms = [self.problem.objective.hessian(x), self._constraints.function.curvature(x, multipliers)]
         return self.restrict_matrix(summed(terms, len(x)))
 
 
 def find_surface(problem: HostProblem, point: Linearization, multipliers: np.ndarray | None) -> Surface:
     """Guess which bounds and constraints are active at a feasible point, and return the surface on which they hold."""
-    constraints = problem.constraints
-    assert constraints is not None
     if multipliers is None and sum(point.jacobian.shape) <= MAX_SMALL_PROBLEM_SIZE:
-        return Surface(problem, constraints, point.x, _fit_active_set(point, problem.machine_epsilon))
+        return Surface(problem, point.x, *_fit_active_set(point, problem.machine_epsilon))
     if multipliers is None:
         multipliers = estimate_multipliers(problem, point.x, default_tolerance(problem.machine_epsilon))
 
-    # A multiplier's sign selects the lower or upper limit. A constraint must have that limit, and a variable be on it.
+    # A multiplier's sign points `toward` a lower or upper limit. Drop it if that is infinite, or a bound not reached.
     has_limit = np.isfinite(point.constraint_slacks.toward(multipliers))
     multipliers = np.where(has_limit, multipliers, 0)
     bound_multipliers = -(point.gradient + multipliers @ point.jacobian)
     is_on_bound = (point.bound_slacks.toward(bound_multipliers) <= 0) & (problem.lower < problem.upper)
-    return Surface(problem, constraints, point.x, _ActiveSet(multipliers, np.where(is_on_bound, bound_multipliers, 0)))
+    return Surface(problem, point.x, multipliers, np.where(is_on_bound, bound_multipliers, 0))
 
 
-def _fit_active_set(point: Linearization, machine_epsilon: float) -> _ActiveSet:
-    """Fit multipliers to the limits near a point, and keep those that exceed the gradient's error."""
+def _fit_active_set(point: Linearization, machine_epsilon: float) -> tuple[np.ndarray, np.ndarray]:
+    """Fit multipliers to the nearby constraints and to the nearby bounds. Those within the gradient's error are 0."""
     jacobian = np.nan_to_num(dense(point.jacobian), posinf=0, neginf=0)
     near_constraints = _keep_near_limits(point.constraint_slacks, point.constraint_values, machine_epsilon)
     near_bounds = _keep_near_limits(point.bound_slacks, point.x, machine_epsilon)
@@ -207,7 +202,7 @@ def _fit_active_set(point: Linearization, machine_epsilon: float) -> _ActiveSet:
     is_fixed = point.bound_slacks.below + point.bound_slacks.above == 0
     has_force = np.abs(of_constraints) * np.linalg.norm(jacobian, axis=1) > gradient_error
     is_held = (np.abs(of_bounds) > gradient_error) & ~is_fixed
-    return _ActiveSet(np.where(has_force | is_equation, of_constraints, 0), np.where(is_held, of_bounds, 0))
+    return np.where(has_force | is_equation, of_constraints, 0), np.where(is_held, of_bounds, 0)
 
 
 def _keep_near_limits(slacks: Slacks, values: np.ndarray, machine_epsilon: float) -> Slacks:

@@ -30,8 +30,7 @@ def find_declared_symmetries(examination: Examination) -> np.ndarray:
     """Return orthonormal rows that span the symmetries' tangents. With bounds or constraints, return no rows."""
     face = examination.face
     problem = face.problem
-    has_limits = problem.is_bounded or problem.constraints is not None
-    tangents = None if has_limits else call_declared_symmetry(problem, face.center)
+    tangents = None if problem.has_limits else call_declared_symmetry(problem, face.center)
     if tangents is None:
         return np.zeros((0, examination.n))
 

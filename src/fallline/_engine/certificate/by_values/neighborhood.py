@@ -91,10 +91,9 @@ class Neighborhood:
 
     def may_evaluate(self, point: np.ndarray) -> bool:
         """Whether the point meets the constraints with `keep_feasible`."""
-        constraints = self.problem.constraints
-        if constraints is None or not constraints.keep_feasible.any():
+        if not self.problem.must_stay_feasible:
             return True
-        return not np.any(constraints.excess(point)[constraints.keep_feasible])
+        return not np.any(self.constraints.excess(point)[self.constraints.keep_feasible])
 
     # ---- constraints -------------------------------------------------------------------------------
 

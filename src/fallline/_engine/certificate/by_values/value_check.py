@@ -97,9 +97,7 @@ def _holds_at_kinks(problem: HostProblem, finding: Finding) -> bool:
     """Whether a finding rests on a declared lower bound, or on kinks that were located in the traced program."""
     if finding.shape is Shape.AT_LOWER_BOUND and finding.obstacle:
         return True
-    has_exact_derivatives = not any(function.uses_differences for function in problem.functions)
-    has_kinks = not all(function.is_smooth for function in problem.functions)
-    return has_exact_derivatives and has_kinks and problem.traced() is not None
+    return not problem.uses_differences and problem.has_kinks and problem.traced() is not None
 
 
 def _search_around(
@@ -212,8 +210,7 @@ def _refute_minimum(x: np.ndarray, lower_point: LowerPoint) -> Finding:
 
 def _is_too_large_to_search(problem: HostProblem) -> bool:
     """Return whether a problem has derivatives by differences, and too many variables to optimize a direction."""
-    uses_differences = any(function.uses_differences for function in problem.functions)
-    uses_differences |= any(
+    uses_differences = problem.uses_differences or any(
         isinstance(part, Compiled) and part.has_differenced_jacobian for part in problem.unstacked_functions
     )
     return uses_differences and len(problem.lower) > MAX_DENSE_VARIABLES

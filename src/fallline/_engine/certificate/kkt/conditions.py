@@ -56,7 +56,7 @@ def _may_differ_from_face(problem: HostProblem, measurements: Measurements) -> b
 
     # A bound or constraint may block the way down, and the negative curvature of a saddle may be a rounding error.
     is_smooth_saddle = on_face.shape is Shape.CURVES_DOWN and problem.objective.function.is_smooth
-    return problem.constraints is not None or problem.is_bounded or is_smooth_saddle
+    return problem.has_limits or is_smooth_saddle
 
 
 def _prepare_first_order_check(
@@ -95,8 +95,7 @@ def _check_unwitnessed_descent(check: FirstOrderCheck, measurements: Measurement
         return on_face
 
     # At kinks the derivatives may point the wrong way, so search for a witness without a given direction.
-    has_kinks = not all(function.is_smooth for function in problem.functions)
-    witness = find_witness(problem, point, measurements, direction=None) if has_kinks else None
+    witness = find_witness(problem, point, measurements, direction=None) if problem.has_kinks else None
     return explain_missing_witness(problem, point, measurements) if witness is None else refute(on_face, witness)
 
 
