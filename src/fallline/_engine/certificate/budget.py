@@ -67,12 +67,12 @@ class Budget:
         problem = self.problem
         function = problem.objective.function
 
-        # A cost is recorded only if it is high. Otherwise Newton's method applies, under constraints with matrices.
+        # Only a costly Hessian has a `hessian_cost`. A cheap one is always formed under constraints, else if it fits.
         if function.hessian_cost is None:
             return problem.constraints is not None or function.has_matrices(self.x)
-        if self.run is not None and self.run.has_newton_steps:  # The matrix is compiled already if the run has used it.
+        if self.run is not None and self.run.has_newton_steps:  # Newton's method compiled it, unless matrix-free.
             return not uses_products(problem, self.x)
-        if problem.constraints is not None:  # A costly KKT matrix would exceed the ceiling that a run sets.
+        if problem.constraints is not None:  # A costly KKT matrix would take far more work than the solver's run.
             return self.run is None and function.has_matrices(self.x)
 
         # A sparse Hessian is worth factorizing, because Lanczos' method fails on it if it is ill-conditioned.

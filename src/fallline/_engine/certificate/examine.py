@@ -1,8 +1,9 @@
-"""`certify_point`: measure a point by a factorization of its Hessian or by products, and test the theorem on that."""
+"""Certify a point by a factorization or by the spectrum of its Hessian. `on_face` is the finding on the active set."""
 
 from __future__ import annotations
 
 import dataclasses
+import functools
 import time
 from typing import NamedTuple
 
@@ -61,19 +62,7 @@ def certify_point(
     earlier_calls = problem.objective.calls.copy()
     budget = Budget(problem, x, limits, start_time, run)
 
-    # Convex kinks have a special test. Unless it proves a minimum, the general test runs too, and wins if it decides.
-    on_kinks = _measure_if_on_kinks(budget)
-    if on_kinks is not None and on_kinks.on_face.is_minimum:
-        measurements, model = on_kinks, None
-    else:
-        measurements, model = _measure(budget, multipliers)
-        is_decided = measurements.on_face.is_minimum or measurements.on_face.lower_point is not None
-        if on_kinks is not None and not is_decided:
-            measurements, model = on_kinks, None
-
-    has_tested_kinks = measurements is on_kinks  # The test on kinks includes the KKT conditions.
-    finding = measurements.on_face if has_tested_kinks else check_kkt_conditions(budget, measurements, model)
-    finding = check_by_values(problem, x, measurements, finding, model, has_tested_kinks=has_tested_kinks)
+    measurements, model, finding = _test_optimality(budget, multipliers)
     on_plateau = None if run is None else find_plateau(problem, x, measurements, finding, run)
     finding = on_plateau or find_asymptote(problem, x, measurements, finding, run) or finding
 
@@ -81,13 +70,28 @@ def certify_point(
     measurements.seconds = time.perf_counter() - start_time
     certificate = issue_certificate(problem.rebuild(problem.tree(x)), measurements, finding)
     if finding.lower_point is not None:
-        move = finding.lower_point.x - x
-        step = float(np.linalg.norm(move))
-        decrease = finding.lower_point.decrease
-        certificate = dataclasses.replace(
-            certificate, direction=problem.tree(move / step), step=step, decrease=decrease
-        )
+        lower_x, decrease = finding.lower_point
+        step = float(np.linalg.norm(lower_x - x))
+        direction = problem.tree((lower_x - x) / step)
+        certificate = dataclasses.replace(certificate, direction=direction, step=step, decrease=decrease)
     return ExaminedPoint(certificate, model, measurements.flatness)
+
+
+def _test_optimality(
+    budget: Budget, multipliers: np.ndarray | None
+) -> tuple[Measurements, ActiveSetModel | None, Finding]:
+    """Test the KKT conditions and nearby values. Convex kinks have a special test, which includes these conditions."""
+    check_values = functools.partial(check_by_values, budget.problem, budget.x)
+    on_kinks = _measure_if_on_kinks(budget)
+
+    # Unless the special test proves a minimum, the general test runs too, and wins if it decides.
+    if on_kinks is None or not on_kinks.on_face.is_minimum:
+        general, model = _measure(budget, multipliers)
+        is_decided = general.on_face.is_minimum or general.on_face.lower_point is not None
+        if on_kinks is None or is_decided:
+            finding = check_kkt_conditions(budget, general, model)
+            return general, model, check_values(general, finding, model, has_tested_kinks=False)
+    return on_kinks, None, check_values(on_kinks, on_kinks.on_face, None, has_tested_kinks=True)
 
 
 def is_factorized_minimum(
@@ -113,7 +117,7 @@ def _measure_if_on_kinks(budget: Budget) -> Measurements | None:
 
 
 def _measure(budget: Budget, multipliers: np.ndarray | None) -> tuple[Measurements, ActiveSetModel | None]:
-    """Measure the derivatives along the active constraints. Also return the quadratic model, if one was factorized."""
+    """Measure by a factorization, and by the spectrum if that does not decide. Also return any factorized model."""
     problem = budget.problem
     if not _should_factorize(budget):
         if _has_products(problem):
@@ -218,7 +222,7 @@ def _is_decisive(problem: HostProblem, x: np.ndarray, factorized: Measurements) 
 
     # A data fit, which has `statistics`, gets its lower bound from its loss and not from the user.
     meets_declared_bound = finding.shape is Shape.AT_LOWER_BOUND and problem.statistics is None
-    is_positive_definite = (factorized.lower or 0) > 0
+    is_positive_definite = (factorized.lower or 0) > 0  # `lower` bounds λ_min from below.
     depends_on_declared_bound = meets_declared_bound and not is_positive_definite
     if not finding.is_minimum or depends_on_declared_bound or call_declared_symmetry(problem, x) is not None:
         return False

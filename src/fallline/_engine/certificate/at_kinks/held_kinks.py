@@ -1,4 +1,4 @@
-"""Kinks at active bounds and constraints. A kink lies where its *gap*, such as the z of |z|, is 0."""
+"""Kinks at active bounds and constraints. A kink joins smooth *pieces* where its *gap*, such as the z of |z|, is 0."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class _KinksAndLimits(NamedTuple):
 
 
 def locate_kinks_and_limits(problem: HostProblem, x: np.ndarray) -> _KinksAndLimits | None:
-    """Find the kinks at `x`, with its active bounds and constraints as further kinks. Return None without any kink."""
+    """Find the gaps that are 0 at `x` in f + 0 · Σ |slack|. Return None if all are slacks of bounds or constraints."""
     prepared = problem.traced() if problem.has_kinks else None
     if prepared is None:
         return None
@@ -109,7 +109,7 @@ def _test_feasible_pieces(pieces: AdjacentPieces, located: _KinksAndLimits) -> F
     if hidden_indices is None:
         return Finding(Shape.UNKNOWN, f"{situation}, some of which cannot be tested")
 
-    # Fixed variables need no test, so their unit vectors (one in each row) are passed as symmetries.
+    # Fixed variables need no test, so their rows of the identity matrix are passed as symmetries.
     is_fixed = located.with_slacks.lower == located.with_slacks.upper
     fixed_axes = np.equal.outer(np.flatnonzero(is_fixed), np.arange(len(is_fixed))).astype(float)
 

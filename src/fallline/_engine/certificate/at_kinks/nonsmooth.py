@@ -1,4 +1,4 @@
-"""The first-order tests at kinks, where the gradient does not describe the objective.
+"""The first-order tests at kinks, where smooth *pieces* of the objective meet and no gradient describes it.
 
 The exact conditions are published methods of `landscape`, which is imported at its first use.
 """
@@ -86,12 +86,7 @@ def judge_first_order_on_kinks(examination: Examination, kinks: Kinks) -> Findin
 
 
 def _test_first_order(examination: Examination, kinks: Kinks) -> Finding | None:
-    """Test whether a point on kinks is stationary. Return a finding if it is not, or if that cannot be decided.
-
-    Otherwise return None, and restrict the `examination` to the smooth piece of the objective along the kinks.
-    """
-    situation = f"the point is on kinks ({describe_kinks(kinks)})"
-
+    """Return a finding if a point on kinks may not be stationary. Else prepare the curvature tests, and return None."""
     # Slopes up to tolerance · ‖H‖·‖x‖ count as 0. The norm ‖x‖ is capped, so that a far origin does not loosen this.
     tolerance = examination.settings.tolerance
     capped_point_norm = min(examination.point_scale, MAX_ORDINARY_POINT_NORM)
@@ -104,18 +99,26 @@ def _test_first_order(examination: Examination, kinks: Kinks) -> Finding | None:
     # If the conditions do not apply, the only exact test left is to try all sides of the kinks.
     why_undecided = initial_conditions.unclear
     if why_undecided and not are_pieces_cheap_to_test(examination, sum(kinks.operations_at_kink.values())):
-        return judge_by_values(examination, f"{situation}, and {why_undecided}")
+        return judge_by_values(examination, f"the point is on kinks ({describe_kinks(kinks)}), and {why_undecided}")
 
     conditions, descent = _find_descent_across_kinks(examination, kinks, initial_conditions, slope_tolerance)
     if descent is not None:
-        # A comparison may make the objective jump, so values must confirm that the descent is real.
-        if "comparison" in kinks.operations_at_kink and not is_first_change_a_decrease(examination, descent):
-            reason = f"{situation}, and one piece falls to first order, but the objective may jump"
-            return judge_by_values(examination, reason)
-        reason = f"{situation}, and the value falls to first order: continue with fallline.landscape.polish"
-        return Finding(Shape.SLOPED, reason + examination.record_descent(_search_all_steps(examination, descent)))
+        return _judge_descent(examination, kinks, descent)
+    return _restrict_to_kinks(examination, kinks, conditions)
 
-    # The point may only be near the kinks. The smooth function along the kinks is then lower than the objective.
+
+def _judge_descent(examination: Examination, kinks: Kinks, descent: np.ndarray) -> Finding:
+    """Report a direction of `descent`. If a comparison may make the objective jump, values must confirm it."""
+    situation = f"the point is on kinks ({describe_kinks(kinks)})"
+    if "comparison" in kinks.operations_at_kink and not is_first_change_a_decrease(examination, descent):
+        reason = f"{situation}, and one piece falls to first order, but the objective may jump"
+        return judge_by_values(examination, reason)
+    reason = f"{situation}, and the value falls to first order: continue with fallline.landscape.polish"
+    return Finding(Shape.SLOPED, reason + examination.record_descent(_search_all_steps(examination, descent)))
+
+
+def _restrict_to_kinks(examination: Examination, kinks: Kinks, conditions: KinkConditions) -> Finding | None:
+    """Switch to the smooth piece along the kinks. Return a finding if that is lower, as the point is only near them."""
     state = examination.kink_state
     assert state is not None
     piece = face_of_piece(conditions.piece, state.point, examination.face)
@@ -150,13 +153,10 @@ def _compute_kink_conditions(examination: Examination, kinks: Kinks, derivative_
 def _find_descent_across_kinks(
     examination: Examination, kinks: Kinks, conditions: KinkConditions, slope_tolerance: float
 ) -> tuple[KinkConditions, np.ndarray | None]:
-    """Look for a direction of first-order descent at a point on kinks.
+    """Return the first-order conditions that later tests should use, and a direction of descent or None.
 
-    `conditions` are the first-order conditions, in which slopes up to `slope_tolerance` count as 0. If the outcome may
-    depend on the tolerance, they are computed again with a second one, which does not depend on the variables' units.
-
-    Return two things: the conditions for the later tests, and the direction of descent or None. The second conditions
-    replace the given ones only if they show no descent.
+    The given `conditions` ignore slopes up to `slope_tolerance`. Unless values confirm their descent, a close case is
+    rechecked with a scale-invariant tolerance. That can clear the point, or supply a descent that values confirm.
     """
 
     def lowers_value(direction: np.ndarray | None) -> bool:
@@ -165,11 +165,11 @@ def _find_descent_across_kinks(
     if lowers_value(conditions.descent):
         return conditions, conditions.descent
 
-    second_conditions = _recheck_close_case(examination, kinks, conditions, slope_tolerance)
-    if second_conditions is not None and second_conditions.descent is None:
-        return second_conditions, None
-    if second_conditions is not None and lowers_value(second_conditions.descent):
-        return conditions, second_conditions.descent
+    rechecked = _recheck_close_case(examination, kinks, conditions, slope_tolerance)
+    if rechecked is not None and rechecked.descent is None:
+        return rechecked, None
+    if rechecked is not None and lowers_value(rechecked.descent):
+        return conditions, rechecked.descent
     return conditions, conditions.descent
 
 

@@ -353,22 +353,22 @@ class _PieceClassifier:
     def _check_continuity(self, sides: np.ndarray, expansion: _PieceExpansion) -> PieceOutcome | None:
         """Test whether the objective jumps between the point and the adjacent piece on these `sides` of the kinks.
 
-        A *gap* is the argument of a kink, such as the z of |z|. `expansion` is the piece's Taylor expansion. Return
+        A *gap* is a kink's argument, as z in |z|, and a *normal* its gradient. `expansion` is the piece's. Return
         None if nothing jumps, RISES if the value clearly jumps up, and UNKNOWN if it jumps down or a gap jumps.
         """
         pieces = self._pieces
-        point_error = self._point_error / self._units
+        point_error = self._point_error / self._units  # in the scaled variables of the expansion
         gap_errors = np.abs(expansion.normals) @ point_error + _ERROR_MARGIN * np.abs(self._expansion_at_point.gaps)
 
-        # The tested gaps must stay at 0, and all others must keep their signs.
+        # The gaps of the kinks at the point (`_gap_indices`) must stay at 0, and all others must keep their signs.
         gaps_on_piece = np.asarray(evaluate_gaps(pieces.problem, pieces.point, sides, 0 * pieces.flat_point))
         has_jumped = np.sign(gaps_on_piece) != np.sign(pieces.gaps)
         has_jumped[self._gap_indices] = np.abs(expansion.gaps) > gap_errors
 
-        # The value errs by rounding, by the point's error, and by the terms multiplier · gap of the gaps held at 0.
+        # The value errs by rounding, by the point's error, and by the Lagrangian's terms for the equations gap = 0.
         max_gradient = self._gradient_sizes + np.abs(expansion.hessian) @ point_error
-        error_of_held_terms = np.abs(self._selection.held_multipliers) @ gap_errors[self._num_inequalities :]
-        value_error = self._relative_error * abs(self._value) + max_gradient @ point_error + error_of_held_terms
+        error_of_equations = np.abs(self._selection.held_multipliers) @ gap_errors[self._num_inequalities :]
+        value_error = self._relative_error * abs(self._value) + max_gradient @ point_error + error_of_equations
         if has_jumped.any() or expansion.value < self._value - value_error:
             return PieceOutcome(PieceShape.UNKNOWN, "the objective may jump there")
 

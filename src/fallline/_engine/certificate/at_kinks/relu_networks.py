@@ -42,7 +42,7 @@ def _are_variables_without_effect(examination: Examination, state: KinkState, is
 
     # Away from kinks, the step must not reach one. Dividing by √n bounds its Euclidean norm. On kinks, the gradient is
     # that of a smooth piece, so no limit is needed.
-    if state.conditions is None:
+    if state.conditions is None:  # The point is on no kink.
         max_offsets = np.minimum(max_offsets, state.kinks.clearance / np.sqrt(examination.n))
     step = is_unused * max_offsets * np.random.default_rng(0).uniform(-1, 1, examination.n)
 

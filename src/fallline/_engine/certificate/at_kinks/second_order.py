@@ -1,4 +1,4 @@
-"""The tests of curvature at kinks: no adjacent piece may fall, and a saddle must be one of the objective itself."""
+"""The tests of curvature at kinks, where smooth *pieces* of the objective meet, as the two sides of |z| do."""
 
 from __future__ import annotations
 

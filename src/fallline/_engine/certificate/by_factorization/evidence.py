@@ -445,7 +445,7 @@ class FactorizationEvidence(Evidence):
         """
         if not self._is_positive_definite or finding.shape is Shape.AT_LOWER_BOUND:
             return finding
-        direction = self._lowest_direction
+        direction = self._lowest_direction  # of the least curvature; None at a vertex, where no direction is free
         target_rises = self._choose_target_rises()
         if direction is not None and not rises_as_predicted(self.model, self._factor, direction, target_rises):
             reason = "the values around the point do not rise as the derivatives say: it may be a kink"
@@ -483,7 +483,8 @@ class FactorizationEvidence(Evidence):
         has_exact_eigenvalues = model.num_free <= MAX_DENSE_VARIABLES
         if has_exact_eigenvalues:
             least_eigenvalue = measurements.rayleigh or 0.0
-            measurements.lower = least_eigenvalue - (measurements.residual or 0.0) - measurements.product_error
+            rounding_error = measurements.residual or 0.0
+            measurements.lower = least_eigenvalue - rounding_error - measurements.product_error  # ≤ λ_min
 
         # A saddle needs an accurate direction, and thus more iterations. Elsewhere any direction of descent will do.
         is_stationary = not self._has_significant_gain()

@@ -94,30 +94,29 @@ def _holds_for_problem(
 
 
 def _restate_for_problem(
-    measurements: Measurements, problem: HostProblem, model: ActiveSetModel, face: Face, tolerance: float
+    measurements: Measurements, problem: HostProblem, model: ActiveSetModel, solution: Face, tolerance: float
 ) -> Measurements:
-    """Translate the measurements of the smooth piece into those of the user's nonsmooth `problem`.
+    """Restate the measurements along the kinks for the user's nonsmooth `problem`: the reason, value and multipliers.
 
-    **Arguments:**
-    - `model`: the quadratic model of the piece. It has the user's constraints, and then equations for kinks.
-    - `face`: the solution of the first-order conditions, with the multipliers of the user's constraints.
+    The quadratic `model` of the smooth problem has the user's constraints, and then equations z = 0 for the kinks.
+    The `solution` of the first-order conditions has multipliers for the user's constraints only.
     """
     finding = measurements.on_face
     has_direction_along_kinks = bool(measurements.dimension)
-    num_kinks_with_rising_sides, _ = face.normals.shape
+    num_kinks_with_rising_sides, _ = solution.normals.shape
     if finding.shape is Shape.RISES and not has_direction_along_kinks:
         finding = finding._replace(reason="the value rises across the kinks in all feasible directions")
     elif finding.is_minimum or num_kinks_with_rising_sides > 0:
         finding = finding._replace(reason=f"{finding.reason}, and the value rises across the kinks at this point")
 
     value = problem.objective.uncounted_value(model.x)
-    value_error = face.value_rounding_error
+    value_error = solution.value_rounding_error
     if problem.lower_bound is not None and value <= problem.lower_bound + value_error:
         check_lower_bound(value, problem.lower_bound, tolerance, value_error)
         finding = AT_LOWER_BOUND
 
     # The multipliers of the equations for kinks are not reported.
-    kink_constraints = {f"constraint {i}" for i in range(len(face.multipliers), len(model.multipliers))}
+    kink_constraints = {f"constraint {i}" for i in range(len(solution.multipliers), len(model.multipliers))}
     multipliers = {name: number for name, number in measurements.multipliers.items() if name not in kink_constraints}
     return dataclasses.replace(
         measurements,

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 
 import numpy as np
 
 from ...._deprecated import serve_old_names
-from ...rounding import SUM_ERROR_IN_EPSILONS
 from ..measurements import Finding, Shape
 from ..rule import NO_LOWER_VALUE, describe_saddle
 from .examination import DescentStep, Examination
@@ -30,31 +30,26 @@ FALLS_BY_GRADIENT = Finding(
 def judge_negative_curvature(
     examination: Examination, v: np.ndarray, curvature: float, deflated_rows: np.ndarray | None = None
 ) -> Finding:
-    """Search along a direction `v` of negative curvature, and tell whether the curvature or the gradient lowers f.
+    """Search along a direction `v` with `curvature` vᵀHv < 0. Report a saddle unless the gradient explains the fall.
 
-    The point is a saddle only if the curvature is the cause. A lower point is recorded in `examination`.
-
-    **Arguments:**
-    - `curvature`: vᵀHv in the examination's variables, which may be rescaled.
-    - `deflated_rows`: directions to ignore, such as symmetries. If they are given, Newton's step tests the gradient in
-      all other directions. If they are None, only a gradient step does.
+    The gradient is tested by Newton's step orthogonal to `deflated_rows`, such as symmetries, if these rows and all
+    eigenvectors are known, and else by a gradient step. `v` is in the variables x / units. A lower point is recorded.
     """
     user_curvature = curvature / float(np.sum((v * examination.face.units) ** 2))
+    saddle = Finding(Shape.CURVES_DOWN, describe_saddle(user_curvature))
 
     descent, has_line_minimum = _search_both_ways(examination, v, curvature)
-    if not descent.decrease > SUM_ERROR_IN_EPSILONS * examination.machine_epsilon * abs(examination.value):
+    if not descent.decrease > examination.summation_error:
         return NO_LOWER_VALUE
     examination.record_descent(descent)
 
     is_due_to_slope = _is_descent_due_to_gradient(examination, descent, curvature)
     spectrum = examination.spectrum
-    if deflated_rows is not None and spectrum is not None and spectrum.eigendecomposition is not None:
-        newton_step = take_newton_step(examination, spectrum, deflated_rows)
-        valley_depth = descent.decrease if has_line_minimum else 0.0
-        sloped = _check_whole_gradient(examination, newton_step, valley_depth, is_due_to_slope=is_due_to_slope)
-    else:
-        sloped = FALLS_BY_GRADIENT if is_due_to_slope or _does_gradient_step_gain(examination, descent) else None
-    return Finding(Shape.CURVES_DOWN, describe_saddle(user_curvature)) if sloped is None else sloped
+    if deflated_rows is None or spectrum is None or spectrum.eigendecomposition is None:
+        return FALLS_BY_GRADIENT if is_due_to_slope or _does_gradient_step_gain(examination, descent) else saddle
+    newton_step = take_newton_step(examination, spectrum, deflated_rows)
+    valley_depth = descent.decrease if has_line_minimum else 0.0
+    return _check_stationarity(examination, newton_step, valley_depth, is_due_to_slope=is_due_to_slope) or saddle
 
 
 def _does_gradient_step_gain(examination: Examination, descent: DescentStep) -> bool:
@@ -63,14 +58,14 @@ def _does_gradient_step_gain(examination: Examination, descent: DescentStep) -> 
     return examination.gradient_norm > np.sqrt(2 * examination.hessian_norm * min_gain) + examination.gradient_noise
 
 
-def _check_whole_gradient(
+def _check_stationarity(
     examination: Examination, newton_step: NewtonStep, valley_depth: float, *, is_due_to_slope: bool
 ) -> Finding | None:
     """Return "not stationary" if the gradient lowers the value at a suspected saddle, and None at a true saddle.
 
-    **Arguments:**
-    - `valley_depth`: the decrease to the minimum along the negative curvature, or 0 if that line has no minimum.
-    - `is_due_to_slope`: whether the slope along that line explains why the value falls on it.
+    Along the negative curvature, the value falls by `valley_depth` to a minimum; that is 0 if there is none. The
+    decrease that Newton's step predicts is judged on this scale. If the fall `is_due_to_slope`, even a negligible
+    prediction refutes the saddle, unless it is only a rounding error.
     """
     has_scale = valley_depth > 0
     negligible_decrease = _MIN_DEPTH_FRACTION * valley_depth
@@ -79,9 +74,8 @@ def _check_whole_gradient(
         why_negligible = NegligibleGainReason.VALUE
     else:
         why_negligible = explain_negligible_gain(examination, newton_step, has_scale=has_scale)
-    is_gain_significant = why_negligible is None
-    is_gain_rounding_error = why_negligible is NegligibleGainReason.ROUNDING
-    if is_gain_significant or (is_due_to_slope and not is_gain_rounding_error):
+    is_significant = why_negligible is None
+    if is_significant or (is_due_to_slope and why_negligible is not NegligibleGainReason.ROUNDING):
         return FALLS_BY_GRADIENT
 
     # Newton's step leaves out the directions without curvature, so a line search covers these directions.
@@ -99,33 +93,18 @@ def _search_both_ways(examination: Examination, direction: np.ndarray, curvature
 
 
 def _search_ray(examination: Examination, direction: np.ndarray, curvature: float) -> tuple[DescentStep, bool]:
-    """Shorten a step until the value falls as the curvature predicts, then lengthen or shorten it while that gains.
+    """Run a line search along a `direction` of negative `curvature`, over a grid of step lengths that double.
 
     Return the best step, and whether it ends in a valley: the next longer step has a finite value, which is no lower.
     """
     steps = examination.trial_steps
-    predicted = -curvature * steps**2 / 2
-    uphill_slope = max(float(direction @ examination.gradient), 0)
-    min_measurable = SUM_ERROR_IN_EPSILONS * examination.machine_epsilon * abs(examination.value) + uphill_slope * steps
 
     @functools.cache
     def decrease_at(index: int) -> float:
         return examination.measure_decrease(steps[index] * direction) if 0 <= index < len(steps) else -np.inf
 
-    # Begin with the longest of the ascending steps whose predicted decrease is a small fraction of the value.
-    min_target = _MIN_DECREASE_IN_ROUNDINGS * examination.rise_from_rounding()
-    target = max(_FIRST_DECREASE * abs(examination.value), min_target) if examination.value else np.inf
-    is_short = (predicted <= target) & (steps <= examination.point_scale)
-    first = max(int(np.count_nonzero(is_short)) - 1, 0)
-    best = first
-    for index in range(first, -1, -2):
-        best = max(best, index, key=decrease_at)
-        falls_as_predicted = decrease_at(index) >= _MIN_MODEL_FRACTION * predicted[index]
-        if falls_as_predicted or predicted[index] < min_measurable[index]:
-            break
-    if decrease_at(best) <= 0 and examination.settings.has_cheap_hessian:  # Noise may hide all of the shorter steps.
-        best = max(range(first, len(steps)), key=decrease_at)
-
+    # From a first guess, move to the better neighbor on the grid for as long as that lowers the value.
+    best = _backtrack(examination, decrease_at, float(direction @ examination.gradient), curvature)
     while True:
         neighbor = max(best + 1, best - 1, key=decrease_at)
         if decrease_at(neighbor) <= max(decrease_at(best), 0):
@@ -133,6 +112,29 @@ def _search_ray(examination: Examination, direction: np.ndarray, curvature: floa
         best = neighbor
     ends_in_valley = bool(np.isfinite(decrease_at(best + 1)))
     return DescentStep(direction, float(steps[best]), decrease_at(best)), ends_in_valley
+
+
+def _backtrack(examination: Examination, decrease_at: Callable[[int], float], slope: float, curvature: float) -> int:
+    """Shorten a step t until the value falls by about −curvature · t² / 2. Return the index of the best trial step."""
+    steps = examination.trial_steps  # ascending by factors of 2
+    predicted = -curvature * steps**2 / 2
+    is_unmeasurable = predicted < examination.summation_error + max(slope, 0) * steps
+
+    # Begin with the longest step whose predicted decrease is a small fraction of the value.
+    min_target = _MIN_DECREASE_IN_ROUNDINGS * examination.rise_from_rounding()
+    target = max(_FIRST_DECREASE * abs(examination.value), min_target) if examination.value else np.inf
+    is_short = (predicted <= target) & (steps <= examination.point_scale)
+    first = max(int(np.count_nonzero(is_short)) - 1, 0)
+
+    best = first
+    for index in range(first, -1, -2):
+        best = max(best, index, key=decrease_at)
+        falls_as_predicted = decrease_at(index) >= _MIN_MODEL_FRACTION * predicted[index]
+        if falls_as_predicted or is_unmeasurable[index]:
+            break
+    if decrease_at(best) <= 0 and examination.settings.has_cheap_hessian:  # Noise may hide short steps: try long ones.
+        return max(range(first, len(steps)), key=decrease_at)
+    return best
 
 
 def _is_descent_due_to_gradient(examination: Examination, descent: DescentStep, curvature: float) -> bool:
@@ -155,8 +157,8 @@ def confirm_by_value_search(
 ) -> Finding:
     """Confirm a finding by a search for lower values around the point.
 
-    A lower value leaves a minimum undecided. A decrease of up to twice the prediction of
-    `newton_step` is expected, and does not count. The search includes the rows of `symmetries`.
+    A lower value turns "minimum" into "inconclusive", but up to twice the decrease that `newton_step` predicts is
+    expected. The search includes the rows of `symmetries`. A proved minimum also gets a bound on its distance.
     """
     if not np.isfinite(examination.rise_from_rounding()):  # No decrease could then count as significant.
         return Finding(Shape.UNKNOWN, "the point is so large that its errors overflow: there may be no minimum")

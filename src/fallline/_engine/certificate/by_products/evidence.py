@@ -1,4 +1,4 @@
-"""The tests of a point by its Hessian's spectrum, in variables that are the user's divided by `units`."""
+"""Test a point by the spectrum of its Hessian in the scaled variables x / `units`, with some directions deflated."""
 
 from __future__ import annotations
 
@@ -92,9 +92,9 @@ class ProductEvidence(Evidence):
     # ---- curvature ---------------------------------------------------------------------------------
 
     def classify_curvature(self) -> CurvatureSign | Finding:
-        """Find the sign of the least curvature along the constraints and kinks, and across the symmetries.
+        """Find the sign of the least curvature after deflating the kinks' normals, and then the symmetries.
 
-        Return the sign, or a `Finding` if it cannot be determined.
+        Return a `Finding` if it cannot be determined. If no direction remains, `vertex_reason` tells the user why.
         """
         examination = self.examination
         examination.measurements.failure_probability = examination.settings.limits.failure_probability
@@ -162,7 +162,7 @@ class ProductEvidence(Evidence):
         return spectrum
 
     def _run_lanczos(self) -> Spectrum:
-        """Run Lanczos' method with the products that are left, preconditioned by a sample's Hessian if there is one."""
+        """Run Lanczos' method with the products that are left, preconditioned by any Hessian of subsampled data."""
         examination = self.examination
         settings = examination.settings
         limits = settings.limits
@@ -196,7 +196,7 @@ class ProductEvidence(Evidence):
         _record_spectrum(examination, spectrum, self._symmetries)
 
     def _classify_spectrum(self, spectrum: Spectrum) -> CurvatureSign | Finding:
-        """Return the sign of the least eigenvalue, or a finding if it is unknown. Up to `zero_curvature` it is flat."""
+        """Return the sign of λ_min from its Rayleigh quotient and its lower bound, or a finding if they do not tell."""
         examination = self.examination
         if spectrum.least_curvature < -examination.zero_curvature and spectrum.direction is not None:
             self._prefer_user_eigenvector(spectrum)
@@ -215,7 +215,14 @@ class ProductEvidence(Evidence):
             advice = examination.settings.budget.advice_on_products
             return Finding(Shape.UNKNOWN, f"{reason}; {advice}", obstacle="budget")
 
-        # No negative curvature counts. Store the wording that the final verdict will use.
+        # Any negative curvature is within the tolerance `zero_curvature`, or is a rounding error.
+        self._describe_curvature_bound(spectrum)
+        _record_flat_directions(examination, spectrum)
+        return CurvatureSign.POSITIVE if spectrum.eigenvalue_lower_bound > 0 else CurvatureSign.FLAT
+
+    def _describe_curvature_bound(self, spectrum: Spectrum) -> None:
+        """Store the wording that the final verdict will use."""
+        examination = self.examination
         confidence = 1 - examination.settings.limits.failure_probability
         probability = "" if spectrum.method == "dense" else f" with probability at least {confidence:g}"
         self.confidence_text = probability + examination.reason_suffix
@@ -223,17 +230,14 @@ class ProductEvidence(Evidence):
             f"no curvature is below −{examination.measurements.curvature_tolerance:.1e}{self.confidence_text}; "
             "higher derivatives decide along the flat directions"
         )
-        _record_flat_directions(examination, spectrum)
-        return CurvatureSign.POSITIVE if spectrum.eigenvalue_lower_bound > 0 else CurvatureSign.FLAT
 
     def _prefer_user_eigenvector(self, spectrum: Spectrum) -> None:
-        """Replace `spectrum.direction` by the lowest eigenvector in the user's units, if that clearly curves down."""
+        """Replace `spectrum.direction` by the unscaled Hessian's lowest eigenvector, if that clearly curves down."""
         examination = self.examination
         units = examination.face.units
         hessian = examination.hessian
         deflates_only_symmetries = len(self._deflated_rows) == len(self._symmetries)
-        has_user_units = np.all(units == 1)
-        if hessian is None or has_user_units or not deflates_only_symmetries:
+        if hessian is None or np.all(units == 1) or not deflates_only_symmetries:
             return
 
         user_hessian = hessian / np.outer(units, units)
@@ -242,7 +246,9 @@ class ProductEvidence(Evidence):
             projector = np.eye(len(units)) - user_symmetries @ user_symmetries.T
             user_hessian = projector @ user_hessian @ projector
         eigenvalues, vectors = np.linalg.eigh(user_hessian)
-        direction = vectors[:, 0] / units / np.linalg.norm(vectors[:, 0] / units)
+
+        scaled_eigenvector = vectors[:, 0] / units
+        direction = scaled_eigenvector / np.linalg.norm(scaled_eigenvector)
         curvature = float(direction @ hessian @ direction)
         zero_threshold = examination.settings.limits.curvature_tolerance * np.max(np.abs(eigenvalues))
         if eigenvalues[0] < -zero_threshold and curvature < -examination.zero_curvature:
@@ -351,7 +357,7 @@ class ProductEvidence(Evidence):
         return is_stationary and min(examination.value, newton.value_after_step) <= bound + allowed_error
 
     def check_remaining_distance(self) -> Finding | None:
-        """Return "not stationary" unless Newton's step is short beside each variable."""
+        """Return "not stationary" unless Newton's step is short relative to each variable, or is only noise."""
         examination = self.examination
         newton = self._newton_step
 
@@ -384,13 +390,13 @@ class ProductEvidence(Evidence):
             return Finding(Shape.UNKNOWN, f"all curvature is positive{self.confidence_text}, {reason}")
 
         # A global minimum is proved by the declared lower bound, so its pieces need no test.
-        is_global_minimum = finding.shape is Shape.AT_LOWER_BOUND
-        piece_finding = None if is_global_minimum else second_order.check_adjacent_pieces(examination, self._symmetries)
-        if piece_finding is not None and piece_finding.shape is not Shape.FLAT:
-            return piece_finding
-        if piece_finding is not None and is_local_minimum:  # A piece is flat, so Newton's step proves nothing.
-            finding = piece_finding
-            newton_step = None
+        if finding.shape is not Shape.AT_LOWER_BOUND:
+            objection = second_order.check_adjacent_pieces(examination, self._symmetries)
+            if objection and objection.shape is not Shape.FLAT:
+                return objection
+            if objection and is_local_minimum:  # A piece is flat, so Newton's step proves nothing.
+                finding = objection
+                newton_step = None
 
         # Also search the directions that the spectrum has left out, unless they include normals of constraints.
         searched_rows = None if len(examination.face.normals) else self._deflated_rows
@@ -426,7 +432,7 @@ def _record_spectrum(examination: Examination, spectrum: Spectrum, symmetries: n
 
     measurements.method = spectrum.method
     measurements.lanczos_steps = spectrum.steps or None
-    measurements.lower = bound / max_unit**2 if bound > 0 else bound
+    measurements.lower = bound / max_unit**2 if bound > 0 else bound  # ≤ λ_min(H)
     measurements.rayleigh = spectrum.least_curvature / squared_length
     measurements.largest = spectrum.hessian_norm
     measurements.spread = spectrum.spread
@@ -434,7 +440,7 @@ def _record_spectrum(examination: Examination, spectrum: Spectrum, symmetries: n
     measurements.residual = spectrum.residual
     if max_unit == 1:  # D is the identity.
         return
-    if spectrum.eigendecomposition is None or examination.hessian is None:
+    if spectrum.eigendecomposition is None or examination.hessian is None:  # Bound the residual by ‖HDv‖ / ‖Dv‖.
         measurements.residual = (abs(spectrum.least_curvature) + spectrum.residual) / squared_length**0.5
         return
 
@@ -462,17 +468,17 @@ def _record_negative_curvature(examination: Examination, spectrum: Spectrum, dir
 
 
 def _record_flat_directions(examination: Examination, spectrum: Spectrum) -> None:
-    """Record a random direction without curvature and, given all eigenvectors, the point's part in such directions."""
+    """Record a random vector in the Hessian's numerical null space and, if known, the point's projection onto it."""
     to_user_step = examination.face.to_user_step
     if spectrum.eigendecomposition is not None:
         eigenvalues, eigenvectors = spectrum.eigendecomposition
-        flat_basis = eigenvectors[:, eigenvalues <= max(examination.zero_curvature, eigenvalues[0])]
+        null_basis = eigenvectors[:, eigenvalues <= max(examination.zero_curvature, eigenvalues[0])]
 
         # Draw in the user's variables. In the scaled ones, those without any curvature would dominate the direction.
-        user_basis, _ = np.linalg.qr(to_user_step(flat_basis.T).T)
-        mixture = user_basis @ examination.random.standard_normal(flat_basis.shape[1])
-        flat_part = flat_basis @ (examination.flat_point @ flat_basis)
-        examination.record_flatness(flat_direction=mixture, flat_part=to_user_step(flat_part))
+        user_basis, _ = np.linalg.qr(to_user_step(null_basis.T).T)
+        null_vector = user_basis @ examination.random.standard_normal(null_basis.shape[1])
+        flat_part = null_basis @ (examination.flat_point @ null_basis)
+        examination.record_flatness(flat_direction=null_vector, flat_part=to_user_step(flat_part))
     elif spectrum.direction is not None:  # Lanczos' lowest Ritz vector is a random flat direction already.
         examination.record_flatness(flat_direction=to_user_step(spectrum.direction))
 

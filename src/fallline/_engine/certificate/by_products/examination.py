@@ -1,4 +1,4 @@
-"""`Examination`: what the tests know about a point. Its `face` is the objective in the free, rescaled variables."""
+"""`Examination`: the tests' state at a point. Its `face` is the objective in the scaled free variables x / `units`."""
 
 from __future__ import annotations
 
@@ -146,7 +146,7 @@ class Examination:
     def measure_scales(self) -> None:
         """Rescale the variables, and measure ‖H‖ and the errors of the derivatives."""
         user_gradient = self.gradient
-        self._choose_units()
+        self._equilibrate()
         self.measure_hessian_norm()
         self._measure_derivative_errors()
 
@@ -160,12 +160,12 @@ class Examination:
             self.restrict_to_piece(self.face, user_gradient)
             self.measure_scales()
 
-    def _choose_units(self) -> None:
+    def _equilibrate(self) -> None:
         """Estimate the curvature along each variable, and rescale the variables so that these become about equal."""
         face = self.face
         settings = self.settings
 
-        # Curvatures below the floors may be rounding errors. Only a cheap dense Hessian is accurate enough without any.
+        # Curvatures below the floors may be rounding errors. A dense Hessian without a high cost needs no floors.
         sizes = np.maximum(np.abs(self.flat_point), 1)
         floors = _CURVATURE_FLOOR_IN_TOLERANCES * settings.tolerance * abs(self.value) / sizes**2
         if settings.uses_dense_hessian and face.problem.objective.function.hessian_cost is None:
@@ -180,16 +180,20 @@ class Examination:
             curvatures = estimate_curvatures(face.hessian_product(), floors, self.random)
 
         units = choose_units(curvatures, floors, face.jacobian, self.dtype)
-        face.set_units(units)
-        self._locate_point()
-        self.gradient = deflate(units * self.gradient, face.normals)
-        if self.hessian is not None:
-            self.hessian = units[:, None] * self.hessian * units
+        self._rescale(units)
 
         free_curvatures = curvatures if self.hessian is None else np.abs(self.hessian.diagonal()) / units**2
         all_curvatures = np.full(len(face.center), np.inf)  # A variable on its bound counts as infinitely stiff.
         all_curvatures[face.is_free] = free_curvatures
         self.record_flatness(curvatures=all_curvatures)
+
+    def _rescale(self, units: np.ndarray) -> None:
+        """Convert the point and its derivatives from the user's variables x to x / `units`."""
+        self.face.set_units(units)
+        self._locate_point()
+        self.gradient = deflate(units * self.gradient, self.face.normals)
+        if self.hessian is not None:
+            self.hessian = units[:, None] * self.hessian * units
 
     def _form_hessian(self) -> np.ndarray:
         settings = self.settings
@@ -213,7 +217,7 @@ class Examination:
         self.hessian = piece.hessian_from_products() if self.settings.uses_dense_hessian else None
 
     def measure_hessian_norm(self) -> None:
-        """Estimate ‖H‖ along the constraints. It is NaN if the Hessian is not finite."""
+        """Estimate ‖H‖ on the constraints' tangent space by Lanczos steps. It is NaN if the Hessian is not finite."""
         normals = self.face.normals
 
         def multiply(v: np.ndarray) -> np.ndarray:
@@ -221,7 +225,7 @@ class Examination:
 
         steps = _NORM_ESTIMATE_STEPS if self.hessian is None else 4 * _NORM_ESTIMATE_STEPS
         start = self.random.standard_normal(self.n)
-        if self.settings.sample_hessian is not None:
+        if self.settings.sample_hessian is not None:  # The Hessian of subsampled data gives a better start.
             eigenvalues, vectors = np.linalg.eigh(self.face.restrict_matrix(self.settings.sample_hessian))
             start = vectors[:, np.argmax(np.abs(eigenvalues))].copy()
             steps = _NORM_STEPS_FROM_SAMPLE
@@ -245,9 +249,8 @@ class Examination:
 
         if self.settings.uses_dense_hessian and self.settings.has_cheap_hessian:
             hessian_error = objective.hessian_error(face.center)
-            self.product_error = (
-                0.0 if hessian_error is None else float(np.linalg.norm(face.restrict_matrix(hessian_error)))
-            )
+            if hessian_error is not None:
+                self.product_error = float(np.linalg.norm(face.restrict_matrix(hessian_error)))
         elif face.takes_forward_products:
             self.product_error = self._measure_forward_error()
         elif not all(function.has_exact_products for function in face.problem.unstacked_functions):

@@ -149,7 +149,7 @@ class Face:
             self.before_call()
             first = min(start, self.n - block_size)
             steps = self.to_user_step(np.eye(block_size, self.n, k=first))
-            products = objective.function.block_products(self.center, np.ones(1), steps)
+            products = objective.function.block_products(self.center, np.ones(1), steps)  # The one output has weight 1.
             objective.calls["hvp"] += block_size
             hessian[first : first + block_size] = self.to_face_gradient(products)
         return hessian

@@ -11,8 +11,6 @@ So |γ| · |p(λ_min)| ≤ 1, where γ is the component of v along the lowest ei
 The one event |γ| ≥ δ serves all steps, so a run may stop whenever it likes. The bound is far sharper than one for the
 worst spectrum if the largest eigenvalues are few and far apart, as in most models of data.
 
-With a preconditioner M = (CCᵀ)⁻¹, the method runs on Cᵀ(H + τI)C. A bound μ for that matrix gives H ⪰ μM − τI.
-
 Source: van Dorsselaer, Hochstenbach and van der Vorst, *Computing probabilistic bounds for extreme eigenvalues of
 symmetric matrices with the Lanczos method*, SIAM J. Matrix Anal. Appl. 22 (2001).
 """
@@ -119,10 +117,10 @@ def lanczos_spectrum(
     spectrum, ritz_coordinates = run_lanczos(operator, start_in_place(draw_start(), max_steps), goal, basis)
     negligible_curvature = min(goal.harmless_curvature, goal.tolerance * goal.hessian_norm)
     is_clearly_negative = spectrum.least_curvature < -max(spectrum.rounding_error, negligible_curvature)
-    should_build_direction = can_store_basis or is_clearly_negative
-    if not (spectrum.is_finite and should_build_direction):
+    if not spectrum.is_finite or not (can_store_basis or is_clearly_negative):
         return spectrum
 
+    # Build the lowest Ritz vector, undo the preconditioning, and measure its Rayleigh quotient with H itself.
     if basis is None:
         direction = combination(operator, draw_start(), ritz_coordinates)
     else:
@@ -206,7 +204,7 @@ def _ritz_spectrum(run: Lanczos, goal: LanczosGoal) -> tuple[Spectrum, np.ndarra
     """Return the `Spectrum` of H that a Lanczos run has shown, and its lowest Ritz vector in the Lanczos basis.
 
     The run was on Cᵀ(H + τI)C, for the preconditioner M = (CCᵀ)⁻¹ with the `factor` C and the `shift` τ. A lower bound
-    μ on that matrix gives H ⪰ μM − τI, where M lies between `min_eigenvalue` and `max_eigenvalue`.
+    μ (`ritz_bound`) on that matrix gives H ⪰ μM − τI, where M lies between `min_eigenvalue` and `max_eigenvalue`.
     """
     ritz_values, vectors, last_off_diagonal = tridiagonal_eigh(run)
     steps = int(run.steps)
@@ -214,7 +212,7 @@ def _ritz_spectrum(run: Lanczos, goal: LanczosGoal) -> tuple[Spectrum, np.ndarra
     ritz_bound = bound_least_eigenvalue(run, ritz_values, goal.dimension, goal.failure_probability)
 
     if goal.preconditioner is None:
-        factor, min_eigenvalue, max_eigenvalue, shift = 1.0, 1.0, 1.0, 0.0
+        factor, min_eigenvalue, max_eigenvalue, shift = 1.0, 1.0, 1.0, 0.0  # M = I
         hessian_norm = max(float(np.abs(ritz_values).max()), goal.hessian_norm)
         spread = float(np.ptp(ritz_values))
     else:
@@ -224,9 +222,10 @@ def _ritz_spectrum(run: Lanczos, goal: LanczosGoal) -> tuple[Spectrum, np.ndarra
     # The errors of the products are the columns of a matrix, whose norm grows with the root of their number.
     relative_error = np.sqrt(steps) * goal.product_epsilon + steps * float(np.finfo(run.diagonal.dtype).eps)
     rounding_error = float(LANCZOS_STEP_ERROR_IN_EPSILONS * relative_error * hessian_norm)
-    bound = ritz_bound * (min_eigenvalue if ritz_bound > 0 else max_eigenvalue) - shift - rounding_error
+    worst_eigenvalue = min_eigenvalue if ritz_bound > 0 else max_eigenvalue
+    bound = ritz_bound * worst_eigenvalue - shift - rounding_error
 
-    # From H ⪰ bound · I follows H ⪰ (H + τI) · bound / (bound + τ), which scales C to a `whitening` W with WᵀHW ⪰ I.
+    # If H ⪰ bound · I ≻ 0, then CᵀHC ⪰ μ · bound / (bound + τ). Dividing C by the root of that gives W with WᵀHW ⪰ I.
     whitened_bound = bound * ritz_bound / (bound + shift + rounding_error) if bound > 0 else np.nan
     spectrum = Spectrum(
         least_curvature=least_ritz_value * min_eigenvalue - shift,

@@ -97,7 +97,7 @@ def take_newton_step(
     longest_step = newton.step + np.copysign(1, step_error @ newton.step) * step_error
     hessian_change = _measure_hessian_change(examination, spectrum, deflated_rows, longest_step)
 
-    # A step that is mostly error may cross a flat minimum, and end where the curvature is the same by symmetry.
+    # A step that is mostly error may go from −x to x on x⁴, where the Hessians agree. So test its midpoint too.
     if hessian_change <= MAX_HESSIAN_CHANGE and np.linalg.norm(step_error) > np.linalg.norm(newton.step):
         halfway_change = _measure_hessian_change(examination, spectrum, deflated_rows, longest_step / 2)
         hessian_change = max(hessian_change, halfway_change)
@@ -145,18 +145,11 @@ def _solve_by_eigenvectors(
 def _solve_by_products(
     examination: Examination, spectrum: Spectrum, deflated_rows: np.ndarray, preconditioner: Preconditioner | None
 ) -> NewtonStep:
-    """Return Newton's step by conjugate gradients, orthogonal to `deflated_rows`. An indefinite H is shifted first.
+    """Solve (H + shift · I) step = −g by preconditioned conjugate gradients, orthogonal to `deflated_rows`.
 
     The result's `contraction` is the gradient's norm after the step over that before it. Its `valley_widths` bound the
     radius of the region in which the quadratic model is no higher than at the point.
     """
-    is_positive_definite = spectrum.eigenvalue_lower_bound > 0
-    curvature_floor = max(np.sqrt(np.finfo(examination.dtype).eps) * spectrum.hessian_norm, np.finfo(float).tiny)
-    min_curvature = spectrum.eigenvalue_lower_bound if is_positive_definite else float(curvature_floor)
-    shift = 0.0 if is_positive_definite else 2 * max(-spectrum.least_curvature, 0)
-
-    def multiply(v: np.ndarray) -> np.ndarray:
-        return deflate(examination.hessian_times(v), deflated_rows) + shift * v
 
     def precondition(v: np.ndarray) -> np.ndarray:
         if preconditioner is None:
@@ -164,21 +157,33 @@ def _solve_by_products(
         return deflate(preconditioner.factor @ (v @ preconditioner.factor), deflated_rows)
 
     gradient = deflate(examination.gradient, deflated_rows)
-    max_steps = _MAX_CG_STEPS if is_positive_definite else _MAX_SINGULAR_CG_STEPS
-    tolerance = _CG_TOLERANCE
-    if not is_positive_definite:  # No minimum can be proved, so only the size of the decrease must be right.
-        squared_norm = float(gradient @ precondition(gradient))
-        gradient_gain = squared_norm / 2 if preconditioner else _divide_norms(squared_norm, 2 * spectrum.hessian_norm)
-        tolerance = _relax_tolerance(examination, gradient_gain)
+    squared_norm = float(gradient @ precondition(gradient))
+    is_positive_definite = spectrum.eigenvalue_lower_bound > 0
+    if is_positive_definite:
+        shift = 0.0
+        min_curvature = spectrum.eigenvalue_lower_bound
+        max_steps = _MAX_CG_STEPS
+        tolerance = _CG_TOLERANCE
+    else:  # No minimum can be proved, so only the size of the decrease must be right.
+        shift = 2 * max(-spectrum.least_curvature, 0)
+        curvature_error = np.sqrt(np.finfo(examination.dtype).eps) * spectrum.hessian_norm
+        min_curvature = float(max(curvature_error, np.finfo(float).tiny))
+        max_steps = _MAX_SINGULAR_CG_STEPS
+        first_decrease = squared_norm / 2 if preconditioner else _divide_norms(squared_norm, 2 * spectrum.hessian_norm)
+        tolerance = _relax_tolerance(examination, first_decrease)
+
+    def multiply(v: np.ndarray) -> np.ndarray:
+        return deflate(examination.hessian_times(v), deflated_rows) + shift * v
+
     zero = np.zeros(examination.n)
     step, _ = conjugate_gradient(multiply, zero, -gradient, tolerance, max_steps, precondition, backend_of(zero))
     value_after_step, next_gradient = examination.smooth_face.value_and_gradient(step)
     predicted_decrease = -0.5 * float(gradient @ step)
 
-    # The gradients are compared in the norm in which conjugate gradients measure their accuracy.
+    # Both norms are the preconditioner's, in which conjugate gradients measure their accuracy.
     next_gradient = deflate(next_gradient, deflated_rows)
     next_squared_norm = float(next_gradient @ precondition(next_gradient))
-    contraction = abs(_divide_norms(next_squared_norm, float(gradient @ precondition(gradient)))) ** 0.5
+    contraction = abs(_divide_norms(next_squared_norm, squared_norm)) ** 0.5
     has_converged = contraction <= 2 * _CG_TOLERANCE or np.linalg.norm(next_gradient) <= examination.gradient_noise
 
     valley_curvature = max(min_curvature, _MIN_RELATIVE_CURVATURE * spectrum.hessian_norm)

@@ -43,13 +43,14 @@ def measure_by_products(
 ) -> Measurements:
     """Find the face of the point `budget.x`, and return the measurements of the gradient and the curvature on it.
 
-    The `multipliers`, if known, suggest which constraints are active. The Hessian of a quadratic `model` is reused.
+    The `multipliers`, if known, suggest which constraints are active. The Hessian of a quadratic `model` is reused if
+    it covers all variables in their original basis. An infeasible point is reported as not stationary (SLOPED).
     """
     problem = budget.problem
     x = budget.x
     if problem.constraints is None:
-        has_whole_hessian = model is not None and model.whitening_basis is None and model.is_free.all()
-        hessian = model.unscaled_hessian if model is not None and has_whole_hessian else None
+        is_model_in_x = model is not None and model.whitening_basis is None and model.is_free.all()
+        hessian = model.unscaled_hessian if model is not None and is_model_in_x else None
         return _measure_on_face(find_face_within_bounds(problem, x), budget, hessian)
 
     point = linearize(problem, x, problem.objective.gradient(x), jacobian=None)
@@ -98,7 +99,7 @@ def _choose_settings(face: Face, budget: Budget, known_hessian: Matrix | None) -
         expected = f"a key or a seed: with {face.n} real variables Lanczos starts at random"
         raise InputError("key", got=None, expected=expected)
 
-    # A sample's Hessian preconditions Lanczos' method. Without one, the dense method is cheaper up to a larger size.
+    # The Hessian of subsampled data preconditions Lanczos. Without it, the dense method is cheaper up to a larger size.
     is_dense = may_be_dense and (face.n <= _MAX_DENSE_WITH_SAMPLE or budget.affords_dense_hessian(face.n))
     sample_hessian = None if is_dense else problem.objective.sample_hessian(face.center)
     if sample_hessian is None and may_be_dense and face.n <= _MAX_DENSE_WITHOUT_SAMPLE:

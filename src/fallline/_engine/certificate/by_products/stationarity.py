@@ -61,20 +61,20 @@ class NegligibleGainReason(enum.Enum):
 def is_gradient_large(examination: Examination) -> bool:
     """Return whether the gradient g is too large for a stationary point, and record the scale of the threshold.
 
-    A gradient step has the length ‖g‖ / ‖H‖, and gains at least ‖g‖² / 2‖H‖. The gradient counts as small if that step
-    is tiny beside the point, if its gain is lost in rounding, or if it is both short and of little gain.
+    A gradient step has the length ‖g‖ / ‖H‖, and lowers f by at least ‖g‖² / 2‖H‖. Each limit below is the ‖g‖ up to
+    which that step is tiny relative to x, or its decrease is lost in rounding, or both step and decrease are small.
     """
     tolerance = examination.settings.tolerance
     hessian_norm = examination.hessian_norm
     user_point_norm = float(np.linalg.norm(examination.flat_point * examination.face.units))
 
-    def norm_with_gain(relative_gain: float) -> float:
-        return float(np.sqrt(2 * hessian_norm * relative_gain * abs(examination.value)))
+    def norm_for_decrease(fraction_of_value: float) -> float:
+        return float(np.sqrt(2 * hessian_norm * fraction_of_value * abs(examination.value)))
 
-    norm_of_tiny_step = tolerance * hessian_norm * max(user_point_norm, 1)
-    norm_of_lost_gain = norm_with_gain(examination.machine_epsilon**1.5)
-    norm_of_short_step = examination.step_tolerance * hessian_norm * min(user_point_norm, 1)
-    max_norm = max(norm_of_tiny_step, norm_of_lost_gain, min(norm_of_short_step, norm_with_gain(tolerance)))
+    tiny_step_limit = tolerance * hessian_norm * max(user_point_norm, 1)
+    rounding_limit = norm_for_decrease(examination.machine_epsilon**1.5)
+    small_step_limit = examination.step_tolerance * hessian_norm * min(user_point_norm, 1)
+    max_norm = max(tiny_step_limit, rounding_limit, min(small_step_limit, norm_for_decrease(tolerance)))
     examination.measurements.gradient_scale = max_norm / tolerance
     return float(np.linalg.norm(examination.gradient / examination.face.units)) > max_norm + examination.gradient_noise
 
@@ -232,7 +232,7 @@ def _search_linear_decrease(
 ) -> DescentStep | None:
     """Double a step along a unit `direction` for as long as the value falls linearly, and return the last such step.
 
-    Return None if there is no linear decrease above `min_decrease`. No slope exceeds `max_slope`.
+    Return None if there is no linear decrease above `min_decrease`. Steps too short for it at `max_slope` are skipped.
     """
     steps = examination.trial_steps
 

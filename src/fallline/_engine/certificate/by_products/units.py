@@ -46,7 +46,8 @@ def estimate_curvatures(multiply: Product, floors: np.ndarray, random: np.random
     for _ in range(_MAX_ESTIMATED_SWEEPS):
         row_squares = np.zeros(n)
         for _ in range(_PROBES_PER_SWEEP):
-            row_squares += (multiply(random.choice([-1.0, 1.0], n) / scales) / scales) ** 2
+            signs = random.choice([-1.0, 1.0], n)
+            row_squares += (multiply(signs / scales) / scales) ** 2
         curvatures = np.nan_to_num(scales**2 * np.sqrt(row_squares / _PROBES_PER_SWEEP), posinf=0)
 
         has_curvature = curvatures > 0
@@ -55,7 +56,7 @@ def estimate_curvatures(multiply: Product, floors: np.ndarray, random: np.random
         new_scales = np.sqrt(np.where(has_curvature, np.maximum(curvatures, floors), curvatures.max()))
         corrections = (new_scales / scales)[has_curvature] ** 2
         scales = new_scales
-        if corrections.max() <= _MAX_ESTIMATE_NOISE * corrections.min():
+        if corrections.max() <= _MAX_ESTIMATE_NOISE * corrections.min():  # The rows are equal up to sampling noise.
             break
     return curvatures
 
@@ -63,8 +64,7 @@ def estimate_curvatures(multiply: Product, floors: np.ndarray, random: np.random
 def choose_units(curvatures: np.ndarray, floors: np.ndarray, normals: np.ndarray, dtype: np.dtype) -> np.ndarray:
     """Return each variable's unit: √(largest curvature / its curvature), as a power of 2 so that scaling is exact.
 
-    Curvatures count as at least their `floors`. A variable without any gets the unit 1 or, if it occurs in constraints,
-    the largest unit in which it outweighs the curved variables in no row of their Jacobian `normals`.
+    Curvatures count as at least their `floors`. `normals` is the Jacobian of the active constraints.
     """
     has_curvature = curvatures > 0
     if not has_curvature.any():
@@ -72,6 +72,7 @@ def choose_units(curvatures: np.ndarray, floors: np.ndarray, normals: np.ndarray
     floored = np.maximum(curvatures, floors)
     units = np.where(has_curvature, np.sqrt(floored[has_curvature].max() / floored), 1)
 
+    # Scale up a variable without curvature until, in some row of the Jacobian, it matches the largest curved entry.
     max_curved_entries = np.max(np.abs(normals) * units * has_curvature, axis=1, keepdims=True)
     max_units_by_row = np.where(max_curved_entries > 0, max_curved_entries / np.abs(normals), np.inf)
     balancing_units = np.min(max_units_by_row, axis=0, initial=np.inf)

@@ -53,20 +53,16 @@ def judge_by_values(examination: Examination, reason: str) -> Finding:
 def find_lower_point_nearby(
     examination: Examination, symmetries: np.ndarray | None = None, known_gain: float = 0.0, *, trusts_curvature: bool
 ) -> DescentStep | None:
-    """Return the lowest point of the rays on which the first significant change of the value is a decrease.
+    """Search rays from the point. Among those whose first change beyond the noise is a fall, return the lowest step.
 
-    **Arguments:**
-    - `symmetries`: further directions to search, as rows.
-    - `known_gain`: a decrease that is known already and does not count.
-    - `trusts_curvature`: whether the Hessian describes the function. A ray then begins only where its curvature becomes
-      measurable. Otherwise it begins at the rounding of the point, these shortest steps measure the noise, and the
-      coordinate axes are searched too.
+    The rays include the rows of `symmetries`. A decrease up to `known_gain` is expected, and counts as noise.
+    `trusts_curvature` says that the Hessian describes the function, which it does not at a kink.
     """
     distances = _choose_distances(examination)
     rays = _choose_rays(examination, symmetries, searches_axes=not trusts_curvature)
     if trusts_curvature:
         measured_noise = _SCATTER_MARGIN * examination.value_noise
-    else:
+    else:  # The shortest steps are near the rounding of the point, so their changes measure the noise.
         shortest_distances = distances[:_NUM_NOISE_DISTANCES]
         nearest_changes = [abs(ray.decrease_at(distance)) for ray in rays for distance in shortest_distances]
         measured_noise = _NOISE_MARGIN * float(np.quantile(nearest_changes, _NOISE_QUANTILE, method="lower"))
@@ -74,6 +70,7 @@ def find_lower_point_nearby(
 
     descents = []
     for ray in rays:
+        # Skip the distances t at which the change ½ · curvature · t² is below the noise.
         measurable_distance = np.sqrt(2 * np.float64(noise) / ray.max_curvature) if trusts_curvature else 0.0
         first_distance = np.fmin(measurable_distance, _MAX_FIRST_DISTANCE * examination.point_scale)
         searched_distances = distances[distances >= first_distance]
@@ -116,7 +113,7 @@ def _choose_distances(examination: Examination) -> np.ndarray:
 
 
 def _choose_rays(examination: Examination, symmetries: np.ndarray | None, *, searches_axes: bool) -> list[_Ray]:
-    """Return both rays along random directions, the first `symmetries`, the lowest eigenvectors and the axes."""
+    """Return the rays ±d, each with a bound on its curvature: for random d, symmetries, axes and low eigenvectors."""
     are_values_cheap = examination.settings.has_cheap_hessian and examination.settings.uses_dense_hessian
     count = _NUM_DIRECTIONS if are_values_cheap else 1
     normals = examination.face.normals

@@ -24,7 +24,7 @@ from ..measurements import Finding, LowerPoint, Measurements, Shape
 __all__ = ["find_asymptote"]
 
 # Candidates for the variables that run away.
-_MAX_LOOSE_RISE_IN_TOLERANCES = 1e3  # of Hᵢᵢxᵢ² / |f|; on e⁻ˣ that is x² times the remaining gain
+_NEGLIGIBLE_RISE_IN_TOLERANCES = 1e3  # of Hᵢᵢxᵢ² / |f|; on e⁻ˣ that is x² times the remaining gain
 _MIN_RELATIVE_MOVE = 0.03  # of the largest in a direction; smaller entries are errors of the converged variables
 _MAX_SCALING_ERROR = 1e-3  # relative; a flat direction is known no better than the point is
 _MIN_GROWTH = 10.0  # of a variable since the start
@@ -79,12 +79,7 @@ def find_asymptote(
     problem: HostProblem, x: np.ndarray, measurements: Measurements, finding: Finding, run: RunSummary | None
 ) -> Finding | None:
     """Search rays from `x` for an asymptote. Return a finding that replaces the derivatives' `finding`, or None."""
-    is_flat = finding.shape is Shape.FLAT and finding.lower_point is None
-    is_candidate = is_flat or finding.shape in (Shape.SLOPED, Shape.UNKNOWN)
-    is_spurious_kink = measurements.has_wrong_hessian and problem.objective.function.is_smooth
-    has_other_obstacle = finding.obstacle not in (None, "budget") and not is_spurious_kink
-    has_usable_derivatives = np.isfinite(measurements.gradient_scale) and not has_other_obstacle
-    if not (is_candidate and has_usable_derivatives and measurements.is_feasible):
+    if not _may_be_on_asymptote(problem, measurements, finding):
         return None
 
     value = problem.objective.uncounted_value(x)
@@ -93,7 +88,7 @@ def find_asymptote(
     moves = FeasibleMoves(problem, x)
     for direction in _list_unbounded_directions(moves, _list_candidates(problem, x, measurements, run)):
         ray = _Ray(moves, value, direction)
-        lower_point = _search_inward(ray) if is_flat else None
+        lower_point = _search_inward(ray) if finding.shape is Shape.FLAT else None
         if lower_point is not None:
             reason = "the objective levels off as variables grow without bound, and is lower where they are smaller"
             return Finding(Shape.UNKNOWN, reason, lower_point, obstacle="asymptote")
@@ -114,6 +109,16 @@ def find_asymptote(
     return None
 
 
+def _may_be_on_asymptote(problem: HostProblem, measurements: Measurements, finding: Finding) -> bool:
+    """Return whether the point is feasible and neither a minimum nor a saddle, with no other known cause."""
+    is_flat = finding.shape is Shape.FLAT and finding.lower_point is None
+    is_candidate = is_flat or finding.shape in (Shape.SLOPED, Shape.UNKNOWN)
+    is_spurious_kink = measurements.has_wrong_hessian and problem.objective.function.is_smooth
+    has_other_obstacle = finding.obstacle not in (None, "budget") and not is_spurious_kink
+    has_usable_derivatives = np.isfinite(measurements.gradient_scale) and not has_other_obstacle
+    return is_candidate and has_usable_derivatives and measurements.is_feasible
+
+
 def _list_unbounded_directions(moves: FeasibleMoves, candidates: Iterator[np.ndarray]) -> Iterator[np.ndarray]:
     """Yield the distinct candidates, tangent to the equations and without the variables that a bound would stop."""
     problem = moves.problem
@@ -130,18 +135,18 @@ def _list_candidates(
 ) -> Iterator[np.ndarray]:
     """Yield guesses of a direction in which `x` diverges. Most are `x` with all but the suspect variables set to 0.
 
-    The guesses are: the *loose* variables, whose Hᵢᵢxᵢ² is negligible, together and singly; Newton's step; the part of
+    The guesses are: the variables whose Hᵢᵢxᵢ² is negligible, together and singly; Newton's step; the part of
     `x` without curvature; the variables that have grown in the `run`; all of `x`; and single parameter arrays.
     """
-    loose = measurements.flatness
-    if loose.curvatures is not None:
-        max_rise = _MAX_LOOSE_RISE_IN_TOLERANCES * measurements.tolerance * abs(measurements.value)
-        loose_part = np.where(loose.curvatures * x**2 <= max_rise, x, 0)
-        yield loose_part
-        for index in np.argsort(-np.abs(loose_part))[:_MAX_SINGLE_VARIABLES]:
-            yield np.where(np.arange(len(x)) == index, loose_part, 0)
+    flatness = measurements.flatness
+    if flatness.curvatures is not None:
+        max_rise = _NEGLIGIBLE_RISE_IN_TOLERANCES * measurements.tolerance * abs(measurements.value)
+        uncurved_part = np.where(flatness.curvatures * x**2 <= max_rise, x, 0)
+        yield uncurved_part
+        for index in np.argsort(-np.abs(uncurved_part))[:_MAX_SINGLE_VARIABLES]:
+            yield np.where(np.arange(len(x)) == index, uncurved_part, 0)
 
-    for direction in (loose.newton_step, loose.flat_part):
+    for direction in (flatness.newton_step, flatness.flat_part):
         if direction is not None:
             yield _normalize_outward(direction, x)
     if run is not None and run.start is not None:
@@ -191,7 +196,7 @@ def _search_inward(ray: _Ray) -> LowerPoint | None:
 
 
 def _follow_outward(ray: _Ray, noise: float) -> _Limit | None:
-    """Go outward until the change of the value levels off, and return that limit; None if it rises or falls on."""
+    """Return the limit of f − f(x) as the ray's variables grow by large factors; None if f rises or keeps falling."""
     previous_change = 0.0
     for factor in _OUTWARD_FACTORS.tolist():
         change = ray.change_at(factor)

@@ -80,9 +80,7 @@ def _search_at_distance(neighborhood: Neighborhood, distance: float, random: np.
             return lower_point
 
     # SLSQP visits infeasible points, so it cannot run if any constraint has `keep_feasible` set.
-    constraints = neighborhood.problem.constraints
-    must_stay_feasible = constraints is not None and constraints.keep_feasible.any()
-    if not is_small or must_stay_feasible:
+    if not is_small or neighborhood.problem.must_stay_feasible:
         return None
 
     # The first hyperplane meets every direction that leaves the active bounds. The second lies across the best one.

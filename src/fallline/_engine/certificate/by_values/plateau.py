@@ -69,7 +69,7 @@ def find_plateau(
     - The run has brought a positive value down to 0, as with a hinge loss.
     - The objective is constant everywhere, because the user only wants a feasible point.
     """
-    was_marked_as_plateau = finding.obstacle == "plateau"
+    was_marked_as_plateau = finding.obstacle == "plateau"  # An earlier test found f constant on one side.
     is_flat = finding.shape is Shape.FLAT and finding.lower_point is None and finding.obstacle != "corner"
     if not (is_flat or was_marked_as_plateau):
         return None
@@ -96,7 +96,7 @@ def find_plateau(
     if changes[lowest] < -value_error:
         return _ON_PLATEAU._replace(lower_point=LowerPoint(far_points[lowest], -float(changes[lowest])))
 
-    # A run that has fallen to 0 has succeeded, so only a kink at the plateau's edge can be to blame.
+    # Nothing is lower, so test for the two genuine minima. At the value 0, only a kink at the edge remains in doubt.
     has_fallen_to_zero = value == 0 and run.first_value > 0
     if has_fallen_to_zero and was_marked_as_plateau:
         return finding._replace(reason=_ZERO_PLATEAU_REASON, obstacle="kink")

@@ -60,7 +60,7 @@ def check_by_values(
             return Finding(Shape.UNKNOWN, reason)
         return finding
 
-    if not _agrees_with_plain_calls(problem, x):
+    if not _does_compiled_code_match_python(problem, x):
         return Finding(Shape.UNKNOWN, f"here a function {TraceMismatch.TRACING}; start again from this point")
     if np.all(problem.lower == problem.upper):
         return finding
@@ -83,7 +83,7 @@ def _is_gradient_contradicted(
     return never_falls and not is_differentiable_along(ray, gradient)
 
 
-def _agrees_with_plain_calls(problem: HostProblem, x: np.ndarray) -> bool:
+def _does_compiled_code_match_python(problem: HostProblem, x: np.ndarray) -> bool:
     """Return whether the compiled functions give the same values near `x` as the user's Python functions."""
     for function in problem.functions:
         for part, part_x in function.parts_at(x):

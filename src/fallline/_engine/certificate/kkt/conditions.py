@@ -84,9 +84,9 @@ def _check_unwitnessed_descent(check: FirstOrderCheck, measurements: Measurement
     without_lower_point = dataclasses.replace(measurements, on_face=on_face._replace(lower_point=None))
     finding = _check_slopes_and_curvature(check, without_lower_point, budget)
     measurements.dimension = without_lower_point.dimension  # It is 0 if the point has turned out to be a vertex.
-    is_flat = finding.may_be_minimum and on_face.lower_point is None
-    is_decided = finding.is_minimum or finding.lower_point is not None
-    if is_decided or is_flat:
+    if finding.is_minimum or finding.lower_point is not None:
+        return finding
+    if finding.may_be_minimum and on_face.lower_point is None:  # The point is flat, and neither test saw a lower one.
         return finding
 
     # In the interior, a slope only states that the gradient is not 0, which needs no witness.

@@ -1,4 +1,4 @@
-"""Positive curvature on the critical cone. `on_face` is the earlier finding, along a guessed active set only.
+"""Positive curvature on the critical cone. `on_face` is the earlier finding on the *face*, a guessed active set.
 
 The measurements on a face cover that cone if all limits that the face holds are binding. Otherwise a small problem is
 tested on the cone itself, and a large one on the subspace that the binding limits leave free.
@@ -33,15 +33,15 @@ def check_second_order(
 ) -> Finding:
     """Test the Lagrangian's curvature at a point that meets the first-order conditions with these `multipliers`.
 
-    The `measurements` cover the curvature only along the bounds and constraints to which they give a
-    multiplier. That is too lenient if one of them is really 0, and too strict if other limits are active too.
+    The finding on the face stands if nothing is active, or at a minimum of a convex QP. Otherwise the cone decides: the
+    face is too lenient if one of its multipliers is really 0, and too strict if it misses an active constraint.
     """
     problem, point = check.problem, check.point
     traits = ProblemTraits(problem, point.x)
-    reported_multipliers = _read_all_multipliers(check, measurements)
+    face_multipliers = _read_all_multipliers(check, measurements)
 
     is_on_bound = (np.minimum(*point.bound_slacks) <= 0) & (problem.lower < problem.upper)
-    has_limits = traits.is_constrained or is_on_bound.any() or reported_multipliers.any()
+    has_limits = traits.is_constrained or is_on_bound.any() or face_multipliers.any()
     if not has_limits or (measurements.on_face.is_minimum and traits.is_convex_quadratic_program):
         return measurements.on_face
 
@@ -54,7 +54,7 @@ def check_second_order(
         if finding.is_minimum or not can_build_cone:
             return finding
 
-    cone = build_critical_cone(problem, point, multipliers, reported_multipliers != 0) if can_build_cone else None
+    cone = build_critical_cone(problem, point, multipliers, face_multipliers != 0) if can_build_cone else None
     if cone is None:
         return _leave_unproved(measurements)
     return _check_cone(check, cone, measurements, budget.limits.curvature_tolerance)
@@ -88,10 +88,10 @@ def _check_subspace(
     if _may_curvatures_cancel(check, measurements, budget):
         return _leave_unproved(measurements)
 
-    reported_multipliers = _read_all_multipliers(check, measurements)
-    errors = bound_multiplier_errors(problem, point, reported_multipliers, measurements.distance or 0.0)
-    is_binding = (np.abs(reported_multipliers) > errors) | np.isinf(reported_multipliers)
-    must_be_released = (reported_multipliers != 0) & ~is_binding
+    face_multipliers = _read_all_multipliers(check, measurements)
+    errors = bound_multiplier_errors(problem, point, face_multipliers, measurements.distance or 0.0)
+    is_binding = (np.abs(face_multipliers) > errors) | np.isinf(face_multipliers)
+    must_be_released = (face_multipliers != 0) & ~is_binding
     if not must_be_released.any():
         return measurements.on_face
 
@@ -101,6 +101,7 @@ def _check_subspace(
     if not budget.has_cheap_hessian:
         return _leave_unproved(measurements)
 
+    # Factorize again, with only the binding bounds and constraints active.
     is_binding_bound, is_binding_constraint = np.split(is_binding, [len(point.x)])
     model = ActiveSetModel(problem, point.x, multipliers * is_binding_constraint, may_be_held=is_binding_bound)
     after_release = measure_by_factorization(model, measurements.tolerance, budget.limits.curvature_tolerance)
@@ -146,8 +147,7 @@ def _check_cone(
         return measurements.on_face if measurements.on_face.is_minimum else ON_CONE
 
     has_slope = measurements.on_face.shape is Shape.SLOPED and cone.newton_step.any()
-    refutation = _refute_along(cone, cone.newton_step, measurements, is_saddle=False) if has_slope else None
-    if refutation is not None:
+    if has_slope and (refutation := _refute_along(cone, cone.newton_step, measurements, is_saddle=False)):
         return refutation
     return _search_lowest_ray(cone, measurements, curvature_tolerance, is_stationary=is_stationary)
 
