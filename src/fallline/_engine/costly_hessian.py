@@ -131,7 +131,7 @@ def can_finish_by_newton(problem: HostProblem) -> bool:
     It cannot for a large neural network with kinks. Under constraints it is an interior-point method, whose Hessians
     must fit into a budget of work or be sparse. That budget also becomes the problem's limit for detecting sparsity.
     """
-    cost = cost_of(problem)
+    cost = cost_of(problem)  # of one dense Hessian
     is_network = cost.program.multiplies_matrices
     if is_network and problem.has_kinks and not is_dense_spectrum_affordable(problem, cost.n):
         return False
@@ -158,7 +158,8 @@ def finish_by_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMoni
     cost = cost_of(problem)
     is_network = cost.program.multiplies_matrices
 
-    # Checkpoints store the monitor's notes, so a resumed run keeps the two limits that it had.
+    # Set two limits: on the work of detecting the Hessian's sparsity, and on the number of products. They are kept in
+    # `notes`, a dictionary that checkpoints store, so that a resumed run has the same ones.
     notes = monitor.notes
     sparsity_detection_budget = notes.setdefault("detection_budget", max(_MIN_FINISHING_WORK, work_so_far(problem)))
     limit_detection(problem, sparsity_detection_budget)

@@ -46,32 +46,34 @@ class Restarts:
     def find_lower_run(self, run: Run, examined: ExaminedPoint) -> Run | None:
         """Restart at or near the end of a run, and return the first run that ends lower; None if there is none.
 
-        At a flat point the Hessian is singular, so a curved path may still lead down. A variable is *dead* if it has
-        moved so far that it has lost all effect, like a saturated unit. No small perturbation revives it, so its move
-        is taken back. A large or costly problem gets at most one short descent.
+        At a *flat* point the Hessian is singular, so a curved path may still lead down. A *dead* variable has moved so
+        far that it has no effect, like a saturated unit. A large or costly problem gets at most one short descent.
         """
         problem = self.problem
         certificate = examined.certificate
-        flatness = examined.flatness
-        has_costly_hessian = problem.objective.function.hessian_cost is not None
         traits = ProblemTraits(problem, run.x)
-
-        dead_moves = find_dead_moves(problem, run.start, run.x, run.value, flatness.curvatures)
-        is_dead = dead_moves != 0
-
+        dead_moves = find_dead_moves(problem, run.start, run.x, run.value, examined.flatness.curvatures)
         is_flat = certificate.verdict is Verdict.SECOND_ORDER_STATIONARY
-        may_be_deep_saddle = has_costly_hessian and certificate.obstacle == "plateau"  # as in a deep network of zeros
-        if may_be_deep_saddle or (is_flat and (has_costly_hessian or not traits.is_small)):
-            if problem.is_quadratic_program:  # It has no higher derivatives that could lead down.
-                return None
-            start = np.where(is_dead, run.x - dead_moves, perturb(run.x, flatness.flat_direction))
-            return self._try_short_descent(run, start, certificate.tolerance)
 
-        if not has_costly_hessian:
+        has_cheap_hessian = problem.objective.function.hessian_cost is None
+        if has_cheap_hessian:
+            if is_flat and not traits.is_small:
+                return self._leave_flat_point(run, examined, dead_moves)
             return self._restart_with_cheap_hessian(run, certificate, traits)
-        if certificate.obstacle == "asymptote" and is_dead.any():
+
+        if is_flat or certificate.obstacle == "plateau":  # A plateau may be a saddle, as in a deep network of zeros.
+            return self._leave_flat_point(run, examined, dead_moves)
+        if certificate.obstacle == "asymptote" and dead_moves.any():
             return self._try_short_descent(run, run.x - dead_moves, certificate.tolerance)
         return None
+
+    def _leave_flat_point(self, run: Run, examined: ExaminedPoint, dead_moves: np.ndarray) -> Run | None:
+        """Descend from a perturbed point. No small perturbation revives a dead variable, so its move is taken back."""
+        if self.problem.is_quadratic_program:  # It has no higher derivatives that could lead down.
+            return None
+        perturbed = perturb(run.x, examined.flatness.flat_direction)
+        start = np.where(dead_moves != 0, run.x - dead_moves, perturbed)
+        return self._try_short_descent(run, start, examined.certificate.tolerance)
 
     def _restart_with_cheap_hessian(self, run: Run, certificate: Certificate, traits: ProblemTraits) -> Run | None:
         """Restart a run that has found no minimum, and return the first run that ends lower; None if there is none.

@@ -403,9 +403,13 @@ class DefaultSolver:
 def _choose_attempt(first: Solved, second: Solved, problem: HostProblem) -> Solved:
     """Choose between a failed attempt and that of a second algorithm, which has begun again at the initial point.
 
-    If the second was stopped, return its status with the lower feasible point, or else the less infeasible one.
+    1. If the second has failed too, keep the first.
+    2. If the second has converged, or the first has diverged, take the second.
+    3. Otherwise the user or a budget has stopped the second. Return its status with the better of the two points: the
+       less infeasible one or, if both are feasible, the lower one.
     """
-    if second.termination not in _FINAL_TERMINATIONS:
+    has_second_failed = second.termination not in _FINAL_TERMINATIONS
+    if has_second_failed:
         return first
     if second.termination is Ending.CONVERGED or first.termination is Ending.DIVERGED:
         return second

@@ -45,19 +45,24 @@ _FINAL_VIOLATION_FRACTION = 1e-2  # of the step that a certificate calls short; 
 
 
 def descend_under_constraints(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> np.ndarray | None:
-    """Minimize from `x` or from the monitor's checkpoint. Return the multipliers of the constraints, if known."""
-    notes = monitor.notes
+    """Minimize from `x` or from the monitor's checkpoint. Return the multipliers of the constraints, if known.
+
+    The first phase is the method of multipliers. Newton's method may finish the run in a second phase.
+    """
+    notes = monitor.notes  # a dictionary that the phases update, and that checkpoints store
     notes.setdefault("is_newton_phase", False)
     monitor.name_algorithm("augmented-lagrangian")
 
     try:
         return run_keeping_best_point(lambda: _run_phases(problem, x, monitor), x, monitor)
     finally:
-        # The test of the final point may spend as much work on detecting sparsity as the run has cost. It needs none
-        # if the run has used no Hessian and the dense Jacobian is cheap.
-        limit_detection(problem, max(work_so_far(problem), notes.get("detection_budget", 0)))
+        # The optimality test of the final point may spend as much on finding sparsity patterns as the run has cost.
+        sparsity_budget = max(work_so_far(problem), notes.get("detection_budget", 0))
+        limit_detection(problem, sparsity_budget)
+
+        # It needs no patterns if the run has used no Hessian and the dense Jacobian is cheap.
         if not notes["is_newton_phase"] and _has_cheap_dense_jacobian(problem):
-            limit_detection(problem, 0)
+            limit_detection(problem, budget=0)
 
 
 def _run_phases(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> np.ndarray | None:
@@ -172,6 +177,8 @@ class _MethodOfMultipliers:
                 is_stopped = self._report(accepted)
                 if is_stopped or end_if_collapsed(monitor):
                     break
+
+            # Between steps, the multipliers and penalties may change, or the run may converge.
             self._update_round(previous.x, has_moved=has_moved)
             if monitor.has_ended:
                 break
@@ -210,7 +217,7 @@ class _MethodOfMultipliers:
         is_estimate_old = step - controls.first_step_of_estimate >= CONVERGENCE_WINDOW
         if not has_moved and is_estimate_old:
             controls.first_step_of_estimate = step
-            self.method.inverse.restore_state({})
+            self.method.inverse.restore_state({})  # An empty state resets the estimate.
             return
 
         # A long run converges slowly, so it needs more steps to respond to new multipliers.

@@ -26,8 +26,12 @@ _RESTORED_FRACTION = 1e-3  # of a certificate's tolerance, at which a restoratio
 
 
 def constraint_scales(problem: HostProblem, monitor: IterationMonitor, x: np.ndarray) -> np.ndarray:
-    """Return the norm of each constraint's gradient, estimated once for a run from secants around its start `x`."""
-    if "scales" in monitor.array_notes:
+    """Return the norm of each constraint's gradient, estimated once for a run from secants around its start `x`.
+
+    For a standard normal d, the root mean square of (c(x + t·d) − c(x)) / t is about ‖∇c‖. Here d is scaled by the
+    variables' sizes, and the largest estimate over several lengths t counts. A constant constraint gets the scale 1.
+    """
+    if "scales" in monitor.array_notes:  # the run's cache, which checkpoints store
         return monitor.array_notes["scales"]
     assert problem.constraints is not None
     function = problem.constraints.function
@@ -38,7 +42,8 @@ def constraint_scales(problem: HostProblem, monitor: IterationMonitor, x: np.nda
         offsets = length * variable_sizes_of(x) * random.standard_normal((_NUM_PROBES, len(x)))
         points = [problem.clip_to_bounds(x + offset) for offset in offsets]
         changes = np.array([function.probe(point) - center_values for point in points])
-        slopes = np.sqrt(np.mean(np.where(np.isfinite(changes), changes, 0) ** 2, axis=0)) / length
+        finite_changes = np.where(np.isfinite(changes), changes, 0)
+        slopes = np.sqrt(np.mean(finite_changes**2, axis=0)) / length
         scales = np.maximum(scales, slopes)
     monitor.array_notes["scales"] = np.where(scales > 0, scales, 1)
     return monitor.array_notes["scales"]
@@ -87,7 +92,9 @@ def run_keeping_best_point(
     best point the monitor's result, and return None, since the multipliers belong to another point.
     """
     best = _BestPoint(monitor, constraint_scales(monitor.problem, monitor, x))
-    multipliers = None  # An interruption leaves the block below without an exception.
+
+    # `best` sees each iterate. If the user interrupts a step, the block ends early without an exception.
+    multipliers = None
     with monitor.loop.interrupting_long_steps(monitor.may_abandon_step), monitor.observing(best.offer_last_iterate):
         multipliers = run()
 

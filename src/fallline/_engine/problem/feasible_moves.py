@@ -31,7 +31,8 @@ class FeasibleMoves:
     def make_tangent(self, direction: np.ndarray) -> np.ndarray:
         """Project a direction onto the tangent space of the equations, or return 0 if it is nearly normal to it.
 
-        If the variables that move can meet the equations by themselves, the others stay at rest.
+        The projection of d is d − J⁺Jd, for the Jacobian J of the equality constraints. The first attempt changes only
+        the nonzero entries of d. If too little of d remains, the second attempt may change all entries.
         """
         constraints = self.problem.constraints
         if constraints is None or not direction.any():
@@ -39,7 +40,9 @@ class FeasibleMoves:
         from scipy.sparse.linalg import lsqr
 
         is_equation = constraints.lower_limits == constraints.upper_limits
-        for may_move in (direction != 0, np.ones(len(direction), bool)):
+        nonzero_entries = direction != 0
+        all_entries = np.ones(len(direction), bool)
+        for may_move in (nonzero_entries, all_entries):
             normals = submatrix(self._jacobian, is_equation, may_move)
             rates = normals @ direction[may_move]
             normal_part, *_ = lsqr(normals, rates, atol=0, btol=0, iter_lim=_MAX_PROJECTION_STEPS)

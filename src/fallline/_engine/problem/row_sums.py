@@ -157,13 +157,16 @@ def split_into_blocks(whole: Compiled, declared: Problem, x: PyTree, rebuild: _R
 def _build_row_sum(
     whole: Compiled, block_problem: Problem, rows: _Rows, order: np.ndarray, block_size: int, x: PyTree
 ) -> RowSum:
-    """Cut the `rows`, in this `order`, into blocks that all run the compiled program of the first one."""
+    """Cut the `rows`, in this `order`, into blocks that all run the compiled program of the first one.
+
+    `whole` is the objective on all rows, and `block_problem` is the problem traced at `x` for `block_size` rows.
+    """
     first_block = _make_block(block_problem, rows, order[:block_size], block_size, whole.dtype)
     block_function = _compile_block(whole, first_block, x)
 
     # The program takes the problem's own arrays, which all blocks share, and then a block's rows and weights.
-    num_shared_arrays = len(StaticPart.split(block_problem)[0])
-    shared_arrays = block_function.data[:num_shared_arrays]
+    problem_arrays, _ = StaticPart.split(block_problem)
+    shared_arrays = block_function.data[: len(problem_arrays)]
     arrays_by_block = []
     for first in range(0, len(order), block_size):
         block = _make_block(block_problem, rows, order[first : first + block_size], block_size, whole.dtype)
@@ -281,7 +284,11 @@ def _weighted_loss(block: _Block, x: PyTree) -> Float[Array, " 1"]:
 
 
 def _compute_losses(problem: Problem, rows: PyTree, x: PyTree) -> Float[Array, " rows"]:
-    """Return the loss of each row. A loss with a batch size gets one batch at a time."""
+    """Return the loss of each row of data.
+
+    In a fit with residuals r, that is ½ Σ r², or ½ Σ s² ρ(r² / s²) for a robust loss ρ with the scale s. Otherwise it
+    is the user's loss, which gets one batch at a time if it has a batch size.
+    """
     if isinstance(problem, Residuals):
         squares = problem.replaced(**rows).residuals(x).reshape(row_count(rows), -1) ** 2
         if problem.is_robust:
