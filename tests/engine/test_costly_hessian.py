@@ -141,6 +141,20 @@ def test_a_run_keeps_its_bits_when_it_is_resumed_in_each_phase(is_dense, tmp_pat
     assert resumed.algorithm == unbroken.algorithm
 
 
+def test_a_costly_gradient_defers_the_dense_matrix_also_when_resumed(tmp_path, monkeypatch):
+    monkeypatch.setattr(costly_hessian, "_MIN_DEFERRED_WORK", 0)
+    monkeypatch.setattr(costly_hessian, "_DEFERRED_PAIRS", 8)
+    call = factorization(100) | {"certify": False}
+    unbroken = fl.minimize(**call)
+    assert unbroken.value == pytest.approx(least_value(100), rel=1e-10)
+
+    assert fl.minimize(**call, steps=5, checkpoint=tmp_path).algorithm == "L-BFGS"
+    for steps in 8, 9, 12, 10_000:
+        resumed = fl.minimize(**call, steps=steps, checkpoint=tmp_path)
+    jax.tree.map(np.testing.assert_array_equal, resumed.x64, unbroken.x64)
+    assert resumed.algorithm == unbroken.algorithm == "L-BFGS, then self-scaling BFGS"
+
+
 @pytest.mark.slow
 def test_a_relu_network_ends_by_itself_at_its_lowest_point(monkeypatch):
     monkeypatch.setattr(costly_hessian, "_MIN_FINISHING_WORK", 0)

@@ -17,7 +17,7 @@ from collections.abc import Callable
 import numpy as np
 
 from ..core.results.status import Ending
-from ..parts._quasi_newton import DenseInverse, LimitedInverse, QuasiNewton
+from ..parts._quasi_newton import DeferredDenseInverse, DenseInverse, LimitedInverse, QuasiNewton
 from .collapse import end_if_collapsed
 from .constrained.barrier_host import barrier_on_host
 from .constrained.best_point import run_keeping_best_point
@@ -43,6 +43,8 @@ __all__ = [
 
 _PAIR_RANGE = (10, 30)  # of L-BFGS; networks need a third of the steps with the longer memory
 _MAX_PAIR_ENTRIES = 10_000_000  # of the stored steps, unless they are the fewest: 160 MB with the gradients' changes
+_DEFERRED_PAIRS = 100  # Up to about so many steps, L-BFGS with all its pairs needs fewer gradients than dense BFGS.
+_MIN_DEFERRED_WORK = 1e7  # array entries of a gradient, beside which the recursion over those pairs is negligible
 _UPDATE_WORK_PER_VARIABLE = 100  # array entries that a step handles beside its gradient, mostly in those pairs
 
 _HESSIANS_BEFORE_NEWTON = 4  # About half of what Newton's method needs where it does well.
@@ -85,13 +87,12 @@ def descend_by_quasi_newton(problem: HostProblem, x: np.ndarray, monitor: Iterat
 def _run_phases(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> None:
     notes = monitor.notes
     is_smooth = problem.objective.function.is_smooth
-    if problem.objective.function.num_blocks >= MIN_BLOCKS:
-        monitor.name_algorithm("adaptive-sample-size")
-    monitor.name_algorithm("self-scaling-bfgs" if keeps_dense_inverse(problem) else "l-bfgs")
+    _name_descent(problem, monitor)
     if notes["phase"] == _Phase.DESCENT:
         # The relaxation of a network's kinks takes longer than the whole descent.
         may_hand_over = is_smooth or not cost_of(problem).program.multiplies_matrices
         _run_quasi_newton(problem, x, monitor, may_hand_over=may_hand_over)
+        _name_descent(problem, monitor)  # A long descent may have reached its dense matrix.
         if monitor.has_ended:
             return
         notes.update(phase=_Phase.NEWTON, decrease_to_beat=_recent_decrease_per_gradient(monitor))
@@ -111,6 +112,16 @@ def _run_phases(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) 
         notes["phase"] = _Phase.LAST_DESCENT
 
     _run_quasi_newton(problem, monitor.x, monitor, may_hand_over=False)
+
+
+def _name_descent(problem: HostProblem, monitor: IterationMonitor) -> None:
+    """Name the quasi-Newton methods that have run up to the current step."""
+    if problem.objective.function.num_blocks >= MIN_BLOCKS:
+        monitor.name_algorithm("adaptive-sample-size")
+    inverse = _choose_inverse(problem)
+    monitor.name_algorithm("self-scaling-bfgs" if isinstance(inverse, DenseInverse) else "l-bfgs")
+    if isinstance(inverse, DeferredDenseInverse) and monitor.step > _DEFERRED_PAIRS:
+        monitor.name_algorithm("self-scaling-bfgs")
 
 
 def work_so_far(problem: HostProblem) -> float:
@@ -232,17 +243,29 @@ def build_quasi_newton(
     """Return the quasi-Newton method for a function of the problem's variables, without any curvature yet."""
     box = Box(problem.lower, problem.upper) if problem.is_bounded else Box()
     is_dense = keeps_dense_inverse(problem)
-    num_pairs = int(np.clip(_MAX_PAIR_ENTRIES // len(problem.lower), *_PAIR_RANGE))
     return QuasiNewton(
         value,
         gradient,
-        inverse=DenseInverse() if is_dense else LimitedInverse(num_pairs),
+        inverse=_choose_inverse(problem),
         project=problem.clip_to_bounds,
         is_free=box.is_free,
         relative_value_error=VALUE_ERROR_IN_EPSILONS * problem.machine_epsilon,
         # A dense estimate learns a kink only from steps that cross it, which bisection finds.
         interpolates=not problem.has_kinks or not is_dense,
     )
+
+
+def _choose_inverse(problem: HostProblem) -> DenseInverse | LimitedInverse | DeferredDenseInverse:
+    """Return an empty estimate of the inverse Hessian, of the kind that suits the problem."""
+    if not keeps_dense_inverse(problem):
+        return LimitedInverse(int(np.clip(_MAX_PAIR_ENTRIES // len(problem.lower), *_PAIR_RANGE)))
+
+    # Penalties rescale the matrix, samples replace it by their Hessian, and limited memory cannot learn kinks.
+    function = problem.objective.function
+    if problem.constraints is not None or function.num_blocks >= MIN_BLOCKS or not function.is_smooth:
+        return DenseInverse()
+    has_costly_gradient = cost_of(problem).gradient_work >= _MIN_DEFERRED_WORK
+    return DeferredDenseInverse(_DEFERRED_PAIRS) if has_costly_gradient else DenseInverse()
 
 
 def is_progress_poor(monitor: IterationMonitor) -> bool:

@@ -16,7 +16,7 @@ import numpy as np
 
 from ._wolfe import Scalar, wolfe_line_search
 
-__all__ = ["DenseInverse", "LimitedInverse", "Point", "QuasiNewton"]
+__all__ = ["DeferredDenseInverse", "DenseInverse", "LimitedInverse", "Point", "QuasiNewton"]
 
 _MAX_LINE_SEARCH_TRIALS = 20  # Interpolation shortens a step by 6 to 20 decades in so many trials.
 _MIN_CURVATURE = 1e-12  # sᵀy, relative to the sum of its terms' magnitudes; less is a rounding error
@@ -103,6 +103,19 @@ class LimitedInverse:
         """Whether no curvature is known yet."""
         return not self._pairs
 
+    @property
+    def is_full(self) -> bool:
+        """Whether the next update would drop a pair."""
+        return len(self._pairs) == self._max_pairs
+
+    def to_dense(self) -> DenseInverse:
+        """Return the same H as a matrix. It must hold at least one pair."""
+        first_step, _, _ = self._pairs[0]
+        dense = DenseInverse(self._diagonal * np.eye(len(first_step)))
+        for s, y, _ in self._pairs:
+            dense.update(s, y)
+        return dense
+
     def multiply(self, vector: np.ndarray) -> np.ndarray:
         """Return H times a vector, by the two-loop recursion. Temporary vectors would double its time."""
         from scipy.linalg.blas import daxpy, ddot  # pyright: ignore[reportAttributeAccessIssue]
@@ -154,6 +167,42 @@ class LimitedInverse:
         self._diagonal = state.get("diagonal", self._diagonal)
 
 
+class DeferredDenseInverse:
+    """The matrix H of L-BFGS until that has `max_pairs` pairs, and from then on that of dense BFGS.
+
+    While most directions are unexplored, self-scaling lengthens the steps along them too much, and a line search needs
+    two trials. L-BFGS fits their scale anew in each step.
+    """
+
+    def __init__(self, max_pairs: int):
+        self._max_pairs = max_pairs
+        self._inverse: DenseInverse | LimitedInverse = LimitedInverse(max_pairs)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no curvature is known yet."""
+        return self._inverse.is_empty
+
+    def multiply(self, vector: np.ndarray) -> np.ndarray:
+        """Return H times a vector."""
+        return self._inverse.multiply(vector)
+
+    def update(self, s: np.ndarray, y: np.ndarray, model_curvature: float = 0.0) -> None:
+        """Make H meet H y = s. `model_curvature` is sᵀBs."""
+        if isinstance(self._inverse, LimitedInverse) and self._inverse.is_full:
+            self._inverse = self._inverse.to_dense()
+        self._inverse.update(s, y, model_curvature)
+
+    def export_state(self) -> dict[str, np.ndarray]:
+        """Return a copy of the estimate for a checkpoint."""
+        return self._inverse.export_state()
+
+    def restore_state(self, state: Mapping[str, np.ndarray]) -> None:
+        """Return to an exported state of either kind. An empty one discards all curvature."""
+        self._inverse = DenseInverse() if "inverse" in state else LimitedInverse(self._max_pairs)
+        self._inverse.restore_state(state)
+
+
 class _Trial(NamedTuple):
     """A point of a line search, at `length` times the direction."""
 
@@ -177,7 +226,7 @@ class QuasiNewton:
 
     value: Callable[[np.ndarray], float]
     gradient: Callable[[np.ndarray], np.ndarray]
-    inverse: DenseInverse | LimitedInverse
+    inverse: DenseInverse | LimitedInverse | DeferredDenseInverse
     project: Callable[[np.ndarray], np.ndarray]
     is_free: Callable[[np.ndarray, np.ndarray], np.ndarray]
     relative_value_error: float = 0.0
