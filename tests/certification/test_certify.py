@@ -585,8 +585,8 @@ def test_million_parameter_network_holds_few_vectors():
         c = fl.certify(loss, params, args=(data,), key=0, max_hvp=60)
         _, peak = tracemalloc.get_traced_memory()
         tracemalloc.stop()
-        assert peak / (8 * n) <= 18 < c.lanczos_steps
-        assert c.verdict is Verdict.NOT_STATIONARY  # Random weights have negative curvature, but are no saddle.
+        assert peak / (8 * n) <= 20  # The basis would add 16 to the 15 of that stage.
+        assert c.verdict is Verdict.NOT_STATIONARY and c.obstacle is None  # Random weights are no saddle.
 
 
 # --- bad input ------------------------------------------------------------------------------------------

@@ -7,7 +7,6 @@ all, and a hinge leaves it at a definite point.
 
 from __future__ import annotations
 
-import functools
 import itertools
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -64,12 +63,15 @@ class _Ray:
         self.problem = moves.problem
         self.value = value
         self.direction = direction
-        self.change_at = functools.cache(self._measure_change)
+        self._changes: dict[float, float] = {}
 
-    def _measure_change(self, factor: float) -> float:
+    def change_at(self, factor: float) -> float:
         """Return the change of the value, or NaN where a constraint is violated more than at `x`."""
-        point = self.point_at(factor)
-        return self.problem.objective.value(point) - self.value if self.moves.may_reach(point) else np.nan
+        if factor not in self._changes:
+            point = self.point_at(factor)
+            value = self.problem.objective.value(point) if self.moves.may_reach(point) else np.nan
+            self._changes[factor] = value - self.value
+        return self._changes[factor]
 
     def point_at(self, factor: float) -> np.ndarray:
         return self.problem.clip_to_bounds(self.moves.x - self.direction + factor * self.direction)
@@ -227,7 +229,8 @@ def _approaches_gradually(ray: _Ray, limit: _Limit) -> bool:
     excesses = limit.error * np.array([1, 10, 100])
     if limit.is_exact and whole_fall <= 2 * excesses[-1]:  # A rare category gains so little in float32.
         excesses *= _EXACT_ERROR_FRACTION
-    if whole_fall <= excesses[-1]:
+    is_most_ahead = -limit.change > whole_fall / 2  # as along a random weight of tanh, which has not run away
+    if whole_fall <= excesses[-1] or is_most_ahead:
         return False
     outer, middle, inner = (_locate_change(ray, limit.change + excess, limit.factor) for excess in excesses)
     return outer - middle > _MIN_INTERVAL * outer and 0 < middle - inner < _MAX_INTERVAL_RATIO * (outer - middle)
