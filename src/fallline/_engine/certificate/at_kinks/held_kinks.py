@@ -56,7 +56,10 @@ class _KinksAndLimits(NamedTuple):
 
 
 def locate_kinks_and_limits(problem: HostProblem, x: np.ndarray) -> _KinksAndLimits | None:
-    """Find the gaps that are 0 at `x` in f + 0 · Σ |slack|. Return None if all are slacks of bounds or constraints."""
+    """Find the kinks and the active bounds and constraints at `x`. Return None if the point is on no kink.
+
+    The term 0 · Σ |slack| is added to f, so that the tracer lists each active limit as a further kink.
+    """
     prepared = problem.traced() if problem.has_kinks else None
     if prepared is None:
         return None

@@ -43,7 +43,7 @@ def judge_negative_curvature(
         return NO_LOWER_VALUE
     examination.record_descent(descent)
 
-    is_due_to_slope = _is_descent_due_to_gradient(examination, descent, curvature)
+    is_due_to_slope = _is_descent_due_to_slope(examination, descent, curvature)
     spectrum = examination.spectrum
     if deflated_rows is None or spectrum is None or spectrum.eigendecomposition is None:
         return FALLS_BY_GRADIENT if is_due_to_slope or _does_gradient_step_gain(examination, descent) else saddle
@@ -137,7 +137,7 @@ def _backtrack(examination: Examination, decrease_at: Callable[[int], float], sl
     return best
 
 
-def _is_descent_due_to_gradient(examination: Examination, descent: DescentStep, curvature: float) -> bool:
+def _is_descent_due_to_slope(examination: Examination, descent: DescentStep, curvature: float) -> bool:
     """Return whether the gradient, rather than the negative `curvature`, causes the decrease along a direction.
 
     That is so if the slope explains half of the decrease, or if the stationary point along the direction is far.

@@ -199,12 +199,12 @@ class ProductEvidence(Evidence):
         """Return the sign of λ_min from its Rayleigh quotient and its lower bound, or a finding if they do not tell."""
         examination = self.examination
         if spectrum.least_curvature < -examination.zero_curvature and spectrum.direction is not None:
-            self._prefer_user_eigenvector(spectrum)
+            self._switch_to_unscaled_eigenvector(spectrum)
 
             # On kinks, the negative curvature may belong to a smooth branch that the objective does not follow.
             if finding := second_order.check_saddle_on_kinks(examination, spectrum.direction):
                 return finding
-            if not self._is_magnified_rounding_error():
+            if not self._is_curvature_rounding_error():
                 _record_negative_curvature(examination, spectrum, spectrum.direction)
                 return CurvatureSign.NEGATIVE
         elif spectrum.eigenvalue_lower_bound < -examination.zero_curvature:
@@ -216,11 +216,11 @@ class ProductEvidence(Evidence):
             return Finding(Shape.UNKNOWN, f"{reason}; {advice}", obstacle="budget")
 
         # Any negative curvature is within the tolerance `zero_curvature`, or is a rounding error.
-        self._describe_curvature_bound(spectrum)
+        self._record_wording(spectrum)
         _record_flat_directions(examination, spectrum)
         return CurvatureSign.POSITIVE if spectrum.eigenvalue_lower_bound > 0 else CurvatureSign.FLAT
 
-    def _describe_curvature_bound(self, spectrum: Spectrum) -> None:
+    def _record_wording(self, spectrum: Spectrum) -> None:
         """Store the wording that the final verdict will use."""
         examination = self.examination
         confidence = 1 - examination.settings.limits.failure_probability
@@ -231,7 +231,7 @@ class ProductEvidence(Evidence):
             "higher derivatives decide along the flat directions"
         )
 
-    def _prefer_user_eigenvector(self, spectrum: Spectrum) -> None:
+    def _switch_to_unscaled_eigenvector(self, spectrum: Spectrum) -> None:
         """Replace `spectrum.direction` by the unscaled Hessian's lowest eigenvector, if that clearly curves down."""
         examination = self.examination
         units = examination.face.units
@@ -255,7 +255,7 @@ class ProductEvidence(Evidence):
             spectrum.direction = direction
             spectrum.least_curvature = curvature
 
-    def _is_magnified_rounding_error(self) -> bool:
+    def _is_curvature_rounding_error(self) -> bool:
         """Return whether a curvature is negative only in the new units, and no value along it is lower."""
         measurements = self.examination.measurements
         assert measurements.lower is not None and measurements.curvature_tolerance is not None

@@ -145,7 +145,7 @@ class Examination:
 
     def measure_scales(self) -> None:
         """Rescale the variables, and measure ‖H‖ and the errors of the derivatives."""
-        user_gradient = self.gradient
+        unscaled_gradient = self.gradient
         self._equilibrate()
         self.measure_hessian_norm()
         self._measure_derivative_errors()
@@ -157,7 +157,7 @@ class Examination:
             self.face.set_units(np.ones(self.n))
             self._locate_point()
             self.product_error = 0.0
-            self.restrict_to_piece(self.face, user_gradient)
+            self.restrict_to_piece(self.face, unscaled_gradient)
             self.measure_scales()
 
     def _equilibrate(self) -> None:

@@ -155,7 +155,7 @@ def _list_candidates(
         initial_sizes = np.where(run.start == 0, 1, np.abs(run.start))
         yield np.where(np.abs(x) > _MIN_GROWTH * initial_sizes, x, 0)
     yield x
-    yield from _list_downhill_arrays(problem, x)
+    yield from _list_layer_scalings(problem, x)
 
 
 def _normalize_outward(direction: np.ndarray, x: np.ndarray) -> np.ndarray:
@@ -171,8 +171,8 @@ def _normalize_outward(direction: np.ndarray, x: np.ndarray) -> np.ndarray:
     return np.select([is_scaled, is_kept], [x, direction / max_growth], 0)
 
 
-def _list_downhill_arrays(problem: HostProblem, x: np.ndarray) -> Iterator[np.ndarray]:
-    """Yield the steepest directions that scale up one array of `x`, or two such as a layer's weights and biases."""
+def _list_layer_scalings(problem: HostProblem, x: np.ndarray) -> Iterator[np.ndarray]:
+    """Yield the steepest directions that scale up one pytree leaf, or two such as a layer's weights and biases."""
     offsets = problem.array_ends
     if offsets == [0, len(x)]:  # The flat vector holds only one array.
         return
