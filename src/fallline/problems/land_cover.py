@@ -76,13 +76,15 @@ def land_cover(data: str | None = None, labels: str | None = None, updates: int 
     def find_tested_cover(x: Array) -> LandCover:
         return next((cover for scores, cover in answers if np.array_equal(scores, x)), task.make_land_cover(x))
 
-    def measure(x: Array) -> dict[str, float]:
+    def measure(x: Array) -> dict[str, float | str]:
         """Return the accuracy on the labels that were left out, and each class's fraction of the map."""
         cover = find_tested_cover(x)
         measures = {}
         num_test_labels = cover.tested
         if num_test_labels > 0:
             measures[f"share right of {num_test_labels} labels left out"] = cover.accuracy
+            if not any(cover is tested for _, tested in answers):
+                measures["labels left out"] = "no fair test if final steps have fitted them: see the run's own report"
         for name, fraction in cover.shares.items():
             measures[f"share of {name}"] = fraction
         return measures
