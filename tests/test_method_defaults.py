@@ -142,6 +142,7 @@ def test_a_circular_blur_is_inverted_exactly_and_cut_into_tiles(random):
 
 
 @pytest.mark.slow
+@pytest.mark.optimized
 def test_a_posterior_of_many_observations_takes_one_estimate_a_step(random):
     numpyro = pytest.importorskip("numpyro")
     Normal = numpyro.distributions.Normal

@@ -107,7 +107,10 @@ def is_least(variant, run):
     return np.sum((linear(np.asarray(run.x, float), rows) - Y) ** 2) < 1.15 * np.linalg.lstsq(design, Y)[1][0]
 
 
-@pytest.mark.parametrize("name", RULES)
+MARKS = {"zeroth_order_cubic_newton": pytest.mark.optimized}  # it computes for longer than it compiles
+
+
+@pytest.mark.parametrize("name", [pytest.param(name, marks=MARKS.get(name, ())) for name in RULES])
 def test_a_regression(name):
     problem, solver = RULES[name]
     steps = {"rapgrad_rapdual": None, "target_surrogate": 150}.get(name, 600)

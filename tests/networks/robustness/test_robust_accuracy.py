@@ -99,6 +99,7 @@ def test_an_attack_that_sees_nothing_says_so():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("p", "q", "radius", "leak"), [(np.inf, 1, 0.05, -1e-3), (2, 2, 0.3, 0)])
+@pytest.mark.optimized
 def test_a_masked_gradient_is_no_robustness(p, q, radius, leak):
     random = np.random.default_rng(0)
     images = random.uniform(-0.5, 0.5, (100, 2, 6, 6)).astype(np.float32)
@@ -116,6 +117,7 @@ def test_a_masked_gradient_is_no_robustness(p, q, radius, leak):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("p", "radii"), [(np.inf, [0.4, 1]), (2, [3.9, 6])])
+@pytest.mark.optimized
 def test_a_class_far_behind_is_reached_through_rounding(p, radii):
     """Class 1 leads but never wins. Class 2 wins only if all 64 entries are rounded to its signs."""
     signs = np.random.default_rng(0).choice([-1, 1], 64)
@@ -129,6 +131,7 @@ def test_a_class_far_behind_is_reached_through_rounding(p, radii):
 
 
 @pytest.mark.slow
+@pytest.mark.optimized
 def test_a_class_far_behind_is_reached_along_the_bounds():
     """Class 1 leads but never wins. Class 2 gains 2 within the radius, if no length goes to the entries that stay 0."""
     weights = np.zeros((3, 200), np.float32)

@@ -43,6 +43,7 @@ def test_convolutions_in_numpy_and_grids_of_other_sizes(x64):
 
 
 @pytest.mark.slow
+@pytest.mark.optimized
 def test_the_soft_threshold_and_its_prior(trained):
     found = np.asarray(trained(POINTS))
     threshold = np.sign(POINTS) * np.maximum(np.abs(POINTS) - 1, 0)
@@ -57,6 +58,7 @@ def test_the_soft_threshold_and_its_prior(trained):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("gammas", "answers"), [((), (0.429, 1.107)), ((100.0,), (0.503, 1.161))])
+@pytest.mark.optimized
 def test_the_first_stage_finds_medians_and_a_large_gamma_means(gammas, answers):
     f = learned_proximal_networks(SAMPLES, 1.0, layers=1, hidden=32, steps=4000, gammas=gammas)
     np.testing.assert_allclose(f([1.0, 2.0]), answers, atol=0.06)

@@ -291,6 +291,7 @@ def test_the_solver_wants_entries_and_two_factors(x64):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*degrees of freedom")
+@pytest.mark.optimized
 def test_nothing_is_computed_of_the_size_of_the_matrix():
     """Two entries in each of 300,000 rows: one dense array would take 360 GB."""
     n = 300_000

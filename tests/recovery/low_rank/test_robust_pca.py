@@ -196,7 +196,10 @@ def test_recovers_whatever_the_size_of_the_errors(x64, scale):
 @pytest.mark.slow
 def test_alpha_must_fit(x64):
     m, y = instance()
-    errors = {alpha: error(m, solve(y, alpha)[0].parts(solve(y, alpha)[1].x)[0]) for alpha in (0.03, 0.1, 0.15, 0.5)}
+    errors = {}
+    for alpha in (0.03, 0.1, 0.15, 0.5):
+        problem, solution = solve(y, alpha)
+        errors[alpha] = error(m, problem.parts(solution.x)[0])
     assert errors[0.1] <= 1e-7 and errors[0.15] <= 1e-4
     assert errors[0.03] >= 0.01 and errors[0.5] >= 0.01
 
