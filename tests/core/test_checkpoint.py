@@ -302,11 +302,13 @@ def test_bad_input(tmp_path, x32):
 # --- kill -9 --------------------------------------------------------------------------------------
 
 SCRIPT = """
-import os, sys
+import gc, os, sys
 import jax, jax.numpy as jnp, numpy as np, optax
 import fallline as fl
+from fallline import descent  # it loads on first use, which must come before the forks
 from fallline.core import checkpoint, pacing
 pacing.CHUNK_SECONDS = 0.02
+gc.freeze()  # or each process would copy the memory of all imports as it collects garbage
 
 for line in sys.stdin:  # each line asks for a process, which need not import all this again
     process = os.fork()
@@ -324,7 +326,7 @@ rows = np.random.default_rng(0).normal(size=(400, 300)).astype(np.float32)
 method, (folder, steps, out) = sys.argv[1], line.split()
 solver = {
     "adam": fl.optimizer(optax.adam, learning_rate=1e-4),
-    "perturbed": fl.descent.perturbed_gradient_descent(
+    "perturbed": descent.perturbed_gradient_descent(
         1e-5, radius=1e-4, gradient_threshold=1.0, decrease_threshold=1e-9, patience=500
     ),  # slow, with a perturbation every 500 steps
 }[method]

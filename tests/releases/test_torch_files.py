@@ -1,13 +1,12 @@
 """The `state_dict`s of a release's PyTorch optimizers, DDP hooks and CO2 load, and continue as in the release."""
 
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 
 import jax
 import numpy as np
 import pytest
+from forked_ranks import run_ranks
 
 from fallline.core.arrays import trees
 
@@ -47,15 +46,8 @@ def test_an_optimizer_continues(release, name, monkeypatch):
 
 
 def test_the_hooks_and_co2_continue_on_two_processes(tmp_path, child_environment):
-    command = [sys.executable, stored_torch.__file__, "resume", FILES, tmp_path]
-    loopback = child_environment | {"GLOO_SOCKET_IFNAME": "lo0" if sys.platform == "darwin" else "lo"}
-    processes = [subprocess.Popen([*command, rank], env=loopback) for rank in "01"]
-    try:
-        assert [process.wait(400) for process in processes] == [0, 0]
-    finally:
-        for process in processes:
-            process.kill()
-            process.wait()
+    commands = [[stored_torch.__file__, "resume", FILES, tmp_path, rank] for rank in "01"]
+    run_ranks(commands, child_environment, ["torch._dynamo", "releases.stored_torch"])
 
 
 def test_a_run_on_an_embedding_with_padding_continues(tmp_path):

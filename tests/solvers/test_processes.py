@@ -9,6 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from forked_ranks import run_ranks
 
 import fallline as fl
 
@@ -72,17 +73,11 @@ def ranks(tmp_path_factory, child_environment):
     pytest.importorskip("torch")
     folder = tmp_path_factory.mktemp("ranks")
     np.save(folder / "rows.npy", ROWS)
-    environment = child_environment | {"GLOO_SOCKET_IFNAME": "lo0" if sys.platform == "darwin" else "lo"}
 
     results = [{}, {}]
     for phase, exit_codes in (("kill", [0, 9]), ("resume", [0, 0])):
-        commands = [[sys.executable, SCRIPTS / "ranks.py", folder, str(rank), phase] for rank in range(2)]
-        children = [subprocess.Popen(command, env=environment) for command in commands]
-        try:
-            assert [child.wait(TIMEOUT) for child in children] == exit_codes
-        finally:
-            for child in children:
-                child.kill()
+        commands = [[SCRIPTS / "ranks.py", folder, rank, phase] for rank in "01"]
+        run_ranks(commands, child_environment, ["torch._dynamo", "fallline"], exit_codes)
         for rank in range(2):
             results[rank] |= json.loads((folder / f"{phase}{rank}.json").read_text())
             results[rank][f"steps after {phase}"] = fl.read_checkpoint(folder / "killed").steps
