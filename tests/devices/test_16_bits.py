@@ -6,6 +6,7 @@ import warnings
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from frozen_heap import frozen_heap  # noqa: F401
 
 import fallline as fl
 from devices.models import F, X, Y, batches, checkpointed_loss, loss, mixed, network, nn, torch, train, trained_network

@@ -6,6 +6,7 @@ import re
 from typing import NamedTuple
 
 import pytest
+from frozen_heap import frozen_heap  # noqa: F401
 
 import fallline as fl
 

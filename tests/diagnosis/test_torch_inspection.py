@@ -3,6 +3,7 @@
 import itertools
 
 import pytest
+from frozen_heap import frozen_heap  # noqa: F401
 from sklearn.datasets import load_digits
 
 import fallline as fl

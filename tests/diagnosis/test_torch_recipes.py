@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from frozen_heap import frozen_heap  # noqa: F401
 
 torch = pytest.importorskip("torch")
 recipes = pytest.importorskip("diagnosis.recipes")

@@ -8,6 +8,7 @@ import sys
 
 import numpy as np
 import pytest
+from frozen_heap import frozen_heap  # noqa: F401
 
 import fallline as fl
 import fallline.compat.torch as ft
