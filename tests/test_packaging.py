@@ -28,8 +28,8 @@ PAGES = [page for folder in ("", "guides", "reference", "benchmarks") for page i
 DOCUMENTS = sorted([ROOT / "README.md", ROOT / "ARCHITECTURE.md", ROOT / "CONTRIBUTING.md", *PAGES])
 
 
-def python(*args: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([sys.executable, *args], capture_output=True, text=True, timeout=300)
+def python(*args: str, environment: dict[str, str] | None = None) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([sys.executable, *args], env=environment, capture_output=True, text=True, timeout=300)
 
 
 README_SAYS = ("activation before the loss", "local minimum")
@@ -68,8 +68,9 @@ def test_the_readme_says_what_it_is_then_the_commands_an_example_and_the_limits(
 
 
 @pytest.mark.slow
-def test_the_demo_agrees_with_known_answers_and_warns_of_nothing(tmp_path):
-    done = python("-W", "error::UserWarning", str(ROOT / "examples" / "demo.py"), str(tmp_path))
+def test_the_demo_agrees_with_known_answers_and_warns_of_nothing(tmp_path, child_environment):
+    filters = ["-W", "error::UserWarning", "-W", "ignore:Error reading persistent compilation cache"]
+    done = python(*filters, str(ROOT / "examples" / "demo.py"), str(tmp_path), environment=child_environment)
     assert done.returncode == 0, done.stderr
     known = (
         "72.4622 ± 1.734; NIST: 72.4622 ± 1.734",

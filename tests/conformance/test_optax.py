@@ -213,16 +213,17 @@ def test_a_missing_extra_argument_is_named(name):
 
 
 @pytest.mark.slow
-def test_spread_over_eight_devices():
+def test_spread_over_eight_devices(child_environment):
     """All cases in one process, where XLA is told to have 8 devices."""
-    environment = os.environ | {
+    environment = child_environment | {
         "XLA_FLAGS": f"{os.environ.get('XLA_FLAGS', '')} --xla_force_host_platform_device_count=8",
         "JAX_DISABLE_MOST_OPTIMIZATIONS": "1",  # programs are partitioned before their machine code is optimized
         "JAX_PLATFORMS": "cpu",
         "JAX_ENABLE_X64": "0",
     }
     script = Path(optax_cases.__file__)
-    done = subprocess.run([sys.executable, "-W", "error", script], env=environment, capture_output=True, text=True)
+    command = [sys.executable, "-W", "error", "-W", "ignore:Error reading persistent compilation cache", script]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)
     assert found.keys() == OPTAX_CASES.keys()
