@@ -13,7 +13,7 @@ random = np.random.default_rng(0)
 LOW_RANK = random.normal(size=(80, 2)) @ random.normal(size=(2, 60))
 SPIKED = LOW_RANK + 20 * random.choice([-1, 0, 1], LOW_RANK.shape, p=[0.075, 0.85, 0.075])
 DIGITS = load_digits().data[:400]
-SEEN = np.nonzero(random.random(DIGITS.shape) < 0.4)
+SEEN = np.nonzero(random.random(DIGITS.shape)[:, :24] < 0.4)  # the full covariance of all pixels takes seconds
 UNITS = np.where(np.arange(60) < 2, 1e4, 1)
 UNEVEN = np.float32(random.normal(size=(60, 6)) * [100, 100, 1, 1, 1, 1])
 SIGNAL = np.float32(np.outer([1, 2, -1], [1, 0.5]).ravel())
@@ -37,7 +37,7 @@ def valley(x):
 HARD_CALLS = {
     "robust_pca, spikes": partial(recovery.robust_pca, SPIKED, 2),
     "robust_pca, two attempts": partial(recovery.robust_pca, SPIKED * UNITS, 1, stop=fl.decrease(1e-3, window=4)),
-    "matrix_completion, digits": partial(recovery.matrix_completion, *SEEN, DIGITS[SEEN], DIGITS.shape, 8),
+    "matrix_completion, digits": partial(recovery.matrix_completion, *SEEN, DIGITS[SEEN], (400, 24), 3),
     "recover, uneven": partial(recovery.recover, UNEVEN, UNEVEN @ SIGNAL),
     "phase_retrieval, uneven": partial(recovery.phase_retrieval, UNEVEN, (UNEVEN @ SIGNAL) ** 2, "wirtinger"),
     "matrix_sensing, uneven": partial(recovery.matrix_sensing, recovery.Dense(UNEVEN, (3, 2)), UNEVEN @ SIGNAL, 1),

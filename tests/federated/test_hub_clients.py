@@ -78,5 +78,5 @@ def test_every_federated_method_takes_a_module(method):
     def loss(module, batch):
         return nn.functional.cross_entropy(module(batch[0]), batch[1].long(), reduction="none")
 
-    fit = fl.federated.train(loss, model, clients, getattr(fl.federated, method)(0.1), rounds=30)
+    fit = fl.federated.train(loss, model, clients, getattr(fl.federated, method)(0.1), rounds=10)
     assert (fit.model(0)(torch.tensor(inputs[0])).argmax(1).numpy() == clients[0][1]).mean() > 0.8

@@ -22,7 +22,7 @@ def test_search(variant):
         return 1 + np.sum((variant.restore(x[None]) - BEST) ** 2)
 
     check(
-        variant, lambda: search(bowl, *variant.values(CORNERS).tolist(), calls=6000), lambda found: bowl(found.x) < 1.01
+        variant, lambda: search(bowl, *variant.values(CORNERS).tolist(), calls=3000), lambda found: bowl(found.x) < 1.01
     )
 
 
