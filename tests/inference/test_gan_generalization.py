@@ -136,6 +136,7 @@ def test_tables_in_another_order_or_beyond_32_bits():
 
 
 @pytest.mark.slow
+@pytest.mark.optimized
 def test_a_collapsed_column_in_small_units_is_seen():
     found = inference.critic_distance(X * np.float32([1e4, 0]), Y * np.float32([1e4, 1]), "mixture")
     assert found.value > 5 * found.error

@@ -113,6 +113,7 @@ def test_inputs_that_are_not_centered():
 
 
 @pytest.mark.slow
+@pytest.mark.optimized
 def test_on_a_photograph_the_default_steps_do_not_diverge(x64):
     """With neighboring pixels so alike, preconditioned steps grow at every step size."""
     (claim,) = (claim for claim in CLAIMS if claim.name == "photograph")

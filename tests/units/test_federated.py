@@ -63,12 +63,7 @@ def regress(variant, method, **options):
     return ff.train(squares, start, clients_of(variant, TARGETS), method, held_out=0, key=0, evaluate=True, **options)
 
 
-MARKS = {"fzoos": pytest.mark.optimized}  # it computes for longer than it compiles
-
-
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=MARKS.get(name, ())) for name in METHODS | ATTACKED | ONLY_FLAGGED]
-)
+@pytest.mark.parametrize("name", METHODS | ATTACKED | ONLY_FLAGGED)
 def test_a_regression(name):
     # its rounds are costly
     is_flagged = name in ONLY_FLAGGED

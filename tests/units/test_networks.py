@@ -73,6 +73,7 @@ def test_global_gap(variant):
     )
 
 
+@pytest.mark.optimized
 def test_sparse_relu(variant):
     y = np.abs(TABLE[:, 0]) + 0.5 * TABLE[:, 1]
     rows = TABLE * variant.scale(2) + variant.shift(2)

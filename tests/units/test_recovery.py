@@ -127,6 +127,7 @@ def test_joint_alignment(variant):
     check(variant, lambda: fr.joint_alignment(i, j, given), lambda found: np.array_equal(found.x, labels))
 
 
+@pytest.mark.optimized
 def test_neumann_networks(variant):
     op = ROWS[:3] / variant.scale(4)
     signals = variant.values(SAMPLES)

@@ -69,6 +69,7 @@ def test_gap(variant):
     )
 
 
+@pytest.mark.optimized
 def test_monge_gap(variant):
     moved = (1.5 * CLOUD + 1) * variant.scale(2) + variant.shift(2)
 

@@ -142,6 +142,7 @@ def test_a_class_far_behind_is_reached_along_the_bounds():
 
 
 @pytest.mark.slow
+@pytest.mark.optimized
 def test_the_length_goes_to_the_entries_that_are_nearest_to_a_threshold():
     """Twelve of 64 entries must pass 0.5. Sixteen are 0.1 below it, so that this takes a length of 0.346."""
     rows = np.random.default_rng(0).permuted(np.tile([0.4, 0.2, 0.2, 0.2], (8, 16)), axis=1)
