@@ -15,6 +15,7 @@ import fallline as fl
 from fallline import Verdict
 from fallline._engine.certificate import examine
 from fallline._engine.certificate.by_products import source
+from fallline._engine.certificate.by_products.lanczos import LanczosGoal, lanczos_spectrum
 
 
 @pytest.fixture(autouse=True)
@@ -502,6 +503,14 @@ def test_the_trap_is_found_with_more_products(source, request):
     assert c.verdict is Verdict.STRICT_SADDLE
     assert c.rayleigh == pytest.approx(-0.02, rel=1e-3)
     assert abs(float(c.direction[-1])) == pytest.approx(1, abs=1e-3)
+
+
+def test_a_long_lanczos_run_stops_when_it_has_decided():
+    """On an even spectrum in [0, 1], Chebyshev's bound reaches −τ after about log(√n / δ) / 2√τ = 400 steps."""
+    eigenvalues = np.linspace(0, 1, 20_000)
+    goal = LanczosGoal(20_000, 1.0, tolerance=2e-4, failure_probability=1e-3, product_epsilon=2e-16)
+    spectrum = lanczos_spectrum(lambda v: eigenvalues * v, np.zeros((0, 20_000)), goal, 3000, np.random.default_rng(0))
+    assert spectrum.eigenvalue_lower_bound >= -2e-4 and 256 < spectrum.steps < 500
 
 
 def test_lanczos_certifies_a_minimum_with_its_probability(lanczos):

@@ -42,7 +42,7 @@ __all__ = [
 
 MAX_LANCZOS_STEPS = 1024  # They resolve a curvature of 1e-4 · ‖H‖ in any spectrum.
 _BISECTIONS = 60  # They narrow the first bracket to the rounding of the Ritz values.
-_STEPS_PER_CHECK = 16  # After k steps, the bound is computed at every (1 + k / 16)-th, so it wastes few products.
+_STEPS_PER_CHECK = 16  # at most; a short run computes the bound more often, so that it wastes few products
 _MAX_RELATIVE_RESIDUAL = 1e-2  # of a negative Ritz value that counts as converged
 _MIN_STEPS_AT_SADDLE = 16  # The first negative direction is seldom the steepest.
 _MIN_BOUND_FRACTION = 0.25  # of a positive Ritz value; a weaker bound would fail the test of Kantorovich
@@ -175,7 +175,8 @@ def run_lanczos(
             return Spectrum(method="lanczos", steps=run.steps), np.zeros(0)
 
         is_last_step = run.steps == max_steps or not run.alive
-        if is_last_step or run.steps % (1 + run.steps // _STEPS_PER_CHECK) == 0:
+        check_interval = min(1 + run.steps // _STEPS_PER_CHECK, _STEPS_PER_CHECK)
+        if is_last_step or run.steps % check_interval == 0:
             spectrum, coordinates = _ritz_spectrum(run, goal)
             if is_last_step or _is_sign_clear(spectrum, goal.tolerance):
                 return spectrum, coordinates
