@@ -18,7 +18,7 @@ stopped, and the call must return within 2 s more. We are level on these terms:
   1e-5, and our value is at most 1% above the peer's, with at most twice its memory. We succeed within three times its
   time plus 5 s, or are stopped after its time plus 5 s if the problem is open-ended.
 
-The held-out problems were chosen apart from the solver's development. Two of them, `selected_incomes` and `volatility`,
+The held-out problems were chosen apart from the solver's development. `selected_incomes`, `lectures` and `volatility`
 were not level in their first run, and have each led to one change of the solver.
 
 Without a group, all run. A group is recorded unless names or options restrict it; the others keep their tables.
