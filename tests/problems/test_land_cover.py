@@ -39,6 +39,7 @@ def test_the_map_of_a_file_and_its_verdict(scene):
     measured = made.measure(right)
     assert measured["share of oak wood"] == pytest.approx(np.mean(TRUTH == 2))
     assert [value for name, value in measured.items() if "left out" in name] == [1.0]
+    assert "final steps" in measured["caution"]
     assert judged(made, right).converged
     assert judged(made, np.zeros_like(right)).ending is Ending.POOR_FIT
     pictures = made.view(right, right)

@@ -84,7 +84,7 @@ def land_cover(data: str | None = None, labels: str | None = None, updates: int 
         if num_test_labels > 0:
             measures[f"share right of {num_test_labels} labels left out"] = cover.accuracy
             if not any(cover is tested for _, tested in answers):
-                measures["labels left out"] = "no fair test if final steps have fitted them: see the run's own report"
+                measures["caution"] = "a run's final steps fit these labels too; its own report has the fair test"
         for name, fraction in cover.shares.items():
             measures[f"share of {name}"] = fraction
         return measures
