@@ -155,6 +155,14 @@ def test_a_costly_gradient_defers_the_dense_matrix_also_when_resumed(tmp_path, m
     assert resumed.algorithm == unbroken.algorithm == "L-BFGS, then self-scaling BFGS"
 
 
+def test_an_estimate_that_never_has_all_its_pairs_is_not_called_bfgs(monkeypatch):
+    monkeypatch.setattr(costly_hessian, "_MIN_DEFERRED_WORK", 0)
+    monkeypatch.setattr(costly_hessian, "_DEFERRED_PAIRS", 8)
+    monkeypatch.setattr(costly_hessian.DeferredDenseInverse, "update", lambda *pair, **options: None)
+    solution = fl.minimize(**factorization(100), certify=False, steps=12)
+    assert (solution.steps, solution.algorithm) == (12, "L-BFGS")
+
+
 @pytest.mark.slow
 def test_a_relu_network_ends_by_itself_at_its_lowest_point(monkeypatch):
     monkeypatch.setattr(costly_hessian, "_MIN_FINISHING_WORK", 0)

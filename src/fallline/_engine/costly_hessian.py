@@ -92,7 +92,6 @@ def _run_phases(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) 
         # The relaxation of a network's kinks takes longer than the whole descent.
         may_hand_over = is_smooth or not cost_of(problem).program.multiplies_matrices
         _run_quasi_newton(problem, x, monitor, may_hand_over=may_hand_over)
-        _name_descent(problem, monitor)  # A long descent may have reached its dense matrix.
         if monitor.has_ended:
             return
         notes.update(phase=_Phase.NEWTON, decrease_to_beat=_recent_decrease_per_gradient(monitor))
@@ -120,7 +119,7 @@ def _name_descent(problem: HostProblem, monitor: IterationMonitor) -> None:
         monitor.name_algorithm("adaptive-sample-size")
     inverse = _choose_inverse(problem)
     monitor.name_algorithm("self-scaling-bfgs" if isinstance(inverse, DenseInverse) else "l-bfgs")
-    if isinstance(inverse, DeferredDenseInverse) and monitor.step > _DEFERRED_PAIRS:
+    if monitor.notes.get("has_switched_to_dense"):
         monitor.name_algorithm("self-scaling-bfgs")
 
 
@@ -210,6 +209,9 @@ def _run_quasi_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMon
         )
         stages = GrowingSamples(method, objective, monitor.notes)
         for previous, current in iterate_quasi_newton(method, x, monitor, stages.step):
+            if isinstance(method.inverse, DeferredDenseInverse) and method.inverse.is_dense:
+                monitor.notes["has_switched_to_dense"] = True  # A resumed run may be past this phase.
+                monitor.name_algorithm("self-scaling-bfgs")
             if not stages.has_all_rows:
                 continue
             new_rows = monitor.history_rows[len(values) :]

@@ -183,6 +183,11 @@ class DeferredDenseInverse:
         """Whether no curvature is known yet."""
         return self._inverse.is_empty
 
+    @property
+    def is_dense(self) -> bool:
+        """Whether the dense matrix has replaced the pairs."""
+        return isinstance(self._inverse, DenseInverse)
+
     def multiply(self, vector: np.ndarray) -> np.ndarray:
         """Return H times a vector."""
         return self._inverse.multiply(vector)
