@@ -23,7 +23,8 @@ def take_final_steps(
     """Continue a complete training, and return the model to answer with and the ending of the whole call.
 
     That model is `train(steps)` if it is finite, and its error on the held-out rows is at most that of the `judged`
-    one. So the verdict holds for it too. Both functions should keep the earlier shapes, so that nothing compiles again.
+    one. Since it has been fitted to these rows, that test catches a harmful step, but not overfitting. Both functions
+    should keep the earlier shapes, so that nothing compiles again.
     """
     if not steps or ending is not Ending.STEP_LIMIT or current_stop_reason():
         return judged, ending

@@ -69,7 +69,7 @@ def land_cover(data: str | None = None, labels: str | None = None, updates: int 
     def driver(
         *, steps: int = updates, stop: StoppingRule | str = "auto", key: int = 0, **options: Unpack[WatchOptions]
     ) -> Solution:
-        solution, cover = task._train(steps=steps, stop=stop, key=key, **options)  # pyright: ignore[reportPrivateUsage]
+        solution, cover = task.train(steps=steps, stop=stop, key=key, **options)
         answers.append((solution.x, cover))
         return solution
 

@@ -178,7 +178,7 @@ def freenet(
     """
     check_options(options, WatchOptions)
     task = FreeNetSetup.from_arguments(image, labels, names, size, steps, width, held_out, key)
-    _, land_cover = task._train(steps=steps, **options)  # pyright: ignore[reportPrivateUsage]
+    _, land_cover = task.train(steps=steps, **options)
     return land_cover
 
 
@@ -330,7 +330,7 @@ class FreeNetSetup:
         final_masks = _draw_masks(all_labels, int(size), final_steps, rng)
         return FreeNetSetup(scene, solver, all_labels, class_names, _final_masks=final_masks)
 
-    def _train(
+    def train(
         self, *, steps: int, stop: StoppingRule | str = "auto", key: int | None = None, **options: Unpack[WatchOptions]
     ) -> tuple[Solution, LandCover]:
         """Train, test the map, and take the final steps. These change only the map, and the `x` of the solution."""
