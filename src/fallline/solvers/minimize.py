@@ -110,7 +110,8 @@ def minimize(
     - `lower`, `upper`: bounds: a number for all variables, or a pytree like `x0`, in which leaves may be missing.
       An initial point outside them is moved to them. Only the default solver takes them, and `fixed` and `starts`.
     - `constraints`: a function `c(x, *args)` whose results should all be 0; or SciPy's `LinearConstraint` or
-      `NonlinearConstraint`; or a list of these. An interior-point method solves such problems.
+      `NonlinearConstraint`; or a list of these. An interior-point method solves such problems, or an augmented
+      Lagrangian method if Hessians are costly.
     - `fixed`: what stays as it is in `x0`: flags in a pytree like `x0`, such as `{"c": True}`.
     - `starts`: further initial points (multistart): a pytree like `x0` with one more leading axis; or their number,
       and they are drawn with `key`, between the bounds or else around `x0`. The solution is the lowest minimum, and

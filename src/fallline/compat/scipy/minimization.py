@@ -59,7 +59,8 @@ def minimize(
     - If the problem is large, or a tolerance is loose, the run continues only to escape a saddle.
     - If the method fails, the default solver takes over.
 
-    If the user gives neither a `method` nor a loose tolerance, the default solver runs alone.
+    If the user gives neither a `method` nor a loose tolerance, the default solver runs first. On a small problem,
+    SciPy's default method follows if it ends at a kink or finds no feasible point.
 
     **Arguments:** those of SciPy's function. The limits `maxiter`, `maxfev` and `maxfun` apply to all runs together.
     While SciPy's method runs, it handles these limits as it does in SciPy.

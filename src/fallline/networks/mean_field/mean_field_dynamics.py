@@ -97,8 +97,8 @@ def unit_potential(model: PyTree, X: npt.ArrayLike, y: npt.ArrayLike, *, key: Ar
     error as the unit's contribution grows.
 
     **Arguments:**
-    - `model`: an Equinox or Flax NNX model that takes one example, or a list of `(weights, bias)`. In a list, a ReLU
-      follows each layer except the last.
+    - `model`: an Equinox or Flax NNX model that takes one example, a PyTorch module, or a list of `(weights, bias)`. In
+      a list, a ReLU follows each layer except the last.
     - `X`, `y`: examples and targets, one in each row; `y` has the shape of the outputs. With few examples, the new unit
       may only fit noise, so test it on other examples.
     - `key`: a JAX PRNG key or an integer seed, for the initial points of the search.
