@@ -38,6 +38,8 @@ _RULE_PARAMETERS = {"jvp_jaxpr_fun", "jvp_jaxpr_thunk", "fwd_jaxpr_thunk", "bwd"
 # Attributes that Python gives every class, and that do not affect what it computes.
 _CLASS_METADATA = {"__module__", "__doc__", "__dict__", "__weakref__", "__firstlineno__", "__static_attributes__"}
 
+_PLAIN_TYPES = (str, int, type(None), bytes, float, complex, np.dtype)
+
 
 class _Hash(Protocol):
     """A running hash of `hashlib`."""
@@ -106,11 +108,11 @@ class _ContentHasher:
             running_hash.update(f"{type(value).__name__} of {len(value)} ".encode())
             for item in value:
                 self._feed(running_hash, item)
-        elif isinstance(value, np.ndarray | np.generic | jax.Array):
-            _feed_array(running_hash, value)
-        elif value is None or isinstance(value, bool | int | float | complex | str | bytes | np.dtype):
+        elif isinstance(value, _PLAIN_TYPES) and not isinstance(value, np.generic):
             text = value if isinstance(value, bytes) else str(value).encode()
             running_hash.update(f"{type(value).__name__} {len(text)} ".encode() + text)
+        elif isinstance(value, np.ndarray | np.generic | jax.Array):  # This test is slow, and few values are arrays.
+            _feed_array(running_hash, value)
         else:
             running_hash.update(self._digest_object(value))
 

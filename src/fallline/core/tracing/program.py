@@ -67,6 +67,11 @@ _UNKNOWN_LAYOUT = (AttributeError, KeyError, TypeError, ValueError)  # raised on
 _MAX_DERIVATIVE_ORDER = 3  # of the objective that any oracle takes
 
 
+@functools.lru_cache(typed=True)  # NumPy takes microseconds to name a dtype, and a key names that of each variable.
+def _type_name(dtype: Hashable) -> str:
+    return str(dtype)
+
+
 def _array_key(array: Array | np.ndarray | np.generic) -> Hashable:
     """Return a key that is equal for arrays with the same bits. A tracer equals only itself."""
     if isinstance(array, jax.core.Tracer):
@@ -74,11 +79,11 @@ def _array_key(array: Array | np.ndarray | np.generic) -> Hashable:
     if isinstance(array, jax.Array) and jnp.issubdtype(array.dtype, jax.dtypes.prng_key):
         return (str(array.dtype), _array_key(jax.random.key_data(array)))
     array = np.asarray(array)
-    return (array.shape, str(array.dtype), array.tobytes())
+    return (array.shape, _type_name(array.dtype), array.tobytes())
 
 
 def _type_key(aval: jax.core.AbstractValue) -> Hashable:
-    return (getattr(aval, "shape", None), str(getattr(aval, "dtype", aval)), getattr(aval, "weak_type", False))
+    return (getattr(aval, "shape", None), _type_name(getattr(aval, "dtype", aval)), getattr(aval, "weak_type", False))
 
 
 class JaxprKeyBuilder:
