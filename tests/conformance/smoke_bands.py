@@ -13,6 +13,7 @@ BANDS = {
     "convex-relu-training/few-steps": [(0.9, 1)],
     "deep-conjugate-direction/poisson": [(11, 22), (2.9, 6), (2.5, 5.5), (35, 95), (1.3, 3.6), (2, 5), (2, 12)],
     "diffgrad/convolutional": [(-0.02, 0.01)],
+    "fed-curricula/convolutional": [(-0.02, 0.04)],
     "fed-curricula/order-of-clients": [(0.002, 0.02)],
     "ferret/competitive": [(-0.05, 0)],
     "freenet/map": [(-0.07, 0.02)],
@@ -40,6 +41,7 @@ BANDS = {
 # At this scale the method gains nothing on its control. The band shows only that it still works as well.
 LIKE_CONTROL = {
     "diffgrad/convolutional",
+    "fed-curricula/convolutional",
     "freenet/map",
     "global-magnitude-pruning/minimum",
     "sparse-relu-regression/rate",

@@ -143,10 +143,9 @@ UNLIKE_CLIENTS = _claim(
     measure=_measure_unlike_clients,
     judge=_judge_unlike_clients,
     effects=_effects_of_unlike_clients,
-    finding="On clean digits plain training is best. Unlike clients reach 80.6% with easy examples first, 80.8% with "
-    "hard ones first, and 81.6% without an order; alike ones 88.0% with easy examples first and 89.5% without an "
-    "order. The same code gains 3.9 points where labels are wrong, so the likely cause is that MNIST has few hard "
-    "examples.",
+    finding="On clean digits plain training is best. Easy examples first is about one point behind it, for unlike "
+    "and for alike clients, and level with hard ones first. The same code gains about four points where labels are "
+    "wrong, so the likely cause is that MNIST has few hard examples.",
 )
 
 ORDER_OF_CLIENTS = _claim(
@@ -177,8 +176,9 @@ CONVOLUTIONAL = _claim(
     differs="no order",
     judge=lambda measured: [Check("gain over plain training", _mean_gain(measured, "ordered", "plain"), ">=", 0.01)],
     effects=functools.partial(_effects_over, "plain"),
-    finding="The gain is {100 * effects/0/value:.1f} points, with an interval of about ±3: after twelve rounds the "
-    "accuracy varies too much between seeds to decide.",
+    finding="The gain is {100 * effects/0/value:.1f} points, with an interval from "
+    "{100 * effects/0/interval/0:.1f} to {100 * effects/0/interval/1:.1f}: after twelve rounds the accuracy varies too "
+    "much between seeds to decide.",
 )
 
 CLAIMS = (WRONG_LABELS, UNLIKE_CLIENTS, ORDER_OF_CLIENTS, CONVOLUTIONAL)

@@ -274,8 +274,8 @@ SINE_LINE = Claim(
     draw=_draw_tasks,
     precision=32,
     effects=_effects_of_sine_line,
-    finding="The lead is slight: the error is {measured/error:.3f}, and that of MAML {measured/error of MAML:.3f}. "
-    "Both are above the paper's. The 90% intervals of the first training hold only "
+    finding="The error is {measured/error:.3f}, and that of MAML {measured/error of MAML:.3f}. Five trainings cannot "
+    "establish so slight a lead. Both are above the paper's. The 90% intervals of the first training hold only "
     "{measured/share inside the 90% intervals/0:.0%} of the targets.",
 )
 

@@ -167,7 +167,8 @@ REACH = Claim(
     judge=_judge_reach,
     draw=_draw_left,
     precision=32,
-    finding="Degree 3 stays unlearned on both sets of seeds.",
+    finding="Degree 3 stays unlearned on both sets of seeds. The largest energy left of another degree is "
+    "{checks/1/value:.2f} on the first set, and {confirmation/checks/1/value:.2f} on the fresh one.",
 )
 
 
