@@ -127,6 +127,7 @@ outputs: .venv/docs.stamp .venv/torch.stamp  ## Run the guides' examples, and re
 
 evidence: .venv/dev.stamp  ## Measure the methods whose evidence is stale; up to hours, and resumable
 	@$(BIN)/fallline claim --stale --commit || [ $$? -eq 6 ]
+	@$(BIN)/python -m benchmarks.papers.figures evidence
 	@$(BIN)/python docs/generated_tables.py
 
 # Stale evidence comes first: its cure is a new commit, on which all targets run again.
