@@ -149,7 +149,7 @@ REFINED = Claim(
     differs="the spectral start alone",
     judge=_judge_refined,
     precision=32,
-    finding="An eighth is left: the wrong labels fall from 5.1 % to 0.65 %. The search is not to blame for these: in "
+    finding="An eighth is left: the wrong labels fall from 5.1 % to 0.6 %. The search is not to blame for these: in "
     "all 20 runs the answer agrees with at least as many pairs as the true labels do.",
     effects=_effects_of_refined,
 )
