@@ -237,7 +237,7 @@ def test_show_says_what_was_found_of_each_claim(run, carried):
 def test_show_keeps_the_lines_of_a_list_and_prints_the_findings(run):
     out = run("show", "training-complexity").out
     assert '\n- `"waves"`: ' in out
-    assert "\n    Degree 3 stays unlearned on both sets of seeds.\n" in out
+    assert "\n    Degree 3 stays unlearned on both sets of seeds. The largest energy" in out
 
 
 def test_show_without_evidence_names_the_claims(run, carried):
