@@ -7,6 +7,12 @@ settings=$1
 shift
 stamps=build/release-check
 
+# MAKEFLAGS begins with the letters of make's options, which the targets inherit.
+if [[ ${MAKEFLAGS:-} =~ ^[[:alpha:]]*i ]]; then
+    echo "With --ignore-errors a failed target would count as passed. Run the check without that option." >&2
+    exit 2
+fi
+
 # Prints what a stamp vouches for. With uncommitted or untracked files, or outside Git, it prints nothing.
 checked_state() {
     local changes

@@ -64,3 +64,8 @@ def test_a_changed_tree_neither_reads_nor_writes_stamps(clone: Path) -> None:
 def test_a_dry_run_records_nothing(clone: Path) -> None:
     assert release_check(clone, "-n") == (True, [])
     assert release_check(clone) == (True, ["first", "second"])
+
+
+def test_an_ignored_error_is_not_recorded_as_passed(clone: Path) -> None:
+    release_check(clone, "-ki", "THEN=false")
+    assert release_check(clone, "--no-print-directory", "version=1") == (True, ["first", "second"])
