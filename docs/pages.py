@@ -262,13 +262,13 @@ def gallery():
 
 
 def cards(rows):
-    """Methods side by side: a small picture, the problem, and the link."""
+    """Methods side by side: a small picture, the link, and the problem."""
     yield "\n```{container} cards\n"
     for row in rows:
         page = f"methods/{row.id}.md"
         small = picture(row)
         shown = f"[![{row.title}]({small.relative_to(DOCS)})]({page})" if small.exists() else ""
-        yield f"- {shown}\n  I have {row.have}.\\\n  Use [{row.title}]({page}).\n"
+        yield f"- {shown}\n  **[{row.title}]({page})**\\\n  I have {row.have}.\n"
         standings = (generated_tables.standing(row, paper=paper) for paper in (False, True))
         yield from (f"  `fl.{found.call}` is {found}.\n" for found in standings if found)
     yield "```\n"
