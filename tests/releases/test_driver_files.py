@@ -12,8 +12,12 @@ RUNS = RECOVERIES | SINCE_7E26F2F | SINCE_7A1F4E5
 STORED = [
     *(("1e5e96e", name) for name in RECOVERIES),
     *((release, name) for name in RECOVERIES | SINCE_7E26F2F for release in ("7e26f2f", "7c39463")),
-    *((release, name) for name in RUNS for release in ("7a1f4e5", "52d5664", "fa6809c", "0a47f28", "55a992f")),
-    *(("55a992f", name) for name in SINCE_55A992F),
+    *(
+        (release, name)
+        for name in RUNS
+        for release in ("7a1f4e5", "52d5664", "fa6809c", "0a47f28", "55a992f", "8809dd3")
+    ),
+    *((release, name) for name in SINCE_55A992F for release in ("55a992f", "8809dd3")),
 ]
 
 

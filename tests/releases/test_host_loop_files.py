@@ -11,8 +11,12 @@ import fallline as fl
 
 FILES = Path(__file__).parent / "files"
 STORED = [
-    *((release, name) for name in RUNS | TORCH_RUNS for release in ("52d5664", "fa6809c", "0a47f28", "55a992f")),
-    *((release, name) for name in SINCE_FA6809C for release in ("fa6809c", "0a47f28", "55a992f")),
+    *(
+        (release, name)
+        for name in RUNS | TORCH_RUNS
+        for release in ("52d5664", "fa6809c", "0a47f28", "55a992f", "8809dd3")
+    ),
+    *((release, name) for name in SINCE_FA6809C for release in ("fa6809c", "0a47f28", "55a992f", "8809dd3")),
 ]
 
 

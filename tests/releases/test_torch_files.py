@@ -30,7 +30,7 @@ def released_vectors(stored_key):
     return draw
 
 
-@pytest.mark.parametrize("release", ["7c39463", "7a1f4e5", "52d5664", "fa6809c", "0a47f28", "55a992f"])
+@pytest.mark.parametrize("release", ["7c39463", "7a1f4e5", "52d5664", "fa6809c", "0a47f28", "55a992f", "8809dd3"])
 @pytest.mark.parametrize("name", stored_torch.OPTIMIZERS)
 def test_an_optimizer_continues(release, name, monkeypatch):
     stored = torch.load(FILES / f"{release}_torch" / f"{name}.pt", weights_only=True)
@@ -63,3 +63,13 @@ def test_a_run_that_has_untied_weights_continues_and_says_so(tmp_path):
     solution = stored_torch.fit_tied_weights(folder, steps=50)
     assert solution.value == pytest.approx(2) and not solution.success
     assert any("untie weights" in warning for warning in solution.warnings)
+
+
+def test_runs_that_began_with_fixed_padding_and_tied_weights_keep_them(tmp_path):
+    stored = shutil.copytree(FILES / "8809dd3_torch", tmp_path / "runs")
+    embedding = stored_torch.fit_embedding(stored / "embedding", steps=20)
+    np.testing.assert_allclose(embedding.x.weight.detach()[:, 0], [0, 2, 3], atol=1e-2)
+
+    tied = stored_torch.fit_tied_weights(stored / "tied", steps=50)
+    assert tied.success
+    torch.testing.assert_close(tied.x[0], tied.x[1])
