@@ -89,7 +89,7 @@ def test_a_derivative_at_a_bound_that_is_only_just_met_warns(x64, monkeypatch):
 
 def test_a_feasible_end_is_better_than_lower_ones_that_are_not(x64, monkeypatch):
     """x³ − 3x = 3 has one root, at 2.1038. Runs from the left end at the hump at −1."""
-    monkeypatch.setattr(sys.modules["fallline._engine.multistart"], "MAX_MINIMA", 2)
+    monkeypatch.setattr(sys.modules["fallline._engine.multistart.solve"], "MAX_MINIMA", 2)
     starts = np.array([[-1.5, 1], [-1.1, 0], [3, 1]])
     found = fl.minimize(
         lambda x: x[0] + x[1] ** 2, [-1.8, 2], constraints=lambda x: x[0] ** 3 - 3 * x[0] - 3, lower=-2, starts=starts

@@ -91,6 +91,7 @@ class Journal:
         start: np.ndarray,
         options: RunOptions,
         saved: SavedRun | None,
+        search: tuple[np.ndarray | int, ...] = (),
     ):
         """Open the journal of checkpoints for a call of the default solver from `start`.
 
@@ -99,6 +100,7 @@ class Journal:
         **Arguments:**
         - `checkpoint`: says where and how often to write.
         - `saved`: the checkpoint from which to resume, or None for a new call.
+        - `search`: what identifies a search from several starts, if the call is one.
 
         **Raises:** `InputError` if `saved` was written by a call with other arguments.
         """
@@ -113,7 +115,10 @@ class Journal:
         self._identifying_points = _choose_identifying_points(problem, start)
         self._identifying_values = _summarize_values(problem, self._identifying_points)
 
-        self._writer = files.CheckpointManager(checkpoint, _checkpoint_header(problem, start, options))
+        header = _checkpoint_header(problem, start, options)
+        if search:
+            header["search"] = fingerprint(*map(np.asarray, search))
+        self._writer = files.CheckpointManager(checkpoint, header)
         self._entries: list[_JournalEntry] = []
         self._next_index = 0  # the index of the entry that the next run will use
         self._file_number = 0  # the number in the name of the newest checkpoint file
@@ -151,6 +156,8 @@ class Journal:
     def _find_difference(self, saved: SavedRun, identity: NamedArrays) -> str | None:
         """Name the argument in which this call differs from that of the checkpoint, or return None if there is none."""
         header = self._writer.run_header
+        if saved.about.get("search") != header.get("search"):
+            return "x0, starts or key"
         if argument := first_differing_part(saved.about, header, ("start", "stop", "record", "every", "problem")):
             return argument
 

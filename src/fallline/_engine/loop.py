@@ -25,6 +25,7 @@ from .named_arrays import NamedArrays, extract_section, join_sections
 from .problem.problem import HostProblem
 
 __all__ = [
+    "ORACLE_COSTS",
     "FinalPoint",
     "HostMethod",
     "HostState",
@@ -44,7 +45,7 @@ _STALL_CHANGE = 1e-5  # relative change of the value in that window that is no p
 _STALL_REJECTED_FRACTION = 0.3  # share of rejected steps in that window; a smooth function has a tenth or so
 _HOVERING_RANGE = 1e-2  # relative range of the value in a window, for a filter method that zigzags across a kink
 _WINDOWS_WITHOUT_PROGRESS = 2  # without a point nearer stationary, after which a wider range counts as hovering too
-_ORACLE_COSTS = {**DEFAULT_ORACLE_COSTS, "tangent": 1.0, "constraint": 1.0}
+ORACLE_COSTS = {**DEFAULT_ORACLE_COSTS, "tangent": 1.0, "constraint": 1.0}
 # The scalars of the methods that `record` may name. One that the running method does not have is recorded as NaN.
 _UNCONSTRAINED_SCALARS = ("radius", "is_new", "first_value", "first_gradient")
 _CONSTRAINED_SCALARS = (
@@ -93,6 +94,7 @@ class Run(NamedTuple):
     start: np.ndarray | None = None
     scalars: Mapping[str, Scalar] = {}  # of the method, after its last iteration
     first_value: float = np.nan
+    late_gain: float = np.inf  # the mean decrease of the value in the last quarter of the steps
 
     @property
     def value(self) -> float:
@@ -162,7 +164,7 @@ def _recorded_names(problem: HostProblem, record: object) -> tuple[str, ...]:
         raise InputError("record", got=repr(record), expected="a tuple of names, such as ('value', 'gradient_norm')")
 
     scalars = _CONSTRAINED_SCALARS if problem.constraints else _UNCONSTRAINED_SCALARS
-    valid_names = {*measures, *scalars, *(f"calls.{oracle}" for oracle in _ORACLE_COSTS)}
+    valid_names = {*measures, *scalars, *(f"calls.{oracle}" for oracle in ORACLE_COSTS)}
     for name in record:
         if name not in valid_names:
             raise InputError("record", got=repr(name), expected=f"one of {', '.join(sorted(valid_names))}")
@@ -281,12 +283,12 @@ class IterationMonitor:
         elif done or (self.stops_on_stall and self._has_stalled()) or any(test() for test in self._handover_tests):
             self.termination = Ending.CONVERGED
         else:
-            self._end_if_user_limit_reached()
+            self.end_if_user_limit_reached()
         return self.has_ended
 
-    def _end_if_user_limit_reached(self) -> None:
+    def end_if_user_limit_reached(self) -> None:
         """Set `termination` if a stopping rule, an interrupt, the callback, or the time or step limit ends the run."""
-        if self.stopping_rules and self._meets_stopping_rule():
+        if self.stopping_rules and self.meets_stopping_rule():
             return  # A rule that is met sets `termination` itself.
 
         is_stop_requested = self._may_stop() and self.loop.report_and_check_stop()
@@ -350,7 +352,7 @@ class IterationMonitor:
     def _extra_value(self, name: str) -> Scalar:
         """Return the current value of a recorded scalar that is no measure; NaN if the method does not have it."""
         if name.startswith("calls."):
-            return self.problem.objective.calls[name.removeprefix("calls.")]
+            return self.problem.count_calls()[name.removeprefix("calls.")]
         if name == "first_value" and self.history_rows:
             return self.first_value
         return self.method_scalars.get(name, np.nan)
@@ -366,6 +368,7 @@ class IterationMonitor:
         history["step"] = np.arange(self.step + 1)
 
         final_point = self.final_point or FinalPoint(self.x, self.history_rows[-1])
+        late_values = table[3 * self.step // 4 :, 0]
 
         # The status says how the run has ended. If a stopping rule has ended it, `test` is its index in `tests`.
         rule_descriptions = tuple(rule.describe() for rule in self.stopping_rules)
@@ -386,6 +389,7 @@ class IterationMonitor:
             multipliers=multipliers,
             scalars=self.method_scalars,  # what the method has reported last, such as the trust radius
             first_value=self.first_value,
+            late_gain=(float(late_values[0]) - float(late_values[-1])) / len(late_values),
         )
 
     # ---- checkpoints -------------------------------------------------------------------------------
@@ -494,7 +498,7 @@ class IterationMonitor:
         fails_to_halve_error = errors[window_start:].min() >= 0.5 * errors[:window_start].min()
         return bool(hovers and fails_to_halve_error)
 
-    def _meets_stopping_rule(self) -> bool:
+    def meets_stopping_rule(self) -> bool:
         """Update the user's stopping rules. If one is met, set the ending and return True."""
         calls = self.problem.calls()
         (seconds,) = self.loop.job.team.max_over_processes(time.perf_counter() - self.start_time)
@@ -503,7 +507,7 @@ class IterationMonitor:
             lower_bound=self.problem.lower_bound,
             calls=calls,
             solver_calls=calls,
-            prices=_ORACLE_COSTS,
+            prices=ORACLE_COSTS,
             seconds=np.float64(seconds),  # type: ignore[arg-type]
         )
         for index, rule in enumerate(self.stopping_rules):
@@ -549,13 +553,17 @@ def run_on_host(
     options: RunOptions,
     step_callback: StepCallback | None = None,
     restart_store: RestartStore | None = None,
+    start_time: float | None = None,
 ) -> Run:
     """Run a `method` from `x` for at most `steps` iterations. The status shows it under this `name`.
 
-    Far trial points may overflow, which is no reason to warn.
+    Stopping rules count the time from `start_time`, by default from now. Far trial points may overflow,
+    which is no reason to warn.
     """
     monitor = IterationMonitor(name, problem, steps, options, step_callback, restart_store)
     monitor.start = x
+    if start_time is not None:
+        monitor.start_time = min(monitor.start_time, start_time)  # That of a resumed run may be earlier.
     with monitor.loop, np.errstate(all="ignore"):
         multipliers = None
         with monitor.loop.interrupting_long_steps(monitor.may_abandon_step):

@@ -121,6 +121,8 @@ class DefaultSolver:
     step_callback: StepCallback | None = None
     journal: Journal | None = None
     certifies: bool = True
+    restarts_nearby: bool = True  # from a point that the certificate leaves undecided
+    start_time: float | None = None  # from which the stopping rules of all runs count
 
     def solve(self, start: np.ndarray, checkpoint: Checkpoint | str | Path | None = None) -> Solved:
         """Minimize from a flat point, and certify the result."""
@@ -128,6 +130,11 @@ class DefaultSolver:
         if checkpoint is not None:
             return self._solve_with_checkpoints(start, Checkpoint.of(checkpoint))
         return self.finish_and_certify(self.run_algorithm(start, self._first_algorithm_step_limit(start)))
+
+    def continue_descent(self, x: np.ndarray, start: np.ndarray, first_value: float) -> Solved:
+        """Finish and certify a descent that has led from `start` to `x`. The certificate reads its whole way."""
+        run = self.run_algorithm(x, self._first_algorithm_step_limit(x))
+        return self.finish_and_certify(run._replace(start=start, first_value=first_value))
 
     def _first_algorithm_step_limit(self, start: np.ndarray) -> int:
         """Return the step limit of the plan's first algorithm, which leaves room for a second one."""
@@ -198,7 +205,9 @@ class DefaultSolver:
         algorithm = algorithm or choose_plan(problem, start).algorithms[0]
         name, method = _METHODS[algorithm]
         step_callback = None if is_tentative else self.step_callback
-        run = run_on_host(name, method, problem, start, steps, self.options, step_callback, journal_entry)
+        run = run_on_host(
+            name, method, problem, start, steps, self.options, step_callback, journal_entry, self.start_time
+        )
         if not run.status.algorithm_ids:
             run = run._replace(status=dataclasses.replace(run.status, algorithm_ids=(algorithm.replace(" ", "-"),)))
         return run.appended_to(previous_run)
@@ -318,7 +327,7 @@ class DefaultSolver:
             if lower_run is None and certificate.step is not None:
                 escape_point = self._choose_escape_point(run, certificate)
                 lower_run = self.run_algorithm(escape_point, remaining_steps, previous_run=run)
-            if lower_run is None and has_converged:
+            if lower_run is None and has_converged and self.restarts_nearby:
                 lower_run = Restarts(self.problem, self.steps, self.run_algorithm).find_lower_run(run, examined)
             if lower_run is None:
                 break

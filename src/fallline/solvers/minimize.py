@@ -17,13 +17,12 @@ from .._engine.certificate.by_products.large_models import keep_module_precision
 from .._engine.compiled_solver import DEFAULT_STEPS, CompiledSolver
 from .._engine.journal import has_descended_first
 from .._engine.loop import RunOptions
-from .._engine.multistart import draw_starts, flatten_starts, solve_from_starts
+from .._engine.multistart import solve_from_starts
 from .._engine.problem.problem import HostProblem
 from .._engine.problem.programs import NO_DERIVATIVE_ERRORS
 from .._engine.problem.specification import ProblemSpec, find_processes, full_precision, open_host_problem
 from .._engine.solver import GIVEN_SOLVER_STEPS, DefaultSolver
 from ..core.algorithms.solver import Solver
-from ..core.arrays._keys import numpy_seed_from_key
 from ..core.checkpoints._revisions import revision_of_run
 from ..core.checkpoints.checkpoint import Checkpoint, CheckpointError, read_checkpoint
 from ..core.checkpoints.saved_run import SavedRun
@@ -113,9 +112,11 @@ def minimize(
       `NonlinearConstraint`; or a list of these. An interior-point method solves such problems, or an augmented
       Lagrangian method if Hessians are costly.
     - `fixed`: what stays as it is in `x0`: flags in a pytree like `x0`, such as `{"c": True}`.
-    - `starts`: further initial points (multistart): a pytree like `x0` with one more leading axis; or their number,
-      and they are drawn with `key`, between the bounds or else around `x0`. The solution is the lowest minimum, and
-      `minima` has the certificates of all that were found, up to 10. `global_minimize` searches more thoroughly.
+    - `starts`: a number N searches for a lower minimum, with about the work of N further descents. The search replaces
+      the components of a mixture or a network one at a time, or else restarts at random, as `key` decides. A pytree
+      like `x0` with one more leading axis gives initial points instead. The solution is the lowest minimum that was
+      found, `multistart` says how often it was reached, and `minima` has the certificates of up to 10. `steps` limits
+      each descent; budgets, time limits and checkpoints cover all together.
     - `args`, `has_aux`: further arguments of the callable; whether it returns `(scalar, aux)`. With a `solver`, a
       sparse matrix of SciPy becomes JAX's `BCOO` where tracing needs that.
     - `steps`: the step limit: by default 10,000, or 1,000 for another solver.
@@ -274,8 +275,6 @@ def _run(
         max_steps = GIVEN_SOLVER_STEPS if steps is None else steps
         return _run_given_solver(spec, solver, max_steps, options, checkpoint, start_time, throw=throw)
 
-    if starts is not None and checkpoint is not None:
-        raise InputError("checkpoint", got=checkpoint, expected="None with several starts")
     max_steps = DEFAULT_STEPS if steps is None else steps
     if is_inside_jax_transform():
         solution = _run_default_compiled(spec, starts, max_steps, options, checkpoint)
@@ -394,12 +393,12 @@ def _run_default_on_host(
         _check_shared_checkpoint(checkpoint, saved)
         solver = DefaultSolver(problem, steps, options, certifies=certify)
         if starts is None:
-            flat_initial_point = problem.flattener.flatten(problem.template).astype(np.float64)
-            best = solver.solve(flat_initial_point, checkpoint)
-            minima = ()
+            best = solver.solve(problem.flat_start, checkpoint)
+            solution = build_solution(solver, best)
         else:
-            best, minima = solve_from_starts(solver, _initial_points(problem, starts, options.key))
-        solution = build_solution(solver, best, minima)
+            best, minima, record, warnings = solve_from_starts(solver, starts, checkpoint)
+            solution = build_solution(solver, best, minima)
+            solution = dataclasses.replace(solution, multistart=record, warnings=solution.warnings + warnings)
 
         raise_if_blocked(problem, best.run)
         if solution.status.ending is Ending.DIVERGED:
@@ -428,13 +427,6 @@ def _raise_at_first_nan_if_debugging(problem: HostProblem) -> None:
         return user_problem.value_and_gradient(problem.rebuild(x))
 
     rerun_with_nan_debugging(lambda: initial_point, evaluate)
-
-
-def _initial_points(host_problem: HostProblem, starts: PyTree, key: Array | int | None) -> np.ndarray:
-    """Return the flat initial points of a multistart. `starts` is their number, or a pytree that holds them."""
-    if isinstance(starts, int | np.integer) and not isinstance(starts, bool):
-        return draw_starts(host_problem, int(starts), numpy_seed_from_key(0 if key is None else key))
-    return flatten_starts(host_problem.template, starts)
 
 
 def _tune_solver(

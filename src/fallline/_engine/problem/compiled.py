@@ -156,9 +156,9 @@ class Compiled(Function):
         # a resumed run decides alike.
         self.fill_test_point: np.ndarray | None = None
         self._prefers_products = False
-        self._clear_point_caches()
+        self.forget_measurements()
 
-    def _clear_point_caches(self) -> None:
+    def forget_measurements(self) -> None:
         """Clear all that was cached or measured at earlier points."""
         # The last point with its values, and the last one with values and Jacobian.
         self._cached_values = (b"", np.zeros(0))
@@ -207,7 +207,7 @@ class Compiled(Function):
         """The same function with other arrays of the same shapes. It shares the sparsity patterns detected so far."""
         other = copy.copy(self)
         other.replace_data(problem)
-        other._clear_point_caches()
+        other.forget_measurements()
         return other
 
     def replace_data(self, problem: PyTree) -> None:
@@ -459,6 +459,11 @@ class Compiled(Function):
             return super().pull_back(x, weights)
         self._note_method("automatic differentiation")
         return result[1][0]
+
+    def has_reverse_gradient(self, x: np.ndarray) -> bool:
+        """Return whether reverse mode gives an objective's gradient at `x`, without NaN for differences to replace."""
+        result = self._run_in_blocks(reverse_mode, x, _identity(1))
+        return result is not None and not np.isnan(result[1]).any()
 
     def _note_method(self, description: str) -> None:
         """Add a way of computing derivatives to those that the result reports, each once and in order."""

@@ -42,7 +42,7 @@ from .passes import read_in_passes
 from .problem import HostProblem, Statistics
 from .row_sums import split_into_blocks
 
-__all__ = ["check_given", "host_problem", "of_oracles", "real_vector", "robust_loss"]
+__all__ = ["check_given", "compile_scalar_objective", "host_problem", "of_oracles", "real_vector", "robust_loss"]
 
 _PADDED_LENGTHS = (
     256,
@@ -298,6 +298,11 @@ def _differentiable_value(problem: Problem, x: PyTree) -> Array:
     return value(trees.flatten(x))[None]
 
 
+def compile_scalar_objective(traced_problem: Problem, x: PyTree, lower: np.ndarray, upper: np.ndarray) -> Compiled:
+    """Return the value of a traced problem as a function of flat points like `x`."""
+    return Compiled(_differentiable_value, traced_problem, x, size=1, lower=lower, upper=upper, is_scalar=True)
+
+
 def _flat_residuals(problem: LeastSquares, x: PyTree) -> Array:
     return problem.residuals(x)
 
@@ -325,7 +330,7 @@ def _compile_objective(
 
     @functools.cache
     def compile_value() -> Compiled:
-        function = Compiled(_differentiable_value, traced_problem, x, size=1, lower=lower, upper=upper, is_scalar=True)
+        function = compile_scalar_objective(traced_problem, x, lower, upper)
         function.is_smooth = is_smooth
         return function
 

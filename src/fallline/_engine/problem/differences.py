@@ -90,14 +90,17 @@ class Numerical(Function):
         self.pattern = None if pattern is None or not import_asdex() else pattern
         self.uses_differences = curvature is None and product is None
 
-        # The first calls measure these quantities. Each variable has a step, and an error of its Jacobian column.
-        self.difference_steps = np.zeros(len(lower))
-        self._column_errors = np.zeros(len(lower))
-        self._value_noise = 0.0
-        self._value_error = 0.0
         self._has_succeeded_once = False
         self._output_size = 0
         self.output_epsilon = FLOAT64_EPS
+        self.forget_measurements()
+
+    def forget_measurements(self) -> None:
+        # The first calls measure these quantities. Each variable has a step, and an error of its Jacobian column.
+        self.difference_steps = np.zeros(len(self.lower))
+        self._column_errors = np.zeros(len(self.lower))
+        self._value_noise = 0.0
+        self._value_error = 0.0
 
         # The cache maps the name of a quantity to its last point and its value at that point.
         self._cache: dict[str, tuple[bytes, Matrix]] = {}

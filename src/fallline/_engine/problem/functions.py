@@ -138,6 +138,9 @@ class Function:
     def restore_state(self, memory: NamedArrays) -> None:
         """Restore the measurements that `memory` has returned."""
 
+    def forget_measurements(self) -> None:
+        """Drop what was measured at earlier points, such as the steps of differences."""
+
     def noise(self, x: np.ndarray) -> float:
         """The norm of the error of F beyond that of rounding, where it was measured."""
         return 0.0

@@ -6,7 +6,8 @@ import dataclasses
 import functools
 import math
 import sys
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Mapping
 
 import jax
 import numpy as np
@@ -95,6 +96,7 @@ class HostProblem:
     - `aux(x)`: the auxiliary output of the user's function.
     - `data`: what the user has passed to a function that is not traced. It identifies the checkpoints.
     - `is_declared_smooth`: whether the user vouches that there are no kinks.
+    - `earlier_calls`: those of earlier descents. The objective counts only the current one, whose decisions read them.
     """
 
     objective: Scalar
@@ -110,6 +112,7 @@ class HostProblem:
     given_names: tuple[str, ...] | None = None
     data: PyTree = None
     is_declared_smooth: bool = False
+    earlier_calls: Counter[str] = dataclasses.field(default_factory=Counter)
 
     @functools.cached_property
     def dtype(self) -> np.dtype:
@@ -182,6 +185,12 @@ class HostProblem:
         """Whether some constraint must hold wherever the objective is evaluated."""
         return self.constraints is not None and bool(self.constraints.keep_feasible.any())
 
+    def may_evaluate(self, x: np.ndarray) -> bool:
+        """Whether `x` meets the constraints that must hold wherever the objective is evaluated."""
+        if self.constraints is None or not self.must_stay_feasible:
+            return True
+        return not self.constraints.excess(x)[self.constraints.keep_feasible].any()
+
     @property
     def traced_bounds(self) -> tuple[np.ndarray, np.ndarray] | tuple[None, None]:
         """The bounds as compiled code takes them: in the run's precision, or both None."""
@@ -202,7 +211,7 @@ class HostProblem:
     def export_state(self) -> NamedArrays:
         """What the functions have measured so far, and the counts of their calls."""
         memories = {str(i): function.export_state() for i, function in enumerate(self.functions)}
-        return join_sections({**memories, "calls": self.objective.calls})
+        return join_sections({**memories, "calls": self.objective.calls, "earlier_calls": self.earlier_calls})
 
     def restore_state(self, state: NamedArrays, x: np.ndarray) -> None:
         """Return to a `state` that was taken after the first derivatives at `x`."""
@@ -210,8 +219,18 @@ class HostProblem:
             function.restore_state(extract_section(state, str(i)))
             function.jacobian(x)  # compiled code may round the values beside it differently
             function.restore_state(extract_section(state, str(i)))  # differences have measured their steps again
+        for section, calls in (("calls", self.objective.calls), ("earlier_calls", self.earlier_calls)):
+            calls.clear()
+            calls.update({name: int(count) for name, count in extract_section(state, section).items()})
+
+    def begin_descent(self, credit: Mapping[str, int] | None = None) -> None:
+        """Make the next descent independent of earlier ones. Of their calls, it counts the `credit` as its own."""
+        self.earlier_calls.update(self.objective.calls)
+        self.earlier_calls.subtract(credit or {})
         self.objective.calls.clear()
-        self.objective.calls.update({name: int(count) for name, count in extract_section(state, "calls").items()})
+        self.objective.calls.update(credit or {})
+        for function in self.unstacked_functions:
+            function.forget_measurements()
 
     @property
     def array_ends(self) -> list[int]:
@@ -244,7 +263,13 @@ class HostProblem:
 
     def calls(self) -> Calls:
         """The oracle calls so far."""
-        return Calls(**self.objective.calls)
+        return Calls(**self.count_calls())
+
+    def count_calls(self) -> Counter[str]:
+        """The same as plain numbers."""
+        calls = self.objective.calls.copy()
+        calls.update(self.earlier_calls)
+        return calls
 
 
 serve_old_names(__name__)

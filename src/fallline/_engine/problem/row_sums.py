@@ -65,7 +65,7 @@ class RowSum(Compiled):
         self._blocks = blocks
         self._num_rows = num_rows
         self._scale = 1.0
-        self._clear_point_caches()
+        self.forget_measurements()
 
     @property
     def num_blocks(self) -> int:
@@ -75,7 +75,7 @@ class RowSum(Compiled):
         sample = copy.copy(self)
         sample._blocks = [self._blocks[i] for i in indices]
         sample._scale = self._num_rows / (len(indices) * len(self._block.problem.weights))
-        sample._clear_point_caches()
+        sample.forget_measurements()
         return sample
 
     def sum_block(self, index: int, x: np.ndarray) -> float:

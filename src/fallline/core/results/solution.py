@@ -12,6 +12,7 @@ from jaxtyping import PyTree
 from ..._deprecated import accepts_measures_as_fields, serve_old_names
 from ..errors import InputError, RunError, is_traced
 from ._added_members import replaceable
+from ._multistart import Multistart
 from ._plots import plot_history
 from ._proof import Proof
 from .calls import Calls
@@ -50,6 +51,7 @@ class Solution(eqx.Module, Result):
     - `lanes`: for a sweep, a label for each solver.
     - `minima`: for a multistart run, the certificates of the distinct minima, the lowest first. Those with flat
       directions, as of an undeclared symmetry, are listed once for each value, as second-order stationary.
+    - `multistart`: for such a run, its first and its best value, and how many independent chains reached the best.
     - `proof`: what `global_minimize` has shown about all points between the bounds; `lower_bound` is its result.
     - `is_final`: for a small run that reached no tolerance, whether a search around `x` gained less than 3% of the
       value, and little beside the run's late changes; None without such a search. For a stochastic bilevel training,
@@ -77,6 +79,7 @@ class Solution(eqx.Module, Result):
     x64: PyTree = eqx.field(default=None, kw_only=True)
     is_final: Any = eqx.field(default=None, kw_only=True)
     proof: Proof | None = eqx.field(static=True, default=None, kw_only=True)
+    multistart: Multistart | None = eqx.field(static=True, default=None, kw_only=True)
 
     @property
     def lower_bound(self) -> float:
@@ -138,7 +141,12 @@ class Solution(eqx.Module, Result):
 
     @replaceable
     def plot(self) -> Figure:
-        """Draw each quantity of the `history` against the steps, and return Matplotlib's figure."""
+        """Draw each quantity of the `history` against the steps, and return Matplotlib's figure.
+
+        After a search with `starts`, draw the lowest value against the work, and the sorted ends of the chains.
+        """
+        if isinstance(self.multistart, Multistart):
+            return self.multistart.plot()
         if not self.history.keys() - {"step"}:
             raise InputError("solution", got="one without a history", expected="a run with `record`")
         return plot_history(self.history, lower_bound=None, labels=self.lanes)
@@ -184,6 +192,8 @@ class Solution(eqx.Module, Result):
             lines.append(str(self.proof))
         if self.uncertainty is not None:
             lines.append(str(self.uncertainty))
+        if isinstance(self.multistart, Multistart):
+            lines.append(str(self.multistart))
         if len(self.minima) > 1:
             values = ", ".join(f"{minimum.value:.6g}" for minimum in self.minima)
             lines.append(f"{len(self.minima)} minima, of value {values}")

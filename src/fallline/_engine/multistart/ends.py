@@ -1,0 +1,139 @@
+"""`End`: where a descent of the search has stopped, and whether that point may be taken for a minimum."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from ...core.results.status import Ending
+from ..certificate.rule import default_tolerance
+from ..collapse import explain_failure_by_collapse
+from ..loop import Run, metric_names_of
+from ..named_arrays import NamedArrays, extract_section, join_sections
+from ..problem.active_set import variable_sizes_of
+from ..problem.problem import HostProblem
+from ..trust_region.step import Box
+
+__all__ = [
+    "End",
+    "Outcome",
+    "end_of_run",
+    "export_ends",
+    "falls_without_bound",
+    "free_gradient",
+    "restore_ends",
+    "value_tolerance",
+]
+
+_SAME_VALUE_FRACTION = 3e-6  # three times a certificate's tolerance, since the descents of a search stop earlier
+_VALUE_ERROR_IN_EPSILONS = 20  # of a long sum
+_MAX_STEEPENING = 3  # of the gradient along a descent; toward a minimum it flattens, and toward a kink it stays
+_MIN_ESCAPE = 1e6  # times its initial size, from which a variable that still has a slope counts as running away
+
+
+class Outcome(enum.IntEnum):
+    """How a descent has ended. Checkpoints store these numbers."""
+
+    SETTLED = 1
+    UNFINISHED = 2  # It has given up, or run out of steps.
+    INFEASIBLE = 3
+    DIVERGED = 4  # This includes a collapse.
+
+
+class End(NamedTuple):
+    """The last point `x` of a descent from `start`. Its `metrics` begin with the value."""
+
+    x: np.ndarray
+    metrics: np.ndarray
+    outcome: Outcome
+    start: np.ndarray
+    first_value: float
+
+    @property
+    def value(self) -> float:
+        """The objective at `x`."""
+        return float(self.metrics[0])
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether the point may lead a chain, or be the answer of a stopped search."""
+        return self.outcome in (Outcome.SETTLED, Outcome.UNFINISHED)
+
+    @property
+    def rank(self) -> tuple[bool, float]:
+        """The key by which ends are sorted, the best first."""
+        return not self.is_valid, self.value
+
+
+def export_ends(ends: Sequence[End]) -> NamedArrays:
+    """Return the arrays that a checkpoint stores for some ends."""
+    return join_sections({str(index): end._asdict() for index, end in enumerate(ends)})
+
+
+def restore_ends(state: NamedArrays) -> list[End]:
+    """Return the ends that `export_ends` has stored."""
+    ends: list[End] = []
+    while arrays := extract_section(state, str(len(ends))):
+        outcome = Outcome(int(arrays["outcome"]))
+        ends.append(End(arrays["x"], arrays["metrics"], outcome, arrays["start"], float(arrays["first_value"])))
+    return ends
+
+
+def value_tolerance(problem: HostProblem, value: float, first_value: float) -> float:
+    """Return the difference up to which another value counts as the same as the `value` that a descent has reached.
+
+    It is relative to at most the descent's gain, which no added constant changes. Near 0 it is a rounding error.
+    """
+    scale = min(abs(value), abs(first_value - value))
+    rounding_error = _VALUE_ERROR_IN_EPSILONS * problem.machine_epsilon * abs(value)
+    zero = np.finfo(np.float64).eps * min(abs(first_value), 1)
+    return float(max(_SAME_VALUE_FRACTION * scale, rounding_error, zero))
+
+
+def end_of_run(problem: HostProblem, run: Run) -> End:
+    """Return the end of a run of the default solver."""
+    assert run.start is not None
+    metrics = np.array([run.measures[name] for name in metric_names_of(problem)], np.float64)
+    if run.status.ending is Ending.DIVERGED or not np.isfinite(metrics).all():
+        outcome = Outcome.DIVERGED
+    elif problem.constraints and not problem.infeasibility(run.x) <= default_tolerance(problem.machine_epsilon):
+        outcome = Outcome.INFEASIBLE
+    else:
+        outcome = Outcome.SETTLED if run.status.ending is Ending.CONVERGED else Outcome.UNFINISHED
+    return End(run.x, metrics, outcome, run.start, run.first_value)
+
+
+def free_gradient(problem: HostProblem, x: np.ndarray, gradient: np.ndarray) -> np.ndarray:
+    """Return the gradient at `x` with zeros for the variables that a bound holds."""
+    if not problem.is_bounded:
+        return gradient
+    return np.where(Box(problem.lower, problem.upper).is_free(x, gradient), gradient, 0)
+
+
+def falls_without_bound(problem: HostProblem, end: End) -> bool:
+    """Return whether a descent was collapsing or running away, although its end has a finite value.
+
+    A small gradient rules both out. A large one may also belong to a kink, a constraint or an unfinished descent.
+    """
+    gradient = free_gradient(problem, end.x, problem.objective.gradient(end.x))
+    slopes = np.abs(gradient) * variable_sizes_of(end.x)
+    is_sloped = ~(slopes <= value_tolerance(problem, end.value, end.first_value))
+    if not is_sloped.any():
+        return False
+
+    if problem.constraints is None:
+        has_escaped = is_sloped & (np.abs(end.x) > _MIN_ESCAPE * variable_sizes_of(end.start))
+        if has_escaped.any():
+            farther_value = problem.objective.value(problem.clip_to_bounds(np.where(has_escaped, 2 * end.x, end.x)))
+            if not farther_value >= end.value:
+                return True
+
+        # The walls of a funnel are steeper than the start, and than the whole way down.
+        if not slopes.max() <= _MAX_STEEPENING * (end.first_value - end.value):
+            first_gradient = free_gradient(problem, end.start, problem.objective.gradient(end.start))
+            if not np.linalg.norm(gradient) <= _MAX_STEEPENING * np.linalg.norm(first_gradient):
+                return True
+    return bool(explain_failure_by_collapse(problem, end.start, end.x, end.first_value))

@@ -1,0 +1,120 @@
+"""`Findings`: the lowest ends of a search so far, and the counts from which its result says how far to trust it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import numpy as np
+
+from ...core.results._multistart import Multistart
+from ..loop import ORACLE_COSTS
+from ..named_arrays import NamedArrays, extract_section, join_sections
+from ..problem.problem import HostProblem
+from .ends import End, Outcome, export_ends, restore_ends, value_tolerance
+
+__all__ = ["Findings"]
+
+_TIE_IN_TOLERANCES = 3  # Two descents to one minimum each stop up to about a tolerance above it.
+
+
+class Findings:
+    """What a search has found since the end `first` of its first descent.
+
+    `ends` has the best `max_ends` distinct ends, in order. Those of the same value count as distinct only if
+    `is_same_point` says so.
+    """
+
+    def __init__(
+        self, problem: HostProblem, first: End, max_ends: int, is_same_point: Callable[[np.ndarray, np.ndarray], bool]
+    ):
+        self._problem = problem
+        self.first = first
+        self._max_ends = max_ends
+        self._is_same_point = is_same_point
+        self.ends: list[End] = []
+        self._chain_values: list[float] = []
+        self._improvements: list[tuple[float, float]] = []  # the work so far, and the new lowest value
+        self._num_diverged = 0
+        self.add(first)
+
+    @property
+    def best(self) -> End | None:
+        """The lowest valid end, if there is one."""
+        return self.ends[0] if self.ends and self.ends[0].is_valid else None
+
+    @property
+    def tying_value(self) -> float:
+        """The highest value that ties with the best end."""
+        return np.inf if self.best is None else self._add_tie(self.best.value)
+
+    def _add_tie(self, value: float) -> float:
+        return value + _TIE_IN_TOLERANCES * self.tolerance_at(value)
+
+    def tolerance_at(self, value: float) -> float:
+        """Return the difference up to which another value counts as the same."""
+        first_values = [end.first_value for end in (self.first, *self.ends[:2])]
+        return value_tolerance(self._problem, value, np.fmax.reduce(first_values))
+
+    def add(self, end: End) -> None:
+        """Note the end of a descent on all rows."""
+        if end.outcome is Outcome.DIVERGED:
+            self._num_diverged += 1
+            return
+        tie = _TIE_IN_TOLERANCES * self.tolerance_at(end.value)
+        tied_ends = (known for known in self.ends if abs(known.value - end.value) <= tie)
+        twin = next((known for known in tied_ends if self._is_same_point(end.x, known.x)), None)
+        if twin is not None:
+            is_certified = twin.outcome is Outcome.SETTLED and np.array_equal(twin.x, self.first.x)
+            if is_certified or (twin.outcome, twin.value) <= (end.outcome, end.value):
+                return
+        others = [known for known in self.ends if known is not twin]
+        self.ends = sorted([*others, end], key=lambda end: end.rank)[: self._max_ends]
+        is_lowest = not self._improvements or end.value < self._improvements[-1][1]
+        if end is self.best and is_lowest:
+            self._improvements.append((self._count_work(), end.value))
+
+    def count_chain(self, end: End) -> None:
+        """Note the last end of an independent chain."""
+        if end.is_valid:
+            self._chain_values.append(end.value)
+
+    def revise(self, end: End, finished: End) -> None:
+        """Correct the counts after the default solver has continued from an `end`."""
+        is_same = [end.value <= value <= self._add_tie(end.value) for value in self._chain_values]
+        self._chain_values = [value for value, same in zip(self._chain_values, is_same, strict=True) if not same]
+        if finished.is_valid:
+            self._chain_values += sum(is_same) * [finished.value]
+        self._num_diverged += (finished.outcome is Outcome.DIVERGED) - (end.outcome is Outcome.DIVERGED)
+
+    def _count_work(self) -> float:
+        return sum(ORACLE_COSTS.get(name, 1.0) * count for name, count in self._problem.count_calls().items())
+
+    def summarize(self, value: float) -> Multistart:
+        """Return the record of a search whose answer has this `value`."""
+        chain_values = np.sort(self._chain_values)
+        improvements = [(work, lowest) for work, lowest in self._improvements if self._add_tie(lowest) >= value]
+        work, lowest_values = np.transpose([*improvements, (self._count_work(), value)])
+        return Multistart(
+            first_value=self.first.value if self.first.is_valid else np.nan,
+            best_value=value,
+            chain_values=chain_values,
+            num_reached=int(np.sum(chain_values <= self._add_tie(value))),
+            num_diverged=self._num_diverged,
+            history={"gradients": work, "value": lowest_values},
+        )
+
+    def export_state(self) -> NamedArrays:
+        """Return the findings for a checkpoint."""
+        counts = {
+            "chain_values": np.array(self._chain_values),
+            "improvements": np.array(self._improvements),
+            "diverged": self._num_diverged,
+        }
+        return join_sections({"counts": counts, "ends": export_ends(self.ends)})
+
+    def restore_state(self, state: NamedArrays) -> None:
+        """Return to an exported state."""
+        self._chain_values = state["counts/chain_values"].tolist()
+        self._improvements = state["counts/improvements"].tolist()
+        self._num_diverged = int(state["counts/diverged"])
+        self.ends = restore_ends(extract_section(state, "ends"))

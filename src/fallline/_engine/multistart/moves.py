@@ -1,0 +1,111 @@
+"""The random points from which the search descends: the start of a chain, and a minimum with one component replaced."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from ..problem.problem import HostProblem
+from .components import Components, index_arrays, value_if_allowed
+
+__all__ = ["Moves"]
+
+# Noise, as a fraction of the components' spread. A copy stays near its original, so that the two split one job.
+_COPY_NOISE = 0.3
+_BIRTH_NOISE = 0.6
+_NUM_PROPOSALS = 6  # The lowest of them mostly replaces a component of little use. More would always pick the same.
+_DEVIATIONS_PER_MEDIAN = 1.48  # the standard deviation of a normal law over its median absolute deviation
+_MIN_SPREAD = 1e-3  # of the largest deviation; the median is no measure if most components coincide
+_MAX_HALVINGS = 10  # of a move that leaves the domain, after which it is too short to matter
+
+
+class Moves:
+    """The moves for a problem with these sets of `components`. `minimum` is the end of the first descent, or the start.
+
+    `scales` has a typical change of each variable.
+    """
+
+    def __init__(self, problem: HostProblem, components: Sequence[Components], minimum: np.ndarray):
+        self.components = components
+        self._problem = problem
+        self._start = problem.flat_start
+
+        # Variables are compared with those of the same role in other components, or else with their own array.
+        self._role_tables = [array.reshape(-1, 1) for array in index_arrays(problem)]
+        self._role_tables += [table for group in components for table in group.tables]
+
+        self._start_spread = self._measure_spread(self._start)
+        spread = np.maximum(self._start_spread, self._measure_spread(minimum))
+        distance = np.maximum(np.abs(minimum - self._start), np.abs(self._start))
+        self.scales = np.where(spread > 0, spread, np.where(distance > 0, distance, 1))
+
+        # Equal initial components, as in a start of zeros, do not show how the user would draw others.
+        is_varied = any(self._start_spread[table].any() for group in components for table in group.tables)
+        if not is_varied:
+            self._start_spread = np.where(self._start_spread > 0, self._start_spread, self.scales)
+
+    def learn_scales(self, inverse_curvatures: np.ndarray) -> None:
+        """Move the ratios of the `scales` halfway to those that precondition a descent with these curvatures."""
+        widths = np.sqrt(inverse_curvatures)
+        for group in self.components:
+            for table in group.tables:
+                widths[table] = np.median(widths[table], axis=0)
+        factors = np.sqrt(widths / self.scales)
+        if np.all(np.isfinite(factors) & (factors > 0)):
+            self.scales = self.scales * factors / np.median(factors)
+
+    def draw_start(self, random: np.random.Generator) -> np.ndarray:
+        """Return the start of an independent chain: the user's initial components, shuffled and perturbed."""
+        x = self._start.copy()
+        for group in self.components:
+            for table in group.tables:
+                x[table] = x[random.permutation(table)]
+        noise = _BIRTH_NOISE if self.components else 1.0
+        return self._keep_in_domain(self._start, x + noise * self._start_spread * random.standard_normal(len(x)))
+
+    def replace_component(self, x: np.ndarray, random: np.random.Generator) -> np.ndarray:
+        """Return the minimum `x` with one new component. Half of the time it is the lowest of several proposals."""
+        spread = self._measure_spread(x)
+        if random.random() < 0.5:
+            return self._keep_in_domain(x, self._propose(x, spread, random))
+        proposals = [self._propose(x, spread, random) for _ in range(_NUM_PROPOSALS)]
+        values = np.array([value_if_allowed(self._problem, proposal) for proposal in proposals])
+        return self._keep_in_domain(x, proposals[np.argmin(np.where(np.isfinite(values), values, np.inf))])
+
+    def _propose(self, x: np.ndarray, spread: np.ndarray, random: np.random.Generator) -> np.ndarray:
+        """Replace a random component by a noisy copy of another one, or of a component of the start."""
+        group = self.components[random.integers(len(self.components))]
+        replaced, copied = random.choice(group.size, 2, replace=False)
+        proposal = x.copy()
+        is_copy = random.random() < 0.5
+        source = proposal if is_copy else self._start
+        noise = _COPY_NOISE * spread if is_copy else _BIRTH_NOISE * self._start_spread
+        for table in group.tables:
+            original = table[copied]
+            proposal[table[replaced]] = source[original] + noise[original] * random.standard_normal(len(original))
+        proposal[group.reset] = self._start[group.reset]
+        return self._reflect_at_bounds(proposal)
+
+    def _measure_spread(self, x: np.ndarray) -> np.ndarray:
+        """Return a standard deviation for each variable's role. It comes from medians, since a component may be far."""
+        spread = np.zeros(len(x))
+        for table in self._role_tables:
+            deviations = np.abs(x[table] - np.median(x[table], axis=0))
+            robust = _DEVIATIONS_PER_MEDIAN * np.median(deviations, axis=0)
+            spread[table] = np.where(robust > _MIN_SPREAD * deviations.max(axis=0), robust, deviations.mean(axis=0))
+        return spread
+
+    def _reflect_at_bounds(self, x: np.ndarray) -> np.ndarray:
+        """Return a point within the bounds. A clipped one would often have a weight or a variance of exactly 0."""
+        problem = self._problem
+        return problem.clip_to_bounds(2 * np.clip(x, problem.lower, problem.upper) - x)
+
+    def _keep_in_domain(self, origin: np.ndarray, x: np.ndarray) -> np.ndarray:
+        """Shorten the move from `origin` to `x` until the objective is defined at its end."""
+        x = self._reflect_at_bounds(x)
+        for _ in range(_MAX_HALVINGS):
+            if np.isfinite(value_if_allowed(self._problem, x)):
+                return x
+            x = self._problem.clip_to_bounds((origin + x) / 2)
+        return origin

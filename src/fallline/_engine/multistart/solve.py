@@ -1,0 +1,269 @@
+"""A whole call with `starts`: the plain run, the search, and the certificates of the lowest ends."""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import time
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+from jaxtyping import PyTree
+
+from ...core.arrays._keys import numpy_seed_from_key
+from ...core.checkpoints.checkpoint import Checkpoint
+from ...core.errors import check_count
+from ...core.results._multistart import Multistart
+from ...core.results.certificate import Certificate
+from ...core.results.status import Ending
+from ...core.running._job import current_stop_reason
+from ..collapse import explain_failure_by_collapse
+from ..journal import Journal
+from ..loop import Run, metric_names_of
+from ..problem.problem import HostProblem
+from ..solver import MIN_RELATIVE_DECREASE, SHORT_RUN_STEPS, DefaultSolver, Solved
+from .ends import End, Outcome, end_of_run, falls_without_bound
+from .findings import Findings
+from .search import Search
+from .starts import draw_starts, flatten_starts, make_point_comparison
+
+__all__ = ["MAX_MINIMA", "Searched", "list_minima", "solve_from_starts"]
+
+MAX_MINIMA = 10  # that are finished and certified
+_MAX_VARIABLES_FOR_DRAWS = 20  # With more, a wide draw hardly ever lands in a good basin.
+_MAX_ENDS_OF_STARTS = 200  # Many of them may turn out to lie in one flat valley.
+_MAX_EXTRA_WORK = 0.05  # of the calls so far, for the certificates after those of the winner and the runner-up
+_MAX_FIRST_QUASI_NEWTON_STEPS = 1000  # They cost about as much as a short run of Newton's method.
+_STOPPED = (Ending.BUDGET, Ending.INTERRUPTED)
+
+
+class Searched(NamedTuple):
+    """The `best` solution of a search, the certificates of its distinct `minima`, and how far to trust it."""
+
+    best: Solved
+    minima: tuple[Certificate, ...] = ()
+    record: Multistart | None = None
+    warnings: tuple[str, ...] = ()
+
+
+class _Plan(NamedTuple):
+    """The initial point and the other `starts` as rows, and the work for chains, which is 0 if the starts are given."""
+
+    starts: np.ndarray
+    num_chain_starts: int
+    seed: int
+
+    def is_same_point(self, point: np.ndarray, other: np.ndarray) -> bool:
+        """Compare two points of the same value. Chains permute the components, so there the value alone decides."""
+        return len(self.starts) == 1 or make_point_comparison(self.starts)(point, other)
+
+
+def solve_from_starts(solver: DefaultSolver, starts: PyTree, checkpoint: Checkpoint | str | Path | None) -> Searched:
+    """Minimize from the problem's initial point, and search for a lower minimum. `starts` is the user's argument."""
+    check_count("steps", solver.steps, 0)
+    plan = _make_plan(solver, starts)
+    solver = dataclasses.replace(solver, start_time=time.perf_counter())
+    if checkpoint is None:
+        return _solve(solver, plan)
+
+    checkpoint = Checkpoint.of(checkpoint)
+    journal = Journal(checkpoint, solver.problem, plan.starts[0], solver.options, checkpoint.load(), search=plan)
+    searched = _solve(dataclasses.replace(solver, journal=journal), plan)
+    journal.save(searched.best.run)
+    return searched
+
+
+def _make_plan(solver: DefaultSolver, starts: PyTree) -> _Plan:
+    problem = solver.problem
+    if not isinstance(starts, int | np.integer) or isinstance(starts, bool):
+        return _Plan(flatten_starts(problem.template, starts), 0, 0)
+    count = int(starts)
+    check_count("starts", count, 1)
+    seed = numpy_seed_from_key(0 if solver.options.key is None else solver.options.key)
+    is_small = np.sum(problem.lower < problem.upper) <= _MAX_VARIABLES_FOR_DRAWS
+    return _Plan(draw_starts(problem, count, seed) if is_small else problem.flat_start[None], count, seed)
+
+
+@np.errstate(all="ignore")
+def _solve(solver: DefaultSolver, plan: _Plan) -> Searched:
+    problem = solver.problem
+    first, is_postponed = _make_first_run(solver)
+    if first.termination in _STOPPED:
+        return Searched(first)
+    first_calls = problem.objective.calls.copy()
+    first_end = _judge(problem, first)
+
+    max_ends = _MAX_ENDS_OF_STARTS if len(plan.starts) > 1 else MAX_MINIMA
+    findings = Findings(problem, first_end, max_ends, plan.is_same_point)
+    search = Search(solver, findings, plan.starts[1:])
+    if plan.num_chain_starts:
+        with solver.interruptible_after(first.run) as loop:
+            search.plan_chains(first_end, plan.num_chain_starts, plan.seed)
+        if loop.stop_reason:
+            return Searched(first)
+    search_run = search.run(first.run, first_end)
+
+    if search_run.status.ending in _STOPPED:
+        solutions = [first]
+        best = _stop_at_best_end(problem, findings.best, first, search_run)
+    else:
+        solutions = _finish_ends(solver, plan, findings, first, first_calls)
+        if is_postponed and _may_still_win(solver, first.run, solutions):
+            postponed = first
+            first = _repeat_first_run(solver, findings, postponed)
+            solutions = [solved for solved in solutions if solved is not postponed]
+            solutions = sorted([first, *solutions], key=_rank) if findings.first.is_valid else solutions
+        best = _choose_best(solutions or [first])
+        has_whole_history = is_postponed and best is first
+        if not has_whole_history:
+            best = _append_to_search(best, first, search_run)
+
+    record = findings.summarize(best.run.value)
+    warnings = _list_warnings(record, advises_starts=plan.num_chain_starts > 0)
+    return Searched(best, list_minima(solutions, make_point_comparison(plan.starts)), record, warnings)
+
+
+def _make_first_run(solver: DefaultSolver) -> tuple[Solved, bool]:
+    """Make the run of a call without `starts`. Return it, and whether it was cut short and postponed for being long.
+
+    A run may creep along a poor valley for longer than the whole search takes.
+    """
+    problem = solver.problem
+    max_steps = SHORT_RUN_STEPS if problem.objective.function.hessian_cost is None else _MAX_FIRST_QUASI_NEWTON_STEPS
+    if problem.constraints is not None or solver.steps <= max_steps:
+        return solver.solve(problem.flat_start), False
+    run = solver.run_algorithm(problem.flat_start, max_steps)
+    if run.status.ending is Ending.STEP_LIMIT:
+        return Solved(run), True
+    return solver.finish_and_certify(run), False
+
+
+def _may_still_win(solver: DefaultSolver, run: Run, solutions: list[Solved]) -> bool:
+    """Return False if a minimum beats a postponed run, which is collapsing or too slow to reach it within its steps."""
+    if current_stop_reason() or any(solved.termination in _STOPPED for solved in solutions):
+        return False
+    minimum_values = [solved.run.value for solved in solutions if solved.termination is Ending.CONVERGED]
+    if not minimum_values:
+        return True
+    if run.value - run.late_gain * solver.steps > min(minimum_values):
+        return False
+    return not explain_failure_by_collapse(solver.problem, solver.problem.flat_start, run.x, run.first_value)
+
+
+def _repeat_first_run(solver: DefaultSolver, findings: Findings, postponed: Solved) -> Solved:
+    """Make a postponed run in full. It begins anew, since only then does it take the steps of a plain call."""
+    solver.problem.begin_descent()
+    solved = solver.solve(solver.problem.flat_start)
+    if solved.termination in _STOPPED and solved.run.steps < postponed.run.steps:
+        return Solved(postponed.run._replace(status=solved.run.status))
+    end = _judge(solver.problem, solved)
+    findings.revise(findings.first, end)
+    findings.first = end
+    return solved
+
+
+def _judge(problem: HostProblem, solved: Solved) -> End:
+    """Return the end of a whole run. Unless a certificate has accepted it, the run may have been collapsing."""
+    end = end_of_run(problem, solved.run)
+    is_accepted = solved.termination is Ending.CONVERGED and solved.certificate is not None
+    if end.is_valid and not is_accepted and falls_without_bound(problem, end):
+        return end._replace(outcome=Outcome.DIVERGED)
+    return end
+
+
+def _finish_ends(
+    solver: DefaultSolver, plan: _Plan, findings: Findings, first: Solved, first_calls: collections.Counter[str]
+) -> list[Solved]:
+    """Finish and certify the lowest ends. Return the solutions that have not diverged, the best first."""
+    problem = solver.problem
+    solutions = [first] if findings.first.outcome is not Outcome.DIVERGED else []
+    max_calls = np.inf if len(plan.starts) > 1 else (1 + _MAX_EXTRA_WORK) * problem.count_calls().total()
+    are_starts_given = not plan.num_chain_starts
+    for end in findings.ends:
+        num_lower = sum(_rank(solved) <= end.rank for solved in solutions)
+        has_enough = len(solutions) > MAX_MINIMA or (num_lower >= 2 and problem.count_calls().total() > max_calls)
+        if has_enough or current_stop_reason():
+            break
+        is_known = np.array_equal(end.x, first.run.x) or any(s.is_flat_minimum_with_value(end.value) for s in solutions)
+        is_loser = num_lower > 0 and not are_starts_given
+        if is_known or (is_loser and end.outcome is not Outcome.SETTLED):
+            continue
+
+        # The budgets of the certificate grow with the work of a descent, of which this is only the last part.
+        problem.begin_descent(credit=first_calls)
+        steps = min(solver.steps, SHORT_RUN_STEPS) if is_loser else solver.steps
+        solved = dataclasses.replace(
+            solver, steps=steps, restarts_nearby=len(plan.starts) > 1 and not is_loser
+        ).continue_descent(end.x, end.start, end.first_value)
+        finished = _judge(problem, solved)
+        findings.revise(end, finished)
+        if finished.outcome is not Outcome.DIVERGED:
+            solutions.append(solved)
+        if solved.termination in _STOPPED:
+            break
+    return sorted(solutions, key=_rank)
+
+
+def _rank(solved: Solved) -> tuple[bool, float]:
+    return solved.termination is Ending.INFEASIBLE, solved.run.value
+
+
+def _choose_best(solutions: list[Solved]) -> Solved:
+    """Return the first of the sorted solutions, or one of the same value that has converged."""
+    lowest = solutions[0]
+    max_tied_value = lowest.run.value + MIN_RELATIVE_DECREASE * abs(lowest.run.value)
+    converged = (solved for solved in solutions if solved.termination is Ending.CONVERGED)
+    return next((solved for solved in converged if solved.run.value <= max_tied_value), lowest)
+
+
+def _append_to_search(best: Solved, first: Solved, search_run: Run) -> Solved:
+    """Give the best solution the history of the whole call. That of the search begins with the first run."""
+    if best is not first:
+        return best._replace(run=best.run.appended_to(search_run))
+    ids = search_run.status.algorithm_ids
+    status = dataclasses.replace(first.run.status, step=search_run.status.step, algorithm_ids=ids)
+    return first._replace(run=first.run._replace(status=status, history=search_run.history))
+
+
+def _stop_at_best_end(problem: HostProblem, end: End | None, first: Solved, search_run: Run) -> Solved:
+    """Return the answer of a stopped search, which has a certificate only if it is that of the first run."""
+    if end is None or np.array_equal(end.x, first.run.x):
+        return first._replace(run=first.run._replace(status=search_run.status, history=search_run.history))
+    measures = dict(zip(metric_names_of(problem), end.metrics.astype(problem.dtype), strict=True))
+    return Solved(search_run._replace(x=end.x, measures=measures))
+
+
+def _list_warnings(record: Multistart, *, advises_starts: bool) -> tuple[str, ...]:
+    warnings = []
+    if record.num_diverged:
+        descents = "1 descent" if record.num_diverged == 1 else f"{record.num_diverged} descents"
+        warnings.append(
+            f"the search discarded {descents} that collapsed or diverged, so the loss may have no lower bound; "
+            "bounds or a penalty would rule such points out"
+        )
+    if advises_starts and record.num_reached == 1:
+        warnings.append("only one chain of the search reached this minimum, so more `starts` may find a lower one")
+    return tuple(warnings)
+
+
+def list_minima(
+    solutions: Iterable[Solved], is_same_point: Callable[[np.ndarray, np.ndarray], bool]
+) -> tuple[Certificate, ...]:
+    """Return the certificates of the distinct minima among the solutions, in order, and at most `MAX_MINIMA` of them.
+
+    A flat minimum is not isolated: it may lie in a valley of equally good points. So a later solution that has the
+    value of a flat minimum counts as the same minimum, even at another point.
+    """
+
+    def repeats(candidate: Solved, known: Solved) -> bool:
+        is_in_same_valley = known.is_flat_minimum_with_value(candidate.run.value)
+        return is_in_same_valley or is_same_point(candidate.run.x, known.run.x)
+
+    minima: list[Solved] = []
+    for candidate in solutions:
+        is_minimum = candidate.is_flat_minimum or candidate.passes_tests_of_minimum
+        if is_minimum and not any(repeats(candidate, known) for known in minima):
+            minima.append(candidate)
+    return tuple(minimum.certificate for minimum in minima[:MAX_MINIMA] if minimum.certificate is not None)

@@ -1,0 +1,289 @@
+"""`minimize(..., starts=N)` finds the best minimum of models whose best minimum is known."""
+
+import pickle
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from matplotlib import pyplot
+from scipy import optimize, special
+from sklearn.datasets import load_iris
+
+import fallline as fl
+
+pytestmark = pytest.mark.slow
+
+
+def make_clusters(shape, rows_each=10):
+    """Return tight clusters on a grid, their centers, and as many random rows as a start."""
+    random = np.random.default_rng(0)
+    centers = 100 + 10.0 * np.indices(shape).reshape(2, -1).T
+    rows = np.repeat(centers, rows_each, axis=0) + random.normal(size=(rows_each * len(centers), 2))
+    return rows, centers, random.choice(rows, len(centers), replace=False)
+
+
+def count_missed(centers, means):
+    return int((np.linalg.norm(centers[:, None] - np.reshape(means, (-1, 2)), axis=2).min(1) > 1.5).sum())
+
+
+def row_losses(means, rows):
+    return -jax.nn.logsumexp(-((rows[:, None] - means.reshape(-1, 2)) ** 2).sum(2) / 2, 1)
+
+
+ROWS, CENTERS, START = make_clusters((4, 3))
+
+
+def loss(means):
+    return row_losses(means, ROWS).mean()
+
+
+def rosenbrock(x):
+    return 100 * (x[1] - x[0] ** 2) ** 2 + (1 - x[0]) ** 2
+
+
+@pytest.fixture(scope="module")
+def plain():
+    solution = fl.minimize(loss, START)
+    assert solution.success and count_missed(CENTERS, solution.x) > 0
+    return solution
+
+
+@pytest.fixture(scope="module")
+def searched():
+    return fl.minimize(loss, START, starts=20)
+
+
+# ---- the answer
+
+
+@pytest.mark.known_answer
+def test_the_search_finds_the_clusters_that_one_descent_misses(plain, searched):
+    assert searched.success and count_missed(CENTERS, searched.x) == 0
+    assert searched.value == pytest.approx(float(loss(searched.x)), rel=1e-5)
+    np.testing.assert_array_equal(searched.history["value"][: plain.steps + 1], plain.history["value"])
+    assert searched.history["value"][-1] == searched.value
+
+    winner, runner_up, *_ = searched.minima
+    assert winner.value == pytest.approx(searched.value) and winner.value + 0.1 < runner_up.value <= plain.value
+
+
+@pytest.mark.optimized
+def test_every_cluster_is_found_in_float32():
+    rows, centers, start = make_clusters((5, 5))
+    found = fl.minimize(lambda means: row_losses(means, rows).mean(), jnp.asarray(start, jnp.float32), starts=50)
+    assert count_missed(centers, found.x) == 0
+
+
+def test_every_cluster_is_found_by_a_module():
+    torch = pytest.importorskip("torch")
+    rows, centers, start = make_clusters((5, 5))
+    rows = torch.tensor(rows)
+
+    def loss(module):
+        return -(-(rows[:, None] - module.weight).square().sum(2) / 2).logsumexp(1).mean()
+
+    found = fl.minimize(loss, torch.nn.Embedding.from_pretrained(torch.tensor(start), freeze=False), starts=50)
+    assert count_missed(centers, found.x.weight.detach().numpy()) == 0
+
+
+def test_bounds_and_fixed_variables_hold_at_every_call_of_a_numpy_function():
+    points = []
+    start = np.vstack([CENTERS[0], START[1:]]).clip(99, 131)
+
+    def numpy_loss(means):
+        points.append(np.array(means))
+        distances = ((CENTERS[:, None] - points[-1]) ** 2).sum(2)
+        return -np.logaddexp.reduce(-distances / 2, 1).mean()
+
+    found = fl.minimize(numpy_loss, start, lower=99, upper=131, fixed=np.arange(24).reshape(12, 2) < 2, starts=10)
+    assert count_missed(CENTERS, found.x) == 0
+    assert np.min(points) >= 99 and np.max(points) <= 131
+    assert np.all(np.array(points)[:, 0] == CENTERS[0])
+
+
+@pytest.mark.parametrize("keep_feasible", [False, True])
+def test_a_constraint_holds_at_the_best_minimum(keep_feasible):
+    limit = CENTERS.sum() - 5
+    constraint = optimize.LinearConstraint(np.ones(24), ub=limit, keep_feasible=keep_feasible)
+    found = fl.minimize(loss, START.ravel() - 3, constraints=constraint, starts=10)
+    assert found.success and count_missed(CENTERS, found.x) == 0
+    assert found.x64.sum() == pytest.approx(limit)
+
+
+@pytest.mark.optimized
+def test_many_rows_are_searched_on_a_sample_and_judged_whole():
+    rows, centers, start = make_clusters((4, 3), rows_each=1200)
+    found = fl.minimize(fl.FiniteSum(row_losses, rows), start, starts=10)
+    assert found.success and count_missed(centers, found.x) == 0
+    value = -special.logsumexp(-((rows[:, None] - found.x64) ** 2).sum(2) / 2, 1).mean()
+    assert found.multistart.chain_values[0] == pytest.approx(value, rel=1e-5)
+    assert found.multistart.first_value > value + 1
+
+
+def test_a_model_without_components_is_restarted():
+    def wells(x):
+        return (x[0] ** 2 - 1) ** 2 + 0.3 * x[0] + jnp.cosh(x[1:] - jnp.arange(29) / 10).sum()
+
+    found = fl.minimize(wells, np.full(30, 0.5), starts=10)
+    assert [round(float(minimum.x[0])) for minimum in found.minima] == [-1, 1]
+    assert "restarts" in found.algorithm
+
+
+def test_hundreds_of_given_starts_keep_their_minima():
+    found = fl.minimize(lambda x: (x**2 - 1) ** 2 + 0.3 * x, 2.0, starts=np.linspace(-2, 2, 600))
+    assert [float(minimum.x) for minimum in found.minima] == pytest.approx(np.sort(np.roots([4, 0, -4, 0.3]))[::2])
+    assert len(found.multistart.chain_values) == 601
+
+
+def test_a_long_first_descent_is_completed_if_it_may_win(monkeypatch):
+    monkeypatch.setattr("fallline._engine.multistart.solve.SHORT_RUN_STEPS", 2)
+
+    def wells(x):
+        return (x**2 - 1) ** 2 + 0.3 * x
+
+    plain = fl.minimize(wells, -30.0)
+    found = fl.minimize(wells, -30.0, starts=np.array([2.0]))
+    assert found.success and found.value == found.multistart.first_value == plain.value
+    assert found.history["value"][0] == plain.history["value"][0]
+
+
+# ---- collapses and divergence
+
+
+def test_a_diverged_run_does_not_replace_a_minimum():
+    found = fl.minimize(lambda x: x**3 - 3 * x, 2.0, starts=5)
+    assert float(found.x) == pytest.approx(1)
+    assert f"discarded {found.multistart.num_diverged} descent" in found.warnings[0]
+
+
+def test_a_slow_fall_without_bound_does_not_replace_a_minimum():
+    found = fl.minimize(lambda x: -jnp.log1p(x**2) - 3 * jnp.exp(-(x**2)), 0.5, starts=np.array([5.0]))
+    assert found.success and found.value == pytest.approx(-3)
+
+
+def test_a_finite_limit_may_win():
+    found = fl.minimize(lambda x: 1 / (1 + x**2) - 0.5 * jnp.exp(-9 * x**2), 0.1, starts=np.array([5.0]))
+    assert found.value < 1e-6 and found.minima[0].value == pytest.approx(0.5)
+
+
+@pytest.mark.may_diverge
+def test_without_any_minimum_the_search_fails_as_one_descent_does():
+    plain = fl.minimize(lambda x: x**3 + x, 2.0)
+    found = fl.minimize(lambda x: x**3 + x, 2.0, starts=3)
+    assert not found.success and (found.status.ending, found.value) == (plain.status.ending, plain.value)
+
+
+def test_other_starts_rescue_one_outside_the_domain():
+    assert fl.minimize(lambda x: x - jnp.log(x), -1.0, starts=10).value == pytest.approx(1)
+
+
+def test_more_starts_do_not_replace_a_minimum_by_a_collapsed_component():
+    random = np.random.default_rng(0)
+    rows = np.round(np.r_[random.normal(0, 1, 60), random.normal(4, 1, 40)], 1)
+
+    def loss(p):
+        densities = jax.scipy.stats.norm.logpdf(rows[:, None], p["mean"], jnp.exp(p["log_scale"]))
+        return -jax.nn.logsumexp(densities + jax.nn.log_softmax(jnp.append(p["weight"], 0)), 1).sum()
+
+    start = {"mean": np.array([-1.0, 5.0]), "log_scale": np.zeros(2), "weight": np.zeros(1)}
+    solution = fl.minimize(loss, start, starts=10, key=0)
+    assert solution.minima[0].value == pytest.approx(201.3885)
+    assert solution.value == pytest.approx(201.3885)
+
+
+@pytest.mark.optimized
+def test_the_search_recovers_from_a_first_descent_that_collapses(dtype):
+    """29 irises have petals 0.2 cm wide."""
+    rows = load_iris().data
+
+    def loss(p):
+        densities = jax.scipy.stats.norm.logpdf(rows[:, None], p[0], jnp.exp(p[1])).sum(2)
+        return -jax.nn.logsumexp(densities + jax.nn.log_softmax(p[2]), 1).sum()
+
+    log_scales = np.full((5, 4), -1.0)
+    log_scales[0, 3] = -4
+    start = [array.astype(dtype) for array in (rows[[0, 5, 60, 80, 120]], log_scales, np.zeros(5))]
+    found = fl.minimize(loss, start, starts=20)
+    assert np.isnan(found.multistart.first_value) and "collapsed" in found.warnings[0]
+    assert found.success and np.exp(found.x[1]).min() > 0.01
+
+
+# ---- the user's limits
+
+
+def test_the_history_begins_at_the_initial_point():
+    found = fl.minimize(rosenbrock, np.array([-1.2, 1.0]), starts=5)
+    assert float(found.history["value"][0]) == pytest.approx(24.2)
+
+
+def test_a_budget_of_calls_covers_all_starts():
+    found = fl.minimize(rosenbrock, np.array([-1.2, 1.0]), starts=20, stop=fl.call_budget(30))
+    assert found.calls.gradient <= 60
+
+
+def test_a_search_out_of_budget_returns_its_best_point(plain):
+    budget = int(plain.calls.gradient) + 500
+    found = fl.minimize(loss, START, starts=1000, stop=fl.call_budget(budget, hvp=0, value=0))
+    assert found.status.ending is fl.Ending.BUDGET and budget <= found.calls.gradient <= budget + 70
+    assert found.value == pytest.approx(float(loss(found.x)), rel=1e-5) and found.value < plain.value - 1
+
+
+def test_a_target_value_ends_the_search_and_a_small_gradient_does_not(searched):
+    found = fl.minimize(
+        loss, START, starts=10**6, stop=fl.gradient_norm(1e-5) | fl.below("value", searched.value + 0.1)
+    )
+    assert count_missed(CENTERS, found.x) == 0
+
+
+@pytest.mark.parametrize("limit", [{"seconds": 1}, {"stop": fl.time_limit(1)}])
+def test_a_time_limit_ends_an_endless_search(limit, searched):
+    assert fl.minimize(loss, START, starts=10**8, **limit).status.ending is fl.Ending.BUDGET
+
+
+def test_an_interrupted_search_resumes_to_the_same_bits(searched, tmp_path, monkeypatch):
+    monkeypatch.setattr("fallline.core.running.pacing.CHUNK_SECONDS", 0)
+    for step in (2, 9):
+        stopped = fl.minimize(
+            loss, START, starts=20, checkpoint=tmp_path, callback=lambda p, step=step: (p.step, p.steps) == (step, 20)
+        )
+        assert stopped.status.ending is fl.Ending.INTERRUPTED
+
+    steps = []
+    resumed = fl.minimize(
+        loss, START, starts=20, checkpoint=tmp_path, callback=lambda p: steps.append((p.step, p.steps))
+    )
+    assert (8, 20) not in steps and (10, 20) in steps
+    np.testing.assert_array_equal(resumed.x64, searched.x64)
+    np.testing.assert_array_equal(resumed.multistart.chain_values, searched.multistart.chain_values)
+    assert resumed.calls.as_dict() == searched.calls.as_dict()
+
+    for other in ({}, {"starts": 21}, {"starts": 20, "key": 1}):
+        with pytest.raises(fl.InputError, match="starts or key"):
+            fl.minimize(loss, START, checkpoint=tmp_path, **other)
+
+
+# ---- the report
+
+
+def test_the_result_says_how_many_chains_agree(plain, searched):
+    record = searched.multistart
+    assert (record.first_value, record.best_value) == (plain.value, searched.value)
+    assert record.num_reached == np.sum(record.chain_values < searched.value + 1e-3) >= 1
+    assert f"{record.num_reached} of {len(record.chain_values)} chains reached" in str(searched)
+    assert ("more `starts`" in str(searched)) == (record.num_reached == 1)
+    assert "global" not in str(searched)
+    assert all(author in searched.bibtex() for author in ("Rotskoff", "Ueda", "nti"))
+
+
+def test_the_record_is_plotted_saved_and_pickled(searched, tmp_path):
+    figure = searched.plot()
+    progress, chains = figure.axes
+    assert progress.lines[0].get_ydata()[-1] == searched.value
+    ends = np.concatenate([line.get_ydata() for line in chains.lines[:2]])
+    np.testing.assert_array_equal(ends, searched.multistart.chain_values)
+    pyplot.close(figure)
+
+    fl.save(tmp_path / "solution", searched)
+    for copy in (fl.load(tmp_path / "solution"), pickle.loads(pickle.dumps(searched))):
+        assert str(copy.multistart) == str(searched.multistart)
