@@ -1,6 +1,6 @@
 """The default `minimize` on non-convex problems of machine learning, beside the everyday solver for each.
 
-    python -m benchmarks.suites.learning [--small] [--many-rows] [--constraints] [options] [NAME ...]
+    python -m benchmarks.suites.learning [--small] [--many-rows] [--constraints] [--many-minima] [options] [NAME ...]
 
 Each side runs once in a new process, from the same start. Times are CPU seconds with compiling. "Success" includes a
 verdict of second order. An open-ended problem, such as a network, needs none: it is judged by its point when it is
@@ -18,6 +18,10 @@ stopped, and the call must return within 2 s more. We are level on these terms:
   1e-5, and our value is at most 1% above the peer's, with at most twice its memory. We succeed within three times its
   time plus 5 s, or are stopped after its time plus 5 s if the problem is open-ended.
 
+--many-minima: 14 problems, with `starts=20` beside 20 restarts of L-BFGS-B from the user's draws. Our value is above
+  their lowest by at most 2% of its distance from their median, and we succeed within their time plus 3 s. We are ahead
+  if it is lower by more than that. Basin hopping and restarted EM run for comparison.
+
 The held-out problems were chosen apart from the solver's development. `selected_incomes`, `lectures` and `volatility`
 were not level in their first run, and have each led to one change of the solver.
 
@@ -29,10 +33,10 @@ import functools
 import json
 
 import fallline
-from benchmarks.learning import constrained, many_rows, races, small
+from benchmarks.learning import constrained, many_minima, many_rows, races, restarts, small
 from benchmarks.recording import RESULTS, record
 
-GROUPS = {"small": small, "many-rows": many_rows, "constraints": constrained}
+GROUPS = {"small": small, "many-rows": many_rows, "constraints": constrained, "many-minima": many_minima}
 PRECISIONS = ("float64", "float32")
 
 
@@ -65,7 +69,7 @@ def choose_race(group, arguments):
         return functools.partial(races.race_small, precisions=precisions, with_tight_peer=not arguments.default_peer)
     if group == "many-rows":
         return functools.partial(races.race_many_rows, forms=[arguments.form] if arguments.form else races.ROW_FORMS)
-    return races.race_constrained
+    return restarts.race if group == "many-minima" else races.race_constrained
 
 
 def print_row(title, name, row):
