@@ -98,6 +98,11 @@ def test_an_error_in_one_rank_ends_the_call_in_both(ranks, name):
     assert "in the second rank" in ranks[1][name]["error"]
 
 
+def test_ranks_make_the_same_search_with_the_same_key(ranks):
+    assert same_in_both(ranks, "starts")["ending"] == "CONVERGED"
+    assert "the same key" in ranks[0]["keys"]["error"]
+
+
 def test_ranks_stop_by_the_time_limit_of_one(ranks):
     assert same_in_both(ranks, "seconds")["ending"] == "BUDGET"
     assert "verdict" in same_in_both(ranks, "certify in time")

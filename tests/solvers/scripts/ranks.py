@@ -28,6 +28,10 @@ def losses(model, rows):
     return (rows - model(torch.ones_like(rows[:, :1]))).square().log1p().sum(1)
 
 
+def mixture_losses(model, rows):
+    return -(-(rows[:, :1] - model.weight.T).square()).logsumexp(1)
+
+
 def problem(loss=losses, first_rank_rows=300):
     own_rows = rows.tensor_split([first_rank_rows])[rank]
     return fl.FiniteSum(loss, own_rows, batch_size=400, group=torch.distributed.group.WORLD)
@@ -83,6 +87,8 @@ CALLS = {
         "callback": lambda: fit(problem(), callback=raise_key_error),
         "seconds": lambda: fit(problem(), seconds=1e-6 if rank == 1 else None),
         "folders": lambda: fit(problem(), checkpoint=folder / "first only" if rank == 0 else None),
+        "starts": lambda: fit(problem(mixture_losses), starts=2),
+        "keys": lambda: fit(problem(), starts=2, key=rank),
         "alone": fit_alone,
         "certify": lambda: certify_start(seed=0),
         "certify in time": lambda: certify_start(seed=0, seconds=1e-6 if rank == 1 else None),

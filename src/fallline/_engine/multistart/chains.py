@@ -28,8 +28,8 @@ _VARIABLES_PER_BLOCK = 200  # of a sample, which then has about ten rows for eac
 _WORK_PER_START = 1.5  # complete descents of the search, which stop earlier than ordinary ones
 _USUAL_GRADIENTS_PER_START = 150  # Models take from about 100 to 2,000.
 _MIN_GRADIENTS_TO_COMPILE = 2500  # Python's work for so many takes as long as compiling the descent.
-_MAX_BONUS = 2  # times as many gradients in compiled descents; the rest of their speed pays for compiling
-_NUM_CALIBRATING_DESCENTS = 3  # Their median length is robust to one descent that hardly ends.
+_MAX_BONUS = 2  # times as many gradients in compiled descents, since their moves still run in Python
+_NUM_CALIBRATING_DESCENTS = 3  # One of them may hardly end, and another may end at once.
 
 
 class Chains:
@@ -71,8 +71,10 @@ class Chains:
         """The work so far, in the unit in which the user has asked for it."""
         if not self._is_calibrated:
             return 0.0
-        bonus = min(self._compiled_speedup, _MAX_BONUS) if self._repays_compiling else 1.0
-        return self.spent / (bonus * self._gradients_per_start)
+        budget = self._num_starts * self._gradients_per_start
+        if self._repays_compiling:
+            budget = max(budget, min(self._compiled_speedup, _MAX_BONUS) * budget - _MIN_GRADIENTS_TO_COMPILE)
+        return self._num_starts * self.spent / budget
 
     @property
     def _is_calibrated(self) -> bool:
@@ -80,7 +82,11 @@ class Chains:
 
     @property
     def _gradients_per_start(self) -> float:
-        return _WORK_PER_START * float(np.median(self._lengths)) if self._lengths else _USUAL_GRADIENTS_PER_START
+        if not self._lengths:
+            return _USUAL_GRADIENTS_PER_START
+
+        # Perturbed starts are mostly worse than the user's, so the shortest descent counts, unless it was on a plateau.
+        return _WORK_PER_START * max(min(self._lengths), float(np.median(self._lengths)) / 2)
 
     @property
     def _repays_compiling(self) -> bool:

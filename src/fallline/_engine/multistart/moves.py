@@ -75,7 +75,7 @@ class Moves:
 
     def _propose(self, x: np.ndarray, spread: np.ndarray, random: np.random.Generator) -> np.ndarray:
         """Replace a random component by a noisy copy of another one, or of a component of the start."""
-        group = self.components[random.integers(len(self.components))]
+        group = self.components[int(random.integers(len(self.components)))]
         replaced, copied = random.choice(group.size, 2, replace=False)
         proposal = x.copy()
         is_copy = random.random() < 0.5

@@ -18,7 +18,7 @@ from ...core.errors import check_count
 from ...core.results._multistart import Multistart
 from ...core.results.certificate import Certificate
 from ...core.results.status import Ending
-from ...core.running._job import current_stop_reason
+from ...core.running._job import current_stop_reason, current_team
 from ..collapse import explain_failure_by_collapse
 from ..journal import Journal
 from ..loop import Run, metric_names_of
@@ -82,6 +82,7 @@ def _make_plan(solver: DefaultSolver, starts: PyTree) -> _Plan:
     count = int(starts)
     check_count("starts", count, 1)
     seed = numpy_seed_from_key(0 if solver.options.key is None else solver.options.key)
+    current_team().check_same("key", seed % 2**24, "the same key in all of them")  # Float32 holds this number exactly.
     is_small = np.sum(problem.lower < problem.upper) <= _MAX_VARIABLES_FOR_DRAWS
     return _Plan(draw_starts(problem, count, seed) if is_small else problem.flat_start[None], count, seed)
 
@@ -141,13 +142,14 @@ def _make_first_run(solver: DefaultSolver) -> tuple[Solved, bool]:
 
 
 def _may_still_win(solver: DefaultSolver, run: Run, solutions: list[Solved]) -> bool:
-    """Return False if a minimum beats a postponed run, which is collapsing or too slow to reach it within its steps."""
+    """Return False if a postponed run has a rival, and is collapsing or too slow to catch up within its steps."""
     if current_stop_reason() or any(solved.termination in _STOPPED for solved in solutions):
         return False
-    minimum_values = [solved.run.value for solved in solutions if solved.termination is Ending.CONVERGED]
-    if not minimum_values:
+    extrapolated_value = run.value - run.late_gain * solver.steps
+    rival_values = [solved.run.value for solved in solutions if solved.run is not run]
+    if not rival_values:
         return True
-    if run.value - run.late_gain * solver.steps > min(minimum_values):
+    if extrapolated_value > min(rival_values):
         return False
     return not explain_failure_by_collapse(solver.problem, solver.problem.flat_start, run.x, run.first_value)
 

@@ -4,15 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from typing import TYPE_CHECKING
 
 import numpy as np
 
 from ._outcome import Outcome
-from ._plots import LINE_COLORS, add_grid, mask_diverged, open_figure, suits_log_axis
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
 
 __all__ = ["Multistart"]
 
@@ -44,32 +39,3 @@ class Multistart(Outcome):
         first = "found no minimum" if math.isnan(self.first_value) else f"ended at {self.first_value:.6g}"
         chains = "1 chain" if len(self.chain_values) == 1 else f"{len(self.chain_values)} chains"
         return f"search: the first descent {first}; {self.num_reached} of {chains} reached {self.best_value:.6g}"
-
-    def plot(self) -> Figure:
-        """Draw the lowest value against the work, and the sorted ends of the chains. Return Matplotlib's figure."""
-        from matplotlib.ticker import MaxNLocator
-
-        best_color, first_color, *_ = LINE_COLORS
-        figure = open_figure(7.2, 3.0)
-        progress, chains = figure.subplots(1, 2)
-        lowest_values = mask_diverged(self.history["value"])
-        progress.step(self.history["gradients"], lowest_values, where="post", color=best_color)
-        progress.set(xlabel="work in gradients", ylabel="lowest value so far", xlim=(0, None))
-        progress.xaxis.set_major_locator(MaxNLocator(4))
-
-        ranks = np.arange(1, len(self.chain_values) + 1)
-        values = mask_diverged(self.chain_values)
-        is_best = ranks <= self.num_reached
-        chains.plot(ranks[is_best], values[is_best], "o", color=best_color, label="reached the best value")
-        chains.plot(ranks[~is_best], values[~is_best], "o", color="gray", fillstyle="none", label="ended higher")
-        chains.set(xlabel="chains, sorted", ylabel="value at the end")
-        chains.xaxis.set_major_locator(MaxNLocator(6, integer=True, min_n_ticks=1))
-
-        for axes, shown in ((progress, lowest_values), (chains, values)):
-            if math.isfinite(self.first_value):
-                axes.axhline(self.first_value, color=first_color, linestyle=":", label="first descent")
-            if np.all(shown > 0) and suits_log_axis(shown):
-                axes.set_yscale("log")
-            add_grid(axes)
-        figure.legend(*chains.get_legend_handles_labels(), loc="outside upper center", ncols=3, frameon=False)
-        return figure

@@ -1,4 +1,4 @@
-"""The style of all plots, and the plot of a history, for results and reports. Matplotlib is imported at first use."""
+"""The style of all plots, and the plots of a history and of a search. Matplotlib is imported at first use."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import ArrayLike
 
+from ._multistart import Multistart
 from ._outcome import escape_unprintable
 
 if TYPE_CHECKING:
@@ -107,6 +108,36 @@ def plot_history(
     panels[-1].set_xlabel("step")
     panels[-1].xaxis.set_major_locator(MaxNLocator("auto", integer=True, steps=[1, 2, 5, 10]))
     figure.align_ylabels(panels)
+    return figure
+
+
+def plot_multistart(record: Multistart) -> Figure:
+    """Draw the lowest value of a search against the work, and the sorted ends of the chains."""
+    from matplotlib.ticker import MaxNLocator
+
+    best_color, first_color, *_ = LINE_COLORS
+    figure = open_figure(7.2, 3.0)
+    progress, chains = figure.subplots(1, 2)
+    lowest_values = mask_diverged(record.history["value"])
+    progress.step(record.history["gradients"], lowest_values, where="post", color=best_color)
+    progress.set(xlabel="work in gradients", ylabel="lowest value so far", xlim=(0, None))
+    progress.xaxis.set_major_locator(MaxNLocator(4))
+
+    ranks = np.arange(1, len(record.chain_values) + 1)
+    values = mask_diverged(record.chain_values)
+    is_best = ranks <= record.num_reached
+    chains.plot(ranks[is_best], values[is_best], "o", color=best_color, label="reached the best value")
+    chains.plot(ranks[~is_best], values[~is_best], "o", color="gray", fillstyle="none", label="ended higher")
+    chains.set(xlabel="chains, sorted", ylabel="value at the end")
+    chains.xaxis.set_major_locator(MaxNLocator(6, integer=True, min_n_ticks=1))
+
+    for axes, shown in ((progress, lowest_values), (chains, values)):
+        if math.isfinite(record.first_value):
+            axes.axhline(record.first_value, color=first_color, linestyle=":", label="first descent")
+        if np.all(shown > 0) and suits_log_axis(shown):
+            axes.set_yscale("log")
+        add_grid(axes)
+    figure.legend(*chains.get_legend_handles_labels(), loc="outside upper center", ncols=3, frameon=False)
     return figure
 
 

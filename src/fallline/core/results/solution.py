@@ -13,7 +13,7 @@ from ..._deprecated import accepts_measures_as_fields, serve_old_names
 from ..errors import InputError, RunError, is_traced
 from ._added_members import replaceable
 from ._multistart import Multistart
-from ._plots import plot_history
+from ._plots import plot_history, plot_multistart
 from ._proof import Proof
 from .calls import Calls
 from .records import format_metrics, format_table
@@ -146,7 +146,7 @@ class Solution(eqx.Module, Result):
         After a search with `starts`, draw the lowest value against the work, and the sorted ends of the chains.
         """
         if isinstance(self.multistart, Multistart):
-            return self.multistart.plot()
+            return plot_multistart(self.multistart)
         if not self.history.keys() - {"step"}:
             raise InputError("solution", got="one without a history", expected="a run with `record`")
         return plot_history(self.history, lower_bound=None, labels=self.lanes)
