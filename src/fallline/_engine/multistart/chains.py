@@ -16,7 +16,7 @@ from ..problem.objectives import Scalar, Squares
 from ..problem.problem import HostProblem
 from .components import find_components
 from .descents import Descents
-from .ends import End, Outcome, export_ends, restore_ends
+from .ends import End, EndKind, export_ends, free_gradient, restore_ends
 from .findings import Findings
 from .moves import Moves
 
@@ -24,6 +24,7 @@ __all__ = ["Chains"]
 
 _MIN_PATIENCE = 20  # failures in a row, after which a chain ends
 _PATIENCE_PER_COMPONENT = 3  # A move must hit the one component that can be spared.
+_MAX_EVALUATIONS_FROM_DRAW = 120  # A wide draw puts components far from the data, from where they only creep back.
 _VARIABLES_PER_BLOCK = 200  # of a sample, which then has about ten rows for each variable
 _WORK_PER_START = 1.5  # complete descents of the search, which stop earlier than ordinary ones
 _USUAL_GRADIENTS_PER_START = 150  # Models take from about 100 to 2,000.
@@ -47,9 +48,9 @@ class Chains:
 
         sample, self._sample_fraction = _take_sample(problem)
         self._descents = dataclasses.replace(descents, problem=sample)
-        self._moves = Moves(sample, find_components(sample), first.x if first.is_valid else problem.flat_start)
+        self.moves = Moves(sample, find_components(sample), first.x if first.is_valid else problem.flat_start)
         self._compiled_speedup = self._descents.estimate_compiled_speedup()
-        num_components = sum(group.size for group in self._moves.components)
+        num_components = sum(group.size for group in self.moves.components)
         num_distinct_moves = 2 * num_components * (num_components - 1)
         self._patience = min(max(_MIN_PATIENCE, _PATIENCE_PER_COMPONENT * num_components), num_distinct_moves)
 
@@ -64,7 +65,7 @@ class Chains:
     @property
     def has_components(self) -> bool:
         """Whether there are components to replace. Otherwise each chain is a single descent."""
-        return bool(self._moves.components)
+        return bool(self.moves.components)
 
     @property
     def starts_spent(self) -> float:
@@ -86,7 +87,9 @@ class Chains:
             return _USUAL_GRADIENTS_PER_START
 
         # Perturbed starts are mostly worse than the user's, so the shortest descent counts, unless it was on a plateau.
-        return _WORK_PER_START * max(min(self._lengths), float(np.median(self._lengths)) / 2)
+        gradients = _WORK_PER_START * max(min(self._lengths), float(np.median(self._lengths)) / 2)
+        has_cheap_gradient = self._compiled_speedup > _MAX_BONUS
+        return max(gradients, _USUAL_GRADIENTS_PER_START) if has_cheap_gradient else gradients
 
     @property
     def _repays_compiling(self) -> bool:
@@ -118,41 +121,60 @@ class Chains:
             return False
         end = self._leaders[0]
         if self._sample_fraction < 1:
-            end = self._on_all_rows.descend(end.x, self._moves.scales, self._findings.tying_value)
-            self._findings.add(end)
+            end = self._on_all_rows.descend(end.x, self.moves.scales, self._findings.tying_value)
+            self._findings.add(end, may_be_permuted=True)
         self._findings.count_chain(end)
         del self._leaders[0]
         self._failures = 0
         return True
 
+    def descend_from_draw(self, start: np.ndarray) -> End:
+        """Make a short descent on all rows. If they are many, it gives up unless it may win."""
+        has_sample = self._sample_fraction < 1
+        steps = min(self._on_all_rows.steps, _MAX_EVALUATIONS_FROM_DRAW)
+        descents = dataclasses.replace(self._on_all_rows, steps=steps, is_compiled=self._repays_compiling)
+        target = self._findings.tying_value if has_sample else np.inf
+        return descents.descend(descents.problem.clip_to_bounds(start), self.moves.scales, target)
+
     def abandon(self) -> None:
-        """Report the chains that a stop has cut short, unless their values belong to a sample."""
-        while self._leaders and self._sample_fraction == 1:
-            self.end_chain()
+        """Report the chains that a stop has cut short. On a sample, only the current one gets a pass over all rows."""
+        if self._leaders and self._sample_fraction < 1:
+            problem = self._on_all_rows.problem
+            leader = self._leaders[0]
+            value, gradient = problem.objective.first_order(leader.x)
+            metrics = np.array([value, np.linalg.norm(free_gradient(problem, leader.x, gradient))])
+            self._leaders = [leader._replace(metrics=metrics, kind=EndKind.UNFINISHED)] if np.isfinite(value) else []
+        for leader in self._leaders:
+            self._findings.add(leader, may_be_permuted=True)
+            self._findings.count_chain(leader)
 
     def _begin_chain(self, random: np.random.Generator) -> None:
         may_give_up = self._is_calibrated and not self.has_components and self._sample_fraction == 1
         target = self._findings.tying_value if may_give_up else np.inf
-        end = self._descend(self._moves.draw_start(random), target)
+        end = self._descend(self.moves.draw_start(random), target)
+        first_minimum = self._findings.first.value
+        self.moves.adapt_widening(
+            has_repeated=abs(end.value - first_minimum) <= self._findings.tolerance_at(first_minimum)
+        )
         if not end.is_valid:
             return
         self._leaders = sorted([*self._leaders, end], key=lambda leader: leader.value)
         if not self._is_calibrated and self._descents.inverse_curvatures is not None:
-            self._moves.learn_scales(self._descents.inverse_curvatures)
+            self.moves.learn_scales(self._descents.inverse_curvatures)
 
     def _try_move(self, random: np.random.Generator) -> None:
         leader = self._leaders[0]
         target = leader.value - self._findings.tolerance_at(leader.value)
-        end = self._descend(self._moves.replace_component(leader.x, random), target)
+        end = self._descend(self.moves.replace_component(leader.x, random), target)
         self._failures += 1
         if end.is_valid and end.value < target:
             self._leaders[0] = end
             self._failures = 0
 
     def _descend(self, start: np.ndarray, target: float) -> End:
-        end = self._descents.descend(start, self._moves.scales, target)
-        if end.outcome is Outcome.DIVERGED or (end.value < target and self._sample_fraction == 1):
-            self._findings.add(end)
+        end = self._descents.descend(start, self.moves.scales, target)
+        if end.kind is EndKind.DIVERGED or (end.value < target and self._sample_fraction == 1):
+            self._findings.add(end, may_be_permuted=True)
         return end
 
     def _count_work(self) -> float:
@@ -170,7 +192,11 @@ class Chains:
     def export_state(self) -> NamedArrays:
         """Return the state between two descents, for a checkpoint."""
         counts = {"spent": self.spent, "descents": self._num_descents, "failures": self._failures}
-        calibration = {"lengths": np.array(self._lengths), "scales": self._moves.scales}
+        calibration = {
+            "lengths": np.array(self._lengths),
+            "scales": self.moves.scales,
+            "widening": self.moves.widening,
+        }
         return join_sections({"counts": counts, "calibration": calibration, "leaders": export_ends(self._leaders)})
 
     def restore_state(self, state: NamedArrays) -> None:
@@ -179,7 +205,8 @@ class Chains:
         self._num_descents = int(state["counts/descents"])
         self._failures = int(state["counts/failures"])
         self._lengths = state["calibration/lengths"].tolist()
-        self._moves.scales = state["calibration/scales"]
+        self.moves.widening = float(state["calibration/widening"])
+        self.moves.scales = state["calibration/scales"]
         self._leaders = restore_ends(extract_section(state, "leaders"))
 
 

@@ -23,7 +23,7 @@ from ..problem.problem import HostProblem
 from ..problem.programs import ProgramSignature
 from ..solver import SHORT_RUN_STEPS, DefaultSolver
 from . import lbfgs
-from .ends import End, Outcome, end_of_run, falls_without_bound, free_gradient, value_tolerance
+from .ends import End, EndKind, end_of_run, falls_without_bound, free_gradient, value_tolerance
 
 __all__ = ["Descents", "SearchStopped"]
 
@@ -120,24 +120,24 @@ class Descents:
         points = np.asarray(jax.vmap(trees.flatten)(runs.x), np.float64)
         metrics = np.array([runs.measures[name] for name in metric_names_of(problem)], np.float64).T
         codes = np.asarray(runs.status.code)
-        outcomes = np.where(np.asarray(runs.steps) < steps, Outcome.SETTLED, Outcome.UNFINISHED)
+        kinds = np.where(np.asarray(runs.steps) < steps, EndKind.SETTLED, EndKind.UNFINISHED)
         if problem.constraints is not None:
-            outcomes[~np.asarray(runs.state.is_feasible)] = Outcome.INFEASIBLE
-        outcomes[(codes == Ending.DIVERGED) | ~np.isfinite(metrics).all(axis=1)] = Outcome.DIVERGED
+            kinds[~np.asarray(runs.state.is_feasible)] = EndKind.INFEASIBLE
+        kinds[(codes == Ending.DIVERGED) | ~np.isfinite(metrics).all(axis=1)] = EndKind.DIVERGED
         first_values = np.asarray(runs.history["value"])[:, 0].tolist()
-        ends = map(End, points, metrics, map(Outcome, outcomes), starts, first_values)
+        ends = map(End, points, metrics, map(EndKind, kinds), starts, first_values)
         return [self._reject_if_unbounded(end, np.inf) for end in ends]
 
     def _reject_if_unbounded(self, end: End, target: float) -> End:
         if end.is_valid and end.value < target and falls_without_bound(self.problem, end):
-            return end._replace(outcome=Outcome.DIVERGED)
+            return end._replace(kind=EndKind.DIVERGED)
         return end
 
     def _descend_by_lbfgs(self, start: np.ndarray, scales: np.ndarray, target: float) -> End:
         problem = self.problem
         first_value, gradient = problem.objective.first_order(start)
         if not np.isfinite(first_value):
-            return End(start, np.full(2, np.nan), Outcome.DIVERGED, start, first_value)
+            return End(start, np.full(2, np.nan), EndKind.DIVERGED, start, first_value)
 
         dtype = problem.dtype if self.is_compiled else np.dtype(np.float64)
         bounds = (problem.lower.astype(dtype), problem.upper.astype(dtype)) if problem.is_bounded else (None, None)
@@ -156,8 +156,8 @@ class Descents:
         x = problem.clip_to_bounds(np.asarray(descent.iterate.x))
         gradient = free_gradient(problem, x, np.asarray(descent.iterate.gradient))
         metrics = np.array([descent.iterate.value, np.linalg.norm(gradient)], np.float64)
-        outcome = Outcome.SETTLED if descent.gain <= limits.min_gain else Outcome.UNFINISHED
-        return End(x, metrics, outcome, start, first_value)
+        kind = EndKind.SETTLED if descent.gain <= limits.min_gain else EndKind.UNFINISHED
+        return End(x, metrics, kind, start, first_value)
 
     def _advance(self, descent: lbfgs.Descent, limits: lbfgs.Limits) -> lbfgs.Descent:
         objective = self.problem.objective

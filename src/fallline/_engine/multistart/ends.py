@@ -19,7 +19,7 @@ from ..trust_region.step import Box
 
 __all__ = [
     "End",
-    "Outcome",
+    "EndKind",
     "end_of_run",
     "export_ends",
     "falls_without_bound",
@@ -30,11 +30,13 @@ __all__ = [
 
 _SAME_VALUE_FRACTION = 3e-6  # three times a certificate's tolerance, since the descents of a search stop earlier
 _VALUE_ERROR_IN_EPSILONS = 20  # of a long sum
-_MAX_STEEPENING = 3  # of the gradient along a descent; toward a minimum it flattens, and toward a kink it stays
+_MAX_STEEPENING = 3  # of the gradient along a descent; toward a minimum it flattens
+_PROBE_FRACTIONS = (1e-4, 1e-3, 1e-2)  # of the way back to the start; float32 resolves no shorter one
+_KINK_RATIO_RANGE = (2, 30)  # of the rises there: 10 at a kink, 3 at a cusp, and 100 or 1 in a funnel
 _MIN_ESCAPE = 1e6  # times its initial size, from which a variable that still has a slope counts as running away
 
 
-class Outcome(enum.IntEnum):
+class EndKind(enum.IntEnum):
     """How a descent has ended. Checkpoints store these numbers."""
 
     SETTLED = 1
@@ -48,7 +50,7 @@ class End(NamedTuple):
 
     x: np.ndarray
     metrics: np.ndarray
-    outcome: Outcome
+    kind: EndKind
     start: np.ndarray
     first_value: float
 
@@ -60,7 +62,7 @@ class End(NamedTuple):
     @property
     def is_valid(self) -> bool:
         """Whether the point may lead a chain, or be the answer of a stopped search."""
-        return self.outcome in (Outcome.SETTLED, Outcome.UNFINISHED)
+        return self.kind in (EndKind.SETTLED, EndKind.UNFINISHED)
 
     @property
     def rank(self) -> tuple[bool, float]:
@@ -77,8 +79,8 @@ def restore_ends(state: NamedArrays) -> list[End]:
     """Return the ends that `export_ends` has stored."""
     ends: list[End] = []
     while arrays := extract_section(state, str(len(ends))):
-        outcome = Outcome(int(arrays["outcome"]))
-        ends.append(End(arrays["x"], arrays["metrics"], outcome, arrays["start"], float(arrays["first_value"])))
+        kind = EndKind(int(arrays["kind"]))
+        ends.append(End(arrays["x"], arrays["metrics"], kind, arrays["start"], float(arrays["first_value"])))
     return ends
 
 
@@ -98,12 +100,12 @@ def end_of_run(problem: HostProblem, run: Run) -> End:
     assert run.start is not None
     metrics = np.array([run.measures[name] for name in metric_names_of(problem)], np.float64)
     if run.status.ending is Ending.DIVERGED or not np.isfinite(metrics).all():
-        outcome = Outcome.DIVERGED
+        kind = EndKind.DIVERGED
     elif problem.constraints and not problem.infeasibility(run.x) <= default_tolerance(problem.machine_epsilon):
-        outcome = Outcome.INFEASIBLE
+        kind = EndKind.INFEASIBLE
     else:
-        outcome = Outcome.SETTLED if run.status.ending is Ending.CONVERGED else Outcome.UNFINISHED
-    return End(run.x, metrics, outcome, run.start, run.first_value)
+        kind = EndKind.SETTLED if run.status.ending is Ending.CONVERGED else EndKind.UNFINISHED
+    return End(run.x, metrics, kind, run.start, run.first_value)
 
 
 def free_gradient(problem: HostProblem, x: np.ndarray, gradient: np.ndarray) -> np.ndarray:
@@ -125,15 +127,32 @@ def falls_without_bound(problem: HostProblem, end: End) -> bool:
         return False
 
     if problem.constraints is None:
-        has_escaped = is_sloped & (np.abs(end.x) > _MIN_ESCAPE * variable_sizes_of(end.start))
-        if has_escaped.any():
-            farther_value = problem.objective.value(problem.clip_to_bounds(np.where(has_escaped, 2 * end.x, end.x)))
-            if not farther_value >= end.value:
-                return True
-
-        # The walls of a funnel are steeper than the start, and than the whole way down.
-        if not slopes.max() <= _MAX_STEEPENING * (end.first_value - end.value):
-            first_gradient = free_gradient(problem, end.start, problem.objective.gradient(end.start))
-            if not np.linalg.norm(gradient) <= _MAX_STEEPENING * np.linalg.norm(first_gradient):
-                return True
+        if _still_falls_far_away(problem, end, is_sloped):
+            return True
+        if _has_steepened(problem, end, gradient) and not _rises_as_from_kink(problem, end):
+            return True
     return bool(explain_failure_by_collapse(problem, end.start, end.x, end.first_value))
+
+
+def _still_falls_far_away(problem: HostProblem, end: End, is_sloped: np.ndarray) -> bool:
+    """Return whether some sloped variables have grown enormously, and would gain from doubling again."""
+    has_escaped = is_sloped & (np.abs(end.x) > _MIN_ESCAPE * variable_sizes_of(end.start))
+    farther = problem.clip_to_bounds(np.where(has_escaped, 2 * end.x, end.x))
+    return bool(has_escaped.any()) and not problem.objective.value(farther) >= end.value
+
+
+def _has_steepened(problem: HostProblem, end: End, gradient: np.ndarray) -> bool:
+    """Return whether the end is much steeper than the start and the way between them, as the wall of a funnel is."""
+    slope = np.linalg.norm(gradient) / _MAX_STEEPENING
+    if slope * np.linalg.norm(end.x - end.start) <= end.first_value - end.value:
+        return False
+    return not slope <= np.linalg.norm(free_gradient(problem, end.start, problem.objective.gradient(end.start)))
+
+
+def _rises_as_from_kink(problem: HostProblem, end: End) -> bool:
+    """Return whether the loss rises about linearly toward the start. In a funnel it rises quadratically, or jumps."""
+    points = (problem.clip_to_bounds(end.x + fraction * (end.start - end.x)) for fraction in _PROBE_FRACTIONS)
+    rises = np.array([problem.objective.value(point) - end.value for point in points])
+    ratios = rises[1:] / rises[:-1]
+    min_ratio, max_ratio = _KINK_RATIO_RANGE
+    return bool(np.all((min_ratio <= ratios) & (ratios <= max_ratio)))

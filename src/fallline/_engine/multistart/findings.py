@@ -10,7 +10,7 @@ from ...core.results._multistart import Multistart
 from ..loop import ORACLE_COSTS
 from ..named_arrays import NamedArrays, extract_section, join_sections
 from ..problem.problem import HostProblem
-from .ends import End, Outcome, export_ends, restore_ends, value_tolerance
+from .ends import End, EndKind, export_ends, restore_ends, value_tolerance
 
 __all__ = ["Findings"]
 
@@ -55,17 +55,17 @@ class Findings:
         first_values = [end.first_value for end in (self.first, *self.ends[:2])]
         return value_tolerance(self._problem, value, np.fmax.reduce(first_values))
 
-    def add(self, end: End) -> None:
-        """Note the end of a descent on all rows."""
-        if end.outcome is Outcome.DIVERGED:
-            self._num_diverged += 1
+    def add(self, end: End, *, may_be_permuted: bool = False) -> None:
+        """Note the end of a descent on all rows. If its components `may_be_permuted`, only its value identifies it."""
+        if end.kind is EndKind.DIVERGED:
+            self._num_diverged += bool(np.isfinite(end.first_value))  # Otherwise the start was outside the domain.
             return
         tie = _TIE_IN_TOLERANCES * self.tolerance_at(end.value)
         tied_ends = (known for known in self.ends if abs(known.value - end.value) <= tie)
-        twin = next((known for known in tied_ends if self._is_same_point(end.x, known.x)), None)
+        twin = next((known for known in tied_ends if may_be_permuted or self._is_same_point(end.x, known.x)), None)
         if twin is not None:
-            is_certified = twin.outcome is Outcome.SETTLED and np.array_equal(twin.x, self.first.x)
-            if is_certified or (twin.outcome, twin.value) <= (end.outcome, end.value):
+            is_certified = twin.kind is EndKind.SETTLED and np.array_equal(twin.x, self.first.x)
+            if is_certified or (twin.kind, twin.value) <= (end.kind, end.value):
                 return
         others = [known for known in self.ends if known is not twin]
         self.ends = sorted([*others, end], key=lambda end: end.rank)[: self._max_ends]
@@ -84,7 +84,7 @@ class Findings:
         self._chain_values = [value for value, same in zip(self._chain_values, is_same, strict=True) if not same]
         if finished.is_valid:
             self._chain_values += sum(is_same) * [finished.value]
-        self._num_diverged += (finished.outcome is Outcome.DIVERGED) - (end.outcome is Outcome.DIVERGED)
+        self._num_diverged += (finished.kind is EndKind.DIVERGED) - (end.kind is EndKind.DIVERGED)
 
     def _count_work(self) -> float:
         return sum(ORACLE_COSTS.get(name, 1.0) * count for name, count in self._problem.count_calls().items())
@@ -92,6 +92,8 @@ class Findings:
     def summarize(self, value: float) -> Multistart:
         """Return the record of a search whose answer has this `value`."""
         chain_values = np.sort(self._chain_values)
+        if len(chain_values) and chain_values[0] > self._add_tie(value):  # The answer is the end of a single descent.
+            chain_values = np.append(value, chain_values)
         improvements = [(work, lowest) for work, lowest in self._improvements if self._add_tie(lowest) >= value]
         work, lowest_values = np.transpose([*improvements, (self._count_work(), value)])
         return Multistart(

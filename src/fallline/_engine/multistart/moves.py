@@ -6,14 +6,17 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from ..problem.active_set import variable_sizes_of
 from ..problem.problem import HostProblem
 from .components import Components, index_arrays, value_if_allowed
+from .starts import draw_starts
 
 __all__ = ["Moves"]
 
 # Noise, as a fraction of the components' spread. A copy stays near its original, so that the two split one job.
 _COPY_NOISE = 0.3
 _BIRTH_NOISE = 0.6
+_MAX_WIDENING = 32  # of the start's spread; a convex model would otherwise be restarted ever farther away
 _NUM_PROPOSALS = 6  # The lowest of them mostly replaces a component of little use. More would always pick the same.
 _DEVIATIONS_PER_MEDIAN = 1.48  # the standard deviation of a normal law over its median absolute deviation
 _MIN_SPREAD = 1e-3  # of the largest deviation; the median is no measure if most components coincide
@@ -31,10 +34,7 @@ class Moves:
         self._problem = problem
         self._start = problem.flat_start
 
-        # Variables are compared with those of the same role in other components, or else with their own array.
-        self._role_tables = [array.reshape(-1, 1) for array in index_arrays(problem)]
-        self._role_tables += [table for group in components for table in group.tables]
-
+        self._arrays = index_arrays(problem)
         self._start_spread = self._measure_spread(self._start)
         spread = np.maximum(self._start_spread, self._measure_spread(minimum))
         distance = np.maximum(np.abs(minimum - self._start), np.abs(self._start))
@@ -42,8 +42,15 @@ class Moves:
 
         # Equal initial components, as in a start of zeros, do not show how the user would draw others.
         is_varied = any(self._start_spread[table].any() for group in components for table in group.tables)
+        self.has_equal_start = bool(components) and not is_varied
+        self._center = minimum if self.has_equal_start else self._start
         if not is_varied:
             self._start_spread = np.where(self._start_spread > 0, self._start_spread, self.scales)
+        self.widening = 1.0
+
+    def adapt_widening(self, *, has_repeated: bool) -> None:
+        """Widen the noise around the start if a new chain has begun with a known minimum, and else narrow it again."""
+        self.widening = float(np.clip(self.widening * (2 if has_repeated else 0.5), 1, _MAX_WIDENING))
 
     def learn_scales(self, inverse_curvatures: np.ndarray) -> None:
         """Move the ratios of the `scales` halfway to those that precondition a descent with these curvatures."""
@@ -56,12 +63,19 @@ class Moves:
             self.scales = self.scales * factors / np.median(factors)
 
     def draw_start(self, random: np.random.Generator) -> np.ndarray:
-        """Return the start of an independent chain: the user's initial components, shuffled and perturbed."""
-        x = self._start.copy()
+        """Return the start of an independent chain: the user's initial components, shuffled and perturbed.
+
+        Without components, every other start is a wide draw, which also knows the bounds.
+        """
+        if not self.components and random.random() < 0.5:
+            _, wide_draw = draw_starts(self._problem, 1, int(random.integers(2**31)))
+            return self._keep_in_domain(self._start, wide_draw)
+
+        x = self._center.copy()
         for group in self.components:
             for table in group.tables:
                 x[table] = x[random.permutation(table)]
-        noise = _BIRTH_NOISE if self.components else 1.0
+        noise = self.widening * (_BIRTH_NOISE if self.components else 1.0)
         return self._keep_in_domain(self._start, x + noise * self._start_spread * random.standard_normal(len(x)))
 
     def replace_component(self, x: np.ndarray, random: np.random.Generator) -> np.ndarray:
@@ -79,8 +93,8 @@ class Moves:
         replaced, copied = random.choice(group.size, 2, replace=False)
         proposal = x.copy()
         is_copy = random.random() < 0.5
-        source = proposal if is_copy else self._start
-        noise = _COPY_NOISE * spread if is_copy else _BIRTH_NOISE * self._start_spread
+        source = proposal if is_copy else self._center
+        noise = _COPY_NOISE * spread if is_copy else self.widening * _BIRTH_NOISE * self._start_spread
         for table in group.tables:
             original = table[copied]
             proposal[table[replaced]] = source[original] + noise[original] * random.standard_normal(len(original))
@@ -88,12 +102,14 @@ class Moves:
         return self._reflect_at_bounds(proposal)
 
     def _measure_spread(self, x: np.ndarray) -> np.ndarray:
-        """Return a standard deviation for each variable's role. It comes from medians, since a component may be far."""
+        """Return a standard deviation for each variable: over the components, or else over its own array."""
         spread = np.zeros(len(x))
-        for table in self._role_tables:
-            deviations = np.abs(x[table] - np.median(x[table], axis=0))
-            robust = _DEVIATIONS_PER_MEDIAN * np.median(deviations, axis=0)
-            spread[table] = np.where(robust > _MIN_SPREAD * deviations.max(axis=0), robust, deviations.mean(axis=0))
+        for array in self._arrays:
+            # One flat vector may hold variables of very different units.
+            spread[array] = np.minimum(_robust_deviation(x[array.ravel()]), variable_sizes_of(x[array]))
+        for group in self.components:
+            for table in group.tables:
+                spread[table] = _robust_deviation(x[table])
         return spread
 
     def _reflect_at_bounds(self, x: np.ndarray) -> np.ndarray:
@@ -109,3 +125,10 @@ class Moves:
                 return x
             x = self._problem.clip_to_bounds((origin + x) / 2)
         return origin
+
+
+def _robust_deviation(rows: np.ndarray) -> np.ndarray:
+    """Return the standard deviation of each column. It comes from medians, since a useless component may be far."""
+    deviations = np.abs(rows - np.median(rows, axis=0))
+    by_median = _DEVIATIONS_PER_MEDIAN * np.median(deviations, axis=0)
+    return np.where(by_median > _MIN_SPREAD * deviations.max(axis=0), by_median, deviations.mean(axis=0))

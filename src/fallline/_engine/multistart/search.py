@@ -1,4 +1,4 @@
-"""`Search`: the descents from the starts and the chains, as one algorithm under the user's limits and checkpoints.
+"""`Search`: the chains and the descents from the starts, as one algorithm under the user's limits and checkpoints.
 
 One of its steps is the work of one start, and its iterate is the best end so far. It can resume after each descent.
 """
@@ -45,11 +45,21 @@ class Search:
         self._descents = Descents(solver.problem, solver.steps, lambda: self._check_limits())
 
     def plan_chains(self, first: End, num_starts: int, seed: int) -> None:
-        """Let chains with the work of `num_starts` descents follow, unless they would only be further restarts."""
+        """Let chains with the work of `num_starts` descents come first, unless they would only be further restarts."""
         chains = Chains(self._descents, self._findings, first, num_starts, seed)
         if chains.has_components or not len(self._starts):
             self._chains = chains
             self._num_chain_steps = num_starts
+
+    @property
+    def has_components(self) -> bool:
+        """Whether the search has found components to replace."""
+        return self._chains is not None and self._chains.has_components
+
+    @property
+    def has_equal_start(self) -> bool:
+        """Whether all components are equal at the initial point, so that the chains begin near the first minimum."""
+        return self._chains is not None and self._chains.moves.has_equal_start
 
     def run(self, first_run: Run, first: End) -> Run:
         """Search, and return the continuation of the first run. Its status is "converged" unless it was stopped."""
@@ -67,8 +77,7 @@ class Search:
         return run.appended_to(first_run)
 
     def _take_steps(self, _problem: HostProblem, _x: np.ndarray, monitor: IterationMonitor) -> None:
-        has_moves = self._chains is not None and self._chains.has_components
-        monitor.name_algorithm("component-swaps" if has_moves else "multistart")
+        monitor.name_algorithm("component-swaps" if self.has_components else "multistart")
         monitor.stops_on_stall = False
         self._check_limits = functools.partial(_check_limits, monitor, monitor.loop.job.check_interruption)
         if monitor.restart_state is None:
@@ -86,20 +95,26 @@ class Search:
     def _advance(self, monitor: IterationMonitor) -> bool:
         """Make the next descent of the current step. Return False if that step has none left."""
         step = monitor.step + 1
-        if self._num_starts_done < min(step, len(self._starts)):
-            for end in self._descend_from_next_starts(monitor):
-                self._findings.add(end)
-                self._findings.count_chain(end)
-                self._num_starts_done += 1
-            return True
-        if self._chains is None:
+        if self._chains is not None and step <= self._num_chain_steps:
+            if self._chains.starts_spent < step:
+                self._chains.advance()
+                return True
+            return step == self._num_chain_steps and self._chains.end_chain()
+
+        if self._num_starts_done >= step - self._num_chain_steps:
             return False
-        if self._chains.starts_spent < step - len(self._starts):
-            self._chains.advance()
-            return True
-        return step == monitor.max_steps and self._chains.end_chain()
+        for end in self._descend_from_next_starts(monitor):
+            self._num_starts_done += 1
+            self._findings.add(end)
+            if self._chains is None:
+                self._findings.count_chain(end)
+        return True
 
     def _descend_from_next_starts(self, monitor: IterationMonitor) -> list[End]:
+        start = self._starts[self._num_starts_done]
+        if self._chains is not None:
+            return [self._chains.descend_from_draw(start)]
+
         has_cheap_hessian = monitor.problem.objective.function.hessian_cost is None
         are_many = self._num_starts_done == 0 and len(self._starts) + 1 >= _MIN_STARTS_FOR_SWEEP
         if are_many and has_cheap_hessian and not monitor.stopping_rules:
@@ -108,9 +123,7 @@ class Search:
             if ends := evaluate_trial(run_sweep, lambda: None, is_start=lambda: False):
                 return ends
 
-        # A wide draw puts most components far from the data, from where a descent creeps for hundreds of steps.
-        target = np.inf if self._chains is None else self._findings.tying_value
-        return [self._descents.descend_by_solver(self._starts[self._num_starts_done], target)]
+        return [self._descents.descend_by_solver(start)]
 
     def _record_step(self, monitor: IterationMonitor) -> None:
         best = self._findings.best

@@ -24,7 +24,7 @@ from ..journal import Journal
 from ..loop import Run, metric_names_of
 from ..problem.problem import HostProblem
 from ..solver import MIN_RELATIVE_DECREASE, SHORT_RUN_STEPS, DefaultSolver, Solved
-from .ends import End, Outcome, end_of_run, falls_without_bound
+from .ends import End, EndKind, end_of_run, falls_without_bound
 from .findings import Findings
 from .search import Search
 from .starts import draw_starts, flatten_starts, make_point_comparison
@@ -36,6 +36,8 @@ _MAX_VARIABLES_FOR_DRAWS = 20  # With more, a wide draw hardly ever lands in a g
 _MAX_ENDS_OF_STARTS = 200  # Many of them may turn out to lie in one flat valley.
 _MAX_EXTRA_WORK = 0.05  # of the calls so far, for the certificates after those of the winner and the runner-up
 _MAX_FIRST_QUASI_NEWTON_STEPS = 1000  # They cost about as much as a short run of Newton's method.
+_NEWTON_STEPS_FOR_LOSER = 15  # A settled end that needs more is no regular minimum, and not worth them.
+_MAX_FAILED_LOSERS = 2  # The higher ends then mostly have dead components too, whose certificates are costly.
 _STOPPED = (Ending.BUDGET, Ending.INTERRUPTED)
 
 
@@ -55,9 +57,10 @@ class _Plan(NamedTuple):
     num_chain_starts: int
     seed: int
 
-    def is_same_point(self, point: np.ndarray, other: np.ndarray) -> bool:
-        """Compare two points of the same value. Chains permute the components, so there the value alone decides."""
-        return len(self.starts) == 1 or make_point_comparison(self.starts)(point, other)
+    @property
+    def lists_all_minima(self) -> bool:
+        """Whether there are given or drawn starts, whose minima are listed whatever their certificates cost."""
+        return len(self.starts) > 1
 
 
 def solve_from_starts(solver: DefaultSolver, starts: PyTree, checkpoint: Checkpoint | str | Path | None) -> Searched:
@@ -96,8 +99,9 @@ def _solve(solver: DefaultSolver, plan: _Plan) -> Searched:
     first_calls = problem.objective.calls.copy()
     first_end = _judge(problem, first)
 
-    max_ends = _MAX_ENDS_OF_STARTS if len(plan.starts) > 1 else MAX_MINIMA
-    findings = Findings(problem, first_end, max_ends, plan.is_same_point)
+    is_same_point = make_point_comparison(plan.starts)
+    max_ends = _MAX_ENDS_OF_STARTS if plan.lists_all_minima else MAX_MINIMA
+    findings = Findings(problem, first_end, max_ends, is_same_point)
     search = Search(solver, findings, plan.starts[1:])
     if plan.num_chain_starts:
         with solver.interruptible_after(first.run) as loop:
@@ -110,7 +114,7 @@ def _solve(solver: DefaultSolver, plan: _Plan) -> Searched:
         solutions = [first]
         best = _stop_at_best_end(problem, findings.best, first, search_run)
     else:
-        solutions = _finish_ends(solver, plan, findings, first, first_calls)
+        solutions = _finish_ends(solver, plan, findings, first, first_calls, has_components=search.has_components)
         if is_postponed and _may_still_win(solver, first.run, solutions):
             postponed = first
             first = _repeat_first_run(solver, findings, postponed)
@@ -122,8 +126,8 @@ def _solve(solver: DefaultSolver, plan: _Plan) -> Searched:
             best = _append_to_search(best, first, search_run)
 
     record = findings.summarize(best.run.value)
-    warnings = _list_warnings(record, advises_starts=plan.num_chain_starts > 0)
-    return Searched(best, list_minima(solutions, make_point_comparison(plan.starts)), record, warnings)
+    warnings = _list_warnings(record, search, advises_starts=plan.num_chain_starts > 0)
+    return Searched(best, list_minima(solutions, is_same_point), record, warnings)
 
 
 def _make_first_run(solver: DefaultSolver) -> tuple[Solved, bool]:
@@ -171,41 +175,60 @@ def _judge(problem: HostProblem, solved: Solved) -> End:
     end = end_of_run(problem, solved.run)
     is_accepted = solved.termination is Ending.CONVERGED and solved.certificate is not None
     if end.is_valid and not is_accepted and falls_without_bound(problem, end):
-        return end._replace(outcome=Outcome.DIVERGED)
+        return end._replace(kind=EndKind.DIVERGED)
     return end
 
 
 def _finish_ends(
-    solver: DefaultSolver, plan: _Plan, findings: Findings, first: Solved, first_calls: collections.Counter[str]
+    solver: DefaultSolver,
+    plan: _Plan,
+    findings: Findings,
+    first: Solved,
+    first_calls: collections.Counter[str],
+    *,
+    has_components: bool,
 ) -> list[Solved]:
     """Finish and certify the lowest ends. Return the solutions that have not diverged, the best first."""
     problem = solver.problem
-    solutions = [first] if findings.first.outcome is not Outcome.DIVERGED else []
-    max_calls = np.inf if len(plan.starts) > 1 else (1 + _MAX_EXTRA_WORK) * problem.count_calls().total()
-    are_starts_given = not plan.num_chain_starts
+    solutions = [first] if findings.first.kind is not EndKind.DIVERGED else []
+    max_calls = np.inf if plan.lists_all_minima else (1 + _MAX_EXTRA_WORK) * problem.count_calls().total()
+    finishes_all = plan.lists_all_minima and not has_components
+    takes_newton_steps = problem.objective.function.hessian_cost is None
+    converges_quickly = takes_newton_steps and not problem.has_kinks and problem.constraints is None
+    steps_for_loser = _NEWTON_STEPS_FOR_LOSER if converges_quickly else SHORT_RUN_STEPS
+    num_failed_losers = 0
     for end in findings.ends:
         num_lower = sum(_rank(solved) <= end.rank for solved in solutions)
         has_enough = len(solutions) > MAX_MINIMA or (num_lower >= 2 and problem.count_calls().total() > max_calls)
         if has_enough or current_stop_reason():
             break
         is_known = np.array_equal(end.x, first.run.x) or any(s.is_flat_minimum_with_value(end.value) for s in solutions)
-        is_loser = num_lower > 0 and not are_starts_given
-        if is_known or (is_loser and end.outcome is not Outcome.SETTLED):
+        is_loser = num_lower > 0 and not finishes_all
+        if is_known or (is_loser and end.kind is not EndKind.SETTLED):
             continue
 
         # The budgets of the certificate grow with the work of a descent, of which this is only the last part.
         problem.begin_descent(credit=first_calls)
-        steps = min(solver.steps, SHORT_RUN_STEPS) if is_loser else solver.steps
-        solved = dataclasses.replace(
-            solver, steps=steps, restarts_nearby=len(plan.starts) > 1 and not is_loser
-        ).continue_descent(end.x, end.start, end.first_value)
+        steps = min(solver.steps, steps_for_loser) if is_loser else solver.steps
+        restarts_nearby = not (is_loser or has_components)  # The moves of a chain have been such restarts.
+        solved = _finish(dataclasses.replace(solver, steps=steps, restarts_nearby=restarts_nearby), end)
         finished = _judge(problem, solved)
         findings.revise(end, finished)
-        if finished.outcome is not Outcome.DIVERGED:
+        if finished.kind is not EndKind.DIVERGED:
             solutions.append(solved)
-        if solved.termination in _STOPPED:
+        num_failed_losers += is_loser and solved.termination is not Ending.CONVERGED
+        if solved.termination in _STOPPED or num_failed_losers == _MAX_FAILED_LOSERS:
             break
     return sorted(solutions, key=_rank)
+
+
+def _finish(solver: DefaultSolver, end: End) -> Solved:
+    """Finish and certify one end. A restart from a flat minimum must not trade it for a collapse."""
+    solved = solver.continue_descent(end.x, end.start, end.first_value)
+    may_have_jumped = solver.restarts_nearby and solved.termination not in (Ending.CONVERGED, *_STOPPED)
+    if may_have_jumped and explain_failure_by_collapse(solver.problem, end.start, solved.run.x, end.first_value):
+        return _finish(dataclasses.replace(solver, restarts_nearby=False), end)
+    return solved
 
 
 def _rank(solved: Solved) -> tuple[bool, float]:
@@ -237,7 +260,7 @@ def _stop_at_best_end(problem: HostProblem, end: End | None, first: Solved, sear
     return Solved(search_run._replace(x=end.x, measures=measures))
 
 
-def _list_warnings(record: Multistart, *, advises_starts: bool) -> tuple[str, ...]:
+def _list_warnings(record: Multistart, search: Search, *, advises_starts: bool) -> tuple[str, ...]:
     warnings = []
     if record.num_diverged:
         descents = "1 descent" if record.num_diverged == 1 else f"{record.num_diverged} descents"
@@ -246,7 +269,9 @@ def _list_warnings(record: Multistart, *, advises_starts: bool) -> tuple[str, ..
             "bounds or a penalty would rule such points out"
         )
     if advises_starts and record.num_reached == 1:
-        warnings.append("only one chain of the search reached this minimum, so more `starts` may find a lower one")
+        warnings.append("only one chain of the search reached this value, so more `starts` may find a lower one")
+    if search.has_equal_start and not record.first_value <= record.best_value:
+        warnings.append("the components of x0 are all equal; the search may do better if they are spread over the data")
     return tuple(warnings)
 
 

@@ -19,8 +19,8 @@ class Multistart(Outcome):
     **Fields:**
     - `first_value`: the minimum of a call without `starts`; NaN if that run has diverged, collapsed or is infeasible.
     - `best_value`: the value of the solution.
-    - `chain_values`: the value at which each independent chain has ended, the lowest first. A descent from a given or
-      drawn start counts as a chain.
+    - `chain_values`: the value at which each independent chain has ended, the lowest first. The last chains may have
+      been cut short. Without components, each descent is a chain, also one that has given up.
     - `num_reached`: the number of chains that have reached the best value.
     - `num_diverged`: the number of descents that were discarded because they collapsed or diverged.
     - `history`: arrays of the lowest `"value"` so far, and of the work until then in `"gradients"`.
