@@ -150,7 +150,7 @@ def peaks():
         height, place, log_width = p.T
         return 1 / (1 + ((t[:, None] - place) / jnp.exp(log_width)) ** 2) @ height
 
-    random = np.random.default_random(5)
+    random = np.random.default_rng(5)
     truth = np.c_[
         random.uniform(0.3, 2, 10), np.arange(10) + random.uniform(0.1, 0.9, 10), random.uniform(-2.8, -1.6, 10)
     ]

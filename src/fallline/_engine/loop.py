@@ -94,7 +94,7 @@ class Run(NamedTuple):
     start: np.ndarray | None = None
     scalars: Mapping[str, Scalar] = {}  # of the method, after its last iteration
     first_value: float = np.nan
-    late_gain: float = np.inf  # the mean decrease of the value in the last quarter of the steps
+    values: np.ndarray = np.zeros(0)  # at each iteration of the last algorithm, even if the history omits them
 
     @property
     def value(self) -> float:
@@ -368,7 +368,6 @@ class IterationMonitor:
         history["step"] = np.arange(self.step + 1)
 
         final_point = self.final_point or FinalPoint(self.x, self.history_rows[-1])
-        late_values = table[3 * self.step // 4 :, 0]
 
         # The status says how the run has ended. If a stopping rule has ended it, `test` is its index in `tests`.
         rule_descriptions = tuple(rule.describe() for rule in self.stopping_rules)
@@ -389,7 +388,7 @@ class IterationMonitor:
             multipliers=multipliers,
             scalars=self.method_scalars,  # what the method has reported last, such as the trust radius
             first_value=self.first_value,
-            late_gain=(float(late_values[0]) - float(late_values[-1])) / len(late_values),
+            values=table[:, 0],
         )
 
     # ---- checkpoints -------------------------------------------------------------------------------

@@ -143,7 +143,7 @@ def test_hundreds_of_given_starts_keep_their_minima():
 
 
 def test_a_long_first_descent_is_completed_if_it_may_win(monkeypatch):
-    monkeypatch.setattr("fallline._engine.multistart.solve.SHORT_RUN_STEPS", 2)
+    monkeypatch.setattr("fallline._engine.multistart.first_run.SHORT_RUN_STEPS", 2)
 
     def wells(x):
         return (x**2 - 1) ** 2 + 0.3 * x

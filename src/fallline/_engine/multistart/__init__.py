@@ -3,7 +3,7 @@
 A mixture, a hidden Markov model or a network consists of exchangeable *components*. At a poor local minimum, two of
 them typically share one job while another job is left undone. So the search
 
-1. minimizes from the initial point, as a call without `starts` does (`solve.py`);
+1. minimizes from the initial point, as a call without `starts` does (`first_run.py`);
 2. finds the components from the symmetries of the loss (`components.py`);
 3. replaces one component at random (`moves.py`), descends, and keeps the end if it is lower (`descents.py`). A sequence
    of such moves is a *chain*, and after many failures in a row an independent chain begins (`chains.py`);

@@ -25,11 +25,13 @@ __all__ = ["Chains"]
 _MIN_PATIENCE = 20  # failures in a row, after which a chain ends
 _PATIENCE_PER_COMPONENT = 3  # A move must hit the one component that can be spared.
 _MAX_EVALUATIONS_FROM_DRAW = 120  # A wide draw puts components far from the data, from where they only creep back.
+_MIN_DESCENT_LIMIT = 400  # evaluations, in which a collapse shows; a longer creep would use up the work of many moves
 _VARIABLES_PER_BLOCK = 200  # of a sample, which then has about ten rows for each variable
 _WORK_PER_START = 1.5  # complete descents of the search, which stop earlier than ordinary ones
 _USUAL_GRADIENTS_PER_START = 150  # Models take from about 100 to 2,000.
 _MIN_GRADIENTS_TO_COMPILE = 2500  # Python's work for so many takes as long as compiling the descent.
-_MAX_BONUS = 2  # times as many gradients in compiled descents, since their moves still run in Python
+_USABLE_SPEEDUP = 0.75  # of that of a compiled descent, since the moves still run in Python
+_MAX_BONUS = 3  # times as many gradients in compiled descents; then the moves take as long as they do
 _NUM_CALIBRATING_DESCENTS = 3  # One of them may hardly end, and another may end at once.
 
 
@@ -74,7 +76,8 @@ class Chains:
             return 0.0
         budget = self._num_starts * self._gradients_per_start
         if self._repays_compiling:
-            budget = max(budget, min(self._compiled_speedup, _MAX_BONUS) * budget - _MIN_GRADIENTS_TO_COMPILE)
+            bonus = min(_USABLE_SPEEDUP * self._compiled_speedup, _MAX_BONUS)
+            budget = max(budget, bonus * budget - _MIN_GRADIENTS_TO_COMPILE)
         return self._num_starts * self.spent / budget
 
     @property
@@ -88,7 +91,7 @@ class Chains:
 
         # Perturbed starts are mostly worse than the user's, so the shortest descent counts, unless it was on a plateau.
         gradients = _WORK_PER_START * max(min(self._lengths), float(np.median(self._lengths)) / 2)
-        has_cheap_gradient = self._compiled_speedup > _MAX_BONUS
+        has_cheap_gradient = self._compiled_speedup > 2  # Python would take longer than the gradient.
         return max(gradients, _USUAL_GRADIENTS_PER_START) if has_cheap_gradient else gradients
 
     @property
@@ -100,6 +103,8 @@ class Chains:
         """Make one descent: from the start of a new chain, or after a move of the current one."""
         random = np.random.default_rng([self._seed, self._num_descents])
         self._descents.is_compiled = self._repays_compiling
+        if self._is_calibrated:
+            self._descents.steps = min(self._on_all_rows.steps, max(_MIN_DESCENT_LIMIT, int(self._gradients_per_start)))
         work_before = self._count_work()
         if self._leaders and self._is_calibrated and self.has_components:
             self._try_move(random)

@@ -15,18 +15,23 @@ from ..loop import Run, metric_names_of
 from ..named_arrays import NamedArrays, extract_section, join_sections
 from ..problem.active_set import variable_sizes_of
 from ..problem.problem import HostProblem
+from ..solver import Solved
 from ..trust_region.step import Box
 
 __all__ = [
     "End",
     "EndKind",
     "end_of_run",
+    "end_of_solution",
+    "STOPPED",
     "export_ends",
     "falls_without_bound",
     "free_gradient",
     "restore_ends",
     "value_tolerance",
 ]
+
+STOPPED = (Ending.BUDGET, Ending.INTERRUPTED)  # the endings of a run that end the whole call
 
 _SAME_VALUE_FRACTION = 3e-6  # three times a certificate's tolerance, since the descents of a search stop earlier
 _VALUE_ERROR_IN_EPSILONS = 20  # of a long sum
@@ -106,6 +111,15 @@ def end_of_run(problem: HostProblem, run: Run) -> End:
     else:
         kind = EndKind.SETTLED if run.status.ending is Ending.CONVERGED else EndKind.UNFINISHED
     return End(run.x, metrics, kind, run.start, run.first_value)
+
+
+def end_of_solution(problem: HostProblem, solved: Solved) -> End:
+    """Return the end of a whole run. Unless a certificate has accepted it, the run may have been collapsing."""
+    end = end_of_run(problem, solved.run)
+    is_accepted = solved.termination is Ending.CONVERGED and solved.certificate is not None
+    if end.is_valid and not is_accepted and falls_without_bound(problem, end):
+        return end._replace(kind=EndKind.DIVERGED)
+    return end
 
 
 def free_gradient(problem: HostProblem, x: np.ndarray, gradient: np.ndarray) -> np.ndarray:

@@ -17,6 +17,7 @@ __all__ = ["Moves"]
 _COPY_NOISE = 0.3
 _BIRTH_NOISE = 0.6
 _MAX_WIDENING = 32  # of the start's spread; a convex model would otherwise be restarted ever farther away
+_MERGE_PROBABILITY = 0.5  # A merge suits two components that share a job, but spoils the neighbor of an idle one.
 _NUM_PROPOSALS = 6  # The lowest of them mostly replaces a component of little use. More would always pick the same.
 _DEVIATIONS_PER_MEDIAN = 1.48  # the standard deviation of a normal law over its median absolute deviation
 _MIN_SPREAD = 1e-3  # of the largest deviation; the median is no measure if most components coincide
@@ -47,6 +48,7 @@ class Moves:
         if not is_varied:
             self._start_spread = np.where(self._start_spread > 0, self._start_spread, self.scales)
         self.widening = 1.0
+        self._last_spread = np.zeros(0), np.zeros(0)  # a minimum, which many moves leave from, and its spread
 
     def adapt_widening(self, *, has_repeated: bool) -> None:
         """Widen the noise around the start if a new chain has begun with a known minimum, and else narrow it again."""
@@ -80,18 +82,24 @@ class Moves:
 
     def replace_component(self, x: np.ndarray, random: np.random.Generator) -> np.ndarray:
         """Return the minimum `x` with one new component. Half of the time it is the lowest of several proposals."""
-        spread = self._measure_spread(x)
+        if self._last_spread[0] is not x:
+            self._last_spread = x, self._measure_spread(x)
+        _, spread = self._last_spread
         if random.random() < 0.5:
             return self._keep_in_domain(x, self._propose(x, spread, random))
         proposals = [self._propose(x, spread, random) for _ in range(_NUM_PROPOSALS)]
         values = np.array([value_if_allowed(self._problem, proposal) for proposal in proposals])
-        return self._keep_in_domain(x, proposals[np.argmin(np.where(np.isfinite(values), values, np.inf))])
+        lowest = np.argmin(np.where(np.isfinite(values), values, np.inf))
+        return proposals[lowest] if np.isfinite(values[lowest]) else self._keep_in_domain(x, proposals[lowest])
 
     def _propose(self, x: np.ndarray, spread: np.ndarray, random: np.random.Generator) -> np.ndarray:
         """Replace a random component by a noisy copy of another one, or of a component of the start."""
         group = self.components[int(random.integers(len(self.components)))]
         replaced, copied = random.choice(group.size, 2, replace=False)
         proposal = x.copy()
+        if random.random() < _MERGE_PROBABILITY:
+            _merge_into_neighbor(proposal, group, replaced, spread)
+
         is_copy = random.random() < 0.5
         source = proposal if is_copy else self._center
         noise = _COPY_NOISE * spread if is_copy else self.widening * _BIRTH_NOISE * self._start_spread
@@ -125,6 +133,19 @@ class Moves:
                 return x
             x = self._problem.clip_to_bounds((origin + x) / 2)
         return origin
+
+
+def _merge_into_neighbor(x: np.ndarray, group: Components, removed: int, spread: np.ndarray) -> None:
+    """Set the component that most resembles a `removed` one to the mean of both, so that it takes over their job.
+
+    Two components may also cancel each other with huge weights. So one very different variable must count little.
+    """
+    table = np.hstack(group.tables)
+    differences = np.abs(x[table] - x[table[removed]]) / np.where(spread[table] > 0, spread[table], np.inf)
+    distances = np.sqrt(np.minimum(differences, 1)).sum(axis=1)
+    distances[removed] = np.inf
+    neighbor = np.argmin(distances)
+    x[table[neighbor]] = (x[table[neighbor]] + x[table[removed]]) / 2
 
 
 def _robust_deviation(rows: np.ndarray) -> np.ndarray:

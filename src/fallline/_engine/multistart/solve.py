@@ -24,8 +24,9 @@ from ..journal import Journal
 from ..loop import Run, metric_names_of
 from ..problem.problem import HostProblem
 from ..solver import MIN_RELATIVE_DECREASE, SHORT_RUN_STEPS, DefaultSolver, Solved
-from .ends import End, EndKind, end_of_run, falls_without_bound
+from .ends import STOPPED, End, EndKind, end_of_solution
 from .findings import Findings
+from .first_run import make_first_run, may_still_win, repeat_first_run
 from .search import Search
 from .starts import draw_starts, flatten_starts, make_point_comparison
 
@@ -35,10 +36,8 @@ MAX_MINIMA = 10  # that are finished and certified
 _MAX_VARIABLES_FOR_DRAWS = 20  # With more, a wide draw hardly ever lands in a good basin.
 _MAX_ENDS_OF_STARTS = 200  # Many of them may turn out to lie in one flat valley.
 _MAX_EXTRA_WORK = 0.05  # of the calls so far, for the certificates after those of the winner and the runner-up
-_MAX_FIRST_QUASI_NEWTON_STEPS = 1000  # They cost about as much as a short run of Newton's method.
 _NEWTON_STEPS_FOR_LOSER = 15  # A settled end that needs more is no regular minimum, and not worth them.
 _MAX_FAILED_LOSERS = 2  # The higher ends then mostly have dead components too, whose certificates are costly.
-_STOPPED = (Ending.BUDGET, Ending.INTERRUPTED)
 
 
 class Searched(NamedTuple):
@@ -93,11 +92,11 @@ def _make_plan(solver: DefaultSolver, starts: PyTree) -> _Plan:
 @np.errstate(all="ignore")
 def _solve(solver: DefaultSolver, plan: _Plan) -> Searched:
     problem = solver.problem
-    first, is_postponed = _make_first_run(solver)
-    if first.termination in _STOPPED:
+    first, is_postponed = make_first_run(solver)
+    if first.termination in STOPPED:
         return Searched(first)
     first_calls = problem.objective.calls.copy()
-    first_end = _judge(problem, first)
+    first_end = end_of_solution(problem, first)
 
     is_same_point = make_point_comparison(plan.starts)
     max_ends = _MAX_ENDS_OF_STARTS if plan.lists_all_minima else MAX_MINIMA
@@ -110,14 +109,14 @@ def _solve(solver: DefaultSolver, plan: _Plan) -> Searched:
             return Searched(first)
     search_run = search.run(first.run, first_end)
 
-    if search_run.status.ending in _STOPPED:
+    if search_run.status.ending in STOPPED:
         solutions = [first]
         best = _stop_at_best_end(problem, findings.best, first, search_run)
     else:
         solutions = _finish_ends(solver, plan, findings, first, first_calls, has_components=search.has_components)
-        if is_postponed and _may_still_win(solver, first.run, solutions):
+        if is_postponed and may_still_win(solver, first.run, solutions):
             postponed = first
-            first = _repeat_first_run(solver, findings, postponed)
+            first = repeat_first_run(solver, findings, postponed)
             solutions = [solved for solved in solutions if solved is not postponed]
             solutions = sorted([first, *solutions], key=_rank) if findings.first.is_valid else solutions
         best = _choose_best(solutions or [first])
@@ -128,55 +127,6 @@ def _solve(solver: DefaultSolver, plan: _Plan) -> Searched:
     record = findings.summarize(best.run.value)
     warnings = _list_warnings(record, search, advises_starts=plan.num_chain_starts > 0)
     return Searched(best, list_minima(solutions, is_same_point), record, warnings)
-
-
-def _make_first_run(solver: DefaultSolver) -> tuple[Solved, bool]:
-    """Make the run of a call without `starts`. Return it, and whether it was cut short and postponed for being long.
-
-    A run may creep along a poor valley for longer than the whole search takes.
-    """
-    problem = solver.problem
-    max_steps = SHORT_RUN_STEPS if problem.objective.function.hessian_cost is None else _MAX_FIRST_QUASI_NEWTON_STEPS
-    if problem.constraints is not None or solver.steps <= max_steps:
-        return solver.solve(problem.flat_start), False
-    run = solver.run_algorithm(problem.flat_start, max_steps)
-    if run.status.ending is Ending.STEP_LIMIT:
-        return Solved(run), True
-    return solver.finish_and_certify(run), False
-
-
-def _may_still_win(solver: DefaultSolver, run: Run, solutions: list[Solved]) -> bool:
-    """Return False if a postponed run has a rival, and is collapsing or too slow to catch up within its steps."""
-    if current_stop_reason() or any(solved.termination in _STOPPED for solved in solutions):
-        return False
-    extrapolated_value = run.value - run.late_gain * solver.steps
-    rival_values = [solved.run.value for solved in solutions if solved.run is not run]
-    if not rival_values:
-        return True
-    if extrapolated_value > min(rival_values):
-        return False
-    return not explain_failure_by_collapse(solver.problem, solver.problem.flat_start, run.x, run.first_value)
-
-
-def _repeat_first_run(solver: DefaultSolver, findings: Findings, postponed: Solved) -> Solved:
-    """Make a postponed run in full. It begins anew, since only then does it take the steps of a plain call."""
-    solver.problem.begin_descent()
-    solved = solver.solve(solver.problem.flat_start)
-    if solved.termination in _STOPPED and solved.run.steps < postponed.run.steps:
-        return Solved(postponed.run._replace(status=solved.run.status))
-    end = _judge(solver.problem, solved)
-    findings.revise(findings.first, end)
-    findings.first = end
-    return solved
-
-
-def _judge(problem: HostProblem, solved: Solved) -> End:
-    """Return the end of a whole run. Unless a certificate has accepted it, the run may have been collapsing."""
-    end = end_of_run(problem, solved.run)
-    is_accepted = solved.termination is Ending.CONVERGED and solved.certificate is not None
-    if end.is_valid and not is_accepted and falls_without_bound(problem, end):
-        return end._replace(kind=EndKind.DIVERGED)
-    return end
 
 
 def _finish_ends(
@@ -212,12 +162,21 @@ def _finish_ends(
         steps = min(solver.steps, steps_for_loser) if is_loser else solver.steps
         restarts_nearby = not (is_loser or has_components)  # The moves of a chain have been such restarts.
         solved = _finish(dataclasses.replace(solver, steps=steps, restarts_nearby=restarts_nearby), end)
-        finished = _judge(problem, solved)
+        finished = end_of_solution(problem, solved)
         findings.revise(end, finished)
-        if finished.kind is not EndKind.DIVERGED:
+
+        # An end that had not quite settled may turn out to be a known minimum with its components in another order.
+        tolerance = findings.tolerance_at(finished.value)
+        is_tied = any(
+            abs(known.run.value - finished.value) <= tolerance
+            for known in solutions
+            if known.termination is Ending.CONVERGED
+        )
+        is_permutation = is_tied and not plan.lists_all_minima
+        if finished.kind is not EndKind.DIVERGED and not is_permutation:
             solutions.append(solved)
         num_failed_losers += is_loser and solved.termination is not Ending.CONVERGED
-        if solved.termination in _STOPPED or num_failed_losers == _MAX_FAILED_LOSERS:
+        if solved.termination in STOPPED or num_failed_losers == _MAX_FAILED_LOSERS:
             break
     return sorted(solutions, key=_rank)
 
@@ -225,7 +184,7 @@ def _finish_ends(
 def _finish(solver: DefaultSolver, end: End) -> Solved:
     """Finish and certify one end. A restart from a flat minimum must not trade it for a collapse."""
     solved = solver.continue_descent(end.x, end.start, end.first_value)
-    may_have_jumped = solver.restarts_nearby and solved.termination not in (Ending.CONVERGED, *_STOPPED)
+    may_have_jumped = solver.restarts_nearby and solved.termination not in (Ending.CONVERGED, *STOPPED)
     if may_have_jumped and explain_failure_by_collapse(solver.problem, end.start, solved.run.x, end.first_value):
         return _finish(dataclasses.replace(solver, restarts_nearby=False), end)
     return solved
