@@ -14,7 +14,7 @@ BIN    := .venv/bin
 SHELL  := /bin/bash
 # A Ctrl-C in the middle of an installation must not leave a stamp behind.
 .DELETE_ON_ERROR:
-.PHONY: help demo test test-fast test-slow test-all test-torch test-tracing check lint types contracts compare docs outputs tables bench clean \
+.PHONY: help demo test test-fast test-slow test-all test-torch test-extended check lint types contracts compare docs outputs tables bench clean \
         release-check docs-executed claims evidence evidence-check test-oldest test-newest test-windows
 .DEFAULT_GOAL := help
 
@@ -78,12 +78,20 @@ test: .venv/dev.stamp  ## A known answer of every method, and the main calls, fi
 	@$(ALLOCATOR) $(BIN)/python $(PYTEST) -m known_answer
 
 test-fast: .venv/dev.stamp  ## The other tests that take under two seconds each
-	@$(ALLOCATOR) $(BIN)/python $(PYTEST) -m "not slow and not known_answer and not release"
+	@$(ALLOCATOR) $(BIN)/python $(PYTEST) -m "not slow and not known_answer and not extended and not release"
 
-test-slow: .venv/torch.stamp  ## The remaining tests: conformance, several processes, PyTorch
-	@$(ALLOCATOR) $(BIN)/python $(PYTEST) -m "slow and not known_answer and not release"
+test-slow: .venv/torch.stamp  ## The other tests of CI: the solver, the certificate, releases, several processes, PyTorch
+	@$(ALLOCATOR) $(BIN)/python $(PYTEST) -m "slow and not known_answer and not extended and not release"
 
-test-all: .venv/torch.stamp  ## These three, and the tests of `make claims`; hours
+# Tracing and proofs depend on JAX's primitives, so the whole tier also runs their tests with the newest JAX.
+# The status 5 of pytest means that the package has no extended tests.
+test-extended: .venv/torch.stamp  ## The long tests that CI leaves out; PACKAGE=recovery for one folder of tests/
+	@$(ALLOCATOR) $(BIN)/python $(PYTEST) -m "extended and not release" tests/$(PACKAGE) || [ $$? -eq 5 ]
+ifeq ($(PACKAGE),)
+	@$(call WITH_VERSIONS,newest,$(NEWEST),highest,tests/core/tracing tests/global_minima)
+endif
+
+test-all: .venv/torch.stamp  ## The tests of these four, and the tests of `make claims`; hours
 	@$(ALLOCATOR) $(BIN)/python $(PYTEST) -m ""
 
 test-torch: .venv/torch.stamp  ## Only the tests that need PyTorch
@@ -131,10 +139,10 @@ evidence: .venv/dev.stamp  ## Measure the methods whose evidence is stale; up to
 	@$(BIN)/python docs/generated_tables.py
 
 # Stale evidence comes first: its cure is a new commit, on which all targets run again.
-RELEASE_CHECKS := evidence-check docs-executed claims test-oldest test-newest test-windows
+RELEASE_CHECKS := evidence-check docs-executed claims test-extended test-oldest test-newest test-windows
 
 # With $(MAKE) in place of $(MAKE_COMMAND), `make -n` would run the script, and record targets that never ran.
-release-check:  ## The six targets below; about two hours on two cores, and resumable
+release-check:  ## The extended tests and the six targets below; about three hours on two cores, and resumable
 	@MAKE="$(MAKE_COMMAND)" bash scripts/release_check.sh "$(OLDEST) $(NEWEST)" $(RELEASE_CHECKS)
 
 evidence-check: .venv/dev.stamp  ## Fail if any evidence is stale
@@ -164,9 +172,6 @@ test-newest: .venv/dev.stamp  ## The fast tests with the newest versions, as `pi
 # Wine 8 lacks bcryptprimitives.dll, which the reader of workbooks needs.
 test-windows: .venv/dev.stamp  ## The tests of `make test` with Python for Windows; needs Wine and micromamba
 	@bash scripts/wine.sh -m pytest -m known_answer -k "not xlsx"
-
-test-tracing: .venv/dev.stamp  ## The tests of tracing and proofs, which depend on JAX's primitives, with the newest JAX
-	@$(call WITH_VERSIONS,newest,$(NEWEST),highest,tests/core/tracing tests/global_minima)
 
 bench: .venv/bench.stamp  ## The benchmarks, one after the other; results go to benchmarks/results/
 	@$(BIN)/python -m benchmarks

@@ -15,11 +15,11 @@ concurrency:
 jobs:
   ci:
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
-        stage: [check, quick, fast, tracing, slow]
+        stage: [check, quick, fast, slow, extended]
     steps:
       - uses: actions/checkout@v4
         with:

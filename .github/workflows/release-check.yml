@@ -15,7 +15,8 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # The parts of `make release-check`, apart from `evidence-check` and `test-windows`, which run only for a release.
+        # The parts of `make release-check`, apart from `evidence-check` and `test-windows`, which run only for a release,
+        # and `test-extended`, which runs on every push.
         target: [docs-executed, claims, test-oldest, test-newest]
     steps:
       - uses: actions/checkout@v4
