@@ -220,3 +220,17 @@ def test_a_column_of_times_as_digits_is_the_index(name, form, kind):
     table = pd.DataFrame({name: times, "y": np.arange(40) + 0.2 * NOISE[:40]})
     result = forecast(table[::-1], lags=1, draws=100)
     assert list(result) == ["y"] and result.median().item() == pytest.approx(40, abs=1)
+
+
+@pytest.mark.parametrize("time", ["index", "column", "years", "none"])
+def test_measured_durations_do_not_order_a_table(time):
+    waits = pd.to_timedelta(np.random.default_rng(0).permutation(40), unit="s")
+    table = pd.DataFrame({"wait": waits, "y": np.arange(40) + 0.3 * NOISE[:40]})
+    tables = {
+        "index": table.set_axis(HOURS[:40]).assign(copied=HOURS[:40], shipped=HOURS[0] + waits),
+        "column": table.assign(when=HOURS[:40]),
+        "years": table.assign(year=1980 + np.arange(40)),
+        "none": table,
+    }
+    with pytest.warns(UserWarning, match="the times in wait(, shipped)? are ignored"):
+        assert forecast(tables[time], lags=1, draws=100).median().item() == pytest.approx(40, abs=2)

@@ -52,3 +52,11 @@ def test_pictures_of_many_points_are_small():
     noise = np.random.default_rng(0).normal(size=100_000)
     assert len(picture(steps, noise).draw()) < 500_000
     assert len(figures.draw_history({"step": steps, "value": noise}, None)) < 500_000
+
+
+def test_negative_numbers_get_no_apostrophe_in_any_notation(tmp_path):
+    numbers = ["-1 266,1", "-1\u202f266\u202f000", "-1'266.5", "-3,5\xa0€", "-$ 4", " -2 ", "-1.5D+03"]
+    formulas = ["-1 +A1", "-1'!A1", "-1 266+1"]
+    write_sheet(tmp_path / "a.csv", OutputTable(None, [numbers + formulas]))
+    with open(tmp_path / "a.csv", newline="", encoding="utf-8-sig") as file:
+        assert [cell for (cell,) in csv.reader(file)] == numbers + [f"'{formula}" for formula in formulas]

@@ -11,7 +11,7 @@ from numpy.typing import ArrayLike
 
 from ..core.errors import InputError
 from ..core.results._outcome import Outcome, escape_unprintable
-from ._timeline import find_time_columns
+from ._timeline import index_by_time
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -67,9 +67,8 @@ def forecast_columns(table: pd.DataFrame, forecast: Callable[[pd.Series], _Forec
     """Forecast each column by itself. The columns that give the time serve as the index."""
     if table.empty or not table.columns.is_unique:
         raise InputError("y", got="an empty table, or repeated names", expected="a column with its own name per series")
-    dates = find_time_columns(table)
     forecasts = {}
-    for name, column in (table.infer_objects().set_index(dates) if dates else table).items():
+    for name, column in index_by_time(table).items():
         try:
             forecasts[name] = forecast(column)
         except InputError as error:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from ..data._pandas_times import Times
 
-__all__ = ["Timeline", "fill_gaps", "find_time_columns", "read_timeline"]
+__all__ = ["Timeline", "fill_gaps", "index_by_time", "read_timeline"]
 
 _MAX_REPEATED = 0.01  # of the dates. The end of summer time repeats an hour; more means that series are stacked.
 _USUAL_YEARS = range(1700, 2101)  # Row numbers seldom lie only here.
@@ -66,20 +66,51 @@ def read_timeline(y: ArrayLike, steps: int) -> Timeline:
     return Timeline(values[known[0] : known[-1] + 1])
 
 
-def find_time_columns(table: pd.DataFrame) -> list[Hashable]:
-    """Return the name of the first column of dates or durations, or else those of the years and their parts."""
+def index_by_time(table: pd.DataFrame) -> pd.DataFrame:
+    """Return a table's series under an index of their times. Other columns of dates or durations are left out.
+
+    An index of distinct times comes first, then a column of dates, then numbers such as years, and then durations.
+    """
+    kinds = {name: kind for name, column in table.items() if (kind := _classify_times(column))}
+    dates = [name for name, kind in kinds.items() if kind == "dates"]
+    dates.sort(key=lambda name: table[name].dtype.kind != "M")  # Text may only look like dates.
+    elapsed = [name for name, column in table.items() if name in kinds and (_is_time_name(name) or _is_sorted(column))]
+    if index_kind := _classify_times(table.index):
+        chosen = [] if index_kind == "dates" and table.index.is_unique else dates[:1]
+    else:
+        chosen = dates[:1] or _find_numbered_times(table) or elapsed[:1]
+
+    unused = [name for name in kinds if name not in chosen]
+    if len(unused) == table.shape[1]:  # The forecast says that they are no numbers.
+        return table
+    if ignored := [str(name) for name in unused if list(table[name]) != list(table.index)]:
+        warn_user(f"the times in {', '.join(ignored)} are ignored; make them the index, or numbers to forecast them")
+    series = table.drop(columns=unused)
+    return series.infer_objects().set_index(chosen) if chosen else series
+
+
+def _classify_times(labels: pd.Series | pd.Index) -> str | None:
+    """Return "dates" or "durations", or None for a column or an index that holds neither."""
     from ..data._pandas_times import read_times
     from ..data.numbers import AmbiguousError
 
-    for name, column in table.items():
-        try:
-            times = read_times(column)
-        except AmbiguousError:  # As an index, the column gets a warning.
-            return [name]
-        is_text_of_numbers = all(isinstance(cell, str) and cell.isdigit() for cell in column.head())
-        if times is not None and not is_text_of_numbers:
-            return [name]
+    if all(isinstance(cell, str) and cell.isdigit() for cell in labels.dropna()):
+        return None
+    try:
+        times = read_times(labels)
+    except AmbiguousError:  # As an index, they get a warning.
+        return "dates"
+    if times is None:
+        return None
+    return "durations" if times.clock.dtype.kind == "m" else "dates"
 
+
+def _is_sorted(column: pd.Series) -> bool:
+    return column.is_monotonic_increasing or column.is_monotonic_decreasing
+
+
+def _find_numbered_times(table: pd.DataFrame) -> list[Hashable]:
+    """Return the names of the columns of years and their parts, or that of a column of times as integers."""
     names = {str(name).lower(): name for name in table.columns}
     if table.index.dtype.kind not in "iu":
         return []
@@ -100,7 +131,7 @@ def _are_numbered_times(column: pd.Series) -> bool:
     """Tell whether a column holds times as integers. Measured durations, which have such names too, are not sorted."""
     if not all(_NUMBER_LIKE_TIME.fullmatch(str(cell)) for cell in column):
         return False
-    return column.is_unique and (column.is_monotonic_increasing or column.is_monotonic_decreasing)
+    return column.is_unique and _is_sorted(column)
 
 
 def _find_times(index: pd.Index) -> Times | None:

@@ -15,7 +15,9 @@ from ..problems.instance import OutputFile, OutputTable
 __all__ = ["escape_spreadsheet_formula", "write_outputs", "write_sheet"]
 
 _FORMULA_START = re.compile(r"\s*[=+\-@]|[\t\r]")  # a spreadsheet runs a cell that begins like this
-_NUMBER = re.compile(r"[-+]?[$€£¥]?[.,]?\d[\d.,]*([eE][-+]?\d+)?( ?[%$€£¥])?")  # in any usual notation
+_GAP = r"[ \xa0\u202f\u2009]"  # a space of any width
+_DIGITS = rf"[.,]?\d(?:[\d.,]|(?:{_GAP}|['’])(?=\d{{3}}))*(?:[eEdD][-+]?\d+)?"  # with any separator of thousands
+_NUMBER = re.compile(rf" *[-+]?(?:[$€£¥]{_GAP}?)?{_DIGITS}(?:{_GAP}?[%$€£¥])? *")  # in any usual notation
 _CELLS_PER_BLOCK = 500_000  # are converted to Python objects at once, which takes some tens of megabytes
 
 

@@ -109,3 +109,13 @@ def test_long_integers_among_objects_keep_their_digits():
     orders = pd.Series([None, *(10**17 + 1 + 1000 * int(hour) for hour in HOURS[1:])], dtype=object)
     filled = LowRankImputer().fit_transform(pd.DataFrame({"hours": HOURS, "order": orders}))
     assert filled["order"][1:].tolist() == orders[1:].tolist() and type(filled["order"][0]) is int
+
+
+def test_amounts_of_five_digits_are_no_codes():
+    """Salaries that are held as text, of which hardly two are equal, are estimated from the other columns."""
+    rng = np.random.default_rng(0)
+    years = rng.uniform(0, 40, 120)
+    salaries = (30_000 + 1500 * years + rng.normal(0, 300, 120)).astype(int)
+    table = pd.DataFrame({"years": years, "salary": [None] * 4 + list(map(str, salaries[4:]))})
+    filled = LowRankImputer().fit_transform(table)
+    np.testing.assert_allclose(filled["salary"][:4].astype(float), salaries[:4], rtol=0.05)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import datetime
 import re
-from collections.abc import Sequence
 
 import numpy as np
 import pandas as pd
@@ -33,7 +32,8 @@ Categories = dict[int, pd.Index]
 TimeSamples = dict[int, pd.Series]
 """One known entry of each column of dates, periods or durations, by the column's position."""
 
-_MIN_CODE_DIGITS = 5  # as in a postal code; amounts that are held as text seldom all have one such length
+_MIN_CODE_DIGITS = 5  # as in a postal code
+_MAX_AMOUNT_DIGITS = 9  # Longer numbers that all have one length are those of accounts, orders or telephones.
 _MAX_CATEGORIES = 50  # Each takes a column of the model. Rarer ones, such as names, are kept but never predicted.
 
 
@@ -44,20 +44,23 @@ def find_categories(X: ArrayLike) -> Categories:
         if column.count() == 0:
             continue
         kind = pd.api.types.infer_dtype(column)
-        if kind in ("categorical", "boolean") or (
-            kind == "string" and _are_words_or_codes([*column.dropna().unique()])
-        ):
+        if kind in ("categorical", "boolean") or (kind == "string" and _are_words_or_codes(column.dropna())):
             counts = column.astype(object).value_counts()
             repeated_count = np.sum(counts > 1)  # The indicator of a single row would only add noise.
             categories[position] = counts.index[: np.clip(repeated_count, 1, _MAX_CATEGORIES)].infer_objects()
     return categories
 
 
-def _are_words_or_codes(texts: Sequence[str]) -> bool:
+def _are_words_or_codes(cells: pd.Series) -> bool:
+    texts: list[str] = [*cells.unique()]
     has_words = np.mean(pd.isna(pd.to_numeric(np.asarray(texts, object), errors="coerce"))) >= 0.5
     has_fixed_digits = all(text.isdigit() and len(text) == len(texts[0]) >= _MIN_CODE_DIGITS for text in texts)
     has_codes = all(text.isalnum() for text in texts) and any(re.search(CODE_PATTERN, text) for text in texts)
-    return bool(has_words) or has_fixed_digits or has_codes
+
+    # Amounts may have one length too. Unlike codes, they seldom repeat unless they are rounded.
+    are_rare_or_round = 2 * len(texts) > len(cells) or all(text.endswith("00") for text in texts)
+    may_be_amounts = are_rare_or_round and len(texts[0]) <= _MAX_AMOUNT_DIGITS
+    return bool(has_words) or has_codes or (has_fixed_digits and not may_be_amounts)
 
 
 def _has_long_integers(column: pd.Series) -> bool:
