@@ -84,3 +84,17 @@ def test_optax_finds_the_damping_of_m_fac_by_both_names():
     assert optax.tree.get(state, "lam") == optax.tree.get(state, "default_damping") == pytest.approx(1.4)
     with pytest.raises(KeyError, match="lam"):
         optax.tree.set(state, lam=1.0)
+
+
+@pytest.mark.parametrize("release", [BEFORE_RENAMING, "55a992f"])
+def test_a_partial_restore_finds_renamed_fields(release):
+    def read(like):
+        arguments = orbax.checkpoint.checkpoint_utils.construct_restore_args(like)
+        partial = orbax.checkpoint.args.PyTreeRestore(like, arguments, partial_restore=True)
+        return orbax.checkpoint.PyTreeCheckpointer().restore(FILES / f"{release}_key_paths/orbax", partial)
+
+    like = build_trees(key=0)["m_fac"]
+    content = (FILES / f"{release}_key_paths/m_fac.msgpack").read_bytes()
+    expected = fl.compat.restore(lambda like: flax.serialization.from_bytes(like, content), like)
+    assert optax.tree.get(expected, "default_damping") != optax.tree.get(like, "default_damping")
+    jax.tree.map(np.testing.assert_array_equal, fl.compat.restore(read, {"m_fac": like})["m_fac"], expected)

@@ -1,5 +1,6 @@
 """The migration of states and models that Flax or Orbax stored under the field names of 0.5.0."""
 
+import contextlib
 from collections.abc import Callable
 
 import jax
@@ -25,9 +26,28 @@ def restore(read: Callable[[PyTree], PyTree], like: PyTree) -> PyTree:
     if not callable(read):
         raise InputError("read", got=type(read).__name__, expected="a function that restores a file into a pytree")
     try:
-        return read(like)
+        restored = read(like)
     except (KeyError, ValueError):
-        restored = read(with_stored_paths(like))
+        return _read_by_old_names(read, like)
+
+    # A partial restore raises nothing, and hands back the very leaves that it has not found.
+    old_paths = _index_by_path(with_stored_paths(like))
+    leaves = _index_by_path(restored)
+    missed = [path for path, leaf in _index_by_path(like).items() if path not in old_paths and leaves.get(path) is leaf]
+    if missed:
+        with contextlib.suppress(KeyError, ValueError):
+            old_leaves = _index_by_path(_read_by_old_names(read, like))
+            leaves.update({path: old_leaves[path] for path in missed})
+            return jax.tree.structure(restored).unflatten(leaves.values())
+    return restored
+
+
+def _index_by_path(tree: PyTree) -> dict[str, PyTree]:
+    return {jax.tree_util.keystr(path): leaf for path, leaf in jax.tree.leaves_with_path(tree)}
+
+
+def _read_by_old_names(read: Callable[[PyTree], PyTree], like: PyTree) -> PyTree:
+    restored = read(with_stored_paths(like))
 
     # JAX sorts the keys of a dictionary, so the old names give the leaves another order.
     structure = jax.tree.structure(like)
