@@ -1,5 +1,6 @@
 """Programs whose jaxprs differ between versions of JAX, and the safe path for unknown primitives and layouts."""
 
+import sys
 import types
 
 import jax
@@ -86,3 +87,24 @@ def test_a_jax_whose_private_names_have_changed_is_not_written_to(monkeypatch):
     with pytest.warns(UserWarning, match="needs jax._src.core.ClosedJaxpr.*upgrade asdex"):
         assert sparsity_library.import_asdex.__wrapped__() is None
     assert not hasattr(private, "ClosedJaxpr")
+
+
+def test_an_asdex_with_another_private_interface_works_as_it_is(monkeypatch):
+    def patch(dispatch):
+        interpreter = types.SimpleNamespace(_prop_dispatch=dispatch)
+        monkeypatch.setitem(sys.modules, "later.detection._interpret", interpreter)
+        sparsity_library._report_equations(types.ModuleType("later"))
+        return interpreter._prop_dispatch
+
+    def renamed(eqn, state):
+        return state
+
+    assert patch(renamed) is renamed
+
+    (eqn,) = jax.make_jaxpr(jax.lax.sin)(1.0).eqns
+    dispatch = patch(lambda eqn, state_indices, state_consts, state_bounds: "result")
+    observed = []
+    with sparsity_library.watching_detection(observed.append):
+        for state in (object(), {eqn.outvars[0]: [0b11]}, {eqn.outvars[0]: [{0, 1}]}):
+            assert dispatch(eqn, state, {}, state_bounds={}) == "result"
+    assert observed == [[{0, 1}]]

@@ -7,12 +7,13 @@ import contextlib
 import contextvars
 import functools
 import importlib
+import inspect
 import shutil
 import sys
 import tempfile
 import threading
 import warnings
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Mapping, Sized
 from types import ModuleType
 from typing import Any
 
@@ -27,6 +28,8 @@ __all__ = ["import_asdex", "watching_detection"]
 
 _Observer = Callable[[list[set[int]]], None]
 _current_observer = contextvars.ContextVar[_Observer | None]("detection_observer", default=None)
+
+_DISPATCH_PARAMETERS = ["eqn", "state_indices", "state_consts", "state_bounds"]  # of the versions that were tested
 
 _IMPORT_LOCK = threading.Lock()  # the import changes two other modules for a moment
 
@@ -62,14 +65,20 @@ def _report_equations(asdex: ModuleType) -> None:
     """Let the private loop of asdex call the current observer. Other users of asdex have none, and notice nothing."""
     interpreter = sys.modules.get(f"{asdex.__name__}.detection._interpret")
     analyze = getattr(interpreter, "_prop_dispatch", None)
-    if interpreter is None or analyze is None:  # Another version still detects, but without a bound.
-        return
+    if not inspect.isfunction(analyze) or list(inspect.signature(analyze).parameters) != _DISPATCH_PARAMETERS:
+        return  # Another version still detects, but without a bound.
 
-    def analyze_and_report(eqn: jex.JaxprEqn, index_sets: Mapping[jex.Var, list[set[int]]], *state: object) -> None:
-        analyze(eqn, index_sets, *state)
-        if observer := _current_observer.get():
-            for variable in eqn.outvars:
-                observer(index_sets.get(variable, []))
+    def analyze_and_report(*args: object, **kwargs: object) -> object:
+        result = analyze(*args, **kwargs)
+        observer = _current_observer.get()
+        match args:
+            case (jex.JaxprEqn() as eqn, Mapping() as index_sets, *_) if observer:
+                for sets in map(index_sets.get, eqn.outvars):
+                    if isinstance(sets, list) and all(isinstance(first, Sized) for first in sets[:1]):
+                        observer(sets)
+            case _:
+                pass
+        return result
 
     vars(interpreter)["_prop_dispatch"] = analyze_and_report
 
