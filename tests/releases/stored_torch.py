@@ -107,6 +107,15 @@ def fit_embedding(folder, steps):
     return fl.minimize(lambda t: (t(tokens)[:, 0] - tokens - 1).cosh().sum(), table, steps=steps, checkpoint=folder)
 
 
+def fit_normalized_rows(folder, steps):
+    """Begin or continue a run of `minimize` on rows that interact by batch normalization, with a batch size."""
+    rows = torch.arange(120.0).double().square().sin().reshape(40, 3)
+    module = nn.Sequential(nn.BatchNorm1d(3, affine=False), nn.Linear(3, 1, bias=False), nn.Tanh()).double()
+    nn.init.constant_(module[1].weight, 0.1)
+    problem = fl.FiniteSum(lambda module, rows: (module(rows)[:, 0] - rows.sum(1).tanh()) ** 2, rows, batch_size=8)
+    return fl.minimize(problem, module, steps=steps, checkpoint=folder)
+
+
 class Process:
     """One process's part of a distributed run. `stateful` is the hook or the CO2."""
 

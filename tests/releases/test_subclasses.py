@@ -127,3 +127,19 @@ def test_no_default_replaces_the_step_of_a_bilevel_subclass(solver, batch_size):
     problem = fl.bilevel.Bilevel(upper, lower, **data, batch_size=batch_size)
     found = fl.minimize(problem, (jnp.float32(-2), jnp.zeros(70)), solver, steps=20, key=0, stop=None)
     assert found.steps > 0 and found.x[0] <= -2 and "L-BFGS" not in found.algorithm
+
+
+@pytest.mark.parametrize("is_set_first", [False, True])
+def test_a_subclass_of_finite_sum_may_have_a_field_group(is_set_first):
+    class Cohort(fl.FiniteSum):
+        group: str = eqx.field(static=True, default="")
+
+        def __init__(self, rows, group):
+            if is_set_first:
+                self.group = group
+            super().__init__(lambda x, rows: (x - rows) ** 2, rows)
+            if not is_set_first:
+                self.group = group
+
+    problem = Cohort(jnp.arange(5.0), "treated")
+    assert problem.group == "treated" and float(fl.minimize(problem, 0.0).x) == pytest.approx(2)

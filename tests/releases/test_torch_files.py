@@ -73,3 +73,8 @@ def test_runs_that_began_with_fixed_padding_and_tied_weights_keep_them(tmp_path)
     tied = stored_torch.fit_tied_weights(stored / "tied", steps=50)
     assert tied.success
     torch.testing.assert_close(tied.x[0], tied.x[1])
+
+
+def test_a_run_that_has_normalized_all_rows_at_once_continues(tmp_path):
+    folder = shutil.copytree(FILES / "55a992f_torch" / "normalized", tmp_path / "run")
+    assert stored_torch.fit_normalized_rows(folder, steps=100).success

@@ -106,3 +106,8 @@ REFUSALS = {
 def test_errors_name_their_cause(cause):
     with pytest.raises(fl.InputError, match=cause):
         fl.minimize(fl.Stream(losses, REFUSALS[cause]), START, seconds=1e-6 if cause == "had not ended" else None)
+
+
+def test_a_batch_with_time_first_counts_by_its_losses():
+    batches = [np.ones((7, 1)), np.ones((1, 2))]
+    assert fl.minimize(fl.Stream(lambda x, steps: (x - steps.sum(0)) ** 2, batches), 0.0).x == pytest.approx(3)

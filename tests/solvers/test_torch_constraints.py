@@ -99,3 +99,44 @@ def test_a_time_limit_holds_under_a_constraint(takes_tensors, monkeypatch):
         lambda w: torch.nn.functional.softplus(rows @ w).mean(), start, constraints=constraint, seconds=seconds
     )
     assert solution.status.name == "budget" and len(calls) < seconds + 10
+
+
+def test_a_constraint_with_starred_arguments_gets_them():
+    """The documented form is `c(x, *args)`."""
+
+    def total(x, *args):
+        return torch.sum(x) - args[0]
+
+    solution = fl.minimize(lambda x, *args: torch.sum(x**2), torch.ones(2).double(), args=(5.0,), constraints=total)
+    assert solution.x.tolist() == pytest.approx([2.5, 2.5])
+
+
+SOLVERS = pytest.mark.parametrize("solver", [None], ids=["default"])
+
+
+@SOLVERS
+@pytest.mark.parametrize("is_problem", [False, True])
+def test_a_constraint_of_tensors_has_the_meaning_of_pytorch(is_problem, solver):
+    """`transpose(0, 1)` swaps the axes of a tensor, but leaves those of an array."""
+
+    def loss(W):
+        return (W**2).sum() - 4 * W[0, 1]
+
+    def asymmetry(W):
+        return (W - W.transpose(0, 1))[0, 1]
+
+    problem, constraints = (fl.constrained.Constrained(loss, asymmetry), None) if is_problem else (loss, asymmetry)
+    solution = fl.minimize(problem, torch.eye(2).double(), solver, constraints=constraints)
+    np.testing.assert_allclose(solution.x, [[0, 1], [1, 0]], atol=1e-4)
+
+
+@pytest.mark.parametrize("is_anchor", [False, True])
+def test_a_constraint_reads_the_original_module_as_a_loss_does(is_anchor):
+    original = linear_module()
+    total = original.weight.sum().item() if is_anchor else 1
+
+    def constraint(module):
+        return original.weight.sum() - (module.weight.sum() if is_anchor else 1)
+
+    solution = fl.minimize(lambda module: distance(module.weight), original, constraints=constraint)
+    assert weights_of(solution).sum() == pytest.approx(total) and "weight from x0 itself" in solution.warnings[0]

@@ -7,7 +7,7 @@ import optax
 import pytest
 
 import fallline as fl
-from fallline.core.models._torch_sampled import bridge_problem
+from fallline.solvers._module_problems import bridge_for_solvers
 
 torch = pytest.importorskip("torch")
 nn = torch.nn
@@ -46,7 +46,7 @@ def train(module, solver=SGD, loss=losses, data=(X, Y), steps=6, **options):
 @pytest.mark.parametrize("outer", [jax.jacfwd, jax.jacrev])
 @pytest.mark.parametrize("inner", [jax.jacfwd, jax.jacrev])
 def test_all_modes_of_differentiation_compose(outer, inner):
-    bridged = bridge_problem(fl.FiniteSum(losses, (X[:2], Y[:2])), network())
+    bridged = bridge_for_solvers(fl.FiniteSum(losses, (X[:2], Y[:2])), network())
 
     def differentiate(loss, data):
         return jax.jit(outer(inner(lambda w: jnp.sin(loss(bridged.x0 | {"0.weight": w}, data)))))(X[:1].numpy() / 4)
@@ -89,7 +89,7 @@ def test_dropout_follows_the_sample_in_one_pass_and_is_off_in_records():
     module = network(nn.Dropout())
     module.register_forward_hook(lambda *_: passes.append(1))
     state = torch.get_rng_state()
-    bridged = bridge_problem(fl.FiniteSum(losses, (X[[0] * 8], Y[[0] * 8]), 8), module)
+    bridged = bridge_for_solvers(fl.FiniteSum(losses, (X[[0] * 8], Y[[0] * 8]), 8), module)
     minibatch = jax.jit(lambda seed: bridged.problem.minibatch(bridged.x0, jax.random.key(seed)))
     passes.clear()
     first, second, again = (jax.block_until_ready(minibatch(seed))[0] for seed in (0, 1, 0))

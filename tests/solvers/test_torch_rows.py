@@ -107,3 +107,26 @@ REFUSALS = {
 def test_errors_name_their_cause(cause):
     with pytest.raises(fl.InputError, match=cause):
         REFUSALS[cause]()
+
+
+@pytest.mark.parametrize("reduce", [torch.clone, torch.mean])
+@pytest.mark.parametrize("time_axis", [0, 1])
+def test_a_loader_may_shuffle_and_pad_along_either_axis(time_axis, reduce):
+    def pad(rows):
+        return torch.nn.utils.rnn.pad_sequence(rows, batch_first=time_axis == 1, padding_value=-100)
+
+    def losses(x, labels):
+        return reduce((x - (labels != -100).sum(time_axis)) ** 2)
+
+    sequences = [torch.ones(length, dtype=torch.int64) for length in (1, 1, 2, 2, 4, 9, 9)]
+    loader = kinds.DataLoader(sequences, 2, shuffle=True, collate_fn=pad)
+    solution = fl.minimize(fl.Stream(losses, loader), torch.zeros(()))
+    assert solution.success and solution.x.item() == pytest.approx(4, abs=1e-3)
+
+
+def test_a_dataset_may_hold_only_text():
+    def losses(x, batch):
+        return (x - torch.tensor([len(text) for text in batch["text"]])) ** 2
+
+    texts = kinds.Subset([{"text": "a" * length} for length in range(1, 6)], range(5))
+    assert fl.minimize(fl.FiniteSum(losses, texts, 3), torch.zeros(())).x.item() == pytest.approx(3, abs=1e-3)

@@ -236,3 +236,36 @@ def test_a_chosen_solver_turns_off_dropout_and_nothing_else(is_checkpointed):
 
     solution = train(checkpointed if is_checkpointed else losses, Regressor(3, 1, bias=False).double(), "rows by SGD")
     torch.testing.assert_close(solution.x.weight.T, torch.linalg.lstsq(X, Y).solution, atol=1e-5, rtol=0)
+
+
+def test_an_orthogonal_layer_of_pytorch_stays_orthogonal():
+    """A rectangular one stores signs among its parameters. Entries without a gradient are promised to stay."""
+    layer = nn.utils.parametrizations.orthogonal(nn.Linear(6, 2, bias=False))
+    target = 3 * torch.eye(2, 6) + torch.randn(2, 6)
+
+    solution = fl.minimize(lambda layer: (layer.weight - target).square().sum(), layer)
+
+    assert solution.success
+    torch.testing.assert_close(solution.x.weight @ solution.x.weight.T, torch.eye(2), atol=1e-4, rtol=0)
+    assert solution.value == pytest.approx((torch.linalg.svdvals(target) - 1).square().sum().item(), rel=1e-4)
+
+
+def test_a_teacher_keeps_its_values_if_the_student_has_fewer_layers():
+    """The first layer learns to imitate the whole initial module. The two must not meet at a constant."""
+    teacher = nn.Sequential(nn.Linear(3, 1), nn.Linear(1, 1)).double()
+
+    def loss(student):
+        return F.mse_loss(student[0](X), teacher(X))
+
+    assert loss(fl.minimize(loss, teacher).x).item() < 1e-6
+
+
+@pytest.mark.parametrize("has_rows", [False, True])
+def test_a_loss_that_would_take_arrays_has_the_meaning_of_pytorch(has_rows):
+    """The variance of a tensor divides by n − 1, and that of an array by n."""
+
+    def loss(x, target=1.0):
+        return (x.var() - target) ** 2 + x.sum() ** 2
+
+    solution = fl.minimize(fl.FiniteSum(loss, X.new_ones(2)) if has_rows else loss, X[0, :2])
+    assert solution.x.var().item() == pytest.approx(1, abs=1e-5)

@@ -279,7 +279,7 @@ class Bilevel(Problem):
         return f"{type(self).__name__}({getattr(self.upper, '__name__', type(self.upper).__name__)})"
 
     def _bridge_levels(self, x0: PyTree) -> BridgedProblem:
-        """Convert a problem whose functions compute in PyTorch; see `bridge_problem`."""
+        """Convert a problem whose functions compute in PyTorch."""
         point = TorchPoint(split_pair(x0))
         y_size = trees.flat_size(point.arrays[1])
         min_rows = _ROWS_PER_COLUMN * y_size if y_size <= MAX_PRECONDITIONED_SIZE else 1

@@ -3,17 +3,28 @@
 from __future__ import annotations
 
 import copy
+import functools
 from collections.abc import Callable
 from typing import Any
 
 import jax
 from jaxtyping import PyTree
 
-from ..core.errors import warn_user
-from ..core.models._torch_sampled import BridgedProblem, bridge_problem
-from ..core.models.entry import from_jax, to_jax
+from ..core.errors import InputError, warn_user
+from ..core.models._torch_point import TorchPoint
+from ..core.models._torch_reach import describe_unreached
+from ..core.models._torch_sampled import (
+    BridgedLoss,
+    BridgedProblem,
+    HasLevels,
+    compute_first_losses,
+    computes_in_pytorch,
+)
+from ..core.models.entry import HasFunctions, bridge_fields, from_jax, to_jax
 from ..core.models.tensors import Module, Tensor, is_tensor, is_torch_module
 from ..core.objectives._passes import count_rows
+from ..core.objectives.constrained import Constrained
+from ..core.objectives.problem import FiniteSum, refuse_group
 from ..core.objectives.stream import Stream
 
 __all__ = ["bridge_for_solvers"]
@@ -23,11 +34,29 @@ def bridge_for_solvers(problem: object, x0: PyTree) -> BridgedProblem | None:
     """Convert a problem with data that computes in PyTorch. Return None for any other problem."""
     if is_torch_module(x0) and (isinstance(problem, Stream) or hasattr(problem, "workers")):
         return _bridge_batches(problem, x0)
+    if isinstance(problem, HasFunctions) and any(map(is_torch_module, jax.tree.leaves(x0))):
+        return BridgedProblem(problem._bridge_functions(), to_jax(x0, "x0"), from_jax)  # pyright: ignore[reportPrivateUsage]
+    if isinstance(problem, Constrained) and is_torch_module(x0):
+        return BridgedProblem(bridge_fields(problem, "objective", "constraints"), to_jax(x0, "x0"), from_jax)
+    if isinstance(problem, HasLevels) and computes_in_pytorch(problem, x0):
+        return problem._bridge_levels(x0)  # pyright: ignore[reportPrivateUsage]
+    if type(problem) is FiniteSum and computes_in_pytorch(problem, x0):
+        return _bridge_sum(problem, x0)
+    return None
 
-    bridge_functions = getattr(problem, "_bridge_functions", None)  # `TargetLoss` is in a package that loads on demand.
-    if bridge_functions and any(map(is_torch_module, jax.tree.leaves(x0))):
-        return BridgedProblem(bridge_functions(), to_jax(x0, "x0"), from_jax)
-    return bridge_problem(problem, x0)
+
+def _bridge_sum(problem: FiniteSum, x0: PyTree) -> BridgedProblem:
+    refuse_group(problem)
+    if problem.tangents is not None:
+        raise InputError("symmetry", got="one for a loss in PyTorch", expected="None, or a loss in JAX")
+    point = TorchPoint(x0, functools.partial(compute_first_losses, problem))
+    loss = BridgedLoss("loss", problem.loss, point, problem.data, problem.batch_size)
+    bridged = FiniteSum(loss, loss.rows, problem.batch_size, lower_bound=problem.lower_bound)
+
+    def collect_warnings() -> tuple[str, ...]:
+        return point.warnings + describe_unreached(loss.model, point.tree)
+
+    return BridgedProblem(bridged, point.arrays, loss.export, loss.model, collect_warnings)
 
 
 def _bridge_batches(problem: Any, module: Module) -> BridgedProblem | None:

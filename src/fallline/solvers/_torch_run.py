@@ -38,21 +38,22 @@ def run_in_torch(
     call: TorchCall,
     *,
     is_default_solver: bool,
-    may_fix: bool,
+    revision: int,
     may_restart: bool,
 ) -> Solution:
     """Solve the problem of a call by `run`, and return the solution in PyTorch. `spec` holds arrays.
 
-    With `may_fix`, bounds hold the entries that autograd does not train, and weights that share memory stay tied. With
-    `may_restart`, a second run may follow.
+    For the default solver, bounds hold the entries that autograd does not train, and weights that share memory stay
+    tied. Bounds identify a stored run, so they follow its `revision`. With `may_restart`, a second run may follow.
     """
     model = call.problem.model
+    may_fix = is_default_solver and revision >= 3
     drops_ties = is_default_solver and not may_fix and model.ties is not None
     if drops_ties:
         model.ties = None
 
     idle = _IdleEntries(call.problem, spec) if is_default_solver and is_torch_module(call.start) else None
-    fixed_spec = spec if idle is None else idle.fix_withheld()
+    fixed_spec = spec if idle is None else idle.fix_withheld(includes_steps=revision >= 4)
     solved_spec = fixed_spec if may_fix else spec
     solution = run(solved_spec)
     if may_restart and solution.status.ending in (Ending.UNCERTIFIED, Ending.STALLED):
@@ -100,8 +101,11 @@ class _IdleEntries:
         if self._is_idle.any():
             self._is_idle &= self._compute_gradient(self._perturb(self._start)) == 0
 
-    def fix_withheld(self) -> ProblemSpec:
-        """Fix the idle entries on which the loss depends, as it does on the padding vector of an embedding."""
+    def fix_withheld(self, *, includes_steps: bool) -> ProblemSpec:
+        """Fix the idle entries on which the loss depends, as it does on the padding vector of an embedding.
+
+        With `includes_steps` it may also depend on them in steps, as on the signs that an orthogonal layer stores.
+        """
         if not self._is_idle.any():
             return self._spec
         generic = self._perturb(self._start)
@@ -111,14 +115,30 @@ class _IdleEntries:
         def matters(mask: np.ndarray) -> bool:
             return abs(self._compute_value(np.where(mask, moved, generic)) - generic_value) > 0
 
-        if not matters(self._is_idle):
+        masks = list(filter(matters, self._split(self._is_idle))) if matters(self._is_idle) else []
+        if includes_steps:
+            masks.extend(self._find_steps(np.where(self._is_idle, self._start, generic)))
+        if not masks:
             return self._spec
-        is_fixed = np.zeros_like(self._is_idle)
-        for mask in filter(matters, self._split(self._is_idle)):
-            is_fixed |= mask
+        is_fixed = np.any(masks, axis=0)
         lower, upper = (-np.inf, np.inf) if self._bounds[0] is None else self._bounds
         lower, upper = (self._to_tree(np.where(is_fixed, self._start, bound)) for bound in (lower, upper))
         return dataclasses.replace(self._spec, lower=lower, upper=upper)
+
+    def _find_steps(self, x: np.ndarray) -> Iterator[np.ndarray]:
+        """Yield the idle entries of each parameter that change the loss if they move far from `x`, and stay idle.
+
+        The weights of an inactive unit change the loss too, but then they have a gradient.
+        """
+        value = self._compute_value(x)
+        distance = 1 + 2 * np.abs(x)  # It crosses 0 and the next integer.
+        for far in (self._clip(x - distance), self._clip(x + distance)):
+            if self._compute_value(np.where(self._is_idle, far, x)) == value:
+                continue
+            for mask in self._split(self._is_idle):
+                trial = np.where(mask, far, x)
+                if abs(self._compute_value(trial) - value) > 0 and not self._compute_gradient(trial)[mask].any():
+                    yield mask
 
     def restore(self, x: PyTree) -> PyTree:
         """Return a final point in which the entries that have stayed idle have their initial values again."""
@@ -145,8 +165,11 @@ class _IdleEntries:
 
     def _perturb(self, x: np.ndarray) -> np.ndarray:
         offset = _PROBE_DISTANCE * np.random.default_rng(0).standard_normal(len(x)) * np.where(x, np.abs(x), 1)
+        return self._clip(x + offset)
+
+    def _clip(self, x: np.ndarray) -> np.ndarray:
         lower, upper = self._bounds
-        return x + offset if lower is None else np.clip(x + offset, lower, upper)
+        return x if lower is None else np.clip(x, lower, upper)
 
     def _to_tree(self, x: np.ndarray) -> PyTree:
         return self._flattener.unflatten(x, keeps_dtypes=True)

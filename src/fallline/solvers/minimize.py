@@ -13,7 +13,6 @@ import jax
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from .._engine.certificate.by_products.large_models import keep_module_precision
 from .._engine.compiled_solver import DEFAULT_STEPS, CompiledSolver
 from .._engine.journal import has_descended_first
 from .._engine.loop import RunOptions
@@ -28,15 +27,12 @@ from ..core.checkpoints.checkpoint import Checkpoint, CheckpointError, read_chec
 from ..core.checkpoints.saved_run import SavedRun
 from ..core.compilation.debugging import allows_nonfinite, rerun_with_nan_debugging
 from ..core.errors import InputError, check_flag, is_inside_jax_transform, is_traced
-from ..core.models import without_tensors
-from ..core.models._torch_call import recognize_torch_call
-from ..core.models.tensors import is_torch_module
 from ..core.objectives._sparse_arguments import trace_with_sparse
 from ..core.objectives.binding import check_against_plain_call
 from ..core.objectives.constrained import Constrained
 from ..core.objectives.constraint_forms import list_named_constraints
 from ..core.objectives.prepared import PreparedProblem, prepare_problem
-from ..core.objectives.problem import FiniteSum, Problem
+from ..core.objectives.problem import Problem
 from ..core.objectives.stream import Stream
 from ..core.results.result import suppress_divergence_warnings, warn_if_diverged
 from ..core.results.solution import Solution
@@ -47,9 +43,7 @@ from ..core.running._job import (
     acting_together,
     current_team,
     mark_if_stopped,
-    using_point_transform,
 )
-from ..core.running._ranks import find_ranks, warn_if_ranks_fit_alone
 from ..core.running.hosts import is_sharded
 from ..core.running.progress import Progress, compile_clock
 from ..core.running.setup import prepare_run
@@ -57,9 +51,8 @@ from ..core.running.stopping import StoppingRule
 from ..parts.released_runs import with_defaults_of_run
 from ..parts.tuning.tuned import Tuned
 from ._blocked_run import raise_if_blocked
-from ._module_problems import bridge_for_solvers
 from ._results import build_solution, finalize_solution
-from ._torch_run import run_in_torch
+from ._routes import run_by_route
 from .review import review_bilevel_training, review_final_point
 
 __all__ = ["minimize"]
@@ -187,8 +180,6 @@ def minimize(
     check_flag("throw", throw)
     check_flag("certify", certify)
     options = RunOptions(stop, key, record, every, callback, progress, seconds)
-    if solver is None and constraints is None and isinstance(problem, Constrained) and is_torch_module(x0):
-        problem, constraints = _split_off_constraints(problem)
     spec = ProblemSpec(problem, x0, args, has_aux, constraints, lower, upper, fixed)
     run = functools.partial(
         _run,
@@ -200,61 +191,14 @@ def minimize(
         throw=throw,
         certify=certify,
     )
-
-    warn_if_ranks_fit_alone(problem, x0)
-
-    # The default solver reads the rows of these problems in PyTorch itself.
-    is_read_in_passes = solver is None and (type(problem) is FiniteSum or isinstance(problem, Stream))
-    is_bilevel_without_solver = solver is None and hasattr(problem, "_bridge_levels")
-    bridged = None if is_read_in_passes or is_bilevel_without_solver else bridge_for_solvers(problem, x0)
-    if bridged is not None:
-        with bridged.precision(), using_point_transform(lambda x: x, bridged.export):
-            solution = run(dataclasses.replace(spec, problem=bridged.problem, x0=bridged.x0), starts)
-        return dataclasses.replace(
-            solution, x=bridged.export(solution.x), warnings=solution.warnings + bridged.collect_warnings()
-        )
-
-    with acting_together(find_ranks(problem)):
-        torch_call = recognize_torch_call(
-            problem,
-            x0,
-            args,
-            has_aux,
-            copies_module=True,
-            reads_streams=solver is None,
-            constraints=spec.bind_constraints(),
-        )
-        if torch_call is None:
-            return run(spec, starts)
-        if torch_call.problem.model.machine_epsilon > np.finfo(np.float32).eps:
-            expected = "float32 or float64: convert them by .float(), and use no autocast"
-            raise InputError("x0", got="parameters of 16 bits, or a loss that computes in 16 bits", expected=expected)
-        with keep_module_precision(torch_call.problem), using_point_transform(lambda x: x, torch_call.export):
-            run_arrays = functools.partial(run, starts=without_tensors(starts))
-            is_default = solver is None
-
-            # The bounds identify a stored run, and earlier releases have set none for entries without a gradient.
-            may_fix = is_default and revision_of_run("default solver", _read_if_present(checkpoint)) >= 3
-            torch_spec = spec.for_torch(torch_call)
-            solution = run_in_torch(
-                run_arrays,
-                torch_spec,
-                torch_call,
-                is_default_solver=is_default,
-                may_fix=may_fix,
-                may_restart=is_default and checkpoint is None,
-            )
-        return solution.raise_for_status() if throw else solution
-
-
-def _split_off_constraints(problem: Constrained) -> tuple[Problem, object]:
-    """Return a problem's objective and constraints as the two arguments that the default solver reads in PyTorch."""
-    from scipy.optimize import NonlinearConstraint
-
-    def evaluate(module: PyTree) -> PyTree:
-        return problem.constraints(module, *problem.args)
-
-    return problem.objective, NonlinearConstraint(evaluate, problem.lower_limits, problem.upper_limits)
+    return run_by_route(
+        run,
+        spec,
+        starts,
+        is_default_solver=solver is None,
+        read_stored_run=None if checkpoint is None else functools.partial(_read_if_present, checkpoint),
+        throw=throw,
+    )
 
 
 def _run(

@@ -95,6 +95,8 @@ def _convert_constraint(
     """
     if constraint.matrix is not None:
         function, shapes = _linear_constraint(constraint.matrix, n)
+    elif variables.in_torch is not None and variables.in_torch.is_in_pytorch(lambda x: constraint.evaluate(x, *args)):
+        function, shapes = _torch_constraint(constraint, variables, variables.in_torch, args)
     elif traces and (compiled := _compile_constraint(constraint, variables, args)) is not None:
         function, shapes = compiled
     elif variables.in_torch is not None and constraint.jacobian is None:

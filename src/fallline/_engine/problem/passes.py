@@ -19,7 +19,7 @@ from jaxtyping import Array, Float, PyTree
 from ...core.arrays import trees
 from ...core.models._torch_blocks import RowBlocks
 from ...core.models._torch_row_mean import RowMeanProblem
-from ...core.objectives._passes import StreamPasses, count_rows
+from ...core.objectives._passes import StreamPasses
 from ...core.objectives.binding import check_against_plain_call, trace_problem
 from ...core.objectives.host_functions import Flattener
 from ...core.objectives.problem import Objective, Problem
@@ -123,13 +123,12 @@ def read_in_passes(
     rows = _StreamRows(problem, x, rebuild, lower, upper)
     function = PassFunction(rows, lower, upper, dtype)
 
-    # A first pass traces and counts the batches. It computes the initial gradient, which the solver needs anyway.
-    flat_start = Flattener(x).flatten(x).astype(np.float64)
-    function.jacobian(flat_start)
-
-    # A second pass only reads the data. It detects a stream that changes between passes, even if no step follows.
-    for _ in rows.passes:
+    # A first pass traces and counts the batches.
+    for _ in rows.iterate_batches():
         pass
+
+    # A second pass detects a stream that changes, even if no step follows. The solver needs its gradient anyway.
+    function.jacobian(Flattener(x).flatten(x).astype(np.float64))
     function.is_smooth = rows.is_smooth
     return function, HessianCost(rows.work, n)
 
@@ -169,11 +168,13 @@ class _StreamRows:
     ):
         self.passes = StreamPasses(stream, convert_batch)
         self.is_smooth = True
+        self._loss = stream.loss
         self._mean_loss = _average_losses(stream.loss)
         self._template = x
         self._rebuild = rebuild
         self._bounds = lower, upper
         self._functions: dict[Hashable, Compiled] = {}
+        self._loss_shapes: dict[Hashable, tuple[int, ...]] = {}
         self._batches_per_shape: dict[Hashable, int] = {}  # in the last pass
 
     @property
@@ -200,12 +201,12 @@ class _StreamRows:
         """Return the mean of an array over all rows, given its mean for the function of one batch."""
         total = np.zeros(())
         num_rows = 0
-        for function, batch_rows in self._iterate_batches():
+        for function, batch_rows in self.iterate_batches():
             total = total + batch_rows * compute_mean(function)
             num_rows += batch_rows
         return total / num_rows
 
-    def _iterate_batches(self) -> Iterator[tuple[Compiled, int]]:
+    def iterate_batches(self) -> Iterator[tuple[Compiled, int]]:
         """Yield the mean loss of each batch as a function, with the number of its rows."""
         self._batches_per_shape = {}
         for batch in self.passes:
@@ -213,9 +214,14 @@ class _StreamRows:
             shape = structure, trees.shapes_and_dtypes(arrays)
             if shape not in self._functions:
                 self._functions[shape] = self._compile(batch)
+                self._loss_shapes[shape] = self._find_loss_shape(batch)
             self._batches_per_shape[shape] = self._batches_per_shape.get(shape, 0) + 1
             function = self._functions[shape]
-            yield function.with_data((function.problem[0], arrays)), count_rows(batch)
+            num_rows = self.passes.count_current_rows(self._loss_shapes[shape])
+            yield function.with_data((function.problem[0], arrays)), num_rows
+
+    def _find_loss_shape(self, batch: PyTree) -> tuple[int, ...]:
+        return eqx.filter_eval_shape(lambda x, rows: self._loss(self._rebuild(x), rows), self._template, batch).shape
 
     def _compile(self, batch: PyTree) -> Compiled:
         declared = Objective(self._mean_loss, (batch,))

@@ -166,14 +166,15 @@ class ProblemSpec:
 
 
 def _needs_more_arguments(function: Callable[..., object]) -> bool:
-    """Return whether a function cannot be called with a point alone."""
+    """Return whether a function cannot be called with a point alone, or has the form `c(x, *args)`."""
     try:
-        inspect.signature(function).bind(None)
+        signature = inspect.signature(function)
+        signature.bind(None)
     except TypeError:
         return True
     except ValueError:  # A built-in function may have no signature.
         return False
-    return False
+    return any(parameter.kind is parameter.VAR_POSITIONAL for parameter in list(signature.parameters.values())[1:])
 
 
 def _can_be_compiled(constraints: Constraints) -> bool:

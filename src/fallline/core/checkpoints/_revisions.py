@@ -14,7 +14,7 @@ REVISIONS_FIELD = "revisions"
 
 # An algorithm without a row has revision 1, as all had in release 0.6.0.
 REVISIONS = {
-    "default solver": 3,  # descends before it buys a Hessian, also under constraints
+    "default solver": 4,  # also fixes the entries of a module on which the loss depends in steps
     "graph of networks": 2,  # grows the networks by stepwise regression
     "learned denoiser": 2,  # starts from the Wiener filter, and ends on the held-out samples
     "Monge map": 2,  # starts from the affine map, and ends on the held-out points

@@ -5,30 +5,31 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Sequence
 
 import jax
 import numpy as np
 from jaxtyping import PyTree
 
 from ..errors import InputError
-from ..objectives.constraint_forms import ConstraintSpec, parse_constraints
+from ..objectives._tensor_meaning import differs_on_arrays, list_tensor_results, needs_tensors
+from ..objectives.constraint_forms import list_constraint_functions
 from ..objectives.problem import FiniteSum, Objective
 from ..objectives.stream import Stream
 from ..results.certificate import Certificate
-from ..running._job import current_team
-from ..running._ranks import RankTeam
 from ._torch_copy import copy_module
 from ._torch_point import export_point, hold_tensors, measure_running_statistics
 from ._torch_reach import choose_working_point, describe_unreached, find_leaves
 from ._torch_row_mean import RowMeanModel, build_row_mean, is_mean_of_rows
-from ._torch_sampled import bridge_problem, compute_first_losses
+from ._torch_sampled import HasLevels, compute_first_losses, computes_in_pytorch
 from .tensors import Module, Tensor, import_torch, is_tensor, is_torch_module, map_arrays, without_tensors
 from .torch_model import TorchModel, trainable_parameters
 from .torch_problem import TorchProblem
 from .torch_state import preserving_module, preserving_random_state
 
 __all__ = ["TorchCall", "recognize_torch_call"]
+
+_Function = Callable[[PyTree], PyTree]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -127,7 +128,7 @@ def recognize_torch_call(
     With `reads_streams`, the problem may be a `Stream`. The `constraints` may need tensors too, and take no `args`.
     """
     has_rows = is_mean_of_rows(problem, x) and (reads_streams or not isinstance(problem, Stream))
-    if hasattr(problem, "_bridge_levels") and bridge_problem(problem, x) is not None:
+    if isinstance(problem, HasLevels) and computes_in_pytorch(problem, x):
         raise InputError("problem", got="a bilevel problem", expected="a solver for it in minimize, such as bo_rep()")
 
     leaves, structure = jax.tree.flatten(x)
@@ -135,9 +136,10 @@ def recognize_torch_call(
         raise InputError("x0", got="PyTorch modules in a container", expected="one module, such as an nn.ModuleList")
     if not (is_torch_module(x) or (leaves and all(map(is_tensor, leaves)))):
         return None
+    functions = list_constraint_functions(constraints)
     if has_rows:
         assert isinstance(problem, FiniteSum | Stream)
-        return _call_on_rows(problem, x, has_options=bool(args or has_aux), copies_module=copies_module)
+        return _call_on_rows(problem, x, functions, has_options=bool(args or has_aux), copies_module=copies_module)
     if isinstance(problem, Objective):
         objective = problem
     elif callable(problem):
@@ -148,12 +150,12 @@ def recognize_torch_call(
     else:
         return None
 
-    if not (is_torch_module(x) or _needs_tensors(objective, x) or _refuse_arrays(constraints, x)):
+    if not (is_torch_module(x) or _needs_tensors(objective, x) or any(needs_tensors(c, x) for c in functions)):
         return None
     if objective.tangents is not None or objective.is_likelihood or (objective is problem and (args or has_aux)):
         got = "an Objective of PyTorch with a symmetry, is_likelihood, or args and has_aux outside of it"
         raise InputError("problem", got, expected="none of these, or a function in JAX or NumPy")
-    start, module, warnings = _choose_module(x, objective.value, copies_module=copies_module)
+    start, module, warnings = _choose_module(x, objective.value, functions, copies_module=copies_module)
     if is_torch_module(x):
         torch_problem = TorchProblem(module, objective.value, lower_bound=objective.lower_bound)
         if copies_module:
@@ -168,10 +170,15 @@ def recognize_torch_call(
 
 
 def _choose_module(
-    x: PyTree, loss: Callable[[PyTree], Tensor] | None, *, copies_module: bool
+    x: PyTree, loss: _Function, constraints: Sequence[_Function], *, copies_module: bool
 ) -> tuple[PyTree, Module, tuple[str, ...]]:
     """Return the start with tensors as floats, the module in which its `loss` is evaluated, and warnings about that."""
     torch = import_torch()
+
+    def penalized(point: PyTree) -> Tensor:
+        results = [result for constraint in constraints for result in list_tensor_results(constraint, point)]
+        return sum((result.square().sum() for result in results), loss(point))
+
     if is_torch_module(x):
         if not copies_module:
             return x, x, ()
@@ -179,7 +186,7 @@ def _choose_module(
         trainable_parameters(original, "module")  # It refuses lazy and sharded ones, before they are copied.
         with torch.inference_mode(False):
             duplicate = copy_module(original)
-        module, warnings = choose_working_point(original, duplicate, loss)
+        module, warnings = choose_working_point(original, duplicate, penalized)
         return x, module, warnings
 
     if any(leaf.is_complex() for leaf in jax.tree.leaves(x)):
@@ -187,20 +194,23 @@ def _choose_module(
     with torch.inference_mode(False):
         start = jax.tree.map(_copy_as_floats, x)
         duplicate = jax.tree.map(torch.nn.Parameter, start)
-    tensors, warnings = choose_working_point(x, duplicate, loss)
+    tensors, warnings = choose_working_point(x, duplicate, penalized)
     return start, hold_tensors(jax.tree.leaves(tensors)), warnings
 
 
-def _call_on_rows(problem: FiniteSum | Stream, x: PyTree, *, has_options: bool, copies_module: bool) -> TorchCall:
+def _call_on_rows(
+    problem: FiniteSum | Stream, x: PyTree, constraints: Sequence[_Function], *, has_options: bool, copies_module: bool
+) -> TorchCall:
     """Return the call of a mean loss over rows. With `copies_module`, all ranks start from the point of the first."""
     if has_options:
         raise InputError("args", got="args or has_aux", expected=f"neither: {problem.label} has its own data")
 
-    # Ranks overwrite their modules, and could not agree on what the loss reads if one of them has no rows.
-    first_losses = None if isinstance(current_team(), RankTeam) else functools.partial(compute_first_losses, problem)
-    start, module, warnings = _choose_module(x, first_losses, copies_module=copies_module)
+    first_losses = functools.partial(compute_first_losses, problem)
+    start, module, warnings = _choose_module(x, first_losses, constraints, copies_module=copies_module)
+    originals = trainable_parameters(x, "x0").values() if is_torch_module(x) else jax.tree.leaves(x)
+    is_copy = {p.data_ptr() for p in originals}.isdisjoint(p.data_ptr() for p in module.parameters() if p.requires_grad)
     structure = None if is_torch_module(x) else jax.tree.structure(x)
-    mean = build_row_mean(problem, module, structure, may_overwrite=copies_module)
+    mean = build_row_mean(problem, module, structure, may_overwrite=copies_module and is_copy)
     return TorchCall(Objective(mean.model.run_all_blocks), start, mean, warnings)
 
 
@@ -217,21 +227,6 @@ def _copy_as_floats(tensor: Tensor) -> Tensor:
     return 1.0 * tensor.detach()
 
 
-def _refuse_arrays(constraints: object, x: PyTree) -> bool:
-    """Return whether one of the constraints works on the tensors `x`, but not on their arrays."""
-    tensors = jax.tree.map(_copy_as_floats, x)
-
-    def accepts(constraint: ConstraintSpec, point: PyTree) -> bool:
-        with contextlib.suppress(Exception):
-            constraint.evaluate(point)
-            return True
-        return False
-
-    specs = parse_constraints(constraints, sum(leaf.numel() for leaf in jax.tree.leaves(x)))
-    functions = [spec for spec in specs if spec.matrix is None]
-    return any(not accepts(spec, without_tensors(tensors)) and accepts(spec, tensors) for spec in functions)
-
-
 def _needs_tensors(objective: Objective, x: PyTree) -> bool:
     """Return whether a function computes in PyTorch. Plain arithmetic, which JAX or NumPy can do too, does not."""
     arrays = without_tensors(jax.tree.map(_copy_as_floats, x))
@@ -239,7 +234,7 @@ def _needs_tensors(objective: Objective, x: PyTree) -> bool:
     # Each library refuses the arrays of another in its own way.
     with contextlib.suppress(Exception):
         jax.eval_shape(lambda point: objective.fn(point, *without_tensors(objective.args)), arrays)
-        return False
+        return differs_on_arrays(objective.fn, x, *objective.args)
     try:
         value = objective.value(arrays)
     except Exception:

@@ -137,11 +137,11 @@ def _trace_reach(value: Tensor, start: PyTree, copy: PyTree) -> WorkingPoint:
     if not read_names:
         return WorkingPoint(copy, warnings)
 
-    # An anchor is compared with its copy. A term of the original alone would be a constant, which nobody means.
-    has_both_of_each = all(id(copies[name]) in leaves for name in read_names)
+    # An anchor or a teacher meets its copy. A term of the original alone would be a constant, which nobody means.
+    anchors = {name: originals[name] for name in read_names if id(copies[name]) in leaves}
     hides_leaves = any(node.name() == REENTRANT_CHECKPOINT_NODE for node in walk_autograd_graph(value))
     names = join_first_names(read_names, _MAX_NAMES_SHOWN)
-    if hides_leaves or (has_both_of_each and _may_couple(value, originals, copies)):
+    if hides_leaves or (anchors and _may_couple(value, anchors, copies)):
         advice = "read them from the loss's argument to train them there too, or detach them"
         return WorkingPoint(
             copy, (*warnings, f"the loss reads {names} from x0 itself, where they were constants; {advice}")

@@ -6,7 +6,6 @@ in memory at a time, and then over the ranks that hold rows.
 
 from __future__ import annotations
 
-import collections
 import contextlib
 import copy
 import dataclasses
@@ -52,6 +51,7 @@ class RowMeanModel(TorchModel):
         self.uses_full_precision = True
         self.point_of_loss = self.module if structure is None else structure.unflatten(self.module)
         self.num_rows = 0  # of all ranks, as the last pass has counted them
+        self.block_rows = 0  # in the last call of the loss
         team = current_team()
         self.ranks = team if isinstance(team, RankTeam) else None
 
@@ -91,7 +91,10 @@ class RowMeanModel(TorchModel):
     def call(self, point: PyTree, batch: PyTree) -> Tensor:
         """Return the user's losses of a batch. Those of a stream may be averaged already."""
         shape = (count_rows(batch),) if isinstance(self.blocks, RowBlocks) else None
-        return call_checked("loss", self.loss_function, [point, batch], shape)
+        losses = call_checked("loss", self.loss_function, [point, batch], shape)
+        blocks = self.blocks
+        self.block_rows = len(losses) if isinstance(blocks, RowBlocks) else blocks.count_current_rows(losses.shape)
+        return losses
 
     def loss_tensor(self, batch: PyTree, function: Callable[..., Tensor] | None = None) -> Tensor:
         value = self.call(self.point_of_loss, self._prepare_batch(batch)).mean()
@@ -179,8 +182,9 @@ class RowMeanModel(TorchModel):
                 for block in self.blocks:
                     if self.ranks is None:  # Ranks stop by a joint decision, and have unequal numbers of blocks.
                         check_interruption()
-                    sums[:-1] += count_rows(block) * np.ravel(compute_mean(block)).astype(np.float64)
-                    sums[-1] += count_rows(block)
+                    mean = np.ravel(compute_mean(block)).astype(np.float64)
+                    sums[:-1] += self.block_rows * mean
+                    sums[-1] += self.block_rows
             return sums
 
         if self.ranks is None:
@@ -217,7 +221,7 @@ class RowMeanProblem(TorchProblem):
 
             # The loader's generator has moved on, so that this pass draws other numbers than all later ones.
             if isinstance(model.blocks, StreamPasses):
-                collections.deque(model.blocks, maxlen=0)
+                model.run_all_blocks(model.point_of_loss)
         refuse_random_loss(model)
 
     def multiply_all(self, x: PyTree, directions: Iterable[PyTree]) -> list[PyTree]:
@@ -234,7 +238,7 @@ class RowMeanProblem(TorchProblem):
         model = self.model
         with model.reading_blocks(model.x):
             block = next(iter(model.blocks), None)
-        work = 0.0 if block is None else self.estimate_batch_work(block) * model.num_rows / count_rows(block)
+        work = 0.0 if block is None else self.estimate_batch_work(block) * model.num_rows / model.block_rows
         if model.ranks is not None:
             (work,) = model.ranks.max_over_processes(work)
         return DerivativeWork(int(work), int(work), multiplies_matrices=True)
@@ -257,7 +261,7 @@ def build_row_mean(
     if isinstance(problem, FiniteSum) and problem.tangents is not None:
         raise InputError("symmetry", got="one for a loss in PyTorch", expected="None, or a loss in JAX")
     if isinstance(ranks := current_team(), RankTeam):
-        if may_overwrite:
+        if not any(ranks.max_over_processes(not may_overwrite)):  # Without rows, a rank sees no use of the original.
             ranks.broadcast([*module.parameters(), *module.buffers()])
         else:
             checksum = sum_bit_patterns(list(module.parameters())) % _CHECKSUM_MODULUS

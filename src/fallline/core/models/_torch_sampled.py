@@ -7,6 +7,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable, Generator, Sequence
+from typing import Protocol, runtime_checkable
 
 import equinox as eqx
 import jax
@@ -18,10 +19,10 @@ from ..arrays import inputs
 from ..errors import InputError, summarize_error
 from ..objectives._host_rows import HostRows, number_rows
 from ..objectives._passes import StreamPasses
-from ..objectives.constrained import Constrained
+from ..objectives._tensor_meaning import differs_on_arrays
 from ..objectives.host_calls import reraising_callback_errors
 from ..objectives.prepared import prepare_problem
-from ..objectives.problem import FiniteSum, Problem, refuse_group
+from ..objectives.problem import FiniteSum, Problem, find_group
 from ..objectives.stream import Stream
 from ._torch_blocks import RowBlocks, read_rows
 from ._torch_bridge import TORCH_CALL_LOCK, Bridge
@@ -34,10 +35,7 @@ from ._torch_point import (
     measure_running_statistics,
 )
 from ._torch_private import count_writes, is_batch_norm
-from ._torch_reach import describe_unreached
-from .entry import bridge_fields, from_jax, to_jax
-from .stand_in import Bridged, StandIn
-from .tensors import Module, Tensor, as_tensor, import_torch, is_tensor, is_torch_module, move_batch, without_tensors
+from .tensors import Tensor, import_torch, is_tensor, is_torch_module, move_batch, without_tensors
 from .torch_model import TorchModel
 from .torch_state import list_generators, preserving_random_state
 
@@ -72,8 +70,6 @@ class BridgedLoss:
         identity = [function, str(point.holder), modes, list(point.holder.state_dict().values()), jax.tree.leaves(data)]
         self._bridge = Bridge(point.holder, self._compute, self._set_mode, identity)
         self.model = self._bridge.model
-        self._example = Bridged(functools.partial(_read_example, data), "data")
-        self._loss_of_example = Bridged(functools.partial(_call_on_parts, function, point), name)
         with TORCH_CALL_LOCK, self._bridge.model.using_parameters(self._bridge.model.x):
             result = refuse_unusable_pass(name, self._bridge.model, lambda: self.call(point.tree, self._batches[0]))
             self._shape = tuple(result.shape)
@@ -86,11 +82,6 @@ class BridgedLoss:
             got = "batch normalization in training mode, where the run needs the losses of single examples"
             raise InputError("x0", got, expected="these layers in evaluation mode, or GroupNorm")
 
-        # Single examples come in batches of JAX, which take one pass if the loss is pure and needs no loss scale.
-        if self._name == "loss" and shape == (1,) and self.model.machine_epsilon <= np.finfo(np.float32).eps:
-            parameters = dict(zip(self.model.parameters, self.point.order_arrays(x), strict=True))
-            with contextlib.suppress(InputError):
-                return self._loss_of_example(StandIn(parameters, self.point.holder), self._example(rows.indices))
         return self._bridge(self.point.order_arrays(x), rows, rows.seeds[0], math.prod(shape)).reshape(shape)
 
     def call(self, point: PyTree, indices: np.ndarray) -> Tensor:
@@ -120,20 +111,6 @@ class BridgedLoss:
 
     def _set_mode(self, rows: HostRows) -> contextlib.AbstractContextManager[None]:
         return contextlib.nullcontext() if rows.seeds[0] else without_dropout(self.point.tree)
-
-
-def _read_example(data: PyTree, index: Tensor) -> PyTree:
-    """Return the row with this index, a tensor of one entry, as a batch of tensors."""
-    if isinstance(data, HostRows):
-        return import_torch().utils.data.default_collate([data.dataset[index.item()]])
-    return jax.tree.map(lambda array: as_tensor(np.take(array, index.tolist(), axis=0)), data)
-
-
-def _call_on_parts(function: Callable[..., Tensor], point: TorchPoint, holder: Module, batch: PyTree) -> Tensor:
-    """Call a loss on the parts of a point's `holder`, whose tensors may have replaced those of the point's tree."""
-    leaves, structure = jax.tree.flatten(point.tree)
-    parts = [part[0] if is_tensor(leaf) else part for leaf, part in zip(leaves, holder, strict=True)]
-    return function(structure.unflatten(parts), batch)
 
 
 def call_checked(
@@ -203,31 +180,11 @@ class BridgedProblem:
             yield
 
 
-def bridge_problem(problem: object, x0: PyTree) -> BridgedProblem | None:
-    """Convert a `FiniteSum`, `Bilevel` or `Constrained` that computes in PyTorch. Return None for any other."""
-    if isinstance(problem, Constrained) and is_torch_module(x0):
-        return BridgedProblem(bridge_fields(problem, "objective", "constraints"), to_jax(x0, "x0"), from_jax)
+@runtime_checkable
+class HasLevels(Protocol):
+    """A bilevel problem, whose class lies in a higher layer."""
 
-    bridge_levels = getattr(problem, "_bridge_levels", None)  # `Bilevel` lies in a higher layer.
-    if not (type(problem) is FiniteSum or bridge_levels) or not computes_in_pytorch(problem, x0):
-        return None
-    if bridge_levels:
-        return bridge_levels(x0)
-
-    assert isinstance(problem, FiniteSum)
-    refuse_group(problem)
-    if problem.tangents is not None:
-        raise InputError("symmetry", got="one for a loss in PyTorch", expected="None, or a loss in JAX")
-    point = TorchPoint(x0, functools.partial(compute_first_losses, problem))
-    loss = BridgedLoss("loss", problem.loss, point, problem.data, problem.batch_size)
-    bridged = FiniteSum(loss, loss.rows, problem.batch_size, lower_bound=problem.lower_bound)
-    return BridgedProblem(
-        bridged,
-        point.arrays,
-        loss.export,
-        loss.model,
-        lambda: point.warnings + describe_unreached(loss.model, point.tree),
-    )
+    def _bridge_levels(self, x0: PyTree) -> BridgedProblem: ...
 
 
 def computes_in_pytorch(problem: PyTree, x0: PyTree) -> bool:
@@ -239,7 +196,7 @@ def computes_in_pytorch(problem: PyTree, x0: PyTree) -> bool:
             raise InputError("x0", got="no module or tensor", expected="a point in PyTorch, to go with the Dataset")
         return False
     if isinstance(problem, FiniteSum):
-        if has_dataset or problem.group is not None:
+        if has_dataset or find_group(problem) is not None:
             return True
 
         # With a batch size, the loss must never get more rows than that.
@@ -247,7 +204,9 @@ def computes_in_pytorch(problem: PyTree, x0: PyTree) -> bool:
         problem = eqx.tree_at(lambda whole: whole.data, problem, first_rows)
     with contextlib.suppress(InputError), recorded_warnings():
         prepare_problem(problem, x0, required_oracles=frozenset({"value"}))
-        return False
+        if not isinstance(problem, FiniteSum) or not all(map(is_tensor, leaves)):
+            return False
+        return differs_on_arrays(problem.loss, x0, move_batch(problem.data, 1.0 * leaves[0]))
     if isinstance(problem, FiniteSum) and not any(map(is_torch_module, leaves)):
         with contextlib.suppress(Exception), recorded_warnings():  # Each library refuses NumPy's arrays in its own way.
             return is_tensor(problem.loss(without_tensors(x0), problem.data))

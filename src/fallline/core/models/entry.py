@@ -9,7 +9,7 @@ import copy
 import functools
 import inspect
 from collections.abc import Callable, Sequence
-from typing import ParamSpec, TypeVar
+from typing import ParamSpec, Protocol, TypeVar, runtime_checkable
 
 import equinox as eqx
 import jax
@@ -17,7 +17,7 @@ from jaxtyping import Array, PyTree
 
 from ..arrays import inputs
 from ..objectives.host_calls import reraising_callback_errors
-from ..objectives.problem import FiniteSum, Objective
+from ..objectives.problem import FiniteSum, Objective, Problem
 from .stand_in import Bridged, Form, StandIn
 from .tensors import is_torch_module
 
@@ -25,6 +25,13 @@ __all__ = ["bridge_fields", "bridge_for", "from_jax", "from_jax_stacked", "on_pa
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
+
+
+@runtime_checkable
+class HasFunctions(Protocol):
+    """A problem that takes modules. Its method returns the result of `bridge_fields`."""
+
+    def _bridge_functions(self) -> Problem: ...
 
 
 def to_jax(tree: PyTree, argument: str = "model", form: Form = "example") -> PyTree:
@@ -55,10 +62,7 @@ def bridge_for(model: PyTree, function: Callable[..., PyTree], argument: str) ->
 
 
 def bridge_fields(problem: _T, *names: str) -> _T:
-    """Return a problem for stand-ins. The named fields hold its functions in PyTorch, or problems that have such.
-
-    A problem takes modules if its method `_bridge_functions` returns this.
-    """
+    """Return a problem for stand-ins. The named fields hold its functions in PyTorch, or problems that have such."""
     bridged = copy.copy(problem)
     for name in names:
         object.__setattr__(bridged, name, _bridge(getattr(problem, name), name))
@@ -67,8 +71,8 @@ def bridge_fields(problem: _T, *names: str) -> _T:
 
 def _bridge(function: PyTree, argument: str) -> PyTree:
     """Convert a function in PyTorch, or those of a problem. Anything else is left to the checks of the tool."""
-    if hasattr(function, "_bridge_functions"):
-        return function._bridge_functions()
+    if isinstance(function, HasFunctions):
+        return function._bridge_functions()  # pyright: ignore[reportPrivateUsage]
     if isinstance(function, Objective):
         return bridge_fields(function, "fn")
     if isinstance(function, FiniteSum):

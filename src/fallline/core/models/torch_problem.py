@@ -15,6 +15,7 @@ from jaxtyping import PyTree
 
 from ..._deprecated import serve_old_names
 from ..errors import InputError
+from ..objectives._tensor_meaning import needs_tensors
 from ..objectives.oracles import Oracles
 from ..objectives.problem import DerivativeErrors, Objective
 from ..objectives.trial_errors import evaluate_trial
@@ -123,6 +124,11 @@ class TorchProblem(Oracles):
     def to_user_point(self, module: Module) -> PyTree:
         """Return what the user's functions get while the model evaluates them: its module, or the tensors in that."""
         return module if self._structure is None else self._structure.unflatten(module)
+
+    def is_in_pytorch(self, constraint: Callable[[PyTree], PyTree]) -> bool:
+        """Tell whether a constraint must get the module or the tensors, and not the arrays of a point."""
+        with self.model.using_parameters(self.model.x):
+            return needs_tensors(constraint, self.to_user_point(self.model.module))
 
     def translated(self) -> Objective:
         """Return the loss in the operations of JAX, for a method that must see its kinks."""

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+import math
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple
 
 import jax
 import numpy as np
@@ -17,14 +21,31 @@ from .stream import Stream
 __all__ = ["StreamPasses", "count_rows", "sum_bit_patterns"]
 
 _OTHER_SOLVER = "or pass a solver such as optimizer(optax.adam, learning_rate=1e-3), which reads each batch once"
-_CHECKSUM_MODULUS = 2**64
+
+
+class _Summary(NamedTuple):
+    """The rows of a pass. `checksums` and the `sizes` of matrices are summed by an array's position in its batch."""
+
+    num_rows: int
+    checksums: Counter[int]
+    sizes: Counter[int]
+
+    def differs_by_padding(self, other: _Summary) -> bool:
+        """Tell whether the passes have different numbers of entries, and one value of each array can explain that."""
+        for position in self.checksums.keys() | other.checksums.keys():
+            num_added = self.sizes[position] - other.sizes[position]
+            change = self.checksums[position] - other.checksums[position]
+            unexplained = change % num_added if num_added else change
+            if unexplained:
+                return False
+        return self.sizes != other.sizes
 
 
 class StreamPasses:
     """Each iteration is one pass over a stream's batches, to which `convert` is applied. Empty batches are skipped.
 
     **Raises:** `InputError` for a stream that can be read only once, and at the end of a pass that had other rows than
-    the first. The order of the rows may change.
+    the first. The order of the rows may change, and with it their padding.
     """
 
     def __init__(self, stream: Stream, convert: Callable[[PyTree], PyTree]):
@@ -35,27 +56,54 @@ class StreamPasses:
             expected = f"an iterable that starts again, such as a list or a class with __iter__; {_OTHER_SOLVER}"
             raise InputError("batches", got="an iterator, which can be read only once", expected=expected)
         self._convert = convert
-        self._first_summary: tuple[int, int] | None = None  # the number of rows in a pass, and their checksum
+        self._first_summary: _Summary | None = None
+        self._current_rows = 0
+        self._has_loss_per_row = False
 
     def __iter__(self) -> Iterator[PyTree]:
         num_rows = 0
-        checksum = 0
+        checksums = Counter[int]()
+        sizes = Counter[int]()
         for batch in map(self._convert, self.loader):
             if self._first_summary is None:
                 self._check_first_pass(batch, num_rows)
-            num_rows += count_rows(batch)
-            checksum = (checksum + sum_bit_patterns(batch)) % _CHECKSUM_MODULUS
-            if count_rows(batch):
+            for position, array in enumerate(_list_arrays(batch)):
+                checksums[position] += sum_bit_patterns(array)
+                sizes[position] += math.prod(array.shape) if getattr(array, "ndim", 0) > 1 else 0
+            self._current_rows = self._infer_rows(batch, num_rows)
+            num_rows += self._current_rows
+            if self._current_rows:
                 yield batch
+        self._check_same_rows(_Summary(num_rows, checksums, sizes))
 
-        self._first_summary = self._first_summary or (num_rows, checksum)
-        first_num_rows, first_checksum = self._first_summary
+    def count_current_rows(self, loss_shape: tuple[int, ...]) -> int:
+        """Return the number of rows in the batch that was yielded last, for which the loss has this shape."""
+        is_vector = math.prod(loss_shape) in loss_shape
+
+        # A vector of one entry may be a mean, unless another batch has shown that it is not.
+        self._has_loss_per_row |= is_vector and max(loss_shape) > 1
+        return max(loss_shape) if is_vector and self._has_loss_per_row else self._current_rows
+
+    def _infer_rows(self, batch: PyTree, num_rows_before: int) -> int:
+        """Count a batch's rows. They follow an axis of time if a `DataLoader` or a vector of labels says so."""
+        shapes = [array.shape for array in _list_arrays(batch) if getattr(array, "ndim", 0)]
+        candidates = [shape[0] for shape in shapes if len(shape) == 1]
+        loader: PyTree = self.loader
+        with contextlib.suppress(AttributeError, TypeError):
+            candidates = [min(loader.batch_size, len(loader.sampler) - num_rows_before)]
+        leading_sizes = shapes[0][:2] if shapes else ()
+        return next((size for size in leading_sizes if size in candidates), count_rows(batch))
+
+    def _check_same_rows(self, summary: _Summary) -> None:
+        first = self._first_summary = self._first_summary or summary
+        if summary.num_rows and summary.differs_by_padding(first):
+            return
         expected = f"the same rows in each pass, without random changes, sampling or drop_last; {_OTHER_SOLVER}"
-        if num_rows != first_num_rows:
-            raise InputError("batches", got=f"{first_num_rows} rows, and in a later pass {num_rows}", expected=expected)
-        if checksum != first_checksum:
+        if summary.num_rows != first.num_rows:
+            raise InputError("batches", f"{first.num_rows} rows, and in a later pass {summary.num_rows}", expected)
+        if summary.checksums.total() != first.checksums.total():
             raise InputError("batches", got="other rows in a later pass than in the first", expected=expected)
-        if not num_rows:
+        if not summary.num_rows:
             raise InputError("batches", got="none", expected="an iterable with at least one batch")
 
     def _check_first_pass(self, batch: PyTree, num_rows: int) -> None:
@@ -70,17 +118,26 @@ class StreamPasses:
                 raise InputError("batches", got, expected=f"one that ends; {_OTHER_SOLVER}")
 
 
+def _list_arrays(batch: PyTree) -> list[PyTree]:
+    return [*arrays_by_path(batch).values()] or jax.tree.leaves(batch)
+
+
+def _is_texts(node: object) -> bool:
+    return isinstance(node, list | tuple) and bool(node) and all(isinstance(item, str | bytes) for item in node)
+
+
 def count_rows(batch: PyTree) -> int:
-    """Return the length of a batch's first array that has an axis, or 1 if there is none."""
-    arrays = [*arrays_by_path(batch).values()] or jax.tree.leaves(batch)
-    return next((len(array) for array in arrays if getattr(array, "ndim", 0)), 1)
+    """Return the length of a batch's first array that has an axis, or else of its first list of texts, or else 1."""
+    columns = [array for array in _list_arrays(batch) if getattr(array, "ndim", 0)]
+    columns = columns or list(filter(_is_texts, jax.tree.leaves(batch, _is_texts)))
+    return len(columns[0]) if columns else 1
 
 
 def sum_bit_patterns(batch: PyTree) -> int:
     """Return the sum of a batch's entries, read as unsigned integers. It is exact, so that no order changes it."""
     total = 0
-    for leaf in [*arrays_by_path(batch).values()] or jax.tree.leaves(batch):
+    for leaf in _list_arrays(batch):
         array = np.ravel(as_array(leaf) if is_tensor(leaf) else leaf)
         if array.dtype.kind in "biufc":
-            total += int(array.view(f"u{min(array.itemsize, 8)}").sum(dtype=np.uint64))
+            total += int(array.view(f"u{min(array.itemsize, 4)}").sum(dtype=np.uint64))
     return total

@@ -116,6 +116,12 @@ def parse_constraints(constraints: object, n: int) -> list[ConstraintSpec]:
     return [parse_constraint(name, item, n) for name, item in list_named_constraints(constraints)]
 
 
+def list_constraint_functions(constraints: object) -> list[Callable[..., PyTree]]:
+    """List the user's functions in the argument `constraints`. A `LinearConstraint` has none."""
+    nonlinear = [(name, item) for name, item in list_named_constraints(constraints) if not hasattr(item, "A")]
+    return [parse_constraint(name, item, n=0).function for name, item in nonlinear]
+
+
 def list_named_constraints(constraints: object) -> list[tuple[str, Any]]:
     """Return the argument `constraints` as a list of pairs: a name for messages, and one constraint."""
     if constraints is None:

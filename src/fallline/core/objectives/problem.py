@@ -293,7 +293,7 @@ class EmpiricalRisk(Declared):
             raise InputError("data", got="a pytree without leaves", expected="arrays with a leading axis of examples")
 
         # One of several ranks may have few rows, or none.
-        has_all_rows = getattr(self, "group", None) is None
+        has_all_rows = find_group(self) is None
         lengths = {np.shape(leaf)[:1] for leaf in leaves}
         if len(lengths) != 1 or () in lengths or (has_all_rows and (0,) in lengths):
             shapes = ", ".join(dict.fromkeys(map(trees.describe_array, leaves)))
@@ -438,11 +438,11 @@ class FiniteSum(EmpiricalRisk):
             raise InputError(
                 "loss", got=type(loss).__name__, expected="a callable loss(x, batch) -> per-example losses"
             )
-        torch = sys.modules.get("torch")
-        if group is not None and not (torch and isinstance(group, torch.distributed.ProcessGroup)):
+        if group is not None:  # A subclass may have set a field of this name already.
+            self.group = group
+        if group is not None and find_group(self) is None:
             expected = "a process group of torch.distributed that has this rank, such as torch.distributed.group.WORLD"
             raise InputError("group", got=repr(group), expected=expected)
-        self.group = group
         super().__init__(data, batch_size, lower_bound=lower_bound, symmetry=symmetry)
         self.loss = loss
 
@@ -455,9 +455,16 @@ class FiniteSum(EmpiricalRisk):
         return f"FiniteSum({getattr(self.loss, '__name__', type(self.loss).__name__)})"
 
 
+def find_group(problem: object) -> ProcessGroup | None:
+    """Return the process group of a `FiniteSum`, or None. A subclass may use the name `group` for something else."""
+    group = vars(problem).get("group") if isinstance(problem, FiniteSum) else None
+    torch = sys.modules.get("torch")
+    return group if group is not None and torch and isinstance(group, torch.distributed.ProcessGroup) else None
+
+
 def refuse_group(problem: object) -> None:
     """Raise `InputError` if other ranks hold rows of a problem too, for a method that would see only those of one."""
-    if isinstance(problem, FiniteSum) and problem.group is not None:
+    if find_group(problem) is not None:
         expected = "None, except with the default solver or certify, a plain FiniteSum, and a point in PyTorch"
         raise InputError("group", got="a process group", expected=expected)
 

@@ -10,7 +10,7 @@ from jaxtyping import PyTree
 
 from ..errors import warn_user
 from ..models.tensors import Tensor, import_torch, is_torch_module
-from ..objectives.problem import FiniteSum
+from ..objectives.problem import find_group
 from .hosts import ProcessTeam
 
 if TYPE_CHECKING:
@@ -49,12 +49,30 @@ class RankTeam(ProcessTeam):
         expected = "parameters and buffers of the same shapes in all of them"
         self.check_same("x0", sum(tensor.numel() for tensor in tensors), expected)
         (negated_source,) = self.max_over_processes(-self.index if may_send else -np.inf)
-        source = self._torch.distributed.get_global_rank(self._group, int(-negated_source))
-        with self._noting_lost_connection(), self._torch.no_grad():
+        source = int(-negated_source)
+        with self._torch.no_grad():
             for tensor in tensors:
-                buffer = tensor.detach().to(self._device).contiguous()
-                self._torch.distributed.broadcast(buffer, source, self._group)
-                tensor.copy_(buffer)
+                receive = self._receive if tensor.layout is self._torch.strided else self._receive_sparse
+                tensor.copy_(receive(tensor.detach(), source))
+
+    def _receive(self, tensor: Tensor, source: int) -> Tensor:
+        """Return the dense tensor that the rank `source` of the group has in the place of this one."""
+        distributed = self._torch.distributed
+        buffer = tensor.to(self._device).contiguous()
+        with self._noting_lost_connection():
+            distributed.broadcast(buffer, distributed.get_global_rank(self._group, source), self._group)
+        return buffer
+
+    def _receive_sparse(self, tensor: Tensor, source: int) -> Tensor:
+        """Do the same for a sparse tensor, which may have another number of entries in each rank."""
+        entries = tensor.to_sparse().coalesce()
+        parts = [entries.indices().T, entries.values()]
+        (count,) = self.max_over_processes(len(entries.values()) if self.index == source else 0)
+        if self.index != source:
+            parts = [part.new_empty((int(count), *part.shape[1:])) for part in parts]
+        indices, values = (self._receive(part, source) for part in parts)
+        received = self._torch.sparse_coo_tensor(indices.T, values, tensor.shape, check_invariants=True)
+        return received.coalesce().to_sparse(layout=tensor.layout)
 
     def _elementwise_max(self, message: np.ndarray) -> np.ndarray:
         return self._reduce(message, self._torch.distributed.ReduceOp.MAX)
@@ -67,13 +85,13 @@ class RankTeam(ProcessTeam):
 
 def find_ranks(problem: object) -> ProcessTeam:
     """Return the ranks that hold the rows of a problem, or a team of this process alone."""
-    group = problem.group if isinstance(problem, FiniteSum) else None
+    group = find_group(problem)
     return ProcessTeam(None) if group is None else RankTeam(group)
 
 
 def warn_if_ranks_fit_alone(problem: object, x: PyTree) -> None:
     """Warn if a point has a `DistributedDataParallel` module, whose exchange of gradients the library bypasses."""
-    if not is_torch_module(x) or getattr(problem, "group", None) is not None:
+    if not is_torch_module(x) or find_group(problem) is not None:
         return
     if isinstance(x, import_torch().nn.parallel.DistributedDataParallel):
         warn_user(

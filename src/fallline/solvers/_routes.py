@@ -1,0 +1,117 @@
+"""The route of a call of `minimize`: in which form a solver gets functions that compute in PyTorch.
+
+| The call has                                                       | The solver gets                               |
+|--------------------------------------------------------------------|-----------------------------------------------|
+| a solver and a problem with data, levels or workers in PyTorch     | the same kind of problem in JAX, by `Bridge`s |
+| any other function in PyTorch, or rows and the default solver      | the oracles of a `TorchProblem`               |
+| nothing that computes in PyTorch                                   | the problem as it is                          |
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+from collections.abc import Callable
+
+import jax
+import numpy as np
+from jaxtyping import PyTree
+
+from .._engine.certificate.by_products.large_models import keep_module_precision
+from .._engine.problem.specification import ProblemSpec
+from ..core.checkpoints._revisions import revision_of_run
+from ..core.checkpoints.saved_run import SavedRun
+from ..core.errors import InputError
+from ..core.models._torch_call import recognize_torch_call
+from ..core.models._torch_sampled import HasLevels
+from ..core.models.tensors import is_tensor, is_torch_module, without_tensors
+from ..core.objectives._tensor_meaning import needs_tensors
+from ..core.objectives.constrained import Constrained
+from ..core.objectives.constraint_forms import ConstraintSpec
+from ..core.objectives.problem import FiniteSum
+from ..core.objectives.stream import Stream
+from ..core.results.solution import Solution
+from ..core.running._job import acting_together, using_point_transform
+from ..core.running._ranks import find_ranks, warn_if_ranks_fit_alone
+from ._module_problems import bridge_for_solvers
+from ._torch_run import run_in_torch
+
+__all__ = ["run_by_route"]
+
+_FIRST_REVISION_WITH_BLOCKS = 3  # Before it, the default solver gave a loss in PyTorch all rows at once.
+
+
+def run_by_route(
+    run: Callable[[ProblemSpec, PyTree], Solution],
+    spec: ProblemSpec,
+    starts: PyTree,
+    *,
+    is_default_solver: bool,
+    read_stored_run: Callable[[], SavedRun | None] | None,
+    throw: bool,
+) -> Solution:
+    """Call `run(spec, starts)` with arrays, and return its solution in the user's form.
+
+    `read_stored_run` is None for a call without a checkpoint.
+    """
+    spec = _split_off_constraints(spec, is_default_solver=is_default_solver)
+    problem = spec.problem
+    warn_if_ranks_fit_alone(problem, spec.x0)
+
+    # The default solver reads the rows of sums and streams in PyTorch itself, and refuses levels.
+    needs_no_bridge = is_default_solver and (type(problem) is FiniteSum or isinstance(problem, Stream | HasLevels))
+    bridged = None if needs_no_bridge else bridge_for_solvers(problem, spec.x0)
+    if bridged is not None:
+        with bridged.precision(), using_point_transform(lambda x: x, bridged.export):
+            solution = run(dataclasses.replace(spec, problem=bridged.problem, x0=bridged.x0), starts)
+        warnings = solution.warnings + bridged.collect_warnings()
+        return dataclasses.replace(solution, x=bridged.export(solution.x), warnings=warnings)
+
+    has_torch = any(is_tensor(leaf) or is_torch_module(leaf) for leaf in jax.tree.leaves(spec.x0))
+    stored_run = read_stored_run() if read_stored_run and is_default_solver and has_torch else None
+    revision = revision_of_run("default solver", stored_run)
+    if revision < _FIRST_REVISION_WITH_BLOCKS and type(problem) is FiniteSum:
+        problem = copy.copy(problem)
+        object.__setattr__(problem, "batch_size", None)
+
+    with acting_together(find_ranks(spec.problem)):
+        call = recognize_torch_call(
+            problem,
+            spec.x0,
+            spec.args,
+            spec.has_aux,
+            copies_module=True,
+            reads_streams=is_default_solver,
+            constraints=spec.bind_constraints(),
+        )
+        if call is None:
+            return run(spec, starts)
+        if call.problem.model.machine_epsilon > np.finfo(np.float32).eps:
+            expected = "float32 or float64: convert them by .float(), and use no autocast"
+            raise InputError("x0", got="parameters of 16 bits, or a loss that computes in 16 bits", expected=expected)
+        with keep_module_precision(call.problem), using_point_transform(lambda x: x, call.export):
+            solution = run_in_torch(
+                lambda arrays: run(arrays, without_tensors(starts)),
+                spec.for_torch(call),
+                call,
+                is_default_solver=is_default_solver,
+                revision=revision,
+                may_restart=is_default_solver and read_stored_run is None,
+            )
+        return solution.raise_for_status() if throw else solution
+
+
+def _split_off_constraints(spec: ProblemSpec, *, is_default_solver: bool) -> ProblemSpec:
+    """Restate a `Constrained` problem in PyTorch by `constraints`. With a solver, a module gets a stand-in instead."""
+    problem = spec.problem
+    if not isinstance(problem, Constrained) or spec.constraints is not None:
+        return spec
+
+    def evaluate(point: PyTree) -> PyTree:
+        return problem.constraints(point, *problem.args)
+
+    is_of_tensors = all(map(is_tensor, jax.tree.leaves(spec.x0))) and needs_tensors(evaluate, spec.x0)
+    if not (is_of_tensors or (is_default_solver and is_torch_module(spec.x0))):
+        return spec
+    constraints = ConstraintSpec(evaluate, problem.lower_limits, problem.upper_limits)
+    return dataclasses.replace(spec, problem=problem.objective, constraints=constraints)
