@@ -14,6 +14,7 @@ import fallline as fl
 from fallline.core.models.entry import from_jax, to_jax
 from fallline.core.models.stand_in import Bridged
 from fallline.core.models.torch_problem import TorchProblem
+from fallline.solvers._module_problems import bridge_for_solvers
 
 torch = pytest.importorskip("torch")
 nn = torch.nn
@@ -203,3 +204,56 @@ def test_a_stream_trains_a_module_with_dropout_and_batch_normalization():
 def test_an_equinox_model_is_not_converted():
     model = eqx.nn.Linear(2, 2, key=jax.random.key(0))
     assert to_jax(model) is model and from_jax(model) is model
+
+
+def test_simulated_workers_share_a_pass_through_a_module():
+    """A pass for each worker would take many times as long."""
+    passes = []
+
+    def losses(model, batch):
+        passes.append(None)
+        return nn.functional.cross_entropy(model(batch[0]), batch[1], reduction="none")
+
+    workers, steps = 16, 20
+    shards = fl.distributed.shard((torch.randn(320, 5), torch.randint(3, (320,))), workers=workers)
+    problem = fl.distributed.Sharded(losses, shards, batch_size=8)
+    fl.minimize(problem, nn.Linear(5, 3), fl.distributed.sign_sgd_majority_vote(1e-3), steps=steps, key=0)
+    assert len(passes) < workers * steps / 2
+
+
+@pytest.mark.parametrize("has_hook", [False, True], ids=["vmap", "plain passes"])
+def test_a_gradient_penalty_of_two_sets_of_weights_has_the_derivatives_of_jax(has_hook):
+    module = nn.Linear(4, 1, bias=False).half()
+    if has_hook:
+        module.register_forward_hook(lambda *_: None)
+    model = to_jax(module)
+
+    def in_jax(first, second, x):
+        return (jnp.tanh(first.parameters["weight"] @ x) * (second.parameters["weight"] @ x))[0], x.argmax()
+
+    def penalty(function, model, rows):
+        slope = jax.grad(function, 2, has_aux=True)
+        slopes, indices = jax.vmap(slope, (None, None, 0))(model, jax.tree.map(jnp.cos, model), rows)
+        return jnp.sum(indices @ slopes**2)
+
+    def differentiate(function):
+        return jax.jit(jax.vmap(lambda rows: jax.grad(penalty, (1, 2))(function, model, rows)))(X[:3])
+
+    in_torch = Bridged(lambda first, second, x: ((first(x).tanh() * second(x))[0], x.argmax()), "loss")
+    jax.tree.map(lambda *pair: assert_allclose(*pair, atol=1e-4), differentiate(in_torch), differentiate(in_jax))
+    (call,) = in_torch._calls.values()
+    assert set(call.bridge._is_vmap_right.values()) == (set() if has_hook else {True})
+
+
+def test_each_worker_draws_its_own_dropout_masks():
+    module = nn.Sequential(nn.Dropout(), nn.Linear(16, 1))
+    bridged = bridge_for_solvers(fl.distributed.Sharded(losses, X.reshape(1, 6, 16)), module)
+    assert bridged.problem.draws
+
+    def evaluate(key):
+        return bridged.problem.loss(bridged.x0, X.reshape(6, 16), key)[0].sum()
+
+    keys = jax.random.split(jax.random.key(0), 3)
+    together, in_turn = jax.device_get(jax.jit(lambda: (jax.vmap(evaluate)(keys), jax.lax.map(evaluate, keys)))())
+    assert_allclose(together, in_turn, rtol=1e-6)
+    assert len(set(together)) == 3

@@ -111,7 +111,10 @@ def test_a_constraint_with_starred_arguments_gets_them():
     assert solution.x.tolist() == pytest.approx([2.5, 2.5])
 
 
-SOLVERS = pytest.mark.parametrize("solver", [None], ids=["default"])
+NAMED = fl.constrained.exact_augmented_lagrangian()
+SOLVERS = pytest.mark.parametrize(
+    "solver", [None, pytest.param(NAMED, marks=pytest.mark.extended)], ids=["default", "named"]
+)
 
 
 @SOLVERS
@@ -140,3 +143,13 @@ def test_a_constraint_reads_the_original_module_as_a_loss_does(is_anchor):
 
     solution = fl.minimize(lambda module: distance(module.weight), original, constraints=constraint)
     assert weights_of(solution).sum() == pytest.approx(total) and "weight from x0 itself" in solution.warnings[0]
+
+
+@pytest.mark.parametrize("has_rows", [False, pytest.param(True, marks=pytest.mark.extended)])
+def test_a_named_solver_takes_constraints_on_a_module(has_rows):
+    def loss(module, factors=1):
+        return factors * distance(module.weight)
+
+    problem = fl.FiniteSum(loss, torch.ones(2)) if has_rows else loss
+    solution = fl.minimize(problem, linear_module(), NAMED, constraints=lambda module: module.weight.mean())
+    np.testing.assert_allclose(weights_of(solution), TARGET - TARGET.mean(), atol=1e-4)

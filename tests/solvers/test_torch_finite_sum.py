@@ -1,5 +1,7 @@
 """`FiniteSum` with a loss in PyTorch, against the same problem in JAX."""
 
+import random
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -126,6 +128,27 @@ def test_small_gradients_survive_float16():
     solver = fl.optimizer(optax.sgd, learning_rate=1e8)
     mixed = train(network(), solver, torch.autocast("cpu", torch.float16)(scaled), stop=None)
     torch.testing.assert_close(mixed.x[0].weight, train(network()).x[0].weight, atol=5e-3, rtol=0)
+
+
+def single_row_gradients(loss, data, module):
+    bridged = bridge_for_solvers(fl.FiniteSum(loss, data), module)
+    problem = bridged.problem
+    return jax.jit(lambda: problem.per_example_gradients(bridged.x0, problem.sample(jax.random.key(0))))()["0.bias"]
+
+
+def test_the_key_decides_the_augmentation_of_each_row():
+    class Noisy(Pairs):
+        def __getitem__(self, index):
+            return X[0] + random.gauss(0, 0.3), Y[0]
+
+    first, second = (np.asarray(single_row_gradients(losses, Noisy(), network())) for _ in range(2))
+    assert np.array_equal(first, second) and len(np.unique(first)) == len(X)
+
+
+def test_sequences_of_different_lengths_train_one_at_a_time():
+    sequences = [(x.repeat(1 + i % 3, 1), y) for i, (x, y) in enumerate(zip(X, Y, strict=True))]
+    problem = fl.FiniteSum(lambda module, batch: losses(module, (batch[0].mean(1), batch[1])), sequences, batch_size=1)
+    assert fl.minimize(problem, network(), SGD, steps=100, key=0).value < 0.02
 
 
 REFUSALS = {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import dataclasses
 import functools
 from collections.abc import Callable
 from typing import Any
@@ -11,6 +12,8 @@ import jax
 from jaxtyping import PyTree
 
 from ..core.errors import InputError, warn_user
+from ..core.models._torch_bridge import Bridge
+from ..core.models._torch_dropout import without_dropout
 from ..core.models._torch_point import TorchPoint
 from ..core.models._torch_reach import describe_unreached
 from ..core.models._torch_sampled import (
@@ -21,13 +24,16 @@ from ..core.models._torch_sampled import (
     computes_in_pytorch,
 )
 from ..core.models.entry import HasFunctions, bridge_fields, from_jax, to_jax
-from ..core.models.tensors import Module, Tensor, is_tensor, is_torch_module
+from ..core.models.tensors import Module, Tensor, as_array, is_tensor, is_torch_module
+from ..core.models.torch_model import TorchModel
 from ..core.objectives._passes import count_rows
+from ..core.objectives._tensor_meaning import needs_tensors
 from ..core.objectives.constrained import Constrained
+from ..core.objectives.constraint_forms import ConstraintSpec, parse_constraints
 from ..core.objectives.problem import FiniteSum, refuse_group
 from ..core.objectives.stream import Stream
 
-__all__ = ["bridge_for_solvers"]
+__all__ = ["bridge_constraints", "bridge_for_solvers"]
 
 
 def bridge_for_solvers(problem: object, x0: PyTree) -> BridgedProblem | None:
@@ -43,6 +49,33 @@ def bridge_for_solvers(problem: object, x0: PyTree) -> BridgedProblem | None:
     if type(problem) is FiniteSum and computes_in_pytorch(problem, x0):
         return _bridge_sum(problem, x0)
     return None
+
+
+def bridge_constraints(
+    constraints: object, model: TorchModel, get_point: Callable[[], PyTree], order: Callable[[PyTree], list[PyTree]]
+) -> object:
+    """Convert those constraints that compute in PyTorch to functions of a solver's arrays.
+
+    `get_point` returns the model's parameters in the user's form, and `order` lists a point's arrays in their order.
+    """
+
+    def convert(constraint: ConstraintSpec) -> ConstraintSpec:
+        def compute(_: None) -> list[Tensor]:
+            return jax.tree.leaves(constraint.function(get_point()))
+
+        with model.using_parameters(model.x):
+            if constraint.matrix is not None or not needs_tensors(constraint.function, get_point()):
+                return constraint
+            results = compute(None)
+        if not all(map(is_tensor, results)):
+            raise InputError(constraint.name, f"{constraint.label}, which returns no tensor", "tensors, for a solver")
+        types = jax.eval_shape(list, list(map(as_array, results)))
+        bridge = Bridge(model.module, compute, lambda *_: without_dropout(model.module), constraint.function)
+        bridge.model.gradient_layouts = model.gradient_layouts  # A parameter may occur only in a constraint.
+        function = functools.wraps(constraint.function, updated=())(lambda x: bridge.apply(order(x), None, types))
+        return dataclasses.replace(constraint, function=function, takes_args=False)
+
+    return None if constraints is None else list(map(convert, parse_constraints(constraints, model.size)))
 
 
 def _bridge_sum(problem: FiniteSum, x0: PyTree) -> BridgedProblem:
@@ -62,19 +95,21 @@ def _bridge_sum(problem: FiniteSum, x0: PyTree) -> BridgedProblem:
 def _bridge_batches(problem: Any, module: Module) -> BridgedProblem | None:
     """Convert a `Stream`, a `Sharded` problem or `Clients`, whose loss gets batches of arrays."""
     from ..distributed import Sharded  # These packages take long to import.
-    from ..federated._modules.jax_callback import TorchLoss
+    from ..federated._modules.jax_callback import LossInCopy
     from ..federated.clients import Clients
 
     if not isinstance(problem, Stream | Sharded):
         return None
-    loss = TorchLoss(module, _for_each_row(problem.loss) if isinstance(problem, Stream) else problem.loss)
+    loss = LossInCopy(module, _for_each_row(problem.loss) if isinstance(problem, Stream) else problem.loss)
     if isinstance(problem, Sharded):
         rows = problem.rows if isinstance(problem, Clients) else jax.tree.map(_first_local_rows, problem.data)
         if names := loss.find_changing_buffers(rows):
             warn_user(f"the run does not carry the buffers {', '.join(names)}, which keep their initial values")
     bridged = copy.copy(problem)
     object.__setattr__(bridged, "loss", loss)
-    return BridgedProblem(bridged, loss.initial_weights, loss.export_module)
+    return BridgedProblem(
+        bridged, loss.initial_weights, loss.export_module, collect_warnings=lambda: loss.warnings or ()
+    )
 
 
 def _first_local_rows(array: PyTree) -> PyTree:

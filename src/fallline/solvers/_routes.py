@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import functools
 from collections.abc import Callable
 
 import jax
@@ -22,18 +23,18 @@ from .._engine.problem.specification import ProblemSpec
 from ..core.checkpoints._revisions import revision_of_run
 from ..core.checkpoints.saved_run import SavedRun
 from ..core.errors import InputError
-from ..core.models._torch_call import recognize_torch_call
-from ..core.models._torch_sampled import HasLevels
+from ..core.models._torch_call import TorchCall, recognize_torch_call
+from ..core.models._torch_sampled import BridgedLoss, BridgedProblem, HasLevels
 from ..core.models.tensors import is_tensor, is_torch_module, without_tensors
 from ..core.objectives._tensor_meaning import needs_tensors
 from ..core.objectives.constrained import Constrained
-from ..core.objectives.constraint_forms import ConstraintSpec
+from ..core.objectives.constraint_forms import ConstraintSpec, parse_constraints
 from ..core.objectives.problem import FiniteSum
 from ..core.objectives.stream import Stream
 from ..core.results.solution import Solution
 from ..core.running._job import acting_together, using_point_transform
 from ..core.running._ranks import find_ranks, warn_if_ranks_fit_alone
-from ._module_problems import bridge_for_solvers
+from ._module_problems import bridge_constraints, bridge_for_solvers
 from ._torch_run import run_in_torch
 
 __all__ = ["run_by_route"]
@@ -63,7 +64,7 @@ def run_by_route(
     bridged = None if needs_no_bridge else bridge_for_solvers(problem, spec.x0)
     if bridged is not None:
         with bridged.precision(), using_point_transform(lambda x: x, bridged.export):
-            solution = run(dataclasses.replace(spec, problem=bridged.problem, x0=bridged.x0), starts)
+            solution = run(_restate_bridged(spec, bridged), starts)
         warnings = solution.warnings + bridged.collect_warnings()
         return dataclasses.replace(solution, x=bridged.export(solution.x), warnings=warnings)
 
@@ -92,13 +93,41 @@ def run_by_route(
         with keep_module_precision(call.problem), using_point_transform(lambda x: x, call.export):
             solution = run_in_torch(
                 lambda arrays: run(arrays, without_tensors(starts)),
-                spec.for_torch(call),
+                spec.for_torch(call) if is_default_solver else _restate_for_solver(spec, call),
                 call,
                 is_default_solver=is_default_solver,
                 revision=revision,
                 may_restart=is_default_solver and read_stored_run is None,
             )
         return solution.raise_for_status() if throw else solution
+
+
+def _restate_bridged(spec: ProblemSpec, bridged: BridgedProblem) -> ProblemSpec:
+    """Return the arguments of a bridged problem. The constraints of a sum get the point that its loss gets."""
+    constraints = spec.constraints
+    loss = getattr(bridged.problem, "loss", None)
+    if isinstance(loss, BridgedLoss):
+        point = loss.point
+        bound = [_bind_args(constraint, spec.args) for constraint in parse_constraints(constraints, loss.model.size)]
+        constraints = bridge_constraints(bound or constraints, loss.model, point.read_holder, point.order_arrays)
+    return dataclasses.replace(spec, problem=bridged.problem, x0=bridged.x0, constraints=constraints)
+
+
+def _bind_args(constraint: ConstraintSpec, args: tuple) -> ConstraintSpec:
+    function = functools.wraps(constraint.function, updated=())(lambda x: constraint.evaluate(x, *args))
+    return dataclasses.replace(constraint, function=function, takes_args=False)
+
+
+def _restate_for_solver(spec: ProblemSpec, call: TorchCall) -> ProblemSpec:
+    """Return the arguments of a call in PyTorch for a named solver, which needs its constraints in JAX."""
+    spec = spec.for_torch(call)
+    model = call.problem.model
+
+    def order(x: PyTree) -> list[PyTree]:
+        return [x[name] for name in model.parameters] if is_torch_module(call.start) else jax.tree.leaves(x)
+
+    constraints = bridge_constraints(spec.constraints, model, lambda: call.problem.to_user_point(model.module), order)
+    return dataclasses.replace(spec, constraints=constraints)
 
 
 def _split_off_constraints(spec: ProblemSpec, *, is_default_solver: bool) -> ProblemSpec:

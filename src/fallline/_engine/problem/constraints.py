@@ -12,7 +12,7 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ...core.arrays import trees
-from ...core.errors import InputError, summarize_error
+from ...core.errors import InputError, summarize_error, warn_user
 from ...core.models.torch_problem import TorchProblem
 from ...core.objectives._plain_calls import real_vector
 from ...core.objectives.constrained import trace_constraints
@@ -220,6 +220,8 @@ def _torch_constraint(
                 constraint.name, f"{got}, and on arrays with {array_failure}", _ACCEPTS_START
             ) from torch_error
 
+    if function.is_random():
+        warn_user(f"{constraint.name}: {constraint.label} is random, and holds for one draw; eval() turns dropout off")
     if function.has_right_derivatives():
         return function, function.shapes
     if function.reads_other_parameters:

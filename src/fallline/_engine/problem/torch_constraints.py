@@ -9,9 +9,10 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ...core.models._missed_terms import contradicts_differences
+from ...core.models._torch_private import list_gradient_hooks
 from ...core.models.tensors import Module, Tensor, import_torch, is_tensor
 from ...core.models.torch_model import TorchModel
-from ...core.models.torch_problem import TorchProblem
+from ...core.models.torch_problem import REPEATABILITY_TOLERANCE, TorchProblem
 from ...core.objectives.host_functions import Flattener
 from ...core.objectives.trial_errors import evaluate_trial
 from ...core.running._job import check_interruption
@@ -62,11 +63,28 @@ class TorchConstraint(Numerical):
 
     def has_right_derivatives(self) -> bool:
         """Return whether autograd agrees with differences, which it does not if a term leaves its graph."""
+        is_withheld = self._find_withheld_entries()
 
         def clip(vector: np.ndarray) -> np.ndarray:
+            vector = np.where(is_withheld, self._model.x, vector)
             return self._to_model(np.clip(self._from_model(vector), self.lower, self.upper))
 
         return self._reaches_parameters and not contradicts_differences(self._model, clip)
+
+    def _find_withheld_entries(self) -> np.ndarray:
+        """Mark the entries that a gradient hook or an embedding's `padding_idx` keeps from training."""
+        model = self._model
+        padded = [part for part in model.module.modules() if getattr(part, "padding_idx", None) is not None]
+        padded_ids = {id(parameter) for part in padded for parameter in part.parameters(recurse=False)}
+        may_withhold = np.zeros(model.size, bool)
+        for layer, parameter in zip(model.layers, model.parameters.values(), strict=True):
+            may_withhold[layer.flat_slice] = id(parameter) in padded_ids or bool(list_gradient_hooks(parameter))
+        return may_withhold & (model.gradient(model.x, None, seed=0)[1] == 0) if may_withhold.any() else may_withhold
+
+    def is_random(self) -> bool:
+        """Return whether the values at the initial point depend on the seed."""
+        first, second = (self._model.loss(self._model.x, None, seed) for seed in (0, 1))
+        return abs(first - second) > REPEATABILITY_TOLERANCE * abs(first)
 
     def _call(self, module: Module) -> list[Tensor]:
         results = jax.tree.leaves(self._constraint(self._problem.to_user_point(module)))

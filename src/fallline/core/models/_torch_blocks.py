@@ -24,7 +24,11 @@ _MAX_BLOCK_ROWS = 8192  # From here on, the time to start PyTorch's operations h
 def read_rows(data: PyTree, indices: np.ndarray, parameter: Tensor) -> PyTree:
     """Return these rows of arrays or of a `Dataset` as one batch of tensors, on the device of a `parameter`."""
     if isinstance(data, HostRows):
-        (batch,) = import_torch().utils.data.DataLoader(data.dataset, batch_sampler=[indices.tolist()])
+        # A loader draws a seed. Single rows share a pass only if they leave the global generator alone.
+        generator = import_torch().Generator() if len(indices) == 1 else None
+        (batch,) = import_torch().utils.data.DataLoader(
+            data.dataset, batch_sampler=[indices.tolist()], generator=generator
+        )
     else:
         batch = jax.tree.map(lambda array: np.take(array, indices, axis=0), data)
     return move_batch(batch, parameter)

@@ -1,201 +1,246 @@
-"""The losses F(x) of a PyTorch module as a JAX function of its parameters x, with the derivatives of `TorchModel`.
+"""`Bridge`: a function of a PyTorch module as a function in JAX. It means a plain forward and backward pass.
 
-One primitive computes the derivative DᵏF(x)[v₁, …, vₖ] along k ≥ 0 directions, or with a cotangent u the gradient of
-⟨u, DᵏF(x)[v₁, …, vₖ]⟩. Differentiating it adds a direction, and transposing it exchanges a vector with the result. So
-all modes of differentiation compose, and each gradient or Hessian–vector product is one call of PyTorch.
+The passes are those of `TorchModel`. A batch of them takes `torch.vmap` only where that has given the same numbers.
 """
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
-from typing import NamedTuple
+import contextlib
+import math
+from collections.abc import Callable, Hashable, Sequence
 
 import jax
-import jax.core
-import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import Primitive
-from jax.interpreters import ad, batching, mlir
 from jaxtyping import Array, ArrayLike, PyTree
 
-from ..objectives.host_calls import pure_host_callback, recording_callback_error
-from ._torch_function import TORCH_CALL_LOCK
+from .._warning_filters import recorded_warnings
+from ._torch_function import TORCH_CALL_LOCK, Operands, Request, call_from_jax
 from ._torch_gradients import compute_gradients
+from ._torch_point import hold_tensors
+from ._torch_private import has_user_hooks
+from ._torch_ties import find_ties
+from ._torch_vmap import agree, evaluate_by_vmap, inner_product, replacing_parameters
 from .tensors import Module, Tensor, as_array, import_torch, promote_to_float32
-from .torch_model import TorchModel
+from .torch_model import TorchModel, has_custom_operation
+from .torch_state import read_random_state, without_fused_kernels
+
+_PROBE_DISTANCE = 0.1  # relative; at the initial weights, a pass that reads the wrong ones would go unnoticed
+_PROBED_MEMBERS = 2  # along each axis of a batch
+_ROWS = -1  # the position of the rows that were read, among the arguments of the shortcut
 
 
 class Bridge:
-    """Makes `compute(inputs)`, a tensor that depends on the trainable parameters of `module`, a JAX function of these.
+    """Makes `compute(inputs)`, a list of tensors, a JAX function of the inputs and of `module`'s trainable parameters.
 
-    Each pass runs inside the context `set_mode(inputs)`, and leaves the module as it was. A checkpoint's fingerprint of
-    the run covers `identity`.
+    Each pass runs inside the context `set_mode(inputs, seed)`, and leaves the module as it was. With `read`, the inputs
+    only name data, and `compute` gets `read(inputs)`. A checkpoint's fingerprint of the run covers `identity`.
     """
 
     def __init__(
         self,
         module: Module,
-        compute: Callable[[PyTree], Tensor],
-        set_mode: Callable[[PyTree], AbstractContextManager[object]],
+        compute: Callable[[PyTree], list[Tensor]],
+        set_mode: Callable[[PyTree, int], contextlib.AbstractContextManager[object]],
         identity: object,
+        read: Callable[[PyTree], PyTree] | None = None,
     ):
-        self.model = TorchModel(module, lambda _, batch: _weigh(compute(batch[0]), batch[1]), argument="x0")
+        torch = import_torch()
+        if not any(p.requires_grad for p in module.parameters()):  # A `TorchModel` needs a parameter.
+            module = torch.nn.ModuleList([module, hold_tensors([torch.zeros(1, requires_grad=True, device="cpu")])])
+        self.model = TorchModel(module, lambda _, compute_scalar: compute_scalar(), argument="x0")
+        self.model.ties = find_ties(list(self.model.parameters.values()))
+        self.may_vectorize = self.model.ties is None and not has_user_hooks(module)
         self._compute = compute
         self._set_mode = set_mode
+        self._read = read
         self.__wrapped__ = identity
+        self._models: dict[Hashable, TorchModel] = {}  # whose variables include some of the inputs
+        self._is_vmap_right: dict[Hashable, bool] = {}
 
         # JAX asks for a value and for its gradient in separate calls, which share one forward pass.
-        self._last_arguments: list[PyTree] = []
-        self._last_losses: Tensor = None
+        self._last_pass: tuple[list[PyTree], list[Tensor]] = [], []
 
-    def __call__(self, parameters: Sequence[ArrayLike], inputs: PyTree, seed: ArrayLike, size: int) -> Array:
-        """Return the `size` losses for parameters in the module's order. `inputs` has arrays of at most 32 bits."""
-        x = jnp.concatenate([jnp.ravel(array) for array in parameters])
-        constants, structure = jax.tree.flatten((inputs, seed))
-        return _derivative.bind(*constants, x, request=_Request(self, structure, size))
+    def apply(
+        self, parameters: list[PyTree], inputs: PyTree, types: Sequence[jax.ShapeDtypeStruct], seed: ArrayLike = 0
+    ) -> list[Array]:
+        """Return the results, which have these `types`, for arrays of the parameters in the module's order."""
+        arrays, signature = jax.tree.flatten((parameters or [self.model.x], inputs, seed))
+        return call_from_jax(Request(self, signature, tuple(types)), Operands(dict(enumerate(arrays)), [], []))
 
-    def evaluate(
-        self,
-        x: np.ndarray,
-        inputs: PyTree,
-        seed: int,
-        cotangent: np.ndarray | None = None,
-        directions: Sequence[np.ndarray] = (),
-        *,
-        keeps_graph: bool = False,
-    ) -> np.ndarray:
-        """Compute the primitive of the module's docstring on the host. `keeps_graph` prepares for a gradient."""
-        if cotangent is not None and not all(map(np.any, directions)):
-            return np.zeros_like(x)
+    def __call__(self, request: Request, operands: Operands) -> list[np.ndarray]:
+        with TORCH_CALL_LOCK, import_torch().inference_mode(False):
+            if self.may_vectorize and math.prod(_find_batch_shape(request, operands)) > 1:
+                # `vmap` refuses much, as a branch on the data. The plain passes raise a true error again.
+                with contextlib.suppress(Exception), recorded_warnings():
+                    kind = request.signature, request.types, request.targets, jax.tree.structure(operands)
+                    if kind not in self._is_vmap_right:
+                        self._is_vmap_right[kind] = self._test_vmap(request, operands)
+                    if self._is_vmap_right[kind]:
+                        return self._evaluate_together(request, operands)
+            return self._evaluate_in_turn(request, operands)
 
-        arguments = [str(jax.tree.structure(inputs)), seed, *jax.tree.leaves(inputs), x]
-        is_same_pass = not directions and all(map(np.array_equal, arguments, self._last_arguments))
-        losses = self._last_losses if is_same_pass else None
-        self._last_losses = None
+    def _evaluate_in_turn(self, request: Request, operands: Operands) -> list[np.ndarray]:
+        totals = [np.zeros(kind.shape, kind.dtype) for kind in request.types]
+        for index in np.ndindex(_find_batch_shape(request, operands)):
+            results = self._evaluate_plainly(request, _select(operands, index))
+            for total, result in zip(_select(totals, index), results, strict=False):
+                total += result.reshape(total.shape).astype(total.dtype, copy=False)
+        return totals
 
-        with self._set_mode(inputs):
-            if cotangent is not None and len(directions) == 1:
-                return self.model.product(x, directions[0], (inputs, cotangent), seed)
-            with self.model.using_parameters(x, seed):
-                if directions:
-                    return self._differentiate_along(directions, inputs, cotangent)
-                if losses is None or (cotangent is not None and not losses.requires_grad):
-                    with import_torch().set_grad_enabled(keeps_graph or cotangent is not None):
-                        losses = self._compute(inputs)
-                self._last_arguments = arguments
-                self._last_losses = losses if keeps_graph and cotangent is None else losses.detach()
-                return as_array(losses) if cotangent is None else self.model.flat_gradient_of(_weigh(losses, cotangent))
+    def _evaluate_plainly(self, request: Request, operands: Operands) -> list[np.ndarray]:
+        """Compute one member of a batch. An empty list stands for zeros."""
+        arguments, directions, cotangent = operands
+        vectors = [*(v.values() for v in directions), cotangent]
+        if directions and cotangent and not all(any(map(np.any, vector)) for vector in vectors):
+            return []
+        varied = sorted({*range(len(self.model.parameters)), *request.targets, *request.prepared}.union(*directions))
+        model = self._find_model({i: arguments[i] for i in varied[len(self.model.parameters) :]})
+        leaves = dict(zip(varied, model.parameters.values(), strict=True))
+        parameters, inputs, seed = request.signature.unflatten(arguments.values())
+        u = list(map(_copy_to_tensor, cotangent))
 
-    def _differentiate_along(
-        self, directions: Sequence[np.ndarray], inputs: PyTree, cotangent: np.ndarray | None
-    ) -> np.ndarray:
-        """Differentiate ⟨u, F⟩ along each direction, and then by x, or without a cotangent u by u."""
-        torch = import_torch()
-        parameters = list(self.model.parameters.values())
-        with self.model.without_fused_kernels():
-            losses = promote_to_float32(self._compute(inputs)).reshape(-1)
-        u = torch.ones_like(losses) if cotangent is None else losses.new_tensor(cotangent)
-        scalar = losses @ u.requires_grad_()
-        for direction in map(self.model.split_into_tensors, directions):
-            gradients = torch.autograd.grad(scalar, parameters, create_graph=True, materialize_grads=True)
-            scalar = sum((g * v).sum().to(u.device) for g, v in zip(gradients, direction, strict=True))
-        return as_array(*compute_gradients(scalar, [u])) if cotangent is None else self.model.flat_gradient_of(scalar)
+        def flatten(arrays: dict[int, np.ndarray]) -> np.ndarray:
+            parts = [arrays[i].ravel() if i in arrays else np.zeros(arguments[i].size) for i in varied]
+            return np.concatenate(parts, dtype=model.dtype)
 
-    def call_back(self, function: Callable[..., PyTree], shapes: PyTree, *arguments: PyTree) -> PyTree:
-        """Call a function that uses the module from compiled code, for results with these shapes and dtypes."""
-        return pure_host_callback(_Callback(function, self), shapes, *arguments, vmap_method="sequential")
+        def forward() -> list[Tensor]:
+            arrays, structure = jax.tree.flatten(inputs)
+            tensors = (
+                leaves[i].clone() if i in leaves else _copy_to_tensor(a) for i, a in enumerate(arrays, len(parameters))
+            )
+            return self._compute(self._read(inputs) if self._read else structure.unflatten(tensors))
 
+        with self._set_mode(inputs, int(seed)):
+            if directions:
+                results = _differentiate(model, forward, int(seed), flatten(arguments), [*map(flatten, directions)], u)
+            else:
+                with model.using_parameters(flatten(arguments), int(seed)):
+                    tensors = self._run_or_recall(forward, [request.signature, varied, *arguments.values()], request)
+                    results = [self._pull_back(model, inner_product(tensors, u))] if u else [*map(as_array, tensors)]
+        return [results[0][model.layers[varied.index(i)].flat_slice] for i in request.targets] or results
 
-class _Callback:
-    """What JAX calls. A checkpoint's fingerprint of the run covers `__wrapped__`."""
+    def _find_model(self, inputs: dict[int, np.ndarray]) -> TorchModel:
+        """Return the model whose variables are the module's parameters, and then these inputs."""
+        key = tuple((i, array.shape, array.dtype) for i, array in inputs.items())
+        if inputs and key not in self._models:
+            leaves = hold_tensors(_copy_to_tensor(array).requires_grad_() for array in inputs.values())
+            holder = import_torch().nn.ModuleList([self.model.module, leaves])
+            self._models[key] = TorchModel(holder, self.model.loss_function)
+            self._models[key].ties = self.model.ties
+        return self._models.get(key, self.model)
 
-    def __init__(self, function: Callable[..., PyTree], bridge: Bridge):
-        self._function = function
-        self.__wrapped__ = bridge
+    def _run_or_recall(self, forward: Callable[[], list[Tensor]], key: list[PyTree], request: Request) -> list[Tensor]:
+        last_key, results = self._last_pass
+        self._last_pass = [], []
+        lacks_graph = request.targets and not any(result.requires_grad for result in results)
+        if lacks_graph or not results or not all(map(np.array_equal, key, last_key)):
+            del results  # Two graphs would double the memory.
+            with import_torch().set_grad_enabled(bool(request.targets or request.prepared)):
+                results = forward()
+        keeps_graph = request.prepared and not request.targets
+        self._last_pass = key, results if keeps_graph else [result.detach() for result in results]
+        return results
 
-    def __call__(self, *arguments: PyTree) -> PyTree:
-        with TORCH_CALL_LOCK, recording_callback_error():
-            # A read-only array is JAX's own memory, which a stored pass would outlive.
-            return self._function(*jax.tree.map(lambda array: np.require(array, requirements="W"), arguments))
+    def _pull_back(self, model: TorchModel, scalar: Tensor) -> np.ndarray:
+        return model.flat_gradient_of(scalar)
 
+    def _evaluate_together(self, request: Request, operands: Operands) -> list[np.ndarray]:
+        """Compute a batch by `torch.vmap`. Raise an error if the pass is random, or gives NaN."""
+        model = self.model
+        batch_shape = _find_batch_shape(request, operands)
+        _, inputs, seeds = request.signature.unflatten(operands.arguments.values())
+        tensors = jax.tree.map(_copy_to_tensor, operands)
 
-def _weigh(losses: Tensor, weights: np.ndarray) -> Tensor:
-    losses = promote_to_float32(losses).reshape(-1)
-    return (losses * losses.new_tensor(weights)).sum()
+        def function(arguments: dict[int, PyTree]) -> list[Tensor]:
+            parameters, inputs, _ = request.signature.unflatten(arguments[i] for i in operands.arguments)
+            pairs = zip(model.parameters.values(), parameters, strict=True)
+            with replacing_parameters(model.module, {id(own): tensor.to(own) for own, tensor in pairs}):
+                return self._compute(arguments.get(_ROWS, inputs))
 
+        with (
+            self._set_mode(_select(inputs, (0,) * len(batch_shape)), int(seeds.max())),
+            model.using_parameters(np.full_like(model.x, np.nan)),  # NaN shows a pass that bypasses the replacements.
+            without_fused_kernels(model.module),
+        ):
+            random_state = read_random_state()
+            if self._read:
+                shape = np.broadcast_shapes(*(array.shape[: len(batch_shape)] for array in jax.tree.leaves(inputs)))
+                rows = [self._read(_select(inputs, index)) for index in np.ndindex(shape)]
+                tensors.arguments[_ROWS] = jax.tree.map(lambda *t: import_torch().stack(t).unflatten(0, shape), *rows)
+            results = evaluate_by_vmap(function, request, tensors, batch_shape)
+            if read_random_state() != random_state or any(result.sum().isnan() for result in results):
+                raise RuntimeError("each member of the batch needs its own pass")
+        return [np.broadcast_to(as_array(r), kind.shape) for r, kind in zip(results, request.types, strict=True)]
 
-class _Request(NamedTuple):
-    """What the primitive computes. Its operands are the leaves of `structure`, x, u if `has_cotangent`, and the vᵢ."""
+    def _test_vmap(self, request: Request, operands: Operands) -> bool:
+        """Compare the shortcut with the plain passes of a few members, at other weights and along random vectors."""
+        generator = np.random.default_rng(0)
+        corner = (slice(_PROBED_MEMBERS),) * request.batch_rank
+        x, *vectors = jax.tree.map(lambda array: array[corner], operands)
+        x |= {i: perturb(x[i]) for i in range(len(self.model.parameters))}
+        probe = Operands(x, *jax.tree.map(lambda v: generator.standard_normal(v.shape).astype(v.dtype), vectors))
+        types = (jax.ShapeDtypeStruct(np.broadcast_to(0, t.shape)[corner].shape, t.dtype) for t in request.types)
+        request = request._replace(types=tuple(types))
+        results = self._evaluate_together(request, probe), self._evaluate_in_turn(request, probe)
 
-    bridge: Bridge
-    structure: PyTree  # of the pair (inputs, seed)
-    size: int
-    has_cotangent: bool = False
-    keeps_graph: bool = False
-
-    @property
-    def x_index(self) -> int:
-        return self.structure.num_leaves
-
-
-def _describe_result(*operands: Array, request: _Request) -> jax.core.ShapedArray:
-    x = operands[request.x_index]
-    return jax.core.ShapedArray(x.shape if request.has_cotangent else (request.size,), x.dtype)
-
-
-def _call_pytorch(*operands: Array, request: _Request) -> Array:
-    """Evaluate the primitive. Vectors cross as their bits, since the callback's thread may not know of 64-bit mode."""
-    result = _describe_result(*operands, request=request)
-
-    def evaluate(constants: list[np.ndarray], bits: list[np.ndarray]) -> np.ndarray:
-        inputs, seed = request.structure.unflatten(constants)
-        x, *vectors = (array.view(result.dtype) for array in bits)
-        cotangent = vectors.pop(0) if request.has_cotangent else None
-        answer = request.bridge.evaluate(x, inputs, int(seed), cotangent, vectors, keeps_graph=request.keeps_graph)
-        return np.ravel(answer).astype(result.dtype, copy=False).view(np.uint32)
-
-    bits = [vector.view(np.uint32) for vector in operands[request.x_index :]]
-    shape = jax.ShapeDtypeStruct((result.size * result.dtype.itemsize // 4,), np.uint32)
-    return request.bridge.call_back(evaluate, shape, operands[: request.x_index], bits).view(result.dtype)
-
-
-def _differentiate(operands: Sequence[Array], tangents: Sequence[Array], *, request: _Request) -> tuple[Array, Array]:
-    """Apply the product rule: the tangent of x is a further direction, and the result is linear in each vector."""
-    value = _derivative.bind(*operands, request=request._replace(keeps_graph=True))
-    terms = []
-    if not isinstance(tangents[request.x_index], ad.Zero):
-        terms.append(_derivative.bind(*operands, tangents[request.x_index], request=request))
-    for i in range(request.x_index + 1, len(operands)):
-        if not isinstance(tangents[i], ad.Zero):
-            terms.append(_derivative.bind(*operands[:i], tangents[i], *operands[i + 1 :], request=request))
-    return value, functools.reduce(jnp.add, terms) if terms else jnp.zeros_like(value)
-
-
-def _transpose(cotangent: Array, *operands: Array, request: _Request) -> list[Array | None]:
-    """Exchange the unknown vector with the result. The order of the directions does not matter."""
-    unknown = next(i for i, operand in enumerate(operands) if ad.is_undefined_primal(operand))
-    known = [*operands[:unknown], *operands[unknown + 1 :]]
-    u_index = request.x_index + 1
-    known.insert(len(known) if request.has_cotangent else u_index, ad.instantiate_zeros(cotangent))
-    is_u_unknown = request.has_cotangent and unknown == u_index
-    result = _derivative.bind(*known, request=request._replace(has_cotangent=not is_u_unknown))
-    return [result if i == unknown else None for i in range(len(operands))]
+        # The backward passes have shown whether they need 16 bits, for which the shortcut has no loss scale.
+        epsilon = max(model.machine_epsilon for model in (self.model, *self._models.values()))
+        return epsilon <= float(np.finfo(np.float32).eps) and agree(*results, epsilon)
 
 
-def _map_sequentially(operands: Sequence[Array], axes: Sequence[int | None], *, request: _Request) -> tuple[Array, int]:
-    def evaluate(slices: dict[int, Array]) -> Array:
-        return _derivative.bind(*(slices.get(i, operand) for i, operand in enumerate(operands)), request=request)
-
-    mapped = {i: jnp.moveaxis(operands[i], axis, 0) for i, axis in enumerate(axes) if axis is not None}
-    return jax.lax.map(evaluate, mapped), 0
+def perturb(weights: np.ndarray) -> np.ndarray:
+    """Return generic weights near these."""
+    offsets = np.random.default_rng(0).uniform(0, _PROBE_DISTANCE, weights.shape)
+    return np.asarray(weights - offsets * np.where(weights, weights, -1), weights.dtype)
 
 
-_derivative = Primitive("torch_callback")
-_derivative.def_impl(_call_pytorch)
-_derivative.def_abstract_eval(_describe_result)
-mlir.register_lowering(_derivative, mlir.lower_fun(_call_pytorch, multiple_results=False))
-ad.primitive_jvps[_derivative] = _differentiate
-ad.primitive_transposes[_derivative] = _transpose
-batching.primitive_batchers[_derivative] = _map_sequentially
+def _differentiate(
+    model: TorchModel,
+    forward: Callable[[], list[Tensor]],
+    seed: int,
+    x: np.ndarray,
+    directions: list[np.ndarray],
+    u: list[Tensor],
+) -> list[np.ndarray]:
+    """Return DᵏF(x)[v₁, …, vₖ], or with u a flat gradient. Use differences where autograd has no second derivative."""
+    torch = import_torch()
+    if u and len(directions) == 1:
+        return [model.product(x, directions[0], lambda: inner_product(forward(), u), seed)]
+
+    with model.using_parameters(x, seed), without_fused_kernels(model.module):
+        results = [promote_to_float32(result) for result in forward() if result.is_floating_point()]
+        if not directions:
+            return list(map(as_array, results))
+        weights = [w.clone().requires_grad_() for w in u or map(torch.rand_like, results)]
+        scalar = inner_product(results, weights)
+        with contextlib.suppress(RuntimeError):
+            for v in map(model.split_into_tensors, directions):
+                gradients = torch.autograd.grad(
+                    scalar, [*model.parameters.values()], create_graph=True, materialize_grads=True
+                )
+                scalar = inner_product((gradient.to_dense() for gradient in gradients), v)
+
+            # The scalar is linear in the weights, unless a custom backward pass has left the graph.
+            derivatives = compute_gradients(scalar, weights, retain=True)
+            size = inner_product(map(abs, derivatives), map(abs, weights))
+            is_linear = abs(inner_product(derivatives, weights) - scalar) <= model.machine_epsilon**0.5 * size
+            if is_linear and (len(directions) == 1 or not has_custom_operation(results)):
+                return [model.flat_gradient_of(scalar)] if u else list(map(as_array, derivatives))
+
+    *others, v = directions
+    step = model.choose_difference_step(x, v)
+    ahead, behind = (_differentiate(model, forward, seed, model.moved(x, h * v), others, u) for h in (step, -step))
+    return [(first - second) / (2 * step) for first, second in zip(ahead, behind, strict=True)]
+
+
+def _find_batch_shape(request: Request, operands: Operands) -> tuple[int, ...]:
+    return np.broadcast_shapes(*{a.shape[: request.batch_rank] for a in jax.tree.leaves((request.types, operands))})
+
+
+def _select(arrays: PyTree, index: tuple[int, ...]) -> PyTree:
+    """Return views of one member of a batch."""
+    return jax.tree.map(lambda a: a[(*(i % size for i, size in zip(index, a.shape, strict=False)), ...)], arrays)
+
+
+def _copy_to_tensor(array: np.ndarray) -> Tensor:
+    return import_torch().from_numpy(np.array(array))

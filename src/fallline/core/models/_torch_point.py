@@ -6,7 +6,6 @@ import contextlib
 from collections.abc import Callable, Iterable
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 from jaxtyping import PyTree
 
@@ -15,7 +14,7 @@ from ..errors import InputError
 from ._torch_copy import copy_module, share_frozen_parameters
 from ._torch_private import get_parameter_table
 from ._torch_reach import choose_working_point, list_module_parameters
-from ._torch_ties import find_ties, tie_copies
+from ._torch_ties import tie_copies
 from .tensors import Module, Tensor, as_array, import_torch, is_tensor, is_torch_module
 from .torch_model import TorchModel, assign_parameters, trainable_parameters
 
@@ -48,7 +47,6 @@ class TorchPoint:
             parts = list(map(copy_leaf, leaves))
         self.tree, self.warnings = choose_working_point(structure.unflatten(leaves), structure.unflatten(parts), loss)
         self.holder = torch.nn.ModuleList(hold_tensors([p]) if is_tensor(p) else p for p in jax.tree.leaves(self.tree))
-        self._ties = find_ties(list(trainable_parameters(self.holder, "x0").values()))
         self._parameter_ids = list(map(id, trainable_parameters(self.holder, "x0").values()))
         self.first_parameter = find_first_parameter(self.tree)
         self._parameters = jax.tree.map(lambda p: p if is_tensor(p) else trainable_parameters(p), self.tree)
@@ -59,13 +57,14 @@ class TorchPoint:
         return jax.tree.map(lambda parameter: as_array(parameter).copy(), self._parameters)
 
     def order_arrays(self, x: PyTree) -> list[jax.Array]:
-        """List the leaves of a point like `arrays` in the order of the holder's parameters; joined if tied."""
+        """List the leaves of a point like `arrays` in the order of the holder's parameters."""
         by_id = dict(zip(map(id, jax.tree.leaves(self._parameters)), jax.tree.leaves(x), strict=True))
-        arrays = [by_id[parameter_id] for parameter_id in self._parameter_ids]
-        if self._ties is None:
-            return arrays
-        flat = jnp.concatenate([jnp.ravel(array) for array in arrays])
-        return [flat.at[self._ties.duplicates].set(flat[self._ties.sources])]
+        return [by_id[parameter_id] for parameter_id in self._parameter_ids]
+
+    def read_holder(self) -> PyTree:
+        """Return `tree` with the tensors that the holder has now. A `Bridge` may have replaced them."""
+        leaves, structure = jax.tree.flatten(self.tree)
+        return structure.unflatten(p[0] if is_tensor(leaf) else p for leaf, p in zip(leaves, self.holder, strict=True))
 
 
 def find_first_parameter(point: PyTree) -> Tensor:

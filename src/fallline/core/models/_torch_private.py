@@ -51,6 +51,14 @@ def is_dropout(module: Module) -> bool:
     return isinstance(module, import_torch().nn.modules.dropout._DropoutNd)
 
 
+def has_user_hooks(module: Module) -> bool:
+    """Whether a pass runs hooks, apart from those by which PyTorch itself normalizes or prunes a weight."""
+    names = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
+    hooks = [hook for part in module.modules() for name in names for hook in getattr(part, name).values()]
+    hooks += [hook for parameter in module.parameters() for hook in list_gradient_hooks(parameter)]
+    return any(not type(hook).__module__.startswith("torch.nn.utils.") for hook in hooks)
+
+
 def has_packed_weights(module: Module) -> bool:
     """Whether this is a quantized layer of PyTorch, whose weights are no parameters."""
     return hasattr(module, "_packed_params")

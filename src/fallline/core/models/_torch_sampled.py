@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import functools
-import math
 from collections.abc import Callable, Generator, Sequence
 from typing import Protocol, runtime_checkable
 
@@ -16,17 +14,18 @@ from jaxtyping import Array, PyTree
 
 from .._warning_filters import recorded_warnings
 from ..arrays import inputs
-from ..errors import InputError, summarize_error
+from ..errors import InputError
 from ..objectives._host_rows import HostRows, number_rows
-from ..objectives._passes import StreamPasses
+from ..objectives._passes import StreamPasses, count_rows
 from ..objectives._tensor_meaning import differs_on_arrays
 from ..objectives.host_calls import reraising_callback_errors
 from ..objectives.prepared import prepare_problem
 from ..objectives.problem import FiniteSum, Problem, find_group
 from ..objectives.stream import Stream
 from ._torch_blocks import RowBlocks, read_rows
-from ._torch_bridge import TORCH_CALL_LOCK, Bridge
+from ._torch_bridge import Bridge
 from ._torch_dropout import without_dropout
+from ._torch_function import TORCH_CALL_LOCK
 from ._torch_point import (
     TorchPoint,
     export_point,
@@ -36,7 +35,7 @@ from ._torch_point import (
 )
 from ._torch_private import count_writes, is_batch_norm
 from .tensors import Tensor, import_torch, is_tensor, is_torch_module, move_batch, without_tensors
-from .torch_model import TorchModel
+from .torch_model import TorchModel, call_user_function
 from .torch_state import list_generators, preserving_random_state
 
 _STATISTICS_BATCHES = 50  # The mean of so many batches is more precise than PyTorch's moving average, of about 20.
@@ -68,10 +67,10 @@ class BridgedLoss:
 
         modes = [part.training for part in point.holder.modules()]
         identity = [function, str(point.holder), modes, list(point.holder.state_dict().values()), jax.tree.leaves(data)]
-        self._bridge = Bridge(point.holder, self._compute, self._set_mode, identity)
+        self._bridge = Bridge(point.holder, self._compute, self._set_mode, identity, self._read_batch)
         self.model = self._bridge.model
-        with TORCH_CALL_LOCK, self._bridge.model.using_parameters(self._bridge.model.x):
-            result = refuse_unusable_pass(name, self._bridge.model, lambda: self.call(point.tree, self._batches[0]))
+        with TORCH_CALL_LOCK, self.model.using_parameters(self.model.x):
+            result = refuse_unusable_pass(name, self.model, lambda: self._call_on_rows(self._batches[0]))
             self._shape = tuple(result.shape)
             identity.append(self._read_batch(self._batches[0]))  # A `Dataset` may be too large to read in full.
 
@@ -82,13 +81,9 @@ class BridgedLoss:
             got = "batch normalization in training mode, where the run needs the losses of single examples"
             raise InputError("x0", got, expected="these layers in evaluation mode, or GroupNorm")
 
-        return self._bridge(self.point.order_arrays(x), rows, rows.seeds[0], math.prod(shape)).reshape(shape)
-
-    def call(self, point: PyTree, indices: np.ndarray) -> Tensor:
-        """Call the user's function at a point in PyTorch on these rows, and check its result."""
-        if self._name == "loss":
-            return call_checked(self._name, self._function, [point, *self._read_batch(indices)], indices.shape)
-        return call_checked(self._name, self._function, [*point, *self._read_batch(indices)])
+        parameters = self.point.order_arrays(x)
+        result_type = jax.ShapeDtypeStruct(shape, jax.numpy.result_type(*parameters))
+        return self._bridge.apply(parameters, rows.indices, [result_type], rows.seeds[0])[0]
 
     def export(self, x: PyTree) -> PyTree:
         """Return a solver's point in PyTorch, with running statistics from this function's data."""
@@ -96,21 +91,26 @@ class BridgedLoss:
             point = export_point(self.point.tree, x)
             flat = np.concatenate([np.ravel(array) for array in self.point.order_arrays(x)])
             with without_dropout(self.point.tree):
-                run = functools.partial(self.call, self.point.tree)
-                measure_running_statistics(point, self.model, flat, run, self._batches)
+                measure_running_statistics(point, self.model, flat, self._call_on_rows, self._batches)
         return point
 
     def _read_batch(self, indices: np.ndarray) -> list[PyTree]:
         """Return the arguments that follow the point: these rows on the point's device, or nothing without data."""
+        # The last block of a pass may have one row, which batch normalization refuses. Two copies have the same mean.
+        indices = np.tile(indices, 2 if self._has_batch_norm and len(indices) == 1 else 1)
         return [] if self._data is None else [read_rows(self._data, indices, self.point.first_parameter)]
 
-    def _compute(self, rows: HostRows) -> Tensor:
-        # The last block of a pass may have one row, which batch normalization refuses. Two copies have the same mean.
-        copies = 2 if self._has_batch_norm and len(rows.indices) == 1 else 1
-        return self.call(self.point.tree, np.tile(rows.indices, copies))
+    def _compute(self, batch: list[PyTree]) -> list[Tensor]:
+        point = self.point.read_holder()
+        if self._name == "loss":
+            return [call_checked(self._name, self._function, [point, *batch], (count_rows(batch),))]
+        return [call_checked(self._name, self._function, [*point, *batch])]
 
-    def _set_mode(self, rows: HostRows) -> contextlib.AbstractContextManager[None]:
-        return contextlib.nullcontext() if rows.seeds[0] else without_dropout(self.point.tree)
+    def _call_on_rows(self, indices: np.ndarray) -> Tensor:
+        return self._compute(self._read_batch(indices))[0]
+
+    def _set_mode(self, _: np.ndarray, seed: int) -> contextlib.AbstractContextManager[None]:
+        return contextlib.nullcontext() if seed else without_dropout(self.point.tree)
 
 
 def call_checked(
@@ -118,14 +118,7 @@ def call_checked(
 ) -> Tensor:
     """Call the user's function, the argument `name`, and check its result. One with a `shape` has a loss per row."""
     expected = "a real tensor" if shape is None else 'a tensor with one loss for each row: pass reduction="none"'
-    try:
-        with import_torch().enable_grad():  # A loss may hold derivatives, as a gradient penalty does.
-            result = function(*arguments)
-    except import_torch().OutOfMemoryError:
-        raise
-    except Exception as error:
-        got = f"a function that fails with {summarize_error(error)}"
-        raise InputError(name, got, expected="one that accepts x0 and a batch of its data") from error
+    result = call_user_function(name, function, arguments, "x0 and a batch of its data")
     if not is_tensor(result) or not result.is_floating_point() or shape not in (None, result.shape):
         got = f"{result.dtype} of shape {tuple(result.shape)}" if is_tensor(result) else type(result).__name__
         raise InputError(name, got=f"a function that returns {got}", expected=expected)

@@ -6,8 +6,7 @@ The weights are JAX's arrays. Each call, with its derivatives and batches, runs 
 from __future__ import annotations
 
 import contextlib
-import dataclasses
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping
 from typing import Literal, TypeAlias
 
 import equinox as eqx
@@ -17,13 +16,16 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ..arrays import inputs
-from ..errors import InputError, is_traced, summarize_error, warn_user
+from ..errors import InputError, is_traced, warn_user
+from ._torch_bridge import Bridge
 from ._torch_copy import copy_module, share_frozen_parameters
-from ._torch_function import TORCH_CALL_LOCK, call_from_jax
+from ._torch_function import TORCH_CALL_LOCK
+from ._torch_point import export_point
 from ._torch_private import is_dropout
+from ._torch_reach import choose_working_point
 from .tensors import Module, Tensor, as_array, as_tensor, import_torch, is_tensor, move_batch
-from .torch_model import trainable_parameters
-from .torch_state import preserving_module, preserving_random_state, without_cudnn
+from .torch_model import call_user_function, trainable_parameters
+from .torch_state import without_fused_kernels
 from .torch_translation import TranslatedModule
 
 __all__ = ["Bridged", "Form", "StandIn"]
@@ -61,7 +63,7 @@ class StandIn(eqx.Module):
                 "dropout is off, and normalization keeps its statistics. Call .eval() first to avoid this warning"
             )
 
-        private = copy_module(module, share_frozen_parameters(module), argument)
+        private = _copy_for_training(module, argument)
         private.eval()
         is_translated = form == "layers"
         has_parameters = any(p.requires_grad or is_translated for p in private.parameters())
@@ -73,6 +75,8 @@ class StandIn(eqx.Module):
 
     def to_module(self) -> Module:
         """Return a new module with these parameters. A dense layer may have got another number of units."""
+        if self.form != "layers":
+            return export_point(self.module, self.parameters)
         module = copy_module(self.module)
         for name, array in self.parameters.items():
             parameter = module.get_parameter(name)
@@ -86,6 +90,13 @@ class StandIn(eqx.Module):
         if self.form == "layers":
             return TranslatedModule(self.module, self.parameters)(x)
         return self.forward(self, x)
+
+
+def _copy_for_training(module: Module, argument: str, dtype: object = None) -> Module:
+    """Copy a module with its ties and gradient hooks. Its floats get the `dtype`, if that is given."""
+    with import_torch().inference_mode(False):
+        duplicate = copy_module(module, share_frozen_parameters(module), argument)
+        return choose_working_point(module, duplicate.to(dtype) if dtype else duplicate, loss=None).tree
 
 
 def _uses_training_mode(layer: Module) -> bool:
@@ -128,128 +139,90 @@ class Bridged:
         self.argument = argument
         self.__name__ = getattr(function, "__name__", type(function).__name__)
         self._calls: dict[Hashable, _Call] = {}
+        self._copies: dict[Hashable, Module] = {}
 
     def __reduce__(self) -> tuple[object, ...]:
         return Bridged, (self.function, self.argument)
 
     def __call__(self, *arguments: PyTree) -> PyTree:
-        arrays, static = eqx.partition(arguments, eqx.is_array)
-        leaves, structure = jax.tree.flatten(arrays)
-        leaves = [jnp.asarray(leaf) for leaf in leaves]
-        key = structure, tuple(jax.tree.leaves(static)), tuple((leaf.shape, leaf.dtype) for leaf in leaves)
-        if key not in self._calls:
-            self._calls[key] = _Call(self, structure, static, _make_probe(arguments))
+        nodes, structure = jax.tree.flatten(arguments, is_leaf=lambda node: isinstance(node, StandIn))
+        stand_ins = {i: node for i, node in enumerate(nodes) if isinstance(node, StandIn)}
+        arrays = {i: jnp.asarray(node) for i, node in enumerate(nodes) if eqx.is_array(node)}
+        with TORCH_CALL_LOCK:
+            parameters = []
+            for i, node in stand_ins.items():
+                own = [
+                    jnp.asarray(node.parameters[n]) for n, _ in node.module.named_parameters() if n in node.parameters
+                ]
+                nodes[i] = self._choose_module(node.module, own, nodes[:i])
+                parameters += own
+            static = tuple(None if i in arrays else node for i, node in enumerate(nodes))
+            key = structure, static, tuple((array.shape, array.dtype) for array in arrays.values())
+            if key not in self._calls:
+                self._calls[key] = _Call(self, structure, static, [nodes[i] for i in stand_ins], arrays)
         call = self._calls[key]
-        return call.result_structure.unflatten(call_from_jax(call, call.result_types, *leaves))
+        return call.result_structure.unflatten(call.bridge.apply(parameters, arrays, call.result_types))
 
-
-def _is_stand_in(node: object) -> bool:
-    return isinstance(node, StandIn)
-
-
-def _make_probe(arguments: PyTree) -> list[Tensor]:
-    """Return a tensor for each array of the arguments. For a tracer it has the module's own parameter, or zeros."""
-
-    def fill(leaf: PyTree) -> PyTree:
-        return np.zeros(leaf.shape, leaf.dtype) if is_traced(leaf) else leaf
-
-    def fill_node(node: PyTree) -> PyTree:
-        if not _is_stand_in(node):
-            return fill(node)
-        own = {name: as_array(node.module.get_parameter(name)).astype(a.dtype) for name, a in node.parameters.items()}
-        return dataclasses.replace(node, parameters=own)
-
-    with TORCH_CALL_LOCK:
-        arrays = jax.tree.leaves(eqx.filter(jax.tree.map(fill_node, arguments, is_leaf=_is_stand_in), eqx.is_array))
-    return [as_tensor(np.array(array, jax.dtypes.canonicalize_dtype(array.dtype))) for array in arrays]
+    def _choose_module(self, module: Module, parameters: list[Array], earlier: list[object]) -> Module:
+        """Return the module, or a copy if it has another precision or holds the weights of an `earlier` argument."""
+        dtype = getattr(import_torch(), parameters[0].dtype.name) if parameters else None
+        dtypes = {t.dtype for t in (*module.parameters(), *module.buffers()) if t.is_floating_point()}
+        if not parameters or (dtypes == {dtype} and not any(node is module for node in earlier)):
+            return module
+        key = module, dtype, len(earlier)
+        if key not in self._copies:
+            self._copies[key] = _copy_for_training(module, self.argument, dtype)
+        return self._copies[key]
 
 
 class _Call:
-    """A bridged function for arguments of one form, as a function from a list of tensors to a list of tensors."""
+    """A bridged function for arguments of one `structure`, whose leaves are `static`, or `arrays` by their position."""
 
-    def __init__(self, bridged: Bridged, structure: PyTree, static: PyTree, probe: Sequence[Tensor]):
+    def __init__(
+        self, bridged: Bridged, structure: PyTree, static: tuple, modules: list[Module], arrays: dict[int, Array]
+    ):
         self._function = bridged.function
         self._argument = bridged.argument
         self._structure = structure
         self._static = static
-        self._modules = [node.module for node in jax.tree.leaves(static, is_leaf=_is_stand_in) if _is_stand_in(node)]
+        self._holder = holder = import_torch().nn.ModuleList(modules)
+        identity = [self._function, *([str(module), *module.state_dict().values()] for module in modules)]
+        self.bridge = Bridge(holder, self._compute, lambda *_: without_fused_kernels(holder), identity)
 
-        # A checkpoint's fingerprint of the run covers this.
-        with TORCH_CALL_LOCK:
-            self.__wrapped__ = [self._function, *([str(m), *m.state_dict().values()] for m in self._modules)]
-            results, self.result_structure = jax.tree.flatten(self._run_checked(probe))
+        probe = {i: np.zeros(a.shape, a.dtype) if is_traced(a) else np.array(a) for i, a in arrays.items()}
+        results, self.result_structure = jax.tree.flatten(self._run_checked(probe))
         if not results or not all(is_tensor(result) and not result.is_complex() for result in results):
             got = f"a function that returns {', '.join(type(result).__name__ for result in results) or 'nothing'}"
             raise InputError(self._argument, got, expected="real tensors")
-        self.result_types = [
-            jax.ShapeDtypeStruct(array.shape, jax.dtypes.canonicalize_dtype(array.dtype))
-            for array in map(as_array, results)
-        ]
+        self.result_types = jax.eval_shape(list, list(map(as_array, results)))
 
-    def __call__(self, *tensors: Tensor, in_vmap: bool) -> list[Tensor]:
+    def _compute(self, tensors: dict[int, Tensor]) -> list[Tensor]:
         results = jax.tree.leaves(self._run(tensors))
         if [tuple(result.shape) for result in results] != [kind.shape for kind in self.result_types]:
             got = "a function whose results have shapes that depend on the values of its arguments"
             raise InputError(self._argument, got, expected="the same shapes for all values")
-        return [result.cpu() for result in results]
+        return results
 
-    def _run_checked(self, tensors: Sequence[Tensor]) -> PyTree:
+    def _run_checked(self, arrays: dict[int, np.ndarray]) -> PyTree:
         """Run the function, and refuse it unless it is pure. A derivative repeats the call, and must see the same."""
         torch = import_torch()
-        holder = torch.nn.ModuleList(self._modules)
-        with preserving_module(holder), preserving_random_state():
+        with self.bridge.model.using_parameters(self.bridge.model.x.copy()), without_fused_kernels(self._holder):
+            tensors = jax.tree.map(as_tensor, arrays)
             self._run(tensors)  # The first pass may fill caches.
-            buffers = {name: buffer.to_dense().clone() for name, buffer in holder.named_buffers()}
+            buffers = {name: buffer.to_dense().clone() for name, buffer in self._holder.named_buffers()}
             generator_state = torch.get_rng_state()
             result = self._run(tensors)
             if not torch.equal(generator_state, torch.get_rng_state()):
                 raise InputError(self._argument, "a pass that draws random numbers, as dropout does", _EXPECTED_PASS)
             for name, values in buffers.items():
-                if not holder.get_buffer(name).to_dense().equal(values):
+                if not self._holder.get_buffer(name).to_dense().equal(values):
                     got = f"a pass that changes the buffer {name.partition('.')[2]}"
                     raise InputError(self._argument, got, _EXPECTED_PASS)
         return result
 
-    def _run(self, tensors: Sequence[Tensor]) -> PyTree:
-        """Call the user's function with each stand-in replaced by its module, which has its parameters meanwhile."""
-        torch = import_torch()
-        nodes, structure = jax.tree.flatten(
-            eqx.combine(self._structure.unflatten(tensors), self._static), is_leaf=_is_stand_in
-        )
-        state = {}
-        for index, stand_in in enumerate(filter(_is_stand_in, nodes)):
-            state |= {f"{index}.{name}": tensor for name, tensor in _place_state(stand_in).items()}
-
-        # Data get the device and the precision of the weights.
-        weight = next((tensor for tensor in state.values() if tensor.is_floating_point()), None)
-        weight = next((t for t in tensors if t.is_floating_point()), torch.zeros(())) if weight is None else weight
-        arguments = [node.module if _is_stand_in(node) else move_batch(node, weight) for node in nodes]
-
-        # `functional_call` can only call a module, so the function becomes the `forward` of one that holds the others.
-        holder = torch.nn.ModuleList(self._modules)
-        holder.forward = lambda: self._function(*structure.unflatten(arguments))
-
-        # The fused kernels of attention and of cuDNN's recurrent layers have no second derivative.
-        is_recurrent = weight.is_cuda and any(isinstance(layer, torch.nn.RNNBase) for layer in holder.modules())
-        try:
-            with (
-                torch.nn.attention.sdpa_kernel(torch.nn.attention.SDPBackend.MATH),
-                without_cudnn() if is_recurrent else contextlib.nullcontext(),
-                torch.enable_grad(),  # A loss may hold derivatives, as a gradient penalty does.
-            ):
-                return torch.func.functional_call(holder, state, ())
-        except (InputError, torch.OutOfMemoryError):
-            raise
-        except Exception as error:
-            got = f"a function that fails with {summarize_error(error)}"
-            raise InputError(self._argument, got, expected="one that accepts its arguments as tensors") from error
-
-
-def _place_state(stand_in: StandIn) -> dict[str, Tensor]:
-    """Return all parameters and buffers for a call: each on its device, and floats in the precision of the run."""
-    dtype = next((tensor.dtype for tensor in stand_in.parameters.values()), None)
-    state = {}
-    for name, own in (*stand_in.module.named_parameters(), *stand_in.module.named_buffers()):
-        tensor: Tensor = stand_in.parameters.get(name, own.detach() if own.requires_grad else own)
-        state[name] = tensor.to(own.device, dtype if dtype and own.is_floating_point() else own.dtype)
-    return state
+    def _run(self, tensors: dict[int, Tensor]) -> PyTree:
+        """Call the user's function. Its data get the device and the precision of the weights."""
+        candidates = (*self._holder.parameters(), *self._holder.buffers(), *tensors.values(), import_torch().zeros(()))
+        tensors = move_batch(tensors, next(tensor for tensor in candidates if tensor.is_floating_point()))
+        arguments = self._structure.unflatten(tensors.get(i, node) for i, node in enumerate(self._static))
+        return call_user_function(self._argument, self._function, arguments, "its arguments as tensors")

@@ -37,7 +37,7 @@ from .torch_state import (
     list_generators,
     preserving_module,
     preserving_random_state,
-    without_cudnn,
+    without_fused_kernels,
 )
 
 __all__ = ["TorchModel", "assign_parameters", "copy_with_parameters", "trainable_parameters"]
@@ -101,6 +101,18 @@ def copy_with_parameters(module: Module, x: Mapping[str, Tensor]) -> Module:
     duplicate = copy_module(module)
     assign_parameters(duplicate, x)
     return duplicate
+
+
+def call_user_function(name: str, function: Callable[..., PyTree], arguments: Iterable[PyTree], subject: str) -> PyTree:
+    """Call the user's function, the argument `name`. An error says that it should accept the `subject`."""
+    try:
+        with import_torch().enable_grad():  # A loss may hold derivatives, as a gradient penalty does.
+            return function(*arguments)
+    except import_torch().OutOfMemoryError:
+        raise
+    except Exception as error:
+        got = f"a function that fails with {summarize_error(error)}"
+        raise InputError(name, got, expected=f"one that accepts {subject}") from error
 
 
 class TorchModel(Model):
@@ -465,17 +477,9 @@ class TorchModel(Model):
         except RuntimeError:  # An error with another cause will occur again in the finite differences.
             return None
 
-    @contextlib.contextmanager
-    def without_fused_kernels(self) -> Generator[None]:
-        """Turn off the fused kernels of attention and of cuDNN's recurrent layers, which have no second derivative."""
-        torch = self._torch
-        is_recurrent = any(isinstance(part, torch.nn.RNNBase) for part in self.module.modules())
-        uses_cudnn = is_recurrent and any(device.type == "cuda" for device in self._devices)
-        with (
-            torch.nn.attention.sdpa_kernel(torch.nn.attention.SDPBackend.MATH),
-            without_cudnn() if uses_cudnn else contextlib.nullcontext(),
-        ):
-            yield
+    def without_fused_kernels(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context without the kernels that have no second derivative."""
+        return without_fused_kernels(self.module)
 
     def _build_gradient_graph(self, x: Vector, batch: PyTree, seed: int, edges: list[Any]) -> bool:
         """Build autograd's graph of the gradient, and return whether it can be differentiated again correctly.
@@ -504,7 +508,7 @@ class TorchModel(Model):
         # A custom operation may have a wrong second derivative. To detect that, the Hessian times a test vector is
         # compared with finite differences. The gradient serves as the test vector, except for a certificate: near a
         # minimum it may lack the very direction whose curvature is wrong.
-        must_test_custom_operation = needs_checks and _has_node([value], _is_extension_node)
+        must_test_custom_operation = needs_checks and has_custom_operation([value])
         test_vector = self.join_into_vector(list(gradients)) if must_test_custom_operation else None
         if test_vector is not None and self.uses_full_precision:
             test_vector = self.point(np.random.default_rng(0).choice([-1.0, 1.0], self.size))
@@ -557,15 +561,9 @@ class TorchModel(Model):
 
         `length` multiplies the default step h.
         """
-        largest_entry = float(abs(v).max())
-        if not largest_entry:
+        if not v.any():
             return self.zeros()
-
-        # By default, the largest move of a parameter is ε^(1/3) times the root mean square of the parameters. This
-        # balances truncation and rounding errors.
-        root_mean_square = _norm(x) / self.size**0.5
-        typical_parameter = root_mean_square or 1.0
-        step = length * self.machine_epsilon ** (1 / 3) * typical_parameter / largest_entry
+        step = self.choose_difference_step(x, v, length)
 
         # The first gradient is turned into the product in place, since each vector is as large as the model.
         with without_tf32():
@@ -574,6 +572,11 @@ class TorchModel(Model):
         product -= gradient_behind
         product /= 2 * step
         return product
+
+    def choose_difference_step(self, x: Vector, v: Vector, length: float = 1.0) -> float:
+        """Return `length` times the step along `v` that balances the errors of truncation and rounding."""
+        root_mean_square = _norm(x) / self.size**0.5
+        return length * self.machine_epsilon ** (1 / 3) * (root_mean_square or 1.0) / (float(abs(v).max()) or 1.0)
 
 
 def _derive_seed(key: PRNGKeyArray | int) -> int:
@@ -596,9 +599,10 @@ def _norm(v: Vector) -> float:
     return float(v @ v) ** 0.5
 
 
-def _is_extension_node(node: Any) -> bool:
-    """Whether a node of autograd comes from an extension. Its backward pass may leave autograd without saying so."""
-    return isinstance(node, import_torch().autograd.function.BackwardCFunction) or "CppNode" in node.name()
+def has_custom_operation(tensors: Iterable[Tensor]) -> bool:
+    """Whether their graph has a node of an extension, whose backward pass may leave autograd without saying so."""
+    custom = import_torch().autograd.function.BackwardCFunction
+    return _has_node(tensors, lambda node: isinstance(node, custom) or "CppNode" in node.name())
 
 
 def _has_node(tensors: Iterable[Tensor], predicate: Callable[[Any], bool]) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
+import pickle
 import random
 from collections.abc import Callable, Generator, Iterable
 from typing import Any
@@ -46,6 +47,21 @@ def without_cudnn() -> contextlib.AbstractContextManager[None]:
     was_enabled = cudnn.enabled
     cudnn.enabled = False
     return _restoring(lambda: setattr(cudnn, "enabled", was_enabled))
+
+
+@contextlib.contextmanager
+def without_fused_kernels(module: Module) -> Generator[None]:
+    """Turn off the fused kernels of attention and of cuDNN's recurrent layers, which have no second derivative."""
+    nn = import_torch().nn
+    uses_cudnn = any(p.is_cuda for part in module.modules() if isinstance(part, nn.RNNBase) for p in part.parameters())
+    recurrent_kernels = without_cudnn() if uses_cudnn else contextlib.nullcontext()
+    with recurrent_kernels, nn.attention.sdpa_kernel(nn.attention.SDPBackend.MATH):
+        yield
+
+
+def read_random_state() -> bytes:
+    """Return the states of the global generators of PyTorch's CPU, NumPy and Python."""
+    return pickle.dumps((import_torch().get_rng_state().numpy(), _NUMPY_RANDOM.get_state(False), random.getstate()))
 
 
 def copying_inference_tensors() -> contextlib.AbstractContextManager[object]:

@@ -10,7 +10,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -22,6 +22,8 @@ from ..._deprecated import serve_old_names
 from ..tracing._private_jax import CALLBACK_LOGGER
 
 __all__ = ["call_on_host", "pure_host_callback", "recording_callback_error", "reraising_callback_errors"]
+
+_Array = TypeVar("_Array", Array, np.ndarray)
 
 
 def call_on_host(
@@ -52,6 +54,39 @@ def pure_host_callback(function: Callable[..., PyTree], shapes: PyTree, *argumen
     if jax.default_backend() == "cpu" and jax.device_count() == 1:
         return buffer_callback(_BufferCallback(function), shapes, vmap_method=vmap_method)(*arguments)
     return jax.pure_callback(function, shapes, *arguments, vmap_method=vmap_method)
+
+
+def call_with_all_bits(function: Callable[..., PyTree], types: PyTree, *arguments: PyTree) -> PyTree:
+    """Call a pure function of pytrees of NumPy arrays from compiled code, for results with these shapes and dtypes."""
+    arguments = jax.tree.map(jnp.asarray, arguments)
+    callback = _WordCallback(function, jax.tree.map(jax.typeof, arguments), types)
+    word_types = jax.eval_shape(lambda results: jax.tree.map(_to_words, results), types)
+    words = pure_host_callback(callback, word_types, *jax.tree.map(_to_words, arguments), vmap_method="sequential")
+    return jax.tree.map(_from_words, words, types)
+
+
+def _to_words(array: _Array) -> _Array:
+    return array.ravel().view(np.uint32) if array.dtype.itemsize == 8 else array
+
+
+def _from_words(words: _Array, kind: jax.ShapeDtypeStruct) -> _Array:
+    return words.view(kind.dtype).reshape(kind.shape) if kind.dtype.itemsize == 8 else words
+
+
+class _WordCallback:
+    """A function whose arrays of 64 bits cross as pairs of words. A checkpoint's fingerprint covers `__wrapped__`."""
+
+    def __init__(self, function: Callable[..., PyTree], argument_types: PyTree, result_types: PyTree):
+        self.__wrapped__ = function
+        self._argument_types = argument_types
+        self._result_types = result_types
+
+    def __call__(self, *words: PyTree) -> PyTree:
+        # A read-only array is JAX's own memory, which the function's caches would outlive.
+        words = jax.tree.map(lambda array: np.require(array, requirements="W"), words)
+        with recording_callback_error():
+            results = self.__wrapped__(*jax.tree.map(_from_words, words, self._argument_types))
+        return jax.tree.map(lambda result, kind: _to_words(np.asarray(result, kind.dtype)), results, self._result_types)
 
 
 class _BufferCallback:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import operator
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
@@ -22,20 +23,36 @@ _MAX_BLOCK_ENTRIES = 1 << 22
 _MAX_BLOCK_ROWS = 256
 
 
+def _differentiate_copies(loss: Callable[[Tensors], Tensor], parameters: Tensors) -> Tensors:
+    copies = {name: tensor.clone().requires_grad_() for name, tensor in parameters.items()}
+    gradients = import_torch().autograd.grad(loss(copies), list(copies.values()), materialize_grads=True)
+    return dict(zip(copies, gradients, strict=True))
+
+
 class GradientClipper:
     """Clips the gradient of `loss(parameters, example)` at the first of the `points` to the norm `radius`.
 
     With a second point, it clips the difference of the two gradients, after clipping both to `each_radius`.
+    `plain_gradient` differentiates the loss of one example where `vmap` fails, or without `may_vectorize`. A layer that
+    changes its weights in place must not pass anything through it to the next example.
     """
 
     def __init__(
-        self, loss: Callable[[Tensors, PyTree], Tensor], points: Sequence[Tensors], radius: float, each_radius: float
+        self,
+        loss: Callable[[Tensors, PyTree], Tensor],
+        points: Sequence[Tensors],
+        radius: float,
+        each_radius: float,
+        plain_gradient: Callable[[Callable[[Tensors], Tensor], Tensors], Tensors] = _differentiate_copies,
+        *,
+        may_vectorize: bool = True,
     ):
         self._loss = loss
         self._points = points
         self._radius = radius
         self._each_radius = each_radius
-        self._can_vectorize = True
+        self._plain_gradient = plain_gradient
+        self._can_vectorize = may_vectorize
         self._needs_loss_scale: bool | None = None  # unknown until the first loss
 
     def weighted_sum(self, rows: PyTree, weights: Tensor) -> Tensors:
@@ -113,13 +130,11 @@ class GradientClipper:
         count = len(jax.tree.leaves(rows)[0])
         stacks = {name: tensor.new_empty(count, *tensor.shape) for name, tensor in parameters.items()}
         for row in range(count):
-            # A layer that changes its weights in place must not pass anything from one example on to the next.
-            copies = {name: tensor.clone().requires_grad_() for name, tensor in parameters.items()}
+            example = jax.tree.map(operator.itemgetter(row), rows)
+            loss = functools.partial(self._scaled_loss, example=example, scale=scale)
             with torch.enable_grad():
-                loss = self._scaled_loss(copies, jax.tree.map(operator.itemgetter(row), rows), scale)
-            gradients = torch.autograd.grad(loss, list(copies.values()), materialize_grads=True)
-            for name, gradient in zip(copies, gradients, strict=True):
-                stacks[name][row] = gradient.to_dense()
+                for name, gradient in self._plain_gradient(loss, parameters).items():
+                    stacks[name][row].copy_(gradient)
         return stacks
 
 

@@ -18,14 +18,16 @@ from jaxtyping import Array, PyTree
 
 from ..._deprecated import serve_old_names
 from ...core.errors import InputError, summarize_error
-from ...core.models._torch_bridge import Bridge
-from ...core.models._torch_private import count_writes
-from ...core.models.tensors import Module, Tensor, as_array, import_torch, is_tensor
-from ...core.models.torch_model import copy_with_parameters
+from ...core.models._torch_bridge import Bridge, perturb
+from ...core.models._torch_point import TorchPoint, export_point
+from ...core.models._torch_private import count_writes, has_user_hooks
+from ...core.models._torch_vmap import agree, inner_product, replacing_parameters
+from ...core.models.tensors import Module, Tensor, as_array, as_tensor, import_torch, is_tensor
+from ...core.objectives.host_calls import call_with_all_bits
 from ...core.objectives.model_state import Buffers
 from ...distributed.cluster.sharded import Batch
 from ...parts._number_types import Scalar
-from .clipping import GradientClipper
+from .clipping import GradientClipper, Tensors
 from .loss import TORCH_CALL_LOCK, ModuleLoss
 
 __all__ = ["TorchLoss", "TorchWeights"]
@@ -34,13 +36,6 @@ _EXPECTED_LOSS = "a function of the module and a batch of tensors that returns o
 _PROBED_ROWS = 8  # of the batch that shows which buffers change
 
 _MODE_WITHOUT_DROPOUT = "records"  # the mode that has no dropout, but uses the batch's statistics
-
-
-def _narrow_to_32_bits(array: Array) -> Array:
-    """Convert an array of 64-bit numbers to 32-bit numbers of the same kind, such as int64 to int32."""
-    if array.dtype.itemsize != 8:
-        return array
-    return array.astype(f"{array.dtype.kind}4")  # NumPy's code for a dtype is its kind and its bytes, such as "i4".
 
 
 def _take_probed_rows(array: np.ndarray) -> np.ndarray:
@@ -71,11 +66,17 @@ class TorchLoss:
     """
 
     def __init__(self, module: Module, loss: Callable[..., Tensor]):
+        self._connect(module, loss)
+
+    def _connect(self, module: Module, loss: Callable[..., Tensor]) -> None:
         self._loss = ModuleLoss(loss, module)
-        self._last_statistics: list[Tensor] = []  # after the last forward pass
+        self._is_vmap_right: bool | None = None  # for clipped gradients; unknown until the first ones
         holder = import_torch().nn.ModuleList([module])
         with TORCH_CALL_LOCK:
             self._bridge = Bridge(holder, self._compute_losses, self._set_mode, identity=(loss, str(module)))
+
+        # Each worker has its own statistics, and a large model has no memory for the activations of all workers.
+        self._bridge.may_vectorize &= not (self._loss.statistic_names or self._loss.is_large)
         self._parameter_names = [name.removeprefix("0.") for name in self._bridge.model.parameters]
         self.__name__ = getattr(loss, "__name__", type(loss).__name__)
 
@@ -91,7 +92,7 @@ class TorchLoss:
 
     def export_module(self, weights: TorchWeights) -> Module:
         """Return a copy of the module with these weights."""
-        module = copy_with_parameters(self._loss.module, {name: np.array(a) for name, a in weights.parameters.items()})
+        module = export_point(self._loss.module, weights.parameters)
         for name, array in weights.buffers.arrays.items():
             module.get_buffer(name).copy_(import_torch().tensor(np.asarray(array)))
         return module
@@ -146,18 +147,15 @@ class TorchLoss:
             mode = "training"
         seed = jnp.uint32(0) if key is None else jax.random.bits(key, (), jnp.uint32)
 
-        # A callback may run in a thread that does not know of 64-bit mode, so the batch is narrowed to 32 bits.
-        batch = jax.tree.map(_narrow_to_32_bits, batch)
         row_count = len(jax.tree.leaves(batch)[0])
-        statistics = weights.buffers.arrays
+        statistics = jax.lax.stop_gradient(weights.buffers.arrays)
+        names = self._loss.statistic_names
 
         parameters = [weights.parameters[name] for name in self._parameter_names]
-        losses = self._bridge(parameters, _Inputs(mode, statistics, batch), seed, row_count)
-        if statistics:
-            arguments = jax.lax.stop_gradient((weights.parameters, (statistics, batch, seed)))
-            run = functools.partial(self.run, mode, False)
-            _, statistics = self._bridge.call_back(run, _describe_as_float32((losses, statistics)), *arguments)
-        return losses, Buffers(statistics)
+        loss_type = jax.ShapeDtypeStruct((row_count,), jnp.result_type(*parameters))
+        types = [loss_type, *_describe_as_float32([statistics[name] for name in names])]
+        losses, *updated = self._bridge.apply(parameters, _Inputs(mode, statistics, batch), types, seed)
+        return losses, Buffers(jax.lax.stop_gradient(dict(zip(names, updated, strict=True))))
 
     def sum_clipped_gradients(
         self, x: PyTree, batch: Batch, radius: Scalar, minus: PyTree, each_radius: Scalar | None
@@ -167,9 +165,10 @@ class TorchLoss:
         seed = jnp.uint32(0) if batch.key is None else jax.random.bits(batch.key, (), jnp.uint32)
         points = [x.parameters] if minus is None else [x.parameters, minus.parameters]
         radii = jnp.array([radius, jnp.inf if each_radius is None else each_radius])
-        arguments = jax.tree.map(_narrow_to_32_bits, (points, batch.rows, batch.weights, radii, seed))
+        arguments = points, batch.rows, batch.weights, radii, seed
         sum_on_host = functools.partial(self._sum_clipped_on_host, mode)
-        return self._bridge.call_back(sum_on_host, _describe_as_float32(x.parameters), *arguments)
+        vars(sum_on_host)["__wrapped__"] = self._bridge, mode  # A checkpoint's fingerprint of the run covers this.
+        return call_with_all_bits(sum_on_host, _describe_as_float32(x.parameters), *arguments)
 
     def _sum_clipped_on_host(self, mode: str, *arguments: PyTree) -> dict[str, np.ndarray]:
         points, rows, weights, (radius, each_radius), seed = jax.tree.map(np.asarray, arguments)
@@ -178,9 +177,43 @@ class TorchLoss:
         examples = self._to_tensors(jax.tree.map(lambda a: a[is_example], rows))
         example_weights = import_torch().tensor(weights[is_example], device=self._loss.device).float()
 
-        clipper = GradientClipper(self._example_loss, tensor_points, float(radius), float(each_radius))
+        if self._is_vmap_right is None and len(example_weights):
+            self._is_vmap_right = self._test_vmap(examples, example_weights)
+        clipper = self._make_clipper(tensor_points, float(radius), float(each_radius), bool(self._is_vmap_right))
         with self._loss.borrow_module(mode=mode, seed=int(seed)):
             return jax.tree.map(_as_float32, clipper.weighted_sum(examples, example_weights))
+
+    def _make_clipper(
+        self, points: list[Tensors], radius: float, each_radius: float, uses_vmap: bool
+    ) -> GradientClipper:
+        return GradientClipper(
+            self._example_loss, points, radius, each_radius, self._differentiate_plainly, may_vectorize=uses_vmap
+        )
+
+    def _test_vmap(self, examples: PyTree, weights: Tensor) -> bool:
+        """Compare the gradients of a few examples by `vmap` with those of plain passes, at other weights."""
+        model = self._bridge.model
+        if model.ties is not None or has_user_hooks(model.module):
+            return False
+        point = self._to_parameters(jax.tree.map(perturb, self.initial_weights.parameters))
+        probe = jax.tree.map(lambda tensor: tensor[:_PROBED_ROWS], (examples, weights))
+
+        def sum_gradients(uses_vmap: bool) -> list[np.ndarray]:
+            with self._loss.borrow_module(mode=_MODE_WITHOUT_DROPOUT):
+                total = self._make_clipper([point], np.inf, np.inf, uses_vmap).weighted_sum(*probe)
+            return list(map(as_array, total.values()))
+
+        return agree(sum_gradients(True), sum_gradients(False), model.machine_epsilon)
+
+    def _differentiate_plainly(self, loss: Callable[[Tensors], Tensor], parameters: Tensors) -> Tensors:
+        """Compute a gradient by a plain pass, in which the module's own parameters have copies of these values."""
+        model = self._bridge.model
+        x = model.join_into_vector([parameters[name] for name in self._parameter_names])
+        with model.using_parameters(x, seed=int(import_torch().randint(2**31, ()))):
+            return self._to_parameters(self._split_by_name(model.unscaled_gradient_of(loss({}))))
+
+    def _split_by_name(self, vector: np.ndarray) -> dict[str, np.ndarray]:
+        return dict(zip(self._parameter_names, self._bridge.model.split_by_name(vector).values(), strict=True))
 
     def _example_loss(self, parameters: dict[str, Tensor], example: PyTree) -> Tensor:
         """Compute the loss of one example as a batch of its own, so that no other example can affect its gradient."""
@@ -196,7 +229,7 @@ class TorchLoss:
         """Run the forward pass or the backward pass of the PyTorch module on the host.
 
         **Arguments:**
-        - `keeps_graph`: whether to store the forward pass, so that a following backward pass can reuse it.
+        - `keeps_graph`: has no effect.
         - `inputs`: the triple (running statistics, batch, dropout seed).
         - `cotangent`: None for the forward pass. For the backward pass, a weight for each row's loss.
 
@@ -205,14 +238,17 @@ class TorchLoss:
         """
         statistics, batch, seed = jax.tree.map(np.asarray, inputs)
         x = np.concatenate([np.ravel(parameters[name]) for name in self._parameter_names])
-        pass_inputs = _Inputs(mode, statistics, batch)
-        result = self._bridge.evaluate(x, pass_inputs, int(seed), cotangent, keeps_graph=keeps_graph).astype(np.float32)
-        if cotangent is None:
-            return result, self._name_statistics([as_array(tensor) for tensor in self._last_statistics])
-        return dict(zip(self._parameter_names, self._bridge.model.split_by_name(result).values(), strict=True))
+        pass_inputs = _Inputs(mode, statistics, self._to_tensors(batch))
+        model = self._bridge.model
+        with self._set_mode(pass_inputs, int(seed)), model.using_parameters(x, int(seed)):
+            losses, *updated = self._compute_losses(pass_inputs)
+            if cotangent is None:
+                return _as_float32(losses), self._name_statistics(list(map(as_array, updated)))
+            gradient = model.flat_gradient_of(inner_product([losses], [as_tensor(cotangent)]))
+        return self._split_by_name(gradient.astype(np.float32))
 
     @contextlib.contextmanager
-    def _set_mode(self, inputs: _Inputs) -> Generator[None]:
+    def _set_mode(self, inputs: _Inputs, _seed: int) -> Generator[None]:
         """Put the module into a mode, with these running statistics. Restore it afterward."""
         with self._loss.borrow_module(mode=inputs.mode):
             self._loss.write_statistics([inputs.statistics[name] for name in self._loss.statistic_names])
@@ -228,30 +264,47 @@ class TorchLoss:
 
     def _call_loss(self, parameters: dict[str, Tensor], tensors: PyTree) -> Tensor:
         """Call the user's loss on a batch of `tensors`, with these `parameters` in the place of the module's own."""
-        torch = import_torch()
-
-        # `functional_call` can only call a module. So the loss becomes the `forward` of one whose child "0" is the
-        # user's.
-        wrapper = torch.nn.Sequential(self._loss.module)
-        wrapper.forward = lambda batch: self._loss.function(self._loss.module, batch)
-        wrapped_parameters = {f"0.{name}": tensor for name, tensor in parameters.items()}
+        module = self._loss.module
         try:
-            return torch.func.functional_call(wrapper, wrapped_parameters, (tensors,))
+            with replacing_parameters(module, {id(module.get_parameter(n)): t for n, t in parameters.items()}):
+                return self._loss.function(module, tensors)
         except Exception as error:
             raise InputError(
                 "loss", got=f"a function that fails with {summarize_error(error)}", expected=_EXPECTED_LOSS
             ) from error
 
-    def _compute_losses(self, inputs: _Inputs) -> Tensor:
-        """Call the user's loss on a batch of arrays, and check that it returns one loss for each row."""
-        losses = self._call_loss({}, self._to_tensors(inputs.batch))
-        self._last_statistics = list(map(self._loss.module.get_buffer, self._loss.statistic_names))
+    def _compute_losses(self, inputs: _Inputs) -> list[Tensor]:
+        """Return the user's loss of each row of a batch of tensors, and then the new running statistics."""
+        losses = self._call_loss({}, self._loss.to_device(inputs.batch))
         row_count = len(jax.tree.leaves(inputs.batch)[0])
         if not is_tensor(losses) or tuple(losses.shape) != (row_count,):
             got = f"shape {tuple(losses.shape)}" if is_tensor(losses) else type(losses).__name__
             expected = 'one loss for each row, for this method: pass reduction="none"'
             raise InputError("loss", got=f"{got} from {row_count} rows", expected=expected)
-        return losses
+        return [losses, *map(self._loss.module.get_buffer, self._loss.statistic_names)]
+
+
+class LossInCopy(TorchLoss):
+    """A loss that may read the user's module as a teacher, and so gets a copy unless it needs the original.
+
+    Zeros in the shape of the first batch decide that, since a stream cannot be read ahead.
+    """
+
+    warnings: tuple[str, ...] | None = None  # until the first call
+
+    def __call__(self, weights: TorchWeights, batch: PyTree, key: Array | None = None) -> tuple[Array, Buffers]:
+        if self.warnings is None:
+            self.warnings = ()
+            function = self._loss.function
+            zeros = jax.tree.map(lambda array: np.zeros(array.shape, array.dtype), batch)
+            with TORCH_CALL_LOCK, contextlib.suppress(InputError):  # A loss that refuses zeros keeps the original.
+                with self._loss.borrow_module():
+                    self._call_loss({}, self._to_tensors(zeros))
+                point = TorchPoint(self._loss.module, lambda module: function(module, self._to_tensors(zeros)))
+                if type(point.tree) is type(self._loss.module):  # An unwrapped module would have other names.
+                    self._connect(point.tree, function)
+                    self.warnings = point.warnings
+        return super().__call__(weights, batch, key)
 
 
 def _describe_as_float32(arrays: PyTree) -> PyTree:

@@ -13,8 +13,8 @@ from jaxtyping import PyTree
 
 from ...core.arrays import _arrays as arrays
 from ...core.errors import InputError, summarize_error
-from ...core.models._torch_bridge import TORCH_CALL_LOCK
 from ...core.models._torch_copy import copy_module, share_frozen_parameters
+from ...core.models._torch_function import TORCH_CALL_LOCK
 from ...core.models._torch_gradients import needs_loss_scale, search_loss_scale
 from ...core.models._torch_private import is_batch_norm
 from ...core.models.tensors import (

@@ -5,68 +5,57 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
-import math
 from collections.abc import Callable, Generator
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 from jax.tree_util import Partial
 from jaxtyping import Array
 
 from ..._deprecated import serve_old_names
-from ...core.models._torch_gradients import compute_gradients
-from ...core.models.tensors import as_array, import_torch, promote_to_float32
-from ...core.objectives.host_calls import call_on_host, reraising_callback_errors
+from ...core.models._torch_bridge import Bridge
+from ...core.models._torch_gradients import compute_gradients, needs_loss_scale
+from ...core.models.tensors import import_torch
+from ...core.models.torch_model import TorchModel
+from ...core.models.torch_state import preserving_random_state
+from ...core.objectives.host_calls import reraising_callback_errors
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
 
 __all__ = ["as_jax_function"]
 
-# Compiled code gets the handle of a function as data, so that a new function compiles nothing.
-_functions_by_handle: dict[int, _CachedTorchFunction] = {}
 _handle_counter = itertools.count()
-_MAX_HANDLES = 2**16  # handles travel as floats, in which they must be exact
 
 
-class _Call(NamedTuple):
-    """One call of a PyTorch function: its input as a flat array and as a tensor, and its output with the graph."""
+class _RowBridge(Bridge):
+    """The bridge to all open functions. Compiled code gets a handle as data, so a new function compiles nothing."""
 
-    flat_input: np.ndarray
-    x: Tensor
-    y: Tensor
+    def __init__(self) -> None:
+        super().__init__(import_torch().nn.Module(), self._call_function, lambda *_: contextlib.nullcontext(), None)
+        self.functions: dict[int, Callable[[Tensor], Tensor]] = {}
+        self.may_vectorize = False  # The functions take all rows at once.
+
+    def close(self, handle: int) -> None:
+        """Forget a function, with its last pass and what was learned about its graph."""
+        del self.functions[handle]
+        self._models.clear()
+        self._last_pass = [], []
+
+    def _call_function(self, inputs: tuple[Tensor, Tensor]) -> list[Tensor]:
+        handle, x = inputs
+        return [self.functions[int(handle)](x)]
+
+    def _pull_back(self, model: TorchModel, scalar: Tensor) -> np.ndarray:
+        """Give each row a loss scale of its own, since the gradient of a confident prediction is tiny."""
+        if not needs_loss_scale(scalar):
+            return model.unscaled_gradient_of(scalar)
+        _, x = model.parameters.values()
+        return model.join_into_vector([None, *compute_gradients(scalar, [x], by_row=True)])
 
 
-class _CachedTorchFunction:
-    """A PyTorch function that keeps the graph of its last call, since the backward pass usually needs it next."""
-
-    def __init__(self, function: Callable[[Tensor], Tensor], template: Tensor):
-        self._function = function
-        self._template = template
-        self._last_call: _Call | None = None
-
-    def forward(self, flat_input: np.ndarray) -> _Call:
-        """Call the function, unless its last call had the same input."""
-        if self._last_call is None or not np.array_equal(flat_input, self._last_call.flat_input):
-            torch = import_torch()
-            like = self._template
-            with torch.enable_grad():
-                x = torch.tensor(flat_input).reshape(-1, *like.shape[1:]).to(like.device, like.dtype).requires_grad_()
-                self._last_call = _Call(flat_input, x, self._function(x))
-        return self._last_call
-
-    def backward(self, flat_input: np.ndarray, cotangent: np.ndarray) -> np.ndarray:
-        """Compute the vector–Jacobian product at an input. This uses up the stored graph."""
-        torch = import_torch()
-        _, x, y = self.forward(flat_input)
-        self._last_call = None
-        if not y.requires_grad:
-            return np.zeros_like(flat_input)
-        output_gradient = torch.tensor(cotangent).reshape(y.shape).to(y.device, promote_to_float32(y).dtype)
-        (gradient,) = compute_gradients(y, [x], output_gradient, by_row=True)
-        return as_array(gradient).ravel()
+_get_bridge = functools.cache(_RowBridge)
 
 
 @contextlib.contextmanager
@@ -76,63 +65,32 @@ def as_jax_function(function: Callable[[Tensor], Tensor], template: Tensor, row:
     **Arguments:** `function` — from a tensor with any number of rows to one with as many; `template` — a tensor with
     the dtype, device and row shape of its input; `row` — the shape of a row of its result.
     """
-    handle = next(_handle_counter) % _MAX_HANDLES
-    _functions_by_handle[handle] = _CachedTorchFunction(function, template)
+    torch = import_torch()
+    seeds = itertools.count(int(torch.randint(2**31, (), device="cpu")))
+
+    def call(x: Tensor) -> Tensor:
+        # A randomized defense draws new numbers in each pass, and may take gradients itself.
+        with preserving_random_state(next(seeds)), torch.enable_grad():
+            return function(x.reshape(-1, *template.shape[1:]).to(template))
+
+    handle = next(_handle_counter)
+    _get_bridge().functions[handle] = call
     try:
         with reraising_callback_errors():
-            yield Partial(_make_host_call(row), np.full(1, handle, np.float32))
+            yield Partial(_make_host_call(row), np.array(handle, np.int32))
     finally:
         jax.effects_barrier()
-        del _functions_by_handle[handle]
-
-
-def _forward(x: np.ndarray, handle: np.ndarray) -> np.ndarray:
-    return as_array(_functions_by_handle[int(handle[0])].forward(x).y).ravel()
-
-
-def _backward(x: np.ndarray, handle: np.ndarray, cotangent: np.ndarray) -> np.ndarray:
-    return _functions_by_handle[int(handle[0])].backward(x, cotangent)
+        _get_bridge().close(handle)
 
 
 @functools.cache
 def _make_host_call(row_shape: tuple[int, ...]) -> Callable[[Array, Array], Array]:
-    """Build a differentiable JAX function `(handle, x)` that calls a PyTorch function through a callback to the host.
+    """Build the JAX function of a handle and of rows, each of which gives a result of shape `row_shape`."""
 
-    `handle` is an array whose one entry is the PyTorch function's key in `_functions_by_handle`. Each row of `x` gives
-    a row of the result, of shape `row_shape`.
-    """
-
-    @jax.custom_vjp
     def call(handle: Array, x: Array) -> Array:
-        """Evaluate the PyTorch function."""
-        output_size = len(x) * math.prod(row_shape)
-        flat_output = _call_with_handle(_forward, output_size, handle, x)
-        return flat_output.reshape(len(x), *row_shape)
+        return _get_bridge().apply([], (handle, x), [jax.ShapeDtypeStruct((len(x), *row_shape), x.dtype)])[0]
 
-    def forward(handle: Array, x: Array) -> tuple[Array, tuple[Array, Array]]:
-        """Return the result, and the arguments that the backward pass needs."""
-        return call(handle, x), (handle, x)
-
-    def backward(saved: tuple[Array, Array], cotangent: Array) -> tuple[Array, Array]:
-        """Return the cotangents of both arguments: zero for the handle, and PyTorch's vector–Jacobian product."""
-        handle, x = saved
-        gradient = _call_with_handle(_backward, x.size, handle, x, cotangent)
-        return jnp.zeros_like(handle), gradient.reshape(x.shape)
-
-    call.defvjp(forward, backward)
-
-    return lambda handle, x: call(handle, x)
-
-
-def _call_with_handle(
-    host_function: Callable[..., np.ndarray], output_size: int, handle: Array, x: Array, *further_arrays: Array
-) -> Array:
-    """Call `host_function(x, handle, *further_arrays)` from compiled code, and return its `output_size` numbers."""
-    # A host call takes only vectors of one dtype.
-    vectors = [x.ravel(), handle.astype(x.dtype), *(array.ravel() for array in further_arrays)]
-
-    # `user_functions` would add functions to the fingerprint that identifies a checkpoint.
-    return call_on_host(host_function, output_size, *vectors, user_functions=())
+    return call
 
 
 serve_old_names(__name__)

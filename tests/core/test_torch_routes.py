@@ -1,0 +1,344 @@
+"""What real modules have, on each route to PyTorch: the value and the gradient are those of a plain call.
+
+They are compared at other weights than the initial ones, which a faulty route may go on reading.
+"""
+
+import contextlib
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+import fallline as fl
+from devices.models import nn, torch
+from fallline._engine.problem.specification import ProblemSpec
+from fallline.core.models._torch_call import recognize_torch_call
+from fallline.core.models.entry import bridge_for, to_jax
+from fallline.core.running._job import acting_together
+from fallline.core.running._ranks import find_ranks
+from fallline.distributed.cluster.sharded import Batch
+from fallline.solvers._module_problems import bridge_for_solvers
+
+checkpoint = pytest.importorskip("torch.utils.checkpoint").checkpoint
+pytestmark = pytest.mark.slow
+
+X = torch.randn(6, 3, generator=torch.Generator().manual_seed(0))
+COUNTS = torch.tensor([1, 2, 3, 2, 0, 0])
+SCALE = 1.5  # of the initial weights
+
+
+# ---- what modules have
+
+
+class Network(nn.Module):
+    """A perceptron whose hidden values pass through `middle(self, hidden, counts)`."""
+
+    def __init__(self, middle=lambda net, hidden, _: net.layer(hidden), layer=None):
+        super().__init__()
+        self.first = nn.Linear(3, 3)
+        self.layer = layer or nn.Linear(3, 3)
+        self.last = nn.Linear(3, 1)
+        self.middle = middle
+
+    def forward(self, x, counts):
+        return self.last(self.middle(self, self.first(x).tanh(), counts).tanh())[:, 0]
+
+
+def changed(change, *arguments):
+    net = Network(*arguments)
+    change(net)
+    return net
+
+
+def checkpointed(is_reentrant):
+    def middle(net, hidden, _):
+        return checkpoint(lambda hidden: net.layer(hidden).sin(), hidden, use_reentrant=is_reentrant)
+
+    return Network(middle)
+
+
+class Cube(torch.autograd.Function):
+    @staticmethod
+    def forward(context, x):
+        context.save_for_backward(x)
+        return x**3
+
+    @staticmethod
+    @torch.autograd.function.once_differentiable
+    def backward(context, gradient):
+        return 3 * context.saved_tensors[0] ** 2 * gradient
+
+
+def halve_gradient(net, hidden, _):
+    if hidden.requires_grad:
+        hidden.register_hook(lambda gradient: gradient / 2)
+    return net.layer(hidden)
+
+
+def run_sequences(net, hidden, counts):
+    return torch.cat([net.layer(row.expand(int(n) + 1, 3))[1] for row, n in zip(hidden, counts, strict=True)])
+
+
+def embedded(**options):
+    return Network(lambda net, hidden, counts: hidden + net.layer(counts), nn.Embedding(4, 3, **options))
+
+
+MODULES = {
+    "plain": Network,
+    "checkpointing": lambda: checkpointed(False),
+    "reentrant checkpointing": lambda: checkpointed(True),
+    "reused layer": lambda: changed(lambda net: setattr(net, "layer", net.first)),
+    "tied weight": lambda: changed(lambda net: setattr(net.layer, "weight", net.first.weight)),
+    "shared memory": lambda: changed(lambda net: setattr(net.layer, "weight", nn.Parameter(net.first.weight.t()))),
+    "list of weights": lambda: changed(
+        lambda net: setattr(net, "weights", [net.layer.weight]), lambda net, hidden, _: hidden @ net.weights[0]
+    ),
+    "gradient hook": lambda: changed(lambda net: net.layer.weight.register_hook(torch.triu)),
+    "forward hook": lambda: changed(lambda net: net.layer.register_forward_hook(lambda _, x, y: x[0] + y)),
+    "activation hook": lambda: Network(halve_gradient),
+    "parametrization": lambda: changed(lambda net: nn.utils.parametrizations.weight_norm(net.layer)),
+    "frozen layer": lambda: changed(lambda net: net.layer.requires_grad_(False)),
+    "dropout": lambda: Network(layer=nn.Dropout()),
+    "batch normalization": lambda: Network(layer=nn.BatchNorm1d(3)),
+    "sparse buffer": lambda: changed(
+        lambda net: net.register_buffer("graph", X[:3].relu().to_sparse()),
+        lambda net, hidden, _: torch.sparse.mm(net.graph, net.layer(hidden).T).T,
+    ),
+    "sparse gradient": lambda: embedded(sparse=True),
+    "padding": lambda: embedded(padding_idx=0),
+    "custom function": lambda: Network(lambda net, hidden, _: Cube.apply(net.layer(hidden))),
+    "64-bit integers": lambda: Network(lambda net, hidden, times: net.layer(hidden) + times[:, None] // 2**40),
+    "varying length": lambda: Network(run_sequences, nn.GRU(3, 3)),
+    "teacher": Network,
+}
+
+
+def build(name):
+    """Return a module, the losses of a batch, and the data."""
+    torch.manual_seed(0)
+    module = MODULES[name]()
+
+    def losses(net, batch):
+        with torch.no_grad():
+            target = module(*batch) if name == "teacher" else 1
+        return (net(*batch) - target) ** 2
+
+    return module, losses, (X, COUNTS * 2**40 if name == "64-bit integers" else COUNTS)
+
+
+def split(data, rows):
+    return list(zip(*(tensor.split(rows) for tensor in data), strict=True))
+
+
+def call_plainly(name, rows, is_training, scale=SCALE):
+    """Return the mean loss of batches of so many rows without dropout, and its gradient by name."""
+    _, losses, data = build(name)
+    module = build(name)[0].train(is_training and name != "dropout")
+    parameters = {name: p for name, p in module.named_parameters() if p.requires_grad}
+    for parameter in {p.data_ptr(): p for p in parameters.values()}.values():
+        parameter.data *= scale
+    value = torch.cat([losses(module, batch) for batch in split(data, rows)]).mean()
+    value.backward()
+
+    gradient = {name: torch.zeros_like(p) if p.grad is None else p.grad.to_dense() for name, p in parameters.items()}
+    if name == "shared memory":  # The first weight is the variable.
+        gradient["first.weight"] += gradient["layer.weight"].T
+        gradient["layer.weight"].zero_()
+    return value.item(), gradient
+
+
+# ---- the routes
+
+
+def scaled(x):
+    return jax.tree.map(lambda array: SCALE * array, x)
+
+
+def differentiate(function, x0):
+    return jax.jit(jax.value_and_grad(function))(scaled(x0))
+
+
+def ask_oracles(problem, module):
+    oracles = recognize_torch_call(problem, module, (), False, copies_module=True, reads_streams=True).problem
+    x = scaled(oracles.start)
+    return oracles.functions.value(x), oracles.functions.call_by_name("gradient", x)
+
+
+def default_solver(module, losses, data):
+    return ask_oracles(lambda net: losses(net, data).mean(), module)
+
+
+def default_stream(module, losses, data):
+    return ask_oracles(fl.Stream(losses, split(data, 3)), module)
+
+
+@contextlib.contextmanager
+def first_of_two_ranks():
+    """Yield a group whose collectives change nothing, as if the other rank had no rows."""
+    from torch.testing._internal.distributed.fake_pg import FakeStore
+
+    torch.distributed.init_process_group("fake", store=FakeStore(), rank=0, world_size=2)
+    try:
+        yield torch.distributed.group.WORLD
+    finally:
+        torch.distributed.destroy_process_group()
+
+
+def ranks(module, losses, data):
+    with first_of_two_ranks() as group:
+        problem = fl.FiniteSum(losses, data, group=group)
+        with acting_together(find_ranks(problem)):
+            return ask_oracles(problem, module)
+
+
+def constraint(module, losses, data):
+    spec = ProblemSpec(lambda net: net.last.bias.sum(), module, constraints=lambda net: losses(net, data).mean())
+    call = recognize_torch_call(spec.problem, module, (), False, copies_module=True, constraints=spec.constraints)
+    problem = spec.for_torch(call).to_host_problem()
+    x = scaled(problem.flattener.flatten(problem.template)).astype(float)
+    function = problem.constraints.function
+    return function.values(x)[0], problem.flattener.unflatten(function.jacobian(x)[0])
+
+
+def named_solver(module, losses, data):
+    bridged = bridge_for_solvers(fl.FiniteSum(losses, data), module)
+    return differentiate(bridged.problem.value, bridged.x0)
+
+
+def average_over_first_axis(function, x0, batches):
+    """Return the mean of the values and of the gradients of `function(x, batch)`, which JAX asks for together."""
+    each = jax.jit(jax.vmap(jax.value_and_grad(function), (None, 0)))(scaled(x0), batches)
+    return jax.tree.map(lambda array: np.mean(np.asarray(array), 0), each)
+
+
+def single_rows(module, losses, data):
+    bridged = bridge_for_solvers(fl.FiniteSum(losses, data), module)
+    rows = jax.tree.map(lambda array: array[:, None], bridged.problem.data)
+    return average_over_first_axis(lambda x, row: bridged.problem.losses(x, row)[0], bridged.x0, rows)
+
+
+def as_arrays(data, *leading_shape):
+    return tuple(tensor.unflatten(0, leading_shape).numpy() for tensor in data)
+
+
+def mean_of_parameters(bridged):
+    weights = bridged.x0
+    return lambda x, batch: bridged.problem.loss(type(weights)(x, weights.buffers), batch)[0].mean()
+
+
+def stream(module, losses, data):
+    bridged = bridge_for_solvers(fl.Stream(losses, iter([data])), module)
+    return differentiate(lambda x: mean_of_parameters(bridged)(x, as_arrays(data, 6)), bridged.x0.parameters)
+
+
+def workers(module, losses, data):
+    bridged = bridge_for_solvers(fl.distributed.Sharded(losses, as_arrays(data, 2, 3)), module)
+    return average_over_first_axis(mean_of_parameters(bridged), bridged.x0.parameters, bridged.problem.data)
+
+
+def private_workers(module, losses, data):
+    bridged = bridge_for_solvers(fl.distributed.Sharded(losses, as_arrays(data, 1, 6)), module.eval())
+    x = type(bridged.x0)(scaled(bridged.x0.parameters), bridged.x0.buffers)
+    batch = Batch(as_arrays(data, 6), np.full(6, 1 / 6, np.float32))
+
+    def evaluate():
+        value = mean_of_parameters(bridged)(x.parameters, batch.rows)
+        return value, bridged.problem.loss.sum_clipped_gradients(x, batch, np.inf, None, None)
+
+    return jax.jit(evaluate)()
+
+
+def bilevel(module, losses, data):
+    def level(weight, net, batch):
+        return weight * losses(net, batch).mean()
+
+    problem = fl.bilevel.Bilevel(level, level, upper_data=data, lower_data=data)
+    bridged = bridge_for_solvers(problem, (torch.ones(()), module))
+    weight, y = bridged.x0
+    return differentiate(lambda y: bridged.problem.lower(weight, y, bridged.problem.lower_data), y)
+
+
+def network_method(module, losses, data):
+    model = to_jax(module.eval())
+    each = jax.vmap(bridge_for(model, losses, "loss"), (None, 0))
+    value, gradient = differentiate(lambda model: jnp.mean(each(model, as_arrays(data, 6, 1))), model)
+    return value, gradient.parameters
+
+
+ROWS_PER_BATCH = {
+    default_solver: 6,
+    constraint: 6,
+    default_stream: 3,
+    ranks: 6,
+    named_solver: 6,
+    single_rows: 1,
+    stream: 6,
+    workers: 3,
+    private_workers: 1,
+    bilevel: 6,
+    network_method: 1,
+}
+IN_EVALUATION_MODE = (private_workers, network_method)
+WITH_DATA_IN_JAX = (stream, workers, private_workers, network_method)  # whose integers have 64 bits only if JAX's do
+REFUSED = {("dropout", route) for route in (default_solver, default_stream, ranks)}
+REFUSED.add(("batch normalization", single_rows))
+
+
+def list_cells():
+    """Routes that share their passes with another one are in CI only for a few modules."""
+    for route in ROWS_PER_BATCH:
+        for name in MODULES:
+            is_in_ci = route not in (named_solver, stream, bilevel) or name in ("checkpointing", "teacher")
+            yield pytest.param(name, route, marks=() if is_in_ci else pytest.mark.extended)
+
+
+@pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad")  # a reentrant checkpoint, for a value alone
+@pytest.mark.parametrize(("name", "route"), list(list_cells()))
+def test_a_route_has_the_value_and_the_gradient_of_a_plain_call(name, route):
+    module, losses, data = build(name)
+    if (name, route) in REFUSED:
+        with pytest.raises(fl.InputError, match=name):
+            route(module, losses, data)
+        return
+    if (name, route) == ("dropout", constraint):
+        with pytest.warns(UserWarning, match=name):
+            route(module, losses, data)
+        return
+    if (name, route) == ("activation hook", constraint):  # A constraint needs its true slopes, and gets differences.
+        np.testing.assert_allclose(
+            route(module, losses, data)[1]["first.bias"], call_plainly("plain", 6, True)[1]["first.bias"], atol=1e-3
+        )
+        return
+
+    with jax.enable_x64(name == "64-bit integers" and route in WITH_DATA_IN_JAX):
+        value, gradient = jax.device_get(route(module, losses, data))
+    expected_value, expected_gradient = call_plainly(name, ROWS_PER_BATCH[route], route not in IN_EVALUATION_MODE)
+    assert value == pytest.approx(expected_value, rel=1e-5)
+    for path, expected in expected_gradient.items():
+        np.testing.assert_allclose(gradient[path], expected, rtol=1e-4, atol=1e-5, err_msg=path)
+    torch.testing.assert_close(module.state_dict(), build(name)[0].state_dict(), atol=0, rtol=0)
+
+
+@pytest.mark.parametrize("name", ["plain", "checkpointing", "reentrant checkpointing", "custom function"])
+def test_slopes_and_curvatures_are_the_differences_of_plain_calls(name):
+    module, losses, data = build(name)
+    model = to_jax(module)
+    each = jax.vmap(bridge_for(model, losses, "loss"), (None, 0))
+    evaluate = jax.value_and_grad(lambda model: jnp.mean(each(model, as_arrays(data, 2, 3))))
+    slope, product = jax.jit(lambda: jax.jvp(evaluate, (scaled(model),), (model,))[1])()
+
+    ahead, behind = (call_plainly(name, 3, False, SCALE + step) for step in (0.005, -0.005))
+    differences = jax.tree.map(lambda first, second: (first - second) / 0.01, ahead, behind)
+    jax.tree.map(lambda *pair: np.testing.assert_allclose(*pair, atol=2e-3), (slope, product.parameters), differences)
+
+
+def test_ranks_keep_a_penalty_that_reads_the_original_module():
+    module = nn.Linear(3, 1)
+
+    def losses(trained, x):
+        return (trained(x)[:, 0] - x[:, 0]) ** 2 + module.weight.square().sum()
+
+    with first_of_two_ranks() as group:
+        together = fl.minimize(fl.FiniteSum(losses, X, group=group), module)
+    assert together.value == pytest.approx(fl.minimize(fl.FiniteSum(losses, X), module).value)
