@@ -35,6 +35,14 @@ def test_the_tables_and_kinds_of_modules():
     assert list(map(private.is_dropout, model)) == [False, True, False]
 
 
+@pytest.mark.parametrize("kind", ["forward_pre", "forward", "full_backward_pre", "full_backward"])
+def test_the_hooks_of_a_module(kind):
+    layer = nn.utils.spectral_norm(nn.Linear(2, 2))
+    assert not private.has_user_hooks(layer)
+    getattr(layer, f"register_{kind}_hook")(print)
+    assert private.has_user_hooks(nn.Sequential(layer))
+
+
 def test_the_dtypes_of_the_gradients_of_a_node():
     assert private.list_gradient_dtypes(torch.ones(1, requires_grad=True).half().grad_fn) == [torch.float16]
 

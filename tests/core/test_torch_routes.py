@@ -4,6 +4,7 @@ They are compared at other weights than the initial ones, which a faulty route m
 """
 
 import contextlib
+import dataclasses
 
 import jax
 import jax.numpy as jnp
@@ -14,7 +15,7 @@ import fallline as fl
 from devices.models import nn, torch
 from fallline._engine.problem.specification import ProblemSpec
 from fallline.core.models._torch_call import recognize_torch_call
-from fallline.core.models.entry import bridge_for, to_jax
+from fallline.core.models.entry import bridge_for, from_jax, to_jax
 from fallline.core.running._job import acting_together
 from fallline.core.running._ranks import find_ranks
 from fallline.distributed.cluster.sharded import Batch
@@ -342,3 +343,12 @@ def test_ranks_keep_a_penalty_that_reads_the_original_module():
     with first_of_two_ranks() as group:
         together = fl.minimize(fl.FiniteSum(losses, X, group=group), module)
     assert together.value == pytest.approx(fl.minimize(fl.FiniteSum(losses, X), module).value)
+
+
+def test_weights_that_share_memory_return_tied():
+    module, losses, data = build("shared memory")
+    model = to_jax(module)
+    bridged = bridge_for_solvers(fl.Stream(losses, [data]), module)
+    for x, export in ((model, from_jax), (bridged.x0, bridged.export)):
+        trained = export(dataclasses.replace(x, parameters=x.parameters | {"first.weight": X[:3].numpy()}))
+        assert trained.first.weight.equal(X[:3]) and trained.layer.weight.equal(X[:3].T)

@@ -123,3 +123,7 @@ def test_ranks_must_share_their_checkpoint_and_the_point_that_they_certify(ranks
 def test_a_distributed_module_without_a_group_gets_a_warning(ranks):
     (warning,) = same_in_both(ranks, "alone")["warnings"]
     assert "group=" in warning
+
+
+def test_ranks_get_the_sparse_buffer_of_the_first(ranks):
+    assert [results["sparse"] for results in ranks] == [{"graph": [1, 0, 2]}] * 2

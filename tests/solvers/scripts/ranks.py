@@ -71,6 +71,12 @@ def fit_alone():
     return {"warnings": [str(warning.message) for warning in caught]}
 
 
+def share_graph():
+    model = build_model()
+    model.register_buffer("graph", torch.tensor([1.0, rank, 2]).to_sparse())
+    return {"graph": fl.minimize(problem(), model, steps=1, certify=False).x.graph.to_dense().tolist()}
+
+
 def certify_start(seed, **options):
     torch.manual_seed(seed)
     return {"verdict": str(fl.certify(problem(), torch.nn.Linear(1, 3, bias=False).double(), **options).verdict)}
@@ -89,6 +95,7 @@ CALLS = {
         "folders": lambda: fit(problem(), checkpoint=folder / "first only" if rank == 0 else None),
         "starts": lambda: fit(problem(mixture_losses), starts=2),
         "keys": lambda: fit(problem(), starts=2, key=rank),
+        "sparse": share_graph,
         "alone": fit_alone,
         "certify": lambda: certify_start(seed=0),
         "certify in time": lambda: certify_start(seed=0, seconds=1e-6 if rank == 1 else None),

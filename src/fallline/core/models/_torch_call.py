@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import functools
 from collections.abc import Callable, Generator, Iterable, Sequence
 
 import jax
@@ -14,7 +13,7 @@ from jaxtyping import PyTree
 from ..errors import InputError
 from ..objectives._tensor_meaning import differs_on_arrays, list_tensor_results, needs_tensors
 from ..objectives.constraint_forms import list_constraint_functions
-from ..objectives.problem import FiniteSum, Objective
+from ..objectives.problem import FiniteSum, Objective, find_group
 from ..objectives.stream import Stream
 from ..results.certificate import Certificate
 from ._torch_copy import copy_module
@@ -23,7 +22,7 @@ from ._torch_reach import choose_working_point, describe_unreached, find_leaves
 from ._torch_row_mean import RowMeanModel, build_row_mean, is_mean_of_rows
 from ._torch_sampled import HasLevels, compute_first_losses, computes_in_pytorch
 from .tensors import Module, Tensor, import_torch, is_tensor, is_torch_module, map_arrays, without_tensors
-from .torch_model import TorchModel, trainable_parameters
+from .torch_model import TorchModel, call_user_function, trainable_parameters
 from .torch_problem import TorchProblem
 from .torch_state import preserving_module, preserving_random_state
 
@@ -205,8 +204,18 @@ def _call_on_rows(
     if has_options:
         raise InputError("args", got="args or has_aux", expected=f"neither: {problem.label} has its own data")
 
-    first_losses = functools.partial(compute_first_losses, problem)
+    errors: list[InputError] = []
+
+    def first_losses(point: PyTree) -> Tensor:
+        try:
+            return call_user_function("loss", compute_first_losses, [problem, point], "x0 and a batch of its data")
+        except InputError as error:
+            errors.append(error)
+            raise
+
     start, module, warnings = _choose_module(x, first_losses, constraints, copies_module=copies_module)
+    if errors and isinstance(problem, FiniteSum) and find_group(problem) and problem.size:
+        raise errors[0]  # This rank has not learned what the loss reads, and might choose unlike the others.
     originals = trainable_parameters(x, "x0").values() if is_torch_module(x) else jax.tree.leaves(x)
     is_copy = {p.data_ptr() for p in originals}.isdisjoint(p.data_ptr() for p in module.parameters() if p.requires_grad)
     structure = None if is_torch_module(x) else jax.tree.structure(x)

@@ -7,6 +7,7 @@ Batching gives all arrays a leading axis. An operand of length 1 there is shared
 
 from __future__ import annotations
 
+import functools
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
@@ -79,7 +80,8 @@ def _differentiate(
 
     results = call_from_jax(request._replace(prepared=tuple(dx)), operands)
     linear = request._replace(types=_types_of(filter(_is_floating, results)), prepared=())
-    sums = (sum(rest, first) for first, *rest in zip(*(call_from_jax(linear, term) for term in terms), strict=True))
+    changes = [call_from_jax(linear, term) for term in terms]
+    sums = (functools.reduce(jnp.add, parts) for parts in zip(*changes, strict=True))
     zeros = [ad.Zero(jax.typeof(result).to_tangent_aval()) for result in results]
     return results, [next(sums, zero) if _is_floating(r) else zero for r, zero in zip(results, zeros, strict=True)]
 
