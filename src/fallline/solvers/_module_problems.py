@@ -14,6 +14,7 @@ from jaxtyping import PyTree
 from ..core.errors import InputError, warn_user
 from ..core.models._torch_bridge import Bridge
 from ..core.models._torch_dropout import without_dropout
+from ..core.models._torch_function import TORCH_CALL_LOCK
 from ..core.models._torch_point import TorchPoint
 from ..core.models._torch_reach import describe_unreached
 from ..core.models._torch_sampled import (
@@ -71,6 +72,7 @@ def bridge_constraints(
             raise InputError(constraint.name, f"{constraint.label}, which returns no tensor", "tensors, for a solver")
         types = jax.eval_shape(list, list(map(as_array, results)))
         bridge = Bridge(model.module, compute, lambda *_: without_dropout(model.module), constraint.function)
+        model.lock = TORCH_CALL_LOCK  # XLA may call the loss and the constraint at once.
         bridge.model.gradient_layouts = model.gradient_layouts  # A parameter may occur only in a constraint.
         function = functools.wraps(constraint.function, updated=())(lambda x: bridge.apply(order(x), None, types))
         return dataclasses.replace(constraint, function=function, takes_args=False)

@@ -76,7 +76,9 @@ class StandIn(eqx.Module):
     def to_module(self) -> Module:
         """Return a new module with these parameters. A dense layer may have got another number of units."""
         if self.form != "layers":
-            return export_point(self.module, self.parameters)
+            parameters = jax.device_get(self.parameters)
+            with TORCH_CALL_LOCK:
+                return export_point(self.module, parameters)
         module = copy_module(self.module)
         for name, array in self.parameters.items():
             parameter = module.get_parameter(name)
@@ -148,6 +150,7 @@ class Bridged:
         nodes, structure = jax.tree.flatten(arguments, is_leaf=lambda node: isinstance(node, StandIn))
         stand_ins = {i: node for i, node in enumerate(nodes) if isinstance(node, StandIn)}
         arrays = {i: jnp.asarray(node) for i, node in enumerate(nodes) if eqx.is_array(node)}
+        jax.block_until_ready([a for a in arrays.values() if not is_traced(a)])  # A pending pass needs the lock.
         with TORCH_CALL_LOCK:
             parameters = []
             for i, node in stand_ins.items():

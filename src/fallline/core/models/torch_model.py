@@ -130,6 +130,7 @@ class TorchModel(Model):
 
     uses_full_precision = False
     ties: Ties | None = None
+    lock: contextlib.AbstractContextManager[object] = contextlib.nullcontext()  # for a module that a `Bridge` uses too
     _uses_float16: bool | None = None  # unknown until a loss has been computed
 
     def __init__(
@@ -329,6 +330,7 @@ class TorchModel(Model):
         """Return a context in which the module has the parameters `x`, and its random numbers follow `seed`."""
         start = None if self._seed is None else self._seed + seed
         with (
+            self.lock,
             preserving_module(self.module),
             preserving_random_state(start, self._devices),
             contextlib.ExitStack() as precision,

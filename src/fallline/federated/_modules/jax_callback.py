@@ -38,6 +38,11 @@ _PROBED_ROWS = 8  # of the batch that shows which buffers change
 _MODE_WITHOUT_DROPOUT = "records"  # the mode that has no dropout, but uses the batch's statistics
 
 
+def _call_locked(function: Callable[..., PyTree], *arguments: PyTree) -> PyTree:
+    with TORCH_CALL_LOCK:
+        return function(*arguments)
+
+
 def _take_probed_rows(array: np.ndarray) -> np.ndarray:
     """Take the first `_PROBED_ROWS` rows, and repeat rows if the array has too few."""
     return np.resize(array[:_PROBED_ROWS], (_PROBED_ROWS, *array.shape[1:]))
@@ -166,7 +171,7 @@ class TorchLoss:
         points = [x.parameters] if minus is None else [x.parameters, minus.parameters]
         radii = jnp.array([radius, jnp.inf if each_radius is None else each_radius])
         arguments = points, batch.rows, batch.weights, radii, seed
-        sum_on_host = functools.partial(self._sum_clipped_on_host, mode)
+        sum_on_host = functools.partial(_call_locked, self._sum_clipped_on_host, mode)
         vars(sum_on_host)["__wrapped__"] = self._bridge, mode  # A checkpoint's fingerprint of the run covers this.
         return call_with_all_bits(sum_on_host, _describe_as_float32(x.parameters), *arguments)
 
