@@ -71,7 +71,7 @@ def run_by_route(
     has_torch = any(is_tensor(leaf) or is_torch_module(leaf) for leaf in jax.tree.leaves(spec.x0))
     stored_run = read_stored_run() if read_stored_run and is_default_solver and has_torch else None
     revision = revision_of_run("default solver", stored_run)
-    if revision < _FIRST_REVISION_WITH_BLOCKS and type(problem) is FiniteSum:
+    if type(problem) is FiniteSum and revision < _FIRST_REVISION_WITH_BLOCKS:
         problem = copy.copy(problem)
         object.__setattr__(problem, "batch_size", None)
 
