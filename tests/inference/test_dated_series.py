@@ -234,3 +234,10 @@ def test_measured_durations_do_not_order_a_table(time):
     }
     with pytest.warns(UserWarning, match="the times in wait(, shipped)? are ignored"):
         assert forecast(tables[time], lags=1, draws=100).median().item() == pytest.approx(40, abs=2)
+
+
+def test_an_index_of_dates_yields_to_true_dates_but_not_to_text():
+    table = pd.DataFrame({"when": HOURS[:40], "y": np.arange(40) + 0.3 * NOISE[:40]}).set_axis(HOURS[:40][::-1])
+    assert forecast(table, lags=1, draws=100).median().item() == pytest.approx(40, abs=2)
+    with pytest.warns(UserWarning, match="the times in when are ignored"):
+        assert forecast(table.astype({"when": str}), lags=1, draws=100).median().item() == pytest.approx(-1, abs=2)

@@ -69,14 +69,15 @@ def read_timeline(y: ArrayLike, steps: int) -> Timeline:
 def index_by_time(table: pd.DataFrame) -> pd.DataFrame:
     """Return a table's series under an index of their times. Other columns of dates or durations are left out.
 
-    An index of distinct times comes first, then a column of dates, then numbers such as years, and then durations.
+    A column of true dates comes first, then an index of distinct dates, and then guesses: text, numbers, durations.
     """
     kinds = {name: kind for name, column in table.items() if (kind := _classify_times(column))}
     dates = [name for name, kind in kinds.items() if kind == "dates"]
     dates.sort(key=lambda name: table[name].dtype.kind != "M")  # Text may only look like dates.
     elapsed = [name for name, column in table.items() if name in kinds and (_is_time_name(name) or _is_sorted(column))]
     if index_kind := _classify_times(table.index):
-        chosen = [] if index_kind == "dates" and table.index.is_unique else dates[:1]
+        true_dates = [name for name in dates if not any(isinstance(cell, str) for cell in table[name])]
+        chosen = true_dates[:1] if index_kind == "dates" and table.index.is_unique else dates[:1]
     else:
         chosen = dates[:1] or _find_numbered_times(table) or elapsed[:1]
 

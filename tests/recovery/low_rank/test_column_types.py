@@ -119,3 +119,11 @@ def test_amounts_of_five_digits_are_no_codes():
     table = pd.DataFrame({"years": years, "salary": [None] * 4 + list(map(str, salaries[4:]))})
     filled = LowRankImputer().fit_transform(table)
     np.testing.assert_allclose(filled["salary"][:4].astype(float), salaries[:4], rtol=0.05)
+
+
+@pytest.mark.filterwarnings("ignore:X. held-out entries")  # The codes say nothing about the rent.
+@pytest.mark.parametrize(("name", "first"), [("ZIP", 60601), ("homePostcode", 60601), ("area", 2134)])
+def test_postal_codes_that_seldom_repeat_stay_codes(name, first):
+    codes = [f"{first + 137 * (row % 150):05}" for row in range(196)]
+    filled = LowRankImputer().fit_transform(pd.DataFrame({"rent": RENT, name: [None] * 4 + codes}))
+    assert set(filled[name]) == set(codes)

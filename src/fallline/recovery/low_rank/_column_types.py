@@ -34,6 +34,9 @@ TimeSamples = dict[int, pd.Series]
 
 _MIN_CODE_DIGITS = 5  # as in a postal code
 _MAX_AMOUNT_DIGITS = 9  # Longer numbers that all have one length are those of accounts, orders or telephones.
+_CODE_NAME = re.compile(  # A word of a column's name, also in camel case.
+    r"(?:(?<![A-Za-z])|(?<=[a-z])(?=[A-Z]))(?i:zip|postal|plz|fips|zcta|sku|id|[a-z]*code)s?(?![a-z])"
+)
 _MAX_CATEGORIES = 50  # Each takes a column of the model. Rarer ones, such as names, are kept but never predicted.
 
 
@@ -59,7 +62,9 @@ def _are_words_or_codes(cells: pd.Series) -> bool:
 
     # Amounts may have one length too. Unlike codes, they seldom repeat unless they are rounded.
     are_rare_or_round = 2 * len(texts) > len(cells) or all(text.endswith("00") for text in texts)
-    may_be_amounts = are_rare_or_round and len(texts[0]) <= _MAX_AMOUNT_DIGITS
+    may_be_amounts = (
+        are_rare_or_round and len(texts[0]) <= _MAX_AMOUNT_DIGITS and not _CODE_NAME.search(str(cells.name))
+    )
     return bool(has_words) or has_codes or (has_fixed_digits and not may_be_amounts)
 
 
