@@ -111,3 +111,16 @@ def test_errors_name_their_cause(cause):
 def test_a_batch_with_time_first_counts_by_its_losses():
     batches = [np.ones((7, 1)), np.ones((1, 2))]
     assert fl.minimize(fl.Stream(lambda x, steps: (x - steps.sum(0)) ** 2, batches), 0.0).x == pytest.approx(3)
+
+
+@pytest.mark.parametrize("reduce", [jnp.asarray, jnp.mean])
+def test_weighted_outputs_do_not_count_as_rows(reduce):
+    batches = [(np.zeros((9, 3)), np.ones(3)), (np.ones((1, 3)), np.ones(3))]
+    stream = fl.Stream(lambda x, batch: reduce(batch[1] * (x - batch[0]) ** 2), batches)
+    assert fl.minimize(stream, 0.0).x == pytest.approx(0.1)
+
+
+def test_new_rows_are_no_padding():
+    growing = Loader(lambda k: [np.arange(3.0 + k)[:, None]])
+    with pytest.raises(fl.InputError, match="in a later pass"):
+        fl.minimize(fl.Stream(lambda x, rows: (x - rows[:, 0]) ** 2, growing), 0.0, steps=3)

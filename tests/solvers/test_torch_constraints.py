@@ -153,3 +153,12 @@ def test_a_named_solver_takes_constraints_on_a_module(has_rows):
     problem = fl.FiniteSum(loss, torch.ones(2)) if has_rows else loss
     solution = fl.minimize(problem, linear_module(), NAMED, constraints=lambda module: module.weight.mean())
     np.testing.assert_allclose(weights_of(solution), TARGET - TARGET.mean(), atol=1e-4)
+
+
+def test_a_decorated_constraint_may_take_the_point_alone():
+    def decorate(function):
+        return lambda x, *args: function(x, *args)
+
+    total = decorate(lambda x: torch.sum(x) - 1)
+    solution = fl.minimize(lambda x, a: torch.sum((x - a) ** 2), torch.ones(2).double(), args=(5.0,), constraints=total)
+    assert solution.x.tolist() == pytest.approx([0.5, 0.5])

@@ -77,7 +77,7 @@ class ProblemSpec:
         def bind(constraint: object) -> object:
             if not (self.args and callable(constraint) and _needs_more_arguments(constraint)):
                 return constraint
-            return functools.wraps(constraint)(lambda x: constraint(x, *self.args))
+            return functools.wraps(constraint)(lambda x: _call_with_args(constraint, x, self.args))
 
         return [bind(constraint) for _, constraint in list_named_constraints(self.constraints)]
 
@@ -163,6 +163,17 @@ class ProblemSpec:
             # This call does not return: it detects the same mistakes, and raises the error that names the argument.
             self.prepare_for_jax()
         return problem, constraints
+
+
+def _call_with_args(constraint: Callable[..., PyTree], x: PyTree, args: tuple) -> PyTree:
+    """Call `constraint(x, *args)`. A decorator may have that signature around a function of the point alone."""
+    try:
+        return constraint(x, *args)
+    except TypeError as error:
+        if "positional argument" in str(error):
+            with contextlib.suppress(TypeError, IndexError):
+                return constraint(x)
+        raise
 
 
 def _needs_more_arguments(function: Callable[..., object]) -> bool:

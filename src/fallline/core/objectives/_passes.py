@@ -30,13 +30,16 @@ class _Summary(NamedTuple):
     checksums: Counter[int]
     sizes: Counter[int]
 
-    def differs_by_padding(self, other: _Summary) -> bool:
-        """Tell whether the passes have different numbers of entries, and one value of each array can explain that."""
+    def differs_by_padding(self, other: _Summary, fill_values: dict[int, int]) -> bool:
+        """Tell whether the passes have different numbers of entries, and one value of each array can explain that.
+
+        `fill_values` collects these values, which must be the same in all passes.
+        """
         for position in self.checksums.keys() | other.checksums.keys():
             num_added = self.sizes[position] - other.sizes[position]
             change = self.checksums[position] - other.checksums[position]
-            unexplained = change % num_added if num_added else change
-            if unexplained:
+            fill_value = fill_values.setdefault(position, change // num_added) if num_added else 0
+            if change != fill_value * num_added:
                 return False
         return self.sizes != other.sizes
 
@@ -57,6 +60,7 @@ class StreamPasses:
             raise InputError("batches", got="an iterator, which can be read only once", expected=expected)
         self._convert = convert
         self._first_summary: _Summary | None = None
+        self._fill_values: dict[int, int] = {}
         self._current_rows = 0
         self._has_loss_per_row = False
 
@@ -78,7 +82,7 @@ class StreamPasses:
 
     def count_current_rows(self, loss_shape: tuple[int, ...]) -> int:
         """Return the number of rows in the batch that was yielded last, for which the loss has this shape."""
-        is_vector = math.prod(loss_shape) in loss_shape
+        is_vector = loss_shape[:1] == (math.prod(loss_shape),)  # Shape (1, k) is one row with k outputs.
 
         # A vector of one entry may be a mean, unless another batch has shown that it is not.
         self._has_loss_per_row |= is_vector and max(loss_shape) > 1
@@ -86,8 +90,13 @@ class StreamPasses:
 
     def _infer_rows(self, batch: PyTree, num_rows_before: int) -> int:
         """Count a batch's rows. They follow an axis of time if a `DataLoader` or a vector of labels says so."""
-        shapes = [array.shape for array in _list_arrays(batch) if getattr(array, "ndim", 0)]
-        candidates = [shape[0] for shape in shapes if len(shape) == 1]
+        arrays = [array for array in _list_arrays(batch) if getattr(array, "ndim", 0)]
+        shapes = [array.shape for array in arrays]
+
+        # Beside a table of floats, a vector may hold the scales or the weights of its columns.
+        is_table = bool(arrays) and arrays[0].ndim == 2 and "float" in str(arrays[0].dtype)
+        vectors = [array for array in arrays if array.ndim == 1]
+        candidates = [len(vector) for vector in vectors if not (is_table and "float" in str(vector.dtype))]
         loader: PyTree = self.loader
         with contextlib.suppress(AttributeError, TypeError):
             candidates = [min(loader.batch_size, len(loader.sampler) - num_rows_before)]
@@ -96,7 +105,7 @@ class StreamPasses:
 
     def _check_same_rows(self, summary: _Summary) -> None:
         first = self._first_summary = self._first_summary or summary
-        if summary.num_rows and summary.differs_by_padding(first):
+        if summary.num_rows and summary.differs_by_padding(first, self._fill_values):
             return
         expected = f"the same rows in each pass, without random changes, sampling or drop_last; {_OTHER_SOLVER}"
         if summary.num_rows != first.num_rows:
