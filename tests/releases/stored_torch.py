@@ -91,6 +91,9 @@ def store_optimizers(folder):
     if Version(fl.__version__) >= Version("0.7.0"):
         fit_embedding(folder / "embedding", steps=2)
         fit_tied_weights(folder / "tied", steps=2)
+    if fl.__version__ == "0.8.0":
+        for name, fit in WRONG_IN_0_8_0.items():
+            fit(folder / name, steps=2)
 
 
 def fit_tied_weights(folder, steps):
@@ -114,6 +117,31 @@ def fit_normalized_rows(folder, steps):
     nn.init.constant_(module[1].weight, 0.1)
     problem = fl.FiniteSum(lambda module, rows: (module(rows)[:, 0] - rows.sum(1).tanh()) ** 2, rows, batch_size=8)
     return fl.minimize(problem, module, steps=steps, checkpoint=folder)
+
+
+def fit_student(folder, steps, solver=None):
+    """Begin or continue a run in which a layer imitates the whole initial module, which release 0.8.0 moved too."""
+    rows = INPUTS.reshape(-1, 3)
+    teacher = nn.Sequential(nn.Linear(3, 1, bias=False), nn.Linear(1, 1, bias=False))
+    nn.utils.vector_to_parameters(torch.tensor([0.1, 0.2, 0.3, 3.0]), teacher.parameters())
+    stream = fl.Stream(lambda student, rows: (student[0](rows) - teacher(rows))[:, 0].cosh(), [rows] * 4)
+    problem = stream if solver else lambda student: stream.loss(student, rows).mean()
+    return fl.minimize(problem, teacher, solver, steps=steps, key=0, checkpoint=folder)
+
+
+def fit_time_first(folder, steps):
+    """Begin or continue a run on batches of two sequences, which release 0.8.0 weighted by their length."""
+    module = nn.Linear(1, 1, bias=False)
+    nn.init.zeros_(module.weight)
+    stream = fl.Stream(lambda module, x: (module.weight[0] - x.sum(0)).cosh(), [torch.ones(1, 2), torch.ones(5, 2)])
+    return fl.minimize(stream, module, steps=steps, checkpoint=folder)
+
+
+WRONG_IN_0_8_0 = {
+    "student": fit_student,
+    "student_by_sgd": lambda folder, steps: fit_student(folder, steps, fl.optimizer(optax.sgd, learning_rate=0.5)),
+    "time_first": fit_time_first,
+}
 
 
 class Process:

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 from forked_ranks import run_ranks
 
+import fallline as fl
 from fallline.core.arrays import trees
 
 torch = pytest.importorskip("torch")
@@ -78,3 +79,16 @@ def test_runs_that_began_with_fixed_padding_and_tied_weights_keep_them(tmp_path)
 def test_a_run_that_has_normalized_all_rows_at_once_continues(tmp_path):
     folder = shutil.copytree(FILES / "55a992f_torch" / "normalized", tmp_path / "run")
     assert stored_torch.fit_normalized_rows(folder, steps=100).success
+
+
+@pytest.mark.parametrize("name", stored_torch.WRONG_IN_0_8_0)
+def test_a_run_on_a_wrong_objective_opens_and_continues_on_the_right_one_or_is_refused(name, tmp_path):
+    folder = shutil.copytree(FILES / "8809dd3_torch" / name, tmp_path / "run")
+    assert fl.read_checkpoint(folder).steps == 2
+    fit = stored_torch.WRONG_IN_0_8_0[name]
+    if name == "student_by_sgd":
+        np.testing.assert_allclose(fit(folder, 60).x[0].weight.detach(), [[0.3, 0.6, 0.9]], atol=1e-3)
+        return
+    with pytest.raises(fl.InputError, match="corrects an objective"):
+        fit(folder, 60)
+    assert fit(tmp_path / "new", 60).success

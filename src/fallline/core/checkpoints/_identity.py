@@ -63,6 +63,10 @@ def checkpoint_mismatch_error(folder: str | os.PathLike[str], part: str) -> Inpu
         f"a folder of the same run, but the checkpoint there belongs to a run that does not match this one: its {part} "
         "is different. Use a new folder, or the arguments with which the checkpoint was written"
     )
+    if part == "problem":
+        expected += (
+            ". A release that corrects an objective changes it too; read_checkpoint still gives the stored point"
+        )
     return InputError("checkpoint", got=folder, expected=expected)
 
 
