@@ -9,13 +9,16 @@ import dataclasses
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 
 import fallline as fl
 from devices.models import nn, torch
 from fallline._engine.problem.specification import ProblemSpec
 from fallline.core.models._torch_call import recognize_torch_call
-from fallline.core.models.entry import bridge_for, from_jax, to_jax
+from fallline.core.models.entry import bridge_for, from_jax, takes_modules, to_jax
+from fallline.core.objectives._wide_integers import WordSplitter
+from fallline.core.objectives.stream import convert_batch
 from fallline.core.running._job import acting_together
 from fallline.core.running._ranks import find_ranks
 from fallline.distributed.cluster.sharded import Batch
@@ -109,7 +112,7 @@ MODULES = {
     "sparse gradient": lambda: embedded(sparse=True),
     "padding": lambda: embedded(padding_idx=0),
     "custom function": lambda: Network(lambda net, hidden, _: Cube.apply(net.layer(hidden))),
-    "64-bit integers": lambda: Network(lambda net, hidden, times: net.layer(hidden) + times[:, None] // 2**40),
+    "64-bit integers": lambda: Network(lambda net, hidden, times: net.layer(hidden) + times[:, None] % 7 / 7),
     "varying length": lambda: Network(run_sequences, nn.GRU(3, 3)),
     "teacher": Network,
 }
@@ -125,7 +128,7 @@ def build(name):
             target = module(*batch) if name == "teacher" else 1
         return (net(*batch) - target) ** 2
 
-    return module, losses, (X, COUNTS * 2**40 if name == "64-bit integers" else COUNTS)
+    return module, losses, (X, (COUNTS - 1) * (2**40 + 2**31 + 1) if name == "64-bit integers" else COUNTS)
 
 
 def split(data, rows):
@@ -230,7 +233,8 @@ def mean_of_parameters(bridged):
 
 def stream(module, losses, data):
     bridged = bridge_for_solvers(fl.Stream(losses, iter([data])), module)
-    return differentiate(lambda x: mean_of_parameters(bridged)(x, as_arrays(data, 6)), bridged.x0.parameters)
+    batch = convert_batch(WordSplitter()(data))
+    return differentiate(lambda x: mean_of_parameters(bridged)(x, batch), bridged.x0.parameters)
 
 
 def workers(module, losses, data):
@@ -241,7 +245,7 @@ def workers(module, losses, data):
 def private_workers(module, losses, data):
     bridged = bridge_for_solvers(fl.distributed.Sharded(losses, as_arrays(data, 1, 6)), module.eval())
     x = type(bridged.x0)(scaled(bridged.x0.parameters), bridged.x0.buffers)
-    batch = Batch(as_arrays(data, 6), np.full(6, 1 / 6, np.float32))
+    batch = Batch(jax.tree.map(lambda array: array[0], bridged.problem.data), np.full(6, 1 / 6, np.float32))
 
     def evaluate():
         value = mean_of_parameters(bridged)(x.parameters, batch.rows)
@@ -261,9 +265,11 @@ def bilevel(module, losses, data):
 
 
 def network_method(module, losses, data):
-    model = to_jax(module.eval())
-    each = jax.vmap(bridge_for(model, losses, "loss"), (None, 0))
-    value, gradient = differentiate(lambda model: jnp.mean(each(model, as_arrays(data, 6, 1))), model)
+    @takes_modules("model", functions=["loss"])
+    def method(model, loss, rows):
+        return differentiate(lambda model: jnp.mean(jax.vmap(loss, (None, 0))(model, rows)), model)
+
+    value, gradient = method(module.eval(), losses, as_arrays(data, 6, 1))
     return value, gradient.parameters
 
 
@@ -281,7 +287,6 @@ ROWS_PER_BATCH = {
     network_method: 1,
 }
 IN_EVALUATION_MODE = (private_workers, network_method)
-WITH_DATA_IN_JAX = (stream, workers, private_workers, network_method)  # whose integers have 64 bits only if JAX's do
 REFUSED = {("dropout", route) for route in (default_solver, default_stream, ranks)}
 REFUSED.add(("batch normalization", single_rows))
 
@@ -312,8 +317,7 @@ def test_a_route_has_the_value_and_the_gradient_of_a_plain_call(name, route):
         )
         return
 
-    with jax.enable_x64(name == "64-bit integers" and route in WITH_DATA_IN_JAX):
-        value, gradient = jax.device_get(route(module, losses, data))
+    value, gradient = jax.device_get(route(module, losses, data))
     expected_value, expected_gradient = call_plainly(name, ROWS_PER_BATCH[route], route not in IN_EVALUATION_MODE)
     assert value == pytest.approx(expected_value, rel=1e-5)
     for path, expected in expected_gradient.items():
@@ -352,3 +356,46 @@ def test_weights_that_share_memory_return_tied():
     for x, export in ((model, from_jax), (bridged.x0, bridged.export)):
         trained = export(dataclasses.replace(x, parameters=x.parameters | {"first.weight": X[:3].numpy()}))
         assert trained.first.weight.equal(X[:3]) and trained.layer.weight.equal(X[:3].T)
+
+
+TIMES = 1_700_000_000_003 + 10 * torch.arange(4)
+SGD = fl.optimizer(optax.sgd, learning_rate=0.5)  # One step reaches the minimum of (w − a)².
+
+
+@pytest.mark.parametrize("kind", ["stream", "workers"])
+def test_a_run_gets_the_last_digit_of_a_time(kind):
+    def losses(net, times):
+        return (net.weight[0] - times % 10) ** 2
+
+    if kind == "workers":
+        problem = fl.distributed.Sharded(losses, fl.distributed.shard(TIMES, 2), batch_size=1)
+    else:
+        problem = fl.Stream(losses, [TIMES, torch.arange(4)])
+    assert fl.minimize(problem, nn.Linear(1, 1, bias=False), SGD, steps=3, key=0).x.weight.item() == pytest.approx(3)
+
+
+def test_integers_that_outgrow_32_bits_in_a_stream_need_the_64_bits_of_jax():
+    problem = fl.Stream(lambda net, times: (net.weight[0] - times % 10) ** 2, [torch.arange(4), TIMES])
+    module = nn.Linear(1, 1, bias=False)
+    with pytest.raises(fl.InputError, match="jax_enable_x64"):
+        fl.minimize(problem, module, SGD, steps=2, key=0)
+    with jax.enable_x64(True):
+        assert fl.minimize(problem, module, SGD, steps=2, key=0).x.weight.item() == pytest.approx(3)
+
+
+def test_a_method_that_takes_a_network_gets_the_last_digit_of_a_time():
+    def losses(net, times):
+        return net.weight[0] ** 2 * (times % 10)
+
+    noise = fl.descent.noise_variance(losses, nn.Linear(1, 1, bias=False), TIMES, probes=1, steps=1)
+    assert float(noise.largest) == pytest.approx(6)
+
+
+def test_a_teacher_stays_in_a_stream_whose_loss_refuses_zeros():
+    teacher = nn.Linear(1, 1, bias=False)
+
+    def losses(student, scales):
+        return -2 * torch.distributions.Normal(student(scales), scales).log_prob(teacher(scales).detach() + 1)
+
+    student = fl.minimize(fl.Stream(losses, [torch.ones(2, 1)]), teacher, SGD, steps=3, key=0).x
+    assert (student.weight - teacher.weight).item() == pytest.approx(1)

@@ -29,6 +29,7 @@ from ..core.models.tensors import Module, Tensor, as_array, is_tensor, is_torch_
 from ..core.models.torch_model import TorchModel
 from ..core.objectives._passes import count_rows
 from ..core.objectives._tensor_meaning import needs_tensors
+from ..core.objectives._wide_integers import joining_words
 from ..core.objectives.constrained import Constrained
 from ..core.objectives.constraint_forms import ConstraintSpec, parse_constraints
 from ..core.objectives.problem import FiniteSum, refuse_group
@@ -102,6 +103,8 @@ def _bridge_batches(problem: Any, module: Module) -> BridgedProblem | None:
 
     if not isinstance(problem, Stream | Sharded):
         return None
+    if isinstance(problem, Sharded):
+        problem = problem._with_exact_integers()  # pyright: ignore[reportPrivateUsage]
     loss = LossInCopy(module, _for_each_row(problem.loss) if isinstance(problem, Stream) else problem.loss)
     if isinstance(problem, Sharded):
         rows = problem.rows if isinstance(problem, Clients) else jax.tree.map(_first_local_rows, problem.data)
@@ -127,4 +130,4 @@ def _for_each_row(loss: Callable[[Module, PyTree], Tensor]) -> Callable[[Module,
         return result.mean().expand(count_rows(batch)) if is_tensor(result) else result
 
     losses.__name__ = getattr(loss, "__name__", "loss")
-    return losses
+    return joining_words(losses)

@@ -18,6 +18,7 @@ from ..errors import InputError
 from ..objectives._host_rows import HostRows, number_rows
 from ..objectives._passes import StreamPasses, count_rows
 from ..objectives._tensor_meaning import differs_on_arrays
+from ..objectives._wide_integers import keeping_wide_integers
 from ..objectives.host_calls import reraising_callback_errors
 from ..objectives.prepared import prepare_problem
 from ..objectives.problem import FiniteSum, Problem, find_group
@@ -167,9 +168,9 @@ class BridgedProblem:
 
     @contextlib.contextmanager
     def precision(self) -> Generator[None]:
-        """Run a block in which parameters of 64 bits keep them, and callbacks raise their own errors."""
+        """Run a block in which parameters and integers of 64 bits keep them, and callbacks raise their own errors."""
         has_float64 = any(getattr(leaf, "dtype", None) == np.float64 for leaf in jax.tree.leaves(self.x0))
-        with jax.enable_x64(True) if has_float64 else contextlib.nullcontext(), reraising_callback_errors():
+        with jax.enable_x64(True) if has_float64 else keeping_wide_integers(self.problem), reraising_callback_errors():
             yield
 
 

@@ -16,6 +16,7 @@ import jax
 from jaxtyping import Array, PyTree
 
 from ..arrays import inputs
+from ..objectives._wide_integers import keeping_wide_integers
 from ..objectives.host_calls import reraising_callback_errors
 from ..objectives.problem import FiniteSum, Objective, Problem
 from .stand_in import Bridged, Form, StandIn
@@ -105,7 +106,7 @@ def takes_modules(
             converted |= {name: bridge_for(stand_ins, arguments[name], name) for name in functions if name in arguments}
             new_args = [converted.get(name, value) for name, value in zip(signature.parameters, args, strict=False)]
             new_kwargs = {name: converted.get(name, value) for name, value in kwargs.items()}
-            with reraising_callback_errors():
+            with keeping_wide_integers(arguments if functions else None), reraising_callback_errors():
                 result = tool(*new_args, *args[len(new_args) :], **new_kwargs)  # pyright: ignore[reportCallIssue]
             return _export_fields(result, results)
 

@@ -19,6 +19,7 @@ from ..checkpoints.resume import VerifiedCheckpoint
 from ..checkpoints.saved_run import SavedRun
 from ..errors import InputError, warn_user
 from ..objectives import model_state
+from ..objectives._wide_integers import WordSplitter
 from ..objectives.batch_reader import BatchReader
 from ..objectives.binding import trace_problem
 from ..objectives.prepared import PreparedProblem
@@ -49,12 +50,14 @@ def open_stream(
     stream.check_solver(solver)
     place_on_device = stream.placed
     uses_64_bits = jax.config.read("jax_enable_x64")
+    takes_words = getattr(stream.loss, "takes_integers_as_words", False)
+    split_into_words = WordSplitter()
 
     def convert(batch: PyTree) -> PyTree:
         """Turn a batch from the user's loader into numeric arrays on their devices."""
         # This function may run in another thread, and JAX's precision is set for each thread separately.
         with jax.enable_x64(uses_64_bits):
-            return place_on_device(convert_batch(batch))
+            return place_on_device(convert_batch(split_into_words(batch) if takes_words else batch))
 
     reader = BatchReader(stream.source(), convert, stream.prefetch, tracks_position=tracks_position)
     batch_problem = trace_problem(stream.problem_of(reader.first_batch), prepared.x, prepared.rebuild)

@@ -31,6 +31,7 @@ from ...core.objectives._row_blocks import (
     losses_in_blocks,
     row_count,
 )
+from ...core.objectives._wide_integers import joining_words, recall_words, remember_words
 from ...core.objectives.problem import FiniteSum, Problem
 from ...core.results.calls import DEFAULT_ORACLE_COSTS, Calls
 from ...core.running.placement import take_rows_aligned
@@ -109,7 +110,8 @@ class Sharded(Problem):
 
         # All arrays must have the same two leading axes, (workers, examples). So all workers have equally many
         # examples.
-        data = as_arrays(data)
+        exact_data = as_unrounded_arrays(data)
+        data = as_arrays(exact_data)
         leading_shape = _common_leading_shape(data, axes=2)
         if leading_shape is None or 0 in leading_shape:
             expected = "arrays (workers, examples, …) that share both axes, of equal shards"
@@ -127,6 +129,7 @@ class Sharded(Problem):
         self.declared_bound = lower_bound
         self.workers = Workers(worker_count, mesh, exact=exact)
         self.data = self.workers.put_on_devices(data)
+        remember_words(self.data, exact_data)
 
         # If the model is split into arrays and other parts, a copy of the problem stores here how to reassemble it.
         self.rebuild = None
@@ -179,7 +182,17 @@ class Sharded(Problem):
         return f"Sharded({getattr(self.loss, '__name__', type(self.loss).__name__)})"
 
     def _bridge_functions(self) -> Sharded:
-        return bridge_fields(self, "loss")
+        return bridge_fields(self._with_exact_integers(), "loss")
+
+    def _with_exact_integers(self) -> Sharded:
+        """Return the problem for a loss in PyTorch, which gets integers beyond 32 bits as they were given."""
+        data = recall_words(self.data, self.workers.put_on_devices)
+        if jax.tree.structure(data) == jax.tree.structure(self.data):
+            return self
+        problem = copy.copy(self)
+        object.__setattr__(problem, "data", data)
+        object.__setattr__(problem, "loss", joining_words(self.loss))
+        return problem
 
     @accepts_rebuild_alone
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Sharded:

@@ -292,24 +292,30 @@ class TorchLoss:
 class LossInCopy(TorchLoss):
     """A loss that may read the user's module as a teacher, and so gets a copy unless it needs the original.
 
-    Zeros in the shape of the first batch decide that, since a stream cannot be read ahead.
+    Zeros or ones in the shape of the first batch decide that, since a stream cannot be read ahead.
     """
 
     warnings: tuple[str, ...] | None = None  # until the first call
+    takes_integers_as_words = True  # A stream asks for this before it rounds integers beyond 32 bits.
 
     def __call__(self, weights: TorchWeights, batch: PyTree, key: Array | None = None) -> tuple[Array, Buffers]:
         if self.warnings is None:
             self.warnings = ()
-            function = self._loss.function
-            zeros = jax.tree.map(lambda array: np.zeros(array.shape, array.dtype), batch)
-            with TORCH_CALL_LOCK, contextlib.suppress(InputError):  # A loss that refuses zeros keeps the original.
-                with self._loss.borrow_module():
-                    self._call_loss({}, self._to_tensors(zeros))
-                point = TorchPoint(self._loss.module, lambda module: function(module, self._to_tensors(zeros)))
-                if type(point.tree) is type(self._loss.module):  # An unwrapped module would have other names.
-                    self._connect(point.tree, function)
-                    self.warnings = point.warnings
+            for fill_value in (0, 1):  # A length or a scale must be positive.
+                with TORCH_CALL_LOCK, contextlib.suppress(InputError):  # A loss that refuses both keeps the original.
+                    self._choose_module(batch, fill_value)
+                    break
         return super().__call__(weights, batch, key)
+
+    def _choose_module(self, batch: PyTree, fill_value: int) -> None:
+        function = self._loss.function
+        probe = jax.tree.map(lambda array: np.full(array.shape, fill_value, array.dtype), batch)
+        with self._loss.borrow_module():
+            self._call_loss({}, self._to_tensors(probe))
+        point = TorchPoint(self._loss.module, lambda module: function(module, self._to_tensors(probe)))
+        if type(point.tree) is type(self._loss.module):  # An unwrapped module would have other names.
+            self._connect(point.tree, function)
+            self.warnings = point.warnings
 
 
 def _describe_as_float32(arrays: PyTree) -> PyTree:
