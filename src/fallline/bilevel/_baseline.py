@@ -18,9 +18,11 @@ from jaxtyping import Array, Float, PyTree
 
 from ..core.algorithms.solver import Solver, State, init_solver_state, numbers_as_arrays
 from ..core.arrays import trees
+from ..core.compilation.compiling import jit_run_once
 from ..core.results.solution import Solution
 from ..core.running._job import is_stop_requested
 from ..parts.prox import Box
+from ..parts.tuning.tuned import Tuned
 from .bilevel_penalty import PenaltyState
 from .problem import Bilevel, replace_fields
 
@@ -28,6 +30,29 @@ _LATE_FRACTIONS = (0.85, 0.9, 0.95, 1.0)  # of the run. SGD fluctuates, so the b
 _MAX_GROUPS = 24  # of the upper rows, whose paired differences give a standard error that is accurate to 15%
 _MIN_STANDARD_ERRORS = 2.0  # a one-sided test at a level of about 3%
 _MIN_RELATIVE_GAIN = 0.01  # Two nearly equal models can differ significantly, but to no purpose.
+
+
+def with_lower_solution(solution: Solution, problem: Bilevel, solver: Solver) -> Solution:
+    """Return and measure the model z of a penalty method in place of y, which was trained on the upper rows too."""
+    method = solver.solver if isinstance(solver, Tuned) else solver
+    point = _get_lower_solution(solution.state)
+    if point is solution.state.x or getattr(method, "paper", False):
+        return solution
+    x = point if problem.rebuild is None else problem.rebuild(point)
+    return dataclasses.replace(solution, x=x, measures=solution.measures | _measure(problem, point))
+
+
+def _get_lower_solution(state: State) -> PyTree:
+    """Return the pair of x and the model that was trained on the lower level alone."""
+    method_state = getattr(state, "method_state", state)
+    if not isinstance(method_state, PenaltyState):
+        return state.x
+    return jax.tree.unflatten(jax.tree.structure(state.x), jax.tree.leaves((state.x[0], method_state.z)))
+
+
+@jit_run_once
+def _measure(problem: Bilevel, point: PyTree) -> dict[str, Array]:
+    return problem.measure(point)
 
 
 def compare_with_baseline(solution: Solution, problem: Bilevel, x0: PyTree, solver: Solver, key: Array) -> Solution:
@@ -80,9 +105,8 @@ def _take_step(solver: Solver, problem: Bilevel, state: State, key: Array) -> St
 
 @eqx.filter_jit
 def _evaluate_groups(problem: Bilevel, state: State) -> Float[Array, " groups"]:
-    """Compute the upper loss on disjoint groups of rows. A penalty method has fitted y to them, so its z is used."""
-    method_state = getattr(state, "method_state", state)
-    point = (state.x[0], method_state.z) if isinstance(method_state, PenaltyState) else state.x
+    """Compute the upper loss on disjoint groups of rows."""
+    point = _get_lower_solution(state)
     if problem.upper_data is None:
         return problem.value(point)[None]
     axis = 1 if "blocks" in problem.oracles else 0

@@ -37,7 +37,8 @@ which count as gradients of their level. Without γ and Y, a badly conditioned y
 of σ f + g (`bilevel.metric`). Without options and minibatches, a smooth and strongly convex g is solved for each x,
 which takes the steps of L-BFGS along the limit of ∇ψ_σ for σ → 0. With minibatches and without α, a problem in PyTorch
 or a y of more than 64 entries gets adaptive steps: α follows AdaGrad-Norm, the double loop averages ∇ψ_σ over its inner
-steps, and one power iteration in each step follows L_g.
+steps, and one power iteration in each step follows L_g. Such a large y can memorize `upper_data`. So unless `paper`,
+`minimize` returns and measures (x, z) for it, also without minibatches; `state.x` and `history` are those of (x, y).
 
 Use it where g has many minimizers, where second derivatives are out of reach, or where Y has bounds. The answer is off
 by about σ: halve `sigma` and compare. `step_size` must fall with σ where `lower_steps` are few. In float32 the

@@ -313,9 +313,15 @@ def has_settings(solver: object, settings: Mapping[str, float | None]) -> bool:
     return not any(map(eqx.is_array, fields.values())) and fields == settings
 
 
+def is_training(problem: Bilevel, y: PyTree) -> bool:
+    """Whether the levels have data, and the lower one is too large or too slow to be solved by Newton's method."""
+    has_data = problem.random or problem.upper_data is not None
+    return has_data and (trees.flat_size(y) > MAX_PRECONDITIONED_SIZE or isinstance(problem.lower, BridgedLoss))
+
+
 def is_stochastic_training(problem: Bilevel, y: PyTree) -> bool:
     """Whether the lower level has minibatches, and is too large or too slow to be solved by Newton's method."""
-    return problem.random and (trees.flat_size(y) > MAX_PRECONDITIONED_SIZE or isinstance(problem.lower, BridgedLoss))
+    return problem.random and is_training(problem, y)
 
 
 def replace_fields(problem: Bilevel, **fields: object) -> Bilevel:

@@ -273,8 +273,9 @@ def _run_given_solver(
 
     is_stop_auto = isinstance(options.stop, str)  # "auto" is the only string that the loop accepts.
     reviewed_solution = review_final_point(solution, prepared, spec.args, uses_solver_stopping_rule=is_stop_auto)
-    if is_stop_auto:
-        reviewed_solution = review_bilevel_training(reviewed_solution, prepared, tuned_solver, options.key)
+    reviewed_solution = review_bilevel_training(
+        reviewed_solution, prepared, tuned_solver, options.key, uses_solver_stopping_rule=is_stop_auto
+    )
     timed_solution = _record_time(reviewed_solution, start_time)
     return timed_solution.raise_for_status() if raises_at_end else timed_solution
 

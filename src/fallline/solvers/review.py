@@ -101,18 +101,28 @@ def review_final_point(
     return _add_column_warnings(solution, column_findings)
 
 
-def review_bilevel_training(solution: Solution, prepared: PreparedProblem, solver: Solver, key: object) -> Solution:
-    """Compare a finished stochastic training of a `Bilevel` with its baseline. Any other solution stays as it is."""
+def review_bilevel_training(
+    solution: Solution,
+    prepared: PreparedProblem,
+    solver: Solver,
+    key: object,
+    *,
+    uses_solver_stopping_rule: bool = True,
+) -> Solution:
+    """Give a training of a `Bilevel` the lower level's own model, and compare a stochastic one with its baseline."""
     if "lower_gradient" not in prepared.problem.oracles or is_traced(solution.status):
         return solution
 
     # Other runs need not load this package.
-    from ..bilevel._baseline import compare_with_baseline
-    from ..bilevel.problem import Bilevel, is_stochastic_training
+    from ..bilevel._baseline import compare_with_baseline, with_lower_solution
+    from ..bilevel.problem import Bilevel, is_training
 
     problem = prepared.problem
+    if not isinstance(problem, Bilevel) or not is_training(problem, prepared.x[1]):
+        return solution
+    solution = with_lower_solution(solution, problem, solver)
     has_finished = solution.status.ending in (Ending.STEP_LIMIT, Ending.STALLED)
-    if has_finished and isinstance(problem, Bilevel) and is_stochastic_training(problem, prepared.x[1]):
+    if has_finished and uses_solver_stopping_rule and problem.random:
         return compare_with_baseline(solution, problem, prepared.x, solver, as_random_key(key, problem.label))
     return solution
 
