@@ -113,7 +113,7 @@ class Equations(Solver):
 
 def _augmented_lagrangian_step(problem: Constrained, state: EquationsState) -> EquationsState:
     """Take a step of the augmented Lagrangian. It fails at a saddle, at NaN, or after too many steps."""
-    new, system, residual = exact_augmented_lagrangian().advance(problem, state.lagrangian_state, None)
+    new, system, residual = exact_augmented_lagrangian(inner="lu").advance(problem, state.lagrangian_state, None)
     new = trees.cast_like(new, state.lagrangian_state)
     is_finite = jnp.isfinite(new.value) & jnp.isfinite(new.stationarity) & jnp.isfinite(new.infeasibility)
     steps = state.num_lagrangian_steps
