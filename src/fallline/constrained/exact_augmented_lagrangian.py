@@ -26,7 +26,8 @@ G are independent; locally linear, superlinear if θ → 0.
 Departures: where the gradients of f or of a constraint are shorter than 1 at the start, these are counted in smaller
 units, so that they do not pass for solved. `inner="lu"` solves the system exactly. It continues until the rows of G
 are dependent to within rounding; the inexact solves end at λ_min(GGᵀ) < 0.01, as the authors' do. The line search
-allows for the rounding errors of M.
+allows for the rounding errors of M. Without `inner` and `paper`, B is shifted only by 1.5 times the most negative
+curvature along the constraints. The paper adds the Hessian's whole norm, which leaves short gradient steps.
 
 Use it for equality constraints alone, in float64. It needs the dense Hessian, so a few thousand variables are the
 limit. It may end at a saddle along the constraints, or at a maximum. For equality constraints the compiled form of
@@ -62,6 +63,7 @@ INNER_SOLVERS = ("lu", "minres", "kaczmarz", "gaussian")
 
 _MIN_CURVATURE = 1e-6  # with less along the constraints, the Hessian of the Lagrangian is shifted
 _SHIFTED_CURVATURE = 0.1  # the paper's ξ_B, the least curvature after that shift
+_SHIFT_FACTOR = 1.5  # times the most negative curvature; a factor near 1 would leave the system nearly singular
 _MIN_GRAM_EIGENVALUE = 1e-2  # the authors' limit of λ_min(GGᵀ); the work of an iterative solve grows as its inverse
 _GRAM_ROUNDING = 100  # times ε ‖G‖²: a smaller eigenvalue of GGᵀ cannot be told from 0
 
@@ -160,6 +162,7 @@ class ExactAugmentedLagrangian(Solver):
     growth: float  # ν
     linear_solver: str = eqx.field(static=True)
     superlinear: bool = eqx.field(static=True)
+    _has_small_shift: bool = eqx.field(static=True, default=False, kw_only=True)
 
     def _algorithm_ids(self) -> tuple[str, ...]:
         return ("exact-augmented-lagrangian",) if self.random else ("unsketched-newton",)
@@ -230,7 +233,7 @@ class ExactAugmentedLagrangian(Solver):
         scaled_problem = _ScaledProblem(problem, objective_unit, constraint_units)
         multipliers = state.multipliers * constraint_units / objective_unit
         current = scaled_problem.evaluate(state.x, multipliers)
-        system = _build_system(scaled_problem, state.x, multipliers, current)
+        system = _build_system(scaled_problem, state.x, multipliers, current, has_small_shift=self._has_small_shift)
 
         # Adapt the merit function's weights (`penalties`) and the linear solver's tolerance (`accuracy`), until the
         # Newton direction descends on the merit function. Then search along that direction.
@@ -431,7 +434,9 @@ def _singularity_threshold(gram_eigenvalues: Array, allow_correlated: bool) -> A
     return _GRAM_ROUNDING * jnp.finfo(gram_eigenvalues.dtype).eps * jnp.maximum(gram_eigenvalues[-1], 1)
 
 
-def _build_system(problem: _ScaledProblem, x: PyTree, multipliers: Array, current: _Evaluation) -> System:
+def _build_system(
+    problem: _ScaledProblem, x: PyTree, multipliers: Array, current: _Evaluation, *, has_small_shift: bool
+) -> System:
     """Assemble the Newton system of the Lagrangian L, for the constraints c with the Jacobian G.
 
         [B Gᵀ; G 0] z = −[∇ₓL; c]
@@ -443,9 +448,16 @@ def _build_system(problem: _ScaledProblem, x: PyTree, multipliers: Array, curren
     m, n = jacobian.shape
     dtype = current.gradient.dtype
 
-    # The shift raises all eigenvalues of B to at least ξ = `_SHIFTED_CURVATURE`.
-    is_positive_along_constraints = _is_positive_on_null_space(hessian, jacobian, dtype)
-    shift = jnp.where(is_positive_along_constraints, 0, _SHIFTED_CURVATURE + jnp.linalg.norm(hessian))
+    reduced_hessian = _restrict_to_null_space(hessian, jacobian)
+    is_positive_along_constraints = _is_positive(reduced_hessian, dtype)
+    if has_small_shift and n > m:
+        # As in Levenberg and Marquardt's method, the margin bounds the step, and vanishes near a solution.
+        kkt_norm = jnp.linalg.norm(jnp.concatenate([current.gradient, current.violation]))
+        margin = jnp.clip(kkt_norm, 2 * _MIN_CURVATURE, _SHIFTED_CURVATURE)
+        shift = margin - _SHIFT_FACTOR * jnp.linalg.eigvalsh(reduced_hessian)[0]
+    else:  # All eigenvalues of B rise to at least ξ, on which the bound below relies.
+        shift = _SHIFTED_CURVATURE + jnp.linalg.norm(hessian)
+    shift = jnp.where(is_positive_along_constraints, 0, shift)
     B = hessian + shift * jnp.eye(n, dtype=dtype)
 
     # An iterative solve chooses its tolerance from two bounds of the paper. The first bounds the system's inverse:
@@ -469,12 +481,16 @@ def _build_system(problem: _ScaledProblem, x: PyTree, multipliers: Array, curren
     )
 
 
-def _is_positive_on_null_space(hessian: Array, jacobian: Array, dtype: jnp.dtype) -> Array:
-    """Test whether the curvature of `hessian` exceeds `_MIN_CURVATURE` on the null space of `jacobian`."""
-    m, n = jacobian.shape
+def _restrict_to_null_space(hessian: Array, jacobian: Array) -> Array:
+    """Return ZᵀHZ for the Hessian H and an orthonormal basis Z of the Jacobian's null space."""
     orthogonal, _ = jnp.linalg.qr(jacobian.T, mode="complete")
-    null_basis = orthogonal[:, m:]
-    excess_curvature = null_basis.T @ hessian @ null_basis - _MIN_CURVATURE * jnp.eye(n - m, dtype=dtype)
+    null_basis = orthogonal[:, len(jacobian) :]
+    return null_basis.T @ hessian @ null_basis
+
+
+def _is_positive(hessian: Array, dtype: jnp.dtype) -> Array:
+    """Test whether all eigenvalues of `hessian` exceed `_MIN_CURVATURE`."""
+    excess_curvature = hessian - _MIN_CURVATURE * jnp.eye(len(hessian), dtype=dtype)
 
     # A Cholesky factor is finite only for a positive definite matrix.
     return jnp.all(jnp.isfinite(jnp.linalg.cholesky(excess_curvature)))
@@ -512,15 +528,15 @@ def exact_augmented_lagrangian(
 
     **Arguments:**
     - `inner`: how the Newton system is solved: `"lu"` exactly, `"minres"` by Krylov's method, `"kaczmarz"` from
-      single rows, `"gaussian"` from random combinations of them. The last two need a random key.
+      single rows, `"gaussian"` from random combinations of them. The last two need a random key. All four shift an
+      indefinite Hessian as the paper does. The default solves exactly, with a smaller shift.
     - `tolerance`: the run ends when the KKT residual is at most this. The residual is that of a scaled problem: f and
       c are scaled so that their gradients at the start have a norm of about 1 or more.
     - `relaxation`: θ, how inexact the solves may be.
     - `superlinear`: whether θ is multiplied by the KKT residual once that residual is below 1.
     - `armijo`: β, below ½, the fraction of the predicted decrease that a step must achieve.
     - `growth`: ν, above 1, the factor by which the penalties of the merit function are adapted.
-    - `paper`: whether the system is solved by random sketches. The default of `inner` is then `"kaczmarz"`, and
-      otherwise `"lu"`.
+    - `paper`: whether the system is solved by random sketches. The default of `inner` is then `"kaczmarz"`.
 
     **Returns:** a solver for `minimize`.
 
@@ -540,6 +556,7 @@ def exact_augmented_lagrangian(
     ```
     """
     check_flag("paper", paper)
+    has_small_shift = inner is None and not paper
     if inner is None:
         inner = "kaczmarz" if paper else "lu"
     check_choice("inner", inner, INNER_SOLVERS)
@@ -564,6 +581,7 @@ def exact_augmented_lagrangian(
         growth=growth,
         linear_solver=inner,
         superlinear=superlinear,
+        _has_small_shift=has_small_shift,
     )
 
 

@@ -132,7 +132,7 @@ def _summarize_run(run: Any) -> dict[str, Any]:
 @functools.cache
 def _solve_exactly(name: str) -> dict[str, Any]:
     known = KNOWN[name]
-    return _summarize_run(_solve(Constrained(known.objective, known.equations), known.start))
+    return _summarize_run(_solve(Constrained(known.objective, known.equations), known.start, inner="lu"))
 
 
 def _measure_test_problems(track: Track, names: Sequence[str], seeds: int, relaxation: float) -> Measured:
@@ -231,8 +231,8 @@ def _measure_regression(track: Track, data: tuple[Any, Any], systems: Sequence[A
         if is_repeated:
             indices[-1] = 0
         problem = Constrained(_loss, _equations, (*data, matrix[indices], rhs[indices]))
-        for name, paper in (("exact", False), ("random rows", True)):
-            run = _solve(problem, np.ones(matrix.shape[1]), seed, paper=paper)
+        for name, options in (("exact", {"inner": "lu"}), ("random rows", {"paper": True})):
+            run = _solve(problem, np.ones(matrix.shape[1]), seed, **options)
             norms = np.hypot(run.history["stationarity"], run.history["infeasibility"])
             measured[name].append({**_summarize_run(run), "norms": norms.tolist()})
     return measured
