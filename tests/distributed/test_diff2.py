@@ -154,3 +154,12 @@ def test_a_network_restarts_in_every_round_unless_its_run_began_otherwise(stored
     solver = diff2() if stored is None else diff2().with_stored_defaults(stored)
     solver = solver.for_model([np.ones((2, 2)), np.zeros(2)])
     assert solver.plan.restart_period == restart and solver.spent(100) == pytest.approx(3)
+
+
+def test_the_step_shrinks_only_while_the_published_estimates_oscillate():
+    solver = diff2().for_model([np.ones((2, 2)), np.zeros(2)])
+    old = np.float32([0.5, 0])
+    x = -0.5 * 0.1 * old  # after half of the planned step
+    damping = jax.jit(lambda estimate: solver._compute_damping(x, estimate, (old, 0 * x), jnp.int32(1)))
+    assert damping(-old) == pytest.approx(0.5 * np.exp(4 * (0.03 - 0.25)))
+    assert damping(old) == pytest.approx(0.6)

@@ -100,6 +100,13 @@ _DECAY_FRACTION = 0.5
 _MAX_RELATIVE_DRIFT_WITH_DECAY = 2.5
 _MAX_STEP_TIMES_CLIP_WITH_DECAY = 5.0
 
+# Such steps overshoot on a regression, where all residuals change their sign together. So in each round the step is
+# multiplied by exp(gain · (⟨v, previous v⟩ / C₁² + tolerance)). Classifiers oscillate within this tolerance.
+_OSCILLATION_TOLERANCE = 0.03
+_DAMPING_GAIN = 4.0
+_DAMPING_CHANGE_LIMITS = (0.4, 1.2)  # in one round, so that one noisy product cannot decide
+_MIN_DAMPING = 1e-3  # A step that was lost in rounding must be able to grow again.
+
 # A block has room for a sample that is so many standard deviations above its mean. A larger one takes more blocks.
 _BLOCK_MARGIN = 3
 
@@ -230,11 +237,30 @@ class Diff2(Federation):
         standard_noise = jax.random.normal(noise_key, old_estimate.shape, old_estimate.dtype)
         noisy_mean = replies.mean + noise_std_of_mean * standard_noise
         estimate = jnp.where(is_restart, noisy_mean, old_estimate + noisy_mean)
-        next_x = self._find_next_model(network, x, estimate, is_absent, choice_key)
+
+        direction = estimate
+        if self.has_decaying_step and self.local_steps == 1:
+            direction = self._compute_damping(x, estimate, server, network.round) * estimate
+        next_x = self._find_next_model(network, x, direction, is_absent, choice_key)
 
         # After the planned rounds, the privacy budget is spent and nothing changes.
         has_budget = network.round < self.plan.rounds
         return optax.tree.where(has_budget, (next_x, (estimate, x)), (x, server))
+
+    def _compute_damping(self, x: PyTree, estimate: Array, server: PyTree, round_: Array) -> Float[Array, ""]:
+        """Return the fraction of the planned step to take. It falls while successive estimates oppose each other.
+
+        Only noisy estimates and models enter, which the account treats as published. So this spends no privacy.
+        """
+        old_estimate, previous_x = server
+        planned_length = self._planned_step_size(round_ - 1, estimate.dtype) * trees.norm(old_estimate)
+        length = trees.norm(trees.flatten(x) - trees.flatten(previous_x))
+        has_stepped = planned_length > 0
+        old_damping = jnp.where(has_stepped, length, 1) / jnp.where(has_stepped, planned_length, 1)
+
+        agreement = jnp.vdot(estimate, old_estimate).real / self.clip**2
+        change = jnp.clip(jnp.exp(_DAMPING_GAIN * (agreement + _OSCILLATION_TOLERANCE)), *_DAMPING_CHANGE_LIMITS)
+        return jnp.clip(old_damping * change, _MIN_DAMPING, 1).astype(estimate.dtype)
 
     def _find_next_model(self, network: Network, x: PyTree, estimate: Array, is_absent: Array, key: Array) -> PyTree:
         """Take one step along the gradient estimate, or let a random client take several local steps."""
@@ -267,11 +293,15 @@ class Diff2(Federation):
         is_network = self.has_network_defaults or _is_wide_network(x)
         return self.clip if is_network and not self.paper else None
 
-    def _descend(self, x: PyTree, estimate: Array, round_: Array) -> PyTree:
+    def _planned_step_size(self, round_: Array, dtype: np.dtype) -> Scalar:
         step_size = evaluate_schedule(self.step_size, round_)
         if self.has_decaying_step:
             remaining_fraction = 1 - round_ / self.plan.rounds
-            step_size = step_size * jnp.minimum(remaining_fraction / _DECAY_FRACTION, 1).astype(estimate.dtype)
+            step_size = step_size * jnp.minimum(remaining_fraction / _DECAY_FRACTION, 1).astype(dtype)
+        return step_size
+
+    def _descend(self, x: PyTree, estimate: Array, round_: Array) -> PyTree:
+        step_size = self._planned_step_size(round_, estimate.dtype)
         return trees.unflatten(trees.flatten(x) - step_size * estimate, x)
 
     # ---- a client: it reports no loss, and after round R it does not look at its data
@@ -645,7 +675,8 @@ def diff2(
     - `step_size`: η, a number or a schedule `round -> number`. It is not measured from the data, since that would spend
       privacy. So standardize the columns yourself, by figures that are public. For a network, `train` raises the
       default to at most 5/C₁, as far as the accumulated noise stays near the initial weights, and lowers it to 0 over
-      the second half of the run. A network is a model of several arrays with a matrix that does not start at 0.
+      the second half of the run. Without local steps, it also shortens the step while the noisy gradients oscillate.
+      A network is a model of several arrays with a matrix that does not start at 0.
     - `epsilon`, `delta`: the privacy of the whole run; δ should be well below one over the number of examples.
     - `clip`: C₁, the norm to which an example's gradient is clipped. Choose about the norm of such a gradient.
     - `difference_clip`: C₂. A difference of gradients is clipped to C₂ times the distance between their points. Choose
