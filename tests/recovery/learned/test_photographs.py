@@ -85,3 +85,30 @@ def test_images_get_a_convolutional_network_and_a_wiener_filter_that_needs_few_e
     assert isinstance(restore.training.x.network, ConvNet)
     y, originals = task.test
     assert np.linalg.norm(restore.wiener(y) - originals) < 0.95 * np.linalg.norm(y - originals)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "options", [{"steps": 2, "gammas": ()}, pytest.param({"steps": 500}, marks=pytest.mark.extended)]
+)
+def test_small_faces_are_denoised_as_well_as_by_a_blur(options):
+    from scipy.ndimage import gaussian_filter
+    from skimage.data import lfw_subset
+
+    known, new = np.split(np.float32(lfw_subset()[:100]), [85])
+    noisy = new + 0.1 * np.random.default_rng(0).standard_normal(new.shape, np.float32)
+    denoiser = learned_proximal_networks(known, noise=0.1, **options)
+    assert np.linalg.norm(denoiser(noisy) - new) < 1.05 * np.linalg.norm(gaussian_filter(noisy, (0, 0.6, 0.6)) - new)
+
+    restored = plug_and_play(np.eye(625), noisy[0].ravel(), denoiser, strength=1.0, tolerance=0.01)
+    assert np.linalg.norm(restored.x - new[0]) < np.linalg.norm(noisy[0] - new[0])
+    assert "no standard deviation" in restored.warnings[0]
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_a_denoiser_that_loses_to_a_blur_is_no_success():
+    from skimage.data import lfw_subset
+
+    denoiser = learned_proximal_networks(lfw_subset()[:85], 0.1, hidden=4, steps=2, gammas=())
+    assert not denoiser.success and "Gaussian blur" in denoiser.warnings[0]

@@ -25,10 +25,10 @@ def list_pixel_axes(shape: tuple[int, ...]) -> list[int]:
     return [axis for axis in range(len(shape)) if axis != find_color_axis(shape)]
 
 
-def is_image(shape: tuple[int, ...]) -> bool:
-    """Return whether a signal of this shape has two axes of at least 32 entries, and at most an axis of colors more."""
+def is_image(shape: tuple[int, ...], min_side: int = _TILE_SIDE) -> bool:
+    """Return whether a shape has two axes of at least `min_side` entries, and at most an axis of colors more."""
     sides = [shape[axis] for axis in list_pixel_axes(shape)]
-    return len(sides) == 2 and min(sides) >= _TILE_SIDE
+    return len(sides) == 2 and min(sides) >= min_side
 
 
 def cut_into_tiles(images: Float[np.ndarray, "n ..."]) -> Float[np.ndarray, "tiles ..."]:

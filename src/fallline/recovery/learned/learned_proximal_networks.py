@@ -89,7 +89,7 @@ from .convex_potentials import (
     adam_within_convex,
     compute_convex_conjugates,
 )
-from .images import cut_into_tiles, find_color_axis, is_image
+from .images import cut_into_tiles, find_color_axis, is_image, list_pixel_axes
 from .wiener import Wiener
 
 __all__ = ["LearnedProximal", "learned_proximal_networks"]
@@ -111,9 +111,11 @@ _GAMMAS_FOR_NUMBERS = (0.5, 0.4, 0.3, 0.2, 0.1)
 _GAMMAS_FOR_SIGNALS = (6.4, 3.2, 1.6, 0.8)
 _INVERSION_TOLERANCE = 0.01  # a point counts as reached by f up to this share of the samples' spread
 # Matching seeks modes, whose error is a little above that of the means which the Wiener filter estimates.
-_MAX_WIENER_RATIO = 1.15
+_MAX_FILTER_RATIO = 1.15
 _MAX_REMAINING_NOISE = 0.99  # a denoiser that leaves more has done nothing that could be measured
 _MAX_WIENER_ENTRIES = 2**22  # of the samples from which that filter is computed for comparison, which takes seconds
+_BLUR_WIDTHS = (0.4, 0.5, 0.65, 0.85, 1.2, 2.0)  # in pixels; a narrower Gaussian changes almost nothing
+_MAX_TRIAL_IMAGES = 64  # Their thousands of pixels tell two denoisers apart.
 
 
 class ProximalMatching(EmpiricalRisk):
@@ -158,7 +160,7 @@ class LearnedProximal(eqx.Module, Result):
     samples that were held out; `shape`: of a signal; `potential`, `center`, `spread`: f(y) = c + s ∇ψ((y − c)/s).
     For entries in different units, `noise`, `error` and `spread` have the shape of a signal.
     It is a `Result` whose `x` is the denoiser itself, and a success if it removes noise, and not clearly less than
-    the Wiener filter does.
+    the Wiener filter or a Gaussian blur does.
     """
 
     potential: Potential
@@ -292,7 +294,8 @@ def learned_proximal_networks(
       for a dense network that of each entry, if the entries have different units.
     - `kind`: `"dense"`; `"convolutional"` for grids, also of other sizes than the samples'; or `"ridge"`, a single
       convolutional layer for photographs, which trains on tiles of 32 × 32 pixels and takes no `hidden`, `layers` or
-      `sharpness`. The default is `"ridge"` for gray or color images of that size or more, else `"dense"`.
+      `sharpness`. The default is `"ridge"` for gray or color images of that size or more, and for smaller ones if it
+      starts better than the Wiener filter and none of these three is given. Otherwise it is `"dense"`.
     - `hidden`: the width of a layer, 64 by default; or its channels, 16. `layers`: K, at least 1.
     - `sharpness`: β, of the softplus; `convexity`: α; both see signals in units of the samples' standard deviation.
     - `gammas`: γ of each stage of matching, falling, in units of σ√n; by default 0.5, 0.4, 0.3, 0.2, 0.1 for single
@@ -320,9 +323,15 @@ def learned_proximal_networks(
     """
     check_options(options, WatchOptions)
     if kind is None and has_stored_field(options.get("checkpoint"), "skips"):
-        kind = "dense"  # which color images got up to release 0.5.0
+        kind = "dense"  # which earlier releases gave to color images and to small ones
     check_paper(paper, "the paper's network is deep", kind=isinstance(kind, str) and kind == "ridge")
+    has_architecture = hidden is not None or differs_from_default(layers, 2) or differs_from_default(sharpness, 10)
+    may_choose_kind = kind is None and not has_architecture and not paper
     data, kind = _convert_samples(samples, kind, image_kind="convolutional" if paper else "ridge")
+    are_images = is_image(data.shape[1:])
+    if may_choose_kind and not are_images and _are_small_photographs(data, noise):
+        kind = "ridge"
+        are_images = True
     is_ridge = kind == "ridge"
     # A checkpoint fits only the potential, the units and the schedule with which its run began.
     is_earlier_run = has_first_revision("learned denoiser", options.get("checkpoint"))
@@ -383,12 +392,8 @@ def learned_proximal_networks(
     test_clean, test_noisy = pairs[:, : len(data) // 10]
     training_pairs = pairs[:, len(data) // 10 :]
 
-    color_axis = find_color_axis(shape)
-    if is_ridge and is_image(shape) and color_axis is not None:
-        plane = RidgePotential(2, _RIDGE_KERNEL_WIDTH, sigma, convexity)
-        network = ColorPotential([plane] * shape[color_axis], color_axis)
-    elif is_ridge:
-        network = RidgePotential(len(shape), _RIDGE_KERNEL_WIDTH, sigma, convexity)
+    if is_ridge:
+        network = _make_ridge_potential(shape, sigma, convexity, may_have_colors=are_images)
     else:
         network = ConvexPotential(rng, shape, int(hidden), int(layers), kernel, sharpness, convexity)
         if starts_as_wiener:
@@ -442,20 +447,73 @@ def _convert_samples(samples: npt.ArrayLike, kind: str | None, image_kind: str) 
     return signals, kind
 
 
-def _compare_with_simple_denoisers(
-    errors: np.ndarray, clean: np.ndarray, noisy: np.ndarray, examples: np.ndarray, sigma: float
-) -> tuple[str, ...]:
-    """Return a warning if the `errors` on held-out signals equal the noise, or exceed the examples' Wiener filter's."""
+def _make_ridge_potential(
+    shape: tuple[int, ...], sigma: float, convexity: float, *, may_have_colors: bool
+) -> Potential:
+    """Build the untrained network of one convolutional layer, which thresholds local cosine transforms."""
+    color_axis = find_color_axis(shape) if may_have_colors else None
+    if color_axis is None:
+        return RidgePotential(len(shape), _RIDGE_KERNEL_WIDTH, sigma, convexity)
+    plane = RidgePotential(2, _RIDGE_KERNEL_WIDTH, sigma, convexity)
+    return ColorPotential([plane] * shape[color_axis], color_axis)
+
+
+def _are_small_photographs(data: np.ndarray, noise: float | None) -> bool:
+    """Test whether the samples are images on which the ridge network starts better than the dense one.
+
+    The dense one starts as the Wiener filter, which needs many examples for each pixel, but can use their alignment.
+    """
+    deviation = float(np.std(data, dtype=np.float64))
+    if not is_image(data.shape[1:], min_side=_RIDGE_KERNEL_WIDTH) or not deviation > 0:
+        return False
+    if noise is None:
+        noise = deviation / 2
+    check_positive("noise", noise)
+    sigma = noise / deviation
+
+    rng = np.random.default_rng(0)
+    signals = (rng.permutation(data) - data.mean()) / deviation
+    clean, examples = np.split(signals, [min(len(data) // 10, _MAX_TRIAL_IMAGES)])
+    noisy = clean + sigma * rng.standard_normal(clean.shape)
+    ridge = _make_ridge_potential(data.shape[1:], sigma, convexity=0.0, may_have_colors=True)
+    ridge_error = np.linalg.norm(np.asarray(_denoise_stack(ridge, jnp.asarray(noisy))) - clean)
+    return bool(ridge_error < _measure_wiener_error(clean, noisy, examples, sigma))
+
+
+def _measure_wiener_error(clean: np.ndarray, noisy: np.ndarray, examples: np.ndarray, sigma: float) -> float:
+    """Return the norm of the errors that the Wiener filter of the `examples` leaves."""
     rows = examples.reshape(len(examples), -1)
     rows = rows[: max(_MAX_WIENER_ENTRIES // rows.shape[1], _MIN_SAMPLES)]
     filtered = Wiener(rows, rows, sigma**2)(noisy.reshape(len(noisy), -1)).reshape(clean.shape)
+    return float(np.linalg.norm(filtered - clean))
+
+
+def _measure_blur_error(clean: np.ndarray, noisy: np.ndarray) -> float:
+    """Return the norm of the errors that the best of some Gaussian blurs leaves."""
+    from scipy.ndimage import gaussian_filter  # here, because the import is slow
+
+    axes = tuple(axis + 1 for axis in list_pixel_axes(clean.shape[1:]))
+    return min(float(np.linalg.norm(gaussian_filter(noisy, width, axes=axes) - clean)) for width in _BLUR_WIDTHS)
+
+
+def _compare_with_simple_denoisers(
+    errors: np.ndarray, clean: np.ndarray, noisy: np.ndarray, examples: np.ndarray, sigma: float
+) -> tuple[str, ...]:
+    """Return a warning if the `errors` on held-out signals equal the noise, or clearly exceed a linear filter's.
+
+    The Wiener filter alone would be no test of a dense network, which starts as that filter.
+    """
+    filter_error, filter_name = min(
+        (_measure_wiener_error(clean, noisy, examples, sigma), "the Wiener filter"),
+        (_measure_blur_error(clean, noisy), "a Gaussian blur"),
+    )
     noise_norm = np.linalg.norm(noisy - clean)
     remaining = np.linalg.norm(errors) / noise_norm
-    wiener_remaining = np.linalg.norm(filtered - clean) / noise_norm
-    if remaining <= min(_MAX_REMAINING_NOISE, _MAX_WIENER_RATIO * wiener_remaining):
+    filter_remaining = filter_error / noise_norm
+    if remaining <= min(_MAX_REMAINING_NOISE, _MAX_FILTER_RATIO * filter_remaining):
         return ()
     return (
-        f"the denoiser leaves {remaining:.0%} of the noise, and the Wiener filter {wiener_remaining:.0%}; "
+        f"the denoiser leaves {remaining:.0%} of the noise, and {filter_name} {filter_remaining:.0%}; "
         "more `samples` or `steps`, or another `kind`, may help",
     )
 

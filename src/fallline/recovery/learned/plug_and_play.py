@@ -30,6 +30,7 @@ Guarantee: ADMM with large ρ and proximal gradients converge to critical points
 from __future__ import annotations
 
 import dataclasses
+import math
 import sys
 from collections.abc import Callable
 from typing import Any, ClassVar, Unpack
@@ -50,6 +51,7 @@ from ...core.models.tensors import is_torch_module
 from ...core.objectives.problem import Problem
 from ...core.results.calls import Calls
 from ...core.results.result import suppress_divergence_warnings
+from ...core.results.status import Ending
 from ...core.running import loop
 from ...core.running._job import accepts_run_options, current_stop_reason
 from ...core.running.options import WatchOptions, check_options
@@ -263,7 +265,8 @@ def plug_and_play(
     """Recover a real signal from linear measurements with any denoiser as the prior.
 
     **Arguments:**
-    - `op`: an `Operator`, a matrix of shape (m, n), or a Lineax operator; `y`: the measurements.
+    - `op`: an `Operator`, a matrix of shape (m, n), or a Lineax operator; `y`: the measurements. A matrix acts on the
+      flattened signals of a `LearnedProximal`. For other images, give it the shape (m, height, width).
     - `denoiser`: a function from a signal to one of the same shape, in JAX, NumPy or PyTorch: a `LearnedProximal`, a
       network, a median filter. A module runs in evaluation mode, and gets an image as (1, colors, height, width).
     - `method`: `"admm"`, `"pgd"` or `"red"`; see the module.
@@ -275,7 +278,8 @@ def plug_and_play(
     - `tolerance`: the run ends when the total length of all remaining steps is about `tolerance` · ‖x‖. That length is
       extrapolated from how fast the steps shrink.
     - `steps`: the step limit.
-    - `noise`: the largest relative misfit, ‖Ax − y‖ / ‖y‖, with which a run counts as converged; see `recover`.
+    - `noise`: the largest relative misfit, ‖Ax − y‖ / ‖y‖, with which a run counts as converged; see `recover`. It does
+      not change `x`, and is no standard deviation, unlike the `noise` of `learned_proximal_networks`.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, as for `minimize`.
 
     **Returns:** the `Solution`, with its `misfit`; `x` is the signal.
@@ -283,7 +287,7 @@ def plug_and_play(
     **Raises:** `InputError` where an argument cannot be used.
     """
     check_options(options, WatchOptions)
-    op = as_operator(op)
+    op = _match_signal_shape(as_operator(op), denoiser)
     y = as_floats("y", y, f"an array of shape {op.out_shape}", allows_complex=True)
     if np.shape(y) != op.out_shape:
         raise InputError(
@@ -320,7 +324,22 @@ def plug_and_play(
     result = flag_unmeasured_unknowns(result, op, has_prior=True)
     if is_traced(result.status) or result.success:
         return result
+    if result.status.ending is Ending.POOR_FIT:
+        deviation = float(result.misfit * trees.norm(problem.y)) / math.sqrt(problem.y.size)
+        warning = (
+            "`noise` limits the relative misfit, and is no standard deviation: "
+            f"raise it if errors of {deviation:.2g} in a measurement are expected"
+        )
+        result = dataclasses.replace(result, warnings=(*result.warnings, warning))
     return _add_scaling_warnings(result, op)
+
+
+def _match_signal_shape(op: Operator, denoiser: object) -> Operator:
+    """Let a matrix act on the images of a learned denoiser, if it has a column for each of their pixels."""
+    if type(op) is not Dense or not isinstance(denoiser, LearnedProximal):
+        return op
+    is_flattened = len(denoiser.shape) > 1 and op.shape == (math.prod(denoiser.shape),)
+    return Dense(op.matrix, denoiser.shape) if is_flattened else op
 
 
 def _convert_bound(name: str, bound: npt.ArrayLike | None, no_bound: float, signal: Array) -> np.ndarray:
@@ -401,6 +420,8 @@ def _make_traceable(denoiser: Callable[[Any], Any], signal: Array) -> Callable[[
     the host (`OnHost`).
     """
     expected = f"a function from an array of shape {signal.shape} to one of that shape"
+    if signal.ndim == 1:
+        expected += "; for a denoiser of images, reshape the matrix `op` to (m, height, width)"
     if not callable(denoiser):
         raise InputError("denoiser", got=repr(denoiser), expected=expected)
 
