@@ -25,7 +25,7 @@ from ...core.errors import check_count
 from ...core.running._job import current_job, using_point_transform
 from ...parts._threads import map_in_threads, one_blas_thread
 from .._sweeps import Sweeps, UnrecordedSweeps, resumes_state_without
-from ..result import Recovered, make_recovered_result
+from ..result import Recovered, explain_poor_fit, make_recovered_result
 from ..structures import Factors
 from ..trivial import BesideMean, compare_with_data_mean
 from ._clean_rows import find_trimmed_subspace, is_narrow, refit_rows_on_subsets
@@ -41,10 +41,13 @@ from ._gross_errors import (
     refit_factors,
     weigh_entries,
 )
+from ._noise_floor import is_near_noise_floor
 from ._regressions import solve_weighted_rows
 
 __all__ = [
+    "DEFAULT_NOISE",
     "ColumnSpreads",
+    "choose_misfit_limit",
     "compute_column_spreads",
     "compute_robust_residuals",
     "fit_robust_factors",
@@ -53,6 +56,8 @@ __all__ = [
     "median_magnitudes_by_column",
     "run_robust_recovery",
 ]
+
+DEFAULT_NOISE = 0.1  # the relative misfit that is accepted without a look at the residuals
 
 _SETTLED_CHANGE = 0.01  # of the fit in a sweep, relative to the residual; this is far below the statistical error
 # Further components join at such a change, or after so many sweeps.
@@ -500,13 +505,24 @@ def compute_robust_residuals(data: ScaledMatrix, fit: RobustFit) -> tuple[float,
     return misfit, compare_with_data_mean(residuals, sample.read(), kept[rows], np.arange(width), width)
 
 
+def choose_misfit_limit(data: ScaledMatrix, fit: RobustFit, misfit: float, ratio_to_means: float) -> float:
+    """Return the default of the argument `noise`. It sets no limit if the residuals are the table's own noise."""
+    if not explain_poor_fit(misfit, ratio_to_means, DEFAULT_NOISE):
+        return DEFAULT_NOISE
+    rows = _space_rows(data)
+    sample = data.at(rows)
+    is_kept = ~fit.errors[rows] if sample.is_observed is None else sample.is_observed & ~fit.errors[rows]
+    residuals = is_kept * sample.compute_residuals(fit.left[rows], fit.right)
+    return math.inf if is_near_noise_floor(residuals, is_kept, fit.right.shape[1], ratio_to_means) else DEFAULT_NOISE
+
+
 def run_robust_recovery(
     y: Matrix,
     is_observed: Mask | None,
     rank: int,
     fraction: float | None,
     *,
-    noise: float,
+    noise: float | None,
     steps: int,
     rng: np.random.Generator,
     dtype: DTypeLike,
@@ -527,7 +543,9 @@ def run_robust_recovery(
 
     floor = 4 * float(jnp.finfo(dtype).eps)  # smaller residuals are the rounding errors of the data
     check_count("steps", steps, 0)
-    sweeps = Sweeps("robust_pca", options)  # runs and records the iterations, and builds the `Solution`
+
+    # Checkpoints know the default of `noise` by the number that it was up to release 0.8.0.
+    sweeps = Sweeps("robust_pca", options, {"noise": DEFAULT_NOISE if noise is None else noise})
 
     def restore_units(x: PyTree) -> Factors:
         # `x` is any object with the factors `left` and `right`.
@@ -538,6 +556,8 @@ def run_robust_recovery(
         fit = fit_robust_factors(data, rank, fraction, int(steps), rng, sweeps, floor, _read_released_factors(data))
     solution = sweeps.solution(restore_units(fit), fit.has_settled, dtype)
     misfit, comparison_with_column_means = compute_robust_residuals(data, fit)
+    if noise is None:
+        noise = choose_misfit_limit(data, fit, misfit, float(comparison_with_column_means.misfit_ratio))
     return make_recovered_result(solution, misfit, comparison_with_column_means, noise)
 
 

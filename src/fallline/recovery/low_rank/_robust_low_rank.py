@@ -17,6 +17,7 @@ from ._model_choice import (
     warn_if_unsettled,
 )
 from ._robust_factors import (
+    choose_misfit_limit,
     compute_column_spreads,
     compute_robust_residuals,
     fit_robust_factors,
@@ -54,14 +55,14 @@ class RobustLowRank(CitableEstimator, TableTransformer):
     ```
     """
 
-    noise: float = 0.1  # for estimators that were pickled by release 0.4.0
+    noise: float | None = None  # for estimators that were pickled by release 0.4.0
 
     def __init__(
         self,
         rank: int = 1,
         *,
         standardize: bool | None = None,
-        noise: float = 0.1,
+        noise: float | None = None,
         max_iter: int = 200,
         random_state: Seed = 0,
     ):
@@ -78,7 +79,8 @@ class RobustLowRank(CitableEstimator, TableTransformer):
         """Find the subspace of the rows of `X`, of shape (n, d)."""
         table = self._convert_table(X, reset=True)
         check_count("rank", self.rank, 1)
-        check_positive("noise", self.noise)
+        if self.noise is not None:
+            check_positive("noise", self.noise)
         if self.standardize is not None:
             check_flag("standardize", self.standardize)
 
@@ -108,7 +110,8 @@ class RobustLowRank(CitableEstimator, TableTransformer):
         # Warn if the entries without gross errors are fitted poorly, or hardly better than by the columns' means.
         misfit, comparison_with_column_means = compute_robust_residuals(data, fit)
         ratio_to_misfit_of_means = float(comparison_with_column_means.misfit_ratio)
-        cause = explain_poor_fit(misfit, ratio_to_misfit_of_means, self.noise)
+        limit = self.noise or choose_misfit_limit(data, fit, misfit, ratio_to_misfit_of_means)
+        cause = explain_poor_fit(misfit, ratio_to_misfit_of_means, limit)
         if cause:
             warn_user(f"X: a matrix of rank {self.rank} does not explain the table ({cause}); raise `rank`, or `noise`")
 

@@ -85,8 +85,8 @@ from ..problem import Recovery
 from ..recover import make_initial_point, run_recovery
 from ..result import Recovered
 from ..structures import Factors, TwoFactors
-from ._robust_factors import run_robust_recovery
-from .column_units import restore_column_units, solve_or_retry_standardized
+from ._robust_factors import DEFAULT_NOISE, run_robust_recovery
+from .column_units import find_large_columns, restore_column_units, solve_or_retry_standardized
 
 __all__ = [
     "ObservedMatrix",
@@ -403,7 +403,7 @@ def robust_pca(
     observed: npt.ArrayLike | None = None,
     step_size: float | None = None,
     incoherence: float = math.inf,
-    noise: float = 0.1,
+    noise: float | None = None,
     steps: int = 1000,
     stop: StoppingRule | None | str = "auto",
     key: Array | int = 0,
@@ -418,7 +418,9 @@ def robust_pca(
       the residuals; less than half of each row and of each column may be wrong.
     - `step_size`, `incoherence`: see `trimmed_gradient`. With one of these, and inside `jit`, the run is the paper's
       gradient descent, by default with `alpha=0.1`.
-    - `noise`, `steps`, `stop`, `key`, `options`: as for `recover`; the misfit leaves out the entries with errors.
+    - `noise`: the largest relative misfit of the entries without errors, as for `recover`. The default is 0.1. Except
+      with gradient descent, it also accepts a fit that clearly beats the columns' means and leaves little but noise.
+    - `steps`, `stop`, `key`, `options`: as for `recover`.
     - `standardize`: whether each column is divided by its median absolute entry, so that errors are told from true
       entries in all of them alike. By default that is a second attempt, where large columns have spoiled the first.
       `x` is in the units that were given.
@@ -456,6 +458,7 @@ def robust_pca(
         )
 
     # Otherwise use the paper's gradient descent. A checkpoint of an earlier release continues with its own loss.
+    noise = DEFAULT_NOISE if noise is None else noise
     alpha = 0.1 if alpha is None else alpha
     step_size = 0.5 if step_size is None else step_size
     observed = _convert_matrix(y, observed)[1]
@@ -530,7 +533,7 @@ def _solve_on_host(
     alpha: float | None,
     gamma: float,
     observed: Any,
-    noise: float,
+    noise: float | None,
     steps: int,
     key: Array | int,
     standardize: bool | None,
@@ -550,7 +553,8 @@ def _solve_on_host(
     is_gamma_ignored = alpha is None and gamma != _DEFAULT_GAMMA
     warn_of_ignored_options("without `alpha`", gamma=is_gamma_ignored)
     TwoFactors(rank).check(ObservedMatrix(rounded.shape, None))
-    check_positive("noise", noise)
+    if noise is not None:
+        check_positive("noise", noise)
 
     matrix = _read_known_entries(y, is_observed)
     if not matrix.any():
@@ -564,7 +568,11 @@ def _solve_on_host(
     def solve(is_standardized: bool, run_options: Mapping[str, Any]) -> Recovered:
         """Fit the matrix, with each column divided by its typical entry if `is_standardized`."""
         scaled = matrix / column_divisors if is_standardized else matrix
-        settings: dict[str, Any] = {"noise": noise, "steps": steps, "dtype": rounded.dtype, "options": run_options}
+
+        # Beside large columns, all that the fit misses of the others would pass for noise.
+        has_hidden_columns = not is_standardized and len(find_large_columns(column_sizes)) > 0
+        limit = DEFAULT_NOISE if noise is None and has_hidden_columns else noise
+        settings: dict[str, Any] = {"noise": limit, "steps": steps, "dtype": rounded.dtype, "options": run_options}
         error_fraction = None if alpha is None else gamma * alpha
         random = generator(key, "the initial point")
         result = run_robust_recovery(scaled, is_observed, int(rank), error_fraction, rng=random, **settings)
