@@ -44,6 +44,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, ArrayLike, Float, Int, PyTree
 
+from ..core.algorithms._marks import with_algorithm
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_arrays, as_floats
 from ..core.arrays.trees import promote_to_float32
@@ -374,8 +375,8 @@ def adaptive_saddle_escape(
         transformation = optax.chain(preconditioning, optax.scale_by_learning_rate(learning_rate))
         if may_rescale_variables:
             # This mark asks `minimize` to rescale the problem to the scales for which the defaults were chosen.
-            return tunable(transformation, _ASSUMED_SCALES)
-        return transformation
+            return with_algorithm(tunable(transformation, _ASSUMED_SCALES), "adaptive-saddle-escape")
+        return with_algorithm(transformation, "adaptive-saddle-escape")
 
     # The schedule `steps` gives the big learning rate once in `t_thresh` steps, and otherwise the ordinary rate.
     # If the user gave no big learning rate, the two rates are equal.
@@ -387,7 +388,9 @@ def adaptive_saddle_escape(
         count_since_burn_in = jnp.maximum(count - jnp.asarray(wait, jnp.int32), 0)
         return steps(count_since_burn_in)
 
-    return optax.chain(preconditioning, optax.scale_by_learning_rate(after_burn_in))
+    return with_algorithm(
+        optax.chain(preconditioning, optax.scale_by_learning_rate(after_burn_in)), "adaptive-saddle-escape"
+    )
 
 
 def _choose_beta(learning_rate: optax.ScalarOrSchedule) -> float:

@@ -46,6 +46,7 @@ import optax
 from jaxtyping import Array, Float, PyTree
 
 from .._deprecated import serve_old_names
+from ..core.algorithms._marks import with_algorithm
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_fraction, check_nonnegative, check_positive, is_traced
 from ..parts._number_types import Scalar
@@ -200,8 +201,8 @@ def curvature_learner(
     transformation = make_transformation(init, update)
     if are_defaults(learning_rate):
         # The user gave no learning rate. Mark the optimizer, so that `minimize` may rescale the variables to suit it.
-        return tunable(transformation, _ASSUMED_SCALES)
-    return transformation
+        return with_algorithm(tunable(transformation, _ASSUMED_SCALES), "curvature_learner")
+    return with_algorithm(transformation, "curvature_learner")
 
 
 def refresh(

@@ -38,6 +38,7 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Int, PyTree
 
+from ..core.algorithms._marks import with_algorithm
 from ..core.arrays.trees import cast_like, describe_array
 from ..core.errors import InputError, check_fraction, check_nonnegative, check_rate_or_schedule
 from ..parts._transformations import make_transformation, may_be_positive
@@ -184,5 +185,5 @@ def diffgrad(
 
     if has_default_rate_and_eps and not has_weight_decay and friction is None:
         # Mark the optimizer, so that `minimize` may rescale the variables to suit the default learning rate.
-        return tunable(transformation, _ASSUMED_SCALES)
-    return transformation
+        return with_algorithm(tunable(transformation, _ASSUMED_SCALES), "diffgrad")
+    return with_algorithm(transformation, "diffgrad")

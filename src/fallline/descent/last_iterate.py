@@ -34,6 +34,9 @@ O(LD₁ / T or exp(−T/2κ) + (M² + σ²) log T / (μT)); heavy tails Õ(T^{�
 Departures: the rates and the convex step sizes are the paper's; those of the strongly convex case and of heavy tails
 are recalled, not checked against its text, so families rather than exact constants. A count beyond T keeps the last
 positive step. ψ of the p-norm is scaled to be 1-strongly convex, as the theorems require.
+The paper's η needs the distance to the solution. Without a `learning_rate`, η_t is max_s ‖x_s − x₁‖ / √(Σ_s ‖g_s‖²)
+over s ≤ t, which is DoG (Ivgi, Hinder and Carmon, ICML 2023), times 2 (T − t + 1) / T for "linear". The guarantee does
+not cover that.
 
 With `smoothness` 0 (f is only Lipschitz, or L is unknown) nothing limits the steps, and a large η may diverge on a
 smooth f. Tune η for each schedule; "linear" needs about three times that of the others. Use it for convex objectives if
@@ -51,6 +54,9 @@ import optax
 from jaxtyping import Array, ArrayLike, Float, Int, PyTree
 
 from .._deprecated import accepts_kind_first, renamed_hyperparameters, renamed_keywords, serve_old_names
+from ..core.algorithms._marks import with_algorithm, with_planner
+from ..core.algorithms.optimizer import Optimizer, optimizer
+from ..core.arrays import trees
 from ..core.errors import (
     InputError,
     check_choice,
@@ -69,12 +75,23 @@ __all__ = ["last_iterate", "last_iterate_schedule", "prox_mirror"]
 
 Kind = Literal["decreasing", "constant", "linear", "strong", "strong_twice", "strong_two_phase"]
 
+_INITIAL_DISTANCE = 1e-4  # times 1 + ‖x₁‖. It grows exponentially, so a low guess costs few steps.
+
 
 class ProxMirrorState(NamedTuple):
     """The number of steps, and the dual point ∇ψ(x) like the parameters in at least float32; None if ∇ψ(x) = x."""
 
     count: Int[Array, ""]  # type: ignore[assignment]  # the name that Optax's tools look for
     dual: PyTree | None
+
+
+class _DistanceState(NamedTuple):
+    """The number of steps, the initial point, the largest distance from it, and the norm of all gradients so far."""
+
+    count: Int[Array, ""]  # type: ignore[assignment]
+    start: PyTree
+    distance: Float[Array, ""]
+    gradient_norm: Float[Array, ""]
 
 
 def _convex_step_size(kind: Kind, t: Array, eta: Scalar, steps: Count | None, p: Scalar) -> Array:
@@ -139,6 +156,9 @@ def _check_step_scale(kind: Kind, learning_rate: float | None, strong_convexity:
     else:
         if strong_convexity is not None:
             raise InputError("strong_convexity", got=strong_convexity, expected=f"None for '{kind}', or kind='strong'")
+        if learning_rate is None:
+            expected = "a number: only `last_iterate` estimates it, for falling Euclidean steps with moment=2"
+            raise InputError("learning_rate", got=None, expected=expected)
         check_positive("learning_rate", learning_rate)
 
 
@@ -257,6 +277,39 @@ def prox_mirror(
     return make_transformation(init, update)
 
 
+def _descend_by_distance(steps: int | None, smoothness: float, prox: Prox | None) -> optax.GradientTransformation:
+    """Take proximal steps whose size is the distance covered over the norm of all gradients. They fall over `steps`."""
+    check_nonnegative("smoothness", smoothness)
+    psi = Euclidean()
+    h = Zero() if prox is None else prox
+    psi.check(h)
+
+    def norm(tree: PyTree) -> Array:
+        return trees.norm(jax.tree.map(trees.promote_to_float32, tree))
+
+    def init(params: PyTree) -> _DistanceState:
+        psi.check_start(params)
+        distance = _INITIAL_DISTANCE * (1 + norm(params))
+        return _DistanceState(jnp.zeros((), jnp.int32), trees.copy_tree(params), distance, jnp.zeros_like(distance))
+
+    def update(updates: PyTree, state: _DistanceState, params: PyTree | None = None) -> tuple[PyTree, _DistanceState]:
+        if params is None:
+            raise InputError("params", got=None, expected="the parameters: update(updates, state, params)")
+        distance = jnp.maximum(state.distance, norm(optax.tree.sub(params, state.start)))
+        gradient_norm = jnp.hypot(state.gradient_norm, norm(updates)).astype(distance.dtype)
+        step_size = distance / jnp.where(gradient_norm > 0, gradient_norm, 1)
+        if steps is not None:  # This factor has the mean 1.
+            step_size *= 2 * jnp.maximum(steps - state.count, 1) / steps
+        step_size = jnp.minimum(step_size, 0.5 / jnp.asarray(smoothness, float))
+
+        new_params = psi.inverse(psi.step(psi.gradient(params), updates, step_size, h))
+        changes = jax.tree.map(lambda new, old, g: (new - old).astype(g.dtype), new_params, params, updates)
+        count = jnp.asarray(optax.safe_increment(state.count))
+        return changes, _DistanceState(count, state.start, distance, gradient_norm)
+
+    return make_transformation(init, update)
+
+
 @renamed_hyperparameters(eta="learning_rate")
 @accepts_kind_first
 def last_iterate(
@@ -279,7 +332,11 @@ def last_iterate(
     the theorem needs `mirror=UniformlyConvex(moment)`. The value that `minimize` records does not include h.
     `optax.inject_hyperparams` needs `static_args=("prox",)`, because it takes any callable for a schedule.
 
-    **Returns:** an Optax transformation.
+    Without `learning_rate` and `strong_convexity`, the step sizes are estimated during the run. That needs the kind
+    "linear" or "decreasing", the Euclidean mirror map, and `moment=2`.
+
+    **Returns:** an Optax transformation. `minimize` also takes it without `optimizer(...)`, and then `steps` may be
+    given to either of the two.
 
     **Raises:** `InputError` as these two do.
 
@@ -289,21 +346,35 @@ def last_iterate(
     >>> import jax.numpy as jnp
     >>> import fallline as fl
     >>> problem = fl.FiniteSum(lambda x, batch: jnp.abs(x - batch), jnp.linspace(0, 2, 101) ** 2, batch_size=8)
-    >>> solver = fl.optimizer(fl.descent.last_iterate(0.5, steps=5000))
-    >>> print(f"{fl.minimize(problem, 0.0, solver, steps=5000, key=0).x:.1f}")
+    >>> print(f"{fl.minimize(problem, 0.0, fl.descent.last_iterate(), steps=5000, key=0).x:.1f}")
     1.0
     ```
     """
-    schedule = last_iterate_schedule(
-        learning_rate=learning_rate,
-        steps=steps,
-        kind=kind,
-        smoothness=smoothness,
-        strong_convexity=strong_convexity,
-        strong_part=strong_part,
-        moment=moment,
-    )
-    return prox_mirror(schedule, mirror, prox)
+    options: dict[str, PyTree] = {
+        "learning_rate": learning_rate,
+        "kind": kind,
+        "smoothness": smoothness,
+        "strong_convexity": strong_convexity,
+        "strong_part": strong_part,
+        "moment": moment,
+    }
+
+    def make_solver(run_steps: int) -> Optimizer:
+        check_count("steps", run_steps, 0)
+        return optimizer(last_iterate, steps=steps or max(run_steps, 1), mirror=mirror, prox=prox, **options)
+
+    has_scale = learning_rate is not None or strong_convexity is not None
+    is_euclidean = isinstance(mirror, Euclidean | None) and not differs_from_default(moment, 2.0)
+    if has_scale or not is_euclidean or kind not in (None, "linear", "decreasing"):
+        transformation = prox_mirror(last_iterate_schedule(steps=steps, **options), mirror, prox)
+        return with_planner(with_algorithm(transformation, "last-iterate"), make_solver, steps)
+
+    if steps is not None or kind == "linear":
+        check_count("steps", steps, 1)
+    check_choice("strong_part", strong_part, ("f", "h"))
+    warn_of_ignored_options("without `strong_convexity`", strong_part=strong_part != "f")
+    transformation = _descend_by_distance(None if kind == "decreasing" else steps, smoothness, prox)
+    return with_planner(with_algorithm(transformation, "last-iterate-dog"), make_solver, steps)
 
 
 serve_old_names(__name__)

@@ -51,6 +51,7 @@ from jaxtyping import Array, Bool, Float, PyTree
 
 from .._deprecated import serve_old_names
 from .._deprecated.stored_names import serve_old_fields_to_optax
+from ..core.algorithms._marks import with_algorithm
 from ..core.arrays import trees
 from ..core.arrays.memory import check_fits_in_memory
 from ..core.errors import (
@@ -227,8 +228,8 @@ def m_fac(
 
     if has_default_rate and lam is None and not has_weight_decay and not sparse:
         # This mark asks `minimize` to rescale the problem to the scales for which the defaults were chosen.
-        return tunable(transformation, _ASSUMED_SCALES)
-    return transformation
+        return with_algorithm(tunable(transformation, _ASSUMED_SCALES), "m-fac")
+    return with_algorithm(transformation, "m-fac")
 
 
 def resolve_window_size(m: int | None, d: int, bytes_per_entry: int) -> int:

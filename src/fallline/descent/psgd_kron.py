@@ -42,6 +42,7 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Int, PyTree
 
+from ..core.algorithms._marks import with_algorithm
 from ..core.arrays import trees
 from ..core.errors import (
     check_choice,
@@ -163,7 +164,9 @@ def psgd_kron(
         count = jnp.asarray(optax.safe_increment(state.count))
         return jax.tree.unflatten(structure, directions), KronState(count, tuple(new_averages), tuple(new_factors))
 
-    return optax.chain(make_transformation(init, update), optax.scale_by_learning_rate(learning_rate))
+    return with_algorithm(
+        optax.chain(make_transformation(init, update), optax.scale_by_learning_rate(learning_rate)), "psgd-kron"
+    )
 
 
 def _as_matrix(leaf: Array) -> Array:

@@ -49,6 +49,7 @@ import optax
 from jaxtyping import Array, Int, PyTree
 
 from .._deprecated import renamed_hyperparameters
+from ..core.algorithms._marks import with_algorithm
 from ..core.algorithms.extra_arguments import check_extra_arguments
 from ..core.arrays import trees
 from ..core.errors import (
@@ -261,7 +262,7 @@ def psgd_lie_groups(
         whole=whole,
         key=key,
     )
-    return optax.chain(preconditioning, optax.scale_by_learning_rate(learning_rate))
+    return with_algorithm(optax.chain(preconditioning, optax.scale_by_learning_rate(learning_rate)), "psgd-lie-groups")
 
 
 def _check_group(group: GroupChoice, whole: bool) -> None:

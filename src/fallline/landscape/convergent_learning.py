@@ -42,7 +42,9 @@ from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_flag, check_nonnegative
+from ..core.results._added_members import replaceable
 from ..core.results._outcome import Outcome
+from ..core.results._references import Citable
 from .activations import (
     Activations,
     Covariance,
@@ -63,7 +65,7 @@ _MAX_NAMED_UNITS = 10  # so that a printed result stays short
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class UnitMatch(Outcome):
+class UnitMatch(Outcome, Citable):
     """How the units of two layers correspond. Everything but the correlations is computed when it is asked for.
 
     **Fields:**
@@ -226,14 +228,23 @@ class UnitMatch(Outcome):
         for name, match in matches.items():
             if match is not None:
                 lines.append(f"  {name:<37}{match.greedy.mean:>14.3f}{match.one_to_one.mean:>13.3f}")
+        return "\n".join([*lines, *self.warnings])
 
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return ("convergent-learning",)
+
+    @replaceable
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """A sentence for each layer with constant units, which lower the mean correlations."""
+        lines = []
         for network, dead_units in zip(("first", "second"), self.dead, strict=True):
             names = [str(unit) for unit in dead_units[:_MAX_NAMED_UNITS]]
             if len(dead_units) > _MAX_NAMED_UNITS:
                 names.append("…")
             if names:
                 lines.append(f"constant units of the {network}, which count as 0: {', '.join(names)}")
-        return "\n".join(lines)
+        return tuple(lines)
 
 
 def _make_fixed_permutation(num_examples: int) -> Int[np.ndarray, " n"]:
@@ -290,10 +301,19 @@ def match_units(
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class CommonUnits(Outcome):
+class CommonUnits(Outcome, Citable):
     """The `matches` of the first network with each other one."""
 
     matches: tuple[UnitMatch, ...]
+
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return ("convergent-learning",)
+
+    @replaceable
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """The warnings of all matches."""
+        return tuple(f"matches[{i}]: {text}" for i, match in enumerate(self.matches) for text in match.warnings)
 
     @property
     def found(self) -> Float[np.ndarray, " p"]:

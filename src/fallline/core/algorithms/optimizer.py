@@ -28,6 +28,7 @@ from ..errors import (
 from ..objectives.problem import EmpiricalRisk, Problem
 from ..results.calls import DEFAULT_ORACLE_COSTS, Calls
 from . import optax_protocols
+from ._marks import read_algorithm
 from .extra_arguments import find_extra_arguments
 from .solver import ONE_GRADIENT_CALL, ONE_MINIBATCH_CALL, Solver, State, evaluate
 
@@ -69,10 +70,14 @@ class Optimizer(Solver):
     factory: Callable = eqx.field(static=True)
     label: str = eqx.field(static=True)
     extra_arguments: frozenset[str] = eqx.field(static=True, default=frozenset())
+    algorithm_ids: tuple[str, ...] = eqx.field(static=True, default=(), kw_only=True)
 
     @property
     def name(self) -> str:
         return self.label
+
+    def _algorithm_ids(self) -> tuple[str, ...]:
+        return self.algorithm_ids or (self.name,)
 
     @property
     def needs(self) -> frozenset[str]:  # type: ignore[override]
@@ -502,6 +507,7 @@ def optimizer(factory: Callable | optax.GradientTransformation, /, **options: An
             factory=_ConstantFactory(factory),
             label="optimizer",
             extra_arguments=find_extra_arguments(factory),
+            algorithm_ids=read_algorithm(factory),
         )
     if not callable(factory):
         expected = "an Optax factory such as optax.adam, or a transformation"
@@ -528,7 +534,12 @@ def _build_from_factory(factory: Callable, label: str, options: dict[str, PyTree
 
     numeric_options, static_options = _split_options(factory, label, options)
     return Optimizer(
-        numbers=numeric_options, options=static_options, factory=factory, label=label, extra_arguments=update_keywords
+        numbers=numeric_options,
+        options=static_options,
+        factory=factory,
+        label=label,
+        extra_arguments=update_keywords,
+        algorithm_ids=read_algorithm(trial_transformation),
     )
 
 
