@@ -234,7 +234,7 @@ def test_as_a_solver():
         ({"kind": "lineer"}, "kind: got 'lineer'; .* 'linear'"),
         ({"learning_rate": 0.0}, "learning_rate: got 0.0"),
         ({"learning_rate": -1.0}, "learning_rate: got -1.0"),
-        ({"learning_rate": None}, "learning_rate: got None"),
+        ({"learning_rate": None, "mirror": Entropy()}, "learning_rate: got None; .* Euclidean"),
         ({"steps": 0}, "steps: got 0"),
         ({"steps": 2.5}, "steps: got 2.5"),
         ({"kind": "linear", "steps": None}, "steps: got None"),
@@ -283,3 +283,38 @@ def test_nan_stays():
         x = jnp.array([0.25, 0.75])
         points, _ = run(update, [jnp.array([jnp.nan, 0.0]), jnp.zeros(2)], x)
         assert np.isnan(points[:, 0]).all()
+
+
+def deviations(x, batch):
+    return jnp.abs(x - batch)
+
+
+@pytest.mark.slow
+def test_the_default_needs_no_rate_in_any_units_and_its_steps_once(tmp_path):
+    for unit in (1e-3, 1e4):
+        problem = fl.FiniteSum(deviations, unit * jnp.linspace(0, 2, 101), batch_size=8)
+        fit = fl.minimize(problem, 0.0, last_iterate(), steps=2000, key=0, stop=None)
+        assert fit.x == pytest.approx(unit, rel=0.06) and "Ivgi" in fit.bibtex()
+    assert fl.minimize(problem, 0.0, last_iterate(steps=2000), key=0, stop=None).x == fit.x
+    fl.save(tmp_path / "fit", fit)
+    assert fl.load(tmp_path / "fit").algorithm == fit.algorithm
+
+
+def test_the_default_finds_the_soft_threshold():
+    transformation = last_iterate(steps=300, prox=L1(1.0))
+
+    def step(_, carry):
+        x, state = carry
+        change, state = transformation.update(x - jnp.array([3.0, 0.5]), state, x)
+        return x + change, state
+
+    x, _ = jax.lax.fori_loop(0, 300, step, (jnp.ones(2), transformation.init(jnp.ones(2))))
+    np.testing.assert_allclose(x, [2, 0], atol=1e-4)
+
+
+@pytest.mark.slow
+def test_the_result_names_the_method_and_explains_its_step_limit():
+    problem = fl.FiniteSum(deviations, jnp.linspace(0, 2, 100), batch_size=8)
+    fit = fl.minimize(problem, 0.0, fl.optimizer(last_iterate(0.5, steps=50)), steps=50, key=0, stop=None)
+    assert "iterate" in fit.algorithm and "Zhou" in fit.bibtex()
+    assert not fit.success and "success needs a stopping rule" in str(fit)

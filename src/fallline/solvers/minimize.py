@@ -11,6 +11,7 @@ from pathlib import Path
 
 import jax
 import numpy as np
+import optax
 from jaxtyping import Array, PyTree
 
 from .._engine.compiled_solver import DEFAULT_STEPS, CompiledSolver
@@ -21,6 +22,7 @@ from .._engine.problem.problem import HostProblem
 from .._engine.problem.programs import NO_DERIVATIVE_ERRORS
 from .._engine.problem.specification import ProblemSpec, find_processes, full_precision, open_host_problem
 from .._engine.solver import GIVEN_SOLVER_STEPS, DefaultSolver
+from ..core.algorithms._marks import plan_run
 from ..core.algorithms.solver import Solver
 from ..core.checkpoints._revisions import revision_of_run
 from ..core.checkpoints.checkpoint import Checkpoint, CheckpointError, read_checkpoint
@@ -63,7 +65,7 @@ __all__ = ["minimize"]
 def minimize(
     problem: Problem | Callable[..., PyTree],
     x0: PyTree,
-    solver: Solver | None = None,
+    solver: Solver | optax.GradientTransformation | None = None,
     *,
     lower: PyTree = None,
     upper: PyTree = None,
@@ -205,7 +207,7 @@ def _run(
     spec: ProblemSpec,
     starts: PyTree,
     *,
-    solver: Solver | None,
+    solver: Solver | optax.GradientTransformation | None,
     steps: int | None,
     options: RunOptions,
     checkpoint: Checkpoint | str | Path | None,
@@ -215,8 +217,8 @@ def _run(
 ) -> Solution:
     """Run the user's solver, or else the default one: compiled inside a JAX transformation, or on the host."""
     if solver is not None:
+        solver, max_steps = plan_run(solver, steps, GIVEN_SOLVER_STEPS)
         _check_solver(solver, spec, starts)
-        max_steps = GIVEN_SOLVER_STEPS if steps is None else steps
         return _run_given_solver(spec, solver, max_steps, options, checkpoint, start_time, throw=throw)
 
     max_steps = DEFAULT_STEPS if steps is None else steps

@@ -18,7 +18,7 @@ from ._proof import Proof
 from .calls import Calls
 from .records import format_metrics, format_table
 from .result import Quality, Result
-from .status import Status
+from .status import Ending, Status
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -179,6 +179,9 @@ class Solution(eqx.Module, Result):
 
         # Success, quality and warnings need a status that is a plain scalar.
         has_scalar_status = not is_traced(self.status) and np.ndim(self.status.code) == 0
+        is_unjudged = has_scalar_status and self.status.ending is Ending.STEP_LIMIT and self.is_final is None
+        if is_unjudged and self.calls.minibatch:
+            lines.append("success needs a stopping rule, which minibatches rarely meet: test x on held-out data")
         return self.summary(*lines) if has_scalar_status else "\n".join([*lines, f"algorithm: {self.algorithm}"])
 
     def _describe_point(self) -> list[str]:
