@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+import equinox as eqx
 import jax
 import numpy as np
 from jaxtyping import PyTree
@@ -13,7 +14,12 @@ from ..core.algorithms.solver import Solver
 from ..core.arrays import trees
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
-from ..parts.tuning._step_trial import MIN_WIDE_NETWORK_PARAMETERS, StepTuning, step_size_by_trial
+from ..parts.tuning._step_trial import (
+    MIN_WIDE_NETWORK_PARAMETERS,
+    StepTuning,
+    find_stable_step_size,
+    step_size_by_trial,
+)
 from ..parts.tuning.tuned import Tuned
 from .cluster.sharded import Sharded
 from .protocol.method import Method
@@ -26,21 +32,39 @@ __all__ = ["MeasuredRound", "tune_network_step_size"]
 class MeasuredRound(Round):
     """A round that approximates SGD, so that trials of SGD can choose its step size. They begin at the given one."""
 
+    @property
+    def default_step_size(self) -> float:
+        """The step size before any trial."""
+        return float(_get_round_step_size(self))
+
+    def with_step_size(self, step_size: float) -> MeasuredRound:
+        """Return the same round with another step size."""
+        return eqx.tree_at(_get_round_step_size, self, step_size)
+
     def tuned(self, problem: Problem, x: PyTree) -> Solver:
         assert isinstance(problem, Sharded)
         return _tune_by_trial(self, problem, x, _get_round_step_size)
 
 
 def tune_network_step_size(method: Method, problem: Problem, x: PyTree, max_step_size: float = math.inf) -> Solver:
-    """Choose the step size of a wide network by trials of SGD, up to `max_step_size`, unless the user has given one."""
+    """Choose the step size by trials of SGD, up to `max_step_size`, unless the user has given one.
+
+    Only a wide network gets the best step size of the trials. Other models keep the default if that is stable.
+    """
     is_wide = trees.flat_size(x) >= MIN_WIDE_NETWORK_PARAMETERS
-    if method.tunable and is_wide and isinstance(problem, Sharded):
-        return _tune_by_trial(method, problem, x, _get_method_step_size, max_step_size=max_step_size)
+    if method.tunable and isinstance(problem, Sharded):
+        return _tune_by_trial(method, problem, x, _get_method_step_size, max_step_size, only_if_unstable=not is_wide)
     return method
 
 
 def _tune_by_trial(
-    solver: Solver, problem: Sharded, x: PyTree, get_step_size: Callable[..., PyTree], max_step_size: float = math.inf
+    solver: Solver,
+    problem: Sharded,
+    x: PyTree,
+    get_step_size: Callable[..., PyTree],
+    max_step_size: float = math.inf,
+    *,
+    only_if_unstable: bool = False,
 ) -> Solver:
     """Run short trials of SGD on the pooled data, and return the solver with the best step size up to `max_step_size`.
 
@@ -57,7 +81,10 @@ def _tune_by_trial(
     batch_size = problem.batch_size * problem.workers.count
     initial_step_size = float(get_step_size(solver))
 
-    trial = step_size_by_trial(problem.without_blocks(), x, _pool_rows(problem), batch_size, initial_step_size)
+    search = find_stable_step_size if only_if_unstable else step_size_by_trial
+    trial = search(problem.without_blocks(), x, _pool_rows(problem), batch_size, initial_step_size)
+    if only_if_unstable and trial.step_size == initial_step_size:
+        return solver
 
     calls = Calls(minibatch=math.ceil(trial.num_rows_used / batch_size))
     step_size = np.asarray(min(trial.step_size, max_step_size), trees.real_dtype(x))

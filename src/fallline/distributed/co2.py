@@ -573,7 +573,7 @@ def co2(
 
     **Arguments:**
     - `step_size`: γ, a number or a schedule `round -> number`, by default as for `fed_avg`. For 10,000 or more
-      parameters on one device, `minimize` chooses it by short trials.
+      parameters on one device, `minimize` chooses it by short trials. For fewer, it is cut if SGD blows up with it.
     - `local_steps`: τ, by default 10, or 1 with a codec that compresses.
     - `optimizer`: a function from γ to an Optax optimizer. Each worker keeps its state from round to round.
     - `momentum`: β, in [0, 1), by default 0.7; 0.5 with a constant penalty or none, and 0.3 without `lookahead` or

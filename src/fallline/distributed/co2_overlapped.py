@@ -207,7 +207,7 @@ def _tune_solver(setup: RunSetup, stored_settings: Mapping[str, str]) -> Solver:
     if jax.process_count() > 1 or has_sharded_arrays:  # the trials run only on one device
         return solver
 
-    # This call runs the trials, and wraps the solver in a `Tuned` object. A small model needs no trials or wrapper.
+    # This call runs the trials, and wraps the solver in a `Tuned` object. A stable default needs no wrapper.
     wrapper = solver.tuned(setup.problem, setup.x)
     if not isinstance(wrapper, Tuned):
         return solver

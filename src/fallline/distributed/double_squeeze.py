@@ -54,7 +54,8 @@ def double_squeeze(
     **Arguments:**
     - `step_size`: the paper's γ, a number or an Optax schedule, applied after both compressions. By default `minimize`
       chooses it by short trials of SGD, and stores it in `state.tuning.step_size`. The default is 0.1 instead if the
-      problem has no minibatches, is a stream, or runs on a mesh, and if the solver runs outside `minimize`.
+      problem has no minibatches, is a stream, or runs on a mesh, and if the solver runs outside `minimize`. `train`
+      cuts that 0.1 if SGD blows up with it.
     - `codec`: the compression Q, for both directions. None is the paper's 1-bit codec, `Signs("l2")`.
     - `options`: the arguments `channel`, `attack`, `blocks` and `exchange` of `Round`.
 

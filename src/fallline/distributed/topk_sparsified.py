@@ -75,7 +75,7 @@ def topk_sparsified(
     **Arguments:**
     - `step_size`: α_t, a number or a schedule `round -> number`. It is applied before the entries are selected. By
       default `minimize` chooses it by short trials of SGD. Without minibatches, with a stream, on a mesh, and outside
-      `minimize` the default is 0.1.
+      `minimize` the default is 0.1, which `train` cuts if SGD blows up with it.
     - `k`: K, the number of entries that a worker sends.
     - `density`: K as a fraction of all entries, instead of `k`. At least one entry is sent.
     - `options`: keyword arguments of `Round`. `channel` simulates an unreliable network, `attack` Byzantine workers,

@@ -253,7 +253,7 @@ def unreliable_network(
 
     **Arguments:**
     - `step_size`: γ, a number or a schedule `round -> number`; by default as for `fed_avg`. For 10,000 or more
-      parameters on one device, `minimize` chooses it by short trials.
+      parameters on one device, `minimize` chooses it by short trials. For fewer, it is cut if SGD blows up with it.
     - `loss_rate`: p, the probability that a message is lost, in [0, 1). It may also be an array of the shape
       `(workers, workers)`, with a probability for each sender and receiver.
     - `average`: what is averaged. The default is `"models"`, and the other two choices serve for comparison. With

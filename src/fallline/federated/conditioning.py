@@ -6,6 +6,7 @@
    by the gradients of its examples, and then by its Hessian. Without derivatives, differences take their place.
 3. The step size is cut to 1/L, where L is the largest curvature among the clients. A network of 10,000 or more
    parameters takes a longer one, up to 4 times the default, if short trials of SGD show that this trains faster.
+   For a PyTorch module, `double_squeeze` and `topk_sparsified`, the default is cut if SGD blows up with it.
 
 Each stage leaves alone what suits the paper's step size. All read sums over at most 4,096 rows of the clients, which is
 why a private method measures nothing.
@@ -35,6 +36,7 @@ from ..core.objectives._row_blocks import row_count
 from ..core.results.calls import Calls
 from ..core.tracing._convolutions import with_fast_convolutions
 from ..core.tracing.layer_inputs import Layer, layer_inputs
+from ..distributed._measured_round import MeasuredRound
 from ..distributed._numerics.example_gradients import (
     MAX_DENSE_PARAMETERS,
     compute_row_differences,
@@ -44,7 +46,7 @@ from ..distributed._numerics.example_gradients import (
 from ..distributed.cluster.sharded import Batch
 from ..distributed.protocol.method import Method
 from ..parts._power_iteration import power_iteration
-from ..parts.tuning._step_trial import MIN_WIDE_NETWORK_PARAMETERS, step_size_by_trial
+from ..parts.tuning._step_trial import MIN_WIDE_NETWORK_PARAMETERS, find_stable_step_size, step_size_by_trial
 from ._modules.jax_callback import TorchLoss
 from ._training.variables import Changed, StandardLayer, Variables, Whitened
 from .clients import Clients, find_model_layers, take_rows
@@ -167,6 +169,8 @@ def condition_problem(
     Return the problem and the start in the new variables, together with the adapted method.
     """
     setup = ConditionedSetup(problem, start=x, method=method, variables=Variables(), calls=Calls(), remarks=())
+    if isinstance(method, MeasuredRound):
+        return _stabilize_step_size(setup, method, sample, stored_step_size)
     if not isinstance(method, Method):  # Only the federated methods, a subclass of `Solver`, can be adapted.
         return setup
     is_torch = isinstance(problem.loss, TorchLoss)
@@ -185,7 +189,9 @@ def condition_problem(
         setup = _choose_variables(setup, method, sample)
 
     # Tune the step size only if the method still has a default one. A user's choice makes that default None.
-    if method.differentiates and not is_torch and method.default_step_size is not None:
+    if method.differentiates and method.default_step_size is not None:
+        if is_torch:
+            return _stabilize_step_size(setup, method, sample, stored_step_size)
         with contextlib.suppress(*NO_DERIVATIVE_ERRORS):
             setup = _choose_step_size(setup, method, sample, stored_step_size)
     return setup
@@ -532,6 +538,26 @@ def _choose_step_size(
         return setup._replace(calls=calls)
     remark = f"the step size is {step_size:.3g}, {reason}"
     return setup._replace(method=method.with_step_size(step_size), calls=calls, remarks=(*setup.remarks, remark))
+
+
+def _stabilize_step_size(
+    setup: ConditionedSetup, method: Method | MeasuredRound, sample: Sample, stored_step_size: float | None
+) -> ConditionedSetup:
+    """Shorten the default step size if SGD blows up with it. This needs no second derivatives."""
+    default = method.default_step_size
+    assert default is not None
+
+    rows = sample.pooled_batch.rows
+    step_size, rows_used = find_stable_step_size(setup.problem.without_blocks(), setup.start, rows, None, default)
+    setup = setup._replace(calls=setup.calls + Calls(gradient=math.ceil(rows_used / row_count(rows))))
+
+    # A checkpoint may have rounded its step size to float32.
+    if stored_step_size is not None and not math.isclose(stored_step_size, step_size, rel_tol=1e-6):
+        step_size = stored_step_size
+    if math.isclose(step_size, default, rel_tol=1e-6):
+        return setup
+    remark = f"the step size is {step_size:.3g}, by short trials"
+    return setup._replace(method=method.with_step_size(step_size), remarks=(*setup.remarks, remark))
 
 
 def _choose_step_size_by_curvature(

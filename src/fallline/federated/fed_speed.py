@@ -25,7 +25,9 @@ The rule above is that of the authors' code; `server="sampled"` is the paper's. 
 experiments. Their code also clips a local gradient to the norm 10, which is not done here.
 
 Use it where the clients' data differ much and the same clients come back. The ascent doubles the cost of a step, and
-leaves the answer some way from the optimum, in proportion to ρ: for an exact optimum set `radius=0`.
+leaves the answer some way from the optimum, in proportion to ρ: for an exact optimum set `radius=0`. The corrections
+fade by about ηK/λ in a round. With a short step, as in a regression of large targets, the loss therefore oscillates and
+is often above FedAvg's: set `proximal_step` to about 100 η.
 """
 
 from __future__ import annotations

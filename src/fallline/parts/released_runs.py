@@ -29,7 +29,7 @@ def stored_step_size(checkpoint: Checkpoint | str | Path | None) -> float | None
     if saved is None:
         return None
     for path, text in saved.about.get("settings", {}).items():
-        if path.endswith(".step_size"):
+        if path.endswith((".step_size", ".server.optimizer.numbers.'learning_rate'")):
             with contextlib.suppress(ValueError):
                 return float(text)
     return None

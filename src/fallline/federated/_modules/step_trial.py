@@ -14,6 +14,7 @@ import jax
 from jaxtyping import PyTree
 
 from ...core.results.calls import Calls
+from ..fed_speed import FedSpeed
 from ..local import FedAvg
 from .data import ArrayData, LoaderData
 from .local_steps import LocalDescent
@@ -155,6 +156,10 @@ def choose_step_size(
         if not gain > 0:
             trials.test_on_all_batches()
             power, gain = _search_step_exponent(trials)
+
+    # FedSpeed's server adds the clients' changes twice, so it overshoots where FedAvg's step had to be cut.
+    if power < 0 and isinstance(method, FedSpeed) and method.corrected:
+        power -= 1
     return trials.default_step_size * 2.0**power, trials.calls
 
 

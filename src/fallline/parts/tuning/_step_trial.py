@@ -24,7 +24,7 @@ from ...core.objectives._row_blocks import row_count
 from ...core.tracing._convolutions import with_fast_convolutions
 from .tuned import Tuning
 
-__all__ = ["MIN_WIDE_NETWORK_PARAMETERS", "StepSizeTrial", "StepTuning", "step_size_by_trial"]
+__all__ = ["MIN_WIDE_NETWORK_PARAMETERS", "StepSizeTrial", "StepTuning", "find_stable_step_size", "step_size_by_trial"]
 
 # parameters, from which a network tolerates steps beyond the stability limit of its start
 MIN_WIDE_NETWORK_PARAMETERS = 10_000
@@ -37,6 +37,11 @@ _MAX_SAMPLE_ENTRIES = 2**21  # so that a sample of large rows takes little memor
 _MAX_DOUBLINGS = 3
 _MAX_HALVINGS = 24
 _MIN_FRACTION_OF_BEST = 0.9  # a decrease below this fraction of the best one is worse by more than the noise of a trial
+
+# A trial has blown up if a loss exceeds the largest initial one by this multiple of it. A network may settle after
+# that, but with dead units.
+_BLOW_UP_MARGIN = 2.0
+_STABILITY_STEPS = 20  # A blow-up is exponential, so it shows early.
 
 
 class HasLosses(Protocol):
@@ -71,6 +76,34 @@ def _sample_rows(rows: PyTree) -> PyTree:
     return jax.device_put(jax.tree.map(lambda leaf: np.asarray(leaf)[indices], rows))
 
 
+def _draw_batches(rows: PyTree, batch_size: int | None, steps: int) -> tuple[PyTree, Int[np.ndarray, "steps batch"]]:
+    """Return a sample of the rows, and for each step a row of indices, which cycle through the sample."""
+    sample = _sample_rows(rows)
+    rows_per_batch = min(batch_size or _TRIAL_BATCH_SIZE, _TRIAL_BATCH_SIZE)
+    return sample, np.resize(np.arange(row_count(sample), dtype=np.int32), (steps, rows_per_batch))
+
+
+def find_stable_step_size(
+    problem: HasLosses, x: PyTree, rows: PyTree, batch_size: int | None, default: float
+) -> StepSizeTrial:
+    """Keep the `default` step size unless SGD blows up with it. Then take half of the longest stable one."""
+    sample, batch_indices = _draw_batches(rows, batch_size, _STABILITY_STEPS)
+
+    def largest_loss(step_size: float) -> float:
+        return float(_run_sgd(problem, x, sample, batch_indices, np.asarray(step_size, trees.real_dtype(x))).largest)
+
+    initial_loss = largest_loss(0.0)
+    if initial_loss == 0 or not math.isfinite(initial_loss):  # Such a loss gives no scale for a rise.
+        return StepSizeTrial(default, batch_indices.size)
+
+    max_loss = initial_loss + _BLOW_UP_MARGIN * abs(initial_loss)
+    for halvings in range(_MAX_HALVINGS):
+        step_size = default * 2.0**-halvings
+        if largest_loss(step_size) <= max_loss:
+            return StepSizeTrial(step_size / 2 if halvings else default, batch_indices.size * (halvings + 2))
+    return StepSizeTrial(default, batch_indices.size * (_MAX_HALVINGS + 1))
+
+
 def step_size_by_trial(
     problem: HasLosses,
     x: PyTree,
@@ -83,17 +116,12 @@ def step_size_by_trial(
     Return it with the number of rows that the trials have processed. If no step size lowers the loss, it is `default`.
     All trials use the same batches from a sample of the rows, and are judged by their mean loss over the second half.
     """
-    sample = _sample_rows(rows)
-    rows_per_batch = min(batch_size or _TRIAL_BATCH_SIZE, _TRIAL_BATCH_SIZE)
-
-    # A row of indices for each step, which cycle through the sample.
-    batch_indices = np.resize(np.arange(row_count(sample), dtype=np.int32), (_TRIAL_STEPS, rows_per_batch))
+    sample, batch_indices = _draw_batches(rows, batch_size, _TRIAL_STEPS)
     rows_per_trial = batch_indices.size
 
     def loss_after_trial(step_size: float) -> float:
-        loss = float(
-            _second_half_mean_loss(problem, x, sample, batch_indices, np.asarray(step_size, trees.real_dtype(x)))
-        )
+        losses = _run_sgd(problem, x, sample, batch_indices, np.asarray(step_size, trees.real_dtype(x)))
+        loss = float(losses.late_mean)
         return loss if math.isfinite(loss) else math.inf
 
     # The step size 0 gives the loss at `x` on the same batches.
@@ -137,16 +165,21 @@ def _try_step_sizes(measure_decrease: Callable[[float], float], default: float) 
     return decreases
 
 
+class _TrialLosses(NamedTuple):
+    late_mean: Float[Array, ""]  # over the second half of the steps
+    largest: Float[Array, ""]
+
+
 @jit_adaptive_effort
 @with_fast_convolutions
-def _second_half_mean_loss(
+def _run_sgd(
     problem: HasLosses,
     x: PyTree,
     rows: PyTree,
     batch_indices: Int[np.ndarray, "steps batch"],
     step_size: Float[np.ndarray, ""],
-) -> Float[Array, ""]:
-    """Run SGD from `x` on the given batches of rows, and return the mean minibatch loss of the second half."""
+) -> _TrialLosses:
+    """Run SGD from `x` on the given batches of rows, and summarize the minibatch losses."""
 
     def sgd_step(point: PyTree, indices: Array) -> tuple[PyTree, Array]:
         batch = jax.tree.map(lambda leaf: leaf[indices], rows)
@@ -155,7 +188,8 @@ def _second_half_mean_loss(
         return new_point, loss
 
     _, losses = jax.lax.scan(sgd_step, trees.drop_weak_types(x), jnp.asarray(batch_indices))
-    return jnp.mean(losses[_TRIAL_STEPS // 2 :].astype(step_size.dtype))
+    late_mean = jnp.mean(losses[len(losses) // 2 :].astype(step_size.dtype))
+    return _TrialLosses(late_mean, largest=jnp.max(jnp.where(jnp.isnan(losses), jnp.inf, losses)))
 
 
 serve_old_names(__name__)
