@@ -95,3 +95,23 @@ def test_tensors_take_the_steps_of_jax(kind):
     for tensor, array in zip(solve(torch), solve(jnp), strict=True):
         assert tensor.any()
         np.testing.assert_allclose(tensor.numpy(), array, atol=1e-4)
+
+
+@pytest.mark.parametrize("batch_size", [32, pytest.param(None, marks=pytest.mark.extended)])
+def test_the_penalty_method_returns_a_model_of_the_lower_rows(batch_size):
+    """The lower rows have no label 2, so no weights can teach it."""
+    torch.manual_seed(0)
+    labels = torch.arange(300) % 3
+    x = 3 * F.one_hot(labels) + 0.3 * torch.randn(300, 3)
+
+    def upper(logits, model, batch):
+        return F.cross_entropy(model(batch[0]), batch[1])
+
+    def lower(logits, model, batch):
+        return (logits.sigmoid()[batch[1]] * F.cross_entropy(model(batch[0]), batch[1], reduction="none")).mean()
+
+    lower_rows = x[labels < 2], labels[labels < 2]
+    problem = bilevel.Bilevel(upper, lower, upper_data=(x, labels), lower_data=lower_rows, batch_size=batch_size)
+    fit = fl.minimize(problem, (torch.zeros(2), nn.Linear(3, 3)), bilevel.bilevel_penalty(), steps=6, key=0, stop=None)
+    assert fit.value > np.log(2) / 3 > fit.history["value"][-1]
+    assert fit.value == pytest.approx(upper(*fit.x, (x, labels)).item(), rel=1e-4)

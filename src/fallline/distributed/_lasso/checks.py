@@ -221,13 +221,14 @@ def _sum_residuals_by_group(residuals: np.ndarray, clusters: np.ndarray) -> Iter
 
 
 def _constant_model_value(problem: Coupled, models: np.ndarray, template: PyTree) -> float:
-    """Evaluate the objective with all inputs replaced by their mean, or at 0 if the data have no separate inputs."""
+    """Return the lower of the objective at 0 and with mean inputs, where trained models can be worse than a guess."""
+    value_at_zero = float(_objective(problem, 0 * models, template))
     row_axes = 1 if hasattr(problem.nodes, "rows") else 2
     constant_data = with_mean_inputs(_data_on_host(problem.nodes), row_axes)
     if constant_data is None:
-        return float(_objective(problem, 0 * models, template))
+        return value_at_zero
     problem = eqx.tree_at(lambda p: _get_node_data(p.nodes), problem, _put_on_devices(problem.nodes, constant_data))
-    return float(_objective(problem, models, template))
+    return min(float(_objective(problem, models, template)), value_at_zero)
 
 
 serve_old_names(__name__)

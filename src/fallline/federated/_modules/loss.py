@@ -37,7 +37,7 @@ from .buffers import CarriedBuffers
 Weights = dict[str, Tensor]
 
 _EXPECTED_LOSS = "a function of the module and a batch that returns the mean loss, or one loss for each row"
-_LARGE_MODEL_PARAMETERS = 10**6  # parameters, from which a pass through the model costs more than all that surrounds it
+LARGE_MODEL_PARAMETERS = 10**6  # parameters, from which a pass through the model costs more than all that surrounds it
 _HASHED_ENTRIES = 64  # entries of each frozen array, which are enough to tell two checkpoints of a model apart
 _STATISTIC_NAMES = ("running_mean", "running_var")
 
@@ -93,7 +93,7 @@ class ModuleLoss:
         self._original_data = {name: p.detach() for name, p in self.parameters.items()}
         self.x = {name: promote_to_float32(data) for name, data in self._original_data.items()}
         self.unused_gradients = arrays.zeros_like(self.x)  # the gradient of what the loss does not use
-        self.is_large = sum(p.numel() for p in module.parameters()) >= _LARGE_MODEL_PARAMETERS
+        self.is_large = sum(p.numel() for p in module.parameters()) >= LARGE_MODEL_PARAMETERS
         self._first_parameter = next(p for p in module.parameters() if p.is_floating_point())
         self.device = self._first_parameter.device
         self._devices = {p.device for p in module.parameters() if not p.is_cpu}

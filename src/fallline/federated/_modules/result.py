@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from typing import cast
 
 import numpy as np
 from jaxtyping import PyTree
 
 from ...core.arrays import _arrays as arrays
-from ...core.models.tensors import arrays_by_path, import_torch, is_tensor, map_arrays
 from ...core.results.result import warn_if_diverged
 from ...distributed.cluster.sharded import Sharded
 from ...distributed.protocol.client import Client
@@ -19,13 +19,13 @@ from .._training.assessment import explain_loss_failure
 from .._training.result import Evaluation, find_data_warnings, mark_diverged, report_excluded_clients
 from ..trained import Trained
 from .client import ModuleClient
+from .constant import BatchTransform, fit_constant_weights, make_constant_input_transform
 from .data import ArrayData, as_pytree
 from .loss import Weights
 from .rounds import RoundLoop
-from .simulation import MAX_AVERAGED_CLIENTS, Simulation
+from .simulation import Simulation
 
 Model = tuple[Weights, PyTree]  # with its running statistics, or None
-BatchTransform = Callable[[PyTree], PyTree]
 
 
 def build_training_result(
@@ -120,46 +120,53 @@ def _evaluate(simulation: Simulation, run: RoundLoop, models: Sequence[Model], c
     Return each client's test loss for the initial model, the trained model and a constant prediction. The result also
     has the reasons for a failure, and warnings about the data.
     """
-    initial_losses = _test_initial_model(simulation, len(clients))
+    with _using_initial_buffers(simulation):
+        initial_losses = _test_models(simulation, [(simulation.loss.x, None)] * len(clients))
     final_losses = mark_diverged(_test_models(simulation, models), initial_losses)
 
-    # The baseline is a constant prediction. To get it, a transform replaces the inputs of every row by the mean inputs.
-    # The transform is None if the data do not allow that.
-    mean_input_transform = _make_mean_input_transform(simulation)
-    failure_reasons = _check_training_loss(simulation, run, models, mean_input_transform)
-    basic_evaluation = Evaluation.unknown(len(clients))._replace(
-        initial_losses=initial_losses, final_losses=final_losses, failure_reasons=failure_reasons
-    )
-    if mean_input_transform is None:
-        return basic_evaluation
+    transform = make_constant_input_transform(simulation)
+    constant_losses = np.full(len(clients), np.nan)
+    constant_loss = None  # on the training data
+    if transform is not None:
+        with _using_initial_buffers(simulation):
+            weights = fit_constant_weights(simulation, transform, int(run.carry.state.calls.local_gradient))
+            if weights is not None:
+                constant_losses = _test_models(simulation, [(weights, None)] * len(clients), transform)
+                constant_loss = simulation.estimate_training_loss(lambda _: weights, transform, mode="testing")
 
-    constant_losses = _test_models(simulation, models, mean_input_transform)
-    if simulation.has_loaders:  # The warnings examine the columns of whole arrays, which loaders do not provide.
-        return basic_evaluation._replace(constant_losses=constant_losses)
+    failure_reasons = _check_training_loss(simulation, run, models, transform, constant_loss)
+    evaluation = Evaluation(initial_losses, final_losses, constant_losses, failure_reasons)
+    if transform is None or simulation.has_loaders:  # The warnings examine the columns of whole arrays of inputs.
+        return evaluation
 
     dtype = arrays.real_dtype(simulation.loss.x)
     advice = "standardize the columns"
     data_warnings = find_data_warnings(as_pytree(clients), dtype, advice, failure_reasons, run.status)
-    return basic_evaluation._replace(constant_losses=constant_losses, data_warnings=data_warnings)
+    return evaluation._replace(data_warnings=data_warnings)
 
 
-def _test_initial_model(simulation: Simulation, client_count: int) -> np.ndarray:
-    """Compute each client's test loss for the initial weights and the module's original buffers."""
-    loss = simulation.loss
-    trained_buffers = loss.buffers.values
-    loss.buffers.values = {}
-    initial_losses = _test_models(simulation, [(loss.x, None)] * client_count)
-    loss.buffers.values = trained_buffers
-    return initial_losses
+@contextlib.contextmanager
+def _using_initial_buffers(simulation: Simulation) -> Generator[None]:
+    """Evaluate the module with its original buffers in this block."""
+    buffers = simulation.loss.buffers
+    trained_values = buffers.values
+    buffers.values = {}
+    try:
+        yield
+    finally:
+        buffers.values = trained_values
 
 
 def _check_training_loss(
-    simulation: Simulation, run: RoundLoop, models: Sequence[Model], use_mean_inputs: BatchTransform | None
+    simulation: Simulation,
+    run: RoundLoop,
+    models: Sequence[Model],
+    transform: BatchTransform | None,
+    constant_loss: float | None,
 ) -> tuple[str, ...]:
     """Compare the final training loss with the initial loss, and with the loss of a constant prediction.
 
-    `use_mean_inputs` replaces the inputs of a batch by their mean, so that a model predicts a constant. If it is None,
-    the second comparison is skipped.
+    `transform` gives all rows of a batch the same input. If it is not None, the model must be worse with it.
 
     Return the reason why the training has failed, or an empty tuple.
     """
@@ -170,8 +177,8 @@ def _check_training_loss(
 
     initial_loss = run.initial_carry.metric
     final_loss = simulation.estimate_training_loss(weights_of)
-    constant_loss = None if use_mean_inputs is None else simulation.estimate_training_loss(weights_of, use_mean_inputs)
-    return explain_loss_failure(final_loss, initial_loss, constant_loss)
+    ablated_loss = None if transform is None else simulation.estimate_training_loss(weights_of, transform)
+    return explain_loss_failure(final_loss, initial_loss, constant_loss, ablated=ablated_loss)
 
 
 def _export_client_model(export: Callable[..., PyTree], models: Sequence[Model], client: int) -> PyTree:
@@ -206,48 +213,3 @@ def _test_models(
 
     with loss.borrow_module():
         return np.array([test(client, *model) for client, model in enumerate(models)])
-
-
-def _make_mean_input_transform(simulation: Simulation) -> BatchTransform | None:
-    """Return a function that replaces the inputs of a batch by their mean, so that a model predicts a constant.
-
-    The mean is estimated from the first batch of a few clients. The result is None if the inputs cannot be identified.
-    """
-    to_device = simulation.loss.to_device
-    clients = simulation.monitored_clients[:MAX_AVERAGED_CLIENTS]
-    first_batches = [simulation.training_data[client].sample(1)[0] for client in clients]
-    batches = [arrays_by_path(to_device(batch)) for batch in first_batches]
-    input_path = _find_input_path(batches[0])
-    if input_path is None:
-        return None
-
-    # Sequences may differ in length. Only the inputs with the row shape of the first batch are averaged.
-    row_shape = batches[0][input_path].shape[1:]
-    all_inputs = [batch[input_path] for batch in batches if input_path in batch]
-    matching_inputs = [inputs for inputs in all_inputs if inputs.shape[1:] == row_shape]
-    mean = import_torch().cat(matching_inputs).nanmean(0)
-
-    def replace(path: str, array: PyTree) -> PyTree:
-        """Replace the inputs by the mean row. Inputs of another shape get the mean of all entries."""
-        if path != input_path:
-            return array
-        constant = mean if array.shape[1:] == mean.shape else mean.mean()
-        return constant.expand(array.shape)
-
-    return lambda batch: map_arrays(replace, to_device(batch))
-
-
-def _find_input_path(array_by_path: dict[str, PyTree]) -> str | None:
-    """Return the path of a batch's largest tensor, which is assumed to hold the model's inputs.
-
-    Return None if that tensor is not dense and floating, or if the batch has no second tensor to predict.
-    """
-    # Adding the number of axes breaks a tie in favor of the tensor with more axes.
-    sizes = {path: array.numel() + array.ndim for path, array in array_by_path.items() if is_tensor(array)}
-    if len(sizes) < 2:
-        return None
-    largest_path = max(sizes, key=sizes.__getitem__)
-    largest = array_by_path[largest_path]
-    if not largest.is_floating_point() or largest.is_sparse:
-        return None
-    return largest_path

@@ -124,7 +124,10 @@ class Simulation:
         return self.training_data[client].sample(math.ceil(total_batches / len(self.monitored_clients)))
 
     def estimate_training_loss(
-        self, model: Callable[[int], Weights], transform: Callable[[PyTree], PyTree] = lambda batch: batch
+        self,
+        model: Callable[[int], Weights],
+        transform: Callable[[PyTree], PyTree] = lambda batch: batch,
+        mode: str = "records",
     ) -> float:
         """Estimate the training loss from a sample of the batches of each monitored client.
 
@@ -136,7 +139,7 @@ class Simulation:
 
         def client_loss(client: int) -> float:
             with self.loss.attribute_errors_to(self.training_data[client].name):
-                return self.loss.mean_value(model(client), map(transform, self.sample_batches(client)), mode="records")
+                return self.loss.mean_value(model(client), map(transform, self.sample_batches(client)), mode)
 
         with self.loss.borrow_module():
             losses = np.array([client_loss(client) for client in self.monitored_clients])

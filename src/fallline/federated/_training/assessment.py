@@ -23,6 +23,7 @@ from ...distributed.protocol.method import Method
 from ...parts.column_causes import Causes
 from ..clients import Clients
 from ..conditioning import NO_DERIVATIVE_ERRORS, ConditionedSetup, Sample, find_whitening_basis, is_small_model
+from .jax_constant import ConstantModel
 
 __all__ = ["find_failure_reasons"]
 
@@ -54,7 +55,9 @@ def _training_loss(problem: Clients, z: PyTree, is_personal: bool) -> Float[Arra
     return jnp.sum(jnp.where(problem.weights > 0, problem.weights * problem.personal_values(z), 0))
 
 
-def find_failure_reasons(setup: ConditionedSetup, z: PyTree, sample: Sample, *, is_personal: bool) -> tuple[str, ...]:
+def find_failure_reasons(
+    setup: ConditionedSetup, z: PyTree, sample: Sample, *, is_personal: bool, constant: ConstantModel | None = None
+) -> tuple[str, ...]:
     """Check whether the training has worked, by the training loss of the final model z.
 
     The loss is compared with the loss at the start and with that of a constant prediction. For a small model, a line
@@ -63,6 +66,7 @@ def find_failure_reasons(setup: ConditionedSetup, z: PyTree, sample: Sample, *, 
     **Arguments:**
     - `setup`: the problem and the start, in the same variables as z.
     - `is_personal`: whether z is a stack with a model for each client.
+    - `constant`: the best constant prediction, if it is known.
 
     Return a tuple with one sentence that explains the failure, or an empty tuple if the training has worked.
     """
@@ -76,14 +80,16 @@ def find_failure_reasons(setup: ConditionedSetup, z: PyTree, sample: Sample, *, 
     start_is_personal = False  # All clients start from one model.
     start_value = float(_training_loss(problem, setup.start, start_is_personal))
 
-    # With every input replaced by the mean input, the model predicts a constant.
-    constant_problem = problem.with_mean_inputs()
-    constant_value = None if constant_problem is None else float(_training_loss(constant_problem, z, is_personal))
+    constant_value = None if constant is None else float(_training_loss(constant.pose(problem), constant.z, False))
+    ablated_problem = problem.with_mean_inputs()
+    ablated_value = None if ablated_problem is None else float(_training_loss(ablated_problem, z, is_personal))
 
     # A constant prediction is a weak test: if the inputs say nothing about the targets, even the best model cannot beat
     # it. So beating it is required only if the better test, the line search, is unavailable.
     must_beat_constant = search_direction is None
-    failures = explain_loss_failure(final_value, start_value, constant_value, must_gain=must_beat_constant)
+    failures = explain_loss_failure(
+        final_value, start_value, constant_value, ablated=ablated_value, must_gain=must_beat_constant
+    )
     if failures or search_direction is None:
         return failures
 
@@ -91,6 +97,7 @@ def find_failure_reasons(setup: ConditionedSetup, z: PyTree, sample: Sample, *, 
     # decrease, measured from the constant prediction or else from the start.
     trial_values = _evaluate_along_line(problem, z, search_direction)
     best_value = np.fmin.reduce([final_value, *trial_values])
+    constant_value = _lowest_known(constant_value, ablated_value)
     if constant_value is None:  # A poor start inflates the total decrease, so this fraction is tiny.
         tolerated_decrease = _START_GAIN_TOLERANCE * (start_value - best_value)
     else:
@@ -174,8 +181,12 @@ def _gain_tolerance(method: Solver, sample: Sample) -> float:
     return _LOOSE_GAIN_TOLERANCE if aims_elsewhere or _has_classes(sample.pooled_batch.rows) else _GAIN_TOLERANCE
 
 
+def _lowest_known(*losses: float | None) -> float | None:
+    return min((loss for loss in losses if loss is not None), default=None)
+
+
 def explain_loss_failure(
-    value: float, start: float, constant: float | None, *, must_gain: bool = True
+    value: float, start: float, constant: float | None, *, ablated: float | None = None, must_gain: bool = True
 ) -> tuple[str, ...]:
     """Check whether the final training loss shows that the training has failed.
 
@@ -183,7 +194,9 @@ def explain_loss_failure(
     - `value`: the final loss. NaN or infinity is a failure.
     - `start`: the initial loss. A clearly higher final loss is a failure.
     - `constant`: the loss of a constant prediction, or None if that is unknown.
-    - `must_gain`: whether the final loss must be clearly below `constant`.
+    - `ablated`: the final model's loss with the same input in all rows, or None. It exposes a model that ignores its
+      inputs, and beats `constant` only by that estimate's error or by knowing its client.
+    - `must_gain`: whether the final loss must be clearly below these two.
 
     Return a tuple with one sentence that explains the failure, or an empty tuple.
     """
@@ -191,14 +204,14 @@ def explain_loss_failure(
         return ("the training loss is not finite",)
 
     # A start that is already good may get slightly worse: by a small fraction of its lead over the constant prediction.
-    allowed_rise = 0 if constant is None else _GAIN_TOLERANCE * (constant - start)
+    trivial = _lowest_known(constant, ablated)
+    allowed_rise = 0 if trivial is None else _GAIN_TOLERANCE * (trivial - start)
     if _is_clearly_above(value, start, allowed_rise):
         return (f"the training loss rose from {start:.4g} to {value:.4g}: the step size may be too large",)
 
-    if must_gain and constant is not None:
-        beats_constant = value < constant - _GAIN_TOLERANCE * abs(constant)
-        if not beats_constant:
-            return (f"the training loss {value:.4g} is no better than that of a constant prediction, {constant:.4g}",)
+    for name, other in {"a constant prediction": constant, "the same model on a constant input": ablated}.items():
+        if must_gain and other is not None and not value < other - _GAIN_TOLERANCE * abs(other):
+            return (f"the training loss {value:.4g} is no better than that of {name}, {other:.4g}",)
     return ()
 
 

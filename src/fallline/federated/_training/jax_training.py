@@ -38,6 +38,7 @@ from ..conditioning import ConditionedSetup, Sample, condition_problem, draw_row
 from ..trained import Trained
 from .assessment import find_failure_reasons, find_overfitting
 from .client_data import ClientData
+from .jax_constant import ConstantModel, fit_constant_model
 from .result import Evaluation, find_data_warnings, mark_diverged, report_excluded_clients
 from .user_model import UserModel
 from .variables import Variables
@@ -90,7 +91,10 @@ def train_in_jax(
     run = _run_rounds(plan, problem, user_model, data, key, rounds=rounds, metrics=metrics, options=options)
 
     answer_in_solver_variables, status = _finish_run(plan, run, key, trees.real_dtype(user_model.x))
-    failure_reasons = _find_failure_reasons(plan, answer_in_solver_variables, status, is_evaluated=is_evaluated)
+    constant = _fit_baseline(plan, run, user_model) if is_evaluated else None
+    failure_reasons = _find_failure_reasons(
+        plan, answer_in_solver_variables, status, constant, is_evaluated=is_evaluated
+    )
 
     # The steps may have run in other variables, such as weights for standardized inputs. Map the models back.
     to_model_variables = plan.conditioning.variables
@@ -104,7 +108,7 @@ def train_in_jax(
         data_warnings = find_data_warnings(
             data.original, trees.real_dtype(user_model.x), advice, failure_reasons, status
         )
-        evaluation = _test_models(user_model, data, models)
+        evaluation = _test_models(user_model, data, models, constant, to_model_variables)
         if models.personal is not None and data.has_test_rows and not failure_reasons:
             failure_reasons = find_overfitting(evaluation.final_losses, evaluation.initial_losses)
     loader_warnings = run.warnings if data.loaders else ()
@@ -285,7 +289,17 @@ def _finish_run(plan: _Plan, run: Solution, key: Array, dtype: np.dtype) -> tupl
 # ---- after the rounds
 
 
-def _find_failure_reasons(plan: _Plan, answer: Answer, status: Status, *, is_evaluated: bool) -> tuple[str, ...]:
+def _fit_baseline(plan: _Plan, run: Solution, user_model: UserModel) -> ConstantModel | None:
+    """Fit the best constant prediction, at a cost that is small beside that of the run."""
+    problem = plan.conditioning.problem
+    batches = int(run.calls.local_gradient) + int(run.calls.minibatch) * problem.workers.count
+    training_rows = batches * (problem.batch_size or problem.size)
+    return fit_constant_model(plan.conditioning, plan.sample, user_model.statistics, training_rows)
+
+
+def _find_failure_reasons(
+    plan: _Plan, answer: Answer, status: Status, constant: ConstantModel | None, *, is_evaluated: bool
+) -> tuple[str, ...]:
     """Say why the trained models cannot be used. Return nothing if they can."""
     if isinstance(plan.solver, NetworkLasso):  # it has its own test, of its own objective
         return () if status.converged else (f"the network lasso did not converge: {status}",)
@@ -293,7 +307,7 @@ def _find_failure_reasons(plan: _Plan, answer: Answer, status: Status, *, is_eva
         return ()
     is_personal = answer.personal is not None
     models = answer.personal if is_personal else answer.common
-    return find_failure_reasons(plan.conditioning, models, plan.sample, is_personal=is_personal)
+    return find_failure_reasons(plan.conditioning, models, plan.sample, is_personal=is_personal, constant=constant)
 
 
 def _handles_units(method: Solver, variables: Variables) -> bool:
@@ -341,7 +355,9 @@ def _export_client_model(user_model: UserModel, models: _Models, client: int) ->
     return user_model.export(x, take_rows(models.personal_statistics, client))
 
 
-def _test_models(user_model: UserModel, data: ClientData, models: _Models) -> Evaluation:
+def _test_models(
+    user_model: UserModel, data: ClientData, models: _Models, constant: ConstantModel | None, variables: Variables
+) -> Evaluation:
     """Compute each client's loss for the initial model, the trained model and a constant prediction.
 
     The losses are those of the held-out rows, or of the training rows if no rows were held out. The losses of a client
@@ -364,10 +380,9 @@ def _test_models(user_model: UserModel, data: ClientData, models: _Models) -> Ev
     initial_losses, final_losses = np.asarray(_compute_losses(problem, initial_model, tested_models))
     evaluation.initial_losses[tested_clients] = initial_losses
     evaluation.final_losses[tested_clients] = mark_diverged(final_losses, initial_losses)
-    # A model predicts a constant if all its inputs are replaced by their mean.
-    constant_problem = problem.with_mean_inputs()
-    if constant_problem is not None:
-        evaluation.constant_losses[tested_clients] = _compute_final_losses(constant_problem, tested_models)
+    if constant is not None:
+        constant_models = _Models(variables(constant.z), constant.statistics, None, None)
+        evaluation.constant_losses[tested_clients] = _compute_final_losses(constant.pose(problem), constant_models)
     return evaluation
 
 

@@ -1,0 +1,131 @@
+"""The best constant prediction of a module; see `_training/constant_fit.py`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+import numpy as np
+from jaxtyping import PyTree
+
+from ...core.arrays import _arrays as arrays
+from ...core.errors import InputError
+from ...core.models.tensors import arrays_by_path, as_array, import_torch, is_tensor, map_arrays
+from .._training.constant_fit import MAX_FITTED_ROWS, choose_fitted_arrays, count_affordable_evaluations, fit_constant
+from .loss import Weights, count_rows, is_unlabeled
+from .simulation import MAX_AVERAGED_CLIENTS, Simulation
+
+BatchTransform = Callable[[PyTree], PyTree]
+
+_MAX_FITTED_BATCHES = 32  # A small batch costs nearly as much as a usual one.
+
+
+def fit_constant_weights(simulation: Simulation, transform: BatchTransform, training_batches: int) -> Weights | None:
+    """Fit the initial module to a sample of the batches, whose inputs `transform` makes constant.
+
+    Return None for a loss without targets, or if the fit would cost much beside the `training_batches`.
+    """
+    loss = simulation.loss
+    batches, batch_weights = _sample_weighted_batches(simulation)
+    all_names = list(loss.x)
+    names = [all_names[i] for i in choose_fitted_arrays([tensor.shape for tensor in loss.x.values()])]
+
+    def build_weights(fitted: list[np.ndarray]) -> Weights:
+        return loss.x | {name: arrays.convert_like(a, loss.x[name]) for name, a in zip(names, fitted, strict=True)}
+
+    has_targets = len(batches) == 1  # An autoencoder has none, and so the same loss in all batches.
+
+    def value_and_gradient(fitted: list[np.ndarray]) -> tuple[float, list[np.ndarray]]:
+        nonlocal has_targets
+        x = build_weights(fitted)
+        values = np.zeros(len(batches))
+        mean_gradient = [np.zeros_like(array) for array in fitted]
+        for i, batch in enumerate(batches):
+            value, gradient = loss.gradient(x, transform(batch), "testing", 0, only=names)
+            values[i] = 0 if is_unlabeled(value, gradient) else float(value)
+            for total, name in zip(mean_gradient, names, strict=True):
+                total += batch_weights[i] * as_array(gradient[name])
+        has_targets |= not np.allclose(values, values[0], atol=0)
+        return float(batch_weights @ values), mean_gradient
+
+    max_evaluations = count_affordable_evaluations(training_batches / len(batches), is_large=loss.is_large)
+    with loss.borrow_module():
+        try:
+            fitted = fit_constant(value_and_gradient, [as_array(loss.x[name]) for name in names], max_evaluations)
+        except (InputError, RuntimeError):
+            # The loss may fail at these weights, and cuDNN's recurrent layers have no gradient in evaluation mode.
+            return None
+    return build_weights(fitted) if fitted and has_targets else None
+
+
+def _sample_weighted_batches(simulation: Simulation) -> tuple[list[PyTree], np.ndarray]:
+    """Return training batches of evenly spaced clients, and the batches' weights in the mean loss."""
+    monitored = simulation.monitored_clients
+    clients = monitored[:: math.ceil(len(monitored) / _MAX_FITTED_BATCHES)]
+    batches = []
+    weights = []
+    for client in clients:
+        available = simulation.sample_batches(client)
+        batch_count = min(MAX_FITTED_ROWS / count_rows(available[0]), _MAX_FITTED_BATCHES)
+        chosen = available[: math.ceil(batch_count / len(clients))]
+        sizes = np.array([count_rows(batch) for batch in chosen])
+        batches.extend(chosen)
+        weights.extend(simulation.problem.weights[client] * sizes / sizes.sum())
+    return batches, np.array(weights) / sum(weights)
+
+
+def make_constant_input_transform(simulation: Simulation) -> BatchTransform | None:
+    """Return a function that replaces the inputs of a batch by their mean, so that a model predicts a constant.
+
+    The mean is estimated from the first batch of a few clients. The result is None if the inputs cannot be identified.
+    """
+    to_device = simulation.loss.to_device
+    clients = simulation.monitored_clients[:MAX_AVERAGED_CLIENTS]
+    first_batches = [simulation.training_data[client].sample(1)[0] for client in clients]
+    batches = [arrays_by_path(to_device(batch)) for batch in first_batches]
+    input_path = _find_input_path(batches[0])
+    if input_path is None:
+        return None
+
+    # Sequences may differ in length. Only the inputs with the row shape of the first batch are averaged.
+    row_shape = batches[0][input_path].shape[1:]
+    all_inputs = [batch[input_path] for batch in batches if input_path in batch]
+    matching_inputs = [inputs for inputs in all_inputs if inputs.shape[1:] == row_shape]
+    inputs = import_torch().cat(matching_inputs)
+    if inputs.is_floating_point():
+        constant_row = inputs.nanmean(0)
+        constant_entry = constant_row.mean()
+    else:  # Tokens have no mean.
+        constant_row = inputs[0]
+        constant_entry = constant_row.max()
+
+    def replace(path: str, array: PyTree) -> PyTree:
+        """Replace the inputs by the constant row. Inputs of another shape get one number in all entries."""
+        if path != input_path:
+            return array
+        constant = constant_row if array.shape[1:] == row_shape else constant_entry
+        return constant.expand(array.shape).contiguous()
+
+    return lambda batch: map_arrays(replace, to_device(batch))
+
+
+def _find_input_path(array_by_path: dict[str, PyTree]) -> str | None:
+    """Return the path of a batch's largest tensor, which is assumed to hold the model's inputs.
+
+    Return None if that tensor is sparse, or if the batch has no second tensor to predict.
+    """
+    # Adding the number of axes breaks a tie in favor of the tensor with more axes.
+    sizes = {path: array.numel() + array.ndim for path, array in array_by_path.items() if is_tensor(array)}
+    if len(sizes) < 2:
+        return None
+    largest_path = max(sizes, key=sizes.__getitem__)
+    largest = array_by_path[largest_path]
+    if largest.is_sparse or largest.is_complex():
+        return None
+    if largest.is_floating_point():
+        return largest_path
+
+    # A language model may take its targets from its inputs. So tokens count only beside one tensor that is no mask.
+    other, *further = (array_by_path[path] for path in sizes if path != largest_path)
+    is_mask = other.shape == largest.shape and bool(other.max() <= 1 or largest.max() <= 1)
+    return None if further or is_mask or other.equal(largest) else largest_path

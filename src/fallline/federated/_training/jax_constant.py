@@ -1,0 +1,98 @@
+"""The best constant prediction of a model that trains in JAX; see `constant_fit`."""
+
+from __future__ import annotations
+
+from typing import NamedTuple, cast
+
+import equinox as eqx
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import Array, PyTree
+
+from ...core.arrays import trees
+from ...core.compilation.compiling import jit_adaptive_effort
+from ...core.errors import InputError
+from ...core.objectives.model_state import Statistics
+from ...core.tracing._convolutions import with_fast_convolutions
+from ...distributed.cluster.sharded import Batch
+from .._modules.loss import LARGE_MODEL_PARAMETERS
+from ..clients import Clients, take_rows
+from ..conditioning import NO_DERIVATIVE_ERRORS, ConditionedSetup, Sample
+from .constant_fit import MAX_FITTED_ROWS, choose_fitted_arrays, count_affordable_evaluations, fit_constant
+
+
+class ConstantModel(NamedTuple):
+    """A model z, in the variables of the steps, which always gets `input_row` as the data's array `input_index`."""
+
+    z: PyTree
+    statistics: Statistics | None
+    input_index: int
+    input_row: Array
+
+    def pose(self, problem: Clients) -> Clients:
+        """Return the problem with the model's input in all rows, for which an array of one row stands."""
+        constant_problem = eqx.tree_at(lambda p: jax.tree.leaves(p.rows)[self.input_index], problem, self.input_row)
+        return cast(Clients, constant_problem.in_mode(statistics=self.statistics))
+
+
+def fit_constant_model(
+    setup: ConditionedSetup, sample: Sample, statistics: Statistics | None, training_rows: float
+) -> ConstantModel | None:
+    """Fit the initial model, with its running `statistics`, to a sample of the targets.
+
+    Return None for a loss without targets or derivatives, or if the fit would cost much beside `training_rows`.
+    """
+    constant_problem = setup.problem.with_mean_inputs()
+    if constant_problem is None:
+        return None
+    constant_leaves = jax.tree.leaves(constant_problem.rows)
+    input_index = int(np.argmin([len(leaf) for leaf in constant_leaves]))
+    model = ConstantModel(setup.start, statistics, input_index, constant_leaves[input_index])
+
+    batch = _draw_constant_batch(sample.pooled_batch, model)
+    problem = setup.problem.in_mode(statistics=statistics)
+    leaves, structure = jax.tree.flatten(setup.start)
+    indices = choose_fitted_arrays([leaf.shape for leaf in leaves])
+
+    def build_model(arrays: list[np.ndarray]) -> PyTree:
+        replacements = dict(zip(indices, arrays, strict=True))
+        return jax.tree.unflatten(structure, [replacements.get(i, leaf) for i, leaf in enumerate(leaves)])
+
+    has_targets = False  # An autoencoder has none, and so the same loss in all rows.
+
+    def value_and_gradient(arrays: list[np.ndarray]) -> tuple[float, list[np.ndarray]]:
+        nonlocal has_targets
+        (value, losses), gradient = jax.device_get(_differentiate(problem, build_model(arrays), batch))
+        has_targets |= not np.allclose(losses, losses[0], atol=0)
+        gradient_leaves = jax.tree.leaves(gradient)
+        return float(value), [gradient_leaves[i] for i in indices]
+
+    is_large = trees.flat_size(setup.start) >= LARGE_MODEL_PARAMETERS
+    max_evaluations = count_affordable_evaluations(training_rows / len(batch.weights), is_large=is_large)
+    try:
+        fitted = fit_constant(value_and_gradient, [np.asarray(leaves[i]) for i in indices], max_evaluations)
+    except (*NO_DERIVATIVE_ERRORS, InputError):
+        return None
+    return model._replace(z=build_model(fitted)) if fitted and has_targets else None
+
+
+def _draw_constant_batch(pooled: Batch, model: ConstantModel) -> Batch:
+    """Draw some of the pooled rows, and give them the model's input."""
+    indices = np.random.default_rng(0).permutation(len(pooled.weights))[:MAX_FITTED_ROWS]
+    leaves, structure = jax.tree.flatten(take_rows(pooled.rows, indices))
+    leaves[model.input_index] = np.repeat(np.asarray(model.input_row), len(indices), axis=0)
+    weights = pooled.weights[indices]
+    return Batch(jax.tree.unflatten(structure, leaves), weights / weights.sum())
+
+
+@jit_adaptive_effort
+@with_fast_convolutions
+def _differentiate(problem: Clients, z: PyTree, batch: Batch) -> tuple[tuple[Array, Array], PyTree]:
+    """Return the mean loss with the rows' losses, and its gradient."""
+
+    def mean_loss(z: PyTree) -> tuple[Array, Array]:
+        losses = problem.losses(z, batch.rows)
+        return jnp.sum(batch.weights * losses), losses
+
+    return jax.value_and_grad(mean_loss, has_aux=True)(z)
