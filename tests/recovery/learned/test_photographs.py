@@ -10,6 +10,7 @@ from fallline.claims.recovery.photographs import NOISE, deblurring, psnr
 from fallline.parts.nets import ConvNet
 from fallline.recovery import FromFunctions, learned_proximal_networks, neumann_networks, plug_and_play
 from fallline.recovery.learned.convex_potentials import ColorPotential, RidgePotential
+from fallline.recovery.learned.learned_proximal_networks import _are_small_photographs
 from fallline.recovery.learned.wiener import StationaryWiener
 
 DRAW = np.random.default_rng(0)
@@ -88,21 +89,28 @@ def test_images_get_a_convolutional_network_and_a_wiener_filter_that_needs_few_e
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "options", [{"steps": 2, "gammas": ()}, pytest.param({"steps": 500}, marks=pytest.mark.extended)]
-)
-def test_small_faces_are_denoised_as_well_as_by_a_blur(options):
+def test_few_small_faces_get_the_ridge_network_and_many_digits_the_dense_one():
+    from skimage.data import lfw_subset
+    from sklearn.datasets import load_digits
+
+    assert _are_small_photographs(lfw_subset()[:85], 0.1)
+    assert not _are_small_photographs(load_digits().images, None)
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_small_faces_are_denoised_as_well_as_by_a_blur():
     from scipy.ndimage import gaussian_filter
     from skimage.data import lfw_subset
 
     known, new = np.split(np.float32(lfw_subset()[:100]), [85])
     noisy = new + 0.1 * np.random.default_rng(0).standard_normal(new.shape, np.float32)
-    denoiser = learned_proximal_networks(known, noise=0.1, **options)
+    denoiser = learned_proximal_networks(known, noise=0.1, steps=500)
     assert np.linalg.norm(denoiser(noisy) - new) < 1.05 * np.linalg.norm(gaussian_filter(noisy, (0, 0.6, 0.6)) - new)
 
     restored = plug_and_play(np.eye(625), noisy[0].ravel(), denoiser, strength=1.0, tolerance=0.01)
     assert np.linalg.norm(restored.x - new[0]) < np.linalg.norm(noisy[0] - new[0])
-    assert "no standard deviation" in restored.warnings[0]
+    assert "no standard deviation" in str(restored)
 
 
 @pytest.mark.slow

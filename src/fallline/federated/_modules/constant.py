@@ -33,7 +33,7 @@ def fit_constant_weights(simulation: Simulation, transform: BatchTransform, trai
     def build_weights(fitted: list[np.ndarray]) -> Weights:
         return loss.x | {name: arrays.convert_like(a, loss.x[name]) for name, a in zip(names, fitted, strict=True)}
 
-    has_targets = len(batches) == 1  # An autoencoder has none, and so the same loss in all batches.
+    has_targets = False  # An autoencoder has none, and so the same loss in all batches.
 
     def value_and_gradient(fitted: list[np.ndarray]) -> tuple[float, list[np.ndarray]]:
         nonlocal has_targets

@@ -292,7 +292,7 @@ def _finish_run(plan: _Plan, run: Solution, key: Array, dtype: np.dtype) -> tupl
 def _fit_baseline(plan: _Plan, run: Solution, user_model: UserModel) -> ConstantModel | None:
     """Fit the best constant prediction, at a cost that is small beside that of the run."""
     problem = plan.conditioning.problem
-    batches = int(run.calls.local_gradient) + int(run.calls.minibatch) * problem.workers.count
+    batches = int(getattr(run.calls, "local_gradient", 0)) + int(run.calls.minibatch) * problem.workers.count
     training_rows = batches * (problem.batch_size or problem.size)
     return fit_constant_model(plan.conditioning, plan.sample, user_model.statistics, training_rows)
 

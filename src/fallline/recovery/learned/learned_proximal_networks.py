@@ -115,6 +115,7 @@ _MAX_FILTER_RATIO = 1.15
 _MAX_REMAINING_NOISE = 0.99  # a denoiser that leaves more has done nothing that could be measured
 _MAX_WIENER_ENTRIES = 2**22  # of the samples from which that filter is computed for comparison, which takes seconds
 _BLUR_WIDTHS = (0.4, 0.5, 0.65, 0.85, 1.2, 2.0)  # in pixels; a narrower Gaussian changes almost nothing
+_TRAINED_RIDGE_RATIO = 0.9  # Training lowers the error of the ridge network by a tenth or more.
 _MAX_TRIAL_IMAGES = 64  # Their thousands of pixels tell two denoisers apart.
 
 
@@ -295,7 +296,7 @@ def learned_proximal_networks(
     - `kind`: `"dense"`; `"convolutional"` for grids, also of other sizes than the samples'; or `"ridge"`, a single
       convolutional layer for photographs, which trains on tiles of 32 × 32 pixels and takes no `hidden`, `layers` or
       `sharpness`. The default is `"ridge"` for gray or color images of that size or more, and for smaller ones if it
-      starts better than the Wiener filter and none of these three is given. Otherwise it is `"dense"`.
+      starts near the Wiener filter or better, and none of these three is given. Otherwise it is `"dense"`.
     - `hidden`: the width of a layer, 64 by default; or its channels, 16. `layers`: K, at least 1.
     - `sharpness`: β, of the softplus; `convexity`: α; both see signals in units of the samples' standard deviation.
     - `gammas`: γ of each stage of matching, falling, in units of σ√n; by default 0.5, 0.4, 0.3, 0.2, 0.1 for single
@@ -459,7 +460,7 @@ def _make_ridge_potential(
 
 
 def _are_small_photographs(data: np.ndarray, noise: float | None) -> bool:
-    """Test whether the samples are images on which the ridge network starts better than the dense one.
+    """Test whether the samples are images on which the ridge network promises more than the dense one.
 
     The dense one starts as the Wiener filter, which needs many examples for each pixel, but can use their alignment.
     """
@@ -477,7 +478,7 @@ def _are_small_photographs(data: np.ndarray, noise: float | None) -> bool:
     noisy = clean + sigma * rng.standard_normal(clean.shape)
     ridge = _make_ridge_potential(data.shape[1:], sigma, convexity=0.0, may_have_colors=True)
     ridge_error = np.linalg.norm(np.asarray(_denoise_stack(ridge, jnp.asarray(noisy))) - clean)
-    return bool(ridge_error < _measure_wiener_error(clean, noisy, examples, sigma))
+    return bool(_TRAINED_RIDGE_RATIO * ridge_error < _measure_wiener_error(clean, noisy, examples, sigma))
 
 
 def _measure_wiener_error(clean: np.ndarray, noisy: np.ndarray, examples: np.ndarray, sigma: float) -> float:
