@@ -42,6 +42,7 @@ RAW = {
     "diagnosis/unseen_faults": ("faults", "faults at the first count"),
     "distributed/fashion_mnist": TRAINING_DETAILS,
     "federated/fashion_mnist": TRAINING_DETAILS,
+    "federated/new_tasks": ("runs at the first count",),
     "global_minima/nist_proofs": ("CPU seconds", "network"),
     "networks/pretrained_pruning": ("GB before", "CPU s", "peak GB", "MiniLM"),
     "networks/pruning_to_speed": ("stated speed-up", "CPU minutes for the batches"),
