@@ -27,6 +27,7 @@ def test_each_comparison_has_numbers_from_its_commit(comparisons):
     assert sources == {name: comparison.repository for name, comparison in comparisons.items()}
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:lower. it has a kink")  # BO-REP's authors penalize a norm, which stays far from 0.
 @pytest.mark.parametrize("name", STORED)
 def test_a_method_agrees_or_declares_its_departure(comparisons, name):

@@ -92,6 +92,7 @@ class Repository:
         return subprocess.run(command, cwd=self.root, env=os.environ | variables, capture_output=True, text=True)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_command_notices_a_changed_constant(tmp_path):
     repository = Repository(tmp_path)

@@ -18,6 +18,7 @@ def random():
     return np.random.default_rng(1)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("is_linear", [False, True])
 def test_a_network_lasso_path_may_begin_at_zero(random, is_linear):
@@ -35,6 +36,7 @@ def test_a_network_lasso_path_may_begin_at_zero(random, is_linear):
     assert tied.value == pytest.approx(fd.network_lasso_path(problem, np.zeros(4), [1], ring)[0].value, rel=1e-3)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_start_of_robust_pca_allows_for_missing_entries(random):
     matrix = random.normal(size=(200, 3)) @ random.normal(size=(3, 200))
@@ -45,6 +47,7 @@ def test_the_start_of_robust_pca_allows_for_missing_entries(random):
     assert np.linalg.norm(x.left @ x.right.T - matrix) < 1e-4 * np.linalg.norm(matrix)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("unit", [1, 1e4])
 def test_rapgrad_converges_on_collinear_columns(random, unit):
@@ -57,6 +60,7 @@ def test_rapgrad_converges_on_collinear_columns(random, unit):
     assert found.status.converged and found.gradient_norm < 1e-5 * unit
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("psd", [False, True])
 def test_matrix_sensing_of_an_ill_conditioned_matrix(random, psd):
@@ -68,6 +72,7 @@ def test_matrix_sensing_of_an_ill_conditioned_matrix(random, psd):
     np.testing.assert_allclose(found.x @ found.x.T if psd else found.x.left @ found.x.right.T, matrix, atol=0.01)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_monge_map_between_a_square_and_its_cubes(random):
     """The map t ↦ t³ is the gradient of a convex function, so it is optimal."""
@@ -102,6 +107,7 @@ def test_a_generous_set_does_not_harm_a_stream(random, diameter):
     np.testing.assert_allclose(fl.online.optimistic_omd(diameter).play(played.state), played.x, atol=0.1)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_two_classes_with_nearly_half_of_the_labels_flipped(random):
     X, y = load_breast_cancer(return_X_y=True)
@@ -141,6 +147,7 @@ def test_a_circular_blur_is_inverted_exactly_and_cut_into_tiles(random):
     assert Gram(fl.recovery.FromFunctions(jnp.triu, jnp.triu, (40, 65))).spectrum is None
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.optimized
 def test_a_posterior_of_many_observations_takes_one_estimate_a_step(random):

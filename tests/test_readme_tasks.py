@@ -160,6 +160,7 @@ def test_each_call_of_the_table_has_a_check():
     assert set(re.findall(r"`fl\.([\w.]+)`", table)) == set(CHECKS)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("call", CHECKS)
 def test_a_call_with_its_defaults_solves_its_task(call):

@@ -17,6 +17,7 @@ def rng():
     return np.random.default_rng(0)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_monge_map_between_gaussians_is_as_good_as_the_affine_one(rng, tmp_path):
     """The affine map of the sample covariances has the error 0.01, and not moving 0.53."""
@@ -30,6 +31,7 @@ def test_a_monge_map_between_gaussians_is_as_good_as_the_affine_one(rng, tmp_pat
     np.testing.assert_array_equal(fl.load(tmp_path / "map")(new), learned(new))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_an_untrained_monge_map_is_no_success_although_its_misfit_is_small(rng):
     x, y = rng.normal(size=(2, 3000, 1))
@@ -38,6 +40,7 @@ def test_an_untrained_monge_map_is_no_success_although_its_misfit_is_small(rng):
     assert not learned.success and "worse than that of an affine map" in str(learned)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_narrow_denoiser_beats_the_wiener_filter(rng, tmp_path):
     known, new = np.split(rng.permutation(load_digits().data / 16), [1500])
@@ -96,6 +99,7 @@ def test_few_shot_labels_from_noise_are_no_success(rng):
     assert fl.clustering.transductive_few_shot(noise + 3 * np.eye(10)[classes], labels).success
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_default_steps_of_many_blocks_learn_shared_features(rng):
     """Ten ridge heads on one network, whose curvature grows until fixed steps diverge. The loss starts at 1."""
@@ -119,6 +123,7 @@ def test_the_default_steps_of_many_blocks_learn_shared_features(rng):
     assert solution.success and solution.value < 0.5
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_prior_that_has_not_left_its_start_is_no_success(rng):
     solver = fl.optimizer(optax.sgd, learning_rate=1e-12)
@@ -142,6 +147,7 @@ def test_a_convex_network_is_no_success_on_noise_or_below_a_linear_model(rng):
     assert train(x[:, 0], 0.01).success
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_quadratic_network_is_no_success_on_noise_or_below_a_linear_model(rng, tmp_path):
     x = rng.normal(size=(80, 12))
@@ -153,6 +159,7 @@ def test_a_quadratic_network_is_no_success_on_noise_or_below_a_linear_model(rng,
     assert fl.landscape.quadratic_network(x, x[:, 0] ** 2).success
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_prior_that_memorizes_its_tasks_is_no_success(rng):
     def learn(tasks):
@@ -166,6 +173,7 @@ def test_a_prior_that_memorizes_its_tasks_is_no_success(rng):
     assert learn(0.1 * noise + 0.3).success
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_an_untrained_generator_is_no_success(rng):
     clusters = rng.choice([-1, 1], (200, 2)) + 0.05 * rng.normal(size=(200, 2))
@@ -173,6 +181,7 @@ def test_an_untrained_generator_is_no_success(rng):
     assert not model.success and "told from the data" in str(model)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_run_stored_without_final_steps_gets_them_and_keeps_its_verdict(rng, monkeypatch, tmp_path):
     signals = rng.normal(size=(20, 4))

@@ -25,6 +25,7 @@ def texts(outputs: ModuleType) -> dict[Path, str]:
     return {page: page.read_text("utf-8") for page in outputs.generated_tables.list_pages()}
 
 
+@pytest.mark.extended
 def test_each_marker_follows_a_cell_and_has_its_text(outputs: ModuleType, texts: dict[Path, str]) -> None:
     for page, text in texts.items():
         start, *sections = outputs.CELL.split(text)

@@ -66,6 +66,7 @@ def test_iterates_are_the_papers(x64, period, inner, radius, refinement, normali
     np.testing.assert_allclose(found.x[1], path[-1], rtol=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_y_rests_between_two_periods(x64):
     """Bit for bit, and x moves all the same."""

@@ -173,6 +173,7 @@ def test_only_a_frequent_error_gets_a_rate_of_its_own():
     np.testing.assert_allclose(estimate_transitions(np.eye(3)[truth], labels), expected, atol=5e-4)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_bilevel_method_finds_labels_that_are_wrong_by_habit(x64):
     weights = example_weights(X, SAID, trusted=FEW, method="bilevel").weights
@@ -196,6 +197,7 @@ def test_classes_that_look_alike_are_not_reported_as_wrong_labels():
     assert not found.success and "trusted rows would be doubted too" in found.warnings[0]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("seed", "is_regional"), [(0, True), (1, True), (1, False)])
 def test_errors_of_one_region_that_pass_for_a_rare_class_are_found(seed, is_regional):
     random = np.random.default_rng(seed)

@@ -36,6 +36,7 @@ def slope_of(weights, rows, step=1e-4):
     return (above - below) / (2 * step)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("size", [jnp.abs, lambda w: jnp.maximum(w, -w), lambda w: jnp.where(w > 0, w, -w)])
 @pytest.mark.parametrize("inaccuracy", [0, 1e-6])
 def test_the_hypergradient_of_a_lasso(size, inaccuracy, x64):
@@ -50,6 +51,7 @@ def test_the_hypergradient_of_a_lasso_in_float32(x32):
     assert float(found) == pytest.approx(slope_of(lasso_weights, VALIDATION), rel=0.01)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("norms", [lambda w: jnp.linalg.norm(w, axis=1), lambda w: jnp.sqrt(jnp.sum(w**2, axis=1))])
 @pytest.mark.parametrize("inaccuracy", [0, 1e-7])
 def test_the_hypergradient_of_a_group_lasso(norms, inaccuracy, x64):
@@ -105,6 +107,7 @@ def test_second_derivatives_warn_of_a_lasso(x64):
         fl.minimize(lasso(), (np.array(-1.0), np.zeros(30)), fl.bilevel.bo_rep(), steps=1, key=0)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_penalty_method_tunes_a_lasso_from_a_penalty_without_zeros(x64):
     found = fl.minimize(lasso(), (np.array(-6.0), np.zeros(30)), fl.bilevel.bilevel_penalty(), steps=3000)

@@ -77,6 +77,7 @@ def planar():
     return CoupledBilevel(lambda x, y: (x - 1) ** 2 + (y - 2) ** 2, lambda x, y: (y - 2 * x) ** 2, half)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_finds_the_known_answer_and_warns_at_the_limit(x64):
     options = {"inner_step_size": 0.2, "proximity": 1.0, "penalty": 1.0, "growth": 0.1}
@@ -123,6 +124,7 @@ def test_bad_input_is_refused(x64, run, message):
     assert str(refusal.value).startswith(message)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_defaults_succeed_in_other_units_and_only_at_the_answer():
     def plain(a):
@@ -140,6 +142,7 @@ def test_the_defaults_succeed_in_other_units_and_only_at_the_answer():
     assert abs(plain(slow.x[0]) - 1.5) > 0.2 and not slow.success
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_default_weights_let_x_arrive_where_the_upper_level_is_flat():
     """The lower level puts y at its bound x, and the upper one is least at 1."""

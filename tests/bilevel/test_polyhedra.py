@@ -70,6 +70,7 @@ def test_many_rows_and_corners(x64):
     np.testing.assert_allclose(box.project(v), np.clip(v, -1, 1), atol=1e-15)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_an_empty_set_gives_nan_and_32_bits_stay(x32):
     empty = Polyhedron([[1.0, 0.0], [-1.0, 0.0]], [-1.0, -1.0])
@@ -96,6 +97,7 @@ def test_bad_sets_are_refused(x64, make, message):
     assert str(refusal.value).startswith(message)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("equations", [False, True])
 @pytest.mark.parametrize("copies", [1, 2])

@@ -68,6 +68,7 @@ def test_a_key_names_a_sample(x64):
     np.testing.assert_array_equal(whole.lower_sample(first)[0], ROWS)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_y_may_be_a_model(x32):
     model = eqx.nn.Linear(3, "scalar", key=jax.random.key(0))

@@ -14,6 +14,7 @@ from fallline.parts.prox import Box
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.extended
 def test_ridge_penalties_of_collinear_columns_are_as_good_as_a_grid():
     random = np.random.default_rng(0)
     X = 3 * random.normal(size=(200, 1)) + 0.1 * random.normal(size=(200, 70))
@@ -35,6 +36,7 @@ def test_ridge_penalties_of_collinear_columns_are_as_good_as_a_grid():
     assert error(found.x[0]) <= 1.001 * min(map(error, itertools.product(range(-12, 5), repeat=2)))
 
 
+@pytest.mark.extended
 def test_a_bound_a_large_lower_level_and_a_checkpoint(tmp_path):
     """The lower level gives y = log x."""
     problem = Bilevel(

@@ -34,6 +34,7 @@ def learn_weights(solver, steps, sensitivity=1.0, **options):
     return fl.minimize(problem, ([0.0, 0.0], model), solver, steps=steps, key=0, **options)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("solver", "steps"), [(bilevel.bo_rep(), 50), (bilevel.bilevel_penalty(), 8)])
 def test_the_defaults_find_the_spoiled_source(solver, steps):
     solution = learn_weights(solver, steps)
@@ -42,6 +43,7 @@ def test_the_defaults_find_the_spoiled_source(solver, steps):
     assert (model.eval()(X).argmax(1) == LABELS).float().mean() > 0.85
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("sensitivity", "cause"), [(0.0, "x has not moved"), (1e-4, "not measurably below")])
 def test_a_loss_that_falls_without_the_help_of_x_is_no_success(sensitivity, cause):
     solution = learn_weights(bilevel.bilevel_penalty(), 3, sensitivity)
@@ -59,6 +61,7 @@ def test_a_flat_minibatch_does_not_lengthen_the_steps_of_bo_rep():
     np.testing.assert_allclose(solution.x[1], 1, atol=0.25)
 
 
+@pytest.mark.extended
 def test_a_run_with_fixed_steps_continues_with_them(tmp_path):
     def run(solver, steps, **options):
         lower = lambda x, y, rows: jnp.mean((y - x * rows[:, :1]) ** 2)  # noqa: E731
@@ -70,6 +73,7 @@ def test_a_run_with_fixed_steps_continues_with_them(tmp_path):
     assert run(bilevel.bilevel_penalty(), 1) == pytest.approx(0.5)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["plain", "blocks", "coupled"])
 def test_tensors_take_the_steps_of_jax(kind):
     def solve(library):

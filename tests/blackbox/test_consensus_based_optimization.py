@@ -98,6 +98,7 @@ def test_the_consensus_ignores_what_has_no_value():
     assert np.isnan(compute_consensus(cloud, jnp.full(4, jnp.nan), 1.0)).all()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.may_diverge
 def test_nan_is_ignored_for_a_particle_and_an_error_for_all():
@@ -117,6 +118,7 @@ def test_nan_is_ignored_for_a_particle_and_an_error_for_all():
     assert float(lost.value) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("value", "lowest"), [(lambda x: (x - 0.3) ** 2, 0.3), (lambda x: (x**2 - 1) ** 2, 1)])
 def test_a_function_with_derivatives_from_any_start(value, lowest):

@@ -27,6 +27,7 @@ def ask(estimator, fn=None, key=0):
     return jax.jit(lambda x: estimator.gradient(problem, x, jax.random.key(key)))(X)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("estimator", [forward_differences(200_000), central_differences(200_000)])
 def test_the_mean_of_many_directions_is_the_gradient(estimator, x64):
@@ -57,6 +58,7 @@ def test_steins_estimate_is_the_hessian(x64):
     np.testing.assert_allclose(found, BEND, atol=0.06)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_points_of_a_direction_share_the_noise(x64):
     problem = simulator(noisy, noisy=True)

@@ -32,6 +32,7 @@ def test_points_with_the_same_key_share_a_sample(problem, x32):
     assert problem.random
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_simulation_in_numpy_runs_as_one_in_jax_does(x64):
     solver = consensus_based_optimization(particles=10, spread=1.0)

@@ -56,12 +56,14 @@ def test_a_function_in_jax_is_compiled_and_one_that_branches_is_not():
         assert found.calls == calls
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_minimum_on_the_bounds_and_a_coordinate_without_room():
     found = search(lambda x: x[0] - x[1] + x[2], [-1, 0, 5], [1, 3, 5])
     np.testing.assert_allclose(found.x, [-1, 3, 5], atol=1e-4)
 
 
+@pytest.mark.extended
 def test_points_without_a_value_are_ignored_and_counted():
     found = search(lambda x: math.nan if x[0] < 0.5 else waves(x), [-2, -2], 2)
     assert found.x[0] >= 0.5
@@ -94,10 +96,12 @@ def test_ctrl_c_returns_what_was_found(pressed):
     assert found.value == min(asked)
 
 
+@pytest.mark.extended
 def test_it_follows_a_curved_valley():
     assert search(rosen, [-5] * 4, [10] * 4, vectorized=True).value < 1e-4
 
 
+@pytest.mark.extended
 def test_it_follows_a_rotated_valley_of_20_variables():
     rotation = np.linalg.qr(np.random.default_rng(0).normal(size=(20, 20)))[0]
     curvatures = np.logspace(0, 6, 20)
@@ -121,6 +125,7 @@ def rough_bowl(x):
     return np.sum((x - 1.3) ** 2 + 0.1 * np.sin(300 * x) ** 2, axis=-1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("penalty", [None, 1e12, np.nan])
 def test_100_calls_beat_random_points_on_a_rough_bowl(penalty):
     def simulator(x):
@@ -205,6 +210,7 @@ def test_bounds_that_fix_all_variables_are_no_plateau():
     assert search(waves, [1, 2], [1, 2]).success
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_parameters_of_a_support_vector_machine_are_found_between_wide_bounds():
     from sklearn.datasets import load_digits

@@ -24,6 +24,7 @@ def test_the_least_curvature_on_a_cone():
     )
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_generated_points():
     with jax.enable_x64(True):

@@ -568,6 +568,7 @@ def test_the_account_counts_real_products():
         assert count == int(c.calls.hvp)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.optimized
 def test_million_parameter_network_holds_few_vectors():

@@ -237,6 +237,7 @@ def test_a_pytorch_module_at_a_corner(weight, is_minimum):
     assert certificate.is_minimum == is_minimum
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.usefixtures("x64")
 @pytest.mark.parametrize("number", [n for n, (_, m) in enumerate(GENERATOR["FAMILIES"]) if m is np or n % 8 == 0])

@@ -158,6 +158,7 @@ DEGENERATE_MINIMA = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("xp", [np, jnp], ids=["NumPy", "JAX"])
 @pytest.mark.parametrize("name", DEGENERATE_MINIMA)

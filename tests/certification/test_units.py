@@ -16,6 +16,7 @@ NOISE = np.random.default_rng(0).normal(size=30)
 STEPS = np.arange(30.0)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_no_verdict_on_generated_points_is_false(dtype, kind):

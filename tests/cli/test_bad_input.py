@@ -263,6 +263,7 @@ def _files(folder):
     (folder / "cut.npz").write_bytes((folder / "names.npz").read_bytes()[:200])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", TABLE)
 def test_one_line_names_the_argument_and_what_was_expected(run, case):
     words, parts = TABLE[case]

@@ -289,6 +289,7 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("quiet", [False, True])
 def test_bars_in_a_real_terminal(quiet):

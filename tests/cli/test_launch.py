@@ -117,6 +117,7 @@ def test_a_script_that_fails_gives_its_own_exit_code_and_ends_the_rest(tmp_path,
     assert "process 1 of 2 ended with exit code 7" in capsys.readouterr().err
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_ctrl_c_lets_the_processes_end_by_themselves(tmp_path):
     text = (
@@ -135,6 +136,7 @@ def test_ctrl_c_lets_the_processes_end_by_themselves(tmp_path):
     assert "interrupted" in said
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_ctrl_c_for_the_launcher_alone_ends_them_too(tmp_path):
     run = launch(2, script(tmp_path, "import time\ntry: print('ready'), time.sleep(600)\nfinally: print('ending')\n"))
@@ -145,6 +147,7 @@ def test_ctrl_c_for_the_launcher_alone_ends_them_too(tmp_path):
     assert sorted(output.splitlines()) == ["[0] ending", "[1] ending"]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_nothing_is_left_when_the_launcher_is_killed(tmp_path):
     """Neither a process that never joins, nor one that is stopped, nor what they have started."""
@@ -161,6 +164,7 @@ def test_nothing_is_left_when_the_launcher_is_killed(tmp_path):
     wait_for(lambda: not any(map(running, pids)), 15)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("what", "where", "who", "code", "said"),
@@ -196,6 +200,7 @@ if os.environ["FALLLINE_LAUNCH_RANK"] == "0":
 LOCKED = "lock = ctypes.create_string_buffer(64); [ctypes.CDLL(None).pthread_mutex_lock(lock) for _ in 'ab']"
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("does", "code", "said"),
@@ -219,6 +224,7 @@ def test_who_is_in_trouble_while_the_other_waits(tmp_path, capsys, does, code, s
     assert said in last
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_one_that_computes_is_waited_for_unless_patience_has_an_end(tmp_path, capsys):
     work = "import time\nend = time.time() + 3\nwhile time.time() < end: pass"
@@ -241,6 +247,7 @@ def test_a_port_that_is_taken_is_named(tmp_path, capsys):
     assert f"fallline: port {port} is taken; " in capsys.readouterr().err
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_reader_that_goes_away_ends_the_run(tmp_path):
     with launch(2, script(tmp_path, "while True: print('more')\n")) as run:

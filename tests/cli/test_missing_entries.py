@@ -33,6 +33,7 @@ def rms(errors):
     return float(np.sqrt(np.mean(np.square(errors))))
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("method", [(), ("--with", "alternating-least-squares", "--steps", "300")])
 def test_unrelated_columns_are_no_success(run, method):
@@ -52,6 +53,7 @@ def test_unrelated_columns_are_no_success(run, method):
         assert rms(errors[0]) < 1.02 * rms(errors[1])
 
 
+@pytest.mark.extended
 def test_a_list_of_ratings_gives_the_best_unrated_items(run):
     result, found = solve(run, listed(IS_RATED), "--option", "best=3")
 
@@ -64,6 +66,7 @@ def test_a_list_of_ratings_gives_the_best_unrated_items(run):
     assert np.mean(best - STARS[rows, columns][::3]) < 0.02
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("header", [True, False])
 def test_the_pairs_of_a_second_file_are_predicted(run, header):
     wanted = listed(~IS_RATED)
@@ -92,6 +95,7 @@ def write(table, **writing):
     return "table.csv"
 
 
+@pytest.mark.extended
 def test_what_is_taken_for_ratings():
     def shape(table, ratings=None, **writing):
         return missing_entries(write(table, **writing), ratings=ratings).problem.op.shape
@@ -177,6 +181,7 @@ def test_times_and_traits_of_users_are_not_taken_for_items(column):
     assert missing_entries("table.csv", ratings=f"user,{column},stars").problem.op.shape[0] == 60
 
 
+@pytest.mark.extended
 def test_a_stored_run_keeps_its_method(run, folder):
     """Before release 0.5.0 the default was plain alternating least squares, and the stored call did not say so."""
     write(pd.DataFrame(np.where(IS_RATED, STARS, np.nan)), header=False)
@@ -193,6 +198,7 @@ def test_a_stored_run_keeps_its_method(run, folder):
     assert resumed.code == 0 and "least" in resumed.json["solver"]["name"].lower()
 
 
+@pytest.mark.extended
 def test_a_table_gets_the_answer_of_the_imputer(run):
     """A count that is recorded only from the fourth year on, which a fit of rank 3 continues below 0."""
     random = np.random.default_rng(0)
@@ -210,6 +216,7 @@ def test_a_table_gets_the_answer_of_the_imputer(run):
         assert point["left"].shape[0] == 96 and point["right"].shape[0] == 4
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(("delimiter", "mark"), [(",", "."), (";", ",")])
 def test_only_the_gaps_of_a_table_change(run, folder, delimiter, mark):

@@ -59,6 +59,7 @@ def test_interrupt_ends_the_run_with_status_and_report(folder):
     assert marks.stat().st_size == found["calls"]["gradient"] == step + 1
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_reader_that_goes_away_is_no_error(folder):
     process = subprocess.Popen(

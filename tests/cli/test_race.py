@@ -67,6 +67,7 @@ def test_the_table_is_that_of_the_closed_form(run):
         assert line.split()[:7] == [name, *expected, "budget", "7", "8"]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_json_agrees_with_race(run):
     words = ("--with", "adam,lbfgs", "--set", "adam.learning_rate=0.02", "--cost", 30, "--seeds", 2)
@@ -112,6 +113,7 @@ def test_the_report_holds_page_picture_curves_and_table(run, folder):
     assert found["problem"]["name"] == "bowl.py:bowl"
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_minibatches_cost_their_share(run):
     words = (

@@ -94,6 +94,7 @@ def test_kill_9_and_resume_end_in_the_report_of_the_unbroken_run(slow, folder, r
     assert json.loads((folder / "broken/run.json").read_text("utf-8"))["checkpoint"] == str(kept)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_interrupt_and_resume_end_in_the_report_of_the_unbroken_run(slow, folder, run):
     assert run(*slow, "--out", "whole").code == 5
@@ -165,6 +166,7 @@ def damage(path):
     path.write_bytes(content)
 
 
+@pytest.mark.extended
 def test_a_damaged_checkpoint_is_named_with_what_to_do(run, folder):
     run(*ROSENBROCK, "--steps", 20, "--checkpoint", "kept")
     (only,) = (folder / "kept").glob("*.checkpoint")

@@ -44,6 +44,7 @@ def measure_through_masks():
 MEASUREMENTS = {"phase-retrieval": measure_by_matrix, "coded-diffraction": measure_through_masks}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("problem", MEASUREMENTS)
 def test_phase_retrieval(run, x64, problem):
     operator, arrays = MEASUREMENTS[problem]()
@@ -52,6 +53,7 @@ def test_phase_retrieval(run, x64, problem):
     np.testing.assert_allclose(solve(run, problem, **arrays), expected.x, atol=1e-10)
 
 
+@pytest.mark.extended
 def test_a_run_that_was_stored_without_a_driver_continues_without_it(run, x64, folder):
     np.savez("data.npz", **measure_through_masks()[1])
     words = ("solve", "coded-diffraction", "--data", "data.npz", "--steps=2", "--checkpoint")
@@ -67,6 +69,7 @@ def test_a_run_that_was_stored_without_a_driver_continues_without_it(run, x64, f
         assert (resumed.code, resumed.json["solver"]["name"]) == (0, solver)
 
 
+@pytest.mark.extended
 def test_ratings(run):
     """They have a higher rank than the command's factors, come in no order, and repeat some pairs."""
     random = np.random.default_rng(0)
@@ -81,6 +84,7 @@ def test_ratings(run):
     np.testing.assert_allclose(written.rating, model.predict(written[["user", "item"]]))
 
 
+@pytest.mark.extended
 def test_land_cover(run, x64):
     image, truth = generate_scene(seed=0, side=16)
     labels = subsample_labels(1 + truth % 2, count=20, seed=0)
@@ -91,6 +95,7 @@ def test_land_cover(run, x64):
     assert measures[f"share right of {expected.tested} labels left out"] == expected.accuracy
 
 
+@pytest.mark.extended
 def test_color_transfer(run, x64):
     pictures = np.random.default_rng(0).integers(256, size=(2, 6, 6, 3), dtype=np.uint8)
     for name, picture in zip(("source.png", "target.png"), pictures, strict=True):
@@ -103,6 +108,7 @@ def test_color_transfer(run, x64):
         np.testing.assert_allclose(written, 255 * source.recolor(pictures[0] / 255, plan.move()), atol=1)
 
 
+@pytest.mark.extended
 def test_shares(run, x64):
     signal, *parts = np.random.default_rng(0).random((4, 7))
     expected = fl.minimize(
@@ -111,6 +117,7 @@ def test_shares(run, x64):
     np.testing.assert_allclose(solve(run, "shares", signals=[signal], parts=parts)[0], expected.x, atol=1e-6)
 
 
+@pytest.mark.extended
 def test_clients(run, x64):
     a, b = np.random.default_rng(0).normal(size=(2, 150))
     pd.DataFrame({"client": np.arange(150) % 3, "label": a > b, "a": a, "b": b}).to_csv("rows.csv", index=False)

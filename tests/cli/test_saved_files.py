@@ -156,6 +156,7 @@ def test_text_stays_text(run, folder):
     assert refused.code == 2 and not {"\x1b", "\x07"} & set(refused.err)
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:Do not trust the intervals")
 def test_a_forecast_with_its_dates(run, folder):
     shutil.copy(CASES / "newest_first_us.csv", "sales $_$.csv")
@@ -179,6 +180,7 @@ def test_certify_reads_the_table_as_the_run_did(run):
     assert "one that reads a table" in run("solve", "saddle", "--delimiter", "none").err
 
 
+@pytest.mark.extended
 def test_a_completed_table_keeps_its_labels(run):
     result = run("solve", "missing-entries", "--data", CASES / "matrix_row_names.csv", "--option=rank=1", "--out", "r")
     assert result.code == 0 and "12 × 8" in result.out
@@ -191,6 +193,7 @@ def test_a_completed_table_keeps_its_labels(run):
     np.testing.assert_allclose(whole, np.outer(whole[:, 0], whole[0]) / whole[0, 0], rtol=1e-5)
 
 
+@pytest.mark.extended
 def test_an_index_is_not_learned(run):
     result = run("solve", "clients", "--data", CASES / "clients_pandas_index.csv", "--out", "report")
     assert result.code == 5 and "poor fit" in result.out and "column1 (row labels)" in result.out
@@ -199,12 +202,14 @@ def test_an_index_is_not_learned(run):
     assert sum(row[-1] == "True" for row in rows) == 24
 
 
+@pytest.mark.extended
 def test_the_recolored_image_is_written(run):
     like = f"like={CASES / 'grey8.png'}"
     assert run("solve", "color-transfer", "--data", CASES / "grey16.png", "--option", like, "--out", "r").code == 0
     np.testing.assert_allclose(read_rgb("r/recolored.png"), read_rgb(CASES / "grey8.png"), atol=0.02)
 
 
+@pytest.mark.extended
 def test_the_recovered_image_is_written_upright(run):
     result = run("solve", "coded-diffraction", "--data", CASES / "upright_by_exif.jpg", "--out", "r")
     assert result.code == 0 and "24 rows and 16 columns" in result.out

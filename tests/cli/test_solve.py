@@ -128,6 +128,7 @@ WITH = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("solver", WITH)
 @pytest.mark.parametrize("problem", BUILT_IN)
@@ -257,6 +258,7 @@ def test_tolerance_ends_the_run_at_the_step_of_the_closed_form(run, bowl):
     assert found["status"] == {"name": "converged", "by": "gradient_norm(0.001)", "step": step, "advice": ""}
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("bits", "dtype"), [(32, "float32"), (64, "float64")])
 def test_precision_is_that_of_the_run(run, bowl, bits, dtype):
@@ -350,6 +352,7 @@ REPEATED = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("case", REPEATED)
 def test_the_command_in_the_report_repeats_the_run_bit_for_bit(run, bowl, folder, case):

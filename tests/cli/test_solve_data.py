@@ -25,6 +25,7 @@ def found(folder):
         return file["x"]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_photograph_is_recovered_from_its_patterns(run, photo, folder):
     result = run("solve", "coded-diffraction", "--data", "photo.png", "--out", "report", "--json")
@@ -54,6 +55,7 @@ def test_measured_patterns_need_no_photograph(run, photo, folder):
     assert set(result.json["measure"]) == {"misfit of the magnitudes"}
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("is_complex", [False, True])
 def test_a_signal_from_magnitudes_by_a_matrix(is_complex, run, folder):
@@ -74,6 +76,7 @@ def test_a_signal_from_magnitudes_by_a_matrix(is_complex, run, folder):
     assert wrong.code == 5 and "poor fit" in wrong.out and "relative misfit 0." in wrong.out
 
 
+@pytest.mark.extended
 def test_the_shares_of_known_parts(run, folder):
     """As by SciPy, whose least squares hold the sum by an equation of large weight."""
     draw = np.random.default_rng(0)
@@ -96,6 +99,7 @@ def test_the_shares_of_known_parts(run, folder):
     assert certified.code == 2 and "a problem without constraints" in certified.err
 
 
+@pytest.mark.extended
 def test_another_method_and_another_loss(run, photo):
     result = run(
         "solve", "coded-diffraction", "--data", "photo.png", "--option", "loss=truncated-poisson",
@@ -104,6 +108,7 @@ def test_another_method_and_another_loss(run, photo):
     assert result.code == 0 and result.json["measure"]["relative error of the image"] < 1e-8
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "message"),

@@ -96,6 +96,7 @@ def save_with_lines(model, folder):
     (folder / "text.txt").write_text("\n".join(lines))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "measure"),
     [

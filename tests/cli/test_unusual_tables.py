@@ -25,6 +25,7 @@ def fit(tmp_path, capsys):
     return run
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("cell", ["w" * 2_500_000, '"' + "a, b " * 500_000 + '"'], ids=["plain", "quoted"])
 @pytest.mark.parametrize("place", [0, 5])
 def test_a_huge_cell_is_read(fit, cell, place):

@@ -35,6 +35,7 @@ def expected_failures(estimator):
     return {f"check_sample_weight_equivalence_on_{form}_data": "random seeds" for form in forms}
 
 
+@pytest.mark.extended
 @parametrize_with_checks([PowerKMeans(3), LabelSpreading()], expected_failed_checks=expected_failures)
 @pytest.mark.filterwarnings("ignore")
 def test_as_an_estimator(estimator, check, without_compiling):

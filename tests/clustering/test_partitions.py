@@ -63,6 +63,7 @@ def test_rand_index_of_trivial_partitions(a, b, index):
     assert adjusted_rand_index(list(a), list(b)) == index == adjusted_rand_score(list(a), list(b))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_rand_index_is_0_on_average_for_independent_partitions():
     a = np.repeat([0, 1, 2], 20)

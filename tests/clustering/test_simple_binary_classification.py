@@ -51,6 +51,7 @@ def test_units_and_places_do_not_matter():
         assert simple_binary_classification(x, y, 50, 4, **options).score(x, y) > 0.85
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @parametrize_with_checks([SimpleBinaryClassifier(20, 3)])
 @pytest.mark.filterwarnings("ignore")

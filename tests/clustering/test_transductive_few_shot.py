@@ -57,6 +57,7 @@ def test_the_energy_in_numpy(x64):
     np.testing.assert_allclose(s[free], (pull / pull.sum(axis=1, keepdims=True))[free], atol=1e-3)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_many_tasks_at_once():
     tasks = np.stack([POINTS, POINTS[::-1], -POINTS])
@@ -90,6 +91,7 @@ def test_accuracy_from_hidden_labels():
         few_shot_accuracy(POINTS, FEW)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_corrected_means():
     """Unlabeled points that another camera has moved come back."""

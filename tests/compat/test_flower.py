@@ -69,6 +69,7 @@ def test_with_tls_registered_nodes_take_the_rounds_of_the_simulation_and_the_run
     assert any((tmp_path / "cache").iterdir())
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_run_survives_the_restarts_of_a_node_and_of_the_server_and_the_death_of_a_node(machines, tmp_path, x32):
     simulated = write_app(machines, [1, 2, 3], 'rounds=4, checkpoint=folder / "kept"')

@@ -84,6 +84,7 @@ CONTENTS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CONTENTS)
 def test_a_node_with_a_malformed_array_is_left_out(federate, name):
@@ -100,6 +101,7 @@ def test_a_number_that_no_float_holds_is_no_loss(federate):
     assert np.isnan(fit.losses).tolist() == [False, False, True]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("step_size", "succeeds"), [(0.1, True), (100.0, False)])
 def test_the_huge_gain_of_one_node_does_not_decide_the_success(federate, step_size, succeeds):
@@ -115,6 +117,7 @@ def test_the_huge_gain_of_one_node_does_not_decide_the_success(federate, step_si
     assert not run("end", np.nan).success
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("broken", [10, 12])
 @pytest.mark.parametrize("form", [[[10**15], "float32"], [[0, 10**15], "float32"], [[3], "object"], [[], "float32"]])
@@ -147,6 +150,7 @@ def test_the_size_that_one_node_states_does_not_set_the_work_of_the_others(feder
     assert max(lengths) <= 20
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_budget_of_ferret_does_not_set_the_length_of_a_loop(federate):
     def spoil(kind, words, arrays):
@@ -160,6 +164,7 @@ VALUES = [None, True, -1, 2**31, 10**400, 1e308, float("nan"), "", "\x1b[2J" * 9
 WORDS = ["error", "is_lost", "loss", "size", "place", "form", "columns", "widths", "layers", "has_size", "buffers"]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["hello", "start", "ask", "end"])
 def test_no_fuzzed_reply_ends_the_run(federate, kind, caplog):

@@ -85,6 +85,7 @@ def unbroken():
     return ff.train(loss, START, list(ROWS), ff.scaffold(0.1, local_steps=2), rounds=4).x
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("node", [11, 12], ids=["with_its_id", "with_a_new_id"])
 def test_a_restarted_node_comes_back_with_its_memory(grid, node, unbroken, tmp_path):
     fit = grid.train(3, lambda: grid.start(node, 1), checkpoint=tmp_path)
@@ -121,6 +122,7 @@ def test_a_server_that_dies_within_a_round_resumes_with_new_nodes(grid, unbroken
         Grid().train(method=ff.scaffold(0.2), checkpoint=tmp_path)
 
 
+@pytest.mark.extended
 def test_a_private_round_is_not_asked_twice(grid, tmp_path):
     options = {"method": fl.distributed.diff2(), "key": None, "checkpoint": tmp_path}
     with pytest.raises(KeyboardInterrupt):
@@ -141,6 +143,7 @@ def test_the_error_of_a_private_node_stays_there(grid, caplog):
     assert "187" not in str(raised.value) and "'187'" in caplog.text
 
 
+@pytest.mark.extended
 def test_ferret_sends_seeds_and_coefficients_down_and_a_restarted_node_catches_up(grid):
     def wide(x, rows):
         return loss(x.reshape(2, -1).mean(1), rows)

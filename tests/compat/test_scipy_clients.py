@@ -235,6 +235,7 @@ def make_squared_hinge(seed, scale=1.0, unit=1.0):
     return lambda x: scale * np.sum(np.maximum(rows @ (x / unit) - 3, 0) ** 2), unit * rng.uniform(0.5, 2, 8)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", [None, "BFGS", "SLSQP"])
 @pytest.mark.parametrize("seed", [0, 2, 3])  # with 1 the start is inside
 def test_a_hinge_loss_that_has_fallen_to_zero_is_a_success(seed, method):

@@ -108,6 +108,7 @@ def test_a_constraint_without_rows_restricts_nothing(minimize, form):
     assert beside_another.certificate.is_minimum
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("form", EMPTY_CONSTRAINTS)
 def test_a_constraint_without_rows_is_accepted_with_a_chosen_solver(form):
     empty = EMPTY_CONSTRAINTS[form]

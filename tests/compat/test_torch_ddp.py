@@ -57,6 +57,7 @@ def ends(saved_by):
     return saved_by["ddp_process"]
 
 
+@pytest.mark.extended
 def test_co2_on_two_groups_that_shard_their_state_is_co2_on_two_workers(saved_by):
     found = saved_by["sharded_co2"]
     solver = fd.co2(0.01, local_steps=3, optimizer=functools.partial(optax.sgd, momentum=0.5), momentum=0.5, clip=2.0)

@@ -201,6 +201,7 @@ def count_outcomes(tool, seeds=SEEDS):
     return counts
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("tool", TOOLS)
 def test_each_answer_is_good_or_flagged(tool):

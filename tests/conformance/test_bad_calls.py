@@ -178,6 +178,7 @@ def call(fn, given):
             jax.eval_shape(lambda x: made.update(x, made.init(x), x), x)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("fn", CALLED, ids=lambda fn: fn.__name__)
 def test_bad_arguments_raise_documented_errors(fn, x32, tmp_path, monkeypatch):

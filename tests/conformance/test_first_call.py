@@ -76,6 +76,7 @@ def first_call(row: Any) -> Any:
     return optimizer(factory, **given) if is_optax else factory(**given)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name, row in catalog().items() if row.kind in KINDS])
 def test_the_first_call(name: str):

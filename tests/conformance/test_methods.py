@@ -30,6 +30,7 @@ def _double():
         yield
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.optimized
 @pytest.mark.parametrize("name", RUNNABLE)

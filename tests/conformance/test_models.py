@@ -289,6 +289,7 @@ def test_each_tool_with_a_model_is_called_or_has_a_reason():
     assert tools - set(CALLS) == set(EXCEPTIONS)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("tool", CALLS)
 def test_a_tool_gives_the_same_numbers_for_the_models_of_all_libraries(tool):
     expected = np.asarray(CALLS[tool](Library("equinox")))

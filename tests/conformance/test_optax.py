@@ -55,6 +55,7 @@ def test_every_transformation_of_the_catalog_has_a_case():
     assert offered <= {case.factory for case in OPTAX_CASES.values()}
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @CASES
 def test_in_a_chain(name):
@@ -93,6 +94,7 @@ def test_the_state_can_be_donated(name):
         jax.jit(lambda state: state, donate_argnums=0)(update.init(parameters()))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @CASES
 def test_behind_a_mask(name):
@@ -112,6 +114,7 @@ def test_behind_a_mask(name):
     close(updates["w"], alone["w"])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @CASES
 def test_beside_another_transformation(name):
@@ -126,6 +129,7 @@ def test_beside_another_transformation(name):
     close(updates["w"], alone["w"])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @CASES
 def test_with_injected_numbers(name):
@@ -146,6 +150,7 @@ def test_with_injected_numbers(name):
     assert zero is not case.starts, f"{first} = 0 must give no update"
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @CASES
 def test_with_accumulated_gradients(name):
@@ -160,6 +165,7 @@ def test_with_accumulated_gradients(name):
     close(second, move(gradient, begin(parameters()), parameters(), **extra)[0])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @CASES
 def test_parameters_in_16_bits_have_a_state_in_32(name):
@@ -172,6 +178,7 @@ def test_parameters_in_16_bits_have_a_state_in_32(name):
     assert max(float(jnp.max(jnp.abs(u))) for u in jax.tree.leaves(seen[-1])) > 0
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @CASES
 def test_under_a_guard_a_gradient_of_nan_leaves_the_state(name):
@@ -191,6 +198,7 @@ def test_under_a_guard_a_gradient_of_nan_leaves_the_state(name):
         np.testing.assert_array_equal(a, b)
 
 
+@pytest.mark.extended
 @CASES
 def test_a_gradient_of_nan_is_never_hidden(name):
     update, begin, move = ready(name)
@@ -212,6 +220,7 @@ def test_a_missing_extra_argument_is_named(name):
             jax.jit(update.update).lower(gradient, state, parameters(), **rest)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_spread_over_eight_devices(child_environment):
     """All cases in one process, where XLA is told to have 8 devices."""

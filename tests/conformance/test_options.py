@@ -59,6 +59,7 @@ class Killed(BaseException):
     pass
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TOOLS)
 def test_no_option_changes_the_answer_of_a_tool(name, tmp_path, monkeypatch):

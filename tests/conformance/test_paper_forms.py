@@ -114,6 +114,7 @@ SUBSTITUTIONS = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "call", "default", "published"), SUBSTITUTIONS, ids=[row[0] for row in SUBSTITUTIONS]

@@ -16,6 +16,7 @@ def curve(x):
     return (1 + x[0] ** 2) ** 2 + x[1] ** 2 - 4
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("inner", ["lu", "minres", "kaczmarz", "gaussian"])
 def test_each_inner_solver_finds_the_known_minimum(x64, inner):
@@ -102,6 +103,7 @@ def test_the_iterates_are_those_of_the_algorithm(x64):
         np.testing.assert_allclose(found.x, expected, rtol=1e-9, atol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("size", "unit"), [(1e-6, 1), (1e6, 1), (1, 1e-6), (1, 1e6)])
 def test_units_of_objective_and_equations_do_not_matter(x64, size, unit):

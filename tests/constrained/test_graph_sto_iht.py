@@ -147,6 +147,7 @@ def on_a_path(rows, density=1.0):
     return A, x, np.stack([np.arange(59), np.arange(1, 60)], axis=1), rng
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("form", [sparse.csr_array, sparse.coo_matrix, aslinearoperator])
 @pytest.mark.parametrize("uneven", [False, True])
 def test_sparse_matrices_and_operators_recover_the_signal(form, uneven):
@@ -158,6 +159,7 @@ def test_sparse_matrices_and_operators_recover_the_signal(form, uneven):
     np.testing.assert_allclose(found.x * units, x, atol=1e-6)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("family", ["logistic", "Poisson"])
 def test_another_loss_ends_at_the_maximum_likelihood_on_the_true_support(family):
     A, x, edges, rng = on_a_path(400)

@@ -122,6 +122,7 @@ def test_a_factorization_of_a_matrix_in_the_balls(x64):
     assert all(np.linalg.norm(found.x[name]) <= sets[name].radius * (1 + 1e-12) for name in sets)
 
 
+@pytest.mark.extended
 def test_a_model_that_is_exact_in_one_factor(x64):
     """Where its set is wide the exact factor is a least squares solution; transposed, all is the same."""
     draw = np.random.default_rng(3)

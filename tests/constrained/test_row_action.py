@@ -8,6 +8,7 @@ import pytest
 from fallline.constrained.row_action import row_action
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("gaussian", [False, True])
 def test_it_solves_to_the_tolerance(x64, gaussian):

@@ -159,6 +159,7 @@ def test_chunks_take_their_time(clock):
     assert sum(clock.lengths) == 5000
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("every", [1, 7])
 @pytest.mark.parametrize("snapshots", [-1.0, 1e9], ids=["many", "one"])

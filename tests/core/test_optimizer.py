@@ -135,6 +135,7 @@ def extra_of(name):
     return ("value", "grad", "value_fn") if name in SEARCHING else ("value",) if name == "polyak-sgd" else ()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "precision"), RUNS)
 def test_same_floats_as_the_loop_by_hand(name, precision):

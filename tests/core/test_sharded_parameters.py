@@ -20,6 +20,7 @@ def test_on_two_devices_when_resuming_and_diverging(tmp_path, child_environment)
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_on_two_processes_that_each_write_their_own_shards(tmp_path):
     assert main(["launch", "2", str(SCRIPT), str(tmp_path)]) == 0

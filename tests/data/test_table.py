@@ -301,6 +301,7 @@ def random_table(draw):
     return columns, out.getvalue().encode(draw.choice(["utf-8", "utf-8-sig", "utf-16", "cp1252"]))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(10))
 def test_a_random_table_in_a_random_dialect_reads_back_equal(seed, read):
     draw = random.Random(seed)
@@ -315,6 +316,7 @@ def test_a_random_table_in_a_random_dialect_reads_back_equal(seed, read):
             np.testing.assert_array_equal(found[name], expected, err_msg=repr(content))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["preamble.txt", "total_row.csv", "note_two_lines.csv", "utf16.txt", "line.xlsx"])
 def test_a_damaged_file_is_read_or_raises_input_error(name, read):
     draw = random.Random(0)

@@ -134,6 +134,7 @@ def taken(solver, sum_of, x, steps):
     return state
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("test", "update", "replace", "most"),
@@ -238,6 +239,7 @@ def test_where_nothing_is_checked_a_batch_is_of_all_examples_at_most(x64):
     assert int(state.batch_size) == int(state.samples) == N
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_with_replacement_the_draws_are_uniform_and_independent(x64):
     counts = drawn(replace=True, size=9, steps=400)
@@ -297,6 +299,7 @@ def test_the_work_grows_with_the_batch_and_nothing_is_compiled_for_it(x64):
     assert int(state.calls.minibatch) == sum(work)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_other_numbers_and_growing_batches_share_one_program_of_minimize(x64):
     def run(eta, size, rate):
@@ -385,6 +388,7 @@ def distance(x, a):
     return jnp.abs(x - a) ** 2
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_complex_points(x64):
     """|z − a|² over complex a: as in the plane, where the gradients are 2 (z − a)."""
@@ -584,6 +588,7 @@ def wide_regression():
     return fl.FiniteSum(lambda w, batch: (batch[0] @ w - batch[1]) ** 2 / 2, (rows, targets), batch_size=4)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_network_gets_adagrad_by_coordinates_with_momentum(x64):
     sum_of = wide_regression()
@@ -598,6 +603,7 @@ def test_a_network_gets_adagrad_by_coordinates_with_momentum(x64):
     np.testing.assert_allclose(found.x, w, rtol=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_network_gets_a_looser_test_unless_one_is_given(x64):
     """The norm test asks for V / (η² |g|²) examples, so η = 2 asks for a sixteenth of what η = 0.5 does."""
@@ -606,6 +612,7 @@ def test_a_network_gets_a_looser_test_unless_one_is_given(x64):
     assert float(strict.state.candidate) == pytest.approx(16 * float(loose.state.candidate))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_stored_run_of_a_network_keeps_adagrad_norm(x64, tmp_path):
     """With `step_size=1.0` a run is what the releases up to 0.5.0 made of the defaults."""

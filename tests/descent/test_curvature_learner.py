@@ -125,6 +125,7 @@ def test_the_points_are_those_of_heavy_ball(dtype):
     assert at.dtype == dtype
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_on_a_quadratic_the_whole_pair_has_polyaks_rate(x64):
     values = jnp.array([100.0, 30.0, 1.0, 1.0, 1.0])
@@ -143,6 +144,7 @@ def test_on_a_quadratic_the_whole_pair_has_polyaks_rate(x64):
     assert abs(rate - 9 / 11) < 0.03  # √ρ = (10 − 1)/(10 + 1), times t^(1/t)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_chain_a_mask_and_a_compiled_refresh(x64):
     params = {"w": jnp.ones(4), "frozen": jnp.ones(2)}
@@ -167,6 +169,7 @@ def test_a_chain_a_mask_and_a_compiled_refresh(x64):
     np.testing.assert_allclose(updates["frozen"], 1.0)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_bfloat16_parameters_have_a_float32_buffer_and_products_in_their_own_dtype():
     params = jnp.ones(4, jnp.bfloat16)
@@ -185,6 +188,7 @@ def test_bfloat16_parameters_have_a_float32_buffer_and_products_in_their_own_dty
     assert steps.dtype == jnp.bfloat16 and after.trace.dtype == jnp.float32
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_sweep_over_rates_is_one_program(x64):
     def end(rate):

@@ -52,6 +52,7 @@ def test_the_points_are_those_of_the_algorithm(options, dtype):
     np.testing.assert_allclose(points, expected, rtol=40 * np.finfo(dtype).eps, atol=40 * np.finfo(dtype).eps)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_constant_gradient_gives_half_of_adam_from_the_second_step_on(x64):
     gradients = [jnp.array([3.0, -0.2])] * 4
@@ -75,6 +76,7 @@ def test_the_previous_gradient_is_kept_and_not_a_view_of_the_present_one(x64):
     assert int(state.count) == 2
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_friction_can_be_chosen(x64):
     gradients = np.random.default_rng(1).normal(size=(6, 3))
@@ -83,6 +85,7 @@ def test_friction_can_be_chosen(x64):
     np.testing.assert_allclose(ours, adam, rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_it_composes_with_optax():
     x = {"a": jnp.ones(2), "b": jnp.ones(())}

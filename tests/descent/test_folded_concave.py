@@ -31,6 +31,7 @@ def name(request):
     return request.param
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_penalty_is_the_integral_of_its_slope(x64, name):
     t = np.linspace(0, 4, 400_001)
@@ -42,6 +43,7 @@ def test_the_penalty_is_the_integral_of_its_slope(x64, name):
     assert float(penalty.value(jnp.asarray(GRID))) == pytest.approx(expected.sum(), rel=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_gradient_is_the_slope_and_what_autodiff_gives(x64, name):
     penalty = PENALTIES[name]
@@ -63,6 +65,7 @@ def test_the_weak_convexity_is_the_least_that_makes_it_convex(x64, name):
     assert least(mu) > -1e-12 and least(0.99 * mu) < -1e-8
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("part", [0.1, 0.5, 0.95])
 def test_the_proximal_map_is_the_minimizer_on_a_grid(x64, name, part):

@@ -79,6 +79,7 @@ def test_every_update_is_exact_also_with_zero_rows_and_around_the_ring(x64):
         assert int(window.slot) == (t + 1) % M
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_in_float32_the_newest_vector_keeps_its_accuracy_where_other_forms_lose_it(x32):
     """|g|² ≈ 200, λ = 1e-5: (x − …)/λ and the published recursion lose 10 % and more, m Gᵀ M⁻¹ e at most 1e-5."""
@@ -96,6 +97,7 @@ def test_in_float32_the_newest_vector_keeps_its_accuracy_where_other_forms_lose_
     assert relative(published(rows, lam, rows[-1])[0], exact) > 0.1
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_factor_is_that_of_cholesky_where_there_is_one(x64):
     rows = np.random.default_rng(3).normal(size=(5, 9))
@@ -103,6 +105,7 @@ def test_the_factor_is_that_of_cholesky_where_there_is_one(x64):
     np.testing.assert_allclose(gram.damped_cholesky(k, 0.3), np.linalg.cholesky(k + 0.3 * np.eye(5)), rtol=1e-13)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_parallel_rows_that_rounding_cannot_tell_apart_are_damped_more(x32):
     """All rows equal, λ far below ε |g|²: no Cholesky factor exists, and u = m g/(m λ + m |g|²) comes out roughly."""
@@ -118,6 +121,7 @@ def test_parallel_rows_that_rounding_cannot_tell_apart_are_damped_more(x32):
     assert relative(gram.inverse_of_newest(window, 1e-12 / m), g / (g @ g)) < 0.1
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("value", [np.nan, np.inf])
 def test_what_is_not_finite_stays_so(x32, value):
@@ -127,6 +131,7 @@ def test_what_is_not_finite_stays_so(x32, value):
     assert np.isnan(gram.damped_cholesky(window.gram, 0.1)[-1, -1])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.optimized
 def test_a_donated_window_is_never_copied(x32):

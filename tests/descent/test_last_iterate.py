@@ -70,6 +70,7 @@ def test_the_schedule_follows_from_what_is_known(options, kind):
     np.testing.assert_array_equal(ours, named)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_ends_of_the_linear_schedule(x64):
     T = 64
@@ -146,6 +147,7 @@ def test_the_points_are_those_of_the_algorithm(name, dtype):
     assert int(state.count) == 10
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_zeros_of_the_proximal_step_are_exact():
     x = jnp.array([0.3, -0.7, 1e-3])
@@ -186,6 +188,7 @@ def test_the_last_point_of_a_quadratic_with_noise(x64):
     np.testing.assert_allclose(x, expected, rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_it_composes_with_optax():
     x = {"a": jnp.array([0.4, 0.6]), "b": jnp.ones((), jnp.bfloat16)}
@@ -214,6 +217,7 @@ def test_it_composes_with_optax():
     np.testing.assert_allclose(second["a"], direct, rtol=1e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_as_a_solver():
     def objective(x):

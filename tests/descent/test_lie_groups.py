@@ -49,6 +49,7 @@ def criterion(q):
     return np.sum((q @ HV) ** 2) + np.sum(np.linalg.solve(q.T, V) ** 2)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @EACH
 def test_p_is_q_transposed_q_and_q_starts_as_a_multiple_of_one(x64, name):
@@ -62,6 +63,7 @@ def test_p_is_q_transposed_q_and_q_starts_as_a_multiple_of_one(x64, name):
     np.testing.assert_allclose(matrix(group, shape, group.rescaled(fit, 3.0)), 3 * q, rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("normalizer", ["max", "first", "second"])
 @EACH
@@ -74,6 +76,7 @@ def test_an_exact_fit_is_not_left_for_what_rounding_says(x64, name, normalizer):
     np.testing.assert_allclose(after, before, atol=1e-5 * np.abs(before).max())
 
 
+@pytest.mark.extended
 @EACH
 def test_small_steps_lower_the_criterion(x64, name):
     """To first order by a positive multiple of the squared projected gradient, whatever is moved."""
@@ -157,6 +160,7 @@ def project(side, gradient):
     return diagonal + last
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("side", [0, 1, 2])
 def test_the_factors_of_sparse_lu_and_low_rank_move_along_their_own_gradients(x64, side):
@@ -237,6 +241,7 @@ def off(found, expected):
     return np.linalg.norm(found - expected) / np.linalg.norm(expected)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("group", "h", "shape", "step"),
@@ -254,6 +259,7 @@ def test_p_tends_to_the_inverse_where_the_group_has_it(x64, group, h, shape, ste
     assert off(fitted(group, h, 4000, step, shape), np.linalg.inv(h)) < 2e-2
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_scan_finds_the_inverse_of_what_normalizes(x64):
     """H⁻¹ = QᵀQ with Q of the group itself."""
@@ -262,6 +268,7 @@ def test_scan_finds_the_inverse_of_what_normalizes(x64):
     assert off(fitted(scan(), np.linalg.inv(inverse), 4000, 0.5, (3, 2)), inverse) < 1e-3
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_an_indefinite_hessian_gives_the_inverse_of_its_modulus(x64):
     h, modulus = (turned(6, v, 5) for v in (np.array([-3.0, -1, 1, 2, 3, 4]), np.array([3.0, 1, 1, 2, 3, 4])))
@@ -278,6 +285,7 @@ def test_the_diagonal_s_sign_steps(x64):
     np.testing.assert_allclose(after[0], q - 0.1 * np.sign(np.abs(q * h) - np.abs(v / q)) * q)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_max_stays_at_a_distance_and_second_does_not(x64):
     h = turned(6, np.linspace(1, 5, 6), 1)
@@ -285,6 +293,7 @@ def test_max_stays_at_a_distance_and_second_does_not(x64):
     assert ends["max"] > 1e-2 and ends["second"] < 1e-3
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_sides_are_balanced(x64):
     group, _, fit = somewhere("kronecker")
@@ -295,6 +304,7 @@ def test_the_sides_are_balanced(x64):
     np.testing.assert_allclose(np.max(np.diag(left)), np.max(np.diag(right)), rtol=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["dense", "kronecker", "sparse", "diagonal"])
 @pytest.mark.parametrize("normalizer", ["max", "first", "second"])

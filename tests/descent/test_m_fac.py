@@ -61,6 +61,7 @@ def test_the_points_are_those_of_the_algorithm(options, dtype):
     assert {a.dtype for a in (window.rows, window.gram)} == {dtype}
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_first_update_is_long(x64):
     """u = m g/(m λ + |g|²) while all other rows are zero: the divisor is m."""
@@ -79,6 +80,7 @@ def test_the_window_is_chosen_for_the_model(d, m):
     assert shapes.window.rows.shape == (m, d)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("unit", [1e-6, 1.0, 1e6])
 def test_the_damping_is_a_tenth_of_the_first_gradient_that_is_not_zero(unit, x32):
@@ -90,6 +92,7 @@ def test_the_damping_is_a_tenth_of_the_first_gradient_that_is_not_zero(unit, x32
     assert np.abs(ours[-1]).max() > 0.1 and not ours[0].any()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("rate", "fraction"), [(1e-4, 1e-4), (1e-3, 1e-4), (2e-3, 8e-4), (0.05, 0.1), (optax.constant_schedule(1e-3), 0.1)]
@@ -109,6 +112,7 @@ def test_the_damping_of_a_network_follows_the_learning_rate(rate, fraction, x64)
         np.testing.assert_allclose(jax.jit(first_step)(rate), expected, rtol=1e-10)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_small_loss_of_many_parameters_falls(x32):
     """Denoising of 10,000 pixels has the gradient 0.005, for which λ = 1e-4 |g|² alone gives far too long a step."""
@@ -120,6 +124,7 @@ def test_a_small_loss_of_many_parameters_falls(x32):
     assert loss(fl.minimize(loss, noisy, fl.optimizer(m_fac), steps=100).x) < loss(noisy) / 2
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_leaves_are_one_vector_and_keep_their_dtype(x32):
     draw = np.random.default_rng(1)
@@ -149,6 +154,7 @@ def test_in_the_sparse_mode_zeros_stay_and_the_rest_moves_as_if_alone(x64):
     np.testing.assert_array_equal(np.asarray(points)[:, ~left], 0)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_curvature_is_used(x64):
     """Logistic regression on columns of very different scale: below gradient descent after as many steps."""
@@ -171,6 +177,7 @@ def test_curvature_is_used(x64):
     assert ends["m-fac"] < 0.8 * ends["gradient"]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_nan_is_handed_on(x32):
     update = scale_by_m_fac(2, 0.1)
@@ -183,6 +190,7 @@ def test_nan_is_handed_on(x32):
         assert np.isnan(u).any() == expected
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_without_decay_no_parameters_are_needed_and_behind_a_mask_there_may_be_none():
     update = m_fac(0.1, 2, 0.1)

@@ -31,6 +31,7 @@ def dense_inverse(rows, lam, block=None):
 CASES = [(5, 23, None), (9, 6, None), (5, 24, 8), (5, 23, 9), (7, 23, 4), (5, 23, 1), (3, 10, 50)]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("m", "d", "block"), CASES)
 def test_products_elements_and_diagonal_are_those_of_the_dense_inverse(x64, m, d, block):
@@ -51,6 +52,7 @@ def test_products_elements_and_diagonal_are_those_of_the_dense_inverse(x64, m, d
     np.testing.assert_allclose(elements, expected, rtol=1e-10, atol=1e-11)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_factors_are_the_vectors_of_the_paper(x64):
     """v_i = g_i/λ − Σ_{j<i} v_j ⟨v_j, g_i⟩/q_j and q_i = m + ⟨g_i, v_i⟩: v_i/√q_i is a row of V/√λ."""
@@ -76,6 +78,7 @@ def test_in_float32_the_diagonal_never_falls_below_its_bound(x32):
     assert float(inverse.element(0, 1)) == 0.0
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_one_weight_dropped_is_the_constrained_minimum_and_costs_its_saliency(x64):
     """With the loss (w − w₀)ᵀ F (w − w₀)/2: the others move to the minimum where that one is zero."""
@@ -140,6 +143,7 @@ def pruned_by_hand(params, left, kept, block):
     return w.reshape(4, 3), left.reshape(4, 3)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "kept"),
@@ -202,6 +206,7 @@ def test_bad_input_of_the_inverse(options, words):
         inverse_fisher(**{"gradients": np.ones((2, 3), np.float32), **options})
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_bad_queries():
     inverse = inverse_fisher(np.ones((2, 3), np.float32), 0.1)

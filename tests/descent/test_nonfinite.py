@@ -33,6 +33,7 @@ def same(a, b):
     return all(np.array_equal(x, y) for x, y in zip(jax.tree.leaves(a), jax.tree.leaves(b), strict=True))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
 def test_skip_is_the_run_without_that_step(value):
@@ -49,6 +50,7 @@ def test_skip_is_the_run_without_that_step(value):
         np.testing.assert_allclose(a, b, rtol=1e-6)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_stop_leaves_everything_where_it_was_and_says_when():
     state, seen = run(on_nonfinite(optax.adam(0.1), "stop"), [GOOD, GOOD, spoiled(np.nan), GOOD, GOOD])
@@ -57,6 +59,7 @@ def test_stop_leaves_everything_where_it_was_and_says_when():
     assert same(seen[4], seen[1]) and not same(seen[1], seen[0])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_raise_raises_inside_compiled_code():
     guarded = on_nonfinite(optax.sgd(0.1), "raise")
@@ -92,6 +95,7 @@ def test_finite_gradients_pass_unchanged():
     assert int(state.skipped) == 0
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_keys_in_the_state_are_kept_too():
     noisy = optax.add_noise(0.1, 0.5, jax.random.key(0))

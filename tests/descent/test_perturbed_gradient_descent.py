@@ -120,6 +120,7 @@ def test_same_iterates_and_same_return_as_algorithm_2(x64, start, changes):
             np.testing.assert_allclose(shorter.x, iterates[steps], rtol=1e-10, atol=1e-13)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_single_precision_keeps_its_type(x32):
     x0 = np.zeros(3, np.float32)
@@ -129,6 +130,7 @@ def test_single_precision_keeps_its_type(x32):
     np.testing.assert_allclose(solution.x, expected, rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_number_of_calls_is_the_number_of_calls(x64):
     asked = []
@@ -156,6 +158,7 @@ def test_the_number_of_calls_is_the_number_of_calls(x64):
 # --- saddles --------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_gradient_descent_stays_at_the_exact_saddle_and_the_perturbation_leaves_it(x64):
     instance = saddle()
@@ -174,6 +177,7 @@ def test_gradient_descent_stays_at_the_exact_saddle_and_the_perturbation_leaves_
     assert certificate.verdict is Verdict.GLOBAL_MINIMUM and certificate.lower > 0
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("precision", "radius"), [("float64", 1e-100), ("float32", 1e-30)])
 def test_a_tiny_radius_is_enough_with_patience_and_only_with_it(precision, radius):
@@ -188,6 +192,7 @@ def test_a_tiny_radius_is_enough_with_patience_and_only_with_it(precision, radiu
     assert not np.any(hasty.x) and hasty.status.ending is Ending.CONVERGED
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_complex_points_and_trees(x64):
     # Σ (|z|² − 1)² + (r² − 4)²: at zero all directions go down.
@@ -261,6 +266,7 @@ def test_a_key_is_needed(x32):
         fl.minimize(lambda x: x @ x, np.ones(2, np.float32), fl.descent.perturbed_gradient_descent(0.1))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["step_size", "radius", "gradient_threshold", "decrease_threshold"])
 @pytest.mark.parametrize("value", [0.0, -1.0, math.inf, math.nan, "0.1", [0.1]])
@@ -296,6 +302,7 @@ def test_theory_parameters_refuse(changes, argument):
         fl.descent.theory_parameters(**{**good, **changes})
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_numbers_are_data(x64):
     # Another number is no other program: the step is compiled once.

@@ -61,6 +61,7 @@ def test_second_divides_by_the_size_of_both_parts(x64):
         np.testing.assert_allclose(made, q**2 * g, rtol=1e-10)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_matrices_and_vectors_get_their_own_groups(x64):
     """By default a matrix is preconditioned on both sides, a vector entry by entry, as each alone."""
@@ -75,6 +76,7 @@ def test_matrices_and_vectors_get_their_own_groups(x64):
         np.testing.assert_allclose(made[name], expected, rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_function_chooses_groups_and_more_axes_are_a_matrix(x64):
     chosen = scale_by_psgd(group=lambda a: Diagonal() if a.ndim == 1 else scaw())
@@ -92,6 +94,7 @@ def test_fisher_adds_damping_times_a_new_vector_in_each_step(x64):
     np.testing.assert_allclose(jnp.square(state.fits[0][0]), 1 / 0.5, rtol=1e-6)  # P = (δ²)^{-1/2}
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_fisher_whitens(x64):
     """E ggᵀ = diag(s²) gives P → 1/√(s² + δ²)."""
@@ -130,6 +133,7 @@ def test_clipping_is_of_all_leaves_together(x64):
         np.testing.assert_allclose(b[name], a[name] * 0.1 / norm, rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_with_a_probability_the_fit_moves_in_that_share_of_the_steps(x64):
     update = scale_by_psgd(group=Diagonal(), probability=0.3, key=1)
@@ -157,6 +161,7 @@ def test_rosenbrock_in_300_steps(x64):
     assert float(found.value) < 1e-12 and int(found.calls.hvp) == 300
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @EACH
 @pytest.mark.parametrize("curvature", ["newton", "fisher"])

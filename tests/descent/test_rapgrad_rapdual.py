@@ -86,6 +86,7 @@ def rapgrad(x, outer, s, seed, project=lambda v: v, warm=False):
     return centers
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("options", ["free", "ball", "warm"])
 def test_rapgrad_makes_the_centers_of_the_loop(x64, options):
@@ -129,6 +130,7 @@ def test_the_numbers_are_those_of_the_paper():
     assert eta == pytest.approx(alpha * 1e-3 / (1 - alpha), rel=1e-10)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("unit", [1.0, 1e-3])
 def test_the_moduli_are_measured_where_they_are_not_given(x64, unit):
@@ -178,6 +180,7 @@ def test_an_added_convex_function_is_in_the_value(x64):
     assert float(run.value) == pytest.approx(float(problem.value(run.x)) + 0.2 * np.abs(x).sum(), rel=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("batch_size", [None, 3])
 def test_a_component_costs_its_share_of_a_gradient(batch_size):
@@ -190,6 +193,7 @@ def test_a_component_costs_its_share_of_a_gradient(batch_size):
     assert float(run.state.calls.cost(problem.prices)) == pytest.approx(3 + 80 / M)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_sample_is_uniform_over_the_centers(x64):
     problem = finite_sum()
@@ -212,6 +216,7 @@ def test_the_sample_is_uniform_over_the_centers(x64):
     assert np.sum((counts - 100.0) ** 2 / 100) < 16.3  # χ² with 3 degrees of freedom, 1 in 1000
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_points_are_trees_and_single_precision_stays(x32):
     def split_losses(x, batch):
@@ -283,6 +288,7 @@ def rapdual(x, xm, outer, s, seed, mu, merged):
     return x, xm
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("merged", [False, True])
 def test_rapdual_makes_the_points_of_the_loop(x64, merged):
@@ -309,6 +315,7 @@ def test_rapdual_makes_the_points_of_the_loop(x64, merged):
     assert float(run.gradient_norm) == pytest.approx(expected, rel=1e-6)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_rapdual_meets_the_constraint_at_a_stationary_point(x64):
     problem = coupled()
@@ -322,6 +329,7 @@ def test_rapdual_meets_the_constraint_at_a_stationary_point(x64):
     assert np.all(np.where(x == 0, inside, np.abs(slope + np.asarray(BLOCK.gradient(x))) < 1e-5)) and (x != 0).any()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_an_invertible_matrix_of_the_last_block_is_divided_out(x64):
     matrix = np.eye(N) + 0.3 * _DRAW.normal(size=(N, N))
@@ -420,6 +428,7 @@ def test_bad_input_is_refused_with_the_reason(x64, make, message):
         make()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_numbers_may_be_traced(x64):
     problem = finite_sum()
@@ -439,6 +448,7 @@ def test_a_warm_start_in_a_set_has_no_test_of_its_own():
     assert isinstance(rapgrad_rapdual(finite_sum(), **options).inner_solver, RaGrad)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_defaults_end_an_easy_logistic_regression_in_single_precision(x32):
     draw = np.random.default_rng(0)

@@ -120,6 +120,7 @@ def test_the_surrogate_majorizes_and_touches(x64, name):
             np.testing.assert_allclose(seen.gradient[leaf], expected[leaf], rtol=1e-11, atol=1e-15)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["logistic", "cross entropy"])
 def test_near_logits_the_surrogate_of_a_step_of_one_is_the_loss(x64, name):
@@ -155,6 +156,7 @@ def test_near_probabilities_the_surrogate_s_minimizer_is_the_step_of_mirror_desc
         fl.minimize(logistic_problem(), X0, fl.descent.target_surrogate(1.0, mirror="probabilities"))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("inner_steps", [1, 7])
 def test_the_loss_never_rises_where_the_surrogate_majorizes(x64, inner_steps):
@@ -182,6 +184,7 @@ def test_one_fixed_inner_step_is_gradient_descent_whatever_eta(x64, eta):
     assert run.calls.as_dict() == {"gradient": 21, "target_gradient": 21}
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_one_fixed_inner_step_on_minibatches_is_sgd_at_the_cost_of_sgd(x64):
     problem = logistic_problem(batch_size=3)
@@ -202,6 +205,7 @@ def intensities(x, rows):
     return jnp.abs(rows @ x - 5.0) ** 2
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_complex_points(x64):
     # One fixed inner step once more: 1/(2n) Σ (|aᵢᵀx − 5|² − bᵢ)², whose steepest ascent is 2/n Σ (…) aᵢ (aᵢᵀx − 5).
@@ -227,6 +231,7 @@ def to_the_end(eta, rows=12):
     return fl.optimizer(optax.sgd, learning_rate=1 / largest, momentum=0.9)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_linear_model_and_many_inner_steps_is_projected_gradient_descent(x64):
     eta = 4.0
@@ -245,6 +250,7 @@ def test_one_step_at_eta_1_solves_least_squares(x64):
     np.testing.assert_allclose(run.x, np.linalg.lstsq(A, NOISY, rcond=None)[0], rtol=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("schedule", "horizon", "etas"),
@@ -293,6 +299,7 @@ def bowl(x, curvatures):
     return jnp.sum(curvatures * x**2) / 2
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
@@ -332,6 +339,7 @@ def by_hand(x, steps, m, eta, rows_of, expand):
     return x, trials
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_whole_batch_with_its_line_search_and_accounts(x64):
     x, trials = by_hand(X0, 8, 5, 4.0, lambda t: (A, SIGNS), 1.8)
@@ -381,6 +389,7 @@ def test_a_small_gradient_of_the_surrogate_ends_the_inner_steps(x64):
 # --- what holds for every solver, here of the line search and of minibatches -----------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_calls_on_minibatches_are_those_made(x64):
     calls_are_those_made(
@@ -394,6 +403,7 @@ def test_the_calls_on_minibatches_are_those_made(x64):
     )
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("check", "inner"),
@@ -471,6 +481,7 @@ def test_bad_numbers_of_the_line_search(options):
         fl.descent.armijo(**options)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "loss", "data", "words"),

@@ -30,6 +30,7 @@ def test_panels_cover_every_row_once():
     assert len(_panels(255)) == 1 and len(_panels(256)) == 2 and len(_panels(400)) == 3
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @N
 def test_products_are_the_plain_ones(x64, n):
@@ -60,6 +61,7 @@ def test_products_are_the_plain_ones(x64, n):
         np.testing.assert_allclose(got, expected[name], atol=1e-12, err_msg=name)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @N
 def test_the_bound_of_a_symmetric_matrix_needs_its_upper_triangle_only(x64, n):

@@ -60,6 +60,7 @@ def watch_training(name, rate, dtype=torch.bfloat16, warm_up=0, **options):
     return seen.verdict
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "options", "working_rate"),
     [

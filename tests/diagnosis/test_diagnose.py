@@ -143,6 +143,7 @@ def test_units_on_their_kink_are_counted():
 # ---- verdicts ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("rate", "shift"), [(0.1, 0.0), (0.1, -1e3), (1e20, 0.0)])
 def test_a_rate_that_diverges_is_too_high_whatever_the_batch(rate, shift, tmp_path):
@@ -173,6 +174,7 @@ def test_what_the_loss_does_not_use_is_not_dead_and_a_new_network_is_no_saddle()
     assert found.verdict == "inconclusive" and {layer.name: layer.dead for layer in found.layers}["unused"] == 0
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_nothing_is_wrong_with_a_sound_training_that_scales_its_large_inputs(tmp_path):
     def dividing(model, batch):
@@ -186,6 +188,7 @@ def test_nothing_is_wrong_with_a_sound_training_that_scales_its_large_inputs(tmp
     assert "ten times the rate" in (tmp_path / "report" / "index.html").read_text("utf-8")
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_units_that_are_copies_are_a_saddle_and_one_input_in_other_units_is_named():
     model = network(8)
@@ -208,6 +211,7 @@ def test_units_that_are_copies_are_a_saddle_and_one_input_in_other_units_is_name
     assert "saddle" in [finding.name for finding in fl.diagnose(loss, model, batches(), ADAM, state).findings]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_tokens_that_no_batch_has_are_no_dead_units_and_a_head_of_zeros_has_no_copies():
     class Words(eqx.Module):
@@ -228,6 +232,7 @@ def test_tokens_that_no_batch_has_are_no_dead_units_and_a_head_of_zeros_has_no_c
     assert "saddle" not in found.verdict and "dead" not in found.verdict
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_layer_without_effect_is_named():
     model = eqx.tree_at(lambda m: m.layers[1].bias, network(), jnp.full(16, -50.0))
@@ -240,6 +245,7 @@ def test_a_layer_without_effect_is_named():
     assert "from new weights, after 50 steps" in str(found)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_large_inputs_are_blamed_where_standardizing_them_helps():
     data = batches(1000 * DIGITS)
@@ -247,6 +253,7 @@ def test_large_inputs_are_blamed_where_standardizing_them_helps():
     assert fl.diagnose(loss, model, data, ADAM, state).verdict == "badly scaled inputs"
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_labels_of_other_rows_are_named():
     random = np.random.default_rng(0)
@@ -256,12 +263,14 @@ def test_labels_of_other_rows_are_named():
     assert found.verdict == "labels unrelated to inputs" and abs(found.dependence.value) < 0.02
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_large_first_weights_are_named():
     model, state = trained(jax.tree.map(lambda a: 30 * a if eqx.is_array(a) else a, network()), batches())
     assert fl.diagnose(loss, model, batches(), ADAM, state).verdict == "bad initialization"
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_layers_without_a_gradient_and_without_an_update_are_named():
     def stopped(model, batch):
@@ -290,6 +299,7 @@ def test_a_rate_far_too_low_is_named():
     assert found.findings[0].value == pytest.approx(10, rel=0.1)  # the loss is linear in the step
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_flax_model_in_training_mode_with_its_own_optimizer():
     from flax import nnx
@@ -375,6 +385,7 @@ def test_a_time_limit_keeps_what_is_known():
     assert not found.complete and found.verdict == "interrupted" and found.trace is None
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_dead_layer_is_named_with_layers_behind_it_and_one_huge_weight():
     model = eqx.nn.MLP(64, 10, 16, 3, key=jax.random.key(0))

@@ -36,6 +36,7 @@ def test_a_basis_that_is_not_stored_gives_the_same_vectors(monkeypatch, x64):
         np.testing.assert_allclose(v, w, atol=1e-10)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("size", "seed"), [(1.0, 0), (1e-6, 1)])
 def test_the_largest_eigenvalue_where_nearly_all_are_zero(x32, size, seed):

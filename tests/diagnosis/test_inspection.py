@@ -79,6 +79,7 @@ LOSSES = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("loss", "name"), LOSSES)
 def test_a_fault_is_named_with_its_line(loss, name):
     found = fl.diagnosis.inspect(loss, W, BATCHES)
@@ -107,6 +108,7 @@ def test_a_policy_gradient_is_told_from_a_weighted_likelihood():
     assert not is_policy_gradient(passes.record_trace((X[0], CLASSES[0], abs(advantages))))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_stop_gradient_is_a_fault_only_where_a_trial_without_it_does_better():
     def frozen(w, batch):

@@ -65,6 +65,7 @@ def test_a_large_negative_eigenvalue_does_not_hide_the_largest_one(x64, stopped_
     assert monitor.rows[-1]["edge"] == pytest.approx(0.01 * 25 / 2, rel=1e-2)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_noise_over_slope_is_that_of_the_batches(x64, stopped_clock):
     monitor = fl.Monitor(loss)

@@ -37,6 +37,7 @@ def diagnose_trained(loss, optimizer, epochs):
     return fl.diagnose(loss, p, BATCHES, optimizer, state)
 
 
+@pytest.mark.extended
 def test_raw_gradients_of_a_masked_optimizer_go_uphill():
     def loss(p, batch):
         return cross_entropy(jnp.tanh(batch[0] @ p["a"]) @ p["b"], batch[1])
@@ -84,6 +85,7 @@ def test_inference_mode_of_equinox_is_compared_with_training(shift, is_worse):
     assert [sign.is_certain for sign in find_mode_gap(*losses, np.log(6), 100)] == [True] * is_worse
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_statistics_of_flax_that_lag_are_found_and_stay_as_they_are():
     nnx = pytest.importorskip("flax.nnx")

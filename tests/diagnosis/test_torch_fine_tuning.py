@@ -170,6 +170,7 @@ def test_trainer_with_a_warm_up_is_sound():
     assert not run.seen.findings
 
 
+@pytest.mark.extended
 def test_encoder_and_decoder_do_not_see_their_labels():
     """Every prediction depends on the whole source, which has little padding here. The decoder is causal."""
     sizes = {"layers": 1, "attention_heads": 2, "ffn_dim": 64}
@@ -186,6 +187,7 @@ def test_encoder_and_decoder_do_not_see_their_labels():
     assert "model sees its labels" not in told(run)
 
 
+@pytest.mark.extended
 def test_end_token_that_also_pads():
     """The collator ignores every label that equals the padding, so the model never learns to stop."""
     tokenizers = pytest.importorskip("tokenizers")
@@ -201,6 +203,7 @@ def test_end_token_that_also_pads():
     assert_named(train, r"(?i)\beos|end token|end of|\bstop\b")
 
 
+@pytest.mark.extended
 def test_untrained_token_under_an_adapter():
     """The frozen output rows of eight reserved tokens are equal, so the one that ends the answers can never win."""
     peft = pytest.importorskip("peft")
@@ -219,6 +222,7 @@ def test_untrained_token_under_an_adapter():
     assert_named(train, rf"lm_head|(token|label|class) {end}\b")
 
 
+@pytest.mark.extended
 def test_last_token_found_by_counting_under_left_padding():
     """The count of real tokens is the last position only if the padding is on the right."""
 
@@ -516,6 +520,7 @@ def test_images_that_are_rescaled_twice():
 # ---- the targets one by one --------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 def test_a_label_whose_logit_is_held_down_stays_unlearned():
     """The mean loss falls far below that of guessing, but one class of eight is never predicted."""
 

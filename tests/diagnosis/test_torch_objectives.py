@@ -13,6 +13,7 @@ WITH_TRIALS = ["direct_preferences", "reward_model", "ranked_answers", "distilla
 WITHOUT_TRIALS = ["group_advantages", "probability_ratios", "reinforce", "discriminator", "generator"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", WITH_TRIALS + WITHOUT_TRIALS)
 def test_a_sound_objective_has_no_finding(name):
     seen, diagnosis = objectives.watch_and_diagnose(getattr(objectives, name), epochs=5, steps=10)

@@ -23,6 +23,7 @@ def one_thread():
     recipes.GradientState._reset_state()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("recipe", "options"), SAMPLE)
 def test_an_ordinary_recipe_has_no_finding_and_trains_to_the_same_bits(recipe, options):
     preflight, seen, weights = recipes.check_and_train(recipe, options)

@@ -68,6 +68,7 @@ HALVING = {"schedule": lambda optimizer: torch.optim.lr_scheduler.StepLR(optimiz
 SORTED = Y.argsort()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("calls", "options", "verdict"),
     [

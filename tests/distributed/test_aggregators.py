@@ -22,6 +22,7 @@ def trimmed(messages, cut):
 # --- mean and sum ---------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("n", [1, 2, 7, 70])  # 70: one after another in a loop
 def test_mean_and_total(n, dtype):
@@ -34,6 +35,7 @@ def test_mean_and_total(n, dtype):
 CODECS = [Plain(), TopK(5), RandomK(5), Signs("l1"), Signs("l2"), Signs("none"), QSGD(3), Split(TopK(3), (20, 17))]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "n"), [*((codec, 6) for codec in CODECS), (Signs("l1"), 70), (TopK(5), 70)], ids=repr
@@ -59,6 +61,7 @@ def test_of_payloads_is_the_aggregate_of_what_they_say(codec, n):
 # --- order statistics -----------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("n", [1, 2, 3, 4, 9, 10])
 def test_the_median_is_that_of_each_coordinate(n, dtype):
@@ -66,6 +69,7 @@ def test_the_median_is_that_of_each_coordinate(n, dtype):
     np.testing.assert_allclose(jax.jit(Median())(messages), np.median(messages, axis=0), rtol=1e-6, atol=0)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("n", "cut"), [(1, 0), (5, 0), (5, 2), (6, 2), (10, 3)])
 def test_the_trimmed_mean_leaves_out_the_ends(n, cut, dtype):
@@ -108,6 +112,7 @@ def test_the_majority_counts_signs_and_ties():
     assert Majority()(jnp.asarray(messages, jnp.bfloat16)).dtype == jnp.bfloat16
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("n", [1, 2, 3, 8, 9])
 @pytest.mark.parametrize("m", [31, 64])
@@ -155,6 +160,7 @@ def attacked(n, b, m, far, seed=0, dtype=np.float32):
     return messages
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("messages", "threshold"),
@@ -192,6 +198,7 @@ def test_huge_outliers_leave_no_trace(far, first):
     np.testing.assert_allclose(out, honest.mean(axis=0, dtype=float), rtol=2e-7, atol=0)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_filtering_never_loses_everybody():
     square = np.float32([[1, 1], [1, -1], [-1, 1], [-1, -1]])

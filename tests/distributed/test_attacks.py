@@ -61,6 +61,7 @@ def test_attacks_that_are_formulas(x64):
     assert np.isnan(said(NotANumber(B))).all()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("n", "b"), [(9, 3), (10, 3), (50, 12), (50, 24)])
 def test_a_little_is_enough_for_a_majority(n, b, x64):
@@ -72,6 +73,7 @@ def test_a_little_is_enough_for_a_majority(n, b, x64):
     np.testing.assert_allclose(out, honest[: n - b].mean(axis=0) - z * honest[: n - b].std(axis=0), rtol=1e-10)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_attacks_that_draw(x64):
     own = HONEST[N - B :]
@@ -86,6 +88,7 @@ def test_attacks_that_draw(x64):
     np.testing.assert_array_equal(said(LargeNoise(B), place(seed=3)), said(LargeNoise(B), place(seed=3)))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_saddle_point_attack_pushes_back_on_escape_coordinates_alone(x64):
     mean = HONEST[: N - B].mean(axis=0)
@@ -100,6 +103,7 @@ def test_the_saddle_point_attack_pushes_back_on_escape_coordinates_alone(x64):
     np.testing.assert_allclose(stealthy, np.tile(mean + 1.5 * std * back, (B, 1)), rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("pieces", [2, 3, 4])
 def test_the_saddle_point_attack_knows_which_coordinates_a_block_has(pieces, x64):
@@ -153,6 +157,7 @@ def aggregate(attack, rule=None, codec=None, **options):
     return -np.asarray(one.step(problem(), state, key=jax.random.key(0)).x)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_round_adds_up_honest_and_byzantine_messages():
     expected = HONEST[: N - B].sum(axis=0) - 4 * HONEST[N - B :].sum(axis=0)
@@ -160,6 +165,7 @@ def test_a_round_adds_up_honest_and_byzantine_messages():
     np.testing.assert_allclose(aggregate(SignFlip(B, 4.0), blocks=3), expected, rtol=1e-5, atol=1e-4)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("codec", [Signs("l1"), TopK(2), ErrorFeedback(TopK(2))], ids=["signs", "top", "feedback"])
 def test_a_byzantine_message_is_one_that_the_wire_can_carry(codec):
@@ -172,6 +178,7 @@ def test_a_byzantine_message_is_one_that_the_wire_can_carry(codec):
     np.testing.assert_allclose(aggregate(SignFlip(B, 4.0), codec=codec), expected, rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_through_signs_a_byzantine_worker_has_one_vote_however_loud():
     loud = aggregate(SaddlePoint(B, np.ones(M), np.ones(M, bool), strength=1e6), Majority("zero"), Signs("none"))
@@ -181,6 +188,7 @@ def test_through_signs_a_byzantine_worker_has_one_vote_however_loud():
     assert np.isfinite(quantized).all()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_attack_of_a_round_knows_the_place():
     """x − s has both signs; the push of a strength that is the sum's own scale is exact."""
@@ -203,6 +211,7 @@ ATTACKS = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("attack", ATTACKS, ids=lambda attack: type(attack).__name__)
 def test_robust_rules_stay_among_the_honest(attack):
@@ -213,6 +222,7 @@ def test_robust_rules_stay_among_the_honest(attack):
         assert np.all((low - 1e-5 <= out) & (out <= high + 1e-5))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_filtering_takes_nothing_from_liars_that_stand_out():
     for attack in (LargeNoise(B, 1e6), NotANumber(B), SaddlePoint(B, np.zeros(M), np.ones(M, bool), strength=1e6)):
@@ -227,6 +237,7 @@ def attacked_round(attack, rule):
     return Round(Gradient(), Plain(), rule, None, Step(optax.sgd, learning_rate=0.1), attack=attack)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("rule", "b", "said"),
@@ -308,6 +319,7 @@ def with_lost(workers):
     return Sharded(squares, data)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("every", [1, 50])
 @pytest.mark.may_diverge
@@ -322,6 +334,7 @@ def test_with_the_mean_a_worker_that_is_lost_on_the_way_ends_the_run_and_is_name
     assert np.isfinite(solution.x).all() and solution.x @ solution.x < 0.5
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", [Median(), TrimmedMean(2), IterativeFiltering(5000.0)], ids=repr)
 def test_robust_rules_take_a_lost_worker_for_one_vote(rule):
@@ -370,6 +383,7 @@ def test_every_attack_repeats_with_its_key():
         assert attacked_round(attack, rule).random and not attacked_round(SignFlip(B), rule).random
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("rule", "end"), [(Median(), 1.0), (TrimmedMean(3), 1.0), (Mean(), (6 * 1 + 3 * 8) / 9)])
 def test_flipped_labels_move_the_mean_and_not_the_robust_rules(rule, end):

@@ -161,6 +161,7 @@ def test_single_precision_keeps_its_type(x32):
 # --- saddles, real and fake -----------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_small_radius_stays_where_the_attack_holds_it_and_a_large_one_leaves(x64):
     """Two loud lies make the second largest of five honest offsets the median: shift 0.05, curvature 1."""
@@ -176,6 +177,7 @@ def test_a_small_radius_stays_where_the_attack_holds_it_and_a_large_one_leaves(x
     assert 1 - (1 - ball_marginal(PARAMETERS["radius"], half, 3)) ** PARAMETERS["attempts"] > 0.99
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_without_liars_it_is_perturbed_gradient_descent_with_a_test_of_movement(x64):
     where = Sharded(tilted, np.zeros((M, 1, 3)))
@@ -202,6 +204,7 @@ def of_parts(x, offset):
     return tilted(jnp.stack([x["way"], *x["rest"]]), offset)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.optimized
 def test_trees_blocks_and_meshes_change_nothing(x64):
@@ -239,6 +242,7 @@ def test_the_bytes_are_those_of_whole_vectors(x32):
 # --- lost messages --------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.may_diverge
 def test_nan_is_one_vote_for_robust_rules_and_the_end_with_the_mean(x64):
@@ -293,6 +297,7 @@ def test_the_marginal_of_a_ball_in_closed_form():
     assert ball_marginal(1, 1, 5) == 0.0 and ball_marginal(1, 2, 5) == 0.0
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_marginal_of_a_ball_is_that_of_the_perturbations(x32):
     keys = jax.random.split(jax.random.key(0), 20_000)
@@ -306,6 +311,7 @@ def test_the_marginal_of_a_ball_is_that_of_the_perturbations(x32):
 # --- refusals -------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["step_size", "gradient_threshold", "radius", "distance"])
 @pytest.mark.parametrize("value", [0.0, -1.0, math.inf, math.nan, "0.1", [0.1]])
@@ -314,6 +320,7 @@ def test_numbers_must_be_positive(name, value):
         byzantine_pgd(aggregator=Median(), **{**PARAMETERS, name: value})
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["patience", "attempts"])
 @pytest.mark.parametrize("value", [0, -1, 1.5, True, math.nan, "3"])

@@ -51,12 +51,14 @@ def test_a_lost_payload_is_the_last_one_that_arrived(p):
     assert abs(both - p**2) < 5 * np.sqrt(3 * p**2 * (1 - p**2) / ROUNDS)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_first_payload_always_arrives():
     for key in range(8):
         assert carried(Drops(0.99), numbered(1), NOTHING, key)[0] == 1
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_nothing_is_lost_with_probability_zero():
     for channel in (Drops(0.0), Corrupts(0.0)):
@@ -64,6 +66,7 @@ def test_nothing_is_lost_with_probability_zero():
             np.testing.assert_array_equal(arrived, sent)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_key_decides():
     first, again, other = (carried(Drops(0.5), numbered(64), NOTHING, key)[0] for key in (1, 1, 2))
@@ -71,6 +74,7 @@ def test_the_key_decides():
     assert not np.array_equal(first, other)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("depth", [1, 2, 5])
 def test_a_delay_is_a_shift(depth):
@@ -99,6 +103,7 @@ def test_a_corrupted_word_has_one_other_bit():
     assert np.all(np.abs(counts - hits / 32) < 5 * np.sqrt(hits / 32))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_any_array_of_a_payload_may_be_hit():
     """An index, a value, a bit and a number of 16 bits; dtypes stay."""
@@ -118,6 +123,7 @@ def test_any_array_of_a_payload_may_be_hit():
     assert abs(hit - 0.5) < 5 * 0.5 / np.sqrt(rounds)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_number_may_become_anything():
     """One of 32 flips of 1.0 gives an infinity: the highest bit of its exponent."""
@@ -125,6 +131,7 @@ def test_a_number_may_become_anything():
     assert np.isinf(arrived).any()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_stale_reads_see_the_last_models():
     """The line holds the newest first; before the run there was only the first model."""
@@ -135,6 +142,7 @@ def test_stale_reads_see_the_last_models():
         np.testing.assert_array_equal(line["w"][:, 0], np.maximum(t - np.arange(4), 0))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_every_age_is_equally_likely():
     reads = StaleReads(3)

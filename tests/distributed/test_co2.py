@@ -59,6 +59,7 @@ def test_the_iterates_with_a_clip_that_clips_and_one_that_does_not(penalty, over
         np.testing.assert_allclose(run.x, x, atol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_lookahead_converges_where_the_late_mean_overshoots(x64):
     """A round goes h = 0.9 of the way, and the paper's method needs h < 1 − β."""
@@ -84,6 +85,7 @@ def test_with_the_exchange_in_a_second_thread(x64):
         co2_overlapped(clients(), 1e200 * START, solver())
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_overlapped_run_resumes(x64, tmp_path):
     for rounds in (3, 6):
@@ -107,6 +109,7 @@ def run_overlapped(method, rounds, **options):
     return co2_overlapped(clients(), START, method, rounds=rounds, **options)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("run", [run_with_minimize, run_with_train, run_overlapped])
 def test_a_run_that_began_with_the_earlier_default_momentum_keeps_it(x64, tmp_path, run):
@@ -148,6 +151,7 @@ def test_the_iterates_with_a_codec(codec, compress, x64):
     np.testing.assert_allclose(trained.x, swapped_by_hand(6, compress), atol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_an_overlapped_run_with_a_random_codec_resumes(x64, tmp_path):
     method = co2(0.05, codec=RandomK(1))
@@ -159,6 +163,7 @@ def test_an_overlapped_run_with_a_random_codec_resumes(x64, tmp_path):
         co2_overlapped(clients(), 1e200 * START, method, key=0)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_late_messages_settle_where_the_local_steps_overshoot(x64):
     """A round goes h = 1.3 of the way to a worker's minimum. Undamped messages would need h < 1."""
@@ -168,6 +173,7 @@ def test_late_messages_settle_where_the_local_steps_overshoot(x64):
     np.testing.assert_allclose(state.pending[:, 0], [-1.3 / 1.8, 1.3 / 1.8], atol=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("codec", [QSGD(), Split(QSGD(), [100, 300])])
 def test_a_codec_whose_error_exceeds_the_message_does_not_diverge(codec):

@@ -39,6 +39,7 @@ def largest_of_numpy(sizes, k):
     return np.sort(np.argsort(-sizes, kind="stable")[:k])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(bits=st.sampled_from([1, 2, 4, 8, 16]), n=st.integers(1, 200), seed=st.integers(0, 9))
@@ -49,6 +50,7 @@ def test_packed_numbers_come_back(bits, n, seed):
     np.testing.assert_array_equal(jax.jit(unpack, static_argnums=(1, 2))(words, bits, n), numbers)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("n", "k"), [(5, 5), (1000, 1), (1000, 3), (1000, 17), (4099, 10), (4099, 4099)])
 def test_the_largest_are_those_of_a_stable_sort(n, k):
@@ -57,6 +59,7 @@ def test_the_largest_are_those_of_a_stable_sort(n, k):
         np.testing.assert_array_equal(places(np.abs(values), k), largest_of_numpy(np.abs(values), k))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CODECS)
 def test_the_bytes_are_those_of_the_payload(name):
@@ -74,6 +77,7 @@ def test_how_many_bytes_they_are():
     assert {name: codec.nbytes(1000) for name, codec in CODECS.items()} == expected
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_sparse_codecs_keep_what_they_say():
     v = vector(50)
@@ -85,6 +89,7 @@ def test_sparse_codecs_keep_what_they_say():
     assert np.count_nonzero(arrived) == 6 and np.all((arrived == 0) | (arrived == v))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_random_k_is_uniform():
     """2,000 draws of 3 of 12: each entry 500 times on average, with standard deviation 19."""
@@ -94,6 +99,7 @@ def test_random_k_is_uniform():
     assert np.all(np.abs(np.bincount(np.asarray(indices).reshape(-1), minlength=12) - 500) < 5 * 19)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("scale", ["l1", "l2", "none"])
 def test_signs_carry_their_scale(scale):
@@ -102,6 +108,7 @@ def test_signs_carry_their_scale(scale):
     np.testing.assert_allclose(sent(Signs(scale), v)[1], size * np.where(v >= 0, 1, -1), rtol=1e-6)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(values=st.lists(st.floats(-1e3, 1e3, width=32), min_size=8, max_size=8), k=st.integers(1, 8))
@@ -121,6 +128,7 @@ def test_the_l2_scale_is_no_contraction_for_a_sparse_vector():
     assert np.sum((sent(Signs("l2"), v)[1] - v) ** 2) == pytest.approx(2 * (1 - 1 / 10), rel=1e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("codec", [QSGD(1), QSGD(4), QSGD(1, norm="max"), QSGD(127, norm="max")])
 def test_qsgd_is_unbiased_and_on_its_grid(codec):
@@ -138,6 +146,7 @@ def test_qsgd_is_unbiased_and_on_its_grid(codec):
 SIZES = (30, 7, 63)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_pieces_have_a_payload_each():
     """Each piece is the codec's own work: the two largest of each, and the ℓ1 scale of each."""
@@ -169,6 +178,7 @@ def test_pieces_draw_for_themselves():
     assert not Split(TopK(3), (50, 50)).random
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_one_piece_is_the_codec_itself():
     v = vector(40)
@@ -176,6 +186,7 @@ def test_one_piece_is_the_codec_itself():
         np.testing.assert_array_equal(sent(Split(codec, [40]), v)[1], sent(codec, v)[1])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [*CODECS, "pieces"])
 @pytest.mark.parametrize("count", [5, 70])
@@ -192,6 +203,7 @@ def test_the_total_is_the_sum_of_what_they_say(name, count):
     np.testing.assert_allclose(total, expected, atol=count * 1e-7 * max(1.0, np.abs(said).sum(axis=0).max()))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_votes_and_entries_at_one_place_add_up():
     """Whole numbers, so that nothing is rounded."""
@@ -200,12 +212,14 @@ def test_votes_and_entries_at_one_place_add_up():
         np.testing.assert_array_equal(codec.total(jax.vmap(codec.encode)(v), 3), expected)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_nothing_becomes_nothing():
     for codec in (QSGD(3), QSGD(1, norm="max"), Signs("l1"), Signs("l2"), TopK(2), RandomK(2), Plain()):
         np.testing.assert_array_equal(sent(codec, np.zeros(9, np.float32))[1], np.zeros(9))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_precision_and_compilation(x64):
     v = vector(40).astype(np.float64)
@@ -217,6 +231,7 @@ def test_precision_and_compilation(x64):
             assert arrived.dtype == np.float64
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "words"),

@@ -41,6 +41,7 @@ def test_the_nodes_after_200_events(x64):
     assert state.messages == 2 * np.count_nonzero(np.diff(pairs))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_events_come_at_their_rates():
     times, pairs = jax.jit(lambda: draw_events(Graph(PATH, [2, 3, 1]), 100000, jax.random.key(0), float))()

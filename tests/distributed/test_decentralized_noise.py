@@ -16,6 +16,7 @@ def bowl(x, rows):
     return jnp.sum((x - rows) ** 2, axis=1) / 2
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("placement", "variance"), [("start", 1 / 256), ("averaging", 1 / 16), ("step", 85 / 64), ("gradient", 85 / 256)]

@@ -54,6 +54,7 @@ def test_the_differences_of_a_network_add_up_to_its_clipped_gradient():
     np.testing.assert_allclose(run.x, 0.06, rtol=1e-4)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("noise_by", ["server", "clients"])
 @pytest.mark.parametrize("absent", [-1, 2])
@@ -112,6 +113,7 @@ def test_the_default_step_of_a_network_is_as_long_as_its_noise_allows():
     assert step_size(diff2(0.1), 5000) is None and step_size(solver, 5000, network[:1]) is None
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{"epsilon": 0}, {"delta": 1}, {"restart": 0}, {"sampled": 0.1, "local_steps": 2}])
 def test_bad_input(options):

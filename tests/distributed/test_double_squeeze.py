@@ -136,6 +136,7 @@ def test_a_schedule_multiplies_after_both_compressions(x64):
     np.testing.assert_allclose(found[-1].uplink[:, 0], expected[1], rtol=0, atol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_bit_cannot_say_zero(x64):
     flat = Sharded(squares, (np.zeros((1, 1, 4)), np.ones((1, 1))))  # the gradient is 0 everywhere
@@ -148,6 +149,7 @@ def test_a_bit_cannot_say_zero(x64):
 CODECS = [Signs("l2"), Signs("l1"), TopK(3), RandomK(2), QSGD(4), Split(TopK(2), (6, 6)), Plain()]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("codec", CODECS, ids=str)
 def test_the_virtual_point_moves_as_sgd_does(x64, codec):
@@ -176,6 +178,7 @@ def pulled_apart(x, batch):
     return 0.5 * (x[0] - batch) ** 2 + 0.05 * (x[1] - 1) ** 2
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_without_memories_what_workers_agree_on_may_never_be_said(x64):
     apart = Sharded(pulled_apart, np.array([[-1.0], [1.0]]))
@@ -190,6 +193,7 @@ def test_without_memories_what_workers_agree_on_may_never_be_said(x64):
 # ---- bytes ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "expected"),
@@ -213,6 +217,7 @@ def test_a_run_counts_the_bytes_of_all_workers(x64):
     assert float(last.bytes_up) == float(last.bytes_down) == 3 * N * (4 + 8)  # a word of 12 bits, and a float64
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_memories_are_wider_than_a_narrow_point(x32):
     narrow = problem(dtype=jnp.bfloat16)

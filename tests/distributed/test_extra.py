@@ -8,6 +8,7 @@ from fallline import minimize
 from fallline.distributed.extra import extra
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_iterates_and_their_limit(x64):
     W = np.array([[2, 1, 0, 0], [1, 1, 1, 0], [0, 1, 1, 1], [0, 0, 1, 2]]) / 3

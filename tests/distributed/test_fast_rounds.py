@@ -10,7 +10,7 @@ import fallline as fl
 from fallline import distributed as fd
 from fallline.distributed.codecs import largest
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 ROWS = np.random.default_rng(0).normal(size=(3, 40, 4)).astype(np.float32)
 

@@ -42,6 +42,7 @@ def sent(codec, v):
     return np.asarray(arrived), np.asarray(memories)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CODECS)
 def test_what_is_sent_and_what_is_kept_are_what_came_in(name, dtype):
@@ -84,6 +85,7 @@ def test_nothing_is_kept_where_everything_is_sent():
     np.testing.assert_array_equal(memories, np.zeros_like(v))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "contraction"), [("top-k", 4 / N), ("l1", None)])
 def test_the_memory_stays_bounded(name, contraction):
@@ -98,6 +100,7 @@ def test_the_memory_stays_bounded(name, contraction):
     assert np.all(np.sum(memories**2, axis=1) <= bound)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["top-k", "l1", "l2"])
 def test_a_constant_step_size_stands_before_or_behind(name):
@@ -109,6 +112,7 @@ def test_a_constant_step_size_stands_before_or_behind(name):
     np.testing.assert_array_equal(kept, memories * np.float32(0.25))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("narrow", [jnp.bfloat16, jnp.float16])
 def test_the_memory_is_never_narrow(narrow):

@@ -89,6 +89,7 @@ def averaged(xs):
     return weights @ xs[:-1] / weights.sum()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("codec", "choose"), [(TopK, top), (RandomK, at_random)])
 @pytest.mark.parametrize("workers", [1, WORKERS])
@@ -109,6 +110,7 @@ def test_late_reads_are_the_algorithm_with_delays(x64):
     assert not np.allclose(xs[-1], by_hand(top, 2, WORKERS)[0][-1])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_what_is_not_in_the_point_is_in_the_memories(x64):
     """x_t − Σ m_t = x_0 − Σ η_s ∇f_i(x_s), whatever is sent."""
@@ -120,6 +122,7 @@ def test_what_is_not_in_the_point_is_in_the_memories(x64):
         np.testing.assert_allclose(state.x - remembered, START - asked, rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_with_all_coordinates_it_is_plain_descent(x64):
     solution = run(mem_sgd(TopK(D), **settings()))
@@ -148,6 +151,7 @@ def test_an_index_and_a_number_are_sent(x64):
     assert (account.up, account.dense) == (24, 48)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_it_converges_where_the_same_without_memory_does_not(x64):
     """The minimizer by linear algebra; without memory top-1 never sends what is small."""
@@ -164,6 +168,7 @@ def test_it_converges_where_the_same_without_memory_does_not(x64):
     assert errors[0] < 0.02 * np.linalg.norm(best) < 0.2 * np.linalg.norm(best) < errors[1]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.optimized
 def test_fewer_than_one_coordinate_a_round(x64):
@@ -184,6 +189,7 @@ def test_fewer_than_one_coordinate_a_round(x64):
     assert np.linalg.norm(run.x - best) < 0.5 * np.linalg.norm(START - best)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_step_size_in_place_of_the_theorys(x64):
     """With all coordinates it is gradient descent, here on one example."""
@@ -197,6 +203,7 @@ def test_a_step_size_in_place_of_the_theorys(x64):
     np.testing.assert_allclose(found, x, rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_constant_step_gives_the_last_iterate_unless_a_shift_asks_for_the_average(x64):
     """On one example and with all coordinates, the iterates are those of gradient descent."""
@@ -211,6 +218,7 @@ def test_a_constant_step_gives_the_last_iterate_unless_a_shift_asks_for_the_aver
     np.testing.assert_allclose(average.x, averaged(np.array(xs)), rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("shift", [1.0, None])
 def test_a_stored_run_keeps_its_kind_of_result(x64, shift, tmp_path):
@@ -221,6 +229,7 @@ def test_a_stored_run_keeps_its_kind_of_result(x64, shift, tmp_path):
     np.testing.assert_array_equal(resumed.x, run(began).x)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "shift", "least"),

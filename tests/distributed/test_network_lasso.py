@@ -36,6 +36,7 @@ def fitted(kind, parts):
     return np.append(model.coef_, model.intercept_) / (0.33 if kind == "one-class" else 1)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "features"), [("squared", 3), ("logistic", 3), ("hinge", 3), ("one-class", 15)])
 def test_the_path_goes_from_the_separate_models_to_the_pooled_one(kind, features, x64):
@@ -93,6 +94,7 @@ def test_bad_input(word, call):
         call()
 
 
+@pytest.mark.extended
 def test_features_such_as_a_year_or_an_income_and_labels_from_1_give_no_false_answer(x32):
     draw = np.random.default_rng(0)
     options = {"method": network_lasso(0), "held_out": 0, "rounds": 500}
@@ -114,6 +116,7 @@ def sites():
     return X, (X - [2020, 3]) @ [0.4, -2] + [[10], [11], [12]] + draw.normal(0, 0.2, (3, 40))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_models_that_are_merged_by_small_residuals_do_not_count_as_converged(x64):
     """A ridge, however small, rules out the preconditioning that finds the minimum."""
@@ -127,6 +130,7 @@ def test_models_that_are_merged_by_small_residuals_do_not_count_as_converged(x64
     assert not found.success and "one step lowers the objective" in str(found)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_standardized_sites_keep_their_levels_in_the_users_units(x32):
     X, y = (a.astype(np.float32) for a in sites())
@@ -136,6 +140,7 @@ def test_standardized_sites_keep_their_levels_in_the_users_units(x32):
     np.testing.assert_allclose(x @ np.array([2020, 3, 1]), [10, 11, 12], atol=0.1)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("graph", "ends"), [([(0, 1)], [0.1, 0.1, 5, 5.2]), ([(0, 3)], [1, 0.2, 5, 4.2])])
 def test_a_node_without_an_edge_has_its_own_model(graph, ends, x64):
@@ -144,6 +149,7 @@ def test_a_node_without_an_edge_has_its_own_model(graph, ends, x64):
     assert found.success
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:64-bit numbers")
 def test_preconditioning_keeps_the_penalty_in_the_users_units(x32):
@@ -166,6 +172,7 @@ def test_preconditioning_keeps_the_penalty_in_the_users_units(x32):
     np.testing.assert_allclose(np.asarray(found.x)[:, :2], models[:, :2], rtol=0.01)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_path_from_strength_zero_does_not_spoil_the_next_strength():
     draw = np.random.default_rng(1)
@@ -180,6 +187,7 @@ def test_a_path_from_strength_zero_does_not_spoil_the_next_strength():
     assert tied.value == pytest.approx(alone.value, rel=1e-3)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_models_that_overfit_their_nodes_are_no_success():
     rng = np.random.default_rng(0)

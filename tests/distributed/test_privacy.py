@@ -12,6 +12,7 @@ from fallline.distributed import privacy
 from fallline.distributed.privacy import Releases, calibrate, clipped_gradient, epsilon_of
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("minus", [None, np.ones(3)])
 def test_each_example_is_clipped_alone_and_one_with_nan_counts_as_zero(minus, x64, monkeypatch):
@@ -40,6 +41,7 @@ def test_sampled_releases_have_the_figures_of_the_package_dp_accounting():
     assert found == pytest.approx([7.395484, 0.594861], abs=1e-6)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("sampled", [1.0, 0.02])
 def test_the_calibrated_noise_is_the_least_that_is_enough(sampled):

@@ -30,6 +30,7 @@ def run(environment, processes, *scripts, alone=False):
     return [[m[2] for m in lines if m and int(m[1]) == rank] for rank in range(processes)]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_two_and_four_processes(child_environment, subtests, capsys):
     """All checks are in one test, so that each launch happens once."""

@@ -128,6 +128,7 @@ def test_a_delay_moves_by_old_gradients(x64):
     np.testing.assert_allclose(solution.x, points[-1], rtol=1e-11)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_stale_models_are_of_the_last_rounds(x64):
     """A round's step is the mean of gradients at one of the last three models, for each worker."""
@@ -196,6 +197,7 @@ def size_of(codec, n):
     return sum(np.asarray(leaf).nbytes for leaf in jax.tree.leaves(payload))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @settings(
     max_examples=7, deadline=None, derandomize=True, phases=[Phase.generate], suppress_health_check=list(HealthCheck)
@@ -242,6 +244,7 @@ def assert_conserved(solver, solution):
     np.testing.assert_allclose(solution.x - RATE * kept, expected, atol=1e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "downlink", "options"),
@@ -262,6 +265,7 @@ def test_what_is_not_sent_is_kept(codec, downlink, options):
 # --- what is compiled ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
@@ -366,6 +370,7 @@ def test_what_does_not_fit_the_problem_is_refused_before_anything_compiles(make,
     assert compilations == []
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("uplink", [Signs("none"), ErrorFeedback(Signs("none")), Split(Signs("none"), (3, 4))])
 def test_a_delay_needs_a_word_for_nothing(uplink):
@@ -373,6 +378,7 @@ def test_a_delay_needs_a_word_for_nothing(uplink):
         run(of(uplink=uplink, channel=Delays(1)), 1)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("uplink", [TopK(6), Split(QSGD(1), (3, 4)), Signs(), RandomK(5)])
 def test_codecs_that_have_one_may_be_delayed(uplink):
@@ -380,6 +386,7 @@ def test_codecs_that_have_one_may_be_delayed(uplink):
     of(uplink=uplink, channel=Delays(1)).check(problem(), jnp.asarray(START, jnp.float32))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "make",

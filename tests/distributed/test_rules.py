@@ -54,6 +54,7 @@ def plain_round(worker, server):
     return Round(worker, Plain(), Mean(), None, server)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_gradient(x64):
     message, memory, value = said(Gradient(), None, 0)
@@ -70,6 +71,7 @@ def test_a_gradient_with_a_step_size(x64):
         np.testing.assert_allclose(said(rule, None, t)[0], g / (2 + t), rtol=1e-13)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_sample_is_drawn_from_the_worker_with_replacement(x64):
     """The rows that the key draws, and no others: with one example a message is one of six."""
@@ -115,6 +117,7 @@ def test_local_steps(x64):
     np.testing.assert_allclose(value, value_of(2, START), rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_local_steps_draw_anew(x64):
     """Two steps on the rows that `fold_in` of the step's number draws."""
@@ -127,6 +130,7 @@ def test_local_steps_draw_anew(x64):
     np.testing.assert_allclose(message, x, rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_one_local_step_is_a_gradient_step(x64):
     """x − η g at every worker, whose mean is a step on the mean gradient."""
@@ -139,6 +143,7 @@ def test_one_local_step_is_a_gradient_step(x64):
     np.testing.assert_allclose(central.x, x, rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("factory", "options"),
@@ -166,6 +171,7 @@ def test_a_step_is_that_of_optax_on_the_whole_gradient(factory, options, x64):
         np.testing.assert_allclose(ours, theirs, rtol=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_ready_made_transformation(x64):
     """Clipped to the norm 0.01, then negated: a step of that length."""
@@ -176,6 +182,7 @@ def test_a_ready_made_transformation(x64):
     np.testing.assert_allclose(x, START - 0.01 * g / np.linalg.norm(g), rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_step_of_complex_points(x64):
     """f = ½ mean |x − c_i|²: the direction of steepest ascent is x − mean c, and the step goes there."""
@@ -187,6 +194,7 @@ def test_a_step_of_complex_points(x64):
     np.testing.assert_allclose(solution.x, c.mean((0, 1)) + 0.75**2 * (x0 - c.mean((0, 1))), rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_adopt_takes_every_bit():
     """1 and 10⁻⁸ apart: what `x + (a − x)` would lose."""
@@ -197,6 +205,7 @@ def test_adopt_takes_every_bit():
     assert memory is None and jax.tree.structure(moved) == jax.tree.structure(x)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", [Gradient(0.1), Momentum(), LocalSteps(2, 0.1)], ids=lambda r: type(r).__name__)
 def test_messages_are_wide_and_steps_keep_the_dtype(rule):
@@ -224,6 +233,7 @@ def test_calls(rule, batch_size, expected):
     assert rule.calls(shards(batch_size)).as_dict() == expected
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "words"),
@@ -246,6 +256,7 @@ def test_bad_input(make, words):
         make()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("server", "name"),

@@ -39,6 +39,7 @@ def problem(**options):
     return Sharded(cubes, (A, B), **options)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("exact", [False, True])
 @pytest.mark.parametrize("laid_out", [False, True])
@@ -59,6 +60,7 @@ def test_oracles_in_closed_form(exact, laid_out, x64):
     np.testing.assert_allclose(product, ours[2], rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_what_one_worker_is_asked(x64):
     value, gradient = problem().ask(jnp.asarray(X), (jnp.asarray(A[1]), jnp.asarray(B[1])), None)
@@ -67,6 +69,7 @@ def test_what_one_worker_is_asked(x64):
     np.testing.assert_allclose(gradient, A[1].T @ r**2 / 2 / EACH, rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("exact", [False, True])
 def test_a_minibatch_is_drawn_by_each_worker_for_itself(exact, x64):
@@ -84,6 +87,7 @@ def test_a_minibatch_is_drawn_by_each_worker_for_itself(exact, x64):
     np.testing.assert_allclose(gradient, np.mean([e[1] for e in expected], axis=0), rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_minibatches_are_unbiased(x64):
     """The mean of 4,000 gradients, within five of its standard errors."""
@@ -93,6 +97,7 @@ def test_minibatches_are_unbiased(x64):
     assert np.all(np.abs(drawn.mean(0) - closed(X, V)[1]) < 5 * drawn.std(0) / np.sqrt(4000))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_pytree_of_mixed_leaves(x64):
     """The gradient of every leaf, against that of all of them as one vector."""
@@ -107,6 +112,7 @@ def test_a_pytree_of_mixed_leaves(x64):
     np.testing.assert_allclose(gradient["b"], closed(X, V)[1][4], rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_complex_points(x64):
     """f = mean |a·z − b|²: the steepest ascent is 2 mean conj(a) (a·z − b)."""
@@ -155,6 +161,7 @@ def test_a_model_is_a_point(laid_out, x64):
     np.testing.assert_array_equal(solution.x.order, order)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_any_solver_takes_it(x64):
     """A method for one machine: least squares to the end, which NumPy knows."""
@@ -239,6 +246,7 @@ def sgd_round():
     return Round(Gradient(), Plain(), Mean(), None, Step(optax.sgd, learning_rate=0.1))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("loss", "words"),

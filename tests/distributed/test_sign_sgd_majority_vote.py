@@ -87,6 +87,7 @@ def test_an_even_tie_is_a_vote_for_plus(x64):
     np.testing.assert_allclose(found, by_hand(0.0, falling, 0.1, workers=4), rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_where_all_gradients_vanish_every_coordinate_moves(x64):
     """sign(0) = 1, as the authors pack it; with no vote for zeros the point would stay."""
@@ -96,6 +97,7 @@ def test_where_all_gradients_vanish_every_coordinate_moves(x64):
     assert np.array_equal(run(silent, problem, np.zeros(3), 1).x, np.zeros(3))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_it_converges_to_the_median_not_to_the_mean(x64):
     """Three workers with targets 1, 2, 10 meet at 2, within the last step; the mean is 13/3."""
@@ -110,6 +112,7 @@ def equal_gradients(attack):
     return run(sign_sgd_majority_vote(0.01, 0.9, attack=attack), problem).x
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_with_equal_gradients_just_under_half_inverted_changes_no_bit_and_more_turns_the_run_around(x64):
     honest = equal_gradients(None)
@@ -119,6 +122,7 @@ def test_with_equal_gradients_just_under_half_inverted_changes_no_bit_and_more_t
     assert np.all((honest - START) * first < 0) and np.all((turned - START) * first > 0)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_sizes_of_gradients_do_not_matter(x64):
     """A scale of 2⁻²⁰ changes no sign, and so no bit: neither signs nor decay have seen it."""
@@ -127,12 +131,14 @@ def test_the_sizes_of_gradients_do_not_matter(x64):
     assert np.array_equal(run(solver).x, run(solver, scaled).x)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_random_signs_of_the_honest_ones_are_outvoted(x64):
     """With one honest sign and 9 workers, four random ones cannot turn five votes."""
     assert np.array_equal(equal_gradients(RandomSigns(4)), equal_gradients(None))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_coordinate_is_one_bit_each_way(x32):
     problem = Sharded(points, np.zeros((3, 2, 100), np.float32))
@@ -152,6 +158,7 @@ def test_the_failure_of_a_sign_is_within_the_bound(x64, s):
     assert bound == pytest.approx(2 / 9 / s**2 if s > 2 / np.sqrt(3) else 0.5 - s / np.sqrt(12), rel=1e-14)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_bound_is_met_by_uniform_noise_and_broken_by_two_points(x64):
     s = np.array([0.0, 0.3, 1.0, 2 / np.sqrt(3)])

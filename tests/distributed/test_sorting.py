@@ -21,6 +21,7 @@ def test_the_network_sorts_every_pattern_of_zeros_and_ones(n):
     assert np.all(np.diff(rows, axis=0) >= 0)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("n", [1, 2, 3, 7, 8, 9, 20, 33])
 def test_each_rank_is_that_of_numpy(n):
@@ -31,6 +32,7 @@ def test_each_rank_is_that_of_numpy(n):
         np.testing.assert_array_equal(np.stack(found), ordered[ranks])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("n", [1, 2, 5, 8, 31, 32])
 def test_median_and_trimmed_mean(n, dtype):
@@ -43,6 +45,7 @@ def test_median_and_trimmed_mean(n, dtype):
         np.testing.assert_allclose(trimmed_mean(jnp.asarray(x), cut), expected, rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_infinities_and_nan_are_the_largest():
     x = np.array([[np.nan, 1.0], [2.0, np.inf], [-np.inf, 3.0], [5.0, np.nan], [4.0, -1.0]])
@@ -51,6 +54,7 @@ def test_infinities_and_nan_are_the_largest():
     np.testing.assert_array_equal(median(jnp.asarray(x)), [4.0, 3.0])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_median_compares_less_than_a_sort():
     """What no wanted rank depends on is left out: counted in the program."""
@@ -67,6 +71,7 @@ def test_a_median_compares_less_than_a_sort():
     assert taken(range(8, 24), as_set=True) < taken(range(8, 24)) < 2 * 191
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("n", "first", "last"), [(5, 1, 4), (8, 2, 6), (20, 5, 15), (33, 16, 17), (33, 3, 30)])
 def test_a_set_of_ranks_has_the_entries_of_these_ranks(n, first, last):

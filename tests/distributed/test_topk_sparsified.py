@@ -120,6 +120,7 @@ def test_iterates_and_residuals_are_the_papers(x64):
         np.testing.assert_allclose(state.uplink[:, 0], eps, rtol=0, atol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_with_a_constant_step_size_it_may_stand_on_either_side(x64):
     """Residuals of gradients, and the step size on what is sent: the same v, and ε / α."""
@@ -141,6 +142,7 @@ def pulled_apart(x, batch):
     return 0.5 * (x[0] - batch) ** 2 + 0.05 * (x[1] - 1) ** 2
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_without_residuals_what_workers_agree_on_may_never_be_said(x64):
     apart = Sharded(pulled_apart, np.array([[-1.0], [1.0]]))
@@ -179,6 +181,7 @@ def test_the_shadow_says_what_the_analysis_says(x64):
         assert float(state.left_out) <= np.sqrt((D - K) / D)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_shadow_changes_nothing_and_counts_what_it_asks(x64):
     plain = topk_sparsified(falling, K)
@@ -190,6 +193,7 @@ def test_the_shadow_changes_nothing_and_counts_what_it_asks(x64):
     assert len(beside.history["xi"]) == STEPS + 1 and beside.history["xi"].max() > 0.1
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("workers", "k"), [(1, K), (P, D)], ids=["one worker", "all entries"])
 def test_xi_is_zero_for_one_worker_and_for_all_entries(x64, workers, k):

@@ -32,6 +32,7 @@ def test_the_replicas_are_those_of_a_loop_over_messages(average, x64):
     np.testing.assert_allclose(run.x, x.mean(0), atol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_worker_who_cannot_send_is_heard_only_where_it_serves():
     rates = np.zeros((4, 4), np.float32)

@@ -10,6 +10,7 @@ from fallline.distributed._numerics.voting import majority
 from fallline.distributed.codecs import pack, unpack
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("voters", [1, 2, 3, 4, 5, 7, 8, 9, 16, 31, 32, 100])
 def test_the_majority_is_that_of_a_count(voters):

@@ -42,6 +42,7 @@ def comes_back(arrays):
         assert bits(a) == bits(b)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", NARROW)
 def test_every_number_comes_back_bit_by_bit(dtype):
@@ -49,6 +50,7 @@ def test_every_number_comes_back_bit_by_bit(dtype):
     comes_back([random_bits(dtype, shape, seed) for seed, shape in enumerate(SHAPES)])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["int64", "uint64", "float64"])
 def test_wide_numbers_come_back_bit_by_bit(dtype, x64):
@@ -61,11 +63,13 @@ def test_special_numbers():
     comes_back([numbers, numbers.astype(np.float16), numbers.astype(jnp.bfloat16)])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_mixed_payloads(x64):
     comes_back([random_bits(dtype, (5,), seed) for seed, dtype in enumerate([*NARROW, "float64", "bool"])])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "codec", [Signs(), Signs("none"), TopK(3), QSGD(4), Split(RandomK(1), (4, 9))], ids=lambda c: type(c).__name__

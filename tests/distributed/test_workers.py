@@ -195,6 +195,7 @@ if __name__ == "__main__":
     main()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_on_four_devices(subtests, child_environment):
     """All checks of what the script found are in one test, so that it runs once."""
@@ -267,6 +268,7 @@ def test_each_is_a_loop(exact):
     np.testing.assert_array_equal(result[1], [0, 1, 2])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3, 64, 65, 100])
 def test_sums_are_taken_in_order(count):
@@ -290,6 +292,7 @@ def test_simulated_nothing_moves():
     assert (workers.num_devices, workers.workers_per_device) == (1, 3)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_mesh_of_one_device_is_a_simulation():
     """The whole machinery of collectives, and no bit differs."""

@@ -173,6 +173,7 @@ def test_noise_is_named_and_never_frozen():
 # ---- a collapsed trust region ------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("constraints", [None, lambda x: x[2]])
 def test_a_collapsed_radius_is_no_convergence_under_jit(constraints, x64):

@@ -12,6 +12,7 @@ from fallline.federated import Clients, dirichlet_split, train
 from fallline.federated.clients import split_held_out_rows
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_values_and_gradient_are_weighted_means_over_several_turns(x64):
     clients = np.split(np.random.default_rng(0).normal(size=9001), [1, 5000])
@@ -22,6 +23,7 @@ def test_values_and_gradient_are_weighted_means_over_several_turns(x64):
     assert_allclose([value / 2, gradient], np.average(means, weights=[1, 1, 2]))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_client_draws_its_own_rows_uniformly():
     problem = Clients(lambda x, rows: rows, [np.arange(2), np.arange(2, 5), np.arange(5, 9)], 3000)
@@ -51,6 +53,7 @@ def test_an_empty_client_or_one_of_another_form_is_named(second):
         Clients(lambda x, rows: rows, [np.ones((4, 2)), second])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_mean_of_millions_of_rows_keeps_its_digits(x32):
     problem = Clients(lambda x, rows: x + rows, [np.full(3_000_001, 0.693, np.float32)])

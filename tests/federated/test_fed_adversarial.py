@@ -24,6 +24,7 @@ def test_any_adversary_meets_the_current_local_model(regressions):
     assert_allclose(fit.x, regressions.averaged(direction, 4, 10), atol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("radius", "worst"), [(0.0, [0.9, 0.5]), (0.2, [1.0, 0.3])])
 def test_the_default_adversary_goes_to_the_corner_of_ball_and_box(radius, worst):
@@ -36,6 +37,7 @@ def product(x, rows):
     return rows @ x
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_whole_numbers_cannot_be_attacked():
     with pytest.raises(InputError, match="floating inputs"):
@@ -44,6 +46,7 @@ def test_whole_numbers_cannot_be_attacked():
         train(lambda x, b: b[0] @ x - b[1], np.ones(2), [(np.ones((3, 2), int), np.ones(3))], fed_adversarial())
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:64-bit numbers")
 def test_the_default_radius_follows_each_input_and_a_given_one_does_not():

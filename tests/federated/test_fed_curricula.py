@@ -11,6 +11,7 @@ from fallline.federated import fed_avg, fed_curricula, scaffold, train
 EXPERT = np.array([1.0, 1.0, -2.0])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("scorer", "order"), [("global", "curriculum"), ("local", "anti"), ("mix", "curriculum"), ("expert", "anti")]
@@ -42,6 +43,7 @@ def test_the_pacings(pacing, halfway):
     assert method.count_admitted(np.zeros(4), np.array([5, 32, 100, 200]), 32).tolist() == [5, 32, 32, 40]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_with_all_in_from_the_start_it_is_the_base_method(regressions):
     base = scaffold(sampled=2)

@@ -48,6 +48,7 @@ def test_three_heads_and_both_alignments(warm_start, x64):
     assert fit.losses[1] == pytest.approx(float(np.mean(loss(personal, clients[1]))))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_fixed_head_begins_as_a_simplex_and_keeps_its_zeros():
     simplex = np.asarray(sparse_classifier(16, 4, 0.0, steps=0))
@@ -56,6 +57,7 @@ def test_the_fixed_head_begins_as_a_simplex_and_keeps_its_zeros():
     assert np.count_nonzero(sparse, axis=0).tolist() == [2] * 4
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_model_that_is_no_classifier_is_refused(regressions):
     with pytest.raises(InputError, match="x0: got a last layer without a bias"):

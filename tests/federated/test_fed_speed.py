@@ -30,6 +30,7 @@ def test_with_all_clients_both_servers_follow_the_paper(regressions, server):
     assert_allclose(regressions.train(method, 30).x, x, atol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_absent_clients_of_unequal_weights_still_find_the_pooled_optimum(regressions):
     fit = regressions.train(fed_speed(0.1, proximal_step=1, radius=0, sampled=2), 400)

@@ -28,6 +28,7 @@ def test_rounds_with_fixed_directions_and_momentum(regressions):
     assert float(fit.state.bytes_up) == 10 * 3 * 8  # with the norm of the change
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_new_directions_in_blocks_have_no_bias():
     method = ferret(1e-3, 20, server_step_size=1.0, blockwise=True, dense=True, local_steps=1)
@@ -48,6 +49,7 @@ def test_directions_are_uniform_and_uncorrelated():
     assert relative_error(4, 1) == pytest.approx(4 + uniform.stats(moments="k") + 3 - 2)
 
 
+@pytest.mark.extended
 def test_the_default_server_step_is_stable_on_a_regression_and_the_downlink_is_short():
     draw = np.random.default_rng(6)
     w = draw.normal(0, 0.1, 100)
@@ -82,6 +84,7 @@ def test_no_block_gets_more_sparse_directions_than_entries():
     assert allot(np.zeros(4)).sum() == 67
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("shared", "error"), [(False, 1.9), (True, 19)])
 def test_own_directions_divide_the_error_by_the_number_of_clients(shared, error):
@@ -90,6 +93,7 @@ def test_own_directions_divide_the_error_by_the_number_of_clients(shared, error)
     assert np.mean((fit.x + 1) ** 2) == pytest.approx(error, rel=0.1)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("momentum", [0.0, 0.5])
 def test_no_download_exceeds_the_model(momentum):

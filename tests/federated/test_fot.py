@@ -19,6 +19,7 @@ def loss(model, images):
     return jnp.sum((outputs(model, images) - 1) ** 2, axis=1)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_old_outputs_stay_through_a_convolution_a_dense_layer_and_their_biases(x64):
     key = jax.random.key(0)
@@ -57,6 +58,7 @@ def squares(x, batch):
     return ((batch[0] @ x["w"] + x["b"])[:, 0] - batch[1]) ** 2 / 2
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("step_size", "unit"), [(None, 1), (None, 1e3), (0.1, 1)])
 def test_a_task_is_remembered_although_the_mean_of_its_inputs_has_nearly_all_their_energy(step_size, unit, x64):

@@ -6,6 +6,7 @@ import pytest
 from fallline.federated._fzoos.fourier import fourier_features
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_products_are_the_gaussian_kernel():
     points = np.random.default_rng(0).normal(size=(5, 3)).astype(np.float32)

@@ -47,6 +47,7 @@ def hidden(x, rows):
     return jax.lax.stop_gradient(jnp.where(inside, jnp.sum((x - rows) ** 2, axis=1), jnp.nan))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_it_finds_the_optimum_in_a_box_from_values_in_32_bits():
     clients = [np.array([[0.2, 0.5, 1.5]]), np.array([[0.4, 0.7, 1.5]])]
@@ -57,6 +58,7 @@ def test_it_finds_the_optimum_in_a_box_from_values_in_32_bits():
     assert np.isfinite(fit.state.clients.queries.values).all()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_fed_zo_with_all_directions_is_fed_avg(regressions):
     fit = regressions.train(fed_zo(0.1, radius=1e-7, optimizer=optax.sgd), 3)
@@ -64,6 +66,7 @@ def test_fed_zo_with_all_directions_is_fed_avg(regressions):
     assert fit.calls.local_value == 3 * 3 * 10 * 4
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_no_client_is_queried_to_fill_up_a_group(x32):
     asked = []
@@ -81,6 +84,7 @@ def test_no_client_is_queried_to_fill_up_a_group(x32):
     assert np.bincount(asked).tolist() == [int(fit.calls.local_value) // 11] * 11
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_numpy_function_gives_the_result_of_the_same_in_jax(x64):
     def on_host(x, rows):

@@ -10,6 +10,7 @@ from fallline import InputError
 from fallline.federated import fed_avg, fed_nova, fed_prox, scaffold, train
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("pull", [0.0, 2.0])
 def test_fed_prox_and_without_its_pull_fed_avg(regressions, pull):
@@ -17,6 +18,7 @@ def test_fed_prox_and_without_its_pull_fed_avg(regressions, pull):
     assert_allclose(regressions.train(fed_prox(0.1, pull, local_steps=3), 20).x, expected, atol=1e-13)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_another_optimizer_starts_anew_in_each_round_and_schedules_count_rounds(regressions):
     method = fed_avg(lambda t: 0.1 / (1 + t), local_steps=1, optimizer=optax.adam, server_step_size=0.5)
@@ -32,6 +34,7 @@ def test_scaffold_finds_the_pooled_optimum_with_absent_clients(regressions):
     assert_allclose(fit.state.clients, [regressions.gradient(i, regressions.optimum) for i in range(3)], atol=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_fed_nova_gives_more_steps_no_more_weight():
     clients = [np.full(2, 3.0), np.full(8, -1.0)]  # constant slopes; 1 and 4 steps
@@ -40,6 +43,7 @@ def test_fed_nova_gives_more_steps_no_more_weight():
     assert fit.calls.local_gradient == 5
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_what_cannot_work_is_refused_by_name(regressions):
     with pytest.raises(InputError, match="sampled: got 4; expected at most the number of clients, 3"):

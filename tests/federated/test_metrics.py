@@ -22,6 +22,7 @@ def train(rounds, **options):
     return fl.federated.train(squares, np.zeros(2, np.float32), CLIENTS, rounds=rounds, **options)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_each_record_has_the_metric_of_that_rounds_model_also_after_resuming(tmp_path):
     train(4, every=2, metrics={"error": error}, checkpoint=tmp_path)
@@ -32,6 +33,7 @@ def test_each_record_has_the_metric_of_that_rounds_model_also_after_resuming(tmp
     np.testing.assert_array_equal(fit.x, train(7, every=2).x)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("metrics", "message"),
     [

@@ -12,7 +12,7 @@ import fallline as fl
 from fallline import distributed as fd
 from fallline import federated as ff
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 cross_entropy = optax.softmax_cross_entropy_with_integer_labels
 DRAW = np.random.default_rng(0)

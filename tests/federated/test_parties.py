@@ -66,6 +66,7 @@ def run(agreements, on_the_way=lambda node, asked, reply: reply):
     return Server(agreements[0], range(len(agreements)), post, said.append).train(lambda *_: None), models, said
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_every_method_with_a_server_ends_where_its_simulation_does(name, x64):
@@ -75,6 +76,7 @@ def test_every_method_with_a_server_ends_where_its_simulation_does(name, x64):
     jax.tree.map(lambda a, b: assert_allclose(a, b, atol=1e-7), (found, models[2]), (expected, simulated.model(2)))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_replies_that_are_lost_or_spoiled_count_on_neither_side(x64):
     def first_reply(change):
@@ -124,6 +126,7 @@ def test_without_a_key_none_travels_and_runs_differ(x64):
     assert not np.allclose(first, second)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_frames_of_the_nodes_are_matched_by_name(x64):
     frames = [own | {"rows": pd.DataFrame(own["rows"], columns=["a", 7])} for own in CLIENTS[:2]]

@@ -29,6 +29,7 @@ def test_without_a_key_the_noise_is_secret_and_no_loss_is_computed():
     assert "ε = 0.5" in str(first) and "ε does not" not in str(first)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_seed_and_losses_are_said_not_to_be_covered():
     fit = private(key=0, evaluate=True)
@@ -38,6 +39,7 @@ def test_a_seed_and_losses_are_said_not_to_be_covered():
     assert runs[0].x != runs[1].x and set(runs[0].history) == {"step"}
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_rounds_that_are_repeated_after_a_crash_add_the_same_noise(tmp_path):
     private(2, checkpoint=tmp_path)

@@ -67,6 +67,7 @@ def test_each_local_step_takes_the_next_batch_and_clients_weigh_by_their_rows():
     assert_allclose(fit.losses, [location(fit.x, rows).mean() for rows in (np.hstack(BATCHES[0]), BATCHES[1][0])], 1e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_an_iterator_ends_the_run_and_is_read_only_as_far_as_needed():
     count = itertools.count()
@@ -76,6 +77,7 @@ def test_an_iterator_ends_the_run_and_is_read_only_as_far_as_needed():
     assert next(count) <= 1024
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_resumed_run_continues_at_the_positions_of_its_loaders(tmp_path):
     train(map(Stateful, BATCHES), 2, checkpoint=tmp_path)
@@ -84,6 +86,7 @@ def test_a_resumed_run_continues_at_the_positions_of_its_loaders(tmp_path):
         assert_allclose(train(map(Loader, BATCHES), 7, checkpoint=tmp_path).x, by_hand(7), rtol=1e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_resumed_run_steps_in_the_variables_that_it_first_measured(tmp_path):
     def squares(x, rows):

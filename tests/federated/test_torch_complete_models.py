@@ -203,6 +203,7 @@ METHODS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", METHODS)
 def test_no_method_needs_float64(name):
     clients = [(x.numpy().astype(np.float64), y.numpy()) for x, y in three_clients()]

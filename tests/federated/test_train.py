@@ -41,6 +41,7 @@ def means(clients, step_size=1.0):
 CLIENTS = [np.full(n, n**2.0) for n in range(1, 12)]  # more than are simulated at once
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("bad", [np.nan, -1.0])
 def test_a_client_with_nan_in_its_data_or_its_reply_is_left_out_and_named(bad):
@@ -64,6 +65,7 @@ def test_a_method_without_weights_refuses_them_and_nan():
         train(root, 0.0, [np.ones(3), np.full(3, np.nan)], double_squeeze(0.1))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.may_diverge
 def test_without_a_server_nan_in_the_first_round_gives_back_the_start():
@@ -71,6 +73,7 @@ def test_without_a_server_nan_in_the_first_round_gives_back_the_start():
     assert fit.status.ending is Ending.DIVERGED and fit.x == 0.5
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_memory_does_not_grow_with_the_number_of_clients():
     def used(count):
@@ -83,6 +86,7 @@ def test_memory_does_not_grow_with_the_number_of_clients():
     assert used(2000) < 1.05 * used(20) < 40e6
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_bad_client_that_is_sampled_again_and_again_does_not_end_the_run():
     with pytest.warns(UserWarning, match="client 1"):
@@ -91,6 +95,7 @@ def test_a_bad_client_that_is_sampled_again_and_again_does_not_end_the_run():
     assert "no rows to test on: client 1" in str(fit)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_callback_gets_the_whole_model(monkeypatch):
     monkeypatch.setattr("fallline.core.running.pacing.CHUNK_SECONDS", 1e-9)
@@ -100,6 +105,7 @@ def test_a_callback_gets_the_whole_model(monkeypatch):
     assert seen[0].activation is model.activation
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_success_rests_on_the_final_model(regressions):
     perfect, early = (regressions.train(fed_avg(0.3, local_steps=1), rounds) for rounds in (400, 1))
@@ -121,6 +127,7 @@ def test_a_step_size_that_is_given_is_used_in_the_models_own_variables(regressio
     assert_allclose(measured.state.x, measured.x)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_wide_network_takes_longer_steps_unless_its_checkpoint_did_not(tmp_path, monkeypatch):
     draw = np.random.default_rng(0)

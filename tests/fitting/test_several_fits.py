@@ -34,6 +34,7 @@ def table(y):
     return frame.sample(frac=0.9, random_state=0).sort_index()  # of unequal lengths
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("count", [3, pytest.param(220, marks=pytest.mark.slow)])
 def test_a_shared_rate(count):
     frame = table(curves(count))

@@ -34,6 +34,7 @@ def test_at_the_true_ratio_each_loss_is_its_divergence(name):
         assert all(inference.adversarial_loss(c * q, c * p, name) < EXACT[name] for c in (0.9, 1.1))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("unit", [1e-6, 1e6])
 def test_a_known_ratio_from_samples_of_unequal_size(unit):
@@ -43,6 +44,7 @@ def test_a_known_ratio_from_samples_of_unequal_size(unit):
     assert ratio.accuracy == pytest.approx(norm.cdf(0.5), abs=0.02)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_disjoint_samples_are_warned_of():
     with pytest.warns(UserWarning, match="hardly overlap"):
@@ -92,6 +94,7 @@ def test_the_loss_of_the_symmetric_vae():
     assert found[1] == pytest.approx(expected.mean(), rel=1e-5)
 
 
+@pytest.mark.extended
 def test_pairs_choose_the_sign_of_the_code():
     """The linear maps from N(1000, 100²) to N(0, 1) that can be undone are ± (x − 1000)/100."""
     own = eqx.nn.Linear(2, 1, key=jax.random.key(0))
@@ -125,6 +128,7 @@ def test_a_steep_ratio_is_reached_or_said_to_be_too_flat():
         inference.log_ratio(X + 3, Y[:8000], "quadratic", learning_rate=0.005)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_an_outlier_is_warned_of():
     with pytest.warns(UserWarning, match="outliers in column 0"):

@@ -86,6 +86,7 @@ def by_tree(layers, x, sign, radius, p, unit=0):
 # ---- the transforms --------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("p", [1, 2, INF])
 @pytest.mark.parametrize(
@@ -101,6 +102,7 @@ def test_intervals_are_the_recursion_over_the_tree(widths, activation, last, p, 
         np.testing.assert_allclose(found, expected, rtol=0, atol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("p", [1, 2, INF])
 def test_of_linear_classifiers_the_worst_score_is_that_of_an_extreme_point(p, x64):
@@ -112,6 +114,7 @@ def test_of_linear_classifiers_the_worst_score_is_that_of_an_extreme_point(p, x6
     np.testing.assert_allclose(transform(network, x, y, 0.3, p), worst, rtol=0, atol=1e-13)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("p", [2, INF])
 def test_margins_are_in_order_and_no_attack_is_beyond_the_transform(p, x64):
@@ -132,6 +135,7 @@ def test_margins_are_in_order_and_no_attack_is_beyond_the_transform(p, x64):
     assert (attacked <= (y * scores).min(axis=0) + 1e-9).mean() > 0.9
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_without_perturbation_nothing_changes(dtype):
     layers = layers_of((3, 4, 1), "sigmoid", dtype=dtype)
@@ -148,6 +152,7 @@ def test_without_perturbation_nothing_changes(dtype):
     np.testing.assert_array_equal(attack(network, x, y, 0.0, 2), x)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("p", [2, INF])
 def test_the_attack_on_a_linear_classifier_ends_at_the_worst_point(p, x64):
@@ -168,6 +173,7 @@ def test_nan_is_not_hidden(x64):
 # ---- networks --------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "names"),
@@ -186,6 +192,7 @@ def test_equinox_mlps(options, names):
     np.testing.assert_allclose(network(x), jax.vmap(model)(x)[:, 0], rtol=1e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_activations_by_name_and_by_function():
     weight = np.ones((1, 2), np.float32)
@@ -219,6 +226,7 @@ def test_the_transformed_loss_is_that_of_the_transform(x64):
     np.testing.assert_allclose(hinge(network, (x, y)), np.maximum(1 - margins, 0), rtol=1e-12, atol=1e-14)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_minimize_trains_it_to_the_convex_minimum_of_the_linear_case(x64):
     x, y = blobs()
@@ -235,6 +243,7 @@ def test_minimize_trains_it_to_the_convex_minimum_of_the_linear_case(x64):
     assert objective(np.concatenate([found.weights[0][0], found.biases[0]])) <= best.fun + 1e-6
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("p", [1, 2, INF])
 def test_gradients_are_those_of_differences_and_finite_at_rows_of_zeros(p, x64):
@@ -322,6 +331,7 @@ LAYER = (np.ones((1, 3), np.float32), np.zeros(1, np.float32), "relu")
 WIDE = (np.ones((2, 3), np.float32), None, "relu")
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("layers", "words"),
@@ -347,6 +357,7 @@ def test_bad_networks(layers, words):
         monotone_network(layers)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_float64_and_integers_are_computed_in_the_precision_of_the_run(x32):
     network = monotone_network([(np.ones((1, 3), int), None, "relu")])

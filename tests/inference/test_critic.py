@@ -19,6 +19,7 @@ def run(rate=0.1, steps=10, **options):
     return train_players(Pursuit(), start, rate, steps, np.random.default_rng(0), options, (2, 3))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_players_take_steps_of_adam_in_turn():
     x = np.array([2.0, 3.0])
@@ -33,6 +34,7 @@ def test_players_take_steps_of_adam_in_turn():
     assert found.calls.minibatch == 50 and not found.status.converged
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_an_interrupted_game_resumes(tmp_path):
     with pytest.warns(UserWarning, match="interrupted"), chunks_of(0.0):
@@ -41,6 +43,7 @@ def test_an_interrupted_game_resumes(tmp_path):
     np.testing.assert_array_equal(run(1e-5, 5000, checkpoint=tmp_path).x, run(1e-5, 5000).x)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.may_diverge
 def test_a_diverged_game_has_no_answer():

@@ -75,6 +75,7 @@ def test_doubtful_times_are_named():
         assert len(forecast([np.nan, *NOISE[:12], np.nan], lags=1).record) == 12
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_hours_without_dates_keep_their_weekend():
     hours = np.arange(5 * 168)

@@ -35,6 +35,7 @@ def test_too_few_rows():
         ConfidenceRegressor().fit(X[:4], Y[:4])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_scikit_learn_accepts_it():
     check_estimator(ConfidenceRegressor(), on_skip=None)

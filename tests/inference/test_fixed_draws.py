@@ -72,6 +72,7 @@ def model(y):
 Y = np.array([2.0, -4.0])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("family", ["AutoNormal", "AutoDiagonalNormal", "AutoMultivariateNormal"])
 def test_an_automatic_guide_reaches_the_evidence(family):
@@ -82,6 +83,7 @@ def test_an_automatic_guide_reaches_the_evidence(family):
     assert np.log(guide.median(found.params)["size"]) == pytest.approx(Y / 2, abs=0.01)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_stopped_fit_resumes_with_its_own_data_only(tmp_path):
     def run(y=Y, **options):
@@ -93,6 +95,7 @@ def test_a_stopped_fit_resumes_with_its_own_data_only(tmp_path):
         run(Y + 1, checkpoint=tmp_path)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_papers_form_and_an_older_run_take_stochastic_steps(tmp_path, monkeypatch):
     guide = guides.AutoNormal(model)
@@ -105,6 +108,7 @@ def test_the_papers_form_and_an_older_run_take_stochastic_steps(tmp_path, monkey
     jax.tree.map(np.testing.assert_array_equal, resumed.params, published.params)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_copy_with_other_parameters_draws_from_them():
     found = fit(model, guides.AutoNormal(model), Y)
@@ -112,6 +116,7 @@ def test_a_copy_with_other_parameters_draws_from_them():
     assert np.log(moved.sample(1000)["size"]).mean(axis=0) == pytest.approx(5, abs=0.1)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_models_own_noise_is_averaged_although_it_has_no_effect_at_the_start():
     def model(y):
@@ -123,6 +128,7 @@ def test_a_models_own_noise_is_averaged_although_it_has_no_effect_at_the_start()
     assert found.params["mean_auto_loc"] == pytest.approx(2.0 * 2 / 5, abs=0.06)  # y E[gain] / E[gain²]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_scan_that_only_passes_its_key_on_keeps_the_fixed_draws():
     from numpyro.contrib.control_flow import scan

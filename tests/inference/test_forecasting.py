@@ -42,6 +42,7 @@ def test_steps_total_and_paths_are_those_of_a_plain_simulation():
         assert np.mean(drawn.sum(1) < found.total().ppf(0.9)) == pytest.approx(0.9, abs=0.005)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("unit", "offset"), [(1e-9, 0), (1e9, 0), (1, 1e9)])
 def test_units(unit, offset):
@@ -57,6 +58,7 @@ def test_a_backtest_counts_what_the_t_interval_holds():
     assert found.forecasts == 85 and abs(round(85 * found.held[0]) - held) <= 1
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_bootstrap_corrects_the_bias_that_kendall_found():
     y = signal.lfilter([1], [1, -0.6], NOISE[:60])
@@ -130,6 +132,7 @@ def test_a_failed_backtest_is_a_warning():
     assert not found.success and "Do not trust" in found.warnings[-1]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Do not trust")
 def test_the_total_of_a_falling_series_holds_as_often_as_it_says():
@@ -177,6 +180,7 @@ def test_a_price_that_has_changed_only_once(before, after):
     assert np.all((median > 4.6) & (median < 5.1))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Outliers", "ignore:Do not trust")
 def test_short_yearly_series_are_forecast_about_as_well_as_by_a_walk_with_drift():
@@ -192,6 +196,7 @@ def test_short_yearly_series_are_forecast_about_as_well_as_by_a_walk_with_drift(
     assert error <= 1.1 * drift_error
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Outliers", "ignore:Do not trust")
 def test_intervals_allow_for_the_breaking_trends_of_short_yearly_series():

@@ -29,6 +29,7 @@ def test_pairs_are_counted_in_any_units_and_duplicates_of_real_data_do_no_harm(u
     assert np.all(found.closest[:, 0] // 5 == found.closest[:, 1] // 5)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_intervals_hold_for_unequal_probabilities():
     rng = np.random.default_rng(0)
@@ -135,6 +136,7 @@ def test_tables_in_another_order_or_beyond_32_bits():
         inference.critic_distance(1e9 + table, 1e9 + table, np.abs)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.optimized
 def test_a_collapsed_column_in_small_units_is_seen():

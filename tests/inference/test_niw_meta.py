@@ -125,6 +125,7 @@ def test_sgld_learns_the_law_of_a_stream_of_tasks_and_warns_if_it_diverges(x32):
     assert np.isfinite(lost.spread) and not compiled
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["diagonal", "full"])
 def test_a_new_task_gets_the_best_gaussian_of_its_form(form, x32):
@@ -163,6 +164,7 @@ def test_a_variance_needs_two_points():
         langevin(4, 3)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_default_spread_of_forty_parameters_is_calibrated(x32):
     rng = np.random.default_rng(0)
@@ -177,6 +179,7 @@ def test_the_default_spread_of_forty_parameters_is_calibrated(x32):
     assert 0.8 < np.mean(inside) < 0.97  # of 200 intervals at the level 0.9
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:EM still changes", "ignore:64-bit numbers")
 def test_em_finds_the_slope_of_calendar_years(x32):
@@ -193,6 +196,7 @@ def test_em_finds_the_slope_of_calendar_years(x32):
     np.testing.assert_allclose(prior.x, np.polyfit(years, y.mean(axis=0), 1), rtol=5e-3)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_years_are_named_as_a_reason_to_doubt_the_spread():
     rng = np.random.default_rng(0)

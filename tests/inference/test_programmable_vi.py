@@ -42,6 +42,7 @@ def assert_unbiased(found, exact):
     np.testing.assert_array_less(np.abs(found.mean(0) - expected), 4 * found.std(0) / np.sqrt(len(found)) + 1e-7)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "strategies",
@@ -98,12 +99,14 @@ def bound(t, particles=1):
     return np.sum(q.prod(1) * np.log(np.mean(p / q, 1)))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_rows_of_a_plate_are_enumerated_at_once_and_exactly():
     found = draws(lambda t: elbo()(coins, coins_guide, t, np.tile(Y, 100)), {"z": "enum"}, 1)
     assert_unbiased(found, lambda t: 100 * bound(t))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["enum", "mvd", "reinforce"])
 def test_the_importance_weighted_bound_on_minibatches(how):
@@ -123,6 +126,7 @@ def test_rows_that_act_together_outside_their_plate_are_enumerated_together():
     assert_unbiased(draws(lambda t: elbo()(model, coins_guide, t), {"z": "enum"}, 1), exact)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_choice_for_all_rows_beside_several_for_each():
     def program(t, is_model):
@@ -137,6 +141,7 @@ def test_a_choice_for_all_rows_beside_several_for_each():
     )
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_objectives_of_ones_own():
     def program(t):
@@ -153,6 +158,7 @@ def resampled(t):
     return q.prod(1, keepdims=True) * p / q / np.sum(p / q, 1, keepdims=True)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_resampling():
     def program(t):
@@ -167,6 +173,7 @@ def test_the_wake_phases_hold_their_draws_constant():
     assert_unbiased(found, lambda t: np.sum(resampled(AT) * np.log(outcomes(t, 2)[1] * outcomes(t, 2)[2] ** 2)))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("proposal", [None, lambda seen, t: sample("u", dist.Bernoulli(0.2 + t[0] * seen["z"]))])
 def test_a_marginal_estimates_its_density_and_the_reciprocal_without_bias(proposal):
@@ -197,6 +204,7 @@ def level_guide(y):
     sample("mean", dist.Normal(param("loc", 0), param("scale", 1.0, constraint=dist.constraints.positive)))
 
 
+@pytest.mark.extended
 def test_fit_finds_the_conjugate_posterior_resumes_and_compiles_once(tmp_path):
     found = fit(level, level_guide, Y)
     assert found.params == pytest.approx({"loc": Y.sum() / 4, "scale": 0.5}, abs=0.1)
@@ -214,6 +222,7 @@ def test_fit_finds_the_conjugate_posterior_resumes_and_compiles_once(tmp_path):
     assert np.isfinite(list(lost.params.values())).all()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_printed_fit_says_when_large_units_keep_a_given_solver_from_arriving():
     adam = optimizer(optax.adam, learning_rate=0.01)
@@ -222,6 +231,7 @@ def test_the_printed_fit_says_when_large_units_keep_a_given_solver_from_arriving
     assert "still moving: that quarter made 25%" in str(short) and "success: False" in str(short)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_rows_that_depend_on_each_other_are_refused_where_they_would_be_treated_apart():
     def guide(law):
@@ -239,6 +249,7 @@ def test_rows_that_depend_on_each_other_are_refused_where_they_would_be_treated_
             call()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_an_automatic_guide_with_parameters_for_each_row_of_a_minibatch():
     def model(y):

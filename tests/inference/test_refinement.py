@@ -9,7 +9,7 @@ from fallline.inference.programmable_vi import fit
 
 numpyro = pytest.importorskip("numpyro")
 laws = numpyro.distributions
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 NOISE = np.random.default_rng(0).normal(size=60)
 
 

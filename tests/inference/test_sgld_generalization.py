@@ -62,6 +62,7 @@ def test_the_data_enter_sgld_as_clipped_gradients_times_the_learning_rate(dtype)
     np.testing.assert_allclose(points - noise, expected, atol=40 * np.finfo(dtype).eps)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_data_enter_sghmc_through_the_velocity(dtype):
     batches = batches_of(dtype)
@@ -78,6 +79,7 @@ def test_the_data_enter_sghmc_through_the_velocity(dtype):
     np.testing.assert_allclose(points - noise, expected, atol=100 * np.finfo(dtype).eps)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "sigma"),
@@ -101,6 +103,7 @@ def test_the_noise_of_sgld_has_the_level_of_the_temperature(options, sigma):
     assert abs(np.corrcoef(first, second)[0, 1]) < 6 / np.sqrt(like.size)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_noise_of_sghmc_is_on_velocity_and_position_at_the_same_level():
     like = jnp.zeros(20_000)
@@ -124,6 +127,7 @@ def test_seeds_and_keys():
     assert np.abs(first - other).max() > 1e-2
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_norm_that_is_clipped_is_that_of_all_parameters_of_one_example(x64):
     gradients = {"a": jnp.array([[3.0], [-30.0], [0.0]]), "b": jnp.array([4.0, -40.0, 0.0])}  # norms 5, 50, 0
@@ -135,6 +139,7 @@ def test_the_norm_that_is_clipped_is_that_of_all_parameters_of_one_example(x64):
     np.testing.assert_allclose([mean["a"][0], mean["b"]], [(1.2 + 0.3) / 2, (1.6 + 0.4) / 2], rtol=1e-14)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_bfloat16_is_clipped_in_float32_and_comes_back_in_its_dtype():
     like = jnp.zeros(4, jnp.bfloat16)
@@ -149,6 +154,7 @@ def test_bfloat16_is_clipped_in_float32_and_comes_back_in_its_dtype():
     assert state.velocity.dtype == jnp.float32
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("bad", [np.nan, np.inf, 1e30])  # of the last the square overflows
 def test_what_is_not_finite_stays_so(bad):
@@ -162,6 +168,7 @@ def test_what_is_not_finite_stays_so(bad):
         assert np.isnan(steps[1]) == (not np.isfinite(bad)) and np.isfinite(steps[0])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("factory", [sgld, sghmc])
 def test_a_learning_rate_is_enough(factory, x32):
@@ -301,6 +308,7 @@ def test_the_bound_with_probability():
 # ---- in company ------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_it_composes_with_optax():
     x = as_tree(np.zeros(5, np.float32))
@@ -343,6 +351,7 @@ def test_it_composes_with_optax():
     assert int(state.inner_opt_state.count) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_chains_of_a_sampler_by_vmap():
     like = jnp.zeros(5)

@@ -8,6 +8,7 @@ import pytest
 from fallline.landscape.arc_cosine import arc_cosine_kernel
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_kernels_are_averages_over_random_units(x64):
     rng = np.random.default_rng(0)
@@ -19,6 +20,7 @@ def test_the_kernels_are_averages_over_random_units(x64):
         assert np.asarray(arc_cosine_kernel(x, y, order)) == pytest.approx(left @ right.T / len(w), abs=1e-2)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_parallel_opposite_and_zero_rows(x64):
     x = jnp.array([[2.0, 0.0], [-1.0, 0.0], [0.0, 0.0]])

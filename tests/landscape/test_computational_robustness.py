@@ -52,6 +52,7 @@ def test_the_oracle_is_the_likelihood_ratio(task):
     assert np.asarray(oracle(task, x)) == pytest.approx(np.log(density[1] / density[0]).sum(axis=1), rel=1e-3)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_attacks_keep_their_radius_and_do_what_they_say(task):
     x, y = task.draw(300, 2)

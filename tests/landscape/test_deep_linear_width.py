@@ -95,6 +95,7 @@ def test_value_and_gradient_are_those_of_the_formula(depth, dtype):
     np.testing.assert_allclose(multiply_scaled_layers(x), scale(wide) * product(wide, D_IN), rtol=0, atol=rtol)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_gradient_is_the_derivative(x64):
     x = weights(4, 4)
@@ -114,6 +115,7 @@ def test_the_lower_bound_is_that_of_least_squares(inputs, dtype):
     np.testing.assert_allclose(found, expected, rtol=100 * np.finfo(dtype).eps)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_any_solver_reaches_the_global_minimum(x64):
     problem = DeepLinear(FLAT, NOISY)
@@ -123,6 +125,7 @@ def test_any_solver_reaches_the_global_minimum(x64):
     assert fl.certify(problem, solution.x).verdict is fl.Verdict.GLOBAL_MINIMUM
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("depth", [16, 34])
 def test_nothing_overflows_in_float32(depth, x32):
@@ -142,6 +145,7 @@ def test_nothing_overflows_in_float32(depth, x32):
 # ---- the start ------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_start_is_standard_normal_and_has_the_layers_of_the_network(x64):
     x = draw_initial_weights(7, D_IN, 200, 3, D_OUT)
@@ -156,6 +160,7 @@ def test_the_start_is_standard_normal_and_has_the_layers_of_the_network(x64):
     assert all(np.array_equal(a, b) for a, b in zip(x, again, strict=True))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_first_loss_has_one_mean_at_every_width(x64):
     """E ℓ(0) = ½ (‖X‖² + ‖Y‖²): an entry of U has variance 1/d_out. Within five standard errors, each of 5% at most."""
@@ -204,6 +209,7 @@ def test_required_width_by_hand(arguments, expected):
     assert required_width(**arguments) == pytest.approx(expected)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_step_above_the_rule_warns():
     eta = compute_theorem_step_size(DIAGONAL, 5, 2)
@@ -216,6 +222,7 @@ def test_a_step_above_the_rule_warns():
 # ---- the sweep ------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("inputs", "targets"), [(X, Y), (FLAT, NOISY)], ids=["realizable", "rank 2 with noise"])
 def test_the_losses_are_those_of_a_loop_by_hand(inputs, targets, x64):
@@ -242,6 +249,7 @@ def test_the_losses_are_those_of_a_loop_by_hand(inputs, targets, x64):
     assert found.violations[0].sum() == 0
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_at_depth_one_every_direction_has_its_own_factor(x64):
     """E(t) = E(0) (I − η X Xᵀ / d_out)ᵗ exactly, with X Xᵀ diagonal; in the end the slowest is alone."""
@@ -278,6 +286,7 @@ def test_a_run_that_diverges_is_infinite_from_there(x64):
     assert found.violations[0, 0, :, -1].all() and found.success()[0, 0] == 0
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_run_that_stands_still_keeps_its_last_loss(x32):
     """Once no bit changes the run ends; the rest of the row is where it stands."""
@@ -357,6 +366,7 @@ def test_a_grid_that_cannot_be_run_is_refused(changes, message, x64):
     assert str(raised.value).startswith(message)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("inputs", "targets", "message"),

@@ -48,6 +48,7 @@ def test_the_kernel_is_the_limit_of_many_units():
     assert kernel_limit(INPUTS) == pytest.approx(np.linalg.eigvalsh(gram)[0], rel=0.05)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("d", [1, 2, 3, 10])
 def test_the_discrepancy_is_the_distance_from_uniform_directions(x64, d):
@@ -70,6 +71,7 @@ def test_spread_units_keep_their_norms_and_beat_random_ones():
     )
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_transformation_adds_the_gradient_of_the_penalty(x64):
     params = {"w": jnp.asarray(UNITS), "other": jnp.ones(2)}
@@ -94,6 +96,7 @@ def test_bad_input():
         diversify(strength=0.1)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("function", "shape", "message"),

@@ -69,6 +69,7 @@ def test_what_is_exact_is_that_of_the_dense_matrix(x64):
     assert float(found.trace.error) == float(found.squared_frobenius.error) == float(found.largest_residual) == 0
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("batch", "share"), [(1, 1.0), (2, 0.5), (4, 0.25), (None, 0.0)])
 def test_the_largest_stable_step_is_where_the_spectral_radius_reaches_one(x64, batch, share):
@@ -80,6 +81,7 @@ def test_the_steps_of_the_card_s_example(x64):
     assert steps == [0.301, 0.495, 0.728, 1.302]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_without_replacement_the_share_is_smaller(x64):
     for batch in (2, 3, 6):
@@ -88,6 +90,7 @@ def test_without_replacement_the_share_is_smaller(x64):
     np.testing.assert_allclose(at(6, replacement=False).largest_step, 2 / np.linalg.eigvalsh(H)[-1], rtol=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_neutral_directions_do_not_count(x64):
     """More parameters than examples: the same as in the coordinates of the range."""
@@ -97,6 +100,7 @@ def test_neutral_directions_do_not_count(x64):
     np.testing.assert_allclose(found.largest_step, by_bisection(wide @ q, 0.5), rtol=1e-8)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_direction_that_no_example_sees_is_left_out(x64):
     rows = np.concatenate([ROWS, np.zeros((N, 2))], axis=1)
@@ -104,6 +108,7 @@ def test_a_direction_that_no_example_sees_is_left_out(x64):
     np.testing.assert_allclose(found.largest_step, at(1).largest_step, rtol=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("share", [0.0, 0.3, 1.0])
 def test_the_map_is_that_of_the_kronecker_products(x64, share):
@@ -126,6 +131,7 @@ def test_the_map_is_the_mean_over_all_batches_of_sgd(x64, replacement):
     )
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_step_within_rounding_of_the_limit(x64):
     values, vectors = np.linalg.eigh(H)
@@ -198,6 +204,7 @@ def at_net(**options):
     return dynamical_stability(net, NET, INPUTS, net(NET, INPUTS), step_size=0.01, batch_size=4, **options)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_estimates_are_within_their_errors_of_the_exact_ones(x32):
     exact = at_net()

@@ -80,6 +80,7 @@ def test_gradient_is_that_of_finite_differences_at_zero_factors_too(w, x64):
     np.testing.assert_allclose(found, differences, atol=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("w", POINTS.values(), ids=POINTS)
 def test_hessian_is_the_closed_form(w, x64):
@@ -112,6 +113,7 @@ def test_the_order_of_matrices_is_that_of_the_product(x64):
     assert float(LinearNet(double @ swap).value(np.stack([swap, double]))) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_differences_of_squares_are_kept_up_to_the_step_size(x64):
     w = np.array([1.4, 0.9, 0.6, 1.2])
@@ -129,6 +131,7 @@ def test_differences_of_squares_are_kept_up_to_the_step_size(x64):
     np.testing.assert_allclose(coarse / fine, 2, rtol=0.02)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_equal_factors_end_at_zero_where_the_target_has_the_other_sign(x64):
     sgd = fl.optimizer(optax.sgd, learning_rate=0.02)
@@ -154,6 +157,7 @@ SADDLES = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("w", "verdict", "curvature"), SADDLES.values(), ids=SADDLES)
 def test_zero_factors_are_a_saddle_that_is_strict_where_they_are_two(w, verdict, curvature, x64):
@@ -190,6 +194,7 @@ def test_xavier_has_its_moments(name, moments, x64):
         assert 1.732 < np.max(np.abs(w)) <= np.sqrt(3)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_near_identity_and_matrices_have_their_moments(dtype):
     w = initial_factors(0, N, "near-identity", scale=0.1)
@@ -206,6 +211,7 @@ def test_near_identity_and_matrices_have_their_moments(dtype):
 # --- the sweep ------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_numbers_of_steps_are_those_of_a_loop_in_numpy(dtype):
     found = exponential_linear_nets((3, 5), **SIZES)
@@ -228,6 +234,7 @@ def test_the_numbers_of_steps_are_those_of_a_loop_in_numpy(dtype):
     assert len(path["step"]) == row.steps[typical] + 1 and path["value"][-1] <= 1e-2 < path["value"][-2]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_one_factor_takes_as_long_as_the_closed_form_says(x64):
     (row,) = exponential_linear_nets([1], **SIZES).rows  # w − y shrinks by 1 − η
@@ -248,6 +255,7 @@ def test_runs_that_overflow_are_counted_apart(x64):
     assert row.overflowed == lost.sum() and row.censored == late.mean()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_matrices_take_as_many_steps_as_a_loop_in_numpy(x64):
     options = {**SIZES, "replicas": 2}
@@ -258,6 +266,7 @@ def test_matrices_take_as_many_steps_as_a_loop_in_numpy(x64):
     assert max(expected) <= 500
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_any_solver_goes_in_the_place_of_gradient_descent(x64):
     unit = optax.chain(optax.normalize_by_update_norm(), optax.sgd(0.02))
@@ -284,6 +293,7 @@ class AtOnce(fl.Solver):
         return state
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_run_that_its_method_ends_elsewhere_has_not_arrived(x64):
     (row,) = exponential_linear_nets([3], "near-identity", target=-1.0, solver=AtOnce(), **SIZES).rows

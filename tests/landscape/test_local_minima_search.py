@@ -11,6 +11,7 @@ from fallline.landscape.local_minima_search import _teacher_student_gradient, _t
 RNG = np.random.default_rng(0)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_value_and_gradient_are_those_of_the_population_loss(x64):
     weights = RNG.standard_normal((3, 4)) / 2
@@ -38,6 +39,7 @@ def test_the_bad_minimum_of_six_units_has_its_published_value(six):
     assert "certified" in str(six)
 
 
+@pytest.mark.extended
 def test_the_global_minimum_is_the_teacher(six):
     found = next(found for found in six.minima if found.is_global)
     assert np.sort(found.weights.ravel()) == pytest.approx(np.sort(np.eye(6).ravel()), abs=1e-6)

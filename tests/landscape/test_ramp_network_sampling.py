@@ -33,6 +33,7 @@ def test_the_variation_is_the_sum_over_all_paths():
     assert float(path_variation(net, np.ones(3))) == pytest.approx(sum(paths) + biases.sum(), rel=1e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_variance_for_fixed_units_is_that_of_the_paper():
     # Each hidden unit sees one input, so that only the last layer is random.
@@ -67,6 +68,7 @@ def test_units_of_the_data_do_not_matter():
     assert (plain.nonzeros, plain.error) == pytest.approx((scaled.nonzeros, scaled.error), rel=1e-3)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_models_of_equinox_and_flax_come_back_as_such():
     first = eqx.nn.MLP(3, 2, 8, 2, key=jax.random.key(1))
@@ -98,6 +100,7 @@ def test_bad_input():
         sample_sparse(layers(3, 1), 5, DATA[0])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_models_that_shift_or_scale_their_inputs():
     def network(shift, first, last, x):

@@ -49,6 +49,7 @@ AT_ZERO = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", AT_ZERO)
 def test_verdicts_with_closed_forms(name):
@@ -158,6 +159,7 @@ def polished(x, data):
     return found
 
 
+@pytest.mark.extended
 def test_a_network_is_led_to_a_minimum_with_repeated_examples_too():
     half = (np.tile(INPUTS[:15], (2, 1)), np.tile(TARGETS[:15], 2), 1e-2)
     for data in ((INPUTS, TARGETS, 1e-2), half):
@@ -173,6 +175,7 @@ def test_rescaled_units_are_no_saddle_and_dead_units_are_named():
     assert found.is_minimum and "['w'][:, 1]" in found.reason and "['w'][:, 2]" in found.reason
 
 
+@pytest.mark.extended
 def test_units_without_weights_come_back_where_that_lowers_the_loss():
     # Near 0 the loss is |t|²/n − 2 Σ v S(w) + decay (|v|² + |w|²) with |S(w)| ≤ most |w|.
     nothing = jax.tree.map(np.zeros_like, START)
@@ -193,6 +196,7 @@ def test_units_that_do_the_same_share_their_weights():
     assert found.verdict is Verdict.MINIMUM_MODULO_SYMMETRY and found.symmetry_dimension == 1
 
 
+@pytest.mark.extended
 def test_dependent_kinks_are_decided_where_shared_multipliers_prove_it():
     def twice(x, other):
         return jnp.abs(x[0]) + other * jnp.abs(2 * x[0]) + x @ x
@@ -215,11 +219,13 @@ def concave_kink(v):
     return (v[0] - 1) ** 2 + v[1] ** 2 - 3 * jax.nn.relu(v[1])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_descent_from_a_concave_kink_leads_down():
     np.testing.assert_allclose(relu_local_optimality(concave_kink, np.array([1.0, 0.0])).descent, [0, 1], atol=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("start", [(1.0, 0.0), (3.0, -0.7), (0.0, 0.0)])
 def test_polish_leaves_a_concave_kink(start):

@@ -70,12 +70,14 @@ def test_bad_input():
         shortest_path(linear, START, START, np.ones((2, 12)), Y[:2])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_constants_that_the_path_contradicts_are_refused():
     with pytest.raises(fl.InputError, match="constants: .* α ≤ 1 and β ≥ 1"):
         shortest_path(lambda w, x: x @ w, jnp.zeros(2), jnp.ones(2), jnp.eye(2), constants=(2.0, 3.0))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_nearest_solution_with_one_large_column():
     """(0, 3, −2) = Xᵀ(3, −2) solves the system, so it is the solution of least norm."""

@@ -42,6 +42,7 @@ def test_the_coefficients_of_relu():
     assert not activation_spectrum(np.tanh, 5, 6)[::2].any() and activation_spectrum(np.tanh, 5, 6)[1::2].all()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_coefficients_sum_up_to_the_kernel(x64):
     a = activation_spectrum(jax.nn.relu, 5, 39)
@@ -78,6 +79,7 @@ def test_low_degrees_are_learnt_first_and_the_third_never():
 # ---- the probe ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_spectrum_is_the_least_squares_fit_over_all_pairs():
     residual = RNG.standard_normal(400) + 3 * POINTS[:, 0] * POINTS[:, 1]
@@ -120,6 +122,7 @@ def test_a_residual_with_preferred_directions_is_called_unreliable():
 # ---- hard families --------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "frequency"), [("harmonics", 2), ("waves", 1.5), ("networks", 1.5)])
 def test_the_targets_of_a_family_have_variance_1_and_the_stated_correlations(kind, frequency):

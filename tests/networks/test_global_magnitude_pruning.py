@@ -58,6 +58,7 @@ def test_sensitivities_are_products_with_the_gradient():
         np.testing.assert_array_equal(found.mask["a"], score >= np.sort(np.ravel(score))[24])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_multiplications_are_counted():
     layers = [eqx.nn.Conv2d(1, 2, 3, padding=1, key=jax.random.key(0)), jax.nn.relu, jnp.ravel]
@@ -83,6 +84,7 @@ def test_a_schedule_in_a_chain_ends_at_the_sparsity_and_holds_it():
     assert int(sum(jnp.sum(leaf) for leaf in jax.tree.leaves(moved))) == 36 + 8
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_pruned_model_shrinks_and_stays_the_same_function():
     model = eqx.nn.MLP(4, 3, 12, 2, key=jax.random.key(3))
@@ -95,6 +97,7 @@ def test_a_pruned_model_shrinks_and_stays_the_same_function():
     np.testing.assert_allclose(jax.vmap(small)(points), jax.vmap(pruned)(points), atol=1e-6)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_bad_input():
     with pytest.raises(fl.InputError, match="minimum: got 20; expected less"):
@@ -107,6 +110,7 @@ def test_bad_input():
         prune(nnx.Linear(2, 2, rngs=nnx.Rngs(0)), 1.5)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_chosen_layers_keep_their_biases_and_may_differ_in_precision():
     tree = {"bias": jnp.ones(4), "large": jnp.full((2, 2), 9, jnp.bfloat16), "small": jnp.ones((2, 2))}

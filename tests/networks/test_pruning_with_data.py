@@ -59,6 +59,7 @@ def test_of_duplicate_units_one_stays_and_takes_the_weights_of_both():
     np.testing.assert_allclose(layer.fit_columns(kept)[0][:, kept], expected, atol=0.02)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("pattern", ["weights", "2:4", "units"])
 def test_an_equinox_model(pattern):
@@ -85,6 +86,7 @@ class Classifier(nnx.Module):
         return self.head((x + self.project(nnx.gelu(self.norm(self.expand(x))))).mean((1, 2)))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_residual_network_of_flax():
     model = Classifier(nnx.Rngs(0))
@@ -97,6 +99,7 @@ def test_a_residual_network_of_flax():
     assert small.model.norm.mean.shape == (8,) and model.norm.mean.shape == (16,)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_patches_times_the_matrix_are_the_convolution():
     model = eqx.nn.Conv2d(4, 6, (3, 2), 2, 1, groups=2, use_bias=False, key=jax.random.key(0))
@@ -111,6 +114,7 @@ def test_the_patches_times_the_matrix_are_the_convolution():
     )
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_every_output_of_a_jax_model_counts():
     class Towers(eqx.Module):

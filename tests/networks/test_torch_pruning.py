@@ -56,6 +56,7 @@ def assert_same(first, second):
     torch.testing.assert_close(first.state_dict(), second.state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ARCHITECTURES)
 def test_transformers_loads_the_pruned_model(name, tmp_path):
     kind = getattr(transformers, name)

@@ -152,6 +152,7 @@ def mixture(name):
     return kind(kind.config_class(**SIZES | experts, num_key_value_heads=2, num_experts_per_tok=2)).eval()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["Qwen2MoeForCausalLM", "MixtralForCausalLM"])
 def test_experts_are_pruned_and_routers_are_not(name, tmp_path):
     model = mixture(name)

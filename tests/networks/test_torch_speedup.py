@@ -94,6 +94,7 @@ def assert_same(first, second):
     torch.testing.assert_close(first.state_dict(), second.state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.extended
 @simulated
 @may_be_ruined
 @pytest.mark.parametrize("name", ARCHITECTURES)

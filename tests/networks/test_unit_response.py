@@ -8,6 +8,7 @@ from fallline.networks.unit_response import strongest_unit, unit_response
 from fallline.networks.units import Outgoing, unit_potentials
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_strongest_of_all_directions_in_the_plane_is_found():
     rng = np.random.default_rng(0)
@@ -22,6 +23,7 @@ def test_the_strongest_of_all_directions_in_the_plane_is_found():
     np.testing.assert_allclose(abs(strength), np.abs(responses).max(), rtol=1e-4)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_rate_of_birth_and_death_is_the_response_of_a_unit():
     x, y, units, c = map(np.random.default_rng(0).standard_normal, [(12, 2), 12, (5, 2), 5])
@@ -31,6 +33,7 @@ def test_the_rate_of_birth_and_death_is_the_response_of_a_unit():
     np.testing.assert_allclose(unit_potentials(c, gradient, Outgoing(0)), expected, rtol=1e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("scale", "shift"), [(1e-3, 0), (1, 100)])
 def test_a_kink_is_found_among_examples_that_are_close_together(x64, scale, shift):

@@ -11,6 +11,7 @@ from fallline.core.errors import InputError
 from fallline.networks.units import Outgoing, count_units, take_units, unit_axes, unit_potentials
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_axes_of_equinox_and_flax():
     model = eqx.nn.MLP(4, 2, 5, 2, key=jax.random.key(0))
@@ -21,6 +22,7 @@ def test_the_axes_of_equinox_and_flax():
         unit_axes(model, jnp.ones(4), 2)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_units_in_another_order_are_the_same_network():
     model = eqx.nn.MLP(4, 2, 5, 1, key=jax.random.key(0))
@@ -40,6 +42,7 @@ def test_other_axes_are_refused():
         count_units(tree, 0)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_potential_is_that_of_mean_field_theory():
     model = eqx.nn.MLP(3, 2, 5, 1, key=jax.random.key(0))

@@ -8,7 +8,7 @@ from sklearn.datasets import load_breast_cancer
 from fallline.online import optimistic_omd, play_stream
 from fallline.parts.prox import Ball
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:64-bit numbers")]
+pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.filterwarnings("ignore:64-bit numbers")]
 
 DRAW = np.random.default_rng(0)
 ROWS = np.column_stack([DRAW.integers(1990, 2020, 200), 1e3 * DRAW.normal(size=200), np.ones(200)])

@@ -137,6 +137,7 @@ def test_the_points_are_those_of_the_paper(x64, options, expected):
     np.testing.assert_allclose(run.points, expected(), atol=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_an_own_loop_gives_the_same_and_numbers_do_not_compile_again(x64):
     learner = optimistic_omd(D, **KNOWN)
@@ -249,6 +250,7 @@ def test_bad_input(x64, call, words):
     assert words in str(error.value)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_best_fixed_point_is_found_however_poor_the_learner(dtype):
     """(−40, 0.5) is in the set, and has no loss."""
@@ -269,6 +271,7 @@ def test_the_search_for_the_best_fixed_point_is_accelerated(x64):
     np.testing.assert_allclose(found.x, best, atol=2e-3)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_bare_diameter_follows_weights_that_change():
     draw = np.random.default_rng(0)

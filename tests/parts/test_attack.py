@@ -67,6 +67,7 @@ def test_with_a_box_it_comes_near_the_best_of_both(p, x64):
     assert (np.asarray(losses) <= exact + 3e-3).all() and np.asarray(losses) == pytest.approx(exact, abs=0.01)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("p", [2, math.inf])
 def test_more_steps_and_more_starts_are_never_less_bad(p, x64):

@@ -402,6 +402,7 @@ def plain_lanczos(diagonal, k):
     return scipy.linalg.eigvalsh_tridiagonal(np.array(alphas, float), np.array(betas[:-1], float))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.usefixtures("x64")
 def test_integrals_of_functions():

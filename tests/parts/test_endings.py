@@ -70,6 +70,7 @@ def relu():
     return networks.convex_relu(POINTS[0, :6], np.abs(POINTS[0, :6, 0]), steps=300)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("run", "chunk_size", "first", "figure"),
     [
@@ -97,6 +98,7 @@ def test_chunks_that_follow_from_the_size_of_a_problem(run, chunk_size, first, f
         assert early.eta == whole.eta and not early.success
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("long_call")
 def test_a_plan_that_is_not_stored_ends_at_ctrl_c(monkeypatch):
     monkeypatch.setattr("fallline.transport.groups._MAX_GROUPS", 4)

@@ -30,6 +30,7 @@ def test_where_no_trial_gains_the_default_stays(curvature):
     assert chosen(curvature) == 0.1
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("method", [fd.double_squeeze, fd.topk_sparsified])
 def test_a_round_without_a_step_size_takes_the_steps_of_the_chosen_one_and_resumes(method, tmp_path):

@@ -72,6 +72,7 @@ def run(loss=logistic, solver=None, **options):
     return fl.minimize(loss, X0, solver or fl.optimizer(diffgrad), args=(np.float32(ROWS),), **options)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("loss", [logistic, cauchy])
 def test_other_losses_end_at_their_minimum_in_the_users_units(loss):
@@ -118,6 +119,7 @@ def test_checkpoints_continue_as_they_began(tmp_path):
     np.testing.assert_array_equal(fl.load(tmp_path / "solution").x, unbroken.x)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("function", [lambda x: jnp.sum((x - 300) ** 2), lambda x: jnp.sum(jnp.cos(x))])
 def test_the_measurement_is_counted_and_particles_are_in_the_users_units(function):

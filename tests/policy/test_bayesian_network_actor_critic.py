@@ -26,6 +26,7 @@ def first_two(card):
 CARDS = Environment(deal, guess, 3, 1, agents=3, allowed=first_two)
 
 
+@pytest.mark.extended
 def test_graphs_have_no_cycle_and_the_update_sees_the_graph_and_probabilities_that_were_acted_on(x32):
     draw = np.random.default_rng(0)
     like = jax.eval_shape(lambda: TeamPolicy(CARDS, width=4))
@@ -61,6 +62,7 @@ def test_the_graph_learns_to_tell_the_card_and_annealing_takes_that_away(x32):
     np.testing.assert_array_equal(act(seen) != act(-seen), [False, False, True])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_advantages_are_the_discounted_sums_of_their_errors(x64):
     rewards, values = np.random.default_rng(0).normal(size=(2, 6, 3))
@@ -69,6 +71,7 @@ def test_advantages_are_the_discounted_sums_of_their_errors(x64):
     np.testing.assert_allclose(jax.jit(compute_gae_advantages)(rewards, values, 0.9, 0.5), expected)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_bad_input(x32):
     with pytest.raises(InputError, match="graph: got the cycle"):

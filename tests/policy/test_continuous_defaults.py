@@ -9,6 +9,7 @@ from fallline.policy import Policy, PolicyProblem, normalized_policy_gradient, p
 from fallline.policy.baseline import build_normal_equations, compute_action_weights, compute_observation_statistics
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_pendulum_is_swung_up():
     """Random actions earn about −1,200, spinning −800, and a policy that balances from most starts more than −300."""
@@ -17,6 +18,7 @@ def test_the_pendulum_is_swung_up():
     assert run.success and run.measures["total_reward"] > -300
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_advantages_tend_to_the_unbiased_weights(x64):
     problem = PolicyProblem(point_mass(), 0.9).with_level(2.0)

@@ -10,6 +10,7 @@ from fallline import InputError
 from fallline.policy import Environment, Policy, PolicyProblem, as_environment
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_pole_that_has_fallen_is_not_set_up_again(x32):
     problem = PolicyProblem("CartPole-v1")
@@ -28,6 +29,7 @@ def jaxmarl(monkeypatch):
     return pytest.importorskip("jaxmarl")
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_team_of_jaxmarl_gets_its_own_actions_the_mean_reward_and_the_whole_episode(jaxmarl, x32):
     theirs = jaxmarl.make("MPE_simple_spread_v3", max_steps=2)
@@ -49,6 +51,7 @@ def test_a_team_of_jaxmarl_gets_its_own_actions_the_mean_reward_and_the_whole_ep
     np.testing.assert_allclose(seen[:, :2], [[0, 0], [speed, 0], [0, -speed]], atol=1e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["get_avail_actions", "get_legal_moves"])
 def test_the_actions_that_jaxmarl_forbids_are_not_allowed(method, jaxmarl, x32):
@@ -57,6 +60,7 @@ def test_the_actions_that_jaxmarl_forbids_are_not_allowed(method, jaxmarl, x32):
     np.testing.assert_array_equal(as_environment(theirs).allowed(None), np.tri(3))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_bad_input(monkeypatch):
     with pytest.raises(InputError, match="step: got a function that returns .* two scalars"):

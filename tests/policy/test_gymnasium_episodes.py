@@ -74,6 +74,7 @@ def test_the_time_limit_of_an_unregistered_environment_is_the_horizon():
     assert as_environment(gym.wrappers.TimeLimit(own, 15)).horizon == 15
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_policy_learns_and_resumes(tmp_path):
     def train(steps, **options):
@@ -88,6 +89,7 @@ def test_a_policy_learns_and_resumes(tmp_path):
     np.testing.assert_array_equal(resumed.history["total_reward"], whole.history["total_reward"])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_stored_run_with_shorter_steps_resumes_and_is_no_success_below_the_threshold(tmp_path):
     env = gym.make("CartPole-v1")
@@ -114,6 +116,7 @@ class Alternating(gym.Env):
         return np.ones(1, np.float32), reward, False, False, {}
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_policy_that_needs_its_random_actions_is_no_success():
     spec = gym.envs.registration.EnvSpec("Alternating-v0", Alternating, reward_threshold=3, max_episode_steps=20)

@@ -29,6 +29,7 @@ def deterministic(shape, axis):
         yield np.moveaxis(np.eye(shape[axis])[np.reshape(choice, rest)], -1, axis)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_gradient_is_the_formula_of_the_paper(x64):
     game = MarkovGame(P, R, GRAPH, 0.9)
@@ -59,6 +60,7 @@ def test_agreeing_on_ones_is_an_equilibrium_below_the_best(x64):
     assert coordination_game(3, "line").shapes == ((8, 2, 1, 1), (8, 2, 2, 1), (8, 1, 2, 2))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("given", "message"),

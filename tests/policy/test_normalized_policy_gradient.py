@@ -59,6 +59,7 @@ def test_gradient_and_hessian_product_are_unbiased_and_the_baseline_lowers_their
     assert np.all(variances[1] < variances[0] / 10)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_hessian_term_of_the_solver_keeps_its_direction_at_the_gradient(x64):
     """The gradient changes by more than 0.03 in the first step; a third of that would be left without the term."""
@@ -128,6 +129,7 @@ def ladder(rewards):
     return Environment(ground, jax.tree_util.Partial(climb, jnp.asarray(rewards, np.float32)), 2, 20)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("unit", [1e-6, 1, 1e6])
 def test_the_first_call_learns_in_any_unit_and_does_not_call_its_best_return_a_stall(unit, x32):
@@ -136,10 +138,12 @@ def test_the_first_call_learns_in_any_unit_and_does_not_call_its_best_return_a_s
     assert solution.status.ending is Ending.STEP_LIMIT and not solution.status.cause
 
 
+@pytest.mark.extended
 def test_a_run_that_learns_nothing_says_so(x32):
     assert "no clear gain, the total reward went from 20 to 20" in str(train(ladder(np.ones(21)), steps=600, every=2))
 
 
+@pytest.mark.extended
 def test_the_default_step_is_seldom_sure_of_a_poor_arm(x32):
     """Eleven arms pay 0, 0.1, …, 1. At a step size of 0.2, half of these runs end on another than the best."""
     bandit = Environment(lambda key: (1.0, ()), lambda key, state, arm: (1.0, (), arm / 10, True), 11, 1)

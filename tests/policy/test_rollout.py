@@ -9,6 +9,7 @@ from fallline.policy import Environment, Policy, PolicyProblem, policy_gradient
 from fallline.policy.rollout import roll_out
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_nothing_counts_after_the_end_of_an_episode_even_if_it_is_nan(x32):
     def reset(key):
@@ -29,6 +30,7 @@ def test_nothing_counts_after_the_end_of_an_episode_even_if_it_is_nan(x32):
     assert abs(solution.calls.environment_step - 2500) < 4 * np.sqrt(1250)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_gaussian_actions_have_the_law_of_their_log_probabilities(x32):
     still = Environment(lambda key: (0.0, ()), lambda key, state, action: (0.0, (), 0.0, False), (2,), 100)
@@ -59,6 +61,7 @@ def test_the_simulator_rests_once_the_episodes_of_all_runs_have_ended():
     assert len(calls) == 3
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_goal_that_random_actions_do_not_reach_is_found(x32):
     def step(key, position, action):

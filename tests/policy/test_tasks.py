@@ -5,6 +5,7 @@ import pytest
 from fallline.policy import aloha, point_mass
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_aloha_pays_for_lone_packets_and_fines_each_colliding_pair(x32):
     packets = np.array([[5, 5, 5, 0, 1], [5, 5, 1, 5, 5]])

@@ -14,7 +14,7 @@ from fallline.policy import (
     policy_gradient,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 CENTER = jnp.array([2000.0, 0.0])
 SCALE = jnp.array([1.0, 1e4])
 

@@ -11,7 +11,7 @@ import pytest
 from fallline import InputError
 from fallline.policy import Policy, PolicyProblem, as_environment
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 KEY = jax.random.key(0)
 
 

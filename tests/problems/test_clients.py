@@ -15,6 +15,7 @@ def table(folder, signal):
     return str(folder / "readings.csv")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("signal", "ending"), [(10, Ending.CONVERGED), (0, Ending.POOR_FIT)])
 def test_separate_classes_are_learned_in_any_units_and_noise_is_a_poor_fit(tmp_path, signal, ending):
     made = clients(table(tmp_path, signal), "person", "exercise")

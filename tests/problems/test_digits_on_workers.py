@@ -35,6 +35,7 @@ def test_sorted_by_label_a_worker_has_few_of_them():
     assert min(len(set(share)) for share in np.asarray(digits_on_workers(workers=9).problem.data[1])) == 10
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_method_in_rounds_learns_them():
     made = digits_on_workers()

@@ -30,6 +30,7 @@ def table(tmp_path):
     return str(tmp_path / "a.npz"), matrix, known
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_intensities_of_a_photograph_are_those_of_numpy(photo, dtype):
     file, image = photo
@@ -47,6 +48,7 @@ def test_the_intensities_of_a_photograph_are_those_of_numpy(photo, dtype):
     np.testing.assert_array_equal(made.view(image, -image)["recovered"], image)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("loss", ["intensity", "truncated-poisson", "amplitude", "reweighted_amplitude"])
 def test_every_loss_recovers_a_photograph(loss, photo, x64):
@@ -57,6 +59,7 @@ def test_every_loss_recovers_a_photograph(loss, photo, x64):
     assert made.measure(solution.x)["relative error of the image"] < 1e-7
 
 
+@pytest.mark.extended
 def test_missing_entries_of_a_file(table, x64):
     file, matrix, known = table
     made = missing_entries(file, rank=2, held_out=0.1)
@@ -70,6 +73,7 @@ def test_missing_entries_of_a_file(table, x64):
     assert "relative error of entries held back" not in missing_entries(file, rank=2, held_out=0.0).measure(solution.x)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_digit_is_recovered_from_its_magnitudes(dtype):
     made = phase_retrieval(seed=2)
@@ -78,6 +82,7 @@ def test_a_digit_is_recovered_from_its_magnitudes(dtype):
     assert made.measure(solution.x)["relative error of the digit"] < (1e-5 if dtype == np.float32 else 1e-7)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_scene_is_the_default(dtype):
     made = missing_entries()

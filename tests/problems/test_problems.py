@@ -44,6 +44,7 @@ MEASURED = ("coded-diffraction", "color-transfer", "land-cover", "missing-entrie
 FUNCTIONS = [name for name in PROBLEMS if name not in (*MEASURED, "clients", "forecast", "digits-on-workers")]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", FUNCTIONS)
 def test_a_start_has_a_finite_value_and_gradient(name, dtype):

@@ -44,6 +44,7 @@ def test_first_steps_in_numpy(x64):
     np.testing.assert_allclose(run.x, w, rtol=1e-10)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "options", "leak"),
@@ -82,6 +83,7 @@ def test_the_moments_give_the_same_filter():
     np.testing.assert_allclose(convotron(*both, 3, stride=2).x, closed, atol=1e-3)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_noise_is_averaged_away_and_said():
     y = outputs(X, PLACES, W) + 0.1 * RNG.standard_normal(2000)
@@ -112,6 +114,7 @@ def test_inputs_that_are_not_centered():
         convotron(X + 1, X[:, 0], 3, steps=2)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.optimized
 def test_on_a_photograph_the_default_steps_do_not_diverge(x64):

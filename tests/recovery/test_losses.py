@@ -61,6 +61,7 @@ def _formula(loss, a, y, z):
     return a.conj().T @ dual
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("is_complex", [False, True], ids=["real", "complex"])
 @pytest.mark.parametrize("loss", [Intensity, TruncatedPoisson, Amplitude, TruncatedAmplitude, ReweightedAmplitude])
@@ -73,6 +74,7 @@ def test_gradients_are_the_papers_formulas(x64, loss, is_complex):
     np.testing.assert_allclose(gradient, expected, rtol=1e-12, atol=1e-13)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("is_complex", [False, True], ids=["real", "complex"])
 def test_the_mask_of_truncated_wirtinger_flow_is_the_papers(x64, is_complex):
@@ -87,6 +89,7 @@ def test_the_mask_of_truncated_wirtinger_flow_is_the_papers(x64, is_complex):
     assert both == {True, False}
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("is_complex", [False, True], ids=["real", "complex"])
 @pytest.mark.parametrize("loss", [Intensity, Amplitude])
@@ -113,6 +116,7 @@ def test_gradients_of_truncated_losses_are_finite_differences_while_the_mask_sta
     assert (ahead - behind) / 2e-7 == pytest.approx(np.real(np.vdot(gradient, direction)), rel=1e-6)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_reverse_differentiation_gives_the_conjugate_and_the_library_turns_it(x64):
     """JAX's gradient of |z|² at 1 + 2i is 2 − 4i; the direction of ascent is 2 + 4i."""
@@ -123,6 +127,7 @@ def test_reverse_differentiation_gives_the_conjugate_and_the_library_turns_it(x6
     np.testing.assert_allclose(problem.value_and_gradient(jnp.asarray(z))[1], expected, rtol=1e-11)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("loss", [Intensity, Amplitude, TruncatedAmplitude, ReweightedAmplitude, TruncatedPoisson])
 def test_gradients_over_masks_one_by_one_are_those_of_the_whole_matrix(x64, loss):
@@ -138,6 +143,7 @@ def test_gradients_over_masks_one_by_one_are_those_of_the_whole_matrix(x64, loss
     np.testing.assert_allclose(np.ravel(gradient), slope, rtol=1e-10, atol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("loss", [Intensity, TruncatedPoisson, Amplitude, TruncatedAmplitude, ReweightedAmplitude])
 @pytest.mark.parametrize("is_complex", [False, True], ids=["real", "complex"])
@@ -195,6 +201,7 @@ def test_data_that_are_no_intensities_are_refused(x64, y, message):
         Recovery(Dense(np.eye(3)), y, loss=Intensity())
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_place_of_bad_data_is_named_in_all_its_indices(x64):
     op = coded_diffraction(jax.random.key(0), (2, 3), 4)

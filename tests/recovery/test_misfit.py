@@ -57,6 +57,7 @@ CALLS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CALLS)
 def test_the_first_call_solves_it_and_says_so(name):
@@ -81,6 +82,7 @@ WRONG = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", WRONG)
 def test_what_the_answer_does_not_explain_is_no_success(name):
     found = WRONG[name]()
@@ -104,6 +106,7 @@ def test_the_misfit_is_that_of_the_noise():
     np.testing.assert_allclose(magnitudes.misfit, expected, rtol=0.05)  # a sign may differ where |y| is small
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_misfit_by_hand_without_outliers():
     off = np.zeros(200)
@@ -124,6 +127,7 @@ def test_the_misfit_by_hand_without_outliers():
     assert table.misfit(exact) < 1e-5
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_inside_jit_the_ending_says_it_too():
     @jax.jit
@@ -145,6 +149,7 @@ UNITS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", UNITS)
 def test_the_units_of_the_data_change_nothing_but_the_answers_size(name):
@@ -155,6 +160,7 @@ def test_the_units_of_the_data_change_nothing_but_the_answers_size(name):
     np.testing.assert_allclose([run.misfit for run in runs], runs[0].misfit, rtol=0.3, atol=1e-7)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_start_does_not_know_the_units_of_the_operator():
     runs = [fr.phase_retrieval(a * ROWS, LINEAR**2, "amplitude", steps=0) for a in (1.0, 2.0**-10, 2.0**10)]
@@ -162,6 +168,7 @@ def test_a_start_does_not_know_the_units_of_the_operator():
         np.testing.assert_allclose(a * run.x, runs[0].x, rtol=1e-4, atol=1e-4)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_symmetric_measurements_are_warned_of_wherever_two_factors_are_measured():
     symmetric = SQUARE + SQUARE.transpose(0, 2, 1)
@@ -208,6 +215,7 @@ def test_what_cannot_be_used_is_refused(call, said):
         call()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_lists_and_whole_numbers_are_data():
     found = fr.recover(ROWS.tolist(), LINEAR.tolist())
@@ -217,6 +225,7 @@ def test_lists_and_whole_numbers_are_data():
     assert Entries(rows.tolist(), columns.tolist(), shape).out_shape == (4,)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "call",
@@ -232,6 +241,7 @@ def test_a_large_mean_does_not_hide_that_nothing_else_is_explained(call):
     assert found.misfit < 0.01 and not found.success and found.quality.value > 0.5 * found.quality.baseline
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_success_at_the_step_limit_rests_on_the_last_point():
     perfect, ruined = (fr.recover(ROWS, LINEAR, stop=None, steps=steps) for steps in (60, 1))

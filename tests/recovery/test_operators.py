@@ -59,6 +59,7 @@ def _matrix(op):
     return np.stack(columns, axis=1)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_the_adjoint_is_the_conjugate_transpose_and_the_row_norms_and_the_gain_are_those_of_the_matrix(x64, name):
@@ -86,6 +87,7 @@ def test_the_adjoint_is_the_conjugate_transpose_and_the_row_norms_and_the_gain_a
     assert int(op.count) == int(np.prod(op.out_shape))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["dense on matrices", "entries", "structured"])
 def test_products_with_factors_are_those_of_the_matrix_that_they_make(x64, name):
     op = _operators()[name]
@@ -100,6 +102,7 @@ def test_products_with_factors_are_those_of_the_matrix_that_they_make(x64, name)
     np.testing.assert_allclose(transposed(jnp.asarray(left)), e.T @ left, atol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_coded_diffraction_is_numpys_transform_of_the_conjugate_mask_times_the_signal(x64):
     op = coded_diffraction(jax.random.key(3), (4, 6), 3)
@@ -109,6 +112,7 @@ def test_coded_diffraction_is_numpys_transform_of_the_conjugate_mask_times_the_s
     np.testing.assert_allclose(op.mv(jnp.asarray(x)), expected, atol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_quaternary_masks_make_a_multiple_of_the_identity_and_octanary_ones_a_diagonal(x64):
     x = jnp.asarray(_random(np.random.default_rng(4), (5, 4), True))
@@ -125,6 +129,7 @@ def test_quaternary_masks_make_a_multiple_of_the_identity_and_octanary_ones_a_di
     assert abs(np.mean(sizes > 1) - 0.2) < 4 * np.sqrt(0.2 * 0.8 / sizes.size)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_parts_of_coded_diffraction_are_its_masks_one_by_one(x64):
     op = coded_diffraction(jax.random.key(6), (4, 3), 5, octanary=True)
@@ -133,6 +138,7 @@ def test_the_parts_of_coded_diffraction_are_its_masks_one_by_one(x64):
     np.testing.assert_allclose(one_by_one[:, 0], op.mv(x), atol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_complex_matrix_is_kept_as_it_is_and_a_signal_may_be_real(x64):
     matrix = _random(np.random.default_rng(6), (5, 3), True)
@@ -143,6 +149,7 @@ def test_a_complex_matrix_is_kept_as_it_is_and_a_signal_may_be_real(x64):
     np.testing.assert_allclose(op.mv(jnp.asarray(x)), matrix @ x, rtol=1e-13)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_gaussian_rows_have_unit_variance_and_with_normalized_a_gain_of_one(x64):
     for dtype in (jnp.float64, jnp.complex128):
@@ -159,6 +166,7 @@ def test_rows_of_zeros_are_not_counted(x64):
     assert int(op.count) == 3 and float(op.gain) == 3.0
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_an_operator_without_an_adjoint_of_its_own_gets_the_conjugate_transpose(x64):
     class Twisted(Operator):
@@ -176,6 +184,7 @@ def test_an_operator_without_an_adjoint_of_its_own_gets_the_conjugate_transpose(
     np.testing.assert_allclose(op.squared_row_norms(), [1, 4, 2], rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_wrong_adjoint_is_refused_with_the_measured_mismatch(x64):
     matrix = jnp.asarray(_random(np.random.default_rng(8), (4, 3), True))
@@ -235,6 +244,7 @@ def test_what_is_no_operator_is_refused(x64, make, message):
         make()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_plain_functions_of_numpy_and_of_jax(x64):
     """A cosine transform of NumPy's and one of JAX's, whose inverse is the adjoint up to a factor."""
@@ -272,6 +282,7 @@ def test_what_is_nearly_the_adjoint_needs_a_tolerance():
     assert FromFunctions(lambda x: x, lambda v: weights * v, 8, tolerance=0.02).out_shape == (8,)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_signal_is_recovered_through_functions_of_numpy(x32):
     matrix = np.random.default_rng(10).standard_normal((30, 5))
@@ -282,6 +293,7 @@ def test_a_signal_is_recovered_through_functions_of_numpy(x32):
     np.testing.assert_allclose(found.x, x, atol=1e-4)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("backward", "message"),
@@ -304,6 +316,7 @@ def test_a_64_bit_matrix_is_cast_in_32_bit_mode(x32):
     assert Dense([[1, 2], [3, 4]]).matrix.dtype == np.float32
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("is_complex", [False, True])
 @pytest.mark.parametrize("of_complex", [False, True])

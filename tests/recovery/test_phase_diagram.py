@@ -35,6 +35,7 @@ def test_the_rates_of_coins_are_their_probabilities():
     assert np.all(np.diff(found.rates, axis=0) >= 0)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_each_cell_is_the_loop_over_its_keys():
     def trial(a, b, key):
@@ -47,6 +48,7 @@ def test_each_cell_is_the_loop_over_its_keys():
             assert found.rates[i, j] == np.mean([bool(trial(a, b, key)) for key in keys])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_keys_decide():
     def rates(key):
@@ -56,6 +58,7 @@ def test_keys_decide():
     assert np.any(rates(1) != rates(2))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_grid_compiles_one_program_for_its_trials():
     traced = []
@@ -112,6 +115,7 @@ def test_axes_are_checked(name, axis):
         phase_diagram(lambda a, b, key: a > b, **axes)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_trials_and_counts_are_checked():
     for trial in (lambda a, b, key: a, lambda a, b, key: jnp.array([True, False]), lambda a, b, key: jnp.int32(1)):

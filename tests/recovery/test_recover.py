@@ -43,6 +43,7 @@ def begun(run, **options):
     return run(steps=0, **options).x
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", STARTS)
 def test_names_of_starts_for_intensities(name):
@@ -50,6 +51,7 @@ def test_names_of_starts_for_intensities(name):
     np.testing.assert_array_equal(begun(intensities, x0=name), start(name)(problem, START_KEY))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_names_of_starts_for_low_rank():
     problem = Recovery(Dense(jnp.asarray(ROWS), (4, 3)), jnp.asarray(LINEAR), TwoFactors(1))
@@ -58,6 +60,7 @@ def test_names_of_starts_for_low_rank():
             np.testing.assert_array_equal(got, want)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_default_start_of_intensities_is_the_optimal_one():
     np.testing.assert_array_equal(begun(intensities), begun(intensities, x0="optimal"))
@@ -87,6 +90,7 @@ def test_a_seed_is_a_key():
     np.testing.assert_array_equal(by_seed.x, by_key.x)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_default_solver_is_gradient_descent_with_the_losses_step():
     x0 = jnp.asarray(SIGNAL + 0.1 * RNG.standard_normal(N))
@@ -107,6 +111,7 @@ def test_the_default_stop_is_relative_to_the_size_of_the_signal():
     assert default_stopping_rule(problem).describe() == f"gradient_norm({1e-8 * 1e3 * radius:g})"
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_other_rules_and_options_go_to_minimize():
     end = intensities(stop=fl.gradient_norm(1e-2), steps=500, record=("value",))
@@ -114,6 +119,7 @@ def test_other_rules_and_options_go_to_minimize():
     assert intensities(stop=None, steps=7).steps == 7
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("run", [intensities, low_rank])
 def test_the_signal_is_recovered(run):
@@ -130,6 +136,7 @@ def test_the_signal_is_recovered(run):
     assert problem.distance(end.x, truth) < 1e-6
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("run", "options", "said"),
@@ -159,6 +166,7 @@ def test_negative_intensities_are_refused():
         recover(jnp.asarray(ROWS), jnp.asarray(INTENSITIES).at[4].set(-1.0), loss=Intensity())
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_plain_linear_signal_starts_at_random_and_ends_at_least_squares(x64):
     draw = np.random.default_rng(0)

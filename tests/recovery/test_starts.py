@@ -40,6 +40,7 @@ def _weights(name, a, y):
     return (scaled - 1) / (scaled + np.sqrt(m / n) - 1)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("is_complex", [False, True], ids=["real", "complex"])
 @pytest.mark.parametrize("name", list(STARTS))
@@ -72,6 +73,7 @@ def test_negative_weights_do_not_lead_to_the_other_end_of_the_spectrum(x64):
     assert abs(vectors[:, -1] @ x0) == pytest.approx(np.linalg.norm(x0), rel=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_real_signal_behind_a_complex_operator_gets_the_real_part_of_the_covariance(x64):
     a, _, y = _case(True)
@@ -81,6 +83,7 @@ def test_a_real_signal_behind_a_complex_operator_gets_the_real_part_of_the_covar
     assert abs(leading @ np.asarray(x0)) == pytest.approx(np.linalg.norm(x0), rel=1e-10)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_rows_of_zeros_change_no_start(x64):
     a, _, y = _case(False)
@@ -94,6 +97,7 @@ def test_rows_of_zeros_change_no_start(x64):
         np.testing.assert_allclose(same * jnp.sign(jnp.vdot(same, x0)), x0, rtol=1e-9, atol=1e-11)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_masks_of_unequal_size_are_divided_out(x64):
     """The start is D^{−1/2} v with v the leading eigenvector of D^{−1/2} A*(w A) D^{−1/2}, D the diagonal of A*A."""
@@ -109,6 +113,7 @@ def test_masks_of_unequal_size_are_divided_out(x64):
     assert np.linalg.norm(a @ x0) ** 2 == pytest.approx(np.sum(y), rel=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_octanary_masks_do_not_lock_the_start_on_a_pixel(x64):
     """On 64 × 64 pixels the eigenvector that is not whitened puts much of its mass on one of them."""
@@ -119,6 +124,7 @@ def test_octanary_masks_do_not_lock_the_start_on_a_pixel(x64):
     assert x0.max() < 6 * np.sqrt(np.mean(x0**2))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_random_start_has_the_norm_of_the_signal_on_average(x64):
     a, _, y = _case(False)
@@ -135,6 +141,7 @@ def test_the_spectral_start_by_function_is_that_by_name(x64):
     np.testing.assert_array_equal(spectral(problem, jax.random.key(0)), start("spectral")(problem, jax.random.key(0)))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_bad_input(x64):
     with pytest.raises(InputError, match="x0: got 'spectrl'.*did you mean 'spectral'"):

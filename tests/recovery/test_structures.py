@@ -29,6 +29,7 @@ def factors(left=LEFT, right=RIGHT):
 # ---- distances ------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1.0, 1e-3, 1e-8, 1e-15])
 def test_product_distance_is_exact_however_small(size):
@@ -82,6 +83,7 @@ def test_lift_and_measure_agree():
         np.testing.assert_allclose(structure.measure(operator, x), measured, rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("rank", [1, 2, 3])
 def test_tangents_keep_signal_and_penalty(rank):
@@ -105,6 +107,7 @@ def test_tangents_keep_signal_and_penalty(rank):
                 assert abs(jax.jvp(lambda x: structure.penalty(x)[0], (x,), (v,))[1]) < 1e-13  # noqa: B023
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_penalty_and_its_gradient():
     structure = TwoFactors(R, balance=0.7)
@@ -116,6 +119,7 @@ def test_penalty_and_its_gradient():
         np.testing.assert_allclose(got, want, rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_units_are_the_largest_singular_value():
     op = Entries(*(jnp.asarray(i.ravel()) for i in np.indices((N1, N1))), (N1, N1))
@@ -128,6 +132,7 @@ def test_units_are_the_largest_singular_value():
 # ---- structured measurements ----------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_structured_measurements_are_signs_a_cosine_transform_and_a_choice():
     from scipy.fft import dctn
@@ -139,6 +144,7 @@ def test_structured_measurements_are_signs_a_cosine_transform_and_a_choice():
     assert set(np.unique(op.signs)) == {-1.0, 1.0} and len(set(np.asarray(op.chosen).tolist())) == 20
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_structured_measurements_have_their_adjoint_and_are_the_identity_on_average():
     op = structured_sensing(jax.random.key(0), 20, (N1, N2))

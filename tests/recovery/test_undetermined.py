@@ -12,6 +12,7 @@ pytestmark = pytest.mark.usefixtures("x32")
 RNG = np.random.default_rng(0)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_pixel_that_no_mask_lets_through_is_named():
     signal = RNG.random(64)
@@ -50,6 +51,7 @@ def test_blocks_of_entries_that_share_no_line_are_named():
     )
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_row_without_entries_is_named_by_matrix_sensing():
     rows, columns = np.nonzero(np.outer(np.arange(6) != 2, np.ones(6)))
@@ -57,6 +59,7 @@ def test_a_row_without_entries_is_named_by_matrix_sensing():
     assert found.undetermined["rows"].tolist() == [2]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_dependent_columns_of_a_code_are_named():
     codes = np.random.default_rng(0).normal(size=(1, 128, 6))
@@ -72,6 +75,7 @@ def test_a_node_that_no_measurement_sees_is_named():
     assert found.undetermined["coordinates"].tolist() == [2] and "(2)" in found.warnings[0]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_subgm_names_a_row_that_no_measurement_sees():
     is_seen = np.arange(4) != 2
@@ -81,6 +85,7 @@ def test_subgm_names_a_row_that_no_measurement_sees():
     assert found.undetermined["rows"].tolist() == [2]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_neumann_network_names_the_coordinates_that_its_examples_decide():
     signals = np.random.default_rng(0).normal(size=(40, 3))

@@ -5,7 +5,7 @@ import pytest
 
 from fallline import recovery as fr
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:64-bit numbers")]
+pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.filterwarnings("ignore:64-bit numbers")]
 
 DRAW = np.random.default_rng(1)
 FACTOR = DRAW.normal(size=(6, 2))

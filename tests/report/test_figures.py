@@ -36,6 +36,7 @@ def lines(svg):
     return [np.array(re.findall(r"[ML] (\S+) (\S+)", d), np.float64) for d in curves]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "bound", "logarithmic"),
@@ -189,6 +190,7 @@ def test_a_solver_that_ended_by_itself_has_a_dot_and_goes_on_dotted():
     assert len(re.findall(rf'<use [^>]*style="fill: {figures.LINE_COLORS[0]}', svg)) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("fn", "bound", "logarithmic"),

@@ -106,6 +106,7 @@ def test_the_lowest_end_is_the_answer_even_where_nothing_is_proved():
     assert float(found.value) < 1e-6 and found.status.ending is fl.Ending.UNCERTIFIED
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("loss", ["huber", "soft_l1", "cauchy"])
 def test_errors_of_robust_fits_are_the_scatter_of_repeated_ones(loss):

@@ -28,6 +28,7 @@ def make_model(key):
     return nn.Sequential(nn.Linear(8, 4).requires_grad_(False), nn.BatchNorm1d(4), nn.Dropout(0.3), nn.Linear(4, 3))
 
 
+@pytest.mark.extended
 def test_both_libraries_get_the_same_weights_batches_and_dropout():
     metrics = {"loss": lambda model: loss(model, (X, Y))}
     result = fl.race(fl.FiniteSum(losses, (X, Y), 3), make_model, TWINS, cost=1, keys=(0, 1), metrics=metrics)

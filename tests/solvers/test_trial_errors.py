@@ -121,6 +121,7 @@ def test_a_constraint_may_fail_too():
     np.testing.assert_allclose(solution.x, [0.1, 10], rtol=1e-4)
 
 
+@pytest.mark.extended
 def test_a_neural_ode_in_float32_returns_its_fit():
     """Diffrax has reverse mode only, which the manual supports, so the check of the point raises no TypeError."""
     times = jnp.linspace(0, 3, 15)

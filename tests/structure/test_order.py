@@ -32,6 +32,7 @@ def test_loss_and_weights_are_those_of_regressions():
     np.testing.assert_allclose(SCORE.slopes(ORDER), np.abs(TABLE.T @ residuals) / 50, atol=1e-10)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_weights_by_chance():
     """The share of tables without any relation whose weights reach the threshold."""

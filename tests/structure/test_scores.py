@@ -24,6 +24,7 @@ def test_lasso():
     assert found.loss == pytest.approx(residual @ residual / 400 + 0.3 * np.sum(np.abs(expected)))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_logistic():
     found = LogisticScore(BITS).fit(4, OTHERS)
@@ -33,6 +34,7 @@ def test_logistic():
     assert found.error == pytest.approx(-np.mean(np.log(chances)), rel=1e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_networks_see_what_lines_do_not():
     x = np.linspace(-2, 2, 100)
@@ -42,6 +44,7 @@ def test_networks_see_what_lines_do_not():
     assert pair.error < 0.15 * alone.error and pair.weights[0] > 1 and pair.weights[1] == 0
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_sum_over_an_order():
     score = LassoScore(TABLE.T @ TABLE / 200, 0.3)

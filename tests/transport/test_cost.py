@@ -32,6 +32,7 @@ def small_blocks(monkeypatch):
     jax.clear_caches()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("given", [(X, Y), (X, Y, squares), (C,)], ids=["points", "function", "matrix"])
 def test_blocks(given, x64, small_blocks):
@@ -49,6 +50,7 @@ def test_blocks(given, x64, small_blocks):
         np.testing.assert_allclose(values, np.take_along_axis(V - C, np.asarray(places), axis=1))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("off", [0.3, 2000.0, -2000.0])
 def test_balanced_from_any_guess(off, x64):

@@ -40,6 +40,7 @@ def test_the_gap_in_numpy(cost, x64):
     np.testing.assert_allclose(gap(X, TURNED, cost=cost, exact=True), exact)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_gap_in_tiny_units():
     x = X.astype(np.float32)
@@ -62,6 +63,7 @@ def test_the_gap_on_the_sphere(x64):
     assert gap(few, few, cost="sphere", exact=True) == 0
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_derivative(x64):
     """The envelope theorem, against differences; and points that stay where they are."""
@@ -86,6 +88,7 @@ def test_distances_in_numpy(fit, x64):
     np.testing.assert_allclose(_compute_discrepancy(X, TURNED, fit), near(X, X) - 2 * near(X, TURNED), atol=1e-6)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("scale", [1.0, 1e5])
 def test_a_known_map(scale):
@@ -100,6 +103,7 @@ def test_a_known_map(scale):
     assert "map of points with 2 coordinates: misfit 0.0" in str(learned)
 
 
+@pytest.mark.extended
 def test_a_map_on_the_sphere():
     north, south = (SPHERE * [1, 1, 0.2] + [0, 0, z] for z in (1, -1))
     north, south = (a / np.linalg.norm(a, axis=1, keepdims=True) for a in (north, south))

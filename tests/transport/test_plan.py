@@ -49,6 +49,7 @@ FUNCTIONS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", FUNCTIONS)
 def test_derivatives_in_points(name, x64):
@@ -58,6 +59,7 @@ def test_derivatives_in_points(name, x64):
     np.testing.assert_allclose(jnp.vdot(f(X)[1], D), expected, rtol=1e-6)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_second_derivative(x64):
     slope = jax.jit(jax.grad(FUNCTIONS["value"]))
@@ -66,6 +68,7 @@ def test_second_derivative(x64):
     np.testing.assert_allclose(jax.jvp(slope, (X,), (D,))[1], expected, atol=1e-7)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_derivative_in_weights(x64):
     a = np.full(9, 1 / 9)
@@ -75,6 +78,7 @@ def test_derivative_in_weights(x64):
     np.testing.assert_allclose(jnp.vdot(f(a)[1], change), expected, rtol=1e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_many_at_once_and_a_start():
     tasks = np.stack([X, X[::-1] * 2]).astype(np.float32)
@@ -86,6 +90,7 @@ def test_many_at_once_and_a_start():
     assert again.marginal_error < 1e-4
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_plan_that_is_too_large():
     many = jnp.zeros(10_000_000)
@@ -94,6 +99,7 @@ def test_a_plan_that_is_too_large():
         Plan(cost, many, many, many, many, jnp.ones(())).dense()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "message"),

@@ -54,6 +54,7 @@ def test_nearly_an_assignment(dtype):
     assert str(plan).startswith("plan of 40 x 40: cost 0.")
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("scale", [1e-5, 1e5])
 def test_units_and_sides(scale, x64):
@@ -64,6 +65,7 @@ def test_units_and_sides(scale, x64):
     np.testing.assert_allclose(other.dense(), plan.dense().T, atol=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [{"threshold": 1e-3, "growing": True}, {}], ids=["largest", "groups"])
 def test_without_a_stored_plan(options, x64, monkeypatch):
     """With the largest entries of each row, and with ten groups of four rows and four columns."""
@@ -81,6 +83,7 @@ def test_without_a_stored_plan(options, x64, monkeypatch):
     np.testing.assert_allclose(dense.sum(axis=0), 1 / 40, atol=1e-8)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_step_that_is_too_long_is_cut_where_rounding_hides_the_loss():
     """One row and two equal columns: the best v has equal entries, and from (t, −t) the step leads to (−3t, 3t)."""
@@ -93,6 +96,7 @@ def test_a_step_that_is_too_long_is_cut_where_rounding_hides_the_loss():
     np.testing.assert_allclose(there.v, 0, atol=1e-6)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_counts_as_weights():
     """The other side has the same total, and whole numbers given as floats are steps too."""
@@ -125,6 +129,7 @@ def test_bad_input(given, message):
         sinkhorn_newton_sparse(**given)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_one_far_point_does_not_blur_the_default_plan(dtype):
     x = np.array([[0.0], [1], [2], [3], [1000]], dtype)
@@ -133,6 +138,7 @@ def test_one_far_point_does_not_blur_the_default_plan(dtype):
     np.testing.assert_allclose(plan.move(), x, atol=0.1)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("share", [0.02, 0.6])
 def test_forbidden_pairs_do_not_blur_the_default_plan(share, dtype):
@@ -142,6 +148,7 @@ def test_forbidden_pairs_do_not_blur_the_default_plan(share, dtype):
     np.testing.assert_allclose(plan.cost, cost[linear_sum_assignment(cost)].mean(), rtol=0.02)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_mass_that_must_go_far_is_sharp_in_64_bits_and_named_in_32(dtype):
     x, y = (np.concatenate([a[:k], a[k:] + 1e3]).astype(dtype) for a, k in ((X, 20), (Y, 25)))
@@ -153,6 +160,7 @@ def test_mass_that_must_go_far_is_sharp_in_64_bits_and_named_in_32(dtype):
         assert plan.success and np.median(np.max(plan.x, axis=1)) > 0.5 / 40
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_empty_bins_get_nothing(dtype):
     a = np.where(np.arange(40) < 10, 0, 1 / 30)
@@ -162,6 +170,7 @@ def test_empty_bins_get_nothing(dtype):
     np.testing.assert_allclose(plan.cost, C[10:, :30][linear_sum_assignment(C[10:, :30])].mean(), rtol=0.02)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("floor", [0, 1e-12])
 def test_short_texts_in_a_large_vocabulary(x32, floor, tmp_path):
@@ -178,6 +187,7 @@ def test_short_texts_in_a_large_vocabulary(x32, floor, tmp_path):
     np.testing.assert_allclose(plan.cost, between[linear_sum_assignment(between)].mean(), rtol=0.01)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_empty_and_nearly_empty_bins_inside_jit(x32, monkeypatch):
     """In 20 dimensions no points are alike, so that the groups fail."""
@@ -193,6 +203,7 @@ def test_empty_and_nearly_empty_bins_inside_jit(x32, monkeypatch):
         np.testing.assert_allclose(plan.cost, exact, rtol=0.01)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_checkpoint_with_all_bins_is_resumed_with_them(x64, tmp_path, monkeypatch):
     x, y = np.random.default_rng(0).random((2, 1100, 2))

@@ -46,6 +46,7 @@ def test_brute_force(x64):
     assert best - 1e-5 <= plan.value <= 1.05 * best
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_one_entry_is_an_assignment_and_all_are_quadratic_transport(x64):
     plan = sparsity_constrained_ot(X, Y, 1)
@@ -61,6 +62,7 @@ def sparse():
         yield sparsity_constrained_ot(X, Y[:9], 3, sparse="rows")
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_dual_in_numpy(sparse, x64):
     """a·α − Σ_j max_t, by sorted scores and the threshold that gives the mass; here the lines are rows."""
@@ -79,6 +81,7 @@ def test_the_dual_in_numpy(sparse, x64):
     np.testing.assert_allclose(sparse.bound, alpha.mean() - conjugate, rtol=1e-9)
 
 
+@pytest.mark.extended
 def test_what_a_plan_does(sparse, x64):
     dense = np.asarray(sparse.dense())
     assert np.all(np.sum(dense > 0, axis=1) <= 3)
@@ -101,6 +104,7 @@ def test_units(scale, sparse, x64):
     np.testing.assert_allclose(other.bound / scale**2 / 84, sparse.bound, rtol=1e-3)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_many_at_once_and_the_derivative_is_the_plan():
     tasks = jnp.asarray(np.stack([C, C.T]), np.float32)
@@ -114,6 +118,7 @@ def test_many_at_once_and_the_derivative_is_the_plan():
     np.testing.assert_allclose(plans[0], plans[1].T, atol=1e-4)
 
 
+@pytest.mark.extended
 def test_unbalanced_and_sampled(x64):
     """With a high price for other sums, and with few columns at a time, the value is that of the whole problem."""
     whole = sparsity_constrained_ot(X, Y, 12)
@@ -161,6 +166,7 @@ def test_bad_input(given, message):
         sparsity_constrained_ot(**given)
 
 
+@pytest.mark.extended
 def test_too_few_entries_for_any_plan():
     with pytest.warns(UserWarning, match="k: 3 lines with at most 3 entries cannot reach all 12 others; .* k = 4"):
         plan = sparsity_constrained_ot(X.astype(np.float32), Y[:3].astype(np.float32), 3)
@@ -168,6 +174,7 @@ def test_too_few_entries_for_any_plan():
     assert np.all(np.isfinite(plan.move()))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_empty_bins_get_nothing():
     cost = np.random.default_rng(0).random((8, 8))

@@ -9,7 +9,7 @@ from fallline import bilevel as fb
 from fallline.bilevel.polyhedra import HalfSpace
 from units.harness import FEW, VARIANTS, check
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 DRAW = np.random.default_rng(0)
 TABLE = DRAW.normal(size=(80, 3))

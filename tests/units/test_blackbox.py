@@ -9,7 +9,7 @@ from fallline.blackbox import search, simulator, zeroth_order_cg
 from fallline.parts.prox import Box
 from units.harness import VARIANTS, check
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 CORNERS = np.array([[-2.0] * 3, [2.0] * 3])
 BEST = np.array([0.5, -1.0, 1.2])

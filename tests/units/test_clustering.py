@@ -15,7 +15,7 @@ from fallline.clustering import (
 )
 from units.harness import VARIANTS, check
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("variant", VARIANTS, ids=str)]
+pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.parametrize("variant", VARIANTS, ids=str)]
 
 CLASSES = np.arange(200) % 2
 TABLE = np.random.default_rng(0).normal(size=(200, 3)) * [1, 1, 0.3] + np.outer(2 * CLASSES - 1, [0, 0, 1.5])

@@ -16,7 +16,7 @@ from fallline.constrained import (
 )
 from units.harness import VARIANTS, check
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("variant", VARIANTS, ids=str)]
+pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.parametrize("variant", VARIANTS, ids=str)]
 
 RNG = np.random.default_rng(0)
 WIDE = RNG.standard_normal((16, 16))

@@ -15,7 +15,7 @@ from fallline import distributed as fd
 from fallline.parts.prox import Box
 from units.harness import FEW, VARIANTS, check
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 DRAW = np.random.default_rng(0)
 TABLE = DRAW.normal(size=(64, 3))

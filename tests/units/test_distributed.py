@@ -8,7 +8,7 @@ from fallline import distributed as fd
 from fallline import federated as ff
 from units.harness import FEW, check
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("variant", FEW, ids=str)]
+pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.parametrize("variant", FEW, ids=str)]
 
 DRAW = np.random.default_rng(0)
 TABLE = DRAW.normal(size=(6, 30, 3))

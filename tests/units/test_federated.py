@@ -10,7 +10,7 @@ from fallline import distributed as fd
 from fallline import federated as ff
 from units.harness import PLAIN, VARIANTS, check
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 DRAW = np.random.default_rng(0)
 TABLE = DRAW.normal(size=(4, 60, 3)) + 0.3 * DRAW.normal(size=(4, 1, 3))

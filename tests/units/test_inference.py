@@ -11,7 +11,7 @@ from scipy.spatial.distance import cdist
 from fallline import inference as fi
 from units.harness import VARIANTS, check
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("variant", VARIANTS, ids=str)]
+pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.parametrize("variant", VARIANTS, ids=str)]
 
 DRAW = np.random.default_rng(0)
 REAL, OTHER = DRAW.normal(size=(2, 800, 3))

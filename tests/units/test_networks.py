@@ -13,7 +13,7 @@ from fallline import minimize, networks, optimizer
 from fallline.networks.units import Outgoing
 from units.harness import VARIANTS, check
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("variant", VARIANTS, ids=str)]
+pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.parametrize("variant", VARIANTS, ids=str)]
 
 RNG = np.random.default_rng(0)
 LINE = np.linspace(-1.5, 1.5, 6)[:, None]

@@ -6,7 +6,7 @@ import pytest
 from fallline.online import optimistic_omd, play_stream
 from units.harness import VARIANTS, check
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("variant", VARIANTS, ids=str)]
+pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.parametrize("variant", VARIANTS, ids=str)]
 
 RNG = np.random.default_rng(0)
 TABLE = RNG.standard_normal((300, 3))

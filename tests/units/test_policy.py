@@ -8,7 +8,7 @@ import pytest
 from fallline import policy
 from units.harness import FEW, check
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("variant", FEW, ids=str)]
+pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.parametrize("variant", FEW, ids=str)]
 
 
 def guessing(variant, agents=None):

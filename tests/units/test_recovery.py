@@ -6,7 +6,7 @@ import pytest
 from fallline import recovery as fr
 from units.harness import CAUSES, VARIANTS, check
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("variant", VARIANTS, ids=str)]
+pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.parametrize("variant", VARIANTS, ids=str)]
 
 RNG = np.random.default_rng(0)
 ROWS = RNG.standard_normal((80, 4))

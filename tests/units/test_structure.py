@@ -6,7 +6,7 @@ import pytest
 from fallline.structure import notears_topo
 from units.harness import VARIANTS, check
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("variant", VARIANTS, ids=str)]
+pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.parametrize("variant", VARIANTS, ids=str)]
 
 WEIGHTS = np.array([[0, 0, 0, 0], [1.0, 0, 0, 0], [0, -1.0, 0, 0], [0, 0, 0.9, 0]])
 TABLE = np.random.default_rng(0).standard_normal((500, 4)) @ np.linalg.inv(np.eye(4) - WEIGHTS)

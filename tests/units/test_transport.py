@@ -8,7 +8,7 @@ from scipy.spatial.distance import cdist
 from fallline import transport
 from units.harness import VARIANTS, check
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("variant", VARIANTS, ids=str)]
+pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.parametrize("variant", VARIANTS, ids=str)]
 
 RNG = np.random.default_rng(0)
 X = RNG.standard_normal((24, 3))

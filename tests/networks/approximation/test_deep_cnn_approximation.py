@@ -52,6 +52,7 @@ def test_a_smooth_function_by_way_of_an_equinox_model(x32):
     assert shallow_to_cnn(model).difference < 1e-4
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_bad_input():
     with pytest.raises(fl.InputError, match="model: got layers with the activations relu, relu, identity"):
@@ -62,6 +63,7 @@ def test_bad_input():
         ridge_network(lambda x: x, 2)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1.0, 0.0])
 def test_a_flax_model_in_the_default_precision(size):

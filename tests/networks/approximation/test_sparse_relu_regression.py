@@ -23,6 +23,7 @@ def test_a_sum_has_the_rate_of_its_parts():
     assert (found.layers, found.width, found.nonzeros) == (20, 10, 70)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("accuracy", [3, 6])
 def test_products_are_within_the_papers_bound(x64, accuracy):
@@ -65,6 +66,7 @@ def test_the_error_for_a_cube_is_the_mean_of_the_two_remainders():
     np.testing.assert_allclose(x**3 - made, ((1 - t) * t**3 + t * (t - 1) ** 3) / 4**3, atol=1e-10)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("smoothness", "fn"), [(2.5, lambda p: p[0] ** 2.5), (3, lambda p: np.e ** p[0]), (4, lambda p: np.e ** p[0])]
@@ -95,6 +97,7 @@ def test_a_malformed_list_is_named_as_the_start(start):
     assert caught.value.argument.startswith("x0")
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_fit_in_any_units_comes_back_as_the_model_that_it_began_with():
     y = np.abs(X[:, 0]) + X[:, 1]
@@ -118,6 +121,7 @@ def test_bad_input():
         composition_rate(10, [1, 2], [1])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_start_without_biases_is_refused():
     start = eqx.nn.MLP(2, 1, 3, 1, use_bias=False, key=jax.random.key(0))
@@ -125,6 +129,7 @@ def test_a_start_without_biases_is_refused():
         sparse_relu(jnp.ones((9, 2)), jnp.ones(9), x0=start)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_rate_says_how_many_weights_are_tried():
     fit = sparse_relu(X, np.abs(X[:, 0]), x0=architecture(200, [1], [1]), starts=1, steps=1000)
@@ -136,6 +141,7 @@ def small_fit(x, y):
     return sparse_relu(x, y, x0=eqx.nn.MLP(4, 1, 12, 1, key=jax.random.key(0)), nonzeros=60, steps=800)
 
 
+@pytest.mark.extended
 def test_an_exact_start_stays_exact_although_it_needs_weights_above_one():
     first = nnx.Linear(4, 12, rngs=nnx.Rngs(0))
     last = nnx.Linear(12, 1, rngs=nnx.Rngs(0))
@@ -156,6 +162,7 @@ def test_targets_that_are_equal_or_nearly_all_equal():
     assert "no better than the mean" in str(small_fit(X, np.eye(200)[0]))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_what_the_precision_or_the_memory_cannot_hold_is_refused():
     half = eqx.nn.MLP(4, 1, 12, 1, dtype=jnp.float16, key=jax.random.key(0))

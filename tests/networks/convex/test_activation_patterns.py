@@ -19,6 +19,7 @@ def codes(patterns):
     return np.sort(patterns @ 2 ** np.arange(patterns.shape[1]))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "inputs",

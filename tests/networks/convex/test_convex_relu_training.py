@@ -94,6 +94,7 @@ def test_the_gap_knows_the_strongest_of_all_directions():
     assert "a further unit lowers it" in str(searched)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_model_comes_back_as_such_and_never_worse():
     x = RNG.standard_normal((20, 5)).astype(np.float32)
@@ -134,6 +135,7 @@ def test_bad_input():
         global_gap([(np.ones((3, 3)), None), (np.ones((1, 3)), None)], X, Y)
 
 
+@pytest.mark.extended
 def test_the_hinge_reaches_its_bound_on_random_labels():
     draw = np.random.default_rng(1)
     found = convex_relu(draw.standard_normal((12, 2)), np.sign(draw.standard_normal(12)), loss="hinge")
@@ -150,6 +152,7 @@ def test_a_search_that_does_not_fit_in_memory_is_refused():
         global_gap([([[1.0]], [0.0]), ([[1.0]], [0.0])], [[1.0], [2.0]], [1.0, 0.0], patterns=10**14)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_years_are_named_and_can_be_standardized():
     """The two units 100 max(±(year − 2005), 0) fit exactly, with the value 40,100."""
@@ -163,6 +166,7 @@ def test_years_are_named_and_can_be_standardized():
     np.testing.assert_allclose(found.model(years)[:, 0], y, atol=1)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_labels_may_be_0_and_1():
     x = np.array([[-2.0], [-1], [1], [2]])
@@ -170,6 +174,7 @@ def test_labels_may_be_0_and_1():
     assert values[0] == values[1]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_column_in_large_units_still_gets_its_proof():
     x = np.random.default_rng(0).normal(size=(7, 2))
@@ -188,6 +193,7 @@ def test_the_default_penalty_of_a_regression_follows_the_noise():
     assert loud / quiet == pytest.approx(4, rel=0.25)  # the ratio of the variances, estimated from 100 rows
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_batch_normalization_is_refused_with_advice():
     nn = pytest.importorskip("torch").nn

@@ -40,6 +40,7 @@ def test_the_inverse_takes_one_step_in_any_scale(x64):
     np.testing.assert_allclose(np.ravel(run.x), np.linalg.solve(matrix(B.shape), B.ravel()), rtol=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.may_diverge
 def test_a_start_near_the_solution_saves_steps_and_tiny_sides_are_not_called_solved(x32):
@@ -50,6 +51,7 @@ def test_a_start_near_the_solution_saves_steps_and_tiny_sides_are_not_called_sol
     assert not deep_conjugate_direction(poisson, 1e-25 * B).status.converged
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_network_learns():
     """Trained on 8 × 8, it needs fewer steps than conjugate gradients on 16 × 16."""
@@ -117,6 +119,7 @@ def test_a_sparse_matrix_on_a_grid_of_three_dimensions(x64):
         deep_conjugate_direction(A, b[0])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_network_learns_in_three_dimensions_and_serves_a_larger_grid(x32):
     options = {"ritz": 60, "examples": 200, "steps": 150, "channels": 4, "levels": 2}

@@ -57,6 +57,7 @@ def test_the_iterates_are_those_of_the_algorithm_with_sine_transforms():
         c = c - eta * derivative / (1 + squares)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("d", [1, 2, 3, 4])
 def test_products_of_sines_are_cosine_units(d):
@@ -76,6 +77,7 @@ def test_the_mean_squared_error_of_drawn_networks():
     assert np.mean(np.sum((drawn - c) ** 2, axis=(1, 2))) == pytest.approx(variance, rel=0.05)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("width", [3, 10, 640])
 def test_the_error_is_an_upper_bound_where_the_source_is_not_zero_on_the_boundary(width):
@@ -86,6 +88,7 @@ def test_the_error_is_an_upper_bound_where_the_source_is_not_zero_on_the_boundar
     assert len(found.network.outer) <= width
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_error_says_what_a_jump_costs():
     x = np.linspace(0, 1, 5001)
@@ -95,6 +98,7 @@ def test_the_error_says_what_a_jump_costs():
         assert relative(at(found.network, x[:, None]), exact) < 2 * found.error < 0.1
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("reaction", [np.exp, jnp.sinh, lambda u: u**3 - u])
 def test_nonlinear_reactions_against_scipy(reaction):

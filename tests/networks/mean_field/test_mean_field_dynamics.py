@@ -44,6 +44,7 @@ def test_a_missing_unit_is_found_and_its_gain_is_what_adding_it_gains():
     np.testing.assert_allclose(found.potentials, 4 * np.sum(c * (residuals.T @ hidden / 200), 0), rtol=1e-3, atol=1e-4)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_units_of_the_data_do_not_matter():
     y = outputs(TEACHER, X)
@@ -60,6 +61,7 @@ def test_a_network_that_fits_says_so():
     assert "of the variance of y" in str(found)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_an_equinox_model_with_one_output():
     model = eqx.nn.MLP(3, "scalar", 8, 2, key=jax.random.key(0))
@@ -67,6 +69,7 @@ def test_an_equinox_model_with_one_output():
     assert found.weights.shape == (8,) and 0.05 < found.gain < 1
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_one_example_is_fitted_by_one_unit():
     found = unit_potential(TEACHER, X[:1], [[1.0, 2.0]])
@@ -110,6 +113,7 @@ def test_a_step_is_that_of_the_paper():
     np.testing.assert_allclose(found, expected, rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_noisy_sgd_ends_at_the_gibbs_distribution_of_linear_units():
     # R = (a − mean θ)², so that Ψ + λθ²/2 has its minimum at a/(1 + λ), and the variance is 1/(βλ).
@@ -132,6 +136,7 @@ def test_noisy_sgd_ends_at_the_gibbs_distribution_of_linear_units():
     assert float(jnp.var(w)) == pytest.approx(temperature / decay / (1 - decay * s), rel=0.05)
 
 
+@pytest.mark.extended
 def test_the_flow_of_linear_units_in_closed_form():
     start = np.array([0.0, 1.0, 5.0])
     times = np.array([0.0, 0.3, 2.0])
@@ -178,6 +183,7 @@ def test_bad_input(call, words):
         call()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_constant_column_gets_no_weight():
     rows = np.column_stack([np.arange(12), np.full(12, 0.7)]).astype(np.float32)
@@ -185,6 +191,7 @@ def test_a_constant_column_gets_no_weight():
     assert found.weights[1] == 0 and found.gain > 0.99
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_unit_is_found_in_the_difference_of_two_similar_columns():
     model = without_first(TEACHER)
@@ -192,6 +199,7 @@ def test_a_unit_is_found_in_the_difference_of_two_similar_columns():
     assert unit_potential(model, x, outputs(model, x) + np.maximum(X[:, 2:], 0)).gain > 0.99
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("across", "up"), [(1e-25, 1), (1, 1e-25), (1, 1e20)])
 def test_data_whose_squares_leave_the_range_of_32_bits(across, up):

@@ -61,6 +61,7 @@ def test_units_that_help_double_in_the_place_of_those_that_hurt():
     assert (int(state.births), int(state.deaths)) == (4, 4)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_new_units_change_no_output_and_have_no_moments():
     gradient, params, state = one_step([1, 1, 1, -1, 1, 1, 1, 1], "prior")
@@ -88,6 +89,7 @@ def test_with_the_mean_subtracted_the_better_half_doubles():
     assert np.all(np.asarray(params["y"])[:, 0] < N)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_probability_is_that_of_the_formula_in_any_units_of_the_loss():
     potentials = np.array([-4.0, 1, 1, 1, 1, 1, 1, 2])
@@ -111,6 +113,7 @@ def test_arrays_of_numpy_in_64_bits(x32):
     assert {step.dtype.name for step in jax.tree.leaves(steps)} == {"float32"}
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_in_the_loops_of_equinox_and_flax():
     x = RNG.standard_normal((64, 3)).astype(np.float32)

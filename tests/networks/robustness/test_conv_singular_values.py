@@ -29,6 +29,7 @@ def matrix(kernel, shape, mode="wrap"):
     return np.stack(columns, axis=1)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("shape", [(5, 6), (6, 5), (3, 2), (4, 4)])
 @pytest.mark.parametrize("channels", [(3, 4), (4, 2), (1, 1)])
@@ -45,6 +46,7 @@ def test_a_single_entry_is_a_shift(x64):
     np.testing.assert_allclose(conv_singular_values(kernel, (3, 3)), [4.0] * 9 + [3.0] * 9, rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_with_zeros_around_the_map_the_norm_is_bounded_by_that_on_a_larger_map(x64):
     kernel = RNG.standard_normal((3, 3, 2, 3))
@@ -53,6 +55,7 @@ def test_with_zeros_around_the_map_the_norm_is_bounded_by_that_on_a_larger_map(x
     assert 0.8 * larger < norm <= larger
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_layouts_are_told_apart(x64):
     kernel = RNG.standard_normal((3, 3, 4, 4))
@@ -70,6 +73,7 @@ def test_a_kernel_below_the_bound_stays_as_it_is(x64):
     np.testing.assert_allclose(clip_conv_norm(kernel, (6, 6), 1.01 * largest), kernel, atol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_rounds_come_closer_to_the_bound_and_enforcing_keeps_it(x64):
     kernel = RNG.standard_normal((3, 3, 16, 16))
@@ -81,6 +85,7 @@ def test_rounds_come_closer_to_the_bound_and_enforcing_keeps_it(x64):
     assert float(enforced[0]) == pytest.approx(bound, rel=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_norm_has_a_gradient_and_single_precision_is_kept(x32):
     kernel = jnp.asarray(RNG.standard_normal((3, 3, 2, 3)), jnp.float32)
@@ -106,6 +111,7 @@ def test_what_cannot_be_used_is_refused(call, words):
         call()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_dykstra_ends_nearer_than_alternating(x64):
     kernel = RNG.standard_normal((3, 3, 4, 4))
@@ -138,6 +144,7 @@ def test_the_layout_of_an_equinox_layer_is_found():
     assert np.linalg.norm((layer.weight + change.weight)[..., 0, 0], 2) == pytest.approx(0.1, rel=1e-4)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_spectral_normalization_leaves_a_layer_whose_norm_is_three():
     # Nine equal weights have the norm 1 as a matrix if each is 1/3. They triple a constant map.

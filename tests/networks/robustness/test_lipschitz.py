@@ -39,6 +39,7 @@ def test_no_jacobian_of_a_residual_network_is_larger():
     assert found / 20 < np.linalg.norm(jacobians, 2, axis=(1, 2)).max() <= found
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_flax_convolution_has_its_own_layout():
     conv = nnx.Conv(2, 3, (3, 3), rngs=nnx.Rngs(0))
@@ -51,6 +52,7 @@ def test_an_operation_without_a_bound_is_named():
         lipschitz_bound(jnp.exp, (3,))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_layer_of_such_an_operation_is_named():
     conv = eqx.nn.Sequential([eqx.nn.Conv2d(2, 4, 3, key=KEYS[0]), eqx.nn.Lambda(jnp.exp)])
@@ -74,6 +76,7 @@ def test_height_and_width_are_enough_for_a_model_of_batches():
     assert float(lipschitz_bound(model, (3, 3))) == pytest.approx(6)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_weights_that_are_not_finite_are_refused():
     model = jax.tree.map(lambda a: a * np.nan, eqx.nn.Linear(2, 2, key=KEYS[0]))

@@ -25,6 +25,7 @@ Y = np.argmax(scores(X), axis=1)
 Y[::10] = (Y[::10] + 1) % 3  # a tenth is wrong
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("p", "q"), [(np.inf, 1), (2, 2)])
 def test_of_a_linear_classifier_both_numbers_are_exact(p, q):
@@ -61,6 +62,7 @@ def test_a_box_leaves_fewer_changes():
         robust_accuracy(NET, 255 * X, Y, 0.2, lower=0, upper=1)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_attacks_from_another_network_break_less():
     other = [(a + RNG.normal(size=a.shape).astype(np.float32), b) for a, b in NET]
@@ -71,6 +73,7 @@ def test_attacks_from_another_network_break_less():
     assert own <= same < transferred  # A source gets no targeted attacks.
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_models_of_each_kind_and_probabilities_in_place_of_scores():
     wanted = robust_accuracy(NET, X, Y, RADII)
@@ -97,6 +100,7 @@ def test_an_attack_that_sees_nothing_says_so():
     assert "nothing is known of" in str(found)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("p", "q", "radius", "leak"), [(np.inf, 1, 0.05, -1e-3), (2, 2, 0.3, 0)])
 @pytest.mark.optimized
@@ -115,6 +119,7 @@ def test_a_masked_gradient_is_no_robustness(p, q, radius, leak):
     assert found.has_masked_gradients and "may be too high" in str(found)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("p", "radii"), [(np.inf, [0.4, 1]), (2, [3.9, 6])])
 @pytest.mark.optimized
@@ -130,6 +135,7 @@ def test_a_class_far_behind_is_reached_through_rounding(p, radii):
     assert result.attacked.tolist() == [1, 0]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.optimized
 def test_a_class_far_behind_is_reached_along_the_bounds():
@@ -141,6 +147,7 @@ def test_a_class_far_behind_is_reached_along_the_bounds():
     assert result.attacked.tolist() == [1, 0]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.optimized
 def test_the_length_goes_to_the_entries_that_are_nearest_to_a_threshold():
@@ -167,6 +174,7 @@ def mean_and_rest(x):
     return jnp.stack([1 - jnp.mean(x), jnp.mean(x)])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "words"),

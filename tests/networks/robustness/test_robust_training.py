@@ -49,6 +49,7 @@ def test_of_a_linear_classifier_it_is_the_loss_of_smaller_margins(p, q, form, x6
     np.testing.assert_allclose(gradient, (shares @ (0.3 * slope - Y[:, None] * X)) / 5, rtol=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_models_train_in_the_loops_of_their_libraries():
     x = jnp.asarray(X, jnp.float32)
@@ -67,6 +68,7 @@ def test_models_train_in_the_loops_of_their_libraries():
     assert value > loss(second, x, y) and jnp.any(slope["kernel"][...] != 0)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_inputs_outside_of_the_box_are_refused_and_have_no_loss_in_compiled_code(x64):
     robust = adversarial(losses, 0.1, lower=0, upper=1)

@@ -62,6 +62,7 @@ def test_the_loss_is_the_mean_cross_entropy_of_the_mask():
     assert float(masked_loss(np.float32(scores), labels, np.zeros((6, 4), bool))) == 0
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_scene_and_its_units():
     found = freenet(IMAGE, LABELS, ["sea", "sand", "wood"], **GIVEN)
@@ -74,6 +75,7 @@ def test_a_scene_and_its_units():
         assert np.mean(again.labels == found.labels) > 0.97
 
 
+@pytest.mark.extended
 def test_an_image_that_does_not_show_the_classes():
     found = freenet(RNG.standard_normal(IMAGE.shape), RNG.permutation(LABELS.ravel()).reshape(LABELS.shape), **GIVEN)
     assert found.accuracy < 0.7

@@ -36,6 +36,7 @@ def measured(op, x, v):
     return op.mv(x), op.pull(x, v), slopes, op.energy(op.spectrum(v))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("masked", [True, False])
 def test_the_operator_convolves_and_its_gradient_is_the_adjoint(x64, masked):
@@ -55,6 +56,7 @@ def test_the_operator_convolves_and_its_gradient_is_the_adjoint(x64, masked):
     np.testing.assert_allclose(energy, np.sum(np.abs(v) ** 2), rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_spectral_start_is_the_singular_pair_of_the_matrix(x64):
     op = Convolutions(MATRICES, 3, masked=False, is_real=False)
@@ -83,6 +85,7 @@ def test_distance_is_that_of_the_matrices_to_rounding(x64):
     assert 0.9e-13 < distance(near, PACKETS) < 1.1e-13
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_incoherence_goes_from_one_tap_to_one_frequency(x64):
     op = Convolutions(normal(2, 12, 4), 6, masked=False, is_real=False)

@@ -57,6 +57,7 @@ def test_iterates_are_the_papers(x64):
     np.testing.assert_allclose(np.outer(found.filter, found.signal), np.outer(h, x.conj()), rtol=1e-9)
 
 
+@pytest.mark.extended
 def test_a_packet_is_found_and_outliers_are_borne(x64):
     codes, data, truth = packet()
     found = blind_deconvolution(codes, data, K)
@@ -67,6 +68,7 @@ def test_a_packet_is_found_and_outliers_are_borne(x64):
     assert found.run.status.converged and pair_distance(found.run.x, truth) < 1e-9 and found.misfit < 1e-9
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("unit", [1.0, 1e-6, 1e6])
 def test_photographs_come_in_their_own_units(x32, unit):
@@ -78,6 +80,7 @@ def test_photographs_come_in_their_own_units(x32, unit):
     assert found.signal.dtype == np.float32
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_dark_scene_is_found_among_outliers_and_lost_data_are_not_called_explained(x32):
     """Most data of such a scene are 0, which any dark answer explains."""
@@ -164,6 +167,7 @@ def test_bad_arguments_are_refused(x32, change, message):
     assert str(refusal.value).startswith(message)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("loss", ["squared", pytest.param("absolute", marks=pytest.mark.slow)])
 def test_a_centered_blur_of_scipy_is_found(x32, loss):
     rng = np.random.default_rng(0)
@@ -178,6 +182,7 @@ def test_a_centered_blur_of_scipy_is_found(x32, loss):
     np.testing.assert_allclose(found.signal, image, atol=1e-3)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_masks_that_block_light_need_no_centering():
     rng = np.random.default_rng(0)

@@ -44,6 +44,7 @@ def test_all_sources_move_by_one_residual(x64):
         np.testing.assert_allclose(np.outer(found.filter[i], found.signal[i]), np.outer(h[i], x[i]), rtol=1e-8)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("init", ["spectral", "random"])
 def test_sources_of_different_strength_are_found_from_both_starts(x64, init):
@@ -53,6 +54,7 @@ def test_sources_of_different_strength_are_found_from_both_starts(x64, init):
     assert found.signal.shape == (S, N) and found.filter.shape == (S, K) and found.incoherence.shape == (S,)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_two_scenes_behind_their_masks(x32):
     rng = np.random.default_rng(0)
@@ -67,6 +69,7 @@ def test_two_scenes_behind_their_masks(x32):
     np.testing.assert_allclose(found.filter, blurs, atol=1e-4)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("samples", [12, 24])
 def test_what_too_few_data_do_not_determine_is_not_called_converged(x64, samples):

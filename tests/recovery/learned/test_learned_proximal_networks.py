@@ -32,6 +32,7 @@ def test_the_network_in_numpy(x64):
     np.testing.assert_allclose(net(u), z @ net.mixing[-1] + 0.01 * np.sum(u**2), rtol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_convolutions_in_numpy_and_grids_of_other_sizes(x64):
     net = ConvexPotential(RNG, (4, 4), 5, 1, kernel=3)
@@ -42,6 +43,7 @@ def test_convolutions_in_numpy_and_grids_of_other_sizes(x64):
     assert f(u).shape == u.shape
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.optimized
 def test_the_soft_threshold_and_its_prior(trained):
@@ -56,6 +58,7 @@ def test_the_soft_threshold_and_its_prior(trained):
     np.testing.assert_allclose(prior - prior[0], sums, atol=0.02)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("gammas", "answers"), [((), (0.429, 1.107)), ((100.0,), (0.503, 1.161))])
 @pytest.mark.optimized
@@ -65,6 +68,7 @@ def test_the_first_stage_finds_medians_and_a_large_gamma_means(gammas, answers):
     np.testing.assert_allclose(f([-1.0, -2.0]), np.negative(answers), atol=0.06)
 
 
+@pytest.mark.extended
 def test_it_is_a_proximal_map(trained):
     clean = np.asarray(trained(POINTS))
     prior = np.asarray(trained.prior(np.asarray(trained(POINTS))))

@@ -48,6 +48,7 @@ def test_the_recursions_in_numpy(x64, form):
     np.testing.assert_allclose(answer(form, jnp.tanh, rate, 3), expected, rtol=1e-10)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_with_a_linear_map_the_series_is_gradient_descent_and_ends_at_the_regularized_solution(x64):
     q = jnp.diag(jnp.linspace(0.1, 0.4, 7))
@@ -102,6 +103,7 @@ def learned(matrix, y, signals, steps):
     return neumann_networks(matrix, y, signals, network, blocks=2, steps=steps)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_union_of_subspaces_in_any_units(examples, x32):
     matrix, y, signals = examples
@@ -118,6 +120,7 @@ def test_a_union_of_subspaces_in_any_units(examples, x32):
     assert scaled.wiener_error == pytest.approx(found.wiener_error, rel=1e-3)
 
 
+@pytest.mark.extended
 def test_real_measurements_of_a_complex_operator(examples, x32):
     """As numbers without an imaginary part."""
     matrix, y, signals = examples

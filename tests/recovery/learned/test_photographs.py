@@ -49,6 +49,7 @@ def test_without_thresholds_the_denoiser_of_colors_is_the_identity(x64, shape, a
     np.testing.assert_allclose(jax.jit(jax.grad(potential))(image), image, atol=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_color_images_get_convolutional_networks_in_both_tools(x32):
     gray = deblurring(64).training[1][:6]
@@ -68,6 +69,7 @@ def test_too_few_tiles_are_named():
         learned_proximal_networks(DRAW.normal(size=(2, 64, 64)))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_plug_and_play_beats_the_wiener_filter_on_a_photograph(x32):
     task = deblurring(64)
@@ -79,6 +81,7 @@ def test_plug_and_play_beats_the_wiener_filter_on_a_photograph(x32):
     assert denoiser.success and psnr(found[None], original) > psnr(wiener(y), original) + 0.2
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_images_get_a_convolutional_network_and_a_wiener_filter_that_needs_few_examples(x32):
     task = deblurring(32)

@@ -30,6 +30,7 @@ def shrunk_in_numpy(v):
     return np.asarray(v) / 1.5
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("method", WEIGHTS)
 def test_ridge_regression(method, x64):
@@ -76,6 +77,7 @@ def test_converged_means_near_the_fixed_point_however_slow_the_steps(method, x64
     assert run.status.converged and np.linalg.norm(run.x - best) < 5e-4 * np.linalg.norm(best)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_new_function_of_the_same_program_compiles_nothing():
     runs = [plug_and_play(A, Y, lambda v, c=c: c * v, noise=0.9) for c in np.float32([0.5, 0.6])[:, None]]
@@ -102,6 +104,7 @@ def test_units_and_a_denoiser_in_numpy():
     np.testing.assert_allclose(1e6 * far.x, run.x, rtol=1e-3)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.may_diverge
 def test_complex_measurements_and_an_answer_that_does_not_fit():

@@ -40,6 +40,7 @@ def test_robust_low_rank_warns_where_robust_pca_fails(x64):
     fl.recovery.RobustLowRank(1, noise=1.0).fit(table)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_skewed_play_counts_are_predicted_better_than_by_their_mean():
     random = np.random.default_rng(3)

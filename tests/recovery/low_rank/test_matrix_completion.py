@@ -67,6 +67,7 @@ def test_the_start_is_the_truncated_svd_of_the_dense_masked_matrix(x64):
     np.testing.assert_allclose(problem.curvature_scale, sigma, rtol=1e-8)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_gradient_descent_is_the_papers_with_a_dense_mask(x64):
     sigma, left, right = top(MASK * TRUTH / SHARE)
@@ -87,6 +88,7 @@ def test_gradient_descent_is_the_papers_with_a_dense_mask(x64):
     np.testing.assert_allclose(found.value, value, rtol=1e-7)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_symmetric_gradient_descent_mirrors_and_counts_once(x64):
     share = BOTH.mean()
@@ -163,6 +165,7 @@ def test_alternating_least_squares_is_least_squares_row_by_row(x64, ridge):
     assert np.all(np.diff(values[1:]) <= 1e-12 * values[1])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 def test_every_method_completes_the_matrix(x64, method):
@@ -172,6 +175,7 @@ def test_every_method_completes_the_matrix(x64, method):
     assert found.status.converged and error(found.x, TRUTH) < 1e-6
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", ["gradient", "projected_gradient", "scaled_gradient"])
 def test_every_symmetric_method_completes_the_matrix(x64, method):
     i, j = np.nonzero(UPPER)
@@ -179,12 +183,14 @@ def test_every_symmetric_method_completes_the_matrix(x64, method):
     assert found.status.converged and error(found.x, SQUARE) < 1e-6
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_any_solver_and_a_random_start(x64):
     found = matrix_completion(*DATA, method=fl.optimizer(optax.lbfgs), x0="random", key=1)
     assert found.status.converged and error(found.x, TRUTH) < 1e-6
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_float32_stays_float32(x32):
     data = (ROWS, COLUMNS, TRUTH[ROWS, COLUMNS].astype(np.float32), (N1, N2), R)
@@ -279,6 +285,7 @@ def test_an_empty_row_and_too_few_entries_warn_and_a_thin_row_wants_a_ridge(x64)
         make_completion_problem(ROWS, COLUMNS, DATA[2], (N1, N2), 12)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_solver_wants_entries_and_two_factors(x64):
     dense = Recovery(jnp.ones((5, N1 * N2)).at[:, 0].set(2.0), jnp.ones(5))
@@ -289,6 +296,7 @@ def test_the_solver_wants_entries_and_two_factors(x64):
         fl.minimize(psd, Factors(jnp.ones((3, 1)), jnp.ones((3, 1))), completion_least_squares(-1.0), steps=1)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*degrees of freedom")
 @pytest.mark.optimized

@@ -83,6 +83,7 @@ def test_gradient_descent_is_the_papers_with_both_factors_at_once():
     np.testing.assert_allclose(end.x.right, right, rtol=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_gradient_descent_on_one_factor_symmetrizes_the_back_projection():
     x = np.array(START.left)
@@ -94,6 +95,7 @@ def test_gradient_descent_on_one_factor_symmetrizes_the_back_projection():
     np.testing.assert_allclose(end.x, x, rtol=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("psd", [False, True])
 def test_the_gradient_is_that_of_finite_differences(psd):
@@ -117,6 +119,7 @@ def test_the_value_is_half_the_squared_residual_and_the_penalty_over_sigma_one()
     np.testing.assert_allclose(problem.value(START), loss / largest(ROWS, Y, (N1, N2)), rtol=1e-6)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_spectral_start():
     u, s, vt = np.linalg.svd(back(ROWS, Y, (N1, N2)))
@@ -189,6 +192,7 @@ def test_scaling_is_a_transformation_of_any_gradient():
     assert relative_error(product(end.x), MATRIX) < 1e-12
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_scaled_gradient_does_not_see_the_condition_number():
     """Between matrices of condition 1 and 100 the decay per step is the same; that of gradient descent is not."""
@@ -262,6 +266,7 @@ class CountedDense(Dense):
 COUNTS = []
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("solver", [scaled_gradient(), singular_value_projection(), alternating_least_squares()])
 def test_each_counted_gradient_is_one_product_with_a_and_one_with_its_adjoint(solver):
@@ -274,6 +279,7 @@ def test_each_counted_gradient_is_one_product_with_a_and_one_with_its_adjoint(so
     assert COUNTS.count("A*") == COUNTS.count("A")
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("init", ["spectral", "random"])
 @pytest.mark.parametrize("method", METHODS)
@@ -283,6 +289,7 @@ def test_every_method_recovers_from_both_starts(method, init):
     assert relative_error(product(end.x), MATRIX) < 1e-6
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("init", ["spectral", "random"])
 @pytest.mark.parametrize("method", ["gradient", "scaled", "lbfgs"])
@@ -299,6 +306,7 @@ def test_small_random_start_is_in_units_of_the_data():
     np.testing.assert_allclose(spread / np.sqrt(largest(ROWS, 1e6 * Y, (N1, N2))), 0.01, rtol=0.3)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_single_precision():
     with jax.enable_x64(False):
@@ -320,6 +328,7 @@ def minimizer(y):
     return matrix_sensing(SQUARE_OP, jnp.asarray(y), R, psd=True, method="lbfgs", stop=fl.gradient_norm(1e-10)).x
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_certificate_of_a_solution_deflates_the_rotations():
     certificate = certified(PSD_Y, minimizer(PSD_Y))
@@ -400,6 +409,7 @@ def test_a_problem_without_factors_is_refused(solver):
         fl.minimize(Recovery(Dense(jnp.asarray(ROWS)), jnp.asarray(Y)), jnp.ones(N1 * N2), solver)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_symmetric_measurements_are_warned_of():
     rows = SQUARE.reshape(M, N1, N1)
@@ -415,6 +425,7 @@ def test_symmetric_measurements_are_warned_of():
     assert relative_error(end.x @ end.x.T, PSD_MATRIX) < 1e-6
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_default_converges_where_one_component_is_a_hundred_times_weaker():
     draw = np.random.default_rng(0)

@@ -64,6 +64,7 @@ def test_the_iterates_are_the_papers():
     np.testing.assert_allclose(end.x.left @ end.x.left.T, f @ f.T, atol=1e-6)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("rank", [4, 2])
 def test_the_change_keeps_the_product_and_makes_the_left_factor_orthogonal(rank):
@@ -83,6 +84,7 @@ def test_the_change_is_the_papers_where_the_left_factor_has_full_rank():
     np.testing.assert_allclose(changed.right, x.right @ bt.T * (sizes / 0.7), rtol=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_start_of_lower_rank_stays_finite():
     """Two equal columns: no step tells them apart, so that the change meets σ' = 0."""
@@ -93,6 +95,7 @@ def test_a_start_of_lower_rank_stays_finite():
     assert np.linalg.norm(end.x.left @ end.x.right.T - MATRIX) < 1e-8
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_state_is_of_its_point():
     solver = overparam_matrix_sensing(0.2)
@@ -108,6 +111,7 @@ def test_the_state_is_of_its_point():
         assert end.calls.as_dict() == {"gradient": steps + 1 + (steps >= switched)}
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_until_the_change_it_is_gradient_descent_with_one_conservation_law():
     """FᵀF − GᵀG moves by η² times the square of the gradients in a step, and no more."""
@@ -153,6 +157,7 @@ def test_a_start_that_fits_is_changed_at_once():
     np.testing.assert_allclose(end.x.left.T @ end.x.left, 0.25 * 3 * np.eye(2), atol=1e-8)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_documented_start_is_imbalanced():
     x = random(0.2, ratio=1 / 3)(problem(k=8), jax.random.key(0))

@@ -47,6 +47,7 @@ def test_thin_noisy_ratings_are_regularized_and_the_thin_columns_named():
         assert not matrix_completion(*observed(given), rank=6, noise=0.01).success
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*degrees of freedom")
 def test_in_the_loop_thin_rows_get_a_ridge_and_a_given_one_is_used(tmp_path):
@@ -88,6 +89,7 @@ def test_the_background_of_a_video_keeps_its_bright_pixels(alpha):
     assert result.success and result.steps < 60 and rms(product(result) - clean) < 3e-3  # convex PCP has 3e-2
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @parametrize_with_checks([LowRankImputer(), RobustLowRank()])
 @pytest.mark.filterwarnings("ignore")

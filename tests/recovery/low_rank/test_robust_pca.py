@@ -116,6 +116,7 @@ def test_trim_counts_as_written_whatever_the_rounding(x32):
         assert int(per_row[0].sum()) == count
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_trim_keeps_some_ties_and_needs_both_tests(x64):
     tied = np.array([[2.0, -2.0, 2.0, 0.0], [1.0, 0.0, 0.0, 0.0], [0.0, 3.0, 0.0, 1.0], [0.0, 0.0, 0.0, 0.0]])
@@ -131,6 +132,7 @@ def test_trim_keeps_some_ties_and_needs_both_tests(x64):
 # ---- the algorithm --------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_start_is_the_svd_of_the_trimmed_matrix(x64):
     _, y = instance()
@@ -182,6 +184,7 @@ def test_clipped_rows_keep_their_direction(x64):
 # ---- what it recovers -----------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("scale", [1.0, 100.0, 1e6])
 def test_recovers_whatever_the_size_of_the_errors(x64, scale):
@@ -193,6 +196,7 @@ def test_recovers_whatever_the_size_of_the_errors(x64, scale):
     assert float(problem.distance(solution.x, Factors(m, np.eye(D)))) <= 1e-7
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_alpha_must_fit(x64):
     m, y = instance()
@@ -204,6 +208,7 @@ def test_alpha_must_fit(x64):
     assert errors[0.03] >= 0.01 and errors[0.5] >= 0.01
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_one_row_with_too_many_errors_spoils_the_start(x64):
     m, y = instance(100.0)
@@ -213,6 +218,7 @@ def test_one_row_with_too_many_errors_spoils_the_start(x64):
     assert error(m, problem.parts(solution.x)[0]) >= 0.1
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_recovers_from_some_of_the_entries_in_single_precision(x32):
     m, y = instance()
@@ -225,6 +231,7 @@ def test_recovers_from_some_of_the_entries_in_single_precision(x32):
     assert np.all(sparse[~seen] == 0)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_any_optimizer_runs_on_the_problem(x64):
     import optax
@@ -279,6 +286,7 @@ def test_bad_numbers_are_refused(options):
         trimmed_gradient(**options)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_papers_method_removes_large_errors_when_half_of_the_entries_are_missing():
     draw = np.random.default_rng(0)

@@ -102,6 +102,7 @@ def test_iterates_are_the_papers(x64, schedule, eta0):
     np.testing.assert_allclose(growth[-1] / growth[0], np.linalg.norm(x @ x.T) / np.linalg.norm(START @ START.T))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_start_is_small_and_of_the_signs(x64):
     p = problem()
@@ -118,6 +119,7 @@ def test_start_is_small_and_of_the_signs(x64):
 # ---- what it recovers -----------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("scale", [0.0, 1.0, 1e6])
 def test_recovers_without_knowing_the_rank_whatever_the_outliers(x64, scale):
@@ -126,6 +128,7 @@ def test_recovers_without_knowing_the_rank_whatever_the_outliers(x64, scale):
     assert 0.3 <= solution.state.growth <= 1.5
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_exactly_the_rank_is_recovered_to_the_last_step(x64):
     assert error(solve(rank=2).x) <= 1e-6
@@ -143,6 +146,7 @@ def test_loss_proportional_steps_reach_rounding_without_noise(x64):
 # ---- growth ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_size_is_that_of_the_signal(x64):
     clean = np.random.default_rng(1).standard_normal((20_000, 4))
@@ -185,6 +189,7 @@ def in_part(small):
     return truth, np.einsum("kij,ij->k", MATRICES, truth) + OUTLIERS
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_run_in_which_only_part_of_the_signal_has_grown_has_not_converged(x64):
     truth, y = in_part(0.2)
@@ -202,6 +207,7 @@ def test_one_call_gives_all_of_the_signal_time_to_grow(x64, small):
     assert found.status.converged and np.linalg.norm(found.x @ found.x.T - truth) < 1e-5
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_growth_of_the_linear_phase_is_bounded_by_the_prediction(x64):
     p = problem()

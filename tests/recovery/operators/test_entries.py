@@ -35,6 +35,7 @@ def products(op, v, left, right):
     return op.mv_product(left, right), times(right), transposed(left)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["uniform", "all", "one", "heavy"])
 def test_products_are_those_of_scipys_sparse_matrix(x64, kind):
@@ -52,6 +53,7 @@ def test_products_are_those_of_scipys_sparse_matrix(x64, kind):
     np.testing.assert_array_equal(op.adjoint(jnp.asarray(v)), sparse.toarray())
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_adjoint_is_one(x64):
     rows, columns = pattern("uniform")
@@ -77,6 +79,7 @@ def test_an_operator_made_under_jit_gives_the_same(x64):
     np.testing.assert_allclose(product(rows, columns), sparse @ right, rtol=1e-13, atol=1e-13)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_another_pattern_of_as_many_entries_compiles_nothing(x64):
     traced = []
@@ -92,6 +95,7 @@ def test_another_pattern_of_as_many_entries_compiles_nothing(x64):
     assert len(traced) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_gain_is_the_share_that_is_known_and_exact_in_float32(x32):
     rows, columns = pattern("uniform")
@@ -105,6 +109,7 @@ def test_gain_is_the_share_that_is_known_and_exact_in_float32(x32):
     np.testing.assert_array_equal(wide.mv_product(left, right), [1, 1])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("psd", [True, False])
 def test_gradients_are_finite_differences(x64, psd):
@@ -146,6 +151,7 @@ def test_what_is_no_set_of_entries_is_refused(rows, columns, what):
         Entries(as_array(rows), as_array(columns), (3, 4))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_dense_array_that_is_too_large_is_refused():
     op = Entries(np.array([0, 5]), np.array([1, 7]), (100_000, 20_000))

@@ -37,6 +37,7 @@ def test_exact_patterns_give_the_signal(shape, real, unit):
     assert error_of(result.x, unit * signal) < 1e-5
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_noisy_patterns_give_the_minimum_of_the_problem():
     signal, masks, y = patterns(photons=100)
@@ -53,6 +54,7 @@ def test_noisy_patterns_give_the_minimum_of_the_problem():
     assert result.misfit == pytest.approx(float(problem.misfit(result.x)), rel=1e-3)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*poor fit")
 def test_hot_pixels_are_left_to_the_method_that_truncates():
@@ -81,6 +83,7 @@ def test_neither_threads_nor_a_checkpoint_change_the_answer(tmp_path, monkeypatc
     np.testing.assert_array_equal(fl.recovery.phase_retrieval(op, y, checkpoint=tmp_path).x, unbroken.x)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_checkpoint_of_the_compiled_method_continues_with_it(tmp_path, monkeypatch):
     _, masks, y = patterns()
@@ -92,6 +95,7 @@ def test_a_checkpoint_of_the_compiled_method_continues_with_it(tmp_path, monkeyp
     np.testing.assert_array_equal(fl.recovery.phase_retrieval(op, y, checkpoint=tmp_path).x, unbroken.x)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_compiled_method_follows_a_failure_and_runs_inside_jit(monkeypatch):
     signal, masks, y = patterns()
@@ -111,6 +115,7 @@ def test_short_signals_end_in_no_spurious_minimum():
         assert error_of(fl.recovery.phase_retrieval(CodedDiffraction(masks), y).x, signal) < 1e-3
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*may be too few")
 def test_three_masks_give_the_signal_or_no_success():

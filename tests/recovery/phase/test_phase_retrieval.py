@@ -117,6 +117,7 @@ def test_alternating_solves_the_least_squares_problem_of_the_phases(x64):
     assert int(single.state.products) == 2  # A*A is a multiple of the identity: one product a step
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_every_method_finds_a_signal_from_its_own_start(x64):
     rng = np.random.default_rng(1)
@@ -127,6 +128,7 @@ def test_every_method_finds_a_signal_from_its_own_start(x64):
         assert _distance(np.asarray(phase_retrieval(a, y, method).x), x) < 1e-6, method
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_real_image_behind_masks_of_unequal_size_is_found(x64):
     op = coded_diffraction(jax.random.key(2), (16, 16), 12, octanary=True)
@@ -138,6 +140,7 @@ def test_a_real_image_behind_masks_of_unequal_size_is_found(x64):
         assert _distance(np.asarray(solution.x).ravel(), np.asarray(x).ravel()) < 1e-5, method
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_step_sizes_of_wirtinger_flow_rise_to_their_limit():
     update = wirtinger(0.2)
@@ -151,6 +154,7 @@ def test_the_step_sizes_of_wirtinger_flow_rise_to_their_limit():
     assert sizes[72] < 0.2 == pytest.approx(sizes[73])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_number_changed_compiles_nothing(x64):
     op, a, x, _ = _gaussian(False)
@@ -183,6 +187,7 @@ def test_wirtinger_flow_that_diverges_is_run_again_with_a_smaller_step_and_says_
     assert asked.status.name == "diverged"
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "m", "condition"),
@@ -202,6 +207,7 @@ def test_too_few_measurements_warn_with_the_condition(x64, method, m, condition)
         phase_retrieval(a[: m + 1], y[: m + 1], method, steps=1)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_rows_of_zeros_do_not_count_as_measurements(x64):
     _, a, x, _ = _gaussian(False)
@@ -210,6 +216,7 @@ def test_rows_of_zeros_do_not_count_as_measurements(x64):
         phase_retrieval(a, (a @ x) ** 2, steps=1)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_real_signal_behind_a_complex_operator_stays_real_and_is_found(x64):
     op, a, _, rng = _gaussian(True)
@@ -233,6 +240,7 @@ def test_one_plain_fourier_transform_does_not_tell_the_signal(x64):
     assert _distance(np.asarray(solution.x), x) > 0.1
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_it_runs_inside_jit_and_batches(x64):
     rng = np.random.default_rng(6)
@@ -247,6 +255,7 @@ def test_it_runs_inside_jit_and_batches(x64):
         assert _distance(z, x) < 1e-6
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_single_precision_ends_near_the_signal(x32):
     rng = np.random.default_rng(7)

@@ -70,6 +70,7 @@ def test_a_run_is_the_papers_iteration(x64):
     assert run.calls.as_dict() == {"gradient": STEPS + 1}
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_answer_does_not_depend_on_the_scale_of_the_rows(x64):
     a, _, y, x0 = data()
@@ -79,6 +80,7 @@ def test_the_answer_does_not_depend_on_the_scale_of_the_rows(x64):
     np.testing.assert_allclose(scaled.x, plain.x, rtol=1e-11)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_random_start_recovers_the_signal_up_to_its_sign(x64):
     a, truth, y, _ = data()
@@ -92,6 +94,7 @@ def test_a_random_start_recovers_the_signal_up_to_its_sign(x64):
     assert np.all(np.diff(late) < 0)  # the second stage: every step is nearer
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_random_starts_have_the_norm_that_the_data_tell(x64):
     a, _, y, _ = data()
@@ -178,6 +181,7 @@ def test_random_signs_change_the_rows_along_the_signal_alone(x64):
     assert 0.35 < flipped < 0.65
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("problem", "x0", "message"),
@@ -194,6 +198,7 @@ def test_other_problems_are_refused(problem, x0, message):
         minimize(problem, x0, random_init_phase_retrieval())
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_low_rank_is_refused(x32):
     problem = Recovery(Dense(jnp.ones((9, 4)), (2, 2)), jnp.ones(9), PSD(1), Squared())
@@ -222,6 +227,7 @@ def test_a_signal_of_another_shape_is_refused(x32):
         minimize(problem, jnp.ones(4), random_init_phase_retrieval(), record=("signal",))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_too_few_measurements_are_warned_of(x32):
     problem = Recovery(jnp.ones((3, 4)), jnp.ones(3), loss=Intensity())
@@ -229,6 +235,7 @@ def test_too_few_measurements_are_warned_of(x32):
         minimize(problem, jnp.ones(4), random_init_phase_retrieval(), steps=1)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_images_behind_masks_are_vectors_too(x64):
     """A real image under a complex operator: the gradient's real part, and leaving out counts pixels of all masks."""

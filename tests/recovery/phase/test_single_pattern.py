@@ -89,6 +89,7 @@ def test_ambiguous_data_are_no_success():
     assert found.misfit < 0.1 and not found.success
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_wrong_picture_from_descent_is_no_success():
     found, error = retrieve(NOISE[0], method="amplitude", x0="random")

@@ -88,6 +88,7 @@ def test_no_answer_is_likelier(x64, form):
         np.testing.assert_allclose(likelihood(found.x), likelihood(others).max())
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_labels_are_found_among_random_differences_whichever_way_the_pairs_are_given(x32):
     x, i, j, y = drawn(60, 8, 0.45, share=0.7)
@@ -154,6 +155,7 @@ def test_what_cannot_be_used_is_refused(x32, other, message):
         joint_alignment(**{**PAIRS, **other})
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_few_random_pairs_are_not_called_aligned(x32):
     """Of 2 labels for 3 items, half of all random pairs agree exactly; exact pairs of 5 items are beyond chance."""
@@ -172,6 +174,7 @@ def neighbors(items, reach):
     return np.nonzero(np.tril(np.triu(np.ones((items, items)), 1), reach))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_exact_differences_along_a_chain_are_solved():
     x = np.random.default_rng(2).integers(0, 4, 100)
@@ -180,6 +183,7 @@ def test_exact_differences_along_a_chain_are_solved():
     np.testing.assert_array_equal(found.x, (x - x[0]) % 4)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_success_along_a_noisy_chain_has_no_shifted_stretch():
     (i, j) = neighbors(160, 3)
@@ -194,6 +198,7 @@ def test_a_success_along_a_noisy_chain_has_no_shifted_stretch():
     assert successes >= 10
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_two_halves_whose_links_contradict_each_other_are_in_doubt():
     within = np.array(np.triu_indices(8, 1))
@@ -202,6 +207,7 @@ def test_two_halves_whose_links_contradict_each_other_are_in_doubt():
     assert not found.success and np.sum(found.doubts) > 3
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("noise", [0.2, 1.7])
 def test_doubts_count_the_errors_where_pairs_share_the_noise_of_their_signals(noise):

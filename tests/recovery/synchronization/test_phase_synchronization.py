@@ -112,6 +112,7 @@ def test_missing_pairs_and_a_sparse_matrix(x64):
     np.testing.assert_allclose([dense.value, dense.agreement], [sparse.value, sparse.agreement])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_units_and_the_diagonal_do_not_matter_in_32_bits(x32):
     matrix = noisy(0.2)[1]
@@ -131,6 +132,7 @@ def test_other_numbers_compile_nothing(x64):
     assert not seconds
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_random_pairs_and_too_few_steps_are_not_called_converged(x64):
     for seed in range(5):
