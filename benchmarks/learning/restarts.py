@@ -17,6 +17,7 @@ from fallline import FiniteSum, minimize
 SEEDS = (0, 1, 2)  # The other peers, and the held-out problems, have only the first.
 EXTRA_SECONDS = 3  # for the certificates, which the peer does not have
 TIE_FRACTION = 0.02  # of the distance from the restarts' median to their lowest value
+PEER_SECONDS = 120  # A peer begins no later descent. Its 20 restarts on the diamonds would take over ten minutes.
 PLAIN_SECONDS = 5  # A plain run has reached its peak of memory by then.
 
 
@@ -55,7 +56,11 @@ def run_peers(problem, seed):
     began = time.process_time()
     flatten, evaluate = flatten_for_scipy(model, starts[0])
     flat_starts = list(map(flatten, starts))
-    values = [optimize.minimize(evaluate, start, **settings).fun for start in flat_starts]
+
+    def is_late(*_):
+        return time.process_time() - began > PEER_SECONDS
+
+    values = [optimize.minimize(evaluate, start, **settings).fun for start in flat_starts if not is_late()]
     seconds = time.process_time() - began
     if seed != SEEDS[0]:
         return values, seconds, {}
@@ -64,7 +69,9 @@ def run_peers(problem, seed):
     began = time.process_time()
     temperature = np.nanmedian(values) - np.nanmin(values)
     step = np.sqrt(np.var(flat_starts, axis=0).mean())
-    hopped = optimize.basinhopping(evaluate, flat_starts[0], RESTARTS - 1, temperature, step, settings, rng=seed)
+    hopped = optimize.basinhopping(
+        evaluate, flat_starts[0], RESTARTS - 1, temperature, step, settings, callback=is_late, rng=seed
+    )
     others = {"basin hopping": f"{hopped.fun:.6g}", "hopping, s": time.process_time() - began, "EM": "", "EM, s": ""}
     if model.fit_by_em:
         began = time.process_time()

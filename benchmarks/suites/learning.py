@@ -20,7 +20,7 @@ stopped, and the call must return within 2 s more. We are level on these terms:
 
 --many-minima: 14 problems, with `starts=20` beside 20 restarts of L-BFGS-B from the user's draws. Our value is above
   their lowest by at most 2% of its distance from their median, and we succeed within their time plus 3 s. We are ahead
-  if it is lower by more than that. Basin hopping and restarted EM run for comparison.
+  if it is lower by more than that. Basin hopping and restarted EM run for comparison. A peer is stopped after 120 s.
 
 The held-out problems were chosen apart from the solver's development. `selected_incomes`, `lectures` and `volatility`
 were not level in their first run, and have each led to one change of the solver.
