@@ -42,7 +42,8 @@ def plan_run(
     solver: Solver | optax.GradientTransformation, steps: int | None, default_steps: int
 ) -> tuple[Solver, int]:
     """Return the solver and the step limit. Anything without a planner is returned unchecked."""
-    planner, planned_steps = getattr(getattr(solver, "update", None), "_fallline_planner", (None, None))
+    update = solver.update if isinstance(solver, optax.GradientTransformation) else None
+    planner, planned_steps = getattr(update, "_fallline_planner", (None, None))
     if steps is None:
         steps = int(planned_steps or default_steps)
     return cast(Solver, solver) if planner is None else planner(steps), steps
