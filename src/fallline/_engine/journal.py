@@ -105,6 +105,7 @@ class Journal:
         **Raises:** `InputError` if `saved` was written by a call with other arguments.
         """
         self._problem = problem
+        self._has_64_bits = jax.config.read("jax_enable_x64")  # A widened run saves under another setting.
         self._team = current_team()
         self._folder = Path(checkpoint.folder)
         self._record_interval = options.every or 1
@@ -231,6 +232,7 @@ class Journal:
         self._entries[index].on_tick = save_if_due
         return self._entries[index]
 
+    @np.errstate(over="ignore")
     def save(self, run: Run) -> None:
         """Write a checkpoint with the point and the history of `run`, and the restart points of all runs so far.
 
@@ -240,13 +242,14 @@ class Journal:
             return
 
         calls = self._problem.calls()
-        identity = self._build_identity(run.x)
+        with jax.enable_x64(self._has_64_bits):
+            identity = self._build_identity(run.x)
         sections = {str(index): _entry_arrays(entry) for index, entry in enumerate(self._entries)}
         journal_arrays = join_sections({**sections, "identity": identity})
 
         interval = self._record_interval
         recorded_names = self._writer.run_header["record"]
-        history = {name: run.history[name][::interval] for name in recorded_names}
+        history = {name: run.history[name][::interval].astype(self._problem.dtype) for name in recorded_names}
 
         # A checkpoint counts steps in units of the interval: with the interval 10, steps 0, 10, 20 become 0, 1, 2.
         history["step"] = run.history["step"][::interval] // interval

@@ -121,18 +121,6 @@ PLANS = (
         (_AUGMENTED_LAGRANGIAN,),
     ),
     Plan(
-        f"constraints; JAX; up to {MAX_SMALL_PROBLEM_SIZE} variables and constraints; float32; "
-        "kinks, or a constraint that is no `LinearConstraint`",
-        lambda p: (
-            p.is_constrained
-            and (p.has_kinks or not p.has_linear_constraints)
-            and p.is_small
-            and p.is_float32
-            and p.has_jax_hessians
-        ),
-        (_INTERIOR_POINT,),
-    ),
-    Plan(
         f"constraints; JAX; up to {MAX_SMALL_PROBLEM_SIZE} variables and constraints",
         lambda p: p.is_constrained and p.is_small and p.has_jax_hessians,
         (_BARRIER, _INTERIOR_POINT),

@@ -28,12 +28,16 @@ from .._engine.certificate.examine import certify_point
 from .._engine.certificate.limits import CertificateLimits
 from .._engine.certificate.rule import check_lower_bound
 from .._engine.plan import MAX_DENSE_SPECTRUM_SIZE
+from .._engine.problem.interacting_rows import find_blocked_rows
+from .._engine.problem.problem import HostProblem
 from .._engine.problem.specification import ProblemSpec, full_precision, open_host_problem
 from ..core.arrays import inputs, trees
 from ..core.compilation.debugging import allows_nonfinite
-from ..core.errors import InputError, is_traced
+from ..core.errors import InputError, is_traced, warn_user
 from ..core.models import as_array, is_tensor, is_torch_module
+from ..core.models._torch_blocks import RowBlocks
 from ..core.models._torch_call import recognize_torch_call
+from ..core.models._torch_row_mean import RowMeanProblem
 from ..core.models.torch_model import copy_with_parameters
 from ..core.models.torch_problem import TorchProblem
 from ..core.objectives.constrained import Constrained
@@ -130,6 +134,10 @@ def _certify_in_its_library(
     )
     if torch_call is not None:
         spec = spec.for_torch(torch_call)
+    if isinstance(spec.problem, RowMeanProblem) and isinstance(blocks := spec.problem.model.blocks, RowBlocks):
+        with keep_module_precision(spec.problem), open_host_problem(spec) as problem:
+            if _join_interacting_rows(problem) is not problem:
+                spec.problem.model.blocks = blocks.joined()
 
     has_tensors = torch_call is not None and not is_torch_module(x)
     certificate = None
@@ -142,6 +150,19 @@ def _certify_in_its_library(
         x = torch_call.start
         certificate = torch_call.export_certificate(certificate, x)
     return certificate, x
+
+
+def _join_interacting_rows(problem: HostProblem) -> HostProblem:
+    """Return a problem with all its rows at once, if shuffled blocks of them change the value at its point."""
+    rows = find_blocked_rows(problem)
+    if rows is None or not rows.interact_at(problem.flat_start):
+        return problem
+    if rows.fit_in_memory:
+        return rows.join()
+    warn_user(
+        "the loss of a row depends on other rows, but all do not fit into memory, so shuffled blocks are examined"
+    )
+    return problem
 
 
 def _is_unconstrained(spec: ProblemSpec) -> bool:
@@ -161,7 +182,8 @@ def _certify_function(spec: ProblemSpec, limits: CertificateLimits, start_time: 
         return gradient_certificate
 
     with open_host_problem(spec) as problem, reraising_callback_errors():
-        x = problem.flattener.flatten(problem.template).astype(np.float64)
+        problem = problem if isinstance(spec.problem, RowMeanProblem) else _join_interacting_rows(problem)
+        x = problem.flat_start
         setup_calls = Calls(hvp=problem.objective.calls["hvp"])  # spent on estimating the sparsity of the Hessian
         certificate = certify_point(problem, x, multipliers=None, limits=limits, start_time=start_time).certificate
         certificate = dataclasses.replace(certificate, calls=certificate.calls + setup_calls)

@@ -24,10 +24,11 @@ from ..core.results.certificate import Certificate, Verdict
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
 from ..core.running.progress import compile_clock
+from ..core.tracing._widening import narrow_array
 from ._intervals import Profiler, intervals_at_bounds, refit_with_fixed_variable
 from .covariance import Uncertainty, estimate_uncertainty
 
-__all__ = ["build_solution", "export_to_torch", "finalize_solution"]
+__all__ = ["build_solution", "export_to_torch", "finalize_solution", "round_solution"]
 
 _MAX_COSTLY_PROFILES = 100  # parameters; a larger model is rarely read one parameter at a time
 _MAX_COSTLY_FIT_PARAMETERS = 3000  # Beyond, their Jacobian would take minutes.
@@ -117,6 +118,28 @@ def _estimate_uncertainty(problem: HostProblem, solved: Solved) -> tuple[Uncerta
     return dataclasses.replace(estimate, intervals=intervals, profiler=Profiler(problem, run.value)), warnings
 
 
+def round_solution(solution: Solution, problem: HostProblem, rounded_value: float | None) -> Solution:
+    """Give a solution the precision of the user's `problem`. That of a widened run gets the user's `rounded_value`."""
+    measures, history = (
+        {name: narrow_array(numbers) for name, numbers in table.items()}
+        for table in (solution.measures, solution.history)
+    )
+    if rounded_value is None:
+        return dataclasses.replace(solution, history=history)
+
+    value = measures["value"] = np.float32(rounded_value)
+    if "value" in history and history["step"][-1] == solution.steps:
+        history["value"][-1] = value
+    return dataclasses.replace(
+        solution,
+        measures=measures,
+        history=history,
+        state=dataclasses.replace(solution.state, x=jax.tree.map(narrow_array, solution.state.x), **measures),
+        multistart=solution.multistart and dataclasses.replace(solution.multistart, best_value=float(value)),
+        x64=problem.rebuild(solution.state.x),
+    )
+
+
 def finalize_solution(
     solution: Solution, problem: HostProblem, start_time: float, compile_seconds_before: float
 ) -> Solution:
@@ -140,7 +163,7 @@ def export_to_torch(solution: Solution, call: TorchCall) -> Solution:
     return dataclasses.replace(
         solution,
         x=x,
-        x64=None if solution.x64 is None else x,
+        x64=x if solution.x64 is not None and call.problem.model.dtype == np.float64 else None,
         aux=call.compute_aux(x, solution.x),
         derivatives=solution.derivatives.replace("given derivatives", "autograd"),
         certificate=solution.certificate and call.export_certificate(solution.certificate, x),

@@ -216,7 +216,8 @@ def estimate_uncertainty(model: ActiveSetModel, refit: Refit | None) -> tuple[Un
     is_plain_least_squares = isinstance(objective, Squares) and not error_model.is_likelihood and objective.loss is None
     inverse_curvature = invert_curvature(model, uses_gauss_newton=is_plain_least_squares)
     if inverse_curvature is None:
-        return None, ("no standard errors: the data do not determine all parameters",)
+        cause = "the data do not determine" if problem.dtype == np.float64 else f"{problem.dtype} does not resolve"
+        return None, (f"no standard errors: {cause} all parameters",)
 
     # A fit, whether plain or robust, may have to estimate the errors of its data from the residuals.
     if isinstance(objective, Squares) and not error_model.is_likelihood:
@@ -337,6 +338,8 @@ def _describe_undetermined(model: ActiveSetModel, inverse: InverseCurvature) -> 
     is_undetermined = inverse.flat_directions.any(axis=0)
     indices = np.flatnonzero(model.is_free)[is_undetermined]
     names = [model.problem.names[i] for i in indices]
+    if model.problem.dtype != np.float64:
+        return f"{model.problem.dtype} does not resolve {', '.join(names)}: start from float64 for their standard errors"
     message = f"the data do not determine {', '.join(names)}"
 
     determined = find_determined_combinations(names, model.x[indices], inverse.flat_directions[:, is_undetermined])

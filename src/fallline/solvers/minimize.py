@@ -17,11 +17,11 @@ from jaxtyping import Array, PyTree
 from .._engine.compiled_solver import DEFAULT_STEPS, CompiledSolver
 from .._engine.journal import has_descended_first
 from .._engine.loop import RunOptions
-from .._engine.multistart import solve_from_starts
 from .._engine.problem.problem import HostProblem
 from .._engine.problem.programs import NO_DERIVATIVE_ERRORS
 from .._engine.problem.specification import ProblemSpec, find_processes, full_precision, open_host_problem
 from .._engine.solver import GIVEN_SOLVER_STEPS, DefaultSolver
+from .._engine.whole_call import solve_call
 from ..core.algorithms._marks import plan_run
 from ..core.algorithms.solver import Solver
 from ..core.checkpoints._revisions import revision_of_run
@@ -53,7 +53,7 @@ from ..core.running.stopping import StoppingRule
 from ..parts.released_runs import with_defaults_of_run
 from ..parts.tuning.tuned import Tuned
 from ._blocked_run import raise_if_blocked
-from ._results import build_solution, finalize_solution
+from ._results import build_solution, finalize_solution, round_solution
 from ._routes import run_by_route
 from .review import review_bilevel_training, review_final_point
 
@@ -97,6 +97,7 @@ def minimize(
       default solver also takes functions written in NumPy, and computes their derivatives by finite differences.
     - `x0`: any pytree of floating or complex arrays, or an Equinox or Flax NNX model. Its dtype is the dtype of the
       run. The default solver computes in float64 from Python's numbers and NumPy's float64, whatever JAX is set to.
+      On a CPU it also finishes and certifies a start of float32 in float64, and returns float32.
       For a function in PyTorch it is a pytree of tensors or a module, which is not changed. Derivatives then come from
       autograd, and the solution has tensors or a trained copy of the module, on the same device.
     - `solver`: another method, such as `optimizer(optax.adam, learning_rate=1e-2)`. Its result is not certified.
@@ -321,8 +322,8 @@ def _run_default_on_host(
 ) -> Solution:
     """Run the default solver from Python, from the initial point or from several `starts`, and certify the result.
 
-    The problem is converted to functions of one NumPy vector, in float64 unless the point or a checkpoint is in
-    float32. The solution's time counts from `start_time`.
+    The problem is converted to functions of one NumPy vector, in the precision of the point or of a checkpoint.
+    The solution's time counts from `start_time`.
     """
     compile_seconds_before = compile_clock.seconds
 
@@ -338,16 +339,13 @@ def _run_default_on_host(
         suppress_divergence_warnings(),
     ):
         _check_shared_checkpoint(checkpoint, saved)
-        solver = DefaultSolver(problem, steps, options, certifies=certify)
-        if starts is None:
-            best = solver.solve(problem.flat_start, checkpoint)
-            solution = build_solution(solver, best)
-        else:
-            best, minima, record, warnings = solve_from_starts(solver, starts, checkpoint)
-            solution = build_solution(solver, best, minima)
-            solution = dataclasses.replace(solution, multistart=record, warnings=solution.warnings + warnings)
-
-        raise_if_blocked(problem, best.run)
+        answer = solve_call(spec, DefaultSolver(problem, steps, options, certifies=certify), starts, checkpoint)
+        with jax.enable_x64(answer.rounded_value is not None or jax.config.read("jax_enable_x64")):
+            solution = build_solution(answer.solver, answer.best, answer.minima)
+            raise_if_blocked(answer.solver.problem, answer.best.run)
+        solution = dataclasses.replace(solution, multistart=answer.record, warnings=solution.warnings + answer.warnings)
+        if problem.dtype != np.float64:
+            solution = round_solution(solution, problem, answer.rounded_value)
         if solution.status.ending is Ending.DIVERGED:
             _raise_at_first_nan_if_debugging(problem)
 

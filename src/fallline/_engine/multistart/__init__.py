@@ -17,9 +17,9 @@ Source: the moves carry over to any loss the birth and death of neurons (Rotskof
 """
 
 from ..._deprecated import serve_old_names
-from .solve import MAX_MINIMA, list_minima, solve_from_starts
+from .solve import MAX_MINIMA, list_minima, plan_search, solve_from_starts
 from .starts import flatten_starts
 
-__all__ = ["MAX_MINIMA", "flatten_starts", "list_minima", "solve_from_starts"]
+__all__ = ["MAX_MINIMA", "flatten_starts", "list_minima", "plan_search", "solve_from_starts"]
 
 serve_old_names(__name__)

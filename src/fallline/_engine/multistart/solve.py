@@ -4,23 +4,19 @@ from __future__ import annotations
 
 import collections
 import dataclasses
-import time
 from collections.abc import Callable, Iterable
-from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 from jaxtyping import PyTree
 
 from ...core.arrays._keys import numpy_seed_from_key
-from ...core.checkpoints.checkpoint import Checkpoint
 from ...core.errors import check_count
 from ...core.results._multistart import Multistart
 from ...core.results.certificate import Certificate
 from ...core.results.status import Ending
 from ...core.running._job import current_stop_reason, current_team
 from ..collapse import explain_failure_by_collapse
-from ..journal import Journal
 from ..loop import Run, metric_names_of
 from ..problem.problem import HostProblem
 from ..solver import MIN_RELATIVE_DECREASE, SHORT_RUN_STEPS, DefaultSolver, Solved
@@ -30,7 +26,7 @@ from .first_run import make_first_run, may_still_win, repeat_first_run
 from .search import Search
 from .starts import draw_starts, flatten_starts, make_point_comparison
 
-__all__ = ["MAX_MINIMA", "Searched", "list_minima", "solve_from_starts"]
+__all__ = ["MAX_MINIMA", "Searched", "list_minima", "plan_search", "solve_from_starts"]
 
 MAX_MINIMA = 10  # that are finished and certified
 _MAX_VARIABLES_FOR_DRAWS = 20  # With more, a wide draw hardly ever lands in a good basin.
@@ -62,22 +58,8 @@ class _Plan(NamedTuple):
         return len(self.starts) > 1
 
 
-def solve_from_starts(solver: DefaultSolver, starts: PyTree, checkpoint: Checkpoint | str | Path | None) -> Searched:
-    """Minimize from the problem's initial point, and search for a lower minimum. `starts` is the user's argument."""
-    check_count("steps", solver.steps, 0)
-    plan = _make_plan(solver, starts)
-    solver = dataclasses.replace(solver, start_time=time.perf_counter())
-    if checkpoint is None:
-        return _solve(solver, plan)
-
-    checkpoint = Checkpoint.of(checkpoint)
-    journal = Journal(checkpoint, solver.problem, plan.starts[0], solver.options, checkpoint.load(), search=plan)
-    searched = _solve(dataclasses.replace(solver, journal=journal), plan)
-    journal.save(searched.best.run)
-    return searched
-
-
-def _make_plan(solver: DefaultSolver, starts: PyTree) -> _Plan:
+def plan_search(solver: DefaultSolver, starts: PyTree) -> _Plan:
+    """Check the user's argument `starts`, and return the plan of the search, which also identifies its checkpoints."""
     problem = solver.problem
     if not isinstance(starts, int | np.integer) or isinstance(starts, bool):
         return _Plan(flatten_starts(problem.template, starts), 0, 0)
@@ -90,7 +72,9 @@ def _make_plan(solver: DefaultSolver, starts: PyTree) -> _Plan:
 
 
 @np.errstate(all="ignore")
-def _solve(solver: DefaultSolver, plan: _Plan) -> Searched:
+def solve_from_starts(solver: DefaultSolver, starts: PyTree) -> Searched:
+    """Minimize from the problem's initial point, and search for a lower minimum. `starts` is the user's argument."""
+    plan = plan_search(solver, starts)
     problem = solver.problem
     first, is_postponed = make_first_run(solver)
     if first.termination in STOPPED:

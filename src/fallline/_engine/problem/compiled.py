@@ -403,7 +403,10 @@ class Compiled(Function):
     def values_without_derivatives(self, x: np.ndarray) -> np.ndarray:
         """Return the values, and keep nothing in the caches."""
         result = self._run_trial(reverse_mode, x, _identity(1)) if self._takes_values_from_gradient else None
-        result = result or self._run_trial(value_mode, x)
+        return self.plain_values(x) if result is None else np.asarray(result[0], np.float64)[: self.num_outputs]
+
+    def plain_values(self, x: np.ndarray) -> np.ndarray:
+        result = self._run_trial(value_mode, x)
         assert result is not None
         return np.asarray(result[0], np.float64)[: self.num_outputs]
 

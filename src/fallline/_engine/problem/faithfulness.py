@@ -13,6 +13,7 @@ from ...core.arrays import trees
 from ...core.objectives._plain_calls import find_trace_mismatch
 from ...core.objectives.binding import may_differ_from_trace
 from ...core.objectives.host_functions import Flattener
+from ...core.tracing._widening import is_widening
 from ...core.tracing.fingerprint import fingerprint
 from ...core.tracing.program import StaticPart
 from .compiled import Compiled
@@ -43,6 +44,8 @@ def trace_matches_plain_calls(
     - `bounds`: the bounds of the test points.
     - `traced`: the trace of `user_function`. `retrace` makes another.
     """
+    if is_widening():  # The function has been compared in its own precision.
+        return True
 
     def agrees_near(point: PyTree) -> bool:
         with np.errstate(all="ignore"):

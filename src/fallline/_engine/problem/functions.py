@@ -90,6 +90,10 @@ class Function:
         """F at a point where no derivatives will be asked, so that nothing is kept of it."""
         return self.values(x)
 
+    def plain_values(self, x: np.ndarray) -> np.ndarray:
+        """F for a caller that needs it only a few times, so that no derivatives are compiled with it."""
+        return self.probe(x)
+
     def jacobian(self, x: np.ndarray) -> Matrix:
         """The Jacobian, of shape `(m, n)`."""
         raise NotImplementedError

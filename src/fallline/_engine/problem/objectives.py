@@ -57,6 +57,10 @@ class Scalar:
         """f(x), without a count in `calls`."""
         return float(self.function.values(x)[0])
 
+    def plain_value(self, x: np.ndarray) -> float:
+        """f(x), from the function's `plain_values`."""
+        return float(self.function.plain_values(x)[0])
+
     def gradient(self, x: np.ndarray) -> np.ndarray:
         """∇f(x)."""
         self.calls["gradient"] += 1
@@ -168,7 +172,14 @@ class Squares(Scalar):
     def uncounted_value(self, x: np.ndarray) -> float:
         if self.total is not None:
             return float(self.total.values(x)[0])
-        r = self.function.values(x)
+        return self._sum_losses(self.function.values(x))
+
+    def plain_value(self, x: np.ndarray) -> float:
+        if self.total is not None:
+            return float(self.total.plain_values(x)[0])
+        return self._sum_losses(self.function.plain_values(x))
+
+    def _sum_losses(self, r: np.ndarray) -> float:
         return float(r @ r if self.loss is None else np.sum(self.loss(r * r)[0])) / 2
 
     def loss_derivatives(self, x: np.ndarray) -> np.ndarray:

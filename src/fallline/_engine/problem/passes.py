@@ -6,6 +6,7 @@ only values, gradients and products with the Hessian. One pass gives the product
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 from collections.abc import Callable, Hashable, Iterator
 from typing import Protocol
@@ -25,6 +26,7 @@ from ...core.objectives.host_functions import Flattener
 from ...core.objectives.problem import Objective, Problem
 from ...core.objectives.stream import Stream, convert_batch
 from ...core.tracing._derivative_work import DerivativeWork
+from ...core.tracing._widening import is_widening
 from .compiled import Compiled
 from .differences import Numerical
 from .hessian_cost import HessianCost
@@ -59,6 +61,16 @@ class PassFunction(Numerical):
             product=lambda x, weights, v: self.block_products(x, weights, v[None])[0],
             is_scalar=True,
         )
+
+    @staticmethod
+    def of_torch(problem: RowMeanProblem, x: PyTree, lower: np.ndarray, upper: np.ndarray) -> PassFunction:
+        """Return the objective of a problem in PyTorch, for flat points like `x`."""
+        return PassFunction(_TorchRows(problem, Flattener(x)), lower, upper, problem.model.dtype)
+
+    @property
+    def in_torch(self) -> RowMeanProblem | None:
+        """The problem, if PyTorch computes it."""
+        return self._rows.problem if isinstance(self._rows, _TorchRows) else None
 
     def _compute_value(self, x: np.ndarray) -> np.ndarray:
         point_bytes, value = self._last_value
@@ -117,7 +129,7 @@ def read_in_passes(
     dtype = np.dtype(trees.real_dtype(x))
     if isinstance(problem, RowMeanProblem):
         problem.check(x)
-        function = PassFunction(_TorchRows(problem, Flattener(x)), lower, upper, dtype)
+        function = PassFunction.of_torch(problem, x, lower, upper)
         return function, HessianCost(problem.estimate_work(), n, is_batched=False)
 
     rows = _StreamRows(problem, x, rebuild, lower, upper)
@@ -137,26 +149,28 @@ class _TorchRows:
     """The rows of a problem in PyTorch. `flattener` converts between its points and flat vectors."""
 
     def __init__(self, problem: RowMeanProblem, flattener: Flattener):
-        self._problem = problem
+        self.problem = problem
         self._flattener = flattener
 
     @property
     def num_blocks(self) -> int:
-        model = self._problem.model
+        model = self.problem.model
         return model.blocks.num_blocks if isinstance(model.blocks, RowBlocks) and model.ranks is None else 1
 
     def on_blocks(self, indices: range) -> _TorchRows:
-        return _TorchRows(self._problem.on_blocks(indices), self._flattener)
+        blocks = self.problem.model.blocks
+        assert isinstance(blocks, RowBlocks)
+        return _TorchRows(self.problem.with_blocks(dataclasses.replace(blocks, selected=indices)), self._flattener)
 
     def value(self, x: np.ndarray) -> float:
-        return float(self._problem.functions.value(self._flattener.unflatten(x)))
+        return float(self.problem.functions.value(self._flattener.unflatten(x)))
 
     def value_and_gradient(self, x: np.ndarray) -> tuple[float, np.ndarray]:
-        gradient = self._problem.functions.call_by_name("gradient", self._flattener.unflatten(x))
+        gradient = self.problem.functions.call_by_name("gradient", self._flattener.unflatten(x))
         return self.value(x), self._flattener.flatten(gradient)  # The problem remembers the value of a gradient.
 
     def products(self, x: np.ndarray, vectors: np.ndarray) -> np.ndarray:
-        products = self._problem.multiply_all(self._flattener.unflatten(x), map(self._flattener.unflatten, vectors))
+        products = self.problem.multiply_all(self._flattener.unflatten(x), map(self._flattener.unflatten, vectors))
         return np.array([self._flattener.flatten(product) for product in products])
 
 
@@ -227,7 +241,7 @@ class _StreamRows:
         declared = Objective(self._mean_loss, (batch,))
         traced = trace_problem(declared, self._template, self._rebuild)
         self.is_smooth &= not traced.kinks(self._template)
-        if not self._functions:
+        if not self._functions and not is_widening():
             check_against_plain_call(declared, traced, self._template, self._rebuild)
         data = _with_batch(traced, []), jax.tree.leaves(batch)
         return Compiled(_mean_loss_of_batch, data, self._template, 1, *self._bounds, is_scalar=True)

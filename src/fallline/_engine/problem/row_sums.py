@@ -32,7 +32,7 @@ from ...core.tracing.program import StaticPart
 from .compiled import Compiled
 from .programs import DifferentiationMode, shared_derivative, value_mode
 
-__all__ = ["MIN_ROWS", "ROWS_PER_BLOCK", "RowSum", "split_into_blocks"]
+__all__ = ["MIN_ROWS", "ROWS_PER_BLOCK", "RowSum", "split_into_blocks", "sum_consecutive_batches"]
 
 ROWS_PER_BLOCK = 2048  # Their intermediate arrays stay in the second-level cache.
 MIN_ROWS = 4 * ROWS_PER_BLOCK  # With fewer, a sample saves less than the test of the rows' independence costs.
@@ -58,12 +58,13 @@ class RowSum(Compiled):
     from the program of all rows.
     """
 
-    def __init__(self, whole: Compiled, block: Compiled, blocks: list[list[Array]], num_rows: int):
+    def __init__(self, whole: Compiled, block: Compiled, blocks: list[list[Array]], rows: _Rows):
         vars(self).update(vars(whole))
         block.hessian_cost = whole.hessian_cost  # It decides the compiler's effort.
+        self.whole = whole
         self._block = block
         self._blocks = blocks
-        self._num_rows = num_rows
+        self._rows = rows
         self._scale = 1.0
         self.forget_measurements()
 
@@ -74,7 +75,7 @@ class RowSum(Compiled):
     def on_blocks(self, indices: range) -> RowSum:
         sample = copy.copy(self)
         sample._blocks = [self._blocks[i] for i in indices]
-        sample._scale = self._num_rows / (len(indices) * len(self._block.problem.weights))
+        sample._scale = row_count(self._rows.data) / (len(indices) * len(self._block.problem.weights))
         sample.forget_measurements()
         return sample
 
@@ -82,6 +83,10 @@ class RowSum(Compiled):
         """Return what one block adds to the value at `x`."""
         sample = self.on_blocks(range(index, index + 1))
         return float(sample.values(x)[0]) / sample._scale
+
+    def sum_consecutive_blocks(self, x: np.ndarray) -> float:
+        """Return the value at `x` from blocks that keep the order of the rows."""
+        return _sum_in_order(self._block, self._rows, x)
 
     def _run_mode(
         self, mode: DifferentiationMode, x: np.ndarray, *arrays: np.ndarray
@@ -126,8 +131,8 @@ class RowSum(Compiled):
 def split_into_blocks(whole: Compiled, declared: Problem, x: PyTree, rebuild: _Rebuild) -> Compiled:
     """Return the objective `whole` as a `RowSum` if it has many rows that are independent, and otherwise as it is.
 
-    The rows are shuffled and cut into blocks. They count as independent if the losses of the first two blocks add up
-    to the loss of their union. `declared` is the problem as the user gave it, `x` is the initial point, and `rebuild`
+    The rows are shuffled and cut into blocks. They count as independent, until the final point is tested, if two
+    blocks add up to their union. `declared` is the problem as the user gave it, `x` is the initial point, and `rebuild`
     converts a point to the form that the user's loss takes.
     """
     try:
@@ -154,6 +159,28 @@ def split_into_blocks(whole: Compiled, declared: Problem, x: PyTree, rebuild: _R
     return row_sum if _adds_up(row_sum, union, test_point) else whole
 
 
+def sum_consecutive_batches(function: Compiled, template: PyTree, x: np.ndarray) -> float:
+    """Return the value at `x` of an objective with a batch size, from batches that keep the order of the rows."""
+    if isinstance(function, RowSum):
+        return function.sum_consecutive_blocks(x)
+    risk = function.problem
+    rows = _Rows(risk, risk.data, weight=1 / risk.size, trace=lambda data: _with_rows(risk, data))
+    indices = np.arange(risk.batch_size * (risk.rows_per_block(template) // risk.batch_size))
+    block = _make_block(rows.trace(_take(risk.data, indices)), rows, indices, len(indices), function.dtype)
+    return _sum_in_order(_compile_block(function, block, template), rows, x)
+
+
+def _sum_in_order(block_function: Compiled, rows: _Rows, x: np.ndarray) -> float:
+    """Add up the function of one block over consecutive `rows`, of which one block is copied at a time."""
+    problem, _, weights = block_function.problem_on_device
+    size, num_rows = len(weights), row_count(rows.data)
+    total = 0.0
+    for first in range(0, num_rows, size):
+        block = _make_block(problem, rows, np.arange(first, min(first + size, num_rows)), size, block_function.dtype)
+        total += block_function.with_data(block).values_without_derivatives(x)[0]
+    return total
+
+
 def _build_row_sum(
     whole: Compiled, block_problem: Problem, rows: _Rows, order: np.ndarray, block_size: int, x: PyTree
 ) -> RowSum:
@@ -172,7 +199,7 @@ def _build_row_sum(
         block = _make_block(block_problem, rows, order[first : first + block_size], block_size, whole.dtype)
         block_arrays = jax.device_put(jax.tree.leaves((block.rows, block.weights)))
         arrays_by_block.append(shared_arrays + block_arrays)
-    return RowSum(whole, block_function, arrays_by_block, num_rows=len(order))
+    return RowSum(whole, block_function, arrays_by_block, rows)
 
 
 def _make_block(problem: Problem, rows: _Rows, indices: np.ndarray, size: int, dtype: np.dtype) -> _Block:

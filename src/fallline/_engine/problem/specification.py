@@ -32,7 +32,7 @@ from .constraints import Variables, host_constraints
 from .conversion import host_problem
 from .differences import Numerical
 from .functions import Stacked
-from .problem import Constraints, HostProblem
+from .problem import Constraints, HostProblem, Statistics
 
 __all__ = ["ProblemSpec", "find_processes", "full_precision", "open_host_problem"]
 
@@ -47,7 +47,7 @@ class ProblemSpec:
     """The arguments of `minimize` that state a problem.
 
     With `may_clip_start`, a point is clipped to its bounds. `descends_first` says whether the run begins without
-    Hessians; by default their cost decides.
+    Hessians; by default their cost decides. `statistics` are those that a problem in PyTorch was declared with.
     """
 
     problem: Problem | Callable[..., PyTree]
@@ -60,6 +60,7 @@ class ProblemSpec:
     fixed: PyTree = None
     may_clip_start: bool = True
     descends_first: bool | None = None
+    statistics: Statistics | None = None
 
     def for_torch(self, call: TorchCall) -> ProblemSpec:
         """The same arguments in arrays, for a call in PyTorch. Its problem holds `args` and knows of `has_aux`."""
@@ -67,7 +68,12 @@ class ProblemSpec:
         start = call.problem.start
         constraints = self.bind_constraints()
         problem = choose_derivatives(call.problem, lambda x: clip_to_bounds(x, *flat_bounds(lower, upper, x)))
-        return ProblemSpec(problem, start, (), False, constraints, lower, upper, fixed, self.may_clip_start)
+        spec = ProblemSpec(problem, start, (), False, constraints, lower, upper, fixed, self.may_clip_start)
+        return (
+            dataclasses.replace(spec, statistics=Statistics(is_likelihood=True))
+            if call.objective.is_likelihood
+            else spec
+        )
 
     def bind_constraints(self) -> object:
         """Return the constraints as a list, in which the functions that need `args` have them already."""
@@ -115,6 +121,8 @@ class ProblemSpec:
         flat_constraints = host_constraints(variables, constraints, self.args)
         judge = CostJudge(len(variables.lower), flat_constraints, self.descends_first)
         unconstrained_problem = host_problem(objective, x, rebuild, *bounds, judge=judge)
+        if self.statistics is not None:
+            unconstrained_problem = dataclasses.replace(unconstrained_problem, statistics=self.statistics)
         if flat_constraints is None:
             return unconstrained_problem
 

@@ -17,6 +17,7 @@ from ...core.objectives.host_functions import Flattener
 from ...core.objectives.trial_errors import evaluate_trial
 from ...core.running._job import check_interruption
 from .differences import Numerical
+from .torch_widening import widen_torch_function
 
 __all__ = ["TorchConstraint"]
 
@@ -48,6 +49,9 @@ class TorchConstraint(Numerical):
         self._model = TorchModel(problem.model.module, self._compute_weighted_sum)
         self._model.uses_full_precision = True
         self._model.ties = problem.model.ties
+        if problem.model.narrow is not None:
+            self._constraint = widen_torch_function(constraint)
+            self._model = self._model.in_float64(lambda weighted_sum: weighted_sum)
 
         # This record is shared with the objective's model, since some parameters may occur only in the constraint.
         self._model.gradient_layouts = problem.model.gradient_layouts

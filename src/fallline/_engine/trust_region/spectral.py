@@ -41,6 +41,7 @@ _FLOAT64_EPS = float(np.finfo(np.float64).eps)
 _MAX_RELATIVE_MOVE = 0.5
 _MIN_FLOW_GAIN = 1e-4  # relative gain of a step along the flow, below which ten thousand of them would be needed
 _MIN_UNSTABLE_PART = 0.01  # share of the unstable direction in that step, below which it takes seven steps to matter
+_MIN_OWN_CHANGE = 1e-6  # of the mixed second derivatives: a few rounding errors of float32
 _RESIDUAL_ROUNDINGS = 100  # a change of the residuals by this many machine epsilons may be a rounding error
 
 
@@ -303,6 +304,21 @@ def newton_scale(diagonal: Array, x: Array, gradient: Array, machine_epsilon: fl
     return xp.clip(xp.median(scale), scale / ratio, scale * ratio)
 
 
+def _complete_diagonal(hessian: Array, x: Array, gradient: Array) -> Array:
+    """Return |Hᵢᵢ|, or max Hᵢⱼ² / |Hⱼⱼ| for a variable that has neither slope nor curvature, but acts through others.
+
+    The rate b of a·exp(bt) does so at a = 0. With a scale near 0, it would shrink the radius to a rounding error.
+    """
+    xp = backend_of(x).xp
+    diagonal = xp.abs(xp.diagonal(hessian))
+    sizes = xp.maximum(xp.abs(x), 1)
+    own_change = xp.maximum(diagonal * sizes**2, xp.abs(gradient) * sizes)
+    joint_change = sizes * (xp.abs(hessian) * sizes).max(axis=1)
+    is_idle = own_change <= _MIN_OWN_CHANGE * joint_change
+    implied = (hessian * (hessian / xp.where(is_idle | (diagonal == 0), xp.inf, diagonal))).max(axis=1)
+    return xp.where(is_idle, xp.maximum(diagonal, implied), diagonal)
+
+
 def _newton_model(oracle: Oracle, current: Iterate, is_free: Array, scale: Array | None = None) -> Model:
     """Return the quadratic model with the exact Hessian at the iterate, scaled and diagonalized.
 
@@ -312,7 +328,7 @@ def _newton_model(oracle: Oracle, current: Iterate, is_free: Array, scale: Array
     eps = oracle.machine_epsilon
     hessian, gradient = _derivatives_of_free_variables(oracle, current, is_free)
     if scale is None:
-        scale = newton_scale(xp.diagonal(hessian), current.x, gradient, eps)
+        scale = newton_scale(_complete_diagonal(hessian, current.x, gradient), current.x, gradient, eps)
 
     scaled_hessian = hessian / scale / xp.expand_dims(scale, 1)
     has_bounds = not isinstance(is_free, bool)  # Without bounds, the mask is the constant True.

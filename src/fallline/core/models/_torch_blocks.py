@@ -46,6 +46,7 @@ class RowBlocks:
     parameter: Tensor
     num_blocks: int
     selected: range | None = None
+    is_shuffled: bool = True
 
     @staticmethod
     def of_size(data: PyTree, parameter: Tensor, max_rows: int | None) -> RowBlocks:
@@ -57,6 +58,10 @@ class RowBlocks:
             max_rows = int(np.clip(_BLOCK_ENTRIES // max(row_entries, 1), _MIN_BLOCK_ROWS, _MAX_BLOCK_ROWS))
         return RowBlocks(data, parameter, math.ceil(num_rows / (max_rows or 1)))
 
+    def joined(self) -> RowBlocks:
+        """Return the same rows as one block."""
+        return dataclasses.replace(self, num_blocks=min(self.num_blocks, 1))
+
     def __iter__(self) -> Iterator[PyTree]:
         for block in range(self.num_blocks) if self.selected is None else self.selected:
             yield self.read(self.indices_of(block))
@@ -65,7 +70,7 @@ class RowBlocks:
         """Return the rows of a block in ascending order, in which a file or the memory gives them fastest."""
         num_rows = row_count(self.data)
         positions = np.arange(block * num_rows // self.num_blocks, (block + 1) * num_rows // self.num_blocks)
-        if self.num_blocks == 1:
+        if self.num_blocks == 1 or not self.is_shuffled:
             return positions
         return np.sort(positions * golden_ratio_stride(num_rows) % num_rows)
 

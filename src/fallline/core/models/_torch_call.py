@@ -151,8 +151,8 @@ def recognize_torch_call(
 
     if not (is_torch_module(x) or _needs_tensors(objective, x) or any(needs_tensors(c, x) for c in functions)):
         return None
-    if objective.tangents is not None or objective.is_likelihood or (objective is problem and (args or has_aux)):
-        got = "an Objective of PyTorch with a symmetry, is_likelihood, or args and has_aux outside of it"
+    if objective.tangents is not None or (objective is problem and (args or has_aux)):
+        got = "an Objective of PyTorch with a symmetry, or with args and has_aux outside of it"
         raise InputError("problem", got, expected="none of these, or a function in JAX or NumPy")
     start, module, warnings = _choose_module(x, objective.value, functions, copies_module=copies_module)
     if is_torch_module(x):

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import dataclasses
 import math
 from collections.abc import Callable, Generator, Iterable, Sequence
 
@@ -29,14 +28,12 @@ from ..tracing._derivative_work import DerivativeWork
 from ._torch_blocks import RowBlocks
 from ._torch_sampled import call_checked, computes_in_pytorch, refuse_unusable_pass
 from .model import Vector
-from .tensors import Module, Tensor, as_array, is_tensor, is_torch_module, move_batch
-from .torch_model import TorchModel
+from .tensors import Module, Tensor, is_tensor, is_torch_module, move_batch
+from .torch_model import TorchModel, Wrapper
 from .torch_problem import TorchProblem, refuse_random_loss
 
 __all__ = ["RowMeanProblem", "build_row_mean", "is_mean_of_rows", "share_running_statistics"]
 
-_PROBE_DISTANCE = 0.1  # of a generic point from the start, at which weights of 0 may hide that rows interact
-_SAME_LOSS_IN_EPSILONS = 100  # A matrix product rounds a row differently in batches of different sizes.
 _CHECKSUM_MODULUS = 2**53  # Messages between ranks are in float64.
 
 
@@ -55,38 +52,27 @@ class RowMeanModel(TorchModel):
         team = current_team()
         self.ranks = team if isinstance(team, RankTeam) else None
 
-        parameter = next(iter(self.parameters.values()))
+        parameter = next(iter(self.parameters.values())).detach()  # It keeps its dtype if the model is widened.
         self.blocks: RowBlocks | StreamPasses
         if isinstance(problem, Stream):
             self.blocks = StreamPasses(problem, lambda batch: move_batch(batch, parameter))
             return
         inputs.check_finite("data", problem.data)
+        self.batch_size = problem.batch_size
         with self.using_parameters(self.x):  # A `Dataset` may draw random numbers.
             self.blocks = RowBlocks.of_size(problem.data, parameter, problem.batch_size)
 
         # Without a batch size, the loss was promised all rows at once.
-        if problem.batch_size is None and self.blocks.num_blocks > 1 and not self._treats_rows_separately(self.blocks):
-            self.blocks = RowBlocks(problem.data, parameter, num_blocks=1)
+        if problem.batch_size is None and self.blocks.num_blocks > 1 and not self._accepts_blocks(self.blocks):
+            self.blocks = self.blocks.joined()
 
-    def _treats_rows_separately(self, blocks: RowBlocks) -> bool:
-        """Return whether two blocks have the losses of their union, at the start and at a generic point near it."""
-        first, second = blocks.indices_of(0), blocks.indices_of(1)
-        offset = _PROBE_DISTANCE * np.random.default_rng(0).standard_normal(self.size)
-
-        def compute_losses(indices: np.ndarray) -> np.ndarray:
-            return as_array(self.call(self.point_of_loss, blocks.read(indices)))
-
-        for x in (self.x, self.moved(self.x, offset * np.where(self.x, np.abs(self.x), 1))):
-            try:
-                with self.using_parameters(x):
-                    apart = np.concatenate([compute_losses(first), compute_losses(second)])
-                    together = compute_losses(np.concatenate([first, second]))
-            except InputError:
-                return False
-            tolerance = _SAME_LOSS_IN_EPSILONS * self.machine_epsilon
-            if not np.allclose(apart, together, rtol=tolerance, atol=tolerance * np.abs(together).mean()):
-                return False
-        return True
+    def _accepts_blocks(self, blocks: RowBlocks) -> bool:
+        """Return whether the loss runs on the first and the last block, which have the two sizes that occur."""
+        with contextlib.suppress(InputError), self.using_parameters(self.x):
+            for block in (0, blocks.num_blocks - 1):
+                self.call(self.point_of_loss, blocks.read(blocks.indices_of(block)))
+            return True
+        return False
 
     def call(self, point: PyTree, batch: PyTree) -> Tensor:
         """Return the user's losses of a batch. Those of a stream may be averaged already."""
@@ -112,14 +98,6 @@ class RowMeanModel(TorchModel):
         """Run a block in which the module has the parameters `x`, and a loader shuffles as the `seed` says."""
         with self.random_state_kept(getattr(self.blocks, "loader", None)), self.using_parameters(x, seed):
             yield
-
-    def on_blocks(self, selected: range) -> RowMeanModel:
-        """Return the same module with the mean over some blocks of this process."""
-        assert isinstance(self.blocks, RowBlocks)
-        sample = copy.copy(self)
-        sample.blocks = dataclasses.replace(self.blocks, selected=selected)
-        sample.ranks = None
-        return sample
 
     # ---- passes over all rows ----------------------------------------------------------------------
 
@@ -229,9 +207,14 @@ class RowMeanProblem(TorchProblem):
         products = self.model.products(self.flatten_point(x), list(map(self.flatten_point, directions)))
         return list(map(self.unflatten_point, products))
 
-    def on_blocks(self, selected: range) -> RowMeanProblem:
-        """Return the problem of some blocks of this process."""
-        return RowMeanProblem(self.model.on_blocks(selected), self._structure, lower_bound=None)
+    def with_blocks(self, blocks: RowBlocks) -> RowMeanProblem:
+        """Return the problem of other blocks of this process."""
+        model = copy.copy(self.model)
+        model.blocks = blocks
+        return RowMeanProblem(model, self._structure, self.lower_bound)
+
+    def in_float64(self, widen: Wrapper) -> RowMeanProblem:
+        return RowMeanProblem(self.model.in_float64(widen), self._structure, self.lower_bound)
 
     def estimate_work(self) -> DerivativeWork:
         """Estimate the work of all rows from that of one block. All ranks get the same answer."""

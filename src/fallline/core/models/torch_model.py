@@ -10,7 +10,7 @@ import contextlib
 import copy
 import functools
 from collections.abc import Callable, Generator, Iterable, Mapping
-from typing import Any
+from typing import Any, Self
 
 import jax
 import numpy as np
@@ -51,6 +51,8 @@ _TRANSPOSED_LAYER_TYPES = (
 )  # inputs come first in their weights
 _MAX_PRODUCT_ERROR = 0.1  # relative distance from a difference of gradients at which a product is wrong
 _MIN_PART_OF_PRODUCT = 0.01  # of its norm; a parameter's smaller part is mostly rounding errors
+
+Wrapper = Callable[[Callable[..., PyTree]], Callable[..., PyTree]]
 
 
 def trainable_parameters(
@@ -130,6 +132,7 @@ class TorchModel(Model):
 
     uses_full_precision = False
     ties: Ties | None = None
+    narrow: TorchModel | None = None  # the original of a model from `in_float64`
     lock: contextlib.AbstractContextManager[object] = contextlib.nullcontext()  # for a module that a `Bridge` uses too
     _uses_float16: bool | None = None  # unknown until a loss has been computed
 
@@ -177,6 +180,16 @@ class TorchModel(Model):
 
         # Whether the second derivatives have passed their checks, which are made at the first Hessian product.
         self._has_verified_graph = False
+
+    def in_float64(self, widen: Wrapper) -> Self:
+        """Return a model whose parameters are in float64 during each call. `widen` adapts the loss to them."""
+        wide = copy.copy(self)
+        wide.narrow = self
+        wide.loss_function = widen(self.loss_function)
+        wide._dtype, wide.dtype = self._torch.float64, np.dtype(np.float64)
+        wide.machine_epsilon = float(np.finfo(np.float64).eps)
+        wide.x = self.x.astype(np.float64)
+        return wide
 
     # ---- vectors and tensors -----------------------------------------------------------------------
 
@@ -259,10 +272,11 @@ class TorchModel(Model):
         tensors = []
         for layer, p in zip(self.layers, self.parameters.values(), strict=True):
             piece = flat[layer.flat_slice].view(layer.shape)
+            dtype = p.dtype if self.narrow is None else self._dtype
             if p.is_contiguous():
-                tensors.append(piece.to(p.device, p.dtype))
+                tensors.append(piece.to(p.device, dtype))
             else:
-                tensors.append(self._torch.empty_like(p).copy_(piece))
+                tensors.append(self._torch.empty_like(p, dtype=dtype).copy_(piece))
         return tensors
 
     def split_by_name(self, vector: np.ndarray) -> dict[str, np.ndarray]:

@@ -23,7 +23,7 @@ from ..results.calls import Calls
 from ..tracing._derivative_work import DerivativeWork
 from ._torch_ties import find_ties
 from .tensors import Module, Tensor, import_torch
-from .torch_model import TorchModel
+from .torch_model import TorchModel, Wrapper
 from .torch_translation import translate_loss
 
 __all__ = ["TorchProblem"]
@@ -117,6 +117,13 @@ class TorchProblem(Oracles):
         """The module's parameters as they were when the problem was made."""
         return self.unflatten_point(self.model.x)
 
+    def in_float64(self, widen: Wrapper) -> TorchProblem:
+        """Return the problem of the model's `in_float64`."""
+        wide = self.model.in_float64(widen)
+        return TorchProblem(
+            wide.module, wide.loss_function, self._structure, adapter=wide, lower_bound=self.lower_bound
+        )
+
     def unflatten_point(self, vector: np.ndarray) -> PyTree:
         """Split a vector in the order of the module's parameters into a point."""
         return _unflatten(self.model, self._structure, vector)
@@ -127,8 +134,9 @@ class TorchProblem(Oracles):
 
     def is_in_pytorch(self, constraint: Callable[[PyTree], PyTree]) -> bool:
         """Tell whether a constraint must get the module or the tensors, and not the arrays of a point."""
-        with self.model.using_parameters(self.model.x):
-            return needs_tensors(constraint, self.to_user_point(self.model.module))
+        model = self.model.narrow or self.model
+        with model.using_parameters(model.x):
+            return needs_tensors(constraint, self.to_user_point(model.module))
 
     def translated(self) -> Objective:
         """Return the loss in the operations of JAX, for a method that must see its kinks."""

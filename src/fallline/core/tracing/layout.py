@@ -12,7 +12,7 @@ from jaxtyping import Array, ArrayLike
 from ..._deprecated import serve_old_names
 from ._traversal import array_type
 
-__all__ = ["constants_to_inputs", "count_scan_operands", "evaluate_jaxpr", "trace_custom_vjp"]
+__all__ = ["constants_to_inputs", "count_scan_operands", "evaluate_jaxpr", "isolate_equation", "trace_custom_vjp"]
 
 
 def constants_to_inputs(closed: jex.ClosedJaxpr) -> tuple[jex.Jaxpr, list[Array]]:
@@ -28,7 +28,7 @@ def evaluate_jaxpr(jaxpr: jex.Jaxpr, inputs: Sequence[ArrayLike]) -> list[Array]
 
 def trace_custom_vjp(eqn: jex.JaxprEqn) -> jex.ClosedJaxpr:
     """Trace the value and the vector–Jacobian product of a `custom_vjp_call`, so that its custom rule can be read."""
-    program = _isolate_call(eqn)
+    program = isolate_equation(eqn)
 
     # The first operands are captured constants, which the rule does not differentiate.
     nonconstant_indices = range(eqn.params["num_consts"], len(program.invars))
@@ -51,13 +51,13 @@ def trace_custom_vjp(eqn: jex.JaxprEqn) -> jex.ClosedJaxpr:
     return jax.make_jaxpr(value_and_vjp)(*(variable.aval for variable in program.invars))
 
 
-def _isolate_call(eqn: jex.JaxprEqn) -> jex.Jaxpr:
-    """Build a program that consists only of the call `eqn`, with one input for each operand."""
+def isolate_equation(eqn: jex.JaxprEqn) -> jex.Jaxpr:
+    """Build a program that consists only of `eqn`, with one input for each operand."""
     inputs = [jex.Var(operand.aval) for operand in eqn.invars]
     call = eqn.replace(invars=[*inputs])
 
     # The layout of a jaxpr differs between versions of JAX, so an existing jaxpr is copied and its contents replaced.
-    template = eqn.params["call_jaxpr"].jaxpr
+    template = (eqn.params.get("call_jaxpr") or jax.make_jaxpr(lambda: ())()).jaxpr
     return template.replace(constvars=[], invars=inputs, outvars=eqn.outvars, eqns=[call])
 
 

@@ -28,6 +28,7 @@ from ..._deprecated import serve_old_names
 from ._masked_derivatives import evaluate_with_masked_derivatives, needs_masked_derivatives
 from ._private_jax import FlatCallback, is_debug_callback, is_described_by_text
 from ._traversal import Atom, array_type
+from ._widening import widen_if_asked
 from .layout import constants_to_inputs, evaluate_jaxpr, trace_custom_vjp
 from .primitives import KNOWN_PRIMITIVES
 from .smoothness import find_nonsmooth_primitives
@@ -356,7 +357,7 @@ def trace_to_program(fn: Callable[..., PyTree], *args: PyTree) -> tuple[Program,
 
     **Returns:** the program and the arrays that `fn` captured.
     """
-    closed, output_shapes = jax.make_jaxpr(fn, return_shape=True)(*args)
+    closed, output_shapes = jax.make_jaxpr(widen_if_asked(fn), return_shape=True)(*args)
     try:
         jaxpr, constants = _hoist_constants(closed)
     except _UNKNOWN_LAYOUT:  # inner calls keep their arrays, which then are part of the program's key

@@ -1,0 +1,146 @@
+"""A problem in float32 is finished and judged in float64.
+
+A cheap problem runs in float64 from its start, since a second compilation would cost more than float32 saves. A costly
+one descends in float32 first.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+
+import jax
+import numpy as np
+
+from ...core.arrays.memory import device_memory_bytes
+from ...core.results.status import NO_STOPPING_RULE, Ending
+from ...core.running.progress import Progress
+from ...core.tracing._widening import narrow_array
+from ..plan import MAX_DENSE_SPECTRUM_SIZE
+from ..problem.functions import MAX_DENSE_VARIABLES
+from ..problem.problem import HostProblem
+from ..problem.specification import ProblemSpec
+from ..problem.widening import can_widen, keep_precision, widen_problem
+from ..solver import DefaultSolver, Solved
+from .answer import Answer, continue_run
+from .rounding import choose_after_rounding, name_precision_if_doubtful
+from .rows import solve_on_all_rows
+
+__all__ = ["solve_in_float64"]
+
+# The array entries of a cheap gradient, which takes about ten milliseconds. A network needs ten times as many.
+_MAX_CHEAP_WORK = 3e6
+_MAX_CHEAP_NETWORK_WORK = 3e5
+
+_MIN_FINISHING_STEPS = 500  # On raw data, float32 may stall after a dozen steps of the hundreds that are needed.
+_STEP_COST_RATIO = 2  # of float64 to float32
+_BYTES_PER_ENTRY = 32  # of an intermediate array in float64, with its derivatives in a product with the Hessian
+
+
+def solve_in_float64(
+    spec: ProblemSpec, solver: DefaultSolver, solve: Callable[[DefaultSolver], Answer], *, is_search: bool
+) -> Answer:
+    """Return the answer to the problem of `spec`, which the `solver` has in float32. `solve` runs a whole call."""
+    problem = solver.problem
+    start = problem.flat_start
+
+    def solve_in_float32() -> Answer:
+        return solve_on_all_rows(solver, solve)
+
+    if not (can_widen(spec, problem) and _is_affordable(problem)):
+        return name_precision_if_doubtful(solve_in_float32())
+    if not _is_cheap(problem):
+        descent = solve_on_all_rows(solver, solve if is_search else _descend)
+        return _finish(spec, descent, is_certified=is_search).with_warnings(*descent.warnings)
+
+    wide_solver = _widen_solver(spec, solver, start)
+    if wide_solver is None:
+        return name_precision_if_doubtful(solve_in_float32())
+    with jax.enable_x64(True):
+        wide = solve_on_all_rows(wide_solver, solve)
+    return choose_after_rounding(problem, wide, solve_in_float32)
+
+
+def _is_cheap(problem: HostProblem) -> bool:
+    """Return whether the run takes few steps, as Newton's method does, or has cheap gradients."""
+    cost = problem.objective.function.hessian_cost
+    if cost is None:
+        return True
+    is_network = cost.program.multiplies_matrices and cost.n > MAX_DENSE_VARIABLES
+    return cost.gradient_work <= (_MAX_CHEAP_NETWORK_WORK if is_network else _MAX_CHEAP_WORK)
+
+
+def _is_affordable(problem: HostProblem) -> bool:
+    """Return False if memory is short, and for a large network, which would go on for as long as its whole run."""
+    function = problem.objective.function
+    cost = function.hessian_cost
+    work = function.work if cost is None else cost.program
+    if _BYTES_PER_ENTRY * work.evaluation / function.num_blocks > device_memory_bytes():
+        return False
+    return _is_cheap(problem) or not work.multiplies_matrices or len(problem.lower) <= MAX_DENSE_SPECTRUM_SIZE
+
+
+def _descend(solver: DefaultSolver) -> Answer:
+    return Answer(solver, Solved(solver.run_algorithm(solver.problem.flat_start, solver.steps)))
+
+
+def _finish(spec: ProblemSpec, descent: Answer, *, is_certified: bool) -> Answer:
+    """Continue a descent in float64, for about its own cost. The winner of a search `is_certified` in float32."""
+    solver, run = descent.solver, descent.best.run
+
+    def judge_in_float32() -> Answer:
+        if is_certified:
+            return descent
+        return solve_on_all_rows(solver, lambda solver: Answer(solver, solver.finish_and_certify(run)))
+
+    has_settled = run.status.ending in (Ending.CONVERGED, Ending.UNCERTIFIED) and run.status.test == NO_STOPPING_RULE
+    if is_certified:  # In a search, `steps` limits each descent alone.
+        solver = dataclasses.replace(solver, steps=solver.steps + run.steps, restarts_nearby=False)
+    wide_solver = _widen_solver(spec, solver, run.x) if has_settled and run.steps < solver.steps else None
+    if wide_solver is None:
+        return name_precision_if_doubtful(judge_in_float32())
+
+    def finish(solver: DefaultSolver) -> Answer:
+        steps = min(max(_MIN_FINISHING_STEPS, run.steps // _STEP_COST_RATIO), solver.steps - run.steps)
+        finished = solver.run_algorithm(run.x, steps, run)
+        is_too_long = finished.status.ending is Ending.STEP_LIMIT
+        return Answer(solver, Solved(finished) if is_too_long else solver.finish_and_certify(finished))
+
+    with jax.enable_x64(True):
+        wide = solve_on_all_rows(wide_solver, finish)
+    if wide.best.termination is Ending.STEP_LIMIT and wide.best.certificate is None:
+        cut = wide.best.run
+        answer = solve_on_all_rows(solver, lambda solver: Answer(solver, continue_run(solver, cut, cut.x)))
+        return name_precision_if_doubtful(_keep_search(answer, descent))
+    return choose_after_rounding(solver.problem, _keep_search(wide, descent), judge_in_float32)
+
+
+def _keep_search(finished: Answer, search: Answer) -> Answer:
+    """Return a finished answer with the record and the other minima of the search that has led to it, if any has."""
+    if search.record is None:
+        return finished
+    certificate = finished.best.certificate
+    winner = (certificate,) if certificate and finished.best.termination is Ending.CONVERGED else ()
+    others = tuple(minimum for minimum in search.minima if minimum is not search.best.certificate)
+    record = dataclasses.replace(search.record, best_value=finished.best.run.value)
+    return finished._replace(minima=winner + others, record=record)
+
+
+def _widen_solver(spec: ProblemSpec, solver: DefaultSolver, x: np.ndarray) -> DefaultSolver | None:
+    """Return the solver of the widened problem, whose callback still sees the user's own; None if widening fails."""
+    problem, callback = solver.problem, solver.options.callback
+    wide = widen_problem(spec, problem, x)
+    if wide is None:
+        return None
+    if callback is None:
+        return dataclasses.replace(solver, problem=wide)
+
+    def report(progress: Progress) -> object:
+        def read_state() -> object:
+            return jax.tree.map(narrow_array, progress.state())
+
+        prepared = problem.traced()
+        return callback(dataclasses.replace(progress, state=read_state, problem=prepared and prepared.problem))
+
+    options = dataclasses.replace(solver.options, callback=keep_precision(report))
+    return dataclasses.replace(solver, problem=wide, options=options)

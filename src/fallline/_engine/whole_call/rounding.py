@@ -1,0 +1,91 @@
+"""Whether an answer in float64 holds for the user's own function, after its point is rounded to float32."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import jax
+import numpy as np
+
+from ...core.results.status import Ending
+from ...core.running._job import current_stop_reason
+from ..certificate.rule import default_tolerance, is_step_short
+from ..problem.interacting_rows import join_like
+from ..problem.problem import HostProblem
+from .answer import Answer
+
+__all__ = ["choose_after_rounding", "name_precision_if_doubtful"]
+
+_EPSILON = float(np.finfo(np.float32).eps)
+_TOLERANCE = default_tolerance(_EPSILON)
+_CANCELLATION_IN_EPSILONS = 10  # of the run's whole decrease, which is the size of the terms that may cancel in a value
+
+# Columns that are collinear but for their rounding let float64 fit those errors. That gains about 1/n for n rows.
+_MAX_SPURIOUS_GAIN = 0.05
+
+_ADVICE = "start from float64, or center and scale the data"
+_UNFINISHED = (Ending.INTERRUPTED, Ending.BUDGET, Ending.STEP_LIMIT)
+
+
+def name_precision_if_doubtful(answer: Answer) -> Answer:
+    """Add a warning to a finished answer in float32 that has no proof of a minimum."""
+    best = answer.best
+    if best.termination in _UNFINISHED or best.certificate is None or best.passes_tests_of_minimum:
+        return answer
+    precision = answer.solver.problem.dtype
+    return answer.with_warnings(f"the point was judged in {precision}, which may hide a lower value; {_ADVICE}")
+
+
+@np.errstate(all="ignore")
+def choose_after_rounding(problem: HostProblem, wide: Answer, solve_in_float32: Callable[[], Answer]) -> Answer:
+    """Return the `wide` answer if the user's own `problem` confirms it, and else compare it with one in float32."""
+    run = wide.best.run
+    problem = join_like(problem, wide.solver.problem)
+    value = problem.objective.plain_value(problem.clip_to_bounds(run.x))
+    rounded = wide._replace(rounded_value=value)
+    is_unfinished = wide.best.termination in _UNFINISHED and np.isfinite(value)
+    is_feasible = _stays_feasible(problem, wide)
+    if current_stop_reason() or is_unfinished or (is_feasible and _agree(value, run.value, run.first_value)):
+        return rounded
+
+    narrow = name_precision_if_doubtful(solve_in_float32())
+    if narrow.best.termination in _UNFINISHED or not _is_clearly_lower(wide, narrow):
+        return narrow
+    reason = f"float64 reaches the value {run.value:.6g}, at a point where float32 gives {value:.6g}; {_ADVICE}"
+    return (rounded if is_feasible and value < narrow.best.run.value else narrow).without_success(reason)
+
+
+def _agree(value: float, wide_value: float, first_value: float) -> bool:
+    """Return whether a value in float32 equals one in float64, up to the errors of the former."""
+    cancellation = _CANCELLATION_IN_EPSILONS * _EPSILON * abs(first_value - wide_value)
+    return bool(np.isfinite(wide_value) and abs(value - wide_value) <= _TOLERANCE * abs(wide_value) + cancellation)
+
+
+def _stays_feasible(problem: HostProblem, wide: Answer) -> bool:
+    """Return whether the user's constraints at the rounded point are violated by little more than the widened ones."""
+    constraints, wide_constraints = problem.constraints, wide.solver.problem.constraints
+    if constraints is None or wide_constraints is None:
+        return True
+    x = wide.best.run.x
+    violations = np.abs(constraints.excess(problem.clip_to_bounds(x)))
+    with jax.enable_x64(True):
+        added_violations = violations - np.abs(wide_constraints.excess(x))
+        if wide.best.certificate is None or np.all(added_violations <= 0):  # Only a certificate leaves a Jacobian.
+            return bool(np.isfinite(violations).all())
+        terms = abs(wide_constraints.function.jacobian(x)) @ np.maximum(np.abs(x), 1)
+        terms = terms + np.abs(wide_constraints.function.values(x))
+    return bool(np.all(added_violations <= _CANCELLATION_IN_EPSILONS * _EPSILON * terms))
+
+
+def _is_clearly_lower(wide: Answer, narrow: Answer) -> bool:
+    """Return whether float64 has converged far from the end of the run in float32, at a much lower value."""
+    wide_run, narrow_run = wide.best.run, narrow.best.run
+    if wide.best.termination is not Ending.CONVERGED or is_step_short(
+        wide_run.x - narrow_run.x, wide_run.x, _TOLERANCE
+    ):
+        return False
+    with jax.enable_x64(True):
+        value = wide.solver.problem.objective.value(narrow_run.x)
+    scale = min(abs(value), abs(wide_run.first_value - wide_run.value))
+    is_same_function = _agree(narrow_run.value, value, wide_run.first_value)
+    return is_same_function and value - wide_run.value > _MAX_SPURIOUS_GAIN * scale
