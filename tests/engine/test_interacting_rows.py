@@ -144,7 +144,7 @@ def test_independent_rows_of_an_exact_fit_stay_in_their_batches():
 
     def losses(w, rows):
         sizes.append(len(rows[0]))
-        return (rows[0] @ w - rows[1]) ** 2
+        return (rows[0] @ w - rows[1]).square()
 
     x = torch.randn(100, 7)
     solution = fl.minimize(fl.FiniteSum(losses, (x, x.sum(1)), batch_size=33), torch.zeros(7))

@@ -43,7 +43,7 @@ def logistic_losses(xp, w, rows):
 
 
 def squared_errors(xp, w, rows):
-    return (rows[0] @ w - rows[1]) ** 2 / 2
+    return xp.square(rows[0] @ w - rows[1]) / 2
 
 
 def solve_by_scipy(losses, rows, truth, start=None):
@@ -118,7 +118,7 @@ def choice_sets(random, size):
 def peer_effects(random, size):
     def losses(xp, w, rows):
         own = (rows[0] @ w[1:]).reshape(-1, 2)
-        return ((own + w[0] * own.mean(1)[:, None]).reshape(-1) - rows[1]) ** 2 / 2
+        return xp.square((own + w[0] * own.mean(1)[:, None]).reshape(-1) - rows[1]) / 2
 
     x = random.normal(size=(size, 2))
     own = x @ [1, -0.5]

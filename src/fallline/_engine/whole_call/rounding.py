@@ -78,14 +78,16 @@ def _stays_feasible(problem: HostProblem, wide: Answer) -> bool:
 
 
 def _is_clearly_lower(wide: Answer, narrow: Answer) -> bool:
-    """Return whether float64 has converged far from the end of the run in float32, at a much lower value."""
-    wide_run, narrow_run = wide.best.run, narrow.best.run
-    if wide.best.termination is not Ending.CONVERGED or is_step_short(
-        wide_run.x - narrow_run.x, wide_run.x, _TOLERANCE
-    ):
+    """Return whether float64 has converged at a point that is much lower than the end of the run in float32."""
+    problem, wide_run, narrow_run = wide.solver.problem, wide.best.run, narrow.best.run
+
+    # A run that starts beside an exact fit has no decrease by which to measure the rounding of its value.
+    has_hardly_moved = is_step_short(wide_run.x - problem.flat_start, wide_run.x, _TOLERANCE)
+    if wide.best.termination is not Ending.CONVERGED or has_hardly_moved:
         return False
     with jax.enable_x64(True):
-        value = wide.solver.problem.objective.value(narrow_run.x)
-    scale = min(abs(value), abs(wide_run.first_value - wide_run.value))
-    is_same_function = _agree(narrow_run.value, value, wide_run.first_value)
-    return is_same_function and value - wide_run.value > _MAX_SPURIOUS_GAIN * scale
+        first_value, value = map(problem.objective.value, (problem.flat_start, narrow_run.x))
+    is_same_function = _agree(narrow_run.first_value, first_value, wide_run.value)
+    scale = min(abs(value), abs(first_value - wide_run.value))
+    is_lower = min(value, narrow_run.value) - wide_run.value > _MAX_SPURIOUS_GAIN * scale
+    return is_same_function and is_lower and not _agree(narrow_run.value, wide_run.value, first_value)
