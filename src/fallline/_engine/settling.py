@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from .certificate.rule import default_tolerance, is_step_short
-from .plan import cost_of, keeps_dense_inverse
+from .plan import MAX_DENSE_SPECTRUM_SIZE, cost_of, keeps_dense_inverse
 from .problem.problem import HostProblem
 
 __all__ = ["CONVERGENCE_WINDOW", "VALUE_ERROR_IN_EPSILONS", "has_settled", "recent_decrease"]
@@ -23,6 +23,10 @@ _MIN_KINK_DECREASE = 1e-4
 _NEGLIGIBLE_WORK = 1e8  # array entries, or less than compiling takes; up to here a run computes all digits
 _TOLERANCE_MARGIN = 0.1  # of the decrease that a certificate neglects, since a run only estimates what remains
 _MIN_TOLERANCE_WINDOW = 3  # steps, in which a superlinear method gains more than in all later ones
+
+# Lanczos' method takes about 200 products, and must be repeated if the point is not yet near enough for a proof.
+_STEP_MARGIN = 30  # A descent gains this factor in a quarter as many steps again.
+_MAX_QUICK_STEPS = 150  # In a longer descent, those steps would cost more than they are likely to save.
 
 
 def has_settled(problem: HostProblem, values: Sequence[float], previous_x: np.ndarray, x: np.ndarray) -> bool:
@@ -70,7 +74,9 @@ def _is_within_tolerance(problem: HostProblem, values: Sequence[float], step: np
     tolerance = default_tolerance(problem.machine_epsilon)
     window = max(_MIN_TOLERANCE_WINDOW, len(values) // 10)
     is_decrease_small = recent_decrease(values, window) <= _TOLERANCE_MARGIN * tolerance * _value_scale(values)
-    return is_decrease_small and bool(is_step_short(window * step, x, tolerance))
+    needs_lanczos = len(x) > MAX_DENSE_SPECTRUM_SIZE and problem.objective.function.num_blocks == 1
+    margin = _STEP_MARGIN if needs_lanczos and len(values) <= _MAX_QUICK_STEPS else 1
+    return is_decrease_small and bool(is_step_short(margin * window * step, x, tolerance))
 
 
 def _value_scale(values: Sequence[float]) -> float:
