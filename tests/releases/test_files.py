@@ -14,6 +14,7 @@ from releases import stored_runs
 from releases.stored_runs import DEFAULT_SOLVER, DEFAULT_SOLVER_IN_FLOAT64, ROWS, RUNS, SINCE_FA6809C, STORED_STEPS, X0
 
 import fallline as fl
+from fallline._engine import plan
 from fallline.cli import main
 
 FILES = Path(__file__).parent / "files"
@@ -53,7 +54,11 @@ def run_unbroken(tmp_path_factory):
     @functools.lru_cache(maxsize=1)
     def run(name):
         call = ALL_RUNS[name]() | {"steps": 12 if name in PAPERS_RUNS else 1000}
-        return call, fl.minimize(**call, checkpoint=tmp_path_factory.mktemp("unbroken"))
+        with pytest.MonkeyPatch.context() as patch:
+            # A stored run keeps its algorithm. A new one in float32 takes that of float64, to a lower minimum here.
+            if name == "interior_point":
+                patch.setattr(plan, "PLANS", [plan.Plan("any", lambda _: True, (plan.Algorithm.INTERIOR_POINT,))])
+            return call, fl.minimize(**call, checkpoint=tmp_path_factory.mktemp("unbroken"))
 
     return run
 

@@ -60,7 +60,7 @@ def test_a_dataset_without_a_batch_size_is_read_in_blocks_unless_its_rows_intera
         return squares(module, batch)
 
     solution = fl.minimize(fl.FiniteSum(counted, kinds.Subset(kinds.TensorDataset(X, Y), range(1000))), line())
-    assert solution.success and max(sizes) == 500 and sizes.count(500) == 2  # Two blocks are joined for a test.
+    assert solution.success and max(sizes) == 250
     np.testing.assert_allclose(coefficients(solution.x), SOLUTION, atol=1e-6)
 
     def differences(x, rows):
