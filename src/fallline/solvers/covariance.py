@@ -339,7 +339,9 @@ def _describe_undetermined(model: ActiveSetModel, inverse: InverseCurvature) -> 
     indices = np.flatnonzero(model.is_free)[is_undetermined]
     names = [model.problem.names[i] for i in indices]
     if model.problem.dtype != np.float64:
-        return f"{model.problem.dtype} does not resolve {', '.join(names)}: start from float64 for their standard errors"
+        return (
+            f"{model.problem.dtype} does not resolve {', '.join(names)}: start from float64 for their standard errors"
+        )
     message = f"the data do not determine {', '.join(names)}"
 
     determined = find_determined_combinations(names, model.x[indices], inverse.flat_directions[:, is_undetermined])

@@ -32,6 +32,7 @@ _USUAL_GRADIENTS_PER_START = 150  # Models take from about 100 to 2,000.
 _MIN_GRADIENTS_TO_COMPILE = 2500  # Python's work for so many takes as long as compiling the descent.
 _USABLE_SPEEDUP = 0.75  # of that of a compiled descent, since the moves still run in Python
 _MAX_BONUS = 3  # times as many gradients in compiled descents; then the moves take as long as they do
+_SAMPLE_SHARE = 0.1  # of the work of descents on all rows; a small sample misleads more chains, so it gets more of them
 _NUM_CALIBRATING_DESCENTS = 3  # One of them may hardly end, and another may end at once.
 
 
@@ -48,7 +49,7 @@ class Chains:
         self._seed = seed
         self._on_all_rows = dataclasses.replace(descents, problem=problem)
 
-        sample, self._sample_fraction = _take_sample(problem)
+        sample, self._sample_fraction = _take_sample(problem, 0)
         self._descents = dataclasses.replace(descents, problem=sample)
         self.moves = Moves(sample, find_components(sample), first.x if first.is_valid else problem.flat_start)
         self._compiled_speedup = self._descents.estimate_compiled_speedup()
@@ -58,6 +59,7 @@ class Chains:
 
         self.spent = 0.0
         self._num_descents = 0
+        self._num_chains = 0  # that have ended
         self._failures = 0
         self._lengths: list[float] = []  # of the calibrating descents, in gradients
         self.continues_first = first.is_valid and self.has_components and sample is problem
@@ -78,6 +80,7 @@ class Chains:
         if self._repays_compiling:
             bonus = min(_USABLE_SPEEDUP * self._compiled_speedup, _MAX_BONUS)
             budget = max(budget, bonus * budget - _MIN_GRADIENTS_TO_COMPILE)
+        budget *= np.clip(_SAMPLE_SHARE / self._sample_fraction, 1, _MAX_BONUS)
         return self._num_starts * self.spent / budget
 
     @property
@@ -117,8 +120,10 @@ class Chains:
         self.spent += work
         self._num_descents += 1
         self._count_sample_calls()
-        if self._failures >= self._patience:
-            self.end_chain()
+        has_ended = self._failures >= self._patience and self.end_chain()
+        if has_ended and self._sample_fraction < 1:
+            self._renew_sample()
+            self._leaders = []  # Their values belong to the last sample.
 
     def end_chain(self) -> bool:
         """Report the end of the current chain, and return whether there was one. All rows decide on its value."""
@@ -131,7 +136,13 @@ class Chains:
         self._findings.count_chain(end)
         del self._leaders[0]
         self._failures = 0
+        self._num_chains += 1
         return True
+
+    def _renew_sample(self) -> None:
+        """Give the current chain rows of its own. On one sample, all chains would agree on that sample's errors."""
+        sample, _ = _take_sample(self._on_all_rows.problem, self._num_chains)
+        self._descents.problem = self.moves.problem = sample
 
     def descend_from_draw(self, start: np.ndarray) -> End:
         """Make a short descent on all rows. If they are many, it gives up unless it may win."""
@@ -196,7 +207,12 @@ class Chains:
 
     def export_state(self) -> NamedArrays:
         """Return the state between two descents, for a checkpoint."""
-        counts = {"spent": self.spent, "descents": self._num_descents, "failures": self._failures}
+        counts = {
+            "spent": self.spent,
+            "descents": self._num_descents,
+            "failures": self._failures,
+            "chains": self._num_chains,
+        }
         calibration = {
             "lengths": np.array(self._lengths),
             "scales": self.moves.scales,
@@ -208,6 +224,8 @@ class Chains:
         """Return to an exported state."""
         self.spent = float(state["counts/spent"])
         self._num_descents = int(state["counts/descents"])
+        self._num_chains = int(state["counts/chains"])
+        self._renew_sample()
         self._failures = int(state["counts/failures"])
         self._lengths = state["calibration/lengths"].tolist()
         self.moves.widening = float(state["calibration/widening"])
@@ -227,11 +245,12 @@ def _without_jacobian(problem: HostProblem) -> HostProblem:
     return dataclasses.replace(problem, objective=objective)
 
 
-def _take_sample(problem: HostProblem) -> tuple[HostProblem, float]:
+def _take_sample(problem: HostProblem, index: int) -> tuple[HostProblem, float]:
     """Return the problem on a sample of its rows, with their fraction; the whole problem unless it has many."""
     function = problem.objective.function
     num_blocks = math.ceil(len(problem.lower) / _VARIABLES_PER_BLOCK)
     if MIN_BLOCKS * num_blocks > function.num_blocks or problem.constraints is not None:
         return problem, 1.0
-    objective = Scalar(function.on_blocks(range(num_blocks)))
+    first = num_blocks * (index % ((function.num_blocks - 1) // num_blocks))  # The last block may be short.
+    objective = Scalar(function.on_blocks(range(first, first + num_blocks)))
     return dataclasses.replace(problem, objective=objective, earlier_calls=Counter()), num_blocks / function.num_blocks

@@ -32,7 +32,7 @@ class Moves:
 
     def __init__(self, problem: HostProblem, components: Sequence[Components], minimum: np.ndarray):
         self.components = components
-        self._problem = problem
+        self.problem = problem
         self._start = problem.flat_start
 
         self._arrays = index_arrays(problem)
@@ -70,7 +70,7 @@ class Moves:
         Without components, every other start is a wide draw, which also knows the bounds.
         """
         if not self.components and random.random() < 0.5:
-            _, wide_draw = draw_starts(self._problem, 1, int(random.integers(2**31)))
+            _, wide_draw = draw_starts(self.problem, 1, int(random.integers(2**31)))
             return self._keep_in_domain(self._start, wide_draw)
 
         x = self._center.copy()
@@ -88,7 +88,7 @@ class Moves:
         if random.random() < 0.5:
             return self._keep_in_domain(x, self._propose(x, spread, random))
         proposals = [self._propose(x, spread, random) for _ in range(_NUM_PROPOSALS)]
-        values = np.array([value_if_allowed(self._problem, proposal) for proposal in proposals])
+        values = np.array([value_if_allowed(self.problem, proposal) for proposal in proposals])
         lowest = np.argmin(np.where(np.isfinite(values), values, np.inf))
         return proposals[lowest] if np.isfinite(values[lowest]) else self._keep_in_domain(x, proposals[lowest])
 
@@ -122,16 +122,16 @@ class Moves:
 
     def _reflect_at_bounds(self, x: np.ndarray) -> np.ndarray:
         """Return a point within the bounds. A clipped one would often have a weight or a variance of exactly 0."""
-        problem = self._problem
+        problem = self.problem
         return problem.clip_to_bounds(2 * np.clip(x, problem.lower, problem.upper) - x)
 
     def _keep_in_domain(self, origin: np.ndarray, x: np.ndarray) -> np.ndarray:
         """Shorten the move from `origin` to `x` until the objective is defined at its end."""
         x = self._reflect_at_bounds(x)
         for _ in range(_MAX_HALVINGS):
-            if np.isfinite(value_if_allowed(self._problem, x)):
+            if np.isfinite(value_if_allowed(self.problem, x)):
                 return x
-            x = self._problem.clip_to_bounds((origin + x) / 2)
+            x = self.problem.clip_to_bounds((origin + x) / 2)
         return origin
 
 

@@ -49,7 +49,9 @@ def solve_call(
         solver = dataclasses.replace(solver, steps=steps, journal=journal)
 
     def solve(solver: DefaultSolver) -> Answer:
-        return Answer(solver, solver.solve(start)) if plan is None else Answer(solver, *solve_from_starts(solver, starts))
+        return (
+            Answer(solver, solver.solve(start)) if plan is None else Answer(solver, *solve_from_starts(solver, starts))
+        )
 
     if problem.dtype == np.float64:
         answer = solve_on_all_rows(solver, solve)
