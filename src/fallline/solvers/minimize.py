@@ -29,7 +29,6 @@ from ..core.checkpoints.checkpoint import Checkpoint, CheckpointError, read_chec
 from ..core.checkpoints.saved_run import SavedRun
 from ..core.compilation.debugging import allows_nonfinite, rerun_with_nan_debugging
 from ..core.errors import InputError, check_flag, is_inside_jax_transform, is_traced
-from ..core.objectives._sparse_arguments import trace_with_sparse
 from ..core.objectives.binding import check_against_plain_call
 from ..core.objectives.constrained import Constrained
 from ..core.objectives.constraint_forms import list_named_constraints
@@ -112,8 +111,8 @@ def minimize(
       like `x0` with one more leading axis gives initial points instead. The solution is the lowest minimum that was
       found, `multistart` says how often it was reached, and `minima` has the certificates of up to 10. `steps` limits
       each descent; budgets, time limits and checkpoints cover all together.
-    - `args`, `has_aux`: further arguments of the callable; whether it returns `(scalar, aux)`. With a `solver`, a
-      sparse matrix of SciPy becomes JAX's `BCOO` where tracing needs that.
+    - `args`, `has_aux`: further arguments of the callable; whether it returns `(scalar, aux)`. A sparse matrix
+      becomes JAX's `BCOO` or a sparse tensor where exact derivatives need that.
     - `steps`: the step limit: by default 10,000, or 1,000 for another solver.
     - `stop`: a stopping rule; `"auto"` takes the solver's own rule, `gradient_norm(1e-6)` for most; None runs to the
       step limit.
@@ -285,18 +284,14 @@ def _run_given_solver(
 def _trace_problem_for(solver: Solver, spec: ProblemSpec) -> PreparedProblem:
     """Trace the user's problem with JAX, and check that the `solver` can use it and that the trace is faithful."""
     required_oracles = solver.needs  # names such as "gradient"
-
-    def trace(args: tuple) -> PreparedProblem:
-        return prepare_problem(
-            spec.problem,
-            spec.x0,
-            args=args,
-            has_aux=spec.has_aux,
-            constraints=spec.constraints,
-            required_oracles=required_oracles,
-        )
-
-    prepared = trace_with_sparse(trace, spec.args)
+    prepared = prepare_problem(
+        spec.problem,
+        spec.x0,
+        args=spec.args,
+        has_aux=spec.has_aux,
+        constraints=spec.constraints,
+        required_oracles=required_oracles,
+    )
 
     # Look for constraints that the user has passed as an argument, and that the traced problem leaves to the solver.
     # They need a solver that uses the oracle "constraint", or else the default solver (`solver=None`).
