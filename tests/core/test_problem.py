@@ -422,7 +422,9 @@ def test_64_bit_data_are_cast_and_a_warning_says_so(x32, case):
 def test_rows_may_be_lists_and_64_bit(dtype):
     rows = [[1.0, 2.0, 3.0], [4.0, 5.0, 6.0]]
     for data in (rows, np.array(rows)):
-        held = fl.FiniteSum(rowwise, data).data
+        problem = fl.FiniteSum(rowwise, data)
+        held = trace_problem(problem, np.ones(3, dtype), lambda x: x).data
+        assert problem.data.dtype == np.float64
         assert held.shape == (2, 3) and held.dtype == dtype
 
 

@@ -5,6 +5,7 @@ They are compared at other weights than the initial ones, which a faulty route m
 
 import contextlib
 import dataclasses
+import pickle
 
 import jax
 import jax.numpy as jnp
@@ -362,15 +363,25 @@ TIMES = 1_700_000_000_003 + 10 * torch.arange(4)
 SGD = fl.optimizer(optax.sgd, learning_rate=0.5)  # One step reaches the minimum of (w − a)².
 
 
-@pytest.mark.parametrize("kind", ["stream", "workers"])
-def test_a_run_gets_the_last_digit_of_a_time(kind):
-    def losses(net, times):
-        return (net.weight[0] - times % 10) ** 2
+def last_digit_losses(net, times):
+    return (net.weight[0] - torch.tensor([time % 10 for time in times.tolist()])) ** 2
 
-    if kind == "workers":
-        problem = fl.distributed.Sharded(losses, fl.distributed.shard(TIMES, 2), batch_size=1)
-    else:
-        problem = fl.Stream(losses, [TIMES, torch.arange(4)])
+
+PROBLEMS_OF_TIMES = {
+    "sum": lambda times: fl.FiniteSum(last_digit_losses, times),
+    "stream": lambda times: fl.Stream(last_digit_losses, [times, np.arange(4, dtype=times.dtype)]),
+    "workers": lambda times: fl.distributed.Sharded(last_digit_losses, fl.distributed.shard(times, 2), batch_size=1),
+    "clients": lambda times: fl.federated.Clients(last_digit_losses, [times, times[:1] % 10]),
+}
+
+
+@pytest.mark.filterwarnings("ignore:64-bit numbers lose")  # The constructors do not know that the loss is in PyTorch.
+@pytest.mark.parametrize("offset", [np.int64(0), pytest.param(np.uint64(10**19), marks=pytest.mark.extended)])
+@pytest.mark.parametrize("kind", PROBLEMS_OF_TIMES)
+def test_a_run_gets_the_last_digit_of_a_time(kind, offset):
+    problem = PROBLEMS_OF_TIMES[kind](TIMES.numpy().astype(offset.dtype) + offset)
+    if kind != "stream":
+        problem = pickle.loads(pickle.dumps(problem))
     assert fl.minimize(problem, nn.Linear(1, 1, bias=False), SGD, steps=3, key=0).x.weight.item() == pytest.approx(3)
 
 

@@ -21,10 +21,12 @@ from numpy.typing import ArrayLike
 from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays._columns import reorder_frame_columns
-from ..core.arrays.inputs import as_arrays, as_floats
+from ..core.arrays._exact_integers import remember_integers
+from ..core.arrays.inputs import as_arrays, as_floats, cast_to_run_precision
 from ..core.errors import InputError, check_choice, check_count, check_fraction, check_positive
 from ..core.models.tensors import without_tensors
 from ..core.objectives._row_blocks import choose_subsample_size, evenly_spread_rows
+from ..core.objectives._wide_integers import keeping_wide_integers
 from ..core.objectives.model_state import Statistics, has_running_statistics, mean_statistics
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
@@ -82,12 +84,14 @@ class Clients(Sharded):
     - `weights`: `"size"` for w_i in proportion to n_i, `"equal"`, or a number of at least 0 for each client.
 
     **Raises:** `InputError` naming a client without examples, with other shapes or columns than the first one's, or
-    with masked entries. Whole numbers that do not fit in the run's integers, such as timestamps, become floating ones.
+    with masked entries. Whole numbers that do not fit in the run's integers, such as timestamps, become floating ones,
+    except for a loss in PyTorch.
     """
 
     measures: ClassVar[tuple[str, ...]] = ("value",)
     measuring: ClassVar[Calls] = Calls(value=1)
     pools: ClassVar[bool] = True
+    _field_of_examples: ClassVar[str] = "rows"
 
     rows: PyTree  # of all clients; `data` has for each client the index of its first row here, and its number of rows
     normalized_weights: Float[np.ndarray, " clients"]
@@ -110,7 +114,8 @@ class Clients(Sharded):
             if any(base.__module__.startswith("torch.utils.data") for base in type(client).__mro__):
                 expected = "arrays or tensors, such as `dataset[:]` of a TensorDataset; `train` also takes loaders"
                 raise InputError("clients", got=f"a {type(client).__name__}", expected=expected)
-        client_arrays = convert_client_data(clients)
+        with keeping_wide_integers(clients):
+            client_arrays = convert_client_data(clients)
         sizes = np.array([count_examples(client) for client in client_arrays], np.int32)
         first_rows = np.cumsum(sizes, dtype=np.int32) - sizes
         self.loss = loss
@@ -121,7 +126,9 @@ class Clients(Sharded):
 
         self.data = (first_rows, sizes)
         self.max_client_size = int(sizes.max())
-        self.rows = jax.device_put(jax.tree.map(_concatenate, *client_arrays))
+        exact_rows = jax.tree.map(_concatenate, *client_arrays)
+        self.rows = jax.device_put(cast_to_run_precision(exact_rows))
+        remember_integers(self.rows, exact_rows)
         self.normalized_weights = normalize_client_weights(weights, sizes)
 
     @property

@@ -11,6 +11,7 @@ from typing import Any
 import jax
 from jaxtyping import PyTree
 
+from ..core.arrays._exact_integers import recall_integers
 from ..core.errors import InputError, warn_user
 from ..core.models._torch_bridge import Bridge
 from ..core.models._torch_dropout import without_dropout
@@ -43,7 +44,10 @@ def bridge_for_solvers(problem: object, x0: PyTree) -> BridgedProblem | None:
     if is_torch_module(x0) and (isinstance(problem, Stream) or hasattr(problem, "workers")):
         return _bridge_batches(problem, x0)
     if isinstance(problem, HasFunctions) and any(map(is_torch_module, jax.tree.leaves(x0))):
-        return BridgedProblem(problem._bridge_functions(), to_jax(x0, "x0"), from_jax)  # pyright: ignore[reportPrivateUsage]
+        bridged = problem._bridge_functions()  # pyright: ignore[reportPrivateUsage]
+        if isinstance(bridged, FiniteSum):
+            bridged = recall_integers(bridged)
+        return BridgedProblem(bridged, to_jax(x0, "x0"), from_jax)
     if isinstance(problem, Constrained) and is_torch_module(x0):
         return BridgedProblem(bridge_fields(problem, "objective", "constraints"), to_jax(x0, "x0"), from_jax)
     if isinstance(problem, HasLevels) and computes_in_pytorch(problem, x0):

@@ -18,6 +18,7 @@ from ...core.errors import InputError, summarize_error
 from ...core.models._torch_row_mean import RowMeanProblem
 from ...core.models.torch_problem import TorchProblem
 from ...core.objectives._plain_calls import real_vector
+from ...core.objectives._table_loss import has_uneven_sparse_rows
 from ...core.objectives.binding import TracedSquares, may_differ_from_trace, trace_problem
 from ...core.objectives.derivative_check import check_derivatives
 from ...core.objectives.host_functions import Flattener, HostObjective
@@ -352,7 +353,9 @@ def _compile_objective(
         function = compile_value()
         function.hessian_cost = judge(function.work, is_smooth=is_smooth, is_squares=squares is not None)
         if function.hessian_cost is not None:
-            objective = Scalar(split_into_blocks(function, declared_problem, x, rebuild))
+            if not has_uneven_sparse_rows(declared_problem):  # Each block would need room for the longest rows.
+                function = split_into_blocks(function, declared_problem, x, rebuild)
+            objective = Scalar(function)
             objective.as_squares = squares if is_fit else None
             return objective
 

@@ -18,6 +18,7 @@ from jaxtyping import PyTree
 from ..._deprecated import serve_old_names
 from ..errors import InputError
 from . import trees
+from ._sparse import is_sparse_tensor
 
 __all__ = [
     "as_arrays",
@@ -54,7 +55,7 @@ _NARROWING_WARNING = (
 )
 
 
-def _needs_64_bits(leaf: object) -> bool:
+def needs_64_bits(leaf: object) -> bool:
     """Tell whether JAX in 32-bit mode would change a leaf, by rounding 64-bit floats or wrapping large integers."""
     if jax.config.read("jax_enable_x64"):
         return False
@@ -87,7 +88,7 @@ def coarse_column_warnings(tree: PyTree) -> tuple[str, ...]:
     """
     messages = []
     for array in jax.tree.leaves(tree):
-        if not _needs_64_bits(array) or np.iscomplexobj(array):
+        if not needs_64_bits(array) or np.iscomplexobj(array):
             continue
         is_table = np.ndim(array) in (1, 2) and len(array) > 2
         if not is_table:
@@ -116,7 +117,7 @@ def coarse_column_warnings(tree: PyTree) -> tuple[str, ...]:
 
 def warn_if_cast_to_32_bits(tree: PyTree) -> None:
     """Warn where a tree holds 64-bit NumPy numbers that JAX will cast to 32 bits."""
-    if any(map(_needs_64_bits, jax.tree.leaves(tree))):
+    if any(map(needs_64_bits, jax.tree.leaves(tree))):
         _warn()
     for message in coarse_column_warnings(tree):
         _warn(message)
@@ -129,7 +130,7 @@ def warn_if_int32_overflows(tree: PyTree) -> None:
     frame is checked column by column.
     """
     for leaf in jax.tree.leaves(tree):
-        if isinstance(leaf, jax.core.Tracer):
+        if isinstance(leaf, jax.core.Tracer) or hasattr(leaf, "tocoo"):
             continue
         is_data_frame = _is_third_party_array(leaf) and hasattr(leaf, "columns")
         columns = [leaf[name] for name in leaf.columns] if is_data_frame else [leaf]
@@ -146,14 +147,15 @@ def _warn_if_column_overflows(column: object) -> None:
     # Nullable integers with missing entries do not convert to an integer array.
     array = np.asarray(column)
     is_integer_array = array.dtype.kind in "iu"
-    if is_integer_array and _needs_64_bits(array):
+    if is_integer_array and needs_64_bits(array):
         _warn(
             f"integers up to {np.max(np.abs(array)):.3g} wrap around where JAX computes with them in 32 bits: "
             "pass them as floats, or call jax.config.update('jax_enable_x64', True) first"
         )
 
 
-def _is_list_of_numbers(node: object) -> bool:
+def is_list_of_numbers(node: object) -> bool:
+    """Tell whether this is a list or a tuple of numbers, or nested ones that form an array."""
     return type(node) in (list, tuple) and _nested_list_shape(node) is not None
 
 
@@ -182,7 +184,7 @@ def cast_to_run_precision(tree: PyTree) -> PyTree:
         return array.astype(np.complex64 if np.iscomplexobj(array) else np.float32)
 
     warn_if_cast_to_32_bits(tree)
-    return jax.tree.map(lambda leaf: to_32_bits(leaf) if _needs_64_bits(leaf) else leaf, tree)
+    return jax.tree.map(lambda leaf: to_32_bits(leaf) if needs_64_bits(leaf) else leaf, tree)
 
 
 def detached(value: PyTree, *, keeps_device: bool = False) -> PyTree:
@@ -240,15 +242,15 @@ def as_unrounded_arrays(tree: PyTree, *, converts_pandas: bool = True) -> PyTree
     """Turn each list of numbers into an array, nested lists too; with `converts_pandas`, pandas-like objects too."""
 
     def convert(leaf: PyTree) -> PyTree:
-        if _is_list_of_numbers(leaf) or isinstance(leaf, np.ma.MaskedArray):
+        if is_list_of_numbers(leaf) or isinstance(leaf, np.ma.MaskedArray):
             return as_numpy(leaf)
-        if converts_pandas and _is_third_party_array(leaf):
+        if converts_pandas and _is_third_party_array(leaf) and not is_sparse_tensor(leaf):
             array = as_numpy(leaf)
             if array.dtype.kind in "biufc":
                 return array
         return leaf
 
-    return jax.tree.map(convert, tree, is_leaf=_is_list_of_numbers)
+    return jax.tree.map(convert, tree, is_leaf=is_list_of_numbers)
 
 
 def as_arrays(tree: PyTree, *, converts_pandas: bool = True) -> PyTree:
@@ -387,8 +389,7 @@ def _check_entries(name: str, tree: PyTree, *, refuses_infinity: bool) -> None:
     Only the floating-point leaves of `tree` whose values this process can read are checked.
     """
     for path, leaf in jax.tree_util.tree_leaves_with_path(tree):
-        is_sparse = hasattr(leaf, "tocoo")
-        entries = leaf.tocoo().data if is_sparse else leaf
+        entries = leaf.tocoo().data if hasattr(leaf, "tocoo") else leaf
 
         # Skip tracers, arrays of other libraries such as pandas, and arrays with shards in other processes.
         if isinstance(entries, jax.core.Tracer) or _is_third_party_array(entries) or not trees.is_floating(entries):

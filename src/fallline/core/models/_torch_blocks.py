@@ -10,6 +10,7 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
+from ..arrays._exact_integers import recall_integers
 from ..objectives._host_rows import HostRows
 from ..objectives._row_blocks import golden_ratio_stride, row_count
 from .tensors import Tensor, arrays_by_path, import_torch, move_batch
@@ -30,7 +31,7 @@ def read_rows(data: PyTree, indices: np.ndarray, parameter: Tensor) -> PyTree:
             data.dataset, batch_sampler=[indices.tolist()], generator=generator
         )
     else:
-        batch = jax.tree.map(lambda array: np.take(array, indices, axis=0), data)
+        batch = jax.tree.map(lambda array: np.take(array, indices, axis=0), recall_integers(data))
     return move_batch(batch, parameter)
 
 

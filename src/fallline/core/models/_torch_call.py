@@ -10,14 +10,16 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
+from ..arrays._sparse import is_sparse_tensor
 from ..errors import InputError
+from ..objectives._sparse_arguments import with_sparse_tensors
 from ..objectives._tensor_meaning import differs_on_arrays, list_tensor_results, needs_tensors
 from ..objectives.constraint_forms import list_constraint_functions
 from ..objectives.problem import FiniteSum, Objective, find_group
 from ..objectives.stream import Stream
 from ..results.certificate import Certificate
 from ._torch_copy import copy_module
-from ._torch_point import export_point, hold_tensors, measure_running_statistics
+from ._torch_point import export_point, find_first_parameter, hold_tensors, measure_running_statistics
 from ._torch_reach import choose_working_point, describe_unreached, find_leaves
 from ._torch_row_mean import RowMeanModel, build_row_mean, is_mean_of_rows
 from ._torch_sampled import HasLevels, compute_first_losses, computes_in_pytorch
@@ -154,6 +156,7 @@ def recognize_torch_call(
     if objective.tangents is not None or objective.is_likelihood or (objective is problem and (args or has_aux)):
         got = "an Objective of PyTorch with a symmetry, is_likelihood, or args and has_aux outside of it"
         raise InputError("problem", got, expected="none of these, or a function in JAX or NumPy")
+    objective = with_sparse_tensors(objective, find_first_parameter)
     start, module, warnings = _choose_module(x, objective.value, functions, copies_module=copies_module)
     if is_torch_module(x):
         torch_problem = TorchProblem(module, objective.value, lower_bound=objective.lower_bound)
@@ -238,6 +241,8 @@ def _copy_as_floats(tensor: Tensor) -> Tensor:
 
 def _needs_tensors(objective: Objective, x: PyTree) -> bool:
     """Return whether a function computes in PyTorch. Plain arithmetic, which JAX or NumPy can do too, does not."""
+    if any(map(is_sparse_tensor, jax.tree.leaves(objective.args))):  # As an array, it would be dense.
+        return True
     arrays = without_tensors(jax.tree.map(_copy_as_floats, x))
 
     # Each library refuses the arrays of another in its own way.

@@ -14,6 +14,7 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ..arrays import inputs
+from ..arrays._exact_integers import remember_integers
 from ..errors import InputError
 
 
@@ -51,11 +52,14 @@ def _lists_examples(data: PyTree) -> bool:
     return any(map(sys.modules["torch"].is_tensor, leaves)) and (len(lengths) > 1 or () in lengths)
 
 
-def convert_examples(argument: str, data: PyTree) -> PyTree:
-    """Convert a problem's data to arrays, or a `Dataset` to `HostRows`. Tensors keep their precision."""
+def convert_examples(argument: str, data: PyTree, *, keeps_float64: bool = False) -> PyTree:
+    """Convert a problem's data to arrays, or a `Dataset` to `HostRows`. Tensors keep their precision.
+
+    With `keeps_float64`, so do NumPy's arrays, which each run then rounds to its own.
+    """
     torch = sys.modules.get("torch")
     if torch is None:
-        return inputs.as_arrays(data)
+        return _convert_for_jax(data, keeps_float64)
 
     kinds = torch.utils.data
     if type(data) is kinds.TensorDataset:
@@ -70,4 +74,16 @@ def convert_examples(argument: str, data: PyTree) -> PyTree:
     if any(isinstance(leaf, UserDict) for leaf in jax.tree.leaves(data)):
         data = jax.tree.map(lambda leaf: dict(leaf) if isinstance(leaf, UserDict) else leaf, data)
     has_tensors = any(map(torch.is_tensor, jax.tree.leaves(data)))
-    return inputs.as_unrounded_arrays(data) if has_tensors else inputs.as_arrays(data)
+    return inputs.as_unrounded_arrays(data) if has_tensors else _convert_for_jax(data, keeps_float64)
+
+
+def _convert_for_jax(data: PyTree, keeps_float64: bool) -> PyTree:
+    """Convert data to arrays. Those that JAX cannot hold in its current precision become copies in floats."""
+
+    def convert(leaf: PyTree) -> PyTree:
+        return np.array(leaf, complex if np.iscomplexobj(leaf) else float) if inputs.needs_64_bits(leaf) else leaf
+
+    exact = inputs.as_unrounded_arrays(data)
+    arrays = jax.tree.map(convert, exact) if keeps_float64 else inputs.cast_to_run_precision(exact)
+    remember_integers(arrays, exact)
+    return arrays

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import weakref
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -12,24 +11,20 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
+from ..arrays._exact_integers import recall_integers
+from ..arrays.inputs import needs_64_bits
 from ..errors import InputError
-from ..models.tensors import Module, Tensor, as_array, is_tensor, map_arrays
+from ..models.tensors import Module, Tensor, as_array, import_torch, is_tensor, map_arrays
 
-__all__ = ["WordSplitter", "joining_words", "keeping_wide_integers", "recall_words", "remember_words"]
-
-_INT32 = np.iinfo(np.int32)
+__all__ = ["WordSplitter", "joining_words", "keeping_wide_integers", "recall_words"]
 
 
 class _Words(NamedTuple):
     """The halves of 64-bit integers. Both have the shape of the whole, so that any selection of rows applies."""
 
-    high: Tensor
+    high: Tensor  # It is unsigned if the whole is.
     low: Tensor
     rounded: Tensor | None = None  # A checkpoint of an earlier release recognizes its data by these floats.
-
-
-# These are no fields of a problem, since its fields identify a stored run, and a loss in JAX has no use for them.
-_words_by_rounded_id: dict[int, _Words] = {}
 
 
 def _to_numpy(array: PyTree) -> np.ndarray:
@@ -38,15 +33,15 @@ def _to_numpy(array: PyTree) -> np.ndarray:
 
 def _is_wide(leaf: object) -> bool:
     """Tell whether this is an array or a tensor of integers that JAX cannot hold in its current precision."""
-    if jax.config.read("jax_enable_x64") or str(getattr(leaf, "dtype", None)) not in ("int64", "torch.int64"):
-        return False
-    array = _to_numpy(leaf)
-    return bool(array.min(initial=0) < _INT32.min or array.max(initial=0) > _INT32.max)
+    has_64_bits = str(getattr(leaf, "dtype", None)).removeprefix("torch.") in ("int64", "uint64")
+    return has_64_bits and not jax.config.read("jax_enable_x64") and needs_64_bits(_to_numpy(leaf))
 
 
 def _split(integers: PyTree) -> _Words:
-    array = _to_numpy(integers).astype(np.int64, casting="safe")
-    return _Words(np.asarray(array >> 32).astype(np.int32), array.astype(np.int32))
+    array = _to_numpy(integers)
+    is_unsigned = array.dtype == np.uint64
+    bits = array.view(np.int64) if is_unsigned else array.astype(np.int64, casting="safe")
+    return _Words(np.asarray(bits >> 32).astype(np.uint32 if is_unsigned else np.int32), bits.astype(np.int32))
 
 
 def keeping_wide_integers(tree: PyTree) -> contextlib.AbstractContextManager[object]:
@@ -80,7 +75,10 @@ def joining_words(loss: Callable[[Module, PyTree], Tensor]) -> Callable[[Module,
     """Return a loss in PyTorch for batches whose integers may be split into words."""
 
     def join(node: PyTree) -> PyTree:
-        return node.high.long() * 2**32 + node.low.long() % 2**32 if isinstance(node, _Words) else node
+        if not isinstance(node, _Words):
+            return node
+        bits = (node.high.long() << 32) + node.low.long() % 2**32
+        return bits if node.high.dtype.is_signed else bits.view(import_torch().uint64)
 
     @functools.wraps(loss, updated=())
     def call(module: Module, batch: PyTree) -> Tensor:
@@ -89,19 +87,11 @@ def joining_words(loss: Callable[[Module, PyTree], Tensor]) -> Callable[[Module,
     return call
 
 
-def remember_words(rounded: PyTree, exact: PyTree) -> None:
-    """Keep the wide integers of the `exact` data for as long as their `rounded` arrays exist."""
-    for array, original in zip(jax.tree.leaves(rounded), jax.tree.leaves(exact), strict=True):
-        if isinstance(original, np.ndarray) and _is_wide(original):
-            _words_by_rounded_id[id(array)] = _split(original)
-            weakref.finalize(array, _words_by_rounded_id.pop, id(array), None)
-
-
 def recall_words(data: PyTree, place: Callable[[PyTree], PyTree]) -> PyTree:
     """Replace rounded integers by their remembered words, which `place` puts on their devices."""
 
     def recall(array: PyTree) -> PyTree:
-        words = _words_by_rounded_id.get(id(array))
-        return array if words is None else place(words)._replace(rounded=array)
+        exact = recall_integers(array)
+        return array if exact is array else place(_split(exact))._replace(rounded=array)
 
     return jax.tree.map(recall, data)

@@ -24,6 +24,8 @@ from ..errors import InputError, call_or_raise_input_error, is_inside_jax_transf
 from ..tracing.program import MIXED_PRECISION_MESSAGE, Program, mixes_precisions, trace_to_program
 from ..tracing.sums_of_squares import Term
 from ._plain_calls import find_trace_mismatch, may_change_when_traced, real_vector
+from ._sparse_arguments import list_traceable_forms
+from ._table_loss import TableLoss
 from .host_functions import Flattener
 from .problem import EmpiricalRisk, FiniteSum, Objective, Problem, refuse_group
 from .residuals import Residuals
@@ -164,6 +166,9 @@ def _trace_problem_with_data(
     check_data = inputs.check_finite if isinstance(user_problem, EmpiricalRisk) else inputs.check_no_nan
     problem = cast(Problem, inputs.cast_to_run_precision(user_problem))
     check_data("problem", problem)
+    if isinstance(problem, EmpiricalRisk):
+        # JAX 0.10 would reuse its float32 copy of an array that an earlier program has captured. A view has none.
+        problem = jax.tree.map(lambda leaf: leaf.view() if isinstance(leaf, np.ndarray) else leaf, problem)
     if type(problem) is FiniteSum:  # A subclass may define its own oracles, which tracing the loss would lose.
         return _trace_finite_sum(problem, x, rebuild, required_oracles)
 
@@ -224,6 +229,46 @@ def trace_user_function(
 
     **Raises:** `InputError` if the function fails at these shapes.
     """
+    try:
+        return _trace_with_arrays(argument, label, fn, x, rebuild, args)
+    except InputError as error:
+        # The sparse matrices of SciPy and PyTorch take no tracers.
+        for converted_args in list_traceable_forms(args):
+            try:
+                traced = _trace_with_arrays(argument, label, fn, x, rebuild, converted_args)
+            except InputError as later_error:
+                error.add_note(f"With sparse matrices of JAX in args: {later_error}")
+                continue
+            if _has_plain_values(traced, lambda point: fn(rebuild(point), *args), x):
+                return traced
+        raise
+
+
+def _has_plain_values(
+    traced: tuple[Program, list[PyTree], list[PyTree]], call_plainly: Callable[[PyTree], PyTree], x: PyTree
+) -> bool:
+    """Tell whether a result of `trace_user_function` agrees near `x` with a plain call, if one is possible."""
+    program, captured_arrays, data_arrays = traced
+    if is_inside_jax_transform() or not all(map(eqx.is_array, jax.tree.leaves(x))):
+        return True
+
+    def evaluate(flat_x: np.ndarray) -> np.ndarray:
+        point = Flattener(x).unflatten(flat_x, keeps_dtypes=True)
+        return real_vector(_run_program(program, captured_arrays, point, data_arrays))
+
+    with np.errstate(all="ignore"):
+        return find_trace_mismatch(call_plainly, evaluate, x) is None
+
+
+@functools.partial(jax.jit, static_argnums=0)
+def _run_program(program: Program, *arguments: PyTree) -> PyTree:
+    return program(*arguments)
+
+
+def _trace_with_arrays(
+    argument: str, label: str, fn: Callable[..., PyTree], x: PyTree, rebuild: Callable[..., PyTree], args: tuple
+) -> tuple[Program, list[PyTree], list[PyTree]]:
+    """Do the work of `trace_user_function` for one form of the `args`."""
     data, static_parts = eqx.partition(args, eqx.is_array_like)
     data_arrays, data_structure = jax.tree.flatten(data)
 
@@ -308,6 +353,11 @@ def _trace_finite_sum(
     captured_arrays = {}
     for num_rows in sorted(row_counts):
         trace_loss = functools.partial(trace_to_program, compute_losses, x, _abstract_batch(problem.data, num_rows))
+        if isinstance(problem.loss, TableLoss) and problem.loss.forms is None:
+            # The first call tries several forms of the tables, and those that fail leave operations in its trace.
+            first_call = functools.partial(compute_losses)  # JAX caches traces by function.
+            batch = _abstract_batch(problem.data, num_rows)
+            call_or_raise_input_error("problem", problem.label, functools.partial(jax.eval_shape, first_call, x, batch))
         program, captured = call_or_raise_input_error("problem", problem.label, trace_loss)
         inputs.check_no_nan("loss", captured)
         _check_one_loss_per_row(program, num_rows)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, SupportsIndex
 
 import equinox as eqx
 import jax
@@ -19,6 +19,7 @@ from jaxtyping import Array, Float, PyTree
 
 from ..._deprecated import accepts_rebuild_alone, adapt_old_problem, serve_old_names
 from ..arrays import trees
+from ..arrays._exact_integers import reduce_with_integers
 from ..errors import InputError, check_count, check_finite_number, check_flag
 from ..results.calls import DEFAULT_ORACLE_COSTS, Calls
 from ..tracing.smoothness import find_nonsmooth_operations
@@ -30,6 +31,7 @@ from ._row_blocks import (
     gradient_in_blocks,
     losses_in_blocks,
 )
+from ._table_loss import encode_tables
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup  # pyright: ignore[reportMissingImports]
@@ -287,7 +289,7 @@ class EmpiricalRisk(Declared):
         lower_bound: float | None = None,
         symmetry: Callable[..., Any] | None = None,
     ):
-        data = convert_examples("data", data)
+        data = convert_examples("data", data, keeps_float64=True)
         leaves = jax.tree.leaves(data)
         if not leaves:
             raise InputError("data", got="a pytree without leaves", expected="arrays with a leading axis of examples")
@@ -317,6 +319,9 @@ class EmpiricalRisk(Declared):
 
         # `symmetry(x)` returns the tangents at x of the directions in which the objective does not change.
         self.tangents = symmetry
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[object, ...]:
+        return reduce_with_integers(self) or super().__reduce_ex__(protocol)
 
     def losses(self, x: PyTree, batch: PyTree) -> Float[Array, " rows"]:
         """Per-example losses on the given rows."""
@@ -413,7 +418,9 @@ class FiniteSum(EmpiricalRisk):
     - `loss`: `loss(x, batch) -> losses` of shape `(rows of the batch,)`. With a third parameter `key` it gets a new key
       for each minibatch. A network may be in training mode if `minimize` is given a solver: the result then has the
       running statistics of the final parameters. For a loss in PyTorch, `x` is a module or a pytree of tensors.
-    - `data`: a pytree of arrays or tensors with one leading axis of length n, or a PyTorch `Dataset`.
+    - `data`: a pytree of arrays or tensors with one leading axis of length n, or a PyTorch `Dataset`. It may hold
+      frames of pandas or Polars, which the loss reads as `rows["age"]` or as a matrix, and sparse matrices of SciPy,
+      JAX or PyTorch, whose rows it gets as a `BCOO` or a sparse tensor. Each run rounds the data to its own precision.
     - `batch_size`: rows of a minibatch, drawn uniformly with replacement; with None the problem is
       deterministic and methods see the full objective. With a batch size, passes over large data run in blocks.
     - `lower_bound`, `symmetry`: as for `Objective`.
@@ -443,6 +450,8 @@ class FiniteSum(EmpiricalRisk):
         if group is not None and find_group(self) is None:
             expected = "a process group of torch.distributed that has this rank, such as torch.distributed.group.WORLD"
             raise InputError("group", got=repr(group), expected=expected)
+        if type(self) is FiniteSum:  # A subclass may read its data, or call its loss, in another way.
+            loss, data = encode_tables(loss, data, batch_size)
         super().__init__(data, batch_size, lower_bound=lower_bound, symmetry=symmetry)
         self.loss = loss
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Mapping
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, SupportsIndex
 
 import equinox as eqx
 import jax
@@ -19,6 +19,7 @@ from numpy.typing import ArrayLike
 
 from ..._deprecated import accepts_rebuild_alone
 from ...core.arrays import trees
+from ...core.arrays._exact_integers import reduce_with_integers, remember_integers
 from ...core.arrays.inputs import as_arrays, as_floats, as_unrounded_arrays
 from ...core.errors import InputError, check_count, check_finite_number, check_flag
 from ...core.models.entry import bridge_fields
@@ -31,7 +32,7 @@ from ...core.objectives._row_blocks import (
     losses_in_blocks,
     row_count,
 )
-from ...core.objectives._wide_integers import joining_words, recall_words, remember_words
+from ...core.objectives._wide_integers import joining_words, recall_words
 from ...core.objectives.problem import FiniteSum, Problem
 from ...core.results.calls import DEFAULT_ORACLE_COSTS, Calls
 from ...core.running.placement import take_rows_aligned
@@ -75,6 +76,7 @@ class Sharded(Problem):
 
     oracles: ClassVar[frozenset[str]] = Problem.oracles | {"minibatch", "workers"}
     pools: ClassVar[bool] = True
+    _field_of_examples: ClassVar[str] = "data"
 
     loss: Callable[..., Array] = eqx.field(static=True)
     data: PyTree
@@ -129,10 +131,13 @@ class Sharded(Problem):
         self.declared_bound = lower_bound
         self.workers = Workers(worker_count, mesh, exact=exact)
         self.data = self.workers.put_on_devices(data)
-        remember_words(self.data, exact_data)
+        remember_integers(self.data, exact_data)
 
         # If the model is split into arrays and other parts, a copy of the problem stores here how to reassemble it.
         self.rebuild = None
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[object, ...]:
+        return reduce_with_integers(self) or super().__reduce_ex__(protocol)
 
     @property
     def random(self) -> bool:
@@ -186,11 +191,12 @@ class Sharded(Problem):
 
     def _with_exact_integers(self) -> Sharded:
         """Return the problem for a loss in PyTorch, which gets integers beyond 32 bits as they were given."""
-        data = recall_words(self.data, self.workers.put_on_devices)
-        if jax.tree.structure(data) == jax.tree.structure(self.data):
+        rounded = getattr(self, self._field_of_examples)
+        exact = recall_words(rounded, self.workers.put_on_devices)
+        if jax.tree.structure(exact) == jax.tree.structure(rounded):
             return self
         problem = copy.copy(self)
-        object.__setattr__(problem, "data", data)
+        object.__setattr__(problem, self._field_of_examples, exact)
         object.__setattr__(problem, "loss", joining_words(self.loss))
         return problem
 
