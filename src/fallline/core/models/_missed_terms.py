@@ -10,7 +10,8 @@ from jaxtyping import PyTree
 
 from ..errors import InputError, warn_user
 from ..objectives.oracles import Oracles
-from .tensors import Module, Tensor, import_torch
+from ._torch_products import intercept_torch_calls
+from .tensors import Module, Tensor
 from .torch_model import TorchModel
 from .torch_problem import TorchProblem
 
@@ -64,15 +65,12 @@ def _converts_tensors(model: TorchModel) -> bool:
     """Tell whether the loss takes numbers out of PyTorch. A `detach` alone is the user's choice of a gradient."""
     names = set[str]()
 
-    class Watch(import_torch().overrides.TorchFunctionMode):
-        def __torch_function__(
-            self, function: Callable[..., object], types: object, args: tuple = (), kwargs: dict | None = None
-        ) -> object:
-            names.add(getattr(function, "__name__", ""))
-            return function(*args, **(kwargs or {}))
+    def record(function: Callable[..., object], args: tuple, kwargs: dict) -> object:
+        names.add(getattr(function, "__name__", ""))
+        return function(*args, **kwargs)
 
     def watched_loss(module: Module, batch: None) -> Tensor:
-        with Watch():
+        with intercept_torch_calls(record):
             return model.loss_function(module, batch)
 
     with contextlib.suppress(InputError), model.using_parameters(model.x):

@@ -14,17 +14,17 @@ import numpy as np
 from jaxtyping import Array, ArrayLike, PyTree
 
 from .._warning_filters import recorded_warnings
+from ..arrays._generic_points import perturb
 from ._torch_function import TORCH_CALL_LOCK, Operands, Request, call_from_jax
-from ._torch_gradients import compute_gradients
+from ._torch_gradients import compute_gradients, has_node
 from ._torch_point import hold_tensors
 from ._torch_private import has_user_hooks
 from ._torch_ties import find_ties
 from ._torch_vmap import agree, evaluate_by_vmap, inner_product, replacing_parameters
 from .tensors import Module, Tensor, as_array, import_torch, promote_to_float32
-from .torch_model import TorchModel, has_custom_operation
+from .torch_model import TorchModel
 from .torch_state import read_random_state, without_fused_kernels
 
-_PROBE_DISTANCE = 0.1  # relative; at the initial weights, a pass that reads the wrong ones would go unnoticed
 _PROBED_MEMBERS = 2  # along each axis of a batch
 _ROWS = -1  # the position of the rows that were read, among the arguments of the shortcut
 
@@ -68,56 +68,72 @@ class Bridge:
         return call_from_jax(Request(self, signature, tuple(types)), Operands(dict(enumerate(arrays)), [], []))
 
     def __call__(self, request: Request, operands: Operands) -> list[np.ndarray]:
+        """Answer a request of the primitive on the host."""
+        is_batch = math.prod(_find_batch_shape(request, operands)) > 1
         with TORCH_CALL_LOCK, import_torch().inference_mode(False):
-            if self.may_vectorize and math.prod(_find_batch_shape(request, operands)) > 1:
-                # `vmap` refuses much, as a branch on the data. The plain passes raise a true error again.
+            if self.may_vectorize and is_batch:
+                # `vmap` refuses much, such as a branch on the data. The plain passes raise a true error again.
                 with contextlib.suppress(Exception), recorded_warnings():
-                    kind = request.signature, request.types, request.targets, jax.tree.structure(operands)
-                    if kind not in self._is_vmap_right:
-                        self._is_vmap_right[kind] = self._test_vmap(request, operands)
-                    if self._is_vmap_right[kind]:
+                    key = request.signature, request.types, request.targets, jax.tree.structure(operands)
+                    if key not in self._is_vmap_right:
+                        self._is_vmap_right[key] = self._test_vmap(request, operands)
+                    if self._is_vmap_right[key]:
                         return self._evaluate_together(request, operands)
             return self._evaluate_in_turn(request, operands)
 
     def _evaluate_in_turn(self, request: Request, operands: Operands) -> list[np.ndarray]:
+        """Compute a batch by one plain pass for each member. Along an axis of length 1, their results are added."""
         totals = [np.zeros(kind.shape, kind.dtype) for kind in request.types]
         for index in np.ndindex(_find_batch_shape(request, operands)):
-            results = self._evaluate_plainly(request, _select(operands, index))
+            member = _select(operands, index)
+            if _is_zero_product(member):
+                continue
+            results = self._evaluate_plainly(request, member)
             for total, result in zip(_select(totals, index), results, strict=False):
                 total += result.reshape(total.shape).astype(total.dtype, copy=False)
         return totals
 
     def _evaluate_plainly(self, request: Request, operands: Operands) -> list[np.ndarray]:
-        """Compute one member of a batch. An empty list stands for zeros."""
-        arguments, directions, cotangent = operands
-        vectors = [*(v.values() for v in directions), cotangent]
-        if directions and cotangent and not all(any(map(np.any, vector)) for vector in vectors):
-            return []
-        varied = sorted({*range(len(self.model.parameters)), *request.targets, *request.prepared}.union(*directions))
-        model = self._find_model({i: arguments[i] for i in varied[len(self.model.parameters) :]})
-        leaves = dict(zip(varied, model.parameters.values(), strict=True))
+        """Compute one member of a batch. Its arguments are numbered: first the parameters, and then the inputs."""
+        arguments = operands.arguments
         parameters, inputs, seed = request.signature.unflatten(arguments.values())
-        u = list(map(_copy_to_tensor, cotangent))
+
+        # The variables are all parameters, and those inputs with respect to which JAX differentiates.
+        differentiated = {*request.targets, *request.prepared}.union(*operands.directions)
+        varied_inputs = {i: arguments[i] for i in sorted(differentiated) if i >= len(parameters)}
+        positions = [*range(len(parameters)), *varied_inputs]
+        model = self._find_model(varied_inputs)
+        variables = dict(zip(positions, model.parameters.values(), strict=True))
 
         def flatten(arrays: dict[int, np.ndarray]) -> np.ndarray:
-            parts = [arrays[i].ravel() if i in arrays else np.zeros(arguments[i].size) for i in varied]
+            parts = [arrays[i].ravel() if i in arrays else np.zeros(arguments[i].size) for i in positions]
             return np.concatenate(parts, dtype=model.dtype)
 
         def forward() -> list[Tensor]:
+            if self._read:
+                return self._compute(self._read(inputs))
             arrays, structure = jax.tree.flatten(inputs)
-            tensors = (
-                leaves[i].clone() if i in leaves else _copy_to_tensor(a) for i, a in enumerate(arrays, len(parameters))
-            )
-            return self._compute(self._read(inputs) if self._read else structure.unflatten(tensors))
+            numbered = enumerate(arrays, start=len(parameters))
+            tensors = [variables[i].clone() if i in variables else _copy_to_tensor(array) for i, array in numbered]
+            return self._compute(structure.unflatten(tensors))
 
+        x = flatten(arguments)
+        directions = list(map(flatten, operands.directions))
+        u = list(map(_copy_to_tensor, operands.cotangent))
         with self._set_mode(inputs, int(seed)):
             if directions:
-                results = _differentiate(model, forward, int(seed), flatten(arguments), [*map(flatten, directions)], u)
+                results = _differentiate(model, forward, int(seed), x, directions, u)
             else:
-                with model.using_parameters(flatten(arguments), int(seed)):
-                    tensors = self._run_or_recall(forward, [request.signature, varied, *arguments.values()], request)
-                    results = [self._pull_back(model, inner_product(tensors, u))] if u else [*map(as_array, tensors)]
-        return [results[0][model.layers[varied.index(i)].flat_slice] for i in request.targets] or results
+                with model.using_parameters(x, int(seed)):
+                    key = [request.signature, positions, *arguments.values()]
+                    outputs = self._run_or_recall(forward, key, request)
+                    results = [self._pull_back(model, inner_product(outputs, u))] if u else [*map(as_array, outputs)]
+
+        if not request.targets:
+            return results
+        (flat_gradient,) = results
+        layouts = dict(zip(positions, model.layers, strict=True))
+        return [flat_gradient[layouts[i].flat_slice] for i in request.targets]
 
     def _find_model(self, inputs: dict[int, np.ndarray]) -> TorchModel:
         """Return the model whose variables are the module's parameters, and then these inputs."""
@@ -130,6 +146,7 @@ class Bridge:
         return self._models.get(key, self.model)
 
     def _run_or_recall(self, forward: Callable[[], list[Tensor]], key: list[PyTree], request: Request) -> list[Tensor]:
+        """Return the results of the last forward pass if it had this `key`, and else those of a new one."""
         last_key, results = self._last_pass
         self._last_pass = [], []
         lacks_graph = request.targets and not any(result.requires_grad for result in results)
@@ -137,11 +154,13 @@ class Bridge:
             del results  # Two graphs would double the memory.
             with import_torch().set_grad_enabled(bool(request.targets or request.prepared)):
                 results = forward()
+
         keeps_graph = request.prepared and not request.targets
         self._last_pass = key, results if keeps_graph else [result.detach() for result in results]
         return results
 
     def _pull_back(self, model: TorchModel, scalar: Tensor) -> np.ndarray:
+        """Run the backward pass. A subclass may scale the loss in its own way."""
         return model.flat_gradient_of(scalar)
 
     def _evaluate_together(self, request: Request, operands: Operands) -> list[np.ndarray]:
@@ -164,9 +183,7 @@ class Bridge:
         ):
             random_state = read_random_state()
             if self._read:
-                shape = np.broadcast_shapes(*(array.shape[: len(batch_shape)] for array in jax.tree.leaves(inputs)))
-                rows = [self._read(_select(inputs, index)) for index in np.ndindex(shape)]
-                tensors.arguments[_ROWS] = jax.tree.map(lambda *t: import_torch().stack(t).unflatten(0, shape), *rows)
+                tensors.arguments[_ROWS] = _read_members(self._read, inputs, request.batch_rank)
             results = evaluate_by_vmap(function, request, tensors, batch_shape)
             if read_random_state() != random_state or any(result.sum().isnan() for result in results):
                 raise RuntimeError("each member of the batch needs its own pass")
@@ -176,22 +193,21 @@ class Bridge:
         """Compare the shortcut with the plain passes of a few members, at other weights and along random vectors."""
         generator = np.random.default_rng(0)
         corner = (slice(_PROBED_MEMBERS),) * request.batch_rank
-        x, *vectors = jax.tree.map(lambda array: array[corner], operands)
-        x |= {i: perturb(x[i]) for i in range(len(self.model.parameters))}
-        probe = Operands(x, *jax.tree.map(lambda v: generator.standard_normal(v.shape).astype(v.dtype), vectors))
+        arguments, *vectors = jax.tree.map(lambda array: array[corner], operands)
+
+        # At the initial weights, a pass that reads the wrong ones would go unnoticed.
+        weights = {i: perturb(arguments[i]) for i in range(len(self.model.parameters))}
+        random_vectors = jax.tree.map(lambda v: generator.standard_normal(v.shape).astype(v.dtype), vectors)
+        probe = Operands(arguments | weights, *random_vectors)
+
         types = (jax.ShapeDtypeStruct(np.broadcast_to(0, t.shape)[corner].shape, t.dtype) for t in request.types)
-        request = request._replace(types=tuple(types))
-        results = self._evaluate_together(request, probe), self._evaluate_in_turn(request, probe)
+        probe_request = request._replace(types=tuple(types))
+        actual = self._evaluate_together(probe_request, probe)
+        expected = self._evaluate_in_turn(probe_request, probe)
 
         # The backward passes have shown whether they need 16 bits, for which the shortcut has no loss scale.
         epsilon = max(model.machine_epsilon for model in (self.model, *self._models.values()))
-        return epsilon <= float(np.finfo(np.float32).eps) and agree(*results, epsilon)
-
-
-def perturb(weights: np.ndarray) -> np.ndarray:
-    """Return generic weights near these."""
-    offsets = np.random.default_rng(0).uniform(0, _PROBE_DISTANCE, weights.shape)
-    return np.asarray(weights - offsets * np.where(weights, weights, -1), weights.dtype)
+        return epsilon <= float(np.finfo(np.float32).eps) and agree(actual, expected, epsilon)
 
 
 def _differentiate(
@@ -211,26 +227,43 @@ def _differentiate(
         results = [promote_to_float32(result) for result in forward() if result.is_floating_point()]
         if not directions:
             return list(map(as_array, results))
+
+        # Differentiate ⟨weights, F⟩ along each direction. The gradient with respect to the weights is then DᵏF.
+        parameters = list(model.parameters.values())
         weights = [w.clone().requires_grad_() for w in u or map(torch.rand_like, results)]
         scalar = inner_product(results, weights)
         with contextlib.suppress(RuntimeError):
             for v in map(model.split_into_tensors, directions):
-                gradients = torch.autograd.grad(
-                    scalar, [*model.parameters.values()], create_graph=True, materialize_grads=True
-                )
+                gradients = torch.autograd.grad(scalar, parameters, create_graph=True, materialize_grads=True)
                 scalar = inner_product((gradient.to_dense() for gradient in gradients), v)
 
             # The scalar is linear in the weights, unless a custom backward pass has left the graph.
             derivatives = compute_gradients(scalar, weights, retain=True)
             size = inner_product(map(abs, derivatives), map(abs, weights))
-            is_linear = abs(inner_product(derivatives, weights) - scalar) <= model.machine_epsilon**0.5 * size
-            if is_linear and (len(directions) == 1 or not has_custom_operation(results)):
+            error = abs(inner_product(derivatives, weights) - scalar)
+            is_linear = error <= model.machine_epsilon**0.5 * size
+            if is_linear and (len(directions) == 1 or not has_node(results, "custom")):
                 return [model.flat_gradient_of(scalar)] if u else list(map(as_array, derivatives))
 
     *others, v = directions
     step = model.choose_difference_step(x, v)
-    ahead, behind = (_differentiate(model, forward, seed, model.moved(x, h * v), others, u) for h in (step, -step))
+    ahead = _differentiate(model, forward, seed, model.moved(x, step * v), others, u)
+    behind = _differentiate(model, forward, seed, model.moved(x, -step * v), others, u)
     return [(first - second) / (2 * step) for first, second in zip(ahead, behind, strict=True)]
+
+
+def _is_zero_product(operands: Operands) -> bool:
+    """Tell whether a higher derivative is contracted with a vector of zeros, so that it needs no pass."""
+    vectors = [*(direction.values() for direction in operands.directions), operands.cotangent]
+    is_higher_derivative = bool(operands.directions and operands.cotangent)
+    return is_higher_derivative and not all(any(map(np.any, vector)) for vector in vectors)
+
+
+def _read_members(read: Callable[[PyTree], PyTree], inputs: PyTree, batch_rank: int) -> PyTree:
+    """Read the rows of each member of a batch, and stack them along the axes of the batch."""
+    shape = np.broadcast_shapes(*(array.shape[:batch_rank] for array in jax.tree.leaves(inputs)))
+    rows = [read(_select(inputs, index)) for index in np.ndindex(shape)]
+    return jax.tree.map(lambda *tensors: import_torch().stack(tensors).unflatten(0, shape), *rows)
 
 
 def _find_batch_shape(request: Request, operands: Operands) -> tuple[int, ...]:
@@ -238,7 +271,7 @@ def _find_batch_shape(request: Request, operands: Operands) -> tuple[int, ...]:
 
 
 def _select(arrays: PyTree, index: tuple[int, ...]) -> PyTree:
-    """Return views of one member of a batch."""
+    """Return views of one member of a batch. All members share an axis of length 1."""
     return jax.tree.map(lambda a: a[(*(i % size for i, size in zip(index, a.shape, strict=False)), ...)], arrays)
 
 

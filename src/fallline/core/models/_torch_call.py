@@ -19,8 +19,9 @@ from ..objectives.problem import FiniteSum, Objective, find_group
 from ..objectives.stream import Stream
 from ..results.certificate import Certificate
 from ._torch_copy import copy_module
+from ._torch_gradients import find_leaves
 from ._torch_point import export_point, find_first_parameter, hold_tensors, measure_running_statistics
-from ._torch_reach import choose_working_point, describe_unreached, find_leaves
+from ._torch_reach import choose_working_point, describe_unreached
 from ._torch_row_mean import RowMeanModel, build_row_mean, is_mean_of_rows
 from ._torch_sampled import HasLevels, compute_first_losses, computes_in_pytorch
 from .tensors import Module, Tensor, import_torch, is_tensor, is_torch_module, map_arrays, without_tensors

@@ -15,6 +15,7 @@ import types
 from collections.abc import Callable, Iterator, Mapping
 from typing import cast
 
+from .._closures import closure_variables
 from ..errors import InputError, summarize_error
 from ._torch_private import is_compiled_function
 from ._torch_products import intercept_torch_calls
@@ -172,7 +173,7 @@ def _list_referents(value: object) -> Iterator[object]:
     elif isinstance(value, types.FunctionType):  # its defaults, the globals that it names, and its closure
         yield from (value.__defaults__, value.__kwdefaults__)
         yield from _read_globals(value).values()
-        yield from _read_cells(value).values()
+        yield from closure_variables(value).values()
 
 
 def _find_eager(compiled: Callable) -> Callable:
@@ -198,15 +199,6 @@ def _read_globals(function: types.FunctionType) -> dict[str, object]:
     return {name: function.__globals__[name] for name in function.__code__.co_names if name in function.__globals__}
 
 
-def _read_cells(function: types.FunctionType) -> dict[int, object]:
-    """Return the variables that a function has captured, by their position in its closure."""
-    contents = {}
-    for position, cell in enumerate(function.__closure__ or ()):
-        with contextlib.suppress(ValueError):  # the variable has no value yet
-            contents[position] = cell.cell_contents
-    return contents
-
-
 def _make_blank_function(function: types.FunctionType) -> types.FunctionType:
     """Return a function with the same code and empty variables, which can be filled once the module is copied."""
     cells = tuple(types.CellType() for _ in function.__closure__ or ())
@@ -217,9 +209,9 @@ def _fill_blank_function(
     blank: types.FunctionType, function: types.FunctionType, rebind: Callable[[Tensor], Tensor]
 ) -> None:
     """Give a blank the variables, defaults and attributes of a function, each passed through `rebind`."""
-    cells = blank.__closure__ or ()
-    for position, value in _read_cells(function).items():
-        cells[position].cell_contents = rebind(value)
+    cells = dict(zip(blank.__code__.co_freevars, blank.__closure__ or (), strict=True))
+    for name, value in closure_variables(function).items():
+        cells[name].cell_contents = rebind(value)
     blank.__globals__.update({name: rebind(value) for name, value in _read_globals(function).items()})
     blank.__defaults__ = rebind(function.__defaults__)
     blank.__kwdefaults__ = rebind(function.__kwdefaults__)

@@ -5,8 +5,8 @@ The loss scale is searched anew for each gradient. So no step is skipped, and a 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, Literal
 
 from ._torch_private import list_gradient_dtypes
 from .tensors import Tensor, import_torch, promote_to_float32
@@ -14,9 +14,6 @@ from .tensors import Tensor, import_torch, promote_to_float32
 # Float16 ends at 2¹⁶, so a gradient whose largest entry is below `_MIN_PEAK` has room for the next scale.
 _LOSS_SCALES = tuple(2.0**exponent for exponent in range(12, 97, 12))
 _MIN_PEAK = 4.0
-
-NO_DERIVATIVE_NODES = ("torch::autograd::Error", "torch::autograd::NotImplemented")
-REENTRANT_CHECKPOINT_NODE = "CheckpointFunctionBackward"  # it works with `backward` only, and once only
 
 
 def walk_autograd_graph(*tensors: Tensor | None) -> Iterator[Any]:
@@ -29,6 +26,25 @@ def walk_autograd_graph(*tensors: Tensor | None) -> Iterator[Any]:
             if successor is not None and successor not in visited:
                 visited.add(successor)
                 queue.append(successor)
+
+
+def find_leaves(*tensors: Tensor | None) -> dict[int, Tensor]:
+    """Return the tensors that a backward pass from these would give a gradient, by their ids."""
+    nodes = walk_autograd_graph(*tensors)
+    leaves = [node.variable for node in nodes if hasattr(node, "variable")]
+    leaves += [tensor for tensor in tensors if tensor is not None and tensor.is_leaf and tensor.requires_grad]
+    return {id(leaf): leaf for leaf in leaves}
+
+
+def has_node(tensors: Iterable[Tensor], kind: Literal["custom", "no derivative", "reentrant checkpoint"]) -> bool:
+    """Whether the graph behind some tensors has such a node. A custom one may leave autograd without saying so."""
+    nodes = walk_autograd_graph(*tensors)
+    if kind == "custom":
+        custom = import_torch().autograd.function.BackwardCFunction
+        return any(isinstance(node, custom) or "CppNode" in node.name() for node in nodes)
+    if kind == "no derivative":
+        return any(node.name() in ("torch::autograd::Error", "torch::autograd::NotImplemented") for node in nodes)
+    return any(node.name() == "CheckpointFunctionBackward" for node in nodes)
 
 
 def find_backward_dtypes(output: Tensor) -> set[object]:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ._layer import Layer
-from ._torch_private import get_view_base
+from ._torch_private import get_dispatch_mode_class, get_view_base
 from .tensors import Tensor, import_torch, is_tensor
 
 ATTENTION_FUNCTION_NAME = "multi_head_attention_forward"
@@ -24,6 +24,7 @@ _ARGUMENT_NAMES = {
     **dict.fromkeys(("matmul", "__matmul__", "mm"), ("input", "weight")),
     **dict.fromkeys(("conv1d", "conv2d", "conv3d"), _CONVOLUTION_ARGUMENTS),
 }
+_Handler = Callable[[Callable, tuple, dict], object]
 _MAX_PATCH_ENTRIES = 2**22  # that exist at a time: 16 MB in float32
 
 
@@ -39,17 +40,18 @@ class LayerCall(NamedTuple):
     window: tuple | None = None
 
 
-def intercept_torch_calls(handle: Callable[[Callable, tuple, dict], object]) -> AbstractContextManager:
+def intercept_torch_calls(handle: _Handler, *, at_dispatch: bool = False) -> AbstractContextManager:
     """Return a context in which `handle(function, args, kwargs)` replaces each call of PyTorch.
 
-    PyTorch turns its fused Transformer layers off in such a context.
+    Fused Transformer layers are off in such a context. With `at_dispatch` it gets the low-level (ATen) operations.
     """
 
     def forward(_: object, function: Callable, types: object, args: tuple = (), kwargs: dict | None = None) -> object:
         return handle(function, args, kwargs or {})
 
-    mode = type("Intercepting", (import_torch().overrides.TorchFunctionMode,), {"__torch_function__": forward})
-    return mode()
+    if at_dispatch:
+        return type("Intercepting", (get_dispatch_mode_class(),), {"__torch_dispatch__": forward})()
+    return type("Intercepting", (import_torch().overrides.TorchFunctionMode,), {"__torch_function__": forward})()
 
 
 def find_layer_calls(
@@ -82,9 +84,6 @@ def find_layer_calls(
     layer = _find_dense_layer(operation, arguments, parameter_names)
     if layer is None or (layer.num_experts and not with_experts):
         return []
-
-    # `LayerCall` takes both the input and a function that returns it, because the input of attention's output
-    # projection must be computed on demand. Here the input is known.
     data = arguments.get("input")
     return [LayerCall(layer, data, lambda: data)]
 
@@ -160,9 +159,6 @@ def _find_convolution(arguments: dict[str, Tensor], parameter_names: Mapping[int
 
     # The window describes how the kernel slides over the image.
     window = (kernel_size, stride, arguments.get("padding", 0), arguments.get("dilation", 1))
-
-    # `LayerCall` also takes a function that returns the input, because some other layers must compute their input on
-    # demand.
     images = arguments.get("input")
     return [LayerCall(layer=layer, data=images, read_input=lambda: images, window=window)]
 
@@ -176,7 +172,6 @@ def _find_projections(
     A projection counts only if its weights are a parameter.
     """
     width = arguments["embed_dim_to_check"]
-    layer_calls = []
 
     def compute_head_outputs() -> Tensor:
         """Compute the input of the output projection, by a call in which that projection is the identity."""
@@ -185,31 +180,23 @@ def _find_projections(
         identity = import_torch().eye(width).to(arguments["out_proj_weight"])
         return function(**arguments | {"out_proj_weight": identity, "out_proj_bias": None})[0]
 
-    def add_projection(weight: str, *, bias: str | None, rows: tuple[int, int] | None, data: Tensor | None) -> None:
-        """Append the `LayerCall` of one projection to `layer_calls`.
-
-        - `weight`, `bias`: the names of arguments of `function`, such as "in_proj_weight".
-        - `rows`: the projection's range of rows in a packed array, or None if it uses the whole array.
-        - `data`: the projection's input, or None if the input must be computed by `compute_head_outputs`.
-        """
-        weight_id = id(arguments[weight])
-        if weight_id not in parameter_names:
-            return
-        bias_name = None if bias is None else parameter_names.get(id(arguments[bias]))
-        layer = Layer(parameter_names[weight_id], output_axes=(0,), input_axes=(1,), part=rows, bias_name=bias_name)
-        layer_calls.append(LayerCall(layer, data, read_input=compute_head_outputs if data is None else lambda: data))
-
-    # The three input projections either have the separate arrays `q_proj_weight`, `k_proj_weight` and `v_proj_weight`,
-    # or are packed into `in_proj_weight`, with `width` rows each.
+    # Each projection has the arguments with its weight and bias, its range of rows in these arrays, and its input.
+    # The input projections have separate arrays, or are packed into one with `width` rows each.
+    projections = []
     for index, role in enumerate(("query", "key", "value")):
         if arguments.get("use_separate_proj_weight"):
-            add_projection(f"{role[0]}_proj_weight", bias=None, rows=None, data=arguments[role])
+            projections.append((f"{role[0]}_proj_weight", None, None, arguments[role]))
         else:
             rows = (index * width, (index + 1) * width)
-            add_projection("in_proj_weight", bias="in_proj_bias", rows=rows, data=arguments[role])
+            projections.append(("in_proj_weight", "in_proj_bias", rows, arguments[role]))
+    projections.append(("out_proj_weight", "out_proj_bias", None, None))  # Its input exists only inside `function`.
 
-    # The input of the output projection exists only inside `function`.
-    add_projection("out_proj_weight", bias="out_proj_bias", rows=None, data=None)
+    names = {argument: parameter_names.get(id(value)) for argument, value in arguments.items()}
+    layer_calls = []
+    for weight, bias, rows, data in projections:
+        if weight_name := names[weight]:
+            layer = Layer(weight_name, output_axes=(0,), input_axes=(1,), part=rows, bias_name=names.get(bias))
+            layer_calls.append(LayerCall(layer, data, compute_head_outputs if data is None else lambda data=data: data))
     return layer_calls
 
 

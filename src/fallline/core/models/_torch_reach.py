@@ -14,7 +14,7 @@ import jax
 from jaxtyping import PyTree
 
 from ..errors import InputError, join_first_names
-from ._torch_gradients import NO_DERIVATIVE_NODES, REENTRANT_CHECKPOINT_NODE, walk_autograd_graph
+from ._torch_gradients import find_leaves, has_node
 from ._torch_private import is_view_of_parameter, list_gradient_hooks
 from ._torch_ties import tie_copies
 from .tensors import Tensor, import_torch, is_tensor, is_torch_module
@@ -97,14 +97,6 @@ def _name_trainable(point: PyTree) -> dict[str, Tensor]:
     return named
 
 
-def find_leaves(*tensors: Tensor | None) -> dict[int, Tensor]:
-    """Return the tensors that a backward pass from these would give a gradient, by their ids."""
-    nodes = walk_autograd_graph(*tensors)
-    leaves = [node.variable for node in nodes if hasattr(node, "variable")]
-    leaves += [tensor for tensor in tensors if tensor is not None and tensor.is_leaf and tensor.requires_grad]
-    return {id(leaf): leaf for leaf in leaves}
-
-
 def _trace_reach(value: Tensor, start: PyTree, copy: PyTree) -> WorkingPoint:
     """Follow autograd from the loss of the `copy` to its parameters and to those of the `start`."""
     leaves = find_leaves(value)
@@ -139,17 +131,14 @@ def _trace_reach(value: Tensor, start: PyTree, copy: PyTree) -> WorkingPoint:
 
     # An anchor or a teacher meets its copy. A term of the original alone would be a constant, which nobody means.
     anchors = {name: originals[name] for name in read_names if id(copies[name]) in leaves}
-    hides_leaves = any(node.name() == REENTRANT_CHECKPOINT_NODE for node in walk_autograd_graph(value))
+    hides_leaves = has_node([value], "reentrant checkpoint")
     names = join_first_names(read_names, _MAX_NAMES_SHOWN)
+    subject = f"the loss reads {names} from x0 itself"
     if hides_leaves or (anchors and _may_couple(value, anchors, copies)):
         advice = "read them from the loss's argument to train them there too, or detach them"
-        return WorkingPoint(
-            copy, (*warnings, f"the loss reads {names} from x0 itself, where they were constants; {advice}")
-        )
+        return WorkingPoint(copy, (*warnings, f"{subject}, where they were constants; {advice}"))
     advice = "copy the result into x0 before you call the loss again"
-    return WorkingPoint(
-        original, (*warnings, f"the loss reads {names} from x0 itself, which keeps its initial values; {advice}")
-    )
+    return WorkingPoint(original, (*warnings, f"{subject}, which keeps its initial values; {advice}"))
 
 
 def _name_stored_views(start: PyTree, copy: PyTree) -> list[str]:
@@ -173,6 +162,6 @@ def _may_couple(value: Tensor, originals: Mapping[str, Tensor], copies: Mapping[
     """Return whether the gradient with respect to the copy may depend on the original."""
     with contextlib.suppress(RuntimeError):
         gradients = import_torch().autograd.grad(value.sum(), [*copies.values()], create_graph=True, allow_unused=True)
-        if not any(node.name() in NO_DERIVATIVE_NODES for node in walk_autograd_graph(*gradients)):
+        if not has_node(gradients, "no derivative"):
             return not find_leaves(*gradients).keys().isdisjoint(map(id, originals.values()))
     return True

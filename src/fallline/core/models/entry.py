@@ -64,10 +64,7 @@ def bridge_for(model: PyTree, function: Callable[..., PyTree], argument: str) ->
 
 def bridge_fields(problem: _T, *names: str) -> _T:
     """Return a problem for stand-ins. The named fields hold its functions in PyTorch, or problems that have such."""
-    bridged = copy.copy(problem)
-    for name in names:
-        object.__setattr__(bridged, name, _bridge(getattr(problem, name), name))
-    return bridged
+    return _replace_fields(problem, {name: _bridge(getattr(problem, name), name) for name in names})
 
 
 def _bridge(function: PyTree, argument: str) -> PyTree:
@@ -108,21 +105,20 @@ def takes_modules(
             new_kwargs = {name: converted.get(name, value) for name, value in kwargs.items()}
             with keeping_wide_integers(arguments if functions else None), reraising_callback_errors():
                 result = tool(*new_args, *args[len(new_args) :], **new_kwargs)  # pyright: ignore[reportCallIssue]
-            return _export_fields(result, results)
+            exported = {name: from_jax(getattr(result, name)) for name in results}
+            return _replace_fields(result, exported) if exported else result
 
         return call
 
     return decorate
 
 
-def _export_fields(result: _T, names: Sequence[str]) -> _T:
-    """Return a result, which may be frozen, with modules in the place of the stand-ins in some fields."""
-    if not names:
-        return result
-    exported = copy.copy(result)
-    for name in names:
-        object.__setattr__(exported, name, from_jax(getattr(result, name)))
-    return exported
+def _replace_fields(instance: _T, fields: dict[str, PyTree]) -> _T:
+    """Return a copy of an instance, which may be frozen, with other values in some fields."""
+    duplicate = copy.copy(instance)
+    for name, value in fields.items():
+        object.__setattr__(duplicate, name, value)
+    return duplicate
 
 
 def on_parameters(function: Callable[..., Array], model: PyTree, name: str) -> tuple[Callable[..., Array], PyTree]:

@@ -5,7 +5,6 @@ The weights are JAX's arrays. Each call, with its derivatives and batches, runs 
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Hashable, Mapping
 from typing import Literal, TypeAlias
 
@@ -26,7 +25,7 @@ from ._torch_reach import choose_working_point
 from .tensors import Module, Tensor, as_array, as_tensor, import_torch, is_tensor, move_batch
 from .torch_model import call_user_function, trainable_parameters
 from .torch_state import without_fused_kernels
-from .torch_translation import TranslatedModule
+from .torch_translation import TranslatedModule, call_on_example
 
 __all__ = ["Bridged", "Form", "StandIn"]
 
@@ -118,14 +117,7 @@ def _apply(module: Module, x: Tensor) -> PyTree:
 
 
 def _apply_to_example(module: Module, x: Tensor) -> PyTree:
-    """Call a module on a batch of one example, or else on the example itself."""
-    try:
-        output = _apply(module, x[None])
-    except (RuntimeError, ValueError) as error:
-        with contextlib.suppress(RuntimeError, ValueError):
-            return _apply(module, x)
-        raise error
-    return jax.tree.map(lambda tensor: tensor[0] if tensor.shape[:1] == (1,) else tensor, output)
+    return call_on_example(lambda inputs: _apply(module, inputs), x)
 
 
 class Bridged:
@@ -154,9 +146,8 @@ class Bridged:
         with TORCH_CALL_LOCK:
             parameters = []
             for i, node in stand_ins.items():
-                own = [
-                    jnp.asarray(node.parameters[n]) for n, _ in node.module.named_parameters() if n in node.parameters
-                ]
+                names = [name for name, _ in node.module.named_parameters() if name in node.parameters]
+                own = [jnp.asarray(node.parameters[name]) for name in names]
                 nodes[i] = self._choose_module(node.module, own, nodes[:i])
                 parameters += own
             static = tuple(None if i in arrays else node for i, node in enumerate(nodes))

@@ -22,13 +22,7 @@ from ..running.setup import as_random_key
 from . import _lightning
 from ._torch_copy import copy_module
 from ._torch_devices import using_autocast, without_tf32
-from ._torch_gradients import (
-    NO_DERIVATIVE_NODES,
-    REENTRANT_CHECKPOINT_NODE,
-    find_backward_dtypes,
-    search_loss_scale,
-    walk_autograd_graph,
-)
+from ._torch_gradients import find_backward_dtypes, find_leaves, has_node, search_loss_scale
 from ._torch_ties import Ties
 from .model import Layer, Model, Vector
 from .tensors import Module, Tensor, arrays_by_path, as_tensor, import_torch, is_tensor, is_torch_module, map_arrays
@@ -42,13 +36,7 @@ from .torch_state import (
 
 __all__ = ["TorchModel", "assign_parameters", "copy_with_parameters", "trainable_parameters"]
 
-_EXPECTED_LOSS = "a function of the module and a batch that returns a scalar tensor"
-_TRANSPOSED_LAYER_TYPES = (
-    "Conv1D",
-    "ConvTranspose1d",
-    "ConvTranspose2d",
-    "ConvTranspose3d",
-)  # inputs come first in their weights
+_TRANSPOSED_LAYER_TYPES = ("Conv1D", "ConvTranspose1d", "ConvTranspose2d", "ConvTranspose3d")
 _MAX_PRODUCT_ERROR = 0.1  # relative distance from a difference of gradients at which a product is wrong
 _MIN_PART_OF_PRODUCT = 0.01  # of its norm; a parameter's smaller part is mostly rounding errors
 
@@ -212,9 +200,7 @@ class TorchModel(Model):
         """
         torch = self._torch
         parameters = list(self.parameters.values())
-        layouts = self.layers
-        vector_device = self._home()
-        flat = torch.empty(self.size, dtype=self._dtype, device=vector_device)
+        flat = torch.empty(self.size, dtype=self._dtype, device=self._home())
 
         def store(layout: Layer, gradient: Tensor) -> Tensor:
             """Copy one parameter's gradient into the vector, and return a placeholder that takes no memory.
@@ -233,11 +219,11 @@ class TorchModel(Model):
             return gradient.new_zeros(()).expand(layout.shape)  # A broadcast zero takes no memory.
 
         with contextlib.ExitStack() as hooks:
-            for layout, parameter in zip(layouts, parameters, strict=True):
+            for layout, parameter in zip(self.layers, parameters, strict=True):
                 hooks.enter_context(parameter.register_hook(functools.partial(store, layout)))
             kept_gradients = torch.autograd.grad(outputs, parameters, cotangents, retain, allow_unused=True)
 
-        for layout, kept_gradient in zip(layouts, kept_gradients, strict=True):
+        for layout, kept_gradient in zip(self.layers, kept_gradients, strict=True):
             is_unused_parameter = kept_gradient is None
             if is_unused_parameter:
                 flat[layout.flat_slice] = 0
@@ -348,14 +334,8 @@ class TorchModel(Model):
 
     def loss_tensor(self, batch: PyTree, function: Callable[..., Tensor] | None = None) -> Tensor:
         """Return the loss as a scalar tensor, or another `function` in its place. Call it inside `using_parameters`."""
-        try:
-            value = (function or self.loss_function)(self.module, self._prepare_batch(batch))
-        except self._torch.OutOfMemoryError:
-            raise
-        except Exception as error:
-            raise InputError(
-                "loss", got=f"a function that fails with {summarize_error(error)}", expected=_EXPECTED_LOSS
-            ) from error
+        arguments = self.module, self._prepare_batch(batch)
+        value = call_user_function("loss", function or self.loss_function, arguments, "the module and a batch")
         if not is_tensor(value) or value.numel() != 1:
             got = f"a tensor of shape {tuple(value.shape)}" if is_tensor(value) else type(value).__name__
             raise InputError("loss", got, expected="a scalar tensor, the mean over the batch")
@@ -371,9 +351,7 @@ class TorchModel(Model):
             self.machine_epsilon = max([self.machine_epsilon, *(torch.finfo(dtype).eps for dtype in dtypes)])
 
     def loss(self, x: Vector, batch: PyTree, seed: int) -> float:
-        with self.using_parameters(
-            x, seed
-        ):  # with autograd on, since a loss may hold derivatives, as a gradient penalty does
+        with self.using_parameters(x, seed):
             return float(self.loss_tensor(batch).detach())
 
     def gradient(self, x: Vector, batch: PyTree, seed: int) -> tuple[float, Vector]:
@@ -414,14 +392,13 @@ class TorchModel(Model):
 
     def reaches_parameters(self, value: Tensor) -> bool:
         """Whether autograd may lead from a scalar to a parameter. A reentrant checkpoint hides those inside it."""
-        parameter_ids = set(map(id, self.parameters.values()))
-        is_connected = _has_node([value], lambda node: id(getattr(node, "variable", None)) in parameter_ids)
-        return is_connected or id(value) in parameter_ids or self._has_reentrant_checkpoint(value)
+        is_connected = not find_leaves(value).keys().isdisjoint(map(id, self.parameters.values()))
+        return is_connected or self._has_reentrant_checkpoint(value)
 
     def _has_reentrant_checkpoint(self, value: Tensor) -> bool:
         """Whether the loss uses reentrant activation checkpointing, which rules out exact Hessian products."""
         if self._is_reentrant is None:
-            self._is_reentrant = _has_node([value], lambda node: node.name() == REENTRANT_CHECKPOINT_NODE)
+            self._is_reentrant = has_node([value], "reentrant checkpoint")
             self.has_exact_hvp &= not self._is_reentrant
         return self._is_reentrant
 
@@ -504,13 +481,13 @@ class TorchModel(Model):
 
         # The following checks are made only until they have succeeded once.
         needs_checks = not self._has_verified_graph
-        if needs_checks and _has_node(gradients, lambda node: node.name() in NO_DERIVATIVE_NODES):
+        if needs_checks and has_node(gradients, "no derivative"):
             return False
 
         # A custom operation may have a wrong second derivative. To detect that, the Hessian times a test vector is
         # compared with finite differences. The gradient serves as the test vector, except for a certificate: near a
         # minimum it may lack the very direction whose curvature is wrong.
-        must_test_custom_operation = needs_checks and has_custom_operation([value])
+        must_test_custom_operation = needs_checks and has_node([value], "custom")
         test_vector = self.join_into_vector(list(gradients)) if must_test_custom_operation else None
         if test_vector is not None and self.uses_full_precision:
             test_vector = self.point(np.random.default_rng(0).choice([-1.0, 1.0], self.size))
@@ -599,17 +576,6 @@ def _clone_batch(batch: PyTree) -> PyTree:
 
 def _norm(v: Vector) -> float:
     return float(v @ v) ** 0.5
-
-
-def has_custom_operation(tensors: Iterable[Tensor]) -> bool:
-    """Whether their graph has a node of an extension, whose backward pass may leave autograd without saying so."""
-    custom = import_torch().autograd.function.BackwardCFunction
-    return _has_node(tensors, lambda node: isinstance(node, custom) or "CppNode" in node.name())
-
-
-def _has_node(tensors: Iterable[Tensor], predicate: Callable[[Any], bool]) -> bool:
-    """Whether autograd's graph behind some tensors has a node that satisfies a predicate."""
-    return any(map(predicate, walk_autograd_graph(*tensors)))
 
 
 def _describe_layers(module: Module, parameters: Mapping[str, Tensor]) -> tuple[Layer, ...]:

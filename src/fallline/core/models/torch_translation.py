@@ -15,11 +15,11 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jaxtyping import Array
+from jaxtyping import Array, PyTree
 
 from ..._deprecated import serve_old_names
 from ..errors import InputError, summarize_error
-from ._torch_private import get_dispatch_mode_class
+from ._torch_products import intercept_torch_calls
 from .tensors import Module, Tensor, as_array, first_tensor, import_torch, is_tensor
 from .torch_state import preserving_module, preserving_random_state
 
@@ -45,26 +45,28 @@ class TranslatedModule:
         self.parameters = parameters
 
     def __call__(self, x: Array) -> Array:
-        """Evaluate the module on one input `x`.
+        try:
+            return call_on_example(functools.partial(_translate, self.module, self.parameters), x)
+        except InputError:
+            raise
+        except Exception as error:
+            description = f"{type(self.module).__name__}, which fails for an input of shape {x.shape} with "
+            got = description + summarize_error(error)
+            raise InputError("model", got=got, expected="a module that takes such an input") from error
 
-        The first attempt adds a batch axis to `x`, and removes that axis from the output. If the module fails, the
-        second attempt passes `x` unchanged.
-        """
-        failures: list[Exception] = []
-        for adds_batch_axis in (True, False):
-            try:
-                output = _translate(self.module, self.parameters, x[None] if adds_batch_axis else x)
-                removes_batch_axis = adds_batch_axis and output.shape[:1] == (1,)
-                return output[0] if removes_batch_axis else output
-            except InputError:
-                raise
-            except Exception as error:
-                failures.append(error)
 
-        first_failure = failures[0]
-        description = f"{type(self.module).__name__}, which fails for an input of shape {x.shape} with "
-        got = description + summarize_error(first_failure)
-        raise InputError("model", got=got, expected="a module that takes such an input") from first_failure
+def call_on_example(function: Callable[[Tensor], PyTree], x: Tensor) -> PyTree:
+    """Call a function on a batch of the one example `x`, or if that fails on `x` itself. Raise the first error."""
+    failures: list[Exception] = []
+    for argument in (x[None], x):
+        try:
+            output = function(argument)
+            return output if argument is x else jax.tree.map(lambda a: a[0] if a.shape[:1] == (1,) else a, output)
+        except InputError:
+            raise
+        except Exception as error:
+            failures.append(error)
+    raise failures[0]
 
 
 @contextlib.contextmanager
@@ -107,14 +109,13 @@ def _translate(module: Module, parameters: Mapping[str, Array | np.ndarray], x: 
         track_running_layer(module) as running,
         torch.no_grad(),
     ):
-        translator = _Translator(zeros, x, running)
+        values = [(zeros, x)]
         for name, array in parameters.items():
             parameter = module.get_parameter(name)
             if parameter.shape != array.shape:
                 parameter.data = parameter.new_zeros(array.shape)
-            translator.track(parameter, jnp.asarray(array, x.dtype))
-
-        return translator.translate(lambda: first_tensor(module(zeros)))
+            values.append((parameter, jnp.asarray(array, x.dtype)))
+        return _Translator(values, running).translate(lambda: first_tensor(module(zeros)))
 
 
 def translate_loss(
@@ -122,44 +123,27 @@ def translate_loss(
 ) -> Array:
     """Compute `loss(module)` in JAX, which shows its kinks, with these `parameters` by name in the module's place."""
     with track_running_layer(module) as running, import_torch().no_grad():
-        tensors = dict(module.named_parameters())
-        first, *others = [(tensors[name], jnp.asarray(array)) for name, array in parameters.items()]
-        translator = _Translator(*first, running, is_loss=True)
-        for tensor, array in others:
-            translator.track(tensor, array)
+        values = [(module.get_parameter(name), jnp.asarray(array)) for name, array in parameters.items()]
+        translator = _Translator(values, running, is_loss=True)
         return translator.translate(lambda: loss(module)).reshape(())
 
 
 class _Translator:
-    """Keeps a JAX value for each tensor that depends on the tensor `zeros`, which stands for `x`.
+    """Keeps a JAX value for each tensor that depends on those in `values`, which pairs them with their own.
 
     The last entry of `running` names the layer that is running, for messages.
     """
 
-    def __init__(self, zeros: Tensor, x: Array, running: list[str], *, is_loss: bool = False):
-        self._dtype = x.dtype
+    def __init__(self, values: list[tuple[Tensor, Array]], running: list[str], *, is_loss: bool = False):
+        self._dtype = values[0][1].dtype
         self._running = running
         self._rules = _RULES | _LOSS_RULES if is_loss else _RULES
         # The tensors are held too, so that no `id` is used again. None marks one whose value cannot be followed.
-        self._values: dict[int, tuple[Tensor, Array | None]] = {id(zeros): (zeros, x)}
-
-    def track(self, tensor: Tensor, value: Array) -> None:
-        """Let a JAX value stand for a further tensor."""
-        self._values[id(tensor)] = (tensor, value)
+        self._values: dict[int, tuple[Tensor, Array | None]] = {id(pair[0]): pair for pair in values}
 
     def translate(self, compute: Callable[[], Tensor]) -> Array:
         """Run a computation in PyTorch, and return the JAX value of its result."""
-
-        def dispatch(
-            translation_mode: object, function: object, types: object, args: tuple = (), kwargs: dict | None = None
-        ) -> object:
-            return self.run(function, args, kwargs or {})
-
-        # This subclass of `TorchDispatchMode` cannot be defined at the top level, since PyTorch is imported on demand.
-        translation_mode = type("Translation", (get_dispatch_mode_class(),), {"__torch_dispatch__": dispatch})
-
-        # While an instance of that class is active, PyTorch hands every low-level operation to `dispatch`.
-        with translation_mode():
+        with intercept_torch_calls(self.run, at_dispatch=True):
             result = compute()
         return jnp.asarray(self.look_up(result))
 

@@ -10,6 +10,7 @@ import numpy as np
 from jaxtyping import PyTree
 
 from .._warning_filters import recorded_warnings
+from ..arrays._generic_points import perturb
 from ..models.tensors import Tensor, as_array, is_tensor, is_torch_module, without_tensors
 
 __all__ = ["differs_on_arrays", "list_tensor_results", "needs_tensors"]
@@ -44,17 +45,16 @@ def differs_on_arrays(function: Callable[..., PyTree], point: PyTree, *args: PyT
     """Tell whether `function(point, *args)` has other values for tensors than for their arrays, near the point."""
     generator = np.random.default_rng(0)
 
-    def perturb(tensor: Tensor) -> Tensor:
+    def perturb_tensor(tensor: Tensor) -> Tensor:
         floats = 1.0 * tensor.detach()
-        offsets = floats.new_tensor(generator.uniform(0, _MAX_OFFSET, floats.shape))
-        return floats - offsets * floats.where(floats != 0, -1)  # Signs and probabilities stay valid.
+        return floats.new_tensor(perturb(as_array(floats), _MAX_OFFSET, generator))
 
     def differs(expected: np.ndarray, actual: np.ndarray) -> bool:
         tolerance = _TOLERANCE_IN_EPSILONS * np.finfo(expected.dtype).eps * np.abs(expected).max(initial=0)
         return expected.shape != np.shape(actual) or bool(np.any(np.abs(expected - actual) > tolerance))
 
     with contextlib.suppress(Exception), recorded_warnings():
-        tensors = jax.tree.map(perturb, point)
+        tensors = jax.tree.map(perturb_tensor, point)
         expected = list(map(as_array, jax.tree.leaves(function(tensors, *args))))
         actual = jax.tree.leaves(without_tensors(function(*without_tensors((tensors, *args)))))
         return any(map(differs, expected, actual))

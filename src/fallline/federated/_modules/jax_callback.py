@@ -17,8 +17,9 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ..._deprecated import serve_old_names
+from ...core.arrays._generic_points import perturb
 from ...core.errors import InputError, summarize_error
-from ...core.models._torch_bridge import Bridge, perturb
+from ...core.models._torch_bridge import Bridge
 from ...core.models._torch_point import TorchPoint, export_point
 from ...core.models._torch_private import count_writes, has_user_hooks
 from ...core.models._torch_vmap import agree, inner_product, replacing_parameters
