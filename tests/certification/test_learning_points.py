@@ -1,4 +1,4 @@
-"""Flat saddles and asymptotes of learning problems have no success, and their check costs about as much as the run."""
+"""Flat saddles and asymptotes of learning problems are recognized, and their check costs about as much as the run."""
 
 import jax
 import jax.numpy as jnp
@@ -85,8 +85,8 @@ def flagged_flowers(unit=1.0):
 def test_a_category_of_one_class_has_no_finite_weight(softplus, unit):
     rows = flagged_flowers(unit)
     found = fl.minimize(lambda w: softplus(-rows @ w).mean(), np.zeros(6))
-    assert not found.success and found.certificate.obstacle == "asymptote"
-    assert "no finite minimum" in found.certificate.reason and "with x[5] growing" in found.certificate.reason
+    assert found.success and found.certificate.obstacle == "asymptote"
+    assert "as x[5] → +inf;" in found.warnings[0]
 
 
 def test_a_reference_category_of_one_class_has_two_weights_that_run_away():
@@ -123,7 +123,7 @@ def test_a_stop_in_the_second_algorithm_keeps_the_lower_point_of_the_first():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("precision", ["float32", "float64"])
-def test_a_separating_dummy_has_no_success_in_pytorch(precision):
+def test_a_separating_dummy_is_at_the_edge_in_pytorch(precision):
     torch = pytest.importorskip("torch")
     torch.manual_seed(0)
     dtype = getattr(torch, precision)
@@ -132,7 +132,7 @@ def test_a_separating_dummy_has_no_success_in_pytorch(precision):
     labels = ((torch.rand(300) < rows[:, 0].sigmoid()) | (rows[:, 2] == 1)).to(dtype)
     criterion = torch.nn.BCEWithLogitsLoss()
     found = fl.minimize(lambda model: criterion(model(rows)[:, 0], labels), torch.nn.Linear(3, 1).to(dtype))
-    assert not found.success and found.certificate.obstacle == "asymptote"
+    assert found.success and found.certificate.obstacle == "asymptote"
 
 
 def test_a_rare_category_has_no_finite_weight_in_float32():

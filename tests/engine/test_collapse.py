@@ -47,6 +47,15 @@ def test_a_descent_onto_repeated_values_ends_soon_also_without_a_certificate(dty
     assert not found.success and found.steps < 400
 
 
+def test_a_restart_does_not_trade_a_flat_minimum_for_a_collapse():
+    """The softmax makes the minimum flat, and its restarts shrink a component onto a rounded value."""
+    random = np.random.default_rng(2)
+    rows = np.round(np.r_[random.normal(0, 1, 30), random.normal(4, 1, 20)], 1)[:, None]
+    start = {"mean": np.array([[-1.0], [2], [5]]), "spread": np.zeros((3, 1)), "weight": np.zeros(3)}
+    found = fl.minimize(mixture, start, args=(rows,))
+    assert found.success and found.x["spread"].min() > -5
+
+
 def test_a_narrow_minimum_is_no_collapse(costly_hessians):
     noise = 1e-6 * WITH_OUTLIER[:, 0]
     found = fl.minimize(lambda p: jnp.mean((3 + noise - p[0]) ** 2) * jnp.exp(-2 * p[1]) / 2 + p[1], np.zeros(2))
@@ -61,7 +70,7 @@ def test_a_ray_without_a_limit_is_named():
 @pytest.mark.slow
 def test_an_asymptote_is_named_under_a_constraint():
     found = fl.minimize(lambda x: x[:2] @ x[:2] + jnp.exp(-x[2]), np.zeros(3), constraints=lambda x: x[0] + x[1] - 1)
-    assert not found.success and "x[2] growing without bound" in found.certificate.reason
+    assert found.success and "x[2] → +inf" in found.certificate.reason
 
 
 def test_a_dead_variable_gets_a_second_start(costly_hessians):

@@ -7,9 +7,10 @@ from typing import Protocol
 
 import numpy as np
 
-from ..core.results.certificate import Certificate, Verdict
+from ..core.results.certificate import Verdict
 from ..core.results.status import Ending
 from .certificate.examine import ExaminedPoint
+from .collapse import explain_failure_by_collapse
 from .growing_samples import MIN_BLOCKS
 from .loop import Run
 from .perturbations import find_dead_moves, perturb, random_direction
@@ -59,7 +60,7 @@ class Restarts:
         if has_cheap_hessian:
             if is_flat and not traits.is_small:
                 return self._leave_flat_point(run, examined, dead_moves)
-            return self._restart_with_cheap_hessian(run, certificate, traits)
+            return self._restart_with_cheap_hessian(run, examined, traits)
 
         if is_flat or certificate.obstacle == "plateau":  # A plateau may be a saddle, as in a deep network of zeros.
             return self._leave_flat_point(run, examined, dead_moves)
@@ -75,18 +76,21 @@ class Restarts:
         start = np.where(dead_moves != 0, run.x - dead_moves, perturbed)
         return self._try_short_descent(run, start, examined.certificate.tolerance)
 
-    def _restart_with_cheap_hessian(self, run: Run, certificate: Certificate, traits: ProblemTraits) -> Run | None:
+    def _restart_with_cheap_hessian(self, run: Run, examined: ExaminedPoint, traits: ProblemTraits) -> Run | None:
         """Restart a run that has found no minimum, and return the first run that ends lower; None if there is none.
 
         A small problem that has ended at a flat point or on an asymptote restarts at several distances along a random
         direction. An unconstrained problem whose end is not stationary restarts at that end.
         """
+        certificate = examined.certificate
         is_flat = certificate.verdict is Verdict.SECOND_ORDER_STATIONARY
         is_on_asymptote = certificate.obstacle == "asymptote" and certificate.verdict is Verdict.INCONCLUSIVE
         if (is_flat or is_on_asymptote) and traits.is_small and not traits.is_convex_quadratic_program:
             # A unit vector has entries of about 1/√n, so this direction moves each variable by about its size.
             direction = np.sqrt(traits.n) * variable_sizes_of(run.x) * random_direction(traits.n)
             starts = [run.x + distance * direction for distance in _RESTART_DISTANCES]
+            if edge := examined.flatness.edge:
+                starts = [edge.pull_back(start) for start in starts]
         elif certificate.verdict is Verdict.NOT_STATIONARY and not traits.is_constrained:
             starts = [run.x]  # Even this can help, because it resets the trust radius and the scaling.
         else:
@@ -102,7 +106,10 @@ class Restarts:
         return self._try_restarts(run, [start], steps, _MIN_PERTURBED_GAIN * tolerance)
 
     def _try_restarts(self, run: Run, starts: list[np.ndarray], steps: int, min_relative_gain: float) -> Run | None:
-        """Make short, tentative runs from `starts`. Continue the first that is lower and no less feasible."""
+        """Make short, tentative runs from `starts`. Continue the first that is lower and no less feasible.
+
+        A collapse is lower than any minimum, but is no better answer. So a restart that ends in one is discarded.
+        """
         max_infeasibility = max(_NEGLIGIBLE_INFEASIBILITY, float(run.measures.get("infeasibility", 0)))
 
         # The limit applies to all runs together, and the `steps` of a run include those of its previous runs.
@@ -114,9 +121,18 @@ class Restarts:
             if not (is_lower and is_feasible):
                 continue
             if restart.status.ending is Ending.STEP_LIMIT and restart.steps < self.steps:
-                return self.run_algorithm(restart.x, self.steps - restart.steps, previous_run=restart)
-            return restart
+                restart = self.run_algorithm(restart.x, self.steps - restart.steps, previous_run=restart)
+            is_same_descent = start is run.x
+            if is_same_descent or not self._has_collapsed(restart, run):
+                return restart
         return None
+
+    def _has_collapsed(self, restart: Run, run: Run) -> bool:
+        """Return whether the way to the end of a restart shows a collapse, from either end of the earlier `run`."""
+        origins = [(run.x, run.value), (run.start, run.first_value)]
+        return any(
+            explain_failure_by_collapse(self.problem, x, restart.x, value) for x, value in origins if x is not None
+        )
 
     def _affordable_restart_steps(self, run: Run) -> int:
         """Return the number of steps for all restarts together: as many as the run took, or more if they are cheap."""

@@ -26,6 +26,7 @@ from ..core.running._host_loop import HostLoop
 from .certificate.budget import RunSummary
 from .certificate.examine import ExaminedPoint, certify_point
 from .certificate.limits import CertificateLimits
+from .certificate.measurements import Edge
 from .certificate.rule import default_tolerance
 from .collapse import explain_failure_by_collapse
 from .compiled_solver import DEFAULT_STEPS, CompiledSolver
@@ -36,6 +37,7 @@ from .costly_hessian import can_finish_by_newton, descend_by_quasi_newton, finis
 from .journal import Journal, is_host_journal
 from .kinks.method import solve_with_kinks
 from .loop import HostMethod, Run, RunOptions, StepCallback, run_on_host, view_of_point
+from .noisy_range import exclude_noisy_ranges
 from .nonsmooth_search import nonsmooth_search
 from .perturbations import random_direction
 from .plan import Algorithm, choose_plan
@@ -76,11 +78,15 @@ _METHODS: dict[Algorithm, tuple[str, HostMethod]] = {
 
 
 class Solved(NamedTuple):
-    """A run with the certificate of its end, and the model there, if they were computed."""
+    """A run with the certificate of its end, and the model there, if they were computed.
+
+    `edge` has the escaping variables of an optimum at the edge of a range.
+    """
 
     run: Run
     certificate: Certificate | None = None
     model: ActiveSetModel | None = None
+    edge: Edge | None = None
 
     @property
     def termination(self) -> Ending:
@@ -267,7 +273,7 @@ class DefaultSolver:
     def certify(self, run: Run) -> Solved:
         """Certify the last point of a run, without any escape."""
         examined = self._examine(run)
-        return Solved(run, examined.certificate, examined.model)
+        return Solved(run, examined.certificate, examined.model, examined.flatness.edge)
 
     @contextlib.contextmanager
     def interruptible_after(self, run: Run) -> Generator[HostLoop]:
@@ -292,10 +298,12 @@ class DefaultSolver:
 
         Where the Hessian is costly, Newton's method finishes the run once, in the place of the first.
 
-        Return the last run with its certificate. A run that has diverged or was stopped gets no certificate.
+        Return the last run with its certificate. A run that has diverged or was stopped gets no certificate, and one
+        that has ended in rounding noise returns to the optimum before that noise.
         """
         if not self.certifies:
-            return Solved(_mark_if_infeasible(run, self.problem))
+            before_noise = self._solve_before_noise(Solved(run))
+            return Solved(_mark_if_infeasible(before_noise.run if before_noise else run, self.problem))
         solved = Solved(run)
         examined = None
         is_costly = self.problem.objective.function.hessian_cost is not None
@@ -310,9 +318,13 @@ class DefaultSolver:
                 return Solved(run._replace(status=dataclasses.replace(run.status, code=np.int32(loop.stop_reason))))
             assert examined is not None
             certificate = examined.certificate
-            solved = Solved(run, certificate, examined.model)
+            solved = Solved(run, certificate, examined.model, examined.flatness.edge)
             remaining_steps = self.steps - run.steps
             if remaining_steps <= 0 or num_escapes == _MAX_ESCAPES or solved.passes_tests_of_minimum:
+                break
+
+            if before_noise := self._solve_before_noise(solved):
+                solved = before_noise
                 break
 
             has_converged = _has_converged_by_own_test(run)
@@ -328,11 +340,35 @@ class DefaultSolver:
                 escape_point = self._choose_escape_point(run, certificate)
                 lower_run = self.run_algorithm(escape_point, remaining_steps, previous_run=run)
             if lower_run is None and has_converged and self.restarts_nearby:
-                lower_run = Restarts(self.problem, self.steps, self.run_algorithm).find_lower_run(run, examined)
+                lower_run = self._restart_nearby(run, examined)
             if lower_run is None:
                 break
             run = lower_run
         return _explain_collapse(_match_status_to_certificate(solved, self.problem), self.problem)
+
+    def _solve_before_noise(self, solved: Solved) -> Solved | None:
+        """If a run has ended in rounding noise, return the optimum before that noise. Otherwise return None."""
+        run = solved.run
+        if solved.edge is not None or not _has_converged_by_own_test(run):
+            return None
+        bounded = exclude_noisy_ranges(self.problem, run)
+        if bounded is None:
+            return None
+        steps = min(self.steps - run.steps, max(run.steps, SHORT_RUN_STEPS))
+        retry = dataclasses.replace(self, problem=bounded).run_algorithm(run.x, steps, run, is_tentative=True)
+        if retry.status.ending is not Ending.CONVERGED:
+            return None
+
+        # A fast oscillation looks like noise too, so a flat minimum is not given up for a higher one.
+        retried = self.certify(retry)
+        has_failed = _match_status_to_certificate(solved, self.problem).termination is not Ending.CONVERGED
+        return retried if retried.edge or (has_failed and retried.passes_tests_of_minimum) else None
+
+    def _restart_nearby(self, run: Run, examined: ExaminedPoint) -> Run | None:
+        """Return a restart near the end of a run that ends lower, or None."""
+        edge = examined.flatness.edge
+        solver = self if edge is None else dataclasses.replace(self, problem=edge.bound_variables(self.problem, run.x))
+        return Restarts(solver.problem, self.steps, solver.run_algorithm).find_lower_run(run, examined)
 
     def _should_search_kinks(self, certificate: Certificate, num_escapes: int) -> bool:
         """Return whether to search across kinks from a certified point, after `num_escapes` escapes from other points.
@@ -490,7 +526,7 @@ def _match_status_to_certificate(solved: Solved, problem: HostProblem) -> Solved
 
     The first case that applies decides:
     - Converged: the certificate proves a minimum. It also suffices that the algorithm has converged at a second-order
-      stationary point, near which no lower point is known.
+      stationary point, near which no lower point is known, or that the point is an optimum at the edge of a range.
     - Infeasible: the final point violates the constraints, and the run did not begin at a feasible point.
     - Uncertified: the algorithm claims convergence, but the certificate does not confirm it.
     """
@@ -505,7 +541,8 @@ def _match_status_to_certificate(solved: Solved, problem: HostProblem) -> Solved
 
     has_descent_step = certificate.step is not None
     looks_like_minimum = certificate.verdict is Verdict.SECOND_ORDER_STATIONARY and not has_descent_step
-    is_flat_minimum = looks_like_minimum and has_accurate_hessian and status.ending is Ending.CONVERGED
+    has_arrived = status.ending is Ending.CONVERGED or solved.edge is not None
+    is_flat_minimum = looks_like_minimum and has_accurate_hessian and has_arrived
     is_infeasible = (certificate.infeasibility or 0) > certificate.tolerance
 
     ending = status.ending

@@ -8,15 +8,24 @@ import functools
 import jax
 import numpy as np
 
+from .._engine.certificate.measurements import Edge
 from .._engine.problem.objectives import Squares
 from .._engine.problem.problem import HostProblem
 from .._engine.problem.specification import full_precision
 from .._engine.solver import SHORT_RUN_STEPS, DefaultSolver
 from ..core.errors import InputError, check_fraction, check_positive
 from .covariance import MAX_PROFILED_PARAMETERS, Uncertainty
-from .profile import find_profile_endpoint
+from .profile import Refit, RefitsExhausted, find_profile_endpoint
 
-__all__ = ["Profiler", "confidence_interval", "intervals_at_bounds", "refit_with_fixed_variable", "two_sided_quantile"]
+__all__ = [
+    "Profiler",
+    "add_intervals_at_bounds",
+    "build_refit",
+    "confidence_interval",
+    "limit_refits",
+    "refit_with_fixed_variable",
+    "two_sided_quantile",
+]
 
 
 # A refit is feasible if it violates the constraints by at most the larger of a number and so many rounding errors.
@@ -27,6 +36,10 @@ _MIN_RELATIVE_ERROR = 1e-13  # a smaller standard error is lost in rounding, so 
 _FALLBACK_RELATIVE_STEP = 1e-3  # the first step of a profile, where the derivatives suggest none
 _MAX_RELATIVE_STEP = 10  # limits the first step where the objective is nearly flat
 _LIKELIHOOD_RISE = 0.5  # how much a negative log-likelihood rises at one standard error
+
+# The ceiling on the gradients for intervals that the user has not requested.
+_MAX_WORK_IN_FITS = 3
+_MIN_CHEAP_GRADIENTS = 200  # With a cheap Hessian they take less time than compiling, and give about three intervals.
 
 
 def refit_with_fixed_variable(
@@ -48,6 +61,34 @@ def refit_with_fixed_variable(
     return run.x, np.inf
 
 
+def build_refit(problem: HostProblem, x: np.ndarray, edge: Edge | None) -> Refit:
+    """Return the `Refit` for profiles around the solution `x`, which may lie at the `edge` of a range."""
+    if edge is None:
+        return functools.partial(refit_with_fixed_variable, problem)
+    bounded = edge.bound_variables(problem, x)
+
+    def refit(starts: np.ndarray, index: int, value: float) -> tuple[np.ndarray, float]:
+        if edge.signs[index] * (value - x[index]) > 0:  # The profile is level out there, but its values may be noise.
+            return x, problem.objective.value(x)
+        return refit_with_fixed_variable(bounded, np.concatenate([starts, edge.pull_back(starts)]), index, value)
+
+    return refit
+
+
+def limit_refits(problem: HostProblem, refit: Refit) -> Refit:
+    """Return a `Refit` that raises `RefitsExhausted` once its runs have cost a few times as much as the fit so far."""
+    fit_gradients = problem.count_calls()["gradient"]
+    min_gradients = _MIN_CHEAP_GRADIENTS if problem.objective.function.hessian_cost is None else 0
+    ceiling = fit_gradients + max(_MAX_WORK_IN_FITS * fit_gradients, min_gradients)
+
+    def limited_refit(starts: np.ndarray, index: int, value: float) -> tuple[np.ndarray, float]:
+        if problem.count_calls()["gradient"] >= ceiling:
+            raise RefitsExhausted
+        return refit(starts, index, value)
+
+    return limited_refit
+
+
 def two_sided_quantile(level: float, degrees_of_freedom: int | None) -> float:
     """Return the half-width, in standard errors, of a two-sided confidence interval at this `level`.
 
@@ -65,7 +106,13 @@ def two_sided_quantile(level: float, degrees_of_freedom: int | None) -> float:
 
 
 def confidence_interval(
-    problem: HostProblem, uncertainty: Uncertainty, i: int, quantile: float, default_rise: float, method: str
+    problem: HostProblem,
+    uncertainty: Uncertainty,
+    i: int,
+    quantile: float,
+    default_rise: float,
+    method: str,
+    refit: Refit | None = None,
 ) -> tuple[float, float]:
     """Return the confidence interval of parameter `i`, which reaches `quantile` standard errors to each side.
 
@@ -93,7 +140,7 @@ def confidence_interval(
     with jax.enable_x64(problem.dtype == np.float64), full_precision(), np.errstate(all="ignore"):
         step = _first_profile_step(problem, uncertainty, i, quantile, target_increase)
         min_value = problem.objective.uncounted_value(x)
-        refit = functools.partial(refit_with_fixed_variable, problem)
+        refit = refit or functools.partial(refit_with_fixed_variable, problem)
         lower_end = find_profile_endpoint(
             refit, x, min_value, i, step=-step, rise=target_increase, bound=problem.lower[i]
         )
@@ -131,32 +178,35 @@ def _estimate_profile_step(problem: HostProblem, x: np.ndarray, i: int, rise: fl
     """Estimate the change of parameter `i` alone that raises the objective by `rise`. Return 0 if none is found."""
     objective = problem.objective
     unit_vector = np.eye(1, len(x), i)[0]
+    max_step = _MAX_RELATIVE_STEP * max(abs(x[i]), 1)
     if isinstance(objective, Squares):
         step = np.sqrt(2 * rise) / np.linalg.norm(objective.function.jacobian(x) @ unit_vector)
+        if problem.lower[i] < x[i] < problem.upper[i]:  # At the edge of its range, a parameter has no slope.
+            step = np.fmin(step, max_step)
     else:
         curvature = unit_vector @ objective.products(x)(unit_vector)
         step_by_curvature = np.sqrt(2 * rise / curvature)
         step_by_gradient = rise / abs(objective.gradient(x)[i])
-        max_step = _MAX_RELATIVE_STEP * max(abs(x[i]), 1)
         step = np.fmin(np.fmin(step_by_gradient, step_by_curvature), max_step)
     return float(np.nan_to_num(step, posinf=0))
 
 
-def intervals_at_bounds(problem: HostProblem, uncertainty: Uncertainty) -> dict[str, tuple[float, float]]:
-    """Compute 68% profile intervals for the parameters of a likelihood that are at a bound.
-
-    Such parameters have no standard error.
-    """
+def add_intervals_at_bounds(problem: HostProblem, uncertainty: Uncertainty, refit: Refit) -> Uncertainty:
+    """Add 68% profile intervals for the parameters of a likelihood that are at a bound, and have no standard error."""
     is_likelihood = problem.statistics is not None and problem.statistics.is_likelihood
     if isinstance(problem.objective, Squares) or not is_likelihood:
-        return {}
+        return uncertainty
     is_at_bound = np.isnan(uncertainty.standard_errors) & (problem.lower < problem.upper)
-    return {
-        uncertainty.names[i]: confidence_interval(
-            problem, uncertainty, int(i), quantile=1.0, default_rise=_LIKELIHOOD_RISE, method="profile"
-        )
-        for i in np.flatnonzero(is_at_bound)[:MAX_PROFILED_PARAMETERS]
-    }
+    intervals = dict(uncertainty.intervals)
+    unprofiled = uncertainty.unprofiled
+    for i in np.flatnonzero(is_at_bound)[:MAX_PROFILED_PARAMETERS].tolist():
+        try:
+            intervals[uncertainty.names[i]] = confidence_interval(
+                problem, uncertainty, i, quantile=1.0, default_rise=_LIKELIHOOD_RISE, method="profile", refit=refit
+            )
+        except RefitsExhausted:
+            unprofiled += (uncertainty.names[i],)
+    return dataclasses.replace(uncertainty, intervals=intervals, unprofiled=unprofiled)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -165,6 +215,7 @@ class Profiler:
 
     problem: HostProblem
     value: float
+    edge: Edge | None = None
 
     def __call__(self, uncertainty: Uncertainty, i: int, level: float, method: str) -> tuple[float, float]:
         """Compute the confidence interval of parameter `i` at this `level`, by the method "profile" or "normal"."""
@@ -178,7 +229,8 @@ class Profiler:
         else:
             quantile = two_sided_quantile(level, uncertainty.freedom)
             variance = uncertainty.variance or 0
-        return confidence_interval(self.problem, uncertainty, i, quantile, _LIKELIHOOD_RISE * variance, method)
+        refit = build_refit(self.problem, uncertainty.values, self.edge)
+        return confidence_interval(self.problem, uncertainty, i, quantile, _LIKELIHOOD_RISE * variance, method, refit)
 
     def _check_data_unchanged(self, x: np.ndarray) -> None:
         """Raise an `InputError` if the objective at the solution `x` is no longer what it was in the run."""

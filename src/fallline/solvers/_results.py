@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import functools
 import time
 
 import jax
@@ -24,7 +23,7 @@ from ..core.results.certificate import Certificate, Verdict
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
 from ..core.running.progress import compile_clock
-from ._intervals import Profiler, intervals_at_bounds, refit_with_fixed_variable
+from ._intervals import Profiler, add_intervals_at_bounds, build_refit, limit_refits
 from .covariance import Uncertainty, estimate_uncertainty
 
 __all__ = ["build_solution", "export_to_torch", "finalize_solution"]
@@ -46,6 +45,8 @@ def build_solution(solver: DefaultSolver, solved: Solved, minima: tuple[Certific
     with np.errstate(all="ignore"), solver.interruptible_after(run):
         parameter_uncertainty, warnings = _estimate_uncertainty(problem, solved)
         warnings += _noise_warnings(problem, run.x)
+    if solved.edge is not None and solved.certificate is not None:
+        warnings = (solved.certificate.reason, *warnings)
     if not solver.certifies:
         warnings += (_UNCHECKED_WARNING,)
 
@@ -91,30 +92,48 @@ def _describe_derivatives(problem: HostProblem) -> str:
 
 def _estimate_uncertainty(problem: HostProblem, solved: Solved) -> tuple[Uncertainty | None, tuple[str, ...]]:
     """Estimate the uncertainty of the parameters of a converged fit, with warnings. Other runs have none."""
-    # On an asymptote, such as the length scale of an irrelevant input, the other parameters have converged.
+    # Where a combination of parameters has run away, the other parameters have converged.
     certificate = solved.certificate
     is_at_limit = certificate and certificate.obstacle == "asymptote" and certificate.verdict is Verdict.INCONCLUSIVE
     if not (solved.termination is Ending.CONVERGED or is_at_limit) or problem.statistics is None:
         return None, ()
 
-    run, _, active_set = solved
+    run, _, active_set, edge = solved
 
     # With many parameters and a costly Hessian, each profile takes as long as the run, so they wait for a request.
     are_profiles_costly = problem.objective.function.hessian_cost is not None and len(run.x) > _MAX_COSTLY_PROFILES
-    refit = None if are_profiles_costly else functools.partial(refit_with_fixed_variable, problem)
+    refit = limit_refits(problem, build_refit(problem, run.x, edge))
     if squares := problem.objective.as_squares:
         is_large_network = len(run.x) > _MAX_COSTLY_FIT_PARAMETERS and squares.function.work.multiplies_matrices
         if is_large_network or not squares.function.has_matrices(run.x):
             return None, (f"no standard errors: the Jacobian of these {len(run.x)} parameters is too large",)
         problem = dataclasses.replace(problem, objective=squares)
 
-    active_set = active_set or ActiveSetModel(problem, run.x, _choose_multipliers(problem, solved))
-    estimate, warnings = estimate_uncertainty(active_set, refit)
+    if edge is not None or active_set is None:
+        restricted = problem if edge is None else edge.fix_variables(problem, run.x)
+        active_set = ActiveSetModel(restricted, run.x, _choose_multipliers(problem, solved))
+    estimate, warnings = estimate_uncertainty(active_set, None if are_profiles_costly else refit)
     if estimate is None:
         return None, warnings
 
-    intervals = estimate.intervals | intervals_at_bounds(problem, estimate)
-    return dataclasses.replace(estimate, intervals=intervals, profiler=Profiler(problem, run.value)), warnings
+    if edge is not None:
+        estimate = _mark_undetermined(estimate, np.flatnonzero(edge.is_undetermined))
+    estimate = add_intervals_at_bounds(problem, estimate, refit)
+    return dataclasses.replace(estimate, profiler=Profiler(problem, run.value, edge)), warnings
+
+
+def _mark_undetermined(estimate: Uncertainty, indices: np.ndarray) -> Uncertainty:
+    """Give infinite variances to the parameters with these `indices`, which were fixed for the `estimate`."""
+    covariance = estimate.covariance.copy()
+    determined = estimate.determined.copy()
+    for matrix in (covariance, determined):
+        matrix[indices] = 0
+        matrix[:, indices] = 0
+    covariance[indices, indices] = np.inf
+
+    axes = (indices[:, None] == np.arange(len(covariance))).astype(float)
+    flat = axes if estimate.flat is None else np.concatenate([estimate.flat, axes])
+    return dataclasses.replace(estimate, covariance=covariance, flat=flat, rest=determined)
 
 
 def finalize_solution(

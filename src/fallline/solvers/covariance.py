@@ -26,7 +26,7 @@ from ..core.errors import InputError, check_choice
 from ..core.results._outcome import Outcome
 from ._inverse_curvature import InverseCurvature, invert_curvature
 from .identifiability import find_determined_combinations
-from .profile import Refit, find_profile_endpoint
+from .profile import Refit, RefitsExhausted, find_profile_endpoint
 
 __all__ = ["MAX_PROFILED_PARAMETERS", "Uncertainty", "estimate_uncertainty", "format_to_error", "invert_curvature"]
 
@@ -63,6 +63,8 @@ class Uncertainty(Outcome):
     - `flat`: the directions that the data do not determine, as rows, if there are any.
     - `rest`: in that case, the covariance orthogonal to these directions.
     - `errors`: the standard errors, if they are stored because their squares may be out of range.
+    - `unprofiled`: the parameters that are missing from `intervals` because their profiles would have taken far longer
+      than the fit. `interval` computes them.
     """
 
     names: tuple[str, ...]
@@ -79,6 +81,7 @@ class Uncertainty(Outcome):
     profiler: Callable[[Uncertainty, int, float, str], tuple[float, float]] | None = dataclasses.field(
         default=None, repr=False
     )
+    unprofiled: tuple[str, ...] = ()
 
     def __getstate__(self) -> dict[str, object]:
         return {**vars(self), "profiler": None}
@@ -172,10 +175,12 @@ class Uncertainty(Outcome):
             return f"from {lower} to {upper}: {reason}"
 
         if is_fixed_or_at_bound:
-            return "held"
+            return "at a bound: use `interval`" if name in self.unprofiled else "held"
         if np.isinf(error):
             return "not determined by the data"
         two_digit_error = format_to_error(error, error)
+        if name in self.unprofiled:
+            return f"± {two_digit_error}, but the objective is no parabola here: use `interval`"
         return f"± {two_digit_error}"
 
 
@@ -230,8 +235,7 @@ def estimate_uncertainty(model: ActiveSetModel, refit: Refit | None) -> tuple[Un
         return None, ()
 
     if refit is not None and n <= MAX_DENSE_VARIABLES:
-        intervals = _profile_intervals(model, uncertainty, inverse_curvature.matrix, refit)
-        uncertainty = dataclasses.replace(uncertainty, intervals=intervals)
+        uncertainty = _add_profile_intervals(model, uncertainty, inverse_curvature.matrix, refit)
 
     has_undetermined_directions = uncertainty.flat is not None
     warnings = (
@@ -339,7 +343,15 @@ def _describe_undetermined(model: ActiveSetModel, inverse: InverseCurvature) -> 
     names = [model.problem.names[i] for i in indices]
     message = f"the data do not determine {', '.join(names)}"
 
-    determined = find_determined_combinations(names, model.x[indices], inverse.flat_directions[:, is_undetermined])
+    def change_at(values: np.ndarray) -> float:
+        problem = model.problem
+        x = model.x.copy()
+        x[indices] = values
+        is_allowed = np.all((problem.lower <= x) & (x <= problem.upper)) and problem.may_evaluate(x)
+        return problem.objective.value(x) - model.value if is_allowed else np.nan
+
+    flat_directions = inverse.flat_directions[:, is_undetermined]
+    determined = find_determined_combinations(names, model.x[indices], flat_directions, change_at)
     if determined:
         message += f", only {' and '.join(determined)}"
     return message
@@ -399,10 +411,10 @@ def _residual_norm(model: ActiveSetModel) -> float:
     return np.sqrt(2 * abs(model.value))
 
 
-def _profile_intervals(
+def _add_profile_intervals(
     model: ActiveSetModel, uncertainty: Uncertainty, inverse_hessian: np.ndarray, refit: Refit
-) -> dict[str, tuple[float, float]]:
-    """Return 68% profile intervals, by name, for the parameters whose standard errors would mislead.
+) -> Uncertainty:
+    """Return the uncertainty with 68% profile intervals for the parameters whose standard errors would mislead.
 
     A standard error misleads if the objective does not rise like a parabola over that distance.
 
@@ -423,13 +435,14 @@ def _profile_intervals(
 
     # `i` indexes all parameters. `free_index` indexes only the free ones, as `inverse_hessian` does.
     intervals = {}
+    unprofiled = []
     for free_index, i in enumerate(np.flatnonzero(model.is_free).tolist()):
         expected_rise = float(expected_rises[i])
         has_usable_error = _MIN_RELATIVE_ERROR * abs(model.x[i]) < errors[i] < np.inf
 
         # The rise must be far above the noise of the objective, or else its shape cannot be tested.
         is_measurable = has_usable_error and expected_rise > _MIN_RISE_TO_NOISE * noise
-        if len(intervals) == MAX_PROFILED_PARAMETERS or not is_measurable:
+        if len(intervals) + len(unprofiled) == MAX_PROFILED_PARAMETERS or not is_measurable:
             continue
 
         # Parameter i moves by its standard error. In a quadratic model, parameter j then follows by (H⁻¹)ᵢⱼ / (H⁻¹)ᵢᵢ
@@ -440,10 +453,13 @@ def _profile_intervals(
             find_end = functools.partial(
                 find_profile_endpoint, refit, model.x, min_value=model.value, i=i, rise=expected_rise
             )
-            lower_end = find_end(step=-step, bound=model.problem.lower[i])
-            upper_end = find_end(step=step, bound=model.problem.upper[i])
-            intervals[uncertainty.names[i]] = lower_end, upper_end
-    return intervals
+            try:
+                lower_end = find_end(step=-step, bound=model.problem.lower[i])
+                upper_end = find_end(step=step, bound=model.problem.upper[i])
+                intervals[uncertainty.names[i]] = lower_end, upper_end
+            except RefitsExhausted:
+                unprofiled.append(uncertainty.names[i])
+    return dataclasses.replace(uncertainty, intervals=intervals, unprofiled=tuple(unprofiled))
 
 
 def _rises_like_parabola(model: ActiveSetModel, step: np.ndarray, min_lagrangian: float, expected_rise: float) -> bool:

@@ -12,7 +12,7 @@ import numpy as np
 
 from .._deprecated import serve_old_names
 
-__all__ = ["Refit", "find_profile_endpoint"]
+__all__ = ["Refit", "RefitsExhausted", "find_profile_endpoint"]
 
 Refit = Callable[[np.ndarray, int, float], tuple[np.ndarray, float]]
 """`refit(starts, i, value)`: the best flat point with coordinate i fixed at a value, and the objective there. The run
@@ -26,6 +26,10 @@ _HEIGHT_TOLERANCE = 1e-4
 _BRACKET_TOLERANCE = 1e-6  # the relative width at which a bracket has closed on a jump of the profile
 _MAX_SECANT_HEIGHT = 3  # if the outer end of the bracket is higher, the profile is too steep for a secant
 _MIN_LOGARITHMIC_RATE = 0.1  # a parameter whose relative change per step is larger may be a scale factor
+
+
+class RefitsExhausted(Exception):
+    """A `Refit` has used up the work that is allowed for intervals which the user has not requested."""
 
 
 class _ProfilePoint(NamedTuple):

@@ -24,12 +24,13 @@ from .by_factorization.factorization import measure_by_factorization, note_depen
 from .by_factorization.on_kinks import measure_on_kinks
 from .by_products.source import measure_by_products
 from .by_products.symmetry import call_declared_symmetry
-from .by_values.asymptote import find_asymptote
+from .by_values.asymptote import find_asymptote, report_overshoot
+from .by_values.edge import describe_edge, find_edge
 from .by_values.plateau import find_plateau
 from .by_values.value_check import check_by_values
 from .kkt.conditions import check_kkt_conditions
 from .limits import CertificateLimits
-from .measurements import Finding, Flatness, Measurements, Shape
+from .measurements import Edge, Finding, Flatness, LowerPoint, Measurements, Shape
 from .verdict import issue_certificate
 
 __all__ = ["ExaminedPoint", "certify_point", "is_factorized_minimum"]
@@ -63,8 +64,13 @@ def certify_point(
     budget = Budget(problem, x, limits, start_time, run)
 
     measurements, model, finding = _test_optimality(budget, multipliers)
-    on_plateau = None if run is None else find_plateau(problem, x, measurements, finding, run)
-    finding = on_plateau or find_asymptote(problem, x, measurements, finding, run) or finding
+    edge = find_edge(budget, measurements, finding)
+    if isinstance(edge, Edge):
+        measurements, finding = _test_other_variables(budget, multipliers, edge, measurements.flatness)
+    elif isinstance(edge, LowerPoint) and finding.lower_point is None:
+        finding = report_overshoot(edge)
+    else:
+        finding = _check_far_values(budget, measurements, finding)
 
     measurements.calls = Calls(**(problem.objective.calls - earlier_calls))
     measurements.seconds = time.perf_counter() - start_time
@@ -75,6 +81,34 @@ def certify_point(
         direction = problem.tree((lower_x - x) / step)
         certificate = dataclasses.replace(certificate, direction=direction, step=step, decrease=decrease)
     return ExaminedPoint(certificate, model, measurements.flatness)
+
+
+def _check_far_values(budget: Budget, measurements: Measurements, finding: Finding) -> Finding:
+    """Return the `finding`, unless the point lies on a plateau or an asymptote."""
+    problem, x, run = budget.problem, budget.x, budget.run
+    on_plateau = None if run is None else find_plateau(problem, x, measurements, finding, run)
+    if on_plateau is not None and not on_plateau.may_be_minimum:
+        return on_plateau
+
+    # A plateau of the value 0 may be an asymptote that has underflowed.
+    return find_asymptote(problem, x, measurements, finding, run) or finding
+
+
+def _test_other_variables(
+    budget: Budget, multipliers: np.ndarray | None, edge: Edge, flatness: Flatness
+) -> tuple[Measurements, Finding]:
+    """Examine the variables that are not at the `edge`. No point attains the limit, so at best this one is flat."""
+    restricted = dataclasses.replace(budget, problem=edge.fix_variables(budget.problem, budget.x))
+    measurements, _, finding = _test_optimality(restricted, multipliers)
+
+    # Nearer to the point, raising the other logits of a softmax would count as a further asymptote.
+    at_limit = dataclasses.replace(budget, problem=edge.fix_variables(budget.problem, edge.far_x), x=edge.far_x)
+    finding = _check_far_values(at_limit, measurements, finding)
+    measurements.flatness = flatness  # Restarts may move all variables.
+    if not finding.may_be_minimum:
+        return measurements, finding
+    measurements.flatness = flatness._replace(edge=edge)
+    return measurements, Finding(Shape.FLAT, describe_edge(budget.problem, edge), obstacle="asymptote")
 
 
 def _test_optimality(

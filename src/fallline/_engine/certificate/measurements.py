@@ -9,8 +9,9 @@ from typing import Literal, NamedTuple
 import numpy as np
 
 from ...core.results.calls import Calls
+from ..problem.problem import HostProblem
 
-__all__ = ["Finding", "Flatness", "LowerPoint", "Measurements", "Shape"]
+__all__ = ["Edge", "Finding", "Flatness", "LowerPoint", "Measurements", "Shape"]
 
 
 class LowerPoint(NamedTuple):
@@ -50,6 +51,44 @@ class Finding(NamedTuple):
         return self.is_minimum or (self.shape is Shape.FLAT and self.lower_point is None)
 
 
+class Edge(NamedTuple):
+    """The variables at the edge of their range: `signs` is ±1 for those that escape to ±∞, and otherwise 0.
+
+    `is_idle` marks the variables that have no effect in that limit. In the point `near_x` the escaping variables just
+    begin to have an effect, and in `far_x` they are as far out as was tested.
+    """
+
+    signs: np.ndarray
+    is_idle: np.ndarray
+    near_x: np.ndarray
+    far_x: np.ndarray
+
+    @property
+    def is_undetermined(self) -> np.ndarray:
+        """The mask of the escaping and the idle variables."""
+        return (self.signs != 0) | self.is_idle
+
+    def limits_in(self, problem: HostProblem) -> np.ndarray:
+        """Return the bounds toward which the variables escape, which are mostly infinite."""
+        return np.where(self.signs > 0, problem.upper, problem.lower)
+
+    def pull_back(self, points: np.ndarray) -> np.ndarray:
+        """Return these points with the escaping variables at `near_x`, from where a descent can move them inward."""
+        return np.where(self.signs != 0, self.near_x, points)
+
+    def fix_variables(self, problem: HostProblem, x: np.ndarray) -> HostProblem:
+        """Return the problem of the other variables, with the escaping and the idle ones fixed at `x`."""
+        lower = np.where(self.is_undetermined, x, problem.lower)
+        upper = np.where(self.is_undetermined, x, problem.upper)
+        return dataclasses.replace(problem, lower=lower, upper=upper)
+
+    def bound_variables(self, problem: HostProblem, x: np.ndarray) -> HostProblem:
+        """Return the problem in which no variable escapes beyond `x`, where only rounding noise is left to gain."""
+        lower = np.where(self.signs < 0, x, problem.lower)
+        upper = np.where(self.signs > 0, x, problem.upper)
+        return dataclasses.replace(problem, lower=lower, upper=upper)
+
+
 class Flatness(NamedTuple):
     """Where the Hessian may leave the point undetermined, in the user's variables. Each is None if it is unknown.
 
@@ -58,12 +97,14 @@ class Flatness(NamedTuple):
     - `curvatures`: about the magnitudes of the Hessian's diagonal; infinite for a variable that a bound holds.
     - `flat_part`: the projection of the point onto the directions without curvature.
     - `flat_direction`: a random direction without curvature.
+    - `edge`: the variables at the edge of their range, if the others are at a minimum.
     """
 
     newton_step: np.ndarray | None = None
     curvatures: np.ndarray | None = None
     flat_part: np.ndarray | None = None
     flat_direction: np.ndarray | None = None
+    edge: Edge | None = None
 
 
 @dataclasses.dataclass
@@ -104,6 +145,7 @@ class Measurements:
     on_face: Finding = Finding(Shape.UNKNOWN, "nothing was measured")
     flatness: Flatness = Flatness()
     has_wrong_hessian: bool = False  # whether differences of the gradient contradict it
+    was_stopped: bool = False  # by the user or the clock
 
     @property
     def is_feasible(self) -> bool:

@@ -168,6 +168,7 @@ class FactorizationEvidence(Evidence):
                 return Finding(Shape.UNKNOWN, "the factorization of the Hessian is too inexact for a verdict")
             self._factor = factor
             measurements.lower = -(measurements.curvature_tolerance or 0.0)
+            self._record_flat_part()
             return CurvatureSign.FLAT
 
         # The curvature is negative. Double the shift until a factorization exists, which then yields the direction.
@@ -179,6 +180,13 @@ class FactorizationEvidence(Evidence):
                 return CurvatureSign.NEGATIVE
             shift *= 2
         return Finding(Shape.UNKNOWN, "the Hessian could not be factorized")
+
+    def _record_flat_part(self) -> None:
+        """Record the point's projection onto the direction of least curvature, along which it may have run away."""
+        scaled_direction, _ = self.model.estimate_min_curvature(self._factor)
+        direction = self.model.step_to_user_units(scaled_direction)
+        flat_part = direction * (direction @ self.model.x) / (direction @ direction)
+        self.measurements.flatness = self.measurements.flatness._replace(flat_part=flat_part)
 
     def _estimate_value_errors(self, hessian: Matrix) -> None:
         """Estimate two errors of the objective's value: the effect of rounding x, and the noise of an evaluation.

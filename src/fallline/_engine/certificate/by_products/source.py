@@ -146,6 +146,7 @@ def _examine(face: Face, settings: ExaminationSettings) -> Measurements:
             finding = classify_face(ProductEvidence(examination))
         except ExaminationStopped as stop:
             finding = Finding(Shape.UNKNOWN, str(stop))
+            examination.measurements.was_stopped = True
     if not finding.is_minimum:
         finding = finding._replace(lower_point=examination.lower_point)
     examination.measurements.on_face = finding

@@ -20,7 +20,7 @@ from ...rounding import SUM_ERROR_IN_EPSILONS
 from ..budget import RunSummary
 from ..measurements import Finding, LowerPoint, Measurements, Shape
 
-__all__ = ["find_asymptote"]
+__all__ = ["find_asymptote", "report_overshoot"]
 
 # Candidates for the variables that run away.
 _NEGLIGIBLE_RISE_IN_TOLERANCES = 1e3  # of Hᵢᵢxᵢ² / |f|; on e⁻ˣ that is x² times the remaining gain
@@ -39,6 +39,7 @@ _CLEAR_RELATIVE_DECREASE = 1e-3  # of a point further inside; it is far above th
 # and shorter on 1/x, but over twice as long on a hinge up to the third power.
 _MAX_INTERVAL_RATIO = 1.6
 _EXACT_ERROR_FRACTION = 0.03  # of the bound on the error: three units of rounding, where no value scatters
+_MIN_EXCESS = 1e-14  # of the whole fall; nearer to a limit of 0, the intervals on e⁻ˣ are too short to resolve
 _BISECTIONS = 14  # They locate a factor to 0.4%.
 _MIN_INTERVAL = 0.015  # relative; a shorter one is not resolved
 
@@ -92,8 +93,7 @@ def find_asymptote(
         ray = _Ray(moves, value, direction)
         lower_point = _search_inward(ray) if finding.shape is Shape.FLAT else None
         if lower_point is not None:
-            reason = "the objective levels off as variables grow without bound, and is lower where they are smaller"
-            return Finding(Shape.UNKNOWN, reason, lower_point, obstacle="asymptote")
+            return report_overshoot(lower_point)
 
         limit = _follow_outward(ray, noise)
         if limit is None:
@@ -109,6 +109,12 @@ def find_asymptote(
             shape = Shape.SLOPED if finding.shape is Shape.SLOPED else Shape.UNKNOWN
             return Finding(shape, reason, finding.lower_point, obstacle="asymptote")
     return None
+
+
+def report_overshoot(lower_point: LowerPoint) -> Finding:
+    """Return the finding on a point whose variables have run past lower values, onto a level stretch."""
+    reason = "the objective levels off as variables grow without bound, and is lower where they are smaller"
+    return Finding(Shape.UNKNOWN, reason, lower_point, obstacle="asymptote")
 
 
 def _may_be_on_asymptote(problem: HostProblem, measurements: Measurements, finding: Finding) -> bool:
@@ -226,7 +232,7 @@ def _falls_without_limit(ray: _Ray) -> bool:
 def _approaches_gradually(ray: _Ray, limit: _Limit) -> bool:
     """Return whether the values approach their limit as on an asymptote, and not at a definite point."""
     whole_fall = ray.change_at(_MIN_FACTOR) - limit.change
-    excesses = limit.error * np.array([1, 10, 100])
+    excesses = max(limit.error, _MIN_EXCESS * min(whole_fall, 1)) * np.array([1, 10, 100])
     if limit.is_exact and whole_fall <= 2 * excesses[-1]:  # A rare category gains so little in float32.
         excesses *= _EXACT_ERROR_FRACTION
     is_most_ahead = -limit.change > whole_fall / 2  # as along a random weight of tanh, which has not run away
