@@ -164,3 +164,16 @@ def test_the_rounding_errors_of_collinear_columns_are_not_fitted():
     targets = np.float32(3 * inputs[:, 1] + 0.3 * random.normal(size=300))
     solution = fl.minimize(lambda w: jnp.mean((inputs @ w - targets) ** 2), jnp.zeros(4))
     assert solution.success and np.abs(solution.x).max() < 100
+
+
+def test_a_size_that_runs_away_stops_where_float32_still_computes_the_loss():
+    counts = np.random.default_rng(2).binomial(20, 0.15, 300)
+
+    def loss(p):
+        mean, size = jnp.exp(p)
+        return -jax.scipy.stats.nbinom.logpmf(counts, size, size / (size + mean)).sum()
+
+    solution = fl.minimize(loss, jnp.zeros(2))
+    assert solution.success and np.exp(solution.x[0]) == pytest.approx(counts.mean(), rel=1e-4)
+    limit = -scipy.stats.poisson.logpmf(counts, counts.mean()).sum()
+    assert [solution.value, float(loss(solution.x))] == pytest.approx([limit, limit], abs=0.5)

@@ -14,6 +14,7 @@ from .._engine.problem.problem import HostProblem
 from .._engine.problem.specification import full_precision
 from .._engine.solver import SHORT_RUN_STEPS, DefaultSolver
 from ..core.errors import InputError, check_fraction, check_positive
+from ..core.objectives.trial_errors import tolerating_trial_errors
 from .covariance import MAX_PROFILED_PARAMETERS, Uncertainty
 from .profile import Refit, RefitsExhausted, find_profile_endpoint
 
@@ -137,7 +138,12 @@ def confidence_interval(
     delta = uncertainty.rise[i] if has_usable_error else default_rise
     target_increase = quantile**2 * delta
 
-    with jax.enable_x64(problem.dtype == np.float64), full_precision(), np.errstate(all="ignore"):
+    with (
+        jax.enable_x64(problem.dtype == np.float64),
+        full_precision(),
+        np.errstate(all="ignore"),
+        tolerating_trial_errors(),
+    ):
         step = _first_profile_step(problem, uncertainty, i, quantile, target_increase)
         min_value = problem.objective.uncounted_value(x)
         refit = refit or functools.partial(refit_with_fixed_variable, problem)

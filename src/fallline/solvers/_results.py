@@ -14,6 +14,7 @@ from .._engine.problem.active_set import ActiveSetModel
 from .._engine.problem.differences import Numerical
 from .._engine.problem.problem import HostProblem
 from .._engine.solver import DefaultSolver, Solved
+from .._engine.whole_call import RoundedPoint
 from ..core.algorithms.solver import State
 from ..core.models._torch_call import TorchCall
 from ..core.models._torch_row_mean import share_running_statistics
@@ -137,23 +138,26 @@ def _mark_undetermined(estimate: Uncertainty, indices: np.ndarray) -> Uncertaint
     return dataclasses.replace(estimate, covariance=covariance, flat=flat, rest=determined)
 
 
-def round_solution(solution: Solution, problem: HostProblem, rounded_value: float | None) -> Solution:
-    """Give a solution the precision of the user's `problem`. That of a widened run gets the user's `rounded_value`."""
+def round_solution(solution: Solution, problem: HostProblem, rounded: RoundedPoint | None) -> Solution:
+    """Give a solution the precision of the user's `problem`. That of a widened run gets its `rounded` point."""
     measures, history = (
         {name: narrow_array(numbers) for name, numbers in table.items()}
         for table in (solution.measures, solution.history)
     )
-    if rounded_value is None:
+    if rounded is None:
         return dataclasses.replace(solution, history=history)
 
-    value = measures["value"] = np.float32(rounded_value)
+    value = measures["value"] = np.float32(rounded.value)
+    x = problem.tree(rounded.x)
     if "value" in history and history["step"][-1] == solution.steps:
         history["value"][-1] = value
     return dataclasses.replace(
         solution,
         measures=measures,
         history=history,
-        state=dataclasses.replace(solution.state, x=jax.tree.map(narrow_array, solution.state.x), **measures),
+        state=dataclasses.replace(solution.state, x=x, **measures),
+        aux=problem.aux(rounded.x),
+        certificate=solution.certificate and dataclasses.replace(solution.certificate, x=problem.rebuild(x)),
         multistart=solution.multistart and dataclasses.replace(solution.multistart, best_value=float(value)),
         x64=problem.rebuild(solution.state.x),
     )

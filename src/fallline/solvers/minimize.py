@@ -335,12 +335,12 @@ def _run_default_on_host(
     ):
         _check_shared_checkpoint(checkpoint, saved)
         answer = solve_call(spec, DefaultSolver(problem, steps, options, certifies=certify), starts, checkpoint)
-        with jax.enable_x64(answer.rounded_value is not None or jax.config.read("jax_enable_x64")):
+        with jax.enable_x64(answer.rounded is not None or jax.config.read("jax_enable_x64")):
             solution = build_solution(answer.solver, answer.best, answer.minima)
             raise_if_blocked(answer.solver.problem, answer.best.run)
         solution = dataclasses.replace(solution, multistart=answer.record, warnings=solution.warnings + answer.warnings)
         if problem.dtype != np.float64:
-            solution = round_solution(solution, problem, answer.rounded_value)
+            solution = round_solution(solution, problem, answer.rounded)
         if solution.status.ending is Ending.DIVERGED:
             _raise_at_first_nan_if_debugging(problem)
 

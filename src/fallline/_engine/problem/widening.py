@@ -87,7 +87,7 @@ def widen_problem(spec: ProblemSpec, problem: HostProblem, x: np.ndarray) -> Hos
     return dataclasses.replace(
         wide,
         rebuild=lambda arrays: problem.rebuild(jax.tree.map(narrow_array, arrays)),
-        aux=keep_precision(problem.aux),
+        aux=lambda _: None,  # It comes from the user's own function, at the rounded point.
         traced=trace,
         earlier_calls=problem.earlier_calls,
     )

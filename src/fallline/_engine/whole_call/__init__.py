@@ -1,15 +1,13 @@
 """A whole call of the default solver. Shortcuts may speed up its descent, but never decide its answer.
 
-| Module      | Shortcut                | What decides instead                                 |
-|-------------|-------------------------|------------------------------------------------------|
-| `rows`      | shuffled blocks of rows | the rows in their own order                          |
-| `precision` | float32                 | the same function in float64                         |
-| `rounding`  | that widened function   | the user's own function, at the point that is returned |
+- `rows`: the rows in their own order decide, and not their shuffled blocks.
+- `precision`: a function in float32 is finished and judged in float64.
+- `rounding`: the user's own function must confirm that answer, at the point that is returned.
 
 `solve` puts them together, and opens the checkpoints.
 """
 
-from .answer import Answer
+from .answer import RoundedPoint
 from .solve import solve_call
 
-__all__ = ["Answer", "solve_call"]
+__all__ = ["RoundedPoint", "solve_call"]

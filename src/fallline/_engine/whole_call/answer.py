@@ -13,13 +13,20 @@ from ...core.results.status import Ending
 from ..loop import Run
 from ..solver import DefaultSolver, Solved
 
-__all__ = ["Answer", "continue_run"]
+__all__ = ["Answer", "RoundedPoint", "continue_run"]
+
+
+class RoundedPoint(NamedTuple):
+    """A flat point that float32 can hold, and the value of the user's own function there."""
+
+    x: np.ndarray
+    value: float
 
 
 class Answer(NamedTuple):
     """The `best` solution of a `solver`, and after a search its `minima` and its `record`.
 
-    If the solver's problem is widened, `rounded_value` is the user's own value at the point in float32.
+    If the solver's problem is widened, `rounded` is the point that the user gets.
     """
 
     solver: DefaultSolver
@@ -27,7 +34,7 @@ class Answer(NamedTuple):
     minima: tuple[Certificate, ...] = ()
     record: Multistart | None = None
     warnings: tuple[str, ...] = ()
-    rounded_value: float | None = None
+    rounded: RoundedPoint | None = None
 
     def with_warnings(self, *warnings: str) -> Answer:
         """Return the answer with these warnings too, each of them once."""
@@ -35,7 +42,7 @@ class Answer(NamedTuple):
 
     def without_success(self, reason: str) -> Answer:
         """Take back the convergence and the verdict, and add the reason as a warning."""
-        run, certificate, model = self.best
+        run, certificate, model, _ = self.best
         if run.status.ending is Ending.CONVERGED:
             run = run._replace(status=dataclasses.replace(run.status, code=np.int32(Ending.UNCERTIFIED), cause=reason))
         if certificate is not None:
