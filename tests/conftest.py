@@ -16,6 +16,7 @@ if importlib.metadata.version("jaxlib").startswith("0.10."):
     # Its older emitters compile a fifth faster. And no core is free to compile the parts of a program side by side.
     os.environ.setdefault("XLA_FLAGS", "--xla_cpu_use_fusion_emitters=false --xla_cpu_parallel_codegen_split_count=1")
 
+import hypothesis
 import jax
 import numpy as np
 import pytest
@@ -26,6 +27,10 @@ import overheads
 gc.set_threshold(50_000, 20, 50)
 _CHILD_STARTUP = str(Path(__file__).with_name("child_startup"))
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), _CHILD_STARTUP]))
+
+# Property tests draw the same examples in every run, and assert no time.
+hypothesis.settings.register_profile("seeded", derandomize=True, database=None, deadline=None)
+hypothesis.settings.load_profile("seeded")
 
 if jax.__version__.startswith("0.10."):
     overheads.share_mlir_contexts()

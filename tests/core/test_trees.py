@@ -11,7 +11,7 @@ import pytest
 
 from fallline.core.arrays import trees
 
-QUICK = hypothesis.settings(max_examples=60, deadline=None, database=None, derandomize=True)
+QUICK = hypothesis.settings(max_examples=60)
 BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 SHAPES = hnp.array_shapes(min_dims=0, max_dims=2, max_side=3)
 

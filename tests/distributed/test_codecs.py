@@ -4,7 +4,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from fallline.core.errors import InputError
@@ -112,14 +112,22 @@ def test_signs_carry_their_scale(scale):
 @pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(values=st.lists(st.floats(-1e3, 1e3, width=32), min_size=8, max_size=8), k=st.integers(1, 8))
+@example(values=[4e-43] + [0.0] * 7, k=1)
+@example(values=[2e-38] + [0.0] * 7, k=1)
 def test_contractions(values, k):
     """‖v − Q(v)‖² ≤ (1 − k/n) ‖v‖² for top-k, and 1 − ‖v‖₁²/(n‖v‖²) for signs with the ℓ1 scale."""
     v = np.asarray(values, np.float32)
-    whole = np.sum(v.astype(np.float64) ** 2)
-    left = np.sum((sent(TopK(k), v)[1].astype(np.float64) - v) ** 2)
-    assert left <= (1 - k / 8) * whole * (1 + 1e-6)
-    left = np.sum((sent(Signs("l1"), v)[1].astype(np.float64) - v) ** 2)
-    assert left == pytest.approx(whole - np.sum(np.abs(v.astype(np.float64))) ** 2 / 8, rel=1e-4, abs=1e-5 * whole)
+    tiny = np.finfo(np.float32).smallest_normal
+    top_k, signs = (sent(codec, v)[1].astype(np.float64) for codec in (TopK(k), Signs("l1")))
+
+    # XLA computes with subnormal numbers as with 0, so the identities hold for the vector without them.
+    v, top_k = (np.where(np.abs(array) < tiny, 0, array).astype(np.float64) for array in (v, top_k))
+    whole = np.sum(v**2)
+    assert np.sum((top_k - v) ** 2) <= (1 - k / 8) * whole * (1 + 1e-6)
+    if np.abs(v).mean() < tiny:  # The scale underflows too.
+        assert not signs.any()
+    else:
+        assert np.sum((signs - v) ** 2) == pytest.approx(whole - np.sum(np.abs(v)) ** 2 / 8, rel=1e-4, abs=1e-5 * whole)
 
 
 def test_the_l2_scale_is_no_contraction_for_a_sparse_vector():
