@@ -87,11 +87,12 @@ def test_optax_finds_the_damping_of_m_fac_by_both_names():
 
 
 @pytest.mark.parametrize("release", [BEFORE_RENAMING, "55a992f"])
-def test_a_partial_restore_finds_renamed_fields(release):
+@pytest.mark.parametrize("convert", [dict, jax.device_get])
+def test_a_partial_restore_finds_renamed_fields(release, convert):
     def read(like):
         arguments = orbax.checkpoint.checkpoint_utils.construct_restore_args(like)
         partial = orbax.checkpoint.args.PyTreeRestore(like, arguments, partial_restore=True)
-        return orbax.checkpoint.PyTreeCheckpointer().restore(FILES / f"{release}_key_paths/orbax", partial)
+        return convert(orbax.checkpoint.PyTreeCheckpointer().restore(FILES / f"{release}_key_paths/orbax", partial))
 
     like = build_trees(key=0)["m_fac"]
     content = (FILES / f"{release}_key_paths/m_fac.msgpack").read_bytes()

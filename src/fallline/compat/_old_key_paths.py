@@ -3,7 +3,9 @@
 import contextlib
 from collections.abc import Callable
 
+import equinox as eqx
 import jax
+import numpy as np
 from jaxtyping import PyTree
 
 from .._deprecated.stored_names import with_stored_paths
@@ -30,16 +32,24 @@ def restore(read: Callable[[PyTree], PyTree], like: PyTree) -> PyTree:
     except (KeyError, ValueError):
         return _read_by_old_names(read, like)
 
-    # A partial restore raises nothing, and hands back the very leaves that it has not found.
+    # A partial restore raises nothing, and hands back the leaves that it has not found, or copies of them.
     old_paths = _index_by_path(with_stored_paths(like))
     leaves = _index_by_path(restored)
-    missed = [path for path, leaf in _index_by_path(like).items() if path not in old_paths and leaves.get(path) is leaf]
+    renamed = {path: leaf for path, leaf in _index_by_path(like).items() if path in leaves and path not in old_paths}
+    missed = [path for path, leaf in renamed.items() if _is_unrestored(leaves[path], leaf)]
     if missed:
         with contextlib.suppress(KeyError, ValueError):
             old_leaves = _index_by_path(_read_by_old_names(read, like))
-            leaves.update({path: old_leaves[path] for path in missed})
+            found = [path for path in missed if not _is_unrestored(old_leaves[path], leaves[path])]
+            leaves.update({path: old_leaves[path] for path in found})
             return jax.tree.structure(restored).unflatten(leaves.values())
     return restored
+
+
+def _is_unrestored(leaf: PyTree, template: PyTree) -> bool:
+    if leaf is template or isinstance(leaf, jax.ShapeDtypeStruct):
+        return True
+    return eqx.is_array_like(template) and np.shape(leaf) == np.shape(template) and bool(np.all(leaf == template))
 
 
 def _index_by_path(tree: PyTree) -> dict[str, PyTree]:
