@@ -242,3 +242,12 @@ def test_an_index_of_dates_yields_to_true_dates_but_not_to_text():
     assert forecast(table, lags=1, draws=100).median().item() == pytest.approx(40, abs=2)
     with pytest.warns(UserWarning, match="the times in when are ignored"):
         assert forecast(table.astype({"when": str}), lags=1, draws=100).median().item() == pytest.approx(-1, abs=2)
+
+
+@pytest.mark.parametrize("is_index", [False, True])
+def test_dates_that_only_describe_the_rows_do_not_order_them(is_index):
+    shipped = HOURS[np.random.default_rng(0).permutation(40)]
+    columns = {"shipped": shipped, "exported": HOURS[0], "sold": HOURS[:40], "y": np.arange(40) + 0.3 * NOISE[:40]}
+    table = pd.DataFrame(columns).set_index("sold") if is_index else pd.DataFrame(columns)
+    with pytest.warns(UserWarning, match="the times in shipped, exported are ignored"):
+        assert forecast(table, lags=1, draws=100).median().item() == pytest.approx(40, abs=2)

@@ -69,14 +69,19 @@ def read_timeline(y: ArrayLike, steps: int) -> Timeline:
 def index_by_time(table: pd.DataFrame) -> pd.DataFrame:
     """Return a table's series under an index of their times. Other columns of dates or durations are left out.
 
-    A column of true dates comes first, then an index of distinct dates, and then guesses: text, numbers, durations.
+    A column of true dates comes first if it is sorted or named as the time. Then come an index of distinct dates, and
+    guesses: other dates, text, numbers and durations.
     """
     kinds = {name: kind for name, column in table.items() if (kind := _classify_times(column))}
     dates = [name for name, kind in kinds.items() if kind == "dates"]
-    dates.sort(key=lambda name: table[name].dtype.kind != "M")  # Text may only look like dates.
+
+    # Other dates, such as those of shipping or of an export, only describe a row.
+    ordered = [name for name, column in table.items() if name in dates and _is_sorted(column) and len(set(column)) > 1]
+    likely = [name for name in dates if name in ordered or _is_time_name(name)]
+    dates.sort(key=lambda name: (table[name].dtype.kind != "M", name not in likely))  # Text may only look like dates.
     elapsed = [name for name, column in table.items() if name in kinds and (_is_time_name(name) or _is_sorted(column))]
     if index_kind := _classify_times(table.index):
-        true_dates = [name for name in dates if not any(isinstance(cell, str) for cell in table[name])]
+        true_dates = [name for name in likely if not any(isinstance(cell, str) for cell in table[name])]
         chosen = true_dates[:1] if index_kind == "dates" and table.index.is_unique else dates[:1]
     else:
         chosen = dates[:1] or _find_numbered_times(table) or elapsed[:1]
