@@ -7,7 +7,9 @@ is bit for bit that of a call without a checkpoint.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import shutil
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -29,6 +31,9 @@ from ..core.checkpoints._identity import (
 from ..core.checkpoints._state_files import build_checkpoint_tree, build_run_header, stored_arrays
 from ..core.checkpoints.array_file import reporting_damaged_file
 from ..core.checkpoints.saved_run import SavedRun
+from ..core.errors import warn_user
+from ..core.models._missed_terms import find_torch_problem
+from ..core.objectives.problem import EmpiricalRisk
 from ..core.results.status import Ending
 from ..core.running._job import current_team
 from ..core.running.chunk import encode_status
@@ -42,6 +47,7 @@ from .problem.active_set import variable_sizes_of
 from .problem.compiled import Compiled
 from .problem.functions import Linear
 from .problem.matrices import entries
+from .problem.passes import PassFunction
 from .problem.problem import HostProblem
 
 __all__ = ["Journal", "has_descended_first", "is_host_journal"]
@@ -79,7 +85,8 @@ class _JournalEntry:
 class Journal:
     """The checkpoints of one call of the default solver.
 
-    `saved` is the checkpoint to continue, if there is one, and `steps` the number of iterations in it.
+    `saved` is the checkpoint to continue, if there is one, and `steps` the number of iterations in it. The first run
+    begins at `origin`, which is the start, or the stored point of a run that can only begin anew there.
 
     **Raises:** `InputError` if the folder belongs to another run.
     """
@@ -110,6 +117,7 @@ class Journal:
         self._record_interval = options.every or 1
         self._start_time = time.perf_counter()
         self._start = start
+        self.origin = start
 
         # The values of the functions at these points identify the problem when a call is resumed.
         self._identifying_points = _choose_identifying_points(problem, start)
@@ -133,7 +141,10 @@ class Journal:
         """
         with reporting_damaged_file(saved.path):
             arrays = stored_arrays(saved)
-            differing_argument = self._find_difference(saved, extract_section(arrays, "identity"))
+            identity = extract_section(arrays, "identity")
+            differing_argument = self._find_difference(saved)
+            has_same_values = differing_argument is None and self._has_same_values(saved, identity)
+            self.origin = identity.get("origin", self._start)
 
             # The solver runs are stored in the sections "0", "1", and so on. Each pass appends one entry, so the number
             # of entries is the index of the next section.
@@ -150,10 +161,49 @@ class Journal:
 
         if differing_argument is not None:
             raise checkpoint_mismatch_error(self._folder, differing_argument)
+        if not (has_same_values or self._may_be_corrected(saved, identity)):
+            raise checkpoint_mismatch_error(self._folder, "problem")
+        if not has_same_values:
+            self._keep_earlier_file(saved)
+
+        # Restart points of another objective, or of the algorithm for finite differences, cannot be continued.
+        if not has_same_values or self._has_gained_derivatives(arrays):
+            self._entries.clear()
+            self.origin = identity["points"][-1]
+            return
         self.steps = saved.steps
         self._start_time -= saved.seconds  # The elapsed time includes the earlier call.
 
-    def _find_difference(self, saved: SavedRun, identity: NamedArrays) -> str | None:
+    def _has_gained_derivatives(self, arrays: NamedArrays) -> bool:
+        """Tell whether a stored run took differences of a function that is compiled now, as with sparse `args`."""
+        compiled = [i for i, function in enumerate(self._problem.functions) if isinstance(function, Compiled)]
+        return "identity/points" in arrays and any(f"0/restart/problem/{i}/errors" in arrays for i in compiled)
+
+    def _may_be_corrected(self, saved: SavedRun, identity: NamedArrays) -> bool:
+        """Tell whether the release that wrote a checkpoint may have computed other values for this very call.
+
+        Up to 0.8.0, which stored no origin, that happened in PyTorch, in streams, and to the float64 data of a sum.
+        """
+        if "origin" in identity or "points" not in identity:
+            return False
+        prepared = self._problem.traced()
+        declared = None if prepared is None else prepared.user_problem
+        if isinstance(declared, EmpiricalRisk):
+            return self._has_rounded_data(saved)
+        return find_torch_problem(declared) is not None or isinstance(self._problem.objective.function, PassFunction)
+
+    def _keep_earlier_file(self, saved: SavedRun) -> None:
+        """Copy a checkpoint with other values, and warn. The user may have changed the problem, and need that run."""
+        backup = saved.path.with_suffix(".earlier")
+        if self._team.is_primary:
+            with contextlib.suppress(OSError):  # Nothing is overwritten in a folder that cannot be written.
+                shutil.copyfile(saved.path, backup)
+        warn_user(
+            f"the checkpoint in {self._folder} has other objective values: its release computed them wrongly, or "
+            f"the problem has changed. A new run begins at the stored point, and the old file is kept as {backup.name}"
+        )
+
+    def _find_difference(self, saved: SavedRun) -> str | None:
         """Name the argument in which this call differs from that of the checkpoint, or return None if there is none."""
         header = self._writer.run_header
         if saved.about.get("search") != header.get("search"):
@@ -166,16 +216,26 @@ class Journal:
         if is_same_software and saved.about["data"] != header["data"]:
             return "problem"
         stored_data, current_data = saved.about["summaries"]["data"], header["summaries"]["data"]
-        if has_replaced_array(stored_data, current_data):
-            return "problem"
+        return "problem" if has_replaced_array(stored_data, current_data) else None
 
-        # Release 0.6.0 rounded the NumPy arrays of a closure to float32, even in a run of float64.
+    def _has_rounded_data(self, saved: SavedRun) -> bool:
+        """Tell whether another release has stored other digits of the data, as some did even in a run of float64."""
+        header = self._writer.run_header
+        is_same_software = saved.about["software"] == header["software"]
+        return not is_same_software and saved.about["summaries"]["data"] != header["summaries"]["data"]
+
+    def _has_same_values(self, saved: SavedRun, identity: NamedArrays) -> bool:
         rounding = self._problem.machine_epsilon
-        if not is_same_software and stored_data != current_data:
+        if self._has_rounded_data(saved):
             rounding = max(rounding, float(np.finfo(np.float32).eps))
-        return None if self._reproduces_stored_values(identity, rounding) else "problem"
+        if self._reproduces_stored_values(identity, rounding):
+            return True
 
-    def _reproduces_stored_values(self, identity: NamedArrays, rounding: float) -> bool:
+        # With differences, a sum of squares was not recognized, and stored its value instead of its residuals.
+        has_gained_derivatives = self._has_gained_derivatives(stored_arrays(saved))
+        return has_gained_derivatives and self._reproduces_stored_values(identity, rounding, as_scalar=True)
+
+    def _reproduces_stored_values(self, identity: NamedArrays, rounding: float, *, as_scalar: bool = False) -> bool:
         """Return whether the problem's functions still give the values that a checkpoint has stored to identify them.
 
         `identity` is the part of the checkpoint that identifies the problem. It holds test points, and a table with a
@@ -192,7 +252,7 @@ class Journal:
         def recompute_table(factor: float) -> np.ndarray:
             """Recompute the table at the test points, multiplied by `factor` and clipped to the bounds."""
             clipped_points = [problem.clip_to_bounds(factor * point) for point in points]
-            return _summarize_values(problem, clipped_points)[:, :num_columns]
+            return _summarize_values(problem, clipped_points, as_scalar=as_scalar)[:, :num_columns]
 
         # `reproduces_values` tries the factor 1 first. On a mismatch, it measures the noise with factors near 1.
         return reproduces_values(stored_sums, recompute_table, rounding=rounding, error=tolerances)
@@ -278,7 +338,7 @@ class Journal:
         points = np.array([*self._identifying_points, x])
         sums = np.vstack([self._identifying_values, _summarize_values(self._problem, [x])])
         sums_of_magnitudes, signed_sums = sums[:, :2], sums[:, 2]
-        return {"points": points, "values": sums_of_magnitudes.ravel(), "signed": signed_sums}
+        return {"points": points, "values": sums_of_magnitudes.ravel(), "signed": signed_sums, "origin": self.origin}
 
 
 def _entry_arrays(entry: _JournalEntry) -> dict[str, np.ndarray]:
@@ -306,13 +366,16 @@ def _legacy_identifying_points(problem: HostProblem, start: np.ndarray) -> list[
     return [start, beside][: len(_choose_identifying_points(problem, start))]
 
 
-def _summarize_values(problem: HostProblem, points: Sequence[np.ndarray]) -> np.ndarray:
+def _summarize_values(problem: HostProblem, points: Sequence[np.ndarray], *, as_scalar: bool = False) -> np.ndarray:
     """Return a row for each point and function: two sums of the values' magnitudes, and the sum of the values.
 
-    Only the last one shows that an inequality was reversed. No cache of the solver changes.
+    Only the last one shows that an inequality was reversed. No cache of the solver changes. With `as_scalar`, the
+    objective gives its value even if it has residuals.
     """
     with np.errstate(all="ignore"):
         rows = [function.probe(x) for x in points for function in problem.functions]
+        if as_scalar:
+            rows[:: len(problem.functions)] = [np.array([problem.objective.uncounted_value(x)]) for x in points]
         return np.array([(np.abs(row).sum(), np.abs(row) @ np.arange(len(row)), row.sum()) for row in rows])
 
 

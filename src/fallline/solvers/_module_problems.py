@@ -5,10 +5,12 @@ from __future__ import annotations
 import copy
 import dataclasses
 import functools
+import operator
 from collections.abc import Callable
 from typing import Any
 
 import jax
+import numpy as np
 from jaxtyping import PyTree
 
 from ..core.arrays._exact_integers import recall_integers
@@ -36,7 +38,7 @@ from ..core.objectives.constraint_forms import ConstraintSpec, parse_constraints
 from ..core.objectives.problem import FiniteSum, refuse_group
 from ..core.objectives.stream import Stream
 
-__all__ = ["bridge_constraints", "bridge_for_solvers"]
+__all__ = ["bridge_constraints", "bridge_for_solvers", "pool_workers"]
 
 
 def bridge_for_solvers(problem: object, x0: PyTree) -> BridgedProblem | None:
@@ -55,6 +57,25 @@ def bridge_for_solvers(problem: object, x0: PyTree) -> BridgedProblem | None:
     if type(problem) is FiniteSum and computes_in_pytorch(problem, x0):
         return _bridge_sum(problem, x0)
     return None
+
+
+def pool_workers(problem: PyTree, x0: PyTree) -> PyTree:
+    """Restate the `Sharded` problem of a module as a mean over rows, for the default solver. Others stay."""
+    if not (is_torch_module(x0) and hasattr(problem, "workers")):
+        return problem
+    from ..distributed import Sharded  # This package takes long to import.
+
+    if not isinstance(problem, Sharded):
+        return problem
+    if type(problem) is not Sharded or problem.workers.mesh is not None:
+        expected = "one such as optimizer(optax.adam, learning_rate=1e-3); the default takes a FiniteSum of the rows"
+        raise InputError("solver", got=f"None for {problem.label} and a PyTorch module", expected=expected)
+
+    data = jax.device_get(recall_integers(problem.data))
+    shards = [jax.tree.map(operator.itemgetter(worker), data) for worker in range(problem.workers.count)]
+    if problem.batch_size is None:  # The loss was promised all rows of a worker at once.
+        return Stream(problem.loss, shards)
+    return FiniteSum(problem.loss, jax.tree.map(lambda *parts: np.concatenate(parts), *shards), problem.batch_size)
 
 
 def bridge_constraints(

@@ -23,6 +23,7 @@ from ..._deprecated import serve_old_names
 from ..arrays import trees
 from ..compilation._bounded_jit import BoundedCacheJit
 from ..errors import warn_user
+from ..objectives._host_rows import HostRows
 from ..objectives.oracles import Oracles
 from ..objectives.problem import Problem
 from ..results.history import History
@@ -275,8 +276,14 @@ class VerifiedCheckpoint:
         if not np.isfinite(stored):
             return True
 
+        # Up to 0.8.0, a sum rounded NumPy's data to float32 even for a loss in PyTorch with weights in float64.
+        rounding = self._machine_epsilon
+        has_host_rows = isinstance(getattr(self._setup.problem, "data", None), HostRows)
+        if has_host_rows and self._saved.about.get("software") != self._run_header["software"]:
+            rounding = max(rounding, float(np.finfo(np.float32).eps))
+
         # Require agreement in about two thirds of the digits: the exponent is 2/3.
-        absolute_tolerance = self._machine_epsilon**_TOLERANCE_EXPONENT * typical_magnitude
+        absolute_tolerance = rounding**_TOLERANCE_EXPONENT * typical_magnitude
 
         def evaluate_near_x(problem: Problem, factor: float) -> float:
             nearby_x = x if factor == 1 else jax.tree.map(lambda leaf: leaf * factor, x)
@@ -289,7 +296,7 @@ class VerifiedCheckpoint:
                 continue
             evaluate = functools.partial(evaluate_near_x, problem)
 
-            if reproduces_values(stored, evaluate, rounding=self._machine_epsilon, error=absolute_tolerance):
+            if reproduces_values(stored, evaluate, rounding=rounding, error=absolute_tolerance):
                 return True
         return False
 

@@ -49,9 +49,9 @@ def intercept_torch_calls(handle: _Handler, *, at_dispatch: bool = False) -> Abs
     def forward(_: object, function: Callable, types: object, args: tuple = (), kwargs: dict | None = None) -> object:
         return handle(function, args, kwargs or {})
 
-    if at_dispatch:
-        return type("Intercepting", (get_dispatch_mode_class(),), {"__torch_dispatch__": forward})()
-    return type("Intercepting", (import_torch().overrides.TorchFunctionMode,), {"__torch_function__": forward})()
+    base = get_dispatch_mode_class() if at_dispatch else import_torch().overrides.TorchFunctionMode
+    mode: type = type("Intercepting", (base,), {"__torch_dispatch__" if at_dispatch else "__torch_function__": forward})
+    return mode()
 
 
 def find_layer_calls(

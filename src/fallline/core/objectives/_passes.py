@@ -14,13 +14,15 @@ from jaxtyping import PyTree
 
 from ..arrays import inputs
 from ..errors import InputError
-from ..models.tensors import arrays_by_path, as_array, is_tensor
+from ..models.tensors import arrays_by_path, as_array, is_tensor, map_arrays
 from ..running._job import current_job
 from .stream import Stream
 
 __all__ = ["StreamPasses", "count_rows", "sum_bit_patterns"]
 
 _OTHER_SOLVER = "or pass a solver such as optimizer(optax.adam, learning_rate=1e-3), which reads each batch once"
+_MAX_PROBED_BATCHES = 3  # A single batch may look like a mean by chance, as one without padding does.
+_MEAN_TOLERANCE = 1e-5  # relative; a hundred roundings in float32
 
 
 class _Summary(NamedTuple):
@@ -47,11 +49,15 @@ class _Summary(NamedTuple):
 class StreamPasses:
     """Each iteration is one pass over a stream's batches, to which `convert` is applied. Empty batches are skipped.
 
+    `probe(batch)` returns the losses at a generic point. It shows whether a vector of them is a mean over the rows.
+
     **Raises:** `InputError` for a stream that can be read only once, and at the end of a pass that had other rows than
     the first. The order of the rows may change, and with it their padding.
     """
 
-    def __init__(self, stream: Stream, convert: Callable[[PyTree], PyTree]):
+    def __init__(
+        self, stream: Stream, convert: Callable[[PyTree], PyTree], probe: Callable[[PyTree], PyTree] | None = None
+    ):
         if type(stream).problem_of is not Stream.problem_of:
             raise InputError("problem", got=stream.label, expected="a plain Stream, or a solver for this one")
         self.loader: Iterable[PyTree] = stream.source()
@@ -62,7 +68,13 @@ class StreamPasses:
         self._first_summary: _Summary | None = None
         self._fill_values: dict[int, int] = {}
         self._current_rows = 0
-        self._has_loss_per_row = False
+        self._current_batch: PyTree = None
+
+        # The first pass collects what the entries of a vector of losses stand for.
+        self._probe = probe
+        self._loss_lengths = set[int]()
+        self._are_column_means: list[bool] = []
+        self._has_batch_size = False
 
     def __iter__(self) -> Iterator[PyTree]:
         num_rows = 0
@@ -77,16 +89,54 @@ class StreamPasses:
             self._current_rows = self._infer_rows(batch, num_rows)
             num_rows += self._current_rows
             if self._current_rows:
+                self._current_batch = batch
                 yield batch
         self._check_same_rows(_Summary(num_rows, checksums, sizes))
 
     def count_current_rows(self, loss_shape: tuple[int, ...]) -> int:
         """Return the number of rows in the batch that was yielded last, for which the loss has this shape."""
         is_vector = loss_shape[:1] == (math.prod(loss_shape),)  # Shape (1, k) is one row with k outputs.
+        if not is_vector:
+            return self._current_rows
+        length = loss_shape[0]
+        self._loss_lengths.add(length)
+        is_ambiguous = length not in (1, self._current_rows) and count_rows(self._current_batch) > 1
+        if is_ambiguous and self._first_summary is None and len(self._are_column_means) < _MAX_PROBED_BATCHES:
+            self._are_column_means.append(self._has_column_means(self._current_batch, length))
+        return length if self._has_loss_per_row() else self._current_rows
 
-        # A vector of one entry may be a mean, unless another batch has shown that it is not.
-        self._has_loss_per_row |= is_vector and max(loss_shape) > 1
-        return max(loss_shape) if is_vector and self._has_loss_per_row else self._current_rows
+    def _has_loss_per_row(self) -> bool:
+        """Tell whether the vectors so far have an entry for each row, and not one mean or the means of columns."""
+        if self._loss_lengths == {1}:
+            return False
+
+        # Means over the steps of time-first sequences look like those of columns, but their number may change.
+        may_be_columns = len(self._loss_lengths) == 1 or self._has_batch_size
+        return not (may_be_columns and self._are_column_means and all(self._are_column_means))
+
+    def _has_column_means(self, batch: PyTree, length: int) -> bool:
+        """Tell whether a batch's losses, of this `length`, are the weighted mean of those of its two halves."""
+        num_rows = count_rows(batch)
+        middle = num_rows // 2
+
+        def compute_losses(rows: slice) -> np.ndarray:
+            assert self._probe is not None
+            losses = self._probe(map_arrays(lambda _, a: a[rows] if a.shape[:1] == (num_rows,) else a, batch))
+            return as_array(losses) if is_tensor(losses) else np.asarray(losses)
+
+        try:
+            whole, first, second = map(compute_losses, (slice(None), slice(middle), slice(middle, None)))
+        except Exception:  # A loss that needs whole sequences refuses their halves in its own way.
+            return False
+        if not whole.shape == first.shape == second.shape:
+            return False
+
+        # Batch normalization spoils the comparison. It is needless if no axis of this length could hold the rows.
+        shapes = [array.shape for array in _list_arrays(batch) if getattr(array, "ndim", 0)]
+        if shapes and length not in (*shapes[0][:2], *(shape[0] for shape in shapes)):
+            return True
+        mean = (middle * first + (num_rows - middle) * second) / num_rows
+        return bool(np.abs(whole - mean).max() <= _MEAN_TOLERANCE * np.abs([first, second]).max())
 
     def _infer_rows(self, batch: PyTree, num_rows_before: int) -> int:
         """Count a batch's rows. They follow an axis of time if a `DataLoader` or a vector of labels says so."""
@@ -100,6 +150,7 @@ class StreamPasses:
         loader: PyTree = self.loader
         with contextlib.suppress(AttributeError, TypeError):
             candidates = [min(loader.batch_size, len(loader.sampler) - num_rows_before)]
+            self._has_batch_size = True
         leading_sizes = shapes[0][:2] if shapes else ()
         return next((size for size in leading_sizes if size in candidates), count_rows(batch))
 
