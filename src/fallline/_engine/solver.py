@@ -225,7 +225,7 @@ class DefaultSolver:
         if saved is not None and not is_host_journal(saved):
             return self._certify_and_escape(self._resume_compiled(start, checkpoint, saved))
         journal = Journal(checkpoint, self.problem, start, self.options, saved)
-        solved = dataclasses.replace(self, steps=max(self.steps, journal.steps), journal=journal).solve(start)
+        solved = dataclasses.replace(self, steps=max(self.steps, journal.steps), journal=journal).solve(journal.origin)
         journal.save(solved.run)
         return solved
 

@@ -34,7 +34,7 @@ from ..core.objectives.stream import Stream
 from ..core.results.solution import Solution
 from ..core.running._job import acting_together, using_point_transform
 from ..core.running._ranks import find_ranks, warn_if_ranks_fit_alone
-from ._module_problems import bridge_constraints, bridge_for_solvers
+from ._module_problems import bridge_constraints, bridge_for_solvers, pool_workers
 from ._torch_run import run_in_torch
 
 __all__ = ["run_by_route"]
@@ -56,7 +56,7 @@ def run_by_route(
     `read_stored_run` is None for a call without a checkpoint.
     """
     spec = _split_off_constraints(spec, is_default_solver=is_default_solver)
-    problem = spec.problem
+    problem = pool_workers(spec.problem, spec.x0) if is_default_solver else spec.problem
     warn_if_ranks_fit_alone(problem, spec.x0)
 
     # The default solver reads the rows of sums and streams in PyTorch itself, and refuses levels.

@@ -17,6 +17,7 @@ import numpy as np
 from jaxtyping import Array, Float, PyTree
 
 from ...core.arrays import trees
+from ...core.arrays._generic_points import perturb
 from ...core.models._torch_blocks import RowBlocks
 from ...core.models._torch_row_mean import RowMeanProblem
 from ...core.objectives._passes import StreamPasses
@@ -166,7 +167,10 @@ class _StreamRows:
     def __init__(
         self, stream: Stream, x: PyTree, rebuild: Callable[[PyTree], PyTree], lower: np.ndarray, upper: np.ndarray
     ):
-        self.passes = StreamPasses(stream, convert_batch)
+        def probe(batch: PyTree) -> Array:
+            return stream.loss(rebuild(jax.tree.map(lambda leaf: jnp.asarray(perturb(leaf)), x)), jax.device_put(batch))
+
+        self.passes = StreamPasses(stream, convert_batch, probe)
         self.is_smooth = True
         self._loss = stream.loss
         self._mean_loss = _average_losses(stream.loss)

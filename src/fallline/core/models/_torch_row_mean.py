@@ -18,6 +18,7 @@ import numpy as np
 from jaxtyping import ArrayLike, PyTree
 
 from ..arrays import inputs
+from ..arrays._generic_points import perturb
 from ..errors import InputError
 from ..objectives._passes import StreamPasses, count_rows, sum_bit_patterns
 from ..objectives.problem import FiniteSum
@@ -58,7 +59,7 @@ class RowMeanModel(TorchModel):
         parameter = next(iter(self.parameters.values()))
         self.blocks: RowBlocks | StreamPasses
         if isinstance(problem, Stream):
-            self.blocks = StreamPasses(problem, lambda batch: move_batch(batch, parameter))
+            self.blocks = StreamPasses(problem, lambda batch: move_batch(batch, parameter), self._probe_losses)
             return
         inputs.check_finite("data", problem.data)
         with self.using_parameters(self.x):  # A `Dataset` may draw random numbers.
@@ -87,6 +88,10 @@ class RowMeanModel(TorchModel):
             if not np.allclose(apart, together, rtol=tolerance, atol=tolerance * np.abs(together).mean()):
                 return False
         return True
+
+    def _probe_losses(self, batch: PyTree) -> Tensor:
+        with self.using_parameters(perturb(self.x)):
+            return self.loss_function(self.point_of_loss, self._prepare_batch(batch))
 
     def call(self, point: PyTree, batch: PyTree) -> Tensor:
         """Return the user's losses of a batch. Those of a stream may be averaged already."""
