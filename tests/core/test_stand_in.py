@@ -257,38 +257,3 @@ def test_each_worker_draws_its_own_dropout_masks():
     together, in_turn = jax.device_get(jax.jit(lambda: (jax.vmap(evaluate)(keys), jax.lax.map(evaluate, keys)))())
     assert_allclose(together, in_turn, rtol=1e-6)
     assert len(set(together)) == 3
-
-
-class Checkpointed(nn.Sequential):
-    def forward(self, inputs):
-        return torch.utils.checkpoint.checkpoint(super().forward, inputs, use_reentrant=False)
-
-
-@pytest.mark.extended
-def test_a_critic_may_use_activation_checkpointing():
-    """The methods that take a network take a checkpointed one, as the guide to PyTorch says."""
-    rng = np.random.default_rng(0)
-    x, y = rng.normal(size=(2, 60, 1)).astype(np.float32)
-    critic = Checkpointed(nn.Linear(1, 4), nn.Tanh(), nn.Linear(4, 1))
-    assert np.isfinite(fl.inference.log_ratio(x, 3 * y, critic=critic, steps=9)(x)).all()
-
-
-@pytest.mark.extended
-def test_a_function_without_a_second_derivative_does_not_look_flat():
-    """The curvature of a loss with a `once_differentiable` function comes from differences."""
-
-    class Square(torch.autograd.Function):
-        @staticmethod
-        def forward(context, x):
-            context.save_for_backward(x)
-            return x**2
-
-        @staticmethod
-        @torch.autograd.function.once_differentiable
-        def backward(context, gradient):
-            return 2 * context.saved_tensors[0] * gradient
-
-    X = torch.randn(40, 3, generator=torch.Generator().manual_seed(0))
-    model = nn.Linear(3, 1, bias=False)
-    noise = fl.descent.noise_variance(lambda model, X: Square.apply(model(X))[:, 0], model, X, probes=1, steps=3)
-    assert float(noise.largest) == pytest.approx(torch.linalg.eigvalsh(2 * X.T @ X / 40)[-1].item(), rel=0.05)

@@ -116,6 +116,7 @@ MODULES = {
     "64-bit integers": lambda: Network(lambda net, hidden, times: net.layer(hidden) + times[:, None] % 7 / 7),
     "varying length": lambda: Network(run_sequences, nn.GRU(3, 3)),
     "teacher": Network,
+    "teacher of one layer": Network,
 }
 
 
@@ -125,6 +126,8 @@ def build(name):
     module = MODULES[name]()
 
     def losses(net, batch):
+        if name == "teacher of one layer":
+            return (net.first(batch[0])[:, 0] - module(*batch)) ** 2
         with torch.no_grad():
             target = module(*batch) if name == "teacher" else 1
         return (net(*batch) - target) ** 2
@@ -410,3 +413,13 @@ def test_a_teacher_stays_in_a_stream_whose_loss_refuses_zeros():
 
     student = fl.minimize(fl.Stream(losses, [torch.ones(2, 1)]), teacher, SGD, steps=3, key=0).x
     assert (student.weight - teacher.weight).item() == pytest.approx(1)
+
+
+@pytest.mark.parametrize("batch_size", [None, 1])
+def test_the_default_solver_takes_workers_and_refuses_clients(batch_size):
+    module = nn.Linear(1, 1, bias=False)
+    shards = np.arange(4).reshape(2, 2)
+    solution = fl.minimize(fl.distributed.Sharded(last_digit_losses, shards, batch_size), module)
+    assert solution.success and solution.x.weight.item() == pytest.approx(1.5)
+    with pytest.raises(fl.InputError, match="None for Clients"):
+        fl.minimize(fl.federated.Clients(last_digit_losses, list(shards), batch_size), module)

@@ -11,7 +11,9 @@ import copy
 import sys
 from pathlib import Path
 
+import numpy as np
 import optax
+import scipy.sparse
 import torch
 from packaging.version import Version
 from torch import nn
@@ -94,6 +96,8 @@ def store_optimizers(folder):
     if fl.__version__ == "0.8.0":
         for name, fit in WRONG_IN_0_8_0.items():
             fit(folder / name, steps=2)
+        for name, fit in OTHER_DATA_IN_0_8_0.items():
+            fit(checkpoint=folder / name, steps=2)
 
 
 def fit_tied_weights(folder, steps):
@@ -142,6 +146,21 @@ WRONG_IN_0_8_0 = {
     "student_by_sgd": lambda folder, steps: fit_student(folder, steps, fl.optimizer(optax.sgd, learning_rate=0.5)),
     "time_first": fit_time_first,
 }
+
+
+def fit_float64_rows(**options):
+    """Run a solver on float64 data of NumPy, which release 0.8.0 rounded to float32."""
+    problem = fl.FiniteSum(lambda x, rows: (x - rows).cosh(), np.array([0.1, 0.7]))
+    return fl.minimize(problem, torch.zeros(1).double(), fl.optimizer(optax.sgd, learning_rate=0.5), **options)
+
+
+def fit_sparse_arguments(**options):
+    """Run the default solver with a sparse matrix in `args`, for which release 0.8.0 took differences."""
+    args = scipy.sparse.csr_array(np.ones((2, 1))), np.array([0.1, 0.7])
+    return fl.minimize(lambda x, matrix, y: ((matrix @ x - y) ** 4).sum(), np.full(1, 3.0), args=args, **options)
+
+
+OTHER_DATA_IN_0_8_0 = {"float64_rows": fit_float64_rows, "sparse_arguments": fit_sparse_arguments}
 
 
 class Process:

@@ -82,13 +82,27 @@ def test_a_run_that_has_normalized_all_rows_at_once_continues(tmp_path):
 
 
 @pytest.mark.parametrize("name", stored_torch.WRONG_IN_0_8_0)
-def test_a_run_on_a_wrong_objective_opens_and_continues_on_the_right_one_or_is_refused(name, tmp_path):
+def test_a_run_on_a_wrong_objective_opens_and_continues_on_the_right_one(name, tmp_path):
     folder = shutil.copytree(FILES / "8809dd3_torch" / name, tmp_path / "run")
     assert fl.read_checkpoint(folder).steps == 2
     fit = stored_torch.WRONG_IN_0_8_0[name]
     if name == "student_by_sgd":
         np.testing.assert_allclose(fit(folder, 60).x[0].weight.detach(), [[0.3, 0.6, 0.9]], atol=1e-3)
         return
-    with pytest.raises(fl.InputError, match="corrects an objective"):
-        fit(folder, 60)
-    assert fit(tmp_path / "new", 60).success
+    stored = fl.read_checkpoint(folder)
+    contents = stored.path.read_bytes()
+    with pytest.warns(UserWarning, match="begins at the stored point"):
+        restarted = fit(folder, 0)
+    path, parameter = next(restarted.x.named_parameters())
+    np.testing.assert_array_equal(parameter.detach(), stored.x[path])
+
+    solution = fit(folder, 60)
+    assert solution.success and solution.value == pytest.approx(fit(tmp_path / "new", 60).value)
+    assert stored.path.with_suffix(".earlier").read_bytes() == contents
+
+
+@pytest.mark.parametrize("name", stored_torch.OTHER_DATA_IN_0_8_0)
+def test_a_run_continues_although_its_data_are_read_in_another_way(name, tmp_path):
+    folder = shutil.copytree(FILES / "8809dd3_torch" / name, tmp_path / "run")
+    solution = stored_torch.OTHER_DATA_IN_0_8_0[name](checkpoint=folder, steps=100)
+    assert solution.success and float(solution.x[0]) == pytest.approx(0.4, abs=1e-5)

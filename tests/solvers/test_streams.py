@@ -124,3 +124,23 @@ def test_new_rows_are_no_padding():
     growing = Loader(lambda k: [np.arange(3.0 + k)[:, None]])
     with pytest.raises(fl.InputError, match="in a later pass"):
         fl.minimize(fl.Stream(lambda x, rows: (x - rows[:, 0]) ** 2, growing), 0.0, steps=3)
+
+
+TABLES = [np.ones((1, 3), np.float32), np.zeros((9, 3), np.float32)]
+VECTOR_LOSSES = {
+    "column means": (lambda x, rows: ((x - rows) ** 2).mean(0), TABLES, 0.1),
+    "a square batch first": (lambda x, rows: ((x - rows) ** 2).mean(0), [np.ones((3, 3)), TABLES[1]], 0.25),
+    "coupled rows": (lambda x, rows: (x - rows.mean(0)[:2]) ** 2 + len(rows), TABLES, 0.1),
+    "time first": (lambda x, steps: (x - steps.sum(0)) ** 2, [np.ones((1, 2)), np.ones((5, 2))], 3),
+    "time first, flat at 0": (lambda x, steps: (x * steps.sum(0) - 1) ** 2, [np.ones((1, 2)), np.ones((3, 2))], 0.4),
+    "means over time": (lambda x, steps: ((x - steps) ** 2).mean(0), [np.ones((7, 2)), np.zeros((4, 3))], 0.4),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("library", ["JAX", "PyTorch"])
+@pytest.mark.parametrize("name", VECTOR_LOSSES)
+def test_a_vector_of_losses_may_belong_to_columns_or_to_sequences(name, library):
+    loss, batches, expected = VECTOR_LOSSES[name]
+    start = 0.0 if library == "JAX" else pytest.importorskip("torch").zeros(()).double()
+    assert float(fl.minimize(fl.Stream(loss, batches), start).x) == pytest.approx(expected)

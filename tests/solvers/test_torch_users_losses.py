@@ -250,16 +250,6 @@ def test_an_orthogonal_layer_of_pytorch_stays_orthogonal():
     assert solution.value == pytest.approx((torch.linalg.svdvals(target) - 1).square().sum().item(), rel=1e-4)
 
 
-def test_a_teacher_keeps_its_values_if_the_student_has_fewer_layers():
-    """The first layer learns to imitate the whole initial module. The two must not meet at a constant."""
-    teacher = nn.Sequential(nn.Linear(3, 1), nn.Linear(1, 1)).double()
-
-    def loss(student):
-        return F.mse_loss(student[0](X), teacher(X))
-
-    assert loss(fl.minimize(loss, teacher).x).item() < 1e-6
-
-
 @pytest.mark.parametrize("has_rows", [False, True])
 def test_a_loss_that_would_take_arrays_has_the_meaning_of_pytorch(has_rows):
     """The variance of a tensor divides by n − 1, and that of an array by n."""
