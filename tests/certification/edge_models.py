@@ -167,10 +167,14 @@ def reference_category():
     return logit_loss(np.c_[x[:, :2], 1 - x[:, 2]], y), np.zeros(3)
 
 
-def departed_peak():
+def departed_peak(shape=lambda u: jnp.exp(-(u**2))):
     t = np.linspace(0, 4, 40)
     y = 1 - 0.02 * (t - 2) ** 2
-    return lambda p: jnp.sum((p[0] + 3 * jnp.exp(-((t - p[1]) ** 2)) - y) ** 2), np.array([1.0, 5])
+    return lambda p: jnp.sum((p[0] + 3 * shape(t - p[1]) - y) ** 2), np.array([1.0, 5])
+
+
+def departed_lorentzian():
+    return departed_peak(lambda u: 1 / (1 + u**2))
 
 
 def unbounded_beside_an_edge():
@@ -189,6 +193,7 @@ WITHOUT_OPTIMUM = [
     separated_group_beside_a_dummy,
     reference_category,
     departed_peak,
+    departed_lorentzian,
     unbounded_beside_an_edge,
     vanishing_variance,
 ]

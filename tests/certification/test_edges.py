@@ -70,6 +70,10 @@ def test_an_edge_is_found_with_bounds_and_with_starts(options):
     assert_at_edge(fl.minimize(loss, start, **options), directions)
 
 
+def test_a_bound_does_not_make_an_edge_of_a_departed_peak():
+    assert not fl.minimize(*MODELS.departed_peak(), lower=0.0).success
+
+
 def test_certify_accepts_only_the_limit_with_the_others_at_their_minimum():
     loss, *_ = MODELS.variance_component()
     mean, log_variance = MODELS.GROUPS.mean(), np.log(MODELS.GROUPS.var())

@@ -102,8 +102,8 @@ def _test_other_variables(
     measurements, _, finding = _test_optimality(restricted, multipliers)
 
     # Nearer to the point, raising the other logits of a softmax would count as a further asymptote.
-    at_limit = dataclasses.replace(budget, problem=edge.fix_variables(budget.problem, edge.far_x), x=edge.far_x)
-    finding = _check_far_values(at_limit, measurements, finding)
+    at_limit = edge.fix_variables(budget.problem, edge.far_x)
+    finding = find_asymptote(at_limit, edge.far_x, measurements, finding, budget.run) or finding
     measurements.flatness = flatness  # Restarts may move all variables.
     if not finding.may_be_minimum:
         return measurements, finding

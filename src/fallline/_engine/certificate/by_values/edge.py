@@ -36,6 +36,9 @@ _DECAY_LENGTHS = 4
 _MAX_REMAINING_FRACTION = 0.5  # of the excess after those lengths: 0.02 on e⁻ˣ, and 0.2 on 1/x
 _MIN_REMAINING_FRACTION = 1e-3
 _MAX_POWER = 6  # A tail x⁻ᵖ has the decay length x/p. That of a peak is far shorter.
+_MAX_ASYMMETRY = 1e-6  # relative; an even power gives the same value to the bit
+_NUM_POSITIONS_TO_BOUND = 8  # enough for one of them to lie among the data
+_MAX_RECEDED_FRACTION = 0.7  # of the highest rise; a peak at the end of the data has half of it
 
 _IDLE_MOVE = 0.5  # relative to a variable's size
 _MAX_IDLE_CHANGE = 0.01  # of the negligible change: ten units of rounding in float32
@@ -63,7 +66,25 @@ class _Escape(NamedTuple):
     @property
     def has_left_data(self) -> bool:
         """Whether the variable behaves as the position of a peak, and not as a scale."""
-        return self.decay_length < abs(self.onset) / _MAX_POWER and self.is_two_sided
+        has_short_tail = self.decay_length < abs(self.onset) / _MAX_POWER
+        if not self.is_two_sided:
+            return has_short_tail and self._recedes_toward_bound()
+        if has_short_tail:
+            return True
+
+        # A scale enters by an odd power or an exactly even one. A Lorentzian peak has two similar tails.
+        mirror_ratio = self.axis.change_at(-self.onset) / self.axis.change_at(self.onset)
+        return mirror_ratio > 0 and abs(mirror_ratio - 1) > _MAX_ASYMMETRY
+
+    def _recedes_toward_bound(self) -> bool:
+        """Return whether the rise ebbs again before a bound, which then hides the other tail of a peak."""
+        problem = self.axis.problem
+        bound = (problem.lower if self.sign > 0 else problem.upper)[self.axis.index]
+        if np.isinf(bound):
+            return False
+        positions = np.linspace(self.onset, bound, _NUM_POSITIONS_TO_BOUND).tolist()
+        rises = [self.axis.change_at(position) for position in positions]
+        return rises[-1] < _MAX_RECEDED_FRACTION * max(rises)
 
     @property
     def is_switch(self) -> bool:
@@ -217,7 +238,8 @@ def _join_escapes(escapes: list[_Escape], others: list[int], start: np.ndarray, 
     limit = value_at(far_x)
     if np.isnan(limit):  # Together they may underflow to 0/0.
         far_x, limit = x, axis.value
-    if not abs(limit - axis.value) <= len(escapes) * axis.negligible:
+    max_change = len(escapes) * axis.negligible
+    if not abs(limit - axis.value) <= max_change:
         return None
 
     # A variable in a tiny unit seems to have no effect either, but Newton's step would gain from it.
@@ -233,8 +255,8 @@ def _join_escapes(escapes: list[_Escape], others: list[int], start: np.ndarray, 
 
     # Variables that regain an effect on their own way back have run away together, or onto a plateau.
     if is_idle.any():
-        returned_points = (np.where(is_idle, returned, far_x) for returned in (start, _IDLE_SHRINKAGE * x))
-        regains_effect = any(abs(value_at(point) - limit) > axis.negligible for point in returned_points)
+        returned_points = (np.where(is_idle, start, x), np.where(is_idle, _IDLE_SHRINKAGE * x, far_x))
+        regains_effect = any(abs(value_at(point) - limit) > max_change for point in returned_points)
         if regains_effect or not any(escape.is_switch for escape in escapes):
             return None
 
