@@ -27,7 +27,7 @@ from ...core.objectives.host_functions import Flattener
 from ...core.objectives.problem import Objective, Problem
 from ...core.objectives.stream import Stream, convert_batch
 from ...core.tracing._derivative_work import DerivativeWork
-from ...core.tracing._widening import is_widening
+from ...core.tracing._widening import call_as_user, is_widening
 from .compiled import Compiled
 from .differences import Numerical
 from .hessian_cost import HessianCost
@@ -182,7 +182,8 @@ class _StreamRows:
         self, stream: Stream, x: PyTree, rebuild: Callable[[PyTree], PyTree], lower: np.ndarray, upper: np.ndarray
     ):
         def probe(batch: PyTree) -> Array:
-            return stream.loss(rebuild(jax.tree.map(lambda leaf: jnp.asarray(perturb(leaf)), x)), jax.device_put(batch))
+            point = jax.tree.map(perturb, x)
+            return call_as_user(lambda x: stream.loss(rebuild(jax.device_put(x)), jax.device_put(batch)), point)
 
         self.passes = StreamPasses(stream, convert_batch, probe)
         self.is_smooth = True
@@ -239,7 +240,10 @@ class _StreamRows:
             yield function.with_data((function.problem[0], arrays)), num_rows
 
     def _find_loss_shape(self, batch: PyTree) -> tuple[int, ...]:
-        return eqx.filter_eval_shape(lambda x, rows: self._loss(self._rebuild(x), rows), self._template, batch).shape
+        def compute_losses(x: PyTree, rows: PyTree) -> Array:
+            return self._loss(self._rebuild(x), rows)
+
+        return call_as_user(lambda x: eqx.filter_eval_shape(compute_losses, x, batch), self._template).shape
 
     def _compile(self, batch: PyTree) -> Compiled:
         declared = Objective(self._mean_loss, (batch,))

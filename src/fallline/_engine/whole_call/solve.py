@@ -47,6 +47,7 @@ def solve_call(
         journal = Journal(checkpoint, problem, start, solver.options, saved, search=plan or ())
         steps = max(solver.steps, journal.steps) if plan is None else solver.steps
         solver = dataclasses.replace(solver, steps=steps, journal=journal)
+        start = journal.origin
 
     def solve(solver: DefaultSolver) -> Answer:
         return (

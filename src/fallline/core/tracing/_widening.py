@@ -22,7 +22,7 @@ from jaxtyping import Array, ArrayLike, PyTree
 from ._traversal import Atom, array_type
 from .layout import evaluate_jaxpr, isolate_equation
 
-__all__ = ["is_widening", "narrow_array", "widen_array", "widen_if_asked", "widening"]
+__all__ = ["call_as_user", "is_widening", "narrow_array", "widen_array", "widen_if_asked", "widening"]
 
 _WIDE_DTYPES = {np.dtype(np.float32): np.dtype(np.float64), np.dtype(np.complex64): np.dtype(np.complex128)}
 _NARROW_DTYPES = {wide: narrow for narrow, wide in _WIDE_DTYPES.items()}
@@ -67,6 +67,15 @@ def widen_if_asked(function: Callable[..., PyTree]) -> Callable[..., PyTree]:
         return widener.call(function, (x_types, *data_types), (x, *data))
 
     return widened
+
+
+def call_as_user(function: Callable[[PyTree], PyTree], x: PyTree) -> PyTree:
+    """Return `function(x)`, which inside `widening` gets the user's setting of JAX and the point in float32."""
+    user_has_64_bits = _USER_SETTING.get()
+    if user_has_64_bits is None:
+        return function(x)
+    with _setting_precision(None, has_64_bits=user_has_64_bits):
+        return function(jax.tree.map(narrow_array, x))
 
 
 def widen_array(array: PyTree) -> PyTree:
