@@ -265,8 +265,8 @@ def test_an_unchecked_result_says_so():
 
 def test_a_positive_curvature_is_printed_above_its_threshold():
     certificate = fl.certify(lambda x: x[0] ** 2 + 1e-6 * x[1] ** 2, np.zeros(2))
-    (row,) = (line for line in str(certificate).splitlines() if "vᵀHv" in line)
-    assert certificate.is_minimum and float(row.rpartition("zero at ")[2].rstrip(")")) < certificate.rayleigh
+    (row,) = (line for line in str(certificate).splitlines() if "lowest eigenvector" in line)
+    assert certificate.is_minimum and float(row.rpartition("tolerance ")[2].rstrip(")")) < certificate.rayleigh
 
 
 def test_a_rounding_error_along_a_symmetry_is_no_distance():

@@ -365,7 +365,7 @@ def test_scalars_of_the_state():
     xs, values, _ = descend(START, A, 50)
     distance = np.abs(xs).max(axis=1)
     end = int(np.argmax(distance <= 1.6))
-    assert str(solution.status) == f"converged at step {end} (Measuring)"
+    assert str(solution.status) == f"converged at step {end}" and solution.algorithm == "Measuring"
     np.testing.assert_allclose(solution.history["distance"], distance[: end + 1], rtol=1e-5)
     np.testing.assert_allclose(solution.history["value"], values[: end + 1], rtol=1e-4)
     assert set(solution.history) == {*record, "step"}

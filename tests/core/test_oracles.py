@@ -155,7 +155,7 @@ def test_the_saddle_has_its_known_direction_and_the_certificate_the_error_of_the
     assert c.verdict is Verdict.STRICT_SADDLE
     assert abs(c.rayleigh + 2) <= c.product_error < 1e-5 and c.lower <= -2
     np.testing.assert_allclose(np.abs(c.direction), [0, 1], atol=1e-5)
-    assert "Hv to" in str(c).partition("by differences")[2]
+    assert "Hessian-vector product to within" in str(c).partition("accuracy")[2]
 
 
 def test_the_measured_errors_bound_the_true_ones_and_widen_the_tolerances(x64):

@@ -53,7 +53,7 @@ def test_a_method_ends_its_stage_by_its_own_test():
     run = fl.minimize(problem, seeds, fl.sequence(fl.clustering.lloyd(), (fl.clustering.lloyd(), 1)))
     alone = fl.minimize(problem, seeds, fl.clustering.lloyd())
     np.testing.assert_array_equal(run.x, alone.x)
-    assert str(run.status) == f"converged at step {int(run.steps)} (Lloyd, then Lloyd)"
+    assert str(run.status) == f"converged at step {int(run.steps)}" and run.status.solver == "Lloyd, then Lloyd"
 
 
 @pytest.mark.slow

@@ -144,7 +144,7 @@ def test_the_certificate_joins_the_page_with_the_way_out(written, solved, certif
     reports.write_certificate(written, certificate, {**solved[2], **reports.environment()}, {"images": np.eye(2)})
     page = Page((written / "index.html").read_text("utf-8"))
     assert page.rows["Certificate", "value"] == "0"
-    assert page.rows["Certificate", "escape"] == "step 1 along v lowers the value by 0.25"
+    assert page.rows["Certificate", "escape"] == "a step of 1 along v lowers the value by 0.25"
     assert "The direction along which the value falls." in page.text
     assert "Step limit at step 25. Strict saddle: " in page.text
     found = json.loads((written / "certificate.json").read_text("utf-8"))

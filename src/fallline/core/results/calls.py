@@ -29,6 +29,7 @@ DEFAULT_ORACLE_COSTS: Mapping[str, float] = {"gradient": 1.0, "value": 0.5, "hvp
 """What one call of each common oracle costs, in gradients; a minibatch is scaled by its fraction of the data."""
 
 _MAX_INT32 = np.iinfo(np.int32).max
+_PRINTED_NAMES = {"hvp": "Hessian-vector", "tangent": "Jacobian-vector"}
 
 
 class Calls(eqx.Module):
@@ -81,7 +82,8 @@ class Calls(eqx.Module):
         return sum(prices[name] * fractions.get(name, 1.0) * count for name, count in self.counts.items())
 
     def __str__(self) -> str:
-        return ", ".join(f"{n} {name.replace('_', ' ')}" for name, n in self.as_dict().items()) or "none"
+        names = {name: name.replace("_", " ") for name in self.counts} | _PRINTED_NAMES
+        return ", ".join(f"{count} {names[name]}" for name, count in self.as_dict().items()) or "none"
 
 
 def _add_counts(a: ArrayLike, b: ArrayLike) -> ArrayLike:

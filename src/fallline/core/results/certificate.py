@@ -139,11 +139,11 @@ class Certificate(Outcome):
         if self.lower_bound is not None:
             text = f"{self.lower_bound:.10g}"
             if self.value_tolerance is not None:
-                text += f"  (counts as met within {self.value_tolerance:.1e})"
+                text += f"  (tolerance {self.value_tolerance:.1e})"
             rows.append(("lower bound", text))
 
         threshold = self.tolerance * self.gradient_scale
-        rows.append(("gradient norm", f"{self.gradient_norm:.3e}  (zero at {threshold:.1e})"))
+        rows.append(("gradient norm", f"{self.gradient_norm:.3e}  (tolerance {threshold:.1e})"))
         return rows
 
     def _second_order_rows(self) -> list[tuple[str, str]]:
@@ -157,39 +157,40 @@ class Certificate(Outcome):
             threshold = self.curvature_tolerance
             if self.lower is not None and self.lower > 0:
                 threshold = max(curvature - self.lower, 0)
-            accuracy = f"residual {self.residual:.1e}; zero at {threshold:.1e}"
-            rows.append(("curvature vᵀHv", f"{curvature:.6e}  ({accuracy})"))
+            accuracy = f"residual {self.residual:.1e}; tolerance {threshold:.1e}"
+            rows.append(("curvature", f"{curvature:.6e} along the lowest eigenvector v  ({accuracy})"))
 
         eigenvalue_bound = self.lower
         if eigenvalue_bound is not None:
-            rows.append(("λ_min at least", f"{eigenvalue_bound:.6e}  ({self._describe_eigenvalue_method()})"))
+            rows.append(("eigenvalues", f"at least {eigenvalue_bound:.6e}  ({self._describe_eigenvalue_method()})"))
 
         # The tangents t of declared symmetries are deflated from the Hessian. They should satisfy Ht = 0.
         if self.symmetry_dimension:
-            text = f"{self.symmetry_dimension} directions deflated"
+            text = f"{self.symmetry_dimension} flat directions left out"
             if self.symmetry_residual is not None:
-                text += f", ‖Ht‖/‖H‖ ≤ {self.symmetry_residual:.1e}"
+                text += f", with a relative curvature of at most {self.symmetry_residual:.1e}"
             rows.append(("symmetry", text))
 
-        errors = {"gradient": self.gradient_error, "Hv": self.product_error}
-        accuracies = [f"{name} to {error:.1e}" for name, error in errors.items() if error]
+        errors = {"gradient": self.gradient_error, "Hessian-vector product": self.product_error}
+        accuracies = [f"{name} to within {error:.1e}" for name, error in errors.items() if error]
         if accuracies:
-            rows.append(("by differences", ", ".join(accuracies)))
+            rows.append(("accuracy", ", ".join(accuracies) + "  (finite differences)"))
         return rows
 
     def _describe_eigenvalue_method(self) -> str:
         """Say how the lower bound on the smallest eigenvalue was found, and how reliable it is."""
         if self.method != "lanczos":
-            return f"{self.method}, rounding included"
+            hessian = "factorized" if self.method == "factorization" else self.method
+            return f"of the {hessian} Hessian, allowing for rounding errors"
         confidence = 1 - (self.failure_probability or 0)
-        return f"probability {confidence:g}, {self.lanczos_steps} Lanczos steps, spectral range {self.spread:.3g}"
+        return f"with probability {confidence:g} after {self.lanczos_steps} Lanczos steps; range {self.spread:.3g}"
 
     def _neighborhood_rows(self) -> list[tuple[str, str]]:
         """Return the printed rows, as (label, text), that describe the point's surroundings and its constraints."""
         rows = []
 
         if self.distance is not None:
-            rows.append(("the minimum", f"at most {self.distance:.1e} away, by Newton's step"))
+            rows.append(("exact minimum", f"at most {self.distance:.1e} away  (from the length of a Newton step)"))
         if self.smooth_radius is not None:
             rows.append(("nearest kink", f"about {self.smooth_radius:.1e} away"))
         if self.infeasibility is not None:
@@ -201,7 +202,7 @@ class Certificate(Outcome):
         # At a saddle, a step of length `step` lowers the value by `decrease`. The step goes along the direction of
         # negative curvature, which the printed certificate calls v.
         if self.decrease is not None:
-            rows.append(("escape", f"step {self.step:.3g} along v lowers the value by {self.decrease:.6g}"))
+            rows.append(("escape", f"a step of {self.step:.3g} along v lowers the value by {self.decrease:.6g}"))
         return rows
 
 

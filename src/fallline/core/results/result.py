@@ -50,8 +50,8 @@ class Result(Outcome, Citable):
 
     - `x`: the answer, in the user's units.
     - `status`: how the iteration ended, a `Status`.
-    - `success`: whether the answer can be used. It rests on a measure of the final point, so a training with a fixed
-      number of steps can succeed at its step limit.
+    - `success`: whether the answer can be used. It rests on a measure of the final point, so a training run with a
+      fixed number of steps can succeed at its step limit.
     - `warnings`: a tuple of sentences, each with a reason to doubt the answer.
     - `quality`: a `Quality`; None for a batch of results and inside `jit`.
     - `algorithm`: the name of what ran; `bibtex()` returns its references.

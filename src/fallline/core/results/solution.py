@@ -199,7 +199,7 @@ class Solution(eqx.Module, Result):
             lines.append(str(self.multistart))
         if len(self.minima) > 1:
             values = ", ".join(f"{minimum.value:.6g}" for minimum in self.minima)
-            lines.append(f"{len(self.minima)} minima, of value {values}")
+            lines.append(f"{len(self.minima)} minima, with the values {values}")
         return lines
 
     def _table(self) -> list[str]:

@@ -107,7 +107,7 @@ class Status(eqx.Module):
         step = int(self.step)
         rule_description = self.met
         if self._has_converged_by_solver_test():
-            summary = f"converged at step {step} ({self.solver})"
+            summary = f"converged at step {step}"
         elif rule_description:
             summary = f"{self.name} by {rule_description} at step {step}"
         else:
