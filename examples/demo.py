@@ -1,8 +1,8 @@
-"""The range of fallline in brief: `minimize` beside L-BFGS, a diagnosis, a recovered image, a proved minimum and a fit.
+"""A short tour of fallline: a search for a better minimum, a diagnosis, a recovered image, a proof and a curve fit.
 
     python examples/demo.py [FOLDER]
 
-writes a report with pictures into FOLDER (by default `demo-report`). The data come with scikit-learn, or from NIST.
+writes a report with pictures into FOLDER (by default `demo-report`). It downloads nothing.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax.flatten_util import ravel_pytree
-from scipy import optimize
+from PIL import Image
+from scipy import ndimage
 from sklearn import datasets
 
 import fallline as fl
 from fallline.report.figures import new_figure, to_svg
 from fallline.report.page import Section, write_page
 
-ITERATIONS = 600
-GRID = np.linspace(-1, 1, 100)
+COINS = Path(__file__).with_name("coins.png")
+STARTS = 40
 
 Layers = list[tuple[np.ndarray, np.ndarray]]
 
@@ -39,6 +39,35 @@ CERTIFIED = {
 }
 
 
+def better_minimum() -> Section:
+    photograph = np.asarray(Image.open(COINS))
+    brightness = ndimage.white_tophat(photograph[::6, ::6], 13)  # removes the background
+    pixels = 6.0 * np.argwhere(brightness > 60)
+
+    def loss(centers: jax.Array) -> jax.Array:
+        """The negative log-likelihood of round Gaussians with a standard deviation of 12 pixels, up to a constant."""
+        squared_distances = ((pixels[:, None] - centers) ** 2).sum(2)
+        return -jax.nn.logsumexp(-squared_distances / (2 * 12**2), 1).mean()
+
+    start = np.random.default_rng(0).choice(pixels, 24, replace=False)
+    nearest = fl.minimize(loss, start)
+    best = fl.minimize(loss, start, starts=STARTS)
+
+    figure = new_figure(7.2, 3.1)
+    solutions = {"one descent": nearest, f"starts={STARTS}": best}
+    table = []
+    for axis, (title, solution) in zip(figure.subplots(1, 2), solutions.items(), strict=True):
+        rows, columns = np.asarray(solution.x).T
+        axis.imshow(photograph, cmap="gray")
+        axis.plot(columns, rows, "o", color="gold", fillstyle="none", markersize=26, markeredgewidth=2)
+        axis.set_title(title)
+        axis.set_axis_off()
+        table.append((title, f"{solution.certificate.verdict} with loss {solution.value:.4f}"))
+    text = "A Gaussian mixture locates 24 coins. One descent misses several, so minimize searches for a lower minimum."
+    caption = "Each circle is one Gaussian. Photograph from the Brooklyn Museum, as distributed with scikit-image."
+    return Section("A better minimum", text, table, figures=[(to_svg(figure), caption)], code=str(best))
+
+
 def make_layers(*widths: int) -> Layers:
     random = np.random.default_rng(0)
     return [(random.normal(size=(m, n)) / m**0.5, np.zeros(n)) for m, n in itertools.pairwise(widths)]
@@ -49,57 +78,6 @@ def forward(layers: Layers, x: jax.Array) -> jax.Array:
         x = jnp.tanh(x @ weights + bias)
     weights, bias = layers[-1]
     return x @ weights + bias
-
-
-def ansatz(layers: Layers, t: jax.Array) -> jax.Array:
-    """A network times 1 − t², which is 0 at both ends of the interval."""
-    return (1 - t**2) * forward(layers, t[:, None])[:, 0]
-
-
-def equation_loss(layers: Layers) -> jax.Array:
-    """The mean squared residual of −u″ = 4π² sin(2πt), whose solution is sin(2πt)."""
-    first_derivative = jax.grad(lambda t: ansatz(layers, t).sum())
-    second_derivative = jax.grad(lambda t: first_derivative(t).sum())
-    return jnp.mean((second_derivative(GRID) + 4 * np.pi**2 * np.sin(2 * np.pi * GRID)) ** 2)
-
-
-def run_lbfgs(start: Layers, gradients: int) -> tuple[Layers, list[float], int]:
-    """Run SciPy's L-BFGS-B with 30 pairs and no tolerances. Return its network, losses and number of gradients."""
-    x0, unravel = ravel_pytree(start)
-    evaluate = jax.jit(jax.value_and_grad(lambda x: equation_loss(unravel(x))))
-    losses = [float(evaluate(x0)[0])]
-    result = optimize.minimize(
-        lambda x: jax.device_get(evaluate(x)),
-        x0,
-        jac=True,
-        method="L-BFGS-B",
-        callback=lambda intermediate_result: losses.append(intermediate_result.fun),
-        options={"maxfun": gradients, "maxcor": 30, "ftol": 0, "gtol": 0},
-    )
-    return jax.jit(unravel)(result.x), losses, result.nfev
-
-
-def solved_equation() -> Section:
-    start = make_layers(1, 12, 12, 1)
-    t = np.linspace(-1, 1, 500)[1:-1]
-    figure = new_figure(9, 3)
-    left, right = figure.subplots(1, 2)
-    table = []
-    with jax.enable_x64(True):
-        ours = fl.minimize(equation_loss, start, steps=ITERATIONS)
-        budget = int(ours.calls.gradient)
-        runs = {"fallline.minimize": (ours.x, ours.history["value"], budget), "L-BFGS-B": run_lbfgs(start, budget)}
-        for name, (layers, losses, gradients) in runs.items():
-            errors = np.abs(np.asarray(jax.jit(ansatz)(layers, t)) - np.sin(2 * np.pi * t))
-            left.semilogy(losses, label=name)
-            right.semilogy(t, errors)
-            table.append((name, f"loss {losses[-1]:.1e}, largest error {errors.max():.1e}, {gradients} gradients"))
-    left.set(xlabel="iteration", ylabel="training loss")
-    left.legend(frameon=False)
-    right.set(xlabel="t", xticks=(-1, 0, 1), ylabel="error of the solution u(t)")
-    text = f"A small network learns to solve −u″ = 4π² sin(2πt). Without any settings, minimize takes {ours.algorithm}."
-    caption = "SciPy's L-BFGS-B has the same start and number of gradients. On most other models both end about level."
-    return Section("A network, trained beside L-BFGS", text, table, figures=[(to_svg(figure), caption)])
 
 
 def faulty_loss(layers: Layers, batch: tuple[jax.Array, jax.Array]) -> jax.Array:
@@ -182,11 +160,11 @@ def fit_with_errors() -> Section:
 
 def main(folder: Path) -> None:
     sections = []
-    for part in (solved_equation, diagnosed_training, recovered_image, proved_minimum, fit_with_errors):
+    for part in (better_minimum, diagnosed_training, recovered_image, proved_minimum, fit_with_errors):
         sections.append(section := part())
         print(f"== {section.heading} ==", *(f"  {name:25} {text}" for name, text in section.table), "", sep="\n")
     folder.mkdir(parents=True, exist_ok=True)
-    lead = "Non-convex optimization for machine learning: published methods, diagnoses, certificates and proofs."
+    lead = "Non-convex optimization for machine learning: search for the best minimum, and check the result."
     footer = "To repeat it: python examples/demo.py"
     write_page(folder / "index.html", title="fallline", lead=lead, sections=sections, footer=footer)
     print(f"The report: {folder / 'index.html'}")

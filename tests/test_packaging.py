@@ -32,7 +32,7 @@ def python(*args: str, environment: dict[str, str] | None = None) -> subprocess.
     return subprocess.run([sys.executable, *args], env=environment, capture_output=True, text=True, timeout=300)
 
 
-README_SAYS = ("activation before the loss", "local minimum")
+README_SAYS = ("chains reached 0.99879", "local minimum")
 WITH_CODE = [
     pytest.param(path, id=path.name, marks=pytest.mark.slow if path.name == "README.md" else pytest.mark.release)
     for path in DOCUMENTS
@@ -78,13 +78,13 @@ def test_the_demo_agrees_with_known_answers_and_warns_of_nothing(tmp_path, child
         "activation before the loss",
     )
     assert all(words in done.stdout for words in known), done.stdout
-    ours, lbfgs = map(float, re.findall(r"largest error (\S+),", done.stdout))
-    assert ours < min(lbfgs, 1e-4)
+    nearest, best = map(float, re.findall(r"local minimum with loss (\S+)", done.stdout))
+    assert best < 1.0 and nearest > 1.2  # With one coin missed, the loss is 1.04 or more.
     assert (tmp_path / "index.html").read_text("utf-8").count("<svg") == 4
 
 
 def test_links_between_the_documents_lead_somewhere():
-    for path in DOCUMENTS:
+    for path in [*DOCUMENTS, ROOT / "examples" / "README.md"]:
         for target in re.findall(r"\]\((?!https?:|#)([^)#]+)", path.read_text("utf-8")):
             assert (path.parent / target).exists(), f"{path.name}: {target}"
 
