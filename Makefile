@@ -33,8 +33,8 @@ $(BIN)/uv: | $(BIN)/python
 	@$(call PIP,uv)
 
 .venv/library.stamp: pyproject.toml constraints.txt | $(BIN)/uv
-	@echo "==> installing fallline"
-	@$(call INSTALL,-e .)
+	@echo "==> installing fallline, and scikit-image for the photograph of the demo"
+	@$(call INSTALL,-e . scikit-image)
 	@touch $@
 
 .venv/dev.stamp: pyproject.toml constraints.txt | $(BIN)/uv

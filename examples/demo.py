@@ -2,7 +2,7 @@
 
     python examples/demo.py [FOLDER]
 
-writes a report with pictures into FOLDER (by default `demo-report`). It downloads nothing.
+writes a report with pictures into FOLDER (by default `demo-report`). It needs scikit-image, and downloads nothing.
 """
 
 from __future__ import annotations
@@ -16,15 +16,14 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from PIL import Image
 from scipy import ndimage
+from skimage.data import coins
 from sklearn import datasets
 
 import fallline as fl
 from fallline.report.figures import new_figure, to_svg
 from fallline.report.page import Section, write_page
 
-COINS = Path(__file__).with_name("coins.png")
 STARTS = 40
 
 Layers = list[tuple[np.ndarray, np.ndarray]]
@@ -40,7 +39,7 @@ CERTIFIED = {
 
 
 def better_minimum() -> Section:
-    photograph = np.asarray(Image.open(COINS))
+    photograph = coins()
     brightness = ndimage.white_tophat(photograph[::6, ::6], 13)  # removes the background
     pixels = 6.0 * np.argwhere(brightness > 60)
 
