@@ -16,7 +16,6 @@ from ...core.results._multistart import Multistart
 from ...core.results.certificate import Certificate
 from ...core.results.status import Ending
 from ...core.running._job import current_stop_reason, current_team
-from ..collapse import explain_failure_by_collapse
 from ..loop import Run, metric_names_of
 from ..problem.problem import HostProblem
 from ..solver import MIN_RELATIVE_DECREASE, SHORT_RUN_STEPS, DefaultSolver, Solved
@@ -145,7 +144,8 @@ def _finish_ends(
         problem.begin_descent(credit=first_calls)
         steps = min(solver.steps, steps_for_loser) if is_loser else solver.steps
         restarts_nearby = not (is_loser or has_components)  # The moves of a chain have been such restarts.
-        solved = _finish(dataclasses.replace(solver, steps=steps, restarts_nearby=restarts_nearby), end)
+        finisher = dataclasses.replace(solver, steps=steps, restarts_nearby=restarts_nearby)
+        solved = finisher.continue_descent(end.x, end.start, end.first_value)
         finished = end_of_solution(problem, solved)
         findings.revise(end, finished)
 
@@ -163,15 +163,6 @@ def _finish_ends(
         if solved.termination in STOPPED or num_failed_losers == _MAX_FAILED_LOSERS:
             break
     return sorted(solutions, key=_rank)
-
-
-def _finish(solver: DefaultSolver, end: End) -> Solved:
-    """Finish and certify one end. A restart from a flat minimum must not trade it for a collapse."""
-    solved = solver.continue_descent(end.x, end.start, end.first_value)
-    may_have_jumped = solver.restarts_nearby and solved.termination not in (Ending.CONVERGED, *STOPPED)
-    if may_have_jumped and explain_failure_by_collapse(solver.problem, end.start, solved.run.x, end.first_value):
-        return _finish(dataclasses.replace(solver, restarts_nearby=False), end)
-    return solved
 
 
 def _rank(solved: Solved) -> tuple[bool, float]:
