@@ -104,7 +104,7 @@ FORMS_OF_EXP = {
     "fft": lambda z: jnp.fft.irfft(jnp.fft.rfft(jnp.exp(z))),
     "custom_jvp": lambda z: jnp.expm1(jax.nn.softplus(z)),
     "custom_vjp": custom_exp,
-    "threshold": lambda z: jnp.exp(z) * (jnp.asarray(np.full(40, 0.1)) == 0.1),
+    "threshold": lambda z: jnp.exp(z) * (10 * jnp.asarray(np.full(40, 5.6)) >= 56),
 }
 
 
@@ -177,3 +177,20 @@ def test_a_size_that_runs_away_stops_where_float32_still_computes_the_loss():
     assert solution.success and np.exp(solution.x[0]) == pytest.approx(counts.mean(), rel=1e-4)
     limit = -scipy.stats.poisson.logpmf(counts, counts.mean()).sum()
     assert [solution.value, float(loss(solution.x))] == pytest.approx([limit, limit], abs=0.5)
+
+
+@pytest.mark.parametrize("origin", [58, 1900])
+def test_a_column_in_two_units_gets_small_weights_on_few_rows(origin):
+    x = origin + np.arange(15)
+    inputs = np.float32(np.c_[np.ones(15), x, 2.54 * x])
+    targets = np.float32(500 + 3 * (x - origin) + np.random.default_rng(0).normal(size=15))
+    solution = fl.minimize(lambda w: jnp.mean((inputs @ w - targets) ** 2), jnp.zeros(3))
+    assert solution.success and np.abs(solution.x[1:]).max() < 10
+    assert solution.value == pytest.approx(sm.OLS(targets, np.c_[np.ones(15), x]).fit().ssr / 15, rel=1e-3)
+
+
+def test_a_lower_bound_holds_up_to_the_rounding_of_the_data():
+    direction = jnp.array([1e-4, 1, 0])  # Its norm is 1 in float32, and a little more in float64.
+    cosine_distance = fl.Objective(lambda w: 1 - direction @ w / jnp.linalg.norm(w), lower_bound=0.0)
+    solution = fl.minimize(cosine_distance, jnp.ones(3))
+    assert solution.success and solution.value == pytest.approx(0, abs=1e-6)

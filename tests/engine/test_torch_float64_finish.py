@@ -76,7 +76,7 @@ def test_casts_buffers_and_new_tensors_are_widened():
 
     def loss(module):
         residuals = torch.zeros(50)
-        residuals[:] = module(year[:, None].float())[:, 0].to(torch.float32) - y
+        residuals.view(1, 50)[0][:] = module(year[:, None].float())[:, 0].to(torch.float32) - y
         return 50 * (module.mixing @ residuals).square().sum()
 
     solution = fl.minimize(fl.Objective(loss, is_likelihood=True), module)
@@ -96,3 +96,29 @@ def test_a_loss_that_refuses_float64_names_its_precision():
     solution = fl.minimize(loss, torch.zeros(2))
     assert solution.x.sum().item() == pytest.approx(1, abs=1e-3)
     assert any("float32" in warning for warning in solution.warnings)
+
+
+def test_seeded_draws_and_thresholds_stay_those_of_float32():
+    def draw(w):
+        torch.manual_seed(1)
+        noise = torch.rand_like(w) + torch.distributions.Normal(0 * w.detach(), 1).rsample()
+        return noise + (10 * torch.full((20,), 5.6) >= 56)
+
+    solution = fl.minimize(lambda w: (w - draw(w)).cosh().sum(), torch.zeros(20))
+    assert solution.certificate.tolerance == 1e-6
+    torch.testing.assert_close(solution.x, draw(solution.x))
+
+
+def test_a_loss_may_keep_a_warm_start():
+    state = {"z": torch.zeros(3)}
+
+    def loss(w):
+        z = state["z"]
+        for _ in range(6):
+            z = 0.001 * torch.eye(3) @ z + 0.999 * w
+        state["z"] = z.detach()
+        return (z - 2).cosh().sum()
+
+    solution = fl.minimize(loss, torch.zeros(3))
+    assert solution.success and solution.x.tolist() == pytest.approx([2, 2, 2], abs=1e-5)
+    assert state["z"].dtype == torch.float32

@@ -17,7 +17,7 @@ from ...core.objectives.host_functions import Flattener
 from ...core.objectives.trial_errors import evaluate_trial
 from ...core.running._job import check_interruption
 from .differences import Numerical
-from .torch_widening import widen_torch_function
+from .torch_widening import TorchWidening
 
 __all__ = ["TorchConstraint"]
 
@@ -50,8 +50,10 @@ class TorchConstraint(Numerical):
         self._model.uses_full_precision = True
         self._model.ties = problem.model.ties
         if problem.model.narrow is not None:
-            self._constraint = widen_torch_function(constraint)
-            self._model = self._model.in_float64(lambda weighted_sum: weighted_sum)
+            widening = TorchWidening()
+            self._constraint = widening(constraint)
+            self._model = self._model.in_float64(widening)
+            self._model.loss_function = self._compute_weighted_sum  # It calls the widened constraint.
 
         # This record is shared with the objective's model, since some parameters may occur only in the constraint.
         self._model.gradient_layouts = problem.model.gradient_layouts

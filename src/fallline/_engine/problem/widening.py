@@ -11,6 +11,7 @@ import jax
 import numpy as np
 
 from ...core.arrays import inputs
+from ...core.arrays._generic_points import perturb
 from ...core.errors import FalllineError
 from ...core.models.torch_problem import TorchProblem
 from ...core.objectives.prepared import PreparedProblem
@@ -21,7 +22,7 @@ from .compiled import Compiled
 from .interacting_rows import join_like
 from .problem import HostProblem
 from .specification import ProblemSpec
-from .torch_widening import widen_torch_function
+from .torch_widening import TorchWidening
 
 __all__ = ["can_widen", "keep_precision", "widen_problem"]
 
@@ -30,6 +31,7 @@ _Result = TypeVar("_Result")
 
 # What JAX and PyTorch raise for an operation that has no form in float64, or for a program of an unknown layout.
 _WIDENING_ERRORS = (FalllineError, AssertionError, AttributeError, KeyError, RuntimeError, TypeError, ValueError)
+_MAX_DIFFERENCE = 1e-2  # relative; where large terms cancel, float32 may keep only three digits
 
 
 def keep_precision(function: Callable[_Parameters, _Result]) -> Callable[_Parameters, _Result]:
@@ -58,19 +60,26 @@ def can_widen(spec: ProblemSpec, problem: HostProblem) -> bool:
 
 
 def widen_problem(spec: ProblemSpec, problem: HostProblem, x: np.ndarray) -> HostProblem | None:
-    """Return the `problem` of `spec` in float64, or None if its first derivatives fail at `x` in that precision.
+    """Return the `problem` of `spec` in float64, or None if it fails at `x` or has another value near it.
 
     Both problems count their calls together. JAX must be set to 64 bits while the result is used.
     """
     wide_context = functools.partial(widening, user_has_64_bits=jax.config.read("jax_enable_x64"))
+    nearby = problem.clip_to_bounds(perturb(x))
     try:
         wide_spec = _widen_arguments(spec, problem)
         with wide_context(), np.errstate(all="ignore"):
             wide = join_like(wide_spec.to_host_problem(), problem)
+            wide_value, _ = wide.objective.first_order(nearby)
             wide.objective.first_order(x)
             if wide.constraints is not None:
                 wide.constraints.function.pull_back(x, np.ones(len(wide.constraints.lower_limits)))
     except _WIDENING_ERRORS:
+        return None
+
+    # A function that had lost its dependence on a variable could still agree at both ends of its run.
+    value = join_like(problem, wide).objective.plain_value(nearby)
+    if abs(value - wide_value) > _MAX_DIFFERENCE * max(abs(value), 1):
         return None
 
     for part, wide_part in zip(problem.unstacked_functions, wide.unstacked_functions, strict=True):
@@ -96,7 +105,7 @@ def widen_problem(spec: ProblemSpec, problem: HostProblem, x: np.ndarray) -> Hos
 def _widen_arguments(spec: ProblemSpec, problem: HostProblem) -> ProblemSpec:
     """Return the arguments with a start in float64. Data and bounds stay rounded, so that the problem is the same."""
     if isinstance(spec.problem, TorchProblem):
-        declared, args = spec.problem.in_float64(widen_torch_function), spec.args
+        declared, args = spec.problem.in_float64(TorchWidening()), spec.args
     else:
         declared, args = inputs.cast_to_run_precision((spec.problem, spec.args))
     lower, upper = (problem.tree(bound) if problem.is_bounded else None for bound in (problem.lower, problem.upper))

@@ -13,9 +13,11 @@ import jax
 import numpy as np
 
 from ...core.arrays.memory import device_memory_bytes
+from ...core.errors import InputError
 from ...core.results.status import NO_STOPPING_RULE, Ending
 from ...core.running.progress import Progress
 from ...core.tracing._widening import narrow_array
+from ..loop import RunOptions
 from ..plan import MAX_DENSE_SPECTRUM_SIZE
 from ..problem.functions import MAX_DENSE_VARIABLES
 from ..problem.problem import HostProblem
@@ -42,7 +44,6 @@ def solve_in_float64(
 ) -> Answer:
     """Return the answer to the problem of `spec`, which the `solver` has in float32. `solve` runs a whole call."""
     problem = solver.problem
-    start = problem.flat_start
 
     def solve_in_float32() -> Answer:
         return solve_on_all_rows(solver, solve)
@@ -53,11 +54,9 @@ def solve_in_float64(
         descent = solve_on_all_rows(solver, solve if is_search else _descend)
         return _finish(spec, descent, is_certified=is_search).with_warnings(*descent.warnings)
 
-    wide_solver = _widen_solver(spec, solver, start)
-    if wide_solver is None:
+    wide = _solve_widened(spec, solver, problem.flat_start, solve)
+    if wide is None:
         return name_precision_if_doubtful(solve_in_float32())
-    with jax.enable_x64(True):
-        wide = solve_on_all_rows(wide_solver, solve)
     return choose_after_rounding(problem, wide, solve_in_float32)
 
 
@@ -96,9 +95,6 @@ def _finish(spec: ProblemSpec, descent: Answer, *, is_certified: bool) -> Answer
     has_settled = run.status.ending in (Ending.CONVERGED, Ending.UNCERTIFIED) and run.status.test == NO_STOPPING_RULE
     if is_certified:  # In a search, `steps` limits each descent alone.
         solver = dataclasses.replace(solver, steps=solver.steps + run.steps, restarts_nearby=False)
-    wide_solver = _widen_solver(spec, solver, run.x) if has_settled and run.steps < solver.steps else None
-    if wide_solver is None:
-        return name_precision_if_doubtful(judge_in_float32())
 
     def finish(solver: DefaultSolver) -> Answer:
         steps = min(max(_MIN_FINISHING_STEPS, run.steps // _STEP_COST_RATIO), solver.steps - run.steps)
@@ -106,8 +102,9 @@ def _finish(spec: ProblemSpec, descent: Answer, *, is_certified: bool) -> Answer
         is_too_long = finished.status.ending is Ending.STEP_LIMIT
         return Answer(solver, Solved(finished) if is_too_long else solver.finish_and_certify(finished))
 
-    with jax.enable_x64(True):
-        wide = solve_on_all_rows(wide_solver, finish)
+    wide = _solve_widened(spec, solver, run.x, finish) if has_settled and run.steps < solver.steps else None
+    if wide is None:
+        return name_precision_if_doubtful(judge_in_float32())
     if wide.best.termination is Ending.STEP_LIMIT and wide.best.certificate is None:
         cut = wide.best.run
         answer = solve_on_all_rows(solver, lambda solver: Answer(solver, continue_run(solver, cut, cut.x)))
@@ -126,14 +123,28 @@ def _keep_search(finished: Answer, search: Answer) -> Answer:
     return finished._replace(minima=winner + others, record=record)
 
 
-def _widen_solver(spec: ProblemSpec, solver: DefaultSolver, x: np.ndarray) -> DefaultSolver | None:
-    """Return the solver of the widened problem, whose callback still sees the user's own; None if widening fails."""
-    problem, callback = solver.problem, solver.options.callback
-    wide = widen_problem(spec, problem, x)
+def _solve_widened(
+    spec: ProblemSpec, solver: DefaultSolver, x: np.ndarray, solve: Callable[[DefaultSolver], Answer]
+) -> Answer | None:
+    """Return the answer of the widened problem, whose run begins at `x`, or None if it is not the user's."""
+    wide = widen_problem(spec, solver.problem, x)
     if wide is None:
         return None
+    wide_solver = dataclasses.replace(solver, problem=wide, options=_narrow_callback(solver.options, solver.problem))
+    try:
+        with jax.enable_x64(True):
+            return solve_on_all_rows(wide_solver, solve)
+    except InputError as error:
+        if error.argument == "lower_bound":  # Rounded data may break a true bound by more than float64 allows.
+            return None
+        raise
+
+
+def _narrow_callback(options: RunOptions, problem: HostProblem) -> RunOptions:
+    """Return the options of a widened run, whose callback still sees the user's own `problem` and precision."""
+    callback = options.callback
     if callback is None:
-        return dataclasses.replace(solver, problem=wide)
+        return options
 
     def report(progress: Progress) -> object:
         def read_state() -> object:
@@ -142,5 +153,4 @@ def _widen_solver(spec: ProblemSpec, solver: DefaultSolver, x: np.ndarray) -> De
         prepared = problem.traced()
         return callback(dataclasses.replace(progress, state=read_state, problem=prepared and prepared.problem))
 
-    options = dataclasses.replace(solver.options, callback=keep_precision(report))
-    return dataclasses.replace(solver, problem=wide, options=options)
+    return dataclasses.replace(options, callback=keep_precision(report))

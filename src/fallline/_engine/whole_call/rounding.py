@@ -1,27 +1,38 @@
-"""Whether an answer in float64 holds for the user's own function, after its point is rounded to float32."""
+"""Whether an answer in float64 holds for the user's own function, after its point is rounded to float32.
+
+It may not: where columns are collinear but for their rounding, float64 fits those errors with huge weights. Such a
+point shows itself by its *sensitivity*, the rise of the value when the variables move by a unit of rounding.
+"""
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 
 import jax
 import numpy as np
 
+from ...core.results.certificate import Verdict
 from ...core.results.status import Ending
 from ...core.running._job import current_stop_reason
 from ..certificate.rule import default_tolerance, is_step_short
 from ..problem.interacting_rows import join_like
 from ..problem.problem import HostProblem
+from ..solver import DefaultSolver
 from .answer import Answer, RoundedPoint
 
 __all__ = ["choose_after_rounding", "name_precision_if_doubtful"]
 
 _EPSILON = float(np.finfo(np.float32).eps)
 _TOLERANCE = default_tolerance(_EPSILON)
-_CANCELLATION_IN_EPSILONS = 10  # of the run's whole decrease, which is the size of the terms that may cancel in a value
+_RELATIVE_ERROR = 10 * _EPSILON  # of a short sum in float32
+_MAX_SENSITIVITY = 1e-5  # of the value; fitted rounding errors have at least 1/n for n rows
+_NOISE_MARGIN = 10  # times the scatter of the errors of float32, of which there are only a few samples
+_NOISE_OFFSETS = (10 * _EPSILON, -100 * _EPSILON, 1000 * _EPSILON)  # relative; they change every rounding
 
-# Columns that are collinear but for their rounding let float64 fit those errors. That gains about 1/n for n rows.
-_MAX_SPURIOUS_GAIN = 0.05
+# To fit rounding errors gains about the sensitivity. On a dozen rows, that can be a third of the value.
+_MIN_REAL_GAIN = 100  # in sensitivities
+_MAX_SPURIOUS_GAIN = 0.5
 
 _RETREAT_FRACTIONS = 0.9 ** np.arange(20)  # A logarithm becomes noisy at less than half of its limit in float64.
 _MAX_EDGE_ERROR = 10 * _EPSILON**0.5  # Noise of ε·x balances a remainder of 1/x at about √ε.
@@ -42,80 +53,136 @@ def name_precision_if_doubtful(answer: Answer) -> Answer:
 @np.errstate(all="ignore")
 def choose_after_rounding(problem: HostProblem, wide: Answer, solve_in_float32: Callable[[], Answer]) -> Answer:
     """Return the `wide` answer if the user's own `problem` confirms it, and else compare it with one in float32."""
-    run = wide.best.run
-    problem = join_like(problem, wide.solver.problem)
-    point = _round_point(problem, wide)
-    value = point.value
-    rounded = wide._replace(rounded=point)
-    is_unfinished = wide.best.termination in _UNFINISHED and np.isfinite(value)
-    is_feasible = _stays_feasible(problem, wide, point.x)
-    if current_stop_reason() or is_unfinished or (is_feasible and _agree(value, run.value, run.first_value)):
+    rounding = _Rounding(join_like(problem, wide.solver.problem), wide)
+    run, value = wide.best.run, rounding.point.value
+    rounded = wide._replace(rounded=rounding.point)
+    if current_stop_reason() or (wide.best.termination in _UNFINISHED and np.isfinite(value)):
         return rounded
 
     # A run in float32 would end in the noise that keeps the point from its limit.
-    if wide.best.edge and is_feasible and abs(value - run.value) <= _MAX_EDGE_ERROR * abs(run.value):
+    is_near_limit = _TOLERANCE * abs(run.value) < abs(value - run.value) <= _MAX_EDGE_ERROR * abs(run.value)
+    if wide.best.edge and is_near_limit and rounding.is_feasible():
         return rounded.with_warnings(f"float32 cannot compute the loss any nearer to its limit, {run.value:.6g}")
 
-    narrow = name_precision_if_doubtful(solve_in_float32())
-    if narrow.best.termination in _UNFINISHED or not _is_clearly_lower(wide, narrow):
-        return narrow
-    reason = f"float64 reaches the value {run.value:.6g}, at a point where float32 gives {value:.6g}; {_ADVICE}"
-    return (rounded if is_feasible and value < narrow.best.run.value else narrow).without_success(reason)
+    if not (rounding.has_same_value() and rounding.is_feasible()):
+        return name_precision_if_doubtful(solve_in_float32())
+    if rounding.is_harmless():
+        return _recognize_lower_bound(rounding.problem, rounded)
+    return _choose_for_sensitive_point(rounding, rounded, name_precision_if_doubtful(solve_in_float32()))
 
 
-def _round_point(problem: HostProblem, wide: Answer) -> RoundedPoint:
-    """Round the answer's point. At the edge of a range, retreat from where float32 overflows or is mostly noise."""
-    run, edge = wide.best.run, wide.best.edge
+class _Rounding:
+    """The `point` in float32 that stands for a `wide` answer, and how it fares in the user's own `problem`."""
 
-    def round_at(x: np.ndarray) -> RoundedPoint:
-        rounded_x = problem.clip_to_bounds(x)
-        return RoundedPoint(rounded_x, problem.objective.plain_value(rounded_x))
+    def __init__(self, problem: HostProblem, wide: Answer):
+        self.problem = problem
+        self._wide_problem = wide.solver.problem
+        self._run = wide.best.run
+        self.point = self._round(self._run.x)
 
-    def measure_error(point: RoundedPoint) -> float:
+        # At the edge of a range, float32 may overflow or be mostly noise.
+        edge = wide.best.edge
+        if edge is not None and self._measure_error(self.point) > _TOLERANCE * abs(self._run.value):
+            retreats = (np.where(edge.signs, fraction * edge.near_x, self._run.x) for fraction in _RETREAT_FRACTIONS)
+            self.point = min(map(self._round, retreats), key=self._measure_error)
+
+    def _round(self, x: np.ndarray) -> RoundedPoint:
+        rounded_x = self.problem.clip_to_bounds(x)
+        return RoundedPoint(rounded_x, self.problem.objective.plain_value(rounded_x))
+
+    def compute_wide_value(self, x: np.ndarray) -> float:
+        """Return the widened objective at a flat point."""
         with jax.enable_x64(True):
-            values = np.array([point.value, wide.solver.problem.objective.value(point.x)])
-        return float(np.nan_to_num(np.abs(values - run.value).max(), nan=np.inf))
+            return self._wide_problem.objective.uncounted_value(x)
 
-    point = round_at(run.x)
-    if edge is None or _agree(point.value, run.value, run.first_value):
-        return point
-    retreats = (np.where(edge.signs != 0, fraction * edge.near_x, run.x) for fraction in _RETREAT_FRACTIONS)
-    return min(map(round_at, retreats), key=measure_error)
+    def _measure_error(self, point: RoundedPoint) -> float:
+        errors = np.abs(np.array([point.value, self.compute_wide_value(point.x)]) - self._run.value)
+        return float(np.nan_to_num(errors.max(), nan=np.inf))
+
+    @property
+    def _decrease(self) -> float:
+        return abs(self._run.first_value - self._run.value)
+
+    def has_same_value(self) -> bool:
+        """Return whether both functions have one value at the point, up to the errors of float32."""
+
+        def compute_error(point: RoundedPoint) -> float:
+            return point.value - self.compute_wide_value(point.x)
+
+        error = compute_error(self.point)
+        if not np.isfinite(error):
+            return False
+        if abs(error) <= _RELATIVE_ERROR * abs(self.point.value) + _RELATIVE_ERROR**2 * self._decrease:
+            return True
+        nearby_errors = [compute_error(self._round(self.point.x * (1 + offset))) for offset in _NOISE_OFFSETS]
+        return bool(abs(error) <= _NOISE_MARGIN * np.ptp([error, *nearby_errors]))
+
+    @functools.cached_property
+    def sensitivity(self) -> float:
+        """The rise of the value, as a mean over both sides, so that the slope against a constraint does not count."""
+        x = self._run.x
+        room = np.minimum(x - self.problem.lower, self.problem.upper - x)
+        steps = np.minimum(_EPSILON * np.abs(x), room) * np.random.default_rng(0).uniform(-1, 1, (2, len(x)))
+        mean_value = np.mean([self.compute_wide_value(x + step) for step in (*steps, *-steps)])
+        return float(abs(mean_value - self._run.value))
+
+    def is_harmless(self) -> bool:
+        """Return whether the sensitivity is small beside the value, or in an exact fit beside the run's decrease."""
+        is_exact_fit = abs(self._run.value) <= _RELATIVE_ERROR**2 * self._decrease
+        floor = _RELATIVE_ERROR if is_exact_fit else _RELATIVE_ERROR**2
+        return self.sensitivity <= _MAX_SENSITIVITY * abs(self._run.value) + floor * self._decrease
+
+    def is_feasible(self) -> bool:
+        """Return whether the user's constraints at the point are violated by little more than the widened ones."""
+        constraints, wide_constraints = self.problem.constraints, self._wide_problem.constraints
+        if constraints is None or wide_constraints is None:
+            return True
+        x = self._run.x
+        violations = np.abs(constraints.excess(self.point.x))
+        with jax.enable_x64(True):
+            added_violations = violations - np.abs(wide_constraints.excess(x))
+            if np.all(added_violations <= 0):
+                return True
+            terms = abs(wide_constraints.function.jacobian(x)) @ np.maximum(np.abs(x), 1)
+            terms = terms + np.abs(wide_constraints.function.values(x))
+        return bool(np.all(added_violations <= _RELATIVE_ERROR * terms))
 
 
-def _agree(value: float, wide_value: float, first_value: float) -> bool:
-    """Return whether a value in float32 equals one in float64, up to the errors of the former."""
-    cancellation = _CANCELLATION_IN_EPSILONS * _EPSILON * abs(first_value - wide_value)
-    return bool(np.isfinite(wide_value) and abs(value - wide_value) <= _TOLERANCE * abs(wide_value) + cancellation)
-
-
-def _stays_feasible(problem: HostProblem, wide: Answer, rounded_x: np.ndarray) -> bool:
-    """Return whether the user's constraints at the rounded point are violated by little more than the widened ones."""
-    constraints, wide_constraints = problem.constraints, wide.solver.problem.constraints
-    if constraints is None or wide_constraints is None:
-        return True
-    x = wide.best.run.x
-    violations = np.abs(constraints.excess(rounded_x))
-    with jax.enable_x64(True):
-        added_violations = violations - np.abs(wide_constraints.excess(x))
-        if wide.best.certificate is None or np.all(added_violations <= 0):  # Only a certificate leaves a Jacobian.
-            return bool(np.isfinite(violations).all())
-        terms = abs(wide_constraints.function.jacobian(x)) @ np.maximum(np.abs(x), 1)
-        terms = terms + np.abs(wide_constraints.function.values(x))
-    return bool(np.all(added_violations <= _CANCELLATION_IN_EPSILONS * _EPSILON * terms))
-
-
-def _is_clearly_lower(wide: Answer, narrow: Answer) -> bool:
-    """Return whether float64 has converged at a point that is much lower than the end of the run in float32."""
-    problem, wide_run, narrow_run = wide.solver.problem, wide.best.run, narrow.best.run
+def _choose_for_sensitive_point(rounding: _Rounding, wide: Answer, narrow: Answer) -> Answer:
+    """Return the `wide` answer if it is the same as the `narrow` one, or has gained more than rounding explains."""
+    if wide.best.termination is not Ending.CONVERGED or current_stop_reason():
+        return narrow
+    run, narrow_run = wide.best.run, narrow.best.run
 
     # A run that starts beside an exact fit has no decrease by which to measure the rounding of its value.
-    has_hardly_moved = is_step_short(wide_run.x - problem.flat_start, wide_run.x, _TOLERANCE)
-    if wide.best.termination is not Ending.CONVERGED or has_hardly_moved:
-        return False
-    with jax.enable_x64(True):
-        first_value, value = map(problem.objective.value, (problem.flat_start, narrow_run.x))
-    is_same_function = _agree(narrow_run.first_value, first_value, wide_run.value)
-    scale = min(abs(value), abs(first_value - wide_run.value))
-    is_lower = min(value, narrow_run.value) - wide_run.value > _MAX_SPURIOUS_GAIN * scale
-    return is_same_function and is_lower and not _agree(narrow_run.value, wide_run.value, first_value)
+    if is_step_short(run.x - rounding.problem.flat_start, run.x, _TOLERANCE):
+        return wide
+    value = rounding.point.value
+    narrow_value = max(rounding.compute_wide_value(narrow_run.x), narrow_run.value)
+    gain = narrow_value - run.value
+    remark = f"float64 reaches the value {run.value:.6g}, at a point where float32 gives {value:.6g}; {_ADVICE}"
+    if not gain <= _MIN_REAL_GAIN * rounding.sensitivity:
+        return wide.with_warnings(remark)
+
+    is_visible = gain > _RELATIVE_ERROR * abs(run.first_value - run.value)
+    if is_visible and gain > _MAX_SPURIOUS_GAIN * abs(narrow_value):
+        return (wide if value < narrow_run.value else narrow).without_success(remark)
+    return wide if is_step_short(run.x - narrow_run.x, run.x, _TOLERANCE) else narrow.with_warnings(remark)
+
+
+def _recognize_lower_bound(problem: HostProblem, answer: Answer) -> Answer:
+    """Call a minimum global if it meets a declared lower bound as nearly as data in float32 can."""
+    run, certificate, *_ = answer.best
+    if problem.lower_bound is None or certificate is None or certificate.verdict is Verdict.GLOBAL_MINIMUM:
+        return answer
+    max_excess = _RELATIVE_ERROR * min(abs(run.first_value - run.value), 1)
+    is_declared = problem.statistics is None  # A fit has its bound from its loss.
+    if (
+        not is_declared
+        or answer.best.termination is not Ending.CONVERGED
+        or run.value > problem.lower_bound + max_excess
+    ):
+        return answer
+    narrow = DefaultSolver(problem).certify(run._replace(x=problem.clip_to_bounds(run.x))).certificate
+    is_global = narrow is not None and narrow.verdict is Verdict.GLOBAL_MINIMUM
+    return answer._replace(best=answer.best._replace(certificate=narrow)) if is_global else answer

@@ -31,7 +31,7 @@ def read_rows(data: PyTree, indices: np.ndarray, parameter: Tensor) -> PyTree:
             data.dataset, batch_sampler=[indices.tolist()], generator=generator
         )
     else:
-        batch = jax.tree.map(lambda array: np.take(array, indices, axis=0), recall_integers(data))
+        batch = jax.tree.map(lambda array: np.asarray(array)[indices], recall_integers(data))
     return move_batch(batch, parameter)
 
 

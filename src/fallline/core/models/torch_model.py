@@ -10,7 +10,7 @@ import contextlib
 import copy
 import functools
 from collections.abc import Callable, Generator, Iterable, Mapping
-from typing import Any, Self
+from typing import Any, Protocol, Self
 
 import jax
 import numpy as np
@@ -40,7 +40,11 @@ _TRANSPOSED_LAYER_TYPES = ("Conv1D", "ConvTranspose1d", "ConvTranspose2d", "Conv
 _MAX_PRODUCT_ERROR = 0.1  # relative distance from a difference of gradients at which a product is wrong
 _MIN_PART_OF_PRODUCT = 0.01  # of its norm; a parameter's smaller part is mostly rounding errors
 
-Wrapper = Callable[[Callable[..., PyTree]], Callable[..., PyTree]]
+
+class Wrapper(contextlib.AbstractContextManager[None], Protocol):
+    """A decorator for a loss, and a context around each use of the module."""
+
+    def __call__(self, function: Callable[..., PyTree]) -> Callable[..., PyTree]: ...
 
 
 def trainable_parameters(
@@ -172,7 +176,7 @@ class TorchModel(Model):
     def in_float64(self, widen: Wrapper) -> Self:
         """Return a model whose parameters are in float64 during each call. `widen` adapts the loss to them."""
         wide = copy.copy(self)
-        wide.narrow = self
+        wide.narrow, wide.lock = self, widen
         wide.loss_function = widen(self.loss_function)
         wide._dtype, wide.dtype = self._torch.float64, np.dtype(np.float64)
         wide.machine_epsilon = float(np.finfo(np.float64).eps)

@@ -2,6 +2,9 @@
 
 To call the function on float64 would not do. It could draw other random numbers, cast back, or fail in a loop. JAX
 would also keep the NumPy arrays that it captures in float64, so that the user's next call of it would fail.
+
+Only what *varies* with the point is widened. Operations on the data alone stay in float32, and give the same bins and
+masks as they do there.
 """
 
 from __future__ import annotations
@@ -9,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import functools
+import itertools
 from collections.abc import Callable, Generator, Sequence
 
 import jax
@@ -20,7 +24,7 @@ from jax.extend import linear_util
 from jaxtyping import Array, ArrayLike, PyTree
 
 from ._traversal import Atom, array_type
-from .layout import evaluate_jaxpr, isolate_equation
+from .layout import count_scan_operands, evaluate_jaxpr, isolate_equation
 
 __all__ = ["call_as_user", "is_widening", "narrow_array", "widen_array", "widen_if_asked", "widening"]
 
@@ -28,6 +32,8 @@ _WIDE_DTYPES = {np.dtype(np.float32): np.dtype(np.float64), np.dtype(np.complex6
 _NARROW_DTYPES = {wide: narrow for narrow, wide in _WIDE_DTYPES.items()}
 _READS_BITS = ("bitcast_convert_type", "nextafter")  # These operations keep their precision.
 _LEAVES_JAX = ("pure_callback", "io_callback", "ffi_call")
+
+_Flags = tuple[bool, ...] | None  # whether each input of a program varies; with None all do
 
 # The user's setting of `jax_enable_x64` inside `widening`, and None outside.
 _USER_SETTING = contextvars.ContextVar[bool | None]("user_setting", default=None)
@@ -120,33 +126,36 @@ class _Widener:
         self._widen_closed = functools.cache(self._rewrite_closed)
 
     def call(self, function: Callable[..., PyTree], types: tuple, arguments: tuple) -> PyTree:
-        """Trace a function for arguments of the user's `types`, and evaluate its widened program on `arguments`."""
+        """Trace a function for arguments of the user's `types`, and evaluate it widened. The first argument varies."""
         with self.as_user():
             closed, results = jax.make_jaxpr(lambda *narrow: function(*narrow), return_shape=True)(*types)
-        wide = self._rewrite_closed(closed)
+        num_varying = len(jax.tree.leaves(arguments[0]))
+        wide = self._rewrite_closed(closed, tuple(index < num_varying for index in range(len(closed.in_avals))))
         outputs = jex.jaxpr_as_fun(wide)(*_convert(jax.tree.leaves(arguments), wide.jaxpr.invars))
         return jax.tree.unflatten(jax.tree.structure(results), outputs)
 
-    def _rewrite_closed(self, closed: jex.ClosedJaxpr) -> jex.ClosedJaxpr:
-        return jex.ClosedJaxpr(self._rewrite(closed.jaxpr), list(map(widen_array, closed.consts)))
+    def _rewrite_closed(self, closed: jex.ClosedJaxpr, input_varies: _Flags = None) -> jex.ClosedJaxpr:
+        return jex.ClosedJaxpr(self._rewrite(closed.jaxpr, input_varies), list(map(widen_array, closed.consts)))
 
-    def _rewrite(self, jaxpr: jex.Jaxpr) -> jex.Jaxpr:
-        widen_variable = functools.cache(lambda variable: type(variable)(_widen_type(variable.aval)))
+    def _rewrite(self, jaxpr: jex.Jaxpr, input_varies: _Flags = None) -> jex.Jaxpr:
+        """Return a program whose inputs and outputs are all wide."""
+        varying = set(itertools.compress(jaxpr.invars, input_varies or itertools.repeat(True)))
+        builder = _ProgramBuilder()
+        constvars = builder.define(jaxpr.constvars, is_wide=True)
+        invars = builder.define(jaxpr.invars, is_wide=True)
+        for eqn in jaxpr.eqns:
+            operand_varies = tuple(isinstance(atom, jex.Var) and atom in varying for atom in eqn.invars)
+            is_wide = any(operand_varies)
+            if is_wide:
+                varying.update(eqn.outvars)
+            operation = self._widen_operation(eqn, operand_varies) if is_wide else eqn
+            operands = [builder.read(atom, is_wide=is_wide) for atom in eqn.invars]
+            results = builder.define(eqn.outvars, is_wide=is_wide)
+            builder.eqns.append(operation.replace(invars=operands, outvars=results))
+        outvars = [builder.read(atom, is_wide=True) for atom in jaxpr.outvars]
+        return jaxpr.replace(constvars=constvars, invars=invars, outvars=outvars, eqns=builder.eqns)
 
-        def widen_all(atoms: Sequence[Atom]) -> list[PyTree]:
-            return [_widen_literal(atom) if isinstance(atom, jex.Literal) else widen_variable(atom) for atom in atoms]
-
-        return jaxpr.replace(
-            constvars=widen_all(jaxpr.constvars),
-            invars=widen_all(jaxpr.invars),
-            outvars=widen_all(jaxpr.outvars),
-            eqns=[
-                self._widen_operation(eqn).replace(invars=widen_all(eqn.invars), outvars=widen_all(eqn.outvars))
-                for eqn in jaxpr.eqns
-            ],
-        )
-
-    def _widen_operation(self, eqn: jex.JaxprEqn) -> jex.JaxprEqn:
+    def _widen_operation(self, eqn: jex.JaxprEqn, operand_varies: tuple[bool, ...]) -> jex.JaxprEqn:
         """Return an equation with the operation for wide operands. Its variables are still to be replaced."""
         name = eqn.primitive.name
         if name in _LEAVES_JAX:
@@ -155,20 +164,21 @@ class _Widener:
             return _trace_in_place_of(eqn, jax.jit(functools.partial(_evaluate_narrowly, eqn)))
         if name == "custom_vjp_call":
             return _trace_in_place_of(eqn, jax.jit(self._widen_custom_vjp(eqn)))
-        params = {key: self._widen_parameter(value) for key, value in eqn.params.items()}
+        input_varies = _find_varying_inputs(eqn, operand_varies)
+        params = {key: self._widen_parameter(value, input_varies) for key, value in eqn.params.items()}
         if name == "custom_jvp_call":
             params["jvp_jaxpr_fun"] = self._widen_jvp_rule(eqn.params["jvp_jaxpr_fun"])
         return eqn.replace(params=params)
 
-    def _widen_parameter(self, value: PyTree) -> object:
+    def _widen_parameter(self, value: PyTree, input_varies: _Flags) -> object:
         if isinstance(value, jex.ClosedJaxpr):
-            return self._widen_closed(value)
+            return self._widen_closed(value, input_varies)
         if isinstance(value, jex.Jaxpr):
-            return self._rewrite(value)
+            return self._rewrite(value, input_varies)
         if isinstance(value, np.dtype):
             return _WIDE_DTYPES.get(value, value)
         if isinstance(value, tuple):
-            return getattr(value, "_make", tuple)(map(self._widen_parameter, value))
+            return getattr(value, "_make", tuple)(self._widen_parameter(item, input_varies) for item in value)
         return value
 
     def _widen_jvp_rule(self, trace_rule: linear_util.WrappedFun) -> linear_util.WrappedFun:
@@ -190,7 +200,9 @@ class _Widener:
         def select_real(results: Sequence[PyTree]) -> list[PyTree]:
             return [result for result, is_kept in zip(results, is_real, strict=True) if is_kept]
 
-        def pull_back(operands: Sequence[Array], cotangents: list[Array]) -> tuple[Array | None, ...]:
+        def pull_back(arguments: tuple[Sequence[Array], list[Array]]) -> tuple[Array | None, ...]:
+            operands, cotangents = arguments
+
             def evaluate(varied: dict[int, Array]) -> list[Array]:
                 return select_real(evaluate_jaxpr(narrow, [varied.get(*item) for item in enumerate(operands)]))
 
@@ -202,14 +214,55 @@ class _Widener:
         wide = jax.custom_vjp(lambda *operands: jex.jaxpr_as_fun(body)(*operands))
         wide.defvjp(
             lambda *operands: (wide.fun(*operands), operands),
-            lambda operands, cotangents: self.call(pull_back, types, (operands, select_real(cotangents))),
+            lambda operands, cotangents: self.call(pull_back, (types,), ((operands, select_real(cotangents)),)),
         )
         return wide
 
 
-def _widen_literal(literal: jex.Literal) -> jex.Literal:
-    """Widen a constant after rounding it, so that a threshold such as 0.1 still equals the data that have it."""
-    return jex.Literal(widen_array(np.asarray(literal.val, array_type(literal).dtype)), _widen_type(literal.aval))
+class _ProgramBuilder:
+    """The equations of a new program, in which each old variable may have a narrow and a wide form."""
+
+    def __init__(self) -> None:
+        self.eqns: list[jex.JaxprEqn] = []
+        self._forms: dict[tuple[jex.Var, bool], jex.Var] = {}
+
+    def define(self, variables: Sequence[jex.Var], *, is_wide: bool) -> list[jex.Var]:
+        """Return new variables that stand for these in one precision."""
+        for variable in variables:
+            self._forms[variable, is_wide] = type(variable)(_widen_type(variable.aval) if is_wide else variable.aval)
+        return [self._forms[variable, is_wide] for variable in variables]
+
+    def read(self, atom: Atom, *, is_wide: bool) -> Atom:
+        """Return an operand in one precision, which may take a conversion from the other."""
+        if isinstance(atom, jex.Literal):
+            value = np.asarray(atom.val, array_type(atom).dtype)
+            return jex.Literal(widen_array(value), _widen_type(atom.aval)) if is_wide else jex.Literal(value, atom.aval)
+        if (atom, is_wide) not in self._forms:
+            source = self._forms[atom, not is_wide]
+            if _widen_type(atom.aval) is atom.aval:
+                return source
+            (result,) = self.define([atom], is_wide=is_wide)
+            self.eqns.append(_trace_conversion(array_type(result).dtype).replace(invars=[source], outvars=[result]))
+        return self._forms[atom, is_wide]
+
+
+@functools.cache
+def _trace_conversion(dtype: np.dtype) -> jex.JaxprEqn:
+    with jax.enable_x64(True):
+        return jax.make_jaxpr(lambda array: array.astype(dtype))(np.int32(0)).eqns[0]
+
+
+def _find_varying_inputs(eqn: jex.JaxprEqn, operand_varies: tuple[bool, ...]) -> _Flags:
+    """Return which inputs of an equation's inner programs vary, if that is known."""
+    name = eqn.primitive.name
+    if name in ("jit", "remat2"):
+        return operand_varies
+    if name == "cond":
+        return operand_varies[1:]
+    if name == "scan" and (counts := count_scan_operands(eqn)):
+        carried = range(counts[0], sum(counts))
+        return tuple(varies or index in carried for index, varies in enumerate(operand_varies))
+    return None
 
 
 def _evaluate_narrowly(eqn: jex.JaxprEqn, *operands: Array) -> list[Array]:
