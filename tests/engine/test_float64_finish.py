@@ -194,3 +194,9 @@ def test_a_lower_bound_holds_up_to_the_rounding_of_the_data():
     cosine_distance = fl.Objective(lambda w: 1 - direction @ w / jnp.linalg.norm(w), lower_bound=0.0)
     solution = fl.minimize(cosine_distance, jnp.ones(3))
     assert solution.success and solution.value == pytest.approx(0, abs=1e-6)
+
+
+def test_soft_labels_that_sum_to_one_only_in_float32_have_a_minimum():
+    labels = np.float32([0.1, 0.2, 0.3, 0.4])
+    solution = fl.minimize(lambda w: jax.nn.logsumexp(w) - labels @ w, jnp.zeros(4))
+    assert solution.success and special.softmax(solution.x) == pytest.approx(labels, rel=1e-3)

@@ -37,7 +37,7 @@ _MAX_SPURIOUS_GAIN = 0.5
 _RETREAT_FRACTIONS = 0.9 ** np.arange(20)  # A logarithm becomes noisy at less than half of its limit in float64.
 _MAX_EDGE_ERROR = 10 * _EPSILON**0.5  # Noise of ε·x balances a remainder of 1/x at about √ε.
 
-_ADVICE = "start from float64, or center and scale the data"
+_ADVICE = "center the data and drop redundant columns, or give the data and the start in float64"
 _UNFINISHED = (Ending.INTERRUPTED, Ending.BUDGET, Ending.STEP_LIMIT)
 
 
@@ -56,7 +56,8 @@ def choose_after_rounding(problem: HostProblem, wide: Answer, solve_in_float32: 
     rounding = _Rounding(join_like(problem, wide.solver.problem), wide)
     run, value = wide.best.run, rounding.point.value
     rounded = wide._replace(rounded=rounding.point)
-    if current_stop_reason() or (wide.best.termination in _UNFINISHED and np.isfinite(value)):
+    is_roughly_equal = abs(value - run.value) <= _TOLERANCE * max(abs(run.value), abs(run.first_value))
+    if current_stop_reason() or (wide.best.termination in _UNFINISHED and is_roughly_equal):
         return rounded
 
     # A run in float32 would end in the noise that keeps the point from its limit.
@@ -160,13 +161,13 @@ def _choose_for_sensitive_point(rounding: _Rounding, wide: Answer, narrow: Answe
     value = rounding.point.value
     narrow_value = max(rounding.compute_wide_value(narrow_run.x), narrow_run.value)
     gain = narrow_value - run.value
-    remark = f"float64 reaches the value {run.value:.6g}, at a point where float32 gives {value:.6g}; {_ADVICE}"
+    remark = f"float64 reaches the value {run.value:.6g}, at a point where float32 gives {value:.6g}"
     if not gain <= _MIN_REAL_GAIN * rounding.sensitivity:
         return wide.with_warnings(remark)
 
     is_visible = gain > _RELATIVE_ERROR * abs(run.first_value - run.value)
     if is_visible and gain > _MAX_SPURIOUS_GAIN * abs(narrow_value):
-        return (wide if value < narrow_run.value else narrow).without_success(remark)
+        return (wide if value < narrow_run.value else narrow).without_success(f"{remark}; {_ADVICE}")
     return wide if is_step_short(run.x - narrow_run.x, run.x, _TOLERANCE) else narrow.with_warnings(remark)
 
 

@@ -20,6 +20,7 @@ _ZERO_PLATEAU_REASON = (
     "the value has fallen to 0 and no lower one was found, but the edge of this plateau may be a kink"
 )
 _PLATEAU_PROBE_DISTANCE = 1e-3  # relative distance over which a plateau is level; a minimum as flat as x⁴ + 1 is not
+_MIN_PARABOLA_RISE = 1e4  # in units of rounding, over that distance; otherwise a minimum looks level in float32
 _JUMP_DISTANCES = (1e-4, 1e-6, 1e-8)  # relative; across a jump the value changes by the same amount at each
 _EDGE_SEARCH_DISTANCES = (0.1, 0.3, 1.0, 3.0, 10.0, 30.0)  # relative to each variable's size
 _NUM_RANDOM_DIRECTIONS = 8  # random ones, each searched both ways
@@ -82,7 +83,8 @@ def find_plateau(
     underflow_level = np.finfo(problem.dtype).tiny ** 0.5
     value_error = _VALUE_ERROR_IN_EPSILONS * problem.machine_epsilon * abs(value) + underflow_level
 
-    nearby_points = (problem.clip_to_bounds(x + _PLATEAU_PROBE_DISTANCE * direction) for direction in directions)
+    probe_distance = max(_PLATEAU_PROBE_DISTANCE, (_MIN_PARABOLA_RISE * problem.machine_epsilon) ** 0.5)
+    nearby_points = (problem.clip_to_bounds(x + probe_distance * direction) for direction in directions)
     is_level = (abs(problem.objective.value(point) - value) <= value_error for point in nearby_points)
     if not was_marked_as_plateau and not all(is_level):
         return None
