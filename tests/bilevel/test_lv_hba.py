@@ -152,3 +152,27 @@ def test_the_default_weights_let_x_arrive_where_the_upper_level_is_flat():
     papers = fl.minimize(problem, start, lv_hba(penalty=5.0), steps=4000).x[0]
     assert default == pytest.approx(1, abs=0.05)
     assert abs(papers - 1) > 0.3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("min_y", [None, pytest.param(0.25, marks=pytest.mark.extended)])
+def test_the_result_solves_the_lower_level_and_keeps_the_choice_among_its_solutions(min_y):
+    """The lower level hardly resists the upper one in y[1], and leaves y[2] to it."""
+    problem = CoupledBilevel(
+        lambda x, y: x**2 + jnp.sum((y - 1) ** 2),
+        lambda x, y: (y[0] - 1) ** 2 + 1e-3 * y[1] ** 2,
+        HalfSpace([-1.0, 1.0, 1.0, 1.0], 10.0),
+        y_set=None if min_y is None else Box(min_y),
+    )
+    fit = fl.minimize(problem, (np.zeros(()), np.full(3, 0.5)), lv_hba(), steps=400)
+    assert fit.state.x[1][1] > 0.9
+    np.testing.assert_allclose(fit.x[1], [1, min_y or 0, 1], atol=0.01)
+    assert fit.value == pytest.approx(float(problem.value(fit.x)), rel=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_a_lower_solution_outside_the_set_is_not_returned():
+    problem = CoupledBilevel(lambda x, y: x**2, lambda x, y: (y + 1) ** 2, Box(0.0), constraint=lambda x, y: y - x - 9)
+    fit = fl.minimize(problem, (np.ones(()), np.ones(())), lv_hba(), steps=100)
+    assert fit.x[1] == 0 and "could not be solved" in fit.warnings[0]

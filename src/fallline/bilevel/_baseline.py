@@ -1,4 +1,4 @@
-"""The final test of a stochastic training: has moving x lowered the upper loss?
+"""The lower level's own model, and the final test of a stochastic training: has moving x lowered the upper loss?
 
 That loss also falls because y is trained. So the baseline repeats the run's steps of y, on the same minibatches, at the
 initial x.
@@ -20,16 +20,20 @@ from ..core.algorithms.solver import Solver, State, init_solver_state, numbers_a
 from ..core.arrays import trees
 from ..core.compilation.compiling import jit_run_once
 from ..core.results.solution import Solution
+from ..core.results.status import Ending
 from ..core.running._job import is_stop_requested
 from ..parts.prox import Box
 from ..parts.tuning.tuned import Tuned
 from .bilevel_penalty import PenaltyState
-from .problem import Bilevel, replace_fields
+from .coupled import CoupledBilevel
+from .lv_hba import LvHba
+from .problem import Bilevel, replace_fields, subtract
 
 _LATE_FRACTIONS = (0.85, 0.9, 0.95, 1.0)  # of the run. SGD fluctuates, so the baseline is the best of these iterates.
 _MAX_GROUPS = 24  # of the upper rows, whose paired differences give a standard error that is accurate to 15%
 _MIN_STANDARD_ERRORS = 2.0  # a one-sided test at a level of about 3%
 _MIN_RELATIVE_GAIN = 0.01  # Two nearly equal models can differ significantly, but to no purpose.
+_MAX_RELATIVE_INFEASIBILITY = 1e-3  # More than a solver leaves in float32: the set has constraints that h lacks.
 
 
 def with_lower_solution(solution: Solution, problem: Bilevel, solver: Solver) -> Solution:
@@ -38,6 +42,42 @@ def with_lower_solution(solution: Solution, problem: Bilevel, solver: Solver) ->
     point = _get_lower_solution(solution.state)
     if point is solution.state.x or getattr(method, "paper", False):
         return solution
+    return _replace_point(solution, problem, point)
+
+
+def needs_lower_solution(solution: Solution, solver: Solver) -> bool:
+    """Whether this is a finished run of LV-HBA with the default penalty. With a given one it keeps the paper's pair."""
+    method = solver.solver if isinstance(solver, Tuned) else solver
+    if not isinstance(method, LvHba) or method.max_log_growth in (None, math.inf):
+        return False
+    has_finished = solution.status.ending in (Ending.CONVERGED, Ending.STEP_LIMIT, Ending.STALLED)
+    return has_finished and int(solution.steps) > 0 and not is_stop_requested()
+
+
+def with_coupled_solution(solution: Solution, problem: CoupledBilevel, y: PyTree | None) -> Solution:
+    """Return and measure the lower solution `y` in place of the iterate. Warn if there is no feasible one."""
+    if y is not None:
+        pair = _replace_lower_variable(solution.state.x, y)
+        projected = _project(problem, pair)
+        if trees.norm(subtract(projected, pair)) <= _MAX_RELATIVE_INFEASIBILITY * trees.norm(solution.state.x):
+            return _replace_point(solution, problem, projected)
+    warning = (
+        "the lower level could not be solved at the final x, so the value may be too low: "
+        "y has also descended on the upper objective. Solve the lower level again before you use y"
+    )
+    return dataclasses.replace(solution, warnings=(*solution.warnings, warning))
+
+
+@jit_run_once
+def _project(problem: CoupledBilevel, pair: PyTree) -> PyTree:
+    return problem.coupling_set(pair, 1.0)
+
+
+def _replace_lower_variable(pair: PyTree, y: PyTree) -> PyTree:
+    return jax.tree.unflatten(jax.tree.structure(pair), jax.tree.leaves((pair[0], y)))
+
+
+def _replace_point(solution: Solution, problem: Bilevel, point: PyTree) -> Solution:
     x = point if problem.rebuild is None else problem.rebuild(point)
     return dataclasses.replace(solution, x=x, measures=solution.measures | _measure(problem, point))
 
@@ -47,7 +87,7 @@ def _get_lower_solution(state: State) -> PyTree:
     method_state = getattr(state, "method_state", state)
     if not isinstance(method_state, PenaltyState):
         return state.x
-    return jax.tree.unflatten(jax.tree.structure(state.x), jax.tree.leaves((state.x[0], method_state.z)))
+    return _replace_lower_variable(state.x, method_state.z)
 
 
 @jit_run_once

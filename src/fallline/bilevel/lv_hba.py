@@ -33,13 +33,15 @@ O(K^−p) (the rates from memory).
 Departures: multipliers of equality constraints are in [−r, r]. x drifts at a speed of 1/c_k, and under the paper's
 weights often does not arrive. So without a `penalty` the weight is at most e^(k/1000), which meets c_k near step 4,000.
 The rows of linear constraints are scaled to length 1, which changes the steps of λ; the authors' example leaves its row
-as it is.
+as it is. The iterate y also descends on f, and so fits the validation rows, most of all where g is nearly flat. Without
+a `penalty` and a `stop`, and outside `jit`, `minimize` therefore solves the lower level at the final x, and returns and
+measures that pair. `calls` does not count this solve, and `state.x` and `history` are those of the iterates.
 
 Use it where bounds or budgets of the lower level depend on x. The steps of θ and λ turn around each other: η must be
 small against 1/γ₁ + 1/γ₂ over the squared gradients of h, so scale h (the sets of `polyhedra.py` are scaled). The
 larger the penalty, the slower x drifts to its solution: compare two runs of different length. Where g is badly
 conditioned, g − v hardly sees its flat directions, and the pair may lower f along them instead of solving the lower
-level: solve that again at the final x. Without such constraints `bilevel_penalty` is simpler.
+level, which leaves a poor x. Without such constraints `bilevel_penalty` is simpler.
 """
 
 from __future__ import annotations

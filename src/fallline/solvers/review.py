@@ -2,24 +2,30 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import jax
 import numpy as np
+import optax
 from jaxtyping import Array, Float, PyTree
 
 from .._deprecated import serve_old_names
 from .._engine.certificate.examine import is_factorized_minimum
+from .._engine.plan import Algorithm
 from .._engine.problem.conversion import host_problem
 from .._engine.problem.programs import NO_DERIVATIVE_ERRORS
+from .._engine.problem.specification import ProblemSpec, open_host_problem
+from .._engine.solver import DefaultSolver
 from ..core.algorithms.solver import Solver
 from ..core.arrays import inputs, trees
 from ..core.compilation.compiling import jit_adaptive_effort
-from ..core.errors import FalllineError, is_traced
+from ..core.errors import FalllineError, is_inside_jax_transform, is_traced
 from ..core.models._torch_sampled import BridgedLoss
+from ..core.objectives.constraint_forms import ConstraintSpec
 from ..core.objectives.oracles import Oracles
 from ..core.objectives.prepared import PreparedProblem
 from ..core.objectives.problem import Problem
@@ -30,8 +36,12 @@ from ..core.running._job import current_stop_reason
 from ..core.running.setup import as_random_key
 from ..parts.column_causes import Causes, causes_in
 from ..parts.endings import ended
+from ..parts.prox import Box
 from ..parts.tuning.variables import Variables
 from .nearby import NearbySearch
+
+if TYPE_CHECKING:
+    from ..bilevel.coupled import CoupledBilevel
 
 __all__ = ["review_final_point"]
 
@@ -52,6 +62,8 @@ _VALUE_WEIGHT = 1e-4
 
 # A bilevel problem solves its inner problem again for the search, which may change the value by this fraction.
 _MAX_RELATIVE_MISMATCH = 0.1
+
+_MAX_LOWER_STEPS = 2000  # A convex lower level needs some hundred from a point near its solution.
 
 _STANDARDIZE_ADVICE = "the solver works in these units: standardize the columns"
 _PLATEAU_WARNING = (
@@ -110,14 +122,17 @@ def review_bilevel_training(
     uses_solver_stopping_rule: bool = True,
 ) -> Solution:
     """Give a training of a `Bilevel` the lower level's own model, and compare a stochastic one with its baseline."""
-    if "lower_gradient" not in prepared.problem.oracles or is_traced(solution.status):
+    if not {"lower_gradient", "lagrangian_gradient"} & prepared.problem.oracles or is_traced(solution.status):
         return solution
 
     # Other runs need not load this package.
     from ..bilevel._baseline import compare_with_baseline, with_lower_solution
+    from ..bilevel.coupled import CoupledBilevel
     from ..bilevel.problem import Bilevel, is_training
 
     problem = prepared.problem
+    if isinstance(problem, CoupledBilevel):
+        return _review_coupled_levels(solution, problem, solver) if uses_solver_stopping_rule else solution
     if not isinstance(problem, Bilevel) or not is_training(problem, prepared.x[1]):
         return solution
     solution = with_lower_solution(solution, problem, solver)
@@ -125,6 +140,34 @@ def review_bilevel_training(
     if has_finished and uses_solver_stopping_rule and problem.random:
         return compare_with_baseline(solution, problem, prepared.x, solver, as_random_key(key, problem.label))
     return solution
+
+
+def _review_coupled_levels(solution: Solution, problem: CoupledBilevel, solver: Solver) -> Solution:
+    """Solve the lower level at the final x of LV-HBA, whose y has also descended on the upper objective."""
+    from ..bilevel._baseline import needs_lower_solution, with_coupled_solution
+
+    if not needs_lower_solution(solution, solver) or is_inside_jax_transform():
+        return solution
+    x, y = solution.state.x
+    box = problem.y_set if isinstance(problem.y_set, Box) else Box()
+    min_excess = np.where(problem.equal, 0.0, -np.inf)
+
+    # Among many lower solutions the upper level has chosen y. An interior-point method would move to their center.
+    spec = ProblemSpec(
+        lambda y: problem.total_lower(x, y),
+        y,
+        constraints=ConstraintSpec(lambda y: problem.excess(x, y), min_excess, 0.0),
+        lower=box.project(optax.tree.full_like(y, -np.inf)),
+        upper=box.project(optax.tree.full_like(y, np.inf)),
+        descends_first=True,
+    )
+    lower_solution = None
+    with contextlib.suppress(*NO_DERIVATIVE_ERRORS, FalllineError), open_host_problem(spec) as host:
+        algorithm = Algorithm.AUGMENTED_LAGRANGIAN
+        run = DefaultSolver(host).run_algorithm(host.flat_start, _MAX_LOWER_STEPS, algorithm=algorithm)
+        if run.status.ending in (Ending.CONVERGED, Ending.STALLED):
+            lower_solution = host.tree(run.x)
+    return with_coupled_solution(solution, problem, lower_solution)
 
 
 def _can_review(solution: Solution, prepared: PreparedProblem) -> bool:
