@@ -123,3 +123,23 @@ def test_a_denoiser_that_loses_to_a_blur_is_no_success():
 
     denoiser = learned_proximal_networks(lfw_subset()[:85], 0.1, hidden=4, steps=2, gammas=())
     assert not denoiser.success and "Gaussian blur" in denoiser.warnings[0]
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_small_color_images_are_denoised_better_than_by_a_blur():
+    """The untrained ridge network loses to the Wiener filter in the trial, and that filter to the blur."""
+    from scipy.ndimage import gaussian_filter
+    from skimage.data import astronaut
+
+    rng = np.random.default_rng(1)
+    tiles = astronaut()[:504:2, ::2].reshape(21, 12, 16, 16, 3).swapaxes(1, 2).reshape(-1, 12, 16, 3)
+    known, new = np.split(rng.permutation(tiles), [150])
+    noisy = new + 25 * rng.standard_normal(new.shape, np.float32)
+    denoiser = learned_proximal_networks(known, noise=25, steps=200, gammas=())
+    assert np.linalg.norm(denoiser(noisy) - new) < np.linalg.norm(gaussian_filter(noisy, (0, 0.7, 0.7, 0)) - new)
+
+
+def test_a_standard_deviation_in_place_of_the_misfit_gets_a_warning():
+    restored = plug_and_play(np.eye(4), np.arange(4.0), lambda x: 0.9 * x, strength=1.0, noise=25)
+    assert any("accepts any fit" in warning for warning in restored.warnings)

@@ -295,8 +295,8 @@ def learned_proximal_networks(
       for a dense network that of each entry, if the entries have different units.
     - `kind`: `"dense"`; `"convolutional"` for grids, also of other sizes than the samples'; or `"ridge"`, a single
       convolutional layer for photographs, which trains on tiles of 32 × 32 pixels and takes no `hidden`, `layers` or
-      `sharpness`. The default is `"ridge"` for gray or color images of that size or more, and for smaller ones if it
-      starts near the Wiener filter or better, and none of these three is given. Otherwise it is `"dense"`.
+      `sharpness`. The default is `"ridge"` for gray or color images of that size or more, and for smaller ones if a
+      trial favors local filters over the Wiener filter, and none of these three is given. Otherwise it is `"dense"`.
     - `hidden`: the width of a layer, 64 by default; or its channels, 16. `layers`: K, at least 1.
     - `sharpness`: β, of the softplus; `convexity`: α; both see signals in units of the samples' standard deviation.
     - `gammas`: γ of each stage of matching, falling, in units of σ√n; by default 0.5, 0.4, 0.3, 0.2, 0.1 for single
@@ -478,7 +478,10 @@ def _are_small_photographs(data: np.ndarray, noise: float | None) -> bool:
     noisy = clean + sigma * rng.standard_normal(clean.shape)
     ridge = _make_ridge_potential(data.shape[1:], sigma, convexity=0.0, may_have_colors=True)
     ridge_error = np.linalg.norm(np.asarray(_denoise_stack(ridge, jnp.asarray(noisy))) - clean)
-    return bool(_TRAINED_RIDGE_RATIO * ridge_error < _measure_wiener_error(clean, noisy, examples, sigma))
+
+    # The ridge network can also learn any narrow blur.
+    expected_error = min(_TRAINED_RIDGE_RATIO * float(ridge_error), _measure_blur_error(clean, noisy))
+    return expected_error < _measure_wiener_error(clean, noisy, examples, sigma)
 
 
 def _measure_wiener_error(clean: np.ndarray, noisy: np.ndarray, examples: np.ndarray, sigma: float) -> float:

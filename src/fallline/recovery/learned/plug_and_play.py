@@ -322,7 +322,12 @@ def plug_and_play(
     run = loop.run(problem, start, solver, steps=steps, **options)
     result = judge_recovery(problem, dataclasses.replace(run, x=solver.clip(run.x)), noise)
     result = flag_unmeasured_unknowns(result, op, has_prior=True)
-    if is_traced(result.status) or result.success:
+    if is_traced(result.status):
+        return result
+    if 1 < noise < math.inf:  # Even the signal 0 has the relative misfit 1.
+        warning = f"noise={noise:g} accepts any fit: `noise` limits the relative misfit, and is no standard deviation"
+        result = dataclasses.replace(result, warnings=(*result.warnings, warning))
+    if result.success:
         return result
     if result.status.ending is Ending.POOR_FIT:
         deviation = float(result.misfit * trees.norm(problem.y)) / math.sqrt(problem.y.size)
