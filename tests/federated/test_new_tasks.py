@@ -7,6 +7,7 @@ import pytest
 import fallline as fl
 from fallline import distributed as fd
 from fallline.federated import fed_avg, fed_loge, fed_speed, train
+from fallline.federated._training.assessment import explain_loss_failure
 
 torch = pytest.importorskip("torch")
 nn = torch.nn
@@ -52,12 +53,39 @@ def test_the_baseline_of_a_regression_is_the_mean_of_the_training_targets(librar
     assert not fit.success and "a constant prediction" in fit.shortfalls[0]
 
 
+@pytest.mark.parametrize("library", ["jax", "torch"])
+@pytest.mark.parametrize("are_inputs_first", [True, pytest.param(False, marks=pytest.mark.extended)])
+def test_the_baseline_tells_inputs_from_targets_if_the_first_table_is_narrower(library, are_inputs_first):
+    narrow = X[:, :1]
+    wide = X + 2 * narrow
+    order = 1 if are_inputs_first else -1
+    inputs, targets = (narrow, wide)[::order]
+
+    def loss(model, batch):
+        x, y = batch[::order]
+        predictions = x @ model[1:] + model[0] if library == "jax" else model(x)
+        return ((predictions - y) ** 2).mean(1)
+
+    torch.manual_seed(0)
+    width, outputs = inputs.shape[1], targets.shape[1]
+    model = np.zeros((width + 1, outputs), np.float32) if library == "jax" else nn.Linear(width, outputs)
+    fit = train(loss, model, [(narrow, wide)], fed_avg(0.03), rounds=30, held_out=0, key=0)
+    assert fit.baseline == pytest.approx(targets.var(0).mean(), rel=0.01)
+    assert fit.success
+
+
 def test_the_baseline_of_tokens_is_the_entropy_of_the_targets():
     torch.manual_seed(0)
     model = nn.Sequential(nn.Embedding(5, 2), nn.Flatten(), nn.Linear(6, 4))
     rows = torch.randint(5, (96, 3)), torch.arange(96) % 3
     fit = train(cross_entropies, model, [rows], fed_avg(1e-3), rounds=1, held_out=0)
     assert fit.baseline == pytest.approx(np.log(3), rel=0.01) and not fit.success
+
+
+def test_a_gain_within_the_error_of_the_baseline_is_no_success():
+    assert "hardly better" in explain_loss_failure(2.835, start=3.5, constant=2.845)[0]
+    assert not explain_loss_failure(2.8, start=3.5, constant=2.845)
+    assert not explain_loss_failure(-362, start=1, constant=-360)  # a likelihood with an arbitrary offset
 
 
 def test_an_autoencoder_has_no_constant_baseline():

@@ -63,3 +63,20 @@ def test_a_node_sends_no_loss_and_adds_all_its_noise_whatever_the_server_says():
         handle_message(agreed, rows, ask, kept, print)
     with pytest.raises(InputError, match="5 rows for training"):  # a client of a million rows needs little
         handle_message(agreed, rows, start._replace(header=start.header | {"sizes": [5, 10**6]}), {}, print)
+
+
+@pytest.mark.slow
+def test_default_steps_that_end_far_from_the_targets_are_no_success():
+    features = np.random.default_rng(0).standard_normal((2000, 2), np.float32)
+    start = [np.ones((1, 1), np.float32), np.zeros(1, np.float32)]
+
+    def loss(weights, batch):
+        return ((batch[0] @ weights[0] + weights[1])[:, 0] - batch[1]) ** 2
+
+    def run(mean):
+        return train(loss, start, [(features[:, :1], mean + features.sum(1))], fd.diff2(), rounds=20, key=0)
+
+    far = run(2000)
+    assert not far.success and "Standardize the columns and the targets" in far.warnings[0]
+    assert far.calls.value == 0
+    assert run(2).success

@@ -28,7 +28,8 @@ estimated at `x0` if they are not given. The graph does not change with time. On
 log of events: each computes the gradients of its own nodes, and a gossip between two devices is a collective operation
 of all.
 
-Use it to study strongly convex problems on networks without a common clock. For other losses there is no guarantee.
+Use it to study strongly convex problems on networks without a common clock. For other losses there is no guarantee:
+on our regression by a perceptron, its test loss is above FedAvg's at the same number of gradients.
 Where the nodes can keep in step, try `extra`: on well-conditioned problems it needs fewer gradients and messages.
 """
 

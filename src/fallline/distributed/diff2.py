@@ -107,6 +107,10 @@ _DAMPING_GAIN = 4.0
 _DAMPING_CHANGE_LIMITS = (0.4, 1.2)  # in one round, so that one noisy product cannot decide
 _MIN_DAMPING = 1e-3  # A step that was lost in rounding must be able to grow again.
 
+# The clipped gradients of a trained network cancel to a tenth of C₁ or less. A mean above this fraction is far from it.
+_MAX_FINAL_GRADIENT = 0.25
+_NOISE_NORM_MARGIN = 4  # The norm of d standard normal numbers exceeds √d + 4 with a probability below 0.04%.
+
 # A block has room for a sample that is so many standard deviations above its mean. A larger one takes more blocks.
 _BLOCK_MARGIN = 3
 
@@ -561,6 +565,24 @@ class Diff2(Federation):
         return privacy, "this assumes a trusted server"
 
 
+def explain_unfinished_descent(method: Diff2, problem: Sharded, state: FederationState) -> tuple[str, ...]:
+    """Return a sentence if the default steps of a network have ended far from a minimum.
+
+    Only the last noisy estimate of the gradient enters, so this spends no privacy.
+    """
+    has_known_noise = method.plan.restart_period == 1 and not np.any(state.missed_requests)
+    if not (method.has_decaying_step and has_known_noise):
+        return ()
+    estimate, _ = state.server
+    max_noise_norm = method._compute_restart_noise_std(problem) * (math.sqrt(estimate.size) + _NOISE_NORM_MARGIN)
+    if np.linalg.norm(estimate) <= math.hypot(_MAX_FINAL_GRADIENT * float(method.clip), max_noise_norm):
+        return ()
+    return (
+        "no minimum: in the last round, the examples' clipped gradients were far from canceling. "
+        "Standardize the columns and the targets by public figures, or take more rounds",
+    )
+
+
 def _is_network(x: PyTree) -> bool:
     """Whether the model has several arrays, among them a matrix whose initial weights set a scale for the steps."""
     leaves = jax.tree.leaves(x)
@@ -673,7 +695,7 @@ def diff2(
 
     **Arguments:**
     - `step_size`: η, a number or a schedule `round -> number`. It is not measured from the data, since that would spend
-      privacy. So standardize the columns yourself, by figures that are public. For a network, `train` raises the
+      privacy. So standardize the columns and the targets by public figures. For a network, `train` raises the
       default to at most 5/C₁, as far as the accumulated noise stays near the initial weights, and lowers it to 0 over
       the second half of the run. Without local steps, it also shortens the step while the noisy gradients oscillate.
       A network is a model of several arrays with a matrix that does not start at 0.

@@ -26,7 +26,7 @@ keeps its latest 500 queries, not the 500 nearest of all. M is 2,000, not 10,000
 the authors' code does, with values that it does not count.
 
 Use it for up to some hundred coordinates, where a value costs much more than the milliseconds of linear algebra in a
-step. If values are cheap, `fed_zo` takes less time.
+step. If values are cheap, `fed_zo` takes less time. If the loss has gradients, FedAvg gets further in as many rounds.
 """
 
 from __future__ import annotations

@@ -74,10 +74,10 @@ def _sample_weighted_batches(simulation: Simulation) -> tuple[list[PyTree], np.n
     return batches, np.array(weights) / sum(weights)
 
 
-def make_constant_input_transform(simulation: Simulation) -> BatchTransform | None:
-    """Return a function that replaces the inputs of a batch by their mean, so that a model predicts a constant.
+def make_constant_input_transforms(simulation: Simulation) -> list[BatchTransform]:
+    """For each array that may hold a batch's inputs, return a function that replaces it by its mean.
 
-    The mean is estimated from the first batch of a few clients. The result is None if the inputs cannot be identified.
+    The mean is estimated from the first batch of a few clients. The list is empty if the inputs cannot be identified.
     """
     to_device = simulation.loss.to_device
     clients = simulation.monitored_clients[:MAX_AVERAGED_CLIENTS]
@@ -85,8 +85,17 @@ def make_constant_input_transform(simulation: Simulation) -> BatchTransform | No
     batches = [arrays_by_path(to_device(batch)) for batch in first_batches]
     input_path = _find_input_path(batches[0])
     if input_path is None:
-        return None
+        return []
 
+    paths = [input_path]
+    first_path, first = next((path, array) for path, array in batches[0].items() if is_tensor(array))
+    if first_path != input_path and first.ndim > 1 and first.is_floating_point() and not first.is_sparse:
+        paths.append(first_path)
+    return [_make_transform(batches, path, to_device) for path in paths]
+
+
+def _make_transform(batches: list[dict[str, PyTree]], input_path: str, to_device: BatchTransform) -> BatchTransform:
+    """Return a function that replaces the array at `input_path` by its mean over the `batches`."""
     # Sequences may differ in length. Only the inputs with the row shape of the first batch are averaged.
     row_shape = batches[0][input_path].shape[1:]
     all_inputs = [batch[input_path] for batch in batches if input_path in batch]

@@ -19,7 +19,7 @@ from .._training.assessment import explain_loss_failure
 from .._training.result import Evaluation, find_data_warnings, mark_diverged, report_excluded_clients
 from ..trained import Trained
 from .client import ModuleClient
-from .constant import BatchTransform, fit_constant_weights, make_constant_input_transform
+from .constant import BatchTransform, fit_constant_weights, make_constant_input_transforms
 from .data import ArrayData, as_pytree
 from .loss import Weights
 from .rounds import RoundLoop
@@ -124,15 +124,20 @@ def _evaluate(simulation: Simulation, run: RoundLoop, models: Sequence[Model], c
         initial_losses = _test_models(simulation, [(simulation.loss.x, None)] * len(clients))
     final_losses = mark_diverged(_test_models(simulation, models), initial_losses)
 
-    transform = make_constant_input_transform(simulation)
+    candidates = make_constant_input_transforms(simulation)
+    transform = candidates[0] if candidates else None
     constant_losses = np.full(len(clients), np.nan)
     constant_loss = None  # on the training data
-    if transform is not None:
-        with _using_initial_buffers(simulation):
-            weights = fit_constant_weights(simulation, transform, int(run.carry.state.calls.local_gradient))
-            if weights is not None:
+    with _using_initial_buffers(simulation):
+        for candidate in candidates:
+            weights = fit_constant_weights(simulation, candidate, int(run.carry.state.calls.local_gradient))
+            if weights is None:
+                break
+            loss = simulation.estimate_training_loss(lambda _, weights=weights: weights, candidate, mode="testing")
+            if constant_loss is None or loss > constant_loss:  # The lower loss is that of constant targets.
+                transform = candidate
+                constant_loss = loss
                 constant_losses = _test_models(simulation, [(weights, None)] * len(clients), transform)
-                constant_loss = simulation.estimate_training_loss(lambda _: weights, transform, mode="testing")
 
     failure_reasons = _check_training_loss(simulation, run, models, transform, constant_loss)
     evaluation = Evaluation(initial_losses, final_losses, constant_losses, failure_reasons)

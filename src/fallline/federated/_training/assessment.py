@@ -34,6 +34,9 @@ _LOSS_TOLERANCE = 0.1  # a usable model's loss may exceed another model's by thi
 _GAIN_TOLERANCE = 1e-3
 _LOOSE_GAIN_TOLERANCE = 0.2
 
+# The constant prediction is fitted to a sample. With some dozen classes, its loss is this fraction above the best one.
+_CONSTANT_FIT_ERROR = 0.01
+
 # Without a constant prediction the gain is over the start, which may be poor. This only excuses a loss of nearly 0.
 _START_GAIN_TOLERANCE = 1e-9
 
@@ -81,7 +84,7 @@ def find_failure_reasons(
     start_value = float(_training_loss(problem, setup.start, start_is_personal))
 
     constant_value = None if constant is None else float(_training_loss(constant.pose(problem), constant.z, False))
-    ablated_problem = problem.with_mean_inputs()
+    ablated_problem = problem.with_mean_inputs() if constant is None else constant.replace_inputs(problem)
     ablated_value = None if ablated_problem is None else float(_training_loss(ablated_problem, z, is_personal))
 
     # A constant prediction is a weak test: if the inputs say nothing about the targets, even the best model cannot beat
@@ -212,6 +215,8 @@ def explain_loss_failure(
     for name, other in {"a constant prediction": constant, "the same model on a constant input": ablated}.items():
         if must_gain and other is not None and not value < other - _GAIN_TOLERANCE * abs(other):
             return (f"the training loss {value:.4g} is no better than that of {name}, {other:.4g}",)
+    if must_gain and constant is not None and value > (1 - _CONSTANT_FIT_ERROR) * constant > 0:
+        return (f"the training loss {value:.4g} is hardly better than that of a constant prediction, {constant:.4g}",)
     return ()
 
 

@@ -2,6 +2,9 @@
 
 The user's loss hides the model's outputs. But a model that gets the same input in every row predicts a constant. So the
 initial model is fitted to such rows. That problem has as few degrees of freedom as the model has outputs.
+
+The inputs are usually a batch's largest array. But a smaller table that comes first may be the inputs of wider targets.
+Then both are tried, and the higher loss counts, since constant targets can be fitted exactly.
 """
 
 from __future__ import annotations

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from typing import NamedTuple, cast
 
 import equinox as eqx
@@ -30,10 +31,13 @@ class ConstantModel(NamedTuple):
     input_index: int
     input_row: Array
 
-    def pose(self, problem: Clients) -> Clients:
+    def replace_inputs(self, problem: Clients) -> Clients:
         """Return the problem with the model's input in all rows, for which an array of one row stands."""
-        constant_problem = eqx.tree_at(lambda p: jax.tree.leaves(p.rows)[self.input_index], problem, self.input_row)
-        return cast(Clients, constant_problem.in_mode(statistics=self.statistics))
+        return eqx.tree_at(lambda p: jax.tree.leaves(p.rows)[self.input_index], problem, self.input_row)
+
+    def pose(self, problem: Clients) -> Clients:
+        """Return the problem with the model's input and its running statistics."""
+        return cast(Clients, self.replace_inputs(problem).in_mode(statistics=self.statistics))
 
 
 def fit_constant_model(
@@ -48,10 +52,28 @@ def fit_constant_model(
         return None
     constant_leaves = jax.tree.leaves(constant_problem.rows)
     input_index = int(np.argmin([len(leaf) for leaf in constant_leaves]))
-    model = ConstantModel(setup.start, statistics, input_index, constant_leaves[input_index])
+    candidates = [ConstantModel(setup.start, statistics, input_index, constant_leaves[input_index])]
 
+    first = constant_leaves[0]
+    if input_index != 0 and first.ndim > 1 and jnp.issubdtype(first.dtype, jnp.floating):
+        candidates.append(ConstantModel(setup.start, statistics, 0, jnp.mean(first, axis=0, keepdims=True)))
+
+    fits = []
+    for candidate in candidates:
+        fit = _fit_candidate(setup, sample, candidate, training_rows)
+        if fit is None:
+            break
+        fits.append(fit)
+    _, model = max(fits, key=operator.itemgetter(0), default=(None, None))
+    return model
+
+
+def _fit_candidate(
+    setup: ConditionedSetup, sample: Sample, model: ConstantModel, training_rows: float
+) -> tuple[float, ConstantModel] | None:
+    """Fit a model for one choice of the inputs. Return its loss on the sample, and the fitted model."""
     batch = _draw_constant_batch(sample.pooled_batch, model)
-    problem = setup.problem.in_mode(statistics=statistics)
+    problem = setup.problem.in_mode(statistics=model.statistics)
     leaves, structure = jax.tree.flatten(setup.start)
     indices = choose_fitted_arrays([leaf.shape for leaf in leaves])
 
@@ -74,7 +96,10 @@ def fit_constant_model(
         fitted = fit_constant(value_and_gradient, [np.asarray(leaves[i]) for i in indices], max_evaluations)
     except (*NO_DERIVATIVE_ERRORS, InputError):
         return None
-    return model._replace(z=build_model(fitted)) if fitted and has_targets else None
+    if not (fitted and has_targets):
+        return None
+    value, _ = value_and_gradient(fitted)
+    return value, model._replace(z=build_model(fitted))
 
 
 def _draw_constant_batch(pooled: Batch, model: ConstantModel) -> Batch:
