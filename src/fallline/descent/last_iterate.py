@@ -336,7 +336,7 @@ def last_iterate(
     "linear" or "decreasing", the Euclidean mirror map, and `moment=2`.
 
     **Returns:** an Optax transformation. `minimize` also takes it without `optimizer(...)`, and then `steps` may be
-    given to either of the two.
+    given to either of the two. A `kind` that depends on the number of steps needs it here.
 
     **Raises:** `InputError` as these two do.
 

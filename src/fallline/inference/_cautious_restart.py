@@ -17,6 +17,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float, PyTree
 
+from ..core.algorithms._marks import with_algorithm
 from ..core.algorithms.optimizer import optimizer
 from ..core.algorithms.solver import Solver
 from .choices import load_numpyro
@@ -117,4 +118,5 @@ def _make_cautious_adam(deviations: Parameters, widths: list[str]) -> Solver:
         return scaled, count + 1
 
     scaling = optax.GradientTransformation(lambda params: jnp.int32(0), cast(optax.TransformUpdateFn, scale_steps))
-    return optimizer(optax.chain(optax.adam(_MAX_STEP_IN_DEVIATIONS), scaling))
+    scaled_adam = optax.chain(optax.adam(_MAX_STEP_IN_DEVIATIONS), scaling)
+    return optimizer(with_algorithm(scaled_adam, "adam"))
