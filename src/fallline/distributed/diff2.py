@@ -510,7 +510,7 @@ class Diff2(Federation):
         # Every T rounds, the gradient estimate restarts from a new noisy mean, whose noise then enters T steps. A run
         # of R rounds has R/T restarts with independent noise. At the step size 1, a parameter therefore drifts by T
         # √(R/T) = √(R T) standard deviations.
-        drift = self._compute_restart_noise_std(problem) * math.sqrt(self.plan.rounds * self.plan.restart_period)
+        drift = _compute_restart_noise_std(self, problem) * math.sqrt(self.plan.rounds * self.plan.restart_period)
         typical_parameter = float(trees.norm(x)) / math.sqrt(trees.flat_size(x))
         max_drift = _MAX_RELATIVE_DRIFT_WITH_DECAY if self.has_decaying_step else _MAX_RELATIVE_DRIFT
         noise_limit = max_drift * typical_parameter / drift
@@ -523,16 +523,6 @@ class Diff2(Federation):
         # Round to two digits, so that a run that resumes from a checkpoint gets exactly the same step size.
         rounded = float(f"{step_size:.2g}")
         return max(rounded, float(_DEFAULT_STEP_SIZE))
-
-    def _compute_restart_noise_std(self, problem: Sharded) -> float | np.floating:
-        """Compute the standard deviation of the noise in the weighted mean of all examples' clipped gradients."""
-        example_weights = np.asarray(problem.weights) / np.asarray(problem.sizes)  # of one example of each client
-
-        # Usually the noise must hide only the example with the largest weight. But if each client hides its own
-        # examples, independent noises add up, and the total is in proportion to √(Σ example_weights²).
-        effective_weight = np.linalg.norm(example_weights) if self.noise_by == "each" else example_weights.max()
-        sensitivity = 2 * float(self.clip) * effective_weight / self._rate
-        return sensitivity * self.plan.restart_noise
 
     def for_deployment(self) -> Diff2:
         return dataclasses.replace(self, noise_by=self.noise_by or "each")
@@ -565,6 +555,17 @@ class Diff2(Federation):
         return privacy, "this assumes a trusted server"
 
 
+def _compute_restart_noise_std(method: Diff2, problem: Sharded) -> float | np.floating:
+    """Compute the standard deviation of the noise in the weighted mean of all examples' clipped gradients."""
+    example_weights = np.asarray(problem.weights) / np.asarray(problem.sizes)  # of one example of each client
+
+    # Usually the noise must hide only the example with the largest weight. But if each client hides its own
+    # examples, independent noises add up, and the total is in proportion to √(Σ example_weights²).
+    effective_weight = np.linalg.norm(example_weights) if method.noise_by == "each" else example_weights.max()
+    sensitivity = 2 * float(method.clip) * effective_weight / (method.sample_rate or 1.0)
+    return sensitivity * method.plan.restart_noise
+
+
 def explain_unfinished_descent(method: Diff2, problem: Sharded, state: FederationState) -> tuple[str, ...]:
     """Return a sentence if the default steps of a network have ended far from a minimum.
 
@@ -574,7 +575,7 @@ def explain_unfinished_descent(method: Diff2, problem: Sharded, state: Federatio
     if not (method.has_decaying_step and has_known_noise):
         return ()
     estimate, _ = state.server
-    max_noise_norm = method._compute_restart_noise_std(problem) * (math.sqrt(estimate.size) + _NOISE_NORM_MARGIN)
+    max_noise_norm = _compute_restart_noise_std(method, problem) * (math.sqrt(estimate.size) + _NOISE_NORM_MARGIN)
     if np.linalg.norm(estimate) <= math.hypot(_MAX_FINAL_GRADIENT * float(method.clip), max_noise_norm):
         return ()
     return (
