@@ -6,8 +6,11 @@ A perceptron predicts delivery times in minutes (the table `deliveries` of R's p
 columns. A transformer of one layer predicts the next character of Python's help texts.
 
 Four workers have 1,000 rows each, and compute 200 gradients on batches of 32 rows. `diff2` reads all rows and `fzoos`
-only values, so they get as many rounds as FedAvg. `fzoos` is for some hundred parameters, and skips the transformer.
-Required arguments are those of the benchmarks on images. The row "steps" repeats the regression with another step.
+only values, so they get as many rounds as FedAvg. `fzoos` is for some hundred parameters, and gets 5 rounds on the
+transformer, in which it reads 80 times as many rows as the others.
+
+A method that has no default step size gets the largest power of ten, up to 0.1, at which all-reduce learns the task. At
+the first count these had the steps of the benchmarks on images: 0.001 for the vote, and otherwise 0.1.
 """
 
 import collections
@@ -32,6 +35,7 @@ TRAINING_ROWS = 4000
 TEST_ROWS = 2000
 CONTEXT = 6  # characters
 WIDTH = 16
+FZOOS_SEQUENCE_ROUNDS = 5
 MIN_GAIN = 0.02  # A model has learned something if its test loss is this fraction below the best constant's.
 VERDICTS = ("learns", "refuses", "fails, and says so", "diverges", "succeeds without learning")
 
@@ -86,16 +90,20 @@ def minimize(loss, model, rows, method, rounds):
     return fl.minimize(problem, model, method, steps=rounds, key=0)
 
 
-def all_reduce(step_size=0.1):
+def all_reduce(step_size):
     return fd.Round(fd.Gradient(), fd.Plain(), fd.Mean(), fd.Plain(), fd.Step(optax.sgd, learning_rate=step_size))
 
 
-def byzantine_pgd(step_size=0.1):
+def mem_sgd(step_size):
+    return fd.mem_sgd(step_size=step_size / WORKERS)  # The server adds the workers' steps.
+
+
+def byzantine_pgd(step_size):
     return fd.byzantine_pgd(step_size, fd.TrimmedMean(1), gradient_threshold=0.01, radius=0.1, distance=0.5)
 
 
 # Each row has its entry point, a function that builds its method, and its rounds.
-PLAIN_AVERAGING = {"FedAvg": (train, ff.fed_avg, 20), "all-reduce, step 0.1": (minimize, all_reduce, 200)}
+PLAIN_AVERAGING = {"FedAvg": (train, ff.fed_avg, 20), "all-reduce": (minimize, all_reduce, 200)}
 TOOLS = {
     "fed_speed": (train, ff.fed_speed, 10),
     "fed_curricula": (train, ff.fed_curricula, 20),
@@ -114,24 +122,29 @@ TOOLS = {
     "double_squeeze, by train": (train, fd.double_squeeze, 200),
     "double_squeeze": (minimize, fd.double_squeeze, 200),
     "topk_sparsified": (minimize, fd.topk_sparsified, 200),
-    "mem_sgd, step 0.1 / 4": (minimize, functools.partial(fd.mem_sgd, step_size=0.1 / WORKERS), 200),
-    "sign_sgd_majority_vote, step 0.001": (minimize, functools.partial(fd.sign_sgd_majority_vote, 1e-3), 200),
-    "byzantine_pgd, step 0.1": (minimize, byzantine_pgd, 200),
+    "mem_sgd": (minimize, mem_sgd, 200),
+    "sign_sgd_majority_vote": (minimize, fd.sign_sgd_majority_vote, 200),
+    "byzantine_pgd": (minimize, byzantine_pgd, 200),
 }
-WITH_REQUIRED_STEP = {
-    "all-reduce": lambda: all_reduce(0.01),
-    "mem_sgd": lambda: fd.mem_sgd(step_size=0.01 / WORKERS),
-    "sign_sgd_majority_vote": lambda: fd.sign_sgd_majority_vote(0.01),
-    "byzantine_pgd": lambda: byzantine_pgd(0.01),
-}
-STEPS_TITLE = "regression with the step 0.01, relative loss"
+WITH_REQUIRED_STEP = (all_reduce, mem_sgd, fd.sign_sgd_majority_vote, byzantine_pgd)
 TASKS = {"regression": delivery_times, "sequences": next_characters}
+
+
+@functools.cache
+def choose_step_size(task):
+    for step_size in (0.1, 0.01, 0.001):
+        _, verdict = measure(task, minimize, functools.partial(all_reduce, step_size), 200)
+        if verdict == "learns":
+            return step_size
+    raise RuntimeError(f"All-reduce does not learn {task.__name__} at any step size.")
 
 
 def measure(task, run, make_method, rounds):
     """Return the test loss over that of the best constant prediction, and the verdict."""
     if make_method is ff.fzoos and task is next_characters:
-        return "", "not run"
+        rounds = FZOOS_SEQUENCE_ROUNDS
+    if make_method in WITH_REQUIRED_STEP:
+        make_method = functools.partial(make_method, choose_step_size(task))
     torch.manual_seed(0)
     loss, model, rows, constant_loss = task()
     try:
@@ -161,7 +174,8 @@ def measure_tasks(run, make_method, rounds):
 
 
 def count_verdicts(rows):
-    counts = collections.Counter(rows[name][task] for name in TOOLS if name in rows for task in TASKS)
+    tool_rows = [row for name, row in rows.items() if not name.startswith(tuple(PLAIN_AVERAGING))]
+    counts = collections.Counter(row[task] for row in tool_rows for task in TASKS)
     return {verdict: counts[verdict] for verdict in VERDICTS}
 
 
@@ -169,23 +183,20 @@ def main():
     warnings.simplefilter("ignore")
     recorded = read_recorded()
     rows = recorded.get("runs", {})
-    first_rows = recorded.get("runs at the first count", {})
+    step_sizes = recorded.get("required step size", {})
     methods = PLAIN_AVERAGING | TOOLS
-    other_steps = recorded.get(STEPS_TITLE, {})
-    for name in sys.argv[1:] or [*methods, "steps"]:
-        if name == "steps":
-            for method, make_method in WITH_REQUIRED_STEP.items():
-                ratio, verdict = measure(delivery_times, minimize, make_method, 200)
-                other_steps[method] = ratio or verdict
-        else:
-            rows[name] = measure_tasks(*methods[name])
-            print(f"==> {name}: {rows[name]}", flush=True)
-            first_rows.setdefault(name, rows[name])  # Only the first count is unseen, so a later run keeps it.
+    for name in sys.argv[1:] or methods:
+        rows[name] = measure_tasks(*methods[name])
+        print(f"==> {name}: {rows[name]}", flush=True)
+        if name == "all-reduce":
+            step_sizes = {title: choose_step_size(task) for title, task in TASKS.items()}
 
+        rows = {name: rows[name] for name in methods if name in rows}
+        first_rows = recorded.get("runs at the first count", rows)  # Only that count is unseen, so later runs keep it.
         record("counts", {"unseen": count_verdicts(first_rows), "after tuning": count_verdicts(rows)})
         record("runs at the first count", first_rows)
-        record("runs", {name: rows[name] for name in methods if name in rows})
-        record(STEPS_TITLE, other_steps)
+        record("runs", rows)
+        record("required step size", step_sizes)
 
 
 if __name__ == "__main__":
