@@ -107,6 +107,10 @@ _DAMPING_GAIN = 4.0
 _DAMPING_CHANGE_LIMITS = (0.4, 1.2)  # in one round, so that one noisy product cannot decide
 _MIN_DAMPING = 1e-3  # A step that was lost in rounding must be able to grow again.
 
+# The clipped gradients of a trained network cancel to a tenth of C₁ or less. A mean above this fraction is far from it.
+_MAX_FINAL_GRADIENT = 0.25
+_NOISE_NORM_MARGIN = 4  # The norm of d standard normal numbers exceeds √d + 4 with a probability below 0.04%.
+
 # A block has room for a sample that is so many standard deviations above its mean. A larger one takes more blocks.
 _BLOCK_MARGIN = 3
 
@@ -506,7 +510,7 @@ class Diff2(Federation):
         # Every T rounds, the gradient estimate restarts from a new noisy mean, whose noise then enters T steps. A run
         # of R rounds has R/T restarts with independent noise. At the step size 1, a parameter therefore drifts by T
         # √(R/T) = √(R T) standard deviations.
-        drift = self._compute_restart_noise_std(problem) * math.sqrt(self.plan.rounds * self.plan.restart_period)
+        drift = _compute_restart_noise_std(self, problem) * math.sqrt(self.plan.rounds * self.plan.restart_period)
         typical_parameter = float(trees.norm(x)) / math.sqrt(trees.flat_size(x))
         max_drift = _MAX_RELATIVE_DRIFT_WITH_DECAY if self.has_decaying_step else _MAX_RELATIVE_DRIFT
         noise_limit = max_drift * typical_parameter / drift
@@ -519,16 +523,6 @@ class Diff2(Federation):
         # Round to two digits, so that a run that resumes from a checkpoint gets exactly the same step size.
         rounded = float(f"{step_size:.2g}")
         return max(rounded, float(_DEFAULT_STEP_SIZE))
-
-    def _compute_restart_noise_std(self, problem: Sharded) -> float | np.floating:
-        """Compute the standard deviation of the noise in the weighted mean of all examples' clipped gradients."""
-        example_weights = np.asarray(problem.weights) / np.asarray(problem.sizes)  # of one example of each client
-
-        # Usually the noise must hide only the example with the largest weight. But if each client hides its own
-        # examples, independent noises add up, and the total is in proportion to √(Σ example_weights²).
-        effective_weight = np.linalg.norm(example_weights) if self.noise_by == "each" else example_weights.max()
-        sensitivity = 2 * float(self.clip) * effective_weight / self._rate
-        return sensitivity * self.plan.restart_noise
 
     def for_deployment(self) -> Diff2:
         return dataclasses.replace(self, noise_by=self.noise_by or "each")
@@ -559,6 +553,35 @@ class Diff2(Federation):
         if self.noise_by == "each":
             return privacy, "this covers all that leaves a client"
         return privacy, "this assumes a trusted server"
+
+
+def _compute_restart_noise_std(method: Diff2, problem: Sharded) -> float | np.floating:
+    """Compute the standard deviation of the noise in the weighted mean of all examples' clipped gradients."""
+    example_weights = np.asarray(problem.weights) / np.asarray(problem.sizes)  # of one example of each client
+
+    # Usually the noise must hide only the example with the largest weight. But if each client hides its own
+    # examples, independent noises add up, and the total is in proportion to √(Σ example_weights²).
+    effective_weight = np.linalg.norm(example_weights) if method.noise_by == "each" else example_weights.max()
+    sensitivity = 2 * float(method.clip) * effective_weight / (method.sample_rate or 1.0)
+    return sensitivity * method.plan.restart_noise
+
+
+def explain_unfinished_descent(method: Diff2, problem: Sharded, state: FederationState) -> tuple[str, ...]:
+    """Return a sentence if the default steps of a network have ended far from a minimum.
+
+    Only the last noisy estimate of the gradient enters, so this spends no privacy.
+    """
+    has_known_noise = method.plan.restart_period == 1 and not np.any(state.missed_requests)
+    if not (method.has_decaying_step and has_known_noise):
+        return ()
+    estimate, _ = state.server
+    max_noise_norm = _compute_restart_noise_std(method, problem) * (math.sqrt(estimate.size) + _NOISE_NORM_MARGIN)
+    if np.linalg.norm(estimate) <= math.hypot(_MAX_FINAL_GRADIENT * float(method.clip), max_noise_norm):
+        return ()
+    return (
+        "no minimum: in the last round, the examples' clipped gradients were far from canceling. "
+        "Standardize the columns and the targets by public figures, or take more rounds",
+    )
 
 
 def _is_network(x: PyTree) -> bool:
@@ -673,7 +696,7 @@ def diff2(
 
     **Arguments:**
     - `step_size`: η, a number or a schedule `round -> number`. It is not measured from the data, since that would spend
-      privacy. So standardize the columns yourself, by figures that are public. For a network, `train` raises the
+      privacy. So standardize the columns and the targets by public figures. For a network, `train` raises the
       default to at most 5/C₁, as far as the accumulated noise stays near the initial weights, and lowers it to 0 over
       the second half of the run. Without local steps, it also shortens the step while the noisy gradients oscillate.
       A network is a model of several arrays with a matrix that does not start at 0.
