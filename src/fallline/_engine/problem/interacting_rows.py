@@ -106,7 +106,7 @@ def find_blocked_rows(problem: HostProblem) -> BlockedRows | None:
     traced = function.problem
     if any(map(is_sharded, jax.tree.leaves(traced))):
         return None
-    if isinstance(traced, EmpiricalRisk) and traced._is_in_blocks(problem.template):
+    if isinstance(traced, EmpiricalRisk) and traced._is_in_blocks(problem.template):  # pyright: ignore[reportPrivateUsage]
         return BlockedRows(
             problem,
             batch_size=traced.batch_size,

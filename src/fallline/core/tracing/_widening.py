@@ -28,7 +28,10 @@ from .layout import count_scan_operands, evaluate_jaxpr, isolate_equation
 
 __all__ = ["call_as_user", "is_widening", "narrow_array", "widen_array", "widen_if_asked", "widening"]
 
-_WIDE_DTYPES = {np.dtype(np.float32): np.dtype(np.float64), np.dtype(np.complex64): np.dtype(np.complex128)}
+_WIDE_DTYPES: dict[np.dtype, np.dtype] = {
+    np.dtype(np.float32): np.dtype(np.float64),
+    np.dtype(np.complex64): np.dtype(np.complex128),
+}
 _NARROW_DTYPES = {wide: narrow for narrow, wide in _WIDE_DTYPES.items()}
 _READS_BITS = ("bitcast_convert_type", "nextafter")  # These operations keep their precision.
 _LEAVES_JAX = ("pure_callback", "io_callback", "ffi_call")
@@ -213,7 +216,7 @@ class _Widener:
         body = self._widen_closed(eqn.params["call_jaxpr"])
         wide = jax.custom_vjp(lambda *operands: jex.jaxpr_as_fun(body)(*operands))
         wide.defvjp(
-            lambda *operands: (wide.fun(*operands), operands),
+            lambda *operands: (jex.jaxpr_as_fun(body)(*operands), operands),
             lambda operands, cotangents: self.call(pull_back, (types,), ((operands, select_real(cotangents)),)),
         )
         return wide
