@@ -138,4 +138,4 @@ def test_matrix_products_of_a_certificate_keep_all_bits(x32):
 
     fl.certify(loss, np.zeros(2, np.float32))
     fl.minimize(loss, np.ones(2, np.float32))
-    assert seen == ["highest"] * 3  # each traces the function once, and one plain call checks the trace
+    assert seen == ["highest"] * 4  # Each call traces the function, one trace is checked, and one is widened.

@@ -1,7 +1,7 @@
 """A problem in float32 is finished and judged in float64.
 
 A cheap problem runs in float64 from its start, since a second compilation would cost more than float32 saves. A costly
-one descends in float32 first.
+one descends in float32 first. So does a neural network, which in float64 may go on gaining a little for ever.
 """
 
 from __future__ import annotations
@@ -17,12 +17,13 @@ from ...core.errors import InputError
 from ...core.results.status import NO_STOPPING_RULE, Ending
 from ...core.running.progress import Progress
 from ...core.tracing._widening import narrow_array
-from ..loop import RunOptions
-from ..plan import MAX_DENSE_SPECTRUM_SIZE
+from ..loop import Run, RunOptions
+from ..plan import MAX_DENSE_SPECTRUM_SIZE, cost_of
 from ..problem.functions import MAX_DENSE_VARIABLES
 from ..problem.problem import HostProblem
 from ..problem.specification import ProblemSpec
 from ..problem.widening import can_widen, keep_precision, widen_problem
+from ..settling import CONVERGENCE_WINDOW
 from ..solver import DefaultSolver, Solved
 from .answer import Answer, continue_run
 from .rounding import choose_after_rounding, name_precision_if_doubtful
@@ -35,6 +36,7 @@ _MAX_CHEAP_WORK = 3e6
 _MAX_CHEAP_NETWORK_WORK = 3e5
 
 _MIN_FINISHING_STEPS = 500  # On raw data, float32 may stall after a dozen steps of the hundreds that are needed.
+_MAX_WIDE_STEPS = 1000  # A statistical model needs a few hundred. One that needs more behaves as a network.
 _STEP_COST_RATIO = 2  # of float64 to float32
 _BYTES_PER_ENTRY = 32  # of an intermediate array in float64, with its derivatives in a product with the Hessian
 
@@ -54,9 +56,14 @@ def solve_in_float64(
         descent = solve_on_all_rows(solver, solve if is_search else _descend)
         return _finish(spec, descent, is_certified=is_search).with_warnings(*descent.warnings)
 
-    wide = _solve_widened(spec, solver, problem.flat_start, solve)
+    cost = problem.objective.function.hessian_cost
+    may_never_end = cost is not None and cost.program.multiplies_matrices and problem.constraints is None
+    steps = min(solver.steps, _MAX_WIDE_STEPS) if may_never_end and not is_search else solver.steps
+    wide = _solve_widened(spec, dataclasses.replace(solver, steps=steps), problem.flat_start, solve)
     if wide is None:
         return name_precision_if_doubtful(solve_in_float32())
+    if wide.best.termination is Ending.STEP_LIMIT and steps < solver.steps:
+        return _continue_in_float32(solver, wide.best.run)
     return choose_after_rounding(problem, wide, solve_in_float32)
 
 
@@ -65,8 +72,16 @@ def _is_cheap(problem: HostProblem) -> bool:
     cost = problem.objective.function.hessian_cost
     if cost is None:
         return True
+    if _has_layers(problem):
+        return False
     is_network = cost.program.multiplies_matrices and cost.n > MAX_DENSE_VARIABLES
     return cost.gradient_work <= (_MAX_CHEAP_NETWORK_WORK if is_network else _MAX_CHEAP_WORK)
+
+
+def _has_layers(problem: HostProblem) -> bool:
+    """Return whether a problem that descends first has the weights and the biases of two or more layers."""
+    ranks = np.array([leaf.ndim for leaf in jax.tree.leaves(problem.template)])
+    return cost_of(problem).program.multiplies_matrices and bool(np.sum(ranks > 1) > 1 and np.sum(ranks == 1) > 1)
 
 
 def _is_affordable(problem: HostProblem) -> bool:
@@ -97,7 +112,8 @@ def _finish(spec: ProblemSpec, descent: Answer, *, is_certified: bool) -> Answer
         solver = dataclasses.replace(solver, steps=solver.steps + run.steps, restarts_nearby=False)
 
     def finish(solver: DefaultSolver) -> Answer:
-        steps = min(max(_MIN_FINISHING_STEPS, run.steps // _STEP_COST_RATIO), solver.steps - run.steps)
+        min_steps = 2 * CONVERGENCE_WINDOW if _has_layers(solver.problem) else _MIN_FINISHING_STEPS
+        steps = min(max(min_steps, run.steps // _STEP_COST_RATIO), solver.steps - run.steps)
         finished = solver.run_algorithm(run.x, steps, run)
         is_too_long = finished.status.ending is Ending.STEP_LIMIT
         return Answer(solver, Solved(finished) if is_too_long else solver.finish_and_certify(finished))
@@ -106,10 +122,14 @@ def _finish(spec: ProblemSpec, descent: Answer, *, is_certified: bool) -> Answer
     if wide is None:
         return name_precision_if_doubtful(judge_in_float32())
     if wide.best.termination is Ending.STEP_LIMIT and wide.best.certificate is None:
-        cut = wide.best.run
-        answer = solve_on_all_rows(solver, lambda solver: Answer(solver, continue_run(solver, cut, cut.x)))
-        return name_precision_if_doubtful(_keep_search(answer, descent))
+        return _keep_search(_continue_in_float32(solver, wide.best.run), descent)
     return choose_after_rounding(solver.problem, _keep_search(wide, descent), judge_in_float32)
+
+
+def _continue_in_float32(solver: DefaultSolver, run: Run) -> Answer:
+    """Take over a run that has used up its steps in float64."""
+    answer = solve_on_all_rows(solver, lambda solver: Answer(solver, continue_run(solver, run, run.x)))
+    return name_precision_if_doubtful(answer)
 
 
 def _keep_search(finished: Answer, search: Answer) -> Answer:

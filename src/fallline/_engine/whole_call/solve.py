@@ -37,7 +37,9 @@ def solve_call(
     plan = None if starts is None else plan_search(solver, starts)
     checkpoint = None if checkpoint is None else Checkpoint.of(checkpoint)
     saved = checkpoint and checkpoint.load()
-    is_of_earlier_release = revision_of_run("default solver", saved) < _FIRST_REVISION_WITH_FLOAT64
+    is_of_earlier_release = (
+        saved is not None and revision_of_run("default solver", saved) < _FIRST_REVISION_WITH_FLOAT64
+    )
 
     problem, warnings = join_if_rows_interact(solver.problem, keeps_batches=is_of_earlier_release)
     solver = dataclasses.replace(solver, problem=problem, start_time=time.perf_counter())
