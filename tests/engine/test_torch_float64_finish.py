@@ -122,3 +122,15 @@ def test_a_loss_may_keep_a_warm_start():
     solution = fl.minimize(loss, torch.zeros(3))
     assert solution.success and solution.x.tolist() == pytest.approx([2, 2, 2], abs=1e-5)
     assert state["z"].dtype == torch.float32
+
+
+def test_the_winner_of_a_search_in_float32_is_finished_and_keeps_its_record():
+    x = torch.linspace(-3, 3, 30)[:, None]
+
+    def loss(network):
+        penalty = sum(weights.square().sum() for weights in network.parameters())
+        return (network(x) - (x + 1).sin()).square().sum() + penalty / 5
+
+    solution = fl.minimize(loss, nn.Sequential(nn.Linear(1, 2), nn.Tanh(), nn.Linear(2, 1)), starts=2)
+    assert solution.success and solution.value == loss(solution.x).item() == solution.multistart.best_value
+    assert solution.minima[0].value == pytest.approx(solution.value, rel=1e-5)
