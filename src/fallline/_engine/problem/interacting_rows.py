@@ -20,6 +20,7 @@ from ...core.objectives._host_rows import HostRows
 from ...core.objectives.problem import EmpiricalRisk
 from ...core.running._job import current_team
 from ...core.running.hosts import is_sharded
+from ..rounding import SUM_ERROR_IN_EPSILONS
 from .compiled import Compiled
 from .conversion import compile_scalar_objective
 from .functions import Function
@@ -30,7 +31,6 @@ from .row_sums import RowSum, sum_consecutive_batches
 
 __all__ = ["BlockedRows", "find_blocked_rows", "join_like"]
 
-_SUM_ERROR_IN_EPSILONS = 100  # of a sum in another order
 _NEIGHBOR_IN_EPSILONS = 4  # A point that is moved by so much changes every rounding.
 _NOISE_MARGIN = 10  # times the change of the value at such neighbors
 _MAX_COMPARED_BYTES = 2**28  # of intermediate arrays; more would raise the run's peak memory by over a half
@@ -84,7 +84,7 @@ class BlockedRows(NamedTuple):
             ordered_value = self.sum_consecutive_blocks(x)
         if not np.isfinite([value, ordered_value]).all():
             return bool(np.isfinite([value, ordered_value]).any())
-        excess = abs(ordered_value - value) - _SUM_ERROR_IN_EPSILONS * problem.machine_epsilon * abs(value)
+        excess = abs(ordered_value - value) - SUM_ERROR_IN_EPSILONS * problem.machine_epsilon * abs(value)
         if excess <= 0:
             return False
 

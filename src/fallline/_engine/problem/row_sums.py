@@ -29,6 +29,7 @@ from ...core.running.hosts import is_sharded
 from ...core.tracing._convolutions import with_fast_convolutions
 from ...core.tracing.pointwise import has_same_arithmetic
 from ...core.tracing.program import StaticPart
+from ..rounding import SUM_ERROR_IN_EPSILONS
 from .compiled import Compiled
 from .programs import DifferentiationMode, shared_derivative, value_mode
 
@@ -37,7 +38,6 @@ __all__ = ["MIN_ROWS", "ROWS_PER_BLOCK", "RowSum", "split_into_blocks", "sum_con
 ROWS_PER_BLOCK = 2048  # Their intermediate arrays stay in the second-level cache.
 MIN_ROWS = 4 * ROWS_PER_BLOCK  # With fewer, a sample saves less than the test of the rows' independence costs.
 _BLOCKS_IN_FLIGHT = 8  # More save no time, and their results take memory.
-_SUM_ERROR_IN_EPSILONS = 100  # of a sum of losses, relative to the sum of their magnitudes
 _ORACLES = ("value", "value_and_gradient", "gradient", "hvp", "hessian")
 
 _Rebuild = Callable[[PyTree], PyTree]
@@ -173,7 +173,8 @@ def sum_consecutive_batches(function: Compiled, template: PyTree, x: np.ndarray)
 def _sum_in_order(block_function: Compiled, rows: _Rows, x: np.ndarray) -> float:
     """Add up the function of one block over consecutive `rows`, of which one block is copied at a time."""
     problem, _, weights = block_function.problem_on_device
-    size, num_rows = len(weights), row_count(rows.data)
+    size = len(weights)
+    num_rows = row_count(rows.data)
     total = 0.0
     for first in range(0, num_rows, size):
         block = _make_block(problem, rows, np.arange(first, min(first + size, num_rows)), size, block_function.dtype)
@@ -347,4 +348,4 @@ def _adds_up(row_sum: RowSum, union: Compiled, x: np.ndarray) -> bool:
     result = program(union.data, x.astype(union.dtype))
     assert result is not None
     error = abs(float(np.asarray(result[0])[0]) - sums.sum())
-    return bool(error <= _SUM_ERROR_IN_EPSILONS * np.finfo(union.dtype).eps * np.abs(sums).sum())
+    return bool(error <= SUM_ERROR_IN_EPSILONS * np.finfo(union.dtype).eps * np.abs(sums).sum())

@@ -112,7 +112,8 @@ class TorchWidening(contextlib.AbstractContextManager[None]):
         if tensor.grad_fn is not None or tensor.is_inference():
             return tensor.to(dtype)
         owner = _find_owner(tensor)
-        key, copies = id(owner), self._copies
+        key = id(owner)
+        copies = self._copies
         if key not in copies or copies[key].version != count_writes(owner):
             wide = owner.to(dtype).detach().requires_grad_(owner.requires_grad)
             copies[key] = _Copy(weakref.ref(owner, lambda _: copies.pop(key, None)), count_writes(owner), wide)

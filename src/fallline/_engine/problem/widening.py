@@ -105,7 +105,8 @@ def widen_problem(spec: ProblemSpec, problem: HostProblem, x: np.ndarray) -> Hos
 def _widen_arguments(spec: ProblemSpec, problem: HostProblem) -> ProblemSpec:
     """Return the arguments with a start in float64. Data and bounds stay rounded, so that the problem is the same."""
     if isinstance(spec.problem, TorchProblem):
-        declared, args = spec.problem.in_float64(TorchWidening()), spec.args
+        declared = spec.problem.in_float64(TorchWidening())
+        args = spec.args
     else:
         declared, args = inputs.cast_to_run_precision((spec.problem, spec.args))
     lower, upper = (problem.tree(bound) if problem.is_bounded else None for bound in (problem.lower, problem.upper))

@@ -52,7 +52,8 @@ def to_scipy(matrix: PyTree) -> coo_array:
         entries = entries.update_layout(n_batch=0, n_dense=0)
         indices = np.asarray(entries.indices)
         is_entry = np.all(indices < matrix.shape, axis=1)  # JAX pads with indices beyond the shape.
-        values, coordinates = np.asarray(entries.data)[is_entry], indices[is_entry].T
+        values = np.asarray(entries.data)[is_entry]
+        coordinates = indices[is_entry].T
 
     values = np.asarray(values)
     floats = values.astype(np.result_type(values.dtype, np.float32), copy=False)

@@ -178,7 +178,8 @@ class TorchModel(Model):
         wide = copy.copy(self)
         wide.narrow, wide.lock = self, widen
         wide.loss_function = widen(self.loss_function)
-        wide._dtype, wide.dtype = self._torch.float64, np.dtype(np.float64)
+        wide._dtype = self._torch.float64
+        wide.dtype = np.dtype(np.float64)
         wide.machine_epsilon = float(np.finfo(np.float64).eps)
         wide.x = self.x.astype(np.float64)
         return wide
