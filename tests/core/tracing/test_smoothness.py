@@ -186,3 +186,17 @@ def test_data_may_have_kinks(x32):
 def test_names_are_sorted_and_given_once(x32):
     fn = lambda x: jnp.sum(jnp.abs(x)) + jnp.max(x) + jnp.sum(jnp.abs(x + 1))  # noqa: E731
     assert fl.Objective(fn).kinks(X.astype(np.float32)) == ["abs", "reduce_max"]
+
+
+def test_a_special_function_of_jax_is_smooth_but_not_its_namesake():
+    @jax.jit
+    def log_ndtr(x):
+        return jnp.abs(x)
+
+    def find_kinks(function):
+        return find_nonsmooth_primitives(jax.make_jaxpr(function)(X), [True])
+
+    assert find_kinks(jax.scipy.special.log_ndtr) == []
+    assert find_kinks(lambda x: jax.scipy.stats.t.logpdf(X, jnp.exp(x))) == []
+    assert find_kinks(lambda x: jax.scipy.special.log_ndtr(jnp.abs(x))) == ["abs"]
+    assert find_kinks(log_ndtr) == ["abs"]

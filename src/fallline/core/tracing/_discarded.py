@@ -83,6 +83,8 @@ class DiscardedEntries:
         return jnp.issubdtype(getattr(self._program.types[number], "dtype", bool), jnp.inexact)
 
     def _is_elementwise(self, step: Step[None]) -> bool:
+        if step.operation.is_special_function:
+            return True
         if step.operation.name != "custom_jvp_call":
             return step.operation.name in _ELEMENTWISE
 

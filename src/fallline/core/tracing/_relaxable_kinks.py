@@ -16,7 +16,7 @@ from jaxtyping import Array
 from ._discarded import MASKED_CALL
 from ._norms import RESHAPES, Norm, NormFinder, is_complex
 from ._slope_sets import Block, SubgradientSet
-from ._traversal import Atom, Interpreter, apply_equation, array_type
+from ._traversal import SPECIAL_FUNCTIONS, Atom, Interpreter, apply_equation, array_type, calls_jax_function
 from .layout import constants_to_inputs
 from .primitives import PLAIN_CALLS, name_set
 from .smoothness import KinkMap, KinkSite, call_name
@@ -42,7 +42,9 @@ class _Inliner(Interpreter[Array]):
 
     def call(self, eqn: jex.JaxprEqn, body: jex.ClosedJaxpr, operands: list[Array]) -> list[Array]:
         name = eqn.primitive.name
-        if name == "jit" and call_name(eqn) == "hypot" and _is_from_jax(body):
+        if calls_jax_function(eqn, SPECIAL_FUNCTIONS):
+            return apply_equation(eqn, operands)
+        if calls_jax_function(eqn, {"hypot"}):
             return [jnp.sqrt(sum(jnp.square(operand) for operand in jnp.broadcast_arrays(*operands)))]
         is_rectifier = name == "custom_jvp_call" and call_name(eqn) in _RECTIFIERS
         if name in PLAIN_CALLS or is_rectifier or call_name(eqn) == MASKED_CALL:
@@ -54,11 +56,6 @@ class _Inliner(Interpreter[Array]):
             lower, value, upper = operands
             return [jnp.minimum(jnp.maximum(value, lower), upper)]
         return apply_equation(eqn, operands)
-
-
-def _is_from_jax(body: jex.ClosedJaxpr) -> bool:
-    """Tell whether a function is JAX's own, and not a user's of the same name."""
-    return (body.jaxpr.debug_info.func_filename or "").startswith(jax.__path__[0])
 
 
 class Hinge(NamedTuple):

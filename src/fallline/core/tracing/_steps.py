@@ -10,7 +10,15 @@ import jax.core
 import jax.extend.core as jex
 from jaxtyping import Array, ArrayLike
 
-from ._traversal import Atom, Interpreter, apply_equation, array_type, called_program
+from ._traversal import (
+    SPECIAL_FUNCTIONS,
+    Atom,
+    Interpreter,
+    apply_equation,
+    array_type,
+    called_program,
+    calls_jax_function,
+)
 from .primitives import PLAIN_CALLS
 
 __all__ = ["InlinedProgram", "Operation", "Step"]
@@ -26,11 +34,12 @@ class Operation:
         self.name = equation.primitive.name
         self.parameters = equation.params
         self.traceback = equation.source_info.traceback
+        self.is_special_function = calls_jax_function(equation, SPECIAL_FUNCTIONS)
 
     @property
     def body(self) -> jex.ClosedJaxpr | None:
         """The program that it calls, if that is inlined."""
-        return called_program(self._equation) if self.name in PLAIN_CALLS else None
+        return called_program(self._equation) if self.name in PLAIN_CALLS and not self.is_special_function else None
 
     @property
     def body_file(self) -> str | None:

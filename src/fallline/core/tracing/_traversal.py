@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import abc
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from typing import Generic, TypeVar, cast
 
 import jax
@@ -14,6 +14,7 @@ from jaxtyping import Array, ArrayLike
 from .primitives import CALL_PRIMITIVES
 
 __all__ = [
+    "SPECIAL_FUNCTIONS",
     "Atom",
     "Interpreter",
     "apply_equation",
@@ -21,12 +22,16 @@ __all__ = [
     "as_closed",
     "bare_jaxpr",
     "called_program",
+    "calls_jax_function",
     "find_used_variables",
     "inner_programs",
     "uses_mutable_array",
 ]  # fmt: skip
 
 Atom = jex.Var | jex.Literal
+
+# These elementwise functions of JAX are smooth. Their branches only choose the most accurate formula.
+SPECIAL_FUNCTIONS = frozenset({"_betaln", "ndtr", "log_ndtr", "_ndtri"})
 
 _Value = TypeVar("_Value")
 
@@ -56,6 +61,15 @@ def called_program(eqn: jex.JaxprEqn) -> jex.ClosedJaxpr | None:
     """The program to which a call passes its operands as they are; None for any other equation."""
     programs = inner_programs(eqn) if eqn.primitive.name in CALL_PRIMITIVES else []
     return programs[0] if len(programs) == 1 and len(programs[0].jaxpr.invars) == len(eqn.invars) else None
+
+
+def calls_jax_function(eqn: jex.JaxprEqn, names: Container[str]) -> bool:
+    """Whether an equation calls one of these functions of JAX, and not a user's function of the same name."""
+    body = called_program(eqn)
+    if body is None:
+        return False
+    source = body.jaxpr.debug_info
+    return source.func_name in names and (source.func_filename or "").startswith(jax.__path__[0])
 
 
 def uses_mutable_array(eqn: jex.JaxprEqn) -> bool:

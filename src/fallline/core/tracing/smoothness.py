@@ -18,10 +18,12 @@ from jaxtyping import ArrayLike, PyTree
 
 from ..._deprecated import serve_old_names
 from ._traversal import (
+    SPECIAL_FUNCTIONS,
     Atom,
     Interpreter,
     array_type,
     bare_jaxpr,
+    calls_jax_function,
     find_used_variables,
     inner_programs,
     uses_mutable_array,
@@ -288,7 +290,7 @@ def list_inner_programs(eqn: jex.JaxprEqn, operand_varies: list[bool]) -> list[t
     """
     name = eqn.primitive.name
     is_known_smooth = name == "custom_jvp_call" and call_name(eqn) in _SMOOTH_CALLS
-    if is_known_smooth or name not in KNOWN_PRIMITIVES:
+    if is_known_smooth or calls_jax_function(eqn, SPECIAL_FUNCTIONS) or name not in KNOWN_PRIMITIVES:
         return []
     return _pair_bodies_with_inputs(eqn, operand_varies)
 
