@@ -248,6 +248,21 @@ def test_no_verdict_at_a_generated_corner_is_wrong(number):
 
 
 @pytest.mark.usefixtures("x64")
+@pytest.mark.parametrize("m", [jnp, np])
+@pytest.mark.parametrize("ratio", [0.97, 1.03])
+def test_a_steep_root_at_a_bound_is_not_taken_for_noise(m, ratio):
+    slopes, shares = np.array([2.0, 1.0, 10.0]), np.array([0.12, 0.44, 0.44])
+    weight = ratio * np.prod((slopes / shares) ** shares)
+
+    def objective(x):
+        u = m.sqrt(m.asarray(x)[:3] * np.array([256, 1 / 128, 128]))
+        return slopes @ u - weight * m.prod(u**shares) + 16 * x[3] ** 2
+
+    certificate = fl.certify(objective, np.zeros(4), lower=np.array([0, 0, 0, -np.inf]))
+    assert not certificate.is_minimum if ratio > 1 else certificate.verdict is not fl.Verdict.NOT_STATIONARY
+
+
+@pytest.mark.usefixtures("x64")
 def test_a_way_down_along_which_a_free_variable_moves_thousands_of_times_as_far():
     """The value falls only near the ray (1, 5, 4) of the first three variables."""
     shares = np.array([0.1, 0.5, 0.4])

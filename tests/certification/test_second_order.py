@@ -144,6 +144,12 @@ def test_a_lower_point_behind_a_rise_is_no_witness():
     assert not false_statements
 
 
+@pytest.mark.slow
+def test_a_violation_below_rounding_is_no_witness_where_the_multiplier_is_zero():
+    _, false_statements = GENERATOR["judge_point"](5518, "JAX", np.float32, n=4)
+    assert not false_statements
+
+
 def test_short_differences_certify_a_corner_in_float32():
     counts, _ = GENERATOR["judge_point"](600_093, "NumPy", np.float32, n=3)
     assert counts["clear minimum, certified"] == 1

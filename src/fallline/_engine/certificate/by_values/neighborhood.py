@@ -24,6 +24,7 @@ __all__ = ["CLEAR_DECREASE_FACTOR", "FeasibleRay", "Neighborhood"]
 _NEGLIGIBLE_VARIABLE_SIZE = 1e-9  # a smaller variable may be 0 up to a solver's accuracy, so its magnitude is no length
 _NEARLY_ACTIVE_GAP = 1e-4  # relative gap of a constraint that even the short steps of a ray may violate
 _MAX_CHORD_STEPS = 8  # back to the constraints; each gains as many digits as the step is short
+_NOISE_INSET = 1e-6  # relative; far longer than the line on which noise is measured
 CLEAR_DECREASE_FACTOR = 10  # times the tolerance: a decrease that no certificate excuses
 
 # A ray is followed over these multiples of its direction. A barrier on it is missed only if it is narrower than a step.
@@ -166,7 +167,8 @@ class Neighborhood:
         """Return whether the step to `point` is long beside the distance by which errors blur the feasible set.
 
         That distance is error / σ, for the least nonzero singular value σ of the active constraints' Jacobian. Where
-        two discs touch, or at a cusp, σ shrinks with the step, and points far outside seem feasible.
+        two discs touch, or at a cusp, σ shrinks with the step, and points far outside seem feasible. The decrease of
+        the value must also exceed what this blur can explain.
         """
         if self.problem.constraints is None:
             return True
@@ -188,10 +190,19 @@ class Neighborhood:
 
         # With rows in units of their errors and columns in units of the step, a singular value is step / blur.
         weights = np.outer(1 / errors[is_active], step_sizes * is_free)
-        singular_values = np.linalg.svdvals(weights * dense(at_point.jacobian)[is_active])
+        left, singular_values, right = np.linalg.svd(weights * dense(at_point.jacobian)[is_active], full_matrices=False)
         uncertainty = np.linalg.norm(weights * bound_jacobian_error(self.problem, at_point)[is_active])
         rank = self._measure_rank_beyond(point, is_active, is_free)
-        return bool(np.all(singular_values[:rank] - uncertainty > _MIN_STEP_PER_BLUR))
+        if rank == 0:
+            return True
+        if not np.all(singular_values[:rank] - uncertainty > _MIN_STEP_PER_BLUR):
+            return False
+
+        # A multiplier that is 0 at `x` need not be 0 at the point, where a hidden violation then lowers the value.
+        gradient = keep_finite(self.problem.objective.gradient(point)) * step_sizes
+        multipliers = left[:, :rank] @ (right[:rank] @ gradient / singular_values[:rank]) / errors[is_active]
+        hidden_violations = violations + self.problem.machine_epsilon * np.abs(self.constraint_values)
+        return bool(-self.value_change_at(point) > np.abs(multipliers) @ hidden_violations[is_active])
 
     def _measure_rank_beyond(self, point: np.ndarray, rows: np.ndarray, columns: np.ndarray) -> int:
         """Return the rank of a block of the constraints' Jacobian, far out on the ray from `x` through `point`.
@@ -233,6 +244,11 @@ class Neighborhood:
         # Exact derivatives need no estimate of the noise, but a value near 0 may be a difference of large terms.
         if function.is_smooth and not function.uses_differences and not noise:
             noise = self.measure_noise(self.x, change=0.0)
+
+            # A root at a bound is as rough as noise, but only right at that bound.
+            if noise > self.value_rounding_error and self.is_at_bound.any():
+                inside = self.x + _NOISE_INSET * self.inward_signs * self.length_scales
+                noise = min(noise, self.measure_noise(inside, self.value_change_at(inside)) or noise)
         return 10 * noise
 
     def measure_noise(self, center: np.ndarray, change: float) -> float:
