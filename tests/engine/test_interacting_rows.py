@@ -1,5 +1,8 @@
 """Shuffled blocks of rows may speed up a descent, but the rows in their own order decide its answer."""
 
+import subprocess
+import sys
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -109,6 +112,25 @@ def test_a_batch_size_in_jax_does_not_change_the_answer():
     solution = fl.minimize(problem, np.zeros(2))
     assert np.asarray(solution.x) == pytest.approx([2, 1.4], abs=0.01)
     assert any("all rows at once" in warning for warning in solution.warnings)
+
+
+SHARDED_FIT = """
+import jax, jax.numpy as jnp, numpy as np, fallline as fl
+x, noise = np.random.default_rng(0).normal(size=(2, 300_000))
+sharding = jax.NamedSharding(jax.sharding.Mesh(jax.devices(), "rows"), jax.P("rows"))
+rows = jax.device_put((x, 2 * x + 1.4 * np.roll(x, 1) + noise), sharding)
+for second_column in lambda x: jnp.roll(x, 1), jnp.square:
+    losses = lambda w, rows: (w[0] * rows[0] + w[1] * second_column(rows[0]) - rows[1]) ** 2
+    solution = fl.minimize(fl.FiniteSum(losses, rows, batch_size=64), jnp.zeros(2))
+    print(*solution.x, int(solution.success), len(solution.warnings))
+"""
+
+
+def test_sharded_rows_are_joined_only_if_they_interact(child_environment):
+    environment = child_environment | {"JAX_NUM_CPU_DEVICES": "2"}
+    done = subprocess.run([sys.executable, "-c", SHARDED_FIT], env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    np.testing.assert_allclose(np.loadtxt(done.stdout.splitlines()), [[2, 1.4, 1, 1], [2, 0, 1, 0]], atol=0.01)
 
 
 def normalized_regression():

@@ -10,7 +10,6 @@ import dataclasses
 from collections.abc import Callable
 from typing import NamedTuple
 
-import jax
 import numpy as np
 
 from ...core.arrays.memory import device_memory_bytes
@@ -19,7 +18,6 @@ from ...core.models._torch_row_mean import RowMeanProblem
 from ...core.objectives._host_rows import HostRows
 from ...core.objectives.problem import EmpiricalRisk
 from ...core.running._job import current_team
-from ...core.running.hosts import is_sharded
 from ..rounding import SUM_ERROR_IN_EPSILONS
 from .compiled import Compiled
 from .conversion import compile_scalar_objective
@@ -104,8 +102,6 @@ def find_blocked_rows(problem: HostProblem) -> BlockedRows | None:
         return None
 
     traced = function.problem
-    if any(map(is_sharded, jax.tree.leaves(traced))):
-        return None
     if isinstance(traced, EmpiricalRisk) and traced._is_in_blocks(problem.template):  # pyright: ignore[reportPrivateUsage]
         return BlockedRows(
             problem,

@@ -25,7 +25,7 @@ from ...core.objectives.host_functions import Flattener
 from ...core.objectives.losses import LOSSES
 from ...core.objectives.problem import EmpiricalRisk, Problem
 from ...core.objectives.residuals import Residuals
-from ...core.running.hosts import is_sharded
+from ...core.running.hosts import gather_full_array, is_sharded
 from ...core.tracing._convolutions import with_fast_convolutions
 from ...core.tracing.pointwise import has_same_arithmetic
 from ...core.tracing.program import StaticPart
@@ -300,7 +300,12 @@ def _choose_block_size(rows: _Rows, x: PyTree, n: int) -> int | None:
 
 
 def _take(data: PyTree, indices: np.ndarray) -> PyTree:
-    return jax.tree.map(lambda array: np.asarray(array)[indices], data)
+    """Copy some rows to the host. Of a sharded array, no other rows leave their devices."""
+
+    def take(array: Array) -> np.ndarray:
+        return np.asarray(gather_full_array(array[indices])) if is_sharded(array) else np.asarray(array)[indices]
+
+    return jax.tree.map(take, data)
 
 
 def _with_rows(problem: EmpiricalRisk, rows: PyTree) -> EmpiricalRisk:
