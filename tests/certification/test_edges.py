@@ -161,3 +161,19 @@ def test_a_logistic_curve_on_early_growth_names_no_false_combination():
     """The data determine log(A) − k·t0, and no linear combination of A and t0."""
     fit = fl.fit("A/(1 + exp(-k*(x - t0)))", [1.0, 2, 3, 4, 5, 6], [16.0, 19, 27, 42, 80, 170])
     assert "the data do not determine A, t0" in fit.warnings
+
+
+@pytest.mark.slow
+def test_a_size_runs_away_although_its_derivatives_turn_noisy_before_its_values():
+    counts = MODELS.COUNTS
+    earlier = np.concatenate([np.arange(count) for count in counts])
+
+    def loss(p):
+        mean, size = jnp.exp(p)
+        probability = size / (size + mean)
+        combinations = jnp.sum(jnp.log(size + earlier) - np.log1p(earlier))
+        return -combinations - jnp.sum(size * jnp.log(probability) + counts * jnp.log1p(-probability))
+
+    found = fl.minimize(loss, np.zeros(2))
+    assert_at_edge(found, {1: "+"})
+    assert found.value == pytest.approx(POISSON_LOSS, abs=1e-3)

@@ -351,7 +351,8 @@ class DefaultSolver:
         run = solved.run
         if solved.edge is not None or not _has_converged_by_own_test(run):
             return None
-        bounded = exclude_noisy_ranges(self.problem, run)
+        has_failed = _match_status_to_certificate(solved, self.problem).termination is not Ending.CONVERGED
+        bounded = exclude_noisy_ranges(self.problem, run, has_failed=has_failed)
         if bounded is None:
             return None
         steps = min(self.steps - run.steps, max(run.steps, SHORT_RUN_STEPS))
@@ -361,7 +362,6 @@ class DefaultSolver:
 
         # A fast oscillation looks like noise too, so a flat minimum is not given up for a higher one.
         retried = self.certify(retry)
-        has_failed = _match_status_to_certificate(solved, self.problem).termination is not Ending.CONVERGED
         return retried if retried.edge or (has_failed and retried.passes_tests_of_minimum) else None
 
     def _restart_nearby(self, run: Run, examined: ExaminedPoint) -> Run | None:

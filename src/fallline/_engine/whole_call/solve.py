@@ -52,9 +52,9 @@ def solve_call(
         start = journal.origin
 
     def solve(solver: DefaultSolver) -> Answer:
-        return (
-            Answer(solver, solver.solve(start)) if plan is None else Answer(solver, *solve_from_starts(solver, starts))
-        )
+        if plan is None:
+            return Answer(solver, solver.solve(start))
+        return Answer(solver, *solve_from_starts(solver, starts))
 
     if problem.dtype == np.float64:
         answer = solve_on_all_rows(solver, solve)
