@@ -76,7 +76,24 @@ def test_default_steps_that_end_far_from_the_targets_are_no_success():
     def run(mean):
         return train(loss, start, [(features[:, :1], mean + features.sum(1))], fd.diff2(), rounds=20, key=0)
 
-    far = run(2000)
+    far = run(1e7)
     assert not far.success and "Standardize the columns and the targets" in far.warnings[0]
     assert far.calls.value == 0
     assert run(2).success
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("means", [[1993.0], [8.0, -100.0]])
+def test_a_private_network_learns_targets_far_from_zero(means):
+    random = np.random.default_rng(0)
+    features = random.standard_normal((4000, 3), np.float32)
+    targets = np.float32(means) + features[:, : len(means)]
+    start = [np.float32(random.normal(0, 0.2, shape)) for shape in [(3, 8), 8, (8, len(means)), len(means)]]
+
+    def loss(weights, batch):
+        hidden = (batch[0] @ weights[0] + weights[1]).clip(0)
+        return ((hidden @ weights[2] + weights[3] - batch[1]) ** 2).mean(axis=1)
+
+    fit = train(loss, start, [(features, targets)], fd.diff2(), rounds=40, key=0)
+    assert fit.success and loss(fit.x, (features, targets)).mean() < 0.1
+    assert "ε = 3 " in str(fit) and fit.calls.value == 0

@@ -71,6 +71,7 @@ from ..parts._number_types import Count, Scalar
 from ..parts._paper import check_paper
 from ..parts.tuning._step_trial import MIN_WIDE_NETWORK_PARAMETERS
 from ..parts.tuning.tuned import Default, are_defaults
+from ._bias_search import BiasSearch, find_output_bias
 from ._schedules import ScalarOrSchedule
 from .cluster.sharded import Batch, Sharded
 from .privacy import PoissonReleases, Releases, calibrate, clipped_gradient, epsilon_of
@@ -106,6 +107,8 @@ _OSCILLATION_TOLERANCE = 0.03
 _DAMPING_GAIN = 4.0
 _DAMPING_CHANGE_LIMITS = (0.4, 1.2)  # in one round, so that one noisy product cannot decide
 _MIN_DAMPING = 1e-3  # A step that was lost in rounding must be able to grow again.
+
+_MAX_SEARCH_FRACTION = 0.6  # of the rounds, for the output bias; the other weights need the rest
 
 # The clipped gradients of a trained network cancel to a tenth of C₁ or less. A mean above this fraction is far from it.
 _MAX_FINAL_GRADIENT = 0.25
@@ -242,20 +245,43 @@ class Diff2(Federation):
         noisy_mean = replies.mean + noise_std_of_mean * standard_noise
         estimate = jnp.where(is_restart, noisy_mean, old_estimate + noisy_mean)
 
-        direction = estimate
         if self.has_decaying_step and self.local_steps == 1:
-            direction = self._compute_damping(x, estimate, server, network.round) * estimate
-        next_x = self._find_next_model(network, x, direction, is_absent, choice_key)
+            next_x = self._take_default_step(network, x, estimate, server)
+        else:
+            next_x = self._find_next_model(network, x, estimate, is_absent, choice_key)
 
         # After the planned rounds, the privacy budget is spent and nothing changes.
         has_budget = network.round < self.plan.rounds
         return optax.tree.where(has_budget, (next_x, (estimate, x)), (x, server))
 
-    def _compute_damping(self, x: PyTree, estimate: Array, server: PyTree, round_: Array) -> Float[Array, ""]:
-        """Return the fraction of the planned step to take. It falls while successive estimates oppose each other.
+    def _take_default_step(self, network: Network, x: PyTree, estimate: Array, server: PyTree) -> PyTree:
+        """Take a network's damped step, or in the first rounds of a regression a step of its output bias alone.
 
         Only noisy estimates and models enter, which the account treats as published. So this spends no privacy.
         """
+        damping = self._compute_damping(x, estimate, server, network.round)
+        bias = find_output_bias(x)
+        if bias is None:
+            return self._descend(x, damping * estimate, network.round)
+
+        old_estimate, previous_x = server
+        search = BiasSearch(bias, last_step=trees.flatten(x) - trees.flatten(previous_x))
+        noise_std = _compute_restart_noise_std(self, network.problem)
+        bias_step = search.next_step(
+            estimate / self.clip, old_estimate / self.clip, noise_std / self.clip, network.round
+        )
+        shifted = trees.unflatten(trees.flatten(x) + bias_step.astype(estimate.dtype), x)
+
+        # The length of a step of the bias says nothing about the damping.
+        damping = jnp.where(search.is_running, 1, damping)
+        descended = self._descend(x, damping * estimate, network.round)
+
+        # The noise of differences grows with the step, so only a run that restarts in each round can search.
+        may_search = (self.plan.restart_period == 1) & (network.round < _MAX_SEARCH_FRACTION * self.plan.rounds)
+        return optax.tree.where(may_search & jnp.any(bias_step != 0), shifted, descended)
+
+    def _compute_damping(self, x: PyTree, estimate: Array, server: PyTree, round_: Array) -> Float[Array, ""]:
+        """Return the fraction of the planned step to take. It falls while successive estimates oppose each other."""
         old_estimate, previous_x = server
         planned_length = self._planned_step_size(round_ - 1, estimate.dtype) * trees.norm(old_estimate)
         length = trees.norm(trees.flatten(x) - trees.flatten(previous_x))
@@ -510,7 +536,8 @@ class Diff2(Federation):
         # Every T rounds, the gradient estimate restarts from a new noisy mean, whose noise then enters T steps. A run
         # of R rounds has R/T restarts with independent noise. At the step size 1, a parameter therefore drifts by T
         # √(R/T) = √(R T) standard deviations.
-        drift = _compute_restart_noise_std(self, problem) * math.sqrt(self.plan.rounds * self.plan.restart_period)
+        noise_std = float(_compute_restart_noise_std(self, problem))
+        drift = noise_std * math.sqrt(self.plan.rounds * self.plan.restart_period)
         typical_parameter = float(trees.norm(x)) / math.sqrt(trees.flat_size(x))
         max_drift = _MAX_RELATIVE_DRIFT_WITH_DECAY if self.has_decaying_step else _MAX_RELATIVE_DRIFT
         noise_limit = max_drift * typical_parameter / drift
@@ -555,14 +582,14 @@ class Diff2(Federation):
         return privacy, "this assumes a trusted server"
 
 
-def _compute_restart_noise_std(method: Diff2, problem: Sharded) -> float | np.floating:
+def _compute_restart_noise_std(method: Diff2, problem: Sharded) -> Float[Array, ""]:
     """Compute the standard deviation of the noise in the weighted mean of all examples' clipped gradients."""
-    example_weights = np.asarray(problem.weights) / np.asarray(problem.sizes)  # of one example of each client
+    example_weights = jnp.asarray(problem.weights) / problem.sizes  # of one example of each client
 
     # Usually the noise must hide only the example with the largest weight. But if each client hides its own
     # examples, independent noises add up, and the total is in proportion to √(Σ example_weights²).
-    effective_weight = np.linalg.norm(example_weights) if method.noise_by == "each" else example_weights.max()
-    sensitivity = 2 * float(method.clip) * effective_weight / (method.sample_rate or 1.0)
+    effective_weight = jnp.linalg.norm(example_weights) if method.noise_by == "each" else example_weights.max()
+    sensitivity = 2 * method.clip * effective_weight / (method.sample_rate or 1.0)
     return sensitivity * method.plan.restart_noise
 
 
@@ -698,7 +725,8 @@ def diff2(
     - `step_size`: η, a number or a schedule `round -> number`. It is not measured from the data, since that would spend
       privacy. So standardize the columns and the targets by public figures. For a network, `train` raises the
       default to at most 5/C₁, as far as the accumulated noise stays near the initial weights, and lowers it to 0 over
-      the second half of the run. Without local steps, it also shortens the step while the noisy gradients oscillate.
+      the second half of the run. Without local steps, it also shortens the step while the noisy gradients oscillate,
+      and the first rounds move only the output bias if the targets are far from 0.
       A network is a model of several arrays with a matrix that does not start at 0.
     - `epsilon`, `delta`: the privacy of the whole run; δ should be well below one over the number of examples.
     - `clip`: C₁, the norm to which an example's gradient is clipped. Choose about the norm of such a gradient.
