@@ -112,9 +112,9 @@ def warn_if_diverged(status: Status) -> None:
         if has_diverged.any():
             count = f"{has_diverged.sum()} of {has_diverged.size}"
             first_step = int(np.asarray(status.step)[has_diverged].min())
-            warn_user(f"{count} runs diverged, the first at step {first_step} ({status.solver}): `status` says which")
+            warn_user(f"{count} runs diverged, the first at step {first_step}: `status` says which")
     elif status.ending is Ending.DIVERGED:
-        warn_user(f"the run diverged at step {int(status.step)} ({status.solver}): {status.cause or status.advice}")
+        warn_user(f"the run diverged at step {int(status.step)}: {status.cause or status.advice}")
 
 
 @contextmanager
