@@ -200,3 +200,14 @@ def test_soft_labels_that_sum_to_one_only_in_float32_have_a_minimum():
     labels = np.float32([0.1, 0.2, 0.3, 0.4])
     solution = fl.minimize(lambda w: jax.nn.logsumexp(w) - labels @ w, jnp.zeros(4))
     assert solution.success and special.softmax(solution.x) == pytest.approx(labels, rel=1e-3)
+
+
+@pytest.mark.parametrize("seed", [1, 3])
+def test_a_divergence_that_rounds_below_its_lower_bound_is_accepted(seed):
+    shares = np.random.default_rng(seed).dirichlet([1, 1, 1])
+
+    def divergence(logits):
+        return jnp.sum(shares * (np.log(shares) - jax.nn.log_softmax(logits)))
+
+    solution = fl.minimize(fl.Objective(divergence, lower_bound=0), np.zeros(3))
+    assert solution.success and scipy.special.softmax(solution.x) == pytest.approx(shares, abs=1e-6)

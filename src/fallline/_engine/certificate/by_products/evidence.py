@@ -35,6 +35,9 @@ _NONFINITE_HESSIAN_FINDING = Finding(Shape.UNKNOWN, "the Hessian is not finite h
 _RELATIVE_GAIN_ERROR = 0.01  # of the decrease that Newton's step predicts: what further steps could still gain
 _LOW_PRECISION_THRESHOLD = 1e-10  # a larger machine epsilon belongs to a format below float64
 
+_BOUND_PROBE_IN_EPSILONS = 30  # Where large terms cancel, a shorter move may change none of their roundings.
+_BOUND_SCATTER_MARGIN = 4  # since a descent picks the most favorable of many rounding errors
+
 
 class ProductEvidence(Evidence):
     """The measurements for the rule, from the spectrum at the point of an examination."""
@@ -414,7 +417,8 @@ def _check_lower_bound(examination: Examination) -> None:
     """Refuse a declared lower bound that the value is below by more than its errors."""
     if examination.lower_bound is None or not examination.value < examination.lower_bound:
         return  # without measuring the noise, which costs calls
-    errors = max(examination.value_rounding_error(examination.lower_bound), examination.value_noise)
+    scatter = _BOUND_SCATTER_MARGIN * examination.measure_scatter(_BOUND_PROBE_IN_EPSILONS)
+    errors = max(examination.value_rounding_error(examination.lower_bound), scatter)
     check_lower_bound(examination.value, examination.lower_bound, examination.settings.tolerance, errors)
 
 

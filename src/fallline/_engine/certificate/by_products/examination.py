@@ -303,9 +303,14 @@ class Examination:
     @functools.cached_property
     def value_noise(self) -> float:
         """The measured rounding error of the value: how it scatters when the point changes in its last bits."""
+        return self.measure_scatter(num_epsilons=2)
+
+    def measure_scatter(self, num_epsilons: int) -> float:
+        """Return the range of the values about their linear model, if the point is off by so many units of rounding."""
         errors = [0.0]
         for _ in range(_NUM_NOISE_PROBES):
-            moved_point = self.flat_point * (1 + self.machine_epsilon * self.random.integers(-2, 3, self.n))
+            offsets = self.random.integers(-num_epsilons, num_epsilons + 1, self.n)
+            moved_point = self.flat_point * (1 + self.machine_epsilon * offsets)
             shift = moved_point.astype(self.dtype) - self.flat_point
             errors.append(self.smooth_face.value(shift) - self.value - float(shift @ self.gradient))
         return float(np.ptp(errors)) if np.isfinite(errors).all() else 0.0
