@@ -119,9 +119,10 @@ import jax, jax.numpy as jnp, numpy as np, fallline as fl
 x, noise = np.random.default_rng(0).normal(size=(2, 300_000))
 sharding = jax.NamedSharding(jax.sharding.Mesh(jax.devices(), "rows"), jax.P("rows"))
 rows = jax.device_put((x, 2 * x + 1.4 * np.roll(x, 1) + noise), sharding)
+start = jax.device_put(jnp.zeros(2), sharding.update(spec=jax.P()))
 for second_column in lambda x: jnp.roll(x, 1), jnp.square:
     losses = lambda w, rows: (w[0] * rows[0] + w[1] * second_column(rows[0]) - rows[1]) ** 2
-    solution = fl.minimize(fl.FiniteSum(losses, rows, batch_size=64), jnp.zeros(2))
+    solution = fl.minimize(fl.FiniteSum(losses, rows, batch_size=64), start)
     print(*solution.x, int(solution.success), len(solution.warnings))
 """
 
@@ -129,7 +130,7 @@ for second_column in lambda x: jnp.roll(x, 1), jnp.square:
 def test_sharded_rows_are_joined_only_if_they_interact(child_environment):
     environment = child_environment | {"JAX_NUM_CPU_DEVICES": "2"}
     done = subprocess.run([sys.executable, "-c", SHARDED_FIT], env=environment, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == 0 and "truncated" not in done.stderr, done.stderr
     np.testing.assert_allclose(np.loadtxt(done.stdout.splitlines()), [[2, 1.4, 1, 1], [2, 0, 1, 0]], atol=0.01)
 
 

@@ -93,7 +93,10 @@ def widen_array(array: PyTree) -> PyTree:
     if dtype is None:
         return array
     is_spread = isinstance(array, jax.core.Tracer) or (isinstance(array, jax.Array) and len(array.devices()) > 1)
-    return array.astype(dtype) if is_spread else np.asarray(array).astype(dtype)
+    if not is_spread:
+        return np.asarray(array).astype(dtype)
+    with jax.enable_x64(True):
+        return array.astype(dtype)
 
 
 def narrow_array(array: PyTree) -> PyTree:
