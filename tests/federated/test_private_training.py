@@ -5,6 +5,7 @@ import pytest
 
 from fallline import InputError, minimize
 from fallline import distributed as fd
+from fallline.distributed._bias_search import find_output_bias
 from fallline.federated import Clients, train
 from fallline.federated._deployment.agreement import Agreement, NodeMessage
 from fallline.federated._deployment.node import handle_message
@@ -97,3 +98,8 @@ def test_a_private_network_learns_targets_far_from_zero(means):
     fit = train(loss, start, [(features, targets)], fd.diff2(), rounds=40, key=0)
     assert fit.success and loss(fit.x, (features, targets)).mean() < 0.1
     assert "ε = 3 " in str(fit) and fit.calls.value == 0
+
+
+def test_the_slope_of_an_activation_is_not_taken_for_the_output_bias():
+    model = {"hidden.bias": np.ones(3), "output.bias": np.ones(1), "prelu.weight": np.ones(1)}
+    assert find_output_bias(model) == slice(3, 4)

@@ -22,10 +22,14 @@ _GROWTH = 4.0  # A faster growth saves about as many rounds as the bisection the
 
 
 def find_output_bias(x: PyTree) -> slice | None:
-    """Return the place in the flat model of its last smallest array, or None if that is no real vector or number."""
-    leaves = jax.tree.leaves(x)
+    """Return the place in the flat model of its last smallest bias, or None if that is no real vector or number.
+
+    If no array has "bias" in its name, any of them may be one.
+    """
+    paths, leaves = zip(*jax.tree.leaves_with_path(x), strict=True)
     sizes = [np.size(leaf) for leaf in leaves]
-    index = min(reversed(range(len(leaves))), key=sizes.__getitem__)
+    named = [index for index, path in enumerate(paths) if "bias" in jax.tree_util.keystr(path)]
+    index = min(reversed(named or range(len(leaves))), key=sizes.__getitem__)
     if np.ndim(leaves[index]) > 1 or any(map(jnp.iscomplexobj, leaves)):
         return None
     start = sum(sizes[:index])
