@@ -47,7 +47,16 @@ RAW = {
     "networks/pretrained_pruning": ("GB before", "CPU s", "peak GB", "MiniLM"),
     "networks/pruning_to_speed": ("stated speed-up", "CPU minutes for the batches"),
     "solvers/cutest_inequalities": ("not solved by fallline", "left out"),
-    "suites/learning": ("success", "memory / peer's", "float32", "version", "peer's violation", "precision"),
+    "suites/learning": (
+        "success",
+        "memory / peer's",
+        "float32",
+        "version",
+        "peer's violation",
+        "precision",
+        "many minima, seed 1",
+        "many minima, seed 2",
+    ),
     "solvers/whole_calls": ("value / peer's", "steps", "verdict", "standard errors", "success", "largest difference"),
 }
 # The rows of the suites whose tools can express doubt, by a status or a warning. The other peers vouch for nothing.

@@ -30,8 +30,7 @@ allows for the rounding errors of M. Without `inner` and `paper`, B is shifted o
 curvature along the constraints. The paper adds the Hessian's whole norm, which leaves short gradient steps.
 
 Use it for equality constraints alone, in float64. It needs the dense Hessian, so a few thousand variables are the
-limit. It may end at a saddle along the constraints, or at a maximum. For equality constraints the compiled form of
-`fallline.minimize` begins with it by default, and continues with another method where it finds no minimum.
+limit. It may end at a saddle along the constraints, or at a maximum.
 """
 
 from __future__ import annotations
