@@ -211,3 +211,16 @@ def test_a_divergence_that_rounds_below_its_lower_bound_is_accepted(seed):
 
     solution = fl.minimize(fl.Objective(divergence, lower_bound=0), np.zeros(3))
     assert solution.success and scipy.special.softmax(solution.x) == pytest.approx(shares, abs=1e-6)
+
+
+def test_a_network_that_interpolates_stays_in_float32(monkeypatch):
+    monkeypatch.setattr("fallline._engine.whole_call.precision.widen_problem", lambda *_: pytest.fail("widened"))
+    random = np.random.default_rng(0)
+    t = np.linspace(-1, 1, 60, dtype=np.float32)[:, None]
+    start = [np.float32(random.normal(0, 0.5, shape)) for shape in [(1, 12), 12, (12, 12), 12, (12, 1), 1]]
+
+    def loss(w):
+        return jnp.mean((jnp.tanh(jnp.tanh(t @ w[0] + w[1]) @ w[2] + w[3]) @ w[4] + w[5] - np.sin(6 * t)) ** 2)
+
+    solution = fl.minimize(loss, start)
+    assert solution.value < 1e-7 and any("float32" in warning for warning in solution.warnings)

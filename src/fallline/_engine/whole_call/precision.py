@@ -36,6 +36,7 @@ _MAX_CHEAP_WORK = 3e6
 _MAX_CHEAP_NETWORK_WORK = 3e5
 
 _MIN_FINISHING_STEPS = 500  # On raw data, float32 may stall after a dozen steps of the hundreds that are needed.
+_MIN_NETWORK_STEPS = 2 * CONVERGENCE_WINDOW  # Fewer cannot show that a network has settled.
 _MAX_WIDE_STEPS = 1000  # A statistical model needs a few hundred. One that needs more behaves as a network.
 _STEP_COST_RATIO = 2  # of float64 to float32
 _BYTES_PER_ENTRY = 32  # of an intermediate array in float64, with its derivatives in a product with the Hessian
@@ -112,18 +113,25 @@ def _finish(spec: ProblemSpec, descent: Answer, *, is_certified: bool) -> Answer
         solver = dataclasses.replace(solver, steps=solver.steps + run.steps, restarts_nearby=False)
 
     def finish(solver: DefaultSolver) -> Answer:
-        min_steps = 2 * CONVERGENCE_WINDOW if _has_layers(solver.problem) else _MIN_FINISHING_STEPS
+        min_steps = _MIN_NETWORK_STEPS if _has_layers(solver.problem) else _MIN_FINISHING_STEPS
         steps = min(max(min_steps, run.steps // _STEP_COST_RATIO), solver.steps - run.steps)
         finished = solver.run_algorithm(run.x, steps, run)
         is_too_long = finished.status.ending is Ending.STEP_LIMIT
         return Answer(solver, Solved(finished) if is_too_long else solver.finish_and_certify(finished))
 
-    wide = _solve_widened(spec, solver, run.x, finish) if has_settled and run.steps < solver.steps else None
+    may_finish = has_settled and run.steps < solver.steps and not _is_interpolating(solver.problem, run)
+    wide = _solve_widened(spec, solver, run.x, finish) if may_finish else None
     if wide is None:
         return name_precision_if_doubtful(judge_in_float32())
     if wide.best.termination is Ending.STEP_LIMIT and wide.best.certificate is None:
         return _keep_search(_continue_in_float32(solver, wide.best.run), descent)
     return choose_after_rounding(solver.problem, _keep_search(wide, descent), judge_in_float32)
+
+
+def _is_interpolating(problem: HostProblem, run: Run) -> bool:
+    """Return whether a long descent has brought a network's loss to nearly 0, which in float64 would never end."""
+    is_nearly_zero = abs(run.value) < problem.machine_epsilon * run.first_value
+    return is_nearly_zero and run.steps > _MIN_NETWORK_STEPS and _has_layers(problem)
 
 
 def _continue_in_float32(solver: DefaultSolver, run: Run) -> Answer:
