@@ -77,7 +77,7 @@ def test_default_steps_that_end_far_from_the_targets_are_no_success():
     def run(mean):
         return train(loss, start, [(features[:, :1], mean + features.sum(1))], fd.diff2(), rounds=20, key=0)
 
-    far = run(1e7)
+    far = run(2000)
     assert not far.success and "Standardize the columns and the targets" in far.warnings[0]
     assert far.calls.value == 0
     assert run(2).success
