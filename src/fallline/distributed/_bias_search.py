@@ -16,7 +16,7 @@ from jaxtyping import Array, Bool, Float, PyTree
 _MIN_SLOPE = 0.1  # of the clipping radius; with residuals of both signs, the bias's gradient cancels to less
 _NOISE_MARGIN = 3  # in standard deviations, since one wrong direction loses the bracket
 _MIN_SLOPE_RATIO = 0.8  # between two rounds; beyond all targets, the clipped gradient has a constant length
-_FIRST_STEP = 0.25  # about the outputs of a new network, so that a needless search does no harm
+_FIRST_STEP = 0.25  # about the outputs of a new network, so that a needless search stays near them
 _MIN_STEP = 0.2  # The weights can supply a smaller offset without growing.
 _GROWTH = 4.0  # A faster growth saves about as many rounds as the bisection then adds.
 

@@ -255,7 +255,7 @@ class Diff2(Federation):
         return optax.tree.where(has_budget, (next_x, (estimate, x)), (x, server))
 
     def _take_default_step(self, network: Network, x: PyTree, estimate: Array, server: PyTree) -> PyTree:
-        """Take a network's damped step, or in the first rounds of a regression a step of its output bias alone.
+        """Take a network's damped step, or at first a step of its output bias alone, if that is far off.
 
         Only noisy estimates and models enter, which the account treats as published. So this spends no privacy.
         """
