@@ -113,3 +113,12 @@ def test_a_classifier_from_random_weights_is_as_good_as_on_standardized_columns(
     least = accuracy(PLAIN, fitted(PLAIN)) - 0.05 if method is ff.fed_loge else 0.9
     for variant in RAW:
         check(variant, lambda v=variant: fitted(v), lambda fit, v=variant: accuracy(v, fit) > least)
+
+
+@pytest.mark.filterwarnings("ignore:64-bit numbers")
+@pytest.mark.parametrize("variant", RAW, ids=str)
+def test_the_baseline_of_a_classifier_is_the_entropy_of_its_classes(variant):
+    start = eqx.nn.MLP(3, 3, 16, 0, key=jax.random.key(0))
+    fit = ff.train(cross_entropy, start, clients_of(variant, CLASSES), held_out=0)
+    frequencies = np.bincount(CLASSES.ravel()) / CLASSES.size
+    assert fit.baseline == pytest.approx(-frequencies @ np.log(frequencies), rel=1e-3)

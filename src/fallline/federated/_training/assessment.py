@@ -30,9 +30,13 @@ __all__ = ["find_failure_reasons"]
 _LOSS_TOLERANCE = 0.1  # a usable model's loss may exceed another model's by this fraction
 
 # A model may also leave these fractions of its gain over a constant prediction. The loose one is for methods that do
-# not minimize the loss, and for classes: if they are separable, the loss has no minimum.
+# not minimize the loss.
 _GAIN_TOLERANCE = 1e-3
 _LOOSE_GAIN_TOLERANCE = 0.2
+
+# The loss of separable classes has no minimum. A classifier that is already 98% accurate can still leave over a fifth
+# of the gain, which longer weights would collect without changing its predictions.
+_CLASSIFIER_GAIN_TOLERANCE = 1 / 3
 
 # The constant prediction is fitted to a sample. With some dozen classes, its loss is this fraction above the best one.
 _CONSTANT_FIT_ERROR = 0.01
@@ -180,8 +184,10 @@ def _allows_minimum_test(method: Method) -> bool:
 
 def _gain_tolerance(method: Solver, sample: Sample) -> float:
     """Return the fraction of its gain over a constant prediction that a usable model may leave."""
+    if _has_classes(sample.pooled_batch.rows):
+        return _CLASSIFIER_GAIN_TOLERANCE
     aims_elsewhere = isinstance(method, Method) and not method.minimizes
-    return _LOOSE_GAIN_TOLERANCE if aims_elsewhere or _has_classes(sample.pooled_batch.rows) else _GAIN_TOLERANCE
+    return _LOOSE_GAIN_TOLERANCE if aims_elsewhere else _GAIN_TOLERANCE
 
 
 def _lowest_known(*losses: float | None) -> float | None:

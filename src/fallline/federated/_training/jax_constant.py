@@ -21,10 +21,15 @@ from .._modules.loss import LARGE_MODEL_PARAMETERS
 from ..clients import Clients, take_rows
 from ..conditioning import NO_DERIVATIVE_ERRORS, ConditionedSetup, Sample
 from .constant_fit import MAX_FITTED_ROWS, choose_fitted_arrays, count_affordable_evaluations, fit_constant
+from .variables import Changed, Variables
 
 
 class ConstantModel(NamedTuple):
-    """A model z, in the variables of the steps, which always gets `input_row` as the data's array `input_index`."""
+    """A model z which always gets `input_row` as the data's array `input_index`.
+
+    z is in the variables of the steps, but is not whitened. Whitening can magnify rounding errors along directions in
+    which the loss is constant, such as a shift of all logits, and these errors would stall the fit's line search.
+    """
 
     z: PyTree
     statistics: Statistics | None
@@ -35,9 +40,16 @@ class ConstantModel(NamedTuple):
         """Return the problem with the model's input in all rows, for which an array of one row stands."""
         return eqx.tree_at(lambda p: jax.tree.leaves(p.rows)[self.input_index], problem, self.input_row)
 
+    def with_own_variables(self, problem: Clients) -> Clients:
+        """Return the problem in the model's variables, and with its running statistics."""
+        if isinstance(problem.rebuild, Changed):
+            unwhitened = Variables(problem.rebuild.variables.standardization)
+            problem = eqx.tree_at(lambda p: p.rebuild.variables, problem, unwhitened)
+        return cast(Clients, problem.in_mode(statistics=self.statistics))
+
     def pose(self, problem: Clients) -> Clients:
-        """Return the problem with the model's input and its running statistics."""
-        return cast(Clients, self.replace_inputs(problem).in_mode(statistics=self.statistics))
+        """Return the problem whose value at z is the loss of the constant prediction."""
+        return self.with_own_variables(self.replace_inputs(problem))
 
 
 def fit_constant_model(
@@ -52,11 +64,13 @@ def fit_constant_model(
         return None
     constant_leaves = jax.tree.leaves(constant_problem.rows)
     input_index = int(np.argmin([len(leaf) for leaf in constant_leaves]))
-    candidates = [ConstantModel(setup.start, statistics, input_index, constant_leaves[input_index])]
+    whitening = setup.variables.whitening
+    start = setup.start if whitening is None else whitening(setup.start)
+    candidates = [ConstantModel(start, statistics, input_index, constant_leaves[input_index])]
 
     first = constant_leaves[0]
     if input_index != 0 and first.ndim > 1 and jnp.issubdtype(first.dtype, jnp.floating):
-        candidates.append(ConstantModel(setup.start, statistics, 0, jnp.mean(first, axis=0, keepdims=True)))
+        candidates.append(ConstantModel(start, statistics, 0, jnp.mean(first, axis=0, keepdims=True)))
 
     fits = []
     for candidate in candidates:
@@ -73,8 +87,8 @@ def _fit_candidate(
 ) -> tuple[float, ConstantModel] | None:
     """Fit a model for one choice of the inputs. Return its loss on the sample, and the fitted model."""
     batch = _draw_constant_batch(sample.pooled_batch, model)
-    problem = setup.problem.in_mode(statistics=model.statistics)
-    leaves, structure = jax.tree.flatten(setup.start)
+    problem = model.with_own_variables(setup.problem)
+    leaves, structure = jax.tree.flatten(model.z)
     indices = choose_fitted_arrays([leaf.shape for leaf in leaves])
 
     def build_model(arrays: list[np.ndarray]) -> PyTree:

@@ -384,7 +384,8 @@ def _test_models(
     evaluation.initial_losses[tested_clients] = initial_losses
     evaluation.final_losses[tested_clients] = mark_diverged(final_losses, initial_losses)
     if constant is not None:
-        constant_models = _Models(variables(constant.z), constant.statistics, None, None)
+        constant_x = Variables(variables.standardization)(constant.z)
+        constant_models = _Models(constant_x, constant.statistics, None, None)
         evaluation.constant_losses[tested_clients] = _compute_final_losses(constant.pose(problem), constant_models)
     return evaluation
 
