@@ -26,7 +26,11 @@ if [ ! -e "$folder/ready" ]; then
     wine winecfg -v win10
     touch "$folder/ready"
 fi
+
+# Polars needs bcryptprimitives.dll, which Wine 8 lacks, and statsmodels imports Polars wherever it is installed.
+echo polars > "$folder/excluded.txt"
 uv pip install --quiet --python python3 --python-platform windows --python-version "$version" \
+    --excludes "$folder/excluded.txt" \
     --target "$python/Lib/site-packages" -r "$checkout/pyproject.toml" --extra test -c "$checkout/constraints.txt"
 
 # Through a pipe Python writes cp1252, as it does into a file on Windows.
