@@ -74,6 +74,22 @@ def test_a_bound_does_not_make_an_edge_of_a_departed_peak():
     assert not fl.minimize(*MODELS.departed_peak(), lower=0.0).success
 
 
+@pytest.mark.parametrize("position", [1e4, 2.5e4, 1e5])
+def test_certify_accepts_no_departed_peak_whose_offset_has_adapted_to_its_tail(position):
+    loss, _ = MODELS.departed_lorentzian()
+    offset = -jax.grad(loss)(np.array([0, position]))[0] / 80  # The loss is a parabola of this curvature.
+    certificate = fl.certify(loss, np.array([offset - 1e-9, position]))
+    assert certificate.verdict is not fl.Verdict.SECOND_ORDER_STATIONARY and not certificate.is_minimum
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("model", [MODELS.negative_binomial, MODELS.student, MODELS.departed_lorentzian])
+def test_the_outcome_with_finite_differences_is_the_same_from_nearby_starts(model):
+    loss, start, *_ = model()
+    outcomes = [minimize_by("differences", loss, start + 0.03 * k).success for k in range(1, 7)]
+    assert outcomes == 6 * [model in MODELS.AT_EDGE]
+
+
 def test_certify_accepts_only_the_limit_with_the_others_at_their_minimum():
     loss, *_ = MODELS.variance_component()
     mean, log_variance = MODELS.GROUPS.mean(), np.log(MODELS.GROUPS.var())

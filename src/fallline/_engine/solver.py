@@ -349,9 +349,11 @@ class DefaultSolver:
     def _solve_before_noise(self, solved: Solved) -> Solved | None:
         """If a run has ended in rounding noise, return the optimum before that noise. Otherwise return None."""
         run = solved.run
-        if solved.edge is not None or not _has_converged_by_own_test(run):
+        if not _has_converged_by_own_test(run):
             return None
         has_failed = _match_status_to_certificate(solved, self.problem).termination is not Ending.CONVERGED
+        if solved.edge is not None and not has_failed:
+            return None
         bounded = exclude_noisy_ranges(self.problem, run, has_failed=has_failed)
         if bounded is None:
             return None

@@ -71,6 +71,8 @@ def certify_point(
         finding = report_overshoot(edge)
     else:
         finding = _check_far_values(budget, measurements, finding)
+        if isinstance(edge, Finding) and finding.shape is Shape.FLAT and finding.lower_point is None:
+            finding = edge
 
     measurements.calls = Calls(**(problem.objective.calls - earlier_calls))
     measurements.seconds = time.perf_counter() - start_time

@@ -30,6 +30,7 @@ _MAX_CANDIDATES = 2000  # Each costs about a dozen values. Only the dead units o
 
 _NEAR_DISTANCE = 1.0  # in magnitudes of the variable, so that one side ends at 0
 _FAR_DISTANCES = (8.0, 1e3)  # in sizes of at least 1; much farther out, the terms of a plain logit cancel inexactly
+_OVERFLOW_FACTOR = 1.25  # Terms with e⁻ˣ underflow before eˣ overflows: in float32, from a fifth before that x.
 
 # The decay length is the excess over the limit, divided by the slope. A hinge of the power p ends after p of them.
 _DECAY_LENGTHS = 4
@@ -92,8 +93,11 @@ class _Escape(NamedTuple):
         return self.sign * self.onset > 0 and not self.is_two_sided
 
 
-def find_edge(budget: Budget, measurements: Measurements, finding: Finding) -> Edge | LowerPoint | None:
-    """Return the edge at which the point lies, or a lower point if a variable has run past its minimum, or None."""
+def find_edge(budget: Budget, measurements: Measurements, finding: Finding) -> Edge | LowerPoint | Finding | None:
+    """Return the edge at which the point lies, or None.
+
+    If a variable has run past its minimum, return a lower point. If a peak has left the data, return that finding.
+    """
     problem = budget.problem
     curvatures = measurements.flatness.curvatures
     if curvatures is None or not _may_be_at_edge(problem, measurements, finding):
@@ -105,10 +109,14 @@ def find_edge(budget: Budget, measurements: Measurements, finding: Finding) -> E
         negligible += np.finfo(np.float64).eps * np.fmin(abs(budget.run.first_value), 1)
     start = budget.x if budget.run is None or budget.run.start is None else budget.run.start
 
+    # Far out, second differences may show a curvature that is only rounding noise.
+    is_noise = (np.abs(budget.x) >= MIN_FAR_POSITION) & (curvatures < measurements.product_error)
+    candidates = _list_candidates(problem, budget.x, np.where(is_noise, 0, curvatures), negligible)
+
     moves = FeasibleMoves(problem, budget.x)
     escapes: list[_Escape] = []
     others: list[int] = []
-    for index in _list_candidates(problem, budget.x, curvatures, negligible):
+    for index in candidates:
         axis = Axis(moves, index, value, negligible)
         escape = _find_escape(axis, float(start[index]))
         if escape is None:
@@ -120,9 +128,12 @@ def find_edge(budget: Budget, measurements: Measurements, finding: Finding) -> E
         is_fruitless = not escapes and len(others) == _MAX_FRUITLESS_CANDIDATES
         if is_fruitless or budget.limits.is_late(budget.start_time):
             return None
-    if not escapes or any(escape.has_left_data for escape in escapes):
-        return None
-    return _join_escapes(escapes, others, start, curvatures)
+    departed = next((escape for escape in escapes if escape.has_left_data), None)
+    if departed is not None:
+        name = problem.names[departed.axis.index]
+        reason = f"{name} has moved so far that it has no effect, like a peak outside the data: start elsewhere"
+        return Finding(Shape.UNKNOWN, reason, obstacle="asymptote")
+    return _join_escapes(escapes, others, start, curvatures) if escapes else None
 
 
 def describe_edge(problem: HostProblem, edge: Edge) -> str:
@@ -212,7 +223,8 @@ def _is_open_end(axis: Axis, sign: float, stretch: Stretch) -> bool:
     has_moved_far = is_far or sign * stretch.level >= MIN_FAR_POSITION
     if not (has_moved_far and axis.is_feasible(stretch.beyond)):
         return False
-    return axis.is_noisy(axis.locate_onset(stretch.level, stretch.beyond))
+    onset = axis.locate_onset(stretch.level, stretch.beyond)
+    return axis.is_noisy(onset) or bool(np.isnan(axis.change_at(_OVERFLOW_FACTOR * onset)))
 
 
 # ---- all variables -----------------------------------------------------------------------------------
