@@ -112,6 +112,7 @@ def _classify_times(labels: pd.Series | pd.Index) -> str | None:
 
 
 def _is_sorted(column: pd.Series) -> bool:
+    column = column.infer_objects()  # pandas 2 warns if it has to infer the type itself.
     return column.is_monotonic_increasing or column.is_monotonic_decreasing
 
 
