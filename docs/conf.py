@@ -122,6 +122,13 @@ def is_skipped(app, what, name, obj, skip, options):
     return True if name.startswith("set_") and name.endswith("_request") else None
 
 
+def remove_blank_outputs(app, doctree):
+    """Remove the empty box that an erased progress line leaves below a cell."""
+    for block in list(doctree.findall(nodes.literal_block)):
+        if "output" in block["classes"] and not block.astext().strip():
+            block.replace_self(nodes.comment())
+
+
 def write_redirects(app, error):
     """Write a page under each earlier name that forwards the browser. Up to 0.3.0 no page was in a folder."""
     names = [page.relative_to(app.srcdir).with_suffix("") for page in generated_tables.list_pages()]
@@ -137,5 +144,6 @@ def setup(app):
     app.connect("build-finished", write_redirects)
     app.connect("env-get-outdated", refilled)
     app.connect("source-read", fill)
+    app.connect("doctree-read", remove_blank_outputs)
     app.connect("autodoc-process-docstring", as_markdown)
     app.connect("autodoc-skip-member", is_skipped)
