@@ -38,7 +38,7 @@ _INITIAL_POWER_STEPS = 10  # at the first measurement, which starts from a rando
 
 
 class Monitor:
-    """Watch a training: one line in anybody's loop.
+    """Watch a training run, with one added line in any training loop.
 
     ```python
     monitor = fl.Monitor(loss, optimizer, log=print)
@@ -58,7 +58,7 @@ class Monitor:
     - `share`: the largest part of the training's time that is spent here.
     - `log`: called with a dictionary at each measurement: `print`, the `log` of an experiment tracker, or
       `fallline.report.live_page("folder")`. All of them are in `rows`.
-    - `steps`: how many steps were made before, for a training that resumes after a restart.
+    - `steps`: how many steps were made before, for a run that resumes after a restart.
     - `accumulation`: the number of batches in a step of the optimizer. `noise` is that of their mean.
 
     A row has `step`, `seconds`, the `loss` of a batch, `noise` (of its gradient, relative to its mean, both squared),

@@ -161,7 +161,7 @@ def find_unstable_rate(diagnosis: Diagnosis) -> list[Finding]:
         return []
     sentence = f"the learning rate is {diagnosis.edge} times the largest stable one"
     finding = _blame_rate_or_batch(diagnosis, sentence, diagnosis.edge.value, UNSTABLE_RATE_RATIO)
-    source = "twice the edge at which trainings hover: J. Cohen et al., arXiv 2103.00065"
+    source = "twice the edge at which training runs hover: J. Cohen et al., arXiv 2103.00065"
     return [dataclasses.replace(finding, source=source)]
 
 

@@ -221,9 +221,9 @@ class Watch(Outcome):
         if self._loop_watcher is not None and self._loop_watcher.loss_history.surrogate_reason:
             return self._loop_watcher.loss_history.surrogate_reason
         if self._loop_watcher is None or self._loop_watcher.pending_properties:
-            return "the run was too short to measure every property of a sound training"
+            return "the run was too short to measure every property of a sound training run"
         is_any_measured = bool(self._loop_watcher.measured_properties)
-        return "" if is_any_measured else "no property of a sound training can be measured in this loop"
+        return "" if is_any_measured else "no property of a sound training run can be measured in this loop"
 
     def table(self) -> list[tuple[str, str]]:
         """Return what was seen and what was checked, as rows of a name and a value in words."""
