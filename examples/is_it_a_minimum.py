@@ -1,4 +1,4 @@
-"""Your optimizer stopped; is it a minimum? The main job of fallline, on handwritten digits.
+"""Your optimizer stopped; is it a minimum? An example on handwritten digits.
 
 A model is trained until its optimizer stops, then widened by units whose weights are zero, as one
 grows a trained model, and trained on. The optimizer says that it has converged. `certify` says at
