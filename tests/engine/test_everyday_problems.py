@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from scipy import optimize, special, stats
+from sklearn.datasets import load_diabetes
 
 import fallline as fl
 import fallline.compat.scipy as fs
@@ -224,3 +225,20 @@ def test_a_constrained_start_in_float32_works_where_jax_has_float64(x64):
     found = fl.minimize(lambda w: jnp.sum((w - 2) ** 2), np.zeros(3, np.float32), constraints=lambda w: w.sum() - 3)
     assert found.success
     np.testing.assert_allclose(found.x, 1, rtol=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("seed", "minimum"), [(0, 2924.2455), (4, 2903.911)])
+def test_a_sum_of_squares_with_large_residuals_converges(seed, minimum):
+    """Gauss–Newton alone needs over 10,000 steps. SciPy's BFGS reaches these minima from its thousandth iterate."""
+    table, targets = load_diabetes(return_X_y=True, scaled=False)
+    inputs = table[:, [2, 3, 8]]
+    random = np.random.default_rng(seed)
+    start = {"W": 0.01 * random.normal(size=(3, 3)), "b": np.zeros(3), "v": random.normal(size=3), "c": targets.mean()}
+
+    def loss(p):
+        predictions = jnp.tanh(inputs @ p["W"] + p["b"]) @ p["v"] + p["c"]
+        return ((predictions - targets) ** 2).mean() + 0.01 * sum((p[name] ** 2).sum() for name in "Wbv")
+
+    found = fl.minimize(loss, start, steps=1000)
+    assert found.success and found.value <= minimum * (1 + 1e-6)

@@ -309,6 +309,7 @@ class _TracedOracle:
     """A problem as an `Oracle` for compiled code."""
 
     may_use_hessian = True
+    is_gauss_newton_stalled = False
     has_hessian_jumps = False
 
     def __init__(self, problem: Any, template: PyTree):

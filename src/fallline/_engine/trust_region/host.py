@@ -20,13 +20,14 @@ from .factorized import FactorizedModel
 from .line_search import shorten_step
 from .quasi_newton import run_bounded_lbfgs
 from .spectral import Model, newton_scale, spectral_step, step_length_excess
-from .step import Box, Iterate, TrialStep, accept_or_reject_step, current_or_initial_radius
+from .step import Box, Iterate, TrialStep, accept_or_reject_step, current_or_initial_radius, needs_exact_hessian
 from .truncated import equilibrating_scale, truncated_cg_step
 
 __all__ = ["trust_region_on_host"]
 
 _MANY_RESIDUALS = 100_000  # residuals from which their second derivatives are computed only where Gauss–Newton is slow
 _SLOW_GAUSS_NEWTON_STEPS = 25  # iterations after which Gauss–Newton counts as slow
+_STALLED_GAUSS_NEWTON_STEPS = 500  # Hard fits can need a few hundred iterations, which cost less without the Hessian.
 _MAX_STEPS_AT_ZERO = 200  # iterations toward a degenerate zero after nothing is left of the first value
 _SETTLED_SCALE_RATIO = 2.0  # factor by which no scale changes in the last of the first sweeps
 _MIN_RESOLVED_STEP = 1e-9  # relative length of Newton's step below which differences give no more digits
@@ -98,6 +99,7 @@ def _run_iterations(
         # Hessian. A large problem gets that Hessian only after Gauss–Newton steps have proved slow.
         is_hessian_worthwhile = not is_large_least_squares or monitor.step > _SLOW_GAUSS_NEWTON_STEPS
         oracle.may_use_hessian = is_hessian_worthwhile and not function.uses_differences
+        oracle.is_gauss_newton_stalled = monitor.step > _STALLED_GAUSS_NEWTON_STEPS
         model, trial = propose_step(oracle, box, current)
 
         # Where the Hessian jumps, the model may be poor, so a line search may shorten the step.
@@ -214,6 +216,7 @@ class _HostOracle:
     """A problem as an `Oracle` on the host."""
 
     may_use_hessian = True
+    is_gauss_newton_stalled = False
 
     def __init__(self, problem: HostProblem):
         self.problem = problem
@@ -339,9 +342,7 @@ def _factorized_model(oracle: _HostOracle, box: Box, current: Iterate) -> Factor
     scale = np.where(largest_norms > 0, largest_norms, 1)
     gauss_newton_model = factorize(gram, scale, orderings_from=previous_if_factorized)
 
-    # If the Gauss–Newton step predicts a relative decrease below √ε, the run is close to stationary. Only the exact
-    # Hessian can then show whether the point is a minimum.
-    if oracle.may_use_hessian and gauss_newton_model.newton_gain <= eps**0.5 * current.value:
+    if needs_exact_hessian(oracle, current.value, gauss_newton_model.newton_gain):
         return factorize(oracle.dense_or_sparse_hessian(x), scale, orderings_from=gauss_newton_model)
     return gauss_newton_model
 

@@ -13,7 +13,17 @@ import numpy as np
 from ..._deprecated import serve_old_names
 from ...parts.backends import backend_of
 from ...parts.trust_region import boundary_step, decrease_of
-from .step import Array, Box, Iterate, Oracle, TrialStep, current_or_initial_radius, norms_of, smallest_normal
+from .step import (
+    Array,
+    Box,
+    Iterate,
+    Oracle,
+    TrialStep,
+    current_or_initial_radius,
+    needs_exact_hessian,
+    norms_of,
+    smallest_normal,
+)
 
 __all__ = [
     "Model",
@@ -272,17 +282,12 @@ def _bound_correction(model: Model, shift: Array, excess: Array) -> Array:
 
 
 def _choose_model(oracle: Oracle, current: Iterate, is_free: Array) -> tuple[Model, Array]:
-    """Return the model at a new point, and whether it has the exact Hessian.
-
-    A sum of squares gets JᵀJ. Once that promises hardly any decrease, the Hessian shows whether this is a minimum.
-    """
+    """Return the model at a new point, and whether it has the exact Hessian."""
     xp, _, cond, _ = backend_of(current.x)
     if not oracle.is_least_squares:
         return _newton_model(oracle, current, is_free), xp.bool_(True)
     model = _gauss_newton_model(oracle, current, is_free)
-    is_exact = (
-        model.gain(model.gradient_coordinates) <= oracle.machine_epsilon**0.5 * current.value
-    ) & oracle.may_use_hessian
+    is_exact = needs_exact_hessian(oracle, current.value, model.gain(model.gradient_coordinates))
     return cond(is_exact, lambda: _newton_model(oracle, current, is_free, model.scale), lambda: model), is_exact
 
 
