@@ -199,7 +199,7 @@ def _list_warnings(record: Multistart, search: Search, *, advises_starts: bool) 
     if record.num_diverged:
         descents = "1 descent" if record.num_diverged == 1 else f"{record.num_diverged} descents"
         warnings.append(
-            f"the search discarded {descents} that collapsed or diverged, so the loss may have no lower bound; "
+            f"the search discarded {descents} that collapsed or diverged; if the loss has no lower bound, "
             "bounds or a penalty would rule such points out"
         )
     if advises_starts and record.num_reached == 1:

@@ -32,7 +32,7 @@ _ADVICE = {
     Ending.STEP_LIMIT: "raise `steps`, or look at the history",
     Ending.BUDGET: "the budget was spent before another rule was met",
     Ending.DIVERGED: "value or gradient is not finite at the next point; the solution holds the point before it. "
-    "Try a smaller step size",
+    "Check that the loss has a lower bound, and try a smaller step size if the method has one",
     Ending.STALLED: "value and gradient norm stayed exactly the same for 100 steps: the floating-point precision does "
     "not allow further progress",
     Ending.INTERRUPTED: "stopped by the user; the solution holds the point reached",

@@ -23,7 +23,7 @@ _FIRST_DECREASE = 1e-2  # of the value: what the first step along negative curva
 _MIN_DECREASE_IN_ROUNDINGS = 100  # A value near 0 may be mere rounding error, and its step would not move the point.
 _MIN_MODEL_FRACTION = 0.25  # of the decrease that the curvature predicts; a step that gains less is too long
 FALLS_BY_GRADIENT = Finding(
-    Shape.SLOPED, "negative curvature, but the value falls because of the gradient: keep minimizing"
+    Shape.SLOPED, "the curvature is negative, and the gradient is not yet zero: keep minimizing"
 )
 
 

@@ -371,7 +371,7 @@ class ProductEvidence(Evidence):
         if is_step_noise or is_newton_step_short(examination, newton):
             return None
         longest = float(np.max(np.abs(newton.step) * examination.face.units))
-        reason = f"the gradient is small for the largest curvature, but a variable is still wrong by {longest:.1e}"
+        reason = f"the gradient is small relative to the curvature, but a variable is still wrong by {longest:.1e}"
         return Finding(Shape.SLOPED, f"{reason}: keep minimizing")
 
     def measure_hessian_change(self) -> tuple[float, float]:

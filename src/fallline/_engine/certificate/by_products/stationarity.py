@@ -177,7 +177,7 @@ def report_remaining_gain(examination: Examination, gain: float) -> Finding:
     negligible_norm = measurements.gradient_norm * min(np.sqrt(negligible_gain / gain), 1)
     measurements.gradient_scale = min(float(negligible_norm / tolerance), measurements.gradient_scale)
 
-    reason = f"the gradient is small for the largest curvature, but the value can still fall by {gain:.1e}"
+    reason = f"the gradient is small relative to the curvature, but the value can still fall by {gain:.1e}"
     return Finding(Shape.SLOPED, f"{reason}: keep minimizing")
 
 
