@@ -24,7 +24,18 @@ from fallline._deprecated.renamed_parameters import KEYWORDS
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use :DeprecationWarning")
 
-RELEASES = ("1e5e96e", "7e26f2f", "7c39463", "7a1f4e5", "52d5664", "fa6809c", "0a47f28", "55a992f", "8809dd3")
+RELEASES = (
+    "1e5e96e",
+    "7e26f2f",
+    "7c39463",
+    "7a1f4e5",
+    "52d5664",
+    "fa6809c",
+    "0a47f28",
+    "55a992f",
+    "8809dd3",
+    "03efb92",
+)
 
 # Signatures that an adapter serves, so that `inspect` does not show them. `test_programs.py` or a pickle calls each.
 ADAPTED = {

@@ -43,7 +43,7 @@ def test_a_subclass_may_assign_to_a_name_that_was_free(base, name):
 
 def list_exported_classes():
     """The classes that the packages of the last release exported, which are those of its API reference."""
-    lines = (Path(__file__).with_name("interfaces") / "8809dd3.txt").read_text("utf-8").splitlines()
+    lines = (Path(__file__).with_name("interfaces") / "03efb92.txt").read_text("utf-8").splitlines()
     places = [line.split()[1].removesuffix(":") for line in lines if line.startswith("members ")]
     return [f"fallline.{place}".replace(".:", ":") for place in places if not {".", "_"} & set(place.split(":")[0])]
 

@@ -31,7 +31,9 @@ def released_vectors(stored_key):
     return draw
 
 
-@pytest.mark.parametrize("release", ["7c39463", "7a1f4e5", "52d5664", "fa6809c", "0a47f28", "55a992f", "8809dd3"])
+@pytest.mark.parametrize(
+    "release", ["7c39463", "7a1f4e5", "52d5664", "fa6809c", "0a47f28", "55a992f", "8809dd3", "03efb92"]
+)
 @pytest.mark.parametrize("name", stored_torch.OPTIMIZERS)
 def test_an_optimizer_continues(release, name, monkeypatch):
     stored = torch.load(FILES / f"{release}_torch" / f"{name}.pt", weights_only=True)
@@ -66,8 +68,9 @@ def test_a_run_that_has_untied_weights_continues_and_says_so(tmp_path):
     assert any("untie weights" in warning for warning in solution.warnings)
 
 
-def test_runs_that_began_with_fixed_padding_and_tied_weights_keep_them(tmp_path):
-    stored = shutil.copytree(FILES / "8809dd3_torch", tmp_path / "runs")
+@pytest.mark.parametrize("release", ["8809dd3", "03efb92"])
+def test_runs_that_began_with_fixed_padding_and_tied_weights_keep_them(release, tmp_path):
+    stored = shutil.copytree(FILES / f"{release}_torch", tmp_path / "runs")
     embedding = stored_torch.fit_embedding(stored / "embedding", steps=20)
     np.testing.assert_allclose(embedding.x.weight.detach()[:, 0], [0, 2, 3], atol=1e-2)
 
