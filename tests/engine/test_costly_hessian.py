@@ -113,7 +113,7 @@ def test_a_costly_fit_has_the_standard_errors_of_its_jacobian():
 )
 def test_the_plan_follows_the_work_of_the_program(function, n, is_costly):
     with open_host_problem(ProblemSpec(function, np.ones(n))) as problem:
-        assert (problem.objective.function.hessian_cost is not None) == is_costly
+        assert problem.route.descends_first == is_costly
 
 
 def test_newton_takes_over_an_ill_conditioned_problem(monkeypatch):

@@ -39,12 +39,11 @@ def end_if_collapsed(monitor: IterationMonitor) -> bool:
     if monitor.step % _CHECK_INTERVAL != 0:
         return False
 
-    # The monitor's `notes` persist between calls, so a gradient that was steep once keeps the test switched on.
     _, first_gradient_norm, *_ = monitor.history_rows[0]
     recent_gradient_norm = max(float(norm) for _, norm, *_ in monitor.history_rows[-_CHECK_INTERVAL:])
     if recent_gradient_norm > _MIN_GRADIENT_GROWTH * float(first_gradient_norm):
-        monitor.notes["has_steepened"] = True
-    if not monitor.notes.get("has_steepened"):
+        monitor.phases.descent.has_steepened = True
+    if not monitor.phases.descent.has_steepened:
         return False
 
     problem = monitor.problem

@@ -9,7 +9,6 @@ An end that the certificate does not accept is finished by Newton's method, with
 
 from __future__ import annotations
 
-import dataclasses
 import enum
 import functools
 from collections.abc import Callable
@@ -24,7 +23,7 @@ from .constrained.best_point import run_keeping_best_point
 from .growing_samples import MIN_BLOCKS, GrowingSamples
 from .kinks.method import solve_with_kinks
 from .loop import IterationMonitor
-from .plan import cost_of, is_dense_spectrum_affordable, keeps_dense_inverse
+from .plan import is_dense_spectrum_affordable, keeps_dense_inverse
 from .problem.problem import HostProblem
 from .settling import CONVERGENCE_WINDOW, VALUE_ERROR_IN_EPSILONS, has_settled
 from .trust_region.host import trust_region_on_host
@@ -72,43 +71,43 @@ class _Phase(enum.IntEnum):
 def descend_by_quasi_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> None:
     """Take quasi-Newton steps from `x`; Newton's if these progress poorly; and the former again if Newton's do worse.
 
-    The `monitor` ends the run. Checkpoints store its `notes`, so a resumed run skips to the phase that it was in.
+    The `monitor` ends the run. A resumed run skips to the phase that it was in.
     """
-    notes = monitor.notes
-    notes.setdefault("phase", _Phase.DESCENT)
-    notes.setdefault("earlier_gradients", problem.objective.calls["gradient"])
+    if monitor.phases.descent.earlier_gradients is None:
+        monitor.phases.descent.earlier_gradients = problem.objective.calls["gradient"]
 
     try:
         _run_phases(problem, x, monitor)
     finally:
-        limit_detection(problem, max(work_so_far(problem), notes.get("detection_budget", 0)))
+        limit_detection(problem, max(work_so_far(problem), monitor.phases.newton.detection_budget))
 
 
 def _run_phases(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> None:
-    notes = monitor.notes
+    descent, newton = monitor.phases.descent, monitor.phases.newton
     is_smooth = problem.objective.function.is_smooth
     _name_descent(problem, monitor)
-    if notes["phase"] == _Phase.DESCENT:
+    if descent.phase == _Phase.DESCENT:
         # The relaxation of a network's kinks takes longer than the whole descent.
-        may_hand_over = is_smooth or not cost_of(problem).program.multiplies_matrices
+        may_hand_over = is_smooth or not problem.route.is_network
         _run_quasi_newton(problem, x, monitor, may_hand_over=may_hand_over)
         if monitor.has_ended:
             return
-        notes.update(phase=_Phase.NEWTON, decrease_to_beat=_recent_decrease_per_gradient(monitor))
-        notes["detection_budget"] = work_so_far(problem) / (_STIFF_DISCOUNT if _is_sparse(monitor) else 1)
+        descent.phase = _Phase.NEWTON
+        newton.decrease_to_beat = _recent_decrease_per_gradient(monitor)
+        newton.detection_budget = work_so_far(problem) / (_STIFF_DISCOUNT if _is_sparse(monitor) else 1)
         _begin_newton_window(monitor)
 
     monitor.name_algorithm("trust-region")
-    limit_detection(problem, notes.get("detection_budget", 0))
+    limit_detection(problem, newton.detection_budget)
     if not is_smooth:
         solve_with_kinks(trust_region_on_host, problem, monitor.x, monitor)
         return
-    if notes["phase"] == _Phase.NEWTON:
+    if descent.phase == _Phase.NEWTON:
         has_newton_lost = _run_newton_while_it_pays(problem, monitor)
         can_continue = has_newton_lost and monitor.reopen()
         if not can_continue:
             return
-        notes["phase"] = _Phase.LAST_DESCENT
+        descent.phase = _Phase.LAST_DESCENT
 
     _run_quasi_newton(problem, monitor.x, monitor, may_hand_over=False)
 
@@ -119,13 +118,13 @@ def _name_descent(problem: HostProblem, monitor: IterationMonitor) -> None:
         monitor.name_algorithm("adaptive-sample-size")
     inverse = _choose_inverse(problem)
     monitor.name_algorithm("self-scaling-bfgs" if isinstance(inverse, DenseInverse) else "l-bfgs")
-    if monitor.notes.get("has_switched_to_dense"):
+    if monitor.phases.descent.has_switched_to_dense:
         monitor.name_algorithm("self-scaling-bfgs")
 
 
 def work_so_far(problem: HostProblem) -> float:
     """Return the work of all quasi-Newton steps of a call, in array entries."""
-    cost = cost_of(problem)
+    cost = problem.route.cost
     return problem.objective.calls["gradient"] * (cost.gradient_work + _UPDATE_WORK_PER_VARIABLE * cost.n)
 
 
@@ -141,8 +140,8 @@ def can_finish_by_newton(problem: HostProblem) -> bool:
     It cannot for a large neural network with kinks. Under constraints it is an interior-point method, whose Hessians
     must fit into a budget of work or be sparse. That budget also becomes the problem's limit for detecting sparsity.
     """
-    cost = cost_of(problem)  # of one dense Hessian
-    is_network = cost.program.multiplies_matrices
+    cost = problem.route.cost  # of one dense Hessian
+    is_network = problem.route.is_network
     if is_network and problem.has_kinks and not is_dense_spectrum_affordable(problem, cost.n):
         return False
     if problem.constraints is None:
@@ -165,21 +164,18 @@ def finish_by_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMoni
     run stops after a limited number of Hessian–vector products.
     """
     calls = problem.objective.calls
-    cost = cost_of(problem)
-    is_network = cost.program.multiplies_matrices
+    cost = problem.route.cost
 
-    # Set two limits: on the work of detecting the Hessian's sparsity, and on the number of products. They are kept in
-    # `notes`, a dictionary that checkpoints store, so that a resumed run has the same ones.
-    notes = monitor.notes
-    sparsity_detection_budget = notes.setdefault("detection_budget", max(_MIN_FINISHING_WORK, work_so_far(problem)))
-    limit_detection(problem, sparsity_detection_budget)
-
-    min_products = _MIN_FINISHING_PRODUCTS if problem.constraints is None else _BARRIER_STEPS * cost.n
-    further_products = max(min_products, _MIN_FINISHING_WORK / cost.gradient_work)
-    max_products = notes.setdefault("max_products", calls["hvp"] + further_products)
+    newton = monitor.phases.newton
+    if newton.max_products is None:  # A resumed run keeps its limits.
+        min_products = _MIN_FINISHING_PRODUCTS if problem.constraints is None else _BARRIER_STEPS * cost.n
+        newton.max_products = calls["hvp"] + max(min_products, _MIN_FINISHING_WORK / cost.gradient_work)
+        newton.detection_budget = max(_MIN_FINISHING_WORK, work_so_far(problem))
+    max_products = newton.max_products
+    limit_detection(problem, newton.detection_budget)
 
     def is_over_budget() -> bool:
-        return is_network and calls["hvp"] > max_products
+        return problem.route.is_network and calls["hvp"] > max_products
 
     with monitor.handing_over_if(is_over_budget):
         if problem.constraints is None:
@@ -200,17 +196,18 @@ def _run_quasi_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMon
     """
     objective = problem.objective
     values: list[float] = []
+    descent = monitor.phases.descent
+    if descent.first_step_of_estimate is None:
+        descent.first_step_of_estimate = monitor.step
     while True:
-        monitor.notes.setdefault("first_step_of_estimate", monitor.step)  # Checkpoints store the notes.
-
         # Nearly every trial is accepted, so its gradient is computed with its value, and then read from the cache.
         method = build_quasi_newton(
             problem, lambda x: objective.first_order(x)[0], lambda x: objective.function.jacobian(x)[0]
         )
-        stages = GrowingSamples(method, objective, monitor.notes)
+        stages = GrowingSamples(method, objective, monitor.phases.samples)
         for previous, current in iterate_quasi_newton(method, x, monitor, stages.step):
             if isinstance(method.inverse, DeferredDenseInverse) and method.inverse.is_dense:
-                monitor.notes["has_switched_to_dense"] = True  # A resumed run may be past this phase.
+                descent.has_switched_to_dense = True  # A resumed run may be past this phase.
                 monitor.name_algorithm("self-scaling-bfgs")
             if not stages.has_all_rows:
                 continue
@@ -232,10 +229,10 @@ def _run_quasi_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMon
             return
 
         # If even a fresh estimate has failed within a few steps, the value cannot be lowered further.
-        if monitor.step - monitor.notes["first_step_of_estimate"] < CONVERGENCE_WINDOW:
+        if monitor.step - descent.first_step_of_estimate < CONVERGENCE_WINDOW:
             monitor.termination = Ending.CONVERGED
             return
-        monitor.notes["first_step_of_estimate"] = monitor.step
+        descent.first_step_of_estimate = monitor.step
         x = monitor.x
 
 
@@ -266,7 +263,7 @@ def _choose_inverse(problem: HostProblem) -> DenseInverse | LimitedInverse | Def
     function = problem.objective.function
     if problem.constraints is not None or function.num_blocks >= MIN_BLOCKS or not function.is_smooth:
         return DenseInverse()
-    has_costly_gradient = cost_of(problem).gradient_work >= _MIN_DEFERRED_WORK
+    has_costly_gradient = problem.route.cost.gradient_work >= _MIN_DEFERRED_WORK
     return DeferredDenseInverse(_DEFERRED_PAIRS) if has_costly_gradient else DenseInverse()
 
 
@@ -282,7 +279,7 @@ def is_progress_poor(monitor: IterationMonitor) -> bool:
         return False
 
     num_hessians = _HESSIANS_BEFORE_NEWTON if monitor.problem.constraints is None else _BARRIER_STEPS / 2
-    newton_cost = num_hessians * cost_of(monitor.problem).in_gradients
+    newton_cost = num_hessians * monitor.problem.route.cost.in_gradients
     break_even_step = min(max(newton_cost, _MIN_STEPS_BEFORE_NEWTON), _MAX_STEPS_BEFORE_NEWTON)
     return monitor.step >= break_even_step or _is_sparse_newton_worthwhile(monitor)
 
@@ -295,8 +292,7 @@ def _is_sparse_newton_worthwhile(monitor: IterationMonitor) -> bool:
     """
     problem = monitor.problem
     is_constrained = problem.constraints is not None
-    is_network = cost_of(problem).program.multiplies_matrices
-    if is_constrained and is_network:
+    if is_constrained and problem.route.is_network:
         return False
 
     min_work = problem.objective.function.detection_work
@@ -315,9 +311,10 @@ def _has_steady_gains(monitor: IterationMonitor) -> bool:
 
 
 def _is_sparse(monitor: IterationMonitor) -> bool:
-    if "is_sparse" not in monitor.notes:
-        monitor.notes["is_sparse"] = monitor.problem.objective.function.has_short_columns(monitor.x)
-    return bool(monitor.notes["is_sparse"])
+    descent = monitor.phases.descent
+    if descent.is_sparse is None:
+        descent.is_sparse = monitor.problem.objective.function.has_short_columns(monitor.x)
+    return bool(descent.is_sparse)
 
 
 def _has_fallen_tenfold_since(monitor: IterationMonitor, step: int) -> bool:
@@ -338,13 +335,14 @@ def _value_at(monitor: IterationMonitor, step: int) -> float:
 
 def _recent_decrease_per_gradient(monitor: IterationMonitor) -> float:
     """Return the mean decrease for one gradient over the last quarter of the quasi-Newton steps."""
-    gradients = monitor.problem.objective.calls["gradient"] - monitor.notes["earlier_gradients"]
+    gradients = monitor.problem.objective.calls["gradient"] - (monitor.phases.descent.earlier_gradients or 0)
     decrease = _value_at(monitor, 3 * monitor.step // 4) - _value_at(monitor, monitor.step)
     return decrease / (gradients / 4)
 
 
 def _begin_newton_window(monitor: IterationMonitor) -> None:
-    monitor.notes.update(window_step=monitor.step, window_products=monitor.problem.objective.calls["hvp"])
+    monitor.phases.newton.window_step = monitor.step
+    monitor.phases.newton.window_products = monitor.problem.objective.calls["hvp"]
 
 
 def _run_newton_while_it_pays(problem: HostProblem, monitor: IterationMonitor) -> bool:
@@ -353,7 +351,7 @@ def _run_newton_while_it_pays(problem: HostProblem, monitor: IterationMonitor) -
 
     def judge_finished_window() -> bool:
         nonlocal has_lost
-        if monitor.step - monitor.notes["window_step"] >= _NEWTON_WINDOW:
+        if monitor.step - monitor.phases.newton.window_step >= _NEWTON_WINDOW:
             has_lost = not _has_window_paid(monitor)
             _begin_newton_window(monitor)
         return has_lost
@@ -371,15 +369,15 @@ def _for_gauss_newton(problem: HostProblem, x: np.ndarray) -> HostProblem:
         return problem
     squares.calls = problem.objective.calls
     squares.function.jacobian(x)  # A resumed run must read the residuals from the same program.
-    return dataclasses.replace(problem, objective=squares)
+    return problem.with_objective(squares)
 
 
 def _has_window_paid(monitor: IterationMonitor) -> bool:
     """Return whether the last few Newton steps gained more per gradient than quasi-Newton steps did, or gained much."""
-    notes = monitor.notes
-    first_step = int(notes["window_step"])
-    products = monitor.problem.objective.calls["hvp"] - notes["window_products"]
-    cost_in_gradients = products * cost_of(monitor.problem).gradients_per_product
+    newton = monitor.phases.newton
+    first_step = int(newton.window_step)
+    products = monitor.problem.objective.calls["hvp"] - newton.window_products
+    cost_in_gradients = products * monitor.problem.route.cost.gradients_per_product
     decrease = _value_at(monitor, first_step) - _value_at(monitor, monitor.step)
-    quasi_newton_decrease = notes["decrease_to_beat"] * cost_in_gradients
+    quasi_newton_decrease = newton.decrease_to_beat * cost_in_gradients
     return decrease >= quasi_newton_decrease or _has_fallen_tenfold_since(monitor, first_step)

@@ -21,6 +21,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from ..parts._quasi_newton import DenseInverse, Point, QuasiNewton
+from .phases import SampleState
 from .problem.objectives import Scalar
 
 __all__ = ["MIN_BLOCKS", "GrowingSamples"]
@@ -36,30 +37,27 @@ _MIN_RELATIVE_EIGENVALUE = 1e-4  # A sample misses the curvature of rare feature
 
 @dataclasses.dataclass(frozen=True)
 class GrowingSamples:
-    """The steps of the `method` for all rows of an `objective`, after stages on samples.
-
-    The `notes` hold the current sample's number of blocks, and whether the last stage has begun, for checkpoints.
-    """
+    """The steps of the `method` for all rows of an `objective`, after stages on samples."""
 
     method: QuasiNewton
     objective: Scalar
-    notes: dict[str, float]
+    state: SampleState
 
     @property
     def has_all_rows(self) -> bool:
         """Whether the last stage has begun."""
-        return bool(self.notes.get("has_all_rows")) or self.objective.function.num_blocks < MIN_BLOCKS
+        return bool(self.state.has_all_rows) or self.objective.function.num_blocks < MIN_BLOCKS
 
     def step(self, current: Point) -> Point | None:
         """Return the next point with the value and the gradient of all rows, or None if a line search has failed."""
         if self.has_all_rows:
             return self.method.step(current)
 
-        sample_size = int(self.notes.get("sample_blocks", 1))
+        sample_size = int(self.state.sample_blocks)
         if MIN_BLOCKS * sample_size <= self.objective.function.num_blocks:
             return self._step_on_sample(current, sample_size)
 
-        self.notes["has_all_rows"] = True
+        self.state.has_all_rows = True
         self._start_from_sample_hessian(current)
         return self.method.step(current)
 
@@ -69,7 +67,7 @@ class GrowingSamples:
         value = current.value if x is current.x else self.method.value(x)
         is_lower = value < current.value
         if is_exhausted or not is_lower:
-            self.notes["sample_blocks"] = _GROWTH_FACTOR * sample_size
+            self.state.sample_blocks = _GROWTH_FACTOR * sample_size
         return Point(x, value, self.method.gradient(x)) if is_lower else current
 
     def _descend_on_sample(self, x: np.ndarray, sample_size: int) -> tuple[np.ndarray, bool]:

@@ -418,7 +418,7 @@ def _checkpoint_header(problem: HostProblem, start: np.ndarray, options: RunOpti
 
     # The header lists the user's stopping rules, and then the solver's own test, which is stored as an empty string.
     solver_test_description = ""
-    layout = _LAYOUT_VERSION if problem.objective.function.hessian_cost is None else _QUASI_NEWTON_LAYOUT_VERSION
+    layout = _QUASI_NEWTON_LAYOUT_VERSION if problem.route.descends_first else _LAYOUT_VERSION
     return build_run_header(
         solver=_SOLVER_NAME,
         record=metric_names if options.record is None else options.record,

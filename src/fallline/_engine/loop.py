@@ -15,17 +15,18 @@ from jaxtyping import Array
 from .._deprecated import serve_old_names
 from ..core.algorithms.solver import State
 from ..core.errors import InputError, check_count
-from ..core.results.calls import DEFAULT_ORACLE_COSTS, Calls
+from ..core.results.calls import Calls
 from ..core.results.status import NO_STOPPING_RULE, Ending, Status
 from ..core.running._host_loop import HostLoop, ProgressView
 from ..core.running.progress import Progress, check_progress_option
 from ..core.running.setup import parse_stopping_rules
 from ..core.running.stopping import RunObservation, StoppingRule
+from .account import ORACLE_COSTS
 from .named_arrays import NamedArrays, extract_section, join_sections
+from .phases import Phases
 from .problem.problem import HostProblem
 
 __all__ = [
-    "ORACLE_COSTS",
     "FinalPoint",
     "HostMethod",
     "HostState",
@@ -45,7 +46,6 @@ _STALL_CHANGE = 1e-5  # relative change of the value in that window that is no p
 _STALL_REJECTED_FRACTION = 0.3  # share of rejected steps in that window; a smooth function has a tenth or so
 _HOVERING_RANGE = 1e-2  # relative range of the value in a window, for a filter method that zigzags across a kink
 _WINDOWS_WITHOUT_PROGRESS = 2  # without a point nearer stationary, after which a wider range counts as hovering too
-ORACLE_COSTS = {**DEFAULT_ORACLE_COSTS, "tangent": 1.0, "constraint": 1.0}
 # The scalars of the methods that `record` may name. One that the running method does not have is recorded as NaN.
 _UNCONSTRAINED_SCALARS = ("radius", "is_new", "first_value", "first_gradient")
 _CONSTRAINED_SCALARS = (
@@ -227,7 +227,7 @@ class IterationMonitor:
         self.stops_on_stall = True  # whether a run with finite differences ends when its value stagnates
 
         self._handover_tests = list[Callable[[], bool]]()
-        self.notes = dict[str, float]()  # what a method of several phases remembers; each restart point stores it
+        self.phases = Phases()
         self.array_notes = dict[str, np.ndarray]()
         self.final_point: FinalPoint | None = None
         self.algorithm_ids: tuple[str, ...] = ()  # those that have run, in their order
@@ -409,7 +409,7 @@ class IterationMonitor:
         sections = {
             "method": get_state(),
             "monitor": monitor_arrays,
-            "notes": self.notes,
+            "notes": self.phases.export(),
             "array_notes": self.array_notes,
             "rules": rule_arrays,
             "problem": self.problem.export_state(),
@@ -432,7 +432,7 @@ class IterationMonitor:
         self.step = restart.num_rows - 1
         self.x = restart.arrays["monitor/x"]
         self.restart_state = extract_section(restart.arrays, "method")
-        self.notes = {name: float(note) for name, note in extract_section(restart.arrays, "notes").items()}
+        self.phases = Phases(extract_section(restart.arrays, "notes"))
         self.array_notes = dict(extract_section(restart.arrays, "array_notes"))
         self.start_time -= float(restart.arrays["monitor/seconds"])
         tree = jax.tree.structure(self.rule_states)

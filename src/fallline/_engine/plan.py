@@ -12,14 +12,16 @@ import functools
 from collections.abc import Callable
 from typing import NamedTuple
 
+import jax
 import numpy as np
+from jaxtyping import PyTree
 
 from ..core.tracing._derivative_work import DerivativeWork
 from .problem.compiled import Compiled
 from .problem.functions import MAX_DENSE_VARIABLES
-from .problem.hessian_cost import HOST_WORK_PER_STEP, HessianCost
 from .problem.matrices import dense, equilibrated, scaled
 from .problem.problem import Constraints, HostProblem
+from .problem.route import HOST_WORK_PER_STEP, HessianCost, Route
 
 __all__ = [
     "MAX_DENSE_SPECTRUM_SIZE",
@@ -30,7 +32,7 @@ __all__ = [
     "Plan",
     "ProblemTraits",
     "choose_plan",
-    "cost_of",
+    "choose_route",
     "is_dense_spectrum_affordable",
     "keeps_dense_inverse",
     "uses_products",
@@ -81,7 +83,7 @@ class ProblemTraits:
         )
         self.is_float32 = problem.dtype != np.float64
         self.has_kinks = not all(function.is_smooth for function in problem.functions)
-        self.descends_first = problem.objective.function.hessian_cost is not None
+        self.descends_first = problem.route.descends_first
 
     @functools.cached_property
     def has_jax_hessians(self) -> bool:
@@ -111,23 +113,21 @@ class Plan(NamedTuple):
     algorithms: tuple[Algorithm, ...]
 
 
-_TRUST_REGION, _BARRIER, _INTERIOR_POINT, _, _QUASI_NEWTON, _AUGMENTED_LAGRANGIAN, _ = Algorithm
-
 # The first row that applies counts.
 PLANS = (
     Plan(
         "constraints; a costly Hessian",
         lambda p: p.is_constrained and p.descends_first,
-        (_AUGMENTED_LAGRANGIAN,),
+        (Algorithm.AUGMENTED_LAGRANGIAN,),
     ),
     Plan(
         f"constraints; JAX; up to {MAX_SMALL_PROBLEM_SIZE} variables and constraints",
         lambda p: p.is_constrained and p.is_small and p.has_jax_hessians,
-        (_BARRIER, _INTERIOR_POINT),
+        (Algorithm.BARRIER, Algorithm.INTERIOR_POINT),
     ),
-    Plan("other constraints", lambda p: p.is_constrained, (_BARRIER,)),
-    Plan("a costly Hessian", lambda p: p.descends_first, (_QUASI_NEWTON,)),
-    Plan("any other", lambda p: True, (_TRUST_REGION,)),
+    Plan("other constraints", lambda p: p.is_constrained, (Algorithm.BARRIER,)),
+    Plan("a costly Hessian", lambda p: p.descends_first, (Algorithm.QUASI_NEWTON,)),
+    Plan("any other", lambda p: True, (Algorithm.TRUST_REGION,)),
 )
 
 
@@ -189,11 +189,14 @@ class CostJudge:
         return cost.in_gradients <= limit
 
 
-def cost_of(problem: HostProblem) -> HessianCost:
-    """Return the cost of the Hessian of a problem that descends first."""
-    cost = problem.objective.function.hessian_cost
-    assert cost is not None
-    return cost
+def choose_route(cost: HessianCost | None, x: PyTree) -> Route:
+    """Return the route of a call from the initial point `x`, and from the `cost` that a `CostJudge` has returned."""
+    if cost is None:
+        return Route()
+    is_network = cost.program.multiplies_matrices
+    ranks = np.array([np.ndim(leaf) for leaf in jax.tree.leaves(x)])
+    has_layers = is_network and bool(np.sum(ranks > 1) > 1 and np.sum(ranks == 1) > 1)
+    return Route(descends_first=True, cost=cost, is_network=is_network, has_layers=has_layers)
 
 
 def uses_products(problem: HostProblem, x: np.ndarray) -> bool:
@@ -201,30 +204,27 @@ def uses_products(problem: HostProblem, x: np.ndarray) -> bool:
     function = problem.objective.function
     if not function.has_matrices(x):
         return True
-    cost = function.hessian_cost
-    is_dense_too_costly = cost is not None and cost.in_gradients > _MAX_FACTORIZED_HESSIAN_COST
+    is_dense_too_costly = problem.route.cost.in_gradients > _MAX_FACTORIZED_HESSIAN_COST
     return is_dense_too_costly and not function.has_sparse_curvature(x)
 
 
 def keeps_dense_inverse(problem: HostProblem) -> bool:
     """Return whether quasi-Newton steps keep a whole matrix, because its update costs no more than a gradient."""
     n = len(problem.lower)
-    cost = problem.objective.function.hessian_cost
-    if cost is None or problem.is_bounded:  # Many changes of the active bounds outdate the matrix.
+    if not problem.route.descends_first or problem.is_bounded:  # Many changes of the active bounds outdate the matrix.
         return n <= MAX_DENSE_VARIABLES
 
     # The steps on a sample of the rows update the matrix too.
-    work = cost.gradient_work / problem.objective.function.num_blocks
+    work = problem.route.cost.gradient_work / problem.objective.function.num_blocks
     is_update_cheap = n**2 <= _INVERSE_ENTRIES_PER_WORK * max(work, HOST_WORK_PER_STEP)
     return n <= _MAX_DENSE_INVERSE_SIZE and is_update_cheap
 
 
 def is_dense_spectrum_affordable(problem: HostProblem, n: int) -> bool:
     """Return whether the whole Hessian of `n` free variables costs little, or no more than Lanczos' method."""
-    cost = problem.objective.function.hessian_cost
-    if cost is None:
+    if not problem.route.descends_first:
         return True
-    free_cost = cost._replace(n=n)
+    free_cost = problem.route.cost._replace(n=n)
     return free_cost.work <= _NEGLIGIBLE_HESSIAN_WORK or free_cost.in_gradients <= _LANCZOS_COST
 
 

@@ -56,7 +56,7 @@ class Restarts:
         dead_moves = find_dead_moves(problem, run.start, run.x, run.value, examined.flatness.curvatures)
         is_flat = certificate.verdict is Verdict.SECOND_ORDER_STATIONARY
 
-        has_cheap_hessian = problem.objective.function.hessian_cost is None
+        has_cheap_hessian = not problem.route.descends_first
         if has_cheap_hessian:
             if is_flat and not traits.is_small:
                 return self._leave_flat_point(run, examined, dead_moves)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from .certificate.rule import default_tolerance, is_step_short
-from .plan import MAX_DENSE_SPECTRUM_SIZE, cost_of, keeps_dense_inverse
+from .plan import MAX_DENSE_SPECTRUM_SIZE, keeps_dense_inverse
 from .problem.problem import HostProblem
 
 __all__ = ["CONVERGENCE_WINDOW", "VALUE_ERROR_IN_EPSILONS", "has_settled", "recent_decrease"]
@@ -54,7 +54,7 @@ def _gains_only_rounding_errors(problem: HostProblem, values: Sequence[float]) -
 
 def _creeps_along_kinks(problem: HostProblem, values: Sequence[float]) -> bool:
     """Return whether the latest steps have gained hardly anything, beside all steps after the first fast descent."""
-    may_have_kinks = cost_of(problem).program.has_norm or not all(part.is_smooth for part in problem.functions)
+    may_have_kinks = problem.route.cost.program.has_norm or not all(part.is_smooth for part in problem.functions)
     if not may_have_kinks or len(values) <= 2 * _KINK_WINDOW:
         return False
     return recent_decrease(values, _KINK_WINDOW) <= _MIN_KINK_DECREASE * (values[_KINK_WINDOW] - values[-1])
@@ -65,7 +65,7 @@ def _is_within_tolerance(problem: HostProblem, values: Sequence[float], step: np
 
     A run that converges linearly gains less after the last tenth of its steps than in that tenth.
     """
-    if problem.objective.calls["gradient"] * cost_of(problem).gradient_work < _NEGLIGIBLE_WORK:
+    if problem.objective.calls["gradient"] * problem.route.cost.gradient_work < _NEGLIGIBLE_WORK:
         return False
 
     # A certificate needs the minimum to be nearer than any kink, and the last steps of BFGS converge quickly.

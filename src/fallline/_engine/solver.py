@@ -23,6 +23,7 @@ from ..core.errors import check_count
 from ..core.results.certificate import Certificate, Verdict
 from ..core.results.status import NO_STOPPING_RULE, Ending
 from ..core.running._host_loop import HostLoop
+from .account import logging_stage
 from .certificate.budget import RunSummary
 from .certificate.examine import ExaminedPoint, certify_point
 from .certificate.limits import CertificateLimits
@@ -211,9 +212,11 @@ class DefaultSolver:
         algorithm = algorithm or choose_plan(problem, start).algorithms[0]
         name, method = _METHODS[algorithm]
         step_callback = None if is_tentative else self.step_callback
-        run = run_on_host(
-            name, method, problem, start, steps, self.options, step_callback, journal_entry, self.start_time
-        )
+        stage = "descent" if previous_run is None else "restart" if is_tentative else "further descent"
+        with logging_stage(problem, f"{stage} ({algorithm}, {problem.dtype})"):
+            run = run_on_host(
+                name, method, problem, start, steps, self.options, step_callback, journal_entry, self.start_time
+            )
         if not run.status.algorithm_ids:
             run = run._replace(status=dataclasses.replace(run.status, algorithm_ids=(algorithm.replace(" ", "-"),)))
         return run.appended_to(previous_run)
@@ -229,19 +232,18 @@ class DefaultSolver:
         """Solve the problem with a journal of checkpoints, and continue a stored run if there is one."""
         saved = checkpoint.load()
         if saved is not None and not is_host_journal(saved):
-            return self._certify_and_escape(self._resume_compiled(start, checkpoint, saved))
+            return self.resume_compiled(start, checkpoint, saved)
         journal = Journal(checkpoint, self.problem, start, self.options, saved)
         solved = dataclasses.replace(self, steps=max(self.steps, journal.steps), journal=journal).solve(journal.origin)
         journal.save(solved.run)
         return solved
 
-    def _resume_compiled(self, start: np.ndarray, checkpoint: Checkpoint, saved: SavedRun) -> Run:
+    def resume_compiled(self, start: np.ndarray, checkpoint: Checkpoint, saved: SavedRun) -> Solved:
         """Finish a run of release 0.2.0 or earlier, by resuming the compiled solver that those releases used.
 
         `checkpoint` is the user's option, which names the folder. `saved` is the file that was found there.
 
-        Return the finished run, with a flat NumPy point. Raise an `InputError` if JAX cannot trace the problem, since
-        the compiled solver cannot have written a checkpoint for such a problem.
+        Raise an `InputError` if JAX cannot trace the problem, since that solver cannot have written the checkpoint.
         """
         compiled_solver = self.to_compiled_solver(self.steps)
         if compiled_solver is None:
@@ -259,7 +261,7 @@ class DefaultSolver:
             status = dataclasses.replace(status, code=np.int32(Ending.CONVERGED))
 
         flat_x = self.problem.flattener.flatten(state.x).astype(np.float64)
-        return Run(flat_x, measures, status, solution.history, state=state)
+        return self._certify_and_escape(Run(flat_x, measures, status, solution.history, state=state))
 
     # ---- the certificate ---------------------------------------------------------------------------
 
@@ -268,7 +270,8 @@ class DefaultSolver:
         has_newton_steps = not _NEWTON_ALGORITHMS.isdisjoint(run.status.algorithm_ids)
         summary = RunSummary(self.problem.objective.calls.copy(), has_newton_steps, run.start, run.first_value)
         limits = CertificateLimits(key=0, progress=self.options.progress)
-        return certify_point(self.problem, run.x, run.multipliers, limits, time.perf_counter(), summary)
+        with logging_stage(self.problem, "certificate"):
+            return certify_point(self.problem, run.x, run.multipliers, limits, time.perf_counter(), summary)
 
     def certify(self, run: Run) -> Solved:
         """Certify the last point of a run, without any escape."""
@@ -306,7 +309,7 @@ class DefaultSolver:
             return Solved(_mark_if_infeasible(before_noise.run if before_noise else run, self.problem))
         solved = Solved(run)
         examined = None
-        is_costly = self.problem.objective.function.hessian_cost is not None
+        is_costly = self.problem.route.descends_first
         may_finish_by_newton = is_costly
         may_search_kinks = not is_costly
         for num_escapes in range(_MAX_ESCAPES + 1):
@@ -485,7 +488,7 @@ def _is_unresolved(certificate: Certificate) -> bool:
 
 def _check_kkt_matrix_fits(problem: HostProblem, x: np.ndarray) -> None:
     """Raise an `InputError` if a constrained problem needs a dense KKT matrix that would not fit into memory."""
-    if problem.constraints is None or problem.objective.function.hessian_cost is not None:
+    if problem.constraints is None or problem.route.descends_first:
         return
     if all(function.has_matrices(x) for function in problem.functions):
         return

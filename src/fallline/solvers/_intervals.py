@@ -79,7 +79,7 @@ def build_refit(problem: HostProblem, x: np.ndarray, edge: Edge | None) -> Refit
 def limit_refits(problem: HostProblem, refit: Refit) -> Refit:
     """Return a `Refit` that raises `RefitsExhausted` once its runs have cost a few times as much as the fit so far."""
     fit_gradients = problem.count_calls()["gradient"]
-    min_gradients = _MIN_CHEAP_GRADIENTS if problem.objective.function.hessian_cost is None else 0
+    min_gradients = 0 if problem.route.descends_first else _MIN_CHEAP_GRADIENTS
     ceiling = fit_gradients + max(_MAX_WORK_IN_FITS * fit_gradients, min_gradients)
 
     def limited_refit(starts: np.ndarray, index: int, value: float) -> tuple[np.ndarray, float]:

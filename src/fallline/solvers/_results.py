@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import dataclasses
 import time
+from typing import NamedTuple
 
 import jax
 import numpy as np
 from jaxtyping import PyTree
 
+from .._engine.account import logging_stage
 from .._engine.loop import HostState, Run
 from .._engine.problem.active_set import ActiveSetModel
 from .._engine.problem.differences import Numerical
@@ -17,7 +19,7 @@ from .._engine.solver import DefaultSolver, Solved
 from .._engine.whole_call import RoundedPoint
 from ..core.algorithms.solver import State
 from ..core.models._torch_call import TorchCall
-from ..core.models._torch_row_mean import share_running_statistics
+from ..core.models._torch_row_mean import RowMeanProblem, share_running_statistics
 from ..core.objectives.trial_errors import current_trial_errors
 from ..core.results.calls import Calls
 from ..core.results.certificate import Certificate, Verdict
@@ -28,11 +30,18 @@ from ..core.tracing._widening import narrow_array
 from ._intervals import Profiler, add_intervals_at_bounds, build_refit, limit_refits
 from .covariance import Uncertainty, estimate_uncertainty
 
-__all__ = ["build_solution", "export_to_torch", "finalize_solution", "round_solution"]
+__all__ = ["Outcome", "build_solution", "export_to_torch", "finalize_solution", "round_solution"]
 
 _MAX_COSTLY_PROFILES = 100  # parameters; a larger model is rarely read one parameter at a time
 _MAX_COSTLY_FIT_PARAMETERS = 3000  # Beyond, their Jacobian would take minutes.
 _UNCHECKED_WARNING = "the point is unchecked, since certify=False: it may be a saddle, or lie on an asymptote"
+
+
+class Outcome(NamedTuple):
+    """The solution of a run on arrays, and the blocks of `rows` in PyTorch that have given it, if there are any."""
+
+    solution: Solution
+    rows: RowMeanProblem | None = None
 
 
 def build_solution(solver: DefaultSolver, solved: Solved, minima: tuple[Certificate, ...] = ()) -> Solution:
@@ -44,7 +53,7 @@ def build_solution(solver: DefaultSolver, solved: Solved, minima: tuple[Certific
     run = solved.run
     parameter_uncertainty = None
     warnings: tuple[str, ...] = ()
-    with np.errstate(all="ignore"), solver.interruptible_after(run):
+    with np.errstate(all="ignore"), solver.interruptible_after(run), logging_stage(problem, "standard errors"):
         parameter_uncertainty, warnings = _estimate_uncertainty(problem, solved)
         warnings += _noise_warnings(problem, run.x)
     if solved.edge is not None and solved.certificate is not None:
@@ -103,13 +112,13 @@ def _estimate_uncertainty(problem: HostProblem, solved: Solved) -> tuple[Uncerta
     run, _, active_set, edge = solved
 
     # With many parameters and a costly Hessian, each profile takes as long as the run, so they wait for a request.
-    are_profiles_costly = problem.objective.function.hessian_cost is not None and len(run.x) > _MAX_COSTLY_PROFILES
+    are_profiles_costly = problem.route.descends_first and len(run.x) > _MAX_COSTLY_PROFILES
     refit = limit_refits(problem, build_refit(problem, run.x, edge))
     if squares := problem.objective.as_squares:
         is_large_network = len(run.x) > _MAX_COSTLY_FIT_PARAMETERS and squares.function.work.multiplies_matrices
         if is_large_network or not squares.function.has_matrices(run.x):
             return None, (f"no standard errors: the Jacobian of these {len(run.x)} parameters is too large",)
-        problem = dataclasses.replace(problem, objective=squares)
+        problem = problem.with_objective(squares)
 
     if edge is not None or active_set is None:
         restricted = problem if edge is None else edge.fix_variables(problem, run.x)
@@ -168,7 +177,7 @@ def finalize_solution(
 ) -> Solution:
     """Convert a solution's arrays to JAX's, and add the time of the call and the part of it spent on compiling.
 
-    Call it after the `with hosted(...)` block, so that the arrays get the precision that the user has chosen.
+    Call it after the block of `open_host_problem`, so that the arrays get the precision that the user has chosen.
     """
     with np.errstate(over="ignore"):
         x, aux = jax.tree.map(_to_default_precision, (solution.state.x, solution.aux))

@@ -20,7 +20,7 @@ from jaxtyping import PyTree
 
 from .._engine.certificate.by_products.large_models import keep_module_precision
 from .._engine.problem.specification import ProblemSpec
-from ..core.checkpoints._revisions import revision_of_run
+from ..core.checkpoints._revisions import FIRST_REVISION_WITH_BLOCKS, revision_of_run
 from ..core.checkpoints.saved_run import SavedRun
 from ..core.errors import InputError
 from ..core.models._torch_call import TorchCall, recognize_torch_call
@@ -35,26 +35,23 @@ from ..core.results.solution import Solution
 from ..core.running._job import acting_together, using_point_transform
 from ..core.running._ranks import find_ranks, warn_if_ranks_fit_alone
 from ._module_problems import bridge_constraints, bridge_for_solvers, pool_workers
+from ._results import Outcome
 from ._torch_run import run_in_torch
 
 __all__ = ["run_by_route"]
 
-_FIRST_REVISION_WITH_BLOCKS = 3  # Before it, the default solver gave a loss in PyTorch all rows at once.
-
 
 def run_by_route(
-    run: Callable[[ProblemSpec, PyTree], Solution],
+    run: Callable[[ProblemSpec, PyTree], Outcome],
     spec: ProblemSpec,
     starts: PyTree,
     *,
     is_default_solver: bool,
-    read_stored_run: Callable[[], SavedRun | None] | None,
+    has_checkpoint: bool,
+    saved: SavedRun | None,
     throw: bool,
 ) -> Solution:
-    """Call `run(spec, starts)` with arrays, and return its solution in the user's form.
-
-    `read_stored_run` is None for a call without a checkpoint.
-    """
+    """Call `run(spec, starts)` with arrays, and return its solution in the user's form. `saved` is a stored run."""
     spec = _split_off_constraints(spec, is_default_solver=is_default_solver)
     problem = pool_workers(spec.problem, spec.x0) if is_default_solver else spec.problem
     warn_if_ranks_fit_alone(problem, spec.x0)
@@ -64,14 +61,13 @@ def run_by_route(
     bridged = None if needs_no_bridge else bridge_for_solvers(problem, spec.x0)
     if bridged is not None:
         with bridged.precision(), using_point_transform(lambda x: x, bridged.export):
-            solution = run(_restate_bridged(spec, bridged), starts)
+            solution = run(_restate_bridged(spec, bridged), starts).solution
         warnings = solution.warnings + bridged.collect_warnings()
         return dataclasses.replace(solution, x=bridged.export(solution.x), warnings=warnings)
 
     has_torch = any(is_tensor(leaf) or is_torch_module(leaf) for leaf in jax.tree.leaves(spec.x0))
-    stored_run = read_stored_run() if read_stored_run and is_default_solver and has_torch else None
-    revision = revision_of_run("default solver", stored_run)
-    if type(problem) is FiniteSum and revision < _FIRST_REVISION_WITH_BLOCKS:
+    revision = revision_of_run("default solver", saved if has_torch else None)
+    if type(problem) is FiniteSum and revision < FIRST_REVISION_WITH_BLOCKS:
         problem = copy.copy(problem)
         object.__setattr__(problem, "batch_size", None)
 
@@ -86,7 +82,7 @@ def run_by_route(
             constraints=spec.bind_constraints(),
         )
         if call is None:
-            return run(spec, starts)
+            return run(spec, starts).solution
         if call.problem.model.machine_epsilon > np.finfo(np.float32).eps:
             expected = "float32 or float64: convert them by .float(), and use no autocast"
             raise InputError("x0", got="parameters of 16 bits, or a loss that computes in 16 bits", expected=expected)
@@ -97,7 +93,7 @@ def run_by_route(
                 call,
                 is_default_solver=is_default_solver,
                 revision=revision,
-                may_restart=is_default_solver and read_stored_run is None,
+                may_restart=is_default_solver and not has_checkpoint,
             )
         return solution.raise_for_status() if throw else solution
 

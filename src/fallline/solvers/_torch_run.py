@@ -11,17 +11,19 @@ import numpy as np
 from jaxtyping import PyTree
 
 from .._engine.problem.specification import ProblemSpec
+from .._engine.whole_call import withdraw_success
+from ..core.checkpoints._revisions import FIRST_REVISION_WITH_BLOCKS, FIRST_REVISION_WITH_FLOAT64
 from ..core.errors import InputError
 from ..core.models._missed_terms import choose_derivatives
 from ..core.models._torch_call import TorchCall
+from ..core.models._torch_row_mean import RowMeanModel
 from ..core.models.tensors import is_torch_module
 from ..core.models.torch_problem import REPEATABILITY_TOLERANCE, TorchProblem
 from ..core.objectives.host_functions import Flattener
 from ..core.objectives.trial_errors import tolerating_trial_errors
-from ..core.results.certificate import Verdict
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
-from ._results import export_to_torch
+from ._results import Outcome, export_to_torch
 
 _PROBE_DISTANCE = 1e-2  # relative; it leaves a start of zeros, at which many derivatives vanish by accident
 _NUM_ROUNDING_PROBES = 3
@@ -33,7 +35,7 @@ _UNFIXED_WARNING = (
 
 
 def run_in_torch(
-    run: Callable[[ProblemSpec], Solution],
+    run: Callable[[ProblemSpec], Outcome],
     spec: ProblemSpec,
     call: TorchCall,
     *,
@@ -47,15 +49,17 @@ def run_in_torch(
     tied. Bounds identify a stored run, so they follow its `revision`. With `may_restart`, a second run may follow.
     """
     model = call.problem.model
-    may_fix = is_default_solver and revision >= 3
+    may_fix = is_default_solver and revision >= FIRST_REVISION_WITH_BLOCKS
     drops_ties = is_default_solver and not may_fix and model.ties is not None
     if drops_ties:
         model.ties = None
 
     idle = _IdleEntries(call.problem, spec) if is_default_solver and is_torch_module(call.start) else None
-    fixed_spec = spec if idle is None else idle.fix_withheld(includes_steps=revision >= 4)
+    fixed_spec = spec if idle is None else idle.fix_withheld(includes_steps=revision >= FIRST_REVISION_WITH_FLOAT64)
     solved_spec = fixed_spec if may_fix else spec
-    solution = run(solved_spec)
+    solution, rows = run(solved_spec)
+    if rows is not None and isinstance(model, RowMeanModel):
+        model.blocks = rows.model.blocks
     if may_restart and solution.status.ending in (Ending.UNCERTIFIED, Ending.STALLED):
         solution = _restart_if_term_is_missed(run, solved_spec, solution)
     if drops_ties or solved_spec is not fixed_spec:
@@ -68,17 +72,21 @@ def run_in_torch(
     if not (is_default_solver and np.isfinite(solution.value)):
         return exported
     mismatch = _describe_mismatch(call, exported.x, call.problem.flatten_point(solution.x), float(solution.value))
-    return exported if mismatch is None else _withdraw_success(exported, mismatch)
+    if mismatch is None:
+        return exported
+    status, certificate = withdraw_success(exported.status, exported.certificate, mismatch)
+    warnings = (*exported.warnings, mismatch)
+    return dataclasses.replace(exported, status=status, certificate=certificate, minima=(), warnings=warnings)
 
 
-def _restart_if_term_is_missed(run: Callable[[ProblemSpec], Solution], spec: ProblemSpec, failed: Solution) -> Solution:
+def _restart_if_term_is_missed(run: Callable[[ProblemSpec], Outcome], spec: ProblemSpec, failed: Solution) -> Solution:
     """Solve again by differences if autograd misses a term where a run has failed. It may be flat at the start."""
     if not isinstance(spec.problem, TorchProblem):
         return failed
     problem = choose_derivatives(spec.problem, lambda x: spec.clipped_point_and_bounds(x)[0], near=failed.x)
     if problem is spec.problem:
         return failed
-    solution = run(dataclasses.replace(spec, problem=problem))
+    solution = run(dataclasses.replace(spec, problem=problem)).solution
     better = solution if solution.value <= failed.value else failed
     return dataclasses.replace(better, calls=failed.calls + solution.calls)
 
@@ -204,15 +212,5 @@ def _describe_mismatch(call: TorchCall, point: PyTree, x: np.ndarray, value: flo
     if difference <= _ROUNDING_MARGIN * np.fmax.reduce(np.abs(np.subtract(values, value))):
         return None
     advice = "turn dropout off by `eval()`, and let no call of the loss change a state"
-    return f"two calls of the loss give {first:.6g} and {second:.6g} for the returned point, not {value:.6g}; {advice}"
-
-
-def _withdraw_success(solution: Solution, reason: str) -> Solution:
-    """Add a warning to a solution, and take back its convergence and its certificate's verdict."""
-    status = solution.status
-    if status.ending is Ending.CONVERGED:
-        status = dataclasses.replace(status, code=np.int32(Ending.UNCERTIFIED), cause="the loss is not repeatable")
-    certificate = solution.certificate
-    if certificate is not None:
-        certificate = dataclasses.replace(certificate, verdict=Verdict.INCONCLUSIVE, reason=reason)
-    return dataclasses.replace(solution, status=status, certificate=certificate, warnings=(*solution.warnings, reason))
+    calls = f"two calls give {first:.6g} and {second:.6g} for the returned point, not {value:.6g}"
+    return f"the loss is not repeatable: {calls}; {advice}"

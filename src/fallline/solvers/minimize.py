@@ -52,7 +52,7 @@ from ..core.running.stopping import StoppingRule
 from ..parts.released_runs import with_defaults_of_run
 from ..parts.tuning.tuned import Tuned
 from ._blocked_run import raise_if_blocked
-from ._results import build_solution, finalize_solution, round_solution
+from ._results import Outcome, build_solution, finalize_solution, round_solution
 from ._routes import run_by_route
 from .review import review_bilevel_training, review_final_point
 
@@ -183,12 +183,14 @@ def minimize(
     check_flag("certify", certify)
     options = RunOptions(stop, key, record, every, callback, progress, seconds)
     spec = ProblemSpec(problem, x0, args, has_aux, constraints, lower, upper, fixed)
+    saved = None if checkpoint is None or solver is not None else Checkpoint.of(checkpoint).load()
     run = functools.partial(
         _run,
         solver=solver,
         steps=steps,
         options=options,
         checkpoint=checkpoint,
+        saved=saved,
         start_time=start_time,
         throw=throw,
         certify=certify,
@@ -198,7 +200,8 @@ def minimize(
         spec,
         starts,
         is_default_solver=solver is None,
-        read_stored_run=None if checkpoint is None else functools.partial(_read_if_present, checkpoint),
+        has_checkpoint=checkpoint is not None,
+        saved=saved,
         throw=throw,
     )
 
@@ -211,28 +214,29 @@ def _run(
     steps: int | None,
     options: RunOptions,
     checkpoint: Checkpoint | str | Path | None,
+    saved: SavedRun | None,
     start_time: float,
     throw: bool,
     certify: bool,
-) -> Solution:
+) -> Outcome:
     """Run the user's solver, or else the default one: compiled inside a JAX transformation, or on the host."""
     if solver is not None:
         solver, max_steps = plan_run(solver, steps, GIVEN_SOLVER_STEPS)
         _check_solver(solver, spec, starts)
-        return _run_given_solver(spec, solver, max_steps, options, checkpoint, start_time, throw=throw)
+        return Outcome(_run_given_solver(spec, solver, max_steps, options, checkpoint, start_time, throw=throw))
 
     max_steps = DEFAULT_STEPS if steps is None else steps
     if is_inside_jax_transform():
         solution = _run_default_compiled(spec, starts, max_steps, options, checkpoint)
         solution = _record_time(solution, start_time)
         can_raise = not is_traced(solution.status.code)
-        return solution.raise_for_status() if throw and can_raise else solution
+        return Outcome(solution.raise_for_status() if throw and can_raise else solution)
 
-    solution = _run_default_on_host(spec, starts, max_steps, options, checkpoint, start_time, certify=certify)
+    outcome = _run_default_on_host(spec, starts, max_steps, options, checkpoint, saved, start_time, certify=certify)
     if throw:
-        return solution.raise_for_status()
-    warn_if_diverged(solution.status)
-    return solution
+        outcome.solution.raise_for_status()
+    warn_if_diverged(outcome.solution.status)
+    return outcome
 
 
 def _check_solver(solver: Solver, spec: ProblemSpec, starts: PyTree) -> None:
@@ -311,10 +315,11 @@ def _run_default_on_host(
     steps: int,
     options: RunOptions,
     checkpoint: Checkpoint | str | Path | None,
+    saved: SavedRun | None,
     start_time: float,
     *,
     certify: bool,
-) -> Solution:
+) -> Outcome:
     """Run the default solver from Python, from the initial point or from several `starts`, and certify the result.
 
     The problem is converted to functions of one NumPy vector, in the precision of the point or of a checkpoint.
@@ -323,7 +328,6 @@ def _run_default_on_host(
     compile_seconds_before = compile_clock.seconds
 
     # A stored run continues in its precision and with its first algorithm, although an earlier release had others.
-    saved = _read_if_present(checkpoint)
     if saved is not None:
         revision_of_run("default solver", saved)  # It refuses a run of a later release.
         spec = dataclasses.replace(spec, descends_first=has_descended_first(saved))
@@ -334,7 +338,8 @@ def _run_default_on_host(
         suppress_divergence_warnings(),
     ):
         _check_shared_checkpoint(checkpoint, saved)
-        answer = solve_call(spec, DefaultSolver(problem, steps, options, certifies=certify), starts, checkpoint)
+        solver = DefaultSolver(problem, steps, options, certifies=certify)
+        answer = solve_call(spec, solver, starts, None if checkpoint is None else Checkpoint.of(checkpoint), saved)
         with jax.enable_x64(answer.rounded is not None or jax.config.read("jax_enable_x64")):
             solution = build_solution(answer.solver, answer.best, answer.minima)
             raise_if_blocked(answer.solver.problem, answer.best.run)
@@ -345,7 +350,8 @@ def _run_default_on_host(
             _raise_at_first_nan_if_debugging(problem)
 
     # Outside of the block, the arrays get the precision that the user has set for JAX.
-    return finalize_solution(mark_if_stopped(solution), problem, start_time, compile_seconds_before)
+    solution = finalize_solution(mark_if_stopped(solution), problem, start_time, compile_seconds_before)
+    return Outcome(solution, answer.torch_rows)
 
 
 def _check_shared_checkpoint(checkpoint: Checkpoint | str | Path | None, saved: SavedRun | None) -> None:
@@ -420,14 +426,6 @@ def _can_tune(solver: Solver, prepared: PreparedProblem) -> bool:
     if jax.process_count() > 1:
         return False
     return not any(map(is_sharded, jax.tree.leaves((prepared.problem, prepared.x))))
-
-
-def _read_if_present(checkpoint: Checkpoint | str | Path | None) -> SavedRun | None:
-    """Return the run that a folder holds, or None. The solver reports a folder that cannot be read."""
-    if checkpoint is not None:
-        with contextlib.suppress(CheckpointError, InputError):
-            return read_checkpoint(checkpoint)
-    return None
 
 
 def _is_float32(x: PyTree) -> bool:

@@ -67,8 +67,7 @@ class Budget:
         problem = self.problem
         function = problem.objective.function
 
-        # Only a costly Hessian has a `hessian_cost`. A cheap one is always formed under constraints, else if it fits.
-        if function.hessian_cost is None:
+        if not problem.route.descends_first:
             return problem.constraints is not None or function.has_matrices(self.x)
         if self.run is not None and self.run.has_newton_steps:  # Newton's method compiled it, unless matrix-free.
             return not uses_products(problem, self.x)
@@ -82,10 +81,10 @@ class Budget:
 
     def affords_dense_hessian(self, n: int) -> bool:
         """Return whether the whole Hessian of `n` free variables costs little, or no more than Lanczos' method."""
-        cost = self.problem.objective.function.hessian_cost
-        if cost is None or self.has_cheap_hessian:
+        route = self.problem.route
+        if not route.descends_first or self.has_cheap_hessian:
             return True
-        dense_cost = cost._replace(n=n, is_gauss_newton=False)
+        dense_cost = route.cost._replace(n=n, is_gauss_newton=False)
         if self.run is None:
             return dense_cost.work <= _NEGLIGIBLE_WORK or dense_cost.in_gradients <= _MAX_DENSE_GRADIENTS
         max_gradients = min(_MAX_DENSE_WORK_IN_RUNS * self.run.gradients, _MAX_DENSE_GRADIENTS)
@@ -94,10 +93,10 @@ class Budget:
     @property
     def max_products(self) -> int:
         """The number of Hessian products after which Lanczos' method gives up."""
-        cost = self.problem.objective.function.hessian_cost
-        if self.run is None or cost is None:
+        route = self.problem.route
+        if self.run is None or not route.descends_first:
             return self.limits.max_hvp
-        gradients = max(_MAX_WORK_IN_RUNS * self.run.gradients, _MIN_WORK / cost.gradient_work)
+        gradients = max(_MAX_WORK_IN_RUNS * self.run.gradients, _MIN_WORK / route.cost.gradient_work)
         return int(np.clip(gradients / _GRADIENTS_PER_PRODUCT, _MIN_PRODUCTS, self.limits.max_hvp))
 
     @property

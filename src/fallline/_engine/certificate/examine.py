@@ -207,7 +207,7 @@ def _limits_forbid_factorization(budget: Budget) -> bool:
 def _has_products(problem: HostProblem) -> bool:
     """Return False where a product with the Hessian would need gradients by differences, or was never asked for."""
     function = problem.objective.function
-    if function.hessian_cost is not None:
+    if problem.route.descends_first:
         return True
     if not isinstance(function, Numerical):
         return problem.traced() is not None
@@ -220,7 +220,7 @@ def _can_compute_spectrum(budget: Budget) -> bool:
     traits = ProblemTraits(problem, budget.x)
     if problem.constraints is not None:
         return traits.is_small and traits.has_jax_hessians
-    if problem.objective.function.hessian_cost is not None or call_declared_symmetry(problem, budget.x) is not None:
+    if problem.route.descends_first or call_declared_symmetry(problem, budget.x) is not None:
         return True
     return traits.has_jax_hessians and (traits.n <= MAX_DENSE_SPECTRUM_SIZE or traits.has_kinks)
 

@@ -49,36 +49,33 @@ def descend_under_constraints(problem: HostProblem, x: np.ndarray, monitor: Iter
 
     The first phase is the method of multipliers. Newton's method may finish the run in a second phase.
     """
-    notes = monitor.notes  # a dictionary that the phases update, and that checkpoints store
-    notes.setdefault("is_newton_phase", False)
+    newton = monitor.phases.newton
     monitor.name_algorithm("augmented-lagrangian")
 
     try:
         return run_keeping_best_point(lambda: _run_phases(problem, x, monitor), x, monitor)
     finally:
         # The optimality test of the final point may spend as much on finding sparsity patterns as the run has cost.
-        sparsity_budget = max(work_so_far(problem), notes.get("detection_budget", 0))
+        sparsity_budget = max(work_so_far(problem), newton.detection_budget)
         limit_detection(problem, sparsity_budget)
 
         # It needs no patterns if the run has used no Hessian and the dense Jacobian is cheap.
-        if not notes["is_newton_phase"] and _has_cheap_dense_jacobian(problem):
+        if not newton.is_newton_phase and _has_cheap_dense_jacobian(problem):
             limit_detection(problem, budget=0)
 
 
 def _run_phases(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> np.ndarray | None:
-    """Run the method of multipliers, and then the interior-point method if the first gives up. Return the multipliers.
-
-    Checkpoints store the monitor's `notes`, so a resumed run continues in the phase that it was in.
-    """
-    notes = monitor.notes
-    if not notes["is_newton_phase"]:
+    """Run the method of multipliers, and then the interior-point method if it gives up. Return the multipliers."""
+    newton = monitor.phases.newton
+    if not newton.is_newton_phase:
         multipliers = _MethodOfMultipliers(problem, x, monitor).solve()
         if monitor.has_ended:
             return multipliers
-        notes.update(is_newton_phase=True, detection_budget=problem.objective.function.detection_budget)
+        newton.is_newton_phase = True
+        newton.detection_budget = problem.objective.function.detection_budget
 
     monitor.name_algorithm("filter-line-search")
-    limit_detection(problem, notes["detection_budget"])
+    limit_detection(problem, newton.detection_budget)
     return solve_with_kinks(barrier_on_host, problem, monitor.x, monitor)
 
 

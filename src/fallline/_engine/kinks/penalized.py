@@ -124,7 +124,7 @@ def add_proximal_term(problem: HostProblem, center: np.ndarray, stiffness: np.nd
     """The problem with a proximal term, unless its stiffness is 0."""
     if not stiffness.any():
         return problem
-    return dataclasses.replace(problem, objective=Scalar(_ProximalObjective(problem.objective, center, stiffness)))
+    return problem.with_objective(Scalar(_ProximalObjective(problem.objective, center, stiffness)))
 
 
 def move_constraints_to_objective(problem: HostProblem, multipliers: np.ndarray, penalties: np.ndarray) -> HostProblem:
@@ -132,4 +132,4 @@ def move_constraints_to_objective(problem: HostProblem, multipliers: np.ndarray,
     if problem.constraints is None:
         return problem
     function = AugmentedLagrangian(problem.objective, problem.constraints, multipliers, penalties)
-    return dataclasses.replace(problem, objective=Scalar(function), constraints=None, lower_bound=None)
+    return dataclasses.replace(problem.with_objective(Scalar(function)), constraints=None, lower_bound=None)

@@ -361,7 +361,8 @@ class Relaxation:
             constraints = dataclasses.replace(problem.constraints, function=smooth(problem.constraints.function))
 
         # `traced` returns the JAX form of a problem, which the smoothed problem lacks.
-        return dataclasses.replace(problem, objective=objective, constraints=constraints, traced=lambda: None)
+        smoothed = dataclasses.replace(problem, objective=objective, constraints=constraints, traced=lambda: None)
+        return smoothed if objective.function is original_objective.function else smoothed.with_objective(objective)
 
     def _smooth_functions(self, state: RelaxationState) -> dict[Function, Function]:
         """Return a dictionary from each function that has kinks to its smoothed form for this `state`."""

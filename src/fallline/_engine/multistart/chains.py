@@ -10,10 +10,11 @@ import numpy as np
 
 from ..growing_samples import MIN_BLOCKS
 from ..named_arrays import NamedArrays, extract_section, join_sections
+from ..plan import choose_route
 from ..problem.conversion import compile_scalar_objective
-from ..problem.hessian_cost import HessianCost
 from ..problem.objectives import Scalar, Squares
 from ..problem.problem import HostProblem
+from ..problem.route import HessianCost
 from .components import find_components
 from .descents import Descents
 from .ends import End, EndKind, export_ends, free_gradient, restore_ends
@@ -239,10 +240,11 @@ def _without_jacobian(problem: HostProblem) -> HostProblem:
     if prepared is None:
         return problem
     function = compile_scalar_objective(prepared.problem, problem.template, problem.lower, problem.upper)
-    function.hessian_cost = HessianCost(function.work, function.n)  # It then compiles one program, and quickly.
+    function.serves_descent = True
     objective = Scalar(function)
     objective.calls = problem.objective.calls
-    return dataclasses.replace(problem, objective=objective)
+    route = choose_route(HessianCost(function.work, function.n), problem.template)
+    return dataclasses.replace(problem, objective=objective, route=route)
 
 
 def _take_sample(problem: HostProblem, index: int) -> tuple[HostProblem, float]:

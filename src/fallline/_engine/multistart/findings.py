@@ -7,7 +7,7 @@ from collections.abc import Callable
 import numpy as np
 
 from ...core.results._multistart import Multistart
-from ..loop import ORACLE_COSTS
+from ..account import ORACLE_COSTS
 from ..named_arrays import NamedArrays, extract_section, join_sections
 from ..problem.problem import HostProblem
 from .ends import End, EndKind, export_ends, restore_ends, value_tolerance

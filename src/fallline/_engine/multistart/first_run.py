@@ -23,7 +23,7 @@ def make_first_run(solver: DefaultSolver) -> tuple[Solved, bool]:
     A run may creep along a poor valley for longer than the whole search takes.
     """
     problem = solver.problem
-    max_steps = SHORT_RUN_STEPS if problem.objective.function.hessian_cost is None else _MAX_FIRST_QUASI_NEWTON_STEPS
+    max_steps = _MAX_FIRST_QUASI_NEWTON_STEPS if problem.route.descends_first else SHORT_RUN_STEPS
     if problem.constraints is not None or solver.steps <= max_steps:
         return solver.solve(problem.flat_start), False
     run = solver.run_algorithm(problem.flat_start, max_steps)

@@ -115,7 +115,7 @@ class Search:
         if self._chains is not None:
             return [self._chains.descend_from_draw(start)]
 
-        has_cheap_hessian = monitor.problem.objective.function.hessian_cost is None
+        has_cheap_hessian = not monitor.problem.route.descends_first
         are_many = self._num_starts_done == 0 and len(self._starts) + 1 >= _MIN_STARTS_FOR_SWEEP
         if are_many and has_cheap_hessian and not monitor.stopping_rules:
             # An error at one trial point ends the whole sweep.

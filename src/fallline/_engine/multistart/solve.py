@@ -16,6 +16,7 @@ from ...core.results._multistart import Multistart
 from ...core.results.certificate import Certificate
 from ...core.results.status import Ending
 from ...core.running._job import current_stop_reason, current_team
+from ..account import logging_stage
 from ..loop import Run, metric_names_of
 from ..problem.problem import HostProblem
 from ..solver import MIN_RELATIVE_DECREASE, SHORT_RUN_STEPS, DefaultSolver, Solved
@@ -71,9 +72,8 @@ def plan_search(solver: DefaultSolver, starts: PyTree) -> _Plan:
 
 
 @np.errstate(all="ignore")
-def solve_from_starts(solver: DefaultSolver, starts: PyTree) -> Searched:
-    """Minimize from the problem's initial point, and search for a lower minimum. `starts` is the user's argument."""
-    plan = plan_search(solver, starts)
+def solve_from_starts(solver: DefaultSolver, plan: _Plan) -> Searched:
+    """Minimize from the problem's initial point, and search for a lower minimum as `plan_search` has planned it."""
     problem = solver.problem
     first, is_postponed = make_first_run(solver)
     if first.termination in STOPPED:
@@ -90,7 +90,8 @@ def solve_from_starts(solver: DefaultSolver, starts: PyTree) -> Searched:
             search.plan_chains(first_end, plan.num_chain_starts, plan.seed)
         if loop.stop_reason:
             return Searched(first)
-    search_run = search.run(first.run, first_end)
+    with logging_stage(problem, "search"):
+        search_run = search.run(first.run, first_end)
 
     if search_run.status.ending in STOPPED:
         solutions = [first]
@@ -126,7 +127,7 @@ def _finish_ends(
     solutions = [first] if findings.first.kind is not EndKind.DIVERGED else []
     max_calls = np.inf if plan.lists_all_minima else (1 + _MAX_EXTRA_WORK) * problem.count_calls().total()
     finishes_all = plan.lists_all_minima and not has_components
-    takes_newton_steps = problem.objective.function.hessian_cost is None
+    takes_newton_steps = not problem.route.descends_first
     converges_quickly = takes_newton_steps and not problem.has_kinks and problem.constraints is None
     steps_for_loser = _NEWTON_STEPS_FOR_LOSER if converges_quickly else SHORT_RUN_STEPS
     num_failed_losers = 0

@@ -43,6 +43,7 @@ from .programs import (
     shared_derivative,
     value_mode,
 )
+from .route import HOST_WORK_PER_STEP
 from .sparsity import DETECTION_SLOWDOWN, MAX_DETECTION_WORK, MAX_SPARSE_DENSITY, Coloring, VerifiedColoring, detected
 
 __all__ = ["Compiled", "OutputFunction"]
@@ -234,7 +235,6 @@ class Compiled(Function):
 
     @property
     def has_differenced_jacobian(self) -> bool:
-        """Whether differences have replaced first derivatives that are missing or NaN."""
         return self._has_differenced_jacobian
 
     @property
@@ -285,8 +285,7 @@ class Compiled(Function):
     @property
     def _takes_values_from_gradient(self) -> bool:
         """Whether values come from the gradient's program, since a quasi-Newton run has too few to repay another."""
-        cost = self.hessian_cost
-        is_cheap = cost is not None and cost.gradient_work <= _MAX_WORK_WITHOUT_VALUE_PROGRAM
+        is_cheap = self.serves_descent and self.work.evaluation + HOST_WORK_PER_STEP <= _MAX_WORK_WITHOUT_VALUE_PROGRAM
         return self.is_scalar and is_cheap and reverse_mode not in self._missing_modes
 
     @property
@@ -299,8 +298,7 @@ class Compiled(Function):
             return QuickCompileJit
 
         # The medium effort compiles the gradient of a model in half the time, and it runs about as fast.
-        takes_quasi_newton_steps = self.hessian_cost is not None
-        return MatmulHeavyJit if takes_quasi_newton_steps else None
+        return MatmulHeavyJit if self.serves_descent else None
 
     @property
     def gains_from_blocks(self) -> bool:
@@ -630,7 +628,7 @@ class Compiled(Function):
         # With a coloring of its sparsity pattern, one product for each color determines the Hessian.
         _jacobian_coloring, coloring = self._get_colorings(x)
         if coloring is not None:
-            if self.hessian_cost is not None:
+            if self.serves_descent:
                 self._note_method("sparse Hessian")
             return coloring.recover_matrix(multiply(coloring.seeds), multiply)
 
@@ -648,7 +646,7 @@ class Compiled(Function):
         Its rows are products with the unit vectors. With large arrays, they are faster one by one than in a batch.
         """
         has_small_arrays = self.n <= _MAX_FUSED_VARIABLES or self.work.tangent <= _MAX_CHEAP_TANGENT
-        has_few_cheap_rows = self.n <= _MAX_BATCHED_ROWS and self.hessian_cost is None
+        has_few_cheap_rows = self.n <= _MAX_BATCHED_ROWS and not self.serves_descent
         if has_small_arrays or has_few_cheap_rows or self.gains_from_blocks:
             return self._curvature_products(x, weights, _identity(self.n))
         hessian_times = self._exact_products(x, weights)

@@ -31,7 +31,7 @@ from ...core.objectives.squares import LeastSquares
 from ...core.objectives.stream import Stream
 from ...core.running.hosts import is_multiprocess_array
 from ...core.tracing.pointwise import has_same_arithmetic, treats_rows_independently
-from ..plan import CostJudge
+from ..plan import CostJudge, choose_route
 from .blocked_squares import MAX_VARIABLES, MIN_POINTS, POINTS_PER_BLOCK, BlockedSquares, Blocks
 from .compiled import Compiled
 from .differences import Numerical
@@ -41,6 +41,7 @@ from .functions import Function
 from .objectives import Loss, Scalar, Squares
 from .passes import read_in_passes
 from .problem import HostProblem, Statistics
+from .route import HessianCost
 from .row_sums import split_into_blocks
 
 __all__ = ["check_given", "compile_scalar_objective", "host_problem", "of_oracles", "real_vector", "robust_loss"]
@@ -88,7 +89,7 @@ def host_problem(
     # `jax_problem` is the form that JAX-based methods use. It is None if the function gets finite differences.
     if isinstance(problem, Stream | RowMeanProblem):
         function, cost = read_in_passes(problem, x, rebuild, lower, upper)
-        function.hessian_cost = cost if judge.allows_descent else None
+        cost = cost if judge.allows_descent else None
         jax_problem = problem if isinstance(problem, Oracles) else None
         objective = Scalar(function)
         compute_aux = _no_aux
@@ -96,10 +97,10 @@ def host_problem(
         jax_problem = problem
         objective = _objective_from_oracles(problem, x, lower, upper)
         compute_aux = _no_aux
-        if isinstance(problem, TorchProblem) and judge.allows_descent:
-            objective.function.hessian_cost = judge(problem.estimate_work(), is_batched=False)
+        may_descend = isinstance(problem, TorchProblem) and judge.allows_descent
+        cost = judge(problem.estimate_work(), is_batched=False) if may_descend else None
     else:
-        jax_problem, objective, compute_aux = _compile_or_difference(problem, x, rebuild, lower, upper, judge)
+        jax_problem, objective, compute_aux, cost = _compile_or_difference(problem, x, rebuild, lower, upper, judge)
     prepared = None if jax_problem is None else PreparedProblem(jax_problem, x, rebuild, user_problem=problem)
     statistics = _describe_statistics(problem)
 
@@ -120,6 +121,7 @@ def host_problem(
         aux=compute_aux,
         data=data,
         is_declared_smooth=isinstance(problem, Objective) and problem.smooth,
+        route=choose_route(cost, x),
     )
 
 
@@ -153,20 +155,20 @@ def _compile_or_difference(
     lower: np.ndarray,
     upper: np.ndarray,
     judge: CostJudge,
-) -> tuple[Problem | None, Scalar, _AuxFunction]:
+) -> tuple[Problem | None, Scalar, _AuxFunction, HessianCost | None]:
     """Compile a problem if JAX can trace it correctly, and otherwise give it finite differences.
 
     `x` is the initial point as a pytree of arrays, `rebuild` gives it the user's form, and `lower` and `upper` are flat
     bounds.
 
-    Return the traced problem (None with finite differences), the objective, and the function that computes the
-    auxiliary output at a flat point.
+    Return the traced problem (None with finite differences), the objective, the function that computes the auxiliary
+    output at a flat point, and the cost of the Hessian if the run descends first.
     """
 
-    def use_differences(problem: Objective | Residuals, argument: str) -> tuple[None, Scalar, _AuxFunction]:
+    def use_differences(problem: Objective | Residuals, argument: str) -> tuple[None, Scalar, _AuxFunction, None]:
         """Return the result with finite differences. An error in the function is reported under `argument`."""
         objective, aux = _numerical_objective(problem, x, rebuild, lower, upper, argument)
-        return None, objective, aux
+        return None, objective, aux, None
 
     # A model of `fit` can forbid tracing by setting `is_traced = False`.
     if isinstance(problem, Residuals) and getattr(problem.model, "is_traced", True) is False:
@@ -174,7 +176,7 @@ def _compile_or_difference(
 
     try:
         traced = trace_problem(problem, x, rebuild)
-        objective = _compile_objective(problem, traced, x, rebuild, lower, upper, judge)
+        objective, cost = _compile_objective(problem, traced, x, rebuild, lower, upper, judge)
     except InputError as error:
         # If the function itself has raised an error on JAX's tracers, it may still work on NumPy's arrays.
         has_failed_on_tracers = error.__cause__ is not None
@@ -195,8 +197,8 @@ def _compile_or_difference(
         return use_differences(problem, "problem")
 
     if not getattr(traced, "has_aux", False):
-        return traced, objective, _no_aux
-    return traced, objective, lambda flat: traced.aux(Flattener(x).unflatten(flat, keeps_dtypes=True))
+        return traced, objective, _no_aux, cost
+    return traced, objective, lambda flat: traced.aux(Flattener(x).unflatten(flat, keeps_dtypes=True)), cost
 
 
 def _matches_plain_calls(
@@ -316,11 +318,11 @@ def _compile_objective(
     lower: np.ndarray,
     upper: np.ndarray,
     judge: CostJudge,
-) -> Scalar:
+) -> tuple[Scalar, HessianCost | None]:
     """Compile the traced form of the user's `declared_problem` to an objective for the host solvers.
 
     The result is a `Scalar`, which is a general objective, or its subclass `Squares` for a least-squares problem whose
-    Jacobian fits into memory.
+    Jacobian fits into memory. The cost of its Hessian comes with it if the run descends first.
 
     **Arguments:**
     - `x`: the initial point as a pytree of arrays.
@@ -351,21 +353,22 @@ def _compile_objective(
 
     if judge.allows_descent and (judge.descends_first or not (is_fit and _suits_gauss_newton(squares, start))):
         function = compile_value()
-        function.hessian_cost = judge(function.work, is_smooth=is_smooth, is_squares=squares is not None)
-        if function.hessian_cost is not None:
+        cost = judge(function.work, is_smooth=is_smooth, is_squares=squares is not None)
+        if cost is not None:
+            function.serves_descent = True
             if not has_uneven_sparse_rows(declared_problem):  # Each block would need room for the longest rows.
                 function = split_into_blocks(function, declared_problem, x, rebuild)
             objective = Scalar(function)
             objective.as_squares = squares if is_fit else None
-            return objective
+            return objective, cost
 
     factor_fills_in = tests_fill and compile_value().has_large_fill_in
     if squares is not None and not factor_fills_in and squares.function.has_matrices(start):
         squares.function.is_smooth = is_smooth
-        return squares
+        return squares, None
     objective = Scalar(compile_value())
     objective.as_squares = squares if is_fit else None
-    return objective
+    return objective, None
 
 
 def _suits_gauss_newton(squares: Squares | None, start: np.ndarray) -> bool:

@@ -106,6 +106,10 @@ class Numerical(Function):
         self._cache: dict[str, tuple[bytes, Matrix]] = {}
 
     @property
+    def has_differenced_jacobian(self) -> bool:
+        return self.given_jacobian is None
+
+    @property
     def derivatives(self) -> tuple[str, ...]:
         if self.given_jacobian is None:
             return ("finite differences",)

@@ -13,7 +13,6 @@ import numpy as np
 from ..._deprecated import serve_old_names
 from ...core.tracing._derivative_work import DerivativeWork
 from ..named_arrays import NamedArrays, extract_section, join_sections
-from .hessian_cost import HessianCost
 from .matrices import Matrix, dense, is_dense, stacked, summed
 
 __all__ = ["MAX_DENSE_VARIABLES", "Function", "Linear", "Stacked"]
@@ -36,7 +35,12 @@ class Function:
     is_linear: bool = False
     detection_budget: float = np.inf  # the most work for which its sparsity is detected; otherwise it counts as dense
     num_products: int = 0  # of the curvature with a vector so far, where it is computed from such products
-    hessian_cost: HessianCost | None = None  # set only for an objective whose Hessian is too costly for each step
+    serves_descent: bool = False  # whether mostly its gradient is asked for, which decides how it is compiled
+
+    @property
+    def has_differenced_jacobian(self) -> bool:
+        """Whether its first derivatives come from finite differences."""
+        return False
 
     @property
     def gains_from_blocks(self) -> bool:

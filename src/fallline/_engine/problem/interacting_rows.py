@@ -160,7 +160,7 @@ def _drop_batch_size(problem: HostProblem, traced: EmpiricalRisk) -> HostProblem
 
 def _replace_function(problem: HostProblem, function: Function) -> HostProblem:
     """Return the problem with another function as its objective, which keeps the plan and the counts of calls."""
-    function.hessian_cost = problem.objective.function.hessian_cost
+    function.serves_descent = problem.route.descends_first
     function.is_smooth = problem.objective.function.is_smooth
     objective = Scalar(function)
     objective.calls = problem.objective.calls

@@ -30,7 +30,7 @@ from ...core.tracing._derivative_work import DerivativeWork
 from ...core.tracing._widening import call_as_user, is_widening
 from .compiled import Compiled
 from .differences import Numerical
-from .hessian_cost import HessianCost
+from .route import HessianCost
 
 __all__ = ["PassFunction", "read_in_passes"]
 
@@ -109,9 +109,7 @@ class PassFunction(Numerical):
 
     def on_blocks(self, indices: range) -> PassFunction:
         assert isinstance(self._rows, _TorchRows)
-        sample = PassFunction(self._rows.on_blocks(indices), self.lower, self.upper, self._dtype)
-        sample.hessian_cost = self.hessian_cost
-        return sample
+        return PassFunction(self._rows.on_blocks(indices), self.lower, self.upper, self._dtype)
 
 
 def read_in_passes(

@@ -23,6 +23,7 @@ from ..named_arrays import NamedArrays, extract_section, join_sections
 from .functions import Function, Stacked
 from .matrices import Matrix
 from .objectives import Scalar
+from .route import Route
 
 __all__ = ["Constraints", "HostProblem", "Statistics", "counted_sizes_of", "relative_violations_of"]
 
@@ -113,6 +114,7 @@ class HostProblem:
     data: PyTree = None
     is_declared_smooth: bool = False
     earlier_calls: Counter[str] = dataclasses.field(default_factory=Counter)
+    route: Route = dataclasses.field(default_factory=Route)
 
     @functools.cached_property
     def dtype(self) -> np.dtype:
@@ -260,6 +262,10 @@ class HostProblem:
         upper = self.upper.copy()
         lower[index] = upper[index] = value
         return dataclasses.replace(self, lower=lower, upper=upper)
+
+    def with_objective(self, objective: Scalar) -> HostProblem:
+        """Return the problem with another objective, for Newton's method. The costs of the route do not apply to it."""
+        return dataclasses.replace(self, objective=objective, route=Route())
 
     def calls(self) -> Calls:
         """The oracle calls so far."""

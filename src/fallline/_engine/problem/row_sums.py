@@ -60,7 +60,7 @@ class RowSum(Compiled):
 
     def __init__(self, whole: Compiled, block: Compiled, blocks: list[list[Array]], rows: _Rows):
         vars(self).update(vars(whole))
-        block.hessian_cost = whole.hessian_cost  # It decides the compiler's effort.
+        block.serves_descent = whole.serves_descent
         self.whole = whole
         self._block = block
         self._blocks = blocks

@@ -118,5 +118,5 @@ def _widen_arguments(spec: ProblemSpec, problem: HostProblem) -> ProblemSpec:
         lower=lower,
         upper=upper,
         fixed=None,
-        descends_first=problem.objective.function.hessian_cost is not None,
+        descends_first=problem.route.descends_first,
     )

@@ -7,13 +7,15 @@ from typing import NamedTuple
 
 import numpy as np
 
+from ...core.models._torch_row_mean import RowMeanProblem
 from ...core.results._multistart import Multistart
 from ...core.results.certificate import Certificate, Verdict
-from ...core.results.status import Ending
+from ...core.results.status import Ending, Status
 from ..loop import Run
+from ..problem.passes import PassFunction
 from ..solver import DefaultSolver, Solved
 
-__all__ = ["Answer", "RoundedPoint", "continue_run"]
+__all__ = ["Answer", "RoundedPoint", "continue_run", "withdraw_success"]
 
 
 class RoundedPoint(NamedTuple):
@@ -43,11 +45,22 @@ class Answer(NamedTuple):
     def without_success(self, reason: str) -> Answer:
         """Take back the convergence and the verdict, and add the reason as a warning."""
         run, certificate, model, _ = self.best
-        if run.status.ending is Ending.CONVERGED:
-            run = run._replace(status=dataclasses.replace(run.status, code=np.int32(Ending.UNCERTIFIED), cause=reason))
-        if certificate is not None:
-            certificate = dataclasses.replace(certificate, verdict=Verdict.INCONCLUSIVE, reason=reason)
-        return self._replace(best=Solved(run, certificate, model), minima=()).with_warnings(reason)
+        status, certificate = withdraw_success(run.status, certificate, reason)
+        best = Solved(run._replace(status=status), certificate, model)
+        return self._replace(best=best, minima=()).with_warnings(reason)
+
+    @property
+    def torch_rows(self) -> RowMeanProblem | None:
+        """The rows in PyTorch that have given the answer. Running statistics must come from the same blocks."""
+        function = self.solver.problem.objective.function
+        return function.in_torch if isinstance(function, PassFunction) else None
+
+
+def withdraw_success(status: Status, certificate: Certificate | None, reason: str) -> tuple[Status, Certificate | None]:
+    """Take back a convergence and a verdict. The other minima of a search must be dropped with them."""
+    if status.ending is Ending.CONVERGED:
+        status = dataclasses.replace(status, code=np.int32(Ending.UNCERTIFIED), cause=reason)
+    return status, certificate and dataclasses.replace(certificate, verdict=Verdict.INCONCLUSIVE, reason=reason)
 
 
 def continue_run(solver: DefaultSolver, run: Run, x: np.ndarray) -> Solved:

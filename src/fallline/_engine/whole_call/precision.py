@@ -18,7 +18,7 @@ from ...core.results.status import NO_STOPPING_RULE, Ending
 from ...core.running.progress import Progress
 from ...core.tracing._widening import narrow_array
 from ..loop import Run, RunOptions
-from ..plan import MAX_DENSE_SPECTRUM_SIZE, cost_of
+from ..plan import MAX_DENSE_SPECTRUM_SIZE
 from ..problem.functions import MAX_DENSE_VARIABLES
 from ..problem.problem import HostProblem
 from ..problem.specification import ProblemSpec
@@ -57,8 +57,7 @@ def solve_in_float64(
         descent = solve_on_all_rows(solver, solve if is_search else _descend)
         return _finish(spec, descent, is_certified=is_search).with_warnings(*descent.warnings)
 
-    cost = problem.objective.function.hessian_cost
-    may_never_end = cost is not None and cost.program.multiplies_matrices and problem.constraints is None
+    may_never_end = problem.route.is_network and problem.constraints is None
     steps = min(solver.steps, _MAX_WIDE_STEPS) if may_never_end and not is_search else solver.steps
     wide = _solve_widened(spec, dataclasses.replace(solver, steps=steps), problem.flat_start, solve)
     if wide is None:
@@ -70,29 +69,21 @@ def solve_in_float64(
 
 def _is_cheap(problem: HostProblem) -> bool:
     """Return whether the run takes few steps, as Newton's method does, or has cheap gradients."""
-    cost = problem.objective.function.hessian_cost
-    if cost is None:
+    route = problem.route
+    if not route.descends_first:
         return True
-    if _has_layers(problem):
-        return False
-    is_network = cost.program.multiplies_matrices and cost.n > MAX_DENSE_VARIABLES
-    return cost.gradient_work <= (_MAX_CHEAP_NETWORK_WORK if is_network else _MAX_CHEAP_WORK)
-
-
-def _has_layers(problem: HostProblem) -> bool:
-    """Return whether a problem that descends first has the weights and the biases of two or more layers."""
-    ranks = np.array([leaf.ndim for leaf in jax.tree.leaves(problem.template)])
-    return cost_of(problem).program.multiplies_matrices and bool(np.sum(ranks > 1) > 1 and np.sum(ranks == 1) > 1)
+    is_large_network = route.is_network and route.cost.n > MAX_DENSE_VARIABLES
+    max_work = _MAX_CHEAP_NETWORK_WORK if is_large_network else _MAX_CHEAP_WORK
+    return not route.has_layers and route.cost.gradient_work <= max_work
 
 
 def _is_affordable(problem: HostProblem) -> bool:
     """Return False if memory is short, and for a large network, which would go on for as long as its whole run."""
     function = problem.objective.function
-    cost = function.hessian_cost
-    work = function.work if cost is None else cost.program
+    work = problem.route.cost.program if problem.route.descends_first else function.work
     if _BYTES_PER_ENTRY * work.evaluation / function.num_blocks > device_memory_bytes():
         return False
-    return _is_cheap(problem) or not work.multiplies_matrices or len(problem.lower) <= MAX_DENSE_SPECTRUM_SIZE
+    return _is_cheap(problem) or not problem.route.is_network or len(problem.lower) <= MAX_DENSE_SPECTRUM_SIZE
 
 
 def _descend(solver: DefaultSolver) -> Answer:
@@ -113,7 +104,7 @@ def _finish(spec: ProblemSpec, descent: Answer, *, is_certified: bool) -> Answer
         solver = dataclasses.replace(solver, steps=solver.steps + run.steps, restarts_nearby=False)
 
     def finish(solver: DefaultSolver) -> Answer:
-        min_steps = _MIN_NETWORK_STEPS if _has_layers(solver.problem) else _MIN_FINISHING_STEPS
+        min_steps = _MIN_NETWORK_STEPS if solver.problem.route.has_layers else _MIN_FINISHING_STEPS
         steps = min(max(min_steps, run.steps // _STEP_COST_RATIO), solver.steps - run.steps)
         finished = solver.run_algorithm(run.x, steps, run)
         is_too_long = finished.status.ending is Ending.STEP_LIMIT
@@ -131,7 +122,7 @@ def _finish(spec: ProblemSpec, descent: Answer, *, is_certified: bool) -> Answer
 def _is_interpolating(problem: HostProblem, run: Run) -> bool:
     """Return whether a long descent has brought a network's loss to nearly 0, which in float64 would never end."""
     is_nearly_zero = abs(run.value) < problem.machine_epsilon * run.first_value
-    return is_nearly_zero and run.steps > _MIN_NETWORK_STEPS and _has_layers(problem)
+    return is_nearly_zero and run.steps > _MIN_NETWORK_STEPS and problem.route.has_layers
 
 
 def _continue_in_float32(solver: DefaultSolver, run: Run) -> Answer:

@@ -8,7 +8,13 @@ from __future__ import annotations
 from .array_file import CheckpointError, reporting_damaged_file, require_content
 from .saved_run import SavedRun
 
-__all__ = ["REVISIONS", "REVISIONS_FIELD", "revision_of_run"]
+__all__ = [
+    "FIRST_REVISION_WITH_BLOCKS",
+    "FIRST_REVISION_WITH_FLOAT64",
+    "REVISIONS",
+    "REVISIONS_FIELD",
+    "revision_of_run",
+]
 
 REVISIONS_FIELD = "revisions"
 
@@ -20,6 +26,10 @@ REVISIONS = {
     "Monge map": 2,  # starts from the affine map, and ends on the held-out points
     "variational fit": 2,  # fits automatic normal guides on fixed draws
 }
+
+# The revisions of the default solver from which stored runs differ.
+FIRST_REVISION_WITH_BLOCKS = 3  # Before it, a loss in PyTorch got all rows at once, and its idle entries could move.
+FIRST_REVISION_WITH_FLOAT64 = 4  # Earlier restart points hold values in float32, and fewer entries were fixed.
 
 
 def revision_of_run(algorithm: str, saved: SavedRun | None) -> int:

@@ -116,7 +116,7 @@ def retrace_in_float64(problem: HostProblem, prepared: PreparedProblem) -> HostP
         return None
     objective = _compile_objective(widened.problem, widened.x, problem, problem.lower, problem.upper)
     objective.function.is_smooth = False
-    return dataclasses.replace(problem, objective=objective, template=widened.x, traced=lambda: widened)
+    return dataclasses.replace(problem.with_objective(objective), template=widened.x, traced=lambda: widened)
 
 
 def _compile_objective(

@@ -171,12 +171,13 @@ def _restrict_to_kinks(smooth_problem: HostProblem, x: np.ndarray, face: Face) -
             return None
         objective = Scalar(_FreeBlockCurvature(objective.function, is_free))
         objective.calls = smooth_problem.objective.calls  # Both objectives share one counter.
+        smooth_problem = smooth_problem.with_objective(objective)
 
     constraints = smooth_problem.constraints
     if remaining_normals.shape[0]:
         equations = _make_tangent_equations(remaining_normals, x)
         constraints = equations if constraints is None else _join_constraints(constraints, equations)
-    return dataclasses.replace(smooth_problem, objective=objective, lower=lower, upper=upper, constraints=constraints)
+    return dataclasses.replace(smooth_problem, lower=lower, upper=upper, constraints=constraints)
 
 
 def _make_tangent_equations(normals: Matrix, x: np.ndarray) -> Constraints:

@@ -168,7 +168,7 @@ class Examination:
         # Curvatures below the floors may be rounding errors. A dense Hessian without a high cost needs no floors.
         sizes = np.maximum(np.abs(self.flat_point), 1)
         floors = _CURVATURE_FLOOR_IN_TOLERANCES * settings.tolerance * abs(self.value) / sizes**2
-        if settings.uses_dense_hessian and face.problem.objective.function.hessian_cost is None:
+        if settings.uses_dense_hessian and not face.problem.route.descends_first:
             floors = np.zeros(self.n)
 
         if settings.uses_dense_hessian:

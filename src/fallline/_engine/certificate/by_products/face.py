@@ -157,11 +157,10 @@ class Face:
     @property
     def _gains_from_blocks(self) -> bool:
         function = self.problem.objective.function
-        if function.hessian_cost is None or self.problem.constraints is not None or not function.gains_from_blocks:
+        route = self.problem.route
+        if not route.descends_first or self.problem.constraints is not None or not function.gains_from_blocks:
             return False
-        return (
-            not isinstance(function, Compiled) or self.n * function.hessian_cost.gradient_work >= _MIN_WORK_FOR_BLOCKS
-        )
+        return not isinstance(function, Compiled) or self.n * route.cost.gradient_work >= _MIN_WORK_FOR_BLOCKS
 
 
 def find_face_within_bounds(problem: HostProblem, x: np.ndarray) -> Face:

@@ -1,12 +1,13 @@
-"""`HessianCost`: what a Newton step costs beside a gradient. It is counted, never timed, so that runs repeat."""
+"""`Route`: how a call of the default solver proceeds, and what its derivatives cost. It is decided once."""
 
 from __future__ import annotations
 
+import dataclasses
 from typing import NamedTuple
 
 from ...core.tracing._derivative_work import DerivativeWork
 
-__all__ = ["HOST_WORK_PER_STEP", "HessianCost"]
+__all__ = ["HOST_WORK_PER_STEP", "HessianCost", "Route"]
 
 HOST_WORK_PER_STEP = 50_000  # Python takes as long for a step as the gradient of a program with so many entries.
 _GRADIENTS_PER_PRODUCT = 2.0  # forward over reverse mode
@@ -16,6 +17,8 @@ _FACTORIZATION_WORK_PER_CUBE = 0.01  # times n³, for the few factorizations of 
 
 class HessianCost(NamedTuple):
     """The cost of the dense matrix for one Newton step, in units in which a gradient costs `program.evaluation`.
+
+    It is counted and never timed, so that runs repeat.
 
     **Fields:**
     - `n`: the number of variables.
@@ -50,3 +53,26 @@ class HessianCost(NamedTuple):
     def in_gradients(self) -> float:
         """That work as a number of gradients."""
         return self.work / self.gradient_work
+
+
+@dataclasses.dataclass(frozen=True)
+class Route:
+    """The decisions that all stages of a call share. By default, each step is one of Newton's method.
+
+    **Fields:**
+    - `descends_first`: whether quasi-Newton steps come first, because a Hessian is costly. Only then are the other
+      fields set.
+    - `is_network`: whether the program multiplies matrices that vary, so that it may have no minimum within reach.
+    - `has_layers`: whether such a program has the weights and the biases of two or more layers.
+    """
+
+    descends_first: bool = False
+    cost: HessianCost = HessianCost(DerivativeWork(evaluation=0, tangent=0), n=0)
+    is_network: bool = False
+    has_layers: bool = False
+
+    def __str__(self) -> str:
+        if not self.descends_first:
+            return "Hessians are cheap, or come from finite differences"
+        model = "a network with layers" if self.has_layers else "a network" if self.is_network else "a model"
+        return f"{model} whose Hessian costs {self.cost.in_gradients:.0f} gradients"
