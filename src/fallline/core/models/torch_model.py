@@ -210,8 +210,8 @@ class TorchModel(Model):
                 part.copy_(tensor.detach().to_dense())
         return self._as_vector(flat)
 
-    def _backpropagate(self, outputs: Tensor, cotangents: Tensor, retain: bool) -> Vector:
-        """Run a backward pass from `outputs` with these `cotangents`, and return the gradient as one flat vector.
+    def _backpropagate(self, outputs: Tensor | list[Tensor], retain: bool) -> Vector:
+        """Run a backward pass from scalar `outputs`, and return the gradient as one flat vector.
 
         To save memory, a hook copies each parameter's gradient into the vector as soon as the gradient is computed.
         `retain` keeps autograd's graph for another pass.
@@ -239,7 +239,7 @@ class TorchModel(Model):
         with contextlib.ExitStack() as hooks:
             for layout, parameter in zip(self.layers, parameters, strict=True):
                 hooks.enter_context(parameter.register_hook(functools.partial(store, layout)))
-            kept_gradients = torch.autograd.grad(outputs, parameters, cotangents, retain, allow_unused=True)
+            kept_gradients = torch.autograd.grad(outputs, parameters, retain_graph=retain, allow_unused=True)
 
         for layout, kept_gradient in zip(self.layers, kept_gradients, strict=True):
             is_unused_parameter = kept_gradient is None
@@ -398,7 +398,7 @@ class TorchModel(Model):
         if not value.requires_grad:
             return self.zeros()
         if not self._has_reentrant_checkpoint(value):
-            return self._backpropagate(value, None, retain)
+            return self._backpropagate(value, retain)
 
         # Reentrant checkpointing works only with `backward`, which leaves the gradient in the parameters.
         value.backward(retain_graph=retain)
@@ -484,7 +484,7 @@ class TorchModel(Model):
 
         **Arguments:**
         - `x`, `seed`: the module's current parameters and random seed. Only the test by finite differences needs them.
-        - `edges`: an empty list, which this method fills with one `GradientEdge` for each parameter. A backward pass
+        - `edges`: an empty list, which this method fills with one tensor for each parameter. A backward pass
           from these edges gives a Hessian-vector product.
         """
         value = self.loss_tensor(batch)
@@ -528,8 +528,10 @@ class TorchModel(Model):
         ]
         if not pairs:
             return self.zeros()
-        outputs, cotangents = zip(*pairs, strict=True)
-        return self._backpropagate(outputs, cotangents, retain)
+
+        # PyTorch checks explicit cotangents with SymPy, whose import takes longer than the run of a small model.
+        terms = [(edge * piece).sum() for edge, piece in pairs]
+        return self._backpropagate(terms, retain)
 
     def _multiply_scaled_loss(self, x: Vector, v: Vector, batch: PyTree, seed: int, scale: float) -> Vector:
         """Multiply `v` by the Hessian of `scale` times the loss. Both backward passes need that scale."""
@@ -624,10 +626,12 @@ def _describe_layers(module: Module, parameters: Mapping[str, Tensor]) -> tuple[
 
 
 def _find_gradient_edge(tensor: Tensor) -> PyTree:
-    """Return autograd's handle on a tensor in its graph, or None if the tensor is None or a constant."""
+    """Return a tensor that has the graph of this one but takes no memory, or None for None and for a constant."""
     if tensor is None or not tensor.requires_grad:
         return None
-    return import_torch().autograd.graph.get_gradient_edge(tensor)
+    edge = tensor.to_dense().clone()
+    edge.data = edge.new_zeros(()).expand(edge.shape)
+    return edge
 
 
 serve_old_names(__name__)
