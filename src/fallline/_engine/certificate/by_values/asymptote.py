@@ -19,6 +19,7 @@ from ...problem.problem import HostProblem
 from ...rounding import SUM_ERROR_IN_EPSILONS
 from ..budget import RunSummary
 from ..measurements import Finding, LowerPoint, Measurements, Shape
+from .neighborhood import CLEAR_DECREASE_FACTOR
 
 __all__ = ["find_asymptote", "report_overshoot"]
 
@@ -26,14 +27,13 @@ __all__ = ["find_asymptote", "report_overshoot"]
 _NEGLIGIBLE_RISE_IN_TOLERANCES = 1e3  # of Hᵢᵢxᵢ² / |f|; on e⁻ˣ that is x² times the remaining gain
 _MIN_RELATIVE_MOVE = 0.03  # of the largest in a direction; smaller entries are errors of the converged variables
 _MAX_SCALING_ERROR = 1e-3  # relative; a flat direction is known no better than the point is
-_MIN_GROWTH = 10.0  # of a variable since the start
+_MIN_GROWTHS = (10.0, 1e4)  # of a variable since the start; one that has converged may have grown by the first too
 _MAX_SINGLE_VARIABLES = 3
 _MAX_ARRAY_GROUPS = 3
 
 _OUTWARD_FACTORS = 4.0 ** np.arange(0.5, 20)  # by which the variables grow, up to about 1e12
 _MIN_FACTOR = 1e-20  # by which they shrink
 _LIMIT_ACCURACY = 1e-6  # of the fall so far; a smaller further fall has reached the limit
-_CLEAR_RELATIVE_DECREASE = 1e-3  # of a point further inside; it is far above the tolerance of a certificate
 
 # The excess over the limit grows tenfold over two successive intervals. The inner one is as long as the outer on e⁻ˣ
 # and shorter on 1/x, but over twice as long on a hinge up to the third power.
@@ -91,7 +91,7 @@ def find_asymptote(
     moves = FeasibleMoves(problem, x)
     for direction in _list_unbounded_directions(moves, _list_candidates(problem, x, measurements, run)):
         ray = _Ray(moves, value, direction)
-        lower_point = _search_inward(ray) if finding.shape is Shape.FLAT else None
+        lower_point = _search_inward(ray, measurements.tolerance) if finding.shape is Shape.FLAT else None
         if lower_point is not None:
             return report_overshoot(lower_point)
 
@@ -159,7 +159,7 @@ def _list_candidates(
             yield _normalize_outward(direction, x)
     if run is not None and run.start is not None:
         initial_sizes = np.where(run.start == 0, 1, np.abs(run.start))
-        yield np.where(np.abs(x) > _MIN_GROWTH * initial_sizes, x, 0)
+        yield from (np.where(np.abs(x) > growth * initial_sizes, x, 0) for growth in _MIN_GROWTHS)
     yield x
     yield from _list_layer_scalings(problem, x)
 
@@ -194,11 +194,12 @@ def _list_layer_scalings(problem: HostProblem, x: np.ndarray) -> Iterator[np.nda
             yield np.pad(x[group], (group.start, len(x) - group.stop))
 
 
-def _search_inward(ray: _Ray) -> LowerPoint | None:
+def _search_inward(ray: _Ray, tolerance: float) -> LowerPoint | None:
     """Return a clearly lower point with the ray's variables divided by a power of 10, if they are large."""
     size = float(np.max(np.abs(ray.direction)))
     factors = [factor for factor in np.geomspace(0.1, _MIN_FACTOR, 20).tolist() if factor * size >= 1]
-    lower_factors = [factor for factor in factors if ray.change_at(factor) < -_CLEAR_RELATIVE_DECREASE * abs(ray.value)]
+    min_decrease = CLEAR_DECREASE_FACTOR * tolerance * abs(ray.value)
+    lower_factors = [factor for factor in factors if ray.change_at(factor) < -min_decrease]
     lowest = min(lower_factors, key=ray.change_at, default=None)
     return None if lowest is None else LowerPoint(ray.point_at(lowest), -ray.change_at(lowest))
 
