@@ -48,6 +48,7 @@ def test_dropout_that_zero_weights_hide_is_no_success():
     assert not solution.success and not solution.certificate.is_minimum and "dropout" in solution.warnings[0]
     with pytest.raises(fl.RunError, match="not repeatable"):
         fl.minimize(squares, model, throw=True)
+    assert fl.minimize(squares, model, starts=1).minima == ()
 
 
 def test_a_state_that_changes_the_next_call_is_no_success():

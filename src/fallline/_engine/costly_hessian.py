@@ -180,7 +180,7 @@ def finish_by_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMoni
     with monitor.handing_over_if(is_over_budget):
         if problem.constraints is None:
             monitor.name_algorithm("trust-region")
-            return solve_with_kinks(trust_region_on_host, problem, x, monitor)
+            return solve_with_kinks(functools.partial(trust_region_on_host, is_finish=True), problem, x, monitor)
         monitor.name_algorithm("filter-line-search")
         run = functools.partial(solve_with_kinks, barrier_on_host, problem, x, monitor)
         return run_keeping_best_point(run, x, monitor, is_cut_short=is_over_budget)

@@ -18,6 +18,7 @@ class DescentState:
     earlier_gradients: float | None = None
     first_step_of_estimate: float | None = None
     has_switched_to_dense: bool = False
+    has_central_differences: bool = False
     has_steepened: bool = False  # whether the gradient has ever grown as it does in a collapse
     is_sparse: bool | None = None
 

@@ -18,8 +18,10 @@ from jaxtyping import PyTree
 
 from ..core.tracing._derivative_work import DerivativeWork
 from .problem.compiled import Compiled
+from .problem.differences import Numerical
 from .problem.functions import MAX_DENSE_VARIABLES
 from .problem.matrices import dense, equilibrated, scaled
+from .problem.objectives import Squares
 from .problem.problem import Constraints, HostProblem
 from .problem.route import HOST_WORK_PER_STEP, HessianCost, Route
 
@@ -33,6 +35,7 @@ __all__ = [
     "ProblemTraits",
     "choose_plan",
     "choose_route",
+    "descends_by_differences",
     "is_dense_spectrum_affordable",
     "keeps_dense_inverse",
     "uses_products",
@@ -48,6 +51,7 @@ _MAX_CHEAP_HESSIAN_COST = 40
 _MAX_NETWORK_HESSIAN_COST = 6
 _MAX_NETWORK_JACOBIAN_COST = 15  # Gauss–Newton steps cope better there.
 _MIN_HEAVY_HESSIAN_WORK = 5e7  # array entries, or a fifth of a second; from here on the lowest limit applies too
+_MAX_CHEAP_DIFFERENCED_SIZE = 2  # variables; up to here a Hessian by differences costs no more than a line search
 _MAX_STENCIL_WORK = 100  # array entries for each variable; a model of data has many more
 _MAX_FACTORIZED_HESSIAN_COST = 2000  # in gradients: twice the longest step by conjugate gradients
 _LANCZOS_COST = 700  # in gradients, of a typical certificate from products
@@ -197,6 +201,18 @@ def choose_route(cost: HessianCost | None, x: PyTree) -> Route:
     ranks = np.array([np.ndim(leaf) for leaf in jax.tree.leaves(x)])
     has_layers = is_network and bool(np.sum(ranks > 1) > 1 and np.sum(ranks == 1) > 1)
     return Route(descends_first=True, cost=cost, is_network=is_network, has_layers=has_layers)
+
+
+def descends_by_differences(problem: HostProblem) -> bool:
+    """Return whether the trust-region method begins with quasi-Newton steps, because Hessians need differences.
+
+    A sum of squares does not, since Gauss–Newton steps use only first derivatives.
+    """
+    function = problem.objective.function
+    uses_differences = isinstance(function, Numerical) and function.uses_differences
+    is_small = len(problem.lower) <= _MAX_CHEAP_DIFFERENCED_SIZE
+    is_plain = problem.constraints is None and not isinstance(problem.objective, Squares)
+    return uses_differences and is_plain and not is_small
 
 
 def uses_products(problem: HostProblem, x: np.ndarray) -> bool:

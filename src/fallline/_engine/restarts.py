@@ -14,9 +14,8 @@ from .collapse import explain_failure_by_collapse
 from .growing_samples import MIN_BLOCKS
 from .loop import Run
 from .perturbations import find_dead_moves, perturb, random_direction
-from .plan import ProblemTraits
+from .plan import ProblemTraits, descends_by_differences
 from .problem.active_set import variable_sizes_of
-from .problem.compiled import Compiled
 from .problem.problem import HostProblem
 
 __all__ = ["MIN_RELATIVE_DECREASE", "SHORT_RUN_STEPS", "Restarts"]
@@ -28,7 +27,6 @@ _MIN_PERTURBED_STEPS = 30  # A flat saddle is left within so many, and a symmetr
 _PERTURBED_STEP_FRACTION = 0.25  # of a longer run's steps
 _PERTURBED_SAMPLE_STAGES = 2  # With many rows, each such step is a whole descent on a sample.
 _MIN_PERTURBED_GAIN = 10  # times a certificate's tolerance; a network gains less from any further steps
-_NEGLIGIBLE_WORK = 2e8  # array entries, which take about a second in a Hessian
 _NEGLIGIBLE_INFEASIBILITY = 1e-9  # a restart may always end with this violation of the constraints
 
 
@@ -45,72 +43,80 @@ class Restarts:
     run_algorithm: _RunAlgorithm
 
     def find_lower_run(self, run: Run, examined: ExaminedPoint) -> Run | None:
-        """Restart at or near the end of a run, and return the first run that ends lower; None if there is none.
+        """Restart at or near the end of a run, and return the first run that ends lower; None if there is none."""
+        traits = ProblemTraits(self.problem, run.x)
+        certificate = examined.certificate
+        has_cheap_steps = traits.is_small and not traits.descends_first
+        if certificate.verdict is Verdict.NOT_STATIONARY and not (traits.is_constrained or traits.descends_first):
+            # Even this can help, because it resets the trust radius and the scaling.
+            return self._try_restarts(run, [run.x], MIN_RELATIVE_DECREASE)
+        min_gain = MIN_RELATIVE_DECREASE if has_cheap_steps else _MIN_PERTURBED_GAIN * certificate.tolerance
+        return self._try_restarts(run, self._choose_starts(run, examined, traits), min_gain)
 
-        At a *flat* point the Hessian is singular, so a curved path may still lead down. A *dead* variable has moved so
-        far that it has no effect, like a saturated unit. A large or costly problem gets at most one short descent.
+    def _choose_starts(self, run: Run, examined: ExaminedPoint, traits: ProblemTraits) -> list[np.ndarray]:
+        """Return the points near a stationary end from which a descent may lead lower.
+
+        At a *flat* point the Hessian is singular, so a curved path may still lead down. That is not to be expected at
+        an edge, or where the flat directions are level lines, as the shift of a softmax is. A *dead* variable has moved
+        so far that it has no effect, like a saturated unit. Only taking that move back can revive it.
         """
         problem = self.problem
-        certificate = examined.certificate
-        traits = ProblemTraits(problem, run.x)
-        dead_moves = find_dead_moves(problem, run.start, run.x, run.value, examined.flatness.curvatures)
+        certificate, _, flatness = examined
+        dead_moves = find_dead_moves(problem, run.start, run.x, run.value, flatness.curvatures)
+        is_dead = dead_moves != 0
+        revived = run.x - dead_moves
+        if flatness.edge:
+            return [revived] if np.any(is_dead & (flatness.edge.signs == 0)) else []
+
         is_flat = certificate.verdict is Verdict.SECOND_ORDER_STATIONARY
+        changes = self._measure_changes(run, flatness.flat_direction if is_flat else None, is_dead)
+        negligible = MIN_RELATIVE_DECREASE * abs(run.value)
+        if np.all(np.abs(changes) <= negligible):
+            return [revived] if is_dead.any() else []
 
-        has_cheap_hessian = not problem.route.descends_first
-        if has_cheap_hessian:
-            if is_flat and not traits.is_small:
-                return self._leave_flat_point(run, examined, dead_moves)
-            return self._restart_with_cheap_hessian(run, examined, traits)
-
-        if is_flat or certificate.obstacle == "plateau":  # A plateau may be a saddle, as in a deep network of zeros.
-            return self._leave_flat_point(run, examined, dead_moves)
-        if certificate.obstacle == "asymptote" and dead_moves.any():
-            return self._try_short_descent(run, run.x - dead_moves, certificate.tolerance)
-        return None
-
-    def _leave_flat_point(self, run: Run, examined: ExaminedPoint, dead_moves: np.ndarray) -> Run | None:
-        """Descend from a perturbed point. No small perturbation revives a dead variable, so its move is taken back."""
-        if self.problem.is_quadratic_program:  # It has no higher derivatives that could lead down.
-            return None
-        perturbed = perturb(run.x, examined.flatness.flat_direction)
-        start = np.where(dead_moves != 0, run.x - dead_moves, perturbed)
-        return self._try_short_descent(run, start, examined.certificate.tolerance)
-
-    def _restart_with_cheap_hessian(self, run: Run, examined: ExaminedPoint, traits: ProblemTraits) -> Run | None:
-        """Restart a run that has found no minimum, and return the first run that ends lower; None if there is none.
-
-        A small problem that has ended at a flat point or on an asymptote restarts at several distances along a random
-        direction. An unconstrained problem whose end is not stationary restarts at that end.
-        """
-        certificate = examined.certificate
-        is_flat = certificate.verdict is Verdict.SECOND_ORDER_STATIONARY
         is_on_asymptote = certificate.obstacle == "asymptote" and certificate.verdict is Verdict.INCONCLUSIVE
-        if (is_flat or is_on_asymptote) and traits.is_small and not traits.is_convex_quadratic_program:
+        if traits.is_small and not traits.descends_first:
+            if not (is_flat or is_on_asymptote) or traits.is_convex_quadratic_program:
+                return []
+
+            # Farther starts rarely repay their finite differences in a valley that rises on both sides.
+            needs_one = descends_by_differences(problem) and np.all(changes > negligible)
+            distances = _RESTART_DISTANCES[:1] if needs_one else _RESTART_DISTANCES
+
             # A unit vector has entries of about 1/√n, so this direction moves each variable by about its size.
             direction = np.sqrt(traits.n) * variable_sizes_of(run.x) * random_direction(traits.n)
-            starts = [run.x + distance * direction for distance in _RESTART_DISTANCES]
-            if edge := examined.flatness.edge:
-                starts = [edge.pull_back(start) for start in starts]
-        elif certificate.verdict is Verdict.NOT_STATIONARY and not traits.is_constrained:
-            starts = [run.x]  # Even this can help, because it resets the trust radius and the scaling.
-        else:
-            return None
-        steps_per_start = self._affordable_restart_steps(run) // len(starts)
-        return self._try_restarts(run, starts, steps_per_start, MIN_RELATIVE_DECREASE)
+            return [run.x + distance * direction for distance in distances]
 
-    def _try_short_descent(self, run: Run, start: np.ndarray, tolerance: float) -> Run | None:
-        """Descend from `start` for a fraction of the run's steps, and continue if that ends clearly below the run."""
-        steps = max(_MIN_PERTURBED_STEPS, int(_PERTURBED_STEP_FRACTION * run.steps))
-        if self.problem.objective.function.num_blocks >= MIN_BLOCKS:
-            steps = _PERTURBED_SAMPLE_STAGES
-        return self._try_restarts(run, [start], steps, _MIN_PERTURBED_GAIN * tolerance)
+        # A plateau may be a saddle, as in a deep network of zeros. A quadratic program has no higher derivatives.
+        is_on_plateau = certificate.obstacle == "plateau" and traits.descends_first
+        if (is_flat or is_on_plateau) and not problem.is_quadratic_program:
+            return [np.where(is_dead, revived, perturb(run.x, flatness.flat_direction))]
+        return [revived] if certificate.obstacle == "asymptote" and traits.descends_first and is_dead.any() else []
 
-    def _try_restarts(self, run: Run, starts: list[np.ndarray], steps: int, min_relative_gain: float) -> Run | None:
+    @np.errstate(all="ignore")
+    def _measure_changes(self, run: Run, flat_direction: np.ndarray | None, is_dead: np.ndarray) -> np.ndarray:
+        """Return the changes of the value far along a flat direction and against it, or NaN if they are unknown.
+
+        The dead variables stay. A direction that moves only them counts as level.
+        """
+        if flat_direction is None or self.problem.constraints is not None or not np.isfinite(flat_direction).all():
+            return np.full(2, np.nan)
+        direction = np.where(is_dead, 0, flat_direction)
+        if not np.linalg.norm(direction / variable_sizes_of(run.x)):
+            return np.zeros(2)
+        points = [self.problem.clip_to_bounds(perturb(run.x, sign * direction)) for sign in (1, -1)]
+        return np.array([self.problem.objective.value(point) - run.value for point in points])
+
+    def _try_restarts(self, run: Run, starts: list[np.ndarray], min_relative_gain: float) -> Run | None:
         """Make short, tentative runs from `starts`. Continue the first that is lower and no less feasible.
 
         A collapse is lower than any minimum, but is no better answer. So a restart that ends in one is discarded.
         """
         max_infeasibility = max(_NEGLIGIBLE_INFEASIBILITY, float(run.measures.get("infeasibility", 0)))
+
+        steps = max(_MIN_PERTURBED_STEPS, int(_PERTURBED_STEP_FRACTION * run.steps))
+        if self.problem.objective.function.num_blocks >= MIN_BLOCKS:
+            steps = _PERTURBED_SAMPLE_STAGES
 
         # The limit applies to all runs together, and the `steps` of a run include those of its previous runs.
         trial_steps = min(self.steps - run.steps, steps, SHORT_RUN_STEPS)
@@ -133,11 +139,3 @@ class Restarts:
         return any(
             explain_failure_by_collapse(self.problem, x, restart.x, value) for x, value in origins if x is not None
         )
-
-    def _affordable_restart_steps(self, run: Run) -> int:
-        """Return the number of steps for all restarts together: as many as the run took, or more if they are cheap."""
-        function = self.problem.objective.function
-        if not isinstance(function, Compiled):
-            return self.steps * len(_RESTART_DISTANCES)
-        work_per_step = max(function.n * function.work.tangent, 1)
-        return max(run.steps, int(_NEGLIGIBLE_WORK / work_per_step))

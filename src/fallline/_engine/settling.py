@@ -10,7 +10,7 @@ from .certificate.rule import default_tolerance, is_step_short
 from .plan import MAX_DENSE_SPECTRUM_SIZE, keeps_dense_inverse
 from .problem.problem import HostProblem
 
-__all__ = ["CONVERGENCE_WINDOW", "VALUE_ERROR_IN_EPSILONS", "has_settled", "recent_decrease"]
+__all__ = ["CONVERGENCE_WINDOW", "VALUE_ERROR_IN_EPSILONS", "has_settled", "recent_decrease", "value_scale"]
 
 VALUE_ERROR_IN_EPSILONS = 2  # A value changes by so much when only its last additions round differently.
 CONVERGENCE_WINDOW = 10  # steps; a single one may gain nothing, far from a minimum
@@ -48,7 +48,7 @@ def _gains_only_rounding_errors(problem: HostProblem, values: Sequence[float]) -
 
     # Without a floor, a value that converges to 0 would seem to become ever more accurate.
     rounding_error = VALUE_ERROR_IN_EPSILONS * eps * max(abs(values[-1]), eps * abs(values[0]))
-    min_decrease = max(_MIN_SMOOTH_DECREASE * _value_scale(values), rounding_error)
+    min_decrease = max(_MIN_SMOOTH_DECREASE * value_scale(values), rounding_error)
     return recent_decrease(values, CONVERGENCE_WINDOW) <= min_decrease
 
 
@@ -73,12 +73,12 @@ def _is_within_tolerance(problem: HostProblem, values: Sequence[float], step: np
         return False
     tolerance = default_tolerance(problem.machine_epsilon)
     window = max(_MIN_TOLERANCE_WINDOW, len(values) // 10)
-    is_decrease_small = recent_decrease(values, window) <= _TOLERANCE_MARGIN * tolerance * _value_scale(values)
+    is_decrease_small = recent_decrease(values, window) <= _TOLERANCE_MARGIN * tolerance * value_scale(values)
     needs_lanczos = len(x) > MAX_DENSE_SPECTRUM_SIZE and problem.objective.function.num_blocks == 1
     margin = _STEP_MARGIN if needs_lanczos and len(values) <= _MAX_QUICK_STEPS else 1
     return is_decrease_small and bool(is_step_short(margin * window * step, x, tolerance))
 
 
-def _value_scale(values: Sequence[float]) -> float:
+def value_scale(values: Sequence[float]) -> float:
     """Return the last value's magnitude, but at most the decrease so far, which no constant can raise."""
     return min(abs(values[-1]), values[0] - values[-1])

@@ -24,6 +24,7 @@ from ..core.results.certificate import Certificate, Verdict
 from ..core.results.status import NO_STOPPING_RULE, Ending
 from ..core.running._host_loop import HostLoop
 from .account import logging_stage
+from .allowance import choose_max_work, limit_work
 from .certificate.budget import RunSummary
 from .certificate.examine import ExaminedPoint, certify_point
 from .certificate.limits import CertificateLimits
@@ -41,7 +42,7 @@ from .loop import HostMethod, Run, RunOptions, StepCallback, run_on_host, view_o
 from .noisy_range import exclude_noisy_ranges
 from .nonsmooth_search import nonsmooth_search
 from .perturbations import random_direction
-from .plan import Algorithm, choose_plan
+from .plan import Algorithm, choose_plan, descends_by_differences
 from .problem.active_set import ActiveSetModel, variable_sizes_of
 from .problem.differences import Numerical
 from .problem.functions import MAX_DENSE_VARIABLES
@@ -130,6 +131,7 @@ class DefaultSolver:
     certifies: bool = True
     restarts_nearby: bool = True  # from a point that the certificate leaves undecided
     start_time: float | None = None  # from which the stopping rules of all runs count
+    max_work: float = np.inf  # beyond which restarts and searches end, unless they still lower the value
 
     def solve(self, start: np.ndarray, checkpoint: Checkpoint | str | Path | None = None) -> Solved:
         """Minimize from a flat point, and certify the result."""
@@ -212,6 +214,8 @@ class DefaultSolver:
         algorithm = algorithm or choose_plan(problem, start).algorithms[0]
         name, method = _METHODS[algorithm]
         step_callback = None if is_tentative else self.step_callback
+        if previous_run is not None and (is_tentative or algorithm is Algorithm.NONSMOOTH_SEARCH):
+            method = limit_work(method, self.max_work, previous_run, is_tentative=is_tentative)
         stage = "descent" if previous_run is None else "restart" if is_tentative else "further descent"
         with logging_stage(problem, f"{stage} ({algorithm}, {problem.dtype})"):
             run = run_on_host(
@@ -297,9 +301,10 @@ class DefaultSolver:
         Each escape uses the first of these ways that applies and succeeds:
         1. a search across kinks, which is made at most once,
         2. the descent step that the certificate has found,
-        3. restarts nearby, or in a large or costly problem one short descent from a perturbed point.
+        3. short restarts nearby.
 
-        Where the Hessian is costly, Newton's method finishes the run once, in the place of the first.
+        Before these, Newton's method once finishes a run that has left out some or all of its steps. Where the Hessian
+        is costly, that replaces the first.
 
         Return the last run with its certificate. A run that has diverged or was stopped gets no certificate, and one
         that has ended in rounding noise returns to the optimum before that noise.
@@ -309,9 +314,8 @@ class DefaultSolver:
             return Solved(_mark_if_infeasible(before_noise.run if before_noise else run, self.problem))
         solved = Solved(run)
         examined = None
-        is_costly = self.problem.route.descends_first
-        may_finish_by_newton = is_costly
-        may_search_kinks = not is_costly
+        may_finish_by_newton = True
+        may_search_kinks = not self.problem.route.descends_first
         for num_escapes in range(_MAX_ESCAPES + 1):
             if run.status.ending not in (Ending.CONVERGED, Ending.STEP_LIMIT):
                 return _explain_collapse(Solved(run), self.problem)
@@ -326,24 +330,26 @@ class DefaultSolver:
             if remaining_steps <= 0 or num_escapes == _MAX_ESCAPES or solved.passes_tests_of_minimum:
                 break
 
-            if before_noise := self._solve_before_noise(solved):
+            limited = dataclasses.replace(self, max_work=choose_max_work(self.problem, run))
+            if before_noise := limited._solve_before_noise(solved):
                 solved = before_noise
                 break
 
             has_converged = _has_converged_by_own_test(run)
             lower_run = None
-            if has_converged and may_finish_by_newton and _may_gain_from_newton(certificate):
+            if has_converged and may_finish_by_newton and _may_gain_from_newton(run, certificate, self.problem):
                 may_finish_by_newton = False
                 if can_finish_by_newton(self.problem):
                     lower_run = self.run_algorithm(run.x, remaining_steps, run, algorithm=Algorithm.NEWTON_FINISH)
-            if has_converged and may_search_kinks and self._should_search_kinks(certificate, num_escapes):
+            needs_search = has_converged and may_search_kinks and self._should_search_kinks(certificate, num_escapes)
+            if lower_run is None and needs_search:
                 may_search_kinks = False
-                lower_run = self._search_across_kinks(run)
+                lower_run = limited._search_across_kinks(run)
             if lower_run is None and certificate.step is not None:
                 escape_point = self._choose_escape_point(run, certificate)
                 lower_run = self.run_algorithm(escape_point, remaining_steps, previous_run=run)
             if lower_run is None and has_converged and self.restarts_nearby:
-                lower_run = self._restart_nearby(run, examined)
+                lower_run = limited._restart_nearby(run, examined)
             if lower_run is None:
                 break
             run = lower_run
@@ -379,10 +385,10 @@ class DefaultSolver:
         """Return whether to search across kinks from a certified point, after `num_escapes` escapes from other points.
 
         If the certificate has found a descent step, the search is postponed until repeated escapes suggest that the run
-        is jammed on kinks.
+        is jammed on kinks. By differences those are costly, so one sign of a kink suffices.
         """
-        has_descent_step = certificate.step is not None
-        if has_descent_step and num_escapes < _ESCAPES_BEFORE_SEARCH:
+        is_jammed = certificate.obstacle == "kink" and descends_by_differences(self.problem)
+        if certificate.step is not None and not is_jammed and num_escapes < _ESCAPES_BEFORE_SEARCH:
             return False
         return self._may_be_on_kink(certificate)
 
@@ -475,11 +481,20 @@ def _choose_attempt(first: Solved, second: Solved, problem: HostProblem) -> Solv
     return second
 
 
-def _may_gain_from_newton(certificate: Certificate) -> bool:
-    """Return whether a point is unresolved, and not merely over budget, on an asymptote or on a plateau."""
+def _may_gain_from_newton(run: Run, certificate: Certificate, problem: HostProblem) -> bool:
+    """Return whether a run has saved Hessians, and has ended at a point that more of them may resolve.
+
+    They will not if the certificate is merely over budget, or on an asymptote or a plateau. Differences also cannot
+    resolve a kink.
+    """
     has_small_gradient = certificate.predicted_decrease is not None
     is_settled = certificate.obstacle in ("budget", "asymptote", "plateau") and has_small_gradient
-    return _is_unresolved(certificate) and not is_settled
+    if is_settled or not _is_unresolved(certificate):
+        return False
+    if problem.route.descends_first:
+        return True
+    has_saved_hessians = "trust-region" not in run.status.algorithm_ids or bool(run.scalars.get("has_idle_directions"))
+    return descends_by_differences(problem) and has_saved_hessians and certificate.obstacle != "kink"
 
 
 def _is_unresolved(certificate: Certificate) -> bool:

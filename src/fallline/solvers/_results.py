@@ -53,8 +53,10 @@ def build_solution(solver: DefaultSolver, solved: Solved, minima: tuple[Certific
     run = solved.run
     parameter_uncertainty = None
     warnings: tuple[str, ...] = ()
-    with np.errstate(all="ignore"), solver.interruptible_after(run), logging_stage(problem, "standard errors"):
-        parameter_uncertainty, warnings = _estimate_uncertainty(problem, solved)
+    with np.errstate(all="ignore"), solver.interruptible_after(run):
+        if problem.statistics is not None:
+            with logging_stage(problem, "standard errors"):
+                parameter_uncertainty, warnings = _estimate_uncertainty(problem, solved)
         warnings += _noise_warnings(problem, run.x)
     if solved.edge is not None and solved.certificate is not None:
         warnings = (solved.certificate.reason, *warnings)
@@ -106,7 +108,7 @@ def _estimate_uncertainty(problem: HostProblem, solved: Solved) -> tuple[Uncerta
     # Where a combination of parameters has run away, the other parameters have converged.
     certificate = solved.certificate
     is_at_limit = certificate and certificate.obstacle == "asymptote" and certificate.verdict is Verdict.INCONCLUSIVE
-    if not (solved.termination is Ending.CONVERGED or is_at_limit) or problem.statistics is None:
+    if not (solved.termination is Ending.CONVERGED or is_at_limit):
         return None, ()
 
     run, _, active_set, edge = solved

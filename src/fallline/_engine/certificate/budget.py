@@ -52,6 +52,7 @@ class Budget:
     limits: CertificateLimits
     start_time: float
     run: RunSummary | None = None
+    known_hessian: np.ndarray | None = None  # from an earlier examination of the same point
 
     @functools.cached_property
     def has_cheap_hessian(self) -> bool:

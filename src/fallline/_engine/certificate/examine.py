@@ -66,7 +66,7 @@ def certify_point(
     measurements, model, finding = _test_optimality(budget, multipliers)
     edge = find_edge(budget, measurements, finding)
     if isinstance(edge, Edge):
-        measurements, finding = _test_other_variables(budget, multipliers, edge, measurements.flatness)
+        measurements, finding = _test_other_variables(budget, multipliers, edge, measurements)
     elif isinstance(edge, LowerPoint) and finding.lower_point is None:
         finding = report_overshoot(edge)
     else:
@@ -97,10 +97,12 @@ def _check_far_values(budget: Budget, measurements: Measurements, finding: Findi
 
 
 def _test_other_variables(
-    budget: Budget, multipliers: np.ndarray | None, edge: Edge, flatness: Flatness
+    budget: Budget, multipliers: np.ndarray | None, edge: Edge, earlier: Measurements
 ) -> tuple[Measurements, Finding]:
     """Examine the variables that are not at the `edge`. No point attains the limit, so at best this one is flat."""
-    restricted = dataclasses.replace(budget, problem=edge.fix_variables(budget.problem, budget.x))
+    flatness = earlier.flatness
+    problem = edge.fix_variables(budget.problem, budget.x)
+    restricted = dataclasses.replace(budget, problem=problem, known_hessian=earlier.hessian)
     measurements, _, finding = _test_optimality(restricted, multipliers)
 
     # Nearer to the point, raising the other logits of a softmax would count as a further asymptote.

@@ -144,6 +144,7 @@ class Measurements:
     # These are no fields of a certificate.
     on_face: Finding = Finding(Shape.UNKNOWN, "nothing was measured")
     flatness: Flatness = Flatness()
+    hessian: np.ndarray | None = None  # of all variables, if products have formed it
     has_wrong_hessian: bool = False  # whether differences of the gradient contradict it
     was_stopped: bool = False  # by the user or the clock
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from typing import NamedTuple
 
 import numpy as np
 
@@ -19,7 +20,7 @@ from ...core.objectives._differences import (
 )
 from ...core.running._job import check_interruption
 from ...core.tracing.sparsity_library import import_asdex
-from ..named_arrays import NamedArrays
+from ..named_arrays import NamedArrays, extract_section, join_sections
 from .domain_errors import is_domain_error, log_failure
 from .functions import MAX_DENSE_VARIABLES, Function
 from .matrices import Matrix, dense, is_dense
@@ -39,6 +40,19 @@ _FLOAT32_PROBE_STEP = 1e-4  # relative; it changes a function of float32 by a th
 _FLOAT32_STEP = 5e-3  # relative, of its central differences: ε^(1/3) of float32
 _SECOND_DIFFERENCE_TO_NOISE = 500  # about ε^(−1/3) of float32, which balances the errors of a one-sided stencil
 _NOISE_MARGIN = 5.0  # the noise varies between points, and too low an estimate would shorten the steps
+_MAX_MOVE_OF_HESSIAN = 1e-3  # of its steps; over so short a move, a Hessian changes by about its own error
+
+
+class _DifferencedHessian(NamedTuple):
+    """An objective's Hessian from second differences of its values, with their center and their steps."""
+
+    x: np.ndarray
+    steps: np.ndarray
+    matrix: np.ndarray
+
+    def holds_at(self, x: np.ndarray) -> bool:
+        """Return whether new differences at `x` could not tell their result from this one."""
+        return bool(np.all(np.abs(x - self.x) <= _MAX_MOVE_OF_HESSIAN * self.steps))
 
 
 class Numerical(Function):
@@ -101,6 +115,8 @@ class Numerical(Function):
         self._column_errors = np.zeros(len(self.lower))
         self._value_noise = 0.0
         self._value_error = 0.0
+
+        self._last_hessian: _DifferencedHessian | None = None
 
         # The cache maps the name of a quantity to its last point and its value at that point.
         self._cache: dict[str, tuple[bytes, Matrix]] = {}
@@ -193,13 +209,15 @@ class Numerical(Function):
         if self.given_jacobian is None and self.pattern is None and "jacobian" in self._cache:
             point, memory["jacobian"] = self._cache["jacobian"]  # with today's steps it would come out differently
             memory["point"] = np.frombuffer(point)
-        return memory
+        return memory | join_sections({"hessian": self._last_hessian._asdict() if self._last_hessian else {}})
 
     def restore_state(self, memory: NamedArrays) -> None:
         self.difference_steps = np.array(memory["steps"])
         self._column_errors = np.array(memory["errors"])
         self._value_noise = float(memory["noise"])
         self._cache = {"jacobian": (memory["point"].tobytes(), memory["jacobian"])} if "point" in memory else {}
+        hessian = extract_section(memory, "hessian")
+        self._last_hessian = _DifferencedHessian(**hessian) if hessian else None
 
     def clip_to_bounds(self, x: np.ndarray) -> np.ndarray:
         """The nearest point within the bounds."""
@@ -233,6 +251,11 @@ class Numerical(Function):
             point[i] += steps[i]
             columns[i] = (self.probe(point) - values_at_x) / steps[i]
         return columns.T
+
+    def differentiate_along_axis(self, x: np.ndarray, index: int) -> np.ndarray:
+        """Return one column of the Jacobian by differences, and keep what was measured at the last point."""
+        noise = max(self._value_error, _TINY)
+        return self._partial_derivative(self.probe, x, self.probe(x), index, noise, self.is_scalar).value
 
     def jacobian_error(self, x: np.ndarray) -> np.ndarray | float:
         if self.given_jacobian is not None:
@@ -375,6 +398,11 @@ class Numerical(Function):
 
     def curvature(self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None = None) -> Matrix:
         """Return the Hessian H of weights · F, or BᵀHB for a basis B: as given, from products, or by differences."""
+        if self.is_scalar and self.uses_differences and self.given_jacobian is None and basis is None:
+            if not (self._last_hessian and self._last_hessian.holds_at(x)):
+                steps = self._choose_second_difference_steps(x)
+                self._last_hessian = _DifferencedHessian(x, steps, self._differenced_curvature(x, np.ones(1), None, 1))
+            return weights[0] * self._last_hessian.matrix
         if self.uses_differences:
             key = np.concatenate([x, weights, [] if basis is None else basis.ravel()])
             return self._cached("curvature", key, lambda _: self._differenced_curvature(x, weights, basis, 1.0))
@@ -576,6 +604,8 @@ class Numerical(Function):
 
     def _choose_second_difference_steps(self, x: np.ndarray) -> np.ndarray:
         """Return each variable's step for second differences at `x`, derived from its step for first differences."""
+        if self._last_hessian and self._last_hessian.holds_at(x):  # Its error needs the steps that it was made with.
+            return self._last_hessian.steps
         self.jacobian(x)  # This call measures `self.difference_steps`.
 
         # Second differences need longer steps. The five-point steps of an objective are long enough already.

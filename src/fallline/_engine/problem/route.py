@@ -73,6 +73,6 @@ class Route:
 
     def __str__(self) -> str:
         if not self.descends_first:
-            return "Hessians are cheap, or come from finite differences"
+            return "a model whose Hessian is cheap, or comes from finite differences"
         model = "a network with layers" if self.has_layers else "a network" if self.is_network else "a model"
         return f"{model} whose Hessian costs {self.cost.in_gradients:.0f} gradients"

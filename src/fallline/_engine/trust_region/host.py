@@ -10,15 +10,15 @@ import numpy as np
 
 from ..loop import IterationMonitor
 from ..named_arrays import NamedArrays
-from ..plan import uses_products
-from ..problem.differences import Numerical
+from ..plan import descends_by_differences, uses_products
 from ..problem.functions import MAX_DENSE_VARIABLES
 from ..problem.matrices import MAX_SMALL_MATRIX_ROWS, Matrix, dense
 from ..problem.objectives import Squares
 from ..problem.problem import HostProblem
 from .factorized import FactorizedModel
+from .idle_directions import without_idle_directions
 from .line_search import shorten_step
-from .quasi_newton import run_bounded_lbfgs
+from .quasi_newton import descend_by_differences
 from .spectral import Model, newton_scale, spectral_step, step_length_excess
 from .step import Box, Iterate, TrialStep, accept_or_reject_step, current_or_initial_radius, needs_exact_hessian
 from .truncated import equilibrating_scale, truncated_cg_step
@@ -27,14 +27,12 @@ __all__ = ["trust_region_on_host"]
 
 _MANY_RESIDUALS = 100_000  # residuals from which their second derivatives are computed only where Gauss–Newton is slow
 _SLOW_GAUSS_NEWTON_STEPS = 25  # iterations after which Gauss–Newton counts as slow
-_STALLED_GAUSS_NEWTON_STEPS = 500  # Hard fits can need a few hundred iterations, which cost less without the Hessian.
 _MAX_STEPS_AT_ZERO = 200  # iterations toward a degenerate zero after nothing is left of the first value
 _SETTLED_SCALE_RATIO = 2.0  # factor by which no scale changes in the last of the first sweeps
 _MIN_RESOLVED_STEP = 1e-9  # relative length of Newton's step below which differences give no more digits
 # of equilibration at the first point, enough for 20 decades; later points take one more each
 _FIRST_EQUILIBRATION_SWEEPS = 6
 
-_MAX_CHEAP_HESSIAN_VARIABLES = 2  # up to here a Hessian by differences costs no more than a line search
 _MAX_FIRST_RADIUS_GROWTH = 1e3  # the first radius grows by at most this factor in order to admit Newton's step
 _UNSET_RADIUS = np.float64(0)  # until the first step chooses the radius
 
@@ -46,25 +44,21 @@ class _ScaleAndShift(NamedTuple):
     shift: float = 0.0
 
 
-def trust_region_on_host(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> None:
+def trust_region_on_host(
+    problem: HostProblem, x: np.ndarray, monitor: IterationMonitor, *, is_finish: bool = False
+) -> None:
     """Run the trust-region method from `x`, or from the monitor's checkpoint, until the `monitor` ends the run.
 
     The monitor records the iterates, including the last one, so nothing is returned. If Hessians would need costly
-    finite differences, L-BFGS runs first.
+    finite differences, quasi-Newton steps come first, and Newton's steps leave out the idle directions. A run that
+    `is_finish` does neither.
     """
     oracle = _HostOracle(problem)
-    function = problem.objective.function
     box = Box(problem.lower, problem.upper) if problem.is_bounded else Box()
+    descends_first = descends_by_differences(problem) and not is_finish
+    oracle.follows_descent = descends_first
 
-    # A sum of squares needs no L-BFGS, because Gauss–Newton steps use only first derivatives.
-    uses_finite_differences = isinstance(function, Numerical) and function.uses_differences
-    begins_with_lbfgs = (
-        uses_finite_differences and len(x) > _MAX_CHEAP_HESSIAN_VARIABLES and not oracle.is_least_squares
-    )
-    if begins_with_lbfgs:
-        monitor.name_algorithm("l-bfgs")
-
-    # Only the trust-region phase saves a radius. A checkpoint without a radius is resumed by L-BFGS below.
+    # Only the trust-region phase saves a radius. A checkpoint without a radius is resumed by quasi-Newton steps.
     checkpoint = monitor.restart_state
     if checkpoint is not None and "radius" in checkpoint:
         iterate = _restore_iterate(monitor.x, checkpoint)
@@ -72,7 +66,7 @@ def trust_region_on_host(problem: HostProblem, x: np.ndarray, monitor: Iteration
         _run_iterations(oracle, box, iterate, steps_at_zero=int(checkpoint["vanished"]), monitor=monitor)
         return
 
-    start = run_bounded_lbfgs(problem, box, x, monitor) if begins_with_lbfgs else x
+    start = descend_by_differences(problem, box, x, monitor) if descends_first else x
     if monitor.has_ended:
         return
 
@@ -97,9 +91,9 @@ def _run_iterations(
     while not monitor.has_ended:
         # `propose_step` reads the flag `oracle.may_use_hessian`, which allows a least-squares model to use the exact
         # Hessian. A large problem gets that Hessian only after Gauss–Newton steps have proved slow.
-        is_hessian_worthwhile = not is_large_least_squares or monitor.step > _SLOW_GAUSS_NEWTON_STEPS
+        oracle.is_gauss_newton_stalled = monitor.step > _SLOW_GAUSS_NEWTON_STEPS
+        is_hessian_worthwhile = not is_large_least_squares or oracle.is_gauss_newton_stalled
         oracle.may_use_hessian = is_hessian_worthwhile and not function.uses_differences
-        oracle.is_gauss_newton_stalled = monitor.step > _STALLED_GAUSS_NEWTON_STEPS
         model, trial = propose_step(oracle, box, current)
 
         # Where the Hessian jumps, the model may be poor, so a line search may shorten the step.
@@ -110,7 +104,7 @@ def _run_iterations(
 
         steps_at_zero = steps_at_zero + 1 if _has_value_vanished(current, eps=oracle.machine_epsilon) else 0
         done = current.done or steps_at_zero > _MAX_STEPS_AT_ZERO or _is_below_resolution(oracle, current, trial)
-        has_ended = _report_iterate(monitor, box, current, step_fraction, done=done)
+        has_ended = _report_iterate(monitor, oracle, box, current, step_fraction, done=done)
         if current.was_accepted and not has_ended:
             monitor.mark_restart_point(functools.partial(_restart_state, current, steps_at_zero))
 
@@ -120,7 +114,9 @@ def _has_value_vanished(current: Iterate, *, eps: float) -> bool:
     return abs(current.value) <= eps**2 * abs(current.first_value)
 
 
-def _report_iterate(monitor: IterationMonitor, box: Box, current: Iterate, step_fraction: float, *, done: bool) -> bool:
+def _report_iterate(
+    monitor: IterationMonitor, oracle: _HostOracle, box: Box, current: Iterate, step_fraction: float, *, done: bool
+) -> bool:
     """Record an iterate with the scalars that `record` may name, and return whether the monitor ends the run."""
     gradient_norm = np.linalg.norm(box.projected_gradient(current.x, current.gradient))
     return monitor(
@@ -132,6 +128,7 @@ def _report_iterate(monitor: IterationMonitor, box: Box, current: Iterate, step_
         radius=current.radius,
         is_new=current.was_accepted,
         first_gradient=current.first_gradient_norm,
+        has_idle_directions=oracle.has_idle_directions,
     )
 
 
@@ -217,6 +214,8 @@ class _HostOracle:
 
     may_use_hessian = True
     is_gauss_newton_stalled = False
+    follows_descent = False
+    has_idle_directions = False
 
     def __init__(self, problem: HostProblem):
         self.problem = problem
@@ -265,9 +264,10 @@ def _step_by_matrices(oracle: _HostOracle, box: Box, current: Iterate) -> tuple[
     The step comes from an eigendecomposition (a `Model`) where that is cheap or needed. Otherwise it comes from
     Cholesky factors (a `FactorizedModel`).
     """
-    # A least-squares problem uses the SVD of its Jacobian, which keeps more digits. So it has a higher size limit.
+    # The SVD of a Jacobian keeps more digits, and idle directions are eigenvectors. So these have a higher size limit.
     n = len(current.x)
-    max_diagonalized_size = MAX_DENSE_VARIABLES if oracle.is_least_squares else MAX_SMALL_MATRIX_ROWS
+    needs_eigenvalues = oracle.is_least_squares or oracle.follows_descent
+    max_diagonalized_size = MAX_DENSE_VARIABLES if needs_eigenvalues else MAX_SMALL_MATRIX_ROWS
     if n <= max_diagonalized_size:
         return _step_by_eigenvalues(oracle, box, current)
 
@@ -309,7 +309,16 @@ def _step_by_factorization(oracle: _HostOracle, box: Box, current: Iterate, mode
 def _step_by_eigenvalues(oracle: _HostOracle, box: Box, current: Iterate) -> tuple[Model, TrialStep]:
     """Return the diagonalized quadratic model at the iterate, and its trust-region step."""
     model, trial, _used_hessian = spectral_step(oracle, box, current)
-    return model, trial
+    if not oracle.follows_descent:
+        return model, trial
+
+    # The usual first radius would grow toward Newton's step by doublings, each with a Hessian of its own.
+    if current.was_accepted:
+        model, oracle.has_idle_directions = without_idle_directions(model, current)
+    radius = current.radius
+    if radius == _UNSET_RADIUS and model.eigenvalues[0] > model.eigenvalue_error:
+        radius = _MAX_FIRST_RADIUS_GROWTH * trial.radius
+    return spectral_step(oracle, box, current._replace(model=model, radius=radius, was_accepted=np.False_))[:2]
 
 
 def _factorized_model(oracle: _HostOracle, box: Box, current: Iterate) -> FactorizedModel:

@@ -7,20 +7,19 @@ from collections.abc import Callable, Iterator
 
 import numpy as np
 
-from ...parts._quasi_newton import LimitedInverse, Point, QuasiNewton
+from ...parts._quasi_newton import DenseInverse, LimitedInverse, Point, QuasiNewton
 from ..loop import IterationMonitor
-from ..problem.active_set import variable_sizes_of
+from ..plan import keeps_dense_inverse
 from ..problem.problem import HostProblem
+from ..settling import recent_decrease, value_scale
 from .step import Box
 
-__all__ = ["iterate_quasi_newton", "run_bounded_lbfgs"]
+__all__ = ["descend_by_differences", "iterate_quasi_newton"]
 
 _MAX_PAIRS = 25  # of steps and changes of the gradient; values cost so much that a long memory pays
 _FORWARD_DIFFERENCE_STEP = 2.0**-26  # √ε, relative: it balances the errors of truncation and of rounding
-_SHORT_STEP = 1e-6  # relative; forward differences resolve about 1e-8, and Newton's method does the rest
-_MIN_DECREASE = 1e-10  # relative; below it, Newton's method takes over too
-_STEPS_PER_VARIABLE = 10  # a Hessian by differences costs n gradients: after ten of these it is worth its price
-_MIN_COUNTED_VARIABLES = 10  # a smaller problem gets as many iterations as one of this size
+_WINDOW = 5  # steps; a single one may gain nothing, far from a minimum
+_MIN_DECREASE = 1e-9  # relative, in that window: a thousandth of what a certificate neglects
 
 
 def iterate_quasi_newton(
@@ -61,31 +60,44 @@ def iterate_quasi_newton(
         monitor.mark_restart_point(functools.partial(export_state, current))
 
 
-def run_bounded_lbfgs(problem: HostProblem, box: Box, x: np.ndarray, monitor: IterationMonitor) -> np.ndarray:
-    """Run L-BFGS on a function whose Hessian would need finite differences, until it stalls. Return its last point."""
+def descend_by_differences(problem: HostProblem, box: Box, x: np.ndarray, monitor: IterationMonitor) -> np.ndarray:
+    """Take quasi-Newton steps on a function whose Hessian would need finite differences. Return the last point.
 
-    def rough_gradient(point: np.ndarray) -> np.ndarray:
-        problem.objective.calls["gradient"] += 1
-        return problem.objective.function.rough_jacobian(point, _FORWARD_DIFFERENCE_STEP)[0]
+    Forward differences serve until they lead no further. If central ones then still promise a decrease, they take over.
+    """
+    objective = problem.objective
+    state = monitor.phases.descent
+
+    def compute_gradient(point: np.ndarray) -> np.ndarray:
+        if state.has_central_differences:
+            return objective.gradient(point)
+        objective.calls["gradient"] += 1
+        return objective.function.rough_jacobian(point, _FORWARD_DIFFERENCE_STEP)[0]
 
     # The errors of forward differences would spoil a curvature for each variable.
-    inverse = LimitedInverse(_MAX_PAIRS, learns_units=False)
-    method = QuasiNewton(problem.objective.value, rough_gradient, inverse, problem.clip_to_bounds, box.is_free)
-    max_iterations = _iteration_limit(problem, x)
-    for previous, current in iterate_quasi_newton(method, x, monitor):
-        if _has_stalled(previous, current) or monitor.step >= max_iterations:
-            break
-    return monitor.x if monitor.history_rows else x
+    is_dense = keeps_dense_inverse(problem)
+    inverse = DenseInverse() if is_dense else LimitedInverse(_MAX_PAIRS, learns_units=False)
+    monitor.name_algorithm("self-scaling-bfgs" if is_dense else "l-bfgs")
+    method = QuasiNewton(objective.value, compute_gradient, inverse, problem.clip_to_bounds, box.is_free)
+
+    while True:
+        for _ in iterate_quasi_newton(method, x, monitor):
+            values = [float(value) for value, *_ in monitor.history_rows[-1 - _WINDOW :]]
+            if recent_decrease(values, _WINDOW) <= _negligible_decrease(monitor):
+                break
+        x = monitor.x if monitor.history_rows else x
+        may_refine = objective.function.has_differenced_jacobian and not state.has_central_differences
+        if monitor.has_ended or inverse.is_empty or not may_refine:
+            return x
+
+        # Newton's method would need this gradient too.
+        state.has_central_differences = True
+        gradient = box.projected_gradient(x, objective.gradient(x))
+        if not gradient @ inverse.multiply(gradient) > _negligible_decrease(monitor):
+            return x
 
 
-def _iteration_limit(problem: HostProblem, x: np.ndarray) -> float:
-    """Return the number of iterations after which Newton's method takes over, or infinity if that is too costly."""
-    is_hessian_affordable = problem.objective.function.has_matrices(x)
-    return _STEPS_PER_VARIABLE * max(len(x), _MIN_COUNTED_VARIABLES) if is_hessian_affordable else np.inf
-
-
-def _has_stalled(previous: Point, current: Point) -> bool:
-    """Whether a step or its decrease is too small for forward differences to lead further."""
-    lengths = np.minimum(variable_sizes_of(previous.x), np.abs(previous.x) + 1e-3)  # a variable at 0 has a small length
-    is_short = np.all(np.abs(current.x - previous.x) <= _SHORT_STEP * lengths)
-    return bool(is_short or previous.value - current.value <= _MIN_DECREASE * abs(previous.value))
+def _negligible_decrease(monitor: IterationMonitor) -> float:
+    """Return the decrease that ends the descent. It has a floor, since a value may converge to 0 for ever."""
+    floor = monitor.problem.machine_epsilon**2 * abs(monitor.first_value)
+    return max(_MIN_DECREASE * value_scale([monitor.first_value, float(monitor.metrics["value"])]), floor)

@@ -7,6 +7,7 @@ one descends in float32 first. So does a neural network, which in float64 may go
 from __future__ import annotations
 
 import dataclasses
+import sys
 from collections.abc import Callable
 
 import jax
@@ -24,7 +25,7 @@ from ..problem.problem import HostProblem
 from ..problem.specification import ProblemSpec
 from ..problem.widening import can_widen, keep_precision, widen_problem
 from ..settling import CONVERGENCE_WINDOW
-from ..solver import DefaultSolver, Solved
+from ..solver import SHORT_RUN_STEPS, DefaultSolver, Solved
 from .answer import Answer, continue_run
 from .rounding import choose_after_rounding, name_precision_if_doubtful
 from .rows import solve_on_all_rows
@@ -57,14 +58,27 @@ def solve_in_float64(
         descent = solve_on_all_rows(solver, solve if is_search else _descend)
         return _finish(spec, descent, is_certified=is_search).with_warnings(*descent.warnings)
 
-    may_never_end = problem.route.is_network and problem.constraints is None
-    steps = min(solver.steps, _MAX_WIDE_STEPS) if may_never_end and not is_search else solver.steps
+    steps = solver.steps if is_search else min(solver.steps, _limit_wide_steps(problem))
     wide = _solve_widened(spec, dataclasses.replace(solver, steps=steps), problem.flat_start, solve)
+    if wide is not None and wide.best.termination is Ending.STEP_LIMIT and steps < solver.steps:
+        run = wide.best.run
+        if problem.route.descends_first or _is_nearly_zero(problem, run):
+            narrow = _continue_in_float32(solver, run)
+            if problem.route.descends_first or narrow.best.termination is not Ending.UNCERTIFIED:
+                return narrow
+        wide = _solve_widened(spec, solver, run.x, lambda solver: Answer(solver, continue_run(solver, run, run.x)))
     if wide is None:
         return name_precision_if_doubtful(solve_in_float32())
-    if wide.best.termination is Ending.STEP_LIMIT and steps < solver.steps:
-        return _continue_in_float32(solver, wide.best.run)
     return choose_after_rounding(problem, wide, solve_in_float32)
+
+
+def _limit_wide_steps(problem: HostProblem) -> int:
+    """Return the number of steps after which a run in float64 may be one that never ends, as a network's does."""
+    if problem.constraints is not None:
+        return sys.maxsize
+    if problem.route.descends_first:
+        return _MAX_WIDE_STEPS if problem.route.is_network else sys.maxsize
+    return SHORT_RUN_STEPS if problem.objective.function.work.multiplies_matrices else sys.maxsize
 
 
 def _is_cheap(problem: HostProblem) -> bool:
@@ -110,7 +124,8 @@ def _finish(spec: ProblemSpec, descent: Answer, *, is_certified: bool) -> Answer
         is_too_long = finished.status.ending is Ending.STEP_LIMIT
         return Answer(solver, Solved(finished) if is_too_long else solver.finish_and_certify(finished))
 
-    may_finish = has_settled and run.steps < solver.steps and not _is_interpolating(solver.problem, run)
+    is_interpolating = solver.problem.route.has_layers and _is_nearly_zero(solver.problem, run)
+    may_finish = has_settled and run.steps < solver.steps and not is_interpolating
     wide = _solve_widened(spec, solver, run.x, finish) if may_finish else None
     if wide is None:
         return name_precision_if_doubtful(judge_in_float32())
@@ -119,10 +134,9 @@ def _finish(spec: ProblemSpec, descent: Answer, *, is_certified: bool) -> Answer
     return choose_after_rounding(solver.problem, _keep_search(wide, descent), judge_in_float32)
 
 
-def _is_interpolating(problem: HostProblem, run: Run) -> bool:
-    """Return whether a long descent has brought a network's loss to nearly 0, which in float64 would never end."""
-    is_nearly_zero = abs(run.value) < problem.machine_epsilon * run.first_value
-    return is_nearly_zero and run.steps > _MIN_NETWORK_STEPS and problem.route.has_layers
+def _is_nearly_zero(problem: HostProblem, run: Run) -> bool:
+    """Return whether a long descent has brought the loss to nearly 0, where a network in float64 would never end."""
+    return abs(run.value) < problem.machine_epsilon * run.first_value and run.steps > _MIN_NETWORK_STEPS
 
 
 def _continue_in_float32(solver: DefaultSolver, run: Run) -> Answer:

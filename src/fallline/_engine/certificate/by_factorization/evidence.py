@@ -186,7 +186,7 @@ class FactorizationEvidence(Evidence):
         scaled_direction, _ = self.model.estimate_min_curvature(self._factor)
         direction = self.model.step_to_user_units(scaled_direction)
         flat_part = direction * (direction @ self.model.x) / (direction @ direction)
-        self.measurements.flatness = self.measurements.flatness._replace(flat_part=flat_part)
+        self.measurements.flatness = self.measurements.flatness._replace(flat_part=flat_part, flat_direction=direction)
 
     def _estimate_value_errors(self, hessian: Matrix) -> None:
         """Estimate two errors of the objective's value: the effect of rounding x, and the noise of an evaluation.

@@ -173,6 +173,7 @@ class Examination:
 
         if settings.uses_dense_hessian:
             self.hessian = self._form_hessian()
+            self.measurements.hessian = self.hessian if face.is_whole else None
             curvatures = measure_curvatures(self.hessian)
         elif settings.sample_hessian is not None:
             curvatures = measure_curvatures(face.restrict_matrix(settings.sample_hessian))

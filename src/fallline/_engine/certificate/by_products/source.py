@@ -50,7 +50,7 @@ def measure_by_products(
     x = budget.x
     if problem.constraints is None:
         is_model_in_x = model is not None and model.whitening_basis is None and model.is_free.all()
-        hessian = model.unscaled_hessian if model is not None and is_model_in_x else None
+        hessian = model.unscaled_hessian if model is not None and is_model_in_x else budget.known_hessian
         return _measure_on_face(find_face_within_bounds(problem, x), budget, hessian)
 
     point = linearize(problem, x, problem.objective.gradient(x), jacobian=None)

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from ...problem.differences import Numerical
 from ...problem.feasible_moves import FeasibleMoves
 
 __all__ = ["MIN_FAR_POSITION", "Axis", "Stretch"]
@@ -56,6 +57,14 @@ class Axis:
             value = self.problem.objective.value(self.point_at(position)) if self.is_feasible(position) else np.nan
             self._changes[position] = value - self.value
         return self._changes[position]
+
+    def derivative_at(self, position: float) -> float:
+        """Return the derivative along the axis. By differences, it takes none of the other derivatives."""
+        objective = self.problem.objective
+        function = objective.function
+        if isinstance(function, Numerical) and function.is_scalar and function.has_differenced_jacobian:
+            return function.differentiate_along_axis(self.point_at(position), self.index)[0]
+        return objective.gradient(self.point_at(position))[self.index]
 
     def is_level(self, position: float) -> bool:
         """Return whether the move to this position changes the value negligibly."""

@@ -190,7 +190,7 @@ def _find_escape(axis: Axis, start: float) -> _Escape | None:
     excess = axis.change_at(onset) - limit
     if not np.isfinite(excess):
         return None
-    slope = sign * axis.problem.objective.gradient(axis.point_at(onset))[axis.index]
+    slope = sign * axis.derivative_at(onset)
     decay_length = float(-excess / slope)
     if not 0 < decay_length < np.inf:
         return None
