@@ -122,7 +122,7 @@ def test_the_detection_of_sparsity_has_a_bound_and_can_be_interrupted(monkeypatc
 @pytest.mark.parametrize("activation", [jnp.tanh, jax.nn.relu])
 def test_an_added_constant_changes_no_stop(activation, monkeypatch):
     """The values fall like those of a descent that slows down, and the steps are long."""
-    monkeypatch.setattr(settling, "_NEGLIGIBLE_WORK", 0)
+    monkeypatch.setattr(settling, "_MAX_WORK_FOR_ALL_DIGITS", 0)
     rows = RANDOM.standard_normal((400, 6))
     start = np.ones((6, 20)), np.ones(20)
     with open_host_problem(ProblemSpec(lambda w: jnp.mean(activation(rows @ w[0]) @ w[1]), start)) as problem:

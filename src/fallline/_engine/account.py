@@ -25,7 +25,8 @@ def count_work(problem: HostProblem, calls: Mapping[str, int] | None = None) -> 
     costs = ORACLE_COSTS
     if function.has_differenced_jacobian:  # A gradient takes n values, and a whole Hessian n gradients.
         costs = costs | {"value": 1 / len(problem.lower), "hvp": 1.0}
-    return sum(costs[name] * count for name, count in (problem.objective.calls if calls is None else calls).items())
+    calls = problem.objective.calls if calls is None else calls
+    return sum(costs.get(name, 1.0) * count for name, count in calls.items())
 
 
 @contextlib.contextmanager

@@ -26,6 +26,7 @@ from .problem.problem import Constraints, HostProblem
 from .problem.route import HOST_WORK_PER_STEP, HessianCost, Route
 
 __all__ = [
+    "LANCZOS_COST",
     "MAX_DENSE_SPECTRUM_SIZE",
     "MAX_SMALL_PROBLEM_SIZE",
     "PLANS",
@@ -54,7 +55,7 @@ _MIN_HEAVY_HESSIAN_WORK = 5e7  # array entries, or a fifth of a second; from her
 _MAX_CHEAP_DIFFERENCED_SIZE = 2  # variables; up to here a Hessian by differences costs no more than a line search
 _MAX_STENCIL_WORK = 100  # array entries for each variable; a model of data has many more
 _MAX_FACTORIZED_HESSIAN_COST = 2000  # in gradients: twice the longest step by conjugate gradients
-_LANCZOS_COST = 700  # in gradients, of a typical certificate from products
+LANCZOS_COST = 700  # in gradients, of a typical certificate from products
 _NEGLIGIBLE_HESSIAN_WORK = 3e8  # array entries, which take about a second
 
 _MAX_DENSE_INVERSE_SIZE = 2000  # variables; beyond, BFGS takes too many steps to learn its matrix
@@ -238,10 +239,8 @@ def keeps_dense_inverse(problem: HostProblem) -> bool:
 
 def is_dense_spectrum_affordable(problem: HostProblem, n: int) -> bool:
     """Return whether the whole Hessian of `n` free variables costs little, or no more than Lanczos' method."""
-    if not problem.route.descends_first:
-        return True
     free_cost = problem.route.cost._replace(n=n)
-    return free_cost.work <= _NEGLIGIBLE_HESSIAN_WORK or free_cost.in_gradients <= _LANCZOS_COST
+    return free_cost.work <= _NEGLIGIBLE_HESSIAN_WORK or free_cost.in_gradients <= LANCZOS_COST
 
 
 def choose_plan(problem: HostProblem, x: np.ndarray) -> Plan:

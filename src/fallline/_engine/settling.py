@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from .account import count_work
 from .certificate.rule import default_tolerance, is_step_short
 from .plan import MAX_DENSE_SPECTRUM_SIZE, keeps_dense_inverse
 from .problem.problem import HostProblem
@@ -20,7 +21,7 @@ _MIN_SMOOTH_DECREASE = 1e-12  # relative, in that window; the rounding errors of
 _KINK_WINDOW = 100
 _MIN_KINK_DECREASE = 1e-4
 
-_NEGLIGIBLE_WORK = 1e8  # array entries, or less than compiling takes; up to here a run computes all digits
+_MAX_WORK_FOR_ALL_DIGITS = 1e8  # array entries, or less than compiling takes
 _TOLERANCE_MARGIN = 0.1  # of the decrease that a certificate neglects, since a run only estimates what remains
 _MIN_TOLERANCE_WINDOW = 3  # steps, in which a superlinear method gains more than in all later ones
 
@@ -65,7 +66,7 @@ def _is_within_tolerance(problem: HostProblem, values: Sequence[float], step: np
 
     A run that converges linearly gains less after the last tenth of its steps than in that tenth.
     """
-    if problem.objective.calls["gradient"] * problem.route.cost.gradient_work < _NEGLIGIBLE_WORK:
+    if count_work(problem) * problem.route.cost.gradient_work < _MAX_WORK_FOR_ALL_DIGITS:
         return False
 
     # A certificate needs the minimum to be nearer than any kink, and the last steps of BFGS converge quickly.

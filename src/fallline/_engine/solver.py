@@ -23,7 +23,7 @@ from ..core.errors import check_count
 from ..core.results.certificate import Certificate, Verdict
 from ..core.results.status import NO_STOPPING_RULE, Ending
 from ..core.running._host_loop import HostLoop
-from .account import logging_stage
+from .account import count_work, logging_stage
 from .allowance import choose_max_work, limit_work
 from .certificate.budget import RunSummary
 from .certificate.examine import ExaminedPoint, certify_point
@@ -272,7 +272,7 @@ class DefaultSolver:
     def _examine(self, run: Run) -> ExaminedPoint:
         """Certify the last point of a run, for at most a few times the work so far."""
         has_newton_steps = not _NEWTON_ALGORITHMS.isdisjoint(run.status.algorithm_ids)
-        summary = RunSummary(self.problem.objective.calls.copy(), has_newton_steps, run.start, run.first_value)
+        summary = RunSummary(count_work(self.problem), has_newton_steps, run.start, run.first_value)
         limits = CertificateLimits(key=0, progress=self.options.progress)
         with logging_stage(self.problem, "certificate"):
             return certify_point(self.problem, run.x, run.multipliers, limits, time.perf_counter(), summary)

@@ -4,43 +4,34 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Mapping
 from typing import NamedTuple
 
 import numpy as np
 
-from ..plan import uses_products
+from ..account import ORACLE_COSTS
+from ..plan import LANCZOS_COST, is_dense_spectrum_affordable, uses_products
 from ..problem.problem import HostProblem
 from .limits import CertificateLimits
 
 __all__ = ["Budget", "RunSummary"]
-
-_GRADIENTS_PER_PRODUCT = 2
 
 # The ceiling after a run: a multiple of its work, but enough for a short run too.
 _MAX_WORK_IN_RUNS = 4
 _MIN_PRODUCTS = 200  # Most models of data need under half of them.
 _MIN_WORK = 2e9  # array entries, which take a few seconds
 
-# A dense Hessian is formed if it takes so little work, or so few gradients.
-_NEGLIGIBLE_WORK = 3e8  # array entries, which take about a second
-_NEGLIGIBLE_WORK_AFTER_RUN = 3e7  # A short run takes no longer than the larger number.
-_MAX_DENSE_GRADIENTS = 700  # as many as Lanczos' method takes for an even spectrum
+# After a run, a dense Hessian is formed if it takes so little work, or so few gradients.
+_NEGLIGIBLE_WORK_AFTER_RUN = 3e7  # array entries, or a tenth of a second
 _MAX_DENSE_WORK_IN_RUNS = 0.5
 
 
 class RunSummary(NamedTuple):
-    """The run that has found a point: the calls of the problem so far, its method, and where it began."""
+    """The run that has found a point: the work of the call so far in `gradients`, its method, and where it began."""
 
-    calls: Mapping[str, int]
+    gradients: float
     has_newton_steps: bool
     start: np.ndarray | None
     first_value: float
-
-    @property
-    def gradients(self) -> float:
-        """The work of these calls, as a number of gradients."""
-        return self.calls["gradient"] + _GRADIENTS_PER_PRODUCT * self.calls["hvp"]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -85,10 +76,10 @@ class Budget:
         route = self.problem.route
         if not route.descends_first or self.has_cheap_hessian:
             return True
-        dense_cost = route.cost._replace(n=n, is_gauss_newton=False)
         if self.run is None:
-            return dense_cost.work <= _NEGLIGIBLE_WORK or dense_cost.in_gradients <= _MAX_DENSE_GRADIENTS
-        max_gradients = min(_MAX_DENSE_WORK_IN_RUNS * self.run.gradients, _MAX_DENSE_GRADIENTS)
+            return is_dense_spectrum_affordable(self.problem, n)
+        dense_cost = route.cost._replace(n=n)
+        max_gradients = min(_MAX_DENSE_WORK_IN_RUNS * self.run.gradients, LANCZOS_COST)
         return dense_cost.work <= _NEGLIGIBLE_WORK_AFTER_RUN or dense_cost.in_gradients <= max_gradients
 
     @property
@@ -98,7 +89,7 @@ class Budget:
         if self.run is None or not route.descends_first:
             return self.limits.max_hvp
         gradients = max(_MAX_WORK_IN_RUNS * self.run.gradients, _MIN_WORK / route.cost.gradient_work)
-        return int(np.clip(gradients / _GRADIENTS_PER_PRODUCT, _MIN_PRODUCTS, self.limits.max_hvp))
+        return int(np.clip(gradients / ORACLE_COSTS["hvp"], _MIN_PRODUCTS, self.limits.max_hvp))
 
     @property
     def advice_on_products(self) -> str:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import numpy as np
 
 from ...core.results._multistart import Multistart
-from ..account import ORACLE_COSTS
+from ..account import count_work
 from ..named_arrays import NamedArrays, extract_section, join_sections
 from ..problem.problem import HostProblem
 from .ends import End, EndKind, export_ends, restore_ends, value_tolerance
@@ -87,7 +87,7 @@ class Findings:
         self._num_diverged += (finished.kind is EndKind.DIVERGED) - (end.kind is EndKind.DIVERGED)
 
     def _count_work(self) -> float:
-        return sum(ORACLE_COSTS.get(name, 1.0) * count for name, count in self._problem.count_calls().items())
+        return count_work(self._problem, self._problem.count_calls())
 
     def summarize(self, value: float) -> Multistart:
         """Return the record of a search whose answer has this `value`."""

@@ -61,7 +61,8 @@ class Numerical(Function):
     **Arguments:**
     - `function(x)`: returns a vector.
     - `lower`, `upper`: the bounds of x, within which the differences stay.
-    - `jacobian(x)`, `curvature(x, weights)`, `product(x, weights, v)`: derivatives in closed form.
+    - `jacobian(x)`, `curvature(x, weights)`, `product(x, weights, v)`: derivatives in closed form. The curvature is the
+      Hessian of the weighted sum of the outputs, and the product multiplies it with v.
     - `pattern`: the sparsity of the Jacobian.
     - `magnitude`: the norm of the terms that cancel in the function, such as the targets of residuals.
     - `is_scalar`: whether the function is an objective, whose first derivatives vanish where they matter most.
@@ -80,16 +81,6 @@ class Numerical(Function):
         magnitude: float = 0.0,
         is_scalar: bool = False,
     ):
-        """Store a vector function of NumPy vectors. Finite differences supply the derivatives that are not given.
-
-        **Arguments:**
-        - `lower`, `upper`: the bounds within which the differences must stay.
-        - `curvature`: `curvature(x, weights)` is the Hessian of the weighted sum of the outputs.
-        - `product`: `product(x, weights, v)` is the product of that Hessian with v.
-        - `pattern`: the sparsity pattern of the Jacobian.
-        - `magnitude`: the norm of the terms that cancel in the function.
-        - `is_scalar`: whether the function is an objective.
-        """
         self.function = function
         self.lower = lower
         self.upper = upper
