@@ -7,6 +7,7 @@ import pytest
 import fallline as fl
 from fallline.inference import forecast
 from fallline.inference._long_seasons import find_long_periods
+from fallline.inference._timeline import index_by_time
 
 NOISE = np.random.default_rng(0).normal(size=1200)
 HOURS = pd.date_range("2024-01-01", periods=600, freq="h")
@@ -221,6 +222,28 @@ def test_a_column_of_times_as_digits_is_the_index(name, form, kind):
     table = pd.DataFrame({name: times, "y": np.arange(40) + 0.2 * NOISE[:40]})
     result = forecast(table[::-1], lags=1, draws=100)
     assert list(result) == ["y"] and result.median().item() == pytest.approx(40, abs=1)
+
+
+@pytest.mark.parametrize(
+    ("name", "first", "step"),
+    [
+        ("sales_per_week", 19_000, -50),
+        ("SalesPerWeek", 202_152, -1),
+        ("units/week", 202_152, -1),
+        ("sales_last_week", 190_000, -500),
+        ("day_sales", 19_000, -50),
+        ("step count", 2_000_000, -5000),
+    ],
+)
+def test_a_falling_quantity_is_no_time(name, first, step):
+    table = pd.DataFrame({name: first + step * np.arange(40), "y": NOISE[:40]})
+    pd.testing.assert_frame_equal(index_by_time(table), table)
+
+
+@pytest.mark.parametrize("name", ["yearweek", "iso_week", "SalesWeek", "week_id"])
+def test_weeks_may_have_a_longer_name(name):
+    table = pd.DataFrame({name: as_weeks("2021-10-04", 40), "y": NOISE[:40]})
+    assert index_by_time(table).index.name == name
 
 
 @pytest.mark.parametrize("time", ["index", "column", "years", "none"])

@@ -28,6 +28,8 @@ _USUAL_YEARS = range(1700, 2101)  # Row numbers seldom lie only here.
 _MIN_UNWRAPPED_NUMBER = 1000  # Smaller numbers that are out of order may start anew, as the days of a month do.
 _LABEL_LIKE_TIME = re.compile(r"(?i)\d:\d\d|\d[-/.]\d+[-/.]\d|^\D{0,9}(\d\d?\D+)?(1[7-9]|20)\d\d(\D{0,3}\d\d?)?$")
 _NUMBER_LIKE_TIME = re.compile(r"(1[7-9]|20)\d{3,6}|1\d{9}(\d{3})*")  # as 202152, 20211231 or a Unix time
+# The digits after a year, by their number: a quarter, a week or a month, a day of the year, a month and a day.
+_PARTS_OF_YEAR = {1: range(1, 5), 2: range(54), 3: range(1, 367), 4: range(101, 1232)}
 _MONTH_NAMES = {name.lower() for name in (*calendar.month_name[1:], *calendar.month_abbr[1:])}
 _DAY = np.timedelta64(1, "D")
 _LEVEL_WEIGHT = 0.05  # of plain differences beside seasonal ones: they decide only a phase that was never observed
@@ -131,14 +133,25 @@ def _find_numbered_times(table: pd.DataFrame) -> list[Hashable]:
 def _is_time_name(name: Hashable) -> bool:
     from ..data.series import TIME_NAME
 
-    return bool(TIME_NAME.fullmatch(str(name).replace("_", " "))) or str(name).lower().endswith("week")
+    words = re.sub("[_ -]+|(?<=[a-z])(?=[A-Z])", " ", str(name)).lower()
+    is_rate = re.search(r"(\bper|\ba|/) ?(week|day|month|quarter|year)", words)
+    return not is_rate and (bool(TIME_NAME.fullmatch(str(name).replace("_", " "))) or words.endswith("week"))
 
 
 def _are_numbered_times(column: pd.Series) -> bool:
     """Tell whether a column holds times as integers. Measured durations, which have such names too, are not sorted."""
+    from ..data.series import TIME_NAME
+
     if not all(_NUMBER_LIKE_TIME.fullmatch(str(cell)) for cell in column):
         return False
-    return column.is_unique and _is_sorted(column)
+    if not (column.is_unique and _is_sorted(column)):
+        return False
+
+    # A longer name, such as `day_sales`, may be that of a quantity, whose last digits are no part of a year.
+    parts = {str(cell)[4:] for cell in column}
+    are_in_range = all(int(part) in _PARTS_OF_YEAR[len(part)] for part in parts if len(part) in _PARTS_OF_YEAR)
+    has_valid_parts = are_in_range and parts != {"00"}
+    return has_valid_parts or (str(column.name).isalpha() and bool(TIME_NAME.fullmatch(str(column.name))))
 
 
 def _find_times(index: pd.Index) -> Times | None:
