@@ -2,6 +2,7 @@
 
 import pickle
 
+import equinox as eqx
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -15,6 +16,7 @@ from jax.experimental.sparse import BCOO, BCSR
 import fallline as fl
 from fallline._engine.problem.row_sums import RowSum
 from fallline._engine.problem.specification import ProblemSpec, open_host_problem
+from fallline.core.objectives.prepared import prepare_problem
 
 pytestmark = pytest.mark.filterwarnings("ignore:Sparse CSR tensor support")
 SGD = fl.optimizer(optax.sgd, learning_rate=0.1)
@@ -164,7 +166,6 @@ def test_one_frame_is_a_matrix_and_another_has_names(frame):
 
 
 @slow
-@pytest.mark.filterwarnings("ignore:64-bit numbers lose")
 @pytest.mark.parametrize("solver", [None, SGD])
 @pytest.mark.parametrize("library", ["JAX", "PyTorch"])
 def test_columns_keep_their_integers_and_flags(library, solver):
@@ -176,6 +177,60 @@ def test_columns_keep_their_integers_and_flags(library, solver):
 
     solution = fl.minimize(fl.FiniteSum(losses, pd.DataFrame(columns), 2), arrays.zeros(2), solver, steps=150, key=0)
     np.testing.assert_allclose(solution.x, [1, 3], atol=1e-3)
+
+
+@pytest.mark.parametrize("frame", [dict, pd.DataFrame, pl.DataFrame])
+def test_integer_columns_have_64_bits_in_a_run_of_float64(frame):
+    def losses(billions, rows):
+        return (billions - rows["price"] * rows["units"] / 1e9) ** 2
+
+    columns = frame({"price": np.full(10, 60_000), "units": np.full(10, 50_000)})
+    assert fl.minimize(fl.FiniteSum(losses, columns), np.zeros(())).x == pytest.approx(3)
+
+
+COLUMNS = {
+    "small": np.arange(4),
+    "date": 20240101 + np.arange(4),
+    "unsigned": np.uint32(4e9) + np.arange(4, dtype=np.uint32),
+    "beyond 32 bits": 2**40 * np.arange(4),
+    "single": np.float32([0.1, 0.2, 0.3, 0.4]),
+    "double": np.array([0.1, 0.2, 0.3, 0.4]),
+    "flag": np.arange(4) > 1,
+}
+UNREAD_NUMBERS = {"id": 10**15 + np.arange(4), "time": 1.7e9 + np.arange(4.0), "day": 20240101 + np.arange(4)}
+
+
+@pytest.mark.parametrize("has_64_bits", [False, True])
+@pytest.mark.parametrize("name", COLUMNS)
+def test_a_column_is_that_of_a_dictionary_whatever_else_the_frame_has(name, has_64_bits):
+    def read(data):
+        dtypes = []
+
+        def losses(x, rows):
+            dtypes.append(rows[name].dtype)
+            return x * (rows[name] % 7)
+
+        problem = fl.FiniteSum(losses, data)
+        with jax.enable_x64(has_64_bits):
+            traced = prepare_problem(problem, 1.0).problem
+            return traced.losses(jnp.ones(()), traced.data).tolist(), dtypes[-1]
+
+    column = {name: COLUMNS[name]}
+    assert read(pd.DataFrame(column)) == read(pd.DataFrame(UNREAD_NUMBERS | column)) == read(column)
+
+
+def test_the_data_of_a_frame_are_its_matrix():
+    frame = pd.DataFrame(UNREAD_NUMBERS)
+    problem = fl.FiniteSum(lambda x, rows: x * (rows[["day", "day"]] % 100)[:, 0], frame, batch_size=2)
+    assert type(problem.data) is np.ndarray and problem.data.dtype == np.float64
+    np.testing.assert_array_equal(problem.data, frame.to_numpy())
+
+    assert problem.value(jnp.ones(())) == jax.jit(fl.FiniteSum.value)(problem, 1.0) == 2.5
+    assert set(problem.losses(1.0, problem.sample(jax.random.key(0))).tolist()) <= {1, 2, 3, 4}
+    last_rows = eqx.tree_at(lambda whole: whole.data, problem, problem.data[1:])
+    assert prepare_problem(last_rows, 1.0).problem.value(jnp.ones(())) == 3
+    with pytest.raises(fl.InputError, match="rounded the integers of the column 'day'"):
+        problem.losses(1.0, jnp.asarray(problem.data))
 
 
 @pytest.mark.parametrize(

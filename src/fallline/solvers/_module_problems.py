@@ -20,17 +20,18 @@ from ..core.models._torch_dropout import without_dropout
 from ..core.models._torch_function import TORCH_CALL_LOCK
 from ..core.models._torch_point import TorchPoint
 from ..core.models._torch_reach import describe_unreached
+from ..core.models._torch_recognition import computes_in_pytorch
 from ..core.models._torch_sampled import (
     BridgedLoss,
     BridgedProblem,
     HasLevels,
     compute_first_losses,
-    computes_in_pytorch,
 )
 from ..core.models.entry import HasFunctions, bridge_fields, from_jax, to_jax
 from ..core.models.tensors import Module, Tensor, as_array, is_tensor, is_torch_module
 from ..core.models.torch_model import TorchModel
 from ..core.objectives._passes import count_rows
+from ..core.objectives._table_loss import read_exact_data
 from ..core.objectives._tensor_meaning import needs_tensors
 from ..core.objectives._wide_integers import joining_words
 from ..core.objectives.constrained import Constrained
@@ -111,7 +112,7 @@ def _bridge_sum(problem: FiniteSum, x0: PyTree) -> BridgedProblem:
     if problem.tangents is not None:
         raise InputError("symmetry", got="one for a loss in PyTorch", expected="None, or a loss in JAX")
     point = TorchPoint(x0, functools.partial(compute_first_losses, problem))
-    loss = BridgedLoss("loss", problem.loss, point, problem.data, problem.batch_size)
+    loss = BridgedLoss("loss", problem.loss, point, read_exact_data(problem, for_jax=False), problem.batch_size)
     bridged = FiniteSum(loss, loss.rows, problem.batch_size, lower_bound=problem.lower_bound)
 
     def collect_warnings() -> tuple[str, ...]:

@@ -76,7 +76,7 @@ def _is_third_party_array(leaf: object) -> bool:
     return hasattr(type(leaf), "__array__") and not isinstance(leaf, jax.Array | np.ndarray | np.generic)
 
 
-def _warn(message: str = _NARROWING_WARNING) -> None:
+def _warn(message: str) -> None:
     warnings.warn(message, UserWarning, stacklevel=1)  # always from this line, so that Python shows it only once
 
 
@@ -117,9 +117,18 @@ def coarse_column_warnings(tree: PyTree) -> tuple[str, ...]:
 
 def warn_if_cast_to_32_bits(tree: PyTree) -> None:
     """Warn where a tree holds 64-bit NumPy numbers that JAX will cast to 32 bits."""
-    if any(map(needs_64_bits, jax.tree.leaves(tree))):
-        _warn()
-    for message in coarse_column_warnings(tree):
+    warn_about_narrowing(list_narrowing_warnings(tree))
+
+
+def list_narrowing_warnings(tree: PyTree) -> tuple[str, ...]:
+    """Return the messages of `warn_if_cast_to_32_bits`."""
+    is_narrowed = any(map(needs_64_bits, jax.tree.leaves(tree)))
+    return (_NARROWING_WARNING, *coarse_column_warnings(tree)) if is_narrowed else ()
+
+
+def warn_about_narrowing(messages: Iterable[str]) -> None:
+    """Show these messages, each only once."""
+    for message in messages:
         _warn(message)
 
 

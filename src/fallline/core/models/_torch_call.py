@@ -10,21 +10,20 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
-from ..arrays._sparse import is_sparse_tensor
 from ..errors import InputError
 from ..objectives._sparse_arguments import with_sparse_tensors
-from ..objectives._tensor_meaning import differs_on_arrays, list_tensor_results, needs_tensors
+from ..objectives._tensor_meaning import list_tensor_results, needs_tensors
 from ..objectives.constraint_forms import list_constraint_functions
 from ..objectives.problem import FiniteSum, Objective, find_group
 from ..objectives.stream import Stream
 from ..results.certificate import Certificate
 from ._torch_copy import copy_module
-from ._torch_gradients import find_leaves
 from ._torch_point import export_point, find_first_parameter, hold_tensors, measure_running_statistics
 from ._torch_reach import choose_working_point, describe_unreached
+from ._torch_recognition import computes_in_pytorch
 from ._torch_row_mean import RowMeanModel, build_row_mean, is_mean_of_rows
-from ._torch_sampled import HasLevels, compute_first_losses, computes_in_pytorch
-from .tensors import Module, Tensor, import_torch, is_tensor, is_torch_module, map_arrays, without_tensors
+from ._torch_sampled import HasLevels, compute_first_losses
+from .tensors import Module, Tensor, import_torch, is_tensor, is_torch_module, map_arrays
 from .torch_model import TorchModel, call_user_function, trainable_parameters
 from .torch_problem import TorchProblem
 from .torch_state import preserving_module, preserving_random_state
@@ -152,7 +151,7 @@ def recognize_torch_call(
     else:
         return None
 
-    if not (is_torch_module(x) or _needs_tensors(objective, x) or any(needs_tensors(c, x) for c in functions)):
+    if not (is_torch_module(x) or computes_in_pytorch(objective, x) or any(needs_tensors(c, x) for c in functions)):
         return None
     if objective.tangents is not None or (objective is problem and (args or has_aux)):
         got = "an Objective of PyTorch with a symmetry, or with args and has_aux outside of it"
@@ -238,30 +237,3 @@ def _refuse_detached_loss(model: TorchModel) -> None:
 
 def _copy_as_floats(tensor: Tensor) -> Tensor:
     return 1.0 * tensor.detach()
-
-
-def _needs_tensors(objective: Objective, x: PyTree) -> bool:
-    """Return whether a function computes in PyTorch. Plain arithmetic, which JAX or NumPy can do too, does not."""
-    if any(map(is_sparse_tensor, jax.tree.leaves(objective.args))):  # As an array, it would be dense.
-        return True
-    arrays = without_tensors(jax.tree.map(_copy_as_floats, x))
-
-    # Each library refuses the arrays of another in its own way.
-    with contextlib.suppress(Exception):
-        jax.eval_shape(lambda point: objective.fn(point, *without_tensors(objective.args)), arrays)
-        return differs_on_arrays(objective.fn, x, *objective.args)
-    try:
-        value = objective.value(arrays)
-    except Exception:
-        return True
-    if not is_tensor(value):
-        return False
-    if {leaf.data_ptr() for leaf in jax.tree.leaves(x)} & {leaf.data_ptr() for leaf in find_leaves(value).values()}:
-        return True  # It reads the tensors of the start themselves.
-
-    # The function takes arrays and returns a tensor. It needs differences if it cuts the graph to its argument.
-    tensors = jax.tree.map(lambda leaf: _copy_as_floats(leaf).requires_grad_(), x)
-    with contextlib.suppress(Exception), import_torch().enable_grad():
-        import_torch().autograd.grad(objective.value(tensors), jax.tree.leaves(tensors))
-        return True
-    return False

@@ -20,6 +20,7 @@ from ..arrays import inputs
 from ..arrays._generic_points import perturb
 from ..errors import InputError
 from ..objectives._passes import StreamPasses, count_rows, sum_bit_patterns
+from ..objectives._table_loss import read_exact_data
 from ..objectives.problem import FiniteSum
 from ..objectives.stream import Stream
 from ..objectives.trial_errors import evaluate_trial
@@ -27,7 +28,8 @@ from ..running._job import check_interruption, current_team
 from ..running._ranks import RankTeam
 from ..tracing._derivative_work import DerivativeWork
 from ._torch_blocks import RowBlocks
-from ._torch_sampled import call_checked, computes_in_pytorch, refuse_unusable_pass
+from ._torch_recognition import computes_in_pytorch
+from ._torch_sampled import call_checked, refuse_unusable_pass
 from .model import Vector
 from .tensors import Module, Tensor, is_tensor, is_torch_module, move_batch
 from .torch_model import TorchModel, Wrapper
@@ -61,7 +63,7 @@ class RowMeanModel(TorchModel):
         inputs.check_finite("data", problem.data)
         self.batch_size = problem.batch_size
         with self.using_parameters(self.x):  # A `Dataset` may draw random numbers.
-            self.blocks = RowBlocks.of_size(problem.data, parameter, problem.batch_size)
+            self.blocks = RowBlocks.of_size(read_exact_data(problem, for_jax=False), parameter, problem.batch_size)
 
         # Without a batch size, the loss was promised all rows at once.
         if problem.batch_size is None and self.blocks.num_blocks > 1 and not self._accepts_blocks(self.blocks):

@@ -7,21 +7,18 @@ import dataclasses
 from collections.abc import Callable, Generator, Sequence
 from typing import Protocol, runtime_checkable
 
-import equinox as eqx
 import jax
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from .._warning_filters import recorded_warnings
 from ..arrays import inputs
 from ..errors import InputError
-from ..objectives._host_rows import HostRows, number_rows
+from ..objectives._host_rows import number_rows
 from ..objectives._passes import StreamPasses, count_rows
-from ..objectives._tensor_meaning import differs_on_arrays
+from ..objectives._table_loss import read_exact_data
 from ..objectives._wide_integers import keeping_wide_integers
 from ..objectives.host_calls import reraising_callback_errors
-from ..objectives.prepared import prepare_problem
-from ..objectives.problem import FiniteSum, Problem, find_group
+from ..objectives.problem import FiniteSum, Problem
 from ..objectives.stream import Stream
 from ._torch_blocks import RowBlocks, read_rows
 from ._torch_bridge import Bridge
@@ -35,7 +32,7 @@ from ._torch_point import (
     measure_running_statistics,
 )
 from ._torch_private import count_writes, is_batch_norm
-from .tensors import Tensor, import_torch, is_tensor, is_torch_module, move_batch, without_tensors
+from .tensors import Tensor, import_torch, is_tensor, move_batch
 from .torch_model import TorchModel, call_user_function
 from .torch_state import list_generators, preserving_random_state
 
@@ -150,7 +147,8 @@ def compute_first_losses(problem: FiniteSum | Stream, point: PyTree) -> Tensor:
     """Return the losses of one block of a problem's rows."""
     parameter = find_first_parameter(point)
     if isinstance(problem, FiniteSum):
-        return problem.loss(point, next(iter(RowBlocks.of_size(problem.data, parameter, problem.batch_size))))
+        blocks = RowBlocks.of_size(read_exact_data(problem, for_jax=False), parameter, problem.batch_size)
+        return problem.loss(point, next(iter(blocks)))
     blocks = StreamPasses(problem, lambda batch: move_batch(batch, parameter))
     with preserving_random_state(None, extra_generators=list_generators(blocks.loader)):
         return problem.loss(point, next(iter(blocks)))
@@ -179,29 +177,3 @@ class HasLevels(Protocol):
     """A bilevel problem, whose class lies in a higher layer."""
 
     def _bridge_levels(self, x0: PyTree) -> BridgedProblem: ...
-
-
-def computes_in_pytorch(problem: PyTree, x0: PyTree) -> bool:
-    """Tell whether the point has a module, or has tensors and the problem works neither in JAX nor in NumPy."""
-    leaves = jax.tree.leaves(x0)
-    has_dataset = any(isinstance(field, HostRows) and field.dataset is not None for field in vars(problem).values())
-    if not any(is_tensor(leaf) or is_torch_module(leaf) for leaf in leaves):
-        if has_dataset:
-            raise InputError("x0", got="no module or tensor", expected="a point in PyTorch, to go with the Dataset")
-        return False
-    if isinstance(problem, FiniteSum):
-        if has_dataset or find_group(problem) is not None:
-            return True
-
-        # With a batch size, the loss must never get more rows than that.
-        first_rows = jax.tree.map(lambda array: array[: problem.batch_size], problem.data)
-        problem = eqx.tree_at(lambda whole: whole.data, problem, first_rows)
-    with contextlib.suppress(InputError), recorded_warnings():
-        prepare_problem(problem, x0, required_oracles=frozenset({"value"}))
-        if not isinstance(problem, FiniteSum) or not all(map(is_tensor, leaves)):
-            return False
-        return differs_on_arrays(problem.loss, x0, move_batch(problem.data, 1.0 * leaves[0]))
-    if isinstance(problem, FiniteSum) and not any(map(is_torch_module, leaves)):
-        with contextlib.suppress(Exception), recorded_warnings():  # Each library refuses NumPy's arrays in its own way.
-            return is_tensor(problem.loss(without_tensors(x0), problem.data))
-    return True

@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
+import copy
 import itertools
 import sys
 import warnings
 from collections.abc import Callable, Sequence
+from typing import TypeVar
 
 import jax
 from jaxtyping import PyTree
 
 from .._warning_filters import recorded_warnings
+from ..arrays import inputs
 from ..arrays._sparse import is_jax_sparse, is_sparse
-from ..arrays.inputs import is_list_of_numbers
 from ..errors import InputError, is_traced
 from ._frame_rows import FrameRows, NamedColumns, is_frame
 from ._sparse_rows import BatchedRows, SparseRows
 
-__all__ = ["TableLoss", "encode_tables", "has_uneven_sparse_rows"]
+__all__ = ["TableLoss", "cast_problem", "encode_tables", "has_uneven_sparse_rows", "read_exact_data"]
 
+_Problem = TypeVar("_Problem")
 _Reader = FrameRows | SparseRows | BatchedRows
 
 
@@ -82,12 +85,53 @@ def encode_tables(
     torch = sys.modules.get("torch")
     if torch is not None and type(data) is torch.utils.data.TensorDataset:
         data = data.tensors
-    nodes, structure = jax.tree.flatten(data, is_leaf=lambda node: is_jax_sparse(node) or is_list_of_numbers(node))
+    nodes, structure = jax.tree.flatten(
+        data, is_leaf=lambda node: is_jax_sparse(node) or inputs.is_list_of_numbers(node)
+    )
     readers = [_choose_reader(node, batch_size) for node in nodes]
     if not any(readers):
         return loss, data
     arrays = [node if reader is None else reader.encode(node) for reader, node in zip(readers, nodes, strict=True)]
     return TableLoss(loss, structure.unflatten(readers)), structure.unflatten(arrays)
+
+
+def read_exact_data(problem: PyTree, *, for_jax: bool = True) -> PyTree:
+    """Return the data of a sum, in which each frame has the integers that a run's precision would round."""
+    return _map_frames(lambda reader, rows: reader.attach_integers(rows, for_jax=for_jax), problem)
+
+
+def cast_problem(problem: _Problem) -> _Problem:
+    """Round the arrays of a problem to the run's precision. A frame warns later, about the columns that are read."""
+
+    def round_frame(reader: FrameRows, rows: PyTree) -> PyTree:
+        with recorded_warnings():
+            return inputs.cast_to_run_precision(reader.attach_integers(rows, for_jax=True))
+
+    def round_frames(node: PyTree) -> PyTree:
+        if not _has_frames(node):
+            return node
+        rounded = copy.copy(node)
+        object.__setattr__(rounded, "data", _map_frames(round_frame, node))
+        return rounded
+
+    return inputs.cast_to_run_precision(jax.tree.map(round_frames, problem, is_leaf=_has_frames))
+
+
+def _has_frames(problem: object) -> bool:
+    loss = getattr(problem, "__dict__", {}).get("loss")
+    readers = jax.tree.leaves(loss.readers) if isinstance(loss, TableLoss) else []
+    return any(isinstance(reader, FrameRows) for reader in readers)
+
+
+def _map_frames(function: Callable[[FrameRows, PyTree], PyTree], problem: PyTree) -> PyTree:
+    """Return the data of a sum, with `function(reader, rows)` in the place of the rows of each frame."""
+
+    def convert(reader: _Reader | None, rows: PyTree) -> PyTree:
+        return function(reader, rows) if isinstance(reader, FrameRows) and not is_frame(rows) else rows
+
+    if not _has_frames(problem):
+        return problem.data
+    return jax.tree.map(convert, problem.loss.readers, problem.data, is_leaf=lambda node: node is None)
 
 
 def _choose_reader(node: PyTree, batch_size: int | None) -> _Reader | None:

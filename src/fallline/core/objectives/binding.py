@@ -9,7 +9,7 @@ import inspect
 import sys
 import types
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 import equinox as eqx
 import jax
@@ -25,7 +25,7 @@ from ..tracing.program import MIXED_PRECISION_MESSAGE, Program, mixes_precisions
 from ..tracing.sums_of_squares import Term
 from ._plain_calls import find_trace_mismatch, may_change_when_traced, real_vector
 from ._sparse_arguments import list_traceable_forms
-from ._table_loss import TableLoss
+from ._table_loss import TableLoss, cast_problem
 from .host_functions import Flattener
 from .problem import EmpiricalRisk, FiniteSum, Objective, Problem, refuse_group
 from .residuals import Residuals
@@ -164,7 +164,7 @@ def _trace_problem_with_data(
 
     # The examples of an empirical risk must be finite. The arrays of other problems may be infinite, but not NaN.
     check_data = inputs.check_finite if isinstance(user_problem, EmpiricalRisk) else inputs.check_no_nan
-    problem = cast(Problem, inputs.cast_to_run_precision(user_problem))
+    problem = cast_problem(user_problem)
     check_data("problem", problem)
     if isinstance(problem, EmpiricalRisk):
         # JAX 0.10 would reuse its float32 copy of an array that an earlier program has captured. A view has none.

@@ -31,7 +31,7 @@ from ._row_blocks import (
     gradient_in_blocks,
     losses_in_blocks,
 )
-from ._table_loss import encode_tables
+from ._table_loss import encode_tables, read_exact_data
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup  # pyright: ignore[reportMissingImports]
@@ -342,11 +342,12 @@ class EmpiricalRisk(Declared):
         return {**DEFAULT_ORACLE_COSTS, "component": 1 / self.size}
 
     def value(self, x: PyTree) -> Float[Array, ""]:
-        return jnp.mean(losses_in_blocks(lambda rows: self.losses(x, rows), self.data, self.rows_per_block(x)))
+        data = read_exact_data(self)
+        return jnp.mean(losses_in_blocks(lambda rows: self.losses(x, rows), data, self.rows_per_block(x)))
 
     def value_and_gradient(self, x: PyTree) -> tuple[Float[Array, ""], PyTree]:
         if self._is_in_blocks(x):
-            return gradient_in_blocks(self.losses, x, self.data, self.rows_per_block(x))
+            return gradient_in_blocks(self.losses, x, read_exact_data(self), self.rows_per_block(x))
         return super().value_and_gradient(x)
 
     def hessian(self, x: PyTree) -> Callable[[PyTree], PyTree]:
@@ -387,7 +388,7 @@ class EmpiricalRisk(Declared):
         def take_subsample(array: Array) -> Array:
             return jnp.take(array, evenly_spread_rows(num_rows, self.size), axis=0)
 
-        subsample = jax.tree.map(take_subsample, self.data)
+        subsample = jax.tree.map(take_subsample, read_exact_data(self))
         restricted = eqx.tree_at(lambda problem: problem.data, self, subsample)
         return restricted, Calls(minibatch=num_rows // self.batch_size)
 
@@ -403,7 +404,7 @@ class EmpiricalRisk(Declared):
     def sample(self, key: Array) -> PyTree:
         """A minibatch of `batch_size` rows, uniform with replacement."""
         rows = jax.random.randint(key, (self.batch_size or self.size,), 0, self.size)
-        return seed_rows(jax.tree.map(lambda a: jnp.take(a, rows, axis=0), self.data), key)
+        return seed_rows(jax.tree.map(lambda a: jnp.take(a, rows, axis=0), read_exact_data(self)), key)
 
     def minibatch(self, x: PyTree, key: Array) -> tuple[Float[Array, ""], PyTree]:
         """Value and gradient on one random minibatch: unbiased estimates of those of the full objective."""
