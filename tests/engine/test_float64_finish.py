@@ -1,5 +1,6 @@
 """A problem in JAX's float32 is finished and judged in float64, and the user sees only float32."""
 
+import equinox as eqx
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -104,6 +105,7 @@ FORMS_OF_EXP = {
     "fft": lambda z: jnp.fft.irfft(jnp.fft.rfft(jnp.exp(z))),
     "custom_jvp": lambda z: jnp.expm1(jax.nn.softplus(z)),
     "custom_vjp": custom_exp,
+    "runtime check": lambda z: jnp.exp(eqx.error_if(z, jnp.isnan(z).any(), "NaN")),
     "threshold": lambda z: jnp.exp(z) * (10 * jnp.asarray(np.full(40, 5.6)) >= 56),
 }
 
@@ -118,8 +120,22 @@ def test_each_kind_of_operation_is_widened(form):
 
     solution = fl.minimize(loss, jnp.zeros(2))
     assert solution.success and solution.x64[1] == pytest.approx(TREND, rel=1e-5)
+    assert not solution.warnings
     assert solution.x.dtype == solution.value.dtype == solution.certificate.x.dtype == np.float32
     assert solution.value == pytest.approx(float(loss(solution.x)), rel=1e-6)
+
+
+def test_a_stream_makes_its_batches_in_the_users_precision():
+    dtypes = set()
+
+    class Batches:
+        def __iter__(self):
+            batch = jax.random.normal(jax.random.key(0), (20,))
+            dtypes.add(batch.dtype)
+            yield batch
+
+    solution = fl.minimize(fl.Stream(lambda mean, batch: (mean - batch) ** 2, Batches()), jnp.zeros(()))
+    assert solution.certificate.tolerance == 1e-6 and dtypes == {np.dtype(np.float32)}
 
 
 def test_random_numbers_stay_those_of_float32():

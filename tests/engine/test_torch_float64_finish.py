@@ -109,19 +109,53 @@ def test_seeded_draws_and_thresholds_stay_those_of_float32():
     torch.testing.assert_close(solution.x, draw(solution.x))
 
 
-def test_a_loss_may_keep_a_warm_start():
-    state = {"z": torch.zeros(3)}
+class Refusal(Exception):
+    pass
 
+
+def raise_for_float64(x):
+    if x.dtype == torch.float64:
+        raise Refusal
+    return x
+
+
+REFUSING_LAYERS = {
+    "recurrent": lambda: (nn.GRU(1, 1), lambda layer, x: layer(x[None])[0][0]),
+    "TorchScript": lambda: (torch.jit.script(nn.Linear(1, 1)), lambda layer, x: layer(x)),
+    "own error": lambda: (nn.Linear(1, 1), lambda layer, x: raise_for_float64(layer(x))),
+}
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script")
+@pytest.mark.parametrize("kind", REFUSING_LAYERS)
+def test_a_layer_that_refuses_float64_is_not_blamed(kind):
+    module, apply = REFUSING_LAYERS[kind]()
+    x = torch.linspace(-1, 1, 24)[:, None]
+
+    def loss(module):
+        return (apply(module, x) - x / 5).square().mean() + 0.05 * sum(p.square().sum() for p in module.parameters())
+
+    values = []
+    solution = fl.minimize(loss, module, callback=lambda progress: values.append(progress.measures["value"]))
+    assert solution.success and solution.warnings == () and np.isfinite(values).all()
+
+
+def test_a_slice_of_a_large_tensor_is_converted_alone():
+    table = torch.randn(1000, 784)
+    with torch.profiler.profile(profile_memory=True) as profile:
+        solution = fl.minimize(lambda w: (table[:20, :3] @ w - table[:20, 3]).square().mean(), torch.zeros(3))
+    assert solution.certificate.tolerance == 1e-6
+    assert max(event.cpu_memory_usage for event in profile.events()) < table.nbytes
+
+
+def test_a_write_to_a_small_view_reaches_its_base():
     def loss(w):
-        z = state["z"]
-        for _ in range(6):
-            z = 0.001 * torch.eye(3) @ z + 0.999 * w
-        state["z"] = z.detach()
-        return (z - 2).cosh().sum()
+        padded = torch.zeros(100)
+        padded[:2].add_(w)
+        return (padded - 1).cosh().sum()
 
-    solution = fl.minimize(loss, torch.zeros(3))
-    assert solution.success and solution.x.tolist() == pytest.approx([2, 2, 2], abs=1e-5)
-    assert state["z"].dtype == torch.float32
+    solution = fl.minimize(loss, torch.zeros(2))
+    assert solution.certificate.tolerance == 1e-6 and solution.x.tolist() == pytest.approx([1, 1], abs=1e-5)
 
 
 def test_the_winner_of_a_search_in_float32_is_finished_and_keeps_its_record():

@@ -2,12 +2,14 @@
 
 The parameters are in float64 during a call. Any other tensor is converted where it meets a wide one, so the user's
 tensors never change. Operations on the data alone stay in float32, and give the same bins and masks as they do there.
+What the loss itself computes in float64 is *native*, and is never rounded.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import re
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
@@ -16,12 +18,15 @@ from jaxtyping import PyTree
 
 from ...core.models._torch_private import count_writes, get_view_base
 from ...core.models._torch_products import intercept_torch_calls
-from ...core.models.tensors import Tensor, import_torch
+from ...core.models.tensors import Tensor, import_torch, is_tensor
 
 __all__ = ["TorchWidening"]
 
 # With one seed, these draw other numbers in float64.
 _RANDOM_FUNCTIONS = {"rand", "randn", "rand_like", "randn_like", "normal_", "uniform_", "exponential_"}
+_CONVERSIONS = {"to", "type", "type_as"}
+_WRITING_OPERATOR = re.compile("__(setitem|i(add|sub|mul|truediv|pow))__|.*[^_]_")
+_MAX_BASE_RATIO = 4  # A view of a base that is so many times larger is copied alone, unless it is written to.
 
 
 class _Copy(NamedTuple):
@@ -32,10 +37,18 @@ class _Copy(NamedTuple):
     wide: Tensor
 
 
+class _Result(NamedTuple):
+    """A wide `tensor` that an operation has returned. It `is_native` if a plain call has it in float64 too."""
+
+    tensor: weakref.ref[Tensor]
+    is_native: bool
+
+
 class TorchWidening(contextlib.AbstractContextManager[None]):
     """A decorator that widens a function, and a context around each of its forward and backward passes.
 
-    At the end of that context, the results that the function has kept, as for a warm start, are rounded to float32.
+    At the end of that context, the results that the function has kept, as for a warm start, get the dtype that they
+    have in a plain call.
     """
 
     def __init__(self) -> None:
@@ -44,7 +57,8 @@ class TorchWidening(contextlib.AbstractContextManager[None]):
         self._wide_dtypes = {torch.float32: torch.float64, torch.complex64: torch.complex128}
         self._narrow_dtypes = {wide: narrow for narrow, wide in self._wide_dtypes.items()}
         self._copies: dict[int, _Copy] = {}
-        self._detached_results: list[weakref.ref[Tensor]] = []
+        self._results: dict[int, _Result] = {}
+        self._has_read_wide_dtype = False  # If so, the argument `dtype=torch.float64` may stand for float32.
         self._depth = 0
 
     def __call__(self, function: Callable[..., PyTree]) -> Callable[..., PyTree]:
@@ -62,28 +76,71 @@ class TorchWidening(contextlib.AbstractContextManager[None]):
 
     def __exit__(self, *_: object) -> None:
         self._depth -= 1
-        while self._detached_results and not self._depth:
-            result = self._detached_results.pop()()
-            if result is not None and not result.requires_grad:
-                result.data = self._narrow(result.data)
+        if self._depth:
+            return
+        self._has_read_wide_dtype = False
+        while self._results:
+            result = self._results.popitem()[1]
+            tensor = result.tensor()
+            if tensor is not None and not result.is_native:
+                tensor.data = self._narrow(tensor.data)
 
     def _run(self, function: Callable[..., PyTree], args: tuple, kwargs: dict[str, PyTree]) -> PyTree:
         """Run one operation of PyTorch, in float64 if any of its operands is wide."""
-        if not any(map(self._is_wide, _flatten((*args, *kwargs.values())))):
+        name = getattr(function, "__name__", "")
+        operands = list(_flatten((*args, *kwargs.values())))
+        if not any(map(self._is_wide, operands)):
             return function(*args, **kwargs)
+        is_native = self._has_native_result(name, operands)
+
+        if _WRITING_OPERATOR.fullmatch(name) or kwargs.get("inplace") or "out" in kwargs:
+            for target in _flatten([kwargs["out"]] if "out" in kwargs else args[:1]):
+                self._widen(_find_owner(target) if is_tensor(target) else target)  # All its views must see the change.
         args = self._widen(args)
         kwargs = {key: self._widen(value) for key, value in kwargs.items()}
 
-        name = getattr(function, "__name__", "")
-        if name in _RANDOM_FUNCTIONS:
+        if name in _RANDOM_FUNCTIONS and not is_native:
             drawn = function(*map(self._narrow, args), **{key: self._narrow(value) for key, value in kwargs.items()})
             return args[0].copy_(drawn) if name.endswith("_") else drawn
         result = args[0].double() if name == "float" else function(*args, **kwargs)
 
-        is_detached = isinstance(result, self._torch.Tensor) and not result.requires_grad
-        if is_detached and not any(result is operand for operand in (*args, *kwargs.values())):
-            self._detached_results.append(weakref.ref(result))
+        self._has_read_wide_dtype |= type(result) is self._torch.dtype and not is_native
+        changes_precision = name in (*_CONVERSIONS, "float", "double") and is_native != self._is_native(operands[0])
+        is_first_operand = bool(args) and is_tensor(result) and result is args[0]
+        if is_first_operand and changes_precision:
+            result = result.clone()  # A plain call would have made a new tensor too.
+        elif is_first_operand and result is not operands[0] and not (result.requires_grad or result.is_sparse):
+            result = result.view_as(result)  # The loss may keep this, and the copy itself must not be rounded.
+        self._note_results(result, list(_flatten((*args, *kwargs.values()))), is_native=is_native)
         return result
+
+    def _note_results(self, results: PyTree, operands: list[PyTree], *, is_native: bool) -> None:
+        for result in results if isinstance(results, tuple | list) else [results]:
+            is_wide = is_tensor(result) and result.dtype in self._narrow_dtypes
+            if is_wide and not any(result is operand for operand in operands):
+                self._results[id(result)] = _Result(weakref.ref(result), is_native)
+
+    def _is_native(self, tensor: Tensor) -> bool:
+        """Tell whether a plain call has this tensor in double precision."""
+        if tensor.dtype not in self._narrow_dtypes:
+            return False
+        result = self._results.get(id(tensor))
+        if result is not None and result.tensor() is tensor:
+            return result.is_native
+        return not tensor.requires_grad  # Otherwise it is a parameter, or has been computed from one.
+
+    def _has_native_result(self, name: str, operands: list[PyTree]) -> bool:
+        """Tell whether an operation gives double precision in a plain call, by PyTorch's rules of promotion."""
+        if name in ("float", "double"):
+            return name == "double"
+        if dtypes := [operand for operand in operands if type(operand) is self._torch.dtype]:
+            return dtypes[0] in self._narrow_dtypes and not self._has_read_wide_dtype
+
+        tensors = [operand for operand in operands if is_tensor(operand)]
+        if name in _CONVERSIONS or name.startswith("new_"):
+            return self._is_native(tensors[-1 if name in _CONVERSIONS else 0])
+        floats = [tensor for tensor in tensors if tensor.is_floating_point() or tensor.is_complex()]
+        return any(map(self._is_native, [tensor for tensor in floats if tensor.ndim] or floats))
 
     def _is_wide(self, value: PyTree) -> bool:
         """Tell whether an operand is in float64, is differentiated, or is a buffer into which float64 was written."""
@@ -110,10 +167,14 @@ class TorchWidening(contextlib.AbstractContextManager[None]):
         """Return the wide copy of a tensor, which lives as long as the tensor. That of a view is a view too."""
         dtype = self._wide_dtypes[tensor.dtype]
         if tensor.grad_fn is not None or tensor.is_inference():
-            return tensor.to(dtype)
+            wide = tensor.to(dtype)
+            self._note_results(wide, [], is_native=False)
+            return wide
         owner = _find_owner(tensor)
-        key = id(owner)
         copies = self._copies
+        if id(owner) not in copies and owner.numel() > _MAX_BASE_RATIO * tensor.numel():
+            owner = tensor
+        key = id(owner)
         if key not in copies or copies[key].version != count_writes(owner):
             wide = owner.to(dtype).detach().requires_grad_(owner.requires_grad)
             copies[key] = _Copy(weakref.ref(owner, lambda _: copies.pop(key, None)), count_writes(owner), wide)

@@ -4,45 +4,27 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Callable
-from typing import ParamSpec, TypeVar
 
 import jax
 import numpy as np
 
-from ...core.arrays import inputs
 from ...core.arrays._generic_points import perturb
-from ...core.errors import FalllineError
 from ...core.models.torch_problem import TorchProblem
+from ...core.objectives._table_loss import cast_problem
 from ...core.objectives.prepared import PreparedProblem
 from ...core.objectives.stream import Stream
+from ...core.objectives.trial_errors import tolerating_trial_errors
 from ...core.running._job import current_team
-from ...core.tracing._widening import narrow_array, widen_array, widening
+from ...core.tracing._widening import keep_user_precision, narrow_array, widen_array, widening
 from .compiled import Compiled
 from .interacting_rows import join_like
 from .problem import HostProblem
 from .specification import ProblemSpec
 from .torch_widening import TorchWidening
 
-__all__ = ["can_widen", "keep_precision", "widen_problem"]
+__all__ = ["can_widen", "widen_problem"]
 
-_Parameters = ParamSpec("_Parameters")
-_Result = TypeVar("_Result")
-
-# What JAX and PyTorch raise for an operation that has no form in float64, or for a program of an unknown layout.
-_WIDENING_ERRORS = (FalllineError, AssertionError, AttributeError, KeyError, RuntimeError, TypeError, ValueError)
 _MAX_DIFFERENCE = 1e-2  # relative; where large terms cancel, float32 may keep only three digits
-
-
-def keep_precision(function: Callable[_Parameters, _Result]) -> Callable[_Parameters, _Result]:
-    """Return a function that always runs with the precision to which JAX is set now."""
-    has_64_bits = jax.config.read("jax_enable_x64")
-
-    def call(*args: _Parameters.args, **kwargs: _Parameters.kwargs) -> _Result:
-        with jax.enable_x64(has_64_bits):
-            return function(*args, **kwargs)
-
-    return call
 
 
 def can_widen(spec: ProblemSpec, problem: HostProblem) -> bool:
@@ -65,28 +47,29 @@ def widen_problem(spec: ProblemSpec, problem: HostProblem, x: np.ndarray) -> Hos
     Both problems count their calls together. JAX must be set to 64 bits while the result is used.
     """
     wide_context = functools.partial(widening, user_has_64_bits=jax.config.read("jax_enable_x64"))
-    nearby = problem.clip_to_bounds(perturb(x))
     try:
-        wide_spec = _widen_arguments(spec, problem)
-        with wide_context(), np.errstate(all="ignore"):
-            wide = join_like(wide_spec.to_host_problem(), problem)
-            wide_value, _ = wide.objective.first_order(nearby)
-            wide.objective.first_order(x)
-            if wide.constraints is not None:
-                wide.constraints.function.pull_back(x, np.ones(len(wide.constraints.lower_limits)))
-    except _WIDENING_ERRORS:
+        # The errors of this trial are ours, so they are kept apart from those of the run.
+        with tolerating_trial_errors() as errors:
+            wide_spec = _widen_arguments(spec, problem)
+            with wide_context(), np.errstate(all="ignore"):
+                wide = join_like(wide_spec.to_host_problem(), problem)
+                if not _is_defined(wide, x) or errors.count:
+                    return None
+                nearby = problem.clip_to_bounds(perturb(x))
+                wide_value, _ = wide.objective.first_order(nearby)
+            value = join_like(problem, wide).objective.plain_value(nearby)
+    except Exception:  # Each library refuses float64 in its own way. A true error recurs in float32.
         return None
 
     # A function that had lost its dependence on a variable could still agree at both ends of its run.
-    value = join_like(problem, wide).objective.plain_value(nearby)
-    if abs(value - wide_value) > _MAX_DIFFERENCE * max(abs(value), 1):
+    if np.isnan(value) != np.isnan(wide_value) or abs(value - wide_value) > _MAX_DIFFERENCE * max(abs(value), 1):
         return None
 
     for part, wide_part in zip(problem.unstacked_functions, wide.unstacked_functions, strict=True):
         if isinstance(part, Compiled) != isinstance(wide_part, Compiled):
             return None
         if isinstance(part, Compiled) and isinstance(wide_part, Compiled) and part.matches_plain_calls_near:
-            wide_part.matches_plain_calls_near = keep_precision(part.matches_plain_calls_near)
+            wide_part.matches_plain_calls_near = keep_user_precision(part.matches_plain_calls_near)
 
     def trace() -> PreparedProblem | None:
         with wide_context():
@@ -102,13 +85,21 @@ def widen_problem(spec: ProblemSpec, problem: HostProblem, x: np.ndarray) -> Hos
     )
 
 
+def _is_defined(problem: HostProblem, x: np.ndarray) -> bool:
+    """Evaluate all functions and their first derivatives at `x`, and return whether the objective is a number."""
+    value, _ = problem.objective.first_order(x)
+    if problem.constraints is not None:
+        problem.constraints.function.pull_back(x, np.ones(len(problem.constraints.lower_limits)))
+    return not np.isnan(value)
+
+
 def _widen_arguments(spec: ProblemSpec, problem: HostProblem) -> ProblemSpec:
     """Return the arguments with a start in float64. Data and bounds stay rounded, so that the problem is the same."""
     if isinstance(spec.problem, TorchProblem):
         declared = spec.problem.in_float64(TorchWidening())
         args = spec.args
     else:
-        declared, args = inputs.cast_to_run_precision((spec.problem, spec.args))
+        declared, args = cast_problem((spec.problem, spec.args))
     lower, upper = (problem.tree(bound) if problem.is_bounded else None for bound in (problem.lower, problem.upper))
     return dataclasses.replace(
         spec,

@@ -17,13 +17,13 @@ from ...core.arrays.memory import device_memory_bytes
 from ...core.errors import InputError
 from ...core.results.status import NO_STOPPING_RULE, Ending
 from ...core.running.progress import Progress
-from ...core.tracing._widening import narrow_array
+from ...core.tracing._widening import keep_user_precision, narrow_array
 from ..loop import Run, RunOptions
 from ..plan import MAX_DENSE_SPECTRUM_SIZE
 from ..problem.functions import MAX_DENSE_VARIABLES
 from ..problem.problem import HostProblem
 from ..problem.specification import ProblemSpec
-from ..problem.widening import can_widen, keep_precision, widen_problem
+from ..problem.widening import can_widen, widen_problem
 from ..settling import CONVERGENCE_WINDOW
 from ..solver import SHORT_RUN_STEPS, DefaultSolver, Solved
 from .answer import Answer, continue_run
@@ -186,4 +186,4 @@ def _narrow_callback(options: RunOptions, problem: HostProblem) -> RunOptions:
         prepared = problem.traced()
         return callback(dataclasses.replace(progress, state=read_state, problem=prepared and prepared.problem))
 
-    return dataclasses.replace(options, callback=keep_precision(report))
+    return dataclasses.replace(options, callback=keep_user_precision(report))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import operator
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
@@ -16,6 +17,7 @@ from ..arrays import inputs
 from ..errors import InputError
 from ..models.tensors import arrays_by_path, as_array, is_tensor, map_arrays
 from ..running._job import current_job
+from ..tracing._widening import keep_user_precision
 from .stream import Stream
 
 __all__ = ["StreamPasses", "count_rows", "sum_bit_patterns"]
@@ -65,6 +67,9 @@ class StreamPasses:
             expected = f"an iterable that starts again, such as a list or a class with __iter__; {_OTHER_SOLVER}"
             raise InputError("batches", got="an iterator, which can be read only once", expected=expected)
         self._convert = convert
+
+        # The loader is the user's code. In 64 bits, a key of JAX would give it other random numbers.
+        self._call_as_user = keep_user_precision(operator.call)
         self._first_summary: _Summary | None = None
         self._fill_values: dict[int, int] = {}
         self._current_rows = 0
@@ -80,7 +85,7 @@ class StreamPasses:
         num_rows = 0
         checksums = Counter[int]()
         sizes = Counter[int]()
-        for batch in map(self._convert, self.loader):
+        for batch in self._read_batches():
             if self._first_summary is None:
                 self._check_first_pass(batch, num_rows)
             for position, array in enumerate(_list_arrays(batch)):
@@ -92,6 +97,12 @@ class StreamPasses:
                 self._current_batch = batch
                 yield batch
         self._check_same_rows(_Summary(num_rows, checksums, sizes))
+
+    def _read_batches(self) -> Iterator[PyTree]:
+        batches = self._call_as_user(map, self._convert, self.loader)
+        with contextlib.suppress(StopIteration):
+            while True:
+                yield self._call_as_user(next, batches)
 
     def count_current_rows(self, loss_shape: tuple[int, ...]) -> int:
         """Return the number of rows in the batch that was yielded last, for which the loss has this shape."""

@@ -14,6 +14,7 @@ import contextvars
 import functools
 import itertools
 from collections.abc import Callable, Generator, Sequence
+from typing import ParamSpec, TypeVar
 
 import jax
 import jax.core
@@ -26,7 +27,18 @@ from jaxtyping import Array, ArrayLike, PyTree
 from ._traversal import Atom, array_type
 from .layout import count_scan_operands, evaluate_jaxpr, isolate_equation
 
-__all__ = ["call_as_user", "is_widening", "narrow_array", "widen_array", "widen_if_asked", "widening"]
+__all__ = [
+    "call_as_user",
+    "is_widening",
+    "keep_user_precision",
+    "narrow_array",
+    "widen_array",
+    "widen_if_asked",
+    "widening",
+]
+
+_Parameters = ParamSpec("_Parameters")
+_Result = TypeVar("_Result")
 
 _WIDE_DTYPES: dict[np.dtype, np.dtype] = {
     np.dtype(np.float32): np.dtype(np.float64),
@@ -60,6 +72,17 @@ def widening(*, user_has_64_bits: bool) -> contextlib.AbstractContextManager[Non
 def is_widening() -> bool:
     """Return whether this is the inside of `widening`."""
     return _USER_SETTING.get() is not None
+
+
+def keep_user_precision(function: Callable[_Parameters, _Result]) -> Callable[_Parameters, _Result]:
+    """Return a function that always runs with the precision that JAX has now, or inside `widening` had before it."""
+    has_64_bits = _USER_SETTING.get() if is_widening() else jax.config.read("jax_enable_x64")
+
+    def call(*args: _Parameters.args, **kwargs: _Parameters.kwargs) -> _Result:
+        with _setting_precision(None, has_64_bits=bool(has_64_bits)):
+            return function(*args, **kwargs)
+
+    return call
 
 
 def widen_if_asked(function: Callable[..., PyTree]) -> Callable[..., PyTree]:
@@ -152,6 +175,8 @@ class _Widener:
         for eqn in jaxpr.eqns:
             operand_varies = tuple(isinstance(atom, jex.Var) and atom in varying for atom in eqn.invars)
             is_wide = any(operand_varies)
+            if eqn.primitive.name in _LEAVES_JAX:  # That of `equinox.error_if` gets only the number of its message.
+                is_wide = any(_widen_type(a.aval) is not a.aval for a in itertools.compress(eqn.invars, operand_varies))
             if is_wide:
                 varying.update(eqn.outvars)
             operation = self._widen_operation(eqn, operand_varies) if is_wide else eqn
@@ -242,7 +267,8 @@ class _ProgramBuilder:
         """Return an operand in one precision, which may take a conversion from the other."""
         if isinstance(atom, jex.Literal):
             value = np.asarray(atom.val, array_type(atom).dtype)
-            return jex.Literal(widen_array(value), _widen_type(atom.aval)) if is_wide else jex.Literal(value, atom.aval)
+            value, aval = (widen_array(value), _widen_type(atom.aval)) if is_wide else (value, atom.aval)
+            return jex.Literal(value if value.ndim else _trace_scalar(value.tobytes(), value.dtype), aval)
         if (atom, is_wide) not in self._forms:
             source = self._forms[atom, not is_wide]
             if _widen_type(atom.aval) is atom.aval:
@@ -256,6 +282,15 @@ class _ProgramBuilder:
 def _trace_conversion(dtype: np.dtype) -> jex.JaxprEqn:
     with jax.enable_x64(True):
         return jax.make_jaxpr(lambda array: array.astype(dtype))(np.int32(0)).eqns[0]
+
+
+@functools.lru_cache(maxsize=1024)
+def _trace_scalar(bits: bytes, dtype: np.dtype) -> ArrayLike:
+    """Return a number in the form in which JAX puts it into a program. A callback takes no other."""
+    value = np.frombuffer(bits, dtype).reshape(())
+    with jax.enable_x64(True):
+        (output,) = jax.make_jaxpr(lambda: value)().jaxpr.outvars
+    return output.val if isinstance(output, jex.Literal) else value
 
 
 def _find_varying_inputs(eqn: jex.JaxprEqn, operand_varies: tuple[bool, ...]) -> _Flags:
