@@ -8,6 +8,7 @@ import os
 from collections.abc import Generator, Mapping
 from typing import TYPE_CHECKING, TypeAlias
 
+from ._torch_settings import shared_by_threads
 from .tensors import import_torch
 
 if TYPE_CHECKING:
@@ -56,6 +57,7 @@ def using_autocast(state: AutocastState) -> Generator[None]:
         yield
 
 
+@shared_by_threads
 @contextlib.contextmanager
 def without_tf32() -> Generator[None]:
     """Run a block in which products and convolutions of float32 do not round their factors to TF32 or bfloat16."""

@@ -7,7 +7,7 @@ import contextvars
 import pickle
 import random
 from collections.abc import Callable, Generator, Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -15,7 +15,12 @@ from ..._deprecated import serve_old_names
 from ._torch_devices import list_accelerators
 from ._torch_private import get_buffer_table, is_compiler_loaded
 from ._torch_products import intercept_torch_calls
+from ._torch_settings import restoring, shared_by_threads
 from .tensors import Module, Tensor, arrays_by_path, import_torch, is_tensor, map_arrays
+
+if TYPE_CHECKING:
+    from torch import Generator as TorchGenerator  # pyright: ignore[reportMissingImports]
+    from torch import device as Device  # pyright: ignore[reportMissingImports]
 
 __all__ = ["is_in_library_call", "preserving_module", "preserving_random_state"]
 
@@ -28,25 +33,24 @@ def is_in_library_call() -> bool:
     return _IN_LIBRARY_CALL.get()
 
 
-@contextlib.contextmanager
-def _restoring(restore: Callable[[], None]) -> Generator[None]:
-    """Call `restore` at the end of a block, and once more if Ctrl-C interrupts that call."""
-    try:
-        yield
-    finally:
-        try:
-            restore()
-        except KeyboardInterrupt:
-            restore()
-            raise
-
-
+@shared_by_threads
 def without_cudnn() -> contextlib.AbstractContextManager[None]:
-    """Turn cuDNN off, and return a context at whose end it is as before."""
+    """Return a context in which cuDNN is off."""
     cudnn = import_torch().backends.cudnn
     was_enabled = cudnn.enabled
     cudnn.enabled = False
-    return _restoring(lambda: setattr(cudnn, "enabled", was_enabled))
+    return restoring(lambda: setattr(cudnn, "enabled", was_enabled))
+
+
+@shared_by_threads
+def _without_fused_attention() -> contextlib.AbstractContextManager[object]:
+    attention = import_torch().nn.attention
+    return attention.sdpa_kernel(attention.SDPBackend.MATH)
+
+
+@shared_by_threads
+def _without_compiler() -> contextlib.AbstractContextManager[object]:
+    return import_torch().compiler.set_stance("force_eager")
 
 
 @contextlib.contextmanager
@@ -55,7 +59,7 @@ def without_fused_kernels(module: Module) -> Generator[None]:
     nn = import_torch().nn
     uses_cudnn = any(p.is_cuda for part in module.modules() if isinstance(part, nn.RNNBase) for p in part.parameters())
     recurrent_kernels = without_cudnn() if uses_cudnn else contextlib.nullcontext()
-    with recurrent_kernels, nn.attention.sdpa_kernel(nn.attention.SDPBackend.MATH):
+    with recurrent_kernels, _without_fused_attention():
         yield
 
 
@@ -92,12 +96,12 @@ def preserving_module(module: Module, *, in_eval_mode: bool = False) -> Generato
     submodules = list(module.modules())
     restore = _snapshot_module(module)
 
-    eager = torch.compiler.set_stance("force_eager") if is_compiler_loaded() else contextlib.nullcontext()
+    eager = _without_compiler() if is_compiler_loaded() else contextlib.nullcontext()
 
     # cuDNN has no backward pass for a recurrent layer in evaluation mode, so PyTorch's own kernels are used then.
     must_avoid_cudnn = in_eval_mode and any(isinstance(part, torch.nn.RNNBase) for part in submodules)
     kernels = without_cudnn() if must_avoid_cudnn else contextlib.nullcontext()
-    with eager, kernels, torch.inference_mode(False), torch.enable_grad(), _restoring(restore):
+    with eager, kernels, torch.inference_mode(False), torch.enable_grad(), restoring(restore):
         _replace_buffers_by_copies(submodules)
         for parameter in module.parameters():
             parameter.grad = None
@@ -162,35 +166,53 @@ def preserving_random_state(
     - `extra_generators`: further `torch.Generator` objects to restore.
     """
     torch = import_torch()
+    accelerators = [device for device in {*devices, *list_accelerators()} if device.type != "cpu"]
     was_in_library_call = _IN_LIBRARY_CALL.get()
+
+    # A block that begins during that of another thread saves a state of ours, so the last block restores the user's.
+    with (
+        _restoring_first_random_state(),
+        _restoring_generators(accelerators, extra_generators),
+        restoring(lambda: _IN_LIBRARY_CALL.set(was_in_library_call)),
+    ):
+        _IN_LIBRARY_CALL.set(True)
+        if seed is not None:
+            torch.default_generator.manual_seed(seed)
+            for device in accelerators:
+                seeded = torch.Generator(device).manual_seed(seed)
+                torch.get_device_module(device).set_rng_state(seeded.get_state(), device)
+            random.seed(seed)
+            _NUMPY_RANDOM.seed(seed % 2**32)  # NumPy accepts only 32-bit seeds.
+        yield
+
+
+@shared_by_threads
+def _restoring_first_random_state() -> contextlib.AbstractContextManager[None]:
+    return _restoring_generators(list_accelerators(), ())
+
+
+def _restoring_generators(
+    accelerators: list[Device], extra_generators: Iterable[TorchGenerator]
+) -> contextlib.AbstractContextManager[None]:
+    """Return a context at whose end the global generators, and these further ones, have their present states."""
+    torch = import_torch()
     generators = (torch.default_generator, *extra_generators)
     generator_states = [generator.get_state() for generator in generators]
 
     # Each accelerator's generator is reached through its own module, such as `torch.cuda`.
-    devices = {*devices, *list_accelerators()}
-    accelerators = [(torch.get_device_module(device), device) for device in devices if device.type != "cpu"]
-    accelerator_states = [backend.get_rng_state(device) for backend, device in accelerators]
+    accelerator_states = {device: torch.get_device_module(device).get_rng_state(device) for device in accelerators}
     python_state = random.getstate()
     numpy_state = _NUMPY_RANDOM.get_state(legacy=False)
 
     def restore() -> None:
         for generator, state in zip(generators, generator_states, strict=True):
             generator.set_state(state)
-        for (backend, device), state in zip(accelerators, accelerator_states, strict=True):
-            backend.set_rng_state(state, device)
+        for device, state in accelerator_states.items():
+            torch.get_device_module(device).set_rng_state(state, device)
         random.setstate(python_state)
         _NUMPY_RANDOM.set_state(numpy_state)
-        _IN_LIBRARY_CALL.set(was_in_library_call)
 
-    with _restoring(restore):
-        _IN_LIBRARY_CALL.set(True)
-        if seed is not None:
-            torch.default_generator.manual_seed(seed)
-            for backend, device in accelerators:
-                backend.set_rng_state(torch.Generator(device).manual_seed(seed).get_state(), device)
-            random.seed(seed)
-            _NUMPY_RANDOM.seed(seed % 2**32)  # NumPy accepts only 32-bit seeds.
-        yield
+    return restoring(restore)
 
 
 serve_old_names(__name__)
