@@ -3,9 +3,12 @@
 They are compared at other weights than the initial ones, which a faulty route may go on reading.
 """
 
+import concurrent.futures
 import contextlib
 import dataclasses
+import functools
 import pickle
+import threading
 
 import jax
 import jax.numpy as jnp
@@ -17,7 +20,10 @@ import fallline as fl
 from devices.models import nn, torch
 from fallline._engine.problem.specification import ProblemSpec
 from fallline.core.models._torch_call import recognize_torch_call
+from fallline.core.models._torch_private import list_function_modes
 from fallline.core.models.entry import bridge_for, from_jax, takes_modules, to_jax
+from fallline.core.models.torch_model import TorchModel
+from fallline.core.models.torch_state import read_random_state
 from fallline.core.objectives._wide_integers import WordSplitter
 from fallline.core.objectives.stream import convert_batch
 from fallline.core.running._job import acting_together
@@ -81,6 +87,10 @@ def halve_gradient(net, hidden, _):
     return net.layer(hidden)
 
 
+def halve_in_place(layer, inputs, output):
+    output.mul_(0.5)
+
+
 def run_sequences(net, hidden, counts):
     return torch.cat([net.layer(row.expand(int(n) + 1, 3))[1] for row, n in zip(hidden, counts, strict=True)])
 
@@ -101,6 +111,8 @@ MODULES = {
     ),
     "gradient hook": lambda: changed(lambda net: net.layer.weight.register_hook(torch.triu)),
     "forward hook": lambda: changed(lambda net: net.layer.register_forward_hook(lambda _, x, y: x[0] + y)),
+    "observing hook": lambda: changed(lambda net: net.layer.register_forward_hook(lambda _, x, y: None)),
+    "hook that writes": lambda: changed(lambda net: net.layer.register_forward_hook(halve_in_place)),
     "activation hook": lambda: Network(halve_gradient),
     "parametrization": lambda: changed(lambda net: nn.utils.parametrizations.weight_norm(net.layer)),
     "frozen layer": lambda: changed(lambda net: net.layer.requires_grad_(False)),
@@ -117,6 +129,7 @@ MODULES = {
     "varying length": lambda: Network(run_sequences, nn.GRU(3, 3)),
     "teacher": Network,
     "teacher of one layer": Network,
+    "baseline": Network,
 }
 
 
@@ -128,6 +141,8 @@ def build(name):
     def losses(net, batch):
         if name == "teacher of one layer":
             return (net.first(batch[0])[:, 0] - module(*batch)) ** 2
+        if name == "baseline":
+            return (net(*batch) - 1) ** 2 - (module(*batch) - 1) ** 2 + sum(p.square().sum() for p in net.parameters())
         with torch.no_grad():
             target = module(*batch) if name == "teacher" else 1
         return (net(*batch) - target) ** 2
@@ -327,6 +342,7 @@ def test_a_route_has_the_value_and_the_gradient_of_a_plain_call(name, route):
     for path, expected in expected_gradient.items():
         np.testing.assert_allclose(gradient[path], expected, rtol=1e-4, atol=1e-5, err_msg=path)
     torch.testing.assert_close(module.state_dict(), build(name)[0].state_dict(), atol=0, rtol=0)
+    assert not list_function_modes()
 
 
 @pytest.mark.parametrize("name", ["plain", "checkpointing", "reentrant checkpointing", "custom function"])
@@ -351,6 +367,159 @@ def test_ranks_keep_a_penalty_that_reads_the_original_module():
     with first_of_two_ranks() as group:
         together = fl.minimize(fl.FiniteSum(losses, X, group=group), module)
     assert together.value == pytest.approx(fl.minimize(fl.FiniteSum(losses, X), module).value)
+
+
+def test_the_excess_loss_over_the_initial_module_is_trained():
+    module = nn.Linear(1, 1, bias=False)
+    problem = fl.FiniteSum(lambda new, rows: (new.weight[0] - rows) ** 2 - (module.weight[0] - rows) ** 2, X[:1, 0])
+    assert fl.minimize(problem, module, SGD, steps=2, key=0).x.weight.item() == pytest.approx(X[0, 0].item())
+
+
+# ---- hooks in a batch of passes
+
+OBSERVERS = {
+    "output": lambda layer, log: layer.register_forward_hook(lambda _, x, y: log.append(y.detach())),
+    "number": lambda layer, log: layer.register_forward_hook(lambda _, x, y: log.append(torch.tensor(y.sum().item()))),
+    "input": lambda layer, log: layer.register_forward_pre_hook(lambda _, x: log.append(x[0])),
+    "gradient": lambda layer, log: layer.bias.register_hook(log.append),
+}
+
+
+@pytest.mark.parametrize("kind", OBSERVERS)
+def test_a_hook_that_only_observes_costs_no_pass_for_each_row(kind):
+    module = nn.Linear(3, 1)
+    log, passes = [], []
+    OBSERVERS[kind](module, log)
+
+    def losses(net, rows):
+        passes.append(None)
+        return net(rows)[:, 0] ** 2
+
+    problem = fl.FiniteSum(losses, X.repeat(20, 1), batch_size=100)
+    fl.minimize(problem, module, fl.descent.adadagrad(0.1, max_batch_size=100), steps=2, key=0)
+    assert len(passes) < 100 < len(log)
+    assert all(np.isfinite(tensor.detach().numpy()).all() for tensor in log)
+
+
+def test_a_hook_that_changes_only_the_last_row_is_obeyed():
+    module = nn.Linear(1, 1, bias=False)
+    nn.init.ones_(module.weight)
+    module.register_forward_hook(lambda _, x, y: 0 * y if y.max() > 5 else None)
+    rows = torch.tensor([1.0, 1, 1, 1, 1, 9])[:, None]
+    value, gradient = single_rows(module, lambda net, rows: net(rows)[:, 0], rows)
+    assert value == pytest.approx(5 / 6 * SCALE) and gradient["weight"].item() == pytest.approx(5 / 6)
+
+
+# ---- losses that keep a state
+
+
+def fixed_point(dtype, convert):
+    """Return a function of w and of the kept state, which solves z = z / 1000 + 0.999 w from a warm start."""
+    matrix = 0.001 * torch.eye(3, dtype=dtype)
+
+    def solve(w, kept):
+        z = kept["z"] if "z" in kept else torch.zeros(3, dtype=convert(w).dtype)
+        for _ in range(6):
+            z = matrix @ z + 0.999 * convert(w)
+        kept["z"] = z.detach()
+        return z.to(w.dtype)
+
+    return solve
+
+
+def remember(function):
+    def solve(w, kept):
+        kept["value"] = function(w, kept)
+        return w
+
+    return solve
+
+
+def cache_factors(w, kept):
+    key = tuple(w.tolist())
+    if kept.get("key") != key:
+        kept["key"], kept["factors"] = key, torch.linalg.qr(w.detach().double().diag())
+    return w + (0 * kept["factors"].Q @ torch.ones(3, dtype=torch.float64)).float()
+
+
+def accumulate(w, kept):
+    kept.setdefault("total", torch.zeros(3))
+    kept["total"] += w.detach()
+    return w
+
+
+KEEPING_STATE = {
+    "warm start": fixed_point(torch.float32, lambda w: w),
+    "warm start in float64": fixed_point(torch.float64, torch.Tensor.double),
+    "warm start by a dtype": fixed_point(torch.float64, lambda w: w.to(torch.float64)),
+    "cache in float64": cache_factors,
+    "rounded result": remember(lambda w, _: (w.double() ** 2).float().detach()),
+    "converted data": remember(lambda w, _: X.to(w.dtype)),
+    "graph": remember(lambda w, _: w.exp()),
+    "several results": remember(lambda w, _: w.detach().sort().values),
+    "scalar in float64": remember(lambda w, _: w.detach() * torch.tensor(2, dtype=torch.float64)),
+    "running total": accumulate,
+}
+
+
+@pytest.mark.parametrize("kind", KEEPING_STATE)
+def test_a_loss_finds_its_state_in_the_precision_of_a_plain_call(kind):
+    kept, dtypes, precisions = {}, set(), set()
+
+    def list_dtypes():
+        return tuple(leaf.dtype for leaf in jax.tree.leaves(kept) if torch.is_tensor(leaf))
+
+    def loss(w):
+        precisions.add(w.element_size())
+        if kept and w.element_size() == 4:
+            dtypes.add(list_dtypes())
+        return (KEEPING_STATE[kind](w, kept) - 2).cosh().sum()
+
+    loss(torch.ones(3))
+    expected = list_dtypes()
+    solution = fl.minimize(loss, torch.zeros(3))
+    assert solution.success and solution.x.tolist() == pytest.approx([2, 2, 2], abs=1e-5)
+    assert precisions == {4, 8} and dtypes == {expected} and list_dtypes() == expected
+
+
+# ---- threads
+
+
+def read_settings():
+    cuda = torch.backends.cuda
+    flags = cuda.flash_sdp_enabled(), cuda.mem_efficient_sdp_enabled(), torch.backends.cudnn.enabled
+    return torch.get_float32_matmul_precision(), flags, read_random_state()
+
+
+def test_two_threads_leave_pytorch_as_it_was(request):
+    """Their products with the Hessian overlap, and the one that began first also ends first."""
+    has_paused = threading.Event(), threading.Event()
+    has_first_ended = threading.Event()
+
+    def multiply(paused, resumes):
+        def loss(module, _):
+            paused.set()
+            assert resumes.wait(60)
+            return module.weight.cosh().sum()
+
+        model = TorchModel(modules.pop(), loss)
+        model.uses_full_precision = True
+        return model.product(model.x, model.x, None, seed=0)
+
+    modules = [nn.Linear(1, 1), nn.Linear(1, 1)]
+    request.addfinalizer(functools.partial(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision()))
+    torch.set_float32_matmul_precision("high")
+    before = read_settings()
+    with concurrent.futures.ThreadPoolExecutor(1) as pool:
+        second = pool.submit(lambda: has_paused[0].wait(60) and multiply(has_paused[1], has_first_ended))
+        multiply(*has_paused)
+        assert torch.get_float32_matmul_precision() == "highest"
+        has_first_ended.set()
+        second.result()
+    assert read_settings() == before
+
+
+# ---- ties and integers
 
 
 def test_weights_that_share_memory_return_tied():

@@ -17,8 +17,9 @@ from .._warning_filters import recorded_warnings
 from ..arrays._generic_points import perturb
 from ._torch_function import TORCH_CALL_LOCK, Operands, Request, call_from_jax
 from ._torch_gradients import compute_gradients, has_node
+from ._torch_hooks import observing_members, show_gradients
 from ._torch_point import hold_tensors
-from ._torch_private import has_user_hooks
+from ._torch_private import has_backward_hooks, list_gradient_hooks
 from ._torch_ties import find_ties
 from ._torch_vmap import agree, evaluate_by_vmap, inner_product, replacing_parameters
 from .tensors import Module, Tensor, as_array, import_torch, promote_to_float32
@@ -49,7 +50,7 @@ class Bridge:
             module = torch.nn.ModuleList([module, hold_tensors([torch.zeros(1, requires_grad=True, device="cpu")])])
         self.model = TorchModel(module, lambda _, compute_scalar: compute_scalar(), argument="x0")
         self.model.ties = find_ties(list(self.model.parameters.values()))
-        self.may_vectorize = self.model.ties is None and not has_user_hooks(module)
+        self.may_vectorize = self.model.ties is None and not has_backward_hooks(module)
         self._compute = compute
         self._set_mode = set_mode
         self._read = read
@@ -164,7 +165,7 @@ class Bridge:
         return model.flat_gradient_of(scalar)
 
     def _evaluate_together(self, request: Request, operands: Operands) -> list[np.ndarray]:
-        """Compute a batch by `torch.vmap`. Raise an error if the pass is random, or gives NaN."""
+        """Compute a batch by `torch.vmap`. Raise an error if the pass is random or gives NaN, or a hook changes it."""
         model = self.model
         batch_shape = _find_batch_shape(request, operands)
         _, inputs, seeds = request.signature.unflatten(operands.arguments.values())
@@ -177,6 +178,7 @@ class Bridge:
                 return self._compute(arguments.get(_ROWS, inputs))
 
         with (
+            observing_members(model.module),  # It comes first, since a mode adds hooks that are not the user's.
             self._set_mode(_select(inputs, (0,) * len(batch_shape)), int(seeds.max())),
             model.using_parameters(np.full_like(model.x, np.nan)),  # NaN shows a pass that bypasses the replacements.
             without_fused_kernels(model.module),
@@ -187,6 +189,12 @@ class Bridge:
             results = evaluate_by_vmap(function, request, tensors, batch_shape)
             if read_random_state() != random_state or any(result.sum().isnan() for result in results):
                 raise RuntimeError("each member of the batch needs its own pass")
+            gradients = dict(zip(request.targets, results, strict=False))
+            for position, parameter in enumerate(model.parameters.values()):
+                if list_gradient_hooks(parameter) and operands.directions:
+                    raise RuntimeError("a hook may change the gradient that is differentiated")
+                if position in gradients:
+                    show_gradients(parameter, gradients[position].to(parameter))
         return [np.broadcast_to(as_array(r), kind.shape) for r, kind in zip(results, request.types, strict=True)]
 
     def _test_vmap(self, request: Request, operands: Operands) -> bool:

@@ -51,12 +51,26 @@ def is_dropout(module: Module) -> bool:
     return isinstance(module, import_torch().nn.modules.dropout._DropoutNd)
 
 
+def is_user_hook(hook: object) -> bool:
+    """Whether this is none of the hooks by which PyTorch itself normalizes or prunes a weight."""
+    return not type(hook).__module__.startswith("torch.nn.utils.")
+
+
+def list_forward_hook_tables(module: Module) -> list[dict[int, Callable[..., object]]]:
+    """List the dictionaries of the hooks that run before and after the `forward` of a module and of its parts."""
+    return [table for part in module.modules() for table in (part._forward_pre_hooks, part._forward_hooks)]
+
+
+def has_backward_hooks(module: Module) -> bool:
+    """Whether a module or one of its parts has a hook for the backward pass."""
+    return any(part._backward_pre_hooks or part._backward_hooks for part in module.modules())
+
+
 def has_user_hooks(module: Module) -> bool:
-    """Whether a pass runs hooks, apart from those by which PyTorch itself normalizes or prunes a weight."""
-    names = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
-    hooks = [hook for part in module.modules() for name in names for hook in getattr(part, name).values()]
+    """Whether a pass runs any hook of the user's."""
+    hooks = [hook for table in list_forward_hook_tables(module) for hook in table.values()]
     hooks += [hook for parameter in module.parameters() for hook in list_gradient_hooks(parameter)]
-    return any(not type(hook).__module__.startswith("torch.nn.utils.") for hook in hooks)
+    return has_backward_hooks(module) or any(map(is_user_hook, hooks))
 
 
 def has_packed_weights(module: Module) -> bool:

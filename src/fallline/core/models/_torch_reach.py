@@ -1,27 +1,31 @@
 """Which parameters a loss reaches: those of the copy that it is given, those of the user's original, or others.
 
 A loss may read the original as its model, as GPyTorch's marginal likelihood does. It must then be evaluated in the
-original. It may also read the original as an anchor or a teacher, which must keep its values.
+original. It may also read the original as an anchor, a teacher or a baseline, which must keep its values.
 """
 
 from __future__ import annotations
 
+import collections
 import contextlib
+import itertools
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 import jax
 from jaxtyping import PyTree
 
+from ..arrays._generic_points import perturb
 from ..errors import InputError, join_first_names
 from ._torch_gradients import find_leaves, has_node
 from ._torch_private import is_view_of_parameter, list_gradient_hooks
 from ._torch_ties import tie_copies
-from .tensors import Tensor, import_torch, is_tensor, is_torch_module
+from .tensors import Module, Tensor, as_array, import_torch, is_tensor, is_torch_module
 from .torch_model import TorchModel
 from .torch_state import copying_inference_tensors, preserving_module, preserving_random_state
 
 _MAX_NAMES_SHOWN = 3  # in a message
+_MAX_REMAINDER = 1e-4  # relative, of two gradients that cancel but for rounding errors
 
 
 class WorkingPoint(NamedTuple):
@@ -66,7 +70,7 @@ def choose_working_point(start: PyTree, copy: PyTree, loss: Callable[[PyTree], T
         if initializes_itself:  # Each evaluation would be a first call, since the module is restored after it.
             got = "a module that initializes its parameters in its first call"
             raise InputError("x0", got, expected="one that has been run: call the loss on it once before")
-        return _trace_reach(value, start, copy) if is_tensor(value) else WorkingPoint(copy)
+        return _trace_reach(value, start, copy, loss) if is_tensor(value) else WorkingPoint(copy)
 
 
 def list_module_parameters(point: PyTree) -> list[Tensor]:
@@ -97,7 +101,7 @@ def _name_trainable(point: PyTree) -> dict[str, Tensor]:
     return named
 
 
-def _trace_reach(value: Tensor, start: PyTree, copy: PyTree) -> WorkingPoint:
+def _trace_reach(value: Tensor, start: PyTree, copy: PyTree, loss: Callable[[PyTree], Tensor]) -> WorkingPoint:
     """Follow autograd from the loss of the `copy` to its parameters and to those of the `start`."""
     leaves = find_leaves(value)
 
@@ -129,12 +133,16 @@ def _trace_reach(value: Tensor, start: PyTree, copy: PyTree) -> WorkingPoint:
     if not read_names:
         return WorkingPoint(copy, warnings)
 
-    # An anchor or a teacher meets its copy. A term of the original alone would be a constant, which nobody means.
+    # An anchor or a teacher meets its copy. A term of the original alone would be a constant, which nobody means,
+    # except for a baseline that is subtracted.
     anchors = {name: originals[name] for name in read_names if id(copies[name]) in leaves}
     hides_leaves = has_node([value], "reentrant checkpoint")
+    pairs = [(originals[name], copies[name]) for name in originals]
     names = join_first_names(read_names, _MAX_NAMES_SHOWN)
     subject = f"the loss reads {names} from x0 itself"
-    if hides_leaves or (anchors and _may_couple(value, anchors, copies)):
+    if hides_leaves or (
+        anchors and (_may_couple(value, anchors, copies) or _subtracts_original(loss, start, copy, pairs))
+    ):
         advice = "read them from the loss's argument to train them there too, or detach them"
         return WorkingPoint(copy, (*warnings, f"{subject}, where they were constants; {advice}"))
     advice = "copy the result into x0 before you call the loss again"
@@ -165,3 +173,45 @@ def _may_couple(value: Tensor, originals: Mapping[str, Tensor], copies: Mapping[
         if not has_node(gradients, "no derivative"):
             return not find_leaves(*gradients).keys().isdisjoint(map(id, originals.values()))
     return True
+
+
+def _subtracts_original(
+    loss: Callable[[PyTree], Tensor], start: PyTree, copy: PyTree, parameter_pairs: list[tuple[Tensor, Tensor]]
+) -> bool:
+    """Tell whether the loss has opposite gradients for a parameter or a layer's output in the original and the copy.
+
+    If the original were trained, these terms would cancel. The outputs show that even beside a penalty on the weights.
+    """
+    torch = import_torch()
+    outputs: dict[Module, list[Tensor]] = collections.defaultdict(list)
+
+    def record(layer: Module, _: object, output: PyTree) -> None:
+        outputs[layer] += [tensor for tensor in jax.tree.leaves(output) if is_tensor(tensor) and tensor.requires_grad]
+
+    def list_layers(point: PyTree) -> list[Module]:
+        layers = torch.nn.ModuleList(filter(is_torch_module, jax.tree.leaves(point))).modules()
+        return [layer for layer in layers if not isinstance(layer, torch.jit.ScriptModule)]  # These take no hooks.
+
+    def cancel(pair: tuple[Tensor, Tensor]) -> bool:
+        first, second = (gradients[id(tensor)].to_dense() for tensor in pair)
+        return first.shape == second.shape and bool((first + second).norm() < _MAX_REMAINDER * first.norm())
+
+    with contextlib.suppress(Exception), contextlib.ExitStack() as undo:  # The loss may be undefined at other weights.
+        # At a minimum, the gradients of any two parts of a loss cancel.
+        for original, duplicate in parameter_pairs:
+            moved = original.new_tensor(perturb(as_array(original)))
+            for parameter in (original, duplicate):
+                undo.callback(setattr, parameter, "data", parameter.data)
+                parameter.data = moved.clone()
+        layer_pairs = list(zip(list_layers(start), list_layers(copy), strict=False))
+        for layer in itertools.chain(*layer_pairs):
+            undo.enter_context(layer.register_forward_hook(record))
+
+        value = loss(copy).sum()
+        pairs = parameter_pairs + [pair for a, b in layer_pairs for pair in zip(outputs[a], outputs[b], strict=False)]
+        tensors = {id(tensor): tensor for tensor in itertools.chain(*pairs)}
+        gradients = dict(
+            zip(tensors, torch.autograd.grad(value, [*tensors.values()], materialize_grads=True), strict=True)
+        )
+        return any(map(cancel, pairs))
+    return False
