@@ -2,13 +2,15 @@
 
 import math
 import signal
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from scipy.optimize import rosen
+from scipy.optimize import differential_evolution, rosen
+from scipy.signal import lfilter
 
 import fallline as fl
 from fallline.blackbox import _search_model, search
@@ -158,6 +160,93 @@ def test_a_resumed_search_keeps_its_calls_if_the_model_takes_another_path(tmp_pa
     monkeypatch.undo()
     again = search(rough_bowl, [-5] * 4, 5, calls=100, checkpoint=tmp_path if changes_path else None)
     np.testing.assert_array_equal(again.ends, found.ends)
+
+
+def bowl(x):
+    return float(np.sum((x - MINIMUM) ** 2))
+
+
+def test_the_default_budget_is_a_ceiling_and_a_given_one_is_spent():
+    found = search(bowl, [-2, -2], 2)
+    assert found.success and found.agreeing == 5 and found.calls < 1000
+    np.testing.assert_allclose(found.x, MINIMUM, atol=1e-6)
+    assert search(bowl, [-2, -2], 2, calls=2500).calls == 2500
+
+
+@pytest.mark.slow
+def test_the_search_of_a_catchment_ends_once_its_runs_agree():
+    """The model has a soil store, a quick and a slow reservoir. Plain descents already agree on the best fit."""
+    random = np.random.default_rng(0)
+    rain = (random.exponential(6, 200) * (random.random(200) < 0.4)).tolist()
+
+    def discharge(capacity, exponent, share, slow, quick):
+        soil, excess = 0.0, []
+        for amount in rain:
+            excess.append(amount * min(soil / capacity, 1) ** exponent)
+            soil = max(soil + amount - excess[-1] - 2 * soil / capacity, 0)
+        flows = [lfilter([rate], [1, rate - 1], excess) for rate in (quick, slow)]
+        return share * flows[0] + (1 - share) * flows[1]
+
+    measured = discharge(80, 2, 0.6, 0.03, 0.5) + random.normal(0, 0.1, 200)
+
+    def misfit(parameters):
+        return np.mean((discharge(*map(float, parameters)) - measured) ** 2)
+
+    lower, upper = [10, 0.1, 0.1, 0.001, 0.1], [500, 6, 0.99, 0.1, 0.99]
+    evolution = differential_evolution(misfit, list(zip(lower, upper, strict=True)), seed=0)
+    found = search(misfit, lower, upper)
+    assert found.success and found.calls <= 3 * evolution.nfev
+    assert found.value <= 1.001 * evolution.fun
+
+
+@pytest.mark.slow
+def test_descents_that_stop_at_kinks_end_early_too():
+    found = search(lambda x: abs(x[0] - 1) + 3 * abs(x[0] + x[1]) + 1, [-2, -2], 2)
+    assert found.success and found.calls < 3000
+    np.testing.assert_allclose(found.x, [1, -1], atol=1e-4)
+
+
+@pytest.mark.extended
+def test_exploring_refutes_descents_that_agree_beside_a_narrow_well():
+    def bowl_with_well(x):
+        return (x[0] + 2) ** 2 / 100 - 2 * max(1 - ((x[0] - 3) / 0.05) ** 2, 0)
+
+    assert [search(bowl_with_well, [-5], 5, key=key).x.round(2) for key in range(3)] == [3, 3, 3]
+
+
+@pytest.mark.slow
+def test_a_noisy_function_gets_the_whole_default_budget():
+    random = np.random.default_rng(0)
+    found = search(lambda x: (x[0] - 1) ** 2 + 0.1 * random.normal(), [-2], 2)
+    assert found.calls == 5000 and found.standard_error < 0.01
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("may_end_early", [True, False], ids=["today", "release 0.9.0"])
+@pytest.mark.usefixtures("long_call")
+def test_a_resumed_search_keeps_the_points_of_its_stored_values(tmp_path, monkeypatch, may_end_early):
+    asked = []
+
+    def ripples(x):
+        return float((x[0] - 1.3) ** 2 + np.sin(40 * x[0]) ** 2)
+
+    def interrupted(x):
+        asked.append(x)
+        if len(asked) == 120:  # after the first descent
+            signal.raise_signal(signal.SIGINT)
+        return ripples(x)
+
+    with monkeypatch.context() as patch:
+        if not may_end_early:
+            patch.setattr(sys.modules[search.__module__], "_SCHEDULE_WITH_EARLY_END", 2)
+            patch.setattr("fallline.blackbox._search_runs.Runs._try_to_end_early", lambda self, count: False)
+        stopped = search(interrupted, [-5], 5, checkpoint=tmp_path)
+    assert (stopped.calls, stopped.value) == (120, min(map(ripples, asked)))
+
+    resumed = search(interrupted, [-5], 5, checkpoint=tmp_path)
+    whole = search(ripples, [-5], 5, calls=None if may_end_early else 5000)
+    assert resumed.calls == whole.calls >= len(asked) - 6  # Up to six stored values are checked.
+    np.testing.assert_array_equal(resumed.ends, whole.ends)
 
 
 def test_100_calls_confirm_the_minimum_of_a_bowl():
@@ -329,6 +418,6 @@ def test_a_bare_majority_must_agree_on_the_point(locations, values, is_scattered
 
 def test_equally_deep_minima_that_a_bare_majority_finds_are_no_success(monkeypatch):
     ends = RunEnds(np.arange(5.0)[:, None], np.array([2.0, 2, 2, 3, 5]), 0, np.linspace(10, 20, 9))
-    monkeypatch.setattr("fallline.blackbox._search_runs.Runs.run", lambda self, count: ends)
+    monkeypatch.setattr("fallline.blackbox._search_runs.Runs.run", lambda self, count, may_end_early: ends)
     found = search(np.sum, [-5], 5)
     assert found.agreeing == 3 and not found.success and "local minima of equal depth" in str(found)

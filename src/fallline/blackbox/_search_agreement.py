@@ -8,7 +8,15 @@ import numpy as np
 
 from .._global.unit_cube import Point, Points, Values
 
-__all__ = ["Noise", "RunEnds", "count_agreeing", "is_agreement_scattered", "is_on_plateau", "value_resolution"]
+__all__ = [
+    "Noise",
+    "RunEnds",
+    "count_agreeing",
+    "has_converged",
+    "is_agreement_scattered",
+    "is_on_plateau",
+    "value_resolution",
+]
 
 _NEAR_FRACTION = 0.01  # of the box, in each variable
 
@@ -63,6 +71,12 @@ def value_resolution(value: float, sample_values: Values) -> float:
     return _compute_tolerance(value, sample_values, _EQUAL)
 
 
+def has_converged(ends: RunEnds, planned_runs: int, box_widths: Point) -> bool:
+    """Apply the test of success: most of the planned runs agree, and neither on a plateau nor by chance."""
+    most_agree = planned_runs > 1 and 2 * count_agreeing(ends, box_widths) > planned_runs
+    return most_agree and not is_on_plateau(ends, box_widths) and not is_agreement_scattered(ends, box_widths)
+
+
 def count_agreeing(ends: RunEnds, box_widths: Point) -> int:
     """Count the runs that ended as low as the best one, or near it with a similar value."""
     return int(_mark_agreeing(ends, box_widths).sum())
@@ -96,8 +110,10 @@ def _mark_agreeing(ends: RunEnds, box_widths: Point) -> np.ndarray:
     return agrees
 
 
-def is_on_plateau(ends: RunEnds) -> bool:
+def is_on_plateau(ends: RunEnds, box_widths: Point) -> bool:
     """Return whether many of the random points were already as low as the best one."""
+    if not box_widths.any():  # The bounds fix every variable.
+        return False
     value = ends.values[ends.best_index]
     if ends.noise is not None:
         value += 2 * np.nan_to_num(ends.noise.standard_error)

@@ -4,20 +4,23 @@ Each run has an equal share of the remaining calls. But five runs that are cut s
 so a descent or CMA-ES may overdraw the share. Runs exchange no points: earlier values only decide when a method stops.
 
 The first run begins with a quadratic model. In a short search all runs do, and each takes the calls that it needs.
+
+If the budget is a ceiling, all runs first take a part of their shares. The search ends if all agree, and otherwise they go
+on from there. A majority would not suffice, since short runs may meet in a local minimum of a rugged function.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 
 import numpy as np
 
 from .._global.descent import run_local_descent
-from .._global.explorers import converge_by_cma_es, latin_hypercube
+from .._global.explorers import converge_by_cma_es, latin_hypercube, polish_by_cma_es
 from .._global.search import choose_sample_size, explore_and_finish, search_box
 from .._global.unit_cube import BudgetSpent, CubeObjective, Point, Points, Values
-from ._search_agreement import Noise, RunEnds, value_resolution
+from ._search_agreement import Noise, RunEnds, count_agreeing, has_converged, value_resolution
 from ._search_model import ModelDescents
 from ._search_noise import count_measuring_calls, measure_afresh, minimize_mean
 
@@ -30,6 +33,20 @@ _NOISE_CHECKS = 3  # calls at most; a random count often repeats itself once
 # A small random count mostly repeats its lowest value. So whole numbers get more checks, for a few of a run's calls.
 _MAX_COUNT_CHECKS = 20
 _COUNT_CHECK_FRACTION = 0.03
+
+# The calls of a run before an early end, for each variable. Converging follows a narrow valley in ten variables, and
+# exploring gives the methods of `explorers` a chance to refute the answer.
+_EARLY_CONVERGING_CALLS = 150
+_EARLY_EXPLORING_CALLS = 50
+_MAX_EARLY_FRACTION = 0.8  # of a run's share, which must also hold its sample, the model and the tests for noise
+
+
+@contextlib.contextmanager
+def _limiting_calls(objective: CubeObjective, calls_per_variable: int) -> Generator[None]:
+    """End this block once the objective has taken so many further calls."""
+    objective.max_calls = objective.calls + calls_per_variable * objective.dimension
+    with contextlib.suppress(BudgetSpent):
+        yield
 
 
 class Runs:
@@ -49,6 +66,7 @@ class Runs:
         self._calls = calls
         self._remaining_calls = calls
         self._model = model
+        self._has_opened = False
         self._random = random
         self._should_stop = should_stop
 
@@ -57,13 +75,15 @@ class Runs:
         self._sample_values = np.empty(0)
         self._cma_values: list[float] = []  # at which the long runs of CMA-ES have ended
         self._measuring_calls = 0  # kept for the end, once noise has shown
+        self._begun_runs: list[CubeObjective] = []  # those that `_try_to_end_early` has left unfinished
 
-    def run(self, count: int) -> RunEnds:
+    def run(self, count: int, *, may_end_early: bool) -> RunEnds:
         """Make `count` runs, and measure their ends again if the function is noisy."""
         is_short = self._calls == len(self._model.points)
         run_once = self._run_briefly if is_short else self._run_once
         with np.errstate(all="ignore"):
-            while len(self._values) < count and not self._should_stop():
+            has_ended_early = may_end_early and self._try_to_end_early(count)
+            while len(self._values) < count and not has_ended_early and not self._should_stop():
                 run_once(count)
 
             ends = self._collect_ends()
@@ -83,13 +103,49 @@ class Runs:
         return self._collect_ends()
 
     def _collect_ends(self) -> RunEnds:
-        return RunEnds(
-            np.array(self._points), np.array(self._values), int(np.argmin(self._values)), self._sample_values
-        )
+        points = [*self._points, *(run.to_box(run.best_point[None])[0] for run in self._begun_runs)]
+        values = [*self._values, *(run.best_value for run in self._begun_runs)]
+        return RunEnds(np.array(points), np.array(values), int(np.argmin(values)), self._sample_values)
 
     def _evaluate(self, points: Points) -> Values:
         self._remaining_calls -= len(points)
         return self._function(points)
+
+    def _try_to_end_early(self, count: int) -> bool:
+        """Begin one run after the other as long as all agree. Return whether all `count` of them have converged."""
+        lower, upper = self._bounds
+        dimension = int(np.sum(lower < upper))
+        early_calls = (2 * _EARLY_CONVERGING_CALLS + _EARLY_EXPLORING_CALLS) * dimension
+        share = self._calls // count
+        if count == 1 or dimension == 0 or early_calls > _MAX_EARLY_FRACTION * share:
+            return False
+
+        def do_all_agree() -> bool:
+            return count_agreeing(self._collect_ends(), upper - lower) == len(self._begun_runs)
+
+        polished_runs = 0
+        for _ in range(count):
+            objective = self._begin_run(share, count)
+            self._begun_runs.append(objective)
+            if self._measuring_calls:  # All calls serve to average the noise.
+                return False
+            self._open_by_model(objective)
+            with _limiting_calls(objective, _EARLY_CONVERGING_CALLS):
+                run_local_descent(objective, objective.best_point)
+
+            # Descents that stop at kinks or jumps disagree even in one basin.
+            if not do_all_agree():
+                for run in self._begun_runs[polished_runs:]:
+                    with _limiting_calls(run, _EARLY_CONVERGING_CALLS):
+                        polish_by_cma_es(run, self._random)
+                polished_runs = len(self._begun_runs)
+            if self._should_stop() or not do_all_agree():
+                return False
+
+        for run in self._begun_runs:
+            with _limiting_calls(run, _EARLY_EXPLORING_CALLS):
+                explore_and_finish(run, self._random, has_descended=True)
+        return do_all_agree() and has_converged(self._collect_ends(), count, upper - lower)
 
     def _run_briefly(self, count: int) -> None:
         """Make the next of `count` runs of a short search. It leaves at least one call for each later run."""
@@ -120,15 +176,26 @@ class Runs:
     def _descend_by_model(self, objective: CubeObjective) -> None:
         self._model.descend(objective, self._calls - self._remaining_calls, self._sample_values)
 
-    def _run_once(self, count: int) -> None:
-        """Make the next of `count` runs, from a random sample of its own."""
-        later_runs = count - len(self._values) - 1
-        share = (self._remaining_calls - self._measuring_calls) // (later_runs + 1)
+    def _open_by_model(self, objective: CubeObjective) -> None:
+        """Let a quadratic model choose the first calls of the first run."""
+        if not self._has_opened and len(self._model.points):
+            self._descend_by_model(objective)
+        self._has_opened = True
+
+    def _begin_run(self, share: int, count: int) -> CubeObjective:
+        """Draw the random sample of one of `count` runs, and test for noise."""
         objective = CubeObjective(self._evaluate, *self._bounds, share, self._should_stop)
         self._draw_sample(objective, choose_sample_size(objective.dimension, share))
 
         if not self._measuring_calls and self._detect_noise(objective):
             self._measuring_calls = count_measuring_calls(self._remaining_calls, count)
+        return objective
+
+    def _run_once(self, count: int) -> None:
+        """Make the next of `count` runs, from a random sample of its own."""
+        later_runs = count - len(self._values) - 1
+        share = (self._remaining_calls - self._measuring_calls) // (later_runs + 1)
+        objective = self._begun_runs.pop(0) if self._begun_runs else self._begin_run(share, count)
 
         available_calls = objective.calls + self._remaining_calls - self._measuring_calls
         share = max(available_calls // (later_runs + 1), objective.calls)
@@ -174,8 +241,7 @@ class Runs:
         earlier_best = min(self._values, default=np.inf)
         resolution = value_resolution(earlier_best, self._sample_values)
 
-        if not self._values and len(self._model.points):
-            self._descend_by_model(objective)
+        self._open_by_model(objective)
 
         # Only a descent that beats all earlier runs is worth the calls of later ones.
         def should_end_descent() -> bool:

@@ -33,7 +33,7 @@ from ..core.running._host_loop import StateLoop
 from ..core.running._job import accepts_run_options
 from ..core.running.progress import Progress
 from ..parts.generators import generator
-from ._search_agreement import RunEnds, count_agreeing, is_agreement_scattered, is_on_plateau
+from ._search_agreement import RunEnds, count_agreeing, has_converged, is_agreement_scattered, is_on_plateau
 from ._search_model import ModelDescents, allocate_model_points
 from ._search_runs import MIN_CALLS_PER_RUN, Runs
 from ._search_scale import SearchScale
@@ -42,7 +42,10 @@ __all__ = ["Found", "search"]
 
 _DEFAULT_CALLS_PER_VARIABLE = 5000
 _MIN_CALLS_PER_SHORT_RUN = 4  # on average, which leaves enough to detect and measure noise
-_SCHEDULE = 2  # numbers the rule by which calls follow each other; a checkpoint can be replayed only by its own
+
+# These number the rules by which calls follow each other. A checkpoint can be replayed only by its own.
+_FULL_SCHEDULE = 2
+_SCHEDULE_WITH_EARLY_END = 3
 
 _CHECKED_PARTS = 5  # of a stored search, whose best points are evaluated again: one for each run, by default
 _SAME_VALUE_TOLERANCE = 1e-6  # relative difference from a stored value that float32 on another machine explains
@@ -147,8 +150,8 @@ def search(
       one float64 vector at a time.
     - `lower`, `upper`: finite bounds, a number for each variable; one of them may be a single number for all. Positive
       bounds that differ by a factor of 100 or more are searched on a nearly logarithmic scale.
-    - `calls`: the number of points at which the function is evaluated, 5,000 for each variable by default. More calls
-      find better minima.
+    - `calls`: the number of points at which the function is evaluated. More calls find better minima. By default the
+      search takes 5,000 for each variable, but ends early if all runs soon agree and the function has no noise.
     - `runs`: the number of independent runs, among which the calls are divided. A run that is still converging may
       take calls from the later ones.
     - `key`: an integer seed, or a key of `jax.random`.
@@ -182,6 +185,7 @@ def search(
         raise InputError("value", got=repr(value), expected="a function from a vector to a real number")
     low, high = _check_bounds(lower, upper)
     check_count("runs", runs, 1)
+    schedule = _SCHEDULE_WITH_EARLY_END if calls is None else _FULL_SCHEDULE
     if calls is None:
         calls = _DEFAULT_CALLS_PER_VARIABLE * len(low)
     check_count("calls", calls, max(MIN_CALLS_PER_RUN, _MIN_CALLS_PER_SHORT_RUN * int(runs)))
@@ -211,8 +215,8 @@ def search(
         ignored_arguments = {"value": None, "workers": None}
         loop.resume_from_checkpoint(identity=ignored_arguments)
         if len(loop.state.values) == 0:
-            loop.state = loop.state._replace(schedule=np.array([_SCHEDULE]), model_points=model_points)
-        has_current_schedule = _SCHEDULE in loop.state.schedule
+            loop.state = loop.state._replace(schedule=np.array([schedule]), model_points=model_points)
+        has_current_schedule = len(loop.state.schedule) > 0
 
         # On a resumed search, the simulator answers from the checkpoint's values before it calls the function again.
         may_compile = not vectorized and workers == 1
@@ -227,7 +231,10 @@ def search(
             should_stop=lambda: bool(loop.stop_reason),
             model=ModelDescents(loop.state.model_points, stored_calls=len(loop.state.values)),
         )
-        ends = all_runs.run(int(runs)) if has_current_schedule else all_runs.run_with_equal_shares(int(runs))
+        if has_current_schedule:
+            ends = all_runs.run(int(runs), may_end_early=_SCHEDULE_WITH_EARLY_END in loop.state.schedule)
+        else:
+            ends = all_runs.run_with_equal_shares(int(runs))
 
         loop.report_and_check_stop(is_last=True)
         loop.report_final_progress()
@@ -268,11 +275,7 @@ def _compare_runs(
     baseline_value = np.median(initial_values) if len(initial_values) else value
 
     box_widths = scale.upper - scale.lower
-    agreeing = count_agreeing(ends, box_widths)
-    on_plateau = bool(box_widths.any()) and is_on_plateau(ends)
-    most_agree = planned_runs > 1 and 2 * agreeing > planned_runs
-    is_scattered = is_agreement_scattered(ends, box_widths)
-    ending = Ending.CONVERGED if most_agree and not on_plateau and not is_scattered else Ending.BUDGET
+    ending = Ending.CONVERGED if has_converged(ends, planned_runs, box_widths) else Ending.BUDGET
 
     # A stop from outside is none of the stopping rules, so it gets the index `NO_STOPPING_RULE`.
     status = Status(
@@ -291,7 +294,7 @@ def _compare_runs(
     return Found(
         x=points[ends.best_index],
         value=value,
-        agreeing=agreeing,
+        agreeing=count_agreeing(ends, box_widths),
         ends=points,
         values=ends.values,
         calls=function.calls,
@@ -300,16 +303,16 @@ def _compare_runs(
         status=status,
         quality=quality,
         standard_error=None if ends.noise is None else ends.noise.standard_error,
-        on_plateau=on_plateau,
-        _is_scattered=is_scattered,
+        on_plateau=is_on_plateau(ends, box_widths),
+        _is_scattered=is_agreement_scattered(ends, box_widths),
     )
 
 
 class _Evaluations(NamedTuple):
     """What a checkpoint holds: all `values` in the order of their calls, and the best point with its value.
 
-    `schedule` holds `_SCHEDULE`, and is empty in a checkpoint up to release 0.5.0. `model_points` are those of
-    `ModelDescents`, and are empty up to 0.6.0.
+    `schedule` holds the number of the schedule, and is empty in a checkpoint up to release 0.5.0. `model_points` are
+    those of `ModelDescents`, and are empty up to 0.6.0.
     """
 
     values: Values
