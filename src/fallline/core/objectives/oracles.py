@@ -6,6 +6,8 @@ The compiled loop calls back to them.
 from __future__ import annotations
 
 import functools
+import itertools
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -20,7 +22,7 @@ from ..errors import InputError
 from .derivative_check import check_derivatives
 from .host_calls import call_on_host
 from .host_functions import Flattener, HostFunctions, HostObjective
-from .problem import Declared, DerivativeErrors, as_lower_bound, check_symmetry
+from .problem import Declared, DerivativeErrors, Problem, as_lower_bound, check_symmetry
 
 __all__ = ["Oracles"]
 
@@ -69,13 +71,13 @@ class Oracles(Declared):
         self.tangents = symmetry
 
     def value(self, x: PyTree) -> Float[Array, ""]:
-        return _value(self.functions, x)
+        return _value(self.functions, None, x)
 
     def value_and_gradient(self, x: PyTree) -> tuple[Float[Array, ""], PyTree]:
-        return _value_and_gradient(self.functions, x)
+        return _value_and_gradient(self.functions, None, x)
 
     def hvp(self, x: PyTree, v: PyTree) -> PyTree:
-        return _product(self.functions, x, v)
+        return _product(self.functions, None, x, v)
 
     def kinks(self, x: PyTree) -> list[str]:
         return []
@@ -93,38 +95,104 @@ class Oracles(Declared):
         return self.functions.label("value")
 
 
+# ---- one compiled loop for all functions -------------------------------------------------------------
+
+_Handle = Float[Array | np.ndarray, "1"] | None
+
+_MAX_HANDLES = 2**24  # A handle crosses over to the host beside the point, so it must be exact in float32.
+_handle_counter = itertools.count()
+_functions_by_handle: weakref.WeakValueDictionary[int, HostFunctions] = weakref.WeakValueDictionary()
+
+
+class _InterchangeableFunctions(HostFunctions):
+    """Functions that all compare equal, so that the caches of compiled code do not tell them apart."""
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _InterchangeableFunctions)
+
+    def __hash__(self) -> int:
+        return 0
+
+
+class _OraclesByHandle(Oracles):
+    """`Oracles` whose compiled code does not hold the functions, but looks them up by the number in `handle`."""
+
+    handle: _Handle
+
+    def __init__(self, source: Oracles):
+        self.functions = _InterchangeableFunctions(
+            source.functions.value, source.functions.gradient, source.functions.hvp
+        )
+        self.declared_bound = source.declared_bound
+        self.tangents = source.tangents
+
+        handles = (count % _MAX_HANDLES for count in _handle_counter)
+        handle = next(handle for handle in handles if handle not in _functions_by_handle)
+        _functions_by_handle[handle] = self.functions
+        self.handle = np.array([handle], np.float32)
+
+    def value(self, x: PyTree) -> Float[Array, ""]:
+        return _value(self.functions, self.handle, x)
+
+    def value_and_gradient(self, x: PyTree) -> tuple[Float[Array, ""], PyTree]:
+        return _value_and_gradient(self.functions, self.handle, x)
+
+    def hvp(self, x: PyTree, v: PyTree) -> PyTree:
+        return _product(self.functions, self.handle, x, v)
+
+
+def with_functions_as_handles(problem: Problem) -> Problem:
+    """Return a problem that shares its compiled code with those that differ only in the functions of their `Oracles`.
+
+    The result must outlive all calls of that code, and its traced program does not identify the functions.
+    """
+
+    def is_plain_oracles(node: object) -> bool:
+        return type(node) is Oracles  # A subclass may compute with its functions in other ways.
+
+    if not any(map(is_plain_oracles, jax.tree.leaves(problem, is_leaf=is_plain_oracles))):
+        return problem
+    return jax.tree.map(
+        lambda node: _OraclesByHandle(node) if is_plain_oracles(node) else node, problem, is_leaf=is_plain_oracles
+    )
+
+
 # ---- the functions as JAX sees them ------------------------------------------------------------------
 
 
 @functools.partial(jax.custom_jvp, nondiff_argnums=(0,))
-def _value(functions: HostFunctions, x: PyTree) -> Float[Array, ""]:
-    return _call_on_host(functions, HostObjective.value, 1, x)[0]
+def _value(functions: HostFunctions, handle: _Handle, x: PyTree) -> Float[Array, ""]:
+    return _call_on_host(functions, handle, HostObjective.value, 1, x)[0]
 
 
 @functools.partial(jax.custom_jvp, nondiff_argnums=(0,))
-def _value_and_gradient(functions: HostFunctions, x: PyTree) -> tuple[Float[Array, ""], PyTree]:
-    gradient_and_value = _call_on_host(functions, HostObjective.gradient_and_value, trees.flat_size(x) + 1, x)
+def _value_and_gradient(functions: HostFunctions, handle: _Handle, x: PyTree) -> tuple[Float[Array, ""], PyTree]:
+    gradient_and_value = _call_on_host(functions, handle, HostObjective.gradient_and_value, trees.flat_size(x) + 1, x)
     return gradient_and_value[-1], trees.unflatten(gradient_and_value[:-1], x)
 
 
-def _product(functions: HostFunctions, x: PyTree, v: PyTree) -> PyTree:
-    return trees.unflatten(_call_on_host(functions, HostObjective.product, trees.flat_size(x), x, v), x)
+def _product(functions: HostFunctions, handle: _Handle, x: PyTree, v: PyTree) -> PyTree:
+    return trees.unflatten(_call_on_host(functions, handle, HostObjective.product, trees.flat_size(x), x, v), x)
 
 
 @_value.defjvp
-def _value_jvp(functions: HostFunctions, primals: tuple[PyTree], tangents: tuple[PyTree]) -> tuple[Array, Array]:
-    (x,) = primals
-    (v,) = tangents
-    value, gradient = _value_and_gradient(functions, x)
+def _value_jvp(
+    functions: HostFunctions, primals: tuple[_Handle, PyTree], tangents: tuple[_Handle, PyTree]
+) -> tuple[Array, Array]:
+    handle, x = primals
+    _, v = tangents
+    value, gradient = _value_and_gradient(functions, handle, x)
     return value, _directional_derivative(gradient, v, value.dtype)
 
 
 @_value_and_gradient.defjvp
-def _value_and_gradient_jvp(functions: HostFunctions, primals: tuple[PyTree], tangents: tuple[PyTree]) -> PyTree:
-    (x,) = primals
-    (v,) = tangents
-    value, gradient = _value_and_gradient(functions, x)
-    return (value, gradient), (_directional_derivative(gradient, v, value.dtype), _product(functions, x, v))
+def _value_and_gradient_jvp(
+    functions: HostFunctions, primals: tuple[_Handle, PyTree], tangents: tuple[_Handle, PyTree]
+) -> PyTree:
+    handle, x = primals
+    _, v = tangents
+    value, gradient = _value_and_gradient(functions, handle, x)
+    return (value, gradient), (_directional_derivative(gradient, v, value.dtype), _product(functions, handle, x, v))
 
 
 def _directional_derivative(gradient: PyTree, v: PyTree, dtype: np.dtype) -> Float[Array, ""]:
@@ -134,11 +202,21 @@ def _directional_derivative(gradient: PyTree, v: PyTree, dtype: np.dtype) -> Flo
 
 
 def _call_on_host(
-    functions: HostFunctions, method: Callable[..., np.ndarray], length: int, *points: PyTree
+    functions: HostFunctions, handle: _Handle, method: Callable[..., np.ndarray], length: int, *points: PyTree
 ) -> Float[Array, " n"]:
-    """Call a method of `HostObjective` from compiled code on the flattened points. It returns `length` numbers."""
-    objective = HostObjective(functions, Flattener(points[0]))
-    user_functions = functions.value, functions.gradient, functions.hvp
-    return call_on_host(
-        functools.partial(method, objective), length, *map(trees.flatten, points), user_functions=user_functions
-    )
+    """Call a method of `HostObjective` from compiled code on the flattened points. It returns `length` numbers.
+
+    With a `handle`, it is applied to the functions that this names at the time of the call.
+    """
+    flattener = Flattener(points[0])
+    vectors = [trees.flatten(point) for point in points]
+    if handle is None:
+        call = functools.partial(method, HostObjective(functions, flattener))
+        user_functions = functions.value, functions.gradient, functions.hvp
+        return call_on_host(call, length, *vectors, user_functions=user_functions)
+
+    def call_by_handle(current_handle: np.ndarray, *arguments: np.ndarray) -> np.ndarray:
+        current_functions = _functions_by_handle[int(current_handle[0])]
+        return method(HostObjective(current_functions, flattener), *arguments)
+
+    return call_on_host(call_by_handle, length, jnp.asarray(handle, vectors[0].dtype), *vectors, user_functions=())

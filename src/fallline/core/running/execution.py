@@ -30,6 +30,7 @@ from ..checkpoints.saved_run import STAGED_HEADER_FIELD, SavedRun
 from ..compilation.debugging import rerun_with_nan_debugging
 from ..errors import InputError
 from ..objectives import model_state
+from ..objectives.oracles import with_functions_as_handles
 from ..results.calls import DEFAULT_ORACLE_COSTS, Calls, saturate_overflowed_counts, true_counts_as_integers
 from ..results.history import History
 from ..results.solution import Solution
@@ -98,7 +99,10 @@ class RunExecutor:
         problem = setup.problem if plan.is_inside_transformation else move_data_to_device(setup.problem)
 
         self.setup = dataclasses.replace(setup, plan=plan, problem=problem)
-        self.loop_arguments = self.setup.loop_arguments
+
+        # `self.setup` keeps the user's functions, which identify a checkpoint. The caller's own `jit` must hold them too.
+        loop_problem = problem if plan.is_inside_transformation else with_functions_as_handles(problem)
+        self.loop_arguments = loop_problem, setup.solver, setup.settings
         self.problem, self.solver, self.settings = self.loop_arguments
         self.plan = plan
         self.plain_objective = plain_objective
@@ -207,7 +211,8 @@ class RunExecutor:
     def _compile_and_get_pace(self) -> pacing.ChunkPace:
         """Compile the run's programs unless an earlier run has used them, and return what is known of their speed."""
         leaves, static = self.leaves_and_static
-        pace = pacing.get_chunk_pace(static, self.plan, trees.shapes_and_dtypes((leaves, self.x)))
+        _, static_with_functions = StaticPart.split(self.setup.loop_arguments)  # They decide how long a step takes.
+        pace = pacing.get_chunk_pace(static_with_functions, self.plan, trees.shapes_and_dtypes((leaves, self.x)))
         if pace.seconds_per_step is None and self.steps:
             with compile_clock.in_parallel():
                 compile_in_parallel(
@@ -632,7 +637,7 @@ class RunExecutor:
             measures={name: float(metrics[name]) for name in self.problem.measures},
             point=lambda: self.rebuild(_to_host(state.x)),
             state=lambda: _to_host(state),
-            problem=self.problem,
+            problem=self.setup.problem,
             solver=self.solver,
             note=self._describe_batch_loss(state),
         )

@@ -153,7 +153,7 @@ def _execute(prepared_run: RunExecutor, start_time: float, throw: bool) -> Solut
             raise InputError("throw", got=True, expected="False inside jit or vmap; check the status outside")
         return prepared_run.run_inside_jit()
 
-    setup.solver.check(setup.problem, setup.x)
+    setup.solver.check(prepared_run.problem, setup.x)
     try:
         with reraising_callback_errors():
             solution = prepared_run.run_in_chunks(start_time)
