@@ -30,7 +30,8 @@ minimizations and O(d/ε⁴) values; for a convex f an error of ε after O(1/ε)
 Departures: the theorem for a non-convex f is about an iterate drawn at random, which is the last one of a run with a
 random number of steps. ICG ends after 1,000 rounds in any case. The number of directions does not grow with k.
 Without a step size `zeroth_order_cg` keeps ḡ, and corrects it along each step's directions (`memory`). If they are
-fewer than the variables and f has no noise, they go round an orthogonal basis.
+fewer than the variables and f has no noise, they go round an orthogonal basis. The default differences are then central,
+since the bias of forward ones would remain in ḡ when its variance has vanished.
 
 Use it where a simulator must stay within a set that is hard to project on, or where corners are likely answers. With
 derivatives, or in a few dimensions, other methods need far fewer function evaluations.
@@ -66,8 +67,8 @@ from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..core.running.stopping import StoppingRule
 from ..parts.released_runs import is_resuming_legacy_run
-from .estimators import Differences, check_estimator, forward_differences, propagate_nan
-from .problem import minimize_linear, project_to_feasible_set
+from .estimators import Differences, central_differences, check_estimator, forward_differences, propagate_nan
+from .problem import is_noisy, minimize_linear, project_to_feasible_set
 
 __all__ = ["accelerated_zeroth_order_cg", "paper_schedule", "projected_zeroth_order_cg", "zeroth_order_cg"]
 
@@ -129,6 +130,7 @@ class ZerothOrderCG(_WithinSet):
     """Frank–Wolfe steps with estimated gradients; see `zeroth_order_cg`."""
 
     has_memory: bool | None = eqx.field(static=True, default=None)
+    _is_estimator_default: bool = eqx.field(static=True, default=False)
 
     def tuned(self, problem: Problem, x: PyTree) -> Solver:
         """Switch the default memory off for a checkpoint of a release that had none."""
@@ -154,10 +156,15 @@ class ZerothOrderCG(_WithinSet):
         """
         assert key is not None
         has_memory = state.estimate is not None
+        estimator = self.estimator
+        if has_memory and self._is_estimator_default:
+            # This takes as many values as the forward differences, which under noise need two for each direction too.
+            estimator = central_differences(estimator.directions if is_noisy(problem) else estimator.directions // 2)
+
         if has_memory:
-            gradient = self.estimator.correct_gradient(problem, state.x, key, state.estimate, state.steps)
+            gradient = estimator.correct_gradient(problem, state.x, key, state.estimate, state.steps)
         else:
-            gradient = self.estimator.gradient(problem, state.x, key)
+            gradient = estimator.gradient(problem, state.x, key)
         corner = minimize_linear(problem, gradient)
 
         alpha = self.step_size
@@ -166,7 +173,7 @@ class ZerothOrderCG(_WithinSet):
         x = jax.tree.map(lambda z, s: ((1 - alpha) * z + alpha * s).astype(z.dtype), state.x, corner)
         return ConditionalGradientState(
             x=propagate_nan(x, gradient),
-            calls=state.calls + self.estimator.gradient_calls(problem),
+            calls=state.calls + estimator.gradient_calls(problem),
             gap=jnp.vdot(trees.flatten(gradient), trees.flatten(state.x) - trees.flatten(corner)),
             steps=state.steps + 1,
             estimate=gradient if has_memory else None,
@@ -261,7 +268,7 @@ def inexact_projection(
 
 
 def zeroth_order_cg(
-    step_size: float | None = None, *, estimator: Differences = _DEFAULT_ESTIMATOR, memory: bool | None = None
+    step_size: float | None = None, *, estimator: Differences | None = None, memory: bool | None = None
 ) -> ZerothOrderCG:
     """The zeroth-order conditional gradient method (Balasubramanian and Ghadimi 2018, Algorithm 1).
 
@@ -269,7 +276,8 @@ def zeroth_order_cg(
 
     **Arguments:**
     - `step_size`: α, at most 1; 1/√N for N steps on a non-convex function. None takes α_k = 6/(k + 5), for convex ones.
-    - `estimator`: of the gradient, such as `forward_differences(directions=100)`.
+    - `estimator`: of the gradient. The default is the paper's `forward_differences(directions=100)`, or with `memory`
+      central differences that take as many values.
     - `memory`: whether new differences correct the last estimate, which saves many values where there are fewer
       directions than variables. False is the paper's rule, and the default with a `step_size`.
 
@@ -295,9 +303,11 @@ def zeroth_order_cg(
         check_positive("step_size", step_size)
         if not is_traced(step_size) and step_size > 1:
             raise InputError("step_size", got=step_size, expected="a number above 0 and at most 1")
-    check_estimator(estimator)
     if memory is not None:
         check_flag("memory", memory)
+    if estimator is None:
+        return ZerothOrderCG(step_size, _DEFAULT_ESTIMATOR, memory, _is_estimator_default=True)
+    check_estimator(estimator)
     return ZerothOrderCG(step_size, estimator, memory)
 
 
