@@ -15,20 +15,37 @@ from jaxtyping import Array, Float
 __all__ = ["ConvNet", "Perceptron", "UNet", "convolve", "halved", "mlp"]
 
 _RESIDUAL_SCALE = 0.3  # of each block's output, so that a deep stack of blocks starts near the identity
+_LAYOUTS = {1: ("NWC", "WIO", "NWC"), 2: ("NHWC", "HWIO", "NHWC")}  # of XLA's convolution, by the axes of the grid
 
 
 def convolve(
     x: Float[Array, "... a"], weights: Float[Array | np.ndarray, "... a b"], mode: str = "constant"
 ) -> Float[Array, "... b"]:
-    """Convolve a grid with a kernel of odd size, channels last, as one product of matrices. The grid keeps its size.
+    """Convolve a grid with a kernel of odd size, channels last. The grid keeps its size.
 
-    `mode` is that of `jnp.pad`, by default zeros. XLA's convolution is five times slower in compiled loops on a CPU.
+    `mode` is that of `jnp.pad`, by default zeros. A compiled loop that takes derivatives of this function belongs under
+    `with_fast_convolutions`, as the library's loops are.
     """
-    *kernel_shape, in_channels, out_channels = weights.shape
-    grid_shape = x.shape[:-1]
+    *kernel_shape, _, _ = weights.shape
     padding = [(width // 2, width // 2) for width in kernel_shape]
-    padded = jnp.pad(x, [*padding, (0, 0)], mode)
 
+    # On a CPU, XLA's convolution takes twice as long as a product of matrices in float64, and on three axes.
+    dtype = jnp.result_type(x, weights)
+    layout = _LAYOUTS.get(len(kernel_shape))
+    if layout is None or dtype != jnp.float32:
+        return _multiply_patches(jnp.pad(x, [*padding, (0, 0)], mode), weights, x.shape[:-1])
+
+    if mode != "constant":
+        x = jnp.pad(x, [*padding, (0, 0)], mode)
+        padding = "VALID"
+    images = jnp.asarray(x, dtype)[None]
+    strides = (1,) * len(kernel_shape)
+    return jax.lax.conv_general_dilated(images, jnp.asarray(weights, dtype), strides, padding, None, None, layout)[0]
+
+
+def _multiply_patches(padded: Array, weights: Array | np.ndarray, grid_shape: Sequence[int]) -> Array:
+    """Convolve a padded grid as one product of matrices, whose rows are the patches around its points."""
+    *kernel_shape, in_channels, out_channels = weights.shape
     shifted_grids = []
     for offsets in itertools.product(*map(range, kernel_shape)):
         window = tuple(slice(offset, offset + size) for offset, size in zip(offsets, grid_shape, strict=True))
