@@ -1,5 +1,7 @@
 """Neumann networks against their recursions in NumPy, the identities of the paper, and a planted union of subspaces."""
 
+import dataclasses
+
 import equinox as eqx
 import jax
 import jax.numpy as jnp
@@ -134,6 +136,9 @@ def test_an_answer_that_is_no_good_says_so(examples, x32):
     found = learned(matrix, y, signals, 1)
     assert found.error > found.wiener_error and "the Wiener filter is better" in str(found)
     assert not found.success
+    for ratio, is_success in ((1.01, False), (0.99, True)):
+        close = dataclasses.replace(found, error=ratio * found.wiener_error, _is_outdone=False)
+        assert close.success == is_success == ("the Wiener filter is better" not in str(close))
     with pytest.warns(UserWarning, match="the measurements differ from op"):
         learned(matrix, y[::-1], signals, 1)
 
