@@ -1,4 +1,4 @@
-"""Online Newton steps with a measured curvature: the learner of `play_stream` for badly scaled columns.
+"""Online Newton steps with a measured curvature: the learner of `play_stream` for badly scaled or correlated columns.
 
 A smooth convex loss f ≥ 0 with the gradient g has a curvature of about ggᵀ/2f nearby, and a squared error exactly that.
 The learner plays the point of its ball X with the least sum of these quadratic models, and a damping that fades:
@@ -41,7 +41,7 @@ def init_newton_state(x: PyTree) -> NewtonState:
 
 
 def play_newton_round(
-    problem: EmpiricalRisk, ball: Ball, x: PyTree, state: NewtonState, row: PyTree
+    problem: EmpiricalRisk, ball: Ball, x: PyTree, state: NewtonState, row: PyTree, interval: int = 1
 ) -> tuple[NewtonState, tuple[PyTree, Array]]:
     """Play one round of online Newton steps on a `row` of data.
 
@@ -55,6 +55,7 @@ def play_newton_round(
         m(y) = ½ (⟨g, y − x₀⟩ − b)² / r²,    b = ⟨g, p − x₀⟩ − r².
 
     So the sum is a least-squares problem with a row [g, b] / r for each round. The state stores its triangular factor.
+    Once it has two rows for each coordinate, the point moves only with every `interval`-th row.
 
     Return the next state, and the pair of the played point and its loss.
     """
@@ -71,10 +72,13 @@ def play_newton_round(
     b = gradient @ (played_point - first_point) - r**2
     model_row = jnp.append(gradient, b) / r
     new_factor = _triangularize(jnp.vstack([factor, model_row]))
-    new_point = _minimize_quadratic_models(new_factor, model_count + 1, ball, x)
+    is_due = (model_count < 2 * len(first_point)) | (model_count % interval == 0)
+    new_point = jax.lax.cond(
+        is_due, lambda: _minimize_quadratic_models(new_factor, model_count + 1, ball, x), lambda: played_point
+    )
 
     # The model needs a positive loss and a finite result. Otherwise the state stays unchanged.
-    has_new_model = (loss > 0) & jnp.isfinite(new_point).all()
+    has_new_model = (loss > 0) & jnp.isfinite(new_factor).all() & jnp.isfinite(new_point).all()
 
     # Only a loss or a gradient that is not finite counts as a skipped round. A loss of 0 is no error.
     is_skipped = ~(jnp.isfinite(loss) & jnp.isfinite(gradient).all())

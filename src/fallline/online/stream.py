@@ -29,7 +29,7 @@ from ..core.results.status import Ending, Status
 from ..core.running._host_loop import run_host_loop
 from ..core.running._job import accepts_run_options, current_stop_reason, is_stop_requested
 from ..core.running.options import WatchOptions, check_options
-from ..parts.column_causes import Causes, causes_in
+from ..parts.column_causes import Causes, causes_in, has_correlated_columns
 from ..parts.endings import ended
 from ..parts.prox import Ball
 from ._hindsight import measure_regret
@@ -43,6 +43,10 @@ __all__ = ["Played", "play_stream"]
 _SHORT_STREAM_ROUNDS = 5000  # so few rounds take less time than compiling them to fast code
 _MAX_CHUNKS = 20  # each chunk copies all earlier points
 _MAX_NEWTON_SIZE = 100  # coordinates; an online Newton step factorizes a matrix of this size in each round
+
+# Beside the mixture, Newton steps move once in so many rounds. A move costs seven times as much as recording a round.
+_NEWTON_INTERVAL = 10
+_LEADER_WINDOW = 100  # rounds over which the two are compared; the first losses of Newton steps are soon forgotten
 
 # A success has left at most this fraction of the first point's excess loss, or is this close to the best loss.
 _MAX_REMAINING_EXCESS = 0.25
@@ -191,7 +195,8 @@ def play_stream(
     - The losses are not negative.
 
     The Newton steps do not depend on the scaling of the data. But they have no bound on the regret, and do not track an
-    optimum that drifts.
+    optimum that drifts. So for columns that are only strongly correlated both learners run, and a round plays the
+    Newton point if its recent losses are clearly lower.
 
     **Returns:** a `Played`, which holds the played points, their losses, and the regret.
 
@@ -214,9 +219,9 @@ def play_stream(
         return causes_in(parts=[data], convert=inputs.as_unrounded_arrays, dtype=trees.real_dtype(x))
 
     if uses_default_learner:
-        algorithm_id, (state, points, losses) = _play_default_learner(problem, learner, x, inspect_columns)
+        algorithm_ids, (state, points, losses) = _play_default_learner(problem, learner, x, data, inspect_columns)
     else:
-        algorithm_id = type(learner).__name__
+        algorithm_ids = (type(learner).__name__,)
         play_round = Partial(_play_round, problem, learner)
         state, points, losses = _play_in_chunks(problem, play_round, _initial_state(learner, x), x)
 
@@ -238,7 +243,7 @@ def play_stream(
         state=state,
         is_exact=regret.is_exact,
         ending=current_stop_reason() or Ending.STEP_LIMIT,
-        algorithm_ids=(algorithm_id,),
+        algorithm_ids=algorithm_ids,
     )
 
     # After a failure or an inexact best point, list properties of the data's columns that may be the cause.
@@ -258,24 +263,61 @@ def _trace_row_losses(
 
 
 def _play_default_learner(
-    problem: EmpiricalRisk, learner: Learner, x: PyTree, inspect_columns: Callable[[], Causes]
-) -> tuple[str, PlayedRounds]:
-    """Play by online Newton steps if the columns are badly scaled, and otherwise by a mixture of step sizes.
+    problem: EmpiricalRisk, learner: Learner, x: PyTree, data: PyTree, inspect_columns: Callable[[], Causes]
+) -> tuple[tuple[str, ...], PlayedRounds]:
+    """Play by a mixture of step sizes, by online Newton steps for badly scaled columns, or by both for correlated ones.
 
-    Return the id of the algorithm with its rounds.
+    Return the ids of the algorithms with the rounds.
     """
     newton_applies = isinstance(learner.within, Ball) and trees.flat_size(x) <= _MAX_NEWTON_SIZE
     if newton_applies and inspect_columns().cured_by_rescaling:
-        outcome = _try_online_newton(problem, learner, x)
+        outcome = _try_online_newton(problem, learner, x, interval=1)
         if outcome is not None:
-            return "online-newton", outcome
+            return ("online-newton",), outcome
 
     play_round = Partial(play_mixture_round, problem, learner)
     mixture, points, losses = _play_in_chunks(problem, play_round, init_mixture(learner, x), x)
-    return "step-size-mixture", (_state_after_mixture(learner, mixture), points, losses)
+    by_mixture = _state_after_mixture(learner, mixture), points, losses
+
+    may_add_newton = newton_applies and not current_stop_reason() and not np.any(np.asarray(losses) < 0)
+    if may_add_newton and has_correlated_columns(parts=[data], convert=inputs.as_unrounded_arrays):
+        by_newton = _try_online_newton(problem, learner, x, _NEWTON_INTERVAL)
+        if by_newton is not None and not current_stop_reason():
+            return ("step-size-mixture", "online-newton"), _follow_recent_leader(by_mixture, by_newton)
+    return ("step-size-mixture",), by_mixture
 
 
-def _try_online_newton(problem: EmpiricalRisk, learner: Learner, x: PyTree) -> PlayedRounds | None:
+def _follow_recent_leader(first: PlayedRounds, second: PlayedRounds) -> PlayedRounds:
+    """Play in each round the first learner's point, or the second's if its losses were clearly lower before.
+
+    Each learns from the gradients at its own points, so neither depends on which is played.
+    """
+    first_state, *first_history = first
+    second_state, *second_history = second
+    first_losses = np.asarray(first_history[1], np.float64)
+    second_losses = np.asarray(second_history[1], np.float64)
+    with np.errstate(invalid="ignore"):
+        gains = np.nan_to_num(first_losses - second_losses, posinf=0, neginf=0)
+
+    # The lead must exceed its standard error, since only the first learner has a bound on its regret.
+    discount = 1 - 1 / _LEADER_WINDOW
+    lead = 0.0
+    standard_error = 0.0
+    is_second_ahead = np.zeros(len(gains) + 1, bool)  # before each round, and after the last one
+    for t, gain in enumerate(gains.tolist()):
+        lead = discount * lead + gain
+        standard_error = math.hypot(discount * standard_error, gain)
+        is_second_ahead[t + 1] = lead > standard_error
+
+    def select(of_first: Array, of_second: Array) -> np.ndarray:
+        mask = is_second_ahead[:-1].reshape(-1, *[1] * (of_first.ndim - 1))
+        return np.where(mask, of_second, of_first)
+
+    points, losses = jax.device_put(jax.tree.map(select, first_history, second_history))
+    return second_state if is_second_ahead[-1] else first_state, points, losses
+
+
+def _try_online_newton(problem: EmpiricalRisk, learner: Learner, x: PyTree, interval: int) -> PlayedRounds | None:
     """Play the stream by online Newton steps within the ball that is the feasible set of `learner`.
 
     The Newton steps model each loss as a square, so they need losses that are not negative. If a loss is negative,
@@ -287,7 +329,7 @@ def _try_online_newton(problem: EmpiricalRisk, learner: Learner, x: PyTree) -> P
     ball = learner.within
 
     first_point = learner.play(learner.init(x))
-    play_round = Partial(play_newton_round, problem, ball, first_point)
+    play_round = Partial(play_newton_round, problem, ball, first_point, interval=interval)
     newton_state, points, losses = _play_in_chunks(
         problem, play_round, init_newton_state(first_point), x, is_costly=True
     )

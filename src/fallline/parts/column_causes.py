@@ -21,6 +21,8 @@ _MAX_STANDARDIZED_RATIO = 3.0  # of the deviations that a sample of standardized
 _MIN_RESOLUTION = 100  # rounding errors in a standard deviation; with fewer, under two digits of a column are left
 _SAMPLE_ENTRIES = 2**20  # scales are estimated from so many entries, which takes milliseconds
 _MAX_NAMED_COLUMNS = 4  # keeps a message on one line
+_MIN_MEAN_EIGENVALUE = 1 / 3  # as for many columns whose correlations are all 0.7; chance alone leaves over 0.7
+_NULL_EIGENVALUE = 1e-10  # of a correlation matrix; rounding to float32 explains about 1e-14
 
 
 class Causes(NamedTuple):
@@ -41,16 +43,8 @@ def causes_in(parts: Sequence[PyTree], convert: Callable[[PyTree], Sequence[PyTr
     - `cured_by_rescaling`: defects that standardizing the columns would remove.
     - `not_cured_by_rescaling`: defects that would remain after standardizing.
     """
-    with jax.enable_x64(True):  # so that the data are not rounded yet
-        leaves_by_part = [jax.tree.leaves(part) for part in convert(parts)]
-    is_table_by_leaf = [leaf.ndim == 2 and leaf.dtype.kind in "iuf" for leaf in leaves_by_part[0]]
-    if not any(is_table_by_leaf):
-        return Causes()
-
-    table_index = is_table_by_leaf.index(True)
-
     # A sample may miss outliers. So `extreme_rows` has further rows, which hold the columns' minima and maxima.
-    sample, extreme_rows = _sample_rows([leaves[table_index] for leaves in leaves_by_part])
+    sample, extreme_rows = _sample_first_table(parts, convert)
     if len(sample) < 2:
         return Causes()
 
@@ -63,6 +57,42 @@ def causes_in(parts: Sequence[PyTree], convert: Callable[[PyTree], Sequence[PyTr
         not_cured_by_rescaling=_find_lasting_causes(robust_stats, max_distance, names, dtype),
         cured_by_rescaling=_find_causes_in_units(robust_stats, max_distance, names, sample),
     )
+
+
+def has_correlated_columns(parts: Sequence[PyTree], convert: Callable[[PyTree], Sequence[PyTree]]) -> bool:
+    """Return whether the columns of the data's first numeric table are so correlated that gradient steps are slow.
+
+    The measure is the geometric mean of the correlation matrix's eigenvalues, which is 1 for independent columns.
+    The arguments are those of `causes_in`.
+    """
+    sample, _ = _sample_first_table(parts, convert)
+    if len(sample) < 2:
+        return False
+    columns = sample[:, np.any(sample != sample[0], axis=0)].astype(np.float64)
+
+    # In a shorter table, independent columns look correlated too.
+    if not 1 < columns.shape[1] <= len(columns) / 2:
+        return False
+
+    # An exact dependence, as among the indicators of a category, is harmless: no gradient has a part along it.
+    eigenvalues = np.linalg.eigvalsh(np.corrcoef(columns, rowvar=False))
+    eigenvalues = eigenvalues[eigenvalues > _NULL_EIGENVALUE]
+    geometric_mean = np.exp(np.mean(np.log(eigenvalues / eigenvalues.mean())))
+    return bool(geometric_mean < _MIN_MEAN_EIGENVALUE)
+
+
+def _sample_first_table(
+    parts: Sequence[PyTree], convert: Callable[[PyTree], Sequence[PyTree]]
+) -> tuple[np.ndarray, np.ndarray]:
+    """Apply `_sample_rows` to the first numeric table of the data. Without one, both results have no rows."""
+    with jax.enable_x64(True):  # so that the data are not rounded yet
+        leaves_by_part = [jax.tree.leaves(part) for part in convert(parts)]
+    is_table_by_leaf = [leaf.ndim == 2 and leaf.dtype.kind in "iuf" for leaf in leaves_by_part[0]]
+    if not any(is_table_by_leaf):
+        return np.empty((0, 0)), np.empty((0, 0))
+
+    table_index = is_table_by_leaf.index(True)
+    return _sample_rows([leaves[table_index] for leaves in leaves_by_part])
 
 
 def _sample_rows(tables: Sequence[np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
