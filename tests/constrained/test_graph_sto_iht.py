@@ -191,3 +191,13 @@ def test_bad_losses_and_operators(change, words):
     A, x, edges, _ = on_a_path(50)
     with pytest.raises(InputError, match=words):
         graph_sto_iht(**{"A": A, "y": A @ x, "edges": edges, "sparsity": 6, **change})
+
+
+@pytest.mark.slow
+def test_a_noisy_fit_ends_soon_unless_its_passes_are_given():
+    y = Y + 0.01 * np.random.default_rng(1).standard_normal(40)
+    found = graph_sto_iht(A, y, GRID, 6)
+    patient = graph_sto_iht(A, y, GRID, 6, passes=400)
+    assert found.success and found.status.step + 40 <= patient.status.step
+    np.testing.assert_allclose(found.x, patient.x, atol=1e-12)
+    np.testing.assert_allclose(found.x, X, atol=0.01)

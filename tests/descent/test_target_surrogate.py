@@ -319,7 +319,7 @@ def test_armijo_is_the_search_of_the_authors(x64, options):
     assert run.calls.as_dict() == {"gradient": steps + 1, "value": search.trials}
 
 
-def by_hand(x, steps, m, eta, rows_of, expand):
+def by_hand(x, steps, m, eta, rows_of, expand, decrease):
     """The whole algorithm on the linear logistic model; the point and the line search's trials."""
     trials = 0
     for t in range(steps):
@@ -327,7 +327,7 @@ def by_hand(x, steps, m, eta, rows_of, expand):
         z = rows @ x
         b = len(rows)
         slope = target_slope(z, signs)
-        search = Armijo(expand=expand)
+        search = Armijo(expand=expand, decrease=decrease)
 
         def q(x, rows=rows, z=z, slope=slope, b=b):
             return (slope @ (rows @ x - z) + np.sum((rows @ x - z) ** 2) / (2 * eta)) / b
@@ -342,8 +342,8 @@ def by_hand(x, steps, m, eta, rows_of, expand):
 @pytest.mark.extended
 @pytest.mark.slow
 def test_the_whole_batch_with_its_line_search_and_accounts(x64):
-    x, trials = by_hand(X0, 8, 5, 4.0, lambda t: (A, SIGNS), 1.8)
-    solver = fl.descent.target_surrogate(4.0, inner_steps=5)
+    x, trials = by_hand(X0, 8, 5, 4.0, lambda t: (A, SIGNS), 1.8, decrease=0.9)
+    solver = fl.descent.target_surrogate(4.0, inner_steps=5, inner=fl.descent.armijo())  # as published
     record = ("value", "calls.target_gradient")
     run = fl.minimize(logistic_problem(), X0, solver, steps=8, stop=None, record=record)
     np.testing.assert_allclose(run.x, x, rtol=1e-9)
@@ -355,7 +355,7 @@ def test_the_whole_batch_with_its_line_search_and_accounts(x64):
 def test_minibatches_with_their_line_search_and_accounts(x64):
     problem = logistic_problem(batch_size=3)
     drawn = batches(problem, 7, 8)
-    x, trials = by_hand(X0, 8, 5, 4.0, lambda t: drawn[t], 1.8 ** (3 / 12))
+    x, trials = by_hand(X0, 8, 5, 4.0, lambda t: drawn[t], 1.8 ** (3 / 12), decrease=0.5)
     solver = fl.descent.target_surrogate(4.0, inner_steps=5)
     run = fl.minimize(
         problem, X0, solver, steps=8, stop=None, key=7, every=8, record=("value", "calls.target_gradient")

@@ -87,6 +87,8 @@ _SUPPORT_SLACK = 1.1  # a projection may keep so many times the nodes that were 
 _MAX_HALVINGS = 6  # of the default step size; a run that diverges even then has another problem
 _NEGLIGIBLE_RESIDUAL = 1e-4  # with such a relative misfit, a run is a success at its step limit too
 _PATIENCE = 50  # passes without progress, after which a run has stalled
+_PATIENCE_AFTER_SUCCESS = 10  # With a good fit, further passes only draw other noise, and exchanges finish the support.
+_DEFAULT_PASSES = 500
 _DEFAULT_NOISE = 0.1
 _MAX_NAMED_COORDINATES = 5  # so that a warning stays short
 
@@ -160,7 +162,7 @@ def graph_sto_iht(
     step_size: float | None = None,
     pruning: str = "gw",
     noise: float = _DEFAULT_NOISE,
-    passes: int = 500,
+    passes: int = _DEFAULT_PASSES,
     **options: Unpack[WatchOptions],
 ) -> GraphSignal:
     """Recover a signal whose non-zeros are connected in a graph, from y = Ax (Zhou, Chen and Ying 2019).
@@ -180,7 +182,8 @@ def graph_sto_iht(
     - `pruning`: of the trees, `"gw"` or `"strong"`; see `steiner.py`.
     - `noise`: the largest misfit with which a run counts as converged, as a fraction of that of the mean of y. Above it
       the status is "poor fit".
-    - `passes`: the largest number of passes over the data.
+    - `passes`: the largest number of passes over the data. A run ends after 50 without progress; if `passes` and
+      `step_size` are left out, after 10 once it is within `noise`.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, as for `minimize`.
 
     **Returns:** a `GraphSignal`: `x`, `support`, `misfit`, `status`. All is computed in float64.
@@ -241,10 +244,16 @@ def graph_sto_iht(
     def unscale(x: Vector) -> Vector:
         return x * (data_scale / matrix_scale) / column_scales
 
+    def may_end_early(x: Vector) -> bool:
+        """Apply the test of success, unless the user has chosen the steps. For a `loss` that test is too weak."""
+        if step_size is not None or passes != _DEFAULT_PASSES or loss is not None:
+            return False
+        return _least_squares_result(matrix, data, _Outcome(unscale(x), Ending.CONVERGED, 0), noise).success
+
     # Callbacks see the points in the user's units.
     rng = np.random.default_rng(seed)
     with using_point_transform(unscale):
-        outcome = _run_with_step_halving(objective, head, tail, batch_size, int(passes), rng, step_size)
+        outcome = _run_with_step_halving(objective, head, tail, batch_size, int(passes), rng, step_size, may_end_early)
     warn_if_diverged(ended("graph_sto_iht", outcome.ending, outcome.passes))
     if outcome.ending is Ending.STALLED:
         outcome = _finish_stalled_run(objective, outcome, tail, may_change_support=step_size is None)
@@ -363,6 +372,7 @@ def _run_with_step_halving(
     passes: int,
     rng: np.random.Generator,
     step_size: float | None,
+    may_end_early: Callable[[Vector], bool],
 ) -> _Outcome:
     """Run iterative hard thresholding with the given step size, or search for a step size that does not diverge.
 
@@ -370,7 +380,9 @@ def _run_with_step_halving(
     """
 
     def run(step_size: float) -> _Outcome:
-        return _run_hard_thresholding(objective, head_projection, tail_projection, batch_size, passes, rng, step_size)
+        return _run_hard_thresholding(
+            objective, head_projection, tail_projection, batch_size, passes, rng, step_size, may_end_early
+        )
 
     if step_size is not None:
         return run(float(step_size))
@@ -403,6 +415,7 @@ def _run_hard_thresholding(
     passes: int,
     rng: np.random.Generator,
     step_size: float,
+    may_end_early: Callable[[Vector], bool],
 ) -> _Outcome:
     """Run stochastic iterative hard thresholding from x = 0, for at most `passes` passes over the data.
 
@@ -432,7 +445,7 @@ def _run_hard_thresholding(
             x = tail_projection(x - step_size * head_projection(gradient))
             if not np.max(np.abs(x)) < objective.divergence_limit:  # an entry this large, or NaN, means divergence
                 return state._replace(ending=Ending.DIVERGED)
-        return _record_pass(objective, state._replace(x=x), pass_number)
+        return _record_pass(objective, state._replace(x=x), pass_number, may_end_early)
 
     initial_misfit = objective.value(np.zeros(p))
     initial_state = _Pass(
@@ -462,7 +475,9 @@ def _run_hard_thresholding(
     return _Outcome(loop.state.best_x, ending, loop.step)
 
 
-def _record_pass(objective: LinearObjective, state: _Pass, pass_number: int) -> _Pass:
+def _record_pass(
+    objective: LinearObjective, state: _Pass, pass_number: int, may_end_early: Callable[[Vector], bool]
+) -> _Pass:
     """Update the loop's state after a pass over the data, and end the run if it fits exactly or has stalled."""
     best_misfit = state.best_misfit
     misfit_at_last_progress = state.misfit_at_last_progress
@@ -481,7 +496,8 @@ def _record_pass(objective: LinearObjective, state: _Pass, pass_number: int) -> 
     # Many passes without clear progress are a stall.
     if objective.is_progress(best_misfit, misfit_at_last_progress):
         return state._replace(misfit_at_last_progress=best_misfit, pass_of_last_progress=pass_number)
-    if pass_number - pass_of_last_progress >= _PATIENCE:
+    idle_passes = pass_number - pass_of_last_progress
+    if idle_passes >= _PATIENCE or (idle_passes >= _PATIENCE_AFTER_SUCCESS and may_end_early(state.best_x)):
         return state._replace(ending=Ending.STALLED)
     return state
 

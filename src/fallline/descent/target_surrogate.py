@@ -34,7 +34,8 @@ logits the last two have L = 1, and with η = 1 the surrogate is h itself.
 Departures: the adaptive and Newton surrogates, and η by line search, are not here. Minibatches are drawn
 with replacement. The inner optimizer starts anew at each surrogate. η is as above; the authors' code minimizes
 the mean of η J·f + (f − z_t)² with J the gradient of the mean loss, which is our η at 2b times the size. Their
-surrogate is 2η times ours, so their first trial step of 10 is `armijo(20 η)` here.
+surrogate is 2η times ours, so their first trial step of 10 is `armijo(20 η)` here. The default line search
+halves a step that is too long, where theirs shrinks it by 0.9.
 
 Counted calls: a `target_gradient` is one evaluation of ∇ℓ: one for each step, and without minibatches one more at the
 start. The other calls are passes through f, m for a step with m inner ones: a `gradient` is a pass forward and back, a
@@ -86,6 +87,7 @@ __all__ = ["Surrogate", "TargetLoss", "armijo", "target_surrogate"]
 _SCHEDULES = ("constant", "inverse_sqrt", "exponential")
 _MIRRORS = ("euclidean", "probabilities", "logits")
 _EXPANSION_PER_EPOCH = 1.8  # the authors' factor by which the line search may increase its step in an epoch
+_DEFAULT_DECREASE = 0.5  # undoes that increase in one trial, where the authors' 0.9 takes six
 _MAX_LINE_SEARCH_TRIALS = 100  # as in the authors' code
 _PROBABILITY_TOLERANCE = 1e-2  # for the sum of a row; loose enough for half precision
 _TARGET_GRADIENT_CALL = Calls(target_gradient=1)
@@ -402,7 +404,7 @@ class TargetSurrogate(Solver):
 
         # The default optimizer is gradient descent with a line search, whose step may grow by a fixed factor per epoch.
         epoch_fraction = _count_rows(inputs) / problem.size
-        inner_optimizer = self.inner or armijo(expand=_EXPANSION_PER_EPOCH**epoch_fraction)
+        inner_optimizer = self.inner or armijo(decrease=_DEFAULT_DECREASE, expand=_EXPANSION_PER_EPOCH**epoch_fraction)
 
         # The first step needs no evaluation. At x nothing has changed, so the surrogate has the value 0 and the
         # gradient of the loss. These are the last two arguments below.
@@ -509,8 +511,8 @@ def target_surrogate(
     - `step_size`: η, at most 1/L for a loss that is L-smooth in the targets of each example.
     - `inner_steps`: m, the largest number of inner steps on a surrogate; the authors' experiments have 1 to 100.
     - `inner`: the inner optimizer, which is `optimizer(…)` with any Optax factory, or the line search `armijo(…)`. Its
-      state is reset for each surrogate. The default is `armijo` with the authors' settings, which let the step size
-      grow by a factor of 1.8 in each epoch.
+      state is reset for each surrogate. The authors' is `armijo(expand=1.8 ** (batch_size / rows))`, whose step size
+      may grow by 1.8 in each epoch. The default differs by `decrease=0.5`, which takes a third of the trials.
     - `schedule`: the step size in step t, which is η for `"constant"`, η/√t for `"inverse_sqrt"`, and η T^{−t/T} for
       `"exponential"`.
     - `horizon`: T, the number of steps, for the exponential schedule.

@@ -7,6 +7,8 @@ import pytest
 
 from fallline import InputError
 from fallline.claims.recovery.photographs import NOISE, deblurring, psnr
+from fallline.core.checkpoints._revisions import REVISIONS
+from fallline.core.running import loop
 from fallline.parts.nets import ConvNet
 from fallline.recovery import FromFunctions, learned_proximal_networks, neumann_networks, plug_and_play
 from fallline.recovery.learned.convex_potentials import ColorPotential, RidgePotential
@@ -79,6 +81,31 @@ def test_plug_and_play_beats_the_wiener_filter_on_a_photograph(x32):
     found = plug_and_play(task.op, y[0], denoiser, steps=30).x
     wiener = StationaryWiener(examples, task.training[0], NOISE**2, task.op)
     assert denoiser.success and psnr(found[None], original) > psnr(wiener(y), original) + 0.2
+
+
+@pytest.mark.extended
+@pytest.mark.slow
+@pytest.mark.parametrize(("revision", "trial_steps"), [(2, 30), (1, 60)])
+def test_short_runs_estimate_the_strength_unless_long_ones_are_stored(tmp_path, monkeypatch, revision, trial_steps):
+    samples = np.random.default_rng(0).normal(size=(200, 4)).astype(np.float32)
+    denoiser = learned_proximal_networks(samples, 0.1, gammas=(), steps=2)
+    run = loop.run
+    limits = []
+
+    def restore():
+        matrix = np.tile(np.eye(4, dtype=np.float32), (5, 1))
+        return plug_and_play(matrix, samples[:5].ravel(), denoiser, steps=60, checkpoint=tmp_path).x
+
+    def run_and_record(*arguments, steps, **options):
+        limits.append(steps)
+        return run(*arguments, steps=steps, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setitem(REVISIONS, "plug and play", revision)
+        first = restore()
+    monkeypatch.setattr(loop, "run", run_and_record)
+    np.testing.assert_array_equal(restore(), first)
+    assert limits == [trial_steps] * 4 + [60]
 
 
 @pytest.mark.extended

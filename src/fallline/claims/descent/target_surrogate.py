@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -15,7 +16,7 @@ from ...core.algorithms.optimizer import optimizer
 from ...core.algorithms.solver import Solver
 from ...core.running import loop
 from ...core.running.sweep import sweep
-from ...descent.target_surrogate import TargetLoss, target_surrogate
+from ...descent.target_surrogate import TargetLoss, armijo, target_surrogate
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
 from ..effects import Effects, difference_of_means
@@ -42,6 +43,12 @@ def _cancer_problem(batch_size: int | None = None, standardised: bool = False) -
     columns = (columns - columns.mean(0)) / columns.std(0) if standardised else columns / np.abs(columns).max(0)
     rows = np.concatenate([columns, np.ones((len(columns), 1))], axis=1)
     return TargetLoss(_logits, _logistic, (rows, 2.0 * labels - 1), batch_size)
+
+
+def _as_published(problem: TargetLoss, step_size: float, inner_steps: int) -> Solver:
+    """Return the method with the authors' line search, whose step may grow by 1.8 in an epoch."""
+    epoch_fraction = (problem.batch_size or problem.size) / problem.size
+    return target_surrogate(step_size, inner_steps=inner_steps, inner=armijo(expand=1.8**epoch_fraction))
 
 
 def _start(problem: TargetLoss) -> Float[Array, " d"]:
@@ -75,7 +82,7 @@ def _measure_full_batch(track: Track, problem: TargetLoss, eta: float) -> Measur
     best = min(plain, key=lambda rate: plain[rate][-1])
     return {
         "eta": eta,
-        "losses": {str(m): losses(target_surrogate(eta, inner_steps=m)) for m in track((1, 5, 20, 100), "inner steps")},
+        "losses": {str(m): losses(_as_published(problem, eta, m)) for m in track((1, 5, 20, 100), "inner steps")},
         "gradient descent, 1/L": plain[1 / largest],
         "gradient descent, best rate": {"rate": best, "losses": plain[best]},
     }
@@ -146,7 +153,7 @@ def _measure_minibatches(
         problem = _cancer_problem(size, standardised)
         measured[str(size)] = {"SGD": scan(problem, lambda rate: optimizer(optax.sgd, learning_rate=rate))}
         for m in inner_steps:
-            scanned = scan(problem, lambda eta, m=m: target_surrogate(eta, inner_steps=m))
+            scanned = scan(problem, functools.partial(_as_published, problem, inner_steps=m))
             measured[str(size)][f"SSO, m = {m}"] = scanned
     return measured
 

@@ -24,6 +24,7 @@ REVISIONS = {
     "graph of networks": 2,  # grows the networks by stepwise regression
     "learned denoiser": 2,  # starts from the Wiener filter, and ends on the held-out samples
     "Monge map": 2,  # starts from the affine map, and ends on the held-out points
+    "plug and play": 2,  # estimates its strength from short runs
     "variational fit": 2,  # fits automatic normal guides on fixed draws
 }
 

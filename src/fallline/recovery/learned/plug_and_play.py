@@ -46,7 +46,7 @@ from ..._deprecated import serve_old_names
 from ...core.algorithms.solver import Solver, State, evaluate
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
-from ...core.errors import InputError, check_choice, check_positive, is_traced, summarize_error
+from ...core.errors import InputError, check_choice, check_count, check_positive, is_traced, summarize_error
 from ...core.models.tensors import is_torch_module
 from ...core.objectives.problem import Problem
 from ...core.results.calls import Calls
@@ -60,6 +60,7 @@ from ...core.tracing.program import Program, trace_to_program
 from ...parts._number_types import Scalar
 from ...parts.linalg import conjugate_gradient, leading_eigenvector
 from ...parts.prox import Box
+from ...parts.released_runs import has_first_revision
 from ...parts.scaling import unscaled
 from .._unmeasured import flag_unmeasured_unknowns
 from ..operators import Dense, Operator, as_operator, on_host
@@ -73,6 +74,7 @@ __all__ = ["plug_and_play"]
 METHODS = ("admm", "pgd", "red")
 _DEFAULT_STRENGTH = 0.1  # an estimated strength is at least this too
 _NOISE_ESTIMATES = 2  # each estimate costs two runs
+_MAX_TRIAL_STEPS = 30  # of such a run; the fit to the data settles long before the signal does
 _LANCZOS_STEPS = 30  # steps for the norm of A
 _STEP_SAFETY_FACTOR = 0.95  # of the largest step size, since that norm is found from below
 _DIVERGENCE_FACTOR = 1e4  # a run has diverged at this multiple of its first value, or of that at 0
@@ -273,7 +275,7 @@ def plug_and_play(
     - `lower`, `upper`: bounds on the signal's entries, such as 0 and 1 for pixels.
     - `strength`: ρ, the weight of the prior, which `"pgd"` does not use. Ideally ρ = s² / (g σ²). Here s² is the
       variance of the measurement noise, g is the mean eigenvalue of AᴴA, and σ² is the variance of the noise that the
-      denoiser removes. With a `LearnedProximal`, the default is estimated from the residual in four more runs, and is
+      denoiser removes. With a `LearnedProximal`, the default is estimated from the residual in four short runs, and is
       at least 0.1. With other denoisers σ is unknown and the default is 0.1, so tune it as a penalty weight.
     - `tolerance`: the run ends when the total length of all remaining steps is about `tolerance` · ‖x‖. That length is
       extrapolated from how fast the steps shrink.
@@ -316,8 +318,11 @@ def plug_and_play(
     solver = PlugAndPlay(_make_traceable(denoiser, start), strength, tolerance, method, bounds)
     start = solver.clip(start)
     if estimates_strength and not is_traced((problem, solver)):
+        check_count("steps", steps, 0)
+        has_long_trials = has_first_revision("plug and play", options.get("checkpoint"))  # as the stored ones are
+        trial_steps = steps if has_long_trials else min(steps, _MAX_TRIAL_STEPS)
         with suppress_divergence_warnings():
-            solver, start = _estimate_strength(problem, start, solver, steps, options)
+            solver, start = _estimate_strength(problem, start, solver, trial_steps, options)
 
     run = loop.run(problem, start, solver, steps=steps, **options)
     result = judge_recovery(problem, dataclasses.replace(run, x=solver.clip(run.x)), noise)
