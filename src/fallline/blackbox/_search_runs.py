@@ -5,8 +5,8 @@ so a descent or CMA-ES may overdraw the share. Runs exchange no points: earlier 
 
 The first run begins with a quadratic model. In a short search all runs do, and each takes the calls that it needs.
 
-If the budget is a ceiling, all runs first take a part of their shares. The search ends if all agree, and otherwise they go
-on from there. A majority would not suffice, since short runs may meet in a local minimum of a rugged function.
+If the budget is a ceiling, all runs first take a part of their shares. The search ends if all agree, and otherwise they
+go on from there. A majority would not suffice, since short runs may meet in a local minimum of a rugged function.
 """
 
 from __future__ import annotations

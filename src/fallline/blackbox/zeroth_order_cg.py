@@ -30,8 +30,8 @@ minimizations and O(d/ε⁴) values; for a convex f an error of ε after O(1/ε)
 Departures: the theorem for a non-convex f is about an iterate drawn at random, which is the last one of a run with a
 random number of steps. ICG ends after 1,000 rounds in any case. The number of directions does not grow with k.
 Without a step size `zeroth_order_cg` keeps ḡ, and corrects it along each step's directions (`memory`). If they are
-fewer than the variables and f has no noise, they go round an orthogonal basis. The default differences are then central,
-since the bias of forward ones would remain in ḡ when its variance has vanished.
+fewer than the variables and f has no noise, they go round an orthogonal basis. With `memory` the default differences
+are central, since the bias of forward ones would remain in ḡ when its variance has vanished.
 
 Use it where a simulator must stay within a set that is hard to project on, or where corners are likely answers. With
 derivatives, or in a few dimensions, other methods need far fewer function evaluations.

@@ -4,6 +4,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+import scipy.ndimage
 from scipy.sparse.linalg import LaplacianNd, LinearOperator, cg, spsolve
 
 from fallline import Ending, InputError
@@ -60,6 +61,21 @@ def test_a_network_learns():
     plain, learnt = (deep_conjugate_direction(poisson, b, f) for f in (None, network))
     assert learnt.status.converged and 1.5 * learnt.steps < plain.steps
     np.testing.assert_allclose(learnt.x, plain.x, atol=5e-3)
+
+
+@pytest.mark.parametrize("mode", ["constant", "wrap"])
+@pytest.mark.parametrize(("grid", "kernel"), [((7,), (3,)), ((4, 5), (5, 3)), ((3, 4, 2), (3, 1, 3))])
+def test_convolution_agrees_with_scipy(grid, kernel, mode, x32):
+    random = np.random.default_rng(0)
+    x, weights = random.normal(size=grid), random.normal(size=kernel)
+    found = jax.jit(convolve, static_argnums=2)(np.float32(x[..., None]), np.float32(weights[..., None, None]), mode)
+    np.testing.assert_allclose(found[..., 0], scipy.ndimage.correlate(x, weights, mode=mode), atol=1e-5)
+
+
+def test_convolution_of_an_image_is_a_short_program(x32):
+    """One slice for each of the 25 taps would double the time to compile the networks that restore images."""
+    gradient = jax.grad(lambda *arrays: convolve(*arrays).sum(), (0, 1))
+    assert len(jax.make_jaxpr(gradient)(jnp.ones((32, 32, 1)), jnp.ones((5, 5, 1, 24))).eqns) < 20
 
 
 def test_convolution_and_network():

@@ -100,7 +100,7 @@ class RunExecutor:
 
         self.setup = dataclasses.replace(setup, plan=plan, problem=problem)
 
-        # `self.setup` keeps the user's functions, which identify a checkpoint. The caller's own `jit` must hold them too.
+        # `self.setup` keeps the user's functions, which identify a checkpoint. A caller's `jit` must hold them too.
         loop_problem = problem if plan.is_inside_transformation else with_functions_as_handles(problem)
         self.loop_arguments = loop_problem, setup.solver, setup.settings
         self.problem, self.solver, self.settings = self.loop_arguments
