@@ -129,14 +129,17 @@ def test_joint_alignment(variant):
 
 @pytest.mark.optimized
 def test_neumann_networks(variant):
+    """The unmeasured part of a signal is no linear function of the rest, so a network can beat the Wiener filter."""
+    unmeasured_direction = np.linalg.svd(ROWS[:3])[2][-1]
+    samples = SAMPLES + np.abs(SAMPLES @ SIGNAL)[:, None] / np.linalg.norm(SIGNAL) * unmeasured_direction
     op = ROWS[:3] / variant.scale(4)
-    signals = variant.values(SAMPLES)
+    signals = variant.values(samples)
     y = signals @ op.T
-    usual = np.arange(200) != (variant.outlier_row(SAMPLES) if variant.outlier else -1)
+    usual = np.arange(200) != (variant.outlier_row(samples) if variant.outlier else -1)
     check(
         variant,
-        lambda: fr.neumann_networks(op, y, variant.given(SAMPLES), steps=100),
-        lambda restore: off(variant.restore(restore(y[usual])), SAMPLES[usual]) < 0.3,
+        lambda: fr.neumann_networks(op, y, variant.given(samples), steps=100),
+        lambda restore: off(variant.restore(restore(y[usual])), samples[usual]) < 0.3,
     )
 
 

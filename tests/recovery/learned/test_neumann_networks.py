@@ -1,7 +1,5 @@
 """Neumann networks against their recursions in NumPy, the identities of the paper, and a planted union of subspaces."""
 
-import dataclasses
-
 import equinox as eqx
 import jax
 import jax.numpy as jnp
@@ -131,14 +129,21 @@ def test_real_measurements_of_a_complex_operator(examples, x32):
     assert found(y[0]).shape == (12,)
 
 
+@pytest.mark.slow
+def test_a_network_that_comes_close_to_the_wiener_filter_is_no_success(x32):
+    """For Gaussian signals that filter is the best estimate."""
+    random = np.random.default_rng(0)
+    signals = np.float32(random.normal(size=(400, 3)) @ random.normal(size=(3, 3)))
+    found = neumann_networks(np.eye(3, dtype=np.float32)[:2], signals[:, :2], signals, blocks=2, steps=200)
+    assert found.wiener_error < found.error < 1.15 * found.wiener_error
+    assert not found.success and "the Wiener filter is better" in str(found)
+
+
 def test_an_answer_that_is_no_good_says_so(examples, x32):
     matrix, y, signals = examples
     found = learned(matrix, y, signals, 1)
     assert found.error > found.wiener_error and "the Wiener filter is better" in str(found)
     assert not found.success
-    for ratio, is_success in ((1.01, False), (0.99, True)):
-        close = dataclasses.replace(found, error=ratio * found.wiener_error, _is_outdone=False)
-        assert close.success == is_success == ("the Wiener filter is better" not in str(close))
     with pytest.warns(UserWarning, match="the measurements differ from op"):
         learned(matrix, y[::-1], signals, 1)
 

@@ -100,6 +100,7 @@ _BATCH_SIZE = 32
 _PIXELS_PER_BATCH = 8192
 _TILES_PER_BATCH = 4  # of 32 × 32 pixels in a step: from different images they tell about as much as one whole image
 _MAX_MEAN_RATIO = 3.0  # a mean signal of so many times the variation around it is taken out
+_MAX_WIENER_MARGIN = 0.25  # of the mean's error; stored results of earlier releases are judged by this alone
 _MAX_REMAINING_ERROR = 0.98  # of the mean's error; smaller gains come by chance
 _MAX_NOISE = 0.5  # noise above this share of the measurements is worth a warning
 
@@ -233,7 +234,7 @@ class Restorer(Result):
     warnings: tuple[str, ...] = ()
     units: Any = 1.0
     _probe: tuple[np.ndarray, np.ndarray] | None = None  # a signal, and its measurements by the user's functions
-    _is_outdone: bool = False  # by a constant, or nearly so
+    _is_outdone: bool = False  # by the Wiener filter or a constant
 
     def _algorithm_ids(self) -> tuple[str, ...]:
         baselines = {"gradient descent": "unrolled-gradient-descent", "modl": "modl"}
@@ -250,7 +251,8 @@ class Restorer(Result):
     @property
     def success(self) -> bool:
         trivial = min(self.mean_error, 1.0)  # an outlier can make the mean worse than 0
-        return self.error < min(trivial, self.wiener_error) and not self._is_outdone
+        is_near_wiener = self.error <= self.wiener_error + _MAX_WIENER_MARGIN * trivial
+        return self.error < trivial and is_near_wiener and not self._is_outdone
 
     @property
     def undetermined(self) -> dict[str, np.ndarray]:
@@ -467,7 +469,7 @@ def _add_test_errors(restorer: Restorer, y: np.ndarray, signals: np.ndarray) -> 
     errors = [float(np.linalg.norm(np.asarray(restore(y)) - signals)) for restore in (restorer, restorer.wiener)]
     error, wiener_error = np.nan_to_num(errors, nan=np.inf) / float(np.linalg.norm(signals))
     trivial = min(restorer.mean_error, 1.0)
-    is_outdone = bool(error > _MAX_REMAINING_ERROR * trivial)
+    is_outdone = bool(error >= wiener_error or error > _MAX_REMAINING_ERROR * trivial)
     return dataclasses.replace(restorer, error=float(error), wiener_error=float(wiener_error), _is_outdone=is_outdone)
 
 
