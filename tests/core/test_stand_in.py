@@ -225,7 +225,7 @@ def test_simulated_workers_share_a_pass_through_a_module():
 def test_a_gradient_penalty_of_two_sets_of_weights_has_the_derivatives_of_jax(has_hook):
     module = nn.Linear(4, 1, bias=False).half()
     if has_hook:
-        module.register_forward_hook(lambda *_: None)
+        module.register_forward_hook(lambda layer, inputs, output: output)
     model = to_jax(module)
 
     def in_jax(first, second, x):
