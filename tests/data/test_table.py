@@ -93,6 +93,32 @@ def test_ordinary_forms_have_the_same_line(case, read):
     assert numbers(read(SAME[case]), "x", "y") == [X, Y]
 
 
+@pytest.mark.parametrize(
+    ("comments", "delimiter", "names"),
+    [
+        ("hour,depth_10cm\n\nMeasured on the north slope\nProvided without any guarantee\n", ",", "hour|depth_10cm"),
+        ("hour,flow rate\nraw data", ",", "hour|flow rate"),
+        ("hour,flow\nBerlin, Germany", ",", "hour|flow"),
+        ("hour, flow\nMeasured on the north slope", ",", "hour|flow"),
+        ("Soil\nHour;Flow\ngain;100\nDate:;today", ";", "Hour|Flow"),
+        ("hour\tflow\n(s)\t(mV)\nMeasured on the north slope", "\t", "hour (s)|flow (mV)"),
+        ("hour flow\n(s) (mV)\nMeasured on the north slope", " ", "hour (s)|flow (mV)"),
+        ("hour flow\nMeasured yesterday", " ", "hour|flow"),
+        ("hour flow\nOperator: Bob", " ", "hour|flow"),
+        ("raw data\nhour flow", " ", "hour|flow"),
+        ("Berlin, Germany\nhour flow", ",", "hour|flow"),
+        ("Temperature Scan\nMeasured on the north slope", " ", "x|y"),
+        ("Operator: Bob\nMeasured on the north slope", " ", "x|y"),
+    ],
+)
+def test_the_header_is_found_among_several_comments(comments, delimiter, names, tmp_path):
+    path = tmp_path / "soil.txt"
+    np.savetxt(path, np.c_[X, Y], "%.1f", delimiter, header=comments)
+    table = read_table(path)
+    assert table.names == names.split("|")
+    assert numbers(table, *table.names) == [X, Y]
+
+
 # The text, what the refusal says, the options that it advises, and then the column y.
 SETTLED = {
     "three digits after a comma": ("x\ty\n1\t1,303\n2\t2,497", "--decimal", {"decimal": "comma"}, [1.303, 2.497]),

@@ -201,15 +201,24 @@ def _are_plain_names(cells: Sequence[str]) -> bool:
     return all(re.fullmatch(_PLAIN_NAME, cell) and cell.lower() not in _FUNCTION_WORDS for cell in cells)
 
 
+def _look_like_prose(cells: Sequence[str]) -> bool:
+    """Return whether cells are the words of a sentence, or of a setting such as `Date: today`."""
+    words = " ".join(cells).split()
+    if any(word.lower() in _FUNCTION_WORDS or word.endswith((":", "=")) for word in words):
+        return True
+    return _is_sentence_case(words) and all(word.rstrip(".").isalnum() for word in words)
+
+
+def _is_sentence_case(words: Sequence[str]) -> bool:
+    return bool(words) and words[0][1:].islower() and words[0].istitle() and any(map(str.islower, words))
+
+
 def _split_list_of_names(text: str) -> list[str]:
     """Split a line into the names that it lists, whatever separates them. A title or a sentence gives none."""
     names = [name.strip(' "') for name in re.split(r"[,;|\t]|\s{2,}", text.strip())]
     if len(names) == 1:
         names = re.findall(_NAME_WITH_UNIT, text.replace('"', ""))
-        is_sentence_case = (
-            bool(names) and names[0][1:].islower() and names[0].istitle() and any(map(str.islower, names))
-        )
-        if is_sentence_case:
+        if _is_sentence_case(names):
             return []
     return names if _are_plain_names(names) else []
 
@@ -413,7 +422,11 @@ class _LayoutSample:
 
     def is_units(self, index: int) -> bool:
         """Return whether a row has no values in the numeric columns, and most of its filled cells are units."""
-        cells_with_kinds = zip(self.rows[index].cells, self.kinds[index], strict=False)
+        cells = self.rows[index].cells
+        mark = self.find_comment_mark(index)
+        if mark and index > 0 and self.is_comment(index - 1) and self.has_full_width(index - 1):
+            cells = [cells[0].removeprefix(mark).strip() or cells[0], *cells[1:]]
+        cells_with_kinds = zip(cells, self.kinds[index], strict=False)
         filled_cells = [cell for cell, cell_kind in cells_with_kinds if cell_kind != "missing"]
         return not self.count_values(index) and 2 * sum(map(is_unit, filled_cells)) > len(filled_cells)
 
@@ -729,14 +742,66 @@ class _LayoutSample:
         """
         rows_above = [i for i in reversed(range(first_data_row)) if not self.is_blank(i)]  # The nearest row is first.
         uncommented = [i for i in rows_above if not self.is_comment(i)]
+        without_remarks = self._drop_remarks(rows_above)
 
-        for searched_rows in (uncommented, rows_above):
+        for searched_rows in (uncommented, without_remarks):
             header = self._find_nearest_names(self._split_off_units(layout, searched_rows))
-            if header is not None:
-                index, names = header
-                self.set_header(layout, index, names, first_data_row)
-                return
+            if header is None:
+                continue
+            index, names = header
+            self.set_header(layout, index, names, first_data_row)
+            if layout.header_in_comment and without_remarks != rows_above:
+                line = self.rows[index].line
+                layout.notes.append(f"the comment in line {line} is the header (--header LINE or 0 if it is not)")
+            return
         self.note_missing_header(layout, rows_above, first_data_row)
+
+    def _drop_remarks(self, rows_upward: list[int]) -> list[int]:
+        """Leave out the comments that stand between the data and a comment that looks more like a header.
+
+        `rows_upward` has the indices of the rows above the data, the nearest first.
+        """
+        comments = list(itertools.takewhile(self.is_comment, rows_upward))
+        if len(comments) < 2:
+            return rows_upward
+        is_written_as_row = [self._is_written_as_row(index) for index in comments]
+        nearest_names = self.read_names(comments[0])
+
+        if any(is_written_as_row):
+            position = is_written_as_row.index(True)
+        elif nearest_names and not _look_like_prose(nearest_names):
+            position = 0
+        else:
+            position = self._locate_list_of_names(comments)
+
+        has_units_below = position > 0 and self.is_units(comments[position - 1])
+        return rows_upward[position - 1 if has_units_below else position :]
+
+    def _is_written_as_row(self, index: int) -> bool:
+        """Return whether a comment has a name for each column, separated exactly as the data are, and not by spaces."""
+        if self.delimiter in (" ", _NO_DELIMITER) or not self.has_full_width(index) or self.count_values(index):
+            return False
+
+        # A sentence has a space after its commas, and a setting has a colon or an equals sign after its name.
+        row = self.rows[index]
+        spaced_delimiter = f"{self.delimiter} "
+        has_spaces_in_data = any(spaced_delimiter in self.rows[i].text for i in self.typical_rows)
+        is_sentence = spaced_delimiter in row.text and not has_spaces_in_data
+        is_setting = re.search(r"[:=](\s|$)", row.cells[0]) is not None
+        return not is_sentence and not is_setting and self.is_header(index)
+
+    def _locate_list_of_names(self, comments: list[int]) -> int:
+        """Return the position of the first of these comments that lists a plain name for each column, or else 0."""
+        for position, index in enumerate(comments):
+            text = self.rows[index].text.strip().lstrip("".join(self.comment_marks))
+            names = _split_list_of_names(text)
+
+            # A title or a heading such as `BEGIN DATA` may happen to have one word for each column.
+            are_capitalized_words = all(name.isalpha() and name[0].isupper() and len(name) > 2 for name in names)
+            is_title = are_capitalized_words and names == text.split(" ")[-len(names) :]
+            if len(names) == self.width and not is_title and self.is_header(index):
+                return position
+        return 0
 
     def _split_off_units(self, layout: TableLayout, indices: list[int]) -> list[int]:
         """Store a row of units in the layout, and return the rows above it. Without units, return all `indices`.
