@@ -168,6 +168,21 @@ def test_robust_accuracy_is_that_of_the_same_network_in_jax():
     assert other.attacked[1] < other.clean == 1 and "3 (LayerNorm)" in other.reason
 
 
+@pytest.mark.parametrize(("scale", "head"), [(1, nn.Sigmoid), (300, nn.Sigmoid), (1, nn.Identity), (1, nn.Hardsigmoid)])
+def test_a_classifier_with_one_output_can_be_attacked(scale, head):
+    """A linear classifier is robust where its margin exceeds the radius times its L1 norm."""
+    model = nn.Sequential(nn.Linear(5, 1), head())
+    model[0].weight.data *= scale
+    x = torch.randn(200, 5)
+    logits = model[0](x)
+    expected = (logits.abs() > 0.3 * model[0].weight.abs().sum()).double().mean().item()
+    result = fl.networks.robust_accuracy(model, x, (logits > 0).float(), [0.3], steps=5, restarts=0)
+    assert result.clean == 1 and result.attacked[0] == expected
+    assert result.proved[0] == (0 if head is nn.Hardsigmoid else expected)
+    if scale == 1:
+        assert fl.landscape.robustness_report(model, (x, logits > 0), 0.1).clean == 1
+
+
 @pytest.mark.parametrize("p", [2, np.inf])
 def test_the_attack_on_a_module_is_that_on_arrays(p):
     model = nn.Linear(4, 3, bias=False)

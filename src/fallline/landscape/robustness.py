@@ -28,6 +28,7 @@ from ..core.results._outcome import Outcome
 from ..core.running.progress import check_progress_option, iterate_with_progress
 from ..parts.attack import worst_inputs
 from ..parts.scaling import column_scales
+from ..parts.single_output import has_single_output, returns_probabilities, score_probabilities
 from .computational_robustness import RobustTask
 
 __all__ = ["RobustChoice", "RobustnessReport", "robustness_report", "select_robust"]
@@ -96,8 +97,8 @@ def robustness_report(model: Classifier, task: LabeledData, eps: float) -> Robus
 
     **Arguments:**
     - `model`: a function that JAX can differentiate. It maps inputs, one in each row, to a score for each class. For
-      two classes it may return one score for each row, which is positive for the second class. A probability p must
-      therefore be given as p − ½. For a model of single inputs give `jax.vmap(model)`.
+      two classes it may return one number for each row: the probability of the second class if it stays between 0 and
+      1, also far from the inputs, and otherwise its logit. For a model of single inputs give `jax.vmap(model)`.
     - `eps`: the radius of the attacks.
     - `task`: a pair of inputs and labels 0, 1, 2, … (two classes may be −1 and 1); or a `RobustTask`, of which 2,000
       new examples are drawn, and whose own attacks are tried too.
@@ -265,6 +266,8 @@ def _read_examples(argument: str, data: LabeledData) -> tuple[Array, Array]:
         y = as_numpy(labels).astype(float)
     except (ValueError, TypeError):  # names, or rows of different lengths
         raise InputError(f"{argument}[1]", got=trees.describe_array(labels), expected=expected) from None
+    if y.ndim == 2 and y.shape[1] == 1:
+        y = y.ravel()
     if np.isin(y, (-1, 1)).all():
         y = np.where(y == -1, 0, y)
 
@@ -282,8 +285,11 @@ def _make_margin_loss(argument: str, model: Classifier, x: Array, y: Array) -> t
     expected = "a function of JAX from inputs, one a row, to scores; for a model of single inputs jax.vmap(model)"
     if not callable(model):
         raise InputError(argument, got=repr(model), expected=expected)
-    loss = Partial(_margin_loss, model, y, int(np.max(y)) + 1)
     try:
+        shape = getattr(eqx.filter_eval_shape(_apply, model, x), "shape", ())
+        if has_single_output(shape, len(x)) and returns_probabilities(Partial(_evaluate, model), np.asarray(x)):
+            model = Partial(score_probabilities, model)
+        loss = Partial(_margin_loss, model, y, int(np.max(y)) + 1)
         return loss, _is_correct(loss, x)
     except Exception as error:
         raise InputError(
@@ -299,8 +305,7 @@ def _margin_loss(model: Classifier, y: Array, num_classes: int, x: Array) -> Arr
     """
     scores = model(x)
     shape = getattr(scores, "shape", ())
-    has_one_score = shape in ((len(x),), (len(x), 1))
-    if has_one_score and num_classes <= 2:
+    if has_single_output(shape, len(x)) and num_classes <= 2:
         return jnp.where(y > 0, -1, 1) * scores.reshape(len(x))
     if len(shape) != 2 or shape[0] != len(x) or shape[1] < num_classes:
         raise TypeError(f"a result {trees.describe_array(scores)} for {len(x)} inputs of {num_classes} classes")
@@ -316,13 +321,15 @@ def _margin_loss(model: Classifier, y: Array, num_classes: int, x: Array) -> Arr
     return best_wrong_score - jnp.sum(jnp.where(is_true_class, scores, 0), axis=1)
 
 
-@eqx.filter_jit
-def _evaluate_loss(loss: Partial, x: Array) -> Array:
-    return loss(x)
+def _apply(function: Classifier, x: Array) -> Array:
+    return function(x)
+
+
+_evaluate = eqx.filter_jit(_apply)
 
 
 def _is_correct(loss: Partial, x: Array) -> np.ndarray:
-    return np.asarray(_evaluate_loss(loss, x) < 0)
+    return np.asarray(_evaluate(loss, x) < 0)
 
 
 def _attack_by_ascent(loss: Partial, x: Array, radius: float) -> tuple[np.ndarray, np.ndarray]:

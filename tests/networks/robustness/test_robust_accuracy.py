@@ -161,6 +161,39 @@ def test_the_length_goes_to_the_entries_that_are_nearest_to_a_threshold():
     assert result.attacked.tolist() == [1, 0]
 
 
+class Logistic(nnx.Module):
+    def __init__(self, weights):
+        self.weights = nnx.Param(jnp.asarray(weights))
+
+    def __call__(self, x):
+        return nnx.sigmoid((x - 0.5) @ self.weights[...])
+
+
+WEIGHTS = np.array([1, -2, 0.5, 1], np.float32)
+SINGLE_OUTPUTS = {
+    "logit": lambda: [(WEIGHTS[None], -WEIGHTS.sum(keepdims=True) / 2)],
+    "saturated sigmoid": lambda: lambda x: jax.nn.sigmoid(300 * (x[None] - 0.5) @ WEIGHTS)[0],
+    "other probability": lambda: lambda x: (1 + jnp.tanh((x - 0.5) @ WEIGHTS)) / 2,
+    "Flax": lambda: Logistic(WEIGHTS),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", SINGLE_OUTPUTS)
+def test_a_single_output_is_a_logit_or_a_probability(kind):
+    logits = (X - 0.5) @ WEIGHTS
+    labels = np.sign(logits)[:, None] if kind == "logit" else logits > 0
+    result = robust_accuracy(SINGLE_OUTPUTS[kind](), X, labels, 0.1, steps=5, restarts=0)
+    expected = np.mean(np.abs(logits) > 0.1 * np.abs(WEIGHTS).sum())
+    assert result.clean == 1 and result.attacked[0] == expected
+    assert result.proved[0] == (0 if kind == "other probability" else expected)  # tanh has no linear bounds
+
+
+def test_small_positive_logits_are_no_probabilities():
+    model = [(WEIGHTS[None] / 100, np.array([0.1], np.float32))]
+    assert robust_accuracy(model, X, np.ones(len(X)), 0.1, steps=5, restarts=0, prove=False).clean == 1
+
+
 def test_batches_stand_for_inputs_and_labels():
     pairs = [(X[:50], Y[:50]), (X[50:], Y[50:])]
     dictionaries = ({"labels": y, "pixel_values": x} for x, y in pairs)
@@ -180,7 +213,7 @@ def mean_and_rest(x):
     ("change", "words"),
     [
         ({"model": 3}, "model: got int"),
-        ({"model": jnp.sum}, "model: got .* which returns"),
+        ({"model": lambda x: jnp.outer(x, x)}, "model: got .* which returns"),
         ({"model": NET[1:]}, "model: got DenseNetwork, which fails with"),
         ({"X": X[0]}, "model: got"),
         ({"y": Y + 1}, "y: got the label 3; expected a label from 0 to 2 for each of the 60 inputs"),

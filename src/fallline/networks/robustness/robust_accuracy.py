@@ -14,6 +14,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -24,7 +25,7 @@ from jaxtyping import Array, ArrayLike, Bool, Float, Int, PyTree
 
 from ..._deprecated import accepts_box
 from ...core.arrays import inputs, trees
-from ...core.compilation.compiling import jit_adaptive_effort
+from ...core.compilation.compiling import jit_adaptive_effort, jit_run_once
 from ...core.errors import InputError, check_choice, check_count, check_flag, summarize_error
 from ...core.models import is_torch_module, without_tensors
 from ...core.models.tensors import as_tensor, first_tensor
@@ -35,6 +36,12 @@ from ...parts.attack import box_of, worst_inputs
 from ...parts.dense import as_network, model_named
 from ...parts.layers import cut
 from ...parts.linear_bounds import linear_bounds
+from ...parts.single_output import (
+    has_single_output,
+    returns_probabilities,
+    score_probabilities,
+    score_torch_probabilities,
+)
 from ._attacks import (
     ATTACK_LOSSES,
     ScoreFunction,
@@ -51,7 +58,7 @@ from ._torch_function import as_jax_function
 __all__ = ["RobustAccuracy", "robust_accuracy"]
 
 _MAX_LAYER_WIDTH = 4096  # the bounds of a layer need a square matrix of its width
-_EXPECTED_MODEL = "a model from an input to a score for each class, at least two"
+_EXPECTED_MODEL = "a model from an input to a score for each class, or to one logit or probability"
 _LABEL_KEYS = ("label", "labels", "target", "targets", "y")
 
 # PGD follows the class that leads at its start, although another may be easier to reach. AutoAttack tries nine.
@@ -98,6 +105,14 @@ class RobustAccuracy(Outcome):
         return "\n".join(lines)
 
 
+class _Classifier(NamedTuple):
+    """A model as a function from rows of inputs to rows of scores. `to_scores` makes that of a JAX model of rows."""
+
+    scores: ScoreFunction
+    classes: int
+    to_scores: Callable[[ScoreFunction], ScoreFunction]
+
+
 @accepts_box
 def robust_accuracy(
     model: PyTree,
@@ -126,9 +141,10 @@ def robust_accuracy(
     **Arguments:**
     - `model`: an Equinox or Flax NNX model, or another function of JAX, from an input to a score for each class; or a
       list of `(weights, bias)` with ReLUs between. It is correct where the score of `y` is above all others. A
-      `torch.nn.Module` is attacked in evaluation mode, with its own autograd.
-    - `X`, `y`: inputs, one in each row, and their labels 0, 1, 2, … In place of both, pass a `DataLoader` or another
-      iterable of batches (inputs, labels), which is read once into memory.
+      `torch.nn.Module` is attacked in evaluation mode, with its own autograd. A single output is the probability of
+      class 1 if it stays between 0 and 1, also far from the inputs, and otherwise its logit.
+    - `X`, `y`: inputs, one in each row, and their labels 0, 1, 2, … (two classes may be −1 and 1). In place of both,
+      pass a `DataLoader` or another iterable of batches (inputs, labels), which is read once into memory.
     - `radii`: one or several, in the norm `p`, 2 or infinity.
     - `steps`: of each attack; `restarts`: how many start at random points. With 0 one starts at the input, and
       no other attacks follow. Neither do they with a `source`.
@@ -169,7 +185,7 @@ def robust_accuracy(
 
     with contextlib.ExitStack() as contexts:
         # `scores` maps rows of inputs to rows of scores. For a PyTorch module it is valid only inside this context.
-        scores, source_scores, classes = _read_models(model, source, x, contexts)
+        (scores, classes, to_scores), source_scores = _read_models(model, source, x, contexts)
         labels = _read_labels(without_tensors(y), len(x), classes)
         search = functools.partial(worst_inputs, p=p, key=attack_key, lower=lower, upper=upper)
         box = [np.asarray(bound, x.dtype) for bound in box_of(lower, upper)]
@@ -204,7 +220,7 @@ def robust_accuracy(
     reason = "" if prove else "the bounds were left out"
     if prove:
         # The bounds need a JAX program, so a PyTorch module is translated.
-        jax_scores = Partial(_apply_to_each, as_network(model)) if is_torch_module(model) else scores
+        jax_scores = to_scores(Partial(_apply_to_each, as_network(model))) if is_torch_module(model) else scores
         is_proved, reason = _certify_all_radii(jax_scores, x, labels, radii, box, survives, p)
     is_proved = (contains.T @ is_proved) & survives  # a proof for a ball also covers all smaller ones
 
@@ -235,10 +251,10 @@ def _concatenate_batches(batches: Iterable[PyTree]) -> tuple[np.ndarray, np.ndar
             raise InputError("X", got=f"a batch that is no pair, but {type(batch).__name__}", expected=expected)
         rows, labels = (np.array(without_tensors(part)) for part in parts)
         has_other_shape = bool(input_batches) and rows.shape[1:] != input_batches[0].shape[1:]
-        if not rows.ndim or labels.shape != rows.shape[:1] or has_other_shape:
+        if not rows.ndim or not has_single_output(labels.shape, len(rows)) or has_other_shape:
             raise InputError("X", got=f"a batch of the shapes {rows.shape} and {labels.shape}", expected=expected)
         input_batches.append(rows)
-        label_batches.append(labels)
+        label_batches.append(labels.ravel())
     if not input_batches:
         raise InputError("X", got="no batch", expected=expected)
     return np.concatenate(input_batches), np.concatenate(label_batches)
@@ -259,21 +275,20 @@ def _read_radii(radii: npt.ArrayLike | None) -> Float[np.ndarray, " radii"]:
 
 def _read_models(
     model: PyTree, source: PyTree | None, x: np.ndarray, contexts: contextlib.ExitStack
-) -> tuple[ScoreFunction, ScoreFunction | None, int]:
-    """Return the score functions of the model and of the source of the attacks, and their common number of classes."""
-    scores, classes = _as_score_function("model", model, x, contexts)
+) -> tuple[_Classifier, ScoreFunction | None]:
+    """Return the model, and the score function of the source of the attacks, which must have as many classes."""
+    classifier = _as_classifier("model", model, x, contexts)
     if source is None:
-        return scores, None, classes
-    source_scores, source_classes = _as_score_function("source", source, x, contexts)
+        return classifier, None
+    classes = classifier.classes
+    source_scores, source_classes, _ = _as_classifier("source", source, x, contexts)
     if source_classes != classes:
         raise InputError("source", got=f"a model of {source_classes} classes", expected=f"one of {classes}, as `model`")
-    return scores, source_scores, classes
+    return classifier, source_scores
 
 
-def _as_score_function(
-    argument: str, model: PyTree, x: np.ndarray, contexts: contextlib.ExitStack
-) -> tuple[ScoreFunction, int]:
-    """Return a JAX function from a batch of inputs to a matrix of class scores, and the number of classes.
+def _as_classifier(argument: str, model: PyTree, x: np.ndarray, contexts: contextlib.ExitStack) -> _Classifier:
+    """Convert a model to a JAX function from a batch of inputs to a matrix of class scores.
 
     The model may take one input or a whole batch; both are tried on the shape of `x`. `argument` is its name in error
     messages. The function for a PyTorch module is valid until `contexts` closes.
@@ -291,16 +306,19 @@ def _as_score_function(
         except Exception as error:
             failures.append(f"fails with {summarize_error(error)}")
             continue
-        if _is_score_matrix(getattr(output, "shape", ()), len(x)):
-            return scores, output.shape[1]
+        shape = getattr(output, "shape", ())
+        if _is_score_matrix(shape, len(x)):
+            return _Classifier(scores, shape[1], _keep_scores)
+        if has_single_output(shape, len(x)):
+            is_probability = returns_probabilities(functools.partial(_evaluate, scores), x)
+            to_scores = _probability_to_scores if is_probability else _logit_to_scores
+            return _Classifier(to_scores(scores), 2, to_scores)
         failures.append(f"returns {trees.describe_array(output)} for {len(x)} inputs")
     raise InputError(argument, got=f"{type(model).__name__}, which {failures[0]}", expected=_EXPECTED_MODEL)
 
 
-def _wrap_torch_module(
-    argument: str, module: PyTree, x: np.ndarray, contexts: contextlib.ExitStack
-) -> tuple[ScoreFunction, int]:
-    """Wrap a PyTorch classifier as a JAX function from inputs to scores. Return that, and the number of classes.
+def _wrap_torch_module(argument: str, module: PyTree, x: np.ndarray, contexts: contextlib.ExitStack) -> _Classifier:
+    """Wrap a PyTorch classifier as a JAX function from inputs to scores.
 
     The function is valid until `contexts` closes, which also restores the module's mode and the random generators. `x`
     has the inputs, and `argument` is the module's name in error messages.
@@ -318,6 +336,18 @@ def _wrap_torch_module(
         raise InputError(
             argument, got=f"{class_name}, which fails with {summarize_error(error)}", expected=_EXPECTED_MODEL
         ) from error
+
+    def forward(rows: PyTree) -> PyTree:
+        return first_tensor(module(rows))
+
+    # A model that ends with `squeeze()` returns a scalar for one input.
+    if has_single_output(score_shape or (1,), len(sample)):
+        is_probability = returns_probabilities(lambda rows: without_tensors(forward(sample.new_tensor(rows))), x)
+        score = functools.partial(score_torch_probabilities, forward) if is_probability else forward
+        logits = contexts.enter_context(as_jax_function(lambda rows: score(rows).flatten(), sample, ()))
+        to_scores = _probability_to_scores if is_probability else _logit_to_scores
+        return _Classifier(_logit_to_scores(logits), 2, to_scores)
+
     if not _is_score_matrix(score_shape, len(sample)):
         raise InputError(
             argument,
@@ -325,8 +355,31 @@ def _wrap_torch_module(
             expected=_EXPECTED_MODEL,
         )
 
-    scores = contexts.enter_context(as_jax_function(lambda rows: first_tensor(module(rows)), sample, score_shape[1:]))
-    return scores, score_shape[1]
+    scores = contexts.enter_context(as_jax_function(forward, sample, score_shape[1:]))
+    return _Classifier(scores, score_shape[1], _keep_scores)
+
+
+def _keep_scores(model: ScoreFunction) -> ScoreFunction:
+    return model
+
+
+def _logit_to_scores(model: ScoreFunction) -> ScoreFunction:
+    return Partial(_split_logits, model)
+
+
+def _probability_to_scores(model: ScoreFunction) -> ScoreFunction:
+    return _logit_to_scores(Partial(score_probabilities, model))
+
+
+def _split_logits(model: ScoreFunction, x: Array) -> Float[Array, "rows 2"]:
+    """Give each class half of the logit. Scores with the sum 0 are never taken for probabilities."""
+    halves = model(x).reshape(len(x), 1) / 2
+    return jnp.concatenate([-halves, halves], axis=1)
+
+
+@jit_run_once
+def _evaluate(model: ScoreFunction, x: ArrayLike) -> Array:
+    return model(jnp.asarray(x))
 
 
 def _is_score_matrix(shape: tuple[int, ...], rows: int) -> bool:
@@ -344,9 +397,14 @@ def _apply_to_batch(model: Callable[[Array], Array], x: Array) -> Array:
 def _read_labels(y: npt.ArrayLike, num_rows: int, num_classes: int) -> Int[np.ndarray, " rows"]:
     """Convert the labels to integers, and require one valid class for each row."""
     expected = f"a label from 0 to {num_classes - 1} for each of the {num_rows} inputs"
+    if getattr(y, "dtype", None) == np.bool_:
+        y = np.asarray(y, np.int32)
     labels = np.asarray(inputs.as_floats("y", y, expected))
-    if labels.shape != (num_rows,):
+    if not has_single_output(labels.shape, num_rows):
         raise InputError("y", got=trees.describe_array(labels), expected=expected)
+    labels = labels.ravel()
+    if num_classes == 2 and np.isin(labels, (-1, 1)).all():
+        labels = np.maximum(labels, 0)
     invalid = labels[(labels < 0) | (labels >= num_classes) | (labels % 1 != 0)]
     if len(invalid):
         raise InputError("y", got=f"the label {invalid[0]:g}", expected=expected)
