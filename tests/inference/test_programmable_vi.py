@@ -304,6 +304,27 @@ def test_what_would_be_biased_or_endless_is_refused(program, how, words):
         draws(program, {"z": how})
 
 
+def regression(x, offset=0.0, y=None, *, noise=1.0):
+    sample("y", dist.Normal(offset + x * sample("slope", dist.Normal()), noise), obs=y)
+
+
+@pytest.mark.slow
+def test_data_may_be_passed_as_in_numpyro():
+    x, y = np.array([1.0, 2.0]), np.array([2.0, 5.0])
+    for arguments, keywords in [((x, 0.0, y), {}), ((x,), {"y": y}), ((), {"y": y, "x": x})]:
+        result = fit(regression, AutoNormal(regression), *arguments, **keywords, key=1)
+        assert result.params["slope_auto_loc"] == pytest.approx(x @ y / (1 + x @ x), abs=0.05)
+
+
+@pytest.mark.parametrize(
+    ("keywords", "words"),
+    [({"x": 1.0}, "multiple values"), ({"noise": 2.0}, "keyword-only"), ({"y": 1.0}, "their order"), ({"z": 1}, "'z'")],
+)
+def test_named_data_must_fit_both_programs(keywords, words):
+    with pytest.raises(InputError, match=words):
+        fit(regression, lambda x, y: None, 1.0, **keywords)
+
+
 def test_without_numpyro_the_extra_is_named(monkeypatch):
     monkeypatch.setitem(sys.modules, "numpyro", None)
     with pytest.raises(InputError, match=r"fallline\[numpyro\]"):

@@ -68,6 +68,7 @@ from ..core.running.options import LoopOptions, check_options
 from ..core.running.setup import as_random_key
 from ..parts._paper import name_algorithm
 from ..parts.released_runs import is_legacy_checkpoint
+from ._arguments import accepts_numpyro_arguments
 from ._automatic_guides import FIXED_DRAWS, allows_fixed_draws, fit_on_fixed_draws, is_automatic_normal, set_up_guide
 from ._cautious_restart import is_overflowing, measure_loss, prepare_restart
 from ._importance_check import GuideCheck, check_guide
@@ -526,6 +527,7 @@ class VariationalFit(Result):
 
 
 @allows_nonfinite
+@accepts_numpyro_arguments
 @accepts_run_options
 def fit(
     model: Program,
@@ -551,8 +553,9 @@ def fit(
     **Arguments:**
     - `model`, `guide`: NumPyro programs, whose `numpyro.param` sites are trained. The guide may be one of NumPyro's
       automatic ones, or a `marginal`. A plate with a `subsample_size` gives minibatches.
-    - `data`: the argument of both programs, or a tuple of their arguments. A column of pandas becomes an array; a
-      whole table is passed on as it is.
+    - `data`: the argument of both programs, or a tuple of their arguments. These may also follow one by one or by
+      name, as in NumPyro: `fit(model, guide, X, y=y)`. A column of pandas becomes an array; a whole table is passed on
+      as it is.
     - `strategies`: as for `expectation`, such as `{"z": "enum"}`.
     - `objective`: `elbo()` by default; `iwelbo`, `p_wake`, `q_wake`, or a function `objective(model, guide, *data)`
       made of the building blocks in `fallline.inference.objectives`.
