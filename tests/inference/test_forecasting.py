@@ -85,6 +85,26 @@ def test_growth_that_has_accelerated_is_not_taken_for_an_exponential():
     assert found.success and "logarithms" in found.notes[0]
 
 
+@pytest.mark.parametrize("season", ["auto", 27])
+def test_a_clear_season_is_forecast_from_two_and_a_half_cycles(season):
+    """A plant shuts down every 27 days. The last cycle, repeated, misses the next two weeks by 40 on average."""
+    cycle = np.r_[np.full(17, 610), 430, 310, 160, 35, 0, 0, 0, 0, 80, 330]
+    use = np.round(cycle[(np.arange(82) + 8) % 27] * np.random.default_rng(0).normal(1, 0.07, 82))
+    past, future = use[:68], use[68:]
+    result = forecast(past, steps=14, season=season, draws=500)
+    assert result.terms.season == 27
+    assert np.abs(result.median() - future).mean() < np.abs(past[-27:-13] - future).mean()
+
+
+@pytest.mark.parametrize("period", [100, 200])
+def test_a_long_season_is_forecast_from_two_and_a_half_cycles(period):
+    times = np.arange(3 * period)
+    season = 10.0 * (times % period < 0.7 * period)
+    y = season + np.random.default_rng(0).normal(size=len(times))
+    result = forecast(y[: -period // 2], steps=period // 2, draws=500)
+    assert np.abs(result.median() - season[-period // 2 :]).mean() < 1
+
+
 def test_a_season_is_named():
     assert "try the lags 1,12,13" in forecast(np.tile(5 * NOISE[:12], 10) + NOISE, lags=1, season=None).notes[0]
 

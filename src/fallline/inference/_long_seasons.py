@@ -12,13 +12,14 @@ from collections.abc import Sequence
 import numpy as np
 import scipy
 
-from ._smoothing import Series
+from ._smoothing import Series, find_clear_period
 
-__all__ = ["estimate_long_seasons", "find_long_periods"]
+__all__ = ["MAX_SHORT_PERIOD", "estimate_long_seasons", "find_long_periods"]
 
 # The days and weeks of hours, half hours and quarter hours, and the year of days.
 _COMMON_PERIODS = (96, 168, 336, 365.25, 672)
-_MIN_LENGTH = 336  # two weeks of hours; a shorter series has too few long cycles
+MAX_SHORT_PERIOD = 60  # The work of the smoothing models grows with the cube of their period.
+_MIN_LENGTH = 336  # two weeks of hours; a shorter series has too few cycles for a second season
 _MAX_SCANNED_PERIOD = 1500  # above the minutes of a day
 _MIN_Z_SCORE = 6.0  # high, because many periods and bandwidths are tried
 _ERROR_ORDER = 3  # With the order 1, the bends of a smooth trend pass for a season.
@@ -31,8 +32,11 @@ def find_long_periods(y: Series, short_period: int, calendar_periods: Sequence[f
     """Return the periods with which the series clearly repeats, apart from `short_period`, which is 1 for none."""
     rest = scipy.signal.detrend(y)
     rest = rest - _compute_phase_means(rest, short_period)
-    if len(y) < _MIN_LENGTH or rest.std() <= 1e-12 * np.abs(y).max():  # Rounding errors repeat too.
+    if rest.std() <= 1e-12 * np.abs(y).max():  # Rounding errors repeat too.
         return []
+    if len(y) < _MIN_LENGTH:
+        period = find_clear_period(y, len(y)) or 1
+        return [period] if period > MAX_SHORT_PERIOD and _score_period(rest, period) >= _MIN_Z_SCORE else []
 
     periods = []
     for _ in range(2):  # a day and a week, or a week and a year
@@ -73,13 +77,13 @@ def _remove_level(y: Series, period: float) -> Series:
 
 
 def _scan_periods(y: Series) -> int:
-    """Return the period of three or more cycles whose phases have the most significant means."""
+    """Return the period of two or more cycles whose phases have the most significant means."""
     standardized = (y - y.mean()) / (y.std() or 1.0)
 
     def standardized_chi_square(period: int) -> float:
         return (np.sum(_compute_phase_means(standardized, period) ** 2) - period) / np.sqrt(period)
 
-    return max(range(2, min(len(y) // 3, _MAX_SCANNED_PERIOD) + 1), key=standardized_chi_square)
+    return max(range(2, min(len(y) // 2, _MAX_SCANNED_PERIOD) + 1), key=standardized_chi_square)
 
 
 def _score_period(y: Series, period: float) -> float:

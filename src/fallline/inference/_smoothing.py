@@ -5,10 +5,13 @@
 The polynomials a and m range over a grid: stationary errors, a level that wanders (exponential smoothing), a slope that
 does (a damped trend), and a season that does. Filtering y and the regressors by a/m leaves a ridge regression, since b
 and s have normal priors of several sizes, among them 0. Its marginal likelihood is the weight of the model, and its
-posterior gives the samples of the parameters. The season may grow linearly with the level, as in a multiplicative
-model whose origin is estimated too, and the noise wₜ with its square root, as that of counts does. Where σ
-has drifted, or grows faster, old residuals count less for its future value. A steep trend may break, so the forecast
-of a series with one is less certain than its model says, the more so the further it looks beyond the series' length.
+posterior gives the samples of the parameters. In the prior, the phases of the season are independent, or form a random
+walk around the cycle, which lets a few cycles show a long season.
+
+The season may grow linearly with the level, as in a multiplicative model whose origin is estimated too, and the noise
+wₜ with its square root, as that of counts does. Where σ has drifted, or grows faster, old residuals count less for its
+future value. A steep trend may break, so the forecast of a series with one is less certain than its model says, the
+more so the further it looks beyond the series' length.
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ __all__ = [
     "Smoothing",
     "compute_model_posterior",
     "favor_walks_with_drift",
+    "find_clear_period",
     "find_likely_period",
     "sample_model_forecasts",
 ]
@@ -36,10 +40,15 @@ Series = Float[np.ndarray, " n"]
 
 _CALENDAR_PERIODS = (4, 7, 12, 24, 52)  # These are tried even where they are too weak to be found among all periods.
 _SEASON_P_VALUE = 0.05  # This is lenient, because the weights of the models decide afterwards.
+_CLEAR_SEASON_P_VALUE = 1e-3  # for all periods together; the weights do not allow for such a search
+_MIN_LENGTH_FOR_TWO_LAGS = 60  # A second lag tells irregular cycles from a season, but hides one in a short series.
+_MIN_RESIDUAL_DEGREES = 5  # With fewer degrees of freedom, rounded values fit exactly by chance.
 
 # The prior standard deviations of the slope b and of the season sₜ, in units of σ. With 0 the term is absent.
 _TREND_PRIOR_SCALES = (0.0, 0.1, 1.0)
 _SEASON_PRIOR_SCALES = (0.0, 0.3, 1.0, 3.0, 30.0)
+_SMOOTH_SEASON_PRIOR_SCALES = (0.3, 1.0, 3.0, 10.0)  # of the change from one phase to the next
+_MIN_SMOOTH_PERIOD = 13  # With fewer phases, smoothness saves few coefficients.
 _FLAT_PRIOR_SCALE = 1e4  # the prior standard deviation of a coefficient that the data alone are to decide
 
 # The ratios of the season's size at the highest level to that at the lowest. They are tried in this order, until the
@@ -79,6 +88,7 @@ class Smoothing(NamedTuple):
     - `period`: that of the season, or 1 for none.
     - `growth`: how fast the size of the season grows with the level of the series.
     - `forgetting_factor`: the factor by which old residuals are discounted in each step, when σ is estimated.
+    - `is_season_smooth`: whether `season_size` is that of the changes between neighboring phases.
     """
 
     ar_polynomial: Float[np.ndarray, " p"]
@@ -88,6 +98,7 @@ class Smoothing(NamedTuple):
     period: int
     growth: float
     forgetting_factor: float = 1.0
+    is_season_smooth: bool = False
 
     @property
     def terms(self) -> Terms:
@@ -189,15 +200,22 @@ def _compute_season_amplitudes(y: Series, period: int, growth: float, steps: int
 
 
 def _build_design_matrix(season_amplitudes: Series, period: int) -> Float[np.ndarray, "n k"]:
-    """Return the regressors: 1, the time, and a centered indicator of each phase of the season, times its size."""
+    """Return the regressors: 1, the time, and the harmonics of the season, times its size.
+
+    The harmonics are Hartley's, cos + sin. They are orthonormal over a cycle, and make both priors diagonal.
+    """
     times = np.arange(len(season_amplitudes))
-    indicators = (times[:, None] % period == np.arange(period)) - 1 / period
-    return np.column_stack([np.ones(len(times)), times, indicators * season_amplitudes[:, None]])
+    angles = 2 * np.pi * np.outer(np.arange(period), np.arange(1, period)) / period
+    harmonics = (np.cos(angles) + np.sin(angles)) / np.sqrt(period)
+    return np.column_stack([np.ones(len(times)), times, harmonics[times % period] * season_amplitudes[:, None]])
 
 
-def _prior_deviations(trend_size: float, season_size: float, period: int) -> np.ndarray:
+def _prior_deviations(trend_size: float, season_size: float, is_season_smooth: bool, period: int) -> np.ndarray:
     """Return the prior standard deviation of the coefficient of each column of the design."""
-    return np.array([_FLAT_PRIOR_SCALE, trend_size, *[season_size] * period])
+    deviations = np.full(period - 1, season_size)
+    if is_season_smooth:
+        deviations /= 2 * np.sin(np.pi * np.arange(1, period) / period)  # the gain of a difference at each frequency
+    return np.array([_FLAT_PRIOR_SCALE, trend_size, *deviations])
 
 
 def _factor_ridge_systems(grams: np.ndarray, deviations: np.ndarray) -> np.ndarray:
@@ -234,6 +252,35 @@ def find_likely_period(y: Series, candidates: Sequence[int] = ()) -> int | None:
         return None
     best_period = min(p_values, key=lambda period: p_values[period])
     return best_period if p_values[best_period] < _SEASON_P_VALUE else None
+
+
+def find_clear_period(y: Series, max_period: int) -> int | None:
+    """Return the period that best improves an autoregression with a trend, if it clearly does, from two cycles on.
+
+    The autoregression is fitted anew with each period. Fitted first, it would take up most of a smooth season.
+    """
+    lags = 1 if len(y) < _MIN_LENGTH_FOR_TWO_LAGS else 2
+    count = len(y) - lags
+    regressor_count = lags + 1
+    periods = np.arange(2, min(count // 2, max_period, count - regressor_count - _MIN_RESIDUAL_DEGREES) + 1)
+    if not len(periods):
+        return None
+    windows = np.lib.stride_tricks.sliding_window_view(_standardize(y), lags + 1)
+    columns = np.column_stack([np.arange(count) / count, windows])
+
+    def compute_residual_squares(period: int) -> float:
+        phases = np.arange(count) % period
+        phase_sums = np.column_stack([np.bincount(phases, column) for column in columns.T])
+        centered = columns - (phase_sums / np.bincount(phases)[:, None])[phases]
+        residuals = centered[:, -1] - centered[:, :-1] @ np.linalg.lstsq(centered[:, :-1], centered[:, -1])[0]
+        return max(float(residuals @ residuals), 1e-20)  # The floor makes rounding errors look alike.
+
+    squares = np.array([compute_residual_squares(period) for period in periods])
+    degrees_of_freedom = count - periods - regressor_count
+    f_statistics = np.maximum(compute_residual_squares(1) / squares - 1, 0) * degrees_of_freedom / (periods - 1)
+    p_values = scipy.special.fdtrc(periods - 1, degrees_of_freedom, f_statistics)
+    best = np.argmin(p_values)
+    return int(periods[best]) if p_values[best] * len(periods) < _CLEAR_SEASON_P_VALUE else None
 
 
 def _compute_period_p_value(values: Series, period: int) -> float:
@@ -366,15 +413,13 @@ def _compute_model_evidences(
     The season has the given `period`. Its amplitude is a linear function of the series' local mean, with the slope
     `growth`.
 
-    The models form a grid. Each row is an ARMA model of the errors. Each column is a pair of prior standard deviations,
-    one for the trend and one for the season. Models with a negligible posterior are left out.
+    The models form a grid. Each row is an ARMA model of the errors. Each column is a prior of the trend and the season.
+    Models with a negligible posterior are left out.
     """
-    deviation_pairs, log_pair_priors = _list_prior_scales(trend, period, is_season_given)
-
-    # Expand each pair into one prior standard deviation for each coefficient of the regression.
-    coefficient_deviations = np.array([_prior_deviations(*pair, period) for pair in deviation_pairs])
+    priors, log_prior_weights = _list_prior_scales(trend, period, is_season_given)
+    coefficient_deviations = np.array([_prior_deviations(*prior, period) for prior in priors])
     error_models = _list_error_models(period)
-    log_priors = np.log([model.prior_weight for model in error_models])[:, None] + log_pair_priors
+    log_priors = np.log([model.prior_weight for model in error_models])[:, None] + log_prior_weights
 
     # log posterior = log marginal likelihood + normalized log prior.
     log_posteriors = _compute_log_marginal_likelihoods(y, error_models, coefficient_deviations, period, growth)
@@ -383,7 +428,7 @@ def _compute_model_evidences(
     is_plausible = log_posteriors >= log_posteriors.max() - _NEGLIGIBLE_LOG_EVIDENCE
     models = []
     for row, column in np.argwhere(is_plausible).tolist():
-        trend_deviation, season_deviation = deviation_pairs[column]
+        trend_deviation, season_deviation, is_season_smooth = priors[column]
         model = Smoothing(
             ar_polynomial=error_models[row].ar_polynomial,
             ma_polynomial=error_models[row].ma_polynomial,
@@ -391,6 +436,7 @@ def _compute_model_evidences(
             season_size=season_deviation,
             period=period,
             growth=growth,
+            is_season_smooth=is_season_smooth,
         )
         models.append(model)
     return models, log_posteriors[is_plausible]
@@ -421,12 +467,11 @@ def _compute_log_marginal_likelihoods(
 
     # `_factor_ridge_systems` multiplies the regressors by their prior deviations, so that the prior is N(0, I) and has
     # the determinant 1. It adds that I to the regressors' block of the Gram matrix, and returns the Cholesky factor.
-    grams_by_model = np.array(grams)[:, None]
-    cholesky_factors = _factor_ridge_systems(grams_by_model, prior_deviations)
+    diagonals = [_factor_ridge_systems(gram, prior_deviations).diagonal(0, -2, -1).copy() for gram in grams]
 
     # y is the last column. So the last diagonal entry is the norm of the penalized residuals. The product of the other
     # diagonal entries is the square root of the determinant of the posterior precision.
-    log_diagonals = np.log(np.diagonal(cholesky_factors, axis1=-2, axis2=-1))
+    log_diagonals = np.log(diagonals)
     half_log_determinants = log_diagonals[..., :-1].sum(axis=-1)
     log_residual_norms = log_diagonals[..., -1]
 
@@ -436,8 +481,8 @@ def _compute_log_marginal_likelihoods(
 
 def _list_prior_scales(
     trend: bool | None, period: int, is_season_given: bool
-) -> tuple[list[tuple[float, float]], np.ndarray]:
-    """List the candidate pairs (prior scale of the trend, prior scale of the season), and their log prior weights.
+) -> tuple[list[tuple[float, float, bool]], np.ndarray]:
+    """List the priors (scale of the trend, scale of the season, whether that is smooth), and their log weights.
 
     A scale is the prior standard deviation of a term's coefficients. The scale 0 leaves the term out.
 
@@ -459,11 +504,14 @@ def _list_prior_scales(
         season_scales = _SEASON_PRIOR_SCALES[1:]  # without the scale 0
     else:
         season_scales = _SEASON_PRIOR_SCALES
-    pairs = list(itertools.product(trend_scales, season_scales))
+    seasons = [(scale, False) for scale in season_scales]
+    if period >= _MIN_SMOOTH_PERIOD:
+        seasons += [(scale, True) for scale in _SMOOTH_SEASON_PRIOR_SCALES]
+    priors = [(trend_scale, *season) for trend_scale, season in itertools.product(trend_scales, seasons)]
 
     # In the prior, having no season is as likely as all scales of a season together.
-    weight_without_season = max(len(season_scales) - 1, 1)
-    return pairs, np.log([weight_without_season if season_scale == 0 else 1 for _, season_scale in pairs])
+    weight_without_season = max(len(seasons) - 1, 1)
+    return priors, np.log([weight_without_season if season_scale == 0 else 1 for _, season_scale, _ in priors])
 
 
 class _RidgeFit(NamedTuple):
@@ -508,7 +556,7 @@ def _fit_model(y: Series, model: Smoothing, steps: int) -> _RidgeFit:
     whitened = filtered_columns / noise_scales[:n, None]
 
     # `trend_size` and `season_size` are the prior standard deviations of the coefficients.
-    prior_deviations = _prior_deviations(model.trend_size, model.season_size, model.period)
+    prior_deviations = _prior_deviations(model.trend_size, model.season_size, model.is_season_smooth, model.period)
 
     # Let X be the regressors times their prior deviations. The ridge regression is (XᵀX + I) u = Xᵀy. With y as an
     # extra column, the Cholesky factor is [[L, 0], [cᵀ, ρ]], where LLᵀ = XᵀX + I and Lc = Xᵀy. So u solves Lᵀu = c.

@@ -52,12 +52,13 @@ from ._autoregression import (
 from ._counts import Censored, find_floor
 from ._fan_chart import draw_fan_chart
 from ._forecast_table import Forecasts, forecast_columns
-from ._long_seasons import estimate_long_seasons, find_long_periods
+from ._long_seasons import MAX_SHORT_PERIOD, estimate_long_seasons, find_long_periods
 from ._smoothing import (
     Series,
     Smoothing,
     compute_model_posterior,
     favor_walks_with_drift,
+    find_clear_period,
     find_likely_period,
     sample_model_forecasts,
 )
@@ -96,7 +97,6 @@ _EXPONENTIAL_Z_THRESHOLD = 100
 
 _SHORT_SERIES_LENGTH = 24  # Fewer values can hardly refute a drift, even if they show no sign of one.
 _MAX_REVERTING_COEFFICIENT = 0.3  # The estimate of φ₁ is biased downward, but is seldom so low for a short random walk.
-_MAX_SHORT_PERIOD = 60  # The work of the smoothing models grows with the square of their period.
 _MAX_SAMPLED_MODELS = 100  # The draws of an average come from at most this many models.
 
 _MIN_REPORTED_EXPLODING_FRACTION = 0.001  # A smaller fraction of exploding samples gets no note.
@@ -308,8 +308,8 @@ def forecast(
     - `trend`: whether the model has a linear trend. With `"auto"` and given `lags`, a trend is included if its p-value
       is below 0.002.
     - `season`: the period of a pattern that repeats, such as 12 for months, or None. `"auto"` looks for a period of up
-      to 60 steps that fits into the series at least three times. The average over models also finds long and second
-      periods in 336 values or more.
+      to 60 steps that fits into the series at least three times. The average over models also finds longer periods,
+      from a little over two cycles on, and second periods in 336 values or more.
     - `bootstrap`: draw the parameters by resampling the residuals, which also corrects the bias of least squares.
     - `draws`, `key`: how many samples of the parameters, and their key or seed.
     - `paper`: whether to average one autoregression over its confidence distribution, and never over smoothing models.
@@ -424,7 +424,7 @@ def _complete_series(
 
 
 def _list_short_periods(timeline: Timeline) -> list[int]:
-    return [round(period) for period in timeline.periods if 2 <= period <= _MAX_SHORT_PERIOD]
+    return [round(period) for period in timeline.periods if 2 <= period <= MAX_SHORT_PERIOD]
 
 
 def _is_autoregression_enough(model: Autoregression) -> bool:
@@ -497,6 +497,7 @@ def _predict_by_model_average(
     candidate_periods = {autoregression.terms.season}
     if not is_season_given:
         candidate_periods.add(find_likely_period(y, calendar_periods))
+        candidate_periods.add(find_clear_period(y, MAX_SHORT_PERIOD))
 
     # Drop None. If no period is left, use the period 1, which `compute_model_posterior` reads as no season.
     periods = sorted(period for period in candidate_periods if period)
