@@ -8,7 +8,7 @@ from flax import nnx
 
 from fallline.networks import prune
 from fallline.networks._pruning.jax_network import JaxNetwork
-from fallline.networks._pruning.layer_solver import CalibrationSample, LayerProblem, measure_moments
+from fallline.networks._pruning.layer_solver import CalibrationSample, LayerProblem, measure_moments, rank_units
 
 
 def normal(*shape):
@@ -53,7 +53,7 @@ def test_of_duplicate_units_one_stays_and_takes_the_weights_of_both():
     inputs = np.tile(normal(4000, 6), 2)
     weights = normal(20, 12)
     layer = problem(weights, inputs, inputs)
-    kept = layer.choose_units(np.arange(12)[:, None], 6)
+    kept = np.sort(rank_units(np, [layer.start_elimination(np.arange(12)[:, None])], 6)[:6])
     assert sorted(kept % 6) == list(range(6))
     expected = (weights[:, :6] + weights[:, 6:])[:, kept % 6]
     np.testing.assert_allclose(layer.fit_columns(kept)[0][:, kept], expected, atol=0.02)
@@ -126,3 +126,25 @@ def test_every_output_of_a_jax_model_counts():
     tower = eqx.nn.MLP(8, 3, 16, 1, key=jax.random.key(0))
     with pytest.warns(UserWarning, match="may be ruined: .* in 'sizes'"):
         prune(Towers({"logits": tower, "sizes": tower}), 0.95, data=normal(256, 8), where=lambda name: "sizes" in name)
+
+
+class FlaxUNet(nnx.Module):
+    def __init__(self):
+        rngs = nnx.Rngs(0)
+        self.encode = nnx.Conv(1, 8, (3,), rngs=rngs)
+        self.down = nnx.Conv(8, 6, (3,), strides=2, rngs=rngs)
+        self.up = nnx.ConvTranspose(6, 4, (2,), strides=2, rngs=rngs)
+        self.decode = nnx.Conv(12, 1, (3,), rngs=rngs)
+
+    def __call__(self, x):
+        skip = nnx.relu(self.encode(x))
+        return self.decode(jax.numpy.concatenate([self.up(nnx.relu(self.down(skip))), skip], -1))
+
+
+@pytest.mark.extended
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:the pruned model may be ruined")  # random weights have no slack
+def test_a_skip_connection_of_flax_is_narrowed(x32):
+    pruned = prune(FlaxUNet(), 0.5, pattern="units", data=list(normal(4, 16, 16, 1))).model
+    assert pruned.up.kernel.shape == (2, 3, 2) and pruned.decode.kernel.shape == (3, 6, 1)
+    assert pruned(normal(2, 16, 1)).shape == (2, 16, 1)

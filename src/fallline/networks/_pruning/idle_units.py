@@ -16,7 +16,7 @@ from .configuration import (
 )
 from .network import Batch, Layer, Model, Network, Tensor
 from .torch_network import TorchNetwork
-from .unit_groups import UnitGroup, are_outputs_close, find_unit_groups, remove_units
+from .unit_groups import UnitGroup, are_outputs_close, find_unit_groups, remove_units, zero_units
 from .wrappers import strip_module_wrappers
 
 
@@ -56,16 +56,16 @@ def _remove_unread_units(
     Return all changed arrays, and the new number of units of each group that has shrunk.
     """
     # Going backward also finds the units that only removed units read.
-    kept_counts: dict[UnitGroup, int] = {}
+    kept_units: dict[UnitGroup, np.ndarray] = {}
     for group in reversed(groups):
         is_kept = _mark_connected_units(network, group, changed_arrays, outgoing=True)
         if not is_kept.any():
             is_kept[0] = True
         if not is_kept.all():
-            kept_units = np.flatnonzero(is_kept)
-            kept_counts[group] = len(kept_units)
-            changed_arrays = remove_units(network, changed_arrays, {group: kept_units})
-    return changed_arrays, kept_counts
+            kept_units[group] = np.flatnonzero(is_kept)
+            changed_arrays = zero_units(network, changed_arrays, group.unit_axes, kept_units[group])
+    kept_counts = {group: len(units) for group, units in kept_units.items()}
+    return remove_units(network, changed_arrays, kept_units), kept_counts
 
 
 def _check_same_outputs(network: TorchNetwork, changed_arrays: dict[str, Tensor]) -> None:
@@ -93,7 +93,7 @@ def _mark_connected_units(
         names_and_axes = [(layer.weight_name, layer.output_axes[0]) for layer in group.producers]
 
     is_connected = np.zeros(group.num_units, bool)
-    for name, axis, channels_by_unit in group.unit_axes:
+    for name, axis, channels_by_unit, _ in group.unit_axes:
         if (name, axis) in names_and_axes:
             weights = changed_arrays.get(name, network.arrays[name])
             weights_by_channel = weights.movedim(axis, 0).flatten(1)
@@ -135,10 +135,10 @@ def _fold_constant_units_into_bias(
     # Find the input columns that come from constant units. A layer without a bias can fold only those with c = 0.
     constant_columns = _find_foldable_columns(hidden_units, layer, layer_inputs, has_no_inputs)
 
-    changed_arrays[layer.weight_name] = network.arrays[layer.weight_name].clone()
+    changed_arrays[layer.weight_name] = changed_arrays.get(layer.weight_name, network.arrays[layer.weight_name]).clone()
     weight_matrix = layer.weight_matrices(xp, changed_arrays[layer.weight_name])[convolution_group]
     if layer.bias_name:
-        bias = network.arrays[layer.bias_name]
+        bias = changed_arrays.get(layer.bias_name, network.arrays[layer.bias_name])
         constants = layer_inputs[0, constant_columns].to(weight_matrix)  # All rows are equal in these columns.
         changed_arrays[layer.bias_name] = (bias + weight_matrix[:, constant_columns] @ constants).to(bias)
     weight_matrix[:, constant_columns] = 0

@@ -26,6 +26,7 @@ from .network import (
     ArraysByName,
     Batch,
     Graph,
+    JoinedPart,
     Layer,
     Model,
     ModelOutput,
@@ -262,6 +263,11 @@ class _GraphRecorder:
 
         # Any other operation gets a plain node. The operation may be the addition of a layer's bias.
         node = self.graph.add_node(operation.name, input_nodes, array_names)
+        if operation.name == "concatenate":
+            self.graph.concatenations[node] = [
+                JoinedPart(mark if isinstance(mark, int) else None, operand.shape[operation.params["dimension"]])
+                for operand, mark in zip(operands, marks, strict=True)
+            ]
         if input_nodes:
             self._track_bias(operation.name, input_nodes[0], node, weight_marks)
         return node
@@ -292,6 +298,7 @@ class _GraphRecorder:
         for node in self.graph.nodes:
             layer = node.layer and dataclasses.replace(node.layer, bias_name=self._biases.get(node.layer))
             graph.add_node(node.operation, node.inputs, node.array_names, layer)
+        graph.concatenations = self.graph.concatenations
         graph.output_nodes = [mark for mark in result_marks if isinstance(mark, int)]
         return graph
 

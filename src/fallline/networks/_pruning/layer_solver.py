@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from types import ModuleType
 from typing import NamedTuple
 
@@ -270,6 +270,46 @@ def _add_lower_panels(gram: Tensor, inputs: Tensor) -> None:
         gram[:, start:end, :end] += inputs[..., start:end].mT @ inputs[..., :end]
 
 
+class Elimination(NamedTuple):
+    """A layer's `weights` and `inverse_hessian`, from which `rank_units` eliminates the `columns` of units in place."""
+
+    weights: Tensor
+    inverse_hessian: Tensor
+    columns: np.ndarray
+
+
+def rank_units(xp: ModuleType, layers: Sequence[Elimination], num_kept: int) -> np.ndarray:
+    """Rank the units that feed some layers by backward elimination. Return their indices, the most needed first.
+
+    Each round removes the units whose removal raises the error least, and refits the other weights, until `num_kept`
+    units are left. The errors of each layer count relative to their sum over the units.
+    """
+    unit_count = len(layers[0].columns)
+    ranking = np.arange(unit_count)
+
+    # The number of survivors falls geometrically. They are always the first entries of the ranking.
+    schedule = np.geomspace(unit_count, num_kept, _NUM_ELIMINATION_ROUNDS + 1).round().astype(int)
+    survivor_counts = np.unique(schedule)[::-1]
+    for survivor_count, next_survivor_count in itertools.pairwise(survivor_counts):
+        # Sort the survivors within the ranking. The least needed come last, and are removed.
+        survivors = ranking[:survivor_count]
+        saliency = np.zeros(survivor_count)
+        for weights, inverse_hessian, columns in layers:
+            errors = _compute_saliency(xp, weights, inverse_hessian, columns[survivors]).astype(float)
+            saliency += errors / (np.abs(errors).sum() or 1.0)
+        ranking[:survivor_count] = survivors[np.argsort(-saliency, kind="stable")]
+        removed_units = ranking[next_survivor_count:survivor_count]
+
+        # The optimal brain surgeon's update eliminates these columns from the weights and the inverse Hessian.
+        for weights, inverse_hessian, columns in layers:
+            removed_columns = xp.asarray(columns[removed_units].ravel(), device=weights.device)
+            removed_rows = inverse_hessian[removed_columns]
+            update = xp.linalg.solve(removed_rows[:, removed_columns], removed_rows)
+            weights -= weights[:, removed_columns] @ update
+            inverse_hessian -= removed_rows.mT @ update
+    return ranking
+
+
 class LayerProblem:
     """The quadratic ½ tr (W − W₀) H (W − W₀)ᵀ − ⟨G, W⟩, scaled to a unit diagonal. H overwrites `moments.gram`."""
 
@@ -344,49 +384,14 @@ class LayerProblem:
         # Refine the weights on the final mask by conjugate gradients, and undo the scaling of the inputs.
         return self._refine_by_cg(V * mask, mask) / self._input_scales
 
-    def choose_units(self, columns: np.ndarray, num_kept: int) -> np.ndarray:
-        """Return the `num_kept` units that `rank_units` keeps, in their original order."""
-        return np.sort(self.rank_units(columns, num_kept)[:num_kept])
-
-    def rank_units(self, columns: np.ndarray, num_kept: int) -> np.ndarray:
-        """Rank the units that feed the layer by backward elimination. Return their indices, the most needed first.
-
-        `columns[j]` holds the indices of the weight columns that unit j feeds. Each round removes the units whose
-        removal raises the error least, and refits the other weights, until `num_kept` units are left.
-        """
-        xp = self.xp
-        unit_count = len(columns)
-        ranking = np.arange(unit_count)
-        if num_kept == unit_count:
-            return ranking
-
+    def start_elimination(self, columns: np.ndarray) -> Elimination:
+        """Prepare `rank_units`. `columns[j]` holds the indices of the weight columns that unit j feeds."""
         # The arrays have a leading axis for grouped convolutions. Here that axis has length 1.
-        convolution_group = 0
-        inverse_hessian = self._invert_shifted_hessian()[convolution_group]
+        (inverse_hessian,) = self._invert_shifted_hessian()
 
         # Start from the unconstrained minimizer: one Newton step from the unpruned ("dense") weights.
-        weights = (
-            self._scaled_dense_weights[convolution_group] + self._negative_gradient[convolution_group] @ inverse_hessian
-        )
-
-        # The number of survivors falls geometrically. They are always the first entries of the ranking.
-        schedule = np.geomspace(unit_count, num_kept, _NUM_ELIMINATION_ROUNDS + 1).round().astype(int)
-        survivor_counts = np.unique(schedule)[::-1]
-        for survivor_count, next_survivor_count in itertools.pairwise(survivor_counts):
-            # Sort the survivors within the ranking. The least needed come last, and are removed.
-            survivors = ranking[:survivor_count]
-            saliency = _compute_saliency(xp, weights, inverse_hessian, columns[survivors])
-            most_needed_first = np.argsort(-saliency, kind="stable")
-            ranking[:survivor_count] = survivors[most_needed_first]
-            removed_units = ranking[next_survivor_count:survivor_count]
-
-            # The optimal brain surgeon's update eliminates these columns from the weights and the inverse Hessian.
-            removed_columns = xp.asarray(columns[removed_units].ravel(), device=weights.device)
-            removed_rows = inverse_hessian[removed_columns]
-            update = xp.linalg.solve(removed_rows[:, removed_columns], removed_rows)
-            weights -= weights[:, removed_columns] @ update
-            inverse_hessian -= removed_rows.mT @ update
-        return ranking
+        weights = self._scaled_dense_weights[0] + self._negative_gradient[0] @ inverse_hessian
+        return Elimination(weights, inverse_hessian, columns)
 
     def measure_saliency(self, columns: np.ndarray) -> np.ndarray:
         """Return the error that removing each unit alone would cause. Row j of `columns` has the inputs of unit j."""

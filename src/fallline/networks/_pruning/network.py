@@ -18,6 +18,7 @@ __all__ = [
     "ArraysByName",
     "Batch",
     "Graph",
+    "JoinedPart",
     "Layer",
     "Model",
     "ModelOutput",
@@ -112,12 +113,19 @@ class Node(NamedTuple):
     upstream_layer_nodes: frozenset[int]
 
 
+class JoinedPart(NamedTuple):
+    """An operand of a concatenation: its node, or None for a constant, and its length along the joined axis."""
+
+    node: int | None
+    length: int
+
+
 class Graph:
     """The operations of one forward pass, in their order. `nodes_by_layer` has the nodes of each layer.
 
     `router_weight_names` names the weights of the layers whose outputs become indices, as in a mixture of experts.
     The nodes in `row_selection_nodes` hold rows that the model selects by their values, such as the tokens of one
-    expert or detected boxes.
+    expert or detected boxes. `concatenations` lists the operands of each node that joins arrays along one axis.
     """
 
     def __init__(self) -> None:
@@ -126,6 +134,7 @@ class Graph:
         self.nodes_by_layer: dict[Layer, list[int]] = {}
         self.router_weight_names: set[str] = set()
         self.row_selection_nodes: set[int] = set()
+        self.concatenations: dict[int, list[JoinedPart]] = {}
 
     def add_node(
         self, operation: str, inputs: Iterable[int] = (), arrays: Iterable[str] = (), layer: Layer | None = None

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Iterable, Iterator, Sequence
-from typing import NamedTuple
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple, cast
 
 import numpy as np
 
 from ..._deprecated import serve_old_names
 from ...core.errors import InputError
 from ...parts._heap import trim_heap
-from .layer_solver import CalibrationSample, LayerMoments, LayerProblem, measure_fit_errors, measure_moments
+from .layer_solver import CalibrationSample, LayerMoments, LayerProblem, measure_fit_errors, measure_moments, rank_units
 from .network import ArraysByName, Layer, Network, Tensor
-from .unit_groups import UnitGroup
+from .unit_groups import UnitGroup, find_kept_columns, zero_units
+
+_KeptUnits = Mapping[UnitGroup, np.ndarray]
 
 
 class State(NamedTuple):
@@ -88,7 +90,9 @@ class Pruner:
         if isinstance(task, WeightTask):
             self._prune_weights_of_each_expert(task, pruned_arrays)
         else:
-            kept_units_by_task[task_index] = self._prune_units_of_each_expert(task, pruned_arrays)
+            kept_units_by_task[task_index] = self._prune_units_of_each_expert(
+                task_index, state.kept_units, pruned_arrays
+            )
 
         trim_heap()  # Return freed memory to the operating system.
 
@@ -102,10 +106,18 @@ class Pruner:
         for layers in layers_by_expert:
             self._prune_weights(task._replace(layers=layers), changed_arrays)
 
-    def _prune_units_of_each_expert(self, task: UnitTask, changed_arrays: dict[str, Tensor]) -> np.ndarray:
+    def _prune_units_of_each_expert(
+        self, task_index: int, kept_units_by_task: Sequence[np.ndarray], changed_arrays: dict[str, Tensor]
+    ) -> np.ndarray:
         """Remove hidden units, and return the indices of the kept units. A mixture of experts gets a row per expert."""
-        expert_groups = task.group.split_experts()  # An ordinary group gives a list of one group.
-        kept_by_expert = [self._prune_units(task._replace(group=group), changed_arrays) for group in expert_groups]
+        tasks = cast(Sequence[UnitTask], self.tasks)
+        task = tasks[task_index]
+        earlier = {other.group: units for other, units in zip(tasks[:task_index], kept_units_by_task, strict=False)}
+        deferred_layers = {layer for other in tasks[task_index + 1 :] for layer in other.group.consumers}
+        kept_by_expert = [
+            self._prune_units(task._replace(group=group), changed_arrays, earlier, deferred_layers)
+            for group in task.group.split_experts()  # An ordinary group gives a list of one group.
+        ]
         is_mixture = task.group.num_experts > 0
         return np.stack(kept_by_expert) if is_mixture else kept_by_expert[0]
 
@@ -253,15 +265,26 @@ class Pruner:
         own_weights = layer.select_part(weights)  # Several layers may be packed into one array.
         return math.prod(own_weights.shape) // (layer.groups * input_count)
 
-    def _prune_units(self, task: UnitTask, changed_arrays: dict[str, Tensor]) -> np.ndarray:
+    def _prune_units(
+        self, task: UnitTask, changed_arrays: dict[str, Tensor], earlier: _KeptUnits, deferred_layers: Collection[Layer]
+    ) -> np.ndarray:
         """Choose which units of a hidden layer to keep, refit the layers that read them, and return the kept indices.
 
-        Unless the task prescribes the units, those that matter most to the last reading layer are kept. The refitted
+        Unless the task prescribes the units, those that matter most to the reading layers are kept. The refitted
         arrays are stored in `changed_arrays`, at their full size and with zeros for the removed units.
+
+        A layer after a concatenation reads several groups. It is refitted once, with the last of them; until then it is
+        among the `deferred_layers`. `earlier` has the kept units of the finished tasks.
         """
         xp = self.network.xp
-        reading_layers = list(task.group.consumers)
-        first_layer, last_layer = reading_layers[0], reading_layers[-1]
+        group = task.group
+        first_layer = group.consumers[0]
+        refitted_layers = [layer for layer in group.consumers if layer not in deferred_layers]
+
+        # The fit begins at the dense weights, so the zeros of earlier groups are taken back for the measurement.
+        for layer in refitted_layers:
+            if any(layer in other.consumers for other in earlier):
+                changed_arrays[layer.weight_name] = self.network.arrays[layer.weight_name]
 
         def set_up_problem(layer: Layer) -> tuple[Tensor, LayerMoments, LayerProblem]:
             """Return a layer's unpruned weights, the moments of its current inputs, and its least-squares problem."""
@@ -269,20 +292,25 @@ class Pruner:
             weights, moments = self.measure_input_moments([layer], changed_arrays, first_changeable_layer=first_layer)
             return weights, moments, LayerProblem(xp, weights, moments)
 
-        weights, moments, problem = set_up_problem(last_layer)
+        problems = {layer: set_up_problem(layer) for layer in group.ranking_consumers}
         kept_units = task.prescribed_units
+        if kept_units is None and task.num_kept == group.num_units:
+            kept_units = np.arange(group.num_units)
         if kept_units is None:
-            columns_by_unit = task.group.find_unit_columns(last_layer, weights.shape[-1])
-            kept_units = problem.choose_units(columns_by_unit, num_kept=task.num_kept)
+            eliminations = [
+                problem.start_elimination(group.find_unit_columns(layer, weights.shape[-1]))
+                for layer, (weights, _, problem) in problems.items()
+            ]
+            kept_units = np.sort(rank_units(xp, eliminations, task.num_kept)[: task.num_kept])
+            del eliminations
 
-        for layer in reading_layers:
-            # A single reading layer reuses the problem from above. With several, each is measured anew, since refitting
-            # one layer may change the inputs of the next.
-            if len(reading_layers) > 1:
-                weights, moments, problem = set_up_problem(layer)
+        for layer in refitted_layers:
+            # Only the first layer can reuse its problem, since refitting one layer may change the inputs of the next.
+            is_measured = layer == first_layer and layer in problems
+            weights, moments, problem = problems[layer] if is_measured else set_up_problem(layer)
 
             # Fit the weights of the kept units, and shift the bias so that the outputs keep their mean.
-            kept_columns = task.group.find_unit_columns(layer, weights.shape[-1])[kept_units]
+            kept_columns = find_kept_columns(layer, weights.shape[-1], {**earlier, group: kept_units})
             refit = add_bias_shift(weights, problem.fit_columns(kept_columns), moments)
 
             # Compare the refit on held-out data with simply zeroing the same weights, and store the better of the two.
@@ -294,6 +322,10 @@ class Pruner:
                 weights=weights,
             )
             self.store_fit(layer, self._choose_better_fit(weights, refit, held_out_samples), changed_arrays)
+
+        deferred_names = {layer.weight_name for layer in deferred_layers}
+        deferred_axes = [unit_axis for unit_axis in group.consumer_axes if unit_axis.array_name in deferred_names]
+        changed_arrays.update(zero_units(self.network, changed_arrays, deferred_axes, kept_units))
         return kept_units
 
     def _choose_better_fit(self, dense: Tensor, refit: LayerFit, held_out: Iterable[CalibrationSample]) -> LayerFit:

@@ -10,11 +10,11 @@ from typing import NamedTuple
 import numpy as np
 
 from .dimensions import PrunableWidth
-from .layer_solver import LayerMoments, LayerProblem
+from .layer_solver import LayerMoments, LayerProblem, rank_units
 from .network import Layer, Tensor
 from .steps import Pruner, add_bias_shift
 from .torch_network import TorchNetwork
-from .unit_groups import UnitGroup
+from .unit_groups import UnitGroup, find_kept_columns
 
 _TRIAL_FRACTIONS = (0.75, 0.5, 0.25, 0.0)  # of a width; 0 stands for its smallest count
 
@@ -103,10 +103,14 @@ def _rank_and_refit_units(pruner: Pruner, refits: TrialRefits, width: PrunableWi
     smallest_size = width.allowed_counts[-1]
     min_units = width.compute_units_per_group(smallest_size)[group]
 
-    # The units are ranked by how much the last reading layer needs them.
     rankings = []
-    for *_, last_layer in statistics_by_expert:
-        rankings.append(last_layer.problem.rank_units(last_layer.columns_by_unit, num_kept=min_units))
+    for consumers in statistics_by_expert:
+        eliminations = [
+            consumer.problem.start_elimination(consumer.columns_by_unit)
+            for consumer in consumers
+            if consumer.layer in group.ranking_consumers
+        ]
+        rankings.append(rank_units(pruner.network.xp, eliminations, min_units))
     _add_trial_refits(pruner, refits, width, group, statistics_by_expert, rankings)
 
 
@@ -138,8 +142,10 @@ def _add_trial_refits(
         kept = np.sort(np.stack(rankings)[:, : width.compute_units_per_group(count)[group]])
         changed = {}
         for consumers, units in zip(statistics_by_expert, kept, strict=True):
-            for layer, weights, moments, problem, columns in consumers:
-                fitted = problem.fit_columns(columns[units])
+            # After a concatenation, a layer also loses the inputs from the earlier groups of this width.
+            kept_units = trial_refits.kept_units[width, count] | {group: units}
+            for layer, weights, moments, problem, _ in consumers:
+                fitted = problem.fit_columns(find_kept_columns(layer, weights.shape[-1], kept_units))
                 pruner.store_fit(layer, add_bias_shift(weights, fitted, moments), changed)
         trial_refits.refitted_arrays[width, count].update(changed)
         trial_refits.kept_units[width, count][group] = kept if group.num_experts else kept[0]

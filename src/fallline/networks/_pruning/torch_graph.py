@@ -10,11 +10,13 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from ...core.models._torch_private import get_view_base
-from ...core.models._torch_products import ATTENTION_FUNCTION_NAME, LayerCall, find_layer_calls, intercept_torch_calls
+from ...core.models._torch_products import ATTENTION_FUNCTION_NAME, LayerCall, intercept_torch_calls
 from ...core.models.tensors import arrays_by_path, import_torch, is_tensor
-from .network import ADDITION_OPS, Graph, Layer, Model, Tensor
+from .network import ADDITION_OPS, Graph, JoinedPart, Layer, Model, Tensor
+from .torch_layers import find_prunable_calls
 
 _TENSOR_TO_PYTHON_OPS = ("__bool__", "__int__", "__float__", "__index__", "item", "tolist", "numpy")
+_CONCATENATION_OPS = ("cat", "concat", "concatenate")
 _INDEXING_OPS = ("getitem", "index_select", "masked_select")
 _DYNAMIC_SHAPE_OPS = (
     "nonzero",
@@ -180,7 +182,7 @@ class TorchGraph(Graph):
         Each node is registered as the producer of its tensors, so that later operations can find their input nodes.
         """
         operation = getattr(function, "__name__", "")
-        layer_calls = find_layer_calls(function, args, kwargs, self._parameter_names, with_experts=True)
+        layer_calls = find_prunable_calls(function, args, kwargs, self._parameter_names, with_experts=True)
 
         # Look up the nodes of the operands before the call, which may overwrite the operands.
         operands = _list_tensors((args, kwargs))
@@ -200,6 +202,8 @@ class TorchGraph(Graph):
         if _list_tensors(outputs):
             array_names = [self._array_names[id(operand)] for operand in operands if id(operand) in self._array_names]
             node = self.add_node(operation.strip("_"), input_nodes, array_names)
+            if operation in _CONCATENATION_OPS:
+                self.concatenations[node] = self._list_joined_parts(*args, **kwargs)
             self._register_producer(outputs, node)
             self._update_routers_and_selections(node, index_operands)  # This tracks the routing of tokens to experts.
 
@@ -210,6 +214,14 @@ class TorchGraph(Graph):
             # A tensor that becomes a Python value may decide an `if` in the model.
             self.add_node("branch", input_nodes)
         return result
+
+    def _list_joined_parts(
+        self, tensors: Sequence[Tensor], dim: int = 0, *, axis: int | None = None, out: object = None
+    ) -> list[JoinedPart]:
+        """Describe the operands of `torch.cat`, given its arguments. It ignores empty tensors of any shape."""
+        dim = dim if axis is None else axis
+        nonempty = [tensor for tensor in tensors if tensor.numel()]
+        return [JoinedPart(next(iter(self._find_producer_nodes(part)), None), part.shape[dim]) for part in nonempty]
 
     def _record_write_to_base(self, written: Tensor, writing_node: int) -> None:
         """If a node has changed a view in place, record that it has also changed the tensor behind the view."""

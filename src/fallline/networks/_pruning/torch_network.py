@@ -14,7 +14,6 @@ from ...core.models._torch_products import (
     ATTENTION_FUNCTION_NAME,
     LayerCall,
     extract_patches,
-    find_layer_calls,
     intercept_torch_calls,
 )
 from ...core.models.tensors import import_torch, is_tensor
@@ -22,6 +21,7 @@ from ...core.models.torch_model import trainable_parameters
 from .network import ArraysByName, Batch, Layer, Model, OutputsByName, Tensor
 from .replay import ActivationCache
 from .torch_graph import TorchGraph
+from .torch_layers import find_prunable_calls
 from .torch_runner import BatchRunner, find_token_mask
 
 _DECODER_INPUT_NAMES = ("decoder_input_ids", "decoder_inputs_embeds", "labels", "tgt")
@@ -288,7 +288,7 @@ class TorchNetwork:
                 parameter.data = changed_arrays[name]
 
         def pass_to_observer(function: Callable, args: tuple, kwargs: dict) -> object:
-            layer_calls = find_layer_calls(function, args, kwargs, name_by_id, with_experts=True)
+            layer_calls = find_prunable_calls(function, args, kwargs, name_by_id, with_experts=True)
             return observe(layer_calls, lambda: function(*args, **kwargs), (*args, *kwargs.values()))
 
         args, kwargs = self.runner.make_call_arguments(working_copy, batch)
@@ -332,6 +332,8 @@ def _detach(tensor: Tensor) -> Tensor:
 
 def _update_size_attributes(layer: Model, shape: Sequence[int]) -> None:
     """Make the attributes of a layer of PyTorch or Transformers agree with the new shape of its weights."""
+    if getattr(layer, "transposed", False):
+        shape = (shape[1], shape[0])
     sizes = dict.fromkeys(("out_features", "out_channels", "num_features", "num_parameters", "nx"), shape[0])
     if len(shape) > 1:
         groups = shape[0] if getattr(layer, "groups", 1) > 1 else 1  # of grouped layers only depthwise ones shrink

@@ -7,12 +7,13 @@ import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from ...core.errors import InputError, summarize_error
-from ...core.models._torch_products import find_layer_calls, intercept_torch_calls
+from ...core.models._torch_products import intercept_torch_calls
 from ...core.models.tensors import arrays_by_path, as_tensor, import_torch, is_tensor, map_arrays
 from ...core.models.torch_state import preserving_random_state
 from .batches import batch_to_call_arguments
 from .network import Batch, Layer, Model, ModelOutput, OutputRole, OutputsByName, Tensor, promote_to_float32
 from .outputs import convert_probabilities, infer_role_from_name, infer_roles_from_data, select_task_outputs
+from .torch_layers import find_prunable_calls
 
 _PADDING_LOGIT = -1e4  # has the probability 0, without the NaN that an infinity would put into a divergence
 
@@ -97,7 +98,7 @@ class BatchRunner:
         def observe(function: Callable, args: tuple, kwargs: dict) -> object:
             """Call a PyTorch function, and keep its first result if this is the first call of a substitute layer."""
             result = function(*args, **kwargs)
-            layer_calls = find_layer_calls(function, args, kwargs, name_by_id) if name_by_id else []
+            layer_calls = find_prunable_calls(function, args, kwargs, name_by_id) if name_by_id else []
             for call in layer_calls:
                 if call.layer in self.substitute_layers and call.layer.weight_name not in layer_outputs:
                     layer_outputs[call.layer.weight_name] = next(iter(arrays_by_path(result).values())).clone()

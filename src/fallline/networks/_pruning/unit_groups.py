@@ -1,7 +1,8 @@
 """Find the hidden units of a network: all entries of its arrays that go when a unit goes.
 
 The operations between layers fall into connected components. One is a group of units if it acts on each channel by
-itself, and is neither a residual stream nor an output. The graph proposes the groups, and a forward pass confirms them.
+itself, and is neither a residual stream nor an output. A concatenation passes the units on, at an offset among others.
+The graph proposes the groups, and a forward pass confirms them.
 """
 
 from __future__ import annotations
@@ -9,13 +10,13 @@ from __future__ import annotations
 import dataclasses
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
-import scipy
 
 from ...core.errors import InputError
+from .components import Component, Placement, expand_positions, place_units, split_into_components
 from .network import ADDITION_OPS, ArraysByName, Graph, Layer, Network, OutputsByName, Tensor, have_same_shapes
 
 WIDTH_MULTIPLE = 8  # fast matrix products need such widths, and the kernels for stacked experts accept no others
@@ -26,11 +27,15 @@ _AFFINE_OPS = ("batch_norm", "dropout", "pad")
 
 
 class UnitAxis(NamedTuple):
-    """An axis of an array. Row j of `positions` has those along it that belong to unit j."""
+    """An axis of an array. Row j of `positions` has those along it that belong to unit j.
+
+    After a concatenation, the axis has `num_other_entries` that belong to none of these units.
+    """
 
     array_name: str
     axis: int
     positions: np.ndarray
+    num_other_entries: int = 0
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -48,6 +53,17 @@ class UnitGroup:
         """The number of stacked experts, each of which has `num_units` units of its own; 0 for an ordinary group."""
         return self.consumers[0].num_experts
 
+    @property
+    def consumer_axes(self) -> tuple[UnitAxis, ...]:
+        """The axes along which the consumers read the units."""
+        return self.unit_axes[-len(self.consumers) :]
+
+    @property
+    def ranking_consumers(self) -> list[Layer]:
+        """The layers whose needs rank the units: the last consumer, and for a skip connection also the first."""
+        is_concatenated = any(unit_axis.num_other_entries for unit_axis in self.consumer_axes)
+        return list(dict.fromkeys((self.consumers[0 if is_concatenated else -1], self.consumers[-1])))
+
     def split_experts(self) -> list[UnitGroup]:
         """Return a group for each stacked expert, or an equal group if there are none."""
         by_expert = zip(*(layer.split_experts() for layer in self.consumers), strict=True)
@@ -60,10 +76,8 @@ class UnitGroup:
         in turn, so a unit has its channels once for each position.
         """
         input_axis = (consumer.weight_name, consumer.input_axes[-1])
-        channels = next(
-            unit_axis.positions for unit_axis in self.unit_axes if (unit_axis.array_name, unit_axis.axis) == input_axis
-        )
-        kernel_offsets = np.arange(0, width, channels.size)
+        _, _, channels, other_channel_count = next(axis for axis in self.unit_axes if axis[:2] == input_axis)
+        kernel_offsets = np.arange(0, width, channels.size + other_channel_count)
         return (channels[:, :, None] + kernel_offsets).reshape(self.num_units, -1)
 
     def count_kept_units(self, sparsity: float) -> int:
@@ -78,52 +92,29 @@ def find_unit_groups(network: Network) -> list[UnitGroup]:
     """Find the groups of hidden units that can be removed, in the order of the layers that read them.
 
     In the chain linear → ReLU → linear, the outputs of the first layer form a group, and the second layer reads it. In
-    general, the edge into each layer is deleted from the graph. Each connected component that remains is a candidate.
-    Finally, a trial run checks that the model still works if some units of each candidate are removed.
+    general, the edges into each layer and each concatenation are deleted from the graph. Each connected component that
+    remains is a candidate. Finally, a trial run checks that the model still works if some units of each are removed.
     """
     graph = network.graph
-    components, readers_by_node = _cut_at_layer_inputs(graph)
+    components = split_into_components(graph, cuts_concatenations=True)
+    groups = _find_removable_groups(network, components)
 
-    def get_forward_position(layer: Layer) -> list[int]:
-        """Return the indices of the layer's nodes. As a sort key, they order layers by their first use."""
-        return graph.nodes_by_layer[layer]
-
-    groups = []
-    for component in components:
-        readers = [layer for node in component for layer in readers_by_node.get(node, ())]
-        if not readers:
-            continue
-        distinct_readers = sorted(dict.fromkeys(readers), key=get_forward_position)
-        group = _propose_unit_group(network, component, distinct_readers)
-        if group is not None:
-            groups.append(group)
-    groups.sort(key=lambda group: get_forward_position(group.consumers[0]))  # The consumers are the readers.
-    return _filter_removable_groups(network, groups)
+    # A concatenation along another axis, such as that of the tokens, is an ordinary operation on each channel.
+    if graph.concatenations:
+        covered_layers = {layer for group in groups for layer in group.producers}
+        joined_components = [
+            component
+            for component in split_into_components(graph, cuts_concatenations=False)
+            if not graph.concatenations.keys().isdisjoint(component.nodes)
+            and covered_layers.isdisjoint(component.layers)
+        ]
+        groups += _find_removable_groups(network, joined_components)
+    return sorted(groups, key=lambda group: graph.nodes_by_layer[group.consumers[0]])
 
 
-def _cut_at_layer_inputs(graph: Graph) -> tuple[list[list[int]], dict[int, list[Layer]]]:
-    """Cut the graph at the input of each layer, and find the connected components that remain.
-
-    Grouped convolutions, such as depthwise ones, are not cut. They count as ordinary operations.
-
-    Return the sorted node indices of each component, and a map from a node to the layers that read it across a cut.
-    """
-    components = scipy.cluster.hierarchy.DisjointSet(range(len(graph.nodes)))
-    readers_by_node: dict[int, list[Layer]] = {}
-    for number, node in enumerate(graph.nodes):
-        if node.layer and node.layer.groups == 1:
-            readers_by_node.setdefault(node.inputs[0], []).append(node.layer)
-
-            # All uses of a layer share its units, so they belong to one component.
-            first_use = graph.nodes_by_layer[node.layer][0]
-            components.merge(number, first_use)
-            continue
-
-        # Inputs and constants depend on no layer, and do not connect components.
-        for operand in node.inputs:
-            if graph.nodes[operand].upstream_layer_nodes:
-                components.merge(number, operand)
-    return [sorted(component) for component in components.subsets()], readers_by_node
+def _find_removable_groups(network: Network, components: Sequence[Component]) -> list[UnitGroup]:
+    proposals = (_propose_unit_group(network, component) for component in components)
+    return _filter_removable_groups(network, [group for group in proposals if group is not None])
 
 
 def remove_units(
@@ -132,29 +123,29 @@ def remove_units(
     """Cut the removed hidden units out of a network's arrays, and return all changed arrays by name.
 
     **Arguments:**
-    - `changed_arrays`: the arrays that already differ from the network's arrays. The result includes them.
+    - `changed_arrays`: the arrays that already differ from the network's, at their full size. The result includes them.
     - `kept_units`: for each group, the indices of the units that stay. A mixture of experts has a row of indices for
-      each expert. Groups that share an array must keep the same units.
+      each expert. Groups that share entries of an array must keep the same units.
     """
-    # Translate the kept units to indices along each array axis that runs over the units.
-    kept_indices_by_axis = {}
-    for group, kept_unit_numbers in kept_units.items():
-        expert_shape = kept_unit_numbers.shape[:-1]  # This is () without experts.
-
-        for name, axis, indices_by_unit in group.unit_axes:
-            # Join the indices of all kept units into one vector, or into one vector per expert.
-            indices = indices_by_unit[kept_unit_numbers].reshape(*expert_shape, -1)
-            kept_indices_by_axis[name, axis] = np.sort(indices)
+    # Mark the entries that stay along each axis that runs over units, with a row for each expert.
+    is_kept_by_axis: dict[tuple[str, int], np.ndarray] = {}
+    for group, units in kept_units.items():
+        units_by_expert = np.atleast_2d(units)
+        for name, axis, positions, others in group.unit_axes:
+            everything = np.ones((len(units_by_expert), positions.size + others), bool)
+            is_kept = is_kept_by_axis.setdefault((name, axis), everything)
+            for row, expert_units in zip(is_kept, units_by_expert, strict=True):
+                row[np.delete(positions, expert_units, axis=0)] = False
 
     arrays = dict(changed_arrays)
-    for (name, axis), indices in kept_indices_by_axis.items():
+    for (name, axis), is_kept in is_kept_by_axis.items():
         array = arrays.get(name, network.arrays[name])
-        if indices.ndim == 1:
-            array = _take(array, axis, indices)
+        if len(is_kept) == 1:
+            array = _take(array, axis, np.flatnonzero(is_kept))
         else:
             # Axis 0 runs over the experts. In `array[expert]` it is gone, so `axis` becomes `axis - 1`.
             array = network.xp.stack(
-                [_take(array[expert], axis - 1, expert_indices) for expert, expert_indices in enumerate(indices)]
+                [_take(array[expert], axis - 1, np.flatnonzero(row)) for expert, row in enumerate(is_kept)]
             )
 
         # Flattening and reshaping back makes the array contiguous, as safetensors requires.
@@ -162,14 +153,24 @@ def remove_units(
     return arrays
 
 
-def zero_outgoing_weights(network: Network, kept_units: Mapping[UnitGroup, np.ndarray]) -> dict[str, Tensor]:
-    """Return the weights of the groups' consumers, with zeros for all but the `kept_units` units."""
-    arrays = {}
-    for group, units in kept_units.items():
-        for name, axis, positions in group.unit_axes[-len(group.consumers) :]:
-            arrays[name] = network.xp.asarray(network.arrays[name], copy=True)
-            network.xp.moveaxis(arrays[name], axis, 0)[np.delete(positions, units, axis=0).ravel()] = 0
+def zero_units(
+    network: Network, changed_arrays: ArraysByName, unit_axes: Iterable[UnitAxis], kept_units: np.ndarray
+) -> dict[str, Tensor]:
+    """Return the `changed_arrays`, and copies with zeros along the `unit_axes` for all but the `kept_units`."""
+    arrays = dict(changed_arrays)
+    for name, axis, positions, _ in unit_axes:
+        arrays[name] = network.xp.asarray(arrays.get(name, network.arrays[name]), copy=True)
+        network.xp.moveaxis(arrays[name], axis, 0)[np.delete(positions, kept_units, axis=0).ravel()] = 0
     return arrays
+
+
+def find_kept_columns(consumer: Layer, width: int, kept_units: Mapping[UnitGroup, np.ndarray]) -> np.ndarray:
+    """Return those of the `width` columns of a layer's weight matrix that no removed unit of these groups feeds."""
+    is_kept = np.ones(width, bool)
+    for group, units in kept_units.items():
+        if consumer in group.consumers:
+            is_kept[np.delete(group.find_unit_columns(consumer, width), units, axis=0)] = False
+    return np.flatnonzero(is_kept)
 
 
 def are_outputs_close(network: Network, actual: OutputsByName, expected: OutputsByName) -> bool:
@@ -186,50 +187,83 @@ def _take(array: Tensor, axis: int, positions: np.ndarray) -> Tensor:
     return array[(slice(None),) * axis + (positions,)]
 
 
-def _propose_unit_group(network: Network, component: Sequence[int], consumers: Sequence[Layer]) -> UnitGroup | None:
+def _propose_unit_group(network: Network, component: Component) -> UnitGroup | None:
     """Describe the hidden units in a connected component of the graph, or return None if they cannot be removed.
 
-    `component` has the indices of the nodes. The producers are the layers inside the component, and the `consumers` are
-    the layers that read it. The returned group lists every axis of an array that runs over the units.
+    The producers are the layers inside the component, and the consumers are the layers that read it, directly or after
+    concatenations. The returned group lists every axis of an array that runs over the units.
     """
     graph = network.graph
-    nodes = [graph.nodes[index] for index in component]
-    producers = list(dict.fromkeys(node.layer for node in nodes if node.layer))
-    if not _is_channelwise(graph, component, producers, consumers):
+
+    # Reject channels that more layers read than write. A grouped convolution only passes channels on.
+    writers = [layer for layer in component.layers if layer.groups == 1]
+    if not writers or len(component.readers) > len(writers) or component.concatenation_count:
         return None
 
-    # List the axes that run over the units, as pairs (array name, axis). A producer has them on its only output axis. A
-    # consumer has them on its last input axis, after any window axes of a convolution.
-    producer_axes = [(layer.weight_name, layer.output_axes[0]) for layer in producers]
-    consumer_axes = [(layer.weight_name, layer.input_axes[-1]) for layer in consumers]
+    # The shortest axis has one entry per unit. Every other length must be a multiple of that.
+    axes = _list_output_axes(component.layers) + _list_input_axes(component.readers)
+    lengths = [network.arrays[name].shape[axis] for name, axis in axes] + [link.length for link in component.links]
+    unit_count = min(lengths)
 
-    # The shortest of these axes has one entry per unit. Every other length must be a multiple of that.
-    axis_lengths = [network.arrays[name].shape[axis] for name, axis in producer_axes + consumer_axes]
-    unit_count = min(axis_lengths)
-    divides_all_widths = all(width % unit_count == 0 for width in axis_lengths)
-    are_dense_or_depthwise = all(layer.groups in (1, unit_count) for layer in producers)
-    if unit_count < 2 or not divides_all_widths or not are_dense_or_depthwise:
+    # PyTorch and Equinox store a kernel with its channels first, and their feature maps have channels first too.
+    is_convolution = len(writers[0].input_axes) > 1
+    has_channels_first = is_convolution and writers[0].output_axes[0] < 2
+    placements = place_units(component, np.arange(unit_count)[:, None], unit_count, has_channels_first)
+    if unit_count < 2 or placements is None:
         return None
 
-    # Biases, normalizations and activation slopes also have an entry for each unit.
-    other_names = graph.find_non_layer_arrays(component) + [layer.bias_name for layer in producers if layer.bias_name]
-    vector_axes = _find_vector_axes(network, other_names, axis_lengths)
+    nodes = sorted({index for placement in placements for index in placement.component.nodes})
+    producers = list(dict.fromkeys(layer for placement in placements for layer in placement.component.layers))
+    readers = {layer for placement in placements for layer in placement.component.readers}
+    consumers = sorted(readers, key=lambda layer: graph.nodes_by_layer[layer])
+    if not consumers or not _is_channelwise(graph, nodes, producers + consumers):
+        return None
 
-    # PyTorch and Equinox store a kernel with its output channels first, and their feature maps have channels first too.
-    is_convolution = len(producers[0].input_axes) > 1
-    has_channels_first = is_convolution and producers[0].output_axes == (0,)
-
-    # An axis may have several entries per unit. Example: four entries, which belong to two units a and b.
-    # - After flattening a feature map with channels first, the entries are a a b b (order "C").
-    # - In all other cases, they are a b a b (order "F").
-    unit_axes = []
-    for name, axis in dict.fromkeys(producer_axes + vector_axes + consumer_axes):
-        order = "C" if has_channels_first and (name, axis) in consumer_axes else "F"
-        indices_by_unit = np.arange(network.arrays[name].shape[axis]).reshape(unit_count, -1, order=order)
-        unit_axes.append(UnitAxis(name, axis, indices_by_unit))
-
-    has_activation = any(node.operation not in _AFFINE_OPS for node in nodes if not node.layer)
+    unit_axes = _locate_units(network, placements, has_channels_first)
+    if unit_axes is None:
+        return None
+    consumer_axes = _list_input_axes(consumers)
+    unit_axes.sort(key=lambda unit_axis: unit_axis[:2] in consumer_axes)
+    has_activation = any(graph.nodes[i].operation not in _AFFINE_OPS for i in nodes if not graph.nodes[i].layer)
     return UnitGroup(unit_count, tuple(producers), tuple(consumers), tuple(unit_axes), has_activation)
+
+
+def _locate_units(network: Network, placements: Sequence[Placement], has_channels_first: bool) -> list[UnitAxis] | None:
+    """List the axes of arrays that run over the units in these components, or return None if a length does not fit."""
+    positions_by_axis: dict[tuple[str, int], list[np.ndarray]] = {}
+    for component, positions, channel_count in placements:
+        if any(layer.groups not in (1, channel_count) for layer in component.layers):  # neither dense nor depthwise
+            return None
+        consumer_axes = _list_input_axes(component.readers)
+        layer_axes = _list_output_axes(component.layers) + consumer_axes
+        lengths = [network.arrays[name].shape[axis] for name, axis in layer_axes]
+        if any(length % channel_count for length in lengths):
+            return None
+
+        # Biases, normalizations and activation slopes also have an entry for each unit.
+        other_names = network.graph.find_non_layer_arrays(component.nodes)
+        other_names += [layer.bias_name for layer in component.layers if layer.bias_name]
+        vector_axes = _find_vector_axes(network, other_names, [channel_count, *lengths])
+
+        for name, axis in dict.fromkeys(layer_axes + vector_axes):
+            is_flattened = has_channels_first and (name, axis) in consumer_axes
+            entries = expand_positions(positions, channel_count, network.arrays[name].shape[axis], is_flattened)
+            positions_by_axis.setdefault((name, axis), []).append(entries)
+
+    unit_axes = []
+    for (name, axis), parts in positions_by_axis.items():
+        positions = np.unique(np.hstack(parts), axis=1)  # A concatenation may hold the same units several times.
+        unit_axes.append(UnitAxis(name, axis, positions, network.arrays[name].shape[axis] - positions.size))
+    return unit_axes
+
+
+def _list_output_axes(layers: Iterable[Layer]) -> list[tuple[str, int]]:
+    return [(layer.weight_name, layer.output_axes[0]) for layer in layers]
+
+
+def _list_input_axes(layers: Iterable[Layer]) -> list[tuple[str, int]]:
+    """List the axis of each layer's input channels, which comes after any window axes of a convolution."""
+    return [(layer.weight_name, layer.input_axes[-1]) for layer in layers]
 
 
 def _find_vector_axes(network: Network, names: Sequence[str], lengths: Sequence[int]) -> list[tuple[str, int]]:
@@ -243,36 +277,16 @@ def _find_vector_axes(network: Network, names: Sequence[str], lengths: Sequence[
     return vector_axes
 
 
-def _is_channelwise(
-    graph: Graph, component: Sequence[int], producers: Sequence[Layer], consumers: Sequence[Layer]
-) -> bool:
-    """Whether a part of the graph seems to treat each channel separately, so that channels can be removed from it.
-
-    **Arguments:**
-    - `component`: the indices of the nodes in that part.
-    - `producers`: the layers inside that part, which compute the channels.
-    - `consumers`: the layers after that part, which read the channels.
-    """
-    # Reject channels that more layers read than write. A grouped convolution only passes channels on, so it does not
-    # count as a writer.
-    ungrouped_producer_count = sum(layer.groups == 1 for layer in producers)
-    has_more_readers_than_writers = len(consumers) > ungrouped_producer_count
-
+def _is_channelwise(graph: Graph, component: Sequence[int], layers: Sequence[Layer]) -> bool:
+    """Whether some nodes seem to treat each channel separately. The `layers` compute or read these channels."""
     # The model's outputs must keep their size.
     is_output = any(node_index in graph.output_nodes for node_index in component)
 
     # The channels cannot be located in some weights.
-    layers = (*producers, *consumers)
     has_slice_of_fused_matrix = any(layer.part is not None for layer in layers)
     has_several_output_axes = any(len(layer.output_axes) != 1 for layer in layers)
     has_unequal_expert_counts = len({layer.num_experts for layer in layers}) > 1
-    if (
-        has_more_readers_than_writers
-        or is_output
-        or has_slice_of_fused_matrix
-        or has_several_output_axes
-        or has_unequal_expert_counts
-    ):
+    if is_output or has_slice_of_fused_matrix or has_several_output_axes or has_unequal_expert_counts:
         return False
 
     # No operation between the layers may add a residual stream or mix channels.
@@ -315,4 +329,7 @@ def _is_removable(network: Network, groups: Sequence[UnitGroup]) -> bool:
         output = network.make_output_function(remove_units(network, {}, kept))(0)
     except (InputError, IndexError):  # the model's code relies on the number of units
         return False
-    return are_outputs_close(network, output, network.make_output_function(zero_outgoing_weights(network, kept))(0))
+    zeroed_arrays = {}
+    for group, units in kept.items():
+        zeroed_arrays = zero_units(network, zeroed_arrays, group.consumer_axes, units)
+    return are_outputs_close(network, output, network.make_output_function(zeroed_arrays)(0))
