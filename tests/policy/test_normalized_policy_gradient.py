@@ -164,3 +164,25 @@ def test_bad_input():
         train(walk(jnp.cos), discount=1)
     with pytest.raises(InputError, match=r"policy: got .*\[2\]; expected a model observation -> 3 logits"):
         train(Environment(ground, ladder([0]).step, 3, 20), Policy(ladder([0])))
+
+
+def frozen_lake(unit):
+    """Gymnasium's slippery lake, on which random actions win 1.4% of the episodes, and the best policy 74%."""
+    tiles = np.array(list("SFFFFHFHFFFHHFFG"))
+    moves = jnp.array([[0, -1], [1, 0], [0, 1], [-1, 0]])
+
+    def step(key, position, action):
+        position = jnp.clip(position + moves[(action + jax.random.randint(key, (), -1, 2)) % 4], 0, 3)
+        observation = jax.nn.one_hot(4 * position[0] + position[1], 16)
+        return observation, position, unit * observation[15], observation @ np.isin(tiles, ["H", "G"]) > 0
+
+    return Environment(lambda key: (jax.nn.one_hot(0, 16), jnp.zeros(2, int)), step, 4, 100)
+
+
+@pytest.mark.slow
+@pytest.mark.optimized
+@pytest.mark.parametrize(("hidden", "unit"), [(None, 1.0), pytest.param((32,), 1e-3, marks=pytest.mark.extended)])
+def test_a_rare_reward_is_learned(hidden, unit, x32):
+    lake = frozen_lake(unit)
+    solution = train(lake, hidden and Policy(lake, hidden), steps=1200)
+    assert PolicyProblem(lake, evaluations=400).measure(solution.x)["total_reward"] > 0.55 * unit

@@ -16,6 +16,7 @@ from .._deprecated import serve_old_names
 from .rollout import Episodes, PolicyProblem
 
 __all__ = [
+    "MAX_OBSERVATION_SIZE",
     "build_normal_equations",
     "compute_action_weights",
     "compute_gae_advantages",
@@ -23,7 +24,7 @@ __all__ = [
     "count_baseline_features",
 ]
 
-_MAX_OBSERVATION_SIZE = 64  # larger observations are not used, since each step costs the cube of this
+MAX_OBSERVATION_SIZE = 64  # by default, larger observations are not used, since each step costs the cube of this
 _NUM_TIME_POWERS = 4  # the regression has a cubic polynomial of the time
 _RIDGE = 1e-4  # relative to the number of episodes; it keeps the normal equations solvable in float32
 
@@ -49,18 +50,23 @@ def compute_gae_advantages(
     return estimates
 
 
-def count_baseline_features(problem: PolicyProblem, with_fourier_features: bool) -> int:
+def count_baseline_features(
+    problem: PolicyProblem, with_fourier_features: bool, max_size: int = MAX_OBSERVATION_SIZE
+) -> int:
     """Count the features of the regression. With `with_fourier_features` they include the random Fourier features."""
     fourier_features = _NUM_FOURIER_FEATURES if with_fourier_features else 0
-    return _NUM_TIME_POWERS + 2 * _regression_observation_size(problem) + fourier_features
+    return _NUM_TIME_POWERS + 2 * _regression_observation_size(problem, max_size) + fourier_features
 
 
-def compute_observation_statistics(problem: PolicyProblem, episodes: Episodes) -> Float[Array, "2 observed"]:
+def compute_observation_statistics(
+    problem: PolicyProblem, episodes: Episodes, max_size: int = MAX_OBSERVATION_SIZE
+) -> Float[Array, "2 observed"]:
     """Compute the mean and the standard deviation of the observations, which scale the random Fourier features.
 
     Advantages that trust the regression need these features: powers of single numbers fit a value function too poorly.
+    The result is empty for observations of more than `max_size` numbers, which the regression then leaves out.
     """
-    observations = _observations_for_regression(problem, episodes)
+    observations = _observations_for_regression(problem, episodes, max_size)
     alive = episodes.alive[..., None]
     mean = jnp.mean(observations, (0, 1), where=alive)
     deviation = jnp.std(observations, (0, 1), where=alive)
@@ -131,17 +137,17 @@ def _rewards_to_go(problem: PolicyProblem, episodes: Episodes) -> Float[Array, "
     return jax.lax.cumsum(discounts * episodes.rewards, reverse=True) - discounts * problem.baseline(episodes)
 
 
-def _regression_observation_size(problem: PolicyProblem) -> int:
+def _regression_observation_size(problem: PolicyProblem, max_size: int) -> int:
     size = math.prod(problem.environment.observation_shape)
-    return size if size <= _MAX_OBSERVATION_SIZE else 0
+    return size if size <= max_size else 0
 
 
 def _observations_for_regression(
-    problem: PolicyProblem, episodes: Episodes
+    problem: PolicyProblem, episodes: Episodes, max_size: int
 ) -> Float[Array, "horizon episodes observed"]:
     """Flatten the observations, standardized if the policy stored them so. Large ones give an empty last axis."""
     observations = episodes.observations if episodes.notes is None else episodes.notes
-    return observations.reshape(*episodes.rewards.shape, -1)[..., : _regression_observation_size(problem)]
+    return observations.reshape(*episodes.rewards.shape, -1)[..., : _regression_observation_size(problem, max_size)]
 
 
 def _compute_baseline_features(
@@ -154,7 +160,8 @@ def _compute_baseline_features(
     """
     horizon, episode_count = episodes.rewards.shape
     dtype = episodes.rewards.dtype
-    observations = _observations_for_regression(problem, episodes)
+    max_size = MAX_OBSERVATION_SIZE if observation_statistics is None else observation_statistics.shape[1]
+    observations = _observations_for_regression(problem, episodes, max_size)
 
     squashed = jnp.tanh(observations)  # so that the baseline is bounded
     time = jnp.broadcast_to(jnp.linspace(0, 1, horizon, dtype=dtype)[:, None], (horizon, episode_count))
@@ -163,7 +170,7 @@ def _compute_baseline_features(
 
     if observation_statistics is not None:
         rng = np.random.default_rng(0)  # every call must draw the same features
-        observation_size = _regression_observation_size(problem)
+        observation_size = observations.shape[-1]
 
         # Each frequency vector has the same expected squared norm, whatever the size of the observations.
         frequency_scale = math.sqrt(_MEAN_SQUARED_FREQUENCY / max(observation_size, 1))

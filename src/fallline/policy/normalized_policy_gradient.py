@@ -34,7 +34,8 @@ little within some thousand episodes. It has no guarantee; `"paper"` is the tabl
 not in the paper's algorithms, though the authors' experiments use a linear one too.
 Ours is a regression of Ψ on observation and time, fitted to earlier episodes only, so that g and B stay
 unbiased. For observations of more than 64 numbers it uses the time alone. `gae_lambda`, which the driver uses for
-continuous actions, replaces Ψ − b by generalized advantage estimates; they are biased, and the guarantee is lost.
+continuous actions and rare rewards, replaces Ψ − b by generalized advantage estimates; they are biased, and the
+guarantee is lost. For rare rewards the driver also adds a bonus for entropy. A `solver` that you pass has neither.
 
 Use it where the simulator is written in JAX and cheap: the length of a step does not depend on the units of the reward.
 It learns from each episode only once, which wastes a slow simulator. Prefer N-PG-IGT: the Hessian term is noisy.
@@ -68,6 +69,7 @@ from ..core.running.setup import as_random_key
 from ..parts.surrogates import score_surrogate
 from ._solved import make_reward_threshold_rule, read_required_reward
 from .baseline import (
+    MAX_OBSERVATION_SIZE,
     build_normal_equations,
     compute_action_weights,
     compute_observation_statistics,
@@ -77,7 +79,7 @@ from .environment import EnvironmentLike
 from .networks import DEFAULT_ACTION_DEVIATION, Policy
 from .rollout import Episodes, EpisodeSolver, PolicyProblem
 from .training import Training, train_policy
-from .units import measure_flat_reward
+from .units import has_rare_reward, measure_flat_reward
 
 __all__ = ["normalized_policy_gradient", "policy_gradient", "tracked_gradient"]
 
@@ -117,6 +119,12 @@ _CONTINUOUS_HIDDEN_SIZES = (32,)
 _CONTINUOUS_DEVIATION = 1.0
 _CONTINUOUS_EPISODES = 8
 _CONTINUOUS_GAE_LAMBDA = 0.9
+
+# A rare reward needs less noise too, and a bonus for entropy.
+_RARE_REWARD_EPISODES = 4
+_RARE_REWARD_GAE_LAMBDA = 0.5
+_RARE_REWARD_OBSERVATION_SIZE = 256  # The values of states are worth a costlier regression here.
+_RARE_REWARD_ENTROPY_WEIGHT = 0.1  # With a third of it some runs collapse, and with twice as much they stay too random.
 
 
 class TrackedState(NamedTuple):
@@ -253,6 +261,10 @@ class PolicyGradient(EpisodeSolver):
 
     Episodes in which every step earns `flat_reward` have no gradient, and normalized steps would follow their noise.
     Until the first other episode, each step therefore draws new standard normal weights.
+
+    After a few lucky episodes, the weights that all states share, such as a bias, can make one action certain in every
+    state. A softmax has no gradient there. `entropy_weight` prevents that by a bonus for entropy. It is relative to the
+    mean size of the advantages, and so does not depend on the units of the reward.
     """
 
     needs: ClassVar[frozenset[str]] = frozenset({"episodes"})
@@ -263,6 +275,7 @@ class PolicyGradient(EpisodeSolver):
     baseline: bool = eqx.field(static=True)
     gae_lambda: float | None = None
     flat_reward: float | None = None
+    entropy_weight: float | None = None
 
     def _algorithm_ids(self) -> tuple[str, ...]:
         return ("reinforce",) if self.method == "plain" else ("normalized-policy-gradient",)
@@ -275,6 +288,7 @@ class PolicyGradient(EpisodeSolver):
         """
         assert isinstance(problem, PolicyProblem) and key is not None
         uses_gae = self.gae_lambda is not None
+        max_size = MAX_OBSERVATION_SIZE if self.entropy_weight is None else _RARE_REWARD_OBSERVATION_SIZE
         common_fields = self.make_initial_state_fields(x)
 
         # The optimizer keeps a running average of the gradients. Its initial state does not depend on the learning
@@ -285,7 +299,7 @@ class PolicyGradient(EpisodeSolver):
         # The baseline is a linear regression. Its normal equations are stored as one matrix [XᵀX, Xᵀy].
         normal_equations = None
         if self.baseline:
-            regressor_count = count_baseline_features(problem, with_fourier_features=uses_gae)
+            regressor_count = count_baseline_features(problem, with_fourier_features=uses_gae, max_size=max_size)
             normal_equations = jnp.zeros((regressor_count, regressor_count + 1), trees.real_dtype(x))
 
         must_measure_step_size = self.step_size is None
@@ -298,7 +312,7 @@ class PolicyGradient(EpisodeSolver):
         episodes = problem.episodes(x, key, _CALIBRATION_EPISODES)
 
         common_fields["calls"] += Calls(environment_step=jnp.sum(episodes.alive, dtype=jnp.int32))
-        observation_statistics = compute_observation_statistics(problem, episodes) if uses_gae else None
+        observation_statistics = compute_observation_statistics(problem, episodes, max_size) if uses_gae else None
         if self.baseline:
             normal_equations = build_normal_equations(problem, episodes, observation_statistics)
 
@@ -349,7 +363,12 @@ class PolicyGradient(EpisodeSolver):
 
         def make_estimator(episodes: Episodes) -> Callable[[PyTree], PyTree]:
             return make_gradient_estimator(
-                problem, episodes, state.normal_equations, state.observation_statistics, self.gae_lambda
+                problem,
+                episodes,
+                state.normal_equations,
+                state.observation_statistics,
+                self.gae_lambda,
+                self.entropy_weight,
             )
 
         # The optimizer keeps the running average. It also chooses the policy at which the next gradient is estimated,
@@ -400,22 +419,38 @@ def make_gradient_estimator(
     baseline_equations: Array | None,
     observation_statistics: Array | None = None,
     gae_lambda: float | None = None,
+    entropy_weight: float | None = None,
 ) -> Callable[[PyTree], PyTree]:
     """Build the score-function estimate of the gradient of minus the return, as a function of the policy.
 
     Evaluate it at the policy that played the `episodes`. Its derivative there is an unbiased estimate of the Hessian.
     `baseline_equations`, `observation_statistics` and `gae_lambda` describe the baseline, as for
-    `compute_action_weights`.
+    `compute_action_weights`. With `entropy_weight`, as in `PolicyGradient`, the estimates are biased.
     """
     weights = compute_action_weights(problem, episodes, baseline_equations, observation_statistics, gae_lambda)
 
     def surrogate_loss(policy: PyTree, sampling_policy: PyTree) -> Array:
-        weighted_scores = jnp.sum(weights * problem.log_probabilities(policy, episodes), axis=0)
+        log_probabilities = problem.log_probabilities(policy, episodes)
+        action_weights = weights
+        if entropy_weight is not None:
+            action_weights += entropy_weight * _compute_entropy_bonus(problem, episodes, weights, log_probabilities)
+        weighted_scores = jnp.sum(action_weights * log_probabilities, axis=0)
         log_likelihoods = jnp.sum(problem.log_probabilities(sampling_policy, episodes), axis=0)
         return -jnp.mean(score_surrogate(weighted_scores, log_likelihoods))
 
     # The gradient is in the first argument only. A second derivative sees both, and so the sampling distribution too.
     return lambda policy: jax.grad(surrogate_loss)(policy, policy)
+
+
+def _compute_entropy_bonus(
+    problem: PolicyProblem, episodes: Episodes, weights: Array, log_probabilities: Array
+) -> Array:
+    """Return the weights of the actions that estimate the entropy's gradient, in units of the mean absolute weight."""
+    discounts = problem.discounts(weights.dtype) * episodes.alive
+    surprises = -jax.lax.stop_gradient(log_probabilities)
+    mean_surprise = jnp.sum(discounts * surprises) / jnp.sum(discounts)
+    mean_weight = jnp.sum(jnp.abs(weights) * episodes.alive) / jnp.sum(discounts)
+    return mean_weight * discounts * (surprises - mean_surprise)
 
 
 _P = ParamSpec("_P")
@@ -541,7 +576,8 @@ def normalized_policy_gradient(
     - `solver`: a `policy_gradient(...)`; the default takes normalized steps with implicit gradient transport
       (N-PG-IGT) and a baseline. For continuous actions it has `episodes=8` and `gae_lambda=0.9`. For the default
       linear policy and a reward threshold it has `step_size=0.2`. If random actions seldom reach a goal, it has 0.1,
-      and first tries random weights until one episode does.
+      and first tries random weights until one episode does. If most random episodes earn nothing, as in FrozenLake, it
+      has `episodes=4`, `gae_lambda=0.5` and a bonus for entropy.
     - `discount`: the discount factor per step, in [0, 1).
     - `steps`, `every`, `key`, and `options` such as `checkpoint`: as for `minimize`. `steps` is 2,000 by default.
 
@@ -612,18 +648,32 @@ def normalized_policy_gradient(
             **options,
         )
 
-    if policy is None and solver is None and problem.environment.is_discrete:
-        flat_reward = measure_flat_reward(problem.environment)
-        if flat_reward is not None:
-            step_size = _FLAT_REWARD_STEP_LENGTH
-        else:  # Long steps may collapse to a poor action, which only a reward threshold would reveal.
-            step_size = None if read_required_reward(environment) is None else _LINEAR_STEP_LENGTH
-        try:
-            return train(dataclasses.replace(policy_gradient(step_size), flat_reward=flat_reward))
-        except InputError as error:
-            if error.argument != "checkpoint":  # One of a release up to 0.5.0 has the shorter steps.
-                raise
+    # The checkpoint of an earlier release may belong to one of the later candidates.
+    if solver is None and problem.environment.is_discrete:
+        for candidate in _list_discrete_solvers(problem, policy is None, read_required_reward(environment) is not None):
+            try:
+                return train(candidate)
+            except InputError as error:
+                if error.argument != "checkpoint":
+                    raise
     return train(policy_gradient())
+
+
+def _list_discrete_solvers(problem: PolicyProblem, has_default_policy: bool, has_threshold: bool) -> list[Solver]:
+    """List the solvers that suit this task with discrete actions better than the plain default, the best first."""
+    solvers: list[Solver] = []
+    flat_reward = measure_flat_reward(problem.environment) if has_default_policy else None
+    has_small_observations = math.prod(problem.environment.observation_shape) <= _RARE_REWARD_OBSERVATION_SIZE
+    if has_small_observations and has_rare_reward(problem.environment):
+        step_size = _LINEAR_STEP_LENGTH if has_default_policy else None
+        solver = policy_gradient(step_size, episodes=_RARE_REWARD_EPISODES, gae_lambda=_RARE_REWARD_GAE_LAMBDA)
+        solvers.append(dataclasses.replace(solver, flat_reward=flat_reward, entropy_weight=_RARE_REWARD_ENTROPY_WEIGHT))
+
+    if flat_reward is not None:
+        solvers.append(dataclasses.replace(policy_gradient(_FLAT_REWARD_STEP_LENGTH), flat_reward=flat_reward))
+    elif has_default_policy and has_threshold:  # Long steps may collapse to a poor action, which only that reveals.
+        solvers.append(policy_gradient(_LINEAR_STEP_LENGTH))
+    return solvers
 
 
 serve_old_names(__name__)

@@ -18,7 +18,7 @@ from ..parts.scaling import column_scales
 from .environment import Environment
 from .rollout import roll_out
 
-__all__ = ["Units", "measure_flat_reward", "measure_observation_scaling", "measure_reward_offset"]
+__all__ = ["Units", "has_rare_reward", "measure_flat_reward", "measure_observation_scaling", "measure_reward_offset"]
 
 # So many random episodes, of at most so many steps, tell the order of magnitude.
 _NUM_PROBE_EPISODES = 32
@@ -120,6 +120,15 @@ def measure_flat_reward(environment: Environment) -> float | None:
 
     # A positive reward is a bonus for survival, so that these episodes are the best ones.
     return lowest if lowest <= 0 and is_flat.mean() >= _MIN_FLAT_FRACTION else None
+
+
+def has_rare_reward(environment: Environment) -> bool:
+    """Return whether most episodes with random actions earn nothing at all, however they end."""
+    if is_traced(environment):
+        return False
+    with jax.core.eval_context():
+        _, rewards, _ = map(np.asarray, _play_random_episodes(environment))
+    return bool(np.all(rewards == 0, axis=0).mean() >= _MIN_FLAT_FRACTION)
 
 
 @jit_run_once
