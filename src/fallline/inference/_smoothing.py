@@ -275,7 +275,7 @@ def find_clear_period(y: Series, max_period: int) -> int | None:
         residuals = centered[:, -1] - centered[:, :-1] @ np.linalg.lstsq(centered[:, :-1], centered[:, -1])[0]
         return max(float(residuals @ residuals), 1e-20)  # The floor makes rounding errors look alike.
 
-    squares = np.array([compute_residual_squares(period) for period in periods])
+    squares = np.array([compute_residual_squares(period) for period in periods.tolist()])
     degrees_of_freedom = count - periods - regressor_count
     f_statistics = np.maximum(compute_residual_squares(1) / squares - 1, 0) * degrees_of_freedom / (periods - 1)
     p_values = scipy.special.fdtrc(periods - 1, degrees_of_freedom, f_statistics)

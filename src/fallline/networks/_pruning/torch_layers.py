@@ -21,7 +21,7 @@ def find_prunable_calls(
     if getattr(function, "__name__", "") not in _TRANSPOSED_OPS:
         return find_layer_calls(function, args, kwargs, parameter_names, with_experts=with_experts)
 
-    arguments = dict(zip(_TRANSPOSED_ARGUMENTS, args, strict=False)) | kwargs
+    arguments: dict[str, Tensor] = dict(zip(_TRANSPOSED_ARGUMENTS, args, strict=False)) | kwargs
     weight = arguments["weight"]
     if id(weight) not in parameter_names or arguments.get("groups", 1) != 1:
         return []

@@ -308,7 +308,7 @@ def _as_classifier(argument: str, model: PyTree, x: np.ndarray, contexts: contex
             continue
         shape = getattr(output, "shape", ())
         if _is_score_matrix(shape, len(x)):
-            return _Classifier(scores, shape[1], _keep_scores)
+            return _Classifier(scores, output.shape[1], _keep_scores)
         if has_single_output(shape, len(x)):
             is_probability = returns_probabilities(functools.partial(_evaluate, scores), x)
             to_scores = _probability_to_scores if is_probability else _logit_to_scores
