@@ -585,7 +585,10 @@ class _LayoutSample:
                 return row_between
 
         # Otherwise the table begins within the run, whose top rows may still be something other than data.
-        follows_header = bool(rows_above) and self.is_header(rows_above[-1])
+        if rows_above:
+            follows_header = self.is_header(rows_above[-1])
+        else:
+            follows_header = any(self._is_written_as_row(i) for i in self.candidates if i < opening_run[0])
         return self._find_start_within_run(opening_run, follows_header)
 
     def _find_start_within_run(self, run: list[int], follows_header: bool) -> int:
@@ -743,6 +746,10 @@ class _LayoutSample:
         rows_above = [i for i in reversed(range(first_data_row)) if not self.is_blank(i)]  # The nearest row is first.
         uncommented = [i for i in rows_above if not self.is_comment(i)]
         without_remarks = self._drop_remarks(rows_above)
+
+        # A title that a spreadsheet has padded with empty cells is no rival for a comment with all names.
+        if any(self.is_comment(i) and self._is_written_as_row(i) for i in rows_above):
+            uncommented = [i for i in uncommented if any(self.rows[i].cells[1:])]
 
         for searched_rows in (uncommented, without_remarks):
             header = self._find_nearest_names(self._split_off_units(layout, searched_rows))
