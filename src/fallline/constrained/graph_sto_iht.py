@@ -87,7 +87,8 @@ _SUPPORT_SLACK = 1.1  # a projection may keep so many times the nodes that were 
 _MAX_HALVINGS = 6  # of the default step size; a run that diverges even then has another problem
 _NEGLIGIBLE_RESIDUAL = 1e-4  # with such a relative misfit, a run is a success at its step limit too
 _PATIENCE = 50  # passes without progress, after which a run has stalled
-_PATIENCE_AFTER_SUCCESS = 10  # With a good fit, further passes only draw other noise, and exchanges finish the support.
+_PATIENCE_AFTER_SUCCESS = 10  # passes in which a good fit must halve its misfit; otherwise exchanges are faster
+_HOPELESS_MISFIT_RATIO = 10  # to the misfit of 0; a default step size that gets there is halved at once
 _DEFAULT_PASSES = 500
 _DEFAULT_NOISE = 0.1
 _MAX_NAMED_COORDINATES = 5  # so that a warning stays short
@@ -182,8 +183,8 @@ def graph_sto_iht(
     - `pruning`: of the trees, `"gw"` or `"strong"`; see `steiner.py`.
     - `noise`: the largest misfit with which a run counts as converged, as a fraction of that of the mean of y. Above it
       the status is "poor fit".
-    - `passes`: the largest number of passes over the data. A run ends after 50 without progress; if `passes` and
-      `step_size` are left out, after 10 once it is within `noise`.
+    - `passes`: the largest number of passes over the data. A run ends after 50 without progress. If `passes` and
+      `step_size` are left out, a fit within `noise` ends after 10 that do not halve its misfit.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, as for `minimize`.
 
     **Returns:** a `GraphSignal`: `x`, `support`, `misfit`, `status`. All is computed in float64.
@@ -379,19 +380,23 @@ def _run_with_step_halving(
     If `step_size` is None, the first run has the step size 1, and each divergence starts a new run with half the size.
     """
 
-    def run(step_size: float) -> _Outcome:
+    def run(step_size: float, max_misfit: float = math.inf) -> _Outcome:
         return _run_hard_thresholding(
-            objective, head_projection, tail_projection, batch_size, passes, rng, step_size, may_end_early
+            objective, head_projection, tail_projection, batch_size, passes, rng, step_size, may_end_early, max_misfit
         )
 
     if step_size is not None:
         return run(float(step_size))
 
-    outcome = run(1.0)
+    # A `loss` has no known least value, so a multiple of its value at 0 means nothing.
+    initial_misfit = objective.value(np.zeros(objective.A.shape[1]))
+    max_misfit = _HOPELESS_MISFIT_RATIO * initial_misfit if isinstance(objective, LeastSquares) else math.inf
+
+    outcome = run(1.0, max_misfit)
     for halvings in range(1, _MAX_HALVINGS + 1):
         if outcome.ending is not Ending.DIVERGED:
             break
-        outcome = run(0.5**halvings)
+        outcome = run(0.5**halvings, max_misfit)
     return outcome
 
 
@@ -416,6 +421,7 @@ def _run_hard_thresholding(
     rng: np.random.Generator,
     step_size: float,
     may_end_early: Callable[[Vector], bool],
+    max_misfit: float,
 ) -> _Outcome:
     """Run stochastic iterative hard thresholding from x = 0, for at most `passes` passes over the data.
 
@@ -445,6 +451,8 @@ def _run_hard_thresholding(
             x = tail_projection(x - step_size * head_projection(gradient))
             if not np.max(np.abs(x)) < objective.divergence_limit:  # an entry this large, or NaN, means divergence
                 return state._replace(ending=Ending.DIVERGED)
+        if objective.value(x) > max_misfit:
+            return state._replace(ending=Ending.DIVERGED)
         return _record_pass(objective, state._replace(x=x), pass_number, may_end_early)
 
     initial_misfit = objective.value(np.zeros(p))
@@ -494,10 +502,14 @@ def _record_pass(
         return state._replace(best_x=polished, ending=Ending.CONVERGED)
 
     # Many passes without clear progress are a stall.
-    if objective.is_progress(best_misfit, misfit_at_last_progress):
+    is_good_fit = may_end_early(state.best_x)
+    if is_good_fit:
+        has_progressed = best_misfit < misfit_at_last_progress / 2
+    else:
+        has_progressed = objective.is_progress(best_misfit, misfit_at_last_progress)
+    if has_progressed:
         return state._replace(misfit_at_last_progress=best_misfit, pass_of_last_progress=pass_number)
-    idle_passes = pass_number - pass_of_last_progress
-    if idle_passes >= _PATIENCE or (idle_passes >= _PATIENCE_AFTER_SUCCESS and may_end_early(state.best_x)):
+    if pass_number - pass_of_last_progress >= (_PATIENCE_AFTER_SUCCESS if is_good_fit else _PATIENCE):
         return state._replace(ending=Ending.STALLED)
     return state
 
