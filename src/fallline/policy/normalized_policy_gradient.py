@@ -665,7 +665,7 @@ def _list_discrete_solvers(problem: PolicyProblem, has_default_policy: bool, has
     flat_reward = measure_flat_reward(problem.environment) if has_default_policy else None
     has_small_observations = math.prod(problem.environment.observation_shape) <= _RARE_REWARD_OBSERVATION_SIZE
     if has_small_observations and has_rare_reward(problem.environment):
-        step_size = _LINEAR_STEP_LENGTH if has_default_policy else None
+        step_size = _LINEAR_STEP_LENGTH if has_default_policy else _FLAT_REWARD_STEP_LENGTH
         solver = policy_gradient(step_size, episodes=_RARE_REWARD_EPISODES, gae_lambda=_RARE_REWARD_GAE_LAMBDA)
         solvers.append(dataclasses.replace(solver, flat_reward=flat_reward, entropy_weight=_RARE_REWARD_ENTROPY_WEIGHT))
 
