@@ -53,11 +53,11 @@ def run_unbroken(tmp_path_factory):
     """Return a call and its solution by name. All releases share them, and so their compiled code."""
 
     @functools.lru_cache(maxsize=1)
-    def run(name):
+    def run(name, has_old_plan):
         call = ALL_RUNS[name]() | {"steps": 12 if name in PAPERS_RUNS else 1000}
         with pytest.MonkeyPatch.context() as patch:
-            # A stored run keeps its algorithm. A new one in float32 takes that of float64, to a lower minimum here.
-            if name == "interior_point":
+            # A stored run keeps its algorithm. Since 0.9.0, float32 takes that of float64, to a lower minimum here.
+            if has_old_plan:
                 patch.setattr(plan, "PLANS", [plan.Plan("any", lambda _: True, (plan.Algorithm.INTERIOR_POINT,))])
             return call, fl.minimize(**call, checkpoint=tmp_path_factory.mktemp("unbroken"))
 
@@ -67,7 +67,8 @@ def run_unbroken(tmp_path_factory):
 @pytest.mark.slow
 @pytest.mark.parametrize(("release", "name"), STORED)
 def test_a_resumed_run_agrees_with_an_unbroken_one(release, name, tmp_path, run_unbroken):
-    call, unbroken = run_unbroken(name)
+    is_before_0_9 = list(RELEASES).index(release) < list(RELEASES).index("03efb92")
+    call, unbroken = run_unbroken(name, has_old_plan=name == "interior_point" and is_before_0_9)
     folder = copy(release, name, tmp_path)
     stored = fl.read_checkpoint(folder)
     resumed, said = resume(folder, **call)
