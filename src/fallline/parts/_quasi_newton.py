@@ -82,7 +82,11 @@ class DenseInverse:
         return {} if self._matrix is None else {"inverse": self._matrix.T.copy(), "factor": np.array(self._factor)}
 
     def restore_state(self, state: Mapping[str, np.ndarray]) -> None:
-        """Return to an exported state. An empty one discards all curvature."""
+        """Return to an exported state, which may also be that of L-BFGS. An empty one discards all curvature."""
+        if "steps" in state:
+            limited = LimitedInverse(len(state["steps"]), learns_units=False)
+            limited.restore_state(state)
+            state = {} if limited.is_empty else limited.to_dense().export_state()
         self._matrix = np.array(state["inverse"].T, order="F") if "inverse" in state else None
         self._factor = float(state.get("factor", 1.0))
 
