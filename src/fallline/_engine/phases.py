@@ -36,6 +36,7 @@ class NewtonState:
     """The Newton steps after a descent: their budgets, and the window of steps that is compared with that descent."""
 
     is_newton_phase: bool = False
+    has_crawled: bool = False  # whether Gauss–Newton's model has proved useless
     detection_budget: float = 0
     max_products: float | None = None
     decrease_to_beat: float = 0

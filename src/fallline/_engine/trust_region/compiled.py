@@ -309,7 +309,7 @@ class _TracedOracle:
     """A problem as an `Oracle` for compiled code."""
 
     may_use_hessian = True
-    is_gauss_newton_stalled = False
+    max_gauss_newton_gain = 0.0
     has_hessian_jumps = False
 
     def __init__(self, problem: Any, template: PyTree):

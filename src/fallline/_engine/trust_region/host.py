@@ -27,6 +27,9 @@ __all__ = ["trust_region_on_host"]
 
 _MANY_RESIDUALS = 100_000  # residuals from which their second derivatives are computed only where Gauss–Newton is slow
 _SLOW_GAUSS_NEWTON_STEPS = 25  # iterations after which Gauss–Newton counts as slow
+_MAX_CRAWLING_GAIN = 1e-3  # relative, in so many iterations; a hard fit that follows its valley gains more in each
+# Residuals count as large if a Gauss–Newton step cannot remove this fraction of the value (Fletcher and Xu 1987).
+_LARGE_RESIDUAL_GAIN = 0.2
 _MAX_STEPS_AT_ZERO = 200  # iterations toward a degenerate zero after nothing is left of the first value
 _SETTLED_SCALE_RATIO = 2.0  # factor by which no scale changes in the last of the first sweeps
 _MIN_RESOLVED_STEP = 1e-9  # relative length of Newton's step below which differences give no more digits
@@ -89,11 +92,12 @@ def _run_iterations(
     is_large_least_squares = oracle.is_least_squares and len(function.values(current.x)) > _MANY_RESIDUALS
 
     while not monitor.has_ended:
-        # `propose_step` reads the flag `oracle.may_use_hessian`, which allows a least-squares model to use the exact
-        # Hessian. A large problem gets that Hessian only after Gauss–Newton steps have proved slow.
-        oracle.is_gauss_newton_stalled = monitor.step > _SLOW_GAUSS_NEWTON_STEPS
-        is_hessian_worthwhile = not is_large_least_squares or oracle.is_gauss_newton_stalled
-        oracle.may_use_hessian = is_hessian_worthwhile and not function.uses_differences
+        is_slow = monitor.step > _SLOW_GAUSS_NEWTON_STEPS
+        oracle.may_use_hessian = (is_slow or not is_large_least_squares) and not function.uses_differences
+        if is_slow:
+            newton = monitor.phases.newton
+            newton.has_crawled = newton.has_crawled or _is_crawling(monitor)
+            oracle.max_gauss_newton_gain = np.inf if newton.has_crawled else _LARGE_RESIDUAL_GAIN
         model, trial = propose_step(oracle, box, current)
 
         # Where the Hessian jumps, the model may be poor, so a line search may shorten the step.
@@ -107,6 +111,12 @@ def _run_iterations(
         has_ended = _report_iterate(monitor, oracle, box, current, step_fraction, done=done)
         if current.was_accepted and not has_ended:
             monitor.mark_restart_point(functools.partial(_restart_state, current, steps_at_zero))
+
+
+def _is_crawling(monitor: IterationMonitor) -> bool:
+    """Return whether the latest steps have hardly lowered the value, whatever their models have promised."""
+    earlier_value, latest_value = (float(monitor.history_rows[row][0]) for row in (-1 - _SLOW_GAUSS_NEWTON_STEPS, -1))
+    return earlier_value - latest_value < _MAX_CRAWLING_GAIN * abs(latest_value)
 
 
 def _has_value_vanished(current: Iterate, *, eps: float) -> bool:
@@ -213,7 +223,7 @@ class _HostOracle:
     """A problem as an `Oracle` on the host."""
 
     may_use_hessian = True
-    is_gauss_newton_stalled = False
+    max_gauss_newton_gain = 0.0
     follows_descent = False
     has_idle_directions = False
 

@@ -40,8 +40,6 @@ _PROJECTED_SEARCH_HALVINGS = 12  # of a step that meets a bound; the radius take
 # The radius after a Gauss–Newton step inside it, in lengths of that step (Moré 1978). No longer step has tested the
 # model, and a variable that has just lost its effect would be thrown far.
 _INTERIOR_RADIUS_GROWTH = 2.0
-# Residuals count as large if a Gauss–Newton step cannot remove this fraction of the value (Fletcher and Xu 1987).
-_LARGE_RESIDUAL_GAIN = 0.2
 
 VALUE_ROUNDINGS = 10  # the rounding error of a value, in machine epsilons
 
@@ -51,13 +49,13 @@ class Oracle(Protocol):
 
     **Attributes:**
     - `may_use_hessian`: whether a sum of squares may be asked for its exact Hessian too.
-    - `is_gauss_newton_stalled`: whether so many steps have passed that Gauss–Newton's model is suspect.
+    - `max_gauss_newton_gain`: the relative decrease up to which a promise of Gauss–Newton's model is suspect.
     """
 
     machine_epsilon: float
     is_least_squares: bool
     may_use_hessian: bool
-    is_gauss_newton_stalled: bool
+    max_gauss_newton_gain: float
     has_hessian_jumps: bool
 
     def rounded(self, x: Array) -> Array:
@@ -86,7 +84,7 @@ def needs_exact_hessian(oracle: Oracle, value: Array, gauss_newton_gain: Array) 
     Below a relative decrease of √ε, the run is close to stationary, and only the Hessian shows whether it is at a
     minimum. A stalled run with large residuals needs it earlier, since JᵀJ omits their curvature.
     """
-    max_relative_gain = _LARGE_RESIDUAL_GAIN if oracle.is_gauss_newton_stalled else oracle.machine_epsilon**0.5
+    max_relative_gain = max(oracle.max_gauss_newton_gain, oracle.machine_epsilon**0.5)
     return (gauss_newton_gain <= max_relative_gain * value) & oracle.may_use_hessian
 
 
