@@ -6,7 +6,7 @@ import copy
 import dataclasses
 import functools
 import operator
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
@@ -16,6 +16,7 @@ from jaxtyping import PyTree
 from ..core.arrays._exact_integers import recall_integers
 from ..core.errors import InputError, warn_user
 from ..core.models._torch_bridge import Bridge
+from ..core.models._torch_compiled import run_with_translations
 from ..core.models._torch_dropout import without_dropout
 from ..core.models._torch_function import TORCH_CALL_LOCK
 from ..core.models._torch_point import TorchPoint
@@ -27,7 +28,7 @@ from ..core.models._torch_sampled import (
     HasLevels,
     compute_first_losses,
 )
-from ..core.models.entry import HasFunctions, bridge_fields, from_jax, to_jax
+from ..core.models.entry import HasFunctions, bridge_fields, from_jax, needs_exact_bits, to_jax
 from ..core.models.tensors import Module, Tensor, as_array, is_tensor, is_torch_module
 from ..core.models.torch_model import TorchModel
 from ..core.objectives._passes import count_rows
@@ -38,8 +39,9 @@ from ..core.objectives.constrained import Constrained
 from ..core.objectives.constraint_forms import ConstraintSpec, parse_constraints
 from ..core.objectives.problem import FiniteSum, refuse_group
 from ..core.objectives.stream import Stream
+from ..core.results.solution import Solution
 
-__all__ = ["bridge_constraints", "bridge_for_solvers", "pool_workers"]
+__all__ = ["bridge_constraints", "bridge_for_solvers", "pool_workers", "run_translated"]
 
 
 def bridge_for_solvers(problem: object, x0: PyTree) -> BridgedProblem | None:
@@ -58,6 +60,27 @@ def bridge_for_solvers(problem: object, x0: PyTree) -> BridgedProblem | None:
     if type(problem) is FiniteSum and computes_in_pytorch(problem, x0):
         return _bridge_sum(problem, x0)
     return None
+
+
+def run_translated(
+    run: Callable[[BridgedProblem], Solution],
+    bridged: BridgedProblem,
+    problem: object,
+    x0: PyTree,
+    *,
+    has_checkpoint: bool,
+) -> Solution:
+    """Return `run(bridged)`, in which a small module runs as compiled code. `bridged` stands for `problem` and `x0`."""
+    if needs_exact_bits(problem):
+        return run(bridged)
+    unused = [bridged]
+
+    def run_once() -> Solution:
+        # A repeated run needs new bridges, since JAX keeps the code that it has compiled for these.
+        return run(unused.pop() if unused else bridge_for_solvers(problem, x0) or bridged)
+
+    reads_iterator = isinstance(problem, Stream) and isinstance(problem.source(), Iterator)
+    return run_with_translations(run_once, can_repeat=not (reads_iterator or has_checkpoint))
 
 
 def pool_workers(problem: PyTree, x0: PyTree) -> PyTree:

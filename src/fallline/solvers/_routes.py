@@ -34,7 +34,7 @@ from ..core.objectives.stream import Stream
 from ..core.results.solution import Solution
 from ..core.running._job import acting_together, using_point_transform
 from ..core.running._ranks import find_ranks, warn_if_ranks_fit_alone
-from ._module_problems import bridge_constraints, bridge_for_solvers, pool_workers
+from ._module_problems import bridge_constraints, bridge_for_solvers, pool_workers, run_translated
 from ._results import Outcome
 from ._torch_run import run_in_torch
 
@@ -60,10 +60,10 @@ def run_by_route(
     needs_no_bridge = is_default_solver and (type(problem) is FiniteSum or isinstance(problem, Stream | HasLevels))
     bridged = None if needs_no_bridge else bridge_for_solvers(problem, spec.x0)
     if bridged is not None:
-        with bridged.precision(), using_point_transform(lambda x: x, bridged.export):
-            solution = run(_restate_bridged(spec, bridged), starts).solution
-        warnings = solution.warnings + bridged.collect_warnings()
-        return dataclasses.replace(solution, x=bridged.export(solution.x), warnings=warnings)
+        run_bridged = functools.partial(_run_bridged, run, spec, starts)
+        if is_default_solver:
+            return run_bridged(bridged)
+        return run_translated(run_bridged, bridged, problem, spec.x0, has_checkpoint=has_checkpoint)
 
     has_torch = any(is_tensor(leaf) or is_torch_module(leaf) for leaf in jax.tree.leaves(spec.x0))
     revision = revision_of_run("default solver", saved if has_torch else None)
@@ -96,6 +96,15 @@ def run_by_route(
                 may_restart=is_default_solver and not has_checkpoint,
             )
         return solution.raise_for_status() if throw else solution
+
+
+def _run_bridged(
+    run: Callable[[ProblemSpec, PyTree], Outcome], spec: ProblemSpec, starts: PyTree, bridged: BridgedProblem
+) -> Solution:
+    with bridged.precision(), using_point_transform(lambda x: x, bridged.export):
+        solution = run(_restate_bridged(spec, bridged), starts).solution
+    warnings = solution.warnings + bridged.collect_warnings()
+    return dataclasses.replace(solution, x=bridged.export(solution.x), warnings=warnings)
 
 
 def _restate_bridged(spec: ProblemSpec, bridged: BridgedProblem) -> ProblemSpec:

@@ -1,6 +1,7 @@
 """`Bridge`: a function of a PyTorch module as a function in JAX. It means a plain forward and backward pass.
 
 The passes are those of `TorchModel`. A batch of them takes `torch.vmap` only where that has given the same numbers.
+The same holds for the translation of a small module, with which a run needs no passes at all.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from jaxtyping import Array, ArrayLike, PyTree
 
 from .._warning_filters import recorded_warnings
 from ..arrays._generic_points import perturb
+from ._torch_compiled import apply_translation
 from ._torch_function import TORCH_CALL_LOCK, Operands, Request, call_from_jax
 from ._torch_gradients import compute_gradients, has_node
 from ._torch_hooks import observing_members, show_gradients
@@ -34,7 +36,8 @@ class Bridge:
     """Makes `compute(inputs)`, a list of tensors, a JAX function of the inputs and of `module`'s trainable parameters.
 
     Each pass runs inside the context `set_mode(inputs, seed)`, and leaves the module as it was. With `read`, the inputs
-    only name data, and `compute` gets `read(inputs)`. A checkpoint's fingerprint of the run covers `identity`.
+    only name data, and `compute` gets `read(inputs)`. If those are `num_rows` rows in memory, a translation may copy
+    them. A checkpoint's fingerprint of the run covers `identity`.
     """
 
     def __init__(
@@ -44,6 +47,7 @@ class Bridge:
         set_mode: Callable[[PyTree, int], contextlib.AbstractContextManager[object]],
         identity: object,
         read: Callable[[PyTree], PyTree] | None = None,
+        num_rows: int | None = None,
     ):
         torch = import_torch()
         if not any(p.requires_grad for p in module.parameters()):  # A `TorchModel` needs a parameter.
@@ -51,9 +55,11 @@ class Bridge:
         self.model = TorchModel(module, lambda _, compute_scalar: compute_scalar(), argument="x0")
         self.model.ties = find_ties(list(self.model.parameters.values()))
         self.may_vectorize = self.model.ties is None and not has_backward_hooks(module)
-        self._compute = compute
-        self._set_mode = set_mode
-        self._read = read
+        self.may_translate = self.model.ties is None and (read is None or num_rows is not None)
+        self.num_rows = num_rows
+        self.compute = compute
+        self.set_mode = set_mode
+        self.read = read
         self.__wrapped__ = identity
         self._models: dict[Hashable, TorchModel] = {}  # whose variables include some of the inputs
         self._is_vmap_right: dict[Hashable, bool] = {}
@@ -66,7 +72,9 @@ class Bridge:
     ) -> list[Array]:
         """Return the results, which have these `types`, for arrays of the parameters in the module's order."""
         arrays, signature = jax.tree.flatten((parameters or [self.model.x], inputs, seed))
-        return call_from_jax(Request(self, signature, tuple(types)), Operands(dict(enumerate(arrays)), [], []))
+        request = Request(self, signature, tuple(types))
+        translated = apply_translation(request, self, arrays)
+        return translated or call_from_jax(request, Operands(dict(enumerate(arrays)), [], []))
 
     def __call__(self, request: Request, operands: Operands) -> list[np.ndarray]:
         """Answer a request of the primitive on the host."""
@@ -111,17 +119,17 @@ class Bridge:
             return np.concatenate(parts, dtype=model.dtype)
 
         def forward() -> list[Tensor]:
-            if self._read:
-                return self._compute(self._read(inputs))
+            if self.read:
+                return self.compute(self.read(inputs))
             arrays, structure = jax.tree.flatten(inputs)
             numbered = enumerate(arrays, start=len(parameters))
             tensors = [variables[i].clone() if i in variables else _copy_to_tensor(array) for i, array in numbered]
-            return self._compute(structure.unflatten(tensors))
+            return self.compute(structure.unflatten(tensors))
 
         x = flatten(arguments)
         directions = list(map(flatten, operands.directions))
         u = list(map(_copy_to_tensor, operands.cotangent))
-        with self._set_mode(inputs, int(seed)):
+        with self.set_mode(inputs, int(seed)):
             if directions:
                 results = _differentiate(model, forward, int(seed), x, directions, u)
             else:
@@ -175,17 +183,17 @@ class Bridge:
             parameters, inputs, _ = request.signature.unflatten(arguments[i] for i in operands.arguments)
             pairs = zip(model.parameters.values(), parameters, strict=True)
             with replacing_parameters(model.module, {id(own): tensor.to(own) for own, tensor in pairs}):
-                return self._compute(arguments.get(_ROWS, inputs))
+                return self.compute(arguments.get(_ROWS, inputs))
 
         with (
             observing_members(model.module),  # It comes first, since a mode adds hooks that are not the user's.
-            self._set_mode(_select(inputs, (0,) * len(batch_shape)), int(seeds.max())),
+            self.set_mode(_select(inputs, (0,) * len(batch_shape)), int(seeds.max())),
             model.using_parameters(np.full_like(model.x, np.nan)),  # NaN shows a pass that bypasses the replacements.
             without_fused_kernels(model.module),
         ):
             random_state = read_random_state()
-            if self._read:
-                tensors.arguments[_ROWS] = _read_members(self._read, inputs, request.batch_rank)
+            if self.read:
+                tensors.arguments[_ROWS] = _read_members(self.read, inputs, request.batch_rank)
             results = evaluate_by_vmap(function, request, tensors, batch_shape)
             if read_random_state() != random_state or any(result.sum().isnan() for result in results):
                 raise RuntimeError("each member of the batch needs its own pass")

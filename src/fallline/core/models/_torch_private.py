@@ -66,6 +66,12 @@ def has_backward_hooks(module: Module) -> bool:
     return any(part._backward_pre_hooks or part._backward_hooks for part in module.modules())
 
 
+def has_global_hooks() -> bool:
+    """Whether hooks are registered for all modules."""
+    tables = vars(import_torch().nn.modules.module)
+    return any(tables[f"_global_{kind}_hooks"] for kind in ("forward_pre", "forward", "backward_pre", "backward"))
+
+
 def has_user_hooks(module: Module) -> bool:
     """Whether a pass runs any hook of the user's."""
     hooks = [hook for table in list_forward_hook_tables(module) for hook in table.values()]
@@ -145,7 +151,10 @@ def call_after_backward_pass(callback: Callable[[], None]) -> None:
 
 def get_dispatch_mode_class() -> type:
     """Return `TorchDispatchMode`, whose subclasses see each operator that PyTorch runs."""
-    return importlib.import_module("torch.utils._python_dispatch").TorchDispatchMode
+    base = importlib.import_module("torch.utils._python_dispatch").TorchDispatchMode
+
+    # To hide a mode from the compiler, PyTorch would import that, which takes seconds.
+    return type("DispatchMode", (base,), {"_should_skip_dynamo": classmethod(lambda _: is_compiler_loaded())})
 
 
 def list_function_modes() -> list[TorchFunctionMode]:

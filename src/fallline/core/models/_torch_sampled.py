@@ -13,7 +13,7 @@ from jaxtyping import Array, PyTree
 
 from ..arrays import inputs
 from ..errors import InputError
-from ..objectives._host_rows import number_rows
+from ..objectives._host_rows import HostRows, number_rows
 from ..objectives._passes import StreamPasses, count_rows
 from ..objectives._table_loss import read_exact_data
 from ..objectives._wide_integers import keeping_wide_integers
@@ -65,7 +65,8 @@ class BridgedLoss:
 
         modes = [part.training for part in point.holder.modules()]
         identity = [function, str(point.holder), modes, list(point.holder.state_dict().values()), jax.tree.leaves(data)]
-        self._bridge = Bridge(point.holder, self._compute, self._set_mode, identity, self._read_batch)
+        rows_in_memory = None if isinstance(data, HostRows) else row_count
+        self._bridge = Bridge(point.holder, self._compute, self._set_mode, identity, self._read_batch, rows_in_memory)
         self.model = self._bridge.model
         with TORCH_CALL_LOCK, self.model.using_parameters(self.model.x):
             result = refuse_unusable_pass(name, self.model, lambda: self._call_on_rows(self._batches[0]))

@@ -1,6 +1,7 @@
 """`StandIn`: a PyTorch module as an Equinox model, and `Bridged`: a function in PyTorch as a function in JAX.
 
-The weights are JAX's arrays. Each call, with its derivatives and batches, runs in PyTorch on the module's device.
+The weights are JAX's arrays. Each call, with its derivatives and batches, runs in PyTorch on the module's device,
+unless the `Bridge` translates it.
 """
 
 from __future__ import annotations
@@ -154,6 +155,9 @@ class Bridged:
             key = structure, static, tuple((array.shape, array.dtype) for array in arrays.values())
             if key not in self._calls:
                 self._calls[key] = _Call(self, structure, static, [nodes[i] for i in stand_ins], arrays)
+
+                # A copy is never exported, so its translation could not be compared at the final weights.
+                self._calls[key].bridge.may_translate &= all(nodes[i] is s.module for i, s in stand_ins.items())
         call = self._calls[key]
         return call.result_structure.unflatten(call.bridge.apply(parameters, arrays, call.result_types))
 

@@ -83,6 +83,7 @@ class TorchLoss:
 
         # Each worker has its own statistics, and a large model has no memory for the activations of all workers.
         self._bridge.may_vectorize &= not (self._loss.statistic_names or self._loss.is_large)
+        self._bridge.may_translate &= not self._loss.statistic_names
         self._parameter_names = [name.removeprefix("0.") for name in self._bridge.model.parameters]
         self.__name__ = getattr(loss, "__name__", type(loss).__name__)
 
