@@ -139,6 +139,8 @@ class Numerical(Function):
         Any other exception is raised, as is any exception before the first success.
         """
         check_interruption()  # A Hessian by differences takes many calls.
+        if self._has_succeeded_once and np.isnan(x).any():  # A step has overflowed, and the function may refuse NaN.
+            return np.full(self._output_size, np.nan)
         try:
             values = self.function(x.copy())
         except Exception as error:
