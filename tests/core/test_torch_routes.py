@@ -523,6 +523,21 @@ def test_a_loss_finds_its_state_in_the_precision_of_a_plain_call(kind):
     assert precisions == {4, 8} and dtypes == {expected} and list_dtypes() == expected
 
 
+@pytest.mark.parametrize("read_key", [lambda w: w.dtype, lambda w: w.type()], ids=["dtype", "type"])
+def test_a_cache_by_dtype_serves_a_later_call_in_float64(read_key):
+    cache, precisions = {}, set()
+
+    def loss(w):
+        precisions.add(w.element_size())
+        matrix = cache.setdefault(read_key(w), torch.eye(3).to(w.dtype))
+        return (matrix @ w - 2).cosh().sum()
+
+    solution = fl.minimize(loss, torch.zeros(3))
+    assert solution.success and precisions == {4, 8}
+    assert loss(solution.x.double()).item() == pytest.approx(3)
+    assert all(key == read_key(matrix) for key, matrix in cache.items())
+
+
 # ---- threads
 
 

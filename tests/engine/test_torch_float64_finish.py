@@ -90,7 +90,7 @@ def test_casts_buffers_and_new_tensors_are_widened():
 
 def test_a_loss_that_refuses_float64_names_its_precision():
     def loss(w):
-        assert w.dtype == torch.float32
+        assert w.element_size() == 4
         return 1 + (w.sum() - 1).square()
 
     solution = fl.minimize(loss, torch.zeros(2))
@@ -114,7 +114,7 @@ class Refusal(Exception):
 
 
 def raise_for_float64(x):
-    if x.dtype == torch.float64:
+    if x.element_size() == 8:
         raise Refusal
     return x
 

@@ -2,7 +2,8 @@
 
 The parameters are in float64 during a call. Any other tensor is converted where it meets a wide one, so the user's
 tensors never change. Operations on the data alone stay in float32, and give the same bins and masks as they do there.
-What the loss itself computes in float64 is *native*, and is never rounded.
+What the loss itself computes in float64 is *native*, and is never rounded. The loss reads the dtypes of a plain call,
+so that it takes the same branches, and files what it keeps under the same keys.
 """
 
 from __future__ import annotations
@@ -58,7 +59,6 @@ class TorchWidening(contextlib.AbstractContextManager[None]):
         self._narrow_dtypes = {wide: narrow for narrow, wide in self._wide_dtypes.items()}
         self._copies: dict[int, _Copy] = {}
         self._results: dict[int, _Result] = {}
-        self._has_read_wide_dtype = False  # If so, the argument `dtype=torch.float64` may stand for float32.
         self._depth = 0
 
     def __call__(self, function: Callable[..., PyTree]) -> Callable[..., PyTree]:
@@ -78,7 +78,6 @@ class TorchWidening(contextlib.AbstractContextManager[None]):
         self._depth -= 1
         if self._depth:
             return
-        self._has_read_wide_dtype = False
         while self._results:
             result = self._results.popitem()[1]
             tensor = result.tensor()
@@ -104,7 +103,10 @@ class TorchWidening(contextlib.AbstractContextManager[None]):
             return args[0].copy_(drawn) if name.endswith("_") else drawn
         result = args[0].double() if name == "float" else function(*args, **kwargs)
 
-        self._has_read_wide_dtype |= type(result) is self._torch.dtype and not is_native
+        if type(result) is self._torch.dtype and not is_native:
+            return self._narrow(result)
+        if name == "type" and isinstance(result, str) and not is_native:
+            return self._narrow(args[0].new_empty(0)).type()
         changes_precision = name in (*_CONVERSIONS, "float", "double") and is_native != self._is_native(operands[0])
         is_first_operand = bool(args) and is_tensor(result) and result is args[0]
         if is_first_operand and changes_precision:
@@ -134,7 +136,7 @@ class TorchWidening(contextlib.AbstractContextManager[None]):
         if name in ("float", "double"):
             return name == "double"
         if dtypes := [operand for operand in operands if type(operand) is self._torch.dtype]:
-            return dtypes[0] in self._narrow_dtypes and not self._has_read_wide_dtype
+            return dtypes[0] in self._narrow_dtypes
 
         tensors = [operand for operand in operands if is_tensor(operand)]
         if name in _CONVERSIONS or name.startswith("new_"):
