@@ -21,6 +21,7 @@ from ...core.arrays import trees
 from ...core.arrays._generic_points import perturb
 from ...core.models._torch_blocks import RowBlocks
 from ...core.models._torch_row_mean import RowMeanProblem
+from ...core.objectives._narrowed_integers import check_integers
 from ...core.objectives._passes import StreamPasses
 from ...core.objectives.binding import check_against_plain_call, trace_problem
 from ...core.objectives.host_functions import Flattener
@@ -134,9 +135,10 @@ def read_in_passes(
     rows = _StreamRows(problem, x, rebuild, lower, upper)
     function = PassFunction(rows, lower, upper, dtype)
 
-    # A first pass traces and counts the batches.
-    for _ in rows.iterate_batches():
-        pass
+    # A first pass traces, checks and counts the batches.
+    for batch_function, _ in rows.iterate_batches():
+        traced, arrays = batch_function.problem
+        check_integers("problem", problem.label, traced.program, traced.consts, arrays)
 
     # A second pass detects a stream that changes, even if no step follows. The solver needs its gradient anyway.
     function.jacobian(Flattener(x).flatten(x).astype(np.float64))

@@ -13,8 +13,9 @@ from .._warning_filters import recorded_warnings
 from ..arrays._sparse import is_sparse_tensor
 from ..errors import InputError
 from ..objectives._host_rows import HostRows
-from ..objectives._table_loss import read_exact_data
-from ..objectives._tensor_meaning import differs_on_arrays
+from ..objectives._narrowed_integers import IntegerOverflowError, has_64_bit_integers
+from ..objectives._table_loss import has_frames, read_exact_data
+from ..objectives._tensor_meaning import differs_on_arrays, list_tensor_results
 from ..objectives.prepared import prepare_problem
 from ..objectives.problem import FiniteSum, Objective, find_group
 from ._torch_gradients import find_leaves
@@ -26,8 +27,8 @@ __all__ = ["computes_in_pytorch"]
 def computes_in_pytorch(problem: PyTree, x0: PyTree) -> bool:
     """Tell whether an `Objective`, a `FiniteSum` or a bilevel problem needs a point in PyTorch.
 
-    A function that JAX can trace does not, unless tensors give it another meaning. Nor does one that takes NumPy's
-    arrays and returns no tensor.
+    A function that JAX can trace does not, unless tensors give it another meaning, or its integers need PyTorch's
+    64 bits. Nor does one that takes NumPy's arrays and returns no tensor.
     """
     leaves = jax.tree.leaves(x0)
     has_dataset = any(isinstance(field, HostRows) and field.dataset is not None for field in vars(problem).values())
@@ -36,6 +37,7 @@ def computes_in_pytorch(problem: PyTree, x0: PyTree) -> bool:
             raise InputError("x0", got="no module or tensor", expected="a point in PyTorch, to go with the Dataset")
         return False
 
+    whole_problem = problem
     has_module = any(map(is_torch_module, leaves))
     if isinstance(problem, Objective):
         if has_module or any(map(is_sparse_tensor, jax.tree.leaves(problem.args))):  # As an array, it would be dense.
@@ -55,7 +57,12 @@ def computes_in_pytorch(problem: PyTree, x0: PyTree) -> bool:
         if not all(map(is_tensor, leaves)):
             return False
         tensor_args = move_batch(args, 1.0 * leaves[0]) if isinstance(problem, FiniteSum) else args
-        return differs_on_arrays(function, x0, *tensor_args)
+        if differs_on_arrays(function, x0, *tensor_args):
+            return True
+        if not _overflows_in_jax(whole_problem, without_tensors(jax.tree.map(_copy_as_floats, x0))):
+            return False
+        variables = jax.tree.map(lambda leaf: _copy_as_floats(leaf).requires_grad_(), x0)
+        return bool(list_tensor_results(lambda point: function(point, *tensor_args), variables))
 
     try:
         with recorded_warnings():
@@ -80,10 +87,23 @@ def _is_traceable(problem: PyTree, x0: PyTree) -> bool:
             jax.eval_shape(lambda point: problem.fn(point, *without_tensors(problem.args)), x0)
             return True
         return False
-    with contextlib.suppress(InputError), recorded_warnings():
-        prepare_problem(problem, x0, required_oracles=frozenset({"value"}))
-        return True
-    return False
+    return isinstance(_find_tracing_error(problem, x0), IntegerOverflowError | None)
+
+
+def _overflows_in_jax(problem: Objective | FiniteSum, x0: PyTree) -> bool:
+    """Tell whether JAX would wrap the integers of a problem's data around."""
+    data = problem.args if isinstance(problem, Objective) else problem.data
+    has_integers = has_frames(problem) or any(map(has_64_bit_integers, jax.tree.leaves(data)))
+    return has_integers and isinstance(_find_tracing_error(problem, x0), IntegerOverflowError)
+
+
+def _find_tracing_error(problem: PyTree, x0: PyTree) -> InputError | None:
+    try:
+        with recorded_warnings():
+            prepare_problem(problem, x0, required_oracles=frozenset({"value"}))
+    except InputError as error:
+        return error
+    return None
 
 
 def _reaches_point(function: Callable[[PyTree], Tensor], value: Tensor, x0: PyTree) -> bool:

@@ -19,7 +19,7 @@ from ..errors import InputError, is_traced
 from ._frame_rows import FrameRows, NamedColumns, is_frame
 from ._sparse_rows import BatchedRows, SparseRows
 
-__all__ = ["TableLoss", "cast_problem", "encode_tables", "has_uneven_sparse_rows", "read_exact_data"]
+__all__ = ["TableLoss", "cast_problem", "encode_tables", "has_frames", "has_uneven_sparse_rows", "read_exact_data"]
 
 _Problem = TypeVar("_Problem")
 _Reader = FrameRows | SparseRows | BatchedRows
@@ -108,16 +108,17 @@ def cast_problem(problem: _Problem) -> _Problem:
             return inputs.cast_to_run_precision(reader.attach_integers(rows, for_jax=True))
 
     def round_frames(node: PyTree) -> PyTree:
-        if not _has_frames(node):
+        if not has_frames(node):
             return node
         rounded = copy.copy(node)
         object.__setattr__(rounded, "data", _map_frames(round_frame, node))
         return rounded
 
-    return inputs.cast_to_run_precision(jax.tree.map(round_frames, problem, is_leaf=_has_frames))
+    return inputs.cast_to_run_precision(jax.tree.map(round_frames, problem, is_leaf=has_frames))
 
 
-def _has_frames(problem: object) -> bool:
+def has_frames(problem: object) -> bool:
+    """Tell whether a problem is a sum with a frame among its data."""
     loss = getattr(problem, "__dict__", {}).get("loss")
     readers = jax.tree.leaves(loss.readers) if isinstance(loss, TableLoss) else []
     return any(isinstance(reader, FrameRows) for reader in readers)
@@ -129,7 +130,7 @@ def _map_frames(function: Callable[[FrameRows, PyTree], PyTree], problem: PyTree
     def convert(reader: _Reader | None, rows: PyTree) -> PyTree:
         return function(reader, rows) if isinstance(reader, FrameRows) and not is_frame(rows) else rows
 
-    if not _has_frames(problem):
+    if not has_frames(problem):
         return problem.data
     return jax.tree.map(convert, problem.loss.readers, problem.data, is_leaf=lambda node: node is None)
 

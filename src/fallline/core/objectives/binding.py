@@ -23,9 +23,10 @@ from ..arrays import inputs, trees
 from ..errors import InputError, call_or_raise_input_error, is_inside_jax_transform, is_traced
 from ..tracing.program import MIXED_PRECISION_MESSAGE, Program, mixes_precisions, trace_to_program
 from ..tracing.sums_of_squares import Term
+from ._narrowed_integers import check_integers, check_integers_of_loss
 from ._plain_calls import find_trace_mismatch, may_change_when_traced, real_vector
 from ._sparse_arguments import list_traceable_forms
-from ._table_loss import TableLoss, cast_problem
+from ._table_loss import TableLoss, cast_problem, has_frames
 from .host_functions import Flattener
 from .problem import EmpiricalRisk, FiniteSum, Objective, Problem, refuse_group
 from .residuals import Residuals
@@ -177,6 +178,8 @@ def _trace_problem_with_data(
     if not isinstance(traced, Residuals):
         output = call_or_raise_input_error("problem", traced.label, lambda: jax.eval_shape(traced.value, x))
         _check_scalar(traced.label, output)
+    if isinstance(traced, EmpiricalRisk):
+        check_integers_of_loss(traced.label, traced.losses, x, traced.data, is_table=has_frames(problem))
 
     # The problem's own checks of the starting point need concrete numbers.
     is_inside_transformation = is_traced(x)
@@ -283,6 +286,7 @@ def _trace_with_arrays(
         # Raise without `from`: the default solver retries in float32 only if this error has no cause.
         got = f"{label}, which {MIXED_PRECISION_MESSAGE}"
         raise InputError(argument, got=got, expected="one that has it in args, or captures a copy")
+    check_integers(argument, label, program, captured_arrays, data_arrays)
     return program, captured_arrays, data_arrays
 
 
@@ -363,6 +367,9 @@ def _trace_finite_sum(
         _check_one_loss_per_row(program, num_rows)
         programs[num_rows] = program
         captured_arrays[num_rows] = captured
+
+    program, captured = programs[problem.size], captured_arrays[problem.size]
+    check_integers("problem", problem.label, program, captured, problem.data, is_table=has_frames(problem))
     return TracedFiniteSum(problem, programs, captured_arrays)
 
 

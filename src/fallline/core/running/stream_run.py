@@ -19,6 +19,7 @@ from ..checkpoints.resume import VerifiedCheckpoint
 from ..checkpoints.saved_run import SavedRun
 from ..errors import InputError, warn_user
 from ..objectives import model_state
+from ..objectives._narrowed_integers import check_integers_of_loss
 from ..objectives._wide_integers import WordSplitter
 from ..objectives.batch_reader import BatchReader
 from ..objectives.binding import trace_problem
@@ -61,6 +62,11 @@ def open_stream(
 
     reader = BatchReader(stream.source(), convert, stream.prefetch, tracks_position=tracks_position)
     batch_problem = trace_problem(stream.problem_of(reader.first_batch), prepared.x, prepared.rebuild)
+
+    def compute_loss(x: PyTree, batch: PyTree) -> Array:
+        return stream.problem_of(batch).of_arrays(x, prepared.rebuild).value(x)
+
+    check_integers_of_loss(stream.label, compute_loss, prepared.x, reader.first_batch)
 
     # `_Streamed` extends the solver's state by the loss of the last batch and by a network's running statistics.
     tracks_loss_and_statistics = stream.follows_steps

@@ -1,0 +1,178 @@
+"""Whether a traced function gives other results because JAX computes with its 64-bit integers in 32 bits.
+
+Bounds on the magnitudes clear most programs without compiling anything. In the others, the operations on the data alone
+are evaluated in both widths. An overflow that leaves no mark, as in a hash modulo a power of two, does not count.
+Branches, `while` loops and the arrays that a `scan` carries are not examined.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import jax
+import jax.core
+import jax.extend.core as jex
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import ArrayLike
+
+from ._traversal import Atom, Interpreter, apply_equation, array_type, inner_programs
+from .layout import count_scan_operands
+
+__all__ = ["overflows_32_bits"]
+
+_MAX_INT32 = float(np.iinfo(np.int32).max)
+_UNBOUNDED = 2.0**64  # It is finite, so that its product with 0 is 0.
+_SUMS = ("reduce_sum", "cumsum", "dot_general")
+_FAST_GROWING = ("reduce_prod", "cumprod", "shift_left", "pow")
+_KEEPS_WIDTH = ("bitcast_convert_type", "pure_callback", "ffi_call", "torch_callback")
+
+
+def overflows_32_bits(jaxpr: jex.Jaxpr, inputs: Sequence[ArrayLike | None], has_64_bits: Sequence[bool]) -> bool:
+    """Tell whether a program computes something else if the integers from some of its inputs keep 64 bits.
+
+    `inputs` has None for each array that varies. `has_64_bits` marks those whose integers JAX has narrowed.
+    """
+    arrays = [array if _is_known(array) else None for array in inputs]
+    bounds = _MagnitudeBounds()
+    holds_integers = [is_wide or _is_integer(atom) for atom, is_wide in zip(jaxpr.invars, has_64_bits, strict=True)]
+    bounds.run(
+        jaxpr, (_find_magnitude(array if holds else None) for array, holds in zip(arrays, holds_integers, strict=True))
+    )
+    if not bounds.may_overflow:
+        return False
+
+    comparison = _WidthComparison(has_unsigned=any(getattr(array, "dtype", None) == np.uint64 for array in arrays))
+    pairs = list(map(_make_pair, jaxpr.invars, arrays, has_64_bits))
+    with jax.ensure_compile_time_eval(), jax.enable_x64(True):
+        comparison.compare(comparison.run(jaxpr, pairs))
+    return comparison.differs
+
+
+def _is_integer(atom: Atom) -> bool:
+    return getattr(atom.aval, "dtype", None) in (np.int32, np.uint32)
+
+
+def _is_known(array: ArrayLike | None) -> bool:
+    if isinstance(array, jax.Array):
+        is_key = jnp.issubdtype(array.dtype, jax.dtypes.extended)
+        return not (is_key or isinstance(array, jax.core.Tracer)) and array.is_fully_addressable
+    return array is not None
+
+
+def _find_magnitude(array: ArrayLike | None) -> float:
+    values = np.asarray(array)
+    if values.dtype.kind not in "biuf":
+        return 0.0
+    return min(_UNBOUNDED, max(-float(values.min(initial=0)), float(values.max(initial=0))))
+
+
+class _MagnitudeBounds(Interpreter[float]):
+    """Bounds the magnitudes of the integers that come from the data. Inputs of floats count as 0."""
+
+    skips_unused = True
+    may_overflow = False
+
+    def constant(self, atom: Atom, value: ArrayLike) -> float:
+        return _find_magnitude(value if _is_known(value) else None)
+
+    def call(self, eqn: jex.JaxprEqn, body: jex.ClosedJaxpr, operands: list[float]) -> Sequence[float]:
+        return self.run(body, operands)
+
+    def equation(self, eqn: jex.JaxprEqn, operands: list[float]) -> Sequence[float]:
+        name = eqn.primitive.name
+        if name == "scan":
+            self.run(eqn.params["jaxpr"], operands)
+        bound = max(operands, default=0.0)
+        if name in ("add", "sub"):
+            bound = sum(operands)
+        elif name in ("mul", "dot_general"):
+            bound = math.prod(operands)
+        elif name in ("square", "integer_pow"):
+            exponent = abs(eqn.params.get("y", 2))
+            bound = _UNBOUNDED if bound > _UNBOUNDED ** (1 / max(exponent, 1)) else bound**exponent
+        elif name in _FAST_GROWING and bound:
+            bound = _UNBOUNDED
+        elif name == "iota":
+            bound = eqn.params["shape"][eqn.params["dimension"]]
+        if name in _SUMS:
+            bound *= array_type(eqn.invars[0]).size
+
+        self.may_overflow |= bound > _MAX_INT32 and any(map(_is_integer, eqn.outvars))
+        are_flags = [getattr(result.aval, "dtype", None) == np.bool_ for result in eqn.outvars]
+        return [1.0 if is_flag else min(bound, _UNBOUNDED) for is_flag in are_flags]
+
+
+class _Pair(NamedTuple):
+    """An array as the program computes it, and as it would with `wide` integers, if it comes from such."""
+
+    narrow: ArrayLike
+    wide: ArrayLike | None = None
+
+
+def _make_pair(atom: Atom, array: ArrayLike | None, has_64_bits: bool = False) -> _Pair | None:
+    if not _is_known(array):
+        return None
+    narrow = np.asarray(array, array_type(atom).dtype)
+    return _Pair(narrow, narrow if has_64_bits else None)
+
+
+class _WidthComparison(Interpreter[_Pair | None]):
+    """Evaluates the operations on the data alone in both widths, and compares the arrays that the others read."""
+
+    skips_unused = True
+    differs = False
+
+    def __init__(self, *, has_unsigned: bool):
+        self._wide_dtypes: dict[np.dtype, np.dtype] = {np.dtype(np.int32): np.dtype(np.int64)}
+        if has_unsigned:  # Otherwise the program has chosen uint32 itself, as for random bits.
+            self._wide_dtypes[np.dtype(np.uint32)] = np.dtype(np.uint64)
+
+    def compare(self, pairs: Sequence[_Pair | None]) -> None:
+        """Note whether any of these arrays depends on the width."""
+        for pair in pairs:
+            if pair is not None and pair.wide is not None and _is_known(pair.wide):
+                self.differs |= not np.array_equal(pair.narrow, pair.wide, equal_nan=True)
+
+    def constant(self, atom: Atom, value: ArrayLike) -> _Pair | None:
+        return _make_pair(atom, value)
+
+    def call(self, eqn: jex.JaxprEqn, body: jex.ClosedJaxpr, operands: list[_Pair | None]) -> Sequence[_Pair | None]:
+        return self.run(body, operands)
+
+    def equation(self, eqn: jex.JaxprEqn, operands: list[_Pair | None]) -> Sequence[_Pair | None]:
+        if eqn.primitive.name == "scan" and (counts := count_scan_operands(eqn)):
+            self._compare_steps(eqn, operands, *counts)
+        known = [pair for pair in operands if pair is not None]
+        keeps_width = eqn.primitive.name in _KEEPS_WIDTH or eqn.effects or inner_programs(eqn)
+        if len(known) == len(operands) and not keeps_width:
+            with contextlib.suppress(TypeError, ValueError):  # An operation may accept only 32 bits.
+                return self._evaluate(eqn, known)
+        self.compare(operands)
+        return [None] * len(eqn.outvars)
+
+    def _compare_steps(
+        self, scan: jex.JaxprEqn, operands: list[_Pair | None], num_constants: int, num_carried: int
+    ) -> None:
+        """Run all steps of a `scan` at once, without the arrays that it carries."""
+        first_scanned = num_constants + num_carried
+        axes = [None] * first_scanned + [0] * (len(operands) - first_scanned)
+        steps = jax.vmap(jex.jaxpr_as_fun(scan.params["jaxpr"]), axes, axis_size=scan.params["length"])
+        inputs = [*operands[:num_constants], *[None] * num_carried, *operands[first_scanned:]]
+        with contextlib.suppress(NotImplementedError, TypeError, ValueError):  # Not every operation can be batched.
+            with jax.enable_x64(False):
+                program = jax.make_jaxpr(steps)(*map(array_type, scan.invars))
+            self.compare(self.run(program, inputs))
+
+    def _evaluate(self, eqn: jex.JaxprEqn, operands: list[_Pair]) -> list[_Pair]:
+        results = apply_equation(eqn, [pair.narrow for pair in operands])
+        if all(pair.wide is None for pair in operands):
+            return list(map(_Pair, results))
+        arrays = [jnp.asarray(pair.narrow if pair.wide is None else pair.wide) for pair in operands]
+        wide_operands = [array.astype(self._wide_dtypes.get(array.dtype, array.dtype)) for array in arrays]
+        dtypes = {key: value for key, value in eqn.params.items() if isinstance(value, np.dtype)}
+        params = eqn.params | {key: self._wide_dtypes.get(dtype, dtype) for key, dtype in dtypes.items()}
+        return list(map(_Pair, results, apply_equation(eqn.replace(params=params), wide_operands)))
