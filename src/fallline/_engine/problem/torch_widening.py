@@ -105,7 +105,7 @@ class TorchWidening(contextlib.AbstractContextManager[None]):
 
         if type(result) is self._torch.dtype and not is_native:
             return self._narrow(result)
-        if name == "type" and isinstance(result, str) and not is_native:
+        if name == "type" and not is_tensor(result) and not is_native:
             return self._narrow(args[0].new_empty(0)).type()
         changes_precision = name in (*_CONVERSIONS, "float", "double") and is_native != self._is_native(operands[0])
         is_first_operand = bool(args) and is_tensor(result) and result is args[0]
