@@ -97,8 +97,9 @@ def host_problem(
         jax_problem = problem
         objective = _objective_from_oracles(problem, x, lower, upper)
         compute_aux = _no_aux
-        may_descend = isinstance(problem, TorchProblem) and judge.allows_descent
-        cost = judge(problem.estimate_work(), is_batched=False) if may_descend else None
+        cost = None
+        if isinstance(problem, TorchProblem) and judge.allows_descent:
+            cost = judge(problem.estimate_work(), is_batched=False)
     else:
         jax_problem, objective, compute_aux, cost = _compile_or_difference(problem, x, rebuild, lower, upper, judge)
     prepared = None if jax_problem is None else PreparedProblem(jax_problem, x, rebuild, user_problem=problem)
