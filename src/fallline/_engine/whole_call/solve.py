@@ -33,7 +33,7 @@ def solve_call(
     start = solver.problem.flat_start
     plan = None if starts is None else plan_search(solver, starts)
     LOGGER.info("route for %d variables in %s: %s", len(start), solver.problem.dtype, solver.problem.route)
-    is_of_earlier_release = revision_of_run("default solver", saved) < FIRST_REVISION_WITH_FLOAT64
+    is_of_earlier_release = saved is not None and revision_of_run("default solver", saved) < FIRST_REVISION_WITH_FLOAT64
 
     problem, warnings = join_if_rows_interact(solver.problem, keeps_batches=is_of_earlier_release)
     solver = dataclasses.replace(solver, problem=problem, start_time=time.perf_counter())
