@@ -37,8 +37,11 @@ PROBLEMS = {
     "subclass": lambda: Subclass(loss, COLUMNS),
     "arguments": lambda: fl.Objective(mean_loss, (COLUMNS,)),
     "number": lambda: fl.Objective(lambda w, n: (w - n * n / 1e9) ** 2, (70_000,)),
-    "square": lambda: fl.FiniteSum(jax.jit(lambda w, q: w * jnp.square(q)), UNITS),
-    "loop": lambda: fl.FiniteSum(lambda w, rows: jax.lax.map(lambda row: loss(w, row), rows), COLUMNS),
+    "scan": lambda: fl.FiniteSum(lambda w, q: jax.lax.map(lambda v: v * (q * q / 1e9), w[None])[0], UNITS),
+    "branch": lambda: fl.FiniteSum(lambda w, q: jax.lax.cond(w >= 0, lambda: w * (q * q / 1e9), lambda: w * q), UNITS),
+    "loop": lambda: fl.FiniteSum(
+        lambda w, q: jax.lax.while_loop(lambda v: v[0] < 1, lambda v: v + q * q / 1e9, w * jnp.ones(len(q))), UNITS
+    ),
     "power": lambda: fl.FiniteSum(lambda w, q: w * q**3, UNITS // 10),
     "sum": lambda: fl.FiniteSum(lambda w, q: w * q.sum(1), np.full((2, 3), 10**9)),
     "comparison": lambda: fl.FiniteSum(lambda w, q: jnp.where(q * 10**5 > 0, w, 0), UNITS),
@@ -53,8 +56,8 @@ def test_integers_that_wrap_around_in_jax_are_refused(x32, kind):
 
 
 def test_an_optimizer_refuses_them_in_a_stream(x32):
-    with pytest.raises(fl.InputError, match="wraps around in the 32 bits"):
-        fl.minimize(fl.Stream(loss, [COLUMNS]), START, fl.optimizer(optax.sgd, learning_rate=0.01), steps=2, key=0)
+    with pytest.raises(fl.InputError, match="wraps around in the 32 bits"):  # Only the second batch overflows.
+        fl.minimize(PROBLEMS["stream"](), START, fl.optimizer(optax.sgd, learning_rate=0.01), steps=2, key=0)
 
 
 def test_a_given_solver_refuses_them_inside_jit(x32):
@@ -69,12 +72,22 @@ def test_a_given_solver_refuses_them_inside_jit(x32):
         (lambda q: q * 1_000_003 % 1024, UNITS),
         (lambda q: q * q, UNITS.astype(np.int32)),
         (lambda q: q * (10**9 // q), UNITS),
+        (lambda q: jnp.asarray(q) * 1_000_003 % 97, UNITS),
+        (jax.jit(jnp.square), UNITS),
     ],
-    ids=["hash", "int32", "large factors in different rows"],
+    ids=["hash", "int32", "large factors in different rows", "hash in JAX", "compiled"],
 )
 def test_integers_that_agree_with_a_plain_call_are_accepted(x32, feature, data):
     problem = prepare_problem(fl.FiniteSum(lambda w, q: w * feature(q), data), START).problem
     np.testing.assert_allclose(problem.losses(np.float32(1), data), feature(data), rtol=1e-6)
+
+
+def test_a_frame_may_wrap_around_as_its_columns_do_in_a_plain_call(x32):
+    def hashed(w, rows):
+        return w * (jnp.asarray(rows["q"]) * 1_000_003 % 97)
+
+    problem = prepare_problem(fl.FiniteSum(hashed, pd.DataFrame(COLUMNS)), START).problem
+    assert problem.value(np.float32(1)) == pytest.approx(hashed(1.0, COLUMNS).mean())
 
 
 @pytest.mark.slow

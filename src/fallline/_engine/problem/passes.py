@@ -136,9 +136,8 @@ def read_in_passes(
     function = PassFunction(rows, lower, upper, dtype)
 
     # A first pass traces, checks and counts the batches.
-    for batch_function, _ in rows.iterate_batches():
-        traced, arrays = batch_function.problem
-        check_integers("problem", problem.label, traced.program, traced.consts, arrays)
+    for _ in rows.iterate_batches():
+        pass
 
     # A second pass detects a stream that changes, even if no step follows. The solver needs its gradient anyway.
     function.jacobian(Flattener(x).flatten(x).astype(np.float64))
@@ -187,6 +186,7 @@ class _StreamRows:
 
         self.passes = StreamPasses(stream, convert_batch, probe)
         self.is_smooth = True
+        self._label = stream.label
         self._loss = stream.loss
         self._mean_loss = _average_losses(stream.loss)
         self._template = x
@@ -227,6 +227,7 @@ class _StreamRows:
 
     def iterate_batches(self) -> Iterator[tuple[Compiled, int]]:
         """Yield the mean loss of each batch as a function, with the number of its rows."""
+        is_first_pass = not self._functions
         self._batches_per_shape = {}
         for batch in self.passes:
             arrays, structure = jax.tree.flatten(batch)
@@ -236,8 +237,18 @@ class _StreamRows:
                 self._loss_shapes[shape] = self._find_loss_shape(batch)
             self._batches_per_shape[shape] = self._batches_per_shape.get(shape, 0) + 1
             function = self._functions[shape]
+            if is_first_pass:
+                self._check_integers(function.problem[0], batch)
             num_rows = self.passes.count_current_rows(self._loss_shapes[shape])
             yield function.with_data((function.problem[0], arrays)), num_rows
+
+    def _check_integers(self, traced: PyTree, batch: PyTree) -> None:
+        arrays, structure = jax.tree.flatten(batch)
+
+        def compute_loss(x: PyTree, arrays: list[Array]) -> Array:
+            return self._mean_loss(self._rebuild(x), structure.unflatten(arrays))
+
+        check_integers("problem", self._label, compute_loss, (traced.program, traced.consts), self._template, arrays)
 
     def _find_loss_shape(self, batch: PyTree) -> tuple[int, ...]:
         def compute_losses(x: PyTree, rows: PyTree) -> Array:

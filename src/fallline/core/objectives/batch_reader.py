@@ -34,6 +34,9 @@ class BatchReader:
     **Raises:** `InputError` for a loader without batches.
     """
 
+    check_batch: Callable[[PyTree], None] | None = None
+    """A function that sees each batch in the thread that takes it, and may raise an error."""
+
     def __init__(
         self,
         batches: Iterable[Any],
@@ -128,6 +131,8 @@ class BatchReader:
 
         if batch is _END_OF_BATCHES:
             return None
+        if self.check_batch is not None:
+            self.check_batch(batch)
         self.position = position
         return batch
 

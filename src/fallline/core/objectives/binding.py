@@ -286,7 +286,7 @@ def _trace_with_arrays(
         # Raise without `from`: the default solver retries in float32 only if this error has no cause.
         got = f"{label}, which {MIXED_PRECISION_MESSAGE}"
         raise InputError(argument, got=got, expected="one that has it in args, or captures a copy")
-    check_integers(argument, label, program, captured_arrays, data_arrays)
+    check_integers(argument, label, call_on_arrays, (program, captured_arrays), x, data_arrays)
     return program, captured_arrays, data_arrays
 
 
@@ -368,8 +368,8 @@ def _trace_finite_sum(
         programs[num_rows] = program
         captured_arrays[num_rows] = captured
 
-    program, captured = programs[problem.size], captured_arrays[problem.size]
-    check_integers("problem", problem.label, program, captured, problem.data, is_table=has_frames(problem))
+    traced = programs[problem.size], captured_arrays[problem.size]
+    check_integers("problem", problem.label, compute_losses, traced, x, problem.data, is_table=has_frames(problem))
     return TracedFiniteSum(problem, programs, captured_arrays)
 
 

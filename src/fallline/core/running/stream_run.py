@@ -19,7 +19,7 @@ from ..checkpoints.resume import VerifiedCheckpoint
 from ..checkpoints.saved_run import SavedRun
 from ..errors import InputError, warn_user
 from ..objectives import model_state
-from ..objectives._narrowed_integers import check_integers_of_loss
+from ..objectives._narrowed_integers import BatchIntegerCheck
 from ..objectives._wide_integers import WordSplitter
 from ..objectives.batch_reader import BatchReader
 from ..objectives.binding import trace_problem
@@ -66,7 +66,7 @@ def open_stream(
     def compute_loss(x: PyTree, batch: PyTree) -> Array:
         return stream.problem_of(batch).of_arrays(x, prepared.rebuild).value(x)
 
-    check_integers_of_loss(stream.label, compute_loss, prepared.x, reader.first_batch)
+    reader.check_batch = BatchIntegerCheck(stream.label, compute_loss, prepared.x)
 
     # `_Streamed` extends the solver's state by the loss of the last batch and by a network's running statistics.
     tracks_loss_and_statistics = stream.follows_steps

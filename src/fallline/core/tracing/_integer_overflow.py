@@ -2,7 +2,7 @@
 
 Bounds on the magnitudes clear most programs without compiling anything. In the others, the operations on the data alone
 are evaluated in both widths. An overflow that leaves no mark, as in a hash modulo a power of two, does not count.
-Branches, `while` loops and the arrays that a `scan` carries are not examined.
+The arrays that a loop carries are not examined, since they have 32 bits in a plain call too.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import jax
 import jax.core
@@ -23,6 +23,8 @@ from ._traversal import Atom, Interpreter, apply_equation, array_type, inner_pro
 from .layout import count_scan_operands
 
 __all__ = ["overflows_32_bits"]
+
+_Value = TypeVar("_Value")
 
 _MAX_INT32 = float(np.iinfo(np.int32).max)
 _UNBOUNDED = 2.0**64  # It is finite, so that its product with 0 is 0.
@@ -63,6 +65,21 @@ def _is_known(array: ArrayLike | None) -> bool:
     return array is not None
 
 
+def _list_conditional_programs(
+    eqn: jex.JaxprEqn, operands: list[_Value], *, carried: _Value
+) -> list[tuple[jex.ClosedJaxpr, list[_Value]]]:
+    """Return the branches of a `cond`, or the test and the body of a `while` loop, each with its inputs."""
+    if eqn.primitive.name == "cond":
+        return [(branch, operands[1:]) for branch in inner_programs(eqn)]
+    if eqn.primitive.name != "while":
+        return []
+    first_of_body = eqn.params["cond_nconsts"]
+    first_carried = first_of_body + eqn.params["body_nconsts"]
+    carry = [carried] * (len(operands) - first_carried)
+    test = eqn.params["cond_jaxpr"], operands[:first_of_body] + carry
+    return [test, (eqn.params["body_jaxpr"], operands[first_of_body:first_carried] + carry)]
+
+
 def _find_magnitude(array: ArrayLike | None) -> float:
     values = np.asarray(array)
     if values.dtype.kind not in "biuf":
@@ -86,6 +103,8 @@ class _MagnitudeBounds(Interpreter[float]):
         name = eqn.primitive.name
         if name == "scan":
             self.run(eqn.params["jaxpr"], operands)
+        for body, inputs in _list_conditional_programs(eqn, operands, carried=0.0):
+            self.run(body, inputs)
         bound = max(operands, default=0.0)
         if name in ("add", "sub"):
             bound = sum(operands)
@@ -146,6 +165,8 @@ class _WidthComparison(Interpreter[_Pair | None]):
     def equation(self, eqn: jex.JaxprEqn, operands: list[_Pair | None]) -> Sequence[_Pair | None]:
         if eqn.primitive.name == "scan" and (counts := count_scan_operands(eqn)):
             self._compare_steps(eqn, operands, *counts)
+        for body, inputs in _list_conditional_programs(eqn, operands, carried=None):
+            self.compare(self.run(body, inputs))
         known = [pair for pair in operands if pair is not None]
         keeps_width = eqn.primitive.name in _KEEPS_WIDTH or eqn.effects or inner_programs(eqn)
         if len(known) == len(operands) and not keeps_width:
