@@ -142,6 +142,8 @@ def _search_around(
             reason = f"the function has no derivative here, and {len(x)} variables are too many to search"
             return Finding(Shape.UNKNOWN, reason, obstacle="kink")
         finding = finding._replace(reason=f"{finding.reason}; {_SEARCH_NOTE}")
+    if not is_differentiable and not problem.has_kinks:
+        measurements.distance = None  # It comes from Newton's step, whose gradient the values contradict.
     if not faces.is_complete and finding.shape is Shape.RISES:
         return Finding(Shape.FLAT, f"{finding.reason}; {_UNTESTED_FACES_NOTE}", obstacle="corner")
     return finding
