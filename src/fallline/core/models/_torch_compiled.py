@@ -157,7 +157,8 @@ class _Translation:
         self._context = contextvars.copy_context()  # It may decide how a program masks its derivatives.
         model = bridge.model
         self._parameters = list(model.parameters.values())
-        self._weight_types, self._input_types = types[: len(self._parameters)], types[len(self._parameters) :]
+        self._weight_types = types[: len(self._parameters)]
+        self._input_types = types[len(self._parameters) :]
 
         is_small = model.size <= _MAX_WEIGHTS and all(parameter.is_cpu for parameter in self._parameters)
         has_own_precision = model.machine_epsilon <= np.finfo(np.float32).eps and all(
@@ -175,7 +176,8 @@ class _Translation:
             raise NotImplementedError("a pass that differs from its translation")
 
     def __call__(self, arrays: list[Array]) -> list[Array]:
-        weights, inputs = arrays[: len(self._parameters)], arrays[len(self._parameters) :]
+        weights = arrays[: len(self._parameters)]
+        inputs = arrays[len(self._parameters) :]
         return _evaluate(self._program, self._constants, self._columns, weights, inputs)
 
     def still_holds(self, weights_by_id: dict[int, np.ndarray]) -> bool:
@@ -229,7 +231,8 @@ class _Translation:
                 arguments = self._unflatten_inputs(tensors)
             else:
                 arguments = bridge.read(*probe.inputs)
-                tensors, inputs = jax.tree.leaves(arguments), [column[inputs[0]] for column in columns]
+                tensors = jax.tree.leaves(arguments)
+                inputs = [column[inputs[0]] for column in columns]
             tracers.append(PassTracer(list(zip([*self._parameters, *tensors], [*weights, *inputs], strict=True))))
             results = tracers[0].translate(lambda: bridge.compute(arguments))
             pairs = zip(results, self._request.types, strict=True)
