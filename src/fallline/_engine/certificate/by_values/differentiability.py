@@ -14,7 +14,7 @@ import numpy as np
 from ...problem.matrices import submatrix
 from .neighborhood import FeasibleRay
 
-__all__ = ["PROBE_DISTANCES", "is_differentiable_along"]
+__all__ = ["PROBE_DISTANCES", "has_other_slope_along", "is_differentiable_along"]
 
 _DISTANCE_RATIO = 32.0
 PROBE_DISTANCES = 1e-3 / _DISTANCE_RATIO ** np.arange(5)  # down to 1e-9: a variable's scale may be far below its length
@@ -23,6 +23,7 @@ PROBE_DISTANCES = 1e-3 / _DISTANCE_RATIO ** np.arange(5)  # down to 1e-9: a vari
 _MIN_SMOOTH_DECAY = _DISTANCE_RATIO**1.75
 _RELATIVE_DERIVATIVE_ERROR = 1e-5  # relative; differences at a bound are one-sided, and no more accurate than this
 _MAX_LINEAR_DECAY = 3 * _DISTANCE_RATIO  # the most by which the remainder at a kink falls between two distances
+_MAX_SLOPE_VARIATION = 0.1  # between two distances; noise and nearby kinks change a central difference by more
 
 
 def is_differentiable_along(ray: FeasibleRay, gradient: np.ndarray) -> bool:
@@ -46,6 +47,29 @@ def is_differentiable_along(ray: FeasibleRay, gradient: np.ndarray) -> bool:
     # The noise comes last, because measuring it costs calls.
     noise = neighborhood.value_noise
     return noise > 0 and _follows_linear_model(ray, neighborhood.value_change_at, gradient, error + noise)
+
+
+def has_other_slope_along(ray: FeasibleRay, gradient: np.ndarray, tolerance: float) -> bool:
+    """Return whether the values along a line are smooth, but have a slope that the `gradient` lacks.
+
+    That slope counts only if it moves the minimum on the line by more than the relative `tolerance`.
+    """
+    neighborhood = ray.neighborhood
+    direction = np.where(neighborhood.is_at_bound, 0, ray.direction)
+    distances = PROBE_DISTANCES[1:3]  # At the longest one, third derivatives would look like a slope.
+    ahead, behind = (
+        np.array([FeasibleRay(neighborhood, sign * direction).change_at(distance) for distance in distances])
+        for sign in (1, -1)
+    )
+    value_error = neighborhood.value_rounding_error + neighborhood.value_noise
+    second_differences = np.abs(ahead + behind)
+    is_smooth = second_differences[1] <= second_differences[0] / _MIN_SMOOTH_DECAY + value_error
+
+    missing_slopes = (ahead - behind) / (2 * distances) - gradient @ direction
+    curvature = second_differences[0] / distances[0] ** 2
+    slope_error = value_error / distances[1] + _RELATIVE_DERIVATIVE_ERROR * np.abs(gradient) @ np.abs(direction)
+    is_steady = np.ptp(missing_slopes) <= _MAX_SLOPE_VARIATION * abs(missing_slopes[0])
+    return bool(is_smooth and is_steady and abs(missing_slopes[0]) > tolerance * curvature + slope_error)
 
 
 def _constraints_follow_linear_model(ray: FeasibleRay) -> bool:

@@ -16,7 +16,7 @@ from ...problem.functions import MAX_DENSE_VARIABLES
 from ...problem.problem import HostProblem
 from ..measurements import Finding, LowerPoint, Measurements, Shape
 from .corner_faces import find_shortening_ratios, search_faces
-from .differentiability import PROBE_DISTANCES, is_differentiable_along
+from .differentiability import PROBE_DISTANCES, has_other_slope_along, is_differentiable_along
 from .direction_search import search_descent_directions
 from .neighborhood import FeasibleRay, Neighborhood
 from .plateau import find_discontinuity
@@ -29,6 +29,7 @@ _NUM_RAYS_ON_KINKS = 8  # where an exact test has covered the kinks, values only
 _MAX_RELATIVE_REMAINDER = 0.1
 
 _SEARCH_NOTE = "derivatives do not suffice here, but a search found no direction of descent"
+_WRONG_GRADIENT = "the values have a slope that the gradient lacks: check the gradient, or leave it out"
 _UNTESTED_FACES_NOTE = (
     "this is a minimum unless a kink hides on one of the corner's many faces: write the functions with jax.numpy, or "
     "declare Objective(fn, smooth=True)"
@@ -144,6 +145,9 @@ def _search_around(
         finding = finding._replace(reason=f"{finding.reason}; {_SEARCH_NOTE}")
     if not is_differentiable and not problem.has_kinks:
         measurements.distance = None  # It comes from Newton's step, whose gradient the values contradict.
+        has_own_gradient = not problem.objective.function.has_differenced_jacobian
+        if has_own_gradient and any(has_other_slope_along(ray, gradient, measurements.tolerance) for ray in rays):
+            return Finding(Shape.UNKNOWN, _WRONG_GRADIENT)
     if not faces.is_complete and finding.shape is Shape.RISES:
         return Finding(Shape.FLAT, f"{finding.reason}; {_UNTESTED_FACES_NOTE}", obstacle="corner")
     return finding
