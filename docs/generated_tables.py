@@ -31,19 +31,12 @@ RAW = {
     "core/full_size": ("fallline alone",),
     "core/raw_units": SUBPACKAGES,
     "core/tenfold": ("at ten times the size",),  # shown as a picture
-    "data/read_table": ("Rows × columns",),
     "diagnosis/fine_tuning_faults": ("faults", "faults at the first count"),
-    "diagnosis/further_faults": ("faults", "faults at the first count"),
-    "diagnosis/planted_faults_torch": ("verdicts",),
-    "diagnosis/pretrained": ("products", "limit", "power iteration", "power iteration, preconditioned"),
-    "diagnosis/public_scripts": ("scripts",),
     "diagnosis/real_faults": ("fault",),
-    "diagnosis/sound_fine_tunings": ("recipe",),
     "diagnosis/unseen_faults": ("faults", "faults at the first count"),
     "distributed/fashion_mnist": TRAINING_DETAILS,
     "federated/fashion_mnist": TRAINING_DETAILS,
     "federated/new_tasks": ("runs at the first count",),
-    "global_minima/nist_proofs": ("CPU seconds", "network"),
     "networks/pretrained_pruning": ("GB before", "CPU s", "peak GB", "MiniLM"),
     "networks/pruning_to_speed": ("stated speed-up", "CPU minutes for the batches"),
     "solvers/cutest_inequalities": ("not solved by fallline", "left out"),
@@ -63,7 +56,6 @@ RAW = {
 TOOLS_WITH_STATUS = ("fallline", PAPER_ROW, "IterativeImputer", "NumPyro's NUTS")
 # Standard errors that the pages state in their text, by the name of a column or the title of a table.
 STATED_ERRORS = {
-    "inference/prediction_intervals": {"coverage of next year's 90% interval": 0.03},
     "networks/pretrained_pruning": {"accuracy": 0.02},
     "networks/pruning_to_speed": {"accuracy": 0.01, "chrF": 1},
 }
@@ -74,11 +66,6 @@ TIME = re.compile(r"(?<!')(?<!\d )\b(m?s|seconds|minutes|time|speed-up|ratio)\b"
 # Benchmarks in which every fractional figure varies as a time does, whatever its name.
 TIMINGS = (
     "compat/optimizer_steps",
-    "core/gradient_descent_vs_scan",
-    "core/sweep_rosenbrock",
-    "diagnosis/pretrained",
-    "diagnosis/watch",
-    "federated/federated",
     "fitting/many_fits",
     "solvers/whole_calls",
 )
