@@ -94,9 +94,8 @@ def minimize(
     **Arguments:**
     - `problem`: a callable `fn(x, *args) -> scalar`, or a `Problem`, such as `Residuals(model, x, y)` for a fit. The
       default solver also takes functions written in NumPy, and computes their derivatives by finite differences.
-    - `x0`: any pytree of floating or complex arrays, or an Equinox or Flax NNX model. Its dtype is the dtype of the
-      run. The default solver computes in float64 from Python's numbers and NumPy's float64, whatever JAX is set to.
-      On a CPU it also finishes and certifies a start of float32 in float64, and returns float32.
+    - `x0`: any pytree of floating or complex arrays, or an Equinox or Flax NNX model. The default solver may compute
+      in float64 whatever its dtype; `docs/reference/default_solver.md#precision` has the rules for all solvers.
       For a function in PyTorch it is a pytree of tensors or a module, which is not changed. Derivatives then come from
       autograd, and the solution has tensors or a trained copy of the module, on the same device.
     - `solver`: another method, such as `optimizer(optax.adam, learning_rate=1e-2)`. Its result is not certified.
