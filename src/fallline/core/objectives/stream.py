@@ -29,6 +29,9 @@ class Stream(Problem):
     The default solver and `certify` read all batches for each gradient, and weight each by its number of rows. Every
     pass must have the same rows, in any order. The loss may be in PyTorch, with a module or tensors as the point.
 
+    A batch has as many rows as the loss returns values. If the loss returns a mean, or the means of columns, the rows
+    are counted from the loader's batch size, from a vector of labels, or else along the first axis of the batch.
+
     With an `optimizer`, a step takes one batch, and its `value` is the loss of that batch before the update. A network
     may then be in training mode: its running statistics follow the steps. A resumed run continues at its position in a
     list, a `StatefulDataLoader` of torchdata or a Grain loader; with another loader it warns and starts at the first
