@@ -1,4 +1,4 @@
-"""The lower level's own model, and the final test of a stochastic training: has moving x lowered the upper loss?
+"""The lower level's own model, and the final test of a stochastic training run: has moving x lowered the upper loss?
 
 That loss also falls because y is trained. So the baseline repeats the run's steps of y, on the same minibatches, at the
 initial x.

@@ -156,7 +156,7 @@ class BoRep(Solver):
             warn_of_kink(self.name, problem, *split_pair(x), problem.lower_data)
 
     def tuned(self, problem: Problem, x: PyTree) -> Solver:
-        """Steady the curvature of a training. Without arguments, switch to L-BFGS if the problem allows it."""
+        """Steady the curvature of a training run. Without arguments, switch to L-BFGS if the problem allows it."""
         if self.uses_measured_curvature and not self.paper and is_stochastic_training(cast(Bilevel, problem), x[1]):
             self.check(problem, x)
             return Tuned(self, _SteadyCurvature(Calls()))

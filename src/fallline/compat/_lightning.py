@@ -43,5 +43,5 @@ class LightningWatchCallback(WatchCallbackBase, Callback):
         self._stop_watching(trainer.is_global_zero)
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
-        """Stop, and write the report of a training that has failed."""
+        """Stop, and write the report of a training run that has failed."""
         self._stop_watching(trainer.is_global_zero)

@@ -19,7 +19,7 @@ from ..report.folder import check_report_folder
 
 
 class WatchCallbackBase:
-    """`seen` is the `Watch` of the last training. The report of a later training goes into a numbered subfolder."""
+    """`seen` is the `Watch` of the last training. The report of a later training run goes into a numbered subfolder."""
 
     def __init__(self, report: str | Path | None = None, *, log: Callable[[Finding], object] | None = print_finding):
         if report is not None and not isinstance(report, str | Path):
@@ -38,7 +38,7 @@ class WatchCallbackBase:
         return {**vars(self), "seen": watch(log=None), "_is_running": False}
 
     def _start_watching(self, model: Any, optimizers: list[Any], processor: object = None) -> None:
-        """Watch a new training. Without `optimizers` all are followed; `processor` may be or hold a tokenizer."""
+        """Watch a new training run. Without `optimizers` all are followed; `processor` may be or hold a tokenizer."""
         self.seen.stop()
         models = [] if model is None else [model]
         optimizers = [unwrap_optimizer(optimizer) for optimizer in optimizers]

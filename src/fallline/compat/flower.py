@@ -56,7 +56,7 @@ def apps(
     metrics: Metrics | None = None,
     every: int = 10,
 ) -> Apps:
-    """Make the `ServerApp` and the `ClientApp` of a federated training, which `flwr run` starts.
+    """Make the `ServerApp` and the `ClientApp` of a federated training run, which `flwr run` starts.
 
     Write `both = apps(…)` in a module, and name `module:both.server` and `module:both.client` in the app's
     `pyproject.toml`: Flower does not find names that come from unpacking a pair.

@@ -38,10 +38,10 @@ def run_diagnosis_stages(
     *,
     is_preflight: bool,
 ) -> Diagnosis:
-    """Diagnose a training in up to three stages.
+    """Diagnose a training run in up to three stages.
 
     1. Inspect a forward and backward pass for bugs.
-    2. Test the remedies for those bugs in short trial trainings.
+    2. Test the remedies for those bugs in short trial training runs.
     3. Measure noise and curvature, try other hyperparameters, and run the checks for bugs that need those results.
 
     A preflight check skips stage 3, and so does a certain fault unless the diagnosis is `thorough`. The other
@@ -112,7 +112,7 @@ def _list_deliberately_frozen_names(inspection: Inspection) -> frozenset[str]:
 
 
 def _inspect_after_trials(inspection: Inspection, diagnosis: Diagnosis, steps: int) -> None:
-    """Run the checks for faults that need the results of the trial trainings, and record the faults in `inspection`.
+    """Run the checks for faults that need the results of the trial runs, and record the faults in `inspection`.
 
     The baseline trial has continued the training for `steps` steps with the user's own settings.
     """
@@ -136,7 +136,7 @@ def _inspect_after_trials(inspection: Inspection, diagnosis: Diagnosis, steps: i
 
 
 def _try_remedies(inspection: Inspection, steps: int, remedy_trials: dict[str, Trial]) -> None:
-    """Test the remedies for the first few faults of an inspection, in trial trainings of `steps` steps.
+    """Test the remedies for the first few faults of an inspection, in trial training runs of `steps` steps.
 
     `inspection.signs` is updated in place with the outcomes. The trials for certain faults
     are added to `remedy_trials` in place, so that an interruption does not lose them.

@@ -1,6 +1,6 @@
 """`diagnose` says what holds back the training of a network, and what to try next.
 
-Most stalled trainings have a bug, so one forward and backward pass is inspected first.
+Most stalled training runs have a bug, so one forward and backward pass is inspected first.
 
 Mini-batch training never aims at a gradient of zero, so `certify` has little to say about it. The questions here are
 others. Does the model use its inputs? Is it noise or slope that is left? How far is the learning rate from the edge of
@@ -176,7 +176,7 @@ def diagnose_training(
     thorough: bool = False,
     log: Callable[[Finding], object] | None = None,
 ) -> Diagnosis:
-    """Diagnose a training while showing a progress bar, and stop early at a time limit or at Ctrl-C.
+    """Diagnose a training run while showing a progress bar, and stop early at a time limit or at Ctrl-C.
 
     The time limit counts from `clock`, a value of `time.perf_counter`, or by default from now. The other arguments are
     those of `diagnose`.

@@ -102,7 +102,7 @@ def has_learned(diagnosis: Diagnosis, loss: Estimate, input_dependence: Estimate
 
 
 def has_learned_in_trial(diagnosis: Diagnosis, trial: Trial) -> bool:
-    """Return whether the model has learned by the end of a trial training, or has at least begun to learn.
+    """Return whether the model has learned by the end of a trial training run, or has at least begun to learn.
 
     A model has begun to learn if its loss has fallen, and shuffling the labels raises the loss.
     """
@@ -152,7 +152,7 @@ def is_stuck(diagnosis: Diagnosis) -> bool:
 
 
 def make_finding(name: str, sentence: str, advice: str, *, value: float, threshold: float) -> Finding:
-    """Return a finding whose `value` has passed a `threshold` that was calibrated on trainings with known faults."""
+    """Return a finding whose `value` has passed a `threshold` that was calibrated on runs with known faults."""
     return Finding(name, sentence, advice, value=value, threshold=threshold, source=EMPIRICAL_THRESHOLD_SOURCE)
 
 

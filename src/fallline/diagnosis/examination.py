@@ -286,7 +286,7 @@ class Examination:
         return baseline_losses
 
     def _try_suspected_remedies(self) -> None:
-        """Run a trial training for each of four symptoms that the measurements show."""
+        """Make a trial run for each of four symptoms that the measurements show."""
         training = self.training
 
         # Some layers get a gradient, but the optimizer does not update them.
@@ -309,7 +309,7 @@ class Examination:
             self._try_standardizing()
 
     def _try_remedies_for_stall(self) -> None:
-        """Run further trial trainings for a model that does not learn, or that has many dead units."""
+        """Make further trial runs for a model that does not learn, or that has many dead units."""
         if not self._has_confirmed_cause() and not evidence.is_learning(self.diagnosis):
             self._evaluate_and_add_trial(
                 evidence.HIGHEST_RATE_TRIAL, self._run_trial(self.training.current_run, rate_factor=100.0)
@@ -397,7 +397,7 @@ class Examination:
         self._evaluate_and_add_trial(evidence.PERTURBED_WEIGHTS_TRIAL, self._run_trial(noisy_start))
 
     def _make_fresh_start(self) -> Run:
-        """Return the start of a training from scratch: newly initialized weights, and a new optimizer state."""
+        """Return the start of a training run from scratch: newly initialized weights, and a new optimizer state."""
         return self.training.start_run(layers.reinitialize_parameters(self.training))
 
     def _try_training_from_scratch(self) -> None:

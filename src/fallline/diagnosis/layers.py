@@ -1,4 +1,4 @@
-"""Find dead, copied, blocked and idle parts of a network's layers, and make other weights for trial trainings."""
+"""Find dead, copied, blocked and idle parts of a network's layers, and make other weights for trial training runs."""
 
 from __future__ import annotations
 

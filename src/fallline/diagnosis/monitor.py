@@ -1,4 +1,4 @@
-"""`Monitor` watches a training for a small fraction of its time: noise, curvature, and the rate against the edge."""
+"""`Monitor` watches a training run for a fraction of its time: noise, curvature, and the rate against the edge."""
 
 from __future__ import annotations
 

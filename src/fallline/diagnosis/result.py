@@ -141,9 +141,9 @@ class Diagnosis(Outcome):
     - `revived`: the same trials from new weights: in place of dead units, or of all where nothing is learned.
     - `layers`: a `LayerReport` for each array of parameters; `frozen`: the names of those that require no gradient.
     - `restarted`: a PyTorch schedule had the rate at 0, so that trials and `edge` use half of its peak rate.
-    - `notes`: what the inspection saw that sound trainings have too; `checked`: what it looked at.
+    - `notes`: what the inspection saw that sound training runs have too; `checked`: what it looked at.
     - `example`: the first one as text, with ignored tokens in ⟦brackets⟧, if the loader's collator has a tokenizer.
-    - `not_measured`: the properties of a sound training that were left out; `is_pytorch`: whether the model is.
+    - `not_measured`: the properties of a sound training run that were left out; `is_pytorch`: whether the model is.
     - `remedies`: the trials without and with the fix of a fault that the inspection found. Other trials and the
       curvature are then left out, unless `thorough=True`.
     - `anew`: the unchanged trial from new weights; its gain is over the present ones.
@@ -325,7 +325,7 @@ class Diagnosis(Outcome):
         return rows
 
     def _describe_trials(self) -> list[tuple[str, str]]:
-        """Return the table's (name, text) rows with the final loss of each trial training, and with remarks on them."""
+        """Return the table's (name, text) rows with the final loss of each trial run, and with remarks on them."""
         rows: list[tuple[str, str]] = []
         for name, trial in self.trials.items():
             label = f"{trial.steps} steps, {name}" if trial.steps > 0 else f"loss {name}"

@@ -1,4 +1,4 @@
-"""Turn the measurements and short trial trainings of `diagnose` into findings: what is wrong, and what to try.
+"""Turn the measurements and short trial training runs of `diagnose` into findings: what is wrong, and what to try.
 
 A cause is named where a trial of its remedy helps; other signs are suspicions. No trial can repair the user's labels or
 a cut in the user's graph, so these two rest on control experiments. A model that does not learn, and that no remedy
@@ -74,7 +74,7 @@ _MIN_LOSS_CHANGE = 0.005  # as a fraction of the loss's magnitude; smaller chang
 
 
 def derive_findings(diagnosis: Diagnosis, training: Training) -> list[Finding]:
-    """Return the findings on what is wrong with a training, with causes before their effects.
+    """Return the findings on what is wrong with a training run, with causes before their effects.
 
     Causes that a trial has confirmed take precedence. Without one, the remaining explanations are tested in turn.
     """
@@ -419,7 +419,7 @@ def _has_only_memorized(diagnosis: Diagnosis, rise_with_shuffled_labels: Estimat
 
 
 def _uses_inputs_after(diagnosis: Diagnosis, trial: Trial) -> bool:
-    """Return whether the model makes use of its inputs at the end of a trial training.
+    """Return whether the model makes use of its inputs at the end of a trial training run.
 
     A model that ignores its inputs has the same loss when the labels are shuffled. So shuffling must raise the loss,
     and the trial must also have lowered the loss.
@@ -496,7 +496,7 @@ def _describe_not_learning(diagnosis: Diagnosis) -> Finding:
 
 
 def _list_tried_remedies(diagnosis: Diagnosis) -> list[str]:
-    """Return the names of the remedies that trial trainings have tested, such as "ten times the rate"."""
+    """Return the names of the remedies that trial training runs have tested, such as "ten times the rate"."""
     control_trials = (ZERO_STEP_TRIAL, UNCHANGED_TRIAL, SINGLE_BATCH_TRIAL)
     remedies = [name for name in diagnosis.trials if name not in control_trials]
 

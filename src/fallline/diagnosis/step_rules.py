@@ -1,4 +1,4 @@
-"""Judge learning rate, batch size, weight decay and dead units from the short trial trainings of `diagnose`."""
+"""Judge learning rate, batch size, weight decay and dead units from the short trial training runs of `diagnose`."""
 
 from __future__ import annotations
 
@@ -394,7 +394,7 @@ def has_heavy_decay(diagnosis: Diagnosis) -> bool:
 def _compute_tolerable_penalty(diagnosis: Diagnosis) -> float:
     """Return the largest weight decay penalty that is unsuspicious, which is normally a fraction of the loss.
 
-    On noisy data most of the loss cannot be removed. So once a training has made clear progress, the penalty must also
+    On noisy data most of the loss cannot be removed. So once a run has made clear progress, the penalty must also
     be small compared with that progress. This does not apply if a low learning rate has limited the progress.
     """
     fraction_of_loss = HEAVY_DECAY_FRACTION * abs(diagnosis.loss.value)

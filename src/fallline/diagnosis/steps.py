@@ -41,7 +41,7 @@ class OptimizerAdapter(Protocol):
         ...
 
     def start_new_run(self, x: PyTree) -> Run:
-        """A new training from `x`."""
+        """A new training run from `x`."""
         ...
 
     def is_fresh(self) -> bool:

@@ -100,7 +100,7 @@ class TorchOptimizerAdapter:
         self.current_run = Run(model.x, _TorchOptimizerState(self.user_optimizer, list(model.parameters.values())))
 
     def start_new_run(self, x: Vector) -> Run:
-        """Return the start of a new training at `x`. The optimizer is copied at its first step."""
+        """Return the start of a new training run at `x`. The optimizer is copied at its first step."""
         return Run(x, self.current_run.state._replace(x=None, resets_averages=True))
 
     def with_extra_parameters(self, extra_parameters: Sequence[Tensor]) -> Optimizer:

@@ -134,9 +134,9 @@ class Training:
         return self.with_model(adapt(self.user_model, loss, self._key))
 
     def with_parameters(self, extra_tensors: Sequence[Tensor]) -> Training | None:
-        """Return a copy of a PyTorch training whose optimizer also trains the `extra_tensors`.
+        """Return a copy of a PyTorch training run whose optimizer also trains the `extra_tensors`.
 
-        These are tensors that the model uses, but has not registered as parameters. Return None for a JAX training.
+        These are tensors that the model uses, but has not registered as parameters. Return None for a JAX training run.
         """
         model = self.model
         if not isinstance(model, TorchModel) or not isinstance(self.optimizer, TorchOptimizerAdapter):
@@ -255,7 +255,7 @@ class Training:
         return self.optimizer.take_step(run, gradient, scale, decays)
 
     def start_run(self, x: PyTree) -> Run:
-        """Return the start of a new training at `x`, with a new state of the optimizer."""
+        """Return the start of a new training run at `x`, with a new state of the optimizer."""
         assert self.optimizer is not None
         return self.optimizer.start_new_run(x)
 

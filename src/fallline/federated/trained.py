@@ -1,4 +1,4 @@
-"""`Trained`: the result of a federated training."""
+"""`Trained`: the result of a federated training run."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Trained(Result):
     - `success`: whether the final model can be used, at the step limit too. `shortfalls` says why not, and `warnings`
       has these sentences and more. `quality` has `mean_loss` beside `baseline`, which is that of a constant
       prediction: `x0` is fitted to a sample of the training rows, all with the same input. `quality` has the loss of
-      `x0` instead for a loss without targets or derivatives, and after a short training of a large model.
+      `x0` instead for a loss without targets or derivatives, and after a short training run of a large model.
     - `variables`: the change of variables that was measured. `state.x` and `state.models` are the model's; what the
       method remembers beside them is in the variables z of its steps, and `variables(z)` is the model's arrays.
     """

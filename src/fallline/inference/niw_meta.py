@@ -208,7 +208,7 @@ class _Belief(Result):
 
     @property
     def quality(self) -> Quality | None:
-        """The objective of a task, compared with that at the start. It is None without a training."""
+        """The objective of a task, compared with that at the start. It is None without a training run."""
         run = self.run
         if run is None or not _is_concrete_scalar(run.value) or "value" not in run.history:
             return None
@@ -273,7 +273,7 @@ class LearntPrior(_Belief):
     `predict` is for a task without any rows, and `adapt` for one with some. `run` is the `Solution` of the training.
 
     After gradient steps, `success` needs a better objective than at the start. For a sampler it is measured on new
-    tasks. If a list of 8 tasks or more may have been memorized, a second training holds out a quarter of them. After
+    tasks. If a list of 8 tasks or more may have been memorized, a second run holds out a quarter of them. After
     EM, `success` means that the likelihood of the given tasks has settled, as for a mixed model.
     """
 

@@ -706,7 +706,7 @@ def _initial_parameters(programs: _Programs, key: Array) -> tuple[Parameters, Co
 def _refine_by_newton(
     problem: ExpectedLoss, run: Solution, steps: int, key: Array, units: Parameters | None, *, may_continue: bool
 ) -> tuple[Solution, Callable[[], float]]:
-    """Refine the result of a stochastic training by Newton's method.
+    """Refine the result of a stochastic training run by Newton's method.
 
     The gain of a Newton step is the decrease of the expected loss.
 

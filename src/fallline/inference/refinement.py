@@ -1,4 +1,4 @@
-"""Newton's method on an expected loss, to test the end of a training and to finish it.
+"""Newton's method on an expected loss, to test the end of a training run and to finish it.
 
 Its steps do not depend on the units or the origin of a parameter. A direction comes from the mean gradient and the
 absolute values of the Hessian's eigenvalues. Its length is chosen on other noise, so a step cannot fit the noise.

@@ -26,8 +26,8 @@ Departures: predictions are fitted to one half of the examples and judged on the
 on the same side; the paper trains them by SGD. The control shuffles examples for the whole second network, not for each
 unit, so that what its units share among themselves stays.
 
-Use it to see what two trainings have in common, or to align units before weights are averaged. Units are compared by
-their activations, so the examples should be those that matter, ten or more for each unit.
+Use it to see what two training runs have in common, or to align units before weights are averaged. Units are compared
+by their activations, so the examples should be those that matter, ten or more for each unit.
 """
 
 from __future__ import annotations

@@ -207,7 +207,7 @@ def diversify(
     steps: int = _DEFAULT_STEPS,
     where: Callable[[PyTree], Array] | None = None,
 ) -> Array | optax.GradientTransformation:
-    """Spread out the directions of hidden units, either in given weights or during a training.
+    """Spread out the directions of hidden units, either in given weights or during a training run.
 
     Both uses lower the `discrepancy`, which measures how unevenly the directions cover the sphere.
 

@@ -153,7 +153,7 @@ class QuadraticFit(Result):
     """A trained network, a `Result` whose `x` are the weights. It is a success if the gap is small beside its gain.
 
     From 60 rows on, it must also predict better than a constant, and with the default loss not clearly worse than a
-    linear model. If it may have fitted noise, a second training holds out rows to judge that.
+    linear model. If it may have fitted noise, a second training run holds out rows to judge that.
 
     **Fields:**
     - `weights`: W, of shape (units, d); `rank`: that of WᵀW.

@@ -52,7 +52,7 @@ _SINGULAR_VALUE_ROUNDING = 1e-14  # relative to the largest singular value
 
 @dataclasses.dataclass(frozen=True)
 class TrainingPath(Outcome):
-    """The path of a training through its checkpoints. The arrays have an entry for each of these points.
+    """The path of a training run through its checkpoints. The arrays have an entry for each of these points.
 
     **Fields:**
     - `misfits`: the residual norms r; `distances`: from the initial point.

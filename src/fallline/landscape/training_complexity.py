@@ -84,7 +84,7 @@ class LearningCurves(Outcome):
     **Fields:**
     - `coefficients`: the activation's coefficients a_0 … a_K.
     - `predicted`, `measured`: a row for each of the `steps`, and a column for each degree from 1 on. `measured` is
-      infinite where a training with few examples diverged.
+      infinite where a training run with few examples diverged.
     """
 
     coefficients: Float[np.ndarray, " degrees+1"]

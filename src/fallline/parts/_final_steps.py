@@ -20,7 +20,7 @@ FINAL_FRACTION = 0.1  # of the steps and of the learning rate; it is small, sinc
 def take_final_steps(
     judged: _Model, ending: Ending, steps: int, train: Callable[[int], _Model], measure_error: Callable[[_Model], float]
 ) -> tuple[_Model, Ending]:
-    """Continue a complete training, and return the model to answer with and the ending of the whole call.
+    """Continue a complete training run, and return the model to answer with and the ending of the whole call.
 
     That model is `train(steps)` if it is finite, and its error on the held-out rows is at most that of the `judged`
     one. Since it has been fitted to these rows, that test catches a harmful step, but not overfitting. Both functions

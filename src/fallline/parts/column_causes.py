@@ -1,4 +1,4 @@
-"""Find the columns of a data table whose units, origin or outliers may spoil a training, and describe them."""
+"""Find the columns of a data table whose units, origin or outliers may spoil a training run, and describe them."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ _NULL_EIGENVALUE = 1e-10  # of a correlation matrix; rounding to float32 explain
 
 
 class Causes(NamedTuple):
-    """Sentences that say why the columns of the data may spoil a training."""
+    """Sentences that say why the columns of the data may spoil a training run."""
 
     not_cured_by_rescaling: tuple[str, ...] = ()
     cured_by_rescaling: tuple[str, ...] = ()
 
 
 def causes_in(parts: Sequence[PyTree], convert: Callable[[PyTree], Sequence[PyTree]], dtype: DTypeLike) -> Causes:
-    """Return warnings about the columns of the data's first numeric table that may spoil a training in this `dtype`.
+    """Return warnings about the columns of the data's first numeric table that may spoil training in this `dtype`.
 
     **Arguments:**
     - `parts`: pieces of the data with one structure, such as batches or clients.
     - `convert`: turns the parts, as the user gave them, into pytrees of arrays.
 
-    **Returns:** two groups of sentences, each of which names a possible cause of a poor training:
+    **Returns:** two groups of sentences, each of which names a possible cause of a poor training run:
     - `cured_by_rescaling`: defects that standardizing the columns would remove.
     - `not_cured_by_rescaling`: defects that would remain after standardizing.
     """

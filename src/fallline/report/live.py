@@ -1,4 +1,4 @@
-"""A page that grows with a training, for `Monitor`.
+"""A page that grows with a training run, for `Monitor`.
 
 Its curves are drawn here, in about a millisecond: Matplotlib takes seconds for its first figure, and much of a second
 for each further one, which is more than a monitor may spend.

@@ -121,7 +121,7 @@ def review_bilevel_training(
     *,
     uses_solver_stopping_rule: bool = True,
 ) -> Solution:
-    """Give a training of a `Bilevel` the lower level's own model, and compare a stochastic one with its baseline."""
+    """Give a run of a `Bilevel` the lower level's own model, and compare a stochastic one with its baseline."""
     if not {"lower_gradient", "lagrangian_gradient"} & prepared.problem.oracles or is_traced(solution.status):
         return solution
 

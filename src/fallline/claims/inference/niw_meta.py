@@ -262,8 +262,9 @@ SINE_LINE = Claim(
     "steps of SGLD with a burn-in of two. The first spread, SGLD's step size and the limit of the curvature follow the "
     "authors' command for ViT, since their code for Sine-Line is not public. The network, the optimizer, the 20,000 "
     "steps of 16 tasks and the 20 steps and 10 draws of a test are ours",
-    tolerance="The interval is over five trainings. Both methods have the same Adam, with clipping and a cosine decay, "
-    "which was tried once, on 2,000 steps of NIW-Meta. MAML has the best of three inner step sizes on another seed.",
+    tolerance="The interval is over five training runs. Both methods have the same Adam, with clipping and a cosine "
+    "decay, which was tried once, on 2,000 steps of NIW-Meta. MAML has the best of three inner step sizes on another "
+    "seed.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 2, Scale.FULL: 5},
     build=_build_sine_line,
     measure=_measure_sine_line,
@@ -274,8 +275,8 @@ SINE_LINE = Claim(
     draw=_draw_tasks,
     precision=32,
     effects=_effects_of_sine_line,
-    finding="The error is {measured/error:.3f}, and that of MAML {measured/error of MAML:.3f}. Five trainings cannot "
-    "establish so slight a lead. Both are above the paper's. The 90% intervals of the first training hold only "
+    finding="The error is {measured/error:.3f}, and that of MAML {measured/error of MAML:.3f}. Five runs cannot "
+    "establish so slight a lead. Both are above the paper's. The 90% intervals of the first run hold only "
     "{measured/share inside the 90% intervals/0:.0%} of the targets.",
 )
 

@@ -337,7 +337,7 @@ def _measure_errors(
 ) -> Measured:
     """Measure errors after training on the plain loss, and on that of Tf at a radius; the dual norm is that of `p`."""
     measured: dict[str, Any] = {}
-    for name, train_radius in track({"plain": 0.0, "on Tf": radius}.items(), "trainings"):
+    for name, train_radius in track({"plain": 0.0, "on Tf": radius}.items(), "training runs"):
         network = _train(_start(kind, seeds), train, jnp.asarray(train_radius))
         clean, attacked, certified = (np.asarray(a) for a in _test_errors(network, test, p=p))
         measured[name] = {

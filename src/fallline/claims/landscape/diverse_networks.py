@@ -1,4 +1,4 @@
-"""Diverse units: the bound on the loss, a training that stalls without them, and units that are spread."""
+"""Diverse units: the bound on the loss, a training run that stalls without them, and units that are spread."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def _descend(weights: Array, inputs: Array, targets: Array, steps: int) -> Array
 
 
 def _measure_bound(track: Track, inputs: Any, targets: Any, starts: Any, steps: int, start: str) -> Measured:
-    """Measure the loss and bound along a training."""
+    """Measure the loss and bound along a training run."""
     points = _descend(jnp.asarray(starts[start]), inputs, targets, steps)
     reports = [diversity(predict, w, inputs, targets) for w in track(points, "points")]
     return {
@@ -94,7 +94,7 @@ BOUND = Claim(
     name="bound",
     statement="With diverse units the loss is at most m‖∇L‖²/2s² all along the training, which ends near 0; units "
     "along three directions make s = 0, and the training stalls.",
-    refuted_by="A point with a higher loss, a bound that is loose at the end, or a training that does not get there.",
+    refuted_by="A point with a higher loss, a bound that is loose at the end, or a run that does not get there.",
     kind="bound",
     source="Theorem 2.1 and the inequality before it; size and data are our own",
     tolerance="Regression baselines.",

@@ -64,7 +64,7 @@ def _build_kinks(scale: Scale, seeds: int) -> Built:
 def _measure_kinks(track: Track, runs: Any, tolerance: float) -> Measured:
     """Measure how many pre-activations are 0 where Adam ends and `polish` arrives, and what the test finds there."""
     measured: dict[str, list[float]] = {"near": [], "kinks": [], "flat": [], "least": [], "most": [], "gradient": []}
-    for (inputs, _), adam_point, test in track(runs, "trainings"):
+    for (inputs, _), adam_point, test in track(runs, "training runs"):
         near = np.abs(inputs @ np.asarray(adam_point["w"]) + np.asarray(adam_point["b"])) < tolerance
         ratios = test.multipliers / test.limits
         measured["near"].append(int(near.sum()))

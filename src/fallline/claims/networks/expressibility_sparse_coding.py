@@ -71,7 +71,7 @@ def _build_exact(scale: Scale, seeds: int) -> Built:
 
 
 def _measure_exact(track: Track, x: Any, y: Any, steps: int, exact: bool) -> Measured:
-    """Measure the least sum of squares of two units: exact, on a grid of kinks, and of 15 trainings with Adam."""
+    """Measure the least sum of squares of two units: exact, on a grid of kinks, and of 15 training runs with Adam."""
 
     def loss(w: Array) -> Array:
         return jnp.sum((jax.nn.relu(jnp.outer(x, w[0]) + w[1]) @ w[2] - y) ** 2)
@@ -103,7 +103,7 @@ def _best_loss_on_grid(x: np.ndarray, y: np.ndarray) -> float:
 
 
 def _judge_exact(measured: Measured) -> Checks:
-    yield Check("loss, relative to the best of 15 trainings", measured["tested"] / measured["best"], "<=", 1.0)
+    yield Check("loss, relative to the best of 15 training runs", measured["tested"] / measured["best"], "<=", 1.0)
     yield Check(
         "loss, relative to the best on a fine grid of kinks", measured["tested"] / measured["grid"], "<=", 1.001
     )
@@ -111,8 +111,8 @@ def _judge_exact(measured: Measured) -> Checks:
 
 EXACT = Claim(
     name="exact",
-    statement="Trying all ways in which two units can be on finds the global minimum, which 15 trainings miss.",
-    refuted_by="A training, or two kinks on a fine grid, with a smaller loss.",
+    statement="Trying all ways in which two units can be on finds the global minimum, which 15 training runs miss.",
+    refuted_by="A training run, or two kinks on a fine grid, with a smaller loss.",
     kind="exact recovery",
     source="The algorithm for exact empirical risk minimization; the data are ours",
     tolerance="0.1% for the distance of the grid's kinks.",
@@ -120,7 +120,7 @@ EXACT = Claim(
     measure=_measure_exact,
     method={"exact": True},
     control={"exact": False},
-    differs="the best of 15 trainings with Adam",
+    differs="the best of 15 training runs with Adam",
     judge=_judge_exact,
 )
 

@@ -155,7 +155,7 @@ ROBUST = Claim(
     "or a weaker attack that breaks more.",
     kind="comparison",
     source="The tables on MNIST and CIFAR-10, here on digits of 8 × 8 pixels",
-    tolerance="Regression baselines. Both trainings have the same optimizer, learning rate and number of steps.",
+    tolerance="Regression baselines. Both training runs have the same optimizer, learning rate and number of steps.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 5, Scale.FULL: 10},
     build=_build_digits,
     measure=_measure_robust,
@@ -256,7 +256,7 @@ CAPACITY = Claim(
     "that lose more than 5.",
     kind="comparison",
     source="The experiments on network capacity; widths are ours",
-    tolerance="From a first look at one short training, where 8 adversarially trained units had a clean accuracy of "
+    tolerance="From a first look at one short run, where 8 adversarially trained units had a clean accuracy of "
     "11%. The first run was on 200 digits, where 200 units lost 5.5 points; since then it is on all 597 at each scale.",
     seeds={Scale.SMOKE: 1, Scale.SMALL: 3, Scale.FULL: 10},
     build=_build_digits,

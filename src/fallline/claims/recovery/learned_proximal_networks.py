@@ -240,7 +240,7 @@ PHOTOGRAPH = Claim(
     kind="comparison",
     source="the experiments on deblurring; here a network of one layer, on pieces of scikit-learn's two photographs",
     tolerance="None: the means are compared. The strength is the ratio of the noise variances, and is not tuned. The "
-    "interval is over the test images, for one training.",
+    "interval is over the test images, for one training run.",
     build=_build_photograph,
     measure=_measure_photograph,
     control={"denoiser": _identity},

@@ -218,7 +218,7 @@ PHOTOGRAPH = Claim(
     refuted_by="a lower mean PSNR on twelve pieces that training did not see.",
     kind="comparison",
     source="the experiments on deblurring; here pieces of scikit-learn's two photographs",
-    tolerance="None: the means are compared. The interval is over the test images, for one training.",
+    tolerance="None: the means are compared. The interval is over the test images, for one training run.",
     build=_build_photograph,
     measure=_measure_photograph,
     control={"steps": 0},
@@ -271,7 +271,7 @@ CONVOLUTIONAL = Claim(
     precision=32,
     effects=_effects_of_convolutional,
     finding="The two do not differ clearly: gradient descent is {-1 * effects/0/value:.1f} dB ahead, with an interval "
-    "of ±0.4. With a linear R they are the same function, and so short a training may not move them far apart.",
+    "of ±0.4. With a linear R they are the same function, and so short a training run may not move them far apart.",
 )
 
 CLAIMS = (IDENTITY, DIGITS, DESCENT, PHOTOGRAPH, CONVOLUTIONAL)

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 class LightningCO2Callback(Callback):
     """Call `CO2.finish` after the last step of Lightning's `Trainer`, before its last validation and checkpoint.
 
-    **Raises:** `InputError` at the start of a training in which no optimizer is a `CO2`.
+    **Raises:** `InputError` at the start of a training run in which no optimizer is a `CO2`.
     """
 
     def __init__(self) -> None:
@@ -54,7 +54,7 @@ class LightningCO2Callback(Callback):
                 checkpoint["optimizer_states"] = list(map(trainer.strategy.optimizer_state, trainer.optimizers))
 
     def on_train_end(self, trainer: Trainer, pl_module: object) -> None:
-        """Finish a training that has ended in any other way."""
+        """Finish a training run that has ended in any other way."""
         _finish(trainer)
 
 

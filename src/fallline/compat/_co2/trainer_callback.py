@@ -18,7 +18,7 @@ class CO2Callback(TrainerCallback):
     List it after any callback that stops the training. It also turns off `average_tokens_across_devices`, with which
     the workers would wait for each other in every step.
 
-    **Raises:** `InputError` at the start of a training whose optimizer is no `CO2`.
+    **Raises:** `InputError` at the start of a training run whose optimizer is no `CO2`.
     """
 
     def on_train_begin(
@@ -42,7 +42,7 @@ class CO2Callback(TrainerCallback):
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: object
     ) -> None:
-        """Finish a training that has ended in any other way."""
+        """Finish a training run that has ended in any other way."""
         _find_co2(objects["optimizer"]).finish()
 
 

@@ -1,4 +1,4 @@
-"""A node of a federated training on Flower, which starts a new process for each message from the server."""
+"""A node of a federated training run on Flower, which starts a new process for each message from the server."""
 
 from __future__ import annotations
 

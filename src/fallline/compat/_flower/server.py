@@ -1,4 +1,4 @@
-"""The server of a federated training, on Flower's `Grid`, which carries its messages to the nodes."""
+"""The server of a federated training run, on Flower's `Grid`, which carries its messages to the nodes."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ _IN_LIBRARY_CALL = contextvars.ContextVar("is_measuring", default=False)
 
 
 def is_in_library_call() -> bool:
-    """Whether this call of PyTorch is one of ours, inside `preserving_random_state`, and no part of a training."""
+    """Whether this call of PyTorch is one of ours, inside `preserving_random_state`, and no part of a training run."""
     return _IN_LIBRARY_CALL.get()
 
 

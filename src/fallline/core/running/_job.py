@@ -1,6 +1,6 @@
 """One call of an iterative tool: its options, its clock, and whether it must stop.
 
-A tool may run several loops, such as a second attempt in other units or the stages of a training. They share one `Job`,
+A tool may run several loops, such as a second attempt in other units or the stages of training. They share one `Job`,
 and so one time limit, callback and checkpoint folder. All that happens between the loops is deterministic. Therefore a
 resumed call goes through the same sequence of stages, and each stage skips to its checkpoint.
 """

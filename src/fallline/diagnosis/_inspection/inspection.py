@@ -1,4 +1,4 @@
-"""Inspect about ten forward and backward passes of a training for evidence of bugs, each reported as a `FaultSign`."""
+"""Inspect about ten forward and backward passes of a training run for signs of bugs, each reported as a `FaultSign`."""
 
 from __future__ import annotations
 
@@ -148,7 +148,7 @@ class Inspection:
         """Check for two bugs that look like a wrong hyperparameter: faulty updates, and unbalanced terms of the loss.
 
         **Arguments:**
-        - `trial_steps`: the length of the short trial trainings that test a suspicion.
+        - `trial_steps`: the length of the short trial training runs that test a suspicion.
         - `loss_magnitude`: the scale against which changes of the loss are judged.
         - `has_labels`: whether the batches have labels that can be shuffled, which the second check needs.
         """
@@ -205,7 +205,7 @@ class Inspection:
 
     @property
     def unmeasured_properties(self) -> tuple[str, ...]:
-        """The properties of a sound training that were not measured."""
+        """The properties of a sound training run that were not measured."""
         return tuple(name for name in properties.ALL_CHECKS if name not in self.completed_checks)
 
     def _run_check(self, name: str, check: Callable[[], Iterable[FaultSign]]) -> None:
@@ -501,7 +501,7 @@ class Inspection:
         yield make_fault_sign("optimizer step not finite", sentence, advice)
 
     def explain_nonfinite_trial(self, trial_steps: int, batches: range) -> list[FaultSign]:
-        """Repeat a trial training that ended in NaN or inf, and report the operation that caused the failure.
+        """Repeat a trial training run that ended in NaN or inf, and report the operation that caused the failure.
 
         The trial makes `trial_steps` steps, and cycles through the batch indices in `batches`. The result is empty if
         the failure does not recur, or if the training diverged first, since the learning rate is then to blame.

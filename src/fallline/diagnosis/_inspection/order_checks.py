@@ -1,4 +1,4 @@
-"""Check whether the labels of a training's batches are sorted, or all equal."""
+"""Check whether the labels of a training run's batches are sorted, or all equal."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def check_label_order(labels: Sequence[np.ndarray], location: str, remedy: Remed
     """Return a fault report if all labels are equal, or if the examples are sorted by their labels.
 
     `labels` has the array of labels of each batch, in order. `location` names the labels in the message. `remedy` is
-    attached to the report, so that a short training with shuffled examples can test it.
+    attached to the report, so that a short training run with shuffled examples can test it.
     """
     # Skip scalars and empty arrays, and convert one-hot rows to class numbers.
     batches = [

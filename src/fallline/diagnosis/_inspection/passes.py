@@ -1,4 +1,4 @@
-"""Record forward passes of a training as graphs, in PyTorch and JAX, and apply remedies for suspected bugs."""
+"""Record forward passes of a training run as graphs, in PyTorch and JAX, and apply remedies for suspected bugs."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class PassRecorder:
-    """Records passes of a training's loss as traces.
+    """Records passes of a training run's loss as traces.
 
     `unregistered_tensors` has the tensors of the last PyTorch trace that get gradients, but are no parameters of the
     model.

@@ -1,4 +1,4 @@
-"""Check properties that every healthy training has, and yield a `FaultSign` of a fault for each one that fails."""
+"""Check properties that every healthy training run has, and yield a `FaultSign` of a fault for each one that fails."""
 
 from __future__ import annotations
 

@@ -52,7 +52,7 @@ class FaultSign(NamedTuple):
     """A sign that `is_certain` is a fault in any training. Others count if their remedy helps or nothing learns.
 
     The parameters in `frozen_names` are frozen on purpose if the sign is no fault. Unless it `is_note`, a sign is so
-    common in sound trainings that it is shown only once it counts. Unless it `can_explain_stall`, a training that
+    common in sound training runs that it is shown only once it counts. Unless it `can_explain_stall`, a run that
     learns nothing does not make it count. It also counts if the trials end in the finding that it `masquerades_as`.
     """
 

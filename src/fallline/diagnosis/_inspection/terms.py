@@ -132,7 +132,7 @@ def find_gradient_free_terms(traces: Sequence[Trace]) -> Iterator[FaultSign]:
 def find_dominated_terms(passes: PassRecorder, trace: Trace, steps: int, *, has_labels: bool) -> Iterator[FaultSign]:
     """Report a term of the loss that the model learns when trained on that term alone, but not on the total loss.
 
-    Such a term is dominated by the other terms. The trial trainings last a multiple of `steps`. `has_labels` says
+    Such a term is dominated by the other terms. The trial training runs last a multiple of `steps`. `has_labels` says
     whether the batches have labels that can be shuffled.
     """
     training = passes.training

@@ -29,7 +29,7 @@ _OUTLIER_FACTOR = 30.0  # times the median step of the weights: where all steps 
 def find_bad_updates(training: Training, steps: int, loss_magnitude: float, *, is_torch: bool) -> Iterator[FaultSign]:
     """Report layers whose updates point uphill, or are far larger than the updates of the other layers.
 
-    Two trial trainings of `steps` steps test the suspicion: a usual one, and one in which the suspect layers are
+    Two trial training runs of `steps` steps test the suspicion: a usual one, and one in which the suspect layers are
     frozen. The updates are harmful if freezing lowers the loss by a relevant fraction of `loss_magnitude`.
     """
     training_batches, held_out_batches = trials.split_train_and_held_out(len(training.batches))

@@ -1,4 +1,4 @@
-"""The loss of the best constant prediction. A training that does not get below it has learned nothing of its inputs."""
+"""The loss of the best constant prediction. A run that does not get below it has learned nothing of its inputs."""
 
 from __future__ import annotations
 

@@ -97,7 +97,7 @@ class LoopWatcher:
 
     @property
     def measured_properties(self) -> set[str]:
-        """The properties of a sound training that have been measured."""
+        """The properties of a sound training run that have been measured."""
         return self.pass_replayer.measured_properties | (
             {properties.UPDATE_CHECK} if self.update_checks.has_enough_updates else set()
         )

@@ -75,7 +75,7 @@ def _list_singular_operations(trace: Trace | None) -> str:
 
 
 class LossHistory:
-    """Keeps the loss of each backward pass. Of several trainings in a row, each is judged by itself."""
+    """Keeps the loss of each backward pass. Of several training runs in a row, each is judged by itself."""
 
     def __init__(self) -> None:
         self.losses = array.array("d")
@@ -102,7 +102,7 @@ class LossHistory:
         return np.array(self.losses[self._training_start_index :])
 
     def read_loss_function(self, trace: Trace) -> None:
-        """Learn the loss function from the first recorded passes of a training."""
+        """Learn the loss function from the first recorded passes of a training run."""
         if is_policy_gradient(trace):
             self.surrogate_reason = POLICY_GRADIENT
         if self._knows_loss_function:
@@ -296,9 +296,9 @@ class LossHistory:
         return beats_chance or (has_fallen and self.is_still_falling())
 
     def find_stalled_trainings(self) -> Iterator[FaultSign]:
-        """Report each training whose loss has stopped falling, and is no better than that of a constant prediction.
+        """Report each training run whose loss has stopped falling, and is no better than that of a constant prediction.
 
-        A loop may train several models in a row. The reports on the earlier trainings come first.
+        A loop may train several models in a row. The reports on the earlier training runs come first.
         """
         yield from self._earlier_stalls
         losses = self._current_training_losses

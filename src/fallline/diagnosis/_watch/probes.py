@@ -315,7 +315,7 @@ class ReplayProbes:
     def find_ignored_inputs(self, *, has_loss_plateaued: bool) -> Iterator[FaultSign]:
         """Report a model that ignores its inputs, so that permuting the inputs hardly changes the loss.
 
-        The last two replayed passes decide. The fault counts as certain only late in a training that has plateaued.
+        The last two replayed passes decide. The fault counts as certain only late in a training run that has plateaued.
         """
         replays = [
             replay for replay in self._replay_results[-2:] if replay.has_permuted_inputs and replay.loss.value > 0

@@ -73,8 +73,8 @@ class Watch(Outcome):
 
     - `findings`: the faults, each once, in the order in which they appeared. `verdict` is the name of the first.
       Without one it is "nothing wrong" if the loss shows that the model learns, and each property of a sound training
-      that the loop allows to measure was measured and holds. Otherwise it is "inconclusive".
-    - `notes`: signs that sound trainings have too. They become findings where the training ends without learning.
+      run that the loop allows to measure was measured and holds. Otherwise it is "inconclusive".
+    - `notes`: signs that sound training runs have too. They become findings where the training ends without learning.
     - `steps`: the number of steps of the optimizers; `losses`: the loss of each backward pass.
 
     Where a `with` block does not fit, call `start` and `stop`.
@@ -303,7 +303,7 @@ def _as_list(items: Any) -> list[Any]:
 def watch(
     model: Any = None, optimizer: Any = None, *, log: Callable[[Finding], object] | None = print_finding
 ) -> Watch:
-    """Watch a PyTorch training from outside. It needs neither the loss function nor the loader.
+    """Watch a PyTorch training run from outside. It needs neither the loss function nor the loader.
 
     `watch` follows the order of forward pass, backward pass, clipping, scaler, step and scheduler. It inspects the
     first passes as `diagnose` does. The results of the training stay bitwise identical. If a check fails, for example
@@ -323,7 +323,7 @@ def watch(
       containers, attributes, variables, and NumPy arrays of up to 4,096 entries. It does not restore iterators, files,
       or the objects of other libraries. If the model refers to a list, items that another thread appends during an
       extra run are lost. `Monitor` restores the same state, and it too skips a failing check with one warning.
-    - `watch` follows one thread of one process and does not communicate, so a distributed training may use it in any
+    - `watch` follows one thread of one process and does not communicate, so a distributed run may use it in any
       subset of its processes. It does not look inside compiled code, and does not rerun a sharded model. If several
       optimizers take turns, it does not check whether the labels are shuffled, or whether the loss falls.
     - `autograd.grad` counts as a backward pass only in a loop without `backward` or `create_graph`. Manual clipping is

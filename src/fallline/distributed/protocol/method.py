@@ -20,7 +20,7 @@ DEFAULT_STEP_SIZE = 0.1  # the default for a curvature of about 1
 
 
 class Answer(NamedTuple):
-    """The outcome of a training: the `common` model, the `personal` ones (stacked, or None), and the last state.
+    """The outcome of a training run: the `common` model, the `personal` ones (stacked, or None), and the last state.
 
     `remarks` are sentences for the user, such as the privacy that was spent, and `warnings` are reasons to doubt the
     run. `failure`, unless it is empty, says why the models are no solution although the run converged.
@@ -93,7 +93,7 @@ class Method(Solver):
         return dataclasses.replace(self, step_size=step_size)
 
     def inherited_variables(self) -> Any:
-        """Return the change of variables of an earlier training that this one continues, or None."""
+        """Return the change of variables of an earlier training run that this one continues, or None."""
         return None
 
     def for_model(self, x: PyTree) -> Method:

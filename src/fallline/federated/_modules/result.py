@@ -31,7 +31,7 @@ Model = tuple[Weights, PyTree]  # with its running statistics, or None
 def build_training_result(
     simulation: Simulation, run: RoundLoop, clients: Sequence[PyTree], *, is_evaluated: bool, has_local_statistics: bool
 ) -> Trained:
-    """Finish a simulated training of a PyTorch module, and build the result of `train`.
+    """Finish a simulated training run of a PyTorch module, and build the result of `train`.
 
     Losses are computed only if `is_evaluated`. With `has_local_statistics` each client keeps its own running
     statistics.

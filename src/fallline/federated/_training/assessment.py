@@ -1,4 +1,4 @@
-"""Whether a training worked, judged at its final model.
+"""Whether a training run worked, judged at its final model.
 
 A small model is tested by a step along its whitened gradient: if that lowers the training loss much, the model is no
 minimum. Any model must be better than a constant prediction or its start, and no worse than the start. On large data

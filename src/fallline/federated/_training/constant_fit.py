@@ -1,4 +1,4 @@
-"""The best constant prediction, which is the baseline of a training.
+"""The best constant prediction, which is the baseline of a training run.
 
 The user's loss hides the model's outputs. But a model that gets the same input in every row predicts a constant. So the
 initial model is fitted to such rows. That problem has as few degrees of freedom as the model has outputs.

@@ -228,8 +228,8 @@ def sparse_relu(
           nonzero weights are tried. The time grows with the square of that width.
     - `nonzeros`: the number of weights that may be nonzero. By default 100%, 30%, 10% and 5% of the weights are tried.
       A fifth of the examples is held out to choose the best network.
-    - `starts`: the number of trainings, from different initial weights, for each number of nonzero weights.
-    - `steps`: the number of steps of each training. After the choice, the last fifth is repeated on all examples.
+    - `starts`: the number of training runs, from different initial weights, for each number of nonzero weights.
+    - `steps`: the number of steps of each training run. After the choice, the last fifth is repeated on all examples.
     - `key`: a JAX PRNG key or an integer seed.
     - `progress`: as for `minimize`.
 

@@ -116,7 +116,7 @@ class ConvexNetwork(Result):
     With a bound, the run has converged if the value is within 5% of it. It is also a success if the gap is a thousandth
     of `constant_loss`, which is about the loss of a constant. Without a bound it is a success if it explains more than
     a constant, unless it was `interrupted` by Ctrl-C. From 60 rows on, it is no success if it predicts no better than
-    a constant or clearly worse than a linear model. If it may have fitted noise, a second training holds out rows.
+    a constant or clearly worse than a linear model. If it may have fitted noise, a second training run holds out rows.
     """
 
     model: PyTree
@@ -330,7 +330,7 @@ def _check_settings(
 
 @dataclasses.dataclass(frozen=True)
 class _TrainingSetup:
-    """The data and the initial network of a training, for the inputs (x − `input_center`) / `input_scale`.
+    """The data and the initial network of a training run, for the inputs (x − `input_center`) / `input_scale`.
 
     `model` is the user's model, or None; then `initial_network` has no units. `example_input` is one input in its
     original shape. `design_matrix` are the `inputs` with a column of ones, if the units have biases.

@@ -142,7 +142,7 @@ def adversarial(
 
 
 def _check_attack_settings(radius: Scalar, p: float, steps: int, key: Array | int | None) -> None:
-    """Raise `InputError` for bad settings of the attack now, instead of in the middle of a training.
+    """Raise `InputError` for bad settings of the attack now, instead of in the middle of a training run.
 
     The attack checks its own settings, so it is traced once on a dummy problem.
     """

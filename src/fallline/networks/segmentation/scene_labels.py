@@ -125,7 +125,7 @@ def draw_epoch_masks(
 
 
 def make_numpy_rng(key: Array | int) -> np.random.Generator:
-    """Return NumPy's generator for a training, seeded by a JAX PRNG key or an integer."""
+    """Return NumPy's generator for a training run, seeded by a JAX PRNG key or an integer."""
     return generators.generator(key, "the training")
 
 

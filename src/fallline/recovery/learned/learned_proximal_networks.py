@@ -123,7 +123,7 @@ _MAX_TRIAL_IMAGES = 64  # Their thousands of pixels tell two denoisers apart.
 class ProximalMatching(EmpiricalRisk):
     """The mean of 1 − exp(−‖f(y) − x‖²/γ²) over pairs (x, y), or of |f(y) − x|. Minibatches draw new noise.
 
-    `inverse_gamma`: 1/γ, and 0 for |f(y) − x|: so all stages of a training share their compiled code.
+    `inverse_gamma`: 1/γ, and 0 for |f(y) − x|: so all stages of a training run share their compiled code.
     """
 
     measures: ClassVar[tuple[str, ...]] = ("value",)
