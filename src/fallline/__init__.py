@@ -21,6 +21,7 @@ from .core.objectives.oracles import Oracles
 from .core.objectives.problem import EmpiricalRisk, FiniteSum, Objective, Problem
 from .core.objectives.residuals import Residuals
 from .core.objectives.stream import Stream
+from .core.results._multistart import Multistart
 from .core.results._proof import Proof
 from .core.results.calls import Calls
 from .core.results.certificate import Certificate, Verdict
@@ -80,6 +81,7 @@ __all__ = [
     "Fits",
     "InputError",
     "Monitor",
+    "Multistart",
     "Objective",
     "Oracles",
     "Problem",
