@@ -76,6 +76,7 @@ OPERATIONS = {
         *(h.tanh().exp(), h.sin().expm1(), h.cos().sinh(), (h / 30).cosh(), (1 - h) ** 2 / 100, (-h).add(h, alpha=2)),
         *(part(h**2 + 1) for part in (torch.log, torch.log1p, torch.sqrt, torch.rsqrt, torch.reciprocal)),
         *((h**2 + 1) ** 0.3, h.softmax(1) ** 2, h.logsumexp(0), h.mean(1, True), h.sum(0).sub(1)),
+        *(h / (h[2] ** 2 + 1), torch.ones(3) / (h**2 + 1), torch.div(2, h**2 + 1)),
         *(F.layer_norm(h[2:], [3], h[0], h[2]), normalize(h)),
     ],
     "shapes": lambda h, labels: [
@@ -235,6 +236,36 @@ def test_a_stream_of_rounds_makes_few_passes():
     loss, passes = count_passes(lambda layer, rows: (layer(rows)[:, 0] - 1) ** 2)
     played = fl.online.play_stream(loss, zero_weight(), np.ones((200, 1), np.float32), 8.0)
     assert played.best.weight.item() == pytest.approx(1, abs=1e-3) and len(passes) < 60
+
+
+def normalize_exponentials(h, offsets):
+    exponentials = (h + offsets).exp()
+    return exponentials / exponentials.sum(1, keepdim=True)
+
+
+# A stream is probed with floats between 0 and 1 and the integers 0 and 1, where any translation of these would agree.
+FAR_FROM_PROBES = {
+    "large denominator": (normalize_exponentials, np.float32(50)),
+    "small denominator": (normalize_exponentials, np.float32(-50)),
+    "root of a maximum": (lambda h, offsets: (h + 5 + offsets).maximum(torch.zeros(())).sqrt() + h, np.float32(-9)),
+    "root of a minimum": (lambda h, offsets: (-(offsets - 5 - h).minimum(torch.zeros(()))).sqrt() + h, np.float32(9)),
+    "power of integers": (lambda h, pixels: h * pixels**2.0 / 255**2, np.uint8(200)),
+    "unsigned integers": (lambda h, counts: h + counts.long() / 4e9, np.uint32(3e9)),
+}
+
+
+@pytest.mark.parametrize("kind", FAR_FROM_PROBES)
+def test_a_step_is_that_of_pytorch_for_data_far_from_the_probes(kind):
+    function, entry = FAR_FROM_PROBES[kind]
+    batch = X[:3], np.full((3, 1), entry)
+
+    def loss(layer, batch):
+        return function(layer(batch[0]), batch[1])[:, 0] ** 2
+
+    trained = fl.minimize(fl.Stream(loss, [batch]), identity(), SGD, steps=1, key=0).x
+    layer = identity()
+    loss(layer, list(map(torch.tensor, batch))).mean().backward()
+    torch.testing.assert_close(trained.weight, layer.weight - 0.1 * layer.weight.grad)
 
 
 @pytest.fixture

@@ -71,6 +71,32 @@ def _clamp(x: Array, low: ArrayLike | None = None, high: ArrayLike | None = None
     return raised if high is None else jnp.where(raised > high, high, raised)
 
 
+def _choose(a: Array, b: Array, prefers_first: Array) -> Array:
+    """Return a maximum or a minimum. JAX's own would multiply an infinite derivative by 0, as that of √max(a, 0)."""
+    is_tie_or_nan = ~((a < b) | (a > b))
+    return jnp.where(is_tie_or_nan, a / 2 + b / 2, jnp.where(prefers_first, a, b))
+
+
+@jax.custom_jvp
+def _quotient(a: Array, b: Array) -> Array:
+    return a / b
+
+
+@_quotient.defjvp
+def _differentiate_quotient(operands: tuple[Array, Array], tangents: tuple[Array, Array]) -> tuple[Array, Array]:
+    """JAX's own rule takes b⁻², which leaves the range of float32 for a sum of exponentials such as e⁵⁰ or e⁻⁵⁰."""
+    a, b = operands
+    a_tangent, b_tangent = tangents
+    quotient = _quotient(a, b)
+    return quotient, (a_tangent - quotient * b_tangent) / b
+
+
+def _divide(shape: Shape, a: Array, b: Array, rounding_mode: str | None = None) -> Array:
+    if rounding_mode is None and is_traced(b) and b.dtype.kind == "f":
+        return _quotient(jnp.asarray(a, jnp.result_type(a, b)), b)
+    return _SHARED_RULES["div"](shape, a, b, rounding_mode)
+
+
 def _power(shape: Shape, x: Array, exponent: object) -> Array:
     if not isinstance(exponent, int | float):
         raise NotImplementedError("a tensor as an exponent")
@@ -160,11 +186,14 @@ INTEGER_RULES: dict[str, _Rule] = {
 
 PASS_RULES: dict[str, _Rule] = {
     **INTEGER_RULES,
-    **_select_rules("mm mv dot addmm add sub rsub mul div neg mean sum maximum exp log mse_loss _log_softmax"),
+    **_select_rules("mm mv dot addmm add sub rsub mul neg mean sum exp log mse_loss _log_softmax"),
     **_select_rules("relu elu gelu silu tanh sigmoid native_batch_norm _native_batch_norm_legit_no_training"),
-    **_rules_of_same_name("minimum reciprocal sqrt expm1 log1p sin cos sinh cosh"),
+    **_rules_of_same_name("reciprocal sqrt expm1 log1p sin cos sinh cosh"),
     "bmm": _SHARED_RULES["mm"],
     "rsqrt": rule_for(jax.lax.rsqrt),
+    "div": _divide,
+    "maximum": rule_for(lambda a, b: _choose(a, b, a > b)),
+    "minimum": rule_for(lambda a, b: _choose(a, b, a < b)),
     "pow": _power,
     "abs": rule_for(_absolute),
     "clamp": rule_for(_clamp),

@@ -111,7 +111,7 @@ class PassTracer:
 
         self._num_entries += sum(tensor.numel() for tensor in tensors)
         try:
-            values = self._apply_rule(name, operands, tensors, results)
+            values = self._apply_rule(function, operands, tensors, results)
         except Exception as error:  # A rule need not know all forms of its operation.
             raise self._refuse(f"{name}: {error}") from None
 
@@ -125,9 +125,12 @@ class PassTracer:
             self._results.append(weakref.ref(tensor))
         return result
 
-    def _apply_rule(self, name: str, operands: PyTree, tensors: list[Tensor], results: list[Tensor]) -> list[Array]:
+    def _apply_rule(
+        self, function: PyTree, operands: PyTree, tensors: list[Tensor], results: list[Tensor]
+    ) -> list[Array]:
         """Return the values of an operation's first results. Further ones, such as indices, have none."""
         torch = import_torch()
+        name = function.overloadpacket.__name__
         if len(self._results) > _MAX_OPERATIONS or self._num_entries > _MAX_ENTRIES:
             raise NotImplementedError("a large pass")
         if name.endswith("_") and not torch.is_grad_enabled():
@@ -137,8 +140,14 @@ class PassTracer:
         dtype = np.dtype(str(first.dtype).removeprefix("torch."))
         if dtype.kind == "f" and (dtype.itemsize < 4 or jax.dtypes.canonicalize_dtype(dtype) != dtype):
             raise NotImplementedError("another precision")
-        if name == "_to_copy" and dtype.kind in "iu" and (first.dtype != torch.int64 or tensors[0].is_floating_point()):
-            raise NotImplementedError("a conversion that may overflow")
+        if name == "_to_copy" and dtype.kind in "iu":
+            fits_in_jax = np.can_cast(operands[0][0].dtype, jax.dtypes.canonicalize_dtype(dtype))
+            if not fits_in_jax:
+                raise NotImplementedError("a conversion that may overflow")
+
+        # PyTorch converts integers first, where JAX might compute with them and overflow, as in `pixels ** 2.0`.
+        if dtype.kind == "f" and torch.Tag.pointwise in function.tags:
+            operands = jax.tree.map(lambda leaf: leaf.astype(dtype) if _is_integer_array(leaf) else leaf, operands)
 
         rule = (PASS_RULES if dtype.kind == "f" else INTEGER_RULES)[name.removesuffix("_")]
         args, options = operands
@@ -169,6 +178,10 @@ def _list_tensors(tree: PyTree) -> list[Tensor]:
             tensor for item in (tree.values() if isinstance(tree, dict) else tree) for tensor in _list_tensors(item)
         ]
     return [tree] if is_tensor(tree) else []
+
+
+def _is_integer_array(operand: object) -> bool:
+    return isinstance(operand, jax.Array | np.ndarray) and operand.dtype.kind in "iu"
 
 
 def _is_plain(tensor: Tensor) -> bool:
