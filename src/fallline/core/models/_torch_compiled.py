@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import dataclasses
-import functools
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import NamedTuple, Protocol, TypeVar
 
@@ -24,6 +23,7 @@ from ..arrays._generic_points import perturb
 from ..arrays.inputs import needs_64_bits
 from ..compilation.compiling import jit_run_once
 from ..errors import InputError, is_inside_jax_transform, warn_user
+from ..tracing._compiled_call import call_compiled
 from ..tracing.program import Program, trace_to_program
 from ._torch_function import TORCH_CALL_LOCK, Operands, Request
 from ._torch_pass_rules import INDEX_ERROR
@@ -178,7 +178,7 @@ class _Translation:
     def __call__(self, arrays: list[Array]) -> list[Array]:
         weights = arrays[: len(self._parameters)]
         inputs = arrays[len(self._parameters) :]
-        return _evaluate(self._program, self._constants, self._columns, weights, inputs)
+        return call_compiled(self._program, self._constants, weights, inputs, self._columns)
 
     def still_holds(self, weights_by_id: dict[int, np.ndarray]) -> bool:
         """Compare with the plain pass at the final weights. One that is not finite there can show no difference."""
@@ -278,13 +278,6 @@ class _Translation:
         epsilon = self._bridge.model.machine_epsilon
         with np.errstate(all="ignore"):
             return agree(translated_values, values, epsilon) and agree(translated_gradients, gradients, epsilon)
-
-
-@functools.partial(jax.jit, static_argnums=0)
-def _evaluate(
-    program: Program, constants: list[Array], columns: list[Array], weights: list[Array], inputs: list[Array]
-) -> list[Array]:
-    return program(constants, weights, inputs, columns)
 
 
 @jit_run_once

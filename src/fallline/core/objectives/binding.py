@@ -21,6 +21,7 @@ from ..._deprecated import serve_old_names
 from .._closures import closure_variables, nested_code
 from ..arrays import inputs, trees
 from ..errors import InputError, call_or_raise_input_error, is_inside_jax_transform, is_traced
+from ..tracing._compiled_call import call_compiled
 from ..tracing.program import MIXED_PRECISION_MESSAGE, Program, mixes_precisions, trace_to_program
 from ..tracing.sums_of_squares import Term
 from ._narrowed_integers import check_integers, check_integers_of_loss
@@ -257,15 +258,10 @@ def _has_plain_values(
 
     def evaluate(flat_x: np.ndarray) -> np.ndarray:
         point = Flattener(x).unflatten(flat_x, keeps_dtypes=True)
-        return real_vector(_run_program(program, captured_arrays, point, data_arrays))
+        return real_vector(call_compiled(program, captured_arrays, point, data_arrays))
 
     with np.errstate(all="ignore"):
         return find_trace_mismatch(call_plainly, evaluate, x) is None
-
-
-@functools.partial(jax.jit, static_argnums=0)
-def _run_program(program: Program, *arguments: PyTree) -> PyTree:
-    return program(*arguments)
 
 
 def _trace_with_arrays(
