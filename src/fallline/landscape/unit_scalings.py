@@ -52,7 +52,7 @@ def find_rescaling_directions(problem: Problem, x: PyTree, rng: np.random.Genera
     Rescaling a unit changes whole rows and columns of the weight arrays, which are called slices here. So the unknowns
     are one exponent for each slice. In a matrix, a_i is the exponent of the row of x_i plus that of its column.
 
-    Return the directions as rows. With more than 1,024 slices the result is empty.
+    Return the directions as rows. The result is empty with more than 1,024 slices, or if a gradient is not finite.
     """
     flat_x = np.asarray(trees.flatten(x), np.float64)
     slice_indicators = _slice_indicators(x)
@@ -63,7 +63,11 @@ def find_rescaling_directions(problem: Problem, x: PyTree, rng: np.random.Genera
     point_count = len(slice_indicators) + _NUM_EXTRA_TEST_POINTS
     factors = np.exp(_LOG_DEVIATION * rng.standard_normal((point_count, flat_x.size)))
     point_times_gradient = _logarithmic_gradients(problem, x, factors.astype(trees.real_dtype(x)))
-    equations = np.asarray(point_times_gradient, np.float64) @ slice_indicators.T
+    with np.errstate(over="ignore", invalid="ignore"):
+        equations = np.asarray(point_times_gradient, np.float64) @ slice_indicators.T
+        has_finite_norm = np.isfinite(np.linalg.norm(equations))
+    if not has_finite_norm:
+        return np.zeros((0, flat_x.size))
     slice_exponents = _solve_homogeneous_system(equations)
     parameter_exponents = slice_exponents @ slice_indicators  # one vector a in each row
 
