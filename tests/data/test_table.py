@@ -107,6 +107,8 @@ def test_ordinary_forms_have_the_same_line(case, read):
         ("hour flow\nMeasured yesterday", " ", "hour|flow"),
         ("hour flow\nOperator: Bob", " ", "hour|flow"),
         ("raw data\nhour flow", " ", "hour|flow"),
+        ("raw data\nfrom, to", ",", "from|to"),
+        ("raw data\nHour, flow", ",", "Hour|flow"),
         ("Berlin, Germany\nhour flow", ",", "hour|flow"),
         ("Temperature Scan\nMeasured on the north slope", " ", "x|y"),
         ("Operator: Bob\nMeasured on the north slope", " ", "x|y"),

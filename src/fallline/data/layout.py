@@ -776,13 +776,19 @@ class _LayoutSample:
 
         if any(is_written_as_row):
             position = is_written_as_row.index(True)
-        elif nearest_names and not _look_like_prose(nearest_names):
+        elif nearest_names and (self._are_delimited_words(comments[0]) or not _look_like_prose(nearest_names)):
             position = 0
         else:
             position = self._locate_list_of_names(comments)
 
         has_units_below = position > 0 and self.is_units(comments[position - 1])
         return rows_upward[position - 1 if has_units_below else position :]
+
+    def _are_delimited_words(self, index: int) -> bool:
+        """Return whether a comment has one word for each column between delimiters. `from, to, cost` is no sentence."""
+        if self.delimiter in (" ", _NO_DELIMITER) or not self.has_full_width(index):
+            return False
+        return all(re.fullmatch(r"\w+", name) for name in self.read_names(index) or ())
 
     def _is_written_as_row(self, index: int) -> bool:
         """Return whether a comment has a name for each column, separated exactly as the data are, and not by spaces."""
