@@ -316,6 +316,17 @@ def test_data_may_be_passed_as_in_numpyro():
         assert result.params["slope_auto_loc"] == pytest.approx(x @ y / (1 + x @ x), abs=0.05)
 
 
+@pytest.mark.slow
+def test_a_later_argument_of_the_model_may_be_called_data():
+    def model(x, data=None):
+        regression(x, y=data)
+
+    x, y = np.array([1.0, 2.0]), np.array([2.0, 5.0])
+    for arguments, keywords in [((x,), {"data": y}), ((), {"x": x, "data": y}), ((), {"data": (x, y)})]:
+        result = fit(model, AutoNormal(model), *arguments, **keywords, key=1)
+        assert result.params["slope_auto_loc"] == pytest.approx(x @ y / (1 + x @ x), abs=0.05)
+
+
 @pytest.mark.parametrize(
     ("keywords", "words"),
     [({"x": 1.0}, "multiple values"), ({"noise": 2.0}, "keyword-only"), ({"y": 1.0}, "their order"), ({"z": 1}, "'z'")],

@@ -27,6 +27,11 @@ def accepts_numpyro_arguments(function: Callable[_P, _T]) -> Callable[_P, _T]:
         model = args[0] if args else kwargs.get("model")
         parameters = _list_parameters(model)
         by_name = {name: value for name, value in kwargs.items() if name in parameters and name not in own_keywords}
+
+        # Many models call their observations `data`. That is meant if their first argument is given in another way.
+        has_first_argument = bool(arguments) or next(iter(parameters), None) in by_name
+        if has_first_argument and "data" in kwargs and "data" in parameters:
+            by_name["data"] = kwargs["data"]
         if not by_name and len(arguments) < 2:
             return function(*args, **kwargs)
 
