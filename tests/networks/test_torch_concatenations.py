@@ -122,3 +122,15 @@ def test_units_are_followed_through_concatenations(name):
     join, layers, sizes = JOINS[name]
     groups = find_unit_groups(TorchNetwork(Joined(join, **layers), [torch.randn(5, 2, 4)]))
     assert sorted(group.num_units for group in groups) == sizes
+
+
+@pytest.mark.filterwarnings("ignore:the pruned model may be ruined")  # random weights have no slack
+def test_the_kernel_of_a_tied_autoencoder_is_fitted_once():
+    def reconstruct(x, a):
+        return nn.functional.conv_transpose1d(a(x).relu(), a.weight, padding=1)
+
+    model = Joined(reconstruct, a=nn.Conv1d(2, 8, 3, padding=1))
+    del model.layers["b"]
+    pruned = prune(model, 0.8, data=list(torch.randn(4, 32, 2, 8))).model
+    x = torch.randn(64, 2, 8)
+    assert (pruned(x) - model(x)).norm() < model(x).norm()

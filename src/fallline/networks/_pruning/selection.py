@@ -41,6 +41,7 @@ def select_layers(network: Network, where: Callable[[str], bool] | None) -> list
     """
     graph = network.graph
     layers = [layer for layer in graph.nodes_by_layer if layer.weight_name in network.parameter_names]
+    layers = _drop_tied_transposes(layers)
     if where is None:
         selected = _select_default_layers(network, layers)
     else:
@@ -57,6 +58,20 @@ def select_layers(network: Network, where: Callable[[str], bool] | None) -> list
         expected = "hidden dense or convolutional layers; without `data`, any array is pruned by magnitude"
         raise InputError("where" if where else "model", got="no layer to prune", expected=expected)
     return selected
+
+
+def _drop_tied_transposes(layers: list[Layer]) -> list[Layer]:
+    """Leave out convolutions that use the transpose of an earlier one's kernel, as in a tied autoencoder.
+
+    A second fit would overwrite the first, and with it the inputs to which it was fitted.
+    """
+    first_output_axes = {layer.weight_name: layer.output_axes for layer in reversed(layers)}
+
+    def is_tied_transpose(layer: Layer) -> bool:
+        is_convolution = len(layer.input_axes) > 1
+        return is_convolution and layer.output_axes != first_output_axes[layer.weight_name]
+
+    return [layer for layer in layers if not is_tied_transpose(layer)]
 
 
 def _select_default_layers(network: Network, layers: list[Layer]) -> list[Layer]:
