@@ -88,7 +88,8 @@ def _differentiate_quotient(operands: tuple[Array, Array], tangents: tuple[Array
     a, b = operands
     a_tangent, b_tangent = tangents
     quotient = _quotient(a, b)
-    return quotient, (a_tangent - quotient * b_tangent) / b
+    finite_quotient = jnp.where(jnp.isinf(quotient), 0, quotient)  # A masked score is −∞, and b's tangent may be 0.
+    return quotient, (a_tangent - finite_quotient * b_tangent) / b
 
 
 def _divide(shape: Shape, a: Array, b: Array, rounding_mode: str | None = None) -> Array:
