@@ -179,6 +179,21 @@ def test_what_a_trace_cannot_hold_keeps_the_plain_pass(kind):
     assert not is_translated
 
 
+class SeldomDropped(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.generator = random.Random(0)
+
+    def forward(self, h):
+        return h * (self.generator.random() > 1e-9)
+
+
+def test_a_rare_draw_of_the_users_own_generator_keeps_the_plain_pass():
+    generator = np.random.default_rng(0)
+    assert not trace(lambda layer, x, _: layer(x) * (generator.random() > 1e-9), identity())[0]
+    assert not trace(lambda layer, x, _: layer(x), nn.Sequential(identity(), SeldomDropped()))[0]
+
+
 def test_a_hook_for_all_modules_keeps_the_plain_pass():
     with nn.modules.module.register_module_forward_hook(lambda *_: None):
         assert not trace(lambda layer, x, _: layer(x), identity())[0]

@@ -1,12 +1,16 @@
-"""Read the variables that a Python function has captured, and the code that it contains."""
+"""Read the variables that a Python function has captured, the code that it contains, and the objects it can reach."""
 
 from __future__ import annotations
 
 import contextlib
+import dis
+import functools
+import inspect
+import sys
 import types
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
-__all__ = ["closure_variables", "nested_code"]
+__all__ = ["closure_variables", "list_captured_values", "list_user_objects", "nested_code"]
 
 
 def closure_variables(function: types.FunctionType) -> dict[str, object]:
@@ -25,3 +29,79 @@ def nested_code(function: types.FunctionType) -> Iterator[types.CodeType]:
         code = pending.pop()
         pending += [constant for constant in code.co_consts if isinstance(constant, types.CodeType)]
         yield code
+
+
+def list_captured_values(fn: types.FunctionType) -> list[object]:
+    """Return the values in the closure of a function, and the globals that its code reads."""
+    values = list(closure_variables(fn).values())
+    for code in nested_code(fn):
+        names = {op.argval for op in dis.get_instructions(code) if op.opname == "LOAD_GLOBAL"}
+        values += [fn.__globals__[name] for name in sorted(names & fn.__globals__.keys())]
+    return values
+
+
+def list_user_objects(fn: Callable[..., object]) -> list[object]:
+    """List the objects that the user's code can reach in a call of `fn`, without the functions of libraries."""
+    unwrapped_fn = fn.func if isinstance(fn, functools.partial) else fn
+    module_of_fn = getattr(unwrapped_fn, "__module__", None)
+
+    def is_user_code(item: object) -> bool:
+        """Tell whether an object comes from the user's own files, as opposed to a library."""
+        module = item.__name__ if isinstance(item, types.ModuleType) else getattr(item, "__module__", None)
+        package, _, _ = str(module).partition(".")
+        if package == "fallline":
+            return False
+        if module == module_of_fn:
+            return True
+        is_library = _is_installed(module)
+        return not is_library
+
+    def needs_inspection(item: object) -> bool:
+        """Skip the functions of libraries. Keep every object that is no function, as it may be a random generator."""
+        return is_user_code(item) if isinstance(item, types.FunctionType) else True
+
+    return [item for item in _find_reachable_objects(fn, is_user_code) if needs_inspection(item)]
+
+
+def _find_reachable_objects(root: object, is_user_code: Callable[[object], bool]) -> list[object]:
+    """List `root` and all objects that it refers to, directly or indirectly. The search enters only the user's code."""
+    reached_by_id: dict[int, object] = {}
+    pending = [root]
+    while pending:
+        item = pending.pop()
+        if id(item) not in reached_by_id:
+            reached_by_id[id(item)] = item
+            pending += _referenced_objects(item, is_user_code)
+    return list(reached_by_id.values())
+
+
+def _referenced_objects(item: object, is_user_code: Callable[[object], bool]) -> list[object]:
+    """Return the objects that a call of `item` may use. The search enters only the user's own code."""
+    if isinstance(item, functools.partial):
+        return [item.func, *item.args, *item.keywords.values()]
+    if isinstance(item, types.MethodType):
+        return [item.__func__, item.__self__]
+    if isinstance(item, types.FunctionType) and is_user_code(item):
+        return list_captured_values(item)
+
+    if isinstance(item, type | types.ModuleType):
+        if not is_user_code(item):
+            return []
+        base_classes = item.__bases__ if isinstance(item, type) else ()
+        return [*vars(item).values(), *base_classes]
+
+    if is_user_code(type(item)):
+        return [type(item), *getattr(item, "__dict__", {}).values()]
+    if callable(item):  # a wrapper such as `jax.jit`, or the `Model` of a fit
+        return [inspect.getattr_static(item, name, None) for name in ("__wrapped__", "function")]
+    return []
+
+
+def _is_installed(module: str | None) -> bool:
+    """Whether a module belongs to Python or to an installed package."""
+    package = str(module).partition(".")[0]
+    if package in sys.stdlib_module_names:
+        return True
+    module_object = sys.modules.get(package)
+    location = getattr(module_object, "__path__", None) or module_object  # a module's text has its file
+    return "-packages" in str(location)  # site-packages or dist-packages

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import dataclasses
+import pickle
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import NamedTuple, Protocol, TypeVar
 
@@ -18,11 +19,13 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
+from .._closures import list_user_objects
 from .._warning_filters import recorded_warnings
 from ..arrays._generic_points import perturb
 from ..arrays.inputs import needs_64_bits
 from ..compilation.compiling import jit_run_once
 from ..errors import InputError, is_inside_jax_transform, warn_user
+from ..objectives._plain_calls import RANDOM_GENERATORS
 from ..tracing._compiled_call import call_compiled
 from ..tracing.program import Program, trace_to_program
 from ._torch_function import TORCH_CALL_LOCK, Operands, Request
@@ -50,6 +53,7 @@ _EXPECTED_FUNCTION = (
 class _Bridge(Protocol):
     """What a translation needs of a `Bridge`."""
 
+    __wrapped__: object
     model: TorchModel
     may_translate: bool
     num_rows: int | None
@@ -168,9 +172,15 @@ class _Translation:
             raise NotImplementedError("a large module, another precision, or hooks")
         self._columns = self._read_columns()
 
+        # A branch that is drawn only now and then, as by stochastic depth, may be missing from all traces.
+        generators = _find_own_generators(bridge)
+        generator_states = pickle.dumps(generators)
+
         # Two traces differ if they have frozen a random number, a counter, or an entry that Python has read.
         self._initial_weights = [np.array(array) for array in model.split_by_name(model.x).values()]
         self._program, self._constants = self._trace(self._draw_probe(self._initial_weights, 0.05, seed=1))
+        if pickle.dumps(generators) != generator_states:
+            raise NotImplementedError("random numbers")
         probe = self._draw_probe(self._initial_weights, 0.1, seed=0)
         if not (self._has_same_trace(probe) and self._agrees(probe)):
             raise NotImplementedError("a pass that differs from its translation")
@@ -278,6 +288,14 @@ class _Translation:
         epsilon = self._bridge.model.machine_epsilon
         with np.errstate(all="ignore"):
             return agree(translated_values, values, epsilon) and agree(translated_gradients, gradients, epsilon)
+
+
+def _find_own_generators(bridge: _Bridge) -> list[object]:
+    """List the random generators of NumPy and Python that the user's function or layers hold."""
+    functions = filter(callable, jax.tree.leaves(bridge.__wrapped__))
+    layers = [layer for layer in bridge.model.module.modules() if not type(layer).__module__.startswith("torch.")]
+    reachable = [item for root in (*functions, *layers) for item in list_user_objects(root)]
+    return [item for item in reachable if isinstance(item, RANDOM_GENERATORS)]
 
 
 @jit_run_once

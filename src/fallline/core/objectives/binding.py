@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import dis
 import functools
-import inspect
-import sys
 import types
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeVar
@@ -18,7 +15,7 @@ import numpy as np
 from jaxtyping import Array, Float, PyTree
 
 from ..._deprecated import serve_old_names
-from .._closures import closure_variables, nested_code
+from .._closures import list_captured_values, list_user_objects
 from ..arrays import inputs, trees
 from ..errors import InputError, call_or_raise_input_error, is_inside_jax_transform, is_traced
 from ..tracing._compiled_call import call_compiled
@@ -434,72 +431,7 @@ def may_differ_from_trace(fn: Callable[..., Any]) -> bool:
     That can happen if the user's code handles exceptions, or draws random numbers outside JAX. All of the user's code
     that `fn` can reach is searched.
     """
-    unwrapped_fn = fn.func if isinstance(fn, functools.partial) else fn
-    module_of_fn = getattr(unwrapped_fn, "__module__", None)
-
-    def is_user_code(item: object) -> bool:
-        """Tell whether an object comes from the user's own files, as opposed to a library."""
-        module = item.__name__ if isinstance(item, types.ModuleType) else getattr(item, "__module__", None)
-        package, _, _ = str(module).partition(".")
-        if package == "fallline":
-            return False
-        if module == module_of_fn:
-            return True
-        is_library = _is_installed(module)
-        return not is_library
-
-    def needs_inspection(item: object) -> bool:
-        """Skip the functions of libraries. Keep every object that is no function, as it may be a random generator."""
-        return is_user_code(item) if isinstance(item, types.FunctionType) else True
-
-    objects_to_inspect = [item for item in _find_reachable_objects(fn, is_user_code) if needs_inspection(item)]
-
-    has_handler_or_randomness = may_change_when_traced(objects_to_inspect)
-    return has_handler_or_randomness
-
-
-def _find_reachable_objects(root: object, is_user_code: Callable[[object], bool]) -> list[object]:
-    """List `root` and all objects that it refers to, directly or indirectly. The search enters only the user's code."""
-    reached_by_id: dict[int, object] = {}
-    pending = [root]
-    while pending:
-        item = pending.pop()
-        if id(item) not in reached_by_id:
-            reached_by_id[id(item)] = item
-            pending += _referenced_objects(item, is_user_code)
-    return list(reached_by_id.values())
-
-
-def _referenced_objects(item: object, is_user_code: Callable[[object], bool]) -> list[object]:
-    """Return the objects that a call of `item` may use. The search enters only the user's own code."""
-    if isinstance(item, functools.partial):
-        return [item.func, *item.args, *item.keywords.values()]
-    if isinstance(item, types.MethodType):
-        return [item.__func__, item.__self__]
-    if isinstance(item, types.FunctionType) and is_user_code(item):
-        return _captured_values(item)
-
-    if isinstance(item, type | types.ModuleType):
-        if not is_user_code(item):
-            return []
-        base_classes = item.__bases__ if isinstance(item, type) else ()
-        return [*vars(item).values(), *base_classes]
-
-    if is_user_code(type(item)):
-        return [type(item), *getattr(item, "__dict__", {}).values()]
-    if callable(item):  # a wrapper such as `jax.jit`, or the `Model` of a fit
-        return [inspect.getattr_static(item, name, None) for name in ("__wrapped__", "function")]
-    return []
-
-
-def _is_installed(module: str | None) -> bool:
-    """Whether a module belongs to Python or to an installed package."""
-    package = str(module).partition(".")[0]
-    if package in sys.stdlib_module_names:
-        return True
-    module_object = sys.modules.get(package)
-    location = getattr(module_object, "__path__", None) or module_object  # a module's text has its file
-    return "-packages" in str(location)  # site-packages or dist-packages
+    return may_change_when_traced(list_user_objects(fn))
 
 
 def check_against_plain_call(
@@ -549,7 +481,7 @@ def _captured_by_function(fn: Callable[..., Any]) -> Iterator[list[object]]:
         elif isinstance(item, types.FunctionType):
             if not module_of_fn:  # The first function that is reached is `fn` itself, without any wrappers.
                 module_of_fn = item.__module__
-            values = _captured_values(item) if item.__module__ == module_of_fn else []
+            values = list_captured_values(item) if item.__module__ == module_of_fn else []
         else:
             wrapped_function = _find_wrapped_function(item)
             if wrapped_function is not None:
@@ -563,15 +495,6 @@ def _find_wrapped_function(item: object) -> object | None:
     """Return the function inside a wrapper such as `jax.jit` or inside a bound method, and None for other objects."""
     function_of_wrapper = getattr(item, "__wrapped__", None)
     return getattr(item, "__func__", function_of_wrapper)
-
-
-def _captured_values(fn: types.FunctionType) -> list[object]:
-    """Return the values in the closure of a function, and the globals that its code reads."""
-    values = list(closure_variables(fn).values())
-    for code in nested_code(fn):
-        names = {op.argval for op in dis.get_instructions(code) if op.opname == "LOAD_GLOBAL"}
-        values += [fn.__globals__[name] for name in sorted(names & fn.__globals__.keys())]
-    return values
 
 
 def _describe_arrays(tree: PyTree) -> str:
