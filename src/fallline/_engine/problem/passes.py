@@ -235,10 +235,10 @@ class _StreamRows:
             if shape not in self._functions:
                 self._functions[shape] = self._compile(batch)
                 self._loss_shapes[shape] = self._find_loss_shape(batch)
+            elif is_first_pass:  # Tracing has checked the first batch of each shape.
+                self._check_integers(self._functions[shape].problem[0], batch)
             self._batches_per_shape[shape] = self._batches_per_shape.get(shape, 0) + 1
             function = self._functions[shape]
-            if is_first_pass:
-                self._check_integers(function.problem[0], batch)
             num_rows = self.passes.count_current_rows(self._loss_shapes[shape])
             yield function.with_data((function.problem[0], arrays)), num_rows
 
