@@ -49,6 +49,7 @@ from .sparsity import DETECTION_SLOWDOWN, MAX_DETECTION_WORK, MAX_SPARSE_DENSITY
 __all__ = ["Compiled", "OutputFunction"]
 
 _MAX_QUICK_WORK = 20_000  # numbers in data and derivatives up to which compiling takes longer than computing
+_MAX_WORK_FOR_MEDIUM_EFFORT = 5e6  # of one Hessian; a hundred of them take no longer than compiling with full effort
 _MAX_FUSED_VARIABLES = 16  # variables up to which a Jacobian costs less than compiling the values separately
 _MAX_WORK_WITHOUT_VALUE_PROGRAM = 3e6  # array entries; some dozens of such gradients take as long as compiling
 _MAX_PRODUCTS_PER_BLOCK = 256  # products at once; more gain no speed
@@ -298,7 +299,10 @@ class Compiled(Function):
             return QuickCompileJit
 
         # The medium effort compiles the gradient of a model in half the time, and it runs about as fast.
-        return MatmulHeavyJit if self.serves_descent else None
+        if self.serves_descent:
+            return MatmulHeavyJit
+        has_few_numbers = self._work_estimate * self.n <= _MAX_WORK_FOR_MEDIUM_EFFORT
+        return MatmulHeavyJit if has_few_numbers and self.work.tangent * self.n <= _MAX_WORK_FOR_MEDIUM_EFFORT else None
 
     @property
     def gains_from_blocks(self) -> bool:
