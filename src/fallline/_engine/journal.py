@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import itertools
 import shutil
 import time
 from collections.abc import Callable, Sequence
@@ -80,6 +81,10 @@ class _JournalEntry:
     def write_checkpoint_if_due(self, run_so_far: Callable[[], Run]) -> None:
         if self.on_tick is not None:
             self.on_tick(run_so_far)
+
+
+def _is_of_search(entry: _JournalEntry) -> bool:
+    return entry.restart is not None and "method/starts/done" in entry.restart.arrays
 
 
 class Journal:
@@ -258,7 +263,9 @@ class Journal:
         # `reproduces_values` tries the factor 1 first. On a mismatch, it measures the noise with factors near 1.
         return reproduces_values(stored_sums, recompute_table, rounding=rounding, error=tolerances)
 
-    def open_next_entry(self, start: np.ndarray, previous_run: Run | None, *, is_tentative: bool) -> _JournalEntry:
+    def open_next_entry(
+        self, start: np.ndarray, previous_run: Run | None, *, is_tentative: bool, is_search: bool = False
+    ) -> _JournalEntry:
         """Return the journal's entry for the solver's next run, and attach a callback that writes checkpoints.
 
         An entry stores a run's initial point and its latest snapshot (restart point). If a loaded checkpoint has the
@@ -268,15 +275,19 @@ class Journal:
         - `start`: the initial point of the next run.
         - `previous_run`: the run that the next run continues, or None.
         - `is_tentative`: whether the next run is only a trial, whose result may be discarded.
+        - `is_search`: whether it is a search. An earlier release may have stored other runs before that.
         """
         index = self._next_index
         self._next_index += 1
+        if is_search:
+            self._entries[index:] = itertools.dropwhile(lambda entry: not _is_of_search(entry), self._entries[index:])
 
         is_stored = index < len(self._entries) and np.array_equal(self._entries[index].start, start)
+        is_stored = is_stored and is_search == _is_of_search(self._entries[index])
         if not is_stored:
-            # The run is new. Any loaded entries from here on belong to runs that will no longer take place.
-            del self._entries[index:]
-            self._entries.append(_JournalEntry(start))
+            # The run is new. The loaded entries from here on belong to runs that will no longer take place, except for
+            # that of a search, which does not depend on how its first run has ended.
+            self._entries[index:] = [_JournalEntry(start), *filter(_is_of_search, self._entries[index:])]
 
         def save_if_due(build_current_run: Callable[[], Run]) -> None:
             (is_due,) = self._team.max_over_processes(self._writer.is_due())

@@ -71,6 +71,7 @@ class Algorithm(enum.StrEnum):
     NONSMOOTH_SEARCH = "BFGS across kinks"
     QUASI_NEWTON = "quasi-Newton"
     AUGMENTED_LAGRANGIAN = "augmented Lagrangian"
+    NEWTON_POLISH = "trust region after a descent"
     NEWTON_FINISH = "trust region within a budget"
 
 

@@ -75,6 +75,7 @@ _METHODS: dict[Algorithm, tuple[str, HostMethod]] = {
     Algorithm.NONSMOOTH_SEARCH: ("BFGS", nonsmooth_search),
     Algorithm.QUASI_NEWTON: ("QuasiNewton", descend_by_quasi_newton),
     Algorithm.AUGMENTED_LAGRANGIAN: ("AugmentedLagrangian", descend_under_constraints),
+    Algorithm.NEWTON_POLISH: ("TrustRegion", functools.partial(trust_region_on_host, has_descended=True)),
     Algorithm.NEWTON_FINISH: ("TrustRegion", finish_by_newton),
 }
 
@@ -140,9 +141,11 @@ class DefaultSolver:
             return self._solve_with_checkpoints(start, Checkpoint.of(checkpoint))
         return self.finish_and_certify(self.run_algorithm(start, self._first_algorithm_step_limit(start)))
 
-    def continue_descent(self, x: np.ndarray, start: np.ndarray, first_value: float) -> Solved:
+    def continue_descent(self, x: np.ndarray, start: np.ndarray, first_value: float, *, has_settled: bool) -> Solved:
         """Finish and certify a descent that has led from `start` to `x`. The certificate reads its whole way."""
-        run = self.run_algorithm(x, self._first_algorithm_step_limit(x))
+        # Quasi-Newton steps by differences would have to learn the curvature again, for more than a Hessian costs.
+        algorithm = Algorithm.NEWTON_POLISH if has_settled and descends_by_differences(self.problem) else None
+        run = self.run_algorithm(x, self._first_algorithm_step_limit(x), algorithm=algorithm)
         return self.finish_and_certify(run._replace(start=start, first_value=first_value))
 
     def _first_algorithm_step_limit(self, start: np.ndarray) -> int:

@@ -15,7 +15,7 @@ from ..core.arrays.inputs import as_numpy, refuse_torch_module_as_function
 from ..core.errors import FalllineError, InputError, check_flag, summarize_error
 from .unit_cube import Point, Points, Values
 
-__all__ = ["BatchedFunction", "Workers", "call_with_args", "compile_in_blocks", "make_parallel_map"]
+__all__ = ["BatchedFunction", "Workers", "call_with_args", "check_workers", "compile_in_blocks", "make_parallel_map"]
 
 Workers: TypeAlias = int | Callable[..., Iterable[object]]
 """A number of processes, −1 for one on each core, or a function like `map`."""
@@ -162,15 +162,20 @@ class BatchedFunction:
         return values.astype(np.float64).ravel()
 
 
-def make_parallel_map(workers: Workers) -> Callable[..., Iterable[object]] | None:
-    """Return a function like `map` that runs on these workers, or None if this process works alone."""
-    if callable(workers):
-        return workers
+def check_workers(workers: Workers) -> None:
+    """Raise an `InputError` unless this is a valid argument `workers`."""
     is_integer = isinstance(workers, int | np.integer) and not isinstance(workers, bool)
-    if not is_integer or not (workers >= 1 or workers == -1):
+    if not callable(workers) and not (is_integer and (workers >= 1 or workers == -1)):
         raise InputError(
             "workers", got=repr(workers), expected="a number of processes, -1 for all cores, or a function like map"
         )
+
+
+def make_parallel_map(workers: Workers) -> Callable[..., Iterable[object]] | None:
+    """Return a function like `map` that runs on these workers, or None if this process works alone."""
+    check_workers(workers)
+    if callable(workers):
+        return workers
     if workers == 1:
         return None
     return functools.partial(_map_in_processes, int(workers))

@@ -22,6 +22,7 @@ from .._engine.problem.programs import NO_DERIVATIVE_ERRORS
 from .._engine.problem.specification import ProblemSpec, find_processes, full_precision, open_host_problem
 from .._engine.solver import GIVEN_SOLVER_STEPS, DefaultSolver
 from .._engine.whole_call import solve_call
+from .._global.batches import Workers, check_workers
 from ..core.algorithms._marks import plan_run
 from ..core.algorithms.solver import Solver
 from ..core.checkpoints._revisions import revision_of_run
@@ -84,6 +85,7 @@ def minimize(
     seconds: float | None = None,
     throw: bool = False,
     certify: bool = True,
+    workers: Workers | None = None,
 ) -> Solution:
     """Minimize an objective from an initial point.
 
@@ -107,10 +109,13 @@ def minimize(
       Lagrangian method if Hessians are costly.
     - `fixed`: what stays as it is in `x0`: flags in a pytree like `x0`, such as `{"c": True}`.
     - `starts`: a number N searches for a lower minimum, with about the work of N further descents. The search replaces
-      the components of a mixture or a network one at a time, or else restarts at random, as `key` decides. A pytree
-      like `x0` with one more leading axis gives initial points instead. The solution is the lowest minimum that was
-      found, `multistart` says how often it was reached, and `minima` has the certificates of up to 10. `steps` limits
-      each descent; budgets, time limits and checkpoints cover all together.
+      the components of a mixture or a network one at a time, or else hops between minima and restarts, as `key`
+      decides. A pytree like `x0` with one more leading axis gives initial points instead. The solution is the lowest
+      minimum that was found, `multistart` says how often it was reached, and `minima` has the certificates of up to 10.
+      `steps` limits each descent; budgets, time limits and checkpoints cover all together.
+    - `workers`: who makes the descents of that search, whose result does not depend on it. None runs compiled descents
+      in a thread for each core, and all others here. A number, or −1 for all cores, also starts processes for the
+      others, and 1 is always serial. A function like `map`, such as that of a Dask, Ray or MPI executor, gets them all.
     - `args`, `has_aux`: further arguments of the callable; whether it returns `(scalar, aux)`. A sparse matrix
       becomes JAX's `BCOO` or a sparse tensor where exact derivatives need that.
     - `steps`: the step limit: by default 10,000, or 1,000 for another solver.
@@ -180,6 +185,8 @@ def minimize(
     start_time = time.perf_counter()
     check_flag("throw", throw)
     check_flag("certify", certify)
+    if workers is not None:
+        check_workers(workers)
     options = RunOptions(stop, key, record, every, callback, progress, seconds)
     spec = ProblemSpec(problem, x0, args, has_aux, constraints, lower, upper, fixed)
     saved = None if checkpoint is None or solver is not None else Checkpoint.of(checkpoint).load()
@@ -193,6 +200,7 @@ def minimize(
         start_time=start_time,
         throw=throw,
         certify=certify,
+        workers=workers,
     )
     return run_by_route(
         run,
@@ -217,6 +225,7 @@ def _run(
     start_time: float,
     throw: bool,
     certify: bool,
+    workers: Workers | None,
 ) -> Outcome:
     """Run the user's solver, or else the default one: compiled inside a JAX transformation, or on the host."""
     if solver is not None:
@@ -231,7 +240,9 @@ def _run(
         can_raise = not is_traced(solution.status.code)
         return Outcome(solution.raise_for_status() if throw and can_raise else solution)
 
-    outcome = _run_default_on_host(spec, starts, max_steps, options, checkpoint, saved, start_time, certify=certify)
+    outcome = _run_default_on_host(
+        spec, starts, max_steps, options, checkpoint, saved, start_time, certify=certify, workers=workers
+    )
     if throw:
         outcome.solution.raise_for_status()
     warn_if_diverged(outcome.solution.status)
@@ -318,6 +329,7 @@ def _run_default_on_host(
     start_time: float,
     *,
     certify: bool,
+    workers: Workers | None,
 ) -> Outcome:
     """Run the default solver from Python, from the initial point or from several `starts`, and certify the result.
 
@@ -338,7 +350,9 @@ def _run_default_on_host(
     ):
         _check_shared_checkpoint(checkpoint, saved)
         solver = DefaultSolver(problem, steps, options, certifies=certify)
-        answer = solve_call(spec, solver, starts, None if checkpoint is None else Checkpoint.of(checkpoint), saved)
+        answer = solve_call(
+            spec, solver, starts, workers, None if checkpoint is None else Checkpoint.of(checkpoint), saved
+        )
         with jax.enable_x64(answer.rounded is not None or jax.config.read("jax_enable_x64")):
             solution = build_solution(answer.solver, answer.best, answer.minima)
             raise_if_blocked(answer.solver.problem, answer.best.run)

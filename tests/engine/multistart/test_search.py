@@ -8,6 +8,8 @@ import numpy as np
 import pytest
 from matplotlib import pyplot
 from scipy import optimize, special
+from scipy.spatial import cKDTree
+from scipy.spatial.transform import Rotation
 from sklearn.datasets import load_iris
 
 import fallline as fl
@@ -152,6 +154,83 @@ def test_a_long_first_descent_is_completed_if_it_may_win(monkeypatch):
     found = fl.minimize(wells, -30.0, starts=np.array([2.0]))
     assert found.success and found.value == found.multistart.first_value == plain.value
     assert found.history["value"][0] == plain.history["value"][0]
+
+
+def test_hops_recover_a_signal_that_restarts_miss():
+    """None of 20 restarts of L-BFGS-B reaches the minimum 0 of this phase retrieval."""
+    random = np.random.default_rng(4)
+    matrix = random.normal(size=(150, 60)) / 60**0.5
+    amplitudes = np.sqrt((matrix @ random.normal(size=60)) ** 2 + 0.01)
+
+    def loss(x):
+        return jnp.sum((jnp.sqrt((matrix @ x) ** 2 + 0.01) - amplitudes) ** 2)
+
+    found = fl.minimize(loss, np.random.default_rng(0).normal(size=60), starts=20)
+    assert found.success and found.value < 1e-10 and found.multistart.first_value > 10
+    assert "Wales" in found.bibtex()
+
+
+@pytest.mark.parametrize("xp", [np, jnp])
+def test_the_four_minima_of_himmelblau_are_listed(xp):
+    def himmelblau(point):
+        x, y = xp.asarray(point)
+        return (x**2 + y - 11) ** 2 + (x + y**2 - 7) ** 2
+
+    found = fl.minimize(himmelblau, np.zeros(2), lower=-5, upper=5, starts=20)
+    assert sorted(round(float(minimum.x[0]), 2) for minimum in found.minima) == [-3.78, -2.81, 3.0, 3.58]
+
+
+def test_a_first_descent_that_wins_is_that_of_the_plain_call():
+    start = np.array([-1.2, 1.0, 0.5])
+    plain, found = (fl.minimize(lambda x: optimize.rosen(np.asarray(x)) + 1, start, starts=n) for n in (None, 3))
+    assert found.success and found.value <= plain.value
+    assert found.multistart.first_value == plain.value
+
+
+def test_a_first_descent_that_ends_at_a_saddle_goes_on_before_the_search():
+    plain, found = (fl.minimize(loss, np.full((12, 2), 110.0), starts=n) for n in (None, 1))
+    assert found.value <= found.multistart.first_value == plain.value
+
+
+# ---- the work
+
+
+def count_calls(function):
+    def counted(x):
+        counted.calls += 1
+        return function(np.asarray(x))
+
+    counted.calls = 0
+    return counted
+
+
+def test_ten_starts_on_a_numpy_loss_take_about_the_work_of_ten_descents():
+    """A bracket, measured in millimeters, is registered with an upside-down scan by its nearest neighbors."""
+    random = np.random.default_rng(0)
+    boxes = np.array([[[0, 0, 0], [120, 30, 10]], [[0, 0, 10], [15, 30, 60]], [[80, 0, 10], [95, 12, 28]]])
+    corners = boxes[random.choice(3, 660, p=[0.55, 0.35, 0.1])]
+    points = random.uniform(corners[:, 0], corners[:, 1])
+    points -= points.mean(0)
+    scan = cKDTree(Rotation.from_euler("x", 175, degrees=True).apply(points[60:]) + [10, -5, 20])
+
+    def loss(pose):
+        return np.mean(scan.query(Rotation.from_rotvec(pose[:3]).apply(points[:60]) + pose[3:])[0] ** 2)
+
+    turns = Rotation.random(10, random_state=0).as_rotvec()
+    restarts = [optimize.minimize(loss, np.r_[turn, 0, 0, 0], method="L-BFGS-B") for turn in turns]
+    counted = count_calls(loss)
+    assert fl.minimize(counted, np.zeros(6), starts=10).value <= 1.01 * min(restart.fun for restart in restarts)
+    assert counted.calls <= 2 * sum(restart.nfev for restart in restarts)
+
+
+def test_five_starts_cost_a_numpy_function_about_what_they_did():
+    """Release 0.8.0 finds the same minimum with 5,562 calls."""
+    t = np.linspace(0, 10, 60)
+    y = np.exp(-((t[:, None] - [2, 5, 8]) ** 2)) @ [1, 0.7, 0.5] + 0.01 * np.random.default_rng(0).normal(size=60)
+    loss = count_calls(lambda peaks: np.sum((np.exp(-((t[:, None] - peaks[:, 0]) ** 2)) @ peaks[:, 1] - y) ** 2))
+    solution = fl.minimize(loss, np.array([[1.0, 1], [2, 1], [3, 1]]), lower=0, upper=10, starts=5, key=0)
+    assert solution.value == pytest.approx(0.0035912, rel=1e-3)
+    assert loss.calls < 3 * 5562
 
 
 # ---- collapses and divergence
@@ -300,6 +379,8 @@ def test_the_result_says_how_many_chains_agree(plain, searched):
     assert (record.first_value, record.best_value) == (plain.value, searched.value)
     assert record.num_reached == np.sum(record.chain_values < searched.value + 1e-3) >= 1
     assert f"{record.num_reached} of {len(record.chain_values)} chains reached" in str(searched)
+    assert f"20 starts: {record.num_descents} short descents in {len(record.chain_values)} chains" in str(searched)
+    assert record.num_descents > 20
     assert ("more `starts`" in str(searched)) == (record.num_reached == 1)
     assert "global" not in str(searched)
     assert all(author in searched.bibtex() for author in ("Rotskoff", "Ueda", "nti"))

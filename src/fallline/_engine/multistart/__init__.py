@@ -3,23 +3,26 @@
 A mixture, a hidden Markov model or a network consists of exchangeable *components*. At a poor local minimum, two of
 them typically share one job while another job is left undone. So the search
 
-1. minimizes from the initial point, as a call without `starts` does (`first_run.py`);
+1. descends from the initial point, as a call without `starts` does (`first_run.py`);
 2. finds the components from the symmetries of the loss (`components.py`);
-3. replaces one component at random (`moves.py`), descends, and keeps the end if it is lower (`descents.py`). A sequence
-   of such moves is a *chain*, and after many failures in a row an independent chain begins (`chains.py`);
-4. finishes and certifies the lowest ends (`solve.py`).
+3. descends from wide random draws if the problem is small (`starts.py`);
+4. replaces one component at random (`moves.py`), or makes a move that needs none (`hops.py`), descends, and keeps the
+   end if it is lower (`descents.py`). A sequence of such moves is a *chain*, and after many failures in a row an
+   independent chain begins (`chains.py`), until the work is spent (`budget.py`);
+5. finishes and certifies the lowest ends (`solve.py`).
 
-Given starts, and the wide random draws of a small problem (`starts.py`), are only descended from. `search.py` runs
-these descents and the chains as one algorithm, with the user's limits and checkpoints.
+Given starts are only descended from (`given_starts.py`). `search.py` runs either kind of search as one algorithm, with
+the user's limits and checkpoints, and `rounds.py` spreads its descents over workers.
 
 Source: the moves carry over to any loss the birth and death of neurons (Rotskoff, Jelassi, Bruna and Vanden-Eijnden
 2019), split-and-merge EM (Ueda, Nakano, Ghahramani and Hinton 2000) and random swaps (Fränti 2018).
 """
 
 from ..._deprecated import serve_old_names
+from .rounds import Rounds
 from .solve import MAX_MINIMA, list_minima, plan_search, solve_from_starts
 from .starts import flatten_starts
 
-__all__ = ["MAX_MINIMA", "flatten_starts", "list_minima", "plan_search", "solve_from_starts"]
+__all__ = ["MAX_MINIMA", "Rounds", "flatten_starts", "list_minima", "plan_search", "solve_from_starts"]
 
 serve_old_names(__name__)

@@ -2,257 +2,276 @@
 
 from __future__ import annotations
 
-import dataclasses
-import math
-from collections import Counter
+import enum
+import itertools
+from collections.abc import Iterator
+from typing import NamedTuple
 
 import numpy as np
 
-from ..growing_samples import MIN_BLOCKS
+from ..account import count_work
 from ..named_arrays import NamedArrays, extract_section, join_sections
-from ..plan import choose_route
-from ..problem.conversion import compile_scalar_objective
-from ..problem.objectives import Scalar, Squares
 from ..problem.problem import HostProblem
-from ..problem.route import HessianCost
+from .budget import SearchBudget
 from .components import find_components
-from .descents import Descents
+from .descents import Outcome, Trial, measure_value_error
 from .ends import End, EndKind, export_ends, free_gradient, restore_ends
 from .findings import Findings
+from .forms import ProblemForms, count_separately
 from .moves import Moves
 
 __all__ = ["Chains"]
 
 _MIN_PATIENCE = 20  # failures in a row, after which a chain ends
 _PATIENCE_PER_COMPONENT = 3  # A move must hit the one component that can be spared.
-_MAX_EVALUATIONS_FROM_DRAW = 120  # A wide draw puts components far from the data, from where they only creep back.
-_MIN_DESCENT_LIMIT = 400  # evaluations, in which a collapse shows; a longer creep would use up the work of many moves
-_VARIABLES_PER_BLOCK = 200  # of a sample, which then has about ten rows for each variable
-_WORK_PER_START = 1.5  # complete descents of the search, which stop earlier than ordinary ones
-_USUAL_GRADIENTS_PER_START = 150  # Models take from about 100 to 2,000.
-_MIN_GRADIENTS_TO_COMPILE = 2500  # Python's work for so many takes as long as compiling the descent.
-_USABLE_SPEEDUP = 0.75  # of that of a compiled descent, since the moves still run in Python
-_MAX_BONUS = 3  # times as many gradients in compiled descents; then the moves take as long as they do
-_SAMPLE_SHARE = 0.1  # of the work of descents on all rows; a small sample misleads more chains, so it gets more of them
-_NUM_CALIBRATING_DESCENTS = 3  # One of them may hardly end, and another may end at once.
+_MAX_EVALUATIONS_FROM_DRAW = 120  # A wide draw may lie far from the data, from where it only creeps back.
+_FEW_VARIABLES = 5  # Beyond so many, the chance of a wide draw to land in a good basin falls quickly.
+
+
+class _Stage(enum.Enum):
+    """What the next descent is for."""
+
+    NEW_CHAIN = enum.auto()
+    DRAW = enum.auto()
+    MOVE = enum.auto()
+    ALL_ROWS = enum.auto()  # They decide on the value of a chain that has run on a sample.
+
+
+class _Premises(NamedTuple):
+    """All that the next trials depend on, beside their numbers. Arrays are represented by their identities."""
+
+    stage: _Stage | None
+    target: float
+    leader: int
+    scales: int
+    widening: float
+    num_chains: int
+    is_calibrated: bool
 
 
 class Chains:
-    """The chains of a search with the work of `num_starts` descents. The first continues from the end `first`.
+    """The descents of a search with the work of `num_starts` descents, each of at most `steps` iterations.
 
-    `spent` is the work so far, in gradients. On many rows it counts those of the sample on which the moves are made.
+    The first chain continues from the end of the first descent, whose work was `first_work`. The rows of `draws` are tried before its moves.
     """
 
-    def __init__(self, descents: Descents, findings: Findings, first: End, num_starts: int, seed: int):
-        problem = _without_jacobian(descents.problem)
+    def __init__(
+        self,
+        forms: ProblemForms,
+        findings: Findings,
+        first_work: float,
+        draws: np.ndarray,
+        num_starts: int,
+        steps: int,
+        seed: int,
+    ):
+        self._forms = forms
         self._findings = findings
-        self._num_starts = num_starts
+        self._draws = draws
+        self._steps = steps
         self._seed = seed
-        self._on_all_rows = dataclasses.replace(descents, problem=problem)
-
-        sample, self._sample_fraction = _take_sample(problem, 0)
-        self._descents = dataclasses.replace(descents, problem=sample)
-        self.moves = Moves(sample, find_components(sample), first.x if first.is_valid else problem.flat_start)
-        self._compiled_speedup = self._descents.estimate_compiled_speedup()
-        num_components = sum(group.size for group in self.moves.components)
-        num_distinct_moves = 2 * num_components * (num_components - 1)
-        self._patience = min(max(_MIN_PATIENCE, _PATIENCE_PER_COMPONENT * num_components), num_distinct_moves)
-
-        self.spent = 0.0
-        self._num_descents = 0
+        self._has_samples = forms.sample_fraction < 1
         self._num_chains = 0  # that have ended
+
+        first = findings.first
+        problem = count_separately(forms.on_sample(self._sample))
+        components = find_components(problem)
+        self.moves = Moves(problem, components, first.x if first.is_valid else problem.flat_start)
+        self._value_error = measure_value_error(problem, first)
+        self.budget = SearchBudget(problem, num_starts, forms.sample_fraction, first_work)
+        self.budget.spent = count_work(problem)
+        forms.count_calls(problem.count_calls(), self._sample)
+
+        num_components = sum(group.size for group in components)
+        self._patience = max(_MIN_PATIENCE, _PATIENCE_PER_COMPONENT * num_components)
+        self.num_draws = 0
+        self._work_of_draws = 0.0
+        self._share_of_draws = _choose_share_of_draws(forms.problem, has_components=bool(components))
+        self._num_descents = 0
         self._failures = 0
-        self._lengths: list[float] = []  # of the calibrating descents, in gradients
-        self.continues_first = first.is_valid and self.has_components and sample is problem
+        self.continues_first = first.is_valid and not self._has_samples
         self._leaders = [first] if self.continues_first else []  # The first leads; the others wait.
-        self._count_sample_calls()
 
     @property
     def has_components(self) -> bool:
-        """Whether there are components to replace. Otherwise each chain is a single descent."""
+        """Whether there are components to replace."""
         return bool(self.moves.components)
 
     @property
-    def starts_spent(self) -> float:
-        """The work so far, in the unit in which the user has asked for it."""
-        if not self._is_calibrated:
-            return 0.0
-        budget = self._num_starts * self._gradients_per_start
-        if self._repays_compiling:
-            bonus = min(_USABLE_SPEEDUP * self._compiled_speedup, _MAX_BONUS)
-            budget = max(budget, bonus * budget - _MIN_GRADIENTS_TO_COMPILE)
-        budget *= np.clip(_SAMPLE_SHARE / self._sample_fraction, 1, _MAX_BONUS)
-        return self._num_starts * self.spent / budget
+    def progress(self) -> float:
+        """The work so far in starts. It reaches their number only when no descent is left."""
+        num_starts = self.budget.num_starts
+        if self._stage is None:
+            return num_starts
+        return min(num_starts * self.budget.spent / self.budget.total, num_starts - 1)
 
     @property
-    def _is_calibrated(self) -> bool:
-        return len(self._lengths) >= min(_NUM_CALIBRATING_DESCENTS, self._num_starts)
+    def _sample(self) -> int | None:
+        """Each chain has rows of its own. On one sample, all chains would agree on that sample's errors."""
+        return self._num_chains if self._has_samples else None
 
     @property
-    def _gradients_per_start(self) -> float:
-        if not self._lengths:
-            return _USUAL_GRADIENTS_PER_START
-
-        # Perturbed starts are mostly worse than the user's, so the shortest descent counts, unless it was on a plateau.
-        gradients = _WORK_PER_START * max(min(self._lengths), float(np.median(self._lengths)) / 2)
-        has_cheap_gradient = self._compiled_speedup > 2  # Python would take longer than the gradient.
-        return max(gradients, _USUAL_GRADIENTS_PER_START) if has_cheap_gradient else gradients
+    def _stage(self) -> _Stage | None:
+        share_spent = self.budget.spent / self.budget.total
+        if not self.budget.is_calibrated:
+            return _Stage.NEW_CHAIN
+        if (
+            self.num_draws < len(self._draws)
+            and share_spent < 1
+            and self._work_of_draws < self._share_of_draws * self.budget.total
+        ):
+            return _Stage.DRAW
+        if self._has_samples and self._leaders and (share_spent >= 1 or self._failures >= self._patience):
+            return _Stage.ALL_ROWS
+        if share_spent >= 1:
+            return None
+        return _Stage.MOVE if self._leaders else _Stage.NEW_CHAIN
 
     @property
-    def _repays_compiling(self) -> bool:
-        gradients = self._num_starts * max(self._gradients_per_start, _USUAL_GRADIENTS_PER_START)
-        return self._compiled_speedup > 1 and gradients >= _MIN_GRADIENTS_TO_COMPILE
+    def _premises(self) -> _Premises:
+        stage = self._stage
+        target = np.inf
+        if stage is _Stage.MOVE:
+            target = self._leaders[0].value - self._findings.tolerance_at(self._leaders[0].value)
+        elif stage in (_Stage.DRAW, _Stage.ALL_ROWS):
+            target = self._findings.tying_value
+        leader = id(self._leaders[0]) if self._leaders else 0
+        moves = self.moves
+        return _Premises(
+            stage, target, leader, id(moves.scales), moves.widening, self._num_chains, self.budget.is_calibrated
+        )
 
-    def advance(self) -> None:
-        """Make one descent: from the start of a new chain, or after a move of the current one."""
-        random = np.random.default_rng([self._seed, self._num_descents])
-        self._descents.is_compiled = self._repays_compiling
-        if self._is_calibrated:
-            self._descents.steps = min(self._on_all_rows.steps, max(_MIN_DESCENT_LIMIT, int(self._gradients_per_start)))
-        work_before = self._count_work()
-        if self._leaders and self._is_calibrated and self.has_components:
-            self._try_move(random)
+    def propose(self) -> Iterator[Trial]:
+        """Yield the next trials, as they follow each other for as long as `accept` returns True."""
+        stage, target, *_ = self._premises
+        budget = self.budget
+        trial = Trial(np.zeros(0), self._steps, budget.method, target, self.moves.scales, self._value_error)
+        if stage is _Stage.DRAW:
+            steps = min(self._steps, _MAX_EVALUATIONS_FROM_DRAW)
+            draws = map(self._forms.problem.clip_to_bounds, self._draws[self.num_draws :])
+            yield from (trial._replace(start=draw, steps=steps) for draw in draws)
+            return
+        if stage is _Stage.ALL_ROWS:
+            yield trial._replace(start=self._leaders[0].x)
+            return
+
+        trial = trial._replace(steps=min(self._steps, budget.max_evaluations), sample=self._sample)
+        num_trials = self._patience - self._failures if stage is _Stage.MOVE else 1
+        leader = self._leaders[0] if stage is _Stage.MOVE else None
+        for index in itertools.islice(itertools.count(self._num_descents), num_trials):
+            random = np.random.default_rng([self._seed, index])
+            self.moves.problem = problem = count_separately(self._forms.on_sample(trial.sample))
+            start = self.moves.draw_start(random) if leader is None else self.moves.move(leader.x, random)
+            yield trial._replace(start=start, calls=problem.count_calls())
+
+    def accept(self, trial: Trial, outcome: Outcome) -> bool:
+        """Take in the outcome of the next trial. Return whether the trials that were proposed after it still apply."""
+        premises = self._premises
+        earlier_objects = self._leaders[:1], self.moves.scales  # While they live, no other object has their identities.
+        end = outcome.end
+        work = max(1.0, count_work(self._forms.problem, trial.calls + outcome.calls))
+        is_on_all_rows = trial.sample is None
+        if premises.stage is _Stage.DRAW or end.kind is EndKind.DIVERGED:
+            self._findings.add(end)
+        elif is_on_all_rows and (end.value < trial.target or premises.stage is _Stage.ALL_ROWS):
+            self._findings.add(end, may_be_permuted=self.has_components)
+
+        if premises.stage is _Stage.NEW_CHAIN:
+            self._begin_chain(outcome)
+        elif premises.stage is _Stage.DRAW:
+            self._take_draw(end)
+            self._work_of_draws += work
+        elif premises.stage is _Stage.MOVE:
+            self._take_move(end, trial.target)
         else:
-            self._begin_chain(random)
-
-        work = max(1.0, self._count_work() - work_before)
-        if not self._is_calibrated:
-            self._lengths.append(work)
-        self.spent += work
+            self._end_chain(end)
+        self.budget.spend(work)
         self._num_descents += 1
-        self._count_sample_calls()
-        has_ended = self._failures >= self._patience and self.end_chain()
-        if has_ended and self._sample_fraction < 1:
-            self._renew_sample()
-            self._leaders = []  # Their values belong to the last sample.
+        del earlier_objects
+        return self._premises == premises
 
-    def end_chain(self) -> bool:
-        """Report the end of the current chain, and return whether there was one. All rows decide on its value."""
-        if not self._leaders:
-            return False
-        end = self._leaders[0]
-        if self._sample_fraction < 1:
-            end = self._on_all_rows.descend(end.x, self.moves.scales, self._findings.tying_value)
-            self._findings.add(end, may_be_permuted=True)
+    def _begin_chain(self, outcome: Outcome) -> None:
+        end = outcome.end
+        first_minimum = self._findings.first.value
+        has_repeated = abs(end.value - first_minimum) <= self._findings.tolerance_at(first_minimum)
+        self.moves.adapt_widening(has_repeated=has_repeated)
+        if not end.is_valid:
+            return
+        self._leaders = sorted([*self._leaders, end], key=lambda leader: leader.value)
+        if not self.budget.is_calibrated and outcome.inverse_curvatures is not None:
+            self.moves.learn_scales(outcome.inverse_curvatures)
+
+    def _take_draw(self, end: End) -> None:
+        """Let the end of a wide draw lead if it is the lowest so far. Otherwise it is a chain without moves."""
+        self.num_draws += 1
+        lowest = self._leaders[0].value if self._leaders else np.inf
+        if end.is_valid and not self._has_samples and end.value + self._findings.tolerance_at(end.value) < lowest:
+            self._leaders.insert(0, end)
+        elif end.kind is EndKind.SETTLED:
+            self._findings.count_chain(end)
+
+    def _take_move(self, end: End, target: float) -> None:
+        self._failures += 1
+        if end.is_valid and end.value < target:
+            self._leaders[0] = end
+            self._failures = 0
+        if self._failures >= self._patience and not self._has_samples:
+            self._end_chain(self._leaders[0])
+
+    def _end_chain(self, end: End) -> None:
+        """Report the `end` of the current chain on all rows."""
         self._findings.count_chain(end)
-        del self._leaders[0]
         self._failures = 0
         self._num_chains += 1
-        return True
-
-    def _renew_sample(self) -> None:
-        """Give the current chain rows of its own. On one sample, all chains would agree on that sample's errors."""
-        sample, _ = _take_sample(self._on_all_rows.problem, self._num_chains)
-        self._descents.problem = self.moves.problem = sample
-
-    def descend_from_draw(self, start: np.ndarray) -> End:
-        """Make a short descent on all rows. If they are many, it gives up unless it may win."""
-        has_sample = self._sample_fraction < 1
-        steps = min(self._on_all_rows.steps, _MAX_EVALUATIONS_FROM_DRAW)
-        descents = dataclasses.replace(self._on_all_rows, steps=steps, is_compiled=self._repays_compiling)
-        target = self._findings.tying_value if has_sample else np.inf
-        return descents.descend(descents.problem.clip_to_bounds(start), self.moves.scales, target)
+        self._leaders = [] if self._has_samples else self._leaders[1:]  # Their values belong to the last sample.
 
     def abandon(self) -> None:
-        """Report the chains that a stop has cut short. On a sample, only the current one gets a pass over all rows."""
-        if self._leaders and self._sample_fraction < 1:
-            problem = self._on_all_rows.problem
+        """Report the chains that are cut short. On a sample, only the current one gets a pass over all rows."""
+        if self._leaders and self._has_samples:
+            problem = self._forms.on_all_rows
             leader = self._leaders[0]
             value, gradient = problem.objective.first_order(leader.x)
             metrics = np.array([value, np.linalg.norm(free_gradient(problem, leader.x, gradient))])
             self._leaders = [leader._replace(metrics=metrics, kind=EndKind.UNFINISHED)] if np.isfinite(value) else []
         for leader in self._leaders:
-            self._findings.add(leader, may_be_permuted=True)
+            self._findings.add(leader, may_be_permuted=self.has_components)
             self._findings.count_chain(leader)
-
-    def _begin_chain(self, random: np.random.Generator) -> None:
-        may_give_up = self._is_calibrated and not self.has_components and self._sample_fraction == 1
-        target = self._findings.tying_value if may_give_up else np.inf
-        end = self._descend(self.moves.draw_start(random), target)
-        first_minimum = self._findings.first.value
-        self.moves.adapt_widening(
-            has_repeated=abs(end.value - first_minimum) <= self._findings.tolerance_at(first_minimum)
-        )
-        if not end.is_valid:
-            return
-        self._leaders = sorted([*self._leaders, end], key=lambda leader: leader.value)
-        if not self._is_calibrated and self._descents.inverse_curvatures is not None:
-            self.moves.learn_scales(self._descents.inverse_curvatures)
-
-    def _try_move(self, random: np.random.Generator) -> None:
-        leader = self._leaders[0]
-        target = leader.value - self._findings.tolerance_at(leader.value)
-        end = self._descend(self.moves.replace_component(leader.x, random), target)
-        self._failures += 1
-        if end.is_valid and end.value < target:
-            self._leaders[0] = end
-            self._failures = 0
-
-    def _descend(self, start: np.ndarray, target: float) -> End:
-        end = self._descents.descend(start, self.moves.scales, target)
-        if end.kind is EndKind.DIVERGED or (end.value < target and self._sample_fraction == 1):
-            self._findings.add(end, may_be_permuted=True)
-        return end
-
-    def _count_work(self) -> float:
-        calls = self._descents.problem.count_calls()
-        return calls["gradient"] + calls["value"] / 2
-
-    def _count_sample_calls(self) -> None:
-        """Move the calls on the sample to the count of the whole problem, as passes over all rows."""
-        if self._sample_fraction < 1:
-            sample = self._descents.problem
-            self._on_all_rows.problem.earlier_calls["gradient"] += math.ceil(self._sample_fraction * self._count_work())
-            sample.objective.calls.clear()
-            sample.earlier_calls.clear()
 
     def export_state(self) -> NamedArrays:
         """Return the state between two descents, for a checkpoint."""
         counts = {
-            "spent": self.spent,
+            "spent": self.budget.spent,
             "descents": self._num_descents,
             "failures": self._failures,
             "chains": self._num_chains,
+            "work_of_draws": self._work_of_draws,
         }
         calibration = {
-            "lengths": np.array(self._lengths),
+            "lengths": np.array(self.budget.lengths),
             "scales": self.moves.scales,
             "widening": self.moves.widening,
         }
         return join_sections({"counts": counts, "calibration": calibration, "leaders": export_ends(self._leaders)})
 
-    def restore_state(self, state: NamedArrays) -> None:
-        """Return to an exported state."""
-        self.spent = float(state["counts/spent"])
+    def restore_state(self, state: NamedArrays, num_draws: int) -> None:
+        """Return to an exported state. A small search of release 0.9.0 may have had none, but only draws."""
+        self.num_draws = num_draws
+        if not state:
+            self._leaders = [] if self._has_samples or self._findings.best is None else [self._findings.best]
+            return
+        self.budget.spent = float(state["counts/spent"])
+        self.budget.calibrate(state["calibration/lengths"].tolist())
         self._num_descents = int(state["counts/descents"])
         self._num_chains = int(state["counts/chains"])
-        self._renew_sample()
         self._failures = int(state["counts/failures"])
-        self._lengths = state["calibration/lengths"].tolist()
+        self._work_of_draws = float(state.get("counts/work_of_draws", 0))
         self.moves.widening = float(state["calibration/widening"])
         self.moves.scales = state["calibration/scales"]
         self._leaders = restore_ends(extract_section(state, "leaders"))
 
 
-def _without_jacobian(problem: HostProblem) -> HostProblem:
-    """Return a least-squares problem in JAX as a plain objective, whose gradient takes one pass. Others stay."""
-    prepared = problem.traced() if isinstance(problem.objective, Squares) and problem.constraints is None else None
-    if prepared is None:
-        return problem
-    function = compile_scalar_objective(prepared.problem, problem.template, problem.lower, problem.upper)
-    function.serves_descent = True
-    objective = Scalar(function)
-    objective.calls = problem.objective.calls
-    route = choose_route(HessianCost(function.work, function.n), problem.template)
-    return dataclasses.replace(problem, objective=objective, route=route)
-
-
-def _take_sample(problem: HostProblem, index: int) -> tuple[HostProblem, float]:
-    """Return the problem on a sample of its rows, with their fraction; the whole problem unless it has many."""
-    function = problem.objective.function
-    num_blocks = math.ceil(len(problem.lower) / _VARIABLES_PER_BLOCK)
-    if MIN_BLOCKS * num_blocks > function.num_blocks or problem.constraints is not None:
-        return problem, 1.0
-    first = num_blocks * (index % ((function.num_blocks - 1) // num_blocks))  # The last block may be short.
-    objective = Scalar(function.on_blocks(range(first, first + num_blocks)))
-    return dataclasses.replace(problem, objective=objective, earlier_calls=Counter()), num_blocks / function.num_blocks
+def _choose_share_of_draws(problem: HostProblem, *, has_components: bool) -> float:
+    """Return the share of the budget that wide draws may take. Bounds tell them where to look; components beat them."""
+    num_unbounded = np.count_nonzero(np.isinf(problem.upper - problem.lower))
+    share = min(1.0, (_FEW_VARIABLES / max(num_unbounded, 1)) ** 2)
+    return share / 2 if has_components else share

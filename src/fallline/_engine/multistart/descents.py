@@ -1,23 +1,30 @@
-"""The descents of a search, which have no certificate, and give up once they are unlikely to beat a target."""
+"""The descents of a search, which have no certificate, and give up once they are unlikely to beat a target.
+
+The end of a descent depends only on the problem and on its `Trial`, so any thread or process may make it.
+"""
 
 from __future__ import annotations
 
-import dataclasses
+import enum
 import functools
+from collections import Counter
 from collections.abc import Callable
+from typing import NamedTuple
 
 import jax
 import numpy as np
 from jaxtyping import Array
 
 from ...core.arrays import trees
-from ...core.compilation.compiling import MatmulHeavyJit
+from ...core.compilation._bounded_jit import BoundedCacheJit
+from ...core.compilation.compiling import AdaptiveEffortJit, MatmulHeavyJit
 from ...core.objectives.trial_errors import evaluate_trial
 from ...core.results.status import Ending
 from ...core.running._job import current_team
 from ...core.running.sweep import sweep
 from ..loop import metric_names_of
 from ..problem.compiled import Compiled
+from ..problem.differences import Numerical
 from ..problem.objectives import Squares
 from ..problem.problem import HostProblem
 from ..problem.programs import ProgramSignature
@@ -25,167 +32,278 @@ from ..solver import SHORT_RUN_STEPS, DefaultSolver
 from . import lbfgs
 from .ends import End, EndKind, end_of_run, falls_without_bound, free_gradient, value_tolerance
 
-__all__ = ["Descents", "SearchStopped"]
+__all__ = [
+    "MIN_GRADIENTS_TO_COMPILE",
+    "Method",
+    "Outcome",
+    "SearchStopped",
+    "Trial",
+    "choose_method",
+    "descend",
+    "descend_in_one_sweep",
+    "estimate_compiled_speedup",
+    "measure_value_error",
+]
 
 _MAX_EVALUATIONS = 2000  # of one descent; a network would go on gaining a little for ever
-_SETTLED_FRACTION = 0.1  # of the tolerance of values, so that what a settled descent has left stays within it
-_COMPILED_CHUNK = 5 * lbfgs.WINDOW  # evaluations of a cheap gradient between two checks of the user's limits
+_SETTLED_FRACTION = 0.3  # of the tolerance of values, so that what a settled descent has left stays within it
+_MAX_VALUE_ERROR = 1e-6  # relative; beside a value near 0 the noise seems larger, and would lead to far too long steps
 
 # Work in array entries of the loss, for each of which a gradient takes about 4 ns.
 _HOST_WORK = 110_000  # of one evaluation from Python, beside the gradient
 _COMPILED_WORK = 10_000  # the same in the compiled loop
-_MAX_CHEAP_GRADIENT_WORK = 500_000  # Beside a costlier gradient, compiling saves little.
+_UPDATE_WORK_PER_VARIABLE = 80  # of a step of L-BFGS
+_MAX_CHEAP_GRADIENT_WORK = 500_000  # Beside a costlier gradient, a compiled loop saves little of Python's work.
+_MIN_WORK_TO_OPTIMIZE = 5e8  # Full optimization saves about a quarter of it, and takes half a second.
+_CHUNK_WORK = 3e7  # between two checks of the user's limits
+MIN_GRADIENTS_TO_COMPILE = 2500  # Python's work for so many takes as long as compiling the descent.
 
 
 class SearchStopped(Exception):
     """Ends a search from within a descent, when a limit of the user's is reached."""
 
 
-@dataclasses.dataclass
-class Descents:
-    """The descents for one `problem`, each of at most `steps` iterations.
+class Method(enum.IntEnum):
+    """How a descent runs: by the default solver, or by L-BFGS in Python or in a loop that is compiled."""
 
-    `check_limits()` raises `SearchStopped` if the search must end.
+    SOLVER = 1
+    HOST = 2
+    COMPILED = 3
+    OPTIMIZED = 4  # compiled with XLA's full effort
+
+
+class Trial(NamedTuple):
+    """A descent from `start` of at most `steps` iterations, which gives up unless it may fall below the `target`.
+
+    **Fields:**
+    - `scales`: a typical change of each variable, for L-BFGS.
+    - `value_error`: the relative error of the values, which sets the steps of finite differences.
+    - `sample`: the number of the sample of rows, or None for all rows.
+    - `calls`: those that have served to choose the start.
     """
 
-    problem: HostProblem
+    start: np.ndarray
     steps: int
-    check_limits: Callable[[], None]
-    is_compiled: bool = False
-    inverse_curvatures: np.ndarray | None = None  # of each variable, as the last L-BFGS descent has estimated them
+    method: Method = Method.SOLVER
+    target: float = np.inf
+    scales: np.ndarray = np.ones(1)
+    value_error: float = 0.0
+    sample: int | None = None
+    calls: Counter[str] = Counter()
 
-    @property
-    def takes_lbfgs_steps(self) -> bool:
-        """Whether L-BFGS suits the problem. A fit whose gradient needs the Jacobian gains more from Gauss–Newton."""
-        return self.problem.constraints is None and not isinstance(self.problem.objective, Squares)
 
-    def estimate_compiled_speedup(self) -> float:
-        """Return how many times as fast a compiled descent would be, or 1 if none is possible or worthwhile."""
-        function = self.problem.objective.function
-        if type(function) is not Compiled or not self.takes_lbfgs_steps or current_team().is_multiprocess:
-            return 1.0
-        work = function.work.evaluation
-        if work > _MAX_CHEAP_GRADIENT_WORK or not function.has_reverse_gradient(self.problem.flat_start):
-            return 1.0
-        return (work + _HOST_WORK) / (work + _COMPILED_WORK)
+class Outcome(NamedTuple):
+    """The `end` of a descent, its `calls`, and after L-BFGS its estimate of each variable's inverse curvature."""
 
-    def descend(self, start: np.ndarray, scales: np.ndarray, target: float = np.inf) -> End:
-        """Descend by the quickest method. `scales` has a typical change of each variable."""
-        if not self.takes_lbfgs_steps:
-            return self.descend_by_solver(start, target)
-        self.problem.begin_descent()
-        return self._reject_if_unbounded(self._descend_by_lbfgs(start, scales, target), target)
+    end: End
+    calls: Counter[str]
+    inverse_curvatures: np.ndarray | None = None
 
-    def descend_by_solver(self, start: np.ndarray, target: float = np.inf) -> End:
-        """Make a short run of the default solver."""
-        problem = self.problem
-        problem.begin_descent()
-        values: list[float] = []
 
-        def should_give_up(_x: np.ndarray, value: float) -> bool:
-            self.check_limits()
-            values.append(value)
+def choose_method(problem: HostProblem, num_gradients: float) -> Method:
+    """Return the quickest method for descents that take so many gradients in all."""
+    if not _takes_lbfgs_steps(problem):
+        return Method.SOLVER
+    if not _can_compile_loop(problem):
+        return Method.HOST
+    work = problem.objective.function.work.evaluation
+    if num_gradients * work >= _MIN_WORK_TO_OPTIMIZE:
+        return Method.OPTIMIZED
+    return Method.COMPILED if num_gradients >= MIN_GRADIENTS_TO_COMPILE else Method.HOST
 
-            # Under constraints the values may also rise, while the point becomes feasible.
-            variation = np.ptp(values[-lbfgs.WINDOW :]) if len(values) > lbfgs.WINDOW else np.inf
-            return bool(value - lbfgs.EXTRAPOLATION * variation > target)
 
-        solver = DefaultSolver(problem, step_callback=should_give_up)
-        run = solver.run_algorithm(start, min(self.steps, SHORT_RUN_STEPS))
-        self.check_limits()
-        return self._reject_if_unbounded(end_of_run(problem, run), target)
+def estimate_compiled_speedup(problem: HostProblem) -> float:
+    """Return by which factor a compiled loop saves time, or 1 if none is possible, or if the gradient is costly."""
+    if not _can_compile_loop(problem):
+        return 1.0
+    work = problem.objective.function.work.evaluation
+    if work > _MAX_CHEAP_GRADIENT_WORK:
+        return 1.0
+    work += _UPDATE_WORK_PER_VARIABLE * len(problem.lower)
+    return (work + _HOST_WORK) / (work + _COMPILED_WORK)
 
-    def descend_in_one_sweep(self, starts: np.ndarray) -> list[End] | None:
-        """Make a short run from each row of `starts` in one compiled program. Return None if JAX cannot trace it."""
-        problem = self.problem
-        compiled_solver = DefaultSolver(problem).to_compiled_solver(self.steps)
-        if compiled_solver is None:
-            return None
 
-        # `sweep` asks a function of a random key for each initial point. Here the seeds only count the runs.
-        starts = problem.clip_to_bounds(starts)
-        remaining_starts = iter(starts)
-        steps = min(self.steps, SHORT_RUN_STEPS)
-        runs = sweep(
-            compiled_solver.prepared.problem,
-            lambda _key: problem.tree(next(remaining_starts)),
-            compiled_solver.method,
-            range(len(starts)),
-            steps=steps,
-            record=("value",),
-            progress=False,
-        )
-        problem.objective.calls.update({name: int(np.sum(counts)) for name, counts in runs.calls.counts.items()})
+def _takes_lbfgs_steps(problem: HostProblem) -> bool:
+    """Return whether L-BFGS suits the problem. A fit whose gradient needs the Jacobian gains more from Gauss–Newton."""
+    return problem.constraints is None and not isinstance(problem.objective, Squares)
 
-        points = np.asarray(jax.vmap(trees.flatten)(runs.x), np.float64)
-        metrics = np.array([runs.measures[name] for name in metric_names_of(problem)], np.float64).T
-        codes = np.asarray(runs.status.code)
-        kinds = np.where(np.asarray(runs.steps) < steps, EndKind.SETTLED, EndKind.UNFINISHED)
-        if problem.constraints is not None:
-            kinds[~np.asarray(runs.state.is_feasible)] = EndKind.INFEASIBLE
-        kinds[(codes == Ending.DIVERGED) | ~np.isfinite(metrics).all(axis=1)] = EndKind.DIVERGED
-        first_values = np.asarray(runs.history["value"])[:, 0].tolist()
-        ends = map(End, points, metrics, map(EndKind, kinds), starts, first_values)
-        return [self._reject_if_unbounded(end, np.inf) for end in ends]
 
-    def _reject_if_unbounded(self, end: End, target: float) -> End:
-        if end.is_valid and end.value < target and falls_without_bound(self.problem, end):
-            return end._replace(kind=EndKind.DIVERGED)
-        return end
+def _can_compile_loop(problem: HostProblem) -> bool:
+    function = problem.objective.function
+    if type(function) is not Compiled or not _takes_lbfgs_steps(problem) or current_team().is_multiprocess:
+        return False
+    return function.has_reverse_gradient(problem.flat_start)
 
-    def _descend_by_lbfgs(self, start: np.ndarray, scales: np.ndarray, target: float) -> End:
-        problem = self.problem
-        first_value, gradient = problem.objective.first_order(start)
-        if not np.isfinite(first_value):
-            return End(start, np.full(2, np.nan), EndKind.DIVERGED, start, first_value)
 
-        dtype = problem.dtype if self.is_compiled else np.dtype(np.float64)
-        bounds = (problem.lower.astype(dtype), problem.upper.astype(dtype)) if problem.is_bounded else (None, None)
-        limits = lbfgs.Limits(*bounds, np.zeros((), dtype), np.asarray(target, dtype), np.zeros((), np.int32))
-        descent = lbfgs.begin_descent(start.astype(dtype), first_value, gradient, scales, limits)
-        max_evaluations = min(self.steps, _MAX_EVALUATIONS)
-        while descent.evaluations < max_evaluations and not descent.has_ended(limits):
-            self.check_limits()
-            min_gain = _SETTLED_FRACTION * value_tolerance(problem, float(descent.iterate.value), first_value)
-            chunk = _COMPILED_CHUNK if self.is_compiled else lbfgs.WINDOW
-            pause = min(int(descent.evaluations) + chunk, max_evaluations)
-            limits = limits._replace(min_gain=np.asarray(min_gain, dtype), max_evaluations=np.asarray(pause, np.int32))
-            descent = self._advance(descent, limits)
+def measure_value_error(problem: HostProblem, end: End) -> float:
+    """Return the relative error of the values at an `end` if L-BFGS needs forward differences, and otherwise 0."""
+    function = problem.objective.function
+    if not (isinstance(function, Numerical) and function.has_differenced_jacobian and _takes_lbfgs_steps(problem)):
+        return 0.0
+    noise = function.noise(end.x) / abs(end.value) if end.is_valid and end.value else 0.0
+    return max(min(noise, _MAX_VALUE_ERROR), function.output_epsilon, problem.machine_epsilon)
 
-        self.inverse_curvatures = np.asarray(descent.iterate.inverse.diagonal, np.float64)
-        x = problem.clip_to_bounds(np.asarray(descent.iterate.x))
-        gradient = free_gradient(problem, x, np.asarray(descent.iterate.gradient))
-        metrics = np.array([descent.iterate.value, np.linalg.norm(gradient)], np.float64)
-        kind = EndKind.SETTLED if descent.gain <= limits.min_gain else EndKind.UNFINISHED
-        return End(x, metrics, kind, start, first_value)
 
-    def _advance(self, descent: lbfgs.Descent, limits: lbfgs.Limits) -> lbfgs.Descent:
-        objective = self.problem.objective
-        function = objective.function
+def descend(problem: HostProblem, trial: Trial, check_limits: Callable[[], None]) -> Outcome:
+    """Make the descent of a `trial`. `check_limits()` raises `SearchStopped` if it must be abandoned."""
+    problem.begin_descent()
+    if trial.method is Method.SOLVER:
+        end = _descend_by_solver(problem, trial, check_limits)
+        inverse_curvatures = None
+    else:
+        end, inverse_curvatures = _descend_by_lbfgs(problem, trial, check_limits)
+    end = _reject_if_unbounded(problem, end, trial.target)
+    return Outcome(end, problem.objective.calls.copy(), inverse_curvatures)
 
-        def evaluate(x: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-            value, gradient = objective.first_order(np.asarray(x, np.float64))
-            return x.dtype.type(value), np.asarray(gradient, x.dtype)
 
-        def advance_on_host() -> lbfgs.Descent:
-            return lbfgs.advance(evaluate, descent, limits)  # pyright: ignore[reportArgumentType]
+def _reject_if_unbounded(problem: HostProblem, end: End, target: float) -> End:
+    if end.is_valid and end.value < target and falls_without_bound(problem, end):
+        return end._replace(kind=EndKind.DIVERGED)
+    return end
 
-        def advance_compiled() -> lbfgs.Descent:
-            assert isinstance(function, Compiled)
-            advanced = jax.tree.map(np.array, _compile_advance(function.signature)(function.data, descent, limits))
-            objective.calls["gradient"] += int(advanced.evaluations - descent.evaluations)
-            return advanced
 
-        if not self.is_compiled:
-            return advance_on_host()
+# ---- by the default solver ---------------------------------------------------------------------------
 
-        # An error at one trial point ends a compiled loop, whereas the host only shortens its step.
-        return evaluate_trial(advance_compiled, advance_on_host, is_start=lambda: False)
+
+def _descend_by_solver(problem: HostProblem, trial: Trial, check_limits: Callable[[], None]) -> End:
+    values: list[float] = []
+
+    def should_give_up(_x: np.ndarray, value: float) -> bool:
+        check_limits()
+        values.append(value)
+
+        # Under constraints the values may also rise, while the point becomes feasible.
+        variation = np.ptp(values[-lbfgs.WINDOW :]) if len(values) > lbfgs.WINDOW else np.inf
+        return bool(value - lbfgs.EXTRAPOLATION * variation > trial.target)
+
+    solver = DefaultSolver(problem, step_callback=should_give_up)
+    run = solver.run_algorithm(trial.start, min(trial.steps, SHORT_RUN_STEPS))
+    check_limits()
+    return end_of_run(problem, run)
+
+
+def descend_in_one_sweep(problem: HostProblem, starts: np.ndarray, max_steps: int) -> list[End] | None:
+    """Make a short run from each row of `starts` in one compiled program. Return None if JAX cannot trace it."""
+    compiled_solver = DefaultSolver(problem).to_compiled_solver(max_steps)
+    if compiled_solver is None:
+        return None
+
+    # `sweep` asks a function of a random key for each initial point. Here the seeds only count the runs.
+    starts = problem.clip_to_bounds(starts)
+    remaining_starts = iter(starts)
+    steps = min(max_steps, SHORT_RUN_STEPS)
+    runs = sweep(
+        compiled_solver.prepared.problem,
+        lambda _key: problem.tree(next(remaining_starts)),
+        compiled_solver.method,
+        range(len(starts)),
+        steps=steps,
+        record=("value",),
+        progress=False,
+    )
+    problem.objective.calls.update({name: int(np.sum(counts)) for name, counts in runs.calls.counts.items()})
+
+    points = np.asarray(jax.vmap(trees.flatten)(runs.x), np.float64)
+    metrics = np.array([runs.measures[name] for name in metric_names_of(problem)], np.float64).T
+    codes = np.asarray(runs.status.code)
+    kinds = np.where(np.asarray(runs.steps) < steps, EndKind.SETTLED, EndKind.UNFINISHED)
+    if problem.constraints is not None:
+        kinds[~np.asarray(runs.state.is_feasible)] = EndKind.INFEASIBLE
+    kinds[(codes == Ending.DIVERGED) | ~np.isfinite(metrics).all(axis=1)] = EndKind.DIVERGED
+    first_values = np.asarray(runs.history["value"])[:, 0].tolist()
+    ends = map(End, points, metrics, map(EndKind, kinds), starts, first_values)
+    return [_reject_if_unbounded(problem, end, np.inf) for end in ends]
+
+
+# ---- by L-BFGS ---------------------------------------------------------------------------------------
+
+_Evaluate = Callable[[np.ndarray], tuple[float, np.ndarray]]
+
+
+def _descend_by_lbfgs(
+    problem: HostProblem, trial: Trial, check_limits: Callable[[], None]
+) -> tuple[End, np.ndarray | None]:
+    """Return the end of the descent, and the estimated inverse curvatures."""
+    start = trial.start
+    evaluate = _use_forward_differences(problem, trial) if trial.value_error else problem.objective.first_order
+    first_value, gradient = evaluate(start)
+    if not np.isfinite(first_value):
+        return End(start, np.full(2, np.nan), EndKind.DIVERGED, start, first_value), None
+
+    is_compiled = trial.method >= Method.COMPILED
+    dtype = problem.dtype if is_compiled else np.dtype(np.float64)
+    chunk = _count_evaluations_per_chunk(problem) if is_compiled else lbfgs.WINDOW
+    bounds = (problem.lower.astype(dtype), problem.upper.astype(dtype)) if problem.is_bounded else (None, None)
+    limits = lbfgs.Limits(*bounds, np.zeros((), dtype), np.asarray(trial.target, dtype), np.zeros((), np.int32))
+    descent = lbfgs.begin_descent(start.astype(dtype), first_value, gradient, trial.scales, limits)
+
+    max_evaluations = min(trial.steps, _MAX_EVALUATIONS)
+    while descent.evaluations < max_evaluations and not descent.has_ended(limits):
+        check_limits()
+        min_gain = _SETTLED_FRACTION * value_tolerance(problem, float(descent.iterate.value), first_value)
+        pause = min(int(descent.evaluations) + chunk, max_evaluations)
+        limits = limits._replace(min_gain=np.asarray(min_gain, dtype), max_evaluations=np.asarray(pause, np.int32))
+        advance = functools.partial(_advance_on_host, evaluate, descent, limits)
+        if is_compiled:
+            # An error at one trial point ends a compiled loop, whereas the host only shortens its step.
+            advance_compiled = functools.partial(_advance_compiled, problem, trial.method, descent, limits)
+            descent = evaluate_trial(advance_compiled, advance, is_start=lambda: False)
+        else:
+            descent = advance()
+
+    x = problem.clip_to_bounds(np.asarray(descent.iterate.x))
+    gradient = free_gradient(problem, x, np.asarray(descent.iterate.gradient))
+    metrics = np.array([descent.iterate.value, np.linalg.norm(gradient)], np.float64)
+    kind = EndKind.SETTLED if descent.gain <= limits.min_gain else EndKind.UNFINISHED
+    return End(x, metrics, kind, start, first_value), np.asarray(descent.iterate.inverse.diagonal, np.float64)
+
+
+def _count_evaluations_per_chunk(problem: HostProblem) -> int:
+    """Return the length of one compiled call. After each, the gain that counts as settled follows the value."""
+    return int(np.clip(_CHUNK_WORK / (problem.objective.function.work.evaluation + 1), 1, 5 * lbfgs.WINDOW))
+
+
+def _use_forward_differences(problem: HostProblem, trial: Trial) -> _Evaluate:
+    """Return the value with a gradient by forward differences, which is left out where the value has risen."""
+    objective = problem.objective
+    lowest_value = np.inf
+
+    def evaluate(x: np.ndarray) -> tuple[float, np.ndarray]:
+        nonlocal lowest_value
+        value = objective.value(x)
+        if not value < lowest_value:
+            return max(value, np.nextafter(lowest_value, np.inf)), np.zeros(len(x))  # Even a tie must be rejected.
+        lowest_value = value
+
+        # This step balances the error of truncation against those of the value and of rounding x.
+        steps = np.sqrt(trial.value_error * trial.scales * np.maximum(np.abs(x), trial.scales))
+        objective.calls["gradient"] += 1
+        return value, objective.function.rough_jacobian(x, steps / np.maximum(np.abs(x), 1))[0]
+
+    return evaluate
+
+
+def _advance_on_host(evaluate: _Evaluate, descent: lbfgs.Descent, limits: lbfgs.Limits) -> lbfgs.Descent:
+    def evaluate_in_dtype(x: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        value, gradient = evaluate(np.asarray(x, np.float64))
+        return x.dtype.type(value), np.asarray(gradient, x.dtype)
+
+    return lbfgs.advance(evaluate_in_dtype, descent, limits)  # pyright: ignore[reportArgumentType]
+
+
+def _advance_compiled(
+    problem: HostProblem, method: Method, descent: lbfgs.Descent, limits: lbfgs.Limits
+) -> lbfgs.Descent:
+    function = problem.objective.function
+    assert isinstance(function, Compiled)
+    advanced = jax.tree.map(np.array, _compile_advance(function.signature, method)(function.data, descent, limits))
+    problem.objective.calls["gradient"] += int(advanced.evaluations - descent.evaluations)
+    return advanced
 
 
 @functools.lru_cache(maxsize=8)
-def _compile_advance(signature: ProgramSignature) -> MatmulHeavyJit:
+def _compile_advance(signature: ProgramSignature, method: Method) -> BoundedCacheJit:
     def advance(data: list[Array], descent: lbfgs.Descent, limits: lbfgs.Limits) -> lbfgs.Descent:
         return lbfgs.advance(jax.value_and_grad(lambda x: signature.call(data, x)[0]), descent, limits)
 
-    return MatmulHeavyJit(advance)
+    return AdaptiveEffortJit(advance) if method is Method.OPTIMIZED else MatmulHeavyJit(advance)

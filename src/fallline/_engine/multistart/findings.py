@@ -35,6 +35,7 @@ class Findings:
         self._chain_values: list[float] = []
         self._improvements: list[tuple[float, float]] = []  # the work so far, and the new lowest value
         self._num_diverged = 0
+        self.num_descents = 0  # after the first
         self.add(first)
 
     @property
@@ -86,11 +87,16 @@ class Findings:
             self._chain_values += sum(is_same) * [finished.value]
         self._num_diverged += (finished.kind is EndKind.DIVERGED) - (end.kind is EndKind.DIVERGED)
 
+    def revise_first(self, finished: End) -> None:
+        """Correct the counts after the first run has been completed."""
+        self.revise(self.first, finished)
+        self.first = finished
+
     def _count_work(self) -> float:
         return count_work(self._problem, self._problem.count_calls())
 
-    def summarize(self, value: float) -> Multistart:
-        """Return the record of a search whose answer has this `value`."""
+    def summarize(self, value: float, num_starts: int) -> Multistart:
+        """Return the record of a search of so many starts, whose answer has this `value`."""
         chain_values = np.sort(self._chain_values)
         if len(chain_values) and chain_values[0] > self._add_tie(value):  # The answer is the end of a single descent.
             chain_values = np.append(value, chain_values)
@@ -103,6 +109,8 @@ class Findings:
             num_reached=int(np.sum(chain_values <= self._add_tie(value))),
             num_diverged=self._num_diverged,
             history={"gradients": work, "value": lowest_values},
+            num_starts=num_starts,
+            num_descents=self.num_descents,
         )
 
     def export_state(self) -> NamedArrays:
@@ -111,6 +119,7 @@ class Findings:
             "chain_values": np.array(self._chain_values),
             "improvements": np.array(self._improvements),
             "diverged": self._num_diverged,
+            "descents": self.num_descents,
         }
         return join_sections({"counts": counts, "ends": export_ends(self.ends)})
 
@@ -119,4 +128,5 @@ class Findings:
         self._chain_values = state["counts/chain_values"].tolist()
         self._improvements = state["counts/improvements"].tolist()
         self._num_diverged = int(state["counts/diverged"])
+        self.num_descents = int(state.get("counts/descents", len(self._chain_values)))  # 0.9.0 did not count them.
         self.ends = restore_ends(extract_section(state, "ends"))

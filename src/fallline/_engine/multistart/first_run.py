@@ -1,4 +1,4 @@
-"""The run of a call without `starts`, with which a search begins. A long one is postponed until after the search."""
+"""`FirstRun`: the run of a call without `starts`, with which a search begins. It is completed only if that may pay."""
 
 from __future__ import annotations
 
@@ -8,40 +8,105 @@ from ...core.results.status import Ending
 from ...core.running._job import current_stop_reason
 from ..collapse import explain_failure_by_collapse
 from ..loop import Run
+from ..perturbations import random_direction
+from ..problem.active_set import variable_sizes_of
+from ..problem.problem import HostProblem
 from ..solver import SHORT_RUN_STEPS, DefaultSolver, Solved
-from .ends import STOPPED, end_of_solution
-from .findings import Findings
+from .ends import STOPPED, end_of_solution, value_tolerance
 
-__all__ = ["make_first_run", "may_still_win", "repeat_first_run"]
+__all__ = ["FirstRun"]
 
 _MAX_FIRST_QUASI_NEWTON_STEPS = 1000  # They cost about as much as a short run of Newton's method.
+_PROBE_DISTANCE = 0.01  # relative to each variable's size, at which a live variable has a clear slope
+_MAX_TWIN_DIFFERENCE = 1e-11  # relative; the variables of equal components differ only by rounding errors
 
 
-def make_first_run(solver: DefaultSolver) -> tuple[Solved, bool]:
-    """Make the run of a call without `starts`. Return it, and whether it was cut short and postponed for being long.
+class FirstRun:
+    """The first descent of the `solver`, which the constructor makes.
 
-    A run may creep along a poor valley for longer than the whole search takes.
+    **Attributes:**
+    - `solved`, `end`: the result so far.
+    - `calls`: those of the descent.
+    - `is_postponed`: whether it was cut short. A run may creep along a valley for longer than the whole search takes.
+    - `awaits_certificate`: whether it has converged, and is still to be certified.
     """
-    problem = solver.problem
-    max_steps = _MAX_FIRST_QUASI_NEWTON_STEPS if problem.route.descends_first else SHORT_RUN_STEPS
-    if problem.constraints is not None or solver.steps <= max_steps:
-        return solver.solve(problem.flat_start), False
-    run = solver.run_algorithm(problem.flat_start, max_steps)
-    if run.status.ending is Ending.STEP_LIMIT:
-        return Solved(run), True
-    return solver.finish_and_certify(run), False
+
+    def __init__(self, solver: DefaultSolver):
+        self._solver = solver
+        problem = solver.problem
+        self.is_postponed = False
+        self.awaits_certificate = False
+        if problem.constraints is None:
+            max_steps = _MAX_FIRST_QUASI_NEWTON_STEPS if problem.route.descends_first else SHORT_RUN_STEPS
+            self.solved = Solved(solver.run_algorithm(problem.flat_start, min(solver.steps, max_steps)))
+            self.is_postponed = self.solved.termination is Ending.STEP_LIMIT and solver.steps > max_steps
+            self.awaits_certificate = not self.is_postponed
+        else:
+            self.solved = solver.solve(problem.flat_start)
+        self._state = problem.export_state()
+        self.calls = problem.objective.calls.copy()
+        if self.solved.termination in STOPPED:
+            return
+
+        self.end = end_of_solution(problem, self.solved)
+        is_regular = self.solved.termination is Ending.CONVERGED and self.end.is_valid
+        if self.awaits_certificate and (not is_regular or _may_be_saddle(problem, self.solved.run)):
+            self.certify(solver)
+
+    def certify(self, solver: DefaultSolver) -> Solved:
+        """Go on from the end of the descent as a call without `starts` does, within the limits of this `solver`."""
+        problem = solver.problem
+        run = self.solved.run
+        calls = problem.count_calls()
+        problem.restore_state(self._state, run.x)
+        problem.earlier_calls.update(calls - problem.count_calls())
+
+        self.awaits_certificate = False
+        self.solved = solver.finish_and_certify(run)
+        self.end = end_of_solution(problem, self.solved)
+        return self.solved
+
+    def may_still_win(self, solutions: list[Solved]) -> bool:
+        """Return False if a postponed run has a rival, and is collapsing or too slow to catch up within its steps."""
+        if current_stop_reason() or any(solved.termination in STOPPED for solved in solutions):
+            return False
+        run = self.solved.run
+        rival_values = [solved.run.value for solved in solutions if solved.run is not run]
+        if not rival_values:
+            return True
+        if _extrapolate(run.values, self._solver.steps) > min(rival_values):
+            return False
+        problem = self._solver.problem
+        return not explain_failure_by_collapse(problem, problem.flat_start, run.x, run.first_value)
+
+    def repeat(self) -> Solved:
+        """Make a postponed run in full. It begins anew, since only then does it take the steps of a plain call."""
+        problem = self._solver.problem
+        postponed = self.solved.run
+        problem.begin_descent()
+        self.solved = self._solver.solve(problem.flat_start)
+        if self.solved.termination in STOPPED and self.solved.run.steps < postponed.steps:
+            self.solved = Solved(postponed._replace(status=self.solved.run.status))
+        else:
+            self.end = end_of_solution(problem, self.solved)
+        return self.solved
 
 
-def may_still_win(solver: DefaultSolver, run: Run, solutions: list[Solved]) -> bool:
-    """Return False if a postponed run has a rival, and is collapsing or too slow to catch up within its steps."""
-    if current_stop_reason() or any(solved.termination in STOPPED for solved in solutions):
-        return False
-    rival_values = [solved.run.value for solved in solutions if solved.run is not run]
-    if not rival_values:
+def _may_be_saddle(problem: HostProblem, run: Run) -> bool:
+    """Return whether a descent has ended with variables that are unmoved, equal to others, or without any effect.
+
+    A descent reaches a saddle practically only along a symmetry of its start, or by losing a component.
+    """
+    is_free = (problem.lower < run.x) & (run.x < problem.upper)
+    magnitudes = np.sort(np.abs(run.x[is_free]))
+    is_unmoved = (run.x == problem.flat_start) & (problem.lower < problem.upper)
+    if is_unmoved.any() or np.any(np.diff(magnitudes) <= _MAX_TWIN_DIFFERENCE * magnitudes[1:]):
         return True
-    if _extrapolate(run.values, solver.steps) > min(rival_values):
-        return False
-    return not explain_failure_by_collapse(solver.problem, solver.problem.flat_start, run.x, run.first_value)
+
+    sizes = variable_sizes_of(run.x)
+    nearby = problem.clip_to_bounds(run.x + _PROBE_DISTANCE * sizes * np.sign(random_direction(len(run.x))))
+    changes = np.abs(problem.objective.gradient(nearby) * sizes)[is_free]
+    return not np.all(changes > value_tolerance(problem, run.value, run.first_value) / len(run.x))
 
 
 def _extrapolate(values: np.ndarray, steps: int) -> float:
@@ -54,15 +119,3 @@ def _extrapolate(values: np.ndarray, steps: int) -> float:
     next_gain = 4 * (at_three_quarters - latest)
     doublings = np.arange(np.log2(steps / len(values)))
     return float(latest - next_gain * np.sum(multiple**doublings))
-
-
-def repeat_first_run(solver: DefaultSolver, findings: Findings, postponed: Solved) -> Solved:
-    """Make a postponed run in full. It begins anew, since only then does it take the steps of a plain call."""
-    solver.problem.begin_descent()
-    solved = solver.solve(solver.problem.flat_start)
-    if solved.termination in STOPPED and solved.run.steps < postponed.run.steps:
-        return Solved(postponed.run._replace(status=solved.run.status))
-    end = end_of_solution(solver.problem, solved)
-    findings.revise(findings.first, end)
-    findings.first = end
-    return solved

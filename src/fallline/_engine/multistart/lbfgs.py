@@ -21,8 +21,8 @@ from ...parts.backends import Backend, backend_of
 
 __all__ = ["EXTRAPOLATION", "WINDOW", "Descent", "Limits", "advance", "begin_descent"]
 
-WINDOW = 12  # evaluations over which the gain is measured; fewer may all belong to one line search
-EXTRAPOLATION = 5  # A descent that converges linearly rarely gains more than so many times its last window.
+WINDOW = 8  # evaluations over which the gain is measured; fewer may all belong to one line search
+EXTRAPOLATION = 3  # A descent that converges linearly rarely gains more than so many times its last window.
 _PAIR_RANGE = (5, 30)  # Ill-conditioned models need far fewer steps with the longer memory.
 _MAX_PAIR_ENTRIES = 5_000_000  # of the stored steps: half of what a plain run stores
 _ARMIJO_FRACTION = 1e-4  # of the predicted decrease, as usual

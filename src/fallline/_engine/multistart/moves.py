@@ -1,4 +1,4 @@
-"""The random points from which the search descends: the start of a chain, and a minimum with one component replaced."""
+"""The random points from which the search descends: the start of a chain, and a neighbor of its minimum."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import numpy as np
 from ..problem.active_set import variable_sizes_of
 from ..problem.problem import HostProblem
 from .components import Components, index_arrays, value_if_allowed
+from .hops import hop
 from .starts import draw_starts
 
 __all__ = ["Moves"]
@@ -21,6 +22,9 @@ _MERGE_PROBABILITY = 0.5  # A merge suits two components that share a job, but s
 _NUM_PROPOSALS = 6  # The lowest of them mostly replaces a component of little use. More would always pick the same.
 _DEVIATIONS_PER_MEDIAN = 1.48  # the standard deviation of a normal law over its median absolute deviation
 _MIN_SPREAD = 1e-3  # of the largest deviation; the median is no measure if most components coincide
+_HOP_PROBABILITY = 0.1  # beside the moves of components, which cannot change what they all share
+_RESTART_PROBABILITY = 0.15  # without components; where the minima form no funnel, hops do worse than restarts
+_RESTART_SHARES = (0.25, 0.5, 0.25)  # wide, shuffled, noisy; the shuffled start most resembles what the user would draw
 _MAX_HALVINGS = 10  # of a move that leaves the domain, after which it is too short to matter
 
 
@@ -47,6 +51,7 @@ class Moves:
         self._center = minimum if self.has_equal_start else self._start
         if not is_varied:
             self._start_spread = np.where(self._start_spread > 0, self._start_spread, self.scales)
+        self._hop_spread = np.where(self._start_spread > 0, self._start_spread, self.scales)
         self.widening = 1.0
         self._last_spread = np.zeros(0), np.zeros(0)  # a minimum, which many moves leave from, and its spread
 
@@ -67,20 +72,29 @@ class Moves:
     def draw_start(self, random: np.random.Generator) -> np.ndarray:
         """Return the start of an independent chain: the user's initial components, shuffled and perturbed.
 
-        Without components, every other start is a wide draw, which also knows the bounds.
+        Without components it may also be a wide draw, which knows the bounds, or have the rows of each array shuffled.
         """
-        if not self.components and random.random() < 0.5:
+        kind = "noisy" if self.components else random.choice(["wide", "shuffled", "noisy"], p=_RESTART_SHARES)
+        if kind == "wide":
             _, wide_draw = draw_starts(self.problem, 1, int(random.integers(2**31)))
             return self._keep_in_domain(self._start, wide_draw)
 
         x = self._center.copy()
-        for group in self.components:
-            for table in group.tables:
-                x[table] = x[random.permutation(table)]
-        noise = self.widening * (_BIRTH_NOISE if self.components else 1.0)
+        tables = self._arrays if kind == "shuffled" else [table for group in self.components for table in group.tables]
+        for table in map(np.atleast_1d, tables):
+            x[table] = x[random.permutation(table)]
+        noise = self.widening * (_BIRTH_NOISE if tables else 1.0)
         return self._keep_in_domain(self._start, x + noise * self._start_spread * random.standard_normal(len(x)))
 
-    def replace_component(self, x: np.ndarray, random: np.random.Generator) -> np.ndarray:
+    def move(self, x: np.ndarray, random: np.random.Generator) -> np.ndarray:
+        """Return the start of the next descent in a chain whose minimum is `x`."""
+        if self.components and random.random() >= _HOP_PROBABILITY:
+            return self._replace_component(x, random)
+        if not self.components and random.random() < _RESTART_PROBABILITY:
+            return self.draw_start(random)
+        return self._keep_in_domain(x, hop(x, self._center, self.widening * self._hop_spread, self._arrays, random))
+
+    def _replace_component(self, x: np.ndarray, random: np.random.Generator) -> np.ndarray:
         """Return the minimum `x` with one new component. Half of the time it is the lowest of several proposals."""
         if self._last_spread[0] is not x:
             self._last_spread = x, self._measure_spread(x)

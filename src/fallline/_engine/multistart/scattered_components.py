@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from ..problem.objectives import Squares
 from ..problem.problem import HostProblem
 
 __all__ = ["guess_scattered_components"]
@@ -49,7 +50,7 @@ def _find_roles(problem: HostProblem, constant: float) -> tuple[np.ndarray, np.n
     x = problem.clip_to_bounds(np.full(len(start), constant))
     roles = np.zeros(len(start), int)
     for _ in range(_REFINEMENTS):
-        gradient = problem.objective.gradient(x)
+        gradient = _estimate_gradient(problem, x)
         order = np.lexsort((gradient, roles))
         begins_role = (np.diff(roles[order]) > 0) | _differs(problem, gradient[order[1:]], gradient[order[:-1]])
         roles[order] = np.append(0, np.cumsum(begins_role))
@@ -66,7 +67,7 @@ def _find_members(problem: HostProblem, x: np.ndarray, role: np.ndarray) -> np.n
     for index in role:
         moved = x.copy()
         moved[index] += _MOVE * (x[index] or 1)
-        gradients.append(problem.objective.gradient(problem.clip_to_bounds(moved)))
+        gradients.append(_estimate_gradient(problem, problem.clip_to_bounds(moved)))
 
     is_member = _differs(problem, np.array(gradients), np.median(gradients, axis=0))
     is_member &= is_member.sum(axis=0) == 1
@@ -75,8 +76,17 @@ def _find_members(problem: HostProblem, x: np.ndarray, role: np.ndarray) -> np.n
     return np.nonzero(is_member)[1].reshape(len(role), -1)
 
 
+def _estimate_gradient(problem: HostProblem, x: np.ndarray) -> np.ndarray:
+    """Return the gradient, by forward differences if it needs any. Equal components then have equal errors."""
+    objective = problem.objective
+    if not objective.function.has_differenced_jacobian or isinstance(objective, Squares):
+        return objective.gradient(x)
+    objective.calls["gradient"] += 1
+    return objective.function.rough_jacobian(x, problem.machine_epsilon**0.5)[0]
+
+
 def _differs(problem: HostProblem, first: np.ndarray, second: np.ndarray) -> np.ndarray:
     """Return where two arrays of derivatives differ by more than their errors, which cancellation may enlarge."""
-    precision = problem.machine_epsilon ** (2 / 3 if problem.uses_differences else 1)
+    precision = problem.machine_epsilon ** (1 / 2 if problem.uses_differences else 1)
     errors = precision**0.5 * np.abs(first) + precision**0.75 * np.max(np.abs(first), initial=0)
     return np.abs(first - second) > errors

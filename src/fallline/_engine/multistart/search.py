@@ -1,4 +1,4 @@
-"""`Search`: the chains and the descents from the starts, as one algorithm under the user's limits and checkpoints.
+"""`Search`: the chains or the descents from given starts, as one algorithm under the user's limits and checkpoints.
 
 One of its steps is the work of one start, and its iterate is the best end so far. It can resume after each descent.
 """
@@ -14,116 +14,89 @@ from collections.abc import Callable
 import jax
 import numpy as np
 
-from ...core.objectives.trial_errors import evaluate_trial
 from ...core.results.status import Ending
 from ...core.running.stopping import StoppingRule
-from ..loop import IterationMonitor, Run, run_on_host
+from ..loop import IterationMonitor, Restart, Run, run_on_host
 from ..named_arrays import NamedArrays, extract_section, join_sections
 from ..problem.problem import HostProblem
 from ..solver import DefaultSolver
 from .chains import Chains
-from .descents import Descents, SearchStopped
-from .ends import End
+from .descents import SearchStopped
 from .findings import Findings
+from .given_starts import GivenStarts
+from .rounds import Rounds
 
 __all__ = ["Search"]
 
-_MIN_STARTS_FOR_SWEEP = 500  # from which one compiled sweep is quicker than a run for each
-
 
 class Search:
-    """A search that descends from the rows of `starts`, and adds what it finds to the `findings`."""
+    """A search with the work of `num_starts` descents, whose `source` proposes them and adds to the `findings`."""
 
-    def __init__(self, solver: DefaultSolver, findings: Findings, starts: np.ndarray):
+    def __init__(
+        self, solver: DefaultSolver, findings: Findings, source: Chains | GivenStarts, rounds: Rounds, num_starts: int
+    ):
         self._solver = solver
         self._findings = findings
-        self._starts = starts
-        self._num_starts_done = 0
-        self._num_chain_steps = 0
-        self._chains: Chains | None = None
-        self._check_limits: Callable[[], None] = lambda: None
-        self._descents = Descents(solver.problem, solver.steps, lambda: self._check_limits())
+        self._source = source
+        self._rounds = rounds
+        self._num_starts = num_starts
+        self._chains = source if isinstance(source, Chains) else None
 
-    def plan_chains(self, first: End, num_starts: int, seed: int) -> None:
-        """Let chains with the work of `num_starts` descents come first, unless they would only be further restarts."""
-        chains = Chains(self._descents, self._findings, first, num_starts, seed)
-        if chains.has_components or not len(self._starts):
-            self._chains = chains
-            self._num_chain_steps = num_starts
-
-    @property
-    def has_components(self) -> bool:
-        """Whether the search has found components to replace."""
-        return self._chains is not None and self._chains.has_components
-
-    @property
-    def has_equal_start(self) -> bool:
-        """Whether all components are equal at the initial point, so that the chains begin near the first minimum."""
-        return self._chains is not None and self._chains.moves.has_equal_start
-
-    def run(self, first_run: Run, first: End) -> Run:
+    def run(self, first_run: Run) -> Run:
         """Search, and return the continuation of the first run. Its status is "converged" unless it was stopped."""
         solver = self._solver
+        start = self._findings.first.start
         if self._chains is None or not self._chains.continues_first:
-            self._findings.count_chain(first)
-        entry = solver.journal and solver.journal.open_next_entry(first.start, first_run, is_tentative=False)
+            self._findings.count_chain(self._findings.first)
+        entry = solver.journal and solver.journal.open_next_entry(start, first_run, is_tentative=False, is_search=True)
+        if entry and entry.restart:
+            entry.restart = _limit_steps(entry.restart, self._num_starts)
         options = dataclasses.replace(solver.options, stop=_select_rules(solver.options.stop))
-        steps = len(self._starts) + self._num_chain_steps
         run = run_on_host(
-            "Multistart", self._take_steps, solver.problem, first.start, steps, options, None, entry, solver.start_time
+            "Multistart",
+            self._take_steps,
+            solver.problem,
+            start,
+            self._num_starts,
+            options,
+            None,
+            entry,
+            solver.start_time,
         )
         if self._chains is not None:
             self._chains.abandon()
         return run.appended_to(first_run)
 
-    def _take_steps(self, _problem: HostProblem, _x: np.ndarray, monitor: IterationMonitor) -> None:
-        monitor.name_algorithm("component-swaps" if self.has_components else "multistart")
+    def _take_steps(self, problem: HostProblem, _x: np.ndarray, monitor: IterationMonitor) -> None:
+        monitor.name_algorithm("multistart")
+        if self._chains is not None:
+            monitor.name_algorithm("component-swaps" if self._chains.has_components else "basin-hopping")
         monitor.stops_on_stall = False
-        self._check_limits = functools.partial(_check_limits, monitor, monitor.loop.job.check_interruption)
+        check_limits = functools.partial(_check_limits, monitor, monitor.loop.job.check_interruption)
         if monitor.restart_state is None:
             self._record_step(monitor)
         else:
             self._restore_state(monitor.restart_state)
 
+        source = self._source
+        if isinstance(source, GivenStarts) and not (monitor.has_ended or monitor.stopping_rules):
+            source.sweep_if_quicker(problem)
         with contextlib.suppress(SearchStopped):
-            while not monitor.has_ended:
-                if self._advance(monitor):
-                    monitor.mark_restart_point(self._export_state)
-                else:
-                    self._record_step(monitor)
+            while self._record_finished_steps(monitor):
+                with contextlib.closing(self._rounds.run(source.propose(), check_limits)) as outcomes:
+                    for trial, outcome in outcomes:
+                        check_limits()
+                        self._findings.num_descents += 1
+                        are_later_trials_valid = source.accept(trial, outcome)
+                        monitor.mark_restart_point(self._export_state)
+                        if not (self._record_finished_steps(monitor) and are_later_trials_valid):
+                            break
 
-    def _advance(self, monitor: IterationMonitor) -> bool:
-        """Make the next descent of the current step. Return False if that step has none left."""
-        step = monitor.step + 1
-        if self._chains is not None and step <= self._num_chain_steps:
-            if self._chains.starts_spent < step:
-                self._chains.advance()
-                return True
-            return step == self._num_chain_steps and self._chains.end_chain()
-
-        if self._num_starts_done >= step - self._num_chain_steps:
-            return False
-        for end in self._descend_from_next_starts(monitor):
-            self._num_starts_done += 1
-            self._findings.add(end)
-            if self._chains is None:
-                self._findings.count_chain(end)
-        return True
-
-    def _descend_from_next_starts(self, monitor: IterationMonitor) -> list[End]:
-        start = self._starts[self._num_starts_done]
-        if self._chains is not None:
-            return [self._chains.descend_from_draw(start)]
-
-        has_cheap_hessian = not monitor.problem.route.descends_first
-        are_many = self._num_starts_done == 0 and len(self._starts) + 1 >= _MIN_STARTS_FOR_SWEEP
-        if are_many and has_cheap_hessian and not monitor.stopping_rules:
-            # An error at one trial point ends the whole sweep.
-            run_sweep = functools.partial(self._descents.descend_in_one_sweep, self._starts)
-            if ends := evaluate_trial(run_sweep, lambda: None, is_start=lambda: False):
-                return ends
-
-        return [self._descents.descend_by_solver(start)]
+    def _record_finished_steps(self, monitor: IterationMonitor) -> bool:
+        """Report the steps whose work is done, and return whether the search goes on."""
+        while not monitor.has_ended and self._source.progress >= monitor.step + 1:
+            self._record_step(monitor)
+        return not monitor.has_ended
 
     def _record_step(self, monitor: IterationMonitor) -> None:
         best = self._findings.best
@@ -140,14 +113,20 @@ class Search:
 
     def _export_state(self) -> NamedArrays:
         chains = {} if self._chains is None else self._chains.export_state()
-        starts = {"done": self._num_starts_done}
+        starts = {"done": self._source.progress if self._chains is None else self._chains.num_draws}
         return join_sections({"starts": starts, "findings": self._findings.export_state(), "chains": chains})
 
     def _restore_state(self, state: NamedArrays) -> None:
-        self._num_starts_done = int(state["starts/done"])
         self._findings.restore_state(extract_section(state, "findings"))
-        if self._chains is not None:
-            self._chains.restore_state(extract_section(state, "chains"))
+        if isinstance(self._source, GivenStarts):
+            self._source.progress = int(state["starts/done"])
+        else:
+            self._source.restore_state(extract_section(state, "chains"), num_draws=int(state["starts/done"]))
+
+
+def _limit_steps(restart: Restart, max_steps: int) -> Restart:
+    """Return a restart point within the steps of today's search. In release 0.9.0, wide draws were further steps."""
+    return restart._replace(num_rows=min(restart.num_rows, max_steps))
 
 
 def _check_limits(monitor: IterationMonitor, check_interruption: Callable[[], None]) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import collections
 import dataclasses
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
@@ -16,13 +15,16 @@ from ...core.results._multistart import Multistart
 from ...core.results.certificate import Certificate
 from ...core.results.status import Ending
 from ...core.running._job import current_stop_reason, current_team
-from ..account import logging_stage
+from ..account import count_work, logging_stage
 from ..loop import Run, metric_names_of
 from ..problem.problem import HostProblem
 from ..solver import MIN_RELATIVE_DECREASE, SHORT_RUN_STEPS, DefaultSolver, Solved
+from .chains import Chains
 from .ends import STOPPED, End, EndKind, end_of_solution
 from .findings import Findings
-from .first_run import make_first_run, may_still_win, repeat_first_run
+from .first_run import FirstRun
+from .given_starts import GivenStarts
+from .rounds import Rounds
 from .search import Search
 from .starts import draw_starts, flatten_starts, make_point_comparison
 
@@ -31,7 +33,8 @@ __all__ = ["MAX_MINIMA", "Searched", "list_minima", "plan_search", "solve_from_s
 MAX_MINIMA = 10  # that are finished and certified
 _MAX_VARIABLES_FOR_DRAWS = 20  # With more, a wide draw hardly ever lands in a good basin.
 _MAX_ENDS_OF_STARTS = 200  # Many of them may turn out to lie in one flat valley.
-_MAX_EXTRA_WORK = 0.05  # of the calls so far, for the certificates after those of the winner and the runner-up
+_SHARE_OF_LOSERS = 0.1  # of the work of the search, for the certificates of the ends that do not win
+_MIN_CALLS_FOR_LOSERS = 300  # enough for the few minima of a tiny problem
 _NEWTON_STEPS_FOR_LOSER = 15  # A settled end that needs more is no regular minimum, and not worth them.
 _MAX_FAILED_LOSERS = 2  # The higher ends then mostly have dead components too, whose certificates are costly.
 
@@ -53,9 +56,14 @@ class _Plan(NamedTuple):
     seed: int
 
     @property
-    def lists_all_minima(self) -> bool:
-        """Whether there are given or drawn starts, whose minima are listed whatever their certificates cost."""
+    def has_other_starts(self) -> bool:
+        """Whether there are given or drawn starts, whose minima are listed even if they have the same value."""
         return len(self.starts) > 1
+
+    @property
+    def num_starts(self) -> int:
+        """The number of starts that the user has asked for."""
+        return self.num_chain_starts or len(self.starts) - 1
 
 
 def plan_search(solver: DefaultSolver, starts: PyTree) -> _Plan:
@@ -72,83 +80,110 @@ def plan_search(solver: DefaultSolver, starts: PyTree) -> _Plan:
 
 
 @np.errstate(all="ignore")
-def solve_from_starts(solver: DefaultSolver, plan: _Plan) -> Searched:
+def solve_from_starts(solver: DefaultSolver, plan: _Plan, rounds: Rounds) -> Searched:
     """Minimize from the problem's initial point, and search for a lower minimum as `plan_search` has planned it."""
     problem = solver.problem
-    first, is_postponed = make_first_run(solver)
-    if first.termination in STOPPED:
-        return Searched(first)
-    first_calls = problem.objective.calls.copy()
-    first_end = end_of_solution(problem, first)
+    first = FirstRun(solver)
+    before_search = first.solved
+    if before_search.termination in STOPPED:
+        return Searched(before_search)
 
     is_same_point = make_point_comparison(plan.starts)
-    max_ends = _MAX_ENDS_OF_STARTS if plan.lists_all_minima else MAX_MINIMA
-    findings = Findings(problem, first_end, max_ends, is_same_point)
-    search = Search(solver, findings, plan.starts[1:])
+    max_ends = _MAX_ENDS_OF_STARTS if plan.has_other_starts else MAX_MINIMA
+    findings = Findings(problem, first.end, max_ends, is_same_point)
+    chains = None
     if plan.num_chain_starts:
-        with solver.interruptible_after(first.run) as loop:
-            search.plan_chains(first_end, plan.num_chain_starts, plan.seed)
-        if loop.stop_reason:
-            return Searched(first)
+        with solver.interruptible_after(before_search.run):
+            chains = Chains(
+                rounds.forms,
+                findings,
+                count_work(problem, first.calls),
+                plan.starts[1:],
+                plan.num_chain_starts,
+                solver.steps,
+                plan.seed,
+            )
+        if chains is None:
+            return Searched(before_search)
+    source = chains or GivenStarts(findings, plan.starts[1:], solver.steps)
     with logging_stage(problem, "search"):
-        search_run = search.run(first.run, first_end)
+        search_run = Search(solver, findings, source, rounds, plan.num_starts).run(before_search.run)
 
     if search_run.status.ending in STOPPED:
-        solutions = [first]
-        best = _stop_at_best_end(problem, findings.best, first, search_run)
+        solutions = [before_search]
+        best = _stop_at_best_end(problem, findings.best, before_search, search_run)
     else:
-        solutions = _finish_ends(solver, plan, findings, first, first_calls, has_components=search.has_components)
-        if is_postponed and may_still_win(solver, first.run, solutions):
-            postponed = first
-            first = repeat_first_run(solver, findings, postponed)
-            solutions = [solved for solved in solutions if solved is not postponed]
-            solutions = sorted([first, *solutions], key=_rank) if findings.first.is_valid else solutions
-        best = _choose_best(solutions or [first])
-        has_whole_history = is_postponed and best is first
-        if not has_whole_history:
-            best = _append_to_search(best, first, search_run)
+        solutions = _finish_ends(solver, plan, findings, first, has_components=bool(chains and chains.has_components))
+        if first.is_postponed and first.may_still_win(solutions):
+            solutions = [solved for solved in solutions if solved is not before_search]
+            first.repeat()
+            findings.revise_first(first.end)
+            solutions = sorted([first.solved, *solutions], key=_rank) if first.end.is_valid else solutions
+        best = _choose_best(solutions or [first.solved])
+        if best is not first.solved:
+            best = best._replace(run=best.run.appended_to(search_run))
+        elif not first.is_postponed:
+            best = best._replace(run=_drop_steps(best.run, before_search.run.steps).appended_to(search_run))
 
-    record = findings.summarize(best.run.value)
-    warnings = _list_warnings(record, search, advises_starts=plan.num_chain_starts > 0)
+    record = findings.summarize(best.run.value, plan.num_starts)
+    warnings = _list_warnings(record, chains) + rounds.warnings
     return Searched(best, list_minima(solutions, is_same_point), record, warnings)
 
 
 def _finish_ends(
-    solver: DefaultSolver,
-    plan: _Plan,
-    findings: Findings,
-    first: Solved,
-    first_calls: collections.Counter[str],
-    *,
-    has_components: bool,
+    solver: DefaultSolver, plan: _Plan, findings: Findings, first: FirstRun, *, has_components: bool
 ) -> list[Solved]:
     """Finish and certify the lowest ends. Return the solutions that have not diverged, the best first."""
     problem = solver.problem
-    solutions = [first] if findings.first.kind is not EndKind.DIVERGED else []
-    max_calls = np.inf if plan.lists_all_minima else (1 + _MAX_EXTRA_WORK) * problem.count_calls().total()
-    finishes_all = plan.lists_all_minima and not has_components
+    first_x = first.end.x
+    work_for_losers = _limit_work_for_losers(problem) if plan.num_chain_starts else np.inf
+    if first.awaits_certificate and (first.end.value <= findings.tying_value or not plan.num_chain_starts):
+        first.certify(solver)
+        findings.revise_first(first.end)
+    solutions = [] if first.awaits_certificate or first.end.kind is EndKind.DIVERGED else [first.solved]
+
+    ends = [end for end in findings.ends if not np.array_equal(end.x, first_x)]
+    if first.awaits_certificate:
+        ends = sorted([*ends, first.end], key=lambda end: end.rank)
+
+    finishes_all = plan.has_other_starts and not has_components
     takes_newton_steps = not problem.route.descends_first
     converges_quickly = takes_newton_steps and not problem.has_kinks and problem.constraints is None
-    steps_for_loser = _NEWTON_STEPS_FOR_LOSER if converges_quickly else SHORT_RUN_STEPS
+    steps_for_loser = _NEWTON_STEPS_FOR_LOSER if converges_quickly and not finishes_all else SHORT_RUN_STEPS
     num_failed_losers = 0
-    for end in findings.ends:
-        num_lower = sum(_rank(solved) <= end.rank for solved in solutions)
-        has_enough = len(solutions) > MAX_MINIMA or (num_lower >= 2 and problem.count_calls().total() > max_calls)
+    hessian_work = count_work(problem, {"hvp": len(problem.lower)})
+    step_work = hessian_work if takes_newton_steps else 1
+    last_work = hessian_work  # of a finish, by which that of the next one is estimated
+    for end in ends:
+        is_loser = any(_beats_or_ties(solved, end, findings) for solved in solutions)
+        has_enough = len(solutions) > MAX_MINIMA or (is_loser and last_work > work_for_losers)
         if has_enough or current_stop_reason():
             break
-        is_known = np.array_equal(end.x, first.run.x) or any(s.is_flat_minimum_with_value(end.value) for s in solutions)
-        is_loser = num_lower > 0 and not finishes_all
-        if is_known or (is_loser and end.kind is not EndKind.SETTLED):
+        is_known = any(solved.is_flat_minimum_with_value(end.value) for solved in solutions)
+        if is_known or (is_loser and not finishes_all and end.kind is not EndKind.SETTLED):
             continue
 
-        # The budgets of the certificate grow with the work of a descent, of which this is only the last part.
-        problem.begin_descent(credit=first_calls)
-        steps = min(solver.steps, steps_for_loser) if is_loser else solver.steps
-        restarts_nearby = not (is_loser or has_components)  # The moves of a chain have been such restarts.
-        finisher = dataclasses.replace(solver, steps=steps, restarts_nearby=restarts_nearby)
-        solved = finisher.continue_descent(end.x, end.start, end.first_value)
-        finished = end_of_solution(problem, solved)
-        findings.revise(end, finished)
+        earlier_work = count_work(problem, problem.count_calls())
+        is_brief = is_loser and plan.num_chain_starts > 0
+        affordable_steps = max(1, work_for_losers / step_work)
+        steps = int(min(solver.steps, steps_for_loser, affordable_steps)) if is_brief else solver.steps
+        if end is first.end:
+            brief = dataclasses.replace(solver, steps=first.solved.run.steps + steps, restarts_nearby=False)
+            solved = first.certify(brief if is_brief else solver)
+            finished = first.end
+            findings.revise_first(finished)
+        else:
+            # The budgets of the certificate grow with the work of a descent, of which this is only the last part.
+            problem.begin_descent(credit=first.calls)
+            restarts_nearby = not (is_brief or has_components)  # The moves of a chain have been such restarts.
+            finisher = dataclasses.replace(solver, steps=steps, restarts_nearby=restarts_nearby)
+            solved = finisher.continue_descent(
+                end.x, end.start, end.first_value, has_settled=end.kind is EndKind.SETTLED
+            )
+            finished = end_of_solution(problem, solved)
+            findings.revise(end, finished)
+        last_work = count_work(problem, problem.count_calls()) - earlier_work
+        work_for_losers -= is_loser * last_work
 
         # An end that had not quite settled may turn out to be a known minimum with its components in another order.
         tolerance = findings.tolerance_at(finished.value)
@@ -157,13 +192,28 @@ def _finish_ends(
             for known in solutions
             if known.termination is Ending.CONVERGED
         )
-        is_permutation = is_tied and not plan.lists_all_minima
+        is_permutation = is_tied and not plan.has_other_starts
         if finished.kind is not EndKind.DIVERGED and not is_permutation:
             solutions.append(solved)
-        num_failed_losers += is_loser and solved.termination is not Ending.CONVERGED
+        num_failed_losers += is_brief and not finishes_all and solved.termination is not Ending.CONVERGED
         if solved.termination in STOPPED or num_failed_losers == _MAX_FAILED_LOSERS:
             break
     return sorted(solutions, key=_rank)
+
+
+def _beats_or_ties(solved: Solved, end: End, findings: Findings) -> bool:
+    """Return whether an end cannot be expected to improve on a solution."""
+    have_settled = solved.termination is Ending.CONVERGED and end.kind is EndKind.SETTLED
+    is_tied = have_settled and solved.run.value <= end.value + findings.tolerance_at(end.value)
+    return is_tied or _rank(solved) <= end.rank
+
+
+def _limit_work_for_losers(problem: HostProblem) -> float:
+    """Return the work in gradients for the ends that do not win, at the end of a search."""
+    calls_per_gradient = len(problem.lower) if problem.objective.function.has_differenced_jacobian else 1
+    return max(
+        _SHARE_OF_LOSERS * count_work(problem, problem.count_calls()), _MIN_CALLS_FOR_LOSERS / calls_per_gradient
+    )
 
 
 def _rank(solved: Solved) -> tuple[bool, float]:
@@ -178,13 +228,11 @@ def _choose_best(solutions: list[Solved]) -> Solved:
     return next((solved for solved in converged if solved.run.value <= max_tied_value), lowest)
 
 
-def _append_to_search(best: Solved, first: Solved, search_run: Run) -> Solved:
-    """Give the best solution the history of the whole call. That of the search begins with the first run."""
-    if best is not first:
-        return best._replace(run=best.run.appended_to(search_run))
-    ids = search_run.status.algorithm_ids
-    status = dataclasses.replace(first.run.status, step=search_run.status.step, algorithm_ids=ids)
-    return first._replace(run=first.run._replace(status=status, history=search_run.history))
+def _drop_steps(run: Run, count: int) -> Run:
+    """Return a run without its first steps, with which the history of the search begins already."""
+    history = {name: rows[count:] for name, rows in run.history.items()}
+    history["step"] = history["step"] - count
+    return run._replace(status=dataclasses.replace(run.status, step=np.int32(run.steps - count)), history=history)
 
 
 def _stop_at_best_end(problem: HostProblem, end: End | None, first: Solved, search_run: Run) -> Solved:
@@ -195,7 +243,7 @@ def _stop_at_best_end(problem: HostProblem, end: End | None, first: Solved, sear
     return Solved(search_run._replace(x=end.x, measures=measures))
 
 
-def _list_warnings(record: Multistart, search: Search, *, advises_starts: bool) -> tuple[str, ...]:
+def _list_warnings(record: Multistart, chains: Chains | None) -> tuple[str, ...]:
     warnings = []
     if record.num_diverged:
         descents = "1 descent" if record.num_diverged == 1 else f"{record.num_diverged} descents"
@@ -203,9 +251,9 @@ def _list_warnings(record: Multistart, search: Search, *, advises_starts: bool) 
             f"the search discarded {descents} that collapsed or diverged; if the loss has no lower bound, "
             "bounds or a penalty would rule such points out"
         )
-    if advises_starts and record.num_reached == 1:
+    if chains is not None and record.num_reached == 1:
         warnings.append("only one chain of the search reached this value, so more `starts` may find a lower one")
-    if search.has_equal_start and not record.first_value <= record.best_value:
+    if chains is not None and chains.moves.has_equal_start and not record.first_value <= record.best_value:
         warnings.append("the components of x0 are all equal; the search may do better if they are spread over the data")
     return tuple(warnings)
 

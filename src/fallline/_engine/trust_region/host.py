@@ -48,13 +48,18 @@ class _ScaleAndShift(NamedTuple):
 
 
 def trust_region_on_host(
-    problem: HostProblem, x: np.ndarray, monitor: IterationMonitor, *, is_finish: bool = False
+    problem: HostProblem,
+    x: np.ndarray,
+    monitor: IterationMonitor,
+    *,
+    is_finish: bool = False,
+    has_descended: bool = False,
 ) -> None:
     """Run the trust-region method from `x`, or from the monitor's checkpoint, until the `monitor` ends the run.
 
     The monitor records the iterates, including the last one, so nothing is returned. If Hessians would need costly
     finite differences, quasi-Newton steps come first, and Newton's steps leave out the idle directions. A run that
-    `is_finish` does neither.
+    `is_finish` does neither, and one that `has_descended` only the latter.
     """
     oracle = _HostOracle(problem)
     box = Box(problem.lower, problem.upper) if problem.is_bounded else Box()
@@ -69,7 +74,7 @@ def trust_region_on_host(
         _run_iterations(oracle, box, iterate, steps_at_zero=int(checkpoint["vanished"]), monitor=monitor)
         return
 
-    start = descend_by_differences(problem, box, x, monitor) if descends_first else x
+    start = descend_by_differences(problem, box, x, monitor) if descends_first and not has_descended else x
     if monitor.has_ended:
         return
 

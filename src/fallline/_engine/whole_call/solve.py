@@ -5,16 +5,18 @@ from __future__ import annotations
 import dataclasses
 import time
 
+import jax
 import numpy as np
 from jaxtyping import PyTree
 
+from ..._global.batches import Workers
 from ...core.checkpoints._revisions import FIRST_REVISION_WITH_FLOAT64, revision_of_run
 from ...core.checkpoints.checkpoint import Checkpoint
 from ...core.checkpoints.saved_run import SavedRun
 from ...core.errors import check_count
 from ..account import LOGGER
 from ..journal import Journal, is_host_journal
-from ..multistart import plan_search, solve_from_starts
+from ..multistart import Rounds, plan_search, solve_from_starts
 from ..problem.specification import ProblemSpec
 from ..solver import DefaultSolver
 from .answer import Answer
@@ -26,7 +28,12 @@ __all__ = ["solve_call"]
 
 
 def solve_call(
-    spec: ProblemSpec, solver: DefaultSolver, starts: PyTree, checkpoint: Checkpoint | None, saved: SavedRun | None
+    spec: ProblemSpec,
+    solver: DefaultSolver,
+    starts: PyTree,
+    workers: Workers | None,
+    checkpoint: Checkpoint | None,
+    saved: SavedRun | None,
 ) -> Answer:
     """Minimize the problem of `spec`, which the `solver` holds. `saved` is the run that the `checkpoint` holds."""
     check_count("steps", solver.steps, 0)
@@ -45,10 +52,13 @@ def solve_call(
         solver = dataclasses.replace(solver, steps=steps, journal=journal)
         start = journal.origin
 
+    has_64_bits = jax.config.read("jax_enable_x64")  # A widened search runs under another setting.
+
     def solve(solver: DefaultSolver) -> Answer:
         if plan is None:
             return Answer(solver, solver.solve(start))
-        return Answer(solver, *solve_from_starts(solver, plan))
+        with Rounds(solver.problem, workers, spec, has_64_bits=has_64_bits) as rounds:
+            return Answer(solver, *solve_from_starts(solver, plan, rounds))
 
     if problem.dtype == np.float64:
         answer = solve_on_all_rows(solver, solve)

@@ -37,6 +37,13 @@ _MAX_NAMES_SHOWN = 3  # in a message
 _Point: TypeAlias = Mapping[str, np.ndarray]
 
 
+class _ThreadCache(threading.local):
+    """The attributes of each thread. A copy for another process is empty."""
+
+    def __reduce__(self) -> tuple[type, tuple[()]]:
+        return _ThreadCache, ()
+
+
 class TorchProblem(Oracles):
     """`loss(module)` as a function of the parameters that require a gradient, which are arrays by name.
 
@@ -75,7 +82,7 @@ class TorchProblem(Oracles):
             refuse_random_loss(model)
 
         # Computing a gradient also gives the loss, which a solver usually asks for next. Each thread caches that loss.
-        last_gradient = threading.local()
+        last_gradient = _ThreadCache()
 
         def flatten(x: PyTree) -> np.ndarray:
             return _flatten(model, _name_leaves(model, structure, x))

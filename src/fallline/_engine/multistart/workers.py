@@ -1,0 +1,188 @@
+"""What a thread or another process does for a search: it takes the caller's settings and problem, and descends."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import sys
+import threading
+import uuid
+from collections.abc import Callable, Generator, Mapping
+from concurrent.futures import Executor
+from typing import NamedTuple
+
+import jax
+import jax.extend.core as jex
+import numpy as np
+
+from ...core.arrays._generic_points import perturb
+from ...core.errors import InputError, summarize_error
+from ...core.objectives.trial_errors import tolerating_trial_errors
+from ...core.running._job import set_job
+from ...core.tracing._masked_derivatives import masking_derivatives
+from ...core.tracing._traversal import inner_programs
+from ..problem.compiled import Compiled
+from ..problem.interacting_rows import find_blocked_rows
+from ..problem.problem import HostProblem
+from ..problem.specification import ProblemSpec, open_host_problem
+from ..problem.widening import widen_problem
+from .components import value_if_allowed
+from .descents import Outcome, Trial, descend
+from .forms import ProblemForms, count_separately
+
+__all__ = ["Report", "Shipment", "calls_python", "descend_aside", "open_processes", "read_jax_settings"]
+
+# JAX keeps these for each thread, and a call of `minimize` may have changed them.
+_JAX_SETTINGS = (
+    "enable_x64",
+    "default_matmul_precision",
+    "numpy_dtype_promotion",
+    "numpy_rank_promotion",
+    "debug_nans",
+    "debug_infs",
+)
+_MAX_VALUE_DIFFERENCE = 1e-3  # relative, between processes; a noisy simulator repeats its values no better
+
+_unpacked = threading.local()  # The threads of one worker must not share the caches of a problem.
+
+
+class Report(NamedTuple):
+    """The `outcome` of a descent, or why the worker cannot run the problem; and the errors at its trial points."""
+
+    outcome: Outcome | str
+    first_error: BaseException | None = None
+    num_errors: int = 0
+
+
+def read_jax_settings() -> dict[str, object]:
+    """Return the settings of this thread that a worker needs."""
+    return {name: getattr(jax, name).value for name in _JAX_SETTINGS}
+
+
+@contextlib.contextmanager
+def _using_settings(settings: Mapping[str, object]) -> Generator[None]:
+    with contextlib.ExitStack() as stack, set_job(None), masking_derivatives(), np.errstate(all="ignore"):
+        for name, value in settings.items():
+            stack.enter_context(getattr(jax, name)(value))
+        yield
+
+
+def descend_aside(
+    problem: HostProblem, trial: Trial, settings: Mapping[str, object], check_limits: Callable[[], None] = lambda: None
+) -> Report:
+    """Make a descent outside the thread of the call, which has these `settings` of JAX."""
+    with _using_settings(settings), tolerating_trial_errors() as errors:
+        return Report(descend(problem, trial, check_limits), errors.first, errors.count)
+
+
+def calls_python(problem: HostProblem) -> bool:
+    """Return whether the gradient of a compiled problem has callbacks, which may not be safe in threads."""
+    function = problem.objective.function
+    assert isinstance(function, Compiled)
+
+    def has_callback(program: jex.ClosedJaxpr) -> bool:
+        equations = program.jaxpr.eqns
+        has_own = bool(program.effects) or any("callback" in equation.primitive.name for equation in equations)
+        return has_own or any(has_callback(inner) for equation in equations for inner in inner_programs(equation))
+
+    gradient = jax.value_and_grad(lambda x, data: function.signature.call(data, x)[0])
+    return has_callback(jax.make_jaxpr(gradient)(np.zeros(function.n, function.dtype), function.data))
+
+
+class Shipment(NamedTuple):
+    """A problem for other processes, which convert it once for each `token`.
+
+    **Fields:**
+    - `pickled_spec`: the user's arguments, which are converted with JAX's 64 bits on or off as `has_64_bits` says.
+    - `dtype`, `has_blocks`: the precision of the search, and whether its loss gets the rows in blocks.
+    - `torch_settings`: PyTorch's default dtype and its number of threads, if it is loaded.
+    - `probe`, `value`: a point with the caller's value, by which a worker confirms that it has the same function.
+    """
+
+    token: str
+    pickled_spec: bytes
+    has_64_bits: bool
+    dtype: np.dtype
+    has_blocks: bool
+    jax_settings: Mapping[str, object]
+    torch_settings: tuple[str, int] | None
+    probe: np.ndarray
+    value: float
+
+    @classmethod
+    def pack(cls, spec: ProblemSpec, problem: HostProblem, *, has_64_bits: bool) -> Shipment:
+        """Prepare the `problem` of `spec`. Raise an `InputError` if it cannot be pickled."""
+        import cloudpickle
+
+        try:
+            pickled_spec = cloudpickle.dumps(spec)
+        except Exception as error:  # Objects refuse pickling by errors of any kind.
+            got = f"a problem that cannot be sent to other processes ({summarize_error(error)})"
+            expected = "1, or a function that refers to no open file, lock, connection or generator"
+            raise InputError("workers", got, expected) from error
+
+        torch = sys.modules.get("torch") if b"torch" in pickled_spec else None
+        torch_settings = torch and (str(torch.get_default_dtype()).removeprefix("torch."), torch.get_num_threads())
+        probe = problem.clip_to_bounds(perturb(problem.flat_start))
+        return cls(
+            token=uuid.uuid4().hex,
+            pickled_spec=pickled_spec,
+            has_64_bits=has_64_bits,
+            dtype=problem.dtype,
+            has_blocks=find_blocked_rows(problem) is not None,
+            jax_settings=read_jax_settings(),
+            torch_settings=torch_settings,
+            probe=probe,
+            value=value_if_allowed(count_separately(problem), probe),
+        )
+
+    def descend(self, trial: Trial) -> Report:
+        """Make a descent in a worker."""
+        if getattr(_unpacked, "token", None) != self.token:
+            try:
+                with _using_settings(self.jax_settings), tolerating_trial_errors():
+                    problem = self._unpack()
+                    value = value_if_allowed(problem, self.probe)
+            except Exception as error:  # Unpickling runs the user's code.
+                return Report(f"a problem that a worker could not load ({summarize_error(error)})")
+            if not np.isclose(value, self.value, rtol=_MAX_VALUE_DIFFERENCE, atol=0, equal_nan=True):
+                return Report(f"a function with the value {value:.6g} in a worker, where it is {self.value:.6g} here")
+            _unpacked.token = self.token
+            _unpacked.forms = ProblemForms(problem)
+        with _using_settings(self.jax_settings):
+            problem = _unpacked.forms.for_trial(trial)
+        return descend_aside(problem, trial, self.jax_settings)
+
+    def _unpack(self) -> HostProblem:
+        import cloudpickle
+
+        if self.torch_settings is not None:
+            import torch
+
+            dtype_name, num_threads = self.torch_settings
+            torch.set_default_dtype(getattr(torch, dtype_name))
+            torch.set_num_threads(num_threads)
+
+        with jax.enable_x64(self.has_64_bits):
+            spec = cloudpickle.loads(self.pickled_spec)
+            with open_host_problem(spec, may_use_float64=False) as problem:
+                rows = find_blocked_rows(problem)
+                if rows is not None and not self.has_blocks:
+                    problem = rows.join()
+                if problem.dtype == self.dtype:
+                    return problem
+                return widen_problem(spec, problem, problem.flat_start) or problem
+
+
+def open_processes(count: int) -> Executor:
+    """Start joblib's processes, which are not forked: JAX's threads would not survive a fork."""
+    from joblib.externals.loky import ProcessPoolExecutor
+
+    executor = ProcessPoolExecutor(count, initializer=_ignore_interrupts)
+    executor.submit(int)  # The processes start with the first task.
+    return executor
+
+
+def _ignore_interrupts() -> None:
+    """Leave Ctrl-C to the caller, since a terminal sends it to the workers too."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
