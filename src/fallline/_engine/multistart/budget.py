@@ -23,7 +23,7 @@ _MIN_DESCENT_LIMIT = 400  # evaluations, in which a collapse shows; a longer cre
 _USABLE_SPEEDUP = 0.75  # of that of a compiled descent, since the moves still run in Python
 _MAX_BONUS = 3  # times as many gradients in compiled descents; then the moves take as long as they do
 _MOVE_WORK_PER_SPEEDUP = 3  # Beside a compiled descent, Python works as long as for so many gradients of its own.
-_SAMPLE_SHARE = 0.1  # of the work of descents on all rows; a small sample misleads more chains, so it gets more of them
+_SAMPLE_SHARE = 0.2  # of the work of descents on all rows; a small sample misleads more chains, so it gets more of them
 
 
 class SearchBudget:

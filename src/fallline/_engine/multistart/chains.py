@@ -52,7 +52,8 @@ class _Premises(NamedTuple):
 class Chains:
     """The descents of a search with the work of `num_starts` descents, each of at most `steps` iterations.
 
-    The first chain continues from the end of the first descent, whose work was `first_work`. The rows of `draws` are tried before its moves.
+    The first chain continues from the end of the first descent, whose work was `first_work`. The rows of `draws` are
+    tried before its moves.
     """
 
     def __init__(
@@ -156,12 +157,12 @@ class Chains:
             return
 
         trial = trial._replace(steps=min(self._steps, budget.max_evaluations), sample=self._sample)
-        num_trials = self._patience - self._failures if stage is _Stage.MOVE else 1
+        max_failures = self._patience if stage is _Stage.MOVE else self._failures + 1
         leader = self._leaders[0] if stage is _Stage.MOVE else None
-        for index in itertools.islice(itertools.count(self._num_descents), num_trials):
+        for index, failures in zip(itertools.count(self._num_descents), range(self._failures, max_failures)):
             random = np.random.default_rng([self._seed, index])
             self.moves.problem = problem = count_separately(self._forms.on_sample(trial.sample))
-            start = self.moves.draw_start(random) if leader is None else self.moves.move(leader.x, random)
+            start = self.moves.draw_start(random) if leader is None else self.moves.move(leader.x, failures, random)
             yield trial._replace(start=start, calls=problem.count_calls())
 
     def accept(self, trial: Trial, outcome: Outcome) -> bool:

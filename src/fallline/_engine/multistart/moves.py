@@ -22,7 +22,6 @@ _MERGE_PROBABILITY = 0.5  # A merge suits two components that share a job, but s
 _NUM_PROPOSALS = 6  # The lowest of them mostly replaces a component of little use. More would always pick the same.
 _DEVIATIONS_PER_MEDIAN = 1.48  # the standard deviation of a normal law over its median absolute deviation
 _MIN_SPREAD = 1e-3  # of the largest deviation; the median is no measure if most components coincide
-_HOP_PROBABILITY = 0.1  # beside the moves of components, which cannot change what they all share
 _RESTART_PROBABILITY = 0.15  # without components; where the minima form no funnel, hops do worse than restarts
 _RESTART_SHARES = (0.25, 0.5, 0.25)  # wide, shuffled, noisy; the shuffled start most resembles what the user would draw
 _MAX_HALVINGS = 10  # of a move that leaves the domain, after which it is too short to matter
@@ -86,9 +85,13 @@ class Moves:
         noise = self.widening * (_BIRTH_NOISE if tables else 1.0)
         return self._keep_in_domain(self._start, x + noise * self._start_spread * random.standard_normal(len(x)))
 
-    def move(self, x: np.ndarray, random: np.random.Generator) -> np.ndarray:
-        """Return the start of the next descent in a chain whose minimum is `x`."""
-        if self.components and random.random() >= _HOP_PROBABILITY:
+    def move(self, x: np.ndarray, failures: int, random: np.random.Generator) -> np.ndarray:
+        """Return the start of the next descent from the minimum `x`, after so many `failures` in a row.
+
+        Hops take over as the distinct replacements of a component run out, which is soon if these are few.
+        """
+        num_replacements = sum(2 * group.size * (group.size - 1) for group in self.components)
+        if self.components and failures <= random.exponential(num_replacements):
             return self._replace_component(x, random)
         if not self.components and random.random() < _RESTART_PROBABILITY:
             return self.draw_start(random)
