@@ -22,6 +22,8 @@ def list_cases():
     """CI runs each model in two forms of float32 and one of float64, which rotate from model to model."""
     for index, name in enumerate(MODELS):
         selected = {(2 * index + offset) % len(FORMS) for offset in (0, 6, 11)}
+        if name == "poisson_panel":  # Here float32 overflows near the start.
+            selected.add(FORMS.index(("blocks", "jax", "float32")))
         for position, form in enumerate(FORMS):
             yield pytest.param(name, *form, marks=() if position in selected else pytest.mark.extended)
 

@@ -25,6 +25,7 @@ from .torch_widening import TorchWidening
 __all__ = ["can_widen", "widen_problem"]
 
 _MAX_DIFFERENCE = 1e-2  # relative; where large terms cancel, float32 may keep only three digits
+_TEST_DISTANCES = (0.1, 1e-3, 1e-5)  # relative; on raw columns such as years, float32 overflows at the longest
 
 
 def can_widen(spec: ProblemSpec, problem: HostProblem) -> bool:
@@ -55,9 +56,9 @@ def widen_problem(spec: ProblemSpec, problem: HostProblem, x: np.ndarray) -> Hos
                 wide = join_like(wide_spec.to_host_problem(), problem)
                 if not _is_defined(wide, x) or errors.count:
                     return None
-                nearby = problem.clip_to_bounds(perturb(x))
+            nearby, value = _find_nearby_value(join_like(problem, wide), x)
+            with wide_context(), np.errstate(all="ignore"):
                 wide_value, _ = wide.objective.first_order(nearby)
-            value = join_like(problem, wide).objective.plain_value(nearby)
     except Exception:  # Each library refuses float64 in its own way. A true error recurs in float32.
         return None
 
@@ -83,6 +84,17 @@ def widen_problem(spec: ProblemSpec, problem: HostProblem, x: np.ndarray) -> Hos
         traced=trace,
         earlier_calls=problem.earlier_calls,
     )
+
+
+def _find_nearby_value(problem: HostProblem, x: np.ndarray) -> tuple[np.ndarray, float]:
+    """Return a generic point near `x` with its value, which is finite if any of the tried distances allows it."""
+    nearby, value = x, np.nan
+    for distance in _TEST_DISTANCES:
+        nearby = problem.clip_to_bounds(perturb(x, distance))
+        value = problem.objective.plain_value(nearby)
+        if np.isfinite(value):
+            break
+    return nearby, value
 
 
 def _is_defined(problem: HostProblem, x: np.ndarray) -> bool:
