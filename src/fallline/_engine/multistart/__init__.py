@@ -9,7 +9,7 @@ them typically share one job while another job is left undone. So the search
 4. replaces one component at random (`moves.py`), or makes a move that needs none (`hops.py`), descends, and keeps the
    end if it is lower (`descents.py`). A sequence of such moves is a *chain*, and after many failures in a row an
    independent chain begins (`chains.py`), until the work is spent (`budget.py`);
-5. finishes and certifies the lowest ends (`solve.py`).
+5. finishes and certifies the lowest ends (`finish.py`).
 
 Given starts are only descended from (`given_starts.py`). `search.py` runs either kind of search as one algorithm, with
 the user's limits and checkpoints, and `rounds.py` spreads its descents over workers.

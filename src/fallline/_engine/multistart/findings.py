@@ -86,11 +86,8 @@ class Findings:
         if finished.is_valid:
             self._chain_values += sum(is_same) * [finished.value]
         self._num_diverged += (finished.kind is EndKind.DIVERGED) - (end.kind is EndKind.DIVERGED)
-
-    def revise_first(self, finished: End) -> None:
-        """Correct the counts after the first run has been completed."""
-        self.revise(self.first, finished)
-        self.first = finished
+        if end is self.first:
+            self.first = finished
 
     def _count_work(self) -> float:
         return count_work(self._problem, self._problem.count_calls())

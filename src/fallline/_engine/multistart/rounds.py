@@ -13,7 +13,7 @@ import functools
 import itertools
 import threading
 from collections.abc import Callable, Generator, Iterable, Iterator
-from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from concurrent.futures import BrokenExecutor, Executor, Future, ThreadPoolExecutor
 
 import jax
 
@@ -148,7 +148,7 @@ class Rounds:
             return self._keep_busy(submit, trials) if self._has_compiled else None
         if not self._may_use_processes:
             return None
-        return self._keep_busy(functools.partial(self._open_processes().submit, self._pack().descend), trials)
+        return self._keep_busy(self._submit_to_process, trials)
 
     def _keep_busy(self, submit: Callable[[Trial], Future[Report]], trials: Iterator[Trial]) -> _Submitted:
         """Submit trials ahead of the one that is awaited: enough to bridge a long descent, but few to be dropped."""
@@ -172,6 +172,14 @@ class Rounds:
         self._threads = self._threads or ThreadPoolExecutor(self._num_workers, "fallline-search")
         problem = count_separately(self.forms.for_trial(trial))
         return self._threads.submit(descend_aside, problem, trial, read_jax_settings(), check_limits)
+
+    def _submit_to_process(self, trial: Trial) -> Future[Report]:
+        try:
+            return self._open_processes().submit(self._pack().descend, trial)
+        except BrokenExecutor as error:  # A process has died since the last outcome.
+            failed = Future[Report]()
+            failed.set_exception(error)
+            return failed
 
     def _submit_to_map(
         self, user_map: Callable[..., Iterable[object]], trials: Iterator[Trial], is_dropped: threading.Event

@@ -14,14 +14,15 @@ from ...core.errors import check_count
 from ...core.results._multistart import Multistart
 from ...core.results.certificate import Certificate
 from ...core.results.status import Ending
-from ...core.running._job import current_stop_reason, current_team
+from ...core.running._job import current_team
 from ..account import count_work, logging_stage
 from ..loop import Run, metric_names_of
 from ..problem.problem import HostProblem
-from ..solver import MIN_RELATIVE_DECREASE, SHORT_RUN_STEPS, DefaultSolver, Solved
+from ..solver import MIN_RELATIVE_DECREASE, DefaultSolver, Solved
 from .chains import Chains
-from .ends import STOPPED, End, EndKind, end_of_solution
+from .ends import STOPPED, End
 from .findings import Findings
+from .finish import MAX_MINIMA, Finisher, rank_of
 from .first_run import FirstRun
 from .given_starts import GivenStarts
 from .rounds import Rounds
@@ -30,13 +31,8 @@ from .starts import draw_starts, flatten_starts, make_point_comparison
 
 __all__ = ["MAX_MINIMA", "Searched", "list_minima", "plan_search", "solve_from_starts"]
 
-MAX_MINIMA = 10  # that are finished and certified
 _MAX_VARIABLES_FOR_DRAWS = 20  # With more, a wide draw hardly ever lands in a good basin.
 _MAX_ENDS_OF_STARTS = 200  # Many of them may turn out to lie in one flat valley.
-_SHARE_OF_LOSERS = 0.1  # of the work of the search, for the certificates of the ends that do not win
-_MIN_CALLS_FOR_LOSERS = 300  # enough for the few minima of a tiny problem
-_NEWTON_STEPS_FOR_LOSER = 15  # A settled end that needs more is no regular minimum, and not worth them.
-_MAX_FAILED_LOSERS = 2  # The higher ends then mostly have dead components too, whose certificates are costly.
 
 
 class Searched(NamedTuple):
@@ -93,15 +89,10 @@ def solve_from_starts(solver: DefaultSolver, plan: _Plan, rounds: Rounds) -> Sea
     findings = Findings(problem, first.end, max_ends, is_same_point)
     chains = None
     if plan.num_chain_starts:
+        first_work = count_work(problem, first.calls)
         with solver.interruptible_after(before_search.run):
             chains = Chains(
-                rounds.forms,
-                findings,
-                count_work(problem, first.calls),
-                plan.starts[1:],
-                plan.num_chain_starts,
-                solver.steps,
-                plan.seed,
+                rounds.forms, findings, first_work, plan.starts[1:], plan.num_starts, solver.steps, plan.seed
             )
         if chains is None:
             return Searched(before_search)
@@ -113,13 +104,20 @@ def solve_from_starts(solver: DefaultSolver, plan: _Plan, rounds: Rounds) -> Sea
         solutions = [before_search]
         best = _stop_at_best_end(problem, findings.best, before_search, search_run)
     else:
-        solutions = _finish_ends(solver, plan, findings, first, has_components=bool(chains and chains.has_components))
+        solutions = Finisher(
+            solver,
+            findings,
+            first,
+            has_given_starts=chains is None,
+            lists_ties=plan.has_other_starts,
+            has_components=chains is not None and chains.has_components,
+        ).finish_ends()
         if first.is_postponed and first.may_still_win(solutions):
             solutions = [solved for solved in solutions if solved is not before_search]
             first.repeat()
-            findings.revise_first(first.end)
-            solutions = sorted([first.solved, *solutions], key=_rank) if first.end.is_valid else solutions
-        best = _choose_best(solutions or [first.solved])
+            findings.revise(findings.first, first.end)
+            solutions = sorted([first.solved, *solutions], key=rank_of) if first.end.is_valid else solutions
+        best = _choose_best(solutions or [first.solved], findings)
         if best is not first.solved:
             best = best._replace(run=best.run.appended_to(search_run))
         elif not first.is_postponed:
@@ -130,100 +128,11 @@ def solve_from_starts(solver: DefaultSolver, plan: _Plan, rounds: Rounds) -> Sea
     return Searched(best, list_minima(solutions, is_same_point), record, warnings)
 
 
-def _finish_ends(
-    solver: DefaultSolver, plan: _Plan, findings: Findings, first: FirstRun, *, has_components: bool
-) -> list[Solved]:
-    """Finish and certify the lowest ends. Return the solutions that have not diverged, the best first."""
-    problem = solver.problem
-    first_x = first.end.x
-    work_for_losers = _limit_work_for_losers(problem) if plan.num_chain_starts else np.inf
-    if first.awaits_certificate and (first.end.value <= findings.tying_value or not plan.num_chain_starts):
-        first.certify(solver)
-        findings.revise_first(first.end)
-    solutions = [] if first.awaits_certificate or first.end.kind is EndKind.DIVERGED else [first.solved]
-
-    ends = [end for end in findings.ends if not np.array_equal(end.x, first_x)]
-    if first.awaits_certificate:
-        ends = sorted([*ends, first.end], key=lambda end: end.rank)
-
-    finishes_all = plan.has_other_starts and not has_components
-    takes_newton_steps = not problem.route.descends_first
-    converges_quickly = takes_newton_steps and not problem.has_kinks and problem.constraints is None
-    steps_for_loser = _NEWTON_STEPS_FOR_LOSER if converges_quickly and not finishes_all else SHORT_RUN_STEPS
-    num_failed_losers = 0
-    hessian_work = count_work(problem, {"hvp": len(problem.lower)})
-    step_work = hessian_work if takes_newton_steps else 1
-    last_work = hessian_work  # of a finish, by which that of the next one is estimated
-    for end in ends:
-        is_loser = any(_beats_or_ties(solved, end, findings) for solved in solutions)
-        has_enough = len(solutions) > MAX_MINIMA or (is_loser and last_work > work_for_losers)
-        if has_enough or current_stop_reason():
-            break
-        is_known = any(solved.is_flat_minimum_with_value(end.value) for solved in solutions)
-        if is_known or (is_loser and not finishes_all and end.kind is not EndKind.SETTLED):
-            continue
-
-        earlier_work = count_work(problem, problem.count_calls())
-        is_brief = is_loser and plan.num_chain_starts > 0
-        affordable_steps = max(1, work_for_losers / step_work)
-        steps = int(min(solver.steps, steps_for_loser, affordable_steps)) if is_brief else solver.steps
-        if end is first.end:
-            brief = dataclasses.replace(solver, steps=first.solved.run.steps + steps, restarts_nearby=False)
-            solved = first.certify(brief if is_brief else solver)
-            finished = first.end
-            findings.revise_first(finished)
-        else:
-            # The budgets of the certificate grow with the work of a descent, of which this is only the last part.
-            problem.begin_descent(credit=first.calls)
-            restarts_nearby = not (is_brief or has_components)  # The moves of a chain have been such restarts.
-            finisher = dataclasses.replace(solver, steps=steps, restarts_nearby=restarts_nearby)
-            solved = finisher.continue_descent(
-                end.x, end.start, end.first_value, has_settled=end.kind is EndKind.SETTLED
-            )
-            finished = end_of_solution(problem, solved)
-            findings.revise(end, finished)
-        last_work = count_work(problem, problem.count_calls()) - earlier_work
-        work_for_losers -= is_loser * last_work
-
-        # An end that had not quite settled may turn out to be a known minimum with its components in another order.
-        tolerance = findings.tolerance_at(finished.value)
-        is_tied = any(
-            abs(known.run.value - finished.value) <= tolerance
-            for known in solutions
-            if known.termination is Ending.CONVERGED
-        )
-        is_permutation = is_tied and not plan.has_other_starts
-        if finished.kind is not EndKind.DIVERGED and not is_permutation:
-            solutions.append(solved)
-        num_failed_losers += is_brief and not finishes_all and solved.termination is not Ending.CONVERGED
-        if solved.termination in STOPPED or num_failed_losers == _MAX_FAILED_LOSERS:
-            break
-    return sorted(solutions, key=_rank)
-
-
-def _beats_or_ties(solved: Solved, end: End, findings: Findings) -> bool:
-    """Return whether an end cannot be expected to improve on a solution."""
-    have_settled = solved.termination is Ending.CONVERGED and end.kind is EndKind.SETTLED
-    is_tied = have_settled and solved.run.value <= end.value + findings.tolerance_at(end.value)
-    return is_tied or _rank(solved) <= end.rank
-
-
-def _limit_work_for_losers(problem: HostProblem) -> float:
-    """Return the work in gradients for the ends that do not win, at the end of a search."""
-    calls_per_gradient = len(problem.lower) if problem.objective.function.has_differenced_jacobian else 1
-    return max(
-        _SHARE_OF_LOSERS * count_work(problem, problem.count_calls()), _MIN_CALLS_FOR_LOSERS / calls_per_gradient
-    )
-
-
-def _rank(solved: Solved) -> tuple[bool, float]:
-    return solved.termination is Ending.INFEASIBLE, solved.run.value
-
-
-def _choose_best(solutions: list[Solved]) -> Solved:
+def _choose_best(solutions: list[Solved], findings: Findings) -> Solved:
     """Return the first of the sorted solutions, or one of the same value that has converged."""
     lowest = solutions[0]
-    max_tied_value = lowest.run.value + MIN_RELATIVE_DECREASE * abs(lowest.run.value)
+    value = lowest.run.value
+    max_tied_value = value + max(MIN_RELATIVE_DECREASE * abs(value), findings.tolerance_at(value))
     converged = (solved for solved in solutions if solved.termination is Ending.CONVERGED)
     return next((solved for solved in converged if solved.run.value <= max_tied_value), lowest)
 
