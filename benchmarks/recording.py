@@ -54,3 +54,24 @@ def record(title: str, rows: dict[str, Any]) -> None:
     file = _results_file()
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text(json.dumps(content, indent=1, ensure_ascii=False) + "\n", "utf-8")
+
+
+def _with_version(tables: dict[str, dict[str, Any]], version: str) -> dict[str, dict[str, Any]]:
+    """Name the version in each row that has none, since the parts may be recorded with different ones."""
+    return {
+        title: {name: row | {"version": row.get("version", version)} for name, row in table.items()}
+        for title, table in tables.items()
+    }
+
+
+def record_part(tables: dict[str, dict[str, Any]]) -> None:
+    """Record these tables, and keep the others. The file is read only now, so parts may run side by side."""
+    import fallline
+
+    file = _results_file()
+    earlier_tables = {}
+    if file.exists():
+        recorded = json.loads(file.read_text("utf-8"))
+        earlier_tables = _with_version(recorded["tables"], recorded["versions"]["fallline"])
+    for title, table in (earlier_tables | _with_version(tables, fallline.__version__)).items():
+        record(title, table)

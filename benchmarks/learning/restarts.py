@@ -49,7 +49,7 @@ def flatten_for_scipy(model, start):
     return lambda p: np.asarray(ravel_pytree(p)[0], float), lambda x: tuple(np.asarray(a, float) for a in compiled(x))
 
 
-def run_peers(problem, seed):
+def run_peers(problem, seed, with_comparisons):
     """Return the values of the restarts, their time, and the row of the other peers, which need not compile."""
     model, starts = prepare(problem, seed)
     settings = {"jac": True, "method": "L-BFGS-B"}
@@ -62,7 +62,7 @@ def run_peers(problem, seed):
 
     values = [optimize.minimize(evaluate, start, **settings).fun for start in flat_starts if not is_late()]
     seconds = time.process_time() - began
-    if seed != SEEDS[0]:
+    if not with_comparisons:
         return values, seconds, {}
 
     # Basin hopping gets as many descents. SciPy advises a temperature like the differences between local minima.
@@ -99,11 +99,14 @@ def in_new_process(function, *arguments):
         return pool.submit(function, *arguments).result()
 
 
-def race(problem):
-    """Return the problem's row in the table of each seed."""
+def race(problem, title, seeds=None, with_comparisons=True):
+    """Return the problem's row in the table of each seed. The comparisons are basin hopping, EM and the memory."""
+    if seeds is None:
+        seeds = SEEDS[:1] if problem in HELD_OUT else SEEDS
+
     rows = {}
-    for seed in SEEDS[:1] if problem in HELD_OUT else SEEDS:
-        values, peer_seconds, others = in_new_process(run_peers, problem, seed)
+    for seed in seeds:
+        values, peer_seconds, others = in_new_process(run_peers, problem, seed, with_comparisons and seed == SEEDS[0])
         value, seconds, success, memory = in_new_process(run_ours, problem, seed, {"starts": RESTARTS})
 
         lowest = np.nanmin(values)
@@ -121,5 +124,5 @@ def race(problem):
         if others:
             *_, plain_memory = in_new_process(run_ours, problem, seed, {"seconds": PLAIN_SECONDS})
             row |= others | {"memory / plain run's": memory / plain_memory}
-        rows[f"many minima, seed {seed}"] = row
+        rows[f"{title}, seed {seed}"] = row
     return rows

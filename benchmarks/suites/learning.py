@@ -1,6 +1,7 @@
 """The default `minimize` on non-convex problems of machine learning, beside the everyday solver for each.
 
-    python -m benchmarks.suites.learning [--small] [--many-rows] [--constraints] [--many-minima] [options] [NAME ...]
+    python -m benchmarks.suites.learning [--small] [--many-rows] [--constraints] [--many-minima] [--more-minima]
+        [options] [NAME ...]
 
 Each side runs once in a new process, from the same start. Times are CPU seconds with compiling. "Success" includes a
 verdict of second order. An open-ended problem, such as a network, needs none: it is judged by its point when it is
@@ -22,6 +23,8 @@ stopped, and the call must return within 2 s more. We are level on these terms:
   their lowest by at most 2% of its distance from their median, and we succeed within their time plus 3 s. We are ahead
   if it is lower by more than that. Basin hopping and restarted EM run for comparison. A peer is stopped after 120 s.
 
+--more-minima: 8 problems, mostly without exchangeable components, by the same rule. The search was tuned on all.
+
 The held-out problems were chosen apart from the solver's development. `selected_incomes`, `lectures` and `volatility`
 were not level in their first run, and have each led to one change of the solver.
 
@@ -30,13 +33,17 @@ Without a group, all run. A group is recorded unless names or options restrict i
 
 import argparse
 import functools
-import json
 
-import fallline
-from benchmarks.learning import constrained, many_minima, many_rows, races, restarts, small
-from benchmarks.recording import RESULTS, record
+from benchmarks.learning import constrained, many_minima, many_rows, more_minima, races, restarts, small
+from benchmarks.recording import record_part
 
-GROUPS = {"small": small, "many-rows": many_rows, "constraints": constrained, "many-minima": many_minima}
+GROUPS = {
+    "small": small,
+    "many-rows": many_rows,
+    "constraints": constrained,
+    "many-minima": many_minima,
+    "more-minima": more_minima,
+}
 PRECISIONS = ("float64", "float32")
 
 
@@ -49,6 +56,12 @@ def parse_arguments():
     parser.add_argument("--precision", choices=PRECISIONS, help="run the small problems only in this precision")
     parser.add_argument("--default-peer", action="store_true", help="leave out the tight peer of the small problems")
     parser.add_argument("--form", choices=races.ROW_FORMS, help="pass many rows only in this form")
+    parser.add_argument(
+        "--only-restarts", action="store_true", help="race a search without basin hopping, EM and the run for memory"
+    )
+    parser.add_argument(
+        "--seed", dest="seeds", action="append", type=int, help="race a search from this seed; may be repeated"
+    )
     arguments = parser.parse_intermixed_args()
 
     arguments.groups = arguments.groups or list(GROUPS)
@@ -69,7 +82,14 @@ def choose_race(group, arguments):
         return functools.partial(races.race_small, precisions=precisions, with_tight_peer=not arguments.default_peer)
     if group == "many-rows":
         return functools.partial(races.race_many_rows, forms=[arguments.form] if arguments.form else races.ROW_FORMS)
-    return restarts.race if group == "many-minima" else races.race_constrained
+    if group == "constraints":
+        return races.race_constrained
+    return functools.partial(
+        restarts.race,
+        title=group.replace("-", " "),
+        seeds=arguments.seeds,
+        with_comparisons=not arguments.only_restarts,
+    )
 
 
 def print_row(title, name, row):
@@ -112,32 +132,21 @@ def run_further_measurements(group):
     return {title: table}
 
 
-def with_version(tables, version):
-    """Name the version in each row that has none, since the groups may be recorded with different ones."""
-    return {
-        title: {name: row | {"version": row.get("version", version)} for name, row in table.items()}
-        for title, table in tables.items()
-    }
-
-
-def record_group(tables):
-    """Record these tables, and keep the others. The file is read only now, so groups may run side by side."""
-    file = RESULTS / "suites" / "learning.json"
-    kept = {}
-    if file.exists():
-        recorded = json.loads(file.read_text("utf-8"))
-        kept = with_version(recorded["tables"], recorded["versions"]["fallline"])
-    for title, table in (kept | with_version(tables, fallline.__version__)).items():
-        record(title, table)
-
-
 def main():
     arguments = parse_arguments()
-    restrictions = arguments.names, arguments.development, arguments.precision, arguments.default_peer, arguments.form
+    restrictions = (
+        arguments.names,
+        arguments.development,
+        arguments.precision,
+        arguments.default_peer,
+        arguments.form,
+        arguments.only_restarts,
+        arguments.seeds,
+    )
     for group in arguments.groups:
         tables = run_races(group, arguments)
         if not any(restrictions):
-            record_group(tables | run_further_measurements(group))
+            record_part(tables | run_further_measurements(group))
 
 
 if __name__ == "__main__":
