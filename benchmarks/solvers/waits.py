@@ -1,15 +1,21 @@
-"""How long a user waits for `minimize`: small models in NumPy, PyTorch and JAX, from three seeds, beside SciPy.
+"""How long a user waits for `minimize`: small models in NumPy, PyTorch and JAX, beside SciPy.
 
-    python -m benchmarks.solvers.waits [numpy] [torch] [jax] [NAME ...]
+    python -m benchmarks.solvers.waits [--search [--held-out]] [numpy] [torch] [jax] [NAME ...]
 
 The peer is BFGS with differences for NumPy, and else L-BFGS-B with the library's gradient. All run in float64. The cost
-is the number of calls in NumPy, and else CPU seconds with compiling.
+is the number of calls in NumPy, and else the CPU seconds of all threads, with compiling.
 
-We are level if we succeed, the peer cannot lower our value, and we cost at most twice the peer plus the allowance for a
-certificate: 4n² calls, or 1.5 s. Our run is cut at four times that limit. Only a run without arguments is recorded.
+One descent runs from three seeds. It is level if it succeeds, the peer cannot lower its value, and it costs at most
+twice the peer plus the allowance for a certificate: 4n² calls, or 1.5 s.
+
+With --search, `starts=10` races ten restarts from the user's draws, from one seed. It is level if it succeeds, its
+value is above their lowest by at most 2% of that one's distance from their median, and it costs at most as much as they
+plus twice the allowance. With --held-out, it runs on four models on which it was not tuned.
+
+Our run is cut at four times its limit. Each mode is recorded unless names restrict it; the others keep their tables.
 """
 
-import sys
+import argparse
 import time
 import warnings
 
@@ -20,10 +26,13 @@ import torch
 from scipy.optimize import minimize
 
 import fallline as fl
+from benchmarks.learning import held_out_searches
 from benchmarks.learning.flat_models import DEVELOPMENT, HELD_OUT, LIBRARIES
-from benchmarks.timing import report
+from benchmarks.learning.restarts import TIE_FRACTION
+from benchmarks.recording import record_part
 
-SEEDS = (0, 1, 2)
+SEEDS = (0, 1, 2)  # The search, and the held-out models, have only the first.
+RESTARTS = 10
 
 
 class Cut(BaseException):
@@ -45,10 +54,12 @@ def make_peer(xp, loss):
     return lambda start: minimize(lambda x: tuple(map(np.asarray, evaluate(x))), start, jac=True, method="L-BFGS-B")
 
 
-def race(model, xp, seed):
+def race(model, xp, seed, is_search):
     """Return the outcome of one run beside the peer's."""
     plain_loss, draw = model(xp)
-    start = draw(np.random.default_rng(seed))
+    random = np.random.default_rng(seed)
+    starts = [draw(random) for _ in range(RESTARTS if is_search else 1)]
+    start = starts[0]
     calls, deadline = 0, np.inf
 
     def clock():
@@ -67,21 +78,27 @@ def race(model, xp, seed):
     jax.clear_caches()  # Each seed pays for its compilations.
     began = clock()
     peer = make_peer(xp, loss)
-    peer_value = peer(start).fun
+    peer_values = [peer(point).fun for point in starts]
     peer_cost = clock() - began
-    limit = 2 * peer_cost + (4 * len(start) ** 2 if xp is np else 1.5)
-    row = {"level": False, "cut": False, "peer's value": peer_value, "peer's cost": peer_cost}
+    peer_value = float(np.nanmin(peer_values))
+    allowance = 4 * len(start) ** 2 if xp is np else 1.5
+    limit = peer_cost + 2 * allowance if is_search else 2 * peer_cost + allowance
+    row = {"level": False, "cut": False, "peer's value": peer_value, "peer's cost": peer_cost, "limit": limit}
 
     began = clock()
     deadline = began + 4 * limit
     callback = check_deadline if xp is jnp else None  # Compiled code never calls the Python function.
+    options = {"starts": RESTARTS} if is_search else {}
     try:
-        ours = fl.minimize(loss, torch.tensor(start) if xp is torch else start, callback=callback)
+        ours = fl.minimize(loss, torch.tensor(start) if xp is torch else start, callback=callback, **options)
     except Cut:
         return row | {"cut": True, "cost": clock() - began}
     cost, deadline = clock() - began, np.inf
 
-    bound = peer(np.asarray(ours.x)).fun
+    if is_search:
+        bound = peer_value + TIE_FRACTION * (np.nanmedian(peer_values) - peer_value)
+    else:
+        bound = peer(np.asarray(ours.x)).fun
     is_level = bool(ours.success and ours.value <= bound + 1e-5 * abs(bound) and cost <= limit)
     return row | {"level": is_level, "value": float(ours.value), "cost": cost, "success": bool(ours.success)}
 
@@ -95,31 +112,77 @@ def summarize(runs):
     }
 
 
-def main(names):
+def format_search(run):
+    """Return a search's row for a reader. Its values are text, since a table rounds numbers to three digits."""
+    return {
+        "level": "yes" if run["level"] else "no",
+        "success": "yes" if run.get("success") else "no",
+        "value": "cut" if run["cut"] else f"{run['value']:.6g}",
+        "restarts": format(run["peer's value"], ".6g"),
+        "cost": run["cost"],
+        "cost of the restarts": run["peer's cost"],
+        "limit": run["limit"],
+    }
+
+
+def list_groups(arguments):
+    """Return the library, the models and the seeds of each row in the summary."""
+    if arguments.held_out:
+        return {library: (library, models, SEEDS[:1]) for library, models in held_out_searches.MODELS.items()}
+    if arguments.search:
+        return {library: (library, DEVELOPMENT, SEEDS[:1]) for library in LIBRARIES}
+    groups = {library: (library, DEVELOPMENT, SEEDS) for library in LIBRARIES}
+    return groups | {"statsmodels, held out": ("numpy", HELD_OUT, SEEDS[:1])}
+
+
+def parse_arguments():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("names", nargs="*", metavar="NAME", help="run only these libraries or models")
+    parser.add_argument("--search", action="store_true", help="race the search against restarts")
+    parser.add_argument("--held-out", action="store_true", help="race the search on its held-out models")
+    arguments = parser.parse_intermixed_args()
+
+    if arguments.held_out and not arguments.search:
+        parser.error("--held-out needs --search. One descent always runs its held-out models.")
+    model_names = [model.__name__ for _, models, _ in list_groups(arguments).values() for model in models]
+    known = dict.fromkeys([*LIBRARIES, *model_names])
+    if unknown := [name for name in arguments.names if name not in known]:
+        parser.error(f"There is no library or model {', '.join(unknown)}. Choose from {', '.join(known)}.")
+    return arguments
+
+
+def main():
+    arguments = parse_arguments()
     warnings.simplefilter("ignore")
     jax.config.update("jax_enable_x64", True)
     torch.set_num_threads(1)
-    groups = {library: (library, DEVELOPMENT, SEEDS) for library in LIBRARIES}
-    groups["statsmodels, held out"] = "numpy", HELD_OUT, (0,)
-    libraries = LIBRARIES.keys() & set(names) or LIBRARIES.keys()
-    model_names = set(names) - libraries
+    libraries = LIBRARIES.keys() & set(arguments.names) or LIBRARIES.keys()
+    model_names = set(arguments.names) - libraries
 
     summary, cases = {}, {}
-    for title, (library, models, seeds) in groups.items():
+    for title, (library, models, seeds) in list_groups(arguments).items():
         runs = []
         for model in models:
             if library in libraries and (not model_names or model.__name__ in model_names):
                 for seed in seeds:
-                    case = f"{library} {model.__name__} {seed}"
-                    cases[case] = race(model, LIBRARIES[library], seed)
+                    case = f"{library} {model.__name__}" + ("" if arguments.search else f" {seed}")
+                    cases[case] = race(model, LIBRARIES[library], seed, arguments.search)
                     runs.append(cases[case])
                     print(case, cases[case], flush=True)
         if runs:
             summary[title] = summarize(runs)
-    if not names:
-        report("one descent", summary, "48 of the 54 runs for tuning are level, and none is cut")
-        report("runs: each case", cases)
+    for title, row in summary.items():
+        print(f"{title}: {row}")
+
+    if arguments.names:
+        return
+    if arguments.held_out:
+        record_part({"search, held out": {case.replace("_", " "): format_search(run) for case, run in cases.items()}})
+    elif arguments.search:
+        record_part({"search": summary, "runs: each search": cases})
+    else:
+        record_part({"one descent": summary, "runs: each case": cases})
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    main()
