@@ -142,13 +142,20 @@ class Rounds:
             return None
         if callable(self._workers):
             return self._submit_to_map(self._workers, trials, is_dropped)
-        if first.method >= Method.COMPILED and first.sample is None and self._may_use_threads:
-            # Each thread would compile the descent for itself.
-            submit = functools.partial(self._submit_to_thread, is_dropped)
-            return self._keep_busy(submit, trials) if self._has_compiled else None
+        if self._suits_threads(first):
+            if first.method >= Method.COMPILED and not self._has_compiled:  # Each thread would compile it for itself.
+                return None
+            return self._keep_busy(functools.partial(self._submit_to_thread, is_dropped), trials)
         if not self._may_use_processes:
             return None
         return self._keep_busy(self._submit_to_process, trials)
+
+    def _suits_threads(self, trial: Trial) -> bool:
+        """Return whether a trial is for threads. A loop in Python gains little, but less in new processes."""
+        min_method = Method.COMPILED if self._workers is None else Method.HOST
+        if trial.method < min_method or type(self.forms.for_trial(trial).objective.function) is not Compiled:
+            return False
+        return self._may_use_threads
 
     def _keep_busy(self, submit: Callable[[Trial], Future[Report]], trials: Iterator[Trial]) -> _Submitted:
         """Submit trials ahead of the one that is awaited: enough to bridge a long descent, but few to be dropped."""
