@@ -141,7 +141,9 @@ class DefaultSolver:
             return self._solve_with_checkpoints(start, Checkpoint.of(checkpoint))
         return self.finish_and_certify(self.run_algorithm(start, self._first_algorithm_step_limit(start)))
 
-    def continue_descent(self, x: np.ndarray, start: np.ndarray, first_value: float, *, has_settled: bool) -> Solved:
+    def continue_descent(
+        self, x: np.ndarray, start: np.ndarray, first_value: float, *, has_settled: bool = False
+    ) -> Solved:
         """Finish and certify a descent that has led from `start` to `x`. The certificate reads its whole way."""
         # Quasi-Newton steps by differences would have to learn the curvature again, for more than a Hessian costs.
         algorithm = Algorithm.NEWTON_POLISH if has_settled and descends_by_differences(self.problem) else None
