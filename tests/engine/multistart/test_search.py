@@ -170,13 +170,14 @@ def test_hops_recover_a_signal_that_restarts_miss():
     assert "Wales" in found.bibtex()
 
 
+@pytest.mark.parametrize("bounds", [{}, {"lower": -5, "upper": 5}])
 @pytest.mark.parametrize("xp", [np, jnp])
-def test_the_four_minima_of_himmelblau_are_listed(xp):
+def test_the_four_minima_of_himmelblau_are_listed(xp, bounds):
     def himmelblau(point):
         x, y = xp.asarray(point)
         return (x**2 + y - 11) ** 2 + (x + y**2 - 7) ** 2
 
-    found = fl.minimize(himmelblau, np.zeros(2), lower=-5, upper=5, starts=20)
+    found = fl.minimize(himmelblau, np.zeros(2), starts=20, **bounds)
     assert sorted(round(float(minimum.x[0]), 2) for minimum in found.minima) == [-3.78, -2.81, 3.0, 3.58]
 
 

@@ -47,7 +47,7 @@ __all__ = [
 
 _MAX_EVALUATIONS = 2000  # of one descent; a network would go on gaining a little for ever
 _SETTLED_FRACTION = 0.3  # of the tolerance of values, so that what a settled descent has left stays within it
-_MAX_VALUE_ERROR = 1e-6  # relative; beside a value near 0 the noise seems larger, and would lead to far too long steps
+_MAX_VALUE_ERROR = 1e-6  # relative; more would lead to steps beyond a thousandth of a variable's scale
 
 # Work in array entries of the loss, for each of which a gradient takes about 4 ns.
 _HOST_WORK = 110_000  # of one evaluation from Python, beside the gradient
@@ -140,7 +140,8 @@ def measure_value_error(problem: HostProblem, end: End) -> float:
     function = problem.objective.function
     if not (isinstance(function, Numerical) and function.has_differenced_jacobian and _takes_lbfgs_steps(problem)):
         return 0.0
-    noise = function.noise(end.x) / abs(end.value) if end.is_valid and end.value else 0.0
+    magnitude = max(abs(end.value), end.first_value - end.value)  # The value itself may be 0.
+    noise = function.noise(end.x) / magnitude if end.is_valid and magnitude else 0.0
     return max(min(noise, _MAX_VALUE_ERROR), function.output_epsilon, problem.machine_epsilon)
 
 

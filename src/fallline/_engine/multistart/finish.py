@@ -9,6 +9,7 @@ import numpy as np
 from ...core.results.status import Ending
 from ...core.running._job import current_stop_reason
 from ..account import count_work
+from ..problem.active_set import variable_sizes_of
 from ..solver import SHORT_RUN_STEPS, DefaultSolver, Solved
 from .ends import STOPPED, End, EndKind, end_of_solution
 from .findings import Findings
@@ -20,6 +21,7 @@ MAX_MINIMA = 10  # that are finished and certified
 _SHARE_OF_LOSERS = 0.1  # of the work of the search, so that N starts still cost about N descents
 _MIN_CALLS_FOR_LOSERS = 300  # enough for the few minima of a tiny problem
 _NEWTON_STEPS_FOR_LOSER = 15  # A settled end that needs more is no regular minimum, and not worth them.
+_MAX_REMAINING_WAY = 0.003  # of a descent that counts as arrived; distinct minima are rarely so near each other
 _MAX_FAILED_LOSERS = 2  # The higher ends then mostly have dead components too, whose certificates are costly.
 
 
@@ -51,6 +53,7 @@ class Finisher:
             if len(solutions) > MAX_MINIMA or (is_loser and last_work > work_for_losers) or current_stop_reason():
                 break
             is_known = any(solved.is_flat_minimum_with_value(end.value) for solved in solutions)
+            is_known |= is_loser and not self.has_given_starts and any(_approaches(end, s.run.x) for s in solutions)
             if is_known or (is_loser and not finishes_all and end.kind is not EndKind.SETTLED):
                 continue
 
@@ -132,6 +135,12 @@ class Finisher:
         converges_quickly = not problem.has_kinks and problem.constraints is None
         max_steps = _NEWTON_STEPS_FOR_LOSER if converges_quickly else SHORT_RUN_STEPS
         return int(np.clip(work / self._hessian_work, 1, max_steps))
+
+
+def _approaches(end: End, x: np.ndarray) -> bool:
+    """Return whether a descent has nearly arrived at the point `x`."""
+    sizes = variable_sizes_of(x)
+    return bool(np.linalg.norm((end.x - x) / sizes) <= _MAX_REMAINING_WAY * np.linalg.norm((end.start - x) / sizes))
 
 
 def rank_of(solved: Solved) -> tuple[bool, float]:
