@@ -1,6 +1,9 @@
 """A search gives the same result with any `workers`, and survives their faults."""
 
+import contextlib
 import os
+import subprocess
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -8,10 +11,12 @@ from concurrent.futures import ThreadPoolExecutor
 import jax
 import jax.numpy as jnp
 import numpy as np
+import psutil
 import pytest
 
 import fallline as fl
 from fallline._engine.multistart import rounds
+from fallline._engine.problem.specification import ProblemSpec
 
 pytestmark = pytest.mark.slow
 
@@ -102,6 +107,42 @@ def test_a_map_gives_the_same_result(library, dtype, pool_map):
     serial, found = (fl.minimize(make_loss(xp), start, starts=5, workers=workers) for workers in (1, pool_map))
     assert_same(found, serial)
     assert found.warnings == serial.warnings
+
+
+def test_the_builtin_map_never_calls_the_function_beside_the_search(monkeypatch):
+    monkeypatch.setattr("cloudpickle.dumps", lambda spec: b"")
+    monkeypatch.setattr("cloudpickle.loads", lambda _: ProblemSpec(loss, START))
+    buffer = np.zeros_like(START)
+
+    def loss(means):
+        buffer[:] = np.asarray(means)
+        time.sleep(1e-5)
+        assert np.array_equal(buffer, means)
+        return make_loss(np)(buffer)
+
+    found = fl.minimize(loss, START, starts=8, workers=map)
+    assert_same(found, fl.minimize(loss, START, starts=8))
+    assert not any("worker" in warning for warning in found.warnings)
+
+
+def test_a_noisy_function_is_accepted(pool_map):
+    def loss(x):
+        return np.sum((np.asarray(x) - 3) ** 2) + 1 + np.random.default_rng().normal()
+
+    assert fl.minimize(loss, np.zeros(2), starts=2, steps=5, workers=pool_map).multistart.num_descents > 0
+
+
+def test_processes_end_when_their_caller_is_killed():
+    script = "from fallline._engine.multistart.workers import open_processes as o; import os; e = o(1); "
+    script += "print(e.submit(os.getpid).result(), flush=True); input()"
+    with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as caller:
+        worker = psutil.Process(int(caller.stdout.readline()))
+        caller.kill()
+    with contextlib.suppress(psutil.NoSuchProcess):
+        deadline = time.monotonic() + 60
+        while worker.status() != psutil.STATUS_ZOMBIE:
+            assert time.monotonic() < deadline
+            time.sleep(0.1)
 
 
 def test_given_starts_and_constraints_are_sent_to_workers(pool_map):

@@ -11,6 +11,7 @@ import collections
 import concurrent.futures
 import functools
 import itertools
+import queue
 import threading
 from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import BrokenExecutor, Executor, Future, ThreadPoolExecutor
@@ -26,7 +27,7 @@ from ..problem.problem import HostProblem
 from ..problem.specification import ProblemSpec
 from .descents import Method, Outcome, SearchStopped, Trial, descend
 from .forms import ProblemForms, count_separately
-from .workers import Report, Shipment, calls_python, descend_aside, open_processes, read_jax_settings
+from .workers import Report, SentDescent, Shipment, calls_python, descend_aside, open_processes, read_jax_settings
 
 __all__ = ["Rounds"]
 
@@ -34,7 +35,7 @@ _POLL_SECONDS = 0.05  # between two checks of the user's limits while the search
 _MAP_SIZE_RANGE = (4, 256)  # of the trials in one call of a user's `map`, whose number of workers is unknown
 _MAX_FAILURES = 3  # of workers, after which the next ones would probably fail too
 
-_Submitted = Iterator[tuple[Trial, Future[Report]]]
+_Submitted = Generator[tuple[Trial, Future[Report]]]
 
 
 class Rounds:
@@ -105,11 +106,13 @@ class Rounds:
                 while not concurrent.futures.wait([future], _POLL_SECONDS).done:
                     check_limits()
                 if (error := future.exception()) is not None:
+                    submitted.close()
                     yield trial, self._recover(trial, error, check_limits)
                     return
                 yield trial, self._take_report(trial, future.result())
         finally:
             is_dropped.set()
+            submitted.close()
 
     def _descend_here(self, trial: Trial, check_limits: Callable[[], None]) -> Outcome:
         self.forms.count_calls(trial.calls, trial.sample)
@@ -141,7 +144,7 @@ class Rounds:
         if len(self._failures) >= _MAX_FAILURES:
             return None
         if callable(self._workers):
-            return self._submit_to_map(self._workers, trials, is_dropped)
+            return self._submit_to_map(self._workers, trials)
         if self._suits_threads(first):
             if first.method >= Method.COMPILED and not self._has_compiled:  # Each thread would compile it for itself.
                 return None
@@ -188,28 +191,37 @@ class Rounds:
             failed.set_exception(error)
             return failed
 
-    def _submit_to_map(
-        self, user_map: Callable[..., Iterable[object]], trials: Iterator[Trial], is_dropped: threading.Event
-    ) -> _Submitted:
-        """Call the user's `map` in a thread, so that the search can meanwhile watch its limits."""
-        batch = list(itertools.islice(trials, self._map_size))
-        futures = [Future[Report]() for _ in batch]
-        descend_there = self._pack().descend
+    def _submit_to_map(self, user_map: Callable[..., Iterable[object]], trials: Iterator[Trial]) -> _Submitted:
+        """Read the user's `map` in a thread, so that the search can meanwhile watch its limits.
 
-        def collect() -> None:
-            try:
-                for future, result in zip(futures, user_map(descend_there, batch), strict=True):
-                    future.set_result(result if isinstance(result, Report) else result.result())  # pyright: ignore[reportAttributeAccessIssue]
-                    if is_dropped.is_set():
-                        return
-            except BaseException as error:  # A lost worker raises what its library likes, also a cancellation.
-                for future in itertools.filterfalse(Future.done, futures):
+        Each result is read only on demand, since a lazy `map` would otherwise call the function beside the search.
+        """
+        batch = list(itertools.islice(trials, self._map_size))
+        descent = SentDescent(self._pack())
+        requests = queue.SimpleQueue[Future[Report] | None]()
+
+        def read_reports() -> Iterator[Report]:
+            for result in user_map(descent, batch):
+                yield result if isinstance(result, Report) else result.result()  # pyright: ignore[reportAttributeAccessIssue]
+
+        def serve_requests() -> None:
+            reports = read_reports()
+            while future := requests.get():
+                try:
+                    future.set_result(next(reports))
+                except BaseException as error:  # A lost worker raises what its library likes, also a cancellation.
                     future.set_exception(error)
 
-        threading.Thread(target=collect, name="fallline-search", daemon=True).start()
-        for num_read, pair in enumerate(zip(batch, futures, strict=True), 1):
-            self._map_size = min(max(2 * num_read, _MAP_SIZE_RANGE[0]), _MAP_SIZE_RANGE[1])
-            yield pair
+        threading.Thread(target=serve_requests, daemon=True).start()
+        try:
+            for num_read, trial in enumerate(batch, 1):
+                self._map_size = min(max(2 * num_read, _MAP_SIZE_RANGE[0]), _MAP_SIZE_RANGE[1])
+                future = Future[Report]()
+                requests.put(future)
+                yield trial, future
+        finally:
+            requests.put(None)
+            descent.drop()
 
     def _open_processes(self) -> Executor:
         self._pack()

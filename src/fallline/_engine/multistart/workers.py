@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
+import os
 import signal
 import sys
 import threading
+import time
 import uuid
 from collections.abc import Callable, Generator, Mapping
 from concurrent.futures import Executor
@@ -27,10 +30,10 @@ from ..problem.problem import HostProblem
 from ..problem.specification import ProblemSpec, open_host_problem
 from ..problem.widening import widen_problem
 from .components import value_if_allowed
-from .descents import Outcome, Trial, descend
+from .descents import Outcome, SearchStopped, Trial, descend
 from .forms import ProblemForms, count_separately
 
-__all__ = ["Report", "Shipment", "calls_python", "descend_aside", "open_processes", "read_jax_settings"]
+__all__ = ["Report", "SentDescent", "Shipment", "calls_python", "descend_aside", "open_processes", "read_jax_settings"]
 
 # JAX keeps these for each thread, and a call of `minimize` may have changed them.
 _JAX_SETTINGS = (
@@ -41,7 +44,9 @@ _JAX_SETTINGS = (
     "debug_nans",
     "debug_infs",
 )
-_MAX_VALUE_DIFFERENCE = 1e-3  # relative, between processes; a noisy simulator repeats its values no better
+_MAX_VALUE_DIFFERENCE = 1e-3  # relative, between processes; other hardware may round a long program differently
+_NUM_PROBES = 4  # calls at one point, whose range shows the noise of a simulator
+_NOISE_MARGIN = 30  # times that range, which so few calls may underestimate
 
 _unpacked = threading.local()  # The threads of one worker must not share the caches of a problem.
 
@@ -68,7 +73,7 @@ def _using_settings(settings: Mapping[str, object]) -> Generator[None]:
 
 
 def descend_aside(
-    problem: HostProblem, trial: Trial, settings: Mapping[str, object], check_limits: Callable[[], None] = lambda: None
+    problem: HostProblem, trial: Trial, settings: Mapping[str, object], check_limits: Callable[[], None]
 ) -> Report:
     """Make a descent outside the thread of the call, which has these `settings` of JAX."""
     with _using_settings(settings), tolerating_trial_errors() as errors:
@@ -96,7 +101,7 @@ class Shipment(NamedTuple):
     - `pickled_spec`: the user's arguments, which are converted with JAX's 64 bits on or off as `has_64_bits` says.
     - `dtype`, `has_blocks`: the precision of the search, and whether its loss gets the rows in blocks.
     - `torch_settings`: PyTorch's default dtype and its number of threads, if it is loaded.
-    - `probe`, `value`: a point with the caller's value, by which a worker confirms that it has the same function.
+    - `probe`, `values`: a point with the caller's values, by which a worker confirms that it has the same function.
     """
 
     token: str
@@ -107,7 +112,7 @@ class Shipment(NamedTuple):
     jax_settings: Mapping[str, object]
     torch_settings: tuple[str, int] | None
     probe: np.ndarray
-    value: float
+    values: tuple[float, ...]
 
     @classmethod
     def pack(cls, spec: ProblemSpec, problem: HostProblem, *, has_64_bits: bool) -> Shipment:
@@ -133,10 +138,10 @@ class Shipment(NamedTuple):
             jax_settings=read_jax_settings(),
             torch_settings=torch_settings,
             probe=probe,
-            value=value_if_allowed(count_separately(problem), probe),
+            values=tuple(value_if_allowed(count_separately(problem), probe) for _ in range(_NUM_PROBES)),
         )
 
-    def descend(self, trial: Trial) -> Report:
+    def descend(self, trial: Trial, check_limits: Callable[[], None] = lambda: None) -> Report:
         """Make a descent in a worker."""
         if getattr(_unpacked, "token", None) != self.token:
             try:
@@ -145,13 +150,15 @@ class Shipment(NamedTuple):
                     value = value_if_allowed(problem, self.probe)
             except Exception as error:  # Unpickling runs the user's code.
                 return Report(f"a problem that a worker could not load ({summarize_error(error)})")
-            if not np.isclose(value, self.value, rtol=_MAX_VALUE_DIFFERENCE, atol=0, equal_nan=True):
-                return Report(f"a function with the value {value:.6g} in a worker, where it is {self.value:.6g} here")
+            expected = self.values[0]
+            noise = _NOISE_MARGIN * np.ptp(np.nan_to_num(self.values, posinf=0, neginf=0))
+            if not np.isclose(value, expected, rtol=_MAX_VALUE_DIFFERENCE, atol=noise, equal_nan=True):
+                return Report(f"a function with the value {value:.6g} in a worker, where it is {expected:.6g} here")
             _unpacked.token = self.token
             _unpacked.forms = ProblemForms(problem)
         with _using_settings(self.jax_settings):
             problem = _unpacked.forms.for_trial(trial)
-        return descend_aside(problem, trial, self.jax_settings)
+        return descend_aside(problem, trial, self.jax_settings, check_limits)
 
     def _unpack(self) -> HostProblem:
         import cloudpickle
@@ -174,15 +181,56 @@ class Shipment(NamedTuple):
                 return widen_problem(spec, problem, problem.flat_start) or problem
 
 
+class SentDescent:
+    """The function that a user's `map` gets for one round. Its calls in this process end when the round is dropped."""
+
+    def __init__(self, shipment: Shipment):
+        self._shipment = shipment
+        self._is_dropped = False
+        self._num_running = 0
+        self._condition = threading.Condition()
+
+    def __reduce__(self) -> tuple[type, tuple[Shipment]]:
+        return SentDescent, (self._shipment,)
+
+    def __call__(self, trial: Trial) -> Report:
+        with self._condition:
+            self._check_round()
+            self._num_running += 1
+        try:
+            return self._shipment.descend(trial, self._check_round)
+        finally:
+            with self._condition:
+                self._num_running -= 1
+                self._condition.notify_all()
+
+    def _check_round(self) -> None:
+        if self._is_dropped:
+            raise SearchStopped
+
+    def drop(self) -> None:
+        """Wait until no thread of this process calls the user's function for this round any more."""
+        with self._condition:
+            self._is_dropped = True
+            self._condition.wait_for(lambda: not self._num_running)
+
+
 def open_processes(count: int) -> Executor:
     """Start joblib's processes, which are not forked: JAX's threads would not survive a fork."""
     from joblib.externals.loky import ProcessPoolExecutor
 
-    executor = ProcessPoolExecutor(count, initializer=_ignore_interrupts)
+    caller = os.getpid()
+
+    def prepare() -> None:  # A local function is pickled with its code, so it runs before the slow imports.
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # A terminal sends Ctrl-C to the workers too.
+        threading.Thread(target=exit_with_caller, daemon=True).start()
+        importlib.import_module("fallline")
+
+    def exit_with_caller() -> None:
+        while os.getppid() == caller or os.name == "nt":  # On Windows, a launcher may be the parent.
+            time.sleep(1)
+        os._exit(1)
+
+    executor = ProcessPoolExecutor(count, initializer=prepare)
     executor.submit(int)  # The processes start with the first task.
     return executor
-
-
-def _ignore_interrupts() -> None:
-    """Leave Ctrl-C to the caller, since a terminal sends it to the workers too."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
