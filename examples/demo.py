@@ -24,7 +24,7 @@ import fallline as fl
 from fallline.report.figures import new_figure, to_svg
 from fallline.report.page import Section, write_page
 
-STARTS = 20
+STARTS = 40
 
 Layers = list[tuple[np.ndarray, np.ndarray]]
 
