@@ -15,7 +15,6 @@ from concurrent.futures import Executor
 from typing import NamedTuple
 
 import jax
-import jax.extend.core as jex
 import numpy as np
 
 from ...core.arrays._generic_points import perturb
@@ -23,7 +22,7 @@ from ...core.errors import InputError, summarize_error
 from ...core.objectives.trial_errors import tolerating_trial_errors
 from ...core.running._job import set_job
 from ...core.tracing._masked_derivatives import masking_derivatives
-from ...core.tracing._traversal import inner_programs
+from ...core.tracing._traversal import has_callbacks
 from ..problem.compiled import Compiled
 from ..problem.interacting_rows import find_blocked_rows
 from ..problem.problem import HostProblem
@@ -85,13 +84,8 @@ def calls_python(problem: HostProblem) -> bool:
     function = problem.objective.function
     assert isinstance(function, Compiled)
 
-    def has_callback(program: jex.ClosedJaxpr) -> bool:
-        equations = program.jaxpr.eqns
-        has_own = bool(program.effects) or any("callback" in equation.primitive.name for equation in equations)
-        return has_own or any(has_callback(inner) for equation in equations for inner in inner_programs(equation))
-
     gradient = jax.value_and_grad(lambda x, data: function.signature.call(data, x)[0])
-    return has_callback(jax.make_jaxpr(gradient)(np.zeros(function.n, function.dtype), function.data))
+    return has_callbacks(jax.make_jaxpr(gradient)(np.zeros(function.n, function.dtype), function.data))
 
 
 class Shipment(NamedTuple):

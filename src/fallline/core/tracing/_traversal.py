@@ -24,6 +24,7 @@ __all__ = [
     "called_program",
     "calls_jax_function",
     "find_used_variables",
+    "has_callbacks",
     "inner_programs",
     "uses_mutable_array",
 ]  # fmt: skip
@@ -55,6 +56,14 @@ def inner_programs(eqn: jex.JaxprEqn) -> list[jex.ClosedJaxpr]:
     """The programs among the parameters of an equation."""
     values = eqn.params.get("branches", ()) if eqn.primitive.name == "cond" else eqn.params.values()
     return [as_closed(value) for value in values if isinstance(value, jex.ClosedJaxpr | jex.Jaxpr)]
+
+
+def has_callbacks(program: jex.ClosedJaxpr) -> bool:
+    """Whether a program calls Python while it runs, or has other effects."""
+    equations = program.jaxpr.eqns
+    if program.effects or any("callback" in eqn.primitive.name for eqn in equations):
+        return True
+    return any(has_callbacks(inner) for eqn in equations for inner in inner_programs(eqn))
 
 
 def called_program(eqn: jex.JaxprEqn) -> jex.ClosedJaxpr | None:
