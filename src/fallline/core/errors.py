@@ -216,7 +216,7 @@ def call_or_raise_input_error(argument: str, label: str, run: Callable[[], _Resu
         raise InputError(argument, got, expected="a function that accepts x0") from error
 
 
-def summarize_error(error: Exception) -> str:
+def summarize_error(error: BaseException) -> str:
     """Return the type and the first paragraph of an error as one line, to be quoted in a message."""
     first_paragraph = str(error).split("\n\n")[0]
     reason = " ".join(first_paragraph.split()) or type(error).__name__

@@ -38,15 +38,11 @@ class _Stage(enum.Enum):
 
 
 class _Premises(NamedTuple):
-    """All that the next trials depend on, beside their numbers. Arrays are represented by their identities."""
+    """What the trials of one round share. A new leader shows in the target, or in the number of chains."""
 
     stage: _Stage | None
     target: float
-    leader: int
-    scales: int
-    widening: float
     num_chains: int
-    is_calibrated: bool
 
 
 class Chains:
@@ -136,15 +132,11 @@ class Chains:
             target = self._leaders[0].value - self._findings.tolerance_at(self._leaders[0].value)
         elif stage in (_Stage.DRAW, _Stage.ALL_ROWS):
             target = self._findings.tying_value
-        leader = id(self._leaders[0]) if self._leaders else 0
-        moves = self.moves
-        return _Premises(
-            stage, target, leader, id(moves.scales), moves.widening, self._num_chains, self.budget.is_calibrated
-        )
+        return _Premises(stage, target, self._num_chains)
 
     def propose(self) -> Iterator[Trial]:
         """Yield the next trials, as they follow each other for as long as `accept` returns True."""
-        stage, target, *_ = self._premises
+        stage, target, _ = self._premises
         budget = self.budget
         trial = Trial(np.zeros(0), self._steps, budget.method, target, self.moves.scales, self._value_error)
         if stage is _Stage.DRAW:
@@ -168,7 +160,6 @@ class Chains:
     def accept(self, trial: Trial, outcome: Outcome) -> bool:
         """Take in the outcome of the next trial. Return whether the trials that were proposed after it still apply."""
         premises = self._premises
-        earlier_objects = self._leaders[:1], self.moves.scales  # While they live, no other object has their identities.
         end = outcome.end
         work = max(1.0, count_work(self._forms.problem, trial.calls + outcome.calls))
         is_on_all_rows = trial.sample is None
@@ -188,7 +179,6 @@ class Chains:
             self._end_chain(end)
         self.budget.spend(work)
         self._num_descents += 1
-        del earlier_objects
         return self._premises == premises
 
     def _begin_chain(self, outcome: Outcome) -> None:

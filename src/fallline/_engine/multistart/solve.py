@@ -90,11 +90,11 @@ def solve_from_starts(solver: DefaultSolver, plan: _Plan, rounds: Rounds) -> Sea
     chains = None
     if plan.num_chain_starts:
         first_work = count_work(problem, first.calls)
-        with solver.interruptible_after(before_search.run):
+        with solver.interruptible_after(before_search.run) as loop:
             chains = Chains(
                 rounds.forms, findings, first_work, plan.starts[1:], plan.num_starts, solver.steps, plan.seed
             )
-        if chains is None:
+        if loop.stop_reason:
             return Searched(before_search)
     source = chains or GivenStarts(findings, plan.starts[1:], solver.steps)
     with logging_stage(problem, "search"):
