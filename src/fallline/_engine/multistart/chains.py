@@ -112,11 +112,8 @@ class Chains:
         share_spent = self.budget.spent / self.budget.total
         if not self.budget.is_calibrated:
             return _Stage.NEW_CHAIN
-        if (
-            self.num_draws < len(self._draws)
-            and share_spent < 1
-            and self._work_of_draws < self._share_of_draws * self.budget.total
-        ):
+        may_draw = self.num_draws < len(self._draws) and self._work_of_draws < self._share_of_draws * self.budget.total
+        if may_draw and share_spent < 1:
             return _Stage.DRAW
         if self._has_samples and self._leaders and (share_spent >= 1 or self._failures >= self._patience):
             return _Stage.ALL_ROWS
