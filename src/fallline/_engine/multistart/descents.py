@@ -278,8 +278,7 @@ def _use_forward_differences(problem: HostProblem, trial: Trial) -> _Evaluate:
 
         # This step balances the error of truncation against those of the value and of rounding x.
         steps = np.sqrt(trial.value_error * trial.scales * np.maximum(np.abs(x), trial.scales))
-        objective.calls["gradient"] += 1
-        return value, objective.function.rough_jacobian(x, steps / np.maximum(np.abs(x), 1))[0]
+        return value, objective.rough_gradient(x, steps / np.maximum(np.abs(x), 1))
 
     return evaluate
 

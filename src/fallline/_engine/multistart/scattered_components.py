@@ -81,8 +81,7 @@ def _estimate_gradient(problem: HostProblem, x: np.ndarray) -> np.ndarray:
     objective = problem.objective
     if not objective.function.has_differenced_jacobian or isinstance(objective, Squares):
         return objective.gradient(x)
-    objective.calls["gradient"] += 1
-    return objective.function.rough_jacobian(x, problem.machine_epsilon**0.5)[0]
+    return objective.rough_gradient(x, problem.machine_epsilon**0.5)
 
 
 def _differs(problem: HostProblem, first: np.ndarray, second: np.ndarray) -> np.ndarray:

@@ -66,6 +66,11 @@ class Scalar:
         self.calls["gradient"] += 1
         return self.function.jacobian(x)[0]
 
+    def rough_gradient(self, x: np.ndarray, step: np.ndarray | float) -> np.ndarray:
+        """∇f(x) of a function with one value, by forward differences if it needs any. `step` is relative."""
+        self.calls["gradient"] += 1
+        return self.function.rough_jacobian(x, step)[0]
+
     def first_order(self, x: np.ndarray, above: float = np.inf) -> tuple[float, np.ndarray]:
         """Value and gradient. A gradient by differences is not computed, and NaN, where the value is `above` this."""
         if self.function.uses_differences and not self.uncounted_value(x) <= above:

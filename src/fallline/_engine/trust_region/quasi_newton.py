@@ -71,8 +71,7 @@ def descend_by_differences(problem: HostProblem, box: Box, x: np.ndarray, monito
     def compute_gradient(point: np.ndarray) -> np.ndarray:
         if state.has_central_differences:
             return objective.gradient(point)
-        objective.calls["gradient"] += 1
-        return objective.function.rough_jacobian(point, _FORWARD_DIFFERENCE_STEP)[0]
+        return objective.rough_gradient(point, _FORWARD_DIFFERENCE_STEP)
 
     # The errors of forward differences would spoil a curvature for each variable.
     is_dense = keeps_dense_inverse(problem)
