@@ -19,6 +19,7 @@ import numpy as np
 
 from ...core.arrays._generic_points import perturb
 from ...core.errors import InputError, summarize_error
+from ...core.models.tensors import import_torch
 from ...core.objectives.trial_errors import tolerating_trial_errors
 from ...core.running._job import set_job
 from ...core.tracing._masked_derivatives import masking_derivatives
@@ -158,8 +159,7 @@ class Shipment(NamedTuple):
         import cloudpickle
 
         if self.torch_settings is not None:
-            import torch
-
+            torch = import_torch()
             dtype_name, num_threads = self.torch_settings
             torch.set_default_dtype(getattr(torch, dtype_name))
             torch.set_num_threads(num_threads)
