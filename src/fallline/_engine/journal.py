@@ -77,6 +77,7 @@ class _JournalEntry:
     start: np.ndarray
     restart: Restart | None = None
     on_tick: Callable[[Callable[[], Run]], None] | None = None
+    first_step: int = 0
 
     def write_checkpoint_if_due(self, run_so_far: Callable[[], Run]) -> None:
         if self.on_tick is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import time
+from collections import Counter
 from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
@@ -31,6 +32,7 @@ __all__ = [
     "HostMethod",
     "HostState",
     "IterationMonitor",
+    "Pause",
     "Restart",
     "RestartStore",
     "Run",
@@ -138,12 +140,35 @@ class Restart(NamedTuple):
 
 
 class RestartStore(Protocol):
-    """The store in which one run finds its restart point, and leaves new ones."""
+    """The store in which one run finds its restart point, and leaves new ones from `first_step` on."""
 
     restart: Restart | None
+    first_step: int
 
     def write_checkpoint_if_due(self, run_so_far: Callable[[], Run]) -> None:
         """The run calls this at each restart point."""
+
+
+@dataclasses.dataclass
+class Pause:
+    """The `RestartStore` of a run that may go on later in the same call. It writes no checkpoint."""
+
+    first_step: int
+    restart: Restart | None = None
+
+    def write_checkpoint_if_due(self, run_so_far: Callable[[], Run]) -> None:
+        """Do nothing."""
+
+    def count_other_calls(self, all_calls: Counter[str]) -> None:
+        """Let the run go on with `all_calls` so far, of which those outside the run count as earlier ones."""
+        if self.restart is None:
+            return
+        other_calls = all_calls.copy()
+        other_calls.subtract(
+            {name: int(n) for name, n in extract_section(self.restart.arrays, "problem/calls").items()}
+        )
+        arrays = {**self.restart.arrays, **join_sections({"problem/earlier_calls": other_calls})}
+        self.restart = self.restart._replace(arrays=arrays)
 
 
 def metric_names_of(problem: HostProblem) -> tuple[str, ...]:
@@ -401,7 +426,7 @@ class IterationMonitor:
         The problem's own state is saved too, and depends on its latest first derivatives. So call this method before
         computing first derivatives at any other point.
         """
-        if self.restart_store is None:
+        if self.restart_store is None or self.step < self.restart_store.first_step:
             return
 
         rule_arrays = {str(i): leaf for i, leaf in enumerate(jax.tree.leaves(self.rule_states))}

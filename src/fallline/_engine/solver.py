@@ -38,7 +38,7 @@ from .constrained.interior_point_host import interior_point_on_host, is_interior
 from .costly_hessian import can_finish_by_newton, descend_by_quasi_newton, finish_by_newton
 from .journal import Journal, is_host_journal
 from .kinks.method import solve_with_kinks
-from .loop import HostMethod, Run, RunOptions, StepCallback, run_on_host, view_of_point
+from .loop import HostMethod, Pause, Run, RunOptions, StepCallback, run_on_host, view_of_point
 from .noisy_range import exclude_noisy_ranges
 from .nonsmooth_search import nonsmooth_search
 from .perturbations import random_direction
@@ -196,6 +196,7 @@ class DefaultSolver:
         *,
         algorithm: Algorithm | None = None,
         is_tentative: bool = False,
+        pause: Pause | None = None,
     ) -> Run:
         """Run one algorithm from `start` for at most `steps` iterations, without a certificate.
 
@@ -203,6 +204,7 @@ class DefaultSolver:
         - `previous_run`: a run whose history and step count the result continues.
         - `algorithm`: by default, the first algorithm of the problem's plan.
         - `is_tentative`: whether the run may be discarded. The step callback and the checkpoints do not show such runs.
+        - `pause`: keeps the run's last restart point. If it has one already, the run goes on from there.
         """
         problem = self.problem
         start = problem.clip_to_bounds(start)
@@ -211,6 +213,8 @@ class DefaultSolver:
         journal_entry = None
         if self.journal is not None:
             journal_entry = self.journal.open_next_entry(start, previous_run, is_tentative=is_tentative)
+            if pause is not None:
+                journal_entry.restart = journal_entry.restart or pause.restart
 
             # A run continues with the method that has stored it, although an earlier release had another plan.
             if journal_entry.restart is not None and is_interior_point_restart(journal_entry.restart):
@@ -222,10 +226,11 @@ class DefaultSolver:
         if previous_run is not None and (is_tentative or algorithm is Algorithm.NONSMOOTH_SEARCH):
             method = limit_work(method, self.max_work, previous_run, is_tentative=is_tentative)
         stage = "descent" if previous_run is None else "restart" if is_tentative else "further descent"
+        store = journal_entry or pause
         with logging_stage(problem, f"{stage} ({algorithm}, {problem.dtype})"):
-            run = run_on_host(
-                name, method, problem, start, steps, self.options, step_callback, journal_entry, self.start_time
-            )
+            run = run_on_host(name, method, problem, start, steps, self.options, step_callback, store, self.start_time)
+        if pause is not None and journal_entry is not None:
+            pause.restart = journal_entry.restart
         if not run.status.algorithm_ids:
             run = run._replace(status=dataclasses.replace(run.status, algorithm_ids=(algorithm.replace(" ", "-"),)))
         return run.appended_to(previous_run)

@@ -156,6 +156,29 @@ def test_a_long_first_descent_is_completed_if_it_may_win(monkeypatch):
     assert found.history["value"][0] == plain.history["value"][0]
 
 
+@pytest.mark.parametrize("xp", [np, jnp])
+def test_a_long_first_descent_goes_on_where_it_paused(xp, monkeypatch, tmp_path):
+    monkeypatch.setattr("fallline._engine.multistart.first_run.SHORT_RUN_STEPS", 12)
+    monkeypatch.setattr("fallline._engine.multistart.first_run.FirstRun.may_still_win", lambda *_: True)
+
+    def rosenbrock(x):
+        x = xp.asarray(x)
+        return xp.sum(100 * (x[1:] - x[:-1] ** 2) ** 2 + (1 - x[:-1]) ** 2)
+
+    start = np.array([3.0, -2.0, 1.5, 2.0])
+    near_higher_minimum = np.array([[-0.78, 0.61, 0.38, 0.15]])
+    plain = fl.minimize(rosenbrock, start)
+    resumed = fl.minimize(rosenbrock, start, starts=near_higher_minimum)
+    stored = fl.minimize(rosenbrock, start, starts=near_higher_minimum, checkpoint=tmp_path)
+    monkeypatch.setattr("fallline._engine.multistart.first_run._STEPS_WITH_RESTART_POINTS", 0)
+    repeated = fl.minimize(rosenbrock, start, starts=near_higher_minimum)
+
+    for found in (resumed, stored, repeated):
+        np.testing.assert_array_equal(found.x64, plain.x64)
+    assert resumed.calls.as_dict() == stored.calls.as_dict()
+    assert 8 <= repeated.calls.as_dict()["gradient"] - resumed.calls.as_dict()["gradient"] <= 30
+
+
 def test_hops_recover_a_signal_that_restarts_miss():
     """None of 20 restarts of L-BFGS-B reaches the minimum 0 of this phase retrieval."""
     random = np.random.default_rng(4)

@@ -16,6 +16,8 @@ import pytest
 
 import fallline as fl
 from fallline._engine.multistart import rounds
+from fallline._engine.multistart.descents import SearchStopped
+from fallline._engine.multistart.processes import Processes
 from fallline._engine.problem.specification import ProblemSpec
 
 pytestmark = pytest.mark.slow
@@ -133,8 +135,8 @@ def test_a_noisy_function_is_accepted(pool_map):
 
 
 def test_processes_end_when_their_caller_is_killed():
-    script = "from fallline._engine.multistart.workers import open_processes as o; import os; e = o(1); "
-    script += "print(e.submit(os.getpid).result(), flush=True); input()"
+    script = "from fallline._engine.multistart.processes import Processes; processes = Processes(1); "
+    script += "print(processes.first_pid.result(), flush=True); input()"
     with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as caller:
         worker = psutil.Process(int(caller.stdout.readline()))
         caller.kill()
@@ -143,6 +145,19 @@ def test_processes_end_when_their_caller_is_killed():
         while worker.status() != psutil.STATUS_ZOMBIE:
             assert time.monotonic() < deadline
             time.sleep(0.1)
+
+
+def test_the_descents_of_a_dropped_round_end_in_their_processes():
+    class Endless:
+        def descend(self, _trial, check_limits):
+            while True:
+                check_limits()
+                time.sleep(0.01)
+
+    with contextlib.closing(Processes(1)) as processes:
+        running, queued = (processes.submit(Endless(), None) for _ in range(2))
+        processes.drop_round()
+        assert isinstance(running.exception(60), SearchStopped) and isinstance(queued.exception(60), SearchStopped)
 
 
 def test_given_starts_and_constraints_are_sent_to_workers(pool_map):

@@ -9,7 +9,8 @@ import numpy as np
 
 from ..plan import descends_by_differences
 from ..problem.problem import HostProblem
-from .descents import MIN_GRADIENTS_TO_COMPILE, Method, choose_method, estimate_compiled_speedup
+from .costs import DescentCosts
+from .descents import Method
 
 __all__ = ["SearchBudget"]
 
@@ -20,9 +21,7 @@ _MAX_LENGTH_RATIO = 3  # between the first run and another descent; a start at t
 _STARTS_BESIDE_SEARCH = 2.5  # The first descent and the finish of the winner cost about so many.
 _USUAL_GRADIENTS_PER_START = 150  # Models take from about 100 to 2,000.
 _MIN_DESCENT_LIMIT = 400  # evaluations, in which a collapse shows; a longer creep would use up the work of many moves
-_USABLE_SPEEDUP = 0.75  # of that of a compiled descent, since the moves still run in Python
 _MAX_BONUS = 3  # times as many gradients in compiled descents; then the moves take as long as they do
-_MOVE_WORK_PER_SPEEDUP = 3  # Beside a compiled descent, Python works as long as for so many gradients of its own.
 _SAMPLE_SHARE = 0.2  # of the work of descents on all rows; a small sample misleads more chains, so it gets more of them
 
 
@@ -34,14 +33,14 @@ class SearchBudget:
     **Attributes:**
     - `lengths`, `spent`: the work of each calibrating descent, and that of all descents so far, in gradients.
     - `total`: the budget in gradients, which is infinite until it is calibrated.
+    - `bonus`: the factor by which a compiled loop has raised that total.
     - `max_evaluations`, `method`: the limit and the method of the next descents.
     """
 
     def __init__(self, problem: HostProblem, num_starts: int, sample_fraction: float, first_work: float):
-        self._problem = problem
         self.num_starts = num_starts
         self._sample_fraction = sample_fraction
-        self._compiled_speedup = estimate_compiled_speedup(problem)
+        self._costs = DescentCosts(problem)
 
         # Only by differences does the first run take much the same steps as the descents of the search.
         self._first_work = first_work if descends_by_differences(problem) else None
@@ -51,8 +50,10 @@ class SearchBudget:
         self.spent = 0.0
         self.total = np.inf
         self.max_evaluations = sys.maxsize
-        self._has_cheap_gradient = self._compiled_speedup > 2  # Python would take longer than the gradient.
-        self.method = choose_method(problem, num_starts * _USUAL_GRADIENTS_PER_START * self._has_cheap_gradient)
+        self.bonus = 1.0
+        self.method = self._costs.plain_method
+        if self._costs.has_cheap_gradient:
+            self._choose_method(num_starts * _USUAL_GRADIENTS_PER_START)
 
     @property
     def is_calibrated(self) -> bool:
@@ -61,7 +62,7 @@ class SearchBudget:
 
     def spend(self, work: float) -> None:
         """Note the work of a descent."""
-        self.spent += work + _MOVE_WORK_PER_SPEEDUP * (self._compiled_speedup - 1) * (self.method >= Method.COMPILED)
+        self.spent += work + self._costs.move_in_gradients(self.method)
         if not self.is_calibrated:
             self.calibrate([*self.lengths, work])
 
@@ -73,15 +74,16 @@ class SearchBudget:
         gradients_per_start = self._estimate_gradients_per_start()
         self.max_evaluations = max(_MIN_DESCENT_LIMIT, int(gradients_per_start))
         total = self.num_starts * gradients_per_start
-        if self.method is Method.HOST:  # A second compilation with more effort would not be repaid.
-            self.method = choose_method(self._problem, total)
-
-        if self._compiled_speedup == 1 and self._sample_fraction == 1 and self.method is not Method.SOLVER:
+        if not self._costs.gains_from_loop and self._sample_fraction == 1 and self.method is not Method.SOLVER:
             total *= max(1 - _STARTS_BESIDE_SEARCH / self.num_starts, 1 / 2)
-        elif self.method >= Method.COMPILED:
-            bonus = min(_USABLE_SPEEDUP * self._compiled_speedup, _MAX_BONUS)
-            total = max(total, bonus * total - MIN_GRADIENTS_TO_COMPILE)
-        self.total = total * float(np.clip(_SAMPLE_SHARE / self._sample_fraction, 1, _MAX_BONUS))
+        total *= float(np.clip(_SAMPLE_SHARE / self._sample_fraction, 1, _MAX_BONUS))
+        self.total = self._choose_method(total)
+        self.bonus = self.total / total
+
+    def _choose_method(self, num_gradients: float) -> float:
+        """Set the method, and return how many gradients it takes in the time that Python needs for so many."""
+        self.method, affordable = self._costs.choose_method(num_gradients, _MAX_BONUS * num_gradients, self.method)
+        return affordable
 
     def _estimate_gradients_per_start(self) -> float:
         # Perturbed starts are mostly worse than the user's, so the shortest descent counts, unless it was on a plateau.
@@ -89,4 +91,4 @@ class SearchBudget:
         if self._first_work is not None:
             limits = gradients / _MAX_LENGTH_RATIO, gradients * _MAX_LENGTH_RATIO
             return float(np.clip(_SHARE_OF_FIRST * self._first_work, *limits))
-        return max(gradients, _USUAL_GRADIENTS_PER_START) if self._has_cheap_gradient else gradients
+        return max(gradients, _USUAL_GRADIENTS_PER_START) if self._costs.has_cheap_gradient else gradients

@@ -17,10 +17,9 @@ from jaxtyping import Array
 
 from ...core.arrays import trees
 from ...core.compilation._bounded_jit import BoundedCacheJit
-from ...core.compilation.compiling import AdaptiveEffortJit, MatmulHeavyJit
+from ...core.compilation.compiling import AdaptiveEffortJit, MatmulHeavyJit, QuickCompileJit
 from ...core.objectives.trial_errors import evaluate_trial
 from ...core.results.status import Ending
-from ...core.running._job import current_team
 from ...core.running.sweep import sweep
 from ..loop import metric_names_of
 from ..problem.compiled import Compiled
@@ -33,43 +32,46 @@ from . import lbfgs
 from .ends import End, EndKind, end_of_run, falls_without_bound, free_gradient, value_tolerance
 
 __all__ = [
-    "MIN_GRADIENTS_TO_COMPILE",
     "Method",
     "Outcome",
     "SearchStopped",
     "Trial",
-    "choose_method",
     "descend",
     "descend_in_one_sweep",
-    "estimate_compiled_speedup",
     "measure_value_error",
+    "takes_lbfgs_steps",
 ]
 
 _MAX_EVALUATIONS = 2000  # of one descent; a network would go on gaining a little for ever
 _SETTLED_FRACTION = 0.3  # of the tolerance of values, so that what a settled descent has left stays within it
 _MAX_VALUE_ERROR = 1e-6  # relative; more would lead to steps beyond a thousandth of a variable's scale
-
-# Work in array entries of the loss, for each of which a gradient takes about 4 ns.
-_HOST_WORK = 110_000  # of one evaluation from Python, beside the gradient
-_COMPILED_WORK = 10_000  # the same in the compiled loop
-_UPDATE_WORK_PER_VARIABLE = 80  # of a step of L-BFGS
-_MAX_CHEAP_GRADIENT_WORK = 500_000  # Beside a costlier gradient, a compiled loop saves little of Python's work.
-_MIN_WORK_TO_OPTIMIZE = 5e8  # Full optimization saves about a quarter of it, and takes half a second.
-_CHUNK_WORK = 3e7  # between two checks of the user's limits
-MIN_GRADIENTS_TO_COMPILE = 2500  # Python's work for so many takes as long as compiling the descent.
+_CHUNK_WORK = 3e7  # array entries between two checks of the user's limits
 
 
 class SearchStopped(Exception):
     """Ends a search from within a descent, when a limit of the user's is reached."""
 
 
-class Method(enum.IntEnum):
+class Method(enum.Enum):
     """How a descent runs: by the default solver, or by L-BFGS in Python or in a loop that is compiled."""
 
-    SOLVER = 1
-    HOST = 2
-    COMPILED = 3
-    OPTIMIZED = 4  # compiled with XLA's full effort
+    SOLVER = enum.auto()
+    HOST = enum.auto()
+    QUICKLY_COMPILED = enum.auto()  # without optimizations
+    COMPILED = enum.auto()
+    OPTIMIZED = enum.auto()  # with XLA's full effort
+
+    @property
+    def is_compiled(self) -> bool:
+        """Whether the loop is compiled."""
+        return self in _COMPILERS
+
+
+_COMPILERS: dict[Method, type[BoundedCacheJit]] = {
+    Method.QUICKLY_COMPILED: QuickCompileJit,
+    Method.COMPILED: MatmulHeavyJit,
+    Method.OPTIMIZED: AdaptiveEffortJit,
+}
 
 
 class Trial(NamedTuple):
@@ -100,45 +102,15 @@ class Outcome(NamedTuple):
     inverse_curvatures: np.ndarray | None = None
 
 
-def choose_method(problem: HostProblem, num_gradients: float) -> Method:
-    """Return the quickest method for descents that take so many gradients in all."""
-    if not _takes_lbfgs_steps(problem):
-        return Method.SOLVER
-    if not _can_compile_loop(problem):
-        return Method.HOST
-    work = problem.objective.function.work.evaluation
-    if num_gradients * work >= _MIN_WORK_TO_OPTIMIZE:
-        return Method.OPTIMIZED
-    return Method.COMPILED if num_gradients >= MIN_GRADIENTS_TO_COMPILE else Method.HOST
-
-
-def estimate_compiled_speedup(problem: HostProblem) -> float:
-    """Return by which factor a compiled loop saves time, or 1 if none is possible, or if the gradient is costly."""
-    if not _can_compile_loop(problem):
-        return 1.0
-    work = problem.objective.function.work.evaluation
-    if work > _MAX_CHEAP_GRADIENT_WORK:
-        return 1.0
-    work += _UPDATE_WORK_PER_VARIABLE * len(problem.lower)
-    return (work + _HOST_WORK) / (work + _COMPILED_WORK)
-
-
-def _takes_lbfgs_steps(problem: HostProblem) -> bool:
+def takes_lbfgs_steps(problem: HostProblem) -> bool:
     """Return whether L-BFGS suits the problem. A fit whose gradient needs the Jacobian gains more from Gauss–Newton."""
     return problem.constraints is None and not isinstance(problem.objective, Squares)
-
-
-def _can_compile_loop(problem: HostProblem) -> bool:
-    function = problem.objective.function
-    if type(function) is not Compiled or not _takes_lbfgs_steps(problem) or current_team().is_multiprocess:
-        return False
-    return function.has_reverse_gradient(problem.flat_start)
 
 
 def measure_value_error(problem: HostProblem, end: End) -> float:
     """Return the relative error of the values at an `end` if L-BFGS needs forward differences, and otherwise 0."""
     function = problem.objective.function
-    if not (isinstance(function, Numerical) and function.has_differenced_jacobian and _takes_lbfgs_steps(problem)):
+    if not (isinstance(function, Numerical) and function.has_differenced_jacobian and takes_lbfgs_steps(problem)):
         return 0.0
     magnitude = max(abs(end.value), end.first_value - end.value)  # The value itself may be 0.
     noise = function.noise(end.x) / magnitude if end.is_valid and magnitude else 0.0
@@ -231,7 +203,7 @@ def _descend_by_lbfgs(
     if not np.isfinite(first_value):
         return End(start, np.full(2, np.nan), EndKind.DIVERGED, start, first_value), None
 
-    is_compiled = trial.method >= Method.COMPILED
+    is_compiled = trial.method.is_compiled
     dtype = problem.dtype if is_compiled else np.dtype(np.float64)
     chunk = _count_evaluations_per_chunk(problem) if is_compiled else lbfgs.WINDOW
     bounds = (problem.lower.astype(dtype), problem.upper.astype(dtype)) if problem.is_bounded else (None, None)
@@ -306,4 +278,4 @@ def _compile_advance(signature: ProgramSignature, method: Method) -> BoundedCach
     def advance(data: list[Array], descent: lbfgs.Descent, limits: lbfgs.Limits) -> lbfgs.Descent:
         return lbfgs.advance(jax.value_and_grad(lambda x: signature.call(data, x)[0]), descent, limits)
 
-    return AdaptiveEffortJit(advance) if method is Method.OPTIMIZED else MatmulHeavyJit(advance)
+    return _COMPILERS[method](advance)

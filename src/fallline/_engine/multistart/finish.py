@@ -19,7 +19,7 @@ __all__ = ["MAX_MINIMA", "Finisher", "rank_of"]
 
 MAX_MINIMA = 10  # that are finished and certified
 _SHARE_OF_LOSERS = 0.1  # of the work of the search, so that N starts still cost about N descents
-_MIN_CALLS_FOR_LOSERS = 300  # enough for the few minima of a tiny problem
+_MIN_CALLS_FOR_LOSERS = 200  # enough for the few minima of a tiny problem
 _NEWTON_STEPS_FOR_LOSER = 15  # A settled end that needs more is no regular minimum, and not worth them.
 _MAX_REMAINING_WAY = 0.003  # of a descent that counts as arrived; distinct minima are rarely so near each other
 _MAX_FAILED_LOSERS = 2  # The higher ends then mostly have dead components too, whose certificates are costly.
@@ -32,6 +32,7 @@ class Finisher:
     **Fields:**
     - `has_given_starts`: whether the user has given them, whose minima are listed whatever they cost.
     - `lists_ties`: whether minima of the same value count as distinct.
+    - `search_speedup`: the number of the search's gradients that take as long as one of a finish.
     """
 
     solver: DefaultSolver
@@ -40,6 +41,7 @@ class Finisher:
     has_given_starts: bool
     lists_ties: bool
     has_components: bool
+    search_speedup: float
 
     def finish_ends(self) -> list[Solved]:
         """Return the solutions that have not diverged, the best first."""
@@ -126,12 +128,13 @@ class Finisher:
             return np.inf
         problem = self.solver.problem
         calls_per_gradient = len(problem.lower) if problem.objective.function.has_differenced_jacobian else 1
-        return max(_SHARE_OF_LOSERS * self._count_work(), _MIN_CALLS_FOR_LOSERS / calls_per_gradient)
+        work_so_far = self._count_work() / self.search_speedup
+        return max(_SHARE_OF_LOSERS * work_so_far, _MIN_CALLS_FOR_LOSERS / calls_per_gradient)
 
     def _limit_steps_of_loser(self, work: float) -> int:
         problem = self.solver.problem
         if problem.route.descends_first:
-            return int(np.clip(work, 1, SHORT_RUN_STEPS))
+            return int(np.clip(work - self._hessian_work, 1, SHORT_RUN_STEPS))
         converges_quickly = not problem.has_kinks and problem.constraints is None
         max_steps = _NEWTON_STEPS_FOR_LOSER if converges_quickly else SHORT_RUN_STEPS
         return int(np.clip(work / self._hessian_work, 1, max_steps))

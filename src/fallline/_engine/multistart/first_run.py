@@ -7,7 +7,7 @@ import numpy as np
 from ...core.results.status import Ending
 from ...core.running._job import current_stop_reason
 from ..collapse import explain_failure_by_collapse
-from ..loop import Run
+from ..loop import Pause, Run
 from ..perturbations import random_direction
 from ..problem.active_set import variable_sizes_of
 from ..problem.problem import HostProblem
@@ -17,6 +17,7 @@ from .ends import STOPPED, end_of_solution, value_tolerance
 __all__ = ["FirstRun"]
 
 _MAX_FIRST_QUASI_NEWTON_STEPS = 1000  # They cost about as much as a short run of Newton's method.
+_STEPS_WITH_RESTART_POINTS = 10  # the last ones; a restart point copies the memory, and a rejected step has none
 _PROBE_DISTANCE = 0.01  # relative to each variable's size, at which a live variable has a clear slope
 _MAX_TWIN_DIFFERENCE = 1e-11  # relative; the variables of equal components differ only by rounding errors
 
@@ -36,9 +37,11 @@ class FirstRun:
         problem = solver.problem
         self.is_postponed = False
         self.awaits_certificate = False
+        max_steps = _MAX_FIRST_QUASI_NEWTON_STEPS if problem.route.descends_first else SHORT_RUN_STEPS
+        self._pause = Pause(first_step=max_steps - _STEPS_WITH_RESTART_POINTS)
         if problem.constraints is None:
-            max_steps = _MAX_FIRST_QUASI_NEWTON_STEPS if problem.route.descends_first else SHORT_RUN_STEPS
-            self.solved = Solved(solver.run_algorithm(problem.flat_start, min(solver.steps, max_steps)))
+            run = solver.run_algorithm(problem.flat_start, min(solver.steps, max_steps), pause=self._pause)
+            self.solved = Solved(run)
             self.is_postponed = self.solved.termination is Ending.STEP_LIMIT and solver.steps > max_steps
             self.awaits_certificate = not self.is_postponed
         else:
@@ -79,12 +82,17 @@ class FirstRun:
         problem = self._solver.problem
         return not explain_failure_by_collapse(problem, problem.flat_start, run.x, run.first_value)
 
-    def repeat(self) -> Solved:
-        """Make a postponed run in full. It begins anew, since only then does it take the steps of a plain call."""
-        problem = self._solver.problem
+    def complete(self) -> Solved:
+        """Go on with a postponed run from its last restart point, so that it takes the steps of a plain call."""
+        solver = self._solver
+        problem = solver.problem
         postponed = self.solved.run
         problem.begin_descent()
-        self.solved = self._solver.solve(problem.flat_start)
+        self._pause.count_other_calls(problem.count_calls())
+        self._pause.first_step = solver.steps
+        self.solved = solver.finish_and_certify(
+            solver.run_algorithm(problem.flat_start, solver.steps, pause=self._pause)
+        )
         if self.solved.termination in STOPPED and self.solved.run.steps < postponed.steps:
             self.solved = Solved(postponed._replace(status=self.solved.run.status))
         else:

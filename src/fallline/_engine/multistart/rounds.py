@@ -14,7 +14,7 @@ import itertools
 import queue
 import threading
 from collections.abc import Callable, Generator, Iterable, Iterator
-from concurrent.futures import BrokenExecutor, Executor, Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 
 import jax
 
@@ -25,14 +25,19 @@ from ...core.running._job import current_team
 from ..problem.compiled import Compiled
 from ..problem.problem import HostProblem
 from ..problem.specification import ProblemSpec
+from .costs import is_gradient_slower_than_python
 from .descents import Method, Outcome, SearchStopped, Trial, descend
 from .forms import ProblemForms, count_separately
-from .workers import Report, SentDescent, Shipment, calls_python, descend_aside, open_processes, read_jax_settings
+from .processes import Processes
+from .workers import Report, SentDescent, Shipment, calls_python, descend_aside, read_jax_settings
 
 __all__ = ["Rounds"]
 
 _POLL_SECONDS = 0.05  # between two checks of the user's limits while the search waits for a worker
 _MAP_SIZE_RANGE = (4, 256)  # of the trials in one call of a user's `map`, whose number of workers is unknown
+# Until so much of the search is done, it descends here while the processes start. Later it waits for them, so that
+# even a short search shows whether they can run the function.
+_MAX_SHARE_BEFORE_PROCESSES = 0.4
 _MAX_FAILURES = 3  # of workers, after which the next ones would probably fail too
 
 _Submitted = Generator[tuple[Trial, Future[Report]]]
@@ -49,8 +54,8 @@ class Rounds:
         self._workers = 1 if current_team().is_multiprocess else workers
         self._pack = functools.cache(lambda: Shipment.pack(spec, problem, has_64_bits=has_64_bits))
         self._threads: Executor | None = None
-        self._processes: Executor | None = None
-        self._has_compiled = False
+        self._processes: Processes | None = None
+        self._compiled_methods = set[Method]()
         self._map_size = _MAP_SIZE_RANGE[0]
         self._failures: list[BaseException] = []
 
@@ -93,11 +98,16 @@ class Rounds:
         is_on_cpu = jax.default_backend() == "cpu" and jax.default_device.value is None
         return self._num_workers > 1 and is_on_cpu and not calls_python(self.forms.on_all_rows)
 
-    def run(self, trials: Iterator[Trial], check_limits: Callable[[], None]) -> Generator[tuple[Trial, Outcome]]:
-        """Yield the trials of a round with their outcomes, and count their calls. Closing this drops the others."""
+    def run(
+        self, trials: Iterator[Trial], check_limits: Callable[[], None], share_done: float
+    ) -> Generator[tuple[Trial, Outcome]]:
+        """Yield the trials of a round with their outcomes, and count their calls. Closing this drops the others.
+
+        `share_done` is that of the whole search.
+        """
         first = next(trials)
         is_dropped = threading.Event()
-        submitted = self._submit(first, itertools.chain([first], trials), is_dropped)
+        submitted = self._submit(first, itertools.chain([first], trials), is_dropped, share_done)
         if submitted is None:
             yield first, self._descend_here(first, check_limits)
             return
@@ -113,13 +123,15 @@ class Rounds:
         finally:
             is_dropped.set()
             submitted.close()
+            if self._processes is not None:
+                self._processes.drop_round()
 
     def _descend_here(self, trial: Trial, check_limits: Callable[[], None]) -> Outcome:
         self.forms.count_calls(trial.calls, trial.sample)
         outcome = descend(self.forms.for_trial(trial), trial, check_limits)
         if trial.sample is not None:
             self.forms.count_calls(outcome.calls, trial.sample)
-        self._has_compiled |= trial.method >= Method.COMPILED
+        self._compiled_methods.add(trial.method)
         return outcome
 
     def _take_report(self, trial: Trial, report: Report) -> Outcome:
@@ -139,26 +151,32 @@ class Rounds:
         self._failures.append(error)
         return outcome
 
-    def _submit(self, first: Trial, trials: Iterator[Trial], is_dropped: threading.Event) -> _Submitted | None:
+    def _submit(
+        self, first: Trial, trials: Iterator[Trial], is_dropped: threading.Event, share_done: float
+    ) -> _Submitted | None:
         """Hand a round to the workers that suit its `first` trial. Return None if it is to run here."""
         if len(self._failures) >= _MAX_FAILURES:
             return None
         if callable(self._workers):
             return self._submit_to_map(self._workers, trials)
         if self._suits_threads(first):
-            if first.method >= Method.COMPILED and not self._has_compiled:  # Each thread would compile it for itself.
-                return None
+            if first.method.is_compiled and first.method not in self._compiled_methods:
+                return None  # Each thread would compile it for itself.
             return self._keep_busy(functools.partial(self._submit_to_thread, is_dropped), trials)
         if not self._may_use_processes:
             return None
-        return self._keep_busy(self._submit_to_process, trials)
+        processes = self._open_processes()
+        if share_done < _MAX_SHARE_BEFORE_PROCESSES and not processes.first_pid.done():
+            return None
+        return self._keep_busy(functools.partial(processes.submit, self._pack()), trials)
 
     def _suits_threads(self, trial: Trial) -> bool:
-        """Return whether a trial is for threads. A loop in Python gains little, but less in new processes."""
-        min_method = Method.COMPILED if self._workers is None else Method.HOST
-        if trial.method < min_method or type(self.forms.for_trial(trial).objective.function) is not Compiled:
+        """Return whether a trial is for threads. A loop in Python may gain little, but less in new processes."""
+        function = self.forms.for_trial(trial).objective.function
+        if trial.method is Method.SOLVER or type(function) is not Compiled:
             return False
-        return self._may_use_threads
+        may_gain = trial.method.is_compiled or is_gradient_slower_than_python(function)
+        return (may_gain or self._workers is not None) and self._may_use_threads
 
     def _keep_busy(self, submit: Callable[[Trial], Future[Report]], trials: Iterator[Trial]) -> _Submitted:
         """Submit trials ahead of the one that is awaited: enough to bridge a long descent, but few to be dropped."""
@@ -182,14 +200,6 @@ class Rounds:
         self._threads = self._threads or ThreadPoolExecutor(self._num_workers, "fallline-search")
         problem = count_separately(self.forms.for_trial(trial))
         return self._threads.submit(descend_aside, problem, trial, read_jax_settings(), check_limits)
-
-    def _submit_to_process(self, trial: Trial) -> Future[Report]:
-        try:
-            return self._open_processes().submit(self._pack().descend, trial)
-        except BrokenExecutor as error:  # A process has died since the last outcome.
-            failed = Future[Report]()
-            failed.set_exception(error)
-            return failed
 
     def _submit_to_map(self, user_map: Callable[..., Iterable[object]], trials: Iterator[Trial]) -> _Submitted:
         """Read the user's `map` in a thread, so that the search can meanwhile watch its limits.
@@ -223,12 +233,12 @@ class Rounds:
             requests.put(None)
             descent.drop()
 
-    def _open_processes(self) -> Executor:
+    def _open_processes(self) -> Processes:
         self._pack()
-        self._processes = self._processes or open_processes(self._num_workers)
+        self._processes = self._processes or Processes(self._num_workers)
         return self._processes
 
     def _close_processes(self) -> None:
         if self._processes is not None:
-            self._processes.shutdown(kill_workers=True)  # pyright: ignore[reportCallIssue]
+            self._processes.close()
             self._processes = None

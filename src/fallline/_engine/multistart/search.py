@@ -83,7 +83,8 @@ class Search:
             source.sweep_if_quicker(problem)
         with contextlib.suppress(SearchStopped):
             while self._record_finished_steps(monitor):
-                with contextlib.closing(self._rounds.run(source.propose(), check_limits)) as outcomes:
+                share_done = source.progress / self._num_starts
+                with contextlib.closing(self._rounds.run(source.propose(), check_limits, share_done)) as outcomes:
                     for trial, outcome in outcomes:
                         check_limits()
                         self._findings.num_descents += 1

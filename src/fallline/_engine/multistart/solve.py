@@ -111,10 +111,11 @@ def solve_from_starts(solver: DefaultSolver, plan: _Plan, rounds: Rounds) -> Sea
             has_given_starts=chains is None,
             lists_ties=plan.has_other_starts,
             has_components=chains is not None and chains.has_components,
+            search_speedup=1.0 if chains is None else chains.budget.bonus,
         ).finish_ends()
         if first.is_postponed and first.may_still_win(solutions):
             solutions = [solved for solved in solutions if solved is not before_search]
-            first.repeat()
+            first.complete()
             findings.revise(findings.first, first.end)
             solutions = sorted([first.solved, *solutions], key=rank_of) if first.end.is_valid else solutions
         best = _choose_best(solutions or [first.solved], findings)

@@ -3,15 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import importlib
-import os
-import signal
 import sys
 import threading
-import time
 import uuid
 from collections.abc import Callable, Generator, Mapping
-from concurrent.futures import Executor
 from typing import NamedTuple
 
 import jax
@@ -33,7 +28,7 @@ from .components import value_if_allowed
 from .descents import Outcome, SearchStopped, Trial, descend
 from .forms import ProblemForms, count_separately
 
-__all__ = ["Report", "SentDescent", "Shipment", "calls_python", "descend_aside", "open_processes", "read_jax_settings"]
+__all__ = ["Report", "SentDescent", "Shipment", "calls_python", "descend_aside", "read_jax_settings"]
 
 # JAX keeps these for each thread, and a call of `minimize` may have changed them.
 _JAX_SETTINGS = (
@@ -136,8 +131,9 @@ class Shipment(NamedTuple):
             values=tuple(value_if_allowed(count_separately(problem), probe) for _ in range(_NUM_PROBES)),
         )
 
-    def descend(self, trial: Trial, check_limits: Callable[[], None] = lambda: None) -> Report:
+    def descend(self, trial: Trial, check_limits: Callable[[], None]) -> Report:
         """Make a descent in a worker."""
+        check_limits()
         if getattr(_unpacked, "token", None) != self.token:
             try:
                 with _using_settings(self.jax_settings), tolerating_trial_errors():
@@ -207,24 +203,3 @@ class SentDescent:
         with self._condition:
             self._is_dropped = True
             self._condition.wait_for(lambda: not self._num_running)
-
-
-def open_processes(count: int) -> Executor:
-    """Start joblib's processes, which are not forked: JAX's threads would not survive a fork."""
-    from joblib.externals.loky import ProcessPoolExecutor
-
-    caller = os.getpid()
-
-    def prepare() -> None:  # A local function is pickled with its code, so it runs before the slow imports.
-        signal.signal(signal.SIGINT, signal.SIG_IGN)  # A terminal sends Ctrl-C to the workers too.
-        threading.Thread(target=exit_with_caller, daemon=True).start()
-        importlib.import_module("fallline")
-
-    def exit_with_caller() -> None:
-        while os.getppid() == caller or os.name == "nt":  # On Windows, a launcher may be the parent.
-            time.sleep(1)
-        os._exit(1)
-
-    executor = ProcessPoolExecutor(count, initializer=prepare)
-    executor.submit(int)  # The processes start with the first task.
-    return executor

@@ -35,6 +35,7 @@ class DerivativeWork(NamedTuple):
       or is factorized. Such a model is hardly ever convex.
     - `has_norm`: whether the program takes the root of a sum, which may be a kink.
     - `lacks_forward_mode`: whether the program has a custom rule for reverse mode, as the adjoint of an ODE is.
+    - `operations`: their number, with which the time to compile grows. The body of a loop counts once.
     """
 
     evaluation: float
@@ -42,6 +43,7 @@ class DerivativeWork(NamedTuple):
     multiplies_matrices: bool = False
     has_norm: bool = False
     lacks_forward_mode: bool = False
+    operations: int = 0
 
     def plus(self, other: DerivativeWork) -> DerivativeWork:
         """Return the work of this program and another together."""
@@ -51,6 +53,7 @@ class DerivativeWork(NamedTuple):
             self.multiplies_matrices or other.multiplies_matrices,
             self.has_norm or other.has_norm,
             self.lacks_forward_mode or other.lacks_forward_mode,
+            self.operations + other.operations,
         )
 
     @property
@@ -72,6 +75,7 @@ def _estimate_program(program: KinkMap) -> DerivativeWork:
     tangent = 0.0
     multiplies_matrices = False
     lacks_forward_mode = False
+    operations = 0
     for eqn, site in program.sites.items():
         # The inner program of a scatter only says how to combine two numbers.
         bodies = [] if eqn.primitive.name.startswith("scatter") else site.inner_kink_maps
@@ -82,7 +86,8 @@ def _estimate_program(program: KinkMap) -> DerivativeWork:
         multiplies_matrices |= any(part.multiplies_matrices for part in parts)
         lacks_forward_mode |= eqn.primitive.name.startswith("custom_vjp")
         lacks_forward_mode |= any(part.lacks_forward_mode for part in parts)
-    return DerivativeWork(evaluation, tangent, multiplies_matrices, program.has_norm, lacks_forward_mode)
+        operations += sum(part.operations for part in parts)
+    return DerivativeWork(evaluation, tangent, multiplies_matrices, program.has_norm, lacks_forward_mode, operations)
 
 
 def _estimate_operation(eqn: jex.JaxprEqn, program: KinkMap) -> DerivativeWork:
@@ -104,6 +109,7 @@ def _estimate_operation(eqn: jex.JaxprEqn, program: KinkMap) -> DerivativeWork:
         evaluation=_ENTRIES_PER_OPERATION + entries + arithmetic,
         tangent=tangent_entries + arithmetic,
         multiplies_matrices=multiplies_variables and any(array_type(atom).ndim > 1 for atom in varying_operands),
+        operations=1,
     )
 
 
