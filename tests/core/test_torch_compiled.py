@@ -1,7 +1,9 @@
 """A small module runs as compiled code only where that means the same as its plain pass."""
 
 import itertools
+import os
 import random
+import types
 
 import jax
 import jax.numpy as jnp
@@ -301,15 +303,122 @@ def test_a_run_that_cannot_be_repeated_says_why(wrong_far_away, tmp_path):
         RUNS["sum"](distances, steps=80, key=0, checkpoint=tmp_path)
 
 
-def test_a_setting_that_changes_during_a_run_is_noticed():
-    settings = {"target": 1}
+def test_a_setting_that_changes_unseen_during_a_run_is_noticed(monkeypatch):
+    monkeypatch.setenv("TARGET", "1")
 
     def loss(layer, rows):
-        return (layer(rows)[:, 0] - settings["target"]) ** 2
+        return (layer(rows)[:, 0] - float(os.getenv("TARGET"))) ** 2
 
     with pytest.warns(UserWarning, match="repeated with plain passes"):
-        solution = RUNS["sum"](loss, steps=80, key=0, callback=lambda _: settings.update(target=2))
+        solution = RUNS["sum"](loss, steps=80, key=0, callback=lambda _: os.environ.update(TARGET="2"))
     assert solution.x.weight.item() == pytest.approx(2, abs=0.01)
+
+
+def setting_in_dict():
+    settings = {"target": 1}
+    return lambda: settings["target"], lambda _: settings.update(target=2)
+
+
+def setting_in_closure():
+    target = 1
+
+    def change(_):
+        nonlocal target
+        target = 2
+
+    return lambda: target, change
+
+
+def setting_in_object():
+    class Schedule:
+        target = 1
+
+        def __call__(self, _):
+            self.target = 2
+
+    schedule = Schedule()
+    return lambda: schedule.target, schedule
+
+
+def setting_in_tensor():
+    target = torch.ones(())
+    return lambda: target, lambda _: target.fill_(2) is None
+
+
+@pytest.mark.parametrize("make", [setting_in_dict, setting_in_closure, setting_in_object, setting_in_tensor])
+def test_a_callback_may_change_the_loss(make):
+    get_target, change = make()
+    solution = RUNS["sum"](
+        lambda layer, rows: (layer(rows)[:, 0] - get_target()) ** 2, steps=2000, stop=None, key=0, callback=change
+    )
+    assert solution.x.weight.item() == pytest.approx(2, abs=0.01)
+
+
+def test_a_callback_that_logs_the_loss_keeps_few_passes():
+    loss, passes = count_passes(distances)
+    log = []
+    RUNS["sum"](
+        loss, steps=200, stop=None, key=0, callback=lambda progress: log.append((progress.step, len(passes), loss))
+    )
+    assert log and len(passes) < 60
+
+
+def count_in_closure():
+    calls = 0
+
+    def count():
+        nonlocal calls
+        calls += 1
+        return calls
+
+    return count
+
+
+def count_in_attribute():
+    state = types.SimpleNamespace(calls=[0])
+
+    def count():
+        state.calls[0] += 1
+        return state.calls[0]
+
+    return count
+
+
+def count_in_default():
+    def count(calls=[]):  # noqa: B006
+        calls.append(None)
+        return len(calls)
+
+    return count
+
+
+def count_by_iterator():
+    numbers = itertools.count()
+    return lambda: next(numbers)
+
+
+@pytest.mark.parametrize("make", [count_in_closure, count_in_attribute, count_in_default, count_by_iterator])
+def test_a_loss_may_change_after_a_number_of_calls(make):
+    count = make()
+
+    def loss(layer, rows):
+        return (layer(rows)[:, 0] - (1 if count() < 100 else 2)) ** 2
+
+    assert RUNS["sum"](loss, steps=300, stop=None, key=0).x.weight.item() == pytest.approx(2, abs=0.01)
+
+
+class WarmingUp(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.calls = [0]
+
+    def forward(self, h):
+        self.calls[0] += 1
+        return h if self.calls[0] < 100 else 2 * h
+
+
+def test_a_layer_that_reads_its_count_of_calls_keeps_the_plain_pass():
+    assert not trace(lambda layer, x, _: layer(x), nn.Sequential(identity(), WarmingUp()))[0]
 
 
 @pytest.mark.parametrize(("convert", "message"), [(list, "out of bounds"), (iter, "out of range")])

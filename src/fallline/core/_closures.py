@@ -10,7 +10,7 @@ import sys
 import types
 from collections.abc import Callable, Iterator
 
-__all__ = ["closure_variables", "list_captured_values", "list_user_objects", "nested_code"]
+__all__ = ["closure_variables", "is_installed", "list_captured_values", "list_user_objects", "nested_code"]
 
 
 def closure_variables(function: types.FunctionType) -> dict[str, object]:
@@ -53,7 +53,7 @@ def list_user_objects(fn: Callable[..., object]) -> list[object]:
             return False
         if module == module_of_fn:
             return True
-        is_library = _is_installed(module)
+        is_library = is_installed(module)
         return not is_library
 
     def needs_inspection(item: object) -> bool:
@@ -97,7 +97,7 @@ def _referenced_objects(item: object, is_user_code: Callable[[object], bool]) ->
     return []
 
 
-def _is_installed(module: str | None) -> bool:
+def is_installed(module: str | None) -> bool:
     """Whether a module belongs to Python or to an installed package."""
     package = str(module).partition(".")[0]
     if package in sys.stdlib_module_names:

@@ -69,6 +69,7 @@ def run_translated(
     x0: PyTree,
     *,
     has_checkpoint: bool,
+    callback: Callable[..., object] | None,
 ) -> Solution:
     """Return `run(bridged)`, in which a small module runs as compiled code. `bridged` stands for `problem` and `x0`."""
     if needs_exact_bits(problem):
@@ -80,7 +81,7 @@ def run_translated(
         return run(unused.pop() if unused else bridge_for_solvers(problem, x0) or bridged)
 
     reads_iterator = isinstance(problem, Stream) and isinstance(problem.source(), Iterator)
-    return run_with_translations(run_once, can_repeat=not (reads_iterator or has_checkpoint))
+    return run_with_translations(run_once, can_repeat=not (reads_iterator or has_checkpoint), callback=callback)
 
 
 def pool_workers(problem: PyTree, x0: PyTree) -> PyTree:

@@ -48,6 +48,7 @@ def run_by_route(
     *,
     is_default_solver: bool,
     has_checkpoint: bool,
+    callback: Callable[..., object] | None,
     saved: SavedRun | None,
     throw: bool,
 ) -> Solution:
@@ -63,7 +64,7 @@ def run_by_route(
         run_bridged = functools.partial(_run_bridged, run, spec, starts)
         if is_default_solver:
             return run_bridged(bridged)
-        return run_translated(run_bridged, bridged, problem, spec.x0, has_checkpoint=has_checkpoint)
+        return run_translated(run_bridged, bridged, problem, spec.x0, has_checkpoint=has_checkpoint, callback=callback)
 
     has_torch = any(is_tensor(leaf) or is_torch_module(leaf) for leaf in jax.tree.leaves(spec.x0))
     revision = revision_of_run("default solver", saved if has_torch else None)

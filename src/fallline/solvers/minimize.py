@@ -208,6 +208,7 @@ def minimize(
         starts,
         is_default_solver=solver is None,
         has_checkpoint=checkpoint is not None,
+        callback=callback,
         saved=saved,
         throw=throw,
     )

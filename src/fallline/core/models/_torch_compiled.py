@@ -20,6 +20,7 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from .._closures import list_user_objects
+from .._python_state import PythonState
 from .._warning_filters import recorded_warnings
 from ..arrays._generic_points import perturb
 from ..arrays.inputs import needs_64_bits
@@ -76,6 +77,7 @@ class _Probe(NamedTuple):
 class _Scope:
     """The `translations` of one run, with None for a refused one, and its `final_weights` by the parameter's id."""
 
+    callback: Callable[..., object] | None
     translations: dict[Hashable, _Translation | None] = dataclasses.field(default_factory=dict)
     final_weights: dict[int, np.ndarray] = dataclasses.field(default_factory=dict)
 
@@ -83,10 +85,13 @@ class _Scope:
 _current_scope = contextvars.ContextVar[_Scope | None]("translations", default=None)
 
 
-def run_with_translations(run: Callable[[], _T], *, can_repeat: bool) -> _T:
+def run_with_translations(
+    run: Callable[[], _T], *, can_repeat: bool, callback: Callable[..., object] | None = None
+) -> _T:
     """Return `run()`, in which small modules are translated. It must make its own bridges, and export its result.
 
-    If a translation differs from the plain pass in the end, the run is repeated without any.
+    If a translation differs from the plain pass in the end, the run is repeated without any. A function
+    whose variables the run's `callback` may change is not translated.
 
     **Raises:** `InputError` then, unless it `can_repeat`.
     """
@@ -94,7 +99,7 @@ def run_with_translations(run: Callable[[], _T], *, can_repeat: bool) -> _T:
     if not is_on_one_cpu or is_inside_jax_transform():
         return run()
 
-    scope = _Scope()
+    scope = _Scope(callback)
     try:
         result = _run_in_scope(run, scope)
     except Exception as error:
@@ -143,7 +148,7 @@ def apply_translation(request: Request, bridge: _Bridge, arrays: list[Array]) ->
 
         # The user's function may refuse the probes in any way, and a plain pass raises a true error again.
         with contextlib.suppress(Exception), jax.core.eval_context():
-            scope.translations[key] = _Translation(request, bridge, types)
+            scope.translations[key] = _Translation(request, bridge, types, scope.callback)
     translation = scope.translations[key]
     return translation and translation(arrays)
 
@@ -154,7 +159,13 @@ class _Translation:
     **Raises:** `NotImplementedError` if there is none.
     """
 
-    def __init__(self, request: Request, bridge: _Bridge, types: Sequence[jax.ShapeDtypeStruct]):
+    def __init__(
+        self,
+        request: Request,
+        bridge: _Bridge,
+        types: Sequence[jax.ShapeDtypeStruct],
+        callback: Callable[..., object] | None,
+    ):
         self._request = request
         self._bridge = bridge
         self._has_64_bits = jax.config.read("jax_enable_x64")
@@ -172,15 +183,21 @@ class _Translation:
             raise NotImplementedError("a large module, another precision, or hooks")
         self._columns = self._read_columns()
 
-        # A branch that is drawn only now and then, as by stochastic depth, may be missing from all traces.
-        generators = _find_own_generators(bridge)
+        # A branch that is taken only now and then, or from some call on, may be missing from all traces.
+        user_code = _list_user_code(bridge)
+        python_state = PythonState(user_code)
+        if python_state.has_iterator() or (callback is not None and python_state.may_be_changed_by(callback)):
+            raise NotImplementedError("variables that may change")
+        generators = [
+            item for root in user_code for item in list_user_objects(root) if isinstance(item, RANDOM_GENERATORS)
+        ]
         generator_states = pickle.dumps(generators)
 
         # Two traces differ if they have frozen a random number, a counter, or an entry that Python has read.
         self._initial_weights = [np.array(array) for array in model.split_by_name(model.x).values()]
         self._program, self._constants = self._trace(self._draw_probe(self._initial_weights, 0.05, seed=1))
-        if pickle.dumps(generators) != generator_states:
-            raise NotImplementedError("random numbers")
+        if pickle.dumps(generators) != generator_states or python_state.has_changed():
+            raise NotImplementedError("random numbers, or a count of the calls")
         probe = self._draw_probe(self._initial_weights, 0.1, seed=0)
         if not (self._has_same_trace(probe) and self._agrees(probe)):
             raise NotImplementedError("a pass that differs from its translation")
@@ -290,12 +307,11 @@ class _Translation:
             return agree(translated_values, values, epsilon) and agree(translated_gradients, gradients, epsilon)
 
 
-def _find_own_generators(bridge: _Bridge) -> list[object]:
-    """List the random generators of NumPy and Python that the user's function or layers hold."""
+def _list_user_code(bridge: _Bridge) -> list[Callable[..., object]]:
+    """List the user's functions, and the layers that are not PyTorch's own."""
     functions = filter(callable, jax.tree.leaves(bridge.__wrapped__))
     layers = [layer for layer in bridge.model.module.modules() if not type(layer).__module__.startswith("torch.")]
-    reachable = [item for root in (*functions, *layers) for item in list_user_objects(root)]
-    return [item for item in reachable if isinstance(item, RANDOM_GENERATORS)]
+    return [*functions, *layers]
 
 
 @jit_run_once

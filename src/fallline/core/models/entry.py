@@ -111,7 +111,8 @@ def takes_modules(
                 return call_with_stand_ins(*args, **kwargs)
             has_iterator = any(isinstance(argument, Iterator) for argument in arguments.values())
             can_repeat = not has_iterator and arguments.get("checkpoint") is None
-            return run_with_translations(lambda: call_with_stand_ins(*args, **kwargs), can_repeat=can_repeat)
+            run = functools.partial(call_with_stand_ins, *args, **kwargs)
+            return run_with_translations(run, can_repeat=can_repeat, callback=arguments.get("callback"))
 
         def call_with_stand_ins(*args: _P.args, **kwargs: _P.kwargs) -> _T:
             arguments: dict[str, PyTree] = dict(zip(signature.parameters, args, strict=False)) | kwargs
