@@ -81,7 +81,7 @@ class SearchBudget:
         self.bonus = self.total / total
 
     def _choose_method(self, num_gradients: float) -> float:
-        """Set the method, and return how many gradients it takes in the time that Python needs for so many."""
+        """Set the method, and return how many gradients it takes while plain restarts take so many."""
         self.method, affordable = self._costs.choose_method(num_gradients, _MAX_BONUS * num_gradients, self.method)
         return affordable
 

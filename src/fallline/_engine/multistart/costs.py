@@ -15,6 +15,8 @@ from .descents import Method, takes_lbfgs_steps
 __all__ = ["DescentCosts", "is_gradient_slower_than_python"]
 
 _HOST_WORK = 150_000  # of one evaluation from Python, beside the gradient
+_RESTART_WORK = 100_000  # the same in a plain loop of restarts, such as one with SciPy
+_UNNOTICED_WORK = 1e8  # less than half a second
 _LOOP_WORK = 10_000  # the same in a compiled loop
 _MOVE_WORK = 400_000  # of Python around a compiled descent
 _UPDATE_WORK_PER_VARIABLE = 80  # of a step of L-BFGS
@@ -63,25 +65,29 @@ class DescentCosts:
         return self._can_compile and _NEGLIGIBLE_HOST_SHARE * self._loss_work < _HOST_WORK
 
     def choose_method(self, num_gradients: float, max_gradients: float, current: Method) -> tuple[Method, float]:
-        """Return the method that takes the most gradients in Python's time for `num_gradients`, and their number.
+        """Return the method that takes the most gradients while plain restarts take `num_gradients`, and their number.
 
-        Of those that reach `max_gradients`, it is the quickest. The `current` method has been compiled already.
+        That lies between `num_gradients` and `max_gradients`. Of equal methods it is the quickest. The `current` one
+        has been compiled already.
         """
         if not self._can_compile:
             return self.plain_method, num_gradients
-        available_work = num_gradients * self._gradient_work(Method.HOST) - self._compilation_work(current)
-
-        def count_gradients(method: Method) -> float:
-            return min((available_work - compilation_left(method)) / self._gradient_work(method), max_gradients)
+        work_of_restarts = num_gradients * (self._loss_work + _RESTART_WORK)
+        available_work = work_of_restarts + _UNNOTICED_WORK - self._compilation_work(current)
 
         def compilation_left(method: Method) -> float:
             return 0.0 if method is current else self._compilation_work(method)
 
+        def count_gradients(method: Method) -> float:
+            affordable = (available_work - compilation_left(method)) / self._gradient_work(method)
+            return min(max(affordable, num_gradients), max_gradients) if method.is_compiled else num_gradients
+
         def rank(method: Method) -> tuple[float, float]:
-            return -count_gradients(method), compilation_left(method) + max_gradients * self._gradient_work(method)
+            count = count_gradients(method)
+            return -count, compilation_left(method) + count * self._gradient_work(method)
 
         best = min((Method.HOST, *_EFFORTS), key=rank)
-        return best, max(count_gradients(best), num_gradients)
+        return best, count_gradients(best)
 
     def move_in_gradients(self, method: Method) -> float:
         """Return the time of Python around a compiled descent, in gradients of that descent."""

@@ -29,6 +29,7 @@ class FirstRun:
     - `solved`, `end`: the result so far.
     - `calls`: those of the descent.
     - `is_postponed`: whether it was cut short. A run may creep along a valley for longer than the whole search takes.
+    - `is_paused`: whether it is still cut short.
     - `awaits_certificate`: whether it has converged, and is still to be certified.
     """
 
@@ -46,6 +47,7 @@ class FirstRun:
             self.awaits_certificate = not self.is_postponed
         else:
             self.solved = solver.solve(problem.flat_start)
+        self.is_paused = self.is_postponed
         self._state = problem.export_state()
         self.calls = problem.objective.calls.copy()
         if self.solved.termination in STOPPED:
@@ -70,7 +72,7 @@ class FirstRun:
         return self.solved
 
     def may_still_win(self, solutions: list[Solved]) -> bool:
-        """Return False if a postponed run has a rival, and is collapsing or too slow to catch up within its steps."""
+        """Return False if a paused run has a rival, and is collapsing or too slow to catch up within its steps."""
         if current_stop_reason() or any(solved.termination in STOPPED for solved in solutions):
             return False
         run = self.solved.run
@@ -82,22 +84,23 @@ class FirstRun:
         problem = self._solver.problem
         return not explain_failure_by_collapse(problem, problem.flat_start, run.x, run.first_value)
 
-    def complete(self) -> Solved:
-        """Go on with a postponed run from its last restart point, so that it takes the steps of a plain call."""
+    def go_on(self) -> None:
+        """Double the steps of a paused run. It goes on from a restart point, and so takes the steps of a plain call."""
         solver = self._solver
         problem = solver.problem
-        postponed = self.solved.run
+        paused = self.solved.run
+        steps = min(2 * paused.steps, solver.steps)
         problem.begin_descent()
         self._pause.count_other_calls(problem.count_calls())
-        self._pause.first_step = solver.steps
-        self.solved = solver.finish_and_certify(
-            solver.run_algorithm(problem.flat_start, solver.steps, pause=self._pause)
-        )
-        if self.solved.termination in STOPPED and self.solved.run.steps < postponed.steps:
-            self.solved = Solved(postponed._replace(status=self.solved.run.status))
+        self._pause.first_step = steps - _STEPS_WITH_RESTART_POINTS
+        run = solver.run_algorithm(problem.flat_start, steps, pause=self._pause)
+
+        self.is_paused = run.status.ending is Ending.STEP_LIMIT and steps < solver.steps
+        self.solved = Solved(run) if self.is_paused else solver.finish_and_certify(run)
+        if self.solved.termination in STOPPED and self.solved.run.steps < paused.steps:
+            self.solved = Solved(paused._replace(status=self.solved.run.status))
         else:
             self.end = end_of_solution(problem, self.solved)
-        return self.solved
 
 
 def _may_be_saddle(problem: HostProblem, run: Run) -> bool:

@@ -113,9 +113,9 @@ def solve_from_starts(solver: DefaultSolver, plan: _Plan, rounds: Rounds) -> Sea
             has_components=chains is not None and chains.has_components,
             search_speedup=1.0 if chains is None else chains.budget.bonus,
         ).finish_ends()
-        if first.is_postponed and first.may_still_win(solutions):
-            solutions = [solved for solved in solutions if solved is not before_search]
-            first.complete()
+        while first.is_paused and first.may_still_win(solutions):
+            solutions = [solved for solved in solutions if solved is not first.solved]
+            first.go_on()
             findings.revise(findings.first, first.end)
             solutions = sorted([first.solved, *solutions], key=rank_of) if first.end.is_valid else solutions
         best = _choose_best(solutions or [first.solved], findings)

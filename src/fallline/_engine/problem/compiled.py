@@ -49,6 +49,7 @@ from .sparsity import DETECTION_SLOWDOWN, MAX_DETECTION_WORK, MAX_SPARSE_DENSITY
 __all__ = ["Compiled", "OutputFunction"]
 
 _MAX_QUICK_WORK = 20_000  # numbers in data and derivatives up to which compiling takes longer than computing
+_MAX_QUICK_WORK_PER_OPERATION = 5000  # of a Hessian; optimizing an operation pays only after hundreds of them
 _MAX_WORK_FOR_MEDIUM_EFFORT = 5e6  # of one Hessian; a hundred of them take no longer than compiling with full effort
 _MAX_FUSED_VARIABLES = 16  # variables up to which a Jacobian costs less than compiling the values separately
 _MAX_WORK_WITHOUT_VALUE_PROGRAM = 3e6  # array entries; some dozens of such gradients take as long as compiling
@@ -301,8 +302,12 @@ class Compiled(Function):
         # The medium effort compiles the gradient of a model in half the time, and it runs about as fast.
         if self.serves_descent:
             return MatmulHeavyJit
-        has_few_numbers = self._work_estimate * self.n <= _MAX_WORK_FOR_MEDIUM_EFFORT
-        return MatmulHeavyJit if has_few_numbers and self.work.tangent * self.n <= _MAX_WORK_FOR_MEDIUM_EFFORT else None
+        if self._work_estimate * self.n > _MAX_WORK_FOR_MEDIUM_EFFORT:
+            return None
+        hessian_work = self.work.tangent * self.n
+        if self.work.evaluation + hessian_work <= _MAX_QUICK_WORK_PER_OPERATION * self.work.operations:
+            return QuickCompileJit
+        return MatmulHeavyJit if hessian_work <= _MAX_WORK_FOR_MEDIUM_EFFORT else None
 
     @property
     def gains_from_blocks(self) -> bool:
