@@ -6,6 +6,7 @@ coins: the README's search with `starts=40`, from ten seeds. Does it put one Gau
 
 compiled, numpy: a search with `workers=1`, and with all cores. That is the default for a compiled model, which runs in
   threads, and `workers=-1` for one in NumPy, which runs in processes. Are `x` and the value equal to the bit?
+  The limit of the speed-up is that of one search for each core, all at once, since cores may share their hardware.
 
 Each run has a new process. Its time is that of `minimize`, with compiling and starting the workers. Its memory is the
 peak of the resident memory, summed over that process and all that it starts, so shared libraries count in each.
@@ -135,12 +136,18 @@ def compare_workers(title, problem, starts, workers):
     serial, serial_memory = measure(problem, starts=starts, workers=1)
     parallel, parallel_memory = measure(problem, starts=starts, workers=workers)
 
+    cores = joblib.cpu_count()
+    with concurrent.futures.ThreadPoolExecutor(cores) as pool:
+        at_once = [pool.submit(measure, problem, starts=starts, workers=1) for _ in range(cores)]
+    seconds_at_once = statistics.fmean(future.result()[0].seconds for future in at_once)
+
     is_equal = serial.x_bytes == parallel.x_bytes and serial.value == parallel.value
     row = {
-        "cores": joblib.cpu_count(),
+        "cores": cores,
         "one worker, s": serial.seconds,
         "all cores, s": parallel.seconds,
         "speed-up": serial.seconds / parallel.seconds,
+        "its limit": cores * serial.seconds / seconds_at_once,
         "equal to the bit": "yes" if is_equal else "no",
         "plain run, MB": plain_memory,
         "one worker, MB": serial_memory,

@@ -1,5 +1,6 @@
 """A small module runs as compiled code only where that means the same as its plain pass."""
 
+import dataclasses
 import itertools
 import os
 import random
@@ -345,7 +346,41 @@ def setting_in_tensor():
     return lambda: target, lambda _: target.fill_(2) is None
 
 
-@pytest.mark.parametrize("make", [setting_in_dict, setting_in_closure, setting_in_object, setting_in_tensor])
+class Trainer:
+    def __init__(self):
+        self.target = 1
+        self.criterion = nn.MSELoss(reduction="none")
+        self.steps = []
+
+    def loss(self, layer, rows):
+        return self.criterion(layer(rows)[:, 0], self.target * rows[:, 0])
+
+    def get_target(self):
+        return self.target
+
+    def advance(self, _):
+        self.target = 2
+
+    def log(self, progress):
+        self.steps.append((progress.step, len(self.steps), self.criterion(torch.ones(1), torch.ones(1))))
+
+
+def setting_in_trainer():
+    trainer = Trainer()
+    hooks = [trainer.advance]
+    return trainer.get_target, lambda progress: any(hook(progress) for hook in hooks)
+
+
+def test_a_trainer_that_only_logs_keeps_few_passes():
+    trainer = Trainer()
+    loss, passes = count_passes(trainer.loss)
+    RUNS["sum"](loss, steps=200, stop=None, key=0, callback=trainer.log)
+    assert trainer.steps and len(passes) < 60
+
+
+@pytest.mark.parametrize(
+    "make", [setting_in_dict, setting_in_closure, setting_in_object, setting_in_tensor, setting_in_trainer]
+)
 def test_a_callback_may_change_the_loss(make):
     get_target, change = make()
     solution = RUNS["sum"](
@@ -397,7 +432,29 @@ def count_by_iterator():
     return lambda: next(numbers)
 
 
-@pytest.mark.parametrize("make", [count_in_closure, count_in_attribute, count_in_default, count_by_iterator])
+def count_in_slot_of_submodule():
+    @dataclasses.dataclass(slots=True)
+    class Clock:
+        calls: int = 0
+
+        @property
+        def now(self):
+            return self.calls
+
+    class Counting(nn.Module):
+        clock = Clock()
+
+        def forward(self):
+            self.clock.calls += 1
+            return self.clock.now
+
+    parts = {"counters": nn.ModuleList([Counting()])}
+    return lambda: parts["counters"][0]()
+
+
+@pytest.mark.parametrize(
+    "make", [count_in_closure, count_in_attribute, count_in_default, count_by_iterator, count_in_slot_of_submodule]
+)
 def test_a_loss_may_change_after_a_number_of_calls(make):
     count = make()
 

@@ -2,15 +2,26 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import dis
 import functools
 import inspect
+import itertools
 import sys
 import types
 from collections.abc import Callable, Iterator
 
-__all__ = ["closure_variables", "is_installed", "list_captured_values", "list_user_objects", "nested_code"]
+__all__ = [
+    "closure_variables",
+    "is_installed",
+    "list_attributes",
+    "list_captured_values",
+    "list_user_objects",
+    "nested_code",
+]
+
+_MAX_SEARCHED_ENTRIES = 100  # of a list or a dictionary; a longer one holds data, and no functions
 
 
 def closure_variables(function: types.FunctionType) -> dict[str, object]:
@@ -38,6 +49,16 @@ def list_captured_values(fn: types.FunctionType) -> list[object]:
         names = {op.argval for op in dis.get_instructions(code) if op.opname == "LOAD_GLOBAL"}
         values += [fn.__globals__[name] for name in sorted(names & fn.__globals__.keys())]
     return values
+
+
+def list_attributes(item: object) -> dict[str, object]:
+    """Return the attributes that an object holds itself, in its dictionary or in slots."""
+    attributes = dict(getattr(item, "__dict__", {}))
+    if hasattr(type(item), "__slots__"):
+        for name, slot in inspect.getmembers_static(type(item), inspect.ismemberdescriptor):
+            with contextlib.suppress(AttributeError):
+                attributes[name] = slot.__get__(item)
+    return attributes
 
 
 def list_user_objects(fn: Callable[..., object]) -> list[object]:
@@ -83,6 +104,11 @@ def _referenced_objects(item: object, is_user_code: Callable[[object], bool]) ->
         return [item.__func__, item.__self__]
     if isinstance(item, types.FunctionType) and is_user_code(item):
         return list_captured_values(item)
+    if isinstance(item, property | functools.cached_property | classmethod | staticmethod):
+        return [getattr(item, name, None) for name in ("fget", "fset", "func", "__func__")]
+    if type(item) in (list, tuple, dict, collections.OrderedDict):
+        entries = itertools.islice(item.values() if isinstance(item, dict) else item, _MAX_SEARCHED_ENTRIES)  # pyright: ignore[reportArgumentType]
+        return [entry for entry in entries if callable(entry) or is_user_code(type(entry))]
 
     if isinstance(item, type | types.ModuleType):
         if not is_user_code(item):
@@ -91,9 +117,9 @@ def _referenced_objects(item: object, is_user_code: Callable[[object], bool]) ->
         return [*vars(item).values(), *base_classes]
 
     if is_user_code(type(item)):
-        return [type(item), *getattr(item, "__dict__", {}).values()]
-    if callable(item):  # a wrapper such as `jax.jit`, or the `Model` of a fit
-        return [inspect.getattr_static(item, name, None) for name in ("__wrapped__", "function")]
+        return [type(item), *list_attributes(item).values()]
+    if callable(item):  # a wrapper such as `jax.jit`, the `Model` of a fit, or a container of PyTorch
+        return [inspect.getattr_static(item, name, None) for name in ("__wrapped__", "function", "_modules")]
     return []
 
 

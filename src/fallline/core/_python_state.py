@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ._closures import closure_variables, is_installed, list_user_objects, nested_code
+from ._closures import closure_variables, is_installed, list_attributes, list_user_objects, nested_code
 
 __all__ = ["PythonState"]
 
@@ -20,6 +20,7 @@ _MAX_PARTS = 2000  # of one variable; more are data, and a counter or a setting 
 _MAX_COMPARED_ENTRIES = 1000  # of an array, for the same reason
 _STORES = ("STORE_DEREF", "STORE_GLOBAL", "STORE_ATTR", "STORE_SUBSCR")
 _COLLECTING_METHODS = ("append", "extend")
+_MUTATING_METHODS = (*_COLLECTING_METHODS, "update", "pop", "clear", "insert", "remove", "setdefault", "fill", "step")
 _CONTAINERS = (list, tuple, set, dict, collections.deque)
 _CODE = (types.FunctionType, types.BuiltinFunctionType, types.MethodType, types.ModuleType, type)
 _IMMUTABLE = (int, float, complex, str, bytes, tuple, frozenset, range, np.generic, types.NoneType)
@@ -40,7 +41,7 @@ class PythonState:
 
     def __init__(self, roots: Sequence[Callable[..., object]]):
         self._objects = [item for root in roots for item in list_user_objects(root)]
-        self._read_names = {None, *_list_read_names(self._objects)}
+        self._read_names = {None, *_list_read_names(_disassemble_called(self._objects))}
         self._parts = self._list_parts()
         self._contents = list(map(_summarize_content, self._parts))
 
@@ -55,17 +56,21 @@ class PythonState:
         return "next" in self._read_names and any(isinstance(part, Iterator) for part in self._parts)
 
     def may_be_changed_by(self, callback: Callable[..., object]) -> bool:
-        """Return whether a callback assigns to one of the variables, or holds a mutable object among their values."""
-        own_ids = set(map(id, self._objects))
-        functions = [f for f in _select_functions(list_user_objects(callback)) if id(f) not in own_ids]
-        assigned = {op.argval for ops in _disassemble(functions) for op in ops if op.opname in _STORES}
-        if assigned & {variable.name for variable in self._list_variables() if variable.name}:
-            return True
-
-        values = [variable.value for function in functions for variable in _list_variables(function)]
-        held = _unfold([callback, getattr(callback, "__self__", None), *values])
+        """Return whether a callback assigns to one of the variables, or changes an object among their values."""
+        objects = list_user_objects(callback)
+        variables = [variable for item in objects for variable in _list_variables(item)]
+        own_names = {variable.name for variable in self._list_variables()} - {None}
         mutable_ids = {id(part) for part in self._parts if not isinstance(part, _IMMUTABLE + _CODE)}
-        return any(id(part) in mutable_ids for part in held)
+
+        for ops in _disassemble_called(objects):
+            if any(op.opname in _STORES and op.argval in own_names for op in ops):
+                return True
+            for name in _list_mutated_names(ops):
+                named = [variable.value for variable in variables if variable.name == name]
+                candidates = named or [variable.value for variable in variables]  # A local name may stand for any.
+                if not mutable_ids.isdisjoint(map(id, _unfold(candidates))):
+                    return True
+        return False
 
     def _list_variables(self) -> list[_Variable]:
         variables = (variable for item in self._objects for variable in _list_variables(item))
@@ -75,29 +80,63 @@ class PythonState:
         return _unfold(variable.value for variable in self._list_variables())
 
 
-def _select_functions(objects: Iterable[object]) -> list[types.FunctionType]:
-    return [item for item in objects if isinstance(item, types.FunctionType)]
+def _disassemble_called(objects: Sequence[object]) -> list[list[dis.Instruction]]:
+    """Disassemble the functions among the objects. A method counts only if it is bound, implicit, or named by one."""
+    waiting_methods = {
+        id(function): name
+        for owner in objects
+        if isinstance(owner, type)
+        for name, function in vars(owner).items()
+        if isinstance(function, types.FunctionType)
+    }
+    for item in objects:
+        if isinstance(item, types.MethodType):
+            waiting_methods.pop(id(item.__func__), None)
+    names = {name for name in waiting_methods.values() if name.startswith("__")} - {"__init__"} | {"forward"}
+
+    disassembled: list[list[dis.Instruction]] = []
+    functions = [item for item in objects if isinstance(item, types.FunctionType)]
+    while called := [f for f in functions if id(f) not in waiting_methods or waiting_methods[id(f)] in names]:
+        functions = [function for function in functions if function not in called]
+        disassembled += [list(dis.get_instructions(code)) for function in called for code in nested_code(function)]
+        names |= {op.argval for ops in disassembled for op in ops if isinstance(op.argval, str)}
+    return disassembled
 
 
-def _disassemble(functions: Iterable[types.FunctionType]) -> Iterator[list[dis.Instruction]]:
-    return (list(dis.get_instructions(code)) for function in functions for code in nested_code(function))
-
-
-def _list_read_names(objects: Iterable[object]) -> Iterator[str]:
-    """Yield the names that the functions load, except as the target of `calls[0] += 1` or of `log.append(step)`."""
-
-    def beginning(op: dis.Instruction) -> Hashable:
-        return op.positions and (op.positions.lineno, op.positions.col_offset)
-
-    for ops in _disassemble(_select_functions(objects)):
-        targets = {beginning(op) for op in ops if op.opname in _STORES or _collects(op)}
-        for op in ops:
-            if op.opname.startswith("LOAD_") and op.opname != "LOAD_CONST" and beginning(op) not in targets:
+def _list_read_names(disassembled: Iterable[list[dis.Instruction]]) -> Iterator[str]:
+    """Yield the names that are loaded, except as the target of `calls[0] += 1` or of `log.append(step)`."""
+    for ops in disassembled:
+        targets = {_beginning(op) for op in ops if op.opname in _STORES or _name_method(op) in _COLLECTING_METHODS}
+        for op in filter(_loads_name, ops):
+            if _beginning(op) not in targets:
                 yield from op.argval if isinstance(op.argval, tuple) else [op.argval]
 
 
-def _collects(op: dis.Instruction) -> bool:
-    return op.opname in ("LOAD_METHOD", "LOAD_ATTR") and op.argval in _COLLECTING_METHODS
+def _list_mutated_names(ops: list[dis.Instruction]) -> Iterator[str | None]:
+    """Yield the name of each object that is changed in place, as "log" in `self.log.append(step)`, or None."""
+    for index, op in enumerate(ops):
+        method = _name_method(op)
+        is_in_place = op.opname == "BINARY_OP" and op.argrepr.endswith("=")
+        if op.opname == "STORE_SUBSCR" or is_in_place or method in _MUTATING_METHODS or method.endswith("_"):
+            path = [load.argval for load in filter(_loads_name, ops[:index]) if _beginning(load) == _beginning(op)]
+            is_local_number = is_in_place and ops[index + 1].opname.startswith("STORE_FAST")
+            if not is_local_number:
+                yield path[-1] if path else None
+
+
+def _beginning(op: dis.Instruction) -> Hashable:
+    """Return the place in the source at which an instruction's expression begins. All steps of `a.b[0].c` share it."""
+    return op.positions and (op.positions.lineno, op.positions.col_offset)
+
+
+def _loads_name(op: dis.Instruction) -> bool:
+    return op.opname.startswith("LOAD_") and op.opname != "LOAD_CONST"
+
+
+def _name_method(op: dis.Instruction) -> str:
+    """Return the name of the method that an instruction loads for a call, or else the empty string."""
+    is_method = op.opname == "LOAD_METHOD" or (op.opname == "LOAD_ATTR" and "NULL" in op.argrepr)  # from Python 3.12 on
+    return op.argval if is_method else ""
 
 
 def _list_variables(item: object) -> list[_Variable]:
@@ -105,7 +144,7 @@ def _list_variables(item: object) -> list[_Variable]:
     if isinstance(item, functools.partial):
         return [*(_Variable(None, value) for value in item.args), *itertools.starmap(_Variable, item.keywords.items())]
     is_library_code = isinstance(item, types.ModuleType | type) and is_installed(_name_module(item))
-    values = {} if is_library_code else dict(getattr(item, "__dict__", {}))
+    values = {} if is_library_code else list_attributes(item)
     if isinstance(item, types.FunctionType):
         names = {name for code in nested_code(item) for name in code.co_names}
         values |= {name: item.__globals__[name] for name in sorted(names & item.__globals__.keys())}

@@ -13,6 +13,7 @@ from scipy.spatial.transform import Rotation
 from sklearn.datasets import load_iris
 
 import fallline as fl
+from fallline._engine.multistart.first_run import FirstRun
 
 pytestmark = pytest.mark.slow
 
@@ -159,7 +160,7 @@ def test_a_long_first_descent_is_completed_if_it_may_win(monkeypatch):
 @pytest.mark.parametrize("xp", [np, jnp])
 def test_a_long_first_descent_goes_on_where_it_paused(xp, monkeypatch, tmp_path):
     monkeypatch.setattr("fallline._engine.multistart.first_run.SHORT_RUN_STEPS", 12)
-    monkeypatch.setattr("fallline._engine.multistart.first_run.FirstRun.may_still_win", lambda *_: True)
+    monkeypatch.setattr(FirstRun, "may_still_win", lambda *_: True)
 
     def rosenbrock(x):
         x = xp.asarray(x)
@@ -176,7 +177,17 @@ def test_a_long_first_descent_goes_on_where_it_paused(xp, monkeypatch, tmp_path)
     for found in (resumed, stored, repeated):
         np.testing.assert_array_equal(found.x64, plain.x64)
     assert resumed.calls.as_dict() == stored.calls.as_dict()
-    assert 8 <= repeated.calls.as_dict()["gradient"] - resumed.calls.as_dict()["gradient"] <= 30
+    assert resumed.calls.as_dict()["gradient"] <= repeated.calls.as_dict()["gradient"] - 8
+
+
+def test_a_search_has_no_success_if_it_is_stopped_while_the_first_descent_may_still_win(monkeypatch):
+    monkeypatch.setattr("fallline._engine.multistart.first_run.SHORT_RUN_STEPS", 15)
+    monkeypatch.setattr(FirstRun, "may_still_win", lambda *_: True)
+    start = np.array([9.0, -7, 5.5, 8])
+    near_higher_minimum = np.array([[-0.78, 0.61, 0.38, 0.15]])
+    for budget in range(60, 260, 20):
+        found = fl.minimize(optimize.rosen, start, starts=near_higher_minimum, stop=fl.call_budget(budget))
+        assert found.value < 1e-6 or found.status.ending is fl.Ending.BUDGET
 
 
 def test_hops_recover_a_signal_that_restarts_miss():

@@ -119,6 +119,9 @@ def solve_from_starts(solver: DefaultSolver, plan: _Plan, rounds: Rounds) -> Sea
             findings.revise(findings.first, first.end)
             solutions = sorted([first.solved, *solutions], key=rank_of) if first.end.is_valid else solutions
         best = _choose_best(solutions or [first.solved], findings)
+        if first.solved.termination in STOPPED:  # It might still have won.
+            status = dataclasses.replace(first.solved.run.status, step=best.run.status.step)
+            best = best if best is first.solved else best._replace(run=best.run._replace(status=status))
         if best is not first.solved:
             best = best._replace(run=best.run.appended_to(search_run))
         elif not first.is_postponed:
