@@ -54,9 +54,11 @@ $(BIN)/uv: | $(BIN)/python
 	@$(call INSTALL,-e ".[torch]" accelerate pytorch-lightning)
 	@touch $@
 
+# dp-accounting pins versions of attrs and typing-extensions that are too old for the other packages.
 .venv/bench.stamp: .venv/torch.stamp
 	@echo "==> installing the libraries that the benchmarks compare with"
 	@$(BIN)/uv pip install --python $(BIN)/python --group benchmarks
+	@$(BIN)/uv pip install --python $(BIN)/python --no-deps dp-accounting==0.7.0
 	@touch $@
 
 INSTALL = $(BIN)/uv pip install --quiet --python $(BIN)/python -c constraints.txt $(1)

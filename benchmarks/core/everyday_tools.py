@@ -39,7 +39,6 @@ from benchmarks.jobs.running import (
 from benchmarks.recording import RESULTS, record
 from fallline.claims._standing import STANDINGS, TIME_RATIO, Row, judge, round_time, summarize, summarize_suites
 
-MAX_SECONDS = 120.0
 DECIDING = "jobs that decide"
 PAPER_FORMS = "the same jobs with `paper=True`"
 LIMITS = "jobs outside the paper's scope"
@@ -74,8 +73,8 @@ def run_job(job: Job, make_sides: Callable[[int], Sides], seeds: Sequence[int]) 
     """Measure both sides of a job. `make_sides` takes a seed."""
     import_modules(job)
     repetitions = [functools.partial(make_sides, seed) for seed in seeds]
-    ours = measure_side(repetitions, OURS, MAX_SECONDS)
-    peer = measure_side(repetitions, PEER, MAX_SECONDS)
+    ours = measure_side(repetitions, OURS, job.max_seconds)
+    peer = measure_side(repetitions, PEER, job.max_seconds)
 
     def list_errors(calls: list[Measurement]) -> list[float | None]:
         return [call.error if math.isfinite(call.error) else None for call in calls]

@@ -97,7 +97,7 @@ compare(
     "DAGMA",
     development=("11 proteins", lambda _seed: proteins_job()),
     # No other real table with a known graph is at hand.
-    new=("11 proteins of Sachs et al., which served the development too", lambda _scale, _seed: proteins_job()),
+    new=("11 proteins of Sachs et al., also used for tuning", lambda _scale, _seed: proteins_job()),
     repetitions=1,  # since nothing is random
     is_limit=True,
     imports="dagma.linear",

@@ -27,6 +27,7 @@ class Job:
       for the standing.
     - `repetitions`: the number of seeds. One is enough where both sides reach the same optimum or tolerance, or where
       their errors differ by more than a fifth of the peer's.
+    - `max_seconds`: the CPU time after which a call is ended.
     - `depends_on_clock`: whether the sides work for a fixed time, so that their errors need an idle machine.
     - `size`: what the scale multiplies, or None if the job is not run at ten times its size.
     - `order`: the exponent of the scale in the method's known cost.
@@ -46,6 +47,7 @@ class Job:
     new: tuple[str, Callable[[int, int], Sides]]
     repetitions: int = 5
     depends_on_clock: bool = False
+    max_seconds: float = 120.0
     size: str | None = None
     order: float = 1
     scaled: Callable[[int], Sides] | None = None

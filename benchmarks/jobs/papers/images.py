@@ -152,12 +152,13 @@ compare(
     development=("Indian Pines", lambda _seed: land_cover_job(seed=0)),
     # No second surveyed scene is at hand.
     new=(
-        "new draws of labels in Indian Pines, which served the development too",
+        "new draws of labels in Indian Pines, also used for tuning",
         lambda _scale, seed: land_cover_job(seed + 1),
     ),
     size="pixels",
     scaled=lambda scale: land_cover_job(seed=1, side=round(145 * (scale / 10) ** 0.5)),
     imports="scipy.ndimage sklearn.svm",
+    max_seconds=240,  # It takes about the usual limit, so the speed of the machine would decide its standing.
 )
 compare(
     "learned-proximal-networks",
