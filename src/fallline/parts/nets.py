@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Callable, Sequence
 
@@ -26,13 +25,15 @@ def convolve(
     `mode` is that of `jnp.pad`, by default zeros. A compiled loop that takes derivatives of this function belongs under
     `with_fast_convolutions`, as the library's loops are.
     """
-    *kernel_shape, _, _ = weights.shape
+    *kernel_shape, in_channels, _ = weights.shape
     padding = [(width // 2, width // 2) for width in kernel_shape]
 
-    # On a CPU, XLA's convolution takes twice as long as a product of matrices in float64, and on three axes.
+    # On a CPU, XLA's convolution takes twice as long as a product of matrices in float64, and on three axes. For a gray
+    # image its derivative takes 1.5 times as long.
     dtype = jnp.result_type(x, weights)
     layout = _LAYOUTS.get(len(kernel_shape))
-    if layout is None or dtype != jnp.float32:
+    is_gray_image = len(kernel_shape) == 2 and in_channels == 1
+    if layout is None or dtype != jnp.float32 or is_gray_image:
         return _multiply_patches(jnp.pad(x, [*padding, (0, 0)], mode), weights, x.shape[:-1])
 
     if mode != "constant":
@@ -46,12 +47,16 @@ def convolve(
 def _multiply_patches(padded: Array, weights: Array | np.ndarray, grid_shape: Sequence[int]) -> Array:
     """Convolve a padded grid as one product of matrices, whose rows are the patches around its points."""
     *kernel_shape, in_channels, out_channels = weights.shape
-    shifted_grids = []
-    for offsets in itertools.product(*map(range, kernel_shape)):
-        window = tuple(slice(offset, offset + size) for offset, size in zip(offsets, grid_shape, strict=True))
-        shifted_grids.append(padded[window])
-    patches = jnp.concatenate(shifted_grids, -1)
-    return patches @ weights.reshape(math.prod(kernel_shape) * in_channels, out_channels)
+    if not kernel_shape:
+        return padded @ weights
+
+    # One slice for each entry of the kernel would double the time to compile, so all shifted grids are one gather.
+    planes = jnp.moveaxis(padded, -1, 0)
+    offsets = np.array(list(np.ndindex(1, *kernel_shape)), np.int32)
+    axes = tuple(range(planes.ndim))
+    layout = jax.lax.GatherDimensionNumbers(tuple(axis + 1 for axis in axes), (), axes)
+    patches = jax.lax.gather(planes, offsets, layout, (in_channels, *grid_shape), mode="promise_in_bounds")
+    return jnp.tensordot(patches, weights.reshape(-1, in_channels, out_channels), ((0, 1), (0, 1)))
 
 
 def mlp(
