@@ -32,6 +32,22 @@ def test_the_stationary_filter_is_the_formula_with_a_circulant_covariance(x64):
     assert covariance[0, 0] == pytest.approx(examples.var())
 
 
+def test_the_stationary_filter_undoes_a_circular_blur_without_iterating(x64, monkeypatch):
+    monkeypatch.setattr("fallline.recovery.learned.wiener._CG_STEPS", 0)
+    draw = np.random.default_rng(0)
+    examples = draw.normal(size=(20, 3, 7)).cumsum(axis=2)
+    op = FromFunctions(lambda x: x + 0.8 * jnp.roll(x, 1, 1), lambda y: y + 0.8 * jnp.roll(y, -1, 1), (3, 7))
+    wiener = StationaryWiener(examples, examples, 0.1, op)
+    y = draw.normal(size=(3, 7))
+
+    pixels = np.eye(21).reshape(21, 3, 7)
+    covariance = np.fft.ifft2(wiener.root**2 * np.fft.fft2(pixels)).real.reshape(21, 21)
+    blur = (pixels + 0.8 * np.roll(pixels, 1, 2)).reshape(21, 21).T
+    gain = covariance @ blur.T @ np.linalg.inv(blur @ covariance @ blur.T + 0.1 * np.eye(21))
+    mean = examples.mean()
+    np.testing.assert_allclose(wiener(y).ravel(), mean + gain @ (y - 1.8 * mean).ravel(), atol=1e-9)
+
+
 @pytest.mark.parametrize("shape", [(7, 6), (9,), (3, 8)])
 def test_without_thresholds_the_ridge_denoiser_is_the_identity(x64, shape):
     image = DRAW.normal(size=shape)

@@ -99,6 +99,7 @@ _INITIAL_RATES = {"neumann": 1.0, "gradient descent": 1.0, "preconditioned": 0.1
 _BATCH_SIZE = 32
 _PIXELS_PER_BATCH = 8192
 _TILES_PER_BATCH = 4  # of 32 × 32 pixels in a step: from different images they tell about as much as one whole image
+_MAX_SMALL_SIZE = 1024  # a tile; to keep all layers for such signals takes little memory, and saves a fifth of the time
 _MAX_MEAN_RATIO = 3.0  # a mean signal of so many times the variation around it is taken out
 _MAX_WIENER_MARGIN = 0.25  # of the mean's error; stored results of earlier releases are judged by this alone
 _MAX_REMAINING_ERROR = 0.98  # of the mean's error; smaller gains come by chance
@@ -145,7 +146,6 @@ class Unrolled(eqx.Module):
             """Apply A, which is η (G + η I)⁻¹ in the forms that solve systems, and else I − η G."""
             return rate * gram.solve(term, rate) if solves_systems else term - rate * gram(term)
 
-        @jax.checkpoint  # so that the derivative keeps only one signal for each block
         def apply_block(term: Signal) -> Signal:
             if is_series:
                 output = apply_linear_part(term) - self.network(term)
@@ -155,9 +155,12 @@ class Unrolled(eqx.Module):
                 output = first + apply_linear_part(term - self.network(term))
             return output.astype(term.dtype)
 
+        # The derivative then keeps only one signal for each block, and computes the network's layers again.
+        block = jax.checkpoint(apply_block) if back_projection.size > _MAX_SMALL_SIZE else apply_block
+
         def add_term(carry: tuple[Signal, Signal], _: None) -> tuple[tuple[Signal, Signal], None]:
             term, total = carry
-            term = apply_block(term)
+            term = block(term)
             return (term, total + term), None
 
         (last, total), _ = jax.lax.scan(add_term, (first, first), length=self.blocks)

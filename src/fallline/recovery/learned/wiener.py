@@ -31,6 +31,7 @@ _RELATIVE_ROUNDING = 1e-6  # singular values below this share of the largest are
 # the limits of conjugate gradients
 _CG_TOLERANCE = 1e-5
 _CG_STEPS = 1000
+_MAX_RESIDUAL_OF_GUESS = 1e-3  # relative; rounding explains no more, so beyond it the operator is no circular blur
 
 
 class Wiener:
@@ -141,9 +142,21 @@ def _posterior_means(op: Operator, mean: Array, root: Array, variance: Array, y:
     def apply_system(z: Array) -> Array:
         return back_project(op.mv(apply_root(z))) + variance * z
 
+    # If XᵀX is a circular convolution, its response to one pixel gives the eigenvalues of the system.
+    pixel = jnp.zeros_like(mean).at[(0,) * mean.ndim].set(1)
+    gains = jnp.maximum(jnp.real(jnp.fft.fftn(jnp.real(op.adjoint(op.mv(pixel))))), 0)
+    eigenvalues = root**2 * gains + variance
+
     def restore_image(y: Array) -> Array:
         right_side = back_project(y - op.mv(mean))
-        z, _ = conjugate_gradient(apply_system, jnp.zeros_like(right_side), right_side, _CG_TOLERANCE, _CG_STEPS)
+        guess = jnp.real(jnp.fft.ifftn(jnp.fft.fftn(right_side) / eigenvalues))
+        residual = right_side - apply_system(guess)
+        remaining = jnp.linalg.norm(residual.ravel()) / jnp.linalg.norm(right_side.ravel())
+        is_useful = remaining < _MAX_RESIDUAL_OF_GUESS
+        start = jnp.where(is_useful, guess, 0)
+        residual = jnp.where(is_useful, residual, right_side)
+        tolerance = _CG_TOLERANCE / jnp.where(is_useful, jnp.maximum(remaining, _CG_TOLERANCE), 1)
+        z, _ = conjugate_gradient(apply_system, start, residual, tolerance, _CG_STEPS)
         return mean + apply_root(z)
 
     return jax.lax.map(restore_image, y)
