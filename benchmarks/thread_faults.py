@@ -159,7 +159,7 @@ def causal(scores, tokens):
 
 
 def fault(thread: str, *accepted: str):
-    """Register a function of `faulty` that returns a training."""
+    """Register a function of `faulty` that returns a training run."""
 
     def register(build):
         FAULTS[build.__name__.replace("_", " ")] = f"https://github.com/{thread}", accepted, build

@@ -2,9 +2,9 @@
 
     python -m benchmarks.bilevel.source_weights [--no-times] [TASK [ROW ...]]
 
-The solvers have their defaults. Each accuracy is that of a plain training by Adam with the weights of its row, on test
+The solvers have their defaults. Each accuracy is that of plain training by Adam with the weights of its row, on test
 rows that no solver has seen. The gap lies between equal weights and the clean sources alone. The cost is the CPU time
-of `minimize`, with compiling and its final test, in plain trainings. `FALLLINE_DATA` must hold `sst2/{train,dev}.tsv`.
+of `minimize`, with compiling and its final test, in plain runs. `FALLLINE_DATA` must hold `sst2/{train,dev}.tsv`.
 """
 
 import argparse
@@ -148,7 +148,7 @@ def measure(task, name, table, *, is_timed):
     seconds = time.process_time() - began
     logits, _ = solution.x
     accuracy, plain_seconds = train_plainly(task, logits)
-    print(solution, logits.softmax(0), f"{seconds:.0f} CPU s; a plain training took {plain_seconds:.1f}", sep="\n")
+    print(solution, logits.softmax(0), f"{seconds:.0f} CPU s; a plain run took {plain_seconds:.1f}", sep="\n")
 
     equal, clean = (table[reference]["accuracy"] for reference in FIXED_WEIGHTS)
     row = {
@@ -177,7 +177,7 @@ def main():
         for name in dict.fromkeys([*missing, *(options.rows or [*FIXED_WEIGHTS, *SOLVERS])]):
             table[name] = measure(task, name, table, is_timed=not options.no_times)
     for title, table in tables.items():
-        report(title, table, "80% of the gap, within 20 plain trainings")
+        report(title, table, "80% of the gap, within 20 plain runs")
 
 
 if __name__ == "__main__":

@@ -39,7 +39,7 @@ FAULTS: dict[str, Fault] = {}
 
 
 def register(thread: str, *accepted: str, place: str = "") -> Callable[[Callable[[bool], Run]], None]:
-    """Add a function of `faulty` that returns a training."""
+    """Add a function of `faulty` that returns a training run."""
 
     def add(build: Callable[[bool], Run]) -> None:
         FAULTS[build.__name__.replace("_", " ")] = Fault(f"https://github.com/{thread}", accepted, place, build)

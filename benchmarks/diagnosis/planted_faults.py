@@ -1,4 +1,4 @@
-"""`diagnose` on trainings with a planted fault: does the verdict name it, and "nothing wrong" where there is none?
+"""`diagnose` on runs with a planted fault: does the verdict name it, and "nothing wrong" where there is none?
 
     python -m benchmarks.diagnosis.planted_faults                 the digits of scikit-learn
     python -m benchmarks.diagnosis.planted_faults TABLE IMAGES    what counts: other data, other networks
@@ -163,7 +163,7 @@ def widened(narrow: Any, times: int) -> Any:
 
 
 def planted(task: Task, fault: str, found: dict[str, float], seed: int) -> tuple[Any, Any, Any, Any, int]:
-    """Model, optimizer and its state after a training with this fault, the inputs and the batch size."""
+    """Model, optimizer and its state after a run with this fault, the inputs and the batch size."""
     rate = {"rate too high": found["high"], "rate too low": found["rate"] / 100}.get(fault, found["rate"])
     decay = found["decay"] if fault == "decay" else 1e-4
     batch = int(found["batch"]) if fault == "batch" else BATCH

@@ -2,7 +2,7 @@
 
     python -m benchmarks.diagnosis.sound_fine_tunings
 
-Each recipe runs with warm-up, accumulation, gradient checkpointing and bfloat16 on and off: 16 trainings.
+Each recipe runs with warm-up, accumulation, gradient checkpointing and bfloat16 on and off: 16 runs.
 """
 
 from __future__ import annotations

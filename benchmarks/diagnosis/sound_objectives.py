@@ -1,4 +1,4 @@
-"""`watch` during, and `diagnose` after, sound trainings without ordinary labels.
+"""`watch` during, and `diagnose` after, sound training runs without ordinary labels.
 
     python -m benchmarks.diagnosis.sound_objectives
 

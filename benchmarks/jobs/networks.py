@@ -127,7 +127,7 @@ def one_shot_pruning_job(X, y, seed, width):
 
 
 def matching_job(X, y, seed, width):
-    """A partner for each hidden unit of two trainings. The error is 1 minus their mean correlation."""
+    """A partner for each hidden unit of two training runs. The error is 1 minus their mean correlation."""
     X = small_images(X)
     networks = [train_perceptron(X, y, width, 2 * seed + k) for k in range(2)]
     layers = [np.maximum(X @ network.coefs_[0] + network.intercepts_[0], 0) for network in networks]
