@@ -28,12 +28,12 @@ def convolve(
     *kernel_shape, in_channels, _ = weights.shape
     padding = [(width // 2, width // 2) for width in kernel_shape]
 
-    # On a CPU, XLA's convolution takes twice as long as a product of matrices in float64, and on three axes. For a gray
-    # image its derivative takes 1.5 times as long.
+    # On a CPU, XLA's convolution takes twice as long as a product of matrices in float64, and on three axes. With a
+    # kernel wider than 3 on a gray image, its derivative takes 1.5 times as long.
     dtype = jnp.result_type(x, weights)
     layout = _LAYOUTS.get(len(kernel_shape))
-    is_gray_image = len(kernel_shape) == 2 and in_channels == 1
-    if layout is None or dtype != jnp.float32 or is_gray_image:
+    is_wide_on_gray = len(kernel_shape) == 2 and in_channels == 1 and min(kernel_shape) > 3
+    if layout is None or dtype != jnp.float32 or is_wide_on_gray:
         return _multiply_patches(jnp.pad(x, [*padding, (0, 0)], mode), weights, x.shape[:-1])
 
     if mode != "constant":
