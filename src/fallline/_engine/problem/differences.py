@@ -176,9 +176,10 @@ class Numerical(Function):
         self._value_noise = estimate_noise(self.probe, x, self.values(x), self.lower, self.upper)
         has_noisy_gradient = self.given_jacobian is not None and self._column_errors.any()
         if self.is_scalar and (self.given_jacobian is None or has_noisy_gradient):
-            self._value_noise = max(
-                self._value_noise, estimate_noise_over_step(self.probe, x, self.values(x), self.lower, self.upper)
+            distant_noise = estimate_noise_over_step(
+                self.probe, x, self.values(x), self.lower, self.upper, known_noise=self._value_noise
             )
+            self._value_noise = max(self._value_noise, distant_noise)
         if has_noisy_gradient or self.output_epsilon == _FLOAT32_EPS:  # The value has only single precision.
             self._value_noise = max(self._value_noise, float(_FLOAT32_EPS * np.linalg.norm(self.values(x))))
         return self._value_noise

@@ -36,6 +36,9 @@ _DOMAIN_BACKOFF = 100  # a step that leaves the function's domain is divided by 
 _MIN_SIGNAL_TO_NOISE = 10  # a quadratic term counts as resolved from this multiple of the rounding error on
 _NOISE_STEPS = (1e-10, 1e-7)  # relative; the longer one resolves a function that rounds its argument to 32 bits
 _DISTANT_STEP = 1e-6  # relative; eight of them reach the usual step of a central difference
+_REPEATED_STEP = 0.73e-10  # relative; no multiple of the first step, whose samples may have aliased the noise
+_REPEATED_SAMPLES = 17  # seven samples miss a rounding that flips at every third point one time in ten
+_MAX_UNEXPLAINED_RATIO = 100  # of the roughness to the known noise; two estimates of one noise differ far less
 
 # Limits within which the high-order differences of samples count as noise.
 _MAX_RATIO_BETWEEN_ORDERS = 4  # of the largest to the smallest estimate
@@ -64,14 +67,24 @@ def estimate_noise(
     Source: Moré and Wild, *Estimating Computational Noise*, SIAM J. Sci. Comput. 33 (2011).
     """
     direction = _line_direction(x, lower, upper)
+
+    def sample(step: float, first: int) -> list[np.ndarray]:
+        return [function(np.clip(x + i * step * direction, lower, upper)) for i in range(first, first + 6)]
+
     for step in _NOISE_STEPS:
-        points = [np.clip(x + i * step * direction, lower, upper) for i in range(1, 7)]
-        values = np.array([value_at_x, *map(function, points)])
+        values = np.array([value_at_x, *sample(step, first=1)])
 
         # The step is long enough if at least half of the moves change the value.
         num_changes = np.count_nonzero(np.diff(values, axis=0).any(axis=1))
-        if np.isfinite(values).all() and 2 * num_changes >= len(values):
-            return 2 * float(_noise_deviation(values, order=4))
+        if not np.isfinite(values).all() or 2 * num_changes < len(values):
+            continue
+
+        # Where large terms cancel, the noise has few levels, and three fourth differences may all vanish by chance.
+        deviation = max(_noise_deviation(values, order=4), FLOAT64_EPS * np.linalg.norm(value_at_x))
+        if _noise_deviation(values, order=3) > _MAX_RATIO_BETWEEN_ORDERS * deviation:
+            more_values = np.array([*values, *sample(step, first=7)])
+            values = more_values if np.isfinite(more_values).all() else values
+        return 2 * float(_noise_deviation(values, order=4))
     return 0.0
 
 
@@ -89,6 +102,7 @@ def estimate_noise_over_step(
     lower: np.ndarray,
     upper: np.ndarray,
     step: float = _DISTANT_STEP,
+    known_noise: float = np.inf,
 ) -> float:
     """Estimate a function's noise level from samples near `x`.
 
@@ -97,6 +111,7 @@ def estimate_noise_over_step(
     step of a central difference. Differences of high order remove the smooth part of the samples, and leave the noise.
 
     Return the noise level, defined as two standard deviations, or 0 if the differences do not look like noise.
+    `known_noise` is the result of `estimate_noise`. If the samples contradict it, that measurement is repeated.
     """
     direction = _line_direction(x, lower, upper)
     points = [np.clip(x + i * step * direction, lower, upper) for i in range(1, 9)]
@@ -114,6 +129,16 @@ def estimate_noise_over_step(
     orders_agree = max(deviations) <= _MAX_RATIO_BETWEEN_ORDERS * min(deviations)
     if orders_agree and fourth_order_deviation <= max_relative_noise * np.linalg.norm(np.ptp(values, axis=0)):
         return 2 * float(fourth_order_deviation)
+
+    # Samples that turn more often than at a kink show noise on a plateau, or a fast oscillation. Only noise shows on a
+    # short line too.
+    slopes = np.sign(np.diff(values.sum(axis=1)))
+    turns = np.count_nonzero(np.diff(slopes[slopes != 0]))
+    explained = max(known_noise, FLOAT64_EPS * float(np.linalg.norm(value_at_x)))
+    if orders_agree and turns > 1 and fourth_order_deviation > _MAX_UNEXPLAINED_RATIO * explained:
+        near_points = [np.clip(x + i * _REPEATED_STEP * direction, lower, upper) for i in range(1, _REPEATED_SAMPLES)]
+        near_deviation = _noise_deviation(np.array([value_at_x, *map(function, near_points)]), order=4)
+        return 2 * float(near_deviation) if np.isfinite(near_deviation) else 0.0
     return 0.0
 
 
