@@ -237,7 +237,7 @@ def make_squared_hinge(seed, scale=1.0, unit=1.0):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("method", [None, "BFGS", "SLSQP"])
-@pytest.mark.parametrize("seed", [0, 2, 3])  # with 1 the start is inside
+@pytest.mark.parametrize("seed", [0, 2, 3, 8])  # with 1 the start is inside
 def test_a_hinge_loss_that_has_fallen_to_zero_is_a_success(seed, method):
     result = fs.minimize(*make_squared_hinge(seed), method=method)
     assert result.success

@@ -102,7 +102,8 @@ def _to_result_with_kink_check(stages: MinimizeStages, solver_run: Solved) -> Op
     methods check the point instead. The run counts as a success if SciPy's method reaches the same value or a lower
     one, and a Nelder–Mead search cannot improve on the better of the two points.
     """
-    should_test = _is_on_kink(solver_run) and stages.steps_left > 0 and _is_small_problem(stages)
+    may_be_on_kink = _is_on_kink(solver_run) or _has_inexact_hessian(solver_run)
+    should_test = may_be_on_kink and stages.steps_left > 0 and _is_small_problem(stages)
     if not should_test:
         return stages.to_scipy_result(solver_run)
 
@@ -458,6 +459,13 @@ def _is_saddle_or_plateau(solver_run: Solved) -> bool:
 
 def _is_on_plateau(solver_run: Solved) -> bool:
     return solver_run.certificate is not None and solver_run.certificate.obstacle == "plateau"
+
+
+def _has_inexact_hessian(solver_run: Solved) -> bool:
+    """Return whether only the error of the Hessian denies a success, as on the edge of a squared hinge."""
+    if solver_run.termination is not Ending.UNCERTIFIED or solver_run.certificate is None:
+        return False
+    return solver_run.certificate.verdict is Verdict.SECOND_ORDER_STATIONARY and solver_run.certificate.step is None
 
 
 def _is_on_kink(solver_run: Solved) -> bool:
