@@ -139,7 +139,7 @@ BY_FUNCTION = {
     # Not read in the call that is made here, and plain records.
     "Checkpoint": {"folder": EVERY, "seconds": EVERY},
     "Monitor": {"optimizer": EVERY},
-    "minimize": {"key": EVERY, "record": {"list"}, "constraints": {"list"}},
+    "minimize": {"key": EVERY, "record": {"list"}, "constraints": {"list"}, "workers": {"function"}},
     "Round": {"label": EVERY},
     "co2_overlapped": {"key": EVERY},
     "convotron": {"key": EVERY},

@@ -12,7 +12,7 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ..core.arrays.inputs import as_numpy, refuse_torch_module_as_function
-from ..core.errors import FalllineError, InputError, check_flag, summarize_error
+from ..core.errors import FalllineError, InputError, check_count, check_flag, summarize_error
 from .unit_cube import Point, Points, Values
 
 __all__ = ["BatchedFunction", "Workers", "call_with_args", "check_workers", "compile_in_blocks", "make_parallel_map"]
@@ -169,6 +169,8 @@ def check_workers(workers: Workers) -> None:
         raise InputError(
             "workers", got=repr(workers), expected="a number of processes, -1 for all cores, or a function like map"
         )
+    if is_integer:
+        check_count("workers", workers, -1)  # It refuses a number beyond 64 bits.
 
 
 def make_parallel_map(workers: Workers) -> Callable[..., Iterable[object]] | None:

@@ -14,6 +14,7 @@ CALLS = {
     fl.Checkpoint: {"folder": "kept"},
     fl.CheckpointError: None,
     fl.Diagnosis: None,
+    fl.Multistart: None,
     fl.EmpiricalRisk: None,
     fl.Ending: None,
     fl.FalllineError: None,
