@@ -66,13 +66,9 @@ def estimate_noise(
 
     Source: Moré and Wild, *Estimating Computational Noise*, SIAM J. Sci. Comput. 33 (2011).
     """
-    direction = _line_direction(x, lower, upper)
-
-    def sample(step: float, first: int) -> list[np.ndarray]:
-        return [function(np.clip(x + i * step * direction, lower, upper)) for i in range(first, first + 6)]
-
+    sample = functools.partial(_sample_line, function, x, lower, upper)
     for step in _NOISE_STEPS:
-        values = np.array([value_at_x, *sample(step, first=1)])
+        values = np.array([value_at_x, *sample(step, range(1, 7))])
 
         # The step is long enough if at least half of the moves change the value.
         num_changes = np.count_nonzero(np.diff(values, axis=0).any(axis=1))
@@ -82,7 +78,7 @@ def estimate_noise(
         # Where large terms cancel, the noise has few levels, and three fourth differences may all vanish by chance.
         deviation = max(_noise_deviation(values, order=4), FLOAT64_EPS * np.linalg.norm(value_at_x))
         if _noise_deviation(values, order=3) > _MAX_RATIO_BETWEEN_ORDERS * deviation:
-            more_values = np.array([*values, *sample(step, first=7)])
+            more_values = np.array([*values, *sample(step, range(7, 13))])
             values = more_values if np.isfinite(more_values).all() else values
         return 2 * float(_noise_deviation(values, order=4))
     return 0.0
@@ -113,9 +109,8 @@ def estimate_noise_over_step(
     Return the noise level, defined as two standard deviations, or 0 if the differences do not look like noise.
     `known_noise` is the result of `estimate_noise`. If the samples contradict it, that measurement is repeated.
     """
-    direction = _line_direction(x, lower, upper)
-    points = [np.clip(x + i * step * direction, lower, upper) for i in range(1, 9)]
-    values = np.array([value_at_x, *map(function, points)])
+    sample = functools.partial(_sample_line, function, x, lower, upper)
+    values = np.array([value_at_x, *sample(step, range(1, 9))])
 
     # The fourth differences give the estimate. The third and the fifth differences serve as a check.
     deviations = [_noise_deviation(values, order) for order in (3, 4, 5)]
@@ -136,8 +131,8 @@ def estimate_noise_over_step(
     turns = np.count_nonzero(np.diff(slopes[slopes != 0]))
     explained = max(known_noise, FLOAT64_EPS * float(np.linalg.norm(value_at_x)))
     if orders_agree and turns > 1 and fourth_order_deviation > _MAX_UNEXPLAINED_RATIO * explained:
-        near_points = [np.clip(x + i * _REPEATED_STEP * direction, lower, upper) for i in range(1, _REPEATED_SAMPLES)]
-        near_deviation = _noise_deviation(np.array([value_at_x, *map(function, near_points)]), order=4)
+        near_values = np.array([value_at_x, *sample(_REPEATED_STEP, range(1, _REPEATED_SAMPLES))])
+        near_deviation = _noise_deviation(near_values, order=4)
         return 2 * float(near_deviation) if np.isfinite(near_deviation) else 0.0
     return 0.0
 
@@ -150,6 +145,14 @@ def _is_rough_throughout(values: np.ndarray) -> np.bool_:
     second_differences = np.diff(values, 2, axis=0)
     disturbances = np.linalg.norm(second_differences - np.median(second_differences, axis=0), axis=1)
     return np.median(disturbances) > _MIN_TYPICAL_DISTURBANCE * disturbances.max()
+
+
+def _sample_line(
+    function: VectorFunction, x: np.ndarray, lower: np.ndarray, upper: np.ndarray, step: float, multiples: range
+) -> list[np.ndarray]:
+    """Return the values at these multiples of a relative `step` along a line from `x`, within the bounds."""
+    direction = _line_direction(x, lower, upper)
+    return [function(np.clip(x + i * step * direction, lower, upper)) for i in multiples]
 
 
 def _line_direction(x: np.ndarray, lower: np.ndarray, upper: np.ndarray) -> np.ndarray:

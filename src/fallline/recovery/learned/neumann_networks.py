@@ -155,7 +155,7 @@ class Unrolled(eqx.Module):
                 output = first + apply_linear_part(term - self.network(term))
             return output.astype(term.dtype)
 
-        # The derivative then keeps only one signal for each block, and computes the network's layers again.
+        # To save memory on large signals, the derivative keeps one for each block, and computes the layers again.
         block = jax.checkpoint(apply_block) if back_projection.size > _MAX_SMALL_SIZE else apply_block
 
         def add_term(carry: tuple[Signal, Signal], _: None) -> tuple[tuple[Signal, Signal], None]:
