@@ -41,7 +41,7 @@ def squared_error(model, batch):
 
 @dataclass
 class Script:
-    """A training before its first step. `score(model)` is at most 1, and higher is better."""
+    """A training run before its first step. `score(model)` is at most 1, and higher is better."""
 
     model: nn.Module
     loader: DataLoader

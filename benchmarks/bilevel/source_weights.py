@@ -158,7 +158,7 @@ def measure(task, name, table, *, is_timed):
         "steps": steps,
         "success": solution.success,
     }
-    return row | {"cost in plain trainings": round(seconds / plain_seconds)} if is_timed else row
+    return row | {"cost in plain runs": round(seconds / plain_seconds)} if is_timed else row
 
 
 def main():

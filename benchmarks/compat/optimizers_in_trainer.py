@@ -122,7 +122,7 @@ TASKS = {
 
 
 class Clock(transformers.TrainerCallback):
-    """Time the steps that a training would take with each optimizer, as `seconds[name]`.
+    """Time the steps that a run would take with each optimizer, as `seconds[name]`.
 
     A machine's speed drifts by more than the optimizers differ. So all get the gradients of one training, and take
     turns at updating copies of its model. The rest of the `Trainer`'s step counts for each of them.

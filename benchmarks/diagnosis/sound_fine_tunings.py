@@ -18,13 +18,13 @@ recipes = SimpleNamespace(**load_generator("diagnosis/recipes.py"))
 
 
 def count_outcomes(recipe) -> dict[str, int]:
-    counts = {"trainings": 0, "ready": 0, "with a finding": 0, "with a check left out": 0}
+    counts = {"runs": 0, "ready": 0, "with a finding": 0, "with a check left out": 0}
     for options in recipes.ALL_OPTIONS:
         preflight, seen, _ = recipes.check_and_train(recipe, options)
         findings = [*preflight.findings, *seen.findings]
         if findings:
             print(recipe.__name__, options, *findings, sep="\n", flush=True)
-        counts["trainings"] += 1
+        counts["runs"] += 1
         counts["ready"] += preflight.verdict == "ready"
         counts["with a finding"] += bool(findings)
         counts["with a check left out"] += "left out" in dict(seen.table())

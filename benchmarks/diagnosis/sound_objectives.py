@@ -103,7 +103,7 @@ def examine_trainer(build) -> tuple[str, dict[str, str]]:
 
 def count_verdicts(results) -> dict[str, int]:
     counts = {name: sum(result.verdict == name for result in results) for name in ("nothing wrong", "inconclusive")}
-    return {"trainings": len(results), **counts, "with a finding": sum(bool(result.findings) for result in results)}
+    return {"runs": len(results), **counts, "with a finding": sum(bool(result.findings) for result in results)}
 
 
 def main() -> None:
