@@ -141,6 +141,16 @@ def test_a_rare_category_has_no_finite_weight_in_float32():
     assert certificate.obstacle == "asymptote"
 
 
+@pytest.mark.slow
+def test_separated_classes_are_an_asymptote_where_the_loss_underflows():
+    flowers, species = datasets.load_iris(return_X_y=True)
+    rows = np.c_[np.ones(len(flowers)), flowers] * np.where(species == 0, 1, -1)[:, None]
+    found = fl.minimize(lambda w: jnp.logaddexp(0, -rows @ w).mean(), np.zeros(5))
+    assert not found.success
+    assert found.certificate.obstacle == "asymptote"
+    assert "add a penalty" in found.certificate.reason
+
+
 def test_a_penalty_or_a_hinge_is_no_asymptote():
     rows = flagged_flowers()
     assert fl.minimize(lambda w: jax.nn.softplus(-rows @ w).mean() + 1e-9 * w @ w, np.zeros(6)).success

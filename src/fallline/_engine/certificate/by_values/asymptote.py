@@ -87,7 +87,7 @@ def find_asymptote(
 
     value = problem.objective.uncounted_value(x)
     noise = SUM_ERROR_IN_EPSILONS * problem.machine_epsilon * abs(value) + problem.objective.noise(x)
-    noise += float(np.finfo(problem.dtype).tiny) ** 0.5  # A smaller value may have underflowed on the way.
+    noise += _underflow_level(problem)
     moves = FeasibleMoves(problem, x)
     for direction in _list_unbounded_directions(moves, _list_candidates(problem, x, measurements, run)):
         ray = _Ray(moves, value, direction)
@@ -117,11 +117,18 @@ def report_overshoot(lower_point: LowerPoint) -> Finding:
     return Finding(Shape.UNKNOWN, reason, lower_point, obstacle="asymptote")
 
 
+def _underflow_level(problem: HostProblem) -> float:
+    """Return the size below which a value may have underflowed on the way, as its square does."""
+    return float(np.finfo(problem.dtype).tiny) ** 0.5
+
+
 def _may_be_on_asymptote(problem: HostProblem, measurements: Measurements, finding: Finding) -> bool:
     """Return whether the point is feasible and neither a minimum nor a saddle, with no other known cause."""
     is_flat = finding.shape is Shape.FLAT and finding.lower_point is None
     is_candidate = is_flat or finding.shape in (Shape.SLOPED, Shape.UNKNOWN)
-    is_spurious_kink = measurements.has_wrong_hessian and problem.objective.function.is_smooth
+    # Underflow spoils second derivatives as a kink does. A hinge that is met has the value 0 exactly.
+    is_near_underflow = finding.obstacle == "kink" and 0 < abs(measurements.value) < _underflow_level(problem)
+    is_spurious_kink = is_near_underflow or (measurements.has_wrong_hessian and problem.objective.function.is_smooth)
     has_other_obstacle = finding.obstacle not in (None, "budget") and not is_spurious_kink
     has_usable_derivatives = np.isfinite(measurements.gradient_scale) and not has_other_obstacle
     return is_candidate and has_usable_derivatives and measurements.is_feasible
