@@ -58,8 +58,15 @@ def test_plateaus():
 def test_a_peak_that_widens_without_bound_is_no_minimum():
     t = np.linspace(0, 5, 60)
     peak = np.exp(-((t - 2) ** 2))
-    lost = fl.minimize(lambda p: jnp.sum((jnp.exp(-((t - p[0]) ** 2) / p[1] ** 2) - peak) ** 2), [300.0, 0.5])
-    assert not lost.success and "growing without bound" in lost.certificate.reason
+
+    def loss(p):
+        return jnp.sum((jnp.exp(-((t - p[0]) ** 2) / p[1] ** 2) - peak) ** 2)
+
+    # With some processors' rounding, the first run finds the true peak, where the loss is 0.
+    runs = [fl.minimize(loss, start) for start in ([300.0, 0.5], [301.0, 0.5], [3000.0, 3000.0])]
+    lost = [run for run in runs if run.value > 1e-12]
+    assert len(lost) >= 2
+    assert all(not run.success and "growing without bound" in run.certificate.reason for run in lost)
 
     ratio = fl.minimize(lambda p: 1 + (p[0] / p[1] - 2) ** 2, [3e12, 1e12])
     assert ratio.success and ratio.value == pytest.approx(1)
