@@ -12,6 +12,9 @@ from scipy import optimize, special, stats
 
 import fallline as fl
 from fallline._engine import plan
+from fallline._engine.certificate.by_values.axis import Axis
+from fallline._engine.problem.feasible_moves import FeasibleMoves
+from fallline._engine.problem.specification import ProblemSpec, open_host_problem
 
 pytestmark = pytest.mark.usefixtures("x64")
 
@@ -88,6 +91,18 @@ def test_the_outcome_with_finite_differences_is_the_same_from_nearby_starts(mode
     loss, start, *_ = model()
     outcomes = [minimize_by("differences", loss, start + 0.03 * k).success for k in range(1, 7)]
     assert outcomes == 6 * [model in MODELS.AT_EDGE]
+
+
+@pytest.mark.parametrize(("pits", "is_noisy"), [([20, 19.86], True), ([20], False)])
+def test_noise_of_two_levels_is_told_from_a_single_jump(pits, is_noisy):
+    """The first six values of the test miss the second pit, so they are the same in both cases."""
+
+    def loss(x):
+        return 1 - 0.01 * np.any(np.abs(np.asarray(x) - pits) < 0.005)
+
+    x = np.array([20.0])
+    with open_host_problem(ProblemSpec(loss, x)) as problem:
+        assert Axis(FeasibleMoves(problem, x), 0, loss(x), negligible=1e-6).is_noisy(20.0) == is_noisy
 
 
 def test_certify_accepts_only_the_limit_with_the_others_at_their_minimum():

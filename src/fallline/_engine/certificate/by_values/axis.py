@@ -18,6 +18,7 @@ _MAX_BISECTIONS = 20  # They locate a position to about five digits.
 
 # Rounding noise gives a few values large second differences of both signs, unlike a steep wall or a kink.
 _NOISE_OFFSETS = 3e-3 * np.arange(6)  # relative, toward 0, so that a kink at the position itself is not crossed
+_NOISE_SHIFTS = (0, 1e-3, 2e-3)  # of the offsets; noise of few levels may give five equal values by chance
 _MIN_NOISE_FRACTION = 0.05  # of the values' range; a smooth inflection has far less
 _HARMLESS_NOISE = 0.003  # of the negligible change
 
@@ -98,9 +99,17 @@ class Axis:
 
     def is_noisy(self, position: float) -> bool:
         """Return whether the values near a position are not finite, or scatter by an amount that matters."""
-        changes = np.array([self.change_at(nearby) for nearby in (position * (1 - _NOISE_OFFSETS)).tolist()])
-        if not np.isfinite(changes).all():
-            return True
-        second_differences = np.diff(changes, n=2)
-        scatter = min(second_differences.max(), -second_differences.min())
-        return bool(scatter > max(_HARMLESS_NOISE * self.negligible, _MIN_NOISE_FRACTION * np.ptp(changes)))
+        for shift in _NOISE_SHIFTS:
+            positions = position * (1 - shift - _NOISE_OFFSETS)
+            changes = np.array([self.change_at(nearby) for nearby in positions.tolist()])
+            if not np.isfinite(changes).all():
+                return True
+            second_differences = np.diff(changes, n=2)
+            min_scatter = max(_HARMLESS_NOISE * self.negligible, _MIN_NOISE_FRACTION * np.ptp(changes))
+            bends_up = second_differences.max() > min_scatter
+            bends_down = second_differences.min() < -min_scatter
+
+            # A jump at one end bends only one way, as a wall does. Values between these tell the two apart.
+            if bends_up == bends_down:
+                return bool(bends_up)
+        return False
