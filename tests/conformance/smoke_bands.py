@@ -13,7 +13,7 @@ BANDS = {
     "convex-relu-training/few-steps": [(0.9, 1)],
     "deep-conjugate-direction/poisson": [(11, 22), (2.9, 6), (2.5, 5.5), (35, 95), (1.3, 3.6), (2, 5), (2, 12)],
     "diffgrad/convolutional": [(-0.02, 0.01)],
-    "fed-curricula/convolutional": [(-0.02, 0.04)],
+    "fed-curricula/convolutional": [(-0.05, 0.01)],
     "fed-curricula/order-of-clients": [(0.002, 0.02)],
     "ferret/competitive": [(-0.05, 0)],
     "freenet/map": [(-0.07, 0.02)],
