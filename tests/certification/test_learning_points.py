@@ -107,7 +107,9 @@ def test_logits_that_sum_to_zero_run_away_from_an_empty_cell(dtype):
     assert not found.success and "with x[1,1]" in found.certificate.reason
 
 
-def test_a_stop_in_the_second_algorithm_keeps_the_lower_point_of_the_first():
+def test_a_stop_in_the_second_algorithm_keeps_the_lower_point_of_the_first(monkeypatch):
+    monkeypatch.setattr("fallline.core.running.pacing.CHUNK_SECONDS", 0)  # The callback must see every step.
+
     def loss(w):
         return 1 + jnp.exp(-w[0])
 
