@@ -18,7 +18,7 @@ from .problem.problem import HostProblem
 
 __all__ = ["exclude_noisy_ranges"]
 
-_MAX_QUIET_VARIABLES = 3  # Noisy variables are among the largest, and each test costs five values.
+_MAX_QUIET_VARIABLES = 3  # Noisy variables are among the largest, and each test costs at least five values.
 _TAIL_FRACTION = 0.03  # of a negligible change, so that the rest of the tail is clearly negligible
 _RESOLUTION = 0.02  # relative, of the position at which the noise begins
 
