@@ -152,7 +152,11 @@ def distribute(method, module, inner):
     if method in WRAPPERS:
         optimizer = WRAPPERS[method](inner)
         return module, optimizer, optimizer
-    model = nn.parallel.DistributedDataParallel(module, init_sync=False)  # all processes begin with the same weights
+    # PowerSGD starts its exchanges from callbacks, whose order differs between processes if there are several buckets.
+    # Gloo then aborts. A bucket of 100 MB holds the whole gradient of each transformer.
+    bucket_megabytes = 100 if method in (POWER_SGD, WARM_POWER_SGD) else None
+    # All processes begin with the same weights.
+    model = nn.parallel.DistributedDataParallel(module, init_sync=False, bucket_cap_mb=bucket_megabytes)
     return model, inner, HOOKS[method](model)
 
 
