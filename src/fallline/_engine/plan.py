@@ -139,7 +139,7 @@ PLANS = (
 
 @dataclasses.dataclass(frozen=True)
 class CostJudge:
-    """The decision whether a problem of `n` variables with these `constraints` descends before it buys a Hessian.
+    """The decision whether a problem of `n` variables with these `constraints` descends before it computes a Hessian.
 
     `descends_first` makes the decision in advance, for `fit` and for a stored run.
     """

@@ -80,7 +80,7 @@ def host_problem(
     - `x`: the initial point, as a pytree of arrays.
     - `rebuild`: gives such a pytree the user's form.
     - `lower`, `upper`: the bounds, as flat vectors.
-    - `judge`: decides whether the run descends before it buys a Hessian. Without it, each step has one.
+    - `judge`: decides whether the run descends before it computes a Hessian. Without it, each step has one.
 
     **Raises:** `InputError` if the function works neither with JAX's tracers nor with NumPy's arrays.
     """
