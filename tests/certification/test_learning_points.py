@@ -4,6 +4,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from scipy import special
 from scipy.optimize import LinearConstraint
 from sklearn import datasets
 
@@ -151,6 +152,46 @@ def test_separated_classes_are_an_asymptote_where_the_loss_underflows():
     assert not found.success
     assert found.certificate.obstacle == "asymptote"
     assert "add a penalty" in found.certificate.reason
+
+
+def multinomial_loss(features, species, xp=np, penalty=0.0):
+    """The cross-entropy of three classes, of which the first is the reference with the logit 0."""
+    rows = np.c_[np.ones(len(features)), features]
+    logsumexp = special.logsumexp if xp is np else jax.nn.logsumexp
+
+    def loss(weights):
+        logits = xp.concatenate([np.zeros((len(rows), 1)), rows @ xp.asarray(weights)], 1)
+        return (logsumexp(logits, 1) - logits[np.arange(len(rows)), species]).mean() + penalty * (weights**2).sum()
+
+    return loss, np.zeros((rows.shape[1], 2))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("xp", [np, jnp], ids=["numpy", "jax"])
+@pytest.mark.parametrize("columns", [slice(4), slice(2, 4)], ids=["all", "petals"])
+def test_one_separated_class_beside_two_that_overlap_is_an_asymptote(xp, columns):
+    flowers, species = datasets.load_iris(return_X_y=True)
+    found = fl.minimize(*multinomial_loss(flowers[:, columns], species, xp))
+    assert not found.success
+    assert found.certificate.obstacle == "asymptote"
+
+    assert fl.minimize(*multinomial_loss(flowers[:, columns], species, xp, penalty=1e-9)).success
+
+
+def test_separated_classes_in_numpy_are_no_kink():
+    flowers, species = datasets.load_iris(return_X_y=True)
+    rows = np.c_[np.ones(len(flowers)), flowers[:, :2]]
+    found = fl.minimize(lambda w: (np.logaddexp(0, rows @ w) - (species == 0) * (rows @ w)).mean(), np.zeros(3))
+    assert not found.success
+    assert found.certificate.obstacle == "asymptote"
+
+
+def test_a_loss_that_has_vanished_on_an_asymptote_is_not_followed_further():
+    flowers, species = datasets.load_iris(return_X_y=True)
+    rows = np.c_[np.ones(len(flowers)), flowers[:, :2]] * np.where(species == 0, 1, -1)[:, None]
+    found = fl.minimize(lambda w: np.logaddexp(0, -rows @ w).mean(), np.zeros(3), steps=2000)
+    assert found.certificate.obstacle == "asymptote"
+    assert found.steps < 500
 
 
 def test_a_penalty_or_a_hinge_is_no_asymptote():

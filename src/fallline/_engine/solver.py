@@ -339,6 +339,8 @@ class DefaultSolver:
             remaining_steps = self.steps - run.steps
             if remaining_steps <= 0 or num_escapes == _MAX_ESCAPES or solved.passes_tests_of_minimum:
                 break
+            if _has_vanished_on_asymptote(run, certificate, self.problem):
+                break
 
             limited = dataclasses.replace(self, max_work=choose_max_work(self.problem, run))
             if before_noise := limited._solve_before_noise(solved):
@@ -585,9 +587,18 @@ def _match_status_to_certificate(solved: Solved, problem: HostProblem) -> Solved
     elif ending is Ending.CONVERGED:
         ending = Ending.UNCERTIFIED
         cause = certificate.reason
+        if looks_like_minimum:
+            cause += "; but finite differences are too inexact here to rule out a saddle"
 
     new_status = dataclasses.replace(status, code=np.int32(ending), cause=cause)
     return solved._replace(run=solved.run._replace(status=new_status))
+
+
+def _has_vanished_on_asymptote(run: Run, certificate: Certificate, problem: HostProblem) -> bool:
+    """Return whether the value falls toward 0 forever, and so little is left that further descents only underflow."""
+    negligible_value = problem.machine_epsilon**2 * abs(run.first_value)
+    has_vanished = abs(certificate.value) <= negligible_value and (certificate.decrease or 0) <= negligible_value
+    return certificate.obstacle == "asymptote" and certificate.step is not None and has_vanished
 
 
 def _explain_collapse(solved: Solved, problem: HostProblem) -> Solved:

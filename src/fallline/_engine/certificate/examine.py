@@ -70,7 +70,7 @@ def certify_point(
     elif isinstance(edge, LowerPoint) and finding.lower_point is None:
         finding = report_overshoot(edge)
     else:
-        finding = _check_far_values(budget, measurements, finding)
+        finding = _check_far_values(budget, measurements, finding, model)
         if isinstance(edge, Finding) and finding.shape is Shape.FLAT and finding.lower_point is None:
             finding = edge
 
@@ -85,7 +85,9 @@ def certify_point(
     return ExaminedPoint(certificate, model, measurements.flatness)
 
 
-def _check_far_values(budget: Budget, measurements: Measurements, finding: Finding) -> Finding:
+def _check_far_values(
+    budget: Budget, measurements: Measurements, finding: Finding, model: ActiveSetModel | None
+) -> Finding:
     """Return the `finding`, unless the point lies on a plateau or an asymptote."""
     problem, x, run = budget.problem, budget.x, budget.run
     on_plateau = None if run is None else find_plateau(problem, x, measurements, finding, run)
@@ -93,7 +95,15 @@ def _check_far_values(budget: Budget, measurements: Measurements, finding: Findi
         return on_plateau
 
     # A plateau of the value 0 may be an asymptote that has underflowed.
-    return find_asymptote(problem, x, measurements, finding, run) or finding
+    hessian = None if problem.has_limits else _find_dense_hessian(measurements, model)
+    return find_asymptote(problem, x, measurements, finding, run, hessian) or finding
+
+
+def _find_dense_hessian(measurements: Measurements, model: ActiveSetModel | None) -> np.ndarray | None:
+    """Return the Hessian in the user's variables, if the examination has formed it as a dense matrix."""
+    has_factorized_hessian = model is not None and model.whitening_basis is None and model.is_finite
+    hessian = model.unscaled_hessian if model is not None and has_factorized_hessian else measurements.hessian
+    return hessian if isinstance(hessian, np.ndarray) else None
 
 
 def _test_other_variables(

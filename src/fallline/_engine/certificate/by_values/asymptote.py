@@ -14,12 +14,14 @@ from typing import NamedTuple
 import numpy as np
 
 from ....core.errors import join_first_names
+from ...problem.differences import Numerical
 from ...problem.feasible_moves import FeasibleMoves
 from ...problem.problem import HostProblem
 from ...rounding import SUM_ERROR_IN_EPSILONS
 from ..budget import RunSummary
 from ..measurements import Finding, LowerPoint, Measurements, Shape
 from .neighborhood import CLEAR_DECREASE_FACTOR
+from .valley_floor import find_valley_floor
 
 __all__ = ["find_asymptote", "report_overshoot"]
 
@@ -34,6 +36,7 @@ _MAX_ARRAY_GROUPS = 3
 _OUTWARD_FACTORS = 4.0 ** np.arange(0.5, 20)  # by which the variables grow, up to about 1e12
 _MIN_FACTOR = 1e-20  # by which they shrink
 _LIMIT_ACCURACY = 1e-6  # of the fall so far; a smaller further fall has reached the limit
+_FLOOR_ERROR = 1e-10  # relative; far along a valley's floor, the value is a small difference of large terms
 
 # The excess over the limit grows tenfold over two successive intervals. The inner one is as long as the outer on e⁻ˣ
 # and shorter on 1/x, but over twice as long on a hinge up to the third power.
@@ -79,9 +82,17 @@ class _Ray:
 
 
 def find_asymptote(
-    problem: HostProblem, x: np.ndarray, measurements: Measurements, finding: Finding, run: RunSummary | None
+    problem: HostProblem,
+    x: np.ndarray,
+    measurements: Measurements,
+    finding: Finding,
+    run: RunSummary | None,
+    hessian: np.ndarray | None = None,
 ) -> Finding | None:
-    """Search rays from `x` for an asymptote. Return a finding that replaces the derivatives' `finding`, or None."""
+    """Search rays from `x` for an asymptote. Return a finding that replaces the derivatives' `finding`, or None.
+
+    The `hessian` of a problem without bounds or constraints supplies one more ray.
+    """
     if not _may_be_on_asymptote(problem, measurements, finding):
         return None
 
@@ -101,14 +112,26 @@ def find_asymptote(
         else:
             falls_forever = _approaches_gradually(ray, limit)
         if falls_forever:
-            names = _name_runaways(ray, noise)
-            reason = (
-                f"the loss has no finite minimum here, but keeps falling with {names} growing without bound: "
-                "add a penalty such as weight decay, bound the variables, or start elsewhere"
-            )
-            shape = Shape.SLOPED if finding.shape is Shape.SLOPED else Shape.UNKNOWN
-            return Finding(shape, reason, finding.lower_point, obstacle="asymptote")
-    return None
+            return _report_asymptote(ray, noise, finding)
+
+    floor = None if hessian is None else find_valley_floor(problem, x, value, hessian)
+    if floor is None:
+        return None
+    ray = _Ray(moves, value, floor)
+    noise += _FLOOR_ERROR * abs(value)
+    limit = _follow_outward(ray, noise)
+    falls_forever = limit is not None and _approaches_gradually(ray, limit)
+    return _report_asymptote(ray, noise, finding) if falls_forever else None
+
+
+def _report_asymptote(ray: _Ray, noise: float, finding: Finding) -> Finding:
+    """Return the finding that replaces the derivatives' `finding` if the values fall forever on the `ray`."""
+    reason = (
+        f"the loss has no finite minimum here, but keeps falling with {_name_runaways(ray, noise)} growing without "
+        "bound: add a penalty such as weight decay, bound the variables, or start elsewhere"
+    )
+    shape = Shape.SLOPED if finding.shape is Shape.SLOPED else Shape.UNKNOWN
+    return Finding(shape, reason, finding.lower_point, obstacle="asymptote")
 
 
 def report_overshoot(lower_point: LowerPoint) -> Finding:
@@ -126,9 +149,12 @@ def _may_be_on_asymptote(problem: HostProblem, measurements: Measurements, findi
     """Return whether the point is feasible and neither a minimum nor a saddle, with no other known cause."""
     is_flat = finding.shape is Shape.FLAT and finding.lower_point is None
     is_candidate = is_flat or finding.shape in (Shape.SLOPED, Shape.UNKNOWN)
-    # Underflow spoils second derivatives as a kink does. A hinge that is met has the value 0 exactly.
-    is_near_underflow = finding.obstacle == "kink" and 0 < abs(measurements.value) < _underflow_level(problem)
-    is_spurious_kink = is_near_underflow or (measurements.has_wrong_hessian and problem.objective.function.is_smooth)
+    # Underflow spoils second derivatives as a kink does, and a vanishing curvature spoils second differences.
+    # A hinge that is met has the value 0 exactly.
+    function = problem.objective.function
+    may_be_spoiled = isinstance(function, Numerical) or abs(measurements.value) < _underflow_level(problem)
+    may_mimic_kink = finding.obstacle == "kink" and may_be_spoiled and measurements.value != 0
+    is_spurious_kink = may_mimic_kink or (measurements.has_wrong_hessian and function.is_smooth)
     has_other_obstacle = finding.obstacle not in (None, "budget") and not is_spurious_kink
     has_usable_derivatives = np.isfinite(measurements.gradient_scale) and not has_other_obstacle
     return is_candidate and has_usable_derivatives and measurements.is_feasible
