@@ -178,6 +178,20 @@ def test_one_separated_class_beside_two_that_overlap_is_an_asymptote(xp, columns
     assert fl.minimize(*multinomial_loss(flowers[:, columns], species, xp, penalty=1e-9)).success
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("xp", [np, jnp], ids=["numpy", "jax"])
+def test_a_symmetry_of_scale_beside_a_shift_is_no_asymptote(xp):
+    matrix = np.array([[2.0, 1, 0], [1, 2, 0], [0, 0, 5]])  # The lowest eigenvector has an entry of 0.
+
+    def loss(x):
+        v = xp.asarray(x[:3])
+        return v @ matrix @ v / (v @ v) + (x[3] - x[4] - 1) ** 2
+
+    found = fl.minimize(loss, np.array([30.0, -10, 20, 50, 40]))
+    assert found.success
+    assert found.value == pytest.approx(1)
+
+
 def test_separated_classes_in_numpy_are_no_kink():
     flowers, species = datasets.load_iris(return_X_y=True)
     rows = np.c_[np.ones(len(flowers)), flowers[:, :2]]

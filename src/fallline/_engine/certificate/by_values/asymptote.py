@@ -29,6 +29,7 @@ __all__ = ["find_asymptote", "report_overshoot"]
 _NEGLIGIBLE_RISE_IN_TOLERANCES = 1e3  # of Hᵢᵢxᵢ² / |f|; on e⁻ˣ that is x² times the remaining gain
 _MIN_RELATIVE_MOVE = 0.03  # of the largest in a direction; smaller entries are errors of the converged variables
 _MAX_SCALING_ERROR = 1e-3  # relative; a flat direction is known no better than the point is
+_NEAR_ZERO_SIZE = 1e-6  # of the largest scaled variable; a run finds an optimum of 0 at least this accurately
 _MIN_GROWTHS = (10.0, 1e4)  # of a variable since the start; one that has converged may have grown by the first too
 _MAX_SINGLE_VARIABLES = 3
 _MAX_ARRAY_GROUPS = 3
@@ -110,7 +111,7 @@ def find_asymptote(
         if limit is None:
             falls_forever = run is not None and _falls_without_limit(ray)
         else:
-            falls_forever = _approaches_gradually(ray, limit)
+            falls_forever = _approaches_gradually(ray, limit) and not _misses_scale_symmetry(ray)
         if falls_forever:
             return _report_asymptote(ray, noise, finding)
 
@@ -274,6 +275,17 @@ def _approaches_gradually(ray: _Ray, limit: _Limit) -> bool:
         return False
     outer, middle, inner = (_locate_change(ray, limit.change + excess, limit.factor) for excess in excesses)
     return outer - middle > _MIN_INTERVAL * outer and 0 < middle - inner < _MAX_INTERVAL_RATIO * (outer - middle)
+
+
+def _misses_scale_symmetry(ray: _Ray) -> bool:
+    """Return whether the values rise inward only because variables near 0 do not shrink with those that are scaled."""
+    x = ray.moves.x
+    is_scaled = ray.direction == x
+    is_near_zero = ~is_scaled & (np.abs(x) <= _NEAR_ZERO_SIZE * np.max(np.abs(x[is_scaled]), initial=0))
+    if not is_near_zero.any():
+        return False
+    scaling = _Ray(ray.moves, ray.value, np.where(is_near_zero, x, ray.direction))
+    return abs(scaling.change_at(_MIN_FACTOR)) <= _LIMIT_ACCURACY * ray.change_at(_MIN_FACTOR)
 
 
 def _locate_change(ray: _Ray, change: float, max_factor: float) -> float:

@@ -23,6 +23,10 @@ _MIN_INWARD_RISE = 1e-6  # relative to the value; a straight symmetry rises by r
 _FAR_DISTANCE = 7.0  # in lengths of the direction; the test of a ray goes at least this far
 _CORRECTIONS = 3  # each gains the digits to which the least nonzero eigenvalue is known, at least one or two
 
+# A run ends at margins of about 40. With a hundredth of them, separated classes have much of their first loss.
+_REMAINING_FRACTION = 0.01
+_MIN_EARLY_RISE = 0.1  # of the whole rise
+
 
 def find_valley_floor(problem: HostProblem, x: np.ndarray, value: float, hessian: np.ndarray) -> np.ndarray | None:
     """Return the part of `x` in the null space of the `hessian`, if the `value` rises mainly inward along it."""
@@ -52,7 +56,11 @@ def find_valley_floor(problem: HostProblem, x: np.ndarray, value: float, hessian
         direction = direction - correction / _FAR_DISTANCE
         if not np.isfinite(direction).all():
             return None
-    return direction
+
+    # A ray that just misses the origin leaves a symmetry of scale gradually too, but only close to the origin.
+    whole_rise = problem.objective.value(x - direction) - value
+    early_rise = problem.objective.value(x - (1 - _REMAINING_FRACTION) * direction) - value
+    return direction if early_rise > _MIN_EARLY_RISE * whole_rise > 0 else None
 
 
 def _count_null_eigenvalues(eigenvalues: np.ndarray) -> int:
