@@ -179,6 +179,22 @@ def test_one_separated_class_beside_two_that_overlap_is_an_asymptote(xp, columns
 
 
 @pytest.mark.slow
+def test_one_separated_class_is_an_asymptote_at_margins_in_the_thousands():
+    wines, cultivars = datasets.load_wine(return_X_y=True)
+    found = fl.minimize(*multinomial_loss(wines[:, [6, 9, 11]], 2 - cultivars))
+    assert not found.success
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("xp", [np, jnp], ids=["numpy", "jax"])
+def test_a_bound_that_stops_no_weight_leaves_the_asymptote(xp):
+    loss, zeros = multinomial_loss(*datasets.load_iris(return_X_y=True), xp)
+    lower = np.full(zeros.shape, -np.inf)
+    lower[-1] = 0
+    assert not fl.minimize(loss, zeros + 1, lower=lower).success
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("xp", [np, jnp], ids=["numpy", "jax"])
 def test_a_symmetry_of_scale_beside_a_shift_is_no_asymptote(xp):
     matrix = np.array([[2.0, 1, 0], [1, 2, 0], [0, 0, 5]])  # The lowest eigenvector has an entry of 0.

@@ -92,7 +92,7 @@ def find_asymptote(
 ) -> Finding | None:
     """Search rays from `x` for an asymptote. Return a finding that replaces the derivatives' `finding`, or None.
 
-    The `hessian` of a problem without bounds or constraints supplies one more ray.
+    The `hessian` of a problem without constraints supplies one more ray.
     """
     if not _may_be_on_asymptote(problem, measurements, finding):
         return None

@@ -6,13 +6,16 @@ then stays level only if it is free of every curved direction, including those t
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import numpy as np
 
 from ...problem.problem import HostProblem
 
-__all__ = ["find_valley_floor"]
+__all__ = ["MAX_FLOOR_VARIABLES", "find_valley_floor"]
 
-_MAX_VARIABLES = 1000  # whose eigenvectors take a fraction of a second
+MAX_FLOOR_VARIABLES = 1000  # whose eigenvectors take a fraction of a second
+_MAX_SPLITS = 3  # each costs those eigenvectors again, without the variables that a bound has stopped
 
 # Eigenvalues of the Hessian with a unit diagonal, relative to the largest.
 _NULL_CURVATURE = 1e-8  # smaller ones are errors, whose ratios mean nothing
@@ -23,44 +26,79 @@ _MIN_INWARD_RISE = 1e-6  # relative to the value; a straight symmetry rises by r
 _FAR_DISTANCE = 7.0  # in lengths of the direction; the test of a ray goes at least this far
 _CORRECTIONS = 3  # each gains the digits to which the least nonzero eigenvalue is known, at least one or two
 
-# A run ends at margins of about 40. With a hundredth of them, separated classes have much of their first loss.
-_REMAINING_FRACTION = 0.01
+# Runs end at margins of 40 to some thousands. With a thousandth of these, separated classes have much of their loss.
+_REMAINING_FRACTION = 1e-3
 _MIN_EARLY_RISE = 0.1  # of the whole rise
 
 
+class _Split(NamedTuple):
+    """The part of a point in the Hessian's null space, and the Hessian's inverse on the curved directions."""
+
+    null_part: np.ndarray
+    pseudo_inverse: np.ndarray
+
+
 def find_valley_floor(problem: HostProblem, x: np.ndarray, value: float, hessian: np.ndarray) -> np.ndarray | None:
-    """Return the part of `x` in the null space of the `hessian`, if the `value` rises mainly inward along it."""
-    diagonal = np.abs(hessian.diagonal())
-    if not 1 < len(x) <= _MAX_VARIABLES or not np.isfinite(hessian).all() or not diagonal.any():
+    """Return the part of `x` in the null space of the `hessian`, if the `value` rises mainly inward along it.
+
+    Variables that a bound would stop do not move.
+    """
+    if len(x) > MAX_FLOOR_VARIABLES or not np.isfinite(hessian).all():
+        return None
+
+    may_move = (problem.lower < x) & (x < problem.upper)
+    for _ in range(_MAX_SPLITS):
+        split = _split_point(x, hessian, may_move)
+        if split is None:
+            return None
+        is_stopped = may_move & np.isfinite(np.where(split.null_part > 0, problem.upper, problem.lower))
+        if not is_stopped.any():
+            return _correct_direction(problem, x, value, split)
+        may_move &= ~is_stopped
+    return None
+
+
+def _split_point(x: np.ndarray, hessian: np.ndarray, may_move: np.ndarray) -> _Split | None:
+    """Split the variables that may move into a null part and a curved part. Return None unless both exist."""
+    block = hessian[np.ix_(may_move, may_move)]
+    diagonal = np.abs(block.diagonal())
+    if len(diagonal) < 2 or not diagonal.any():
         return None
 
     units = np.maximum(diagonal, _NULL_CURVATURE**2 * diagonal.max()) ** -0.5
-    eigenvalues, eigenvectors = np.linalg.eigh(units[:, None] * hessian * units)
+    eigenvalues, eigenvectors = np.linalg.eigh(units[:, None] * block * units)
     nullity = _count_null_eigenvalues(eigenvalues)
     if not nullity:
         return None
 
-    curved_basis = eigenvectors[:, nullity:]
-    direction = x - units * (curved_basis @ (x / units @ curved_basis))
-    inward_rise = problem.objective.value(x - direction) - value
-    if not inward_rise > _MIN_INWARD_RISE * abs(value):
-        return None
-    outward_rise = problem.objective.value(x + direction) - value
-    if not outward_rise <= _MAX_RISE_RATIO * inward_rise:
+    curved_basis = np.zeros((len(x), len(eigenvalues) - nullity))
+    curved_basis[may_move] = units[:, None] * eigenvectors[:, nullity:]
+    coordinates = x[may_move] / units @ eigenvectors[:, nullity:]
+    null_part = np.where(may_move, x, 0) - curved_basis @ coordinates
+    return _Split(null_part, curved_basis / eigenvalues[nullity:] @ curved_basis.T)
+
+
+def _correct_direction(problem: HostProblem, x: np.ndarray, value: float, split: _Split) -> np.ndarray | None:
+    """Return the null part without the Hessian's errors, or None if the values along it are those of a symmetry."""
+
+    def rise_at(step: np.ndarray) -> float:
+        return problem.objective.value(problem.clip_to_bounds(x + step)) - value
+
+    direction = split.null_part
+    inward_rise = rise_at(-direction)
+    if not (inward_rise > _MIN_INWARD_RISE * abs(value) and rise_at(direction) <= _MAX_RISE_RATIO * inward_rise):
         return None
 
     # Errors of the Hessian tilt the direction. Newton's steps in the curved directions lead back to the floor.
     for _ in range(_CORRECTIONS):
-        gradient = problem.objective.gradient(x + _FAR_DISTANCE * direction)
-        correction = units * (curved_basis @ (units * gradient @ curved_basis / eigenvalues[nullity:]))
-        direction = direction - correction / _FAR_DISTANCE
+        gradient = problem.objective.gradient(problem.clip_to_bounds(x + _FAR_DISTANCE * direction))
+        direction = direction - split.pseudo_inverse @ gradient / _FAR_DISTANCE
         if not np.isfinite(direction).all():
             return None
 
     # A ray that just misses the origin leaves a symmetry of scale gradually too, but only close to the origin.
-    whole_rise = problem.objective.value(x - direction) - value
-    early_rise = problem.objective.value(x - (1 - _REMAINING_FRACTION) * direction) - value
-    return direction if early_rise > _MIN_EARLY_RISE * whole_rise > 0 else None
+    early_rise = rise_at((_REMAINING_FRACTION - 1) * direction)
+    return direction if early_rise > _MIN_EARLY_RISE * rise_at(-direction) > 0 else None
 
 
 def _count_null_eigenvalues(eigenvalues: np.ndarray) -> int:
