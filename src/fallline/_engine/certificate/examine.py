@@ -27,7 +27,6 @@ from .by_products.symmetry import call_declared_symmetry
 from .by_values.asymptote import find_asymptote, report_overshoot
 from .by_values.edge import describe_edge, find_edge
 from .by_values.plateau import find_plateau
-from .by_values.valley_floor import MAX_FLOOR_VARIABLES
 from .by_values.value_check import check_by_values
 from .kkt.conditions import check_kkt_conditions
 from .limits import CertificateLimits
@@ -96,19 +95,7 @@ def _check_far_values(
         return on_plateau
 
     # A plateau of the value 0 may be an asymptote that has underflowed.
-    hessian = _find_dense_hessian(measurements, model) if problem.constraints is None else None
-    return find_asymptote(problem, x, measurements, finding, run, hessian) or finding
-
-
-def _find_dense_hessian(measurements: Measurements, model: ActiveSetModel | None) -> np.ndarray | None:
-    """Return the Hessian in the user's variables, if it was formed as a dense matrix. Held variables get zeros."""
-    if model is None or model.whitening_basis is not None or not (model.num_free and model.is_finite):
-        return measurements.hessian
-    if not isinstance(model.unscaled_hessian, np.ndarray) or len(model.x) > MAX_FLOOR_VARIABLES:
-        return None
-    hessian = np.zeros((len(model.x), len(model.x)))
-    hessian[np.ix_(model.is_free, model.is_free)] = model.unscaled_hessian
-    return hessian
+    return find_asymptote(problem, x, measurements, finding, run, model) or finding
 
 
 def _test_other_variables(

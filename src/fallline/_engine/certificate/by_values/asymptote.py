@@ -14,6 +14,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ....core.errors import join_first_names
+from ...problem.active_set import ActiveSetModel
 from ...problem.differences import Numerical
 from ...problem.feasible_moves import FeasibleMoves
 from ...problem.problem import HostProblem
@@ -88,11 +89,11 @@ def find_asymptote(
     measurements: Measurements,
     finding: Finding,
     run: RunSummary | None,
-    hessian: np.ndarray | None = None,
+    model: ActiveSetModel | None = None,
 ) -> Finding | None:
     """Search rays from `x` for an asymptote. Return a finding that replaces the derivatives' `finding`, or None.
 
-    The `hessian` of a problem without constraints supplies one more ray.
+    `model` is the quadratic model at `x`, if a factorization has built one.
     """
     if not _may_be_on_asymptote(problem, measurements, finding):
         return None
@@ -115,7 +116,7 @@ def find_asymptote(
         if falls_forever:
             return _report_asymptote(ray, noise, finding)
 
-    floor = None if hessian is None else find_valley_floor(problem, x, value, hessian)
+    floor = find_valley_floor(problem, x, value, measurements, model)
     if floor is None:
         return None
     ray = _Ray(moves, value, floor)

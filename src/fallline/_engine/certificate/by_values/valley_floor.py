@@ -10,11 +10,13 @@ from typing import NamedTuple
 
 import numpy as np
 
+from ...problem.active_set import ActiveSetModel
 from ...problem.problem import HostProblem
+from ..measurements import Measurements
 
-__all__ = ["MAX_FLOOR_VARIABLES", "find_valley_floor"]
+__all__ = ["find_valley_floor"]
 
-MAX_FLOOR_VARIABLES = 1000  # whose eigenvectors take a fraction of a second
+_MAX_VARIABLES = 1000  # whose eigenvectors take a fraction of a second
 _MAX_SPLITS = 3  # each costs those eigenvectors again, without the variables that a bound has stopped
 
 # Eigenvalues of the Hessian with a unit diagonal, relative to the largest.
@@ -38,12 +40,17 @@ class _Split(NamedTuple):
     pseudo_inverse: np.ndarray
 
 
-def find_valley_floor(problem: HostProblem, x: np.ndarray, value: float, hessian: np.ndarray) -> np.ndarray | None:
-    """Return the part of `x` in the null space of the `hessian`, if the `value` rises mainly inward along it.
+def find_valley_floor(
+    problem: HostProblem, x: np.ndarray, value: float, measurements: Measurements, model: ActiveSetModel | None
+) -> np.ndarray | None:
+    """Return the part of `x` in the Hessian's null space, if the `value` rises mainly inward along it.
 
-    Variables that a bound would stop do not move.
+    Variables that a bound would stop do not move. Other constraints rule the search out.
     """
-    if len(x) > MAX_FLOOR_VARIABLES or not np.isfinite(hessian).all():
+    if problem.constraints is not None or len(x) > _MAX_VARIABLES:
+        return None
+    hessian = _find_dense_hessian(measurements, model)
+    if hessian is None or not np.isfinite(hessian).all():
         return None
 
     may_move = (problem.lower < x) & (x < problem.upper)
@@ -56,6 +63,17 @@ def find_valley_floor(problem: HostProblem, x: np.ndarray, value: float, hessian
             return _correct_direction(problem, x, value, split)
         may_move &= ~is_stopped
     return None
+
+
+def _find_dense_hessian(measurements: Measurements, model: ActiveSetModel | None) -> np.ndarray | None:
+    """Return the Hessian in the user's variables, if it was formed as a dense matrix. Held variables get zeros."""
+    if model is None or model.whitening_basis is not None or not (model.num_free and model.is_finite):
+        return measurements.hessian
+    if not isinstance(model.unscaled_hessian, np.ndarray):
+        return None
+    hessian = np.zeros((len(model.x), len(model.x)))
+    hessian[np.ix_(model.is_free, model.is_free)] = model.unscaled_hessian
+    return hessian
 
 
 def _split_point(x: np.ndarray, hessian: np.ndarray, may_move: np.ndarray) -> _Split | None:
