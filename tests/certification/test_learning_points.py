@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from scipy import special
-from scipy.optimize import LinearConstraint
+from scipy.optimize import LinearConstraint, least_squares
 from sklearn import datasets
 
 import fallline as fl
@@ -216,12 +216,48 @@ def test_separated_classes_in_numpy_are_no_kink():
     assert found.certificate.obstacle == "asymptote"
 
 
-def test_a_loss_that_has_vanished_on_an_asymptote_is_not_followed_further():
+@pytest.mark.parametrize("xp", [np, jnp], ids=["numpy", "jax"])
+def test_a_loss_that_has_vanished_on_an_asymptote_is_not_followed_further(xp):
     flowers, species = datasets.load_iris(return_X_y=True)
     rows = np.c_[np.ones(len(flowers)), flowers[:, :2]] * np.where(species == 0, 1, -1)[:, None]
-    found = fl.minimize(lambda w: np.logaddexp(0, -rows @ w).mean(), np.zeros(3), steps=2000)
+    found = fl.minimize(lambda w: xp.logaddexp(0, -rows @ w).mean(), np.zeros(3), steps=2000)
     assert found.certificate.obstacle == "asymptote"
     assert found.steps < 500
+
+
+@pytest.mark.parametrize("xp", [np, jnp], ids=["numpy", "jax"])
+@pytest.mark.parametrize("start", [(1.0, 0.0), (9.0, 1.0), (14.0, 1.0)])
+def test_a_minimum_below_the_limit_of_a_vanished_loss_is_found(xp, start):
+    found = fl.minimize(lambda x: x[0] * xp.exp(-x @ x), np.array(start))
+    assert found.success
+    assert found.value == pytest.approx(-np.sqrt(0.5 / np.e))
+
+
+def test_a_loss_that_underflows_under_constraints_is_no_minimum():
+    constraint = LinearConstraint([[1, 0.1]], 0.5, np.inf)  # It admits negative values only near (0, 5) and beyond.
+    found = fl.minimize(lambda x: x[0] * jnp.exp(-x @ x), np.array([3.0, 1]), constraints=constraint)
+    assert found.value < 0 or not found.success
+
+
+@pytest.mark.parametrize("rate", [4.0, 8.0])
+def test_a_huge_first_value_does_not_end_a_fit_on_an_asymptote(rate):
+    times = np.linspace(0, 10, 30)
+    data = 2 * np.exp(-0.5 * times) + 1 + 0.02 * np.random.default_rng(0).standard_normal(30)
+
+    def residuals(p):
+        return np.exp(p[0] + p[1] * times) + p[2] - data
+
+    found = fl.minimize(lambda p: np.sum(residuals(p) ** 2), np.array([40, rate, 0]))
+    assert found.success
+    assert found.value == pytest.approx(2 * least_squares(residuals, [np.log(2), -0.5, 1]).cost)
+
+
+def test_a_descent_that_stalls_near_underflow_ends():
+    flowers, species = datasets.load_iris(return_X_y=True)
+    rows = np.c_[np.ones(len(flowers)), flowers[:, :2]] * np.where(species == 0, 1, -1)[:, None]
+    found = fl.minimize(lambda w: 1e-130 * np.logaddexp(0, -rows @ w).mean(), np.zeros(3), steps=1500)
+    assert found.certificate.obstacle == "asymptote"
+    assert found.steps < 1000
 
 
 def test_a_penalty_or_a_hinge_is_no_asymptote():

@@ -1,10 +1,15 @@
-"""The rounding errors that the solver and the certificates allow for, in machine epsilons."""
+"""The rounding errors that the solver and the certificates allow for."""
+
+from typing import overload
+
+from jaxtyping import Array
 
 __all__ = [
     "LANCZOS_STEP_ERROR_IN_EPSILONS",
     "POINT_ERROR_IN_EPSILONS",
     "RESOLUTION_IN_EPSILONS",
     "SUM_ERROR_IN_EPSILONS",
+    "vanishing_level",
 ]
 
 # The relative error of a long sum, such as an objective's value: 10⁴ errors of random sign add up to 100.
@@ -16,3 +21,12 @@ POINT_ERROR_IN_EPSILONS = 30
 
 RESOLUTION_IN_EPSILONS = 100  # A shorter length, relative to the point, is lost in rounding.
 LANCZOS_STEP_ERROR_IN_EPSILONS = 10  # the error that each step adds to a Ritz value, relative to ‖H‖
+
+
+@overload
+def vanishing_level(first_value: float, machine_epsilon: float) -> float: ...
+@overload
+def vanishing_level(first_value: Array, machine_epsilon: float) -> Array: ...
+def vanishing_level(first_value: float | Array, machine_epsilon: float) -> float | Array:
+    """Return the size below which nothing is left of a run's first value: squares of rounded residuals are as large."""
+    return machine_epsilon**2 * abs(first_value)

@@ -49,6 +49,7 @@ from .problem.functions import MAX_DENSE_VARIABLES
 from .problem.problem import HostProblem
 from .restarts import MIN_RELATIVE_DECREASE, SHORT_RUN_STEPS, Restarts
 from .trust_region.host import trust_region_on_host
+from .vanished_loss import find_point_below_zero, has_vanished_on_asymptote
 
 __all__ = ["DEFAULT_STEPS", "GIVEN_SOLVER_STEPS", "MIN_RELATIVE_DECREASE", "SHORT_RUN_STEPS", "DefaultSolver", "Solved"]
 
@@ -339,8 +340,12 @@ class DefaultSolver:
             remaining_steps = self.steps - run.steps
             if remaining_steps <= 0 or num_escapes == _MAX_ESCAPES or solved.passes_tests_of_minimum:
                 break
-            if _has_vanished_on_asymptote(run, certificate, self.problem):
-                break
+            if has_vanished_on_asymptote(self.problem, run, certificate):
+                far_point = find_point_below_zero(self.problem, run)
+                if far_point is None:
+                    break
+                run = self.run_algorithm(far_point, remaining_steps, previous_run=run)
+                continue
 
             limited = dataclasses.replace(self, max_work=choose_max_work(self.problem, run))
             if before_noise := limited._solve_before_noise(solved):
@@ -592,13 +597,6 @@ def _match_status_to_certificate(solved: Solved, problem: HostProblem) -> Solved
 
     new_status = dataclasses.replace(status, code=np.int32(ending), cause=cause)
     return solved._replace(run=solved.run._replace(status=new_status))
-
-
-def _has_vanished_on_asymptote(run: Run, certificate: Certificate, problem: HostProblem) -> bool:
-    """Return whether the value falls toward 0 forever, and so little is left that further descents only underflow."""
-    negligible_value = problem.machine_epsilon**2 * abs(run.first_value)
-    has_vanished = abs(certificate.value) <= negligible_value and (certificate.decrease or 0) <= negligible_value
-    return certificate.obstacle == "asymptote" and certificate.step is not None and has_vanished
 
 
 def _explain_collapse(solved: Solved, problem: HostProblem) -> Solved:

@@ -12,6 +12,7 @@ from ...core.algorithms.solver import State
 from ...core.arrays import trees
 from ...core.objectives.constrained import Constrained
 from ..certificate.rule import default_tolerance
+from ..rounding import vanishing_level
 
 __all__ = [
     "Bounds",
@@ -106,9 +107,9 @@ def evaluate_point(problem: Constrained, v: Array, template: PyTree) -> Point:
 
 
 def value_scale_of(state: InteriorPointState) -> Array:
-    """Return the size of the objective. Below ε² times its first value, nothing is left of it."""
-    eps = jnp.finfo(state.point.v.dtype).eps
-    return jnp.maximum(jnp.abs(state.point.value), eps**2 * jnp.abs(state.first_value))
+    """Return the size of the objective, with a floor for a value that converges to 0."""
+    eps = float(jnp.finfo(state.point.v.dtype).eps)
+    return jnp.maximum(jnp.abs(state.point.value), vanishing_level(state.first_value, eps))
 
 
 def barrier_progress(state: InteriorPointState) -> Array:

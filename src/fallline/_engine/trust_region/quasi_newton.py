@@ -11,6 +11,7 @@ from ...parts._quasi_newton import DenseInverse, LimitedInverse, Point, QuasiNew
 from ..loop import IterationMonitor
 from ..plan import keeps_dense_inverse
 from ..problem.problem import HostProblem
+from ..rounding import vanishing_level
 from ..settling import recent_decrease, value_scale
 from .step import Box
 
@@ -98,5 +99,5 @@ def descend_by_differences(problem: HostProblem, box: Box, x: np.ndarray, monito
 
 def _negligible_decrease(monitor: IterationMonitor) -> float:
     """Return the decrease that ends the descent. It has a floor, since a value may converge to 0 for ever."""
-    floor = monitor.problem.machine_epsilon**2 * abs(monitor.first_value)
+    floor = vanishing_level(monitor.first_value, monitor.problem.machine_epsilon)
     return max(_MIN_DECREASE * value_scale([monitor.first_value, float(monitor.metrics["value"])]), floor)

@@ -15,6 +15,7 @@ import numpy as np
 from ..._deprecated import serve_old_names
 from ...parts.backends import backend_of
 from ...parts.trust_region import next_radius
+from ..rounding import vanishing_level
 
 __all__ = [
     "MIN_REDUCTION_RATIO",
@@ -220,7 +221,7 @@ def _value_scale_and_error(oracle: Oracle, current: Iterate) -> tuple[Array, Arr
     xp = backend_of(current.x).xp
 
     # Without a floor, a value that converges to 0 would seem to become ever more accurate.
-    floor = oracle.machine_epsilon**2 * xp.abs(current.first_value)
+    floor = vanishing_level(current.first_value, oracle.machine_epsilon)
     value_scale = xp.maximum(xp.abs(current.value), floor)
     return value_scale, VALUE_ROUNDINGS * oracle.machine_epsilon * value_scale + oracle.noise(current.x)
 
