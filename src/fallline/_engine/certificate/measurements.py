@@ -11,7 +11,14 @@ import numpy as np
 from ...core.results.calls import Calls
 from ..problem.problem import HostProblem
 
-__all__ = ["Edge", "Finding", "Flatness", "LowerPoint", "Measurements", "Shape"]
+__all__ = ["Edge", "Finding", "Flatness", "FreeHessian", "LowerPoint", "Measurements", "Shape"]
+
+
+class FreeHessian(NamedTuple):
+    """The dense Hessian in the variables that no bound holds, in the user's units."""
+
+    is_free: np.ndarray
+    matrix: np.ndarray
 
 
 class LowerPoint(NamedTuple):
@@ -144,9 +151,15 @@ class Measurements:
     # These are no fields of a certificate.
     on_face: Finding = Finding(Shape.UNKNOWN, "nothing was measured")
     flatness: Flatness = Flatness()
-    hessian: np.ndarray | None = None  # of all variables, if products have formed it
+    free_hessian: FreeHessian | None = None  # if products have formed it, on a problem without constraints
     has_wrong_hessian: bool = False  # whether differences of the gradient contradict it
     was_stopped: bool = False  # by the user or the clock
+
+    @property
+    def hessian(self) -> np.ndarray | None:
+        """The Hessian that products have formed, if it covers all variables."""
+        free = self.free_hessian
+        return free.matrix if free is not None and free.is_free.all() else None
 
     @property
     def is_feasible(self) -> bool:

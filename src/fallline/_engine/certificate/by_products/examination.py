@@ -14,7 +14,7 @@ from ...problem.matrices import Matrix
 from ...rounding import POINT_ERROR_IN_EPSILONS, SUM_ERROR_IN_EPSILONS
 from ..budget import Budget
 from ..limits import CertificateLimits
-from ..measurements import LowerPoint, Measurements
+from ..measurements import FreeHessian, LowerPoint, Measurements
 from .face import Face, Product, deflate
 from .lanczos import estimate_norm
 from .spectrum import Spectrum
@@ -173,7 +173,8 @@ class Examination:
 
         if settings.uses_dense_hessian:
             self.hessian = self._form_hessian()
-            self.measurements.hessian = self.hessian if face.is_whole else None
+            if face.problem.constraints is None:
+                self.measurements.free_hessian = FreeHessian(face.is_free, self.hessian)
             curvatures = measure_curvatures(self.hessian)
         elif settings.sample_hessian is not None:
             curvatures = measure_curvatures(face.restrict_matrix(settings.sample_hessian))

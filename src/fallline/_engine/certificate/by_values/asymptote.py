@@ -22,7 +22,7 @@ from ...rounding import SUM_ERROR_IN_EPSILONS
 from ..budget import RunSummary
 from ..measurements import Finding, LowerPoint, Measurements, Shape
 from .neighborhood import CLEAR_DECREASE_FACTOR
-from .valley_floor import find_valley_floor
+from .valley_floor import list_valley_floors
 
 __all__ = ["find_asymptote", "report_overshoot"]
 
@@ -116,14 +116,13 @@ def find_asymptote(
         if falls_forever:
             return _report_asymptote(ray, noise, finding)
 
-    floor = find_valley_floor(problem, x, value, measurements, model)
-    if floor is None:
-        return None
-    ray = _Ray(moves, value, floor)
     noise += _FLOOR_ERROR * abs(value)
-    limit = _follow_outward(ray, noise)
-    falls_forever = limit is not None and _approaches_gradually(ray, limit)
-    return _report_asymptote(ray, noise, finding) if falls_forever else None
+    for floor in list_valley_floors(problem, x, value, measurements, model):
+        ray = _Ray(moves, value, floor)
+        limit = _follow_outward(ray, noise)
+        if limit is not None and _approaches_gradually(ray, limit):
+            return _report_asymptote(ray, noise, finding)
+    return None
 
 
 def _report_asymptote(ray: _Ray, noise: float, finding: Finding) -> Finding:

@@ -6,18 +6,20 @@ then stays level only if it is free of every curved direction, including those t
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import numpy as np
 
 from ...problem.active_set import ActiveSetModel
 from ...problem.problem import HostProblem
-from ..measurements import Measurements
+from ..measurements import FreeHessian, Measurements
 
-__all__ = ["find_valley_floor"]
+__all__ = ["list_valley_floors"]
 
 _MAX_VARIABLES = 1000  # whose eigenvectors take a fraction of a second
-_MAX_SPLITS = 3  # each costs those eigenvectors again, without the variables that a bound has stopped
+_MAX_SPLITS = 5  # each costs those eigenvectors again, without the variables that a bound has stopped
+_FREE_INWARD_FRACTION = 0.5  # of the direction; the loss must leave its limit before a bound bends the ray
 
 # Eigenvalues of the Hessian with a unit diagonal, relative to the largest.
 _NULL_CURVATURE = 1e-8  # smaller ones are errors, whose ratios mean nothing
@@ -40,39 +42,46 @@ class _Split(NamedTuple):
     pseudo_inverse: np.ndarray
 
 
-def find_valley_floor(
+def list_valley_floors(
     problem: HostProblem, x: np.ndarray, value: float, measurements: Measurements, model: ActiveSetModel | None
-) -> np.ndarray | None:
-    """Return the part of `x` in the Hessian's null space, if the `value` rises mainly inward along it.
+) -> Iterator[np.ndarray]:
+    """Yield parts of `x` in the Hessian's null space, along which the `value` rises mainly inward.
 
-    Variables that a bound would stop do not move. Other constraints rule the search out.
+    Variables that a bound would stop outward do not move. Those that it stops soon inward move only in the first part.
+    Other constraints rule the search out.
     """
     if problem.constraints is not None or len(x) > _MAX_VARIABLES:
-        return None
+        return
     hessian = _find_dense_hessian(measurements, model)
     if hessian is None or not np.isfinite(hessian).all():
-        return None
+        return
 
     may_move = (problem.lower < x) & (x < problem.upper)
     for _ in range(_MAX_SPLITS):
         split = _split_point(x, hessian, may_move)
         if split is None:
-            return None
+            return
         is_stopped = may_move & np.isfinite(np.where(split.null_part > 0, problem.upper, problem.lower))
         if not is_stopped.any():
-            return _correct_direction(problem, x, value, split)
+            if (floor := _correct_direction(problem, x, value, split)) is not None:
+                yield floor
+            inner_point = x - _FREE_INWARD_FRACTION * split.null_part
+            is_stopped = may_move & ((inner_point < problem.lower) | (inner_point > problem.upper))
+        if not is_stopped.any():
+            return
         may_move &= ~is_stopped
-    return None
 
 
 def _find_dense_hessian(measurements: Measurements, model: ActiveSetModel | None) -> np.ndarray | None:
     """Return the Hessian in the user's variables, if it was formed as a dense matrix. Held variables get zeros."""
-    if model is None or model.whitening_basis is not None or not (model.num_free and model.is_finite):
-        return measurements.hessian
-    if not isinstance(model.unscaled_hessian, np.ndarray):
+    free = measurements.free_hessian
+    if model is not None and model.whitening_basis is None and model.num_free and model.is_finite:
+        matrix = model.unscaled_hessian
+        free = FreeHessian(model.is_free, matrix) if isinstance(matrix, np.ndarray) else None
+    if free is None:
         return None
-    hessian = np.zeros((len(model.x), len(model.x)))
-    hessian[np.ix_(model.is_free, model.is_free)] = model.unscaled_hessian
+    hessian = np.zeros((len(free.is_free), len(free.is_free)))
+    hessian[np.ix_(free.is_free, free.is_free)] = free.matrix
     return hessian
 
 
