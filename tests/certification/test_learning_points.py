@@ -195,6 +195,23 @@ def test_a_bound_that_stops_no_weight_leaves_the_asymptote(xp):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("has_maximum", [False, True])
+def test_nonnegative_weights_of_a_softmax_leave_the_asymptote(has_maximum):
+    flowers, species = datasets.load_iris(return_X_y=True)
+    rows = np.c_[flowers, np.ones(len(flowers))]
+
+    def loss(weights):
+        logits = rows @ weights
+        if has_maximum:  # Its kinks lead to the certificate by products.
+            logits -= logits.max(axis=1, keepdims=True)
+        return jnp.mean(jax.nn.logsumexp(logits, axis=1) - logits[np.arange(len(rows)), species])
+
+    found = fl.minimize(loss, np.zeros((5, 3)), lower=0)
+    assert not found.success
+    assert found.certificate.obstacle == "asymptote"
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("xp", [np, jnp], ids=["numpy", "jax"])
 def test_a_symmetry_of_scale_beside_a_shift_is_no_asymptote(xp):
     matrix = np.array([[2.0, 1, 0], [1, 2, 0], [0, 0, 5]])  # The lowest eigenvector has an entry of 0.
@@ -217,16 +234,24 @@ def test_separated_classes_in_numpy_are_no_kink():
 
 
 @pytest.mark.parametrize("xp", [np, jnp], ids=["numpy", "jax"])
-def test_a_loss_that_has_vanished_on_an_asymptote_is_not_followed_further(xp):
+def test_a_loss_that_underflows_on_an_asymptote_is_no_kink(xp):
     flowers, species = datasets.load_iris(return_X_y=True)
     rows = np.c_[np.ones(len(flowers)), flowers[:, :2]] * np.where(species == 0, 1, -1)[:, None]
     found = fl.minimize(lambda w: xp.logaddexp(0, -rows @ w).mean(), np.zeros(3), steps=2000)
     assert found.certificate.obstacle == "asymptote"
-    assert found.steps < 500
+    assert found.steps < 2000
 
 
 @pytest.mark.parametrize("xp", [np, jnp], ids=["numpy", "jax"])
-@pytest.mark.parametrize("start", [(1.0, 0.0), (9.0, 1.0), (14.0, 1.0)])
+@pytest.mark.parametrize("root", [250, 330])
+def test_a_tiny_minimum_at_the_end_of_a_long_fall_is_found(xp, root):
+    found = fl.minimize(lambda x: (root - x[0]) * xp.exp(-x[0]), np.zeros(1))
+    assert found.success
+    assert found.x == pytest.approx([root + 1])
+
+
+@pytest.mark.parametrize("xp", [np, jnp], ids=["numpy", "jax"])
+@pytest.mark.parametrize("start", [(9.0, 0.0), (9.0, 1.0), (14.0, 1.0)])
 def test_a_minimum_below_the_limit_of_a_vanished_loss_is_found(xp, start):
     found = fl.minimize(lambda x: x[0] * xp.exp(-x @ x), np.array(start))
     assert found.success

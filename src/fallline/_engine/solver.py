@@ -48,8 +48,8 @@ from .problem.differences import Numerical
 from .problem.functions import MAX_DENSE_VARIABLES
 from .problem.problem import HostProblem
 from .restarts import MIN_RELATIVE_DECREASE, SHORT_RUN_STEPS, Restarts
+from .rounding import NEAR_UNDERFLOW
 from .trust_region.host import trust_region_on_host
-from .vanished_loss import find_point_below_zero, has_vanished_on_asymptote
 
 __all__ = ["DEFAULT_STEPS", "GIVEN_SOLVER_STEPS", "MIN_RELATIVE_DECREASE", "SHORT_RUN_STEPS", "DefaultSolver", "Solved"]
 
@@ -325,6 +325,7 @@ class DefaultSolver:
             return Solved(_mark_if_infeasible(before_noise.run if before_noise else run, self.problem))
         solved = Solved(run)
         examined = None
+        asymptote_reason = None
         may_finish_by_newton = True
         may_search_kinks = not self.problem.route.descends_first
         for num_escapes in range(_MAX_ESCAPES + 1):
@@ -336,16 +337,12 @@ class DefaultSolver:
                 return Solved(run._replace(status=dataclasses.replace(run.status, code=np.int32(loop.stop_reason))))
             assert examined is not None
             certificate = examined.certificate
+            if certificate.obstacle == "asymptote":
+                asymptote_reason = certificate.reason
             solved = Solved(run, certificate, examined.model, examined.flatness.edge)
             remaining_steps = self.steps - run.steps
             if remaining_steps <= 0 or num_escapes == _MAX_ESCAPES or solved.passes_tests_of_minimum:
                 break
-            if has_vanished_on_asymptote(self.problem, run, certificate):
-                far_point = find_point_below_zero(self.problem, run)
-                if far_point is None:
-                    break
-                run = self.run_algorithm(far_point, remaining_steps, previous_run=run)
-                continue
 
             limited = dataclasses.replace(self, max_work=choose_max_work(self.problem, run))
             if before_noise := limited._solve_before_noise(solved):
@@ -370,7 +367,8 @@ class DefaultSolver:
             if lower_run is None:
                 break
             run = lower_run
-        return _explain_collapse(_match_status_to_certificate(solved, self.problem), self.problem)
+        solved = _explain_underflow(_match_status_to_certificate(solved, self.problem), asymptote_reason)
+        return _explain_collapse(solved, self.problem)
 
     def _solve_before_noise(self, solved: Solved) -> Solved | None:
         """If a run has ended in rounding noise, return the optimum before that noise. Otherwise return None."""
@@ -606,8 +604,18 @@ def _explain_collapse(solved: Solved, problem: HostProblem) -> Solved:
     if run.start is None or not (solved.termination is Ending.UNCERTIFIED or has_diverged_without_cause):
         return solved
     reason = explain_failure_by_collapse(problem, run.start, run.x, run.first_value)
-    if not reason:
-        return solved
+    return _blame_asymptote(solved, reason) if reason else solved
+
+
+def _explain_underflow(solved: Solved, asymptote_reason: str | None) -> Solved:
+    """Return a failure with the reason of an asymptote that it has followed into underflow, which mimics a kink."""
+    has_underflowed = solved.termination is Ending.UNCERTIFIED and abs(solved.run.value) <= NEAR_UNDERFLOW
+    return _blame_asymptote(solved, asymptote_reason) if has_underflowed and asymptote_reason else solved
+
+
+def _blame_asymptote(solved: Solved, reason: str) -> Solved:
+    """Return a failure whose status and certificate name an asymptote, with this `reason`."""
+    run = solved.run
     status = dataclasses.replace(run.status, cause=reason)
     certificate = solved.certificate and dataclasses.replace(solved.certificate, reason=reason, obstacle="asymptote")
     return solved._replace(run=run._replace(status=status), certificate=certificate)

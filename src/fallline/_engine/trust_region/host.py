@@ -15,7 +15,7 @@ from ..problem.functions import MAX_DENSE_VARIABLES
 from ..problem.matrices import MAX_SMALL_MATRIX_ROWS, Matrix, dense
 from ..problem.objectives import Squares
 from ..problem.problem import HostProblem
-from ..rounding import vanishing_level
+from ..rounding import NEAR_UNDERFLOW, vanishing_level
 from .factorized import FactorizedModel
 from .idle_directions import without_idle_directions
 from .line_search import shorten_step
@@ -32,7 +32,6 @@ _MAX_CRAWLING_GAIN = 1e-3  # relative, in so many iterations; a hard fit that fo
 # Residuals count as large if a Gauss–Newton step cannot remove this fraction of the value (Fletcher and Xu 1987).
 _LARGE_RESIDUAL_GAIN = 0.2
 _MAX_STEPS_AT_ZERO = 200  # iterations toward a degenerate zero after nothing is left of the first value
-_NEAR_UNDERFLOW = 1e-140  # Steps stall from about 1e-153 on, where the squares of derivatives underflow.
 _SETTLED_SCALE_RATIO = 2.0  # factor by which no scale changes in the last of the first sweeps
 _MIN_RESOLVED_STEP = 1e-9  # relative length of Newton's step below which differences give no more digits
 # of equilibration at the first point, enough for 20 decades; later points take one more each
@@ -113,7 +112,7 @@ def _run_iterations(
             trial, step_fraction = shorten_step(oracle, current, trial)
         current = accept_or_reject_step(oracle, box, current, model, trial)
 
-        zero_level = max(vanishing_level(current.first_value, oracle.machine_epsilon), _NEAR_UNDERFLOW)
+        zero_level = max(vanishing_level(current.first_value, oracle.machine_epsilon), NEAR_UNDERFLOW)
         steps_at_zero = steps_at_zero + 1 if abs(current.value) <= zero_level else 0
         done = current.done or steps_at_zero > _MAX_STEPS_AT_ZERO or _is_below_resolution(oracle, current, trial)
         has_ended = _report_iterate(monitor, oracle, box, current, step_fraction, done=done)

@@ -9,7 +9,7 @@ from ...problem.problem import HostProblem
 from ..budget import RunSummary
 from ..measurements import Finding, LowerPoint, Measurements, Shape
 
-__all__ = ["find_discontinuity", "find_plateau", "search_far_points"]
+__all__ = ["find_discontinuity", "find_plateau"]
 
 _ON_PLATEAU = Finding(
     Shape.UNKNOWN,
@@ -76,48 +76,36 @@ def find_plateau(
         return None
 
     value = problem.objective.uncounted_value(x)
+    forward = np.random.default_rng(0).standard_normal((_NUM_RANDOM_DIRECTIONS, len(x))) * variable_sizes_of(x)
+    directions = np.concatenate([forward, -forward])
 
     # Two values count as equal within rounding, or if their difference is so tiny that its square underflows.
     underflow_level = np.finfo(problem.dtype).tiny ** 0.5
     value_error = _VALUE_ERROR_IN_EPSILONS * problem.machine_epsilon * abs(value) + underflow_level
 
     probe_distance = max(_PLATEAU_PROBE_DISTANCE, (_MIN_PARABOLA_RISE * problem.machine_epsilon) ** 0.5)
-    nearby_points = (problem.clip_to_bounds(x + probe_distance * direction) for direction in _draw_directions(x))
+    nearby_points = (problem.clip_to_bounds(x + probe_distance * direction) for direction in directions)
     is_level = (abs(problem.objective.value(point) - value) <= value_error for point in nearby_points)
     if not was_marked_as_plateau and not all(is_level):
         return None
 
     # The point is on a plateau. Look far away for a lower value, and for any sign that the objective varies at all.
-    lowest, largest_rise = search_far_points(problem, x, value)
-    if lowest.decrease > value_error:
-        return _ON_PLATEAU._replace(lower_point=lowest)
+    toward_origin = [x / 2, x / 10, 0 * x]
+    outward = [x + distance * direction for distance in _EDGE_SEARCH_DISTANCES for direction in directions]
+    far_points = [problem.clip_to_bounds(point) for point in toward_origin + outward]
+    changes = np.nan_to_num([problem.objective.value(point) - value for point in far_points], nan=np.inf)
+    lowest = int(np.argmin(changes))
+    if changes[lowest] < -value_error:
+        return _ON_PLATEAU._replace(lower_point=LowerPoint(far_points[lowest], -float(changes[lowest])))
 
     # Nothing is lower, so test for the two genuine minima. At the value 0, only a kink at the edge remains in doubt.
     has_fallen_to_zero = value == 0 and run.first_value > 0
     if has_fallen_to_zero and was_marked_as_plateau:
         return finding._replace(reason=_ZERO_PLATEAU_REASON, obstacle="kink")
-    is_constant_everywhere = largest_rise <= value_error
+    is_constant_everywhere = np.all(changes <= value_error)
     if is_constant_everywhere and _may_be_feasibility_problem(problem, value, run.start, measurements.tolerance):
         return finding
     return finding if has_fallen_to_zero else _ON_PLATEAU
-
-
-@np.errstate(all="ignore")  # Far points may overflow.
-def search_far_points(problem: HostProblem, x: np.ndarray, value: float) -> tuple[LowerPoint, float]:
-    """Return the lowest of some points far from `x`, whose decrease may be negative, and the largest rise."""
-    toward_origin = [x / 2, x / 10, 0 * x]
-    directions = _draw_directions(x)
-    outward = [x + distance * direction for distance in _EDGE_SEARCH_DISTANCES for direction in directions]
-    far_points = [problem.clip_to_bounds(point) for point in toward_origin + outward]
-    changes = np.nan_to_num([problem.objective.value(point) - value for point in far_points], nan=np.inf)
-    lowest = int(np.argmin(changes))
-    return LowerPoint(far_points[lowest], -float(changes[lowest])), float(changes.max())
-
-
-def _draw_directions(x: np.ndarray) -> np.ndarray:
-    """Return random directions and their opposites, which move each variable by about its size."""
-    forward = np.random.default_rng(0).standard_normal((_NUM_RANDOM_DIRECTIONS, len(x))) * variable_sizes_of(x)
-    return np.concatenate([forward, -forward])
 
 
 def _may_be_feasibility_problem(problem: HostProblem, value: float, start: np.ndarray | None, tolerance: float) -> bool:
