@@ -13,6 +13,7 @@ __all__ = ["choose_max_work", "limit_work"]
 
 _MIN_COUNTED_STEPS = 90  # for three short restarts; a descent that began at a saddle or on a kink has taken hardly any
 _NOTICEABLE_CHANGE = 1e-8  # relative: a hundredth of what a certificate neglects
+_STEEP_FALL = 1e-6  # ratio of two values; rounding errors around a minimum of 0 scatter far less
 
 
 def choose_max_work(problem: HostProblem, run: Run) -> float:
@@ -24,7 +25,8 @@ def choose_max_work(problem: HostProblem, run: Run) -> float:
 def limit_work(method: HostMethod, max_work: float, previous_run: Run, *, is_tentative: bool) -> HostMethod:
     """Return a method that ends beyond `max_work`, unless the second half of its run has changed the value noticeably.
 
-    For a run that `is_tentative`, only values below that of the `previous_run` count.
+    For a run that `is_tentative`, only values below that of the `previous_run` count. For another, a steep fall
+    toward 0 counts too, however small the values are, since a minimum may lie at its end.
     """
     max_value = previous_run.value if is_tentative else np.inf
     min_change = _NOTICEABLE_CHANGE * abs(value_scale([previous_run.first_value, previous_run.value]))
@@ -34,7 +36,8 @@ def limit_work(method: HostMethod, max_work: float, previous_run: Run, *, is_ten
             if count_work(problem) <= max_work:
                 return False
             recent_values = [min(float(value), max_value) for value, *_ in monitor.history_rows[monitor.step // 2 :]]
-            return bool(np.ptp(recent_values) <= min_change)
+            falls_steeply = not is_tentative and abs(recent_values[-1]) < _STEEP_FALL * abs(recent_values[0])
+            return bool(np.ptp(recent_values) <= min_change) and not falls_steeply
 
         with monitor.handing_over_if(is_spent):
             return method(problem, x, monitor)
