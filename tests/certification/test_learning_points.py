@@ -1,5 +1,7 @@
 """Flat saddles and asymptotes of learning problems are recognized, and their check costs about as much as the run."""
 
+import math
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -256,6 +258,17 @@ def test_a_minimum_below_the_limit_of_a_vanished_loss_is_found(xp, start):
     found = fl.minimize(lambda x: x[0] * xp.exp(-x @ x), np.array(start))
     assert found.success
     assert found.value == pytest.approx(-np.sqrt(0.5 / np.e))
+
+
+def test_a_search_goes_on_while_a_tiny_value_falls_steeply():
+    found = fl.minimize(lambda x: np.sum(np.exp(-x) + np.exp(np.asarray(x) - 460)), np.arange(3.0))
+    assert found.success
+    assert found.x == pytest.approx([230] * 3)
+
+
+def test_a_curvature_near_underflow_raises_no_error():
+    found = fl.minimize(lambda x: math.exp(-x[0]) * math.sqrt(x[0] + 1), np.ones(1))
+    assert not found.success
 
 
 def test_a_loss_that_underflows_under_constraints_is_no_minimum():

@@ -89,7 +89,7 @@ def _run_iterations(
 ) -> None:
     """Take trust-region steps from the iterate `current`, and report each step until the `monitor` ends the run.
 
-    `steps_at_zero` counts the consecutive iterations so far whose value is negligible compared with the first value.
+    `steps_at_zero` counts the consecutive iterations so far whose value is practically 0.
     After too many such iterations the run counts as converged.
     """
     monitor.name_algorithm("trust-region")
@@ -110,10 +110,10 @@ def _run_iterations(
         step_fraction = 1.0
         if oracle.has_hessian_jumps:
             trial, step_fraction = shorten_step(oracle, current, trial)
-        current = accept_or_reject_step(oracle, box, current, model, trial)
+        previous = current
+        current = accept_or_reject_step(oracle, box, previous, model, trial)
 
-        zero_level = max(vanishing_level(current.first_value, oracle.machine_epsilon), NEAR_UNDERFLOW)
-        steps_at_zero = steps_at_zero + 1 if abs(current.value) <= zero_level else 0
+        steps_at_zero = steps_at_zero + 1 if _is_at_zero(oracle, previous, current) else 0
         done = current.done or steps_at_zero > _MAX_STEPS_AT_ZERO or _is_below_resolution(oracle, current, trial)
         has_ended = _report_iterate(monitor, oracle, box, current, step_fraction, done=done)
         if current.was_accepted and not has_ended:
@@ -124,6 +124,12 @@ def _is_crawling(monitor: IterationMonitor) -> bool:
     """Return whether the latest steps have hardly lowered the value, whatever their models have promised."""
     earlier_value, latest_value = (float(monitor.history_rows[row][0]) for row in (-1 - _SLOW_GAUSS_NEWTON_STEPS, -1))
     return earlier_value - latest_value < _MAX_CRAWLING_GAIN * abs(latest_value)
+
+
+def _is_at_zero(oracle: _HostOracle, previous: Iterate, current: Iterate) -> bool:
+    """Return whether nothing is left of the first value, or the step has stalled near underflow."""
+    has_stalled = abs(current.value) <= NEAR_UNDERFLOW and previous.value - current.value < abs(current.value)
+    return has_stalled or abs(current.value) <= vanishing_level(current.first_value, oracle.machine_epsilon)
 
 
 def _report_iterate(

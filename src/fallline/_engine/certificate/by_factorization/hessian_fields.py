@@ -87,7 +87,7 @@ def record_curvature_bound(
         scaling_norm = np.max(model.scales)
     else:
         scaling_norm = np.linalg.norm(model.whitening_basis * model.scales)
-    measurements.lower = proved_curvature / float(scaling_norm) ** 2
+    measurements.lower = proved_curvature / float(scaling_norm) / float(scaling_norm)  # The square may overflow.
 
     if lowest_direction is None:
         return

@@ -72,7 +72,11 @@ def find_plateau(
     """
     was_marked_as_plateau = finding.obstacle == "plateau"  # An earlier test found f constant on one side.
     is_flat = finding.shape is Shape.FLAT and finding.lower_point is None and finding.obstacle != "corner"
-    if not (is_flat or was_marked_as_plateau):
+
+    # Derivatives mean nothing where their squares underflow, so such a point may be on a plateau whatever they show.
+    underflow_level = np.finfo(problem.dtype).tiny ** 0.5
+    has_underflowed = abs(measurements.value) < underflow_level and not finding.is_minimum
+    if not (is_flat or was_marked_as_plateau or (has_underflowed and problem.constraints is None)):
         return None
 
     value = problem.objective.uncounted_value(x)
@@ -80,7 +84,6 @@ def find_plateau(
     directions = np.concatenate([forward, -forward])
 
     # Two values count as equal within rounding, or if their difference is so tiny that its square underflows.
-    underflow_level = np.finfo(problem.dtype).tiny ** 0.5
     value_error = _VALUE_ERROR_IN_EPSILONS * problem.machine_epsilon * abs(value) + underflow_level
 
     probe_distance = max(_PLATEAU_PROBE_DISTANCE, (_MIN_PARABOLA_RISE * problem.machine_epsilon) ** 0.5)
@@ -97,6 +100,8 @@ def find_plateau(
     lowest = int(np.argmin(changes))
     if changes[lowest] < -value_error:
         return _ON_PLATEAU._replace(lower_point=LowerPoint(far_points[lowest], -float(changes[lowest])))
+    if not (is_flat or was_marked_as_plateau):
+        return None
 
     # Nothing is lower, so test for the two genuine minima. At the value 0, only a kink at the edge remains in doubt.
     has_fallen_to_zero = value == 0 and run.first_value > 0
