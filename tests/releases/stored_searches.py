@@ -11,6 +11,7 @@ from unittest import mock
 
 import jax
 import numpy as np
+from packaging.version import Version
 from scipy import special
 
 import fallline as fl
@@ -46,6 +47,9 @@ SEARCHES = {
     "draws": {"problem": tilted_wells, "x0": np.ones(2), "lower": -2, "upper": 2, "starts": NUM_STARTS},
     "points": {"problem": tilted_wells, "x0": np.ones(2), "starts": POINTS},
 }
+SINCE_398CEF3 = {"hops": {"problem": tilted_wells, "x0": np.array([1.0, 0.9]), "starts": 2 * NUM_STARTS}}
+if Version(fl.__version__) >= Version("0.10.0"):
+    SEARCHES |= SINCE_398CEF3
 
 
 def is_amid_search(progress):

@@ -15,9 +15,9 @@ STORED = [
     *(
         (release, name)
         for name in RUNS
-        for release in ("7a1f4e5", "52d5664", "fa6809c", "0a47f28", "55a992f", "8809dd3", "03efb92")
+        for release in ("7a1f4e5", "52d5664", "fa6809c", "0a47f28", "55a992f", "8809dd3", "03efb92", "398cef3")
     ),
-    *((release, name) for name in SINCE_55A992F for release in ("55a992f", "8809dd3", "03efb92")),
+    *((release, name) for name in SINCE_55A992F for release in ("55a992f", "8809dd3", "03efb92", "398cef3")),
 ]
 
 

@@ -29,6 +29,7 @@ RELEASES = {
     "55a992f": 3,
     "8809dd3": 3,
     "03efb92": 3,
+    "398cef3": 3,
 }
 NEWEST_BY_FORMAT = {file_format: release for release, file_format in RELEASES.items()}
 PAPERS_RUNS = RUNS | SINCE_FA6809C
@@ -128,7 +129,8 @@ def test_a_checkpoint_is_read_without_its_problem(release):
 
 @pytest.mark.known_answer
 @pytest.mark.parametrize(
-    "release", ["7e26f2f", "7c39463", "7a1f4e5", "52d5664", "fa6809c", "0a47f28", "55a992f", "8809dd3", "03efb92"]
+    "release",
+    ["7e26f2f", "7c39463", "7a1f4e5", "52d5664", "fa6809c", "0a47f28", "55a992f", "8809dd3", "03efb92", "398cef3"],
 )
 def test_a_saved_solution_opens_whole(release):
     found = fl.load(FILES / release / "fit.solution")

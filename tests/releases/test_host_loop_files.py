@@ -14,9 +14,13 @@ STORED = [
     *(
         (release, name)
         for name in RUNS | TORCH_RUNS
-        for release in ("52d5664", "fa6809c", "0a47f28", "55a992f", "8809dd3", "03efb92")
+        for release in ("52d5664", "fa6809c", "0a47f28", "55a992f", "8809dd3", "03efb92", "398cef3")
     ),
-    *((release, name) for name in SINCE_FA6809C for release in ("fa6809c", "0a47f28", "55a992f", "8809dd3", "03efb92")),
+    *(
+        (release, name)
+        for name in SINCE_FA6809C
+        for release in ("fa6809c", "0a47f28", "55a992f", "8809dd3", "03efb92", "398cef3")
+    ),
 ]
 
 

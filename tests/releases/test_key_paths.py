@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.* is depreca
 
 FILES = Path(__file__).resolve().parent / "files"
 BEFORE_RENAMING = "fa6809c"
-RELEASES = (BEFORE_RENAMING, "0a47f28", "55a992f", "8809dd3", "03efb92")
+RELEASES = (BEFORE_RENAMING, "0a47f28", "55a992f", "8809dd3", "03efb92", "398cef3")
 
 
 @pytest.mark.parametrize("release", RELEASES)

@@ -36,6 +36,7 @@ RELEASES = (
     "55a992f",
     "8809dd3",
     "03efb92",
+    "398cef3",
 )
 
 
@@ -132,13 +133,13 @@ def test_a_pickled_solver_runs_as_a_new_one_with_its_settings(name):
         solver = load(release, f"solver.{name}")
         found = case.run(solver, "float32", steps=3)
         assert found.steps == expected.steps and found.status.ending is expected.status.ending, release
-        if release in RELEASES[-2:] and list_settings(solver).items() <= list_settings(new).items():
+        if release in RELEASES[8:] and list_settings(solver).items() <= list_settings(new).items():
             assert found.algorithm == expected.algorithm, release
             for one, other in zip(jax.tree.leaves(found.x), jax.tree.leaves(expected.x), strict=True):
                 np.testing.assert_allclose(one, other, rtol=1e-5, err_msg=release)
 
 
-@pytest.mark.parametrize("release", RELEASES[-2:])
+@pytest.mark.parametrize("release", RELEASES[8:])
 @pytest.mark.parametrize("name", ["bo_rep", "bilevel_penalty"])
 def test_a_pickled_bilevel_solver_without_arguments_converges(release, name):
     problem = fl.bilevel.Bilevel(lambda x, y: (y - 50) ** 2, lambda x, y: (y - x) ** 2)

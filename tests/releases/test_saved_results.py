@@ -17,7 +17,7 @@ from fallline.solvers._saved_classes import find_class, find_tag_of_place, selec
 pytestmark = pytest.mark.slow
 
 FILES = Path(__file__).parent / "files"
-RELEASES = ("55a992f", "8809dd3", "03efb92")
+RELEASES = ("55a992f", "8809dd3", "03efb92", "398cef3")
 
 
 def list_objects(content):

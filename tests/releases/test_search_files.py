@@ -5,17 +5,20 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from releases.stored_searches import CENTERS, SEARCHES
+from releases.stored_searches import CENTERS, SEARCHES, SINCE_398CEF3
 
 import fallline as fl
 
 FILES = Path(__file__).parent / "files"
+STORED = [
+    *(("03efb92", name) for name in SEARCHES if name not in SINCE_398CEF3),
+    *(("398cef3", name) for name in SEARCHES),
+]
 
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:checkpoint")
-@pytest.mark.parametrize("release", ["03efb92"])
-@pytest.mark.parametrize("name", SEARCHES)
+@pytest.mark.parametrize(("release", "name"), STORED)
 def test_an_interrupted_search_resumes_to_the_lowest_minimum(name, release, tmp_path):
     call = SEARCHES[name]
     lowest = CENTERS[:, 0] if len(call["x0"]) == len(CENTERS) else [-1, -1]

@@ -32,7 +32,7 @@ def released_vectors(stored_key):
 
 
 @pytest.mark.parametrize(
-    "release", ["7c39463", "7a1f4e5", "52d5664", "fa6809c", "0a47f28", "55a992f", "8809dd3", "03efb92"]
+    "release", ["7c39463", "7a1f4e5", "52d5664", "fa6809c", "0a47f28", "55a992f", "8809dd3", "03efb92", "398cef3"]
 )
 @pytest.mark.parametrize("name", stored_torch.OPTIMIZERS)
 def test_an_optimizer_continues(release, name, monkeypatch):
@@ -68,7 +68,7 @@ def test_a_run_that_has_untied_weights_continues_and_says_so(tmp_path):
     assert any("untie weights" in warning for warning in solution.warnings)
 
 
-@pytest.mark.parametrize("release", ["8809dd3", "03efb92"])
+@pytest.mark.parametrize("release", ["8809dd3", "03efb92", "398cef3"])
 def test_runs_that_began_with_fixed_padding_and_tied_weights_keep_them(release, tmp_path):
     stored = shutil.copytree(FILES / f"{release}_torch", tmp_path / "runs")
     embedding = stored_torch.fit_embedding(stored / "embedding", steps=20)

@@ -26,7 +26,7 @@ def test_a_run_on_a_column_far_from_zero_resumes_twice(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "release", ["7c39463", "7a1f4e5", "52d5664", "fa6809c", "0a47f28", "55a992f", "8809dd3", "03efb92"]
+    "release", ["7c39463", "7a1f4e5", "52d5664", "fa6809c", "0a47f28", "55a992f", "8809dd3", "03efb92", "398cef3"]
 )
 def test_a_run_in_standardized_variables_resumes(release, tmp_path):
     folder = shutil.copytree(FILES / f"{release}_training", tmp_path / "run")
@@ -37,7 +37,9 @@ def test_a_run_in_standardized_variables_resumes(release, tmp_path):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:checkpoint. continuing")
 @pytest.mark.parametrize("name", stored_federations.RUNS)
-@pytest.mark.parametrize("release", ["7a1f4e5", "52d5664", "fa6809c", "0a47f28", "55a992f", "8809dd3", "03efb92"])
+@pytest.mark.parametrize(
+    "release", ["7a1f4e5", "52d5664", "fa6809c", "0a47f28", "55a992f", "8809dd3", "03efb92", "398cef3"]
+)
 def test_ferret_and_modules_resume_twice_and_end_where_the_release_does(release, name, tmp_path):
     stored = FILES / f"{release}_federations"
     folder = shutil.copytree(stored / name, tmp_path / name)
