@@ -65,7 +65,7 @@ if TYPE_CHECKING:  # editors and type checkers do not run `__getattr__`
     from .fitting.fit import fit
     from .fitting.result import Fit
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 
 __all__ = [
     "Calls",
