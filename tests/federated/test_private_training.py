@@ -37,7 +37,7 @@ def test_a_seed_and_losses_are_said_not_to_be_covered():
     assert np.isfinite(fit.losses).all() and np.array_equal(fit.x, private(key=0).x)
     assert "knows the key" in str(fit) and "ε does not cover the losses" in str(fit)
     runs = [minimize(Clients(location, CLIENTS), np.zeros(1), fd.diff2(), steps=2) for _ in range(2)]
-    assert runs[0].x != runs[1].x and set(runs[0].history) == {"step"}
+    assert runs[0].x != runs[1].x and set(runs[0].history) == {"model_norm", "step"}
 
 
 @pytest.mark.extended

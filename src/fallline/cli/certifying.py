@@ -157,6 +157,9 @@ def _refuse_flags_for_run(folder: Path, flags: dict[str, object]) -> None:
 def _read_run(folder: Path, *, trust: bool) -> _CertifyInput:
     """Read the problem of a folder that `solve --out` wrote. Ask before using code that may be somebody else's."""
     run = reports.read_run(folder)
+    if "private" in run:
+        expected = "the problem itself, with --at: a certificate has exact values, which must stay out of that folder"
+        raise InputError("PROBLEM", got=f"the private run in {folder}", expected=expected)
     confirm_foreign_code(run["problem"]["name"], folder / "run.json", Path.cwd(), trust=trust)
     return _CertifyInput(
         problem=run["problem"]["name"],

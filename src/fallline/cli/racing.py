@@ -34,6 +34,8 @@ from .app import (
 )
 from .target import add_reader_options, choose_solver, find_problem, parse_settings, translate_optax_errors
 
+_DEFAULT_SEEDS = 3
+
 WeightFlags = Annotated[tuple[str, ...], Parameter(name="--weights", consume_multiple=False, negative=())]
 
 
@@ -47,7 +49,7 @@ def race(
     option: OptionFlags = (),
     cost: float = 1000.0,
     weights: WeightFlags = (),
-    seeds: int = 3,
+    seeds: int | None = None,
     init: Path | None = None,
     precision: Literal["32", "64"] = "64",
     out: Path | None = None,
@@ -74,7 +76,8 @@ def race(
         ORACLE=WEIGHT, the cost of a call; repeat for more. By default gradient=1, value=0.5, hvp=2, and minibatch=1
         times its fraction of the data.
     seeds
-        The number of seeds (0, 1, 2, …) with which each solver runs, for initial points and random methods.
+        The number of seeds (0, 1, 2, …) with which each solver runs, for initial points and random methods; by
+        default 3. A private solver needs this option.
     init
         A `.npz` or `.npy` file with the initial point of all runs.
     precision
@@ -86,7 +89,6 @@ def race(
     quiet
         Print nothing but errors.
     """
-    check_count("--seeds", seeds, 1)
     use_precision(precision)
     option = add_reader_options(option, reader, problem)
     target = find_problem(problem, parse_settings("--option", option))
@@ -95,6 +97,11 @@ def race(
     solvers: dict[str, Solver] = {
         label: choose_solver(name, solver_options[label], 0) for label, name in solver_names.items()
     }
+    if seeds is None and any(solver.is_private for solver in solvers.values()):
+        expected = "a number, to benchmark a private solver on public data: a race shows its seeds and exact losses"
+        raise InputError("--seeds", got="nothing", expected=expected)
+    seeds = _DEFAULT_SEEDS if seeds is None else seeds
+    check_count("--seeds", seeds, 1)
     starts = target.initial_point_function(None if init is None else str(init))
     if out is not None:
         reports.check_report_folder(out)

@@ -27,7 +27,7 @@ from ..core.results.solution import Solution
 from ..core.results.status import Ending
 from ..core.running import loop
 from ..core.running._interrupts import deferring_interrupts
-from ..core.running.stopping import StoppingRule, gradient_norm
+from ..core.running.stopping import gradient_norm
 from ..report import folder as reports
 from ..report._staging import staged_folder
 from ..report.outputs import write_outputs
@@ -66,7 +66,7 @@ _CALL_FIELD_TYPES = {  # the fields of `_SolveCall` in that file
     "steps": int,
     "tolerance": (int, float, None),
     "init": (str, None),
-    "seed": int,
+    "seed": (int, None),
     "precision": ("32", "64"),
     "out": (str, None),
 }
@@ -83,7 +83,7 @@ class _SolveCall:
     steps: int
     tolerance: float | None
     init: str | None
-    seed: int
+    seed: int | None  # None stands for 0, except that a private solver then draws secret noise
     precision: str
     out: str | None
     driver_revision: int = 2  # The run uses no driver of a later revision.
@@ -101,7 +101,7 @@ def solve(
     steps: int = 10_000,
     tolerance: float | None = None,
     init: Path | None = None,
-    seed: int = 0,
+    seed: int | None = None,
     precision: Literal["32", "64"] = "64",
     out: Path | None = None,
     checkpoint: Path | None = None,
@@ -131,7 +131,7 @@ def solve(
     init
         A `.npz` or `.npy` file with the initial point.
     seed
-        Seed for the initial point and for random methods.
+        Seed for the initial point and for random methods; by default 0. A private method's noise is secret without it.
     precision
         Floating-point precision in bits.
     out
@@ -143,7 +143,7 @@ def solve(
     quiet
         Print nothing but errors.
     """
-    check_seed(seed)
+    check_seed(seed or 0)
 
     # `--option` configures the problem, and `--set` configures the solver. `--data` is short for `--option data=FILE`.
     problem_options = option
@@ -265,7 +265,7 @@ def _read_saved_call(folder: Path) -> tuple[Path, _SolveCall]:
     if any(path and "\0" in path for path in paths):  # no file system takes this character
         raise damage_error
     try:
-        check_seed(call.seed)
+        check_seed(call.seed or 0)
     except InputError as error:
         raise damage_error from error
     return Path(working_directory), call
@@ -293,7 +293,13 @@ def _run_call(call: _SolveCall, checkpoint: Path | None, json: bool, quiet: bool
     use_precision(call.precision)
     target = find_problem(call.problem, parse_settings("--option", call.option))
     solver_options = parse_settings("--set", call.set)
-    solver, stopping_rule = _choose_method(call, target, solver_options)
+    solver = _choose_solver(call, target, solver_options)
+    if solver.is_private:
+        _check_key_stays_out_of_report(call, checkpoint)
+        target = target.without_views_of_data()
+    elif call.seed is None:
+        call = dataclasses.replace(call, seed=0)
+    stopping_rule = (target.stop or "auto") if call.tolerance is None else gradient_norm(call.tolerance)
 
     # There are two ways to run. A built-in problem may bring its own routine, a driver, which chooses the start and the
     # solver. It is used only if the user has chosen neither. Otherwise the usual loop runs.
@@ -306,7 +312,7 @@ def _run_call(call: _SolveCall, checkpoint: Path | None, json: bool, quiet: bool
             stopping_rule = "auto"  # the driver also chooses when to stop
     else:
         draw_start = target.initial_point_function(call.init)
-        start = draw_start(jax.random.key(call.seed))
+        start = draw_start(jax.random.key(call.seed or 0))
         run_solver = functools.partial(loop.run, target.problem, start, solver)
 
     if not (json or quiet):
@@ -324,11 +330,13 @@ def _run_call(call: _SolveCall, checkpoint: Path | None, json: bool, quiet: bool
     # Report the solver under the user's name for it, or else under the name of the solver that has really run.
     solver_name = call.solver or (solver.name if driver is None else solution.status.solver)
     record = _describe_run(call, target, solution, {"name": solver_name, "options": solver_options}, checkpoint)
+    if solver.is_private:
+        record["private"] = {"success": solution.success, "warnings": list(solution.warnings)}
 
     # The total work is a weighted sum of the oracle calls. A problem may declare these weights as `prices`.
     oracle_costs = getattr(target.problem, "prices", DEFAULT_ORACLE_COSTS)
     if call.out is not None:
-        initial_point = start if driver is None else _find_initial_point_of_driver(driver, call.seed)
+        initial_point = start if driver is None else _find_initial_point_of_driver(driver, call.seed or 0)
         draw_pictures = target.view
         pictures = {} if draw_pictures is None else draw_pictures(initial_point, solution.x)
         with staged_folder(Path(call.out)) as folder:
@@ -339,7 +347,14 @@ def _run_call(call: _SolveCall, checkpoint: Path | None, json: bool, quiet: bool
         print_json({**record, **reports.summarize_solution(solution, oracle_costs), **environment()})
     elif not quiet:
         _print_run(solution, record, call.out, checkpoint)
-    return EXIT_CODES.get(solution.status.ending, NOT_CONVERGED)
+    return 0 if solution.success else EXIT_CODES.get(solution.status.ending, NOT_CONVERGED)
+
+
+def _check_key_stays_out_of_report(call: _SolveCall, checkpoint: Path | None) -> None:
+    """Refuse to keep a private run's checkpoints, which hold its key, in the report that is meant to be shared."""
+    if checkpoint and call.out and checkpoint.resolve().is_relative_to(Path(call.out).resolve()):
+        expected = "a folder outside of --out: the checkpoints of a private run are as secret as its data"
+        raise InputError("--checkpoint", got=checkpoint, expected=expected)
 
 
 @contextlib.contextmanager
@@ -404,7 +419,7 @@ def _print_run(solution: Solution, record: dict[str, Any], report_folder: str | 
         for file_name, description in record.get("outputs", {}).items():
             print(f"{description}: {Path(report_folder) / file_name}")
         print(f"report: {Path(report_folder) / 'index.html'}")
-    if not solution.status.converged:
+    if not solution.success:
         print(f"fallline: {solution.status.name}: {_convergence_advice(solution, checkpoint)}", file=sys.stderr)
 
 
@@ -415,18 +430,15 @@ def _write_outputs(folder: Path, target: CommandProblem, solution: Solution) -> 
     return {"outputs": {name: output.description for name, output in outputs.items()}} if outputs else {}
 
 
-def _choose_method(
-    call: _SolveCall, target: CommandProblem, chosen: dict[str, Any]
-) -> tuple[Solver, StoppingRule | str]:
-    """The solver that the call names, or the problem's default, and its stopping rule."""
-    stop = (target.stop or "auto") if call.tolerance is None else gradient_norm(call.tolerance)
+def _choose_solver(call: _SolveCall, target: CommandProblem, chosen: dict[str, Any]) -> Solver:
+    """The solver that the call names, or the problem's default."""
     if call.solver is not None:
-        return choose_solver(call.solver, chosen, call.seed), stop
+        return choose_solver(call.solver, chosen, call.seed or 0)
     if target.solver is None:
         raise InputError("--with", got="nothing", expected=f"a method or an optimizer: {target.name} has no default")
     if chosen:
         raise InputError("--set", got=", ".join(chosen), expected="none without --with: they are options of a solver")
-    return target.solver, stop
+    return target.solver
 
 
 @contextlib.contextmanager

@@ -83,6 +83,19 @@ class CommandProblem:
     driver: Callable[..., Solution] | None = None
     driver_revision: int = 1
 
+    def without_views_of_data(self) -> CommandProblem:
+        """The problem for a private run, without the metrics, tests, pictures and summaries that read its data."""
+        return CommandProblem(
+            name=self.name,
+            chosen_options=self.chosen_options,
+            problem=self.problem,
+            initial_point_source=self.initial_point_source,
+            description=self.description,
+            answer=self.answer,
+            compute_metrics=lambda x: {},
+            draw_point=lambda x: {},
+        )
+
     def describe_readings(self) -> dict[str, Any]:
         """What was read from the user's files, as an entry for JSON."""
         return {"read": [reading.as_json_dict() for reading in self.read_summaries]} if self.read_summaries else {}

@@ -27,7 +27,7 @@ Without a key, the noise comes from the operating system's entropy, and no loss 
 is asked for. The privacy does not cover:
 - anybody who knows or guesses a key that you give: seeds are for experiments. JAX's generator is not a cryptographic
   one, and the proof is for real numbers, not for floating-point ones;
-- losses that you ask for, the `value` of a result of `minimize`, and checkpoints, which are as secret as the data;
+- losses that you ask for, also by a stopping rule or a `race`, and checkpoints, which are as secret as the data;
 - tuning: every further run on the same data spends its own ε;
 - the clients' sizes, whether their data are finite, and the time that a round takes;
 - the server, unless `noise_by="each"`, which is the default on real machines. A node then answers each round of a run
@@ -57,7 +57,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jaxtyping import Array, Float, PyTree
+from jaxtyping import Array, Bool, Float, PyTree
 
 from .._deprecated import serve_old_names
 from ..core.arrays import trees
@@ -72,6 +72,7 @@ from ..parts._paper import check_paper
 from ..parts.tuning._step_trial import MIN_WIDE_NETWORK_PARAMETERS
 from ..parts.tuning.tuned import Default, are_defaults
 from ._bias_search import BiasSearch, find_output_bias
+from ._gradient_trend import MAX_FINAL_GRADIENT, NOISE_MARGIN, GradientTrend
 from ._schedules import ScalarOrSchedule
 from .cluster.sharded import Batch, Sharded
 from .privacy import PoissonReleases, Releases, calibrate, clipped_gradient, epsilon_of
@@ -110,9 +111,8 @@ _MIN_DAMPING = 1e-3  # A step that was lost in rounding must be able to grow aga
 
 _MAX_SEARCH_FRACTION = 0.6  # of the rounds, for the output bias; the other weights need the rest
 
-# The clipped gradients of a trained network cancel to a tenth of C₁ or less. A mean above this fraction is far from it.
-_MAX_FINAL_GRADIENT = 0.25
-_NOISE_NORM_MARGIN = 4  # The norm of d standard normal numbers exceeds √d + 4 with a probability below 0.04%.
+# A run is judged by about this last fraction of its rounds. An average over more would remember the descent.
+_JUDGED_FRACTION = 0.125
 
 # A block has room for a sample that is so many standard deviations above its mean. A larger one takes more blocks.
 _BLOCK_MARGIN = 3
@@ -333,6 +333,45 @@ class Diff2(Federation):
     def _descend(self, x: PyTree, estimate: Array, round_: Array) -> PyTree:
         step_size = self._planned_step_size(round_, estimate.dtype)
         return trees.unflatten(trees.flatten(x) - step_size * estimate, x)
+
+    # ---- the test of the result: only noisy gradients and models enter, so it spends no privacy
+
+    def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> FederationState:
+        state = super().init(problem, x, key=key)
+        return dataclasses.replace(state, gradient_trend=GradientTrend.begin(trees.flatten(x)))
+
+    def run_phase(
+        self, part: str, problem: Sharded, state: FederationState, key: Array, network: Callable[..., Network] = Network
+    ) -> FederationState:
+        """Run a phase, and add the gradient of a restart to the trend. Clipped differences would drift away from it."""
+        new_state = super().run_phase(part, problem, state, key, network)
+        if part != "round":
+            return new_state
+        estimate, _ = new_state.server
+        judged_restarts = _JUDGED_FRACTION * self.plan.rounds / self.plan.restart_period
+        old_trend = state.gradient_trend
+        trend = old_trend.add(trees.flatten(state.x), estimate / self.clip, judged_restarts)
+        has_restarted = self._is_restart(state.rounds) & (state.rounds < self.plan.rounds)
+        trend = optax.tree.where(has_restarted, trees.cast_like(trend, old_trend), old_trend)
+        return dataclasses.replace(new_state, gradient_trend=trend._replace(start=old_trend.start))
+
+    def has_final_verdict(self, state: FederationState) -> Bool[Array, ""]:
+        """Whether the rounds that ε pays for are over, with at least two gradients to compare."""
+        return (state.rounds >= self.plan.rounds) & (state.gradient_trend.count > 1)
+
+    def has_missed_minimum(self, problem: Sharded, state: FederationState) -> Bool[Array, ""]:
+        """Whether the noisy gradients show that the model is far from a minimum."""
+        # A mean over fewer clients has more noise.
+        min_total_weight = jnp.sum(problem.weights * (state.missed_requests == 0))
+        noise_std = _compute_restart_noise_std(self, problem) / (self.clip * min_total_weight)
+        if not self.has_decaying_step:
+            return state.gradient_trend.shows_failure(noise_std)
+
+        # A step that decays to 0 ends the oscillation, so the last gradient must be short.
+        estimate, _ = state.server
+        max_norm = jnp.hypot(MAX_FINAL_GRADIENT, noise_std * (math.sqrt(estimate.size) + NOISE_MARGIN))
+        is_long = (self.plan.restart_period == 1) & (trees.norm(estimate) / self.clip > max_norm)
+        return is_long | state.gradient_trend.shows_failure(noise_std)
 
     # ---- a client: it reports no loss, and after round R it does not look at its data
 
@@ -591,24 +630,6 @@ def _compute_restart_noise_std(method: Diff2, problem: Sharded) -> Float[Array, 
     effective_weight = jnp.linalg.norm(example_weights) if method.noise_by == "each" else example_weights.max()
     sensitivity = 2 * method.clip * effective_weight / (method.sample_rate or 1.0)
     return sensitivity * method.plan.restart_noise
-
-
-def explain_unfinished_descent(method: Diff2, problem: Sharded, state: FederationState) -> tuple[str, ...]:
-    """Return a sentence if the default steps of a network have ended far from a minimum.
-
-    Only the last noisy estimate of the gradient enters, so this spends no privacy.
-    """
-    has_known_noise = method.plan.restart_period == 1 and not np.any(state.missed_requests)
-    if not (method.has_decaying_step and has_known_noise):
-        return ()
-    estimate, _ = state.server
-    max_noise_norm = _compute_restart_noise_std(method, problem) * (math.sqrt(estimate.size) + _NOISE_NORM_MARGIN)
-    if np.linalg.norm(estimate) <= math.hypot(_MAX_FINAL_GRADIENT * float(method.clip), max_noise_norm):
-        return ()
-    return (
-        "no minimum: in the last round, the examples' clipped gradients were far from canceling. "
-        "Standardize the columns and the targets by public figures, or take more rounds",
-    )
 
 
 def _is_network(x: PyTree) -> bool:

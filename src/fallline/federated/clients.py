@@ -31,6 +31,7 @@ from ..core.objectives.model_state import Statistics, has_running_statistics, me
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..core.running.placement import aligned_empty
+from ..core.running.privacy import Sealed
 from ..core.tracing.layer_inputs import Layer, layer_inputs, layers_of
 from ..distributed._numerics.example_gradients import with_mean_inputs
 from ..distributed.cluster.sharded import Batch, Sharded
@@ -312,15 +313,10 @@ class Clients(Sharded):
         return self.local_gradient(x, Batch(rows, weights, self.dropout_key(key)))
 
 
-class SealedClients(Clients):
-    """The problem of a private method: the loop's records and tests see the norm of the model, and no loss."""
+class SealedClients(Sealed, Clients):
+    """The problem of a training run that computes no losses."""
 
-    measures: ClassVar[tuple[str, ...]] = ("model_norm",)
-    measuring: ClassVar[Calls] = Calls()
     pools: ClassVar[bool] = True
-
-    def measure(self, x: PyTree) -> dict[str, Float[Array, ""]]:
-        return {"model_norm": trees.norm(x)}
 
 
 def select_pooled_rows(clients: Sequence[PyTree], row_indices: Sequence[np.ndarray]) -> list[PyTree]:

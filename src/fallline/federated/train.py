@@ -11,12 +11,12 @@ from numpy.typing import ArrayLike
 from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver
 from ..core.arrays import trees
-from ..core.arrays.secret_keys import began_without_secret_key, load_or_create_secret_key
 from ..core.errors import InputError, check_choice, check_count, check_flag
 from ..core.objectives.host_calls import reraising_callback_errors
 from ..core.running._job import accepts_run_options
 from ..core.running._metric_log import MetricLog, Metrics
 from ..core.running.options import LoopOptions, check_options
+from ..core.running.privacy import asks_for_metrics, choose_private_key, privacy_caveats
 from ..core.running.setup import as_random_key
 from ..distributed.protocol.federation import Federation
 from ..parts.released_runs import first_format, is_legacy_checkpoint, with_defaults_of_run
@@ -28,8 +28,9 @@ from ._modules.simulation import Simulation
 from ._training.client_data import read_clients, resolve_client_weights
 from ._training.jax_training import train_in_jax
 from ._training.user_model import UserModel
+from .clients import Clients
 from .local import fed_avg
-from .trained import Trained, privacy_caveats
+from .trained import Trained
 
 __all__ = ["Trained", "resolve_client_weights", "train"]
 
@@ -121,12 +122,13 @@ def train(
         else MetricLog(metrics, DEFAULT_RECORD_INTERVAL if every is None else every, _HISTORY_COLUMNS)
     )
 
-    # The noise of a private method is only private if nobody knows its key.
     checkpoint = options.get("checkpoint")
-    is_key_secret = key is None and method.is_private and not began_without_secret_key(checkpoint)
-    run_key = (
-        load_or_create_secret_key(checkpoint) if is_key_secret else as_random_key(0 if key is None else key, "train")
-    )
+    is_key_secret = False
+    if method.is_private:
+        key, is_key_secret = choose_private_key(key, checkpoint)
+        if is_evaluated and not asks_for_metrics(Clients.measures, options.get("record"), options.get("stop")):
+            options["record"] = (*Clients.measures, *(options.get("record") or ()))
+    run_key = as_random_key(0 if key is None else key, "train")
 
     method = with_defaults_of_run(method, checkpoint)
     if runs_in_pytorch(x0, method) and not is_legacy_checkpoint(checkpoint):  # A legacy run began in JAX.
@@ -171,9 +173,8 @@ def _is_evaluated(method: Solver, evaluate: bool | None, options: LoopOptions) -
         return evaluate
     if not method.is_private:
         return True
-    is_recorded = "value" in (options.get("record") or ())
-    is_needed_to_stop = "value" in getattr(options.get("stop"), "needs", ())
-    return is_recorded or is_needed_to_stop or bool(first_format(options.get("checkpoint")))
+    is_requested = asks_for_metrics(Clients.measures, options.get("record"), options.get("stop"))
+    return is_requested or bool(first_format(options.get("checkpoint")))
 
 
 serve_old_names(__name__)

@@ -10,13 +10,12 @@ import numpy as np
 from jaxtyping import Float, PyTree
 
 from .._deprecated import serve_old_names
-from ..core.algorithms.solver import Solver
 from ..core.arrays import inputs
 from ..core.errors import InputError, check_count
 from ..core.results.calls import Calls
 from ..core.results.result import Quality, Result
 from ..core.results.status import Ending, Status
-from ..distributed.protocol.method import Method
+from ..core.running.privacy import privacy_caveats
 from ._training.variables import Variables
 from .clients import take_rows
 
@@ -38,6 +37,7 @@ class Trained(Result):
     - `losses`: the mean loss of each client on its held-out rows, shape `(clients,)`; NaN for a client without any.
       `losses_before`: the same for `x0`. If nothing was held out (`is_tested` is False), both are on the training rows.
       Unless `is_evaluated`, as by default for a private method, all are NaN, and `success` rests on no loss.
+      A private method then judges its run by its noisy gradients.
     - `left_out`: for each client that ever sent NaN or nothing, how often.
     - `status`, `history`, `calls`, `state`: as in a `Solution`. A step is a round, and the history has training losses.
     - `remarks`: what else the method has to say.
@@ -184,18 +184,6 @@ def describe_excluded_clients(left_out: dict[int, int]) -> str:
     if len(left_out) > _MAX_LISTED_CLIENTS:
         text += f" and {len(left_out) - _MAX_LISTED_CLIENTS} more"
     return text
-
-
-def privacy_caveats(method: Solver, *, is_seeded: bool, is_evaluated: bool) -> tuple[str, ...]:
-    """List what the user has asked for that the ε of a private method does not cover."""
-    if not (isinstance(method, Method) and method.is_private):
-        return ()
-    caveats = []
-    if is_seeded:
-        caveats.append("ε does not hold against anybody who knows the key: leave it out for a release")
-    if is_evaluated:
-        caveats.append("ε does not cover the losses: they are exact")
-    return tuple(caveats)
 
 
 serve_old_names(__name__)

@@ -273,6 +273,9 @@ def _termination_section(run: Mapping[str, Any]) -> Section:
     rows.append(("time", f"{run['seconds']:.2f} s, of which {run['compile_seconds']:.2f} s compiling"))
 
     advice = run["status"]["advice"]
+    if private := run.get("private"):
+        rows.append(("success", str(private["success"])))
+        rows += [("warning", warning) for warning in private["warnings"]]
     sentence = f"{advice[0].upper()}{advice[1:]}." if advice else ""
     return Section("How it ended", text=sentence, table=rows + _metric_rows(run))
 

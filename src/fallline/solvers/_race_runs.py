@@ -82,7 +82,8 @@ class RaceRunner:
 
     def _prepare(self, solver: Solver, key_index: int, stop: StoppingRule | None, every: int | None) -> RunSetup:
         _, problem, x0, args, has_aux, *_ = self._starts[key_index]
-        return prepare_run(problem, x0, solver, args, has_aux, self._steps, stop, self._keys[key_index], None, every)
+        record = getattr(problem, "measures", None) if solver.is_private else None  # A race compares exact values.
+        return prepare_run(problem, x0, solver, args, has_aux, self._steps, stop, self._keys[key_index], record, every)
 
     def run_all(
         self, names: Iterable[str], key_indices: range, must_end: Callable[[], bool]

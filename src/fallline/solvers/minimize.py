@@ -122,11 +122,12 @@ def minimize(
     - `stop`: a stopping rule; `"auto"` takes the solver's own rule, `gradient_norm(1e-6)` for most; None runs to the
       step limit.
     - `key`: a key of `jax.random`, or a seed. Needed where solver or problem is random. Step `t` uses
-      `fold_in(key, t)`.
+      `fold_in(key, t)`. A private solver draws a secret one, except inside `jit` and `vmap`.
     - `record`: names of the scalars to keep in the history: what the problem measures (the default: `value` and
       `gradient_norm`), scalars of the solver's state, or counts such as `calls.gradient`. If the solver does not
       compute a metric itself, the loop does, and `calls` includes the cost. Inside `jit`, `vmap` and derivatives the
-      default solver keeps only what is named here.
+      default solver keeps only what is named here. A private solver measures only `model_norm`, unless `record` or
+      `stop` names an exact metric.
     - `every`: steps between two records: 1 by default, or one pass over the data for minibatches. Metrics that the
       solver does not compute are known at the records only, so stopping rules are checked only there. On large data
       they are estimated from a fixed 1/32 of the rows, unless you give `every` or a rule that reads them; a
@@ -288,12 +289,13 @@ def _run_given_solver(
         prepared, prepared.x, tuned_solver, steps=steps, checkpoint=checkpoint, throw=raises_in_loop, **vars(options)
     )
 
-    is_stop_auto = isinstance(options.stop, str)  # "auto" is the only string that the loop accepts.
-    reviewed_solution = review_final_point(solution, prepared, spec.args, uses_solver_stopping_rule=is_stop_auto)
-    reviewed_solution = review_bilevel_training(
-        reviewed_solution, prepared, tuned_solver, options.key, uses_solver_stopping_rule=is_stop_auto
-    )
-    timed_solution = _record_time(reviewed_solution, start_time)
+    if not solver.is_private:  # These tests read the data, which a private run must not reveal.
+        is_stop_auto = isinstance(options.stop, str)  # "auto" is the only string that the loop accepts.
+        solution = review_final_point(solution, prepared, spec.args, uses_solver_stopping_rule=is_stop_auto)
+        solution = review_bilevel_training(
+            solution, prepared, tuned_solver, options.key, uses_solver_stopping_rule=is_stop_auto
+        )
+    timed_solution = _record_time(solution, start_time)
     return timed_solution.raise_for_status() if raises_at_end else timed_solution
 
 

@@ -397,7 +397,7 @@ def race(
     *,
     cost: float = 1000,
     weights: Mapping[str, float] = MappingProxyType({}),
-    keys: Sequence[int] | Array = (0,),
+    keys: Sequence[int] | Array | None = None,
     args: tuple = (),
     has_aux: bool = False,
     stop: StoppingRule | None = None,
@@ -424,7 +424,8 @@ def race(
     - `weights`: the cost of one call by oracle name. By default a gradient costs 1, a value 0.5, a Hessian–vector
       product 2 and a minibatch 1 times its fraction of the data; the problem's `prices` hold those of other oracles.
       Only the calls of the method itself count, not those of the loop for the records.
-    - `keys`: seeds or keys; every solver runs with each of them.
+    - `keys`: seeds or keys, by default 0; every solver runs with each of them. A private solver runs only if you give
+      them, since a race shows its keys and exact losses.
     - `stop`: a rule that may end a run earlier; with None only a method's own test does. A `time_limit` in it applies
       to each run separately.
     - `seconds`: a time limit for the whole race, compiling included, which ends it as Ctrl-C does.
@@ -462,7 +463,7 @@ def race(
         raise InputError("race", got="a traced value", expected="a call outside jit and vmap")
     check_positive("cost", cost)
     check_progress_option(progress)
-    checked_keys = _check_keys(keys)
+    checked_keys = _check_keys((0,) if keys is None else keys)
     if seconds is not None:
         check_positive("seconds", seconds)
     deadline = np.inf if seconds is None else time.perf_counter() + float(seconds)
@@ -477,9 +478,14 @@ def race(
     with keep_torch_precision(starts[0]):
         grids = expand_solvers(_default_solvers() if solvers is None else solvers, starts[0])
     entrants = {name: solver for grid in grids.values() for name, solver in grid.items()}
+    if keys is None and any(solver.is_private for solver in entrants.values()):
+        expected = "seeds, to benchmark a private solver on public data: a race shows its keys and exact losses"
+        raise InputError("keys", got=None, expected=expected)
     tuned_names = [name for grid in grids.values() if len(grid) > 1 for name in grid]
     is_tuned_separately = bool(separate_keys and tuned_names)
-    run_count = len(grids if is_tuned_separately else entrants) * len(keys) + len(tuned_names) * len(separate_keys)
+    run_count = len(grids if is_tuned_separately else entrants) * len(checked_keys) + len(tuned_names) * len(
+        separate_keys
+    )
 
     with (
         keep_torch_precision(starts[0]),
@@ -507,15 +513,15 @@ def race(
             )
 
         if is_tuned_separately:
-            trials = run_stage(tuned_names, range(len(keys), len(all_keys)))
+            trials = run_stage(tuned_names, range(len(checked_keys), len(all_keys)))
         else:
-            trials = run_stage(entrants, range(len(keys)))
+            trials = run_stage(entrants, range(len(checked_keys)))
         if select is not None:
             trials = _add_metrics(trials, metrics, skips_diverged=True)
         winners = _choose_winners(trials, select, maximize)
 
         if is_tuned_separately and not trials.interrupted:
-            result = run_stage(winners.values(), range(len(keys)))
+            result = run_stage(winners.values(), range(len(checked_keys)))
         else:
             solutions = {name: runs for name, runs in trials.solutions.items() if name in winners.values()}
             result = dataclasses.replace(trials, solutions=solutions)

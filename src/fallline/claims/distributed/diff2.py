@@ -95,7 +95,9 @@ def _build_insurance(
         setting = grids[name][index]
         rounds = setting["rounds"]
         seed = shifted(seed)
-        result = loop.run(problem, _start(seed), solver(setting), steps=rounds, key=seed, every=rounds // 60)
+        result = loop.run(
+            problem, _start(seed), solver(setting), steps=rounds, key=seed, record=problem.measures, every=rounds // 60
+        )
         squares = np.asarray(result.history["gradient_norm"]) ** 2
         return {
             "squares": float(squares[-6:].mean()),

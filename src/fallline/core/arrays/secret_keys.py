@@ -31,8 +31,9 @@ def began_without_secret_key(checkpoint: Checkpoint | str | Path | None) -> bool
 def load_or_create_secret_key(checkpoint: Checkpoint | str | Path | None = None) -> Array:
     """Return a JAX random key from the operating system's entropy, so that nobody can predict a private run's noise.
 
-    A run with checkpoints keeps the key in their folder, readable by its owner alone, and reuses a key that is there.
-    Steps that are repeated after a crash must add the same noise again, or they would spend more privacy.
+    A run with checkpoints keeps the key in their folder, readable by its owner alone, and resumes with that key.
+    Steps that are repeated after a crash must add the same noise again, or they would spend more privacy. But a key
+    without a checkpoint is replaced: the same noise in two different runs would cancel in their difference.
 
     **Raises:** `InputError` where the folder cannot hold the key.
     """
@@ -40,14 +41,17 @@ def load_or_create_secret_key(checkpoint: Checkpoint | str | Path | None = None)
     if checkpoint is None:
         key_bytes = new_key
     else:
-        key_file = Path(Checkpoint.of(checkpoint).folder) / _KEY_FILE
-        key_bytes = _read_or_store_key(key_file, new_key)
+        checkpoint = Checkpoint.of(checkpoint)
+        key_file = Path(checkpoint.folder) / _KEY_FILE
+        key_bytes = _read_or_store_key(key_file, new_key, is_resumed=bool(checkpoint.files()))
     return jax.random.wrap_key_data(jnp.frombuffer(key_bytes, jnp.uint32), impl="threefry2x32")
 
 
-def _read_or_store_key(path: Path, new_key: bytes) -> bytes:
-    """Return the key in the file `path`. If the file is missing, first store `new_key` there for its owner alone."""
+def _read_or_store_key(path: Path, new_key: bytes, *, is_resumed: bool) -> bytes:
+    """Return the key in the file `path`. A new run first stores `new_key` there, for its owner alone."""
     try:
+        if not is_resumed:
+            path.unlink(missing_ok=True)
         if not path.exists():
             descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode=0o600)
             with open(descriptor, "wb") as file:

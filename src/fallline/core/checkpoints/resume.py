@@ -28,6 +28,7 @@ from ..objectives.oracles import Oracles
 from ..objectives.problem import Problem
 from ..results.history import History
 from ..running.chunk import Carry
+from ..running.privacy import Sealed, unseal
 from ..running.setup import RunSetup
 from ..tracing.program import StaticPart
 from ._identity import checkpoint_mismatch_error, reproduces_values
@@ -51,7 +52,9 @@ _TOLERANCE_EXPONENT = 2 / 3  # a recomputed value must agree in about two thirds
 _POINT_PATH = re.compile(re.escape(POINT_PATH) + r"\b")
 _COUNT_PATH = re.compile(r".*calls\.counts\['\w+'\]$")
 # These follow from the point or belong to the loop: nothing is lost where they are computed anew.
-_DERIVED_PATH = re.compile(r"\.state\.(value|gradient|gradient_norm|batch_value|done)\b|\.monitor\b|\.rows$")
+_DERIVED_PATH = re.compile(
+    r"\.state\.(value|gradient|gradient_norm|gradient_trend|batch_value|done)\b|\.monitor\b|\.rows$"
+)
 
 
 class VerifiedCheckpoint:
@@ -164,7 +167,7 @@ class VerifiedCheckpoint:
             self._raise_mismatch(differing_part)
 
         stored_point = self._stored_point(initial_carry.state.x)
-        self._check_objective_values(initial_carry, stored_point)
+        self._with_stored_metrics()._check_objective_values(initial_carry, stored_point)
 
         # A solver that is newly initialized at the stored point supplies the fields that the checkpoint lacks.
         fresh_carry, _ = self._init_carry(stored_point)
@@ -175,6 +178,16 @@ class VerifiedCheckpoint:
         if not has_same_steps and runs_only_optax(self._setup.solver):
             self._raise_mismatch("solver")
         self._warn_about_doubts(missing_fields, has_same_steps=has_same_steps)
+
+    def _with_stored_metrics(self) -> VerifiedCheckpoint:
+        """Return a verifier that computes the exact loss, if a private run has stored it, as it did up to 0.10.0."""
+        setup = self._setup
+        if not isinstance(setup.problem, Sealed) or self._stored_value("value") is None:
+            return self
+        plan = dataclasses.replace(setup.plan, uses_subsample=bool(self._saved.about.get("estimates")))
+        verifier = copy.copy(self)
+        verifier._setup = dataclasses.replace(setup, problem=unseal(setup.problem), plan=plan)
+        return verifier
 
     def _warn_about_doubts(self, missing_fields: list[str], *, has_same_steps: bool) -> None:
         """Warn if the checkpoint has an old format, came from other steps, or lacks fields of the solver's state."""

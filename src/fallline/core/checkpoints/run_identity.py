@@ -25,6 +25,7 @@ from ..._deprecated import serve_old_names, stored_name
 from .._closures import closure_variables
 from ..algorithms.solver import Solver
 from ..arrays import trees
+from ..results.solution import MODEL_NORM
 from ..running import pacing
 from ..running._programs import traced_programs
 from ..running.hosts import is_multiprocess_array
@@ -194,12 +195,15 @@ def _difference_in_options(saved: SavedRun, run_header: Mapping[str, Any]) -> st
     stored_quantities = stored_header["record"]
     current_quantities = run_header["record"]
     is_tolerated = "record" in left_at_default and set(stored_quantities) <= set(current_quantities)
-    if stored_quantities != current_quantities and not is_tolerated:
+
+    # Up to 0.10.0, a private run of `minimize` measured its exact loss, which its continuation leaves out.
+    is_newly_sealed = current_quantities == [MODEL_NORM] and MODEL_NORM not in stored_quantities
+    if stored_quantities != current_quantities and not (is_tolerated or is_newly_sealed):
         return "record"
 
     # The option `every` sets the interval between records, and also decides whether records use a subsample.
     has_same_interval = stored_header["every"] == run_header["every"]
-    has_same_subsampling = stored_header.get("estimates") == run_header.get("estimates")
+    has_same_subsampling = is_newly_sealed or stored_header.get("estimates") == run_header.get("estimates")
     if not (has_same_interval and has_same_subsampling):
         return "every"
 

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 __all__ = ["Solution"]
 
+MODEL_NORM = "model_norm"  # the only metric of a private run; it says nothing about quality
+
 
 @accepts_measures_as_fields("x value gradient_norm status steps history calls seconds compile_seconds state aux")
 class Solution(eqx.Module, Result):
@@ -55,7 +57,7 @@ class Solution(eqx.Module, Result):
     - `proof`: what `global_minimize` has shown about all points between the bounds; `lower_bound` is its result.
     - `is_final`: for a small run that reached no tolerance, whether a search around `x` gained less than 3% of the
       value, and little beside the run's late changes; None without such a search. For a stochastic bilevel training,
-      whether it beat its baseline.
+      whether it beat its baseline. For a private run, whether it took all its rounds and its noisy gradients fell.
     - `success`: whether the run converged or `is_final`; `warnings`: reasons why `x` may be unreliable; `quality`: the
       final and initial value.
     """
@@ -100,7 +102,7 @@ class Solution(eqx.Module, Result):
         if self.proof is not None:  # a global search has no initial point
             return None
         name = self._main_metric()
-        if name is None or name not in self.history:
+        if name is None or name == MODEL_NORM or name not in self.history:
             return None
 
         is_single_run = not is_traced(self.measures) and np.ndim(self.measures[name]) == 0

@@ -13,7 +13,6 @@ from jaxtyping import Array, PyTree
 
 from ..._deprecated import serve_old_names
 from ..algorithms.solver import Solver
-from ..arrays.secret_keys import load_or_create_secret_key
 from ..checkpoints.checkpoint import Checkpoint
 from ..compilation.debugging import allows_nonfinite
 from ..errors import InputError, check_flag
@@ -25,6 +24,7 @@ from ..results.result import warn_if_diverged
 from ..results.solution import Solution
 from ._job import accepts_run_options, current_job
 from .execution import RunExecutor
+from .privacy import choose_private_key, review_private_run
 from .progress import Progress
 from .setup import RunSetup, prepare_run, with_subsampled_records
 from .stopping import StoppingRule
@@ -67,10 +67,9 @@ def run(
     """
     start_time = time.perf_counter()
     check_flag("throw", throw)
-    if key is None and isinstance(solver, Solver) and solver.is_private:
-        # Differential privacy needs unpredictable noise, and records would reveal the data.
-        key = load_or_create_secret_key(checkpoint)
-        record = () if record is None else record
+    is_key_secret = False
+    if isinstance(solver, Solver) and solver.is_private:
+        key, is_key_secret = choose_private_key(key, checkpoint)
     record_interval = default_every if every is None else every
 
     user_problem = problem.user_problem if isinstance(problem, PreparedProblem) else problem
@@ -100,7 +99,7 @@ def run(
                 record=record,
                 every=1 if record_interval is None else record_interval,
             )
-            return _execute(StreamRun(setup, reader), start_time, throw)
+            return _execute(StreamRun(setup, reader), start_time, throw, is_key_secret=is_key_secret)
 
     setup = prepare_run(
         problem, x0, solver, args, has_aux, steps=steps, stop=stop, key=key, record=record, every=record_interval
@@ -117,7 +116,7 @@ def run(
         point = setup.rebuild(x)
         return user_problem.value(point) if isinstance(user_problem, Problem) else user_problem(point, *args)
 
-    return _execute(RunExecutor(setup, untraced_objective), start_time, throw)
+    return _execute(RunExecutor(setup, untraced_objective), start_time, throw, is_key_secret=is_key_secret)
 
 
 def _with_subsampled_final_metrics(setup: RunSetup) -> RunSetup:
@@ -139,9 +138,14 @@ def _with_default_records(
     return estimating
 
 
-def _execute(prepared_run: RunExecutor, start_time: float, throw: bool) -> Solution:
+def _execute(prepared_run: RunExecutor, start_time: float, throw: bool, *, is_key_secret: bool) -> Solution:
     """Execute a prepared run, and return its solution. With `throw`, a run that does not converge raises `RunError`."""
     setup = prepared_run.setup
+
+    def review(solution: Solution) -> Solution:
+        if not setup.solver.is_private:
+            return solution
+        return review_private_run(solution, setup.solver, setup.problem, is_seeded=not is_key_secret)
 
     # `prepare_run` sets `keep_last_finite` exactly when the call is inside `jit` or `vmap`. The run is then one traced
     # loop, during which no Python code can run.
@@ -151,12 +155,12 @@ def _execute(prepared_run: RunExecutor, start_time: float, throw: bool) -> Solut
             job.refuse_host_options()
         if throw:
             raise InputError("throw", got=True, expected="False inside jit or vmap; check the status outside")
-        return prepared_run.run_inside_jit()
+        return review(prepared_run.run_inside_jit())
 
     setup.solver.check(prepared_run.problem, setup.x)
     try:
         with reraising_callback_errors():
-            solution = prepared_run.run_in_chunks(start_time)
+            solution = review(prepared_run.run_in_chunks(start_time))
     except ValueError as error:
         # JAX cannot differentiate a `while_loop` in reverse mode. Reword that error, and let any other error pass.
         if "Reverse-mode differentiation" not in str(error):

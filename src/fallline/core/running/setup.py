@@ -19,6 +19,7 @@ from ..objectives.binding import check_required_oracles
 from ..objectives.prepared import PreparedProblem, prepare_problem
 from ..objectives.problem import Problem
 from .chunk import Plan, Settings, state_has_metrics
+from .privacy import asks_for_metrics, seal
 from .stopping import StoppingRule
 
 __all__ = [
@@ -93,6 +94,9 @@ def prepare_run(
     traced_problem = prepared.problem
     label = prepared.user_problem.label
     check_required_oracles(solver, traced_problem)
+    if solver.is_private and not asks_for_metrics(traced_problem.measures, record, stop):
+        traced_problem = seal(traced_problem)
+        prepared = dataclasses.replace(prepared, problem=traced_problem)
 
     random_key = _convert_key_if_needed(key, solver, traced_problem, label)
     interval = _steps_per_pass(traced_problem) if every is None else every

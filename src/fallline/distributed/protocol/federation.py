@@ -20,6 +20,7 @@ import math
 from collections.abc import Callable
 from typing import ClassVar, NamedTuple, cast
 
+import equinox as eqx
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -157,6 +158,7 @@ class FederationState(State):
     clients: PyTree  # the memories of all clients, stacked
     missed_requests: Int[Array, " clients"]  # how often each one was asked and left out
     unanswered: Bool[Array, " clients"]  # who was asked since the last reply
+    gradient_trend: PyTree = eqx.field(default=None, kw_only=True)  # by which a private method judges its run
 
 
 class Network:

@@ -24,6 +24,7 @@ from ...core.arrays import _arrays as arrays
 from ...core.arrays import trees
 from ...core.arrays._keys import fold_into_key
 from ...core.arrays.secret_keys import load_or_create_secret_key
+from ...core.checkpoints.array_file import leaves_by_path
 from ...core.checkpoints.checkpoint import restore_leaves
 from ...core.errors import InputError, check_choice, check_count, check_flag, check_fraction
 from ...core.models.tensors import is_tensor
@@ -279,7 +280,9 @@ class Party:
 
     def restore_state(self, stored: Mapping[str, np.ndarray], template: FederationState) -> FederationState:
         """Rebuild the server's state from the arrays of its checkpoint."""
-        return restore_leaves(stored, template)
+        # Checkpoints up to 0.10.0 have no trend of the gradients, which then begins anew.
+        empty_trend = {path: leaf for path, leaf in leaves_by_path(template).items() if ".gradient_trend" in path}
+        return restore_leaves({**empty_trend, **stored}, template)
 
     def find_request(self, part: str, number: int) -> Request:
         """For a node: return the request that the server refers to, with the shapes of its message."""

@@ -1,0 +1,134 @@
+"""What keeps the run of a differentially private solver private, for `minimize`, `train` and the command line alike.
+
+The solver's ε covers its models and its state, as long as nobody knows the key of the noise. It covers nothing else
+that is computed from the data. So such a run has a secret key, measures only its model, and is judged by its state.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections.abc import Sequence
+from pathlib import Path
+from typing import ClassVar, Protocol, cast, runtime_checkable
+
+import jax.numpy as jnp
+from jaxtyping import Array, Bool, Float, PyTree
+
+from ..algorithms.solver import Solver
+from ..arrays import trees
+from ..arrays.secret_keys import began_without_secret_key, load_or_create_secret_key
+from ..checkpoints.checkpoint import Checkpoint
+from ..errors import InputError, is_inside_jax_transform, is_traced
+from ..objectives.problem import Problem
+from ..results.calls import Calls
+from ..results.solution import MODEL_NORM, Solution
+from ..results.status import Ending
+
+_NO_MINIMUM = (
+    "no minimum: in the last rounds, the examples' clipped gradients were far from canceling. "
+    "Standardize the columns and the targets by public figures, or take more rounds"
+)
+
+
+class Sealed:
+    """A mixin that makes a problem show only the norm of the model to records, stopping rules and callbacks."""
+
+    measures: ClassVar[tuple[str, ...]] = (MODEL_NORM,)
+    measuring: ClassVar[Calls] = Calls()
+
+    def measure(self, x: PyTree) -> dict[str, Float[Array, ""]]:
+        return {MODEL_NORM: trees.norm(x)}
+
+    def subsample_for_records(self, x: PyTree) -> None:
+        return None
+
+    def aux(self, x: PyTree) -> None:
+        return None
+
+
+@functools.cache
+def _make_sealed_class(problem_class: type[Problem]) -> type[Problem]:
+    """Derive a class, since a solver needs all oracles and fields of the user's problem, which may be a subclass."""
+    return cast(type[Problem], type(problem_class.__name__, (Sealed, problem_class), {}))
+
+
+def seal(problem: Problem) -> Problem:
+    """Return a `Sealed` problem with the same data and oracles."""
+    return problem if isinstance(problem, Sealed) else _copy_as(_make_sealed_class(type(problem)), problem)
+
+
+def unseal(problem: Problem) -> Problem:
+    """Undo `seal`."""
+    _, problem_class = type(problem).__bases__
+    return _copy_as(problem_class, problem)
+
+
+def _copy_as(problem_class: type[Problem], problem: Problem) -> Problem:
+    copy = object.__new__(problem_class)
+    vars(copy).update(vars(problem))
+    return copy
+
+
+def asks_for_metrics(metric_names: Sequence[str], record: object, stop: object) -> bool:
+    """Whether the user's options `record` or `stop` name one of a problem's metrics, which are exact."""
+    recorded = cast(Sequence[object], record) if isinstance(record, list | tuple) else ()
+    return any(name in recorded or name in getattr(stop, "needs", ()) for name in metric_names)
+
+
+def choose_private_key(key: Array | int | None, checkpoint: Checkpoint | str | Path | None) -> tuple[Array | int, bool]:
+    """Return the key of a private run for the user's `key`, and whether it is a secret one.
+
+    **Raises:** `InputError` for no key inside a transformation of JAX.
+    """
+    if key is not None:
+        return key, False
+    if is_inside_jax_transform():
+        expected = "a new secret key for each private run inside jit or vmap, where a default would repeat its noise"
+        raise InputError("key", got=None, expected=expected)
+    if began_without_secret_key(checkpoint):  # Such a run may have had the default seed of an earlier release.
+        return 0, False
+    return load_or_create_secret_key(checkpoint), True
+
+
+def privacy_caveats(method: Solver, *, is_seeded: bool, is_evaluated: bool) -> tuple[str, ...]:
+    """List what the user has asked for that the ε of a private method does not cover."""
+    caveats: list[str] = []
+    if method.is_private and is_seeded:
+        caveats.append("ε does not hold against anybody who knows the key: leave it out for a release")
+    if method.is_private and is_evaluated:
+        caveats.append("ε does not cover the losses: they are exact")
+    return tuple(caveats)
+
+
+@runtime_checkable
+class _JudgesNoisyGradients(Protocol):
+    """A private solver that can judge its run by what it has released, and so without spending privacy."""
+
+    def has_final_verdict(self, state: PyTree) -> Bool[Array, ""]:
+        """Whether all planned steps are taken, and have released enough to be judged."""
+        ...
+
+    def has_missed_minimum(self, problem: Problem, state: PyTree) -> Bool[Array, ""]:
+        """Whether the noisy gradients show that the model is far from a minimum."""
+        ...
+
+
+def explain_private_failure(solver: Solver, problem: Problem, state: PyTree) -> tuple[str, ...]:
+    """Return a sentence if a private solver's noisy gradients show that its model cannot be used."""
+    has_failed = isinstance(solver, _JudgesNoisyGradients) and solver.has_missed_minimum(problem, state)
+    return (_NO_MINIMUM,) if has_failed else ()
+
+
+def review_private_run(solution: Solution, solver: Solver, problem: Problem, *, is_seeded: bool) -> Solution:
+    """Decide the `success` of a private run from its state, and warn of what its ε does not cover."""
+    warnings = privacy_caveats(solver, is_seeded=is_seeded, is_evaluated=not isinstance(problem, Sealed))
+    is_final = None
+    if isinstance(solver, _JudgesNoisyGradients):
+        has_missed_minimum = solver.has_missed_minimum(problem, solution.state)
+        has_finished = solver.has_final_verdict(solution.state) & (solution.status.code != Ending.DIVERGED)
+        is_final = has_finished & jnp.logical_not(has_missed_minimum)
+        if not is_traced(is_final):
+            is_final = bool(is_final)
+            warnings = (_NO_MINIMUM, *warnings) if has_missed_minimum else warnings
+    return dataclasses.replace(solution, is_final=is_final, warnings=(*solution.warnings, *warnings))

@@ -1,0 +1,81 @@
+"""Whether a private run has approached a minimum, judged by the noisy means of clipped gradients that it has released.
+
+Two signs speak against a model. The gradient is still about as long as at the start, so the steps are too short for
+the targets, or they jump across a narrow valley. Or the gradient points away from the initial model x₀. A convex loss
+has f(x) − f(x₀) ≤ ⟨∇f(x), x − x₀⟩, so that is so wherever the loss has risen.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+import jax.numpy as jnp
+from jaxtyping import Array, Bool, Float, Int
+
+from ..core.arrays import trees
+from ..parts._number_types import Scalar
+
+# Near a minimum, clipped gradients cancel to about a tenth of their radius. A mean above this fraction is far from it.
+MAX_FINAL_GRADIENT = 0.25
+
+# A longer gradient is accepted if it has fallen below this fraction of the first one: the run is then well on its way.
+_MAX_REMAINING_GRADIENT = 0.8
+
+# Clipping and the end of a step move a good model a little beyond the minimum, up to this fraction of the radius.
+_MAX_OUTWARD_SLOPE = 0.03
+
+NOISE_MARGIN = 4  # in standard deviations, which noise alone exceeds with a probability below 0.04%
+
+
+class GradientTrend(NamedTuple):
+    """A summary of `count` noisy gradients g, in units of their clipping radius, of a run from the flat model `start`.
+
+    `first_square` is the first ‖g‖². `square` and `outward_slope` are moving averages of ‖g‖² and of the component of g
+    along x − `start`. Their noise is at most that of a mean of `window` gradients.
+    """
+
+    start: Float[Array, " d"]
+    count: Int[Array, ""]
+    window: Float[Array, ""]
+    first_square: Float[Array, ""]
+    square: Float[Array, ""]
+    outward_slope: Float[Array, ""]
+
+    @staticmethod
+    def begin(start: Float[Array, " d"]) -> GradientTrend:
+        """Return the summary of no gradients."""
+        zero = jnp.zeros((), trees.real_dtype(start))
+        return GradientTrend(start, jnp.int32(0), zero + 1, zero, zero, zero)
+
+    def add(self, x: Float[Array, " d"], gradient: Float[Array, " d"], max_window: Scalar) -> GradientTrend:
+        """Include the noisy `gradient` at x. The averages forget gradients that are more than `max_window` back."""
+        displacement = x - self.start
+        distance = trees.norm(displacement)
+        slope = jnp.vdot(displacement, gradient).real / jnp.where(distance > 0, distance, 1)
+        square = trees.norm(gradient) ** 2
+
+        count = self.count + 1
+        window = jnp.clip(max_window, 1, count)
+        return GradientTrend(
+            start=self.start,
+            count=count,
+            window=window,
+            first_square=jnp.where(count == 1, square, self.first_square),
+            square=self.square + (square - self.square) / window,
+            outward_slope=self.outward_slope + (slope - self.outward_slope) / window,
+        )
+
+    def shows_failure(self, noise_std: Scalar) -> Bool[Array, ""]:
+        """Whether either sign is beyond doubt, if each entry of a gradient has noise of this standard deviation."""
+        size = self.start.size
+        noise_square = size * noise_std**2  # the expected squared norm of the noise
+        noise_of_average = noise_std / jnp.sqrt(self.window)
+
+        # For a true gradient of the squared norm s, the noisy ‖g‖² has the variance σ² (4 s + 2 d σ²).
+        max_square = jnp.maximum(MAX_FINAL_GRADIENT**2, _MAX_REMAINING_GRADIENT**2 * (self.first_square - noise_square))
+        square_error = noise_of_average * jnp.hypot(2 * jnp.sqrt(max_square), math.sqrt(2 * size) * noise_std)
+        is_still_long = self.square - noise_square > max_square + NOISE_MARGIN * square_error
+
+        points_outward = self.outward_slope > _MAX_OUTWARD_SLOPE + NOISE_MARGIN * noise_of_average
+        return (self.count > 1) & (is_still_long | points_outward)
