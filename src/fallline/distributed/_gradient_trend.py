@@ -2,7 +2,7 @@
 
 Two signs speak against a model. The gradient is still about as long as at the start, so the steps are too short for
 the targets, or they jump across a narrow valley. Or the gradient points away from the initial model x₀. A convex loss
-has f(x) − f(x₀) ≤ ⟨∇f(x), x − x₀⟩, so that is so wherever the loss has risen.
+has f(x) − f(x₀) ≤ ⟨∇f(x), x − x₀⟩, so this happens wherever the loss has risen.
 """
 
 from __future__ import annotations
@@ -19,8 +19,11 @@ from ..parts._number_types import Scalar
 # Near a minimum, clipped gradients cancel to about a tenth of their radius. A mean above this fraction is far from it.
 MAX_FINAL_GRADIENT = 0.25
 
-# A longer gradient is accepted if it has fallen below this fraction of the first one: the run is then well on its way.
-_MAX_REMAINING_GRADIENT = 0.8
+# A longer gradient is accepted if it has fallen below this fraction of the first one. Clipping hides most of a descent.
+_MAX_REMAINING_GRADIENT = 0.95
+
+# A good run may oscillate about its minimum, with a gradient of up to this fraction of the first one.
+_MAX_OSCILLATING_GRADIENT = 0.5
 
 # Clipping and the end of a step move a good model a little beyond the minimum, up to this fraction of the radius.
 _MAX_OUTWARD_SLOPE = 0.03
@@ -32,7 +35,8 @@ class GradientTrend(NamedTuple):
     """A summary of `count` noisy gradients g, in units of their clipping radius, of a run from the flat model `start`.
 
     `first_square` is the first ‖g‖². `square` and `outward_slope` are moving averages of ‖g‖² and of the component of g
-    along x − `start`. Their noise is at most that of a mean of `window` gradients.
+    along x − `start`. Their noise is at most that of a mean of `window` gradients. `previous_slope` is the average before
+    the last gradient.
     """
 
     start: Float[Array, " d"]
@@ -41,12 +45,13 @@ class GradientTrend(NamedTuple):
     first_square: Float[Array, ""]
     square: Float[Array, ""]
     outward_slope: Float[Array, ""]
+    previous_slope: Float[Array, ""]
 
     @staticmethod
     def begin(start: Float[Array, " d"]) -> GradientTrend:
         """Return the summary of no gradients."""
         zero = jnp.zeros((), trees.real_dtype(start))
-        return GradientTrend(start, jnp.int32(0), zero + 1, zero, zero, zero)
+        return GradientTrend(start, jnp.int32(0), zero + 1, zero, zero, zero, zero)
 
     def add(self, x: Float[Array, " d"], gradient: Float[Array, " d"], max_window: Scalar) -> GradientTrend:
         """Include the noisy `gradient` at x. The averages forget gradients that are more than `max_window` back."""
@@ -64,6 +69,7 @@ class GradientTrend(NamedTuple):
             first_square=jnp.where(count == 1, square, self.first_square),
             square=self.square + (square - self.square) / window,
             outward_slope=self.outward_slope + (slope - self.outward_slope) / window,
+            previous_slope=self.outward_slope,
         )
 
     def shows_failure(self, noise_std: Scalar) -> Bool[Array, ""]:
@@ -71,11 +77,15 @@ class GradientTrend(NamedTuple):
         size = self.start.size
         noise_square = size * noise_std**2  # the expected squared norm of the noise
         noise_of_average = noise_std / jnp.sqrt(self.window)
+        first_square = self.first_square - noise_square
+        square = self.square - noise_square
 
         # For a true gradient of the squared norm s, the noisy ‖g‖² has the variance σ² (4 s + 2 d σ²).
-        max_square = jnp.maximum(MAX_FINAL_GRADIENT**2, _MAX_REMAINING_GRADIENT**2 * (self.first_square - noise_square))
+        max_square = jnp.maximum(MAX_FINAL_GRADIENT**2, _MAX_REMAINING_GRADIENT**2 * first_square)
         square_error = noise_of_average * jnp.hypot(2 * jnp.sqrt(max_square), math.sqrt(2 * size) * noise_std)
-        is_still_long = self.square - noise_square > max_square + NOISE_MARGIN * square_error
+        is_still_long = square > max_square + NOISE_MARGIN * square_error
 
-        points_outward = self.outward_slope > _MAX_OUTWARD_SLOPE + NOISE_MARGIN * noise_of_average
+        max_slope = _MAX_OUTWARD_SLOPE + NOISE_MARGIN * noise_of_average
+        is_small_oscillation = (self.previous_slope < max_slope) & (square < _MAX_OSCILLATING_GRADIENT**2 * first_square)
+        points_outward = (self.outward_slope > max_slope) & ~is_small_oscillation
         return (self.count > 1) & (is_still_long | points_outward)
