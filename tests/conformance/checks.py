@@ -259,9 +259,10 @@ def nan_is_never_an_answer(case: Case) -> None:
         warnings.filterwarnings("always", "the run diverged")
         solution = _watched_run(case, breaks=True)
     finite = all(np.isfinite(np.asarray(leaf)).all() for leaf in jax.tree.leaves(solution.x))
-    if solution.status.ending is not Ending.DIVERGED or not finite or not np.isfinite(float(solution.value)):
+    metric = float(solution.measures["model_norm" if case.solver().is_private else "value"])
+    if solution.status.ending is not Ending.DIVERGED or not finite or not np.isfinite(metric):
         raise Failure(
-            f"on NaN the run ended as '{solution.status}' with value {float(solution.value)}: do not hide what the "
+            f"on NaN the run ended as '{solution.status}' with value {metric}: do not hide what the "
             "oracle returns, and do not say `done` on it"
         )
     if not any("the run diverged" in str(warning.message) for warning in caught):

@@ -153,6 +153,17 @@ def test_a_model_that_is_worse_than_its_start_is_no_success():
         assert not result.success and "Standardize the columns" in result.warnings[0]
 
 
+@pytest.mark.parametrize(("options", "rounds"), [({}, 40), ({"step_size": 0.5}, 100), ({"local_steps": 4}, 100)])
+def test_a_run_that_still_descends_or_oscillates_a_little_is_a_success(options, rounds):
+    random = np.random.default_rng(0)
+    features = random.normal(size=(20_000, 2))
+    rows = features, features @ [2.0, -1.0] + 0.3 * random.normal(size=20_000)
+
+    fit = fl.federated.train(squared_errors, np.zeros(2), [rows], diff2(**options), rounds=rounds, held_out=0, key=1)
+
+    assert fit.success and squared_errors(fit.x, rows).mean() < 0.15 * squared_errors(np.zeros(2), rows).mean()
+
+
 @pytest.mark.parametrize("restart", [None, 1])
 @pytest.mark.parametrize("is_standardized", [False, True])
 def test_success_on_a_real_table_agrees_with_the_exact_loss(is_standardized, restart):

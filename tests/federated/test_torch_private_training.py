@@ -77,4 +77,7 @@ def test_frozen_parameters_must_not_record_the_examples(max_norm):
         table.register_forward_hook(lambda layer, tokens, _: layer.weight.data.index_fill_(0, *tokens, 0)[tokens])
     with pytest.raises(fl.InputError, match=r"changes the frozen parameters 0\.weight"):
         fl.federated.train(*arguments, rounds=1)
+    loss, model, clients, method = arguments
+    with pytest.raises(fl.InputError, match=r"changes the frozen parameters 0\.weight"):
+        fl.minimize(fl.federated.Clients(loss, clients), model, method)
     assert (table.weight == 1).all()

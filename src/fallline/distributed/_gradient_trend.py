@@ -35,8 +35,8 @@ class GradientTrend(NamedTuple):
     """A summary of `count` noisy gradients g, in units of their clipping radius, of a run from the flat model `start`.
 
     `first_square` is the first ‖g‖². `square` and `outward_slope` are moving averages of ‖g‖² and of the component of g
-    along x − `start`. Their noise is at most that of a mean of `window` gradients. `previous_slope` is the average before
-    the last gradient.
+    along x − `start`. Their noise is at most that of a mean of `window` gradients. `previous_slope` is
+    `outward_slope` before the last gradient.
     """
 
     start: Float[Array, " d"]
@@ -86,6 +86,8 @@ class GradientTrend(NamedTuple):
         is_still_long = square > max_square + NOISE_MARGIN * square_error
 
         max_slope = _MAX_OUTWARD_SLOPE + NOISE_MARGIN * noise_of_average
-        is_small_oscillation = (self.previous_slope < max_slope) & (square < _MAX_OSCILLATING_GRADIENT**2 * first_square)
+        is_small_oscillation = (self.previous_slope < max_slope) & (
+            square < _MAX_OSCILLATING_GRADIENT**2 * first_square
+        )
         points_outward = (self.outward_slope > max_slope) & ~is_small_oscillation
         return (self.count > 1) & (is_still_long | points_outward)

@@ -44,10 +44,10 @@ from ..core.results.solution import Solution
 __all__ = ["bridge_constraints", "bridge_for_solvers", "pool_workers", "run_translated"]
 
 
-def bridge_for_solvers(problem: object, x0: PyTree) -> BridgedProblem | None:
+def bridge_for_solvers(problem: object, x0: PyTree, *, is_private: bool = False) -> BridgedProblem | None:
     """Convert a problem with data that computes in PyTorch. Return None for any other problem."""
     if is_torch_module(x0) and (isinstance(problem, Stream) or hasattr(problem, "workers")):
-        return _bridge_batches(problem, x0)
+        return _bridge_batches(problem, x0, is_private=is_private)
     if isinstance(problem, HasFunctions) and any(map(is_torch_module, jax.tree.leaves(x0))):
         bridged = problem._bridge_functions()  # pyright: ignore[reportPrivateUsage]
         if isinstance(bridged, FiniteSum):
@@ -145,7 +145,7 @@ def _bridge_sum(problem: FiniteSum, x0: PyTree) -> BridgedProblem:
     return BridgedProblem(bridged, point.arrays, loss.export, loss.model, collect_warnings)
 
 
-def _bridge_batches(problem: Any, module: Module) -> BridgedProblem | None:
+def _bridge_batches(problem: Any, module: Module, *, is_private: bool) -> BridgedProblem | None:
     """Convert a `Stream`, a `Sharded` problem or `Clients`, whose loss gets batches of arrays."""
     from ..distributed import Sharded  # These packages take long to import.
     from ..federated._modules.jax_callback import LossInCopy
@@ -158,6 +158,8 @@ def _bridge_batches(problem: Any, module: Module) -> BridgedProblem | None:
     loss = LossInCopy(module, _for_each_row(problem.loss) if isinstance(problem, Stream) else problem.loss)
     if isinstance(problem, Sharded):
         rows = problem.rows if isinstance(problem, Clients) else jax.tree.map(_first_local_rows, problem.data)
+        if is_private:
+            loss.refuse_changing_frozen_parameters(rows)
         if names := loss.find_changing_buffers(rows):
             warn_user(f"the run does not carry the buffers {', '.join(names)}, which keep their initial values")
     bridged = copy.copy(problem)

@@ -47,6 +47,7 @@ def run_by_route(
     starts: PyTree,
     *,
     is_default_solver: bool,
+    is_private: bool,
     has_checkpoint: bool,
     callback: Callable[..., object] | None,
     saved: SavedRun | None,
@@ -59,7 +60,7 @@ def run_by_route(
 
     # The default solver reads the rows of sums and streams in PyTorch itself, and refuses levels.
     needs_no_bridge = is_default_solver and (type(problem) is FiniteSum or isinstance(problem, Stream | HasLevels))
-    bridged = None if needs_no_bridge else bridge_for_solvers(problem, spec.x0)
+    bridged = None if needs_no_bridge else bridge_for_solvers(problem, spec.x0, is_private=is_private)
     if bridged is not None:
         run_bridged = functools.partial(_run_bridged, run, spec, starts)
         if is_default_solver:

@@ -208,6 +208,7 @@ def minimize(
         spec,
         starts,
         is_default_solver=solver is None,
+        is_private=isinstance(solver, Solver) and solver.is_private,
         has_checkpoint=checkpoint is not None,
         callback=callback,
         saved=saved,

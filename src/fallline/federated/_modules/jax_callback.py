@@ -125,12 +125,12 @@ class TorchLoss:
             changed_names = [buffers.names[index] for index in buffers.read_changes(self._loss.module)]
         return [*changed_names, *sorted(buffers.resized_names)]
 
-    def find_changing_frozen_parameters(self, rows: PyTree) -> list[str]:
-        """Return the names of the frozen parameters to which a forward pass on a few `rows` writes."""
+    def refuse_changing_frozen_parameters(self, rows: PyTree) -> None:
+        """For a private run: raise `InputError` if a forward pass on a few `rows` writes to a frozen parameter."""
         parameters = dict(self._loss.module.named_parameters())
         frozen = {name: p for name, p in parameters.items() if name not in self._loss.parameters}
         if not frozen:
-            return []
+            return
 
         batch = self._to_tensors(jax.tree.map(_take_probed_rows, rows))
         with self._loss.borrow_module():
@@ -138,7 +138,11 @@ class TorchLoss:
             self._call_loss(copies, batch)
 
         # A write may happen to change nothing on these rows, and one through `.data` is not counted.
-        return [name for name in frozen if count_writes(copies[name]) or not copies[name].equal(frozen[name])]
+        names = [name for name in frozen if count_writes(copies[name]) or not copies[name].equal(frozen[name])]
+        if names:
+            got = f"a module whose forward pass changes the frozen parameters {', '.join(names)}"
+            expected = "one that leaves them alone, as an Embedding without max_norm does: they would reveal examples"
+            raise InputError("x0", got, expected)
 
     def __call__(self, weights: TorchWeights, batch: PyTree, key: Array | None = None) -> tuple[Array, Buffers]:
         """Compute the rows' losses and the new running statistics by a differentiable callback into PyTorch.

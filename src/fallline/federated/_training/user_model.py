@@ -106,10 +106,8 @@ class UserModel:
         **Raises:** `InputError` in its place for a private method, since such buffers would reveal examples. So would
         frozen parameters that a forward pass changes.
         """
-        if self.is_torch and is_private and (frozen := self.loss.find_changing_frozen_parameters(rows)):
-            got = f"a module whose forward pass changes the frozen parameters {', '.join(frozen)}"
-            expected = "one that leaves them alone, as an Embedding without max_norm does: they would reveal examples"
-            raise InputError("x0", got, expected)
+        if self.is_torch and is_private:
+            self.loss.refuse_changing_frozen_parameters(rows)
 
         names = ", ".join(self.loss.find_changing_buffers(rows)) if self.is_torch else ""
         if names and is_private:
