@@ -259,10 +259,9 @@ def nan_is_never_an_answer(case: Case) -> None:
         warnings.filterwarnings("always", "the run diverged")
         solution = _watched_run(case, breaks=True)
     finite = all(np.isfinite(np.asarray(leaf)).all() for leaf in jax.tree.leaves(solution.x))
-    metric = float(solution.measures["model_norm" if case.solver().is_private else "value"])
-    if solution.status.ending is not Ending.DIVERGED or not finite or not np.isfinite(metric):
+    if solution.status.ending is not Ending.DIVERGED or not finite or not np.isfinite(float(solution.value)):
         raise Failure(
-            f"on NaN the run ended as '{solution.status}' with value {metric}: do not hide what the "
+            f"on NaN the run ended as '{solution.status}' with value {float(solution.value)}: do not hide what the "
             "oracle returns, and do not say `done` on it"
         )
     if not any("the run diverged" in str(warning.message) for warning in caught):
@@ -287,7 +286,10 @@ def _watched_run(case: Case, *, breaks: bool) -> Any:
     for field in dataclasses.fields(problem):
         object.__setattr__(watched, field.name, getattr(problem, field.name))
     object.__setattr__(watched, "trap", (jnp.asarray(breaks), jnp.asarray(jax.tree.leaves(x)[0])))
-    return minimize(watched, x, case.solver(), steps=case.steps, stop=None, key=0)
+
+    # A private solver must hide NaN, which would reveal an example, unless its exact metrics are requested.
+    record = problem.measures if case.solver().is_private else None
+    return minimize(watched, x, case.solver(), steps=case.steps, stop=None, key=0, record=record)
 
 
 @functools.cache

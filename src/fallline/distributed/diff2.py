@@ -60,11 +60,13 @@ import optax
 from jaxtyping import Array, Bool, Float, PyTree
 
 from .._deprecated import serve_old_names
+from ..core.algorithms.solver import Solver
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_count, check_fraction, check_positive, is_traced
 from ..core.objectives import model_state
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
+from ..core.running.privacy import NO_MINIMUM
 from ..core.running.stopping import RunObservation, StoppingRule
 from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts._number_types import Count, Scalar
@@ -630,6 +632,11 @@ def _compute_restart_noise_std(method: Diff2, problem: Sharded) -> Float[Array, 
     effective_weight = jnp.linalg.norm(example_weights) if method.noise_by == "each" else example_weights.max()
     sensitivity = 2 * method.clip * effective_weight / (method.sample_rate or 1.0)
     return sensitivity * method.plan.restart_noise
+
+
+def explain_unfinished_descent(method: Solver, problem: Sharded, state: FederationState) -> tuple[str, ...]:
+    """Return a sentence if the method is DIFF2, and its noisy gradients show that the model cannot be used."""
+    return (NO_MINIMUM,) if isinstance(method, Diff2) and method.has_missed_minimum(problem, state) else ()
 
 
 def _is_network(x: PyTree) -> bool:

@@ -25,7 +25,7 @@ from ..results.calls import Calls
 from ..results.solution import MODEL_NORM, Solution
 from ..results.status import Ending
 
-_NO_MINIMUM = (
+NO_MINIMUM = (
     "no minimum: in the last rounds, the examples' clipped gradients were far from canceling. "
     "Standardize the columns and the targets by public figures, or take more rounds"
 )
@@ -114,12 +114,6 @@ class _JudgesNoisyGradients(Protocol):
         ...
 
 
-def explain_private_failure(solver: Solver, problem: Problem, state: PyTree) -> tuple[str, ...]:
-    """Return a sentence if a private solver's noisy gradients show that its model cannot be used."""
-    has_failed = isinstance(solver, _JudgesNoisyGradients) and solver.has_missed_minimum(problem, state)
-    return (_NO_MINIMUM,) if has_failed else ()
-
-
 def review_private_run(solution: Solution, solver: Solver, problem: Problem, *, is_seeded: bool) -> Solution:
     """Decide the `success` of a private run from its state, and warn of what its ε does not cover."""
     warnings = privacy_caveats(solver, is_seeded=is_seeded, is_evaluated=not isinstance(problem, Sealed))
@@ -130,5 +124,5 @@ def review_private_run(solution: Solution, solver: Solver, problem: Problem, *, 
         is_final = has_finished & jnp.logical_not(has_missed_minimum)
         if not is_traced(is_final):
             is_final = bool(is_final)
-            warnings = (_NO_MINIMUM, *warnings) if has_missed_minimum else warnings
+            warnings = (NO_MINIMUM, *warnings) if has_missed_minimum else warnings
     return dataclasses.replace(solution, is_final=is_final, warnings=(*solution.warnings, *warnings))

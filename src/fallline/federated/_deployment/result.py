@@ -8,7 +8,8 @@ import numpy as np
 
 from ...core.objectives.model_state import Statistics
 from ...core.results.status import Status
-from ...core.running.privacy import explain_private_failure, privacy_caveats
+from ...core.running.privacy import privacy_caveats
+from ...distributed.diff2 import explain_unfinished_descent
 from ..trained import Trained
 from .agreement import NodeMessage
 from .messenger import Messenger
@@ -40,7 +41,7 @@ def build_result(
     failure_reasons = [status.cause] if status.cause else []
     if agreement.is_evaluated and not _has_improved(initial_losses, judged_losses):
         failure_reasons.append("the nodes report no lower loss than at the start")
-    failure_reasons += explain_private_failure(messenger.party.method, messenger.party.problem, state)
+    failure_reasons += explain_unfinished_descent(messenger.party.method, messenger.party.problem, state)
 
     nodes_used_own_statistics = running_statistics is not None and agreement.statistics == "local"
     nodes_used_own_models = any(answer.header.get("is_personal") for answer in answers.values())

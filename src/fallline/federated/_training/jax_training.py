@@ -25,9 +25,9 @@ from ...core.running import loop
 from ...core.running._job import using_point_transform
 from ...core.running._metric_log import MetricLog
 from ...core.running.options import LoopOptions
-from ...core.running.privacy import explain_private_failure
 from ...core.tracing._convolutions import with_fast_convolutions
 from ...distributed._lasso.node_problems import LinearLoss
+from ...distributed.diff2 import explain_unfinished_descent
 from ...distributed.network_lasso import NetworkLasso
 from ...distributed.protocol.federation import Federation
 from ...distributed.protocol.method import Answer, Method
@@ -305,7 +305,7 @@ def _find_failure_reasons(
     if isinstance(plan.solver, NetworkLasso):  # it has its own test, of its own objective
         return () if status.converged else (f"the network lasso did not converge: {status}",)
     if not is_evaluated:
-        return explain_private_failure(plan.solver, plan.conditioning.problem, answer.state)
+        return explain_unfinished_descent(plan.solver, plan.conditioning.problem, answer.state)
     is_personal = answer.personal is not None
     models = answer.personal if is_personal else answer.common
     return find_failure_reasons(plan.conditioning, models, plan.sample, is_personal=is_personal, constant=constant)
