@@ -32,7 +32,7 @@ NOISE_MARGIN = 4  # in standard deviations, which noise alone exceeds with a pro
 
 
 class GradientTrend(NamedTuple):
-    """A summary of `count` noisy gradients g, in units of their clipping radius, of a run from the flat model `start`.
+    """A summary of the noisy gradients g, in units of their clipping radius, of a run from the flat model `start`.
 
     `first_square` is the first ‖g‖². `square` and `outward_slope` are moving averages of ‖g‖² and of the component of g
     along x − `start`. Their noise is at most that of a mean of `window` gradients. `previous_slope` is
@@ -40,7 +40,7 @@ class GradientTrend(NamedTuple):
     """
 
     start: Float[Array, " d"]
-    count: Int[Array, ""]
+    num_gradients: Int[Array, ""]
     window: Float[Array, ""]
     first_square: Float[Array, ""]
     square: Float[Array, ""]
@@ -60,11 +60,11 @@ class GradientTrend(NamedTuple):
         slope = jnp.vdot(displacement, gradient).real / jnp.where(distance > 0, distance, 1)
         square = trees.norm(gradient) ** 2
 
-        count = self.count + 1
+        count = self.num_gradients + 1
         window = jnp.clip(max_window, 1, count)
         return GradientTrend(
             start=self.start,
-            count=count,
+            num_gradients=count,
             window=window,
             first_square=jnp.where(count == 1, square, self.first_square),
             square=self.square + (square - self.square) / window,
@@ -90,4 +90,4 @@ class GradientTrend(NamedTuple):
             square < _MAX_OSCILLATING_GRADIENT**2 * first_square
         )
         points_outward = (self.outward_slope > max_slope) & ~is_small_oscillation
-        return (self.count > 1) & (is_still_long | points_outward)
+        return (self.num_gradients > 1) & (is_still_long | points_outward)

@@ -359,7 +359,7 @@ class Diff2(Federation):
 
     def has_final_verdict(self, state: FederationState) -> Bool[Array, ""]:
         """Whether the rounds that ε pays for are over, with at least two gradients to compare."""
-        return (state.rounds >= self.plan.rounds) & (state.gradient_trend.count > 1)
+        return (state.rounds >= self.plan.rounds) & (state.gradient_trend.num_gradients > 1)
 
     def has_missed_minimum(self, problem: Sharded, state: FederationState) -> Bool[Array, ""]:
         """Whether the noisy gradients show that the model is far from a minimum."""
