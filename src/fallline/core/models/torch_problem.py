@@ -14,6 +14,7 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ..._deprecated import serve_old_names
+from ..compilation.compiling import jit_run_once
 from ..errors import InputError
 from ..objectives._tensor_meaning import needs_tensors
 from ..objectives.oracles import Oracles
@@ -24,7 +25,7 @@ from ..tracing._derivative_work import DerivativeWork
 from ._torch_ties import find_ties
 from .tensors import Module, Tensor, import_torch
 from .torch_model import TorchModel, Wrapper
-from .torch_translation import translate_loss
+from .torch_translation import check_translation, translate_loss
 
 __all__ = ["TorchProblem"]
 
@@ -32,6 +33,7 @@ _ERROR_SAFETY_FACTOR = 3  # the error of differences counts as so many times the
 REPEATABILITY_TOLERANCE = 1e-4  # relative difference of two evaluations that the order of parallel sums can explain
 _ENTRIES_PER_SAVED_TENSOR = 5000  # PyTorch takes as long to start an operation and its backward pass
 _ENTRIES_PER_CALL = 100_000  # as long as it takes to put a point into the module, and to restore that
+_NUM_COMPARED_POINTS = 4  # of a loss and its translation
 _MAX_NAMES_SHOWN = 3  # in a message
 
 _Point: TypeAlias = Mapping[str, np.ndarray]
@@ -156,6 +158,15 @@ class TorchProblem(Oracles):
             with model.using_parameters(model.x):
                 return translate_loss(lambda module: model.loss_function(module, None), model.module, parameters)
 
+        # The comparison includes points beside the start, where a value that was taken for a constant has changed.
+        start = self.model.x
+        noise = np.random.default_rng(0).standard_normal((_NUM_COMPARED_POINTS - 1, start.size))
+        points = np.vstack([start, start + 0.1 * (np.abs(start).mean() or 1.0) * noise]).astype(start.dtype)
+        with jax.ensure_compile_time_eval():
+            translation = jit_run_once(loss)
+            translated = [translation(self.unflatten_point(point)) for point in points]
+        expected = [self.model.loss(point, None, seed=0) for point in points]
+        check_translation("loss", np.array([translated]), np.array([expected]), float(np.finfo(start.dtype).eps))
         return Objective(loss)
 
     def estimate_work(self) -> DerivativeWork:

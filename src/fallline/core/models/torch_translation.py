@@ -1,7 +1,8 @@
 """A feedforward PyTorch module as a JAX function, for the tools that read a network's operations to prove bounds.
 
 The module runs once on zeros. Each ATen operation that depends on the input is repeated in JAX; all others, those on
-the weights included, give constants, unless JAX's arrays stand for the weights too.
+the weights included, give constants, unless JAX's arrays stand for the weights too. A module whose values take another
+way, as through NumPy or a write to a view, is refused. So is one that differs from its translation at random inputs.
 """
 
 from __future__ import annotations
@@ -18,9 +19,11 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ..._deprecated import serve_old_names
+from ..compilation.compiling import jit_run_once
 from ..errors import InputError, summarize_error
+from ._torch_flow import FollowedTensors, find_escape
 from ._torch_products import intercept_torch_calls
-from .tensors import Module, Tensor, as_array, first_tensor, import_torch, is_tensor
+from .tensors import Module, Tensor, as_array, as_tensor, first_tensor, import_torch, is_tensor
 from .torch_state import preserving_module, preserving_random_state
 
 __all__ = ["TranslatedModule", "track_running_layer", "translate_loss"]
@@ -29,13 +32,18 @@ _EXPECTED_MODULE = (
     "linear and convolutional layers, batch normalization, pooling, sums of branches and elementwise activations"
 )
 
+# A translation is compared at inputs of these sizes. The large ones show a wrong slope beside a large constant.
+_PROBE_SCALES = (1.0, 100.0)
+_PROBES_PER_SCALE = 4  # so that a single output is not near 0 at all of them by chance
+
 
 class TranslatedModule:
     """A module in evaluation mode as a JAX function of one input without a batch axis.
 
     `parameters` by name take the place of the module's own, and may have other shapes.
 
-    **Raises:** when called, `InputError` that names a layer with an operation that has no translation.
+    **Raises:** when called, `InputError` that names a layer which cannot be followed, and if the translation
+    differs from the module.
     """
 
     parameters: Mapping[str, Array | np.ndarray] = {}
@@ -46,13 +54,24 @@ class TranslatedModule:
 
     def __call__(self, x: Array) -> Array:
         try:
-            return call_on_example(functools.partial(_translate, self.module, self.parameters), x)
+            return call_on_example(self._translate_checked, x)
         except InputError:
             raise
         except Exception as error:
             description = f"{type(self.module).__name__}, which fails for an input of shape {x.shape} with "
             got = description + summarize_error(error)
             raise InputError("model", got=got, expected="a module that takes such an input") from error
+
+    @functools.cached_property
+    def _compared_shapes(self) -> set[Shape]:
+        return set()
+
+    def _translate_checked(self, x: Array) -> Array:
+        output = _translate(self.module, self.parameters, x)
+        if x.shape not in self._compared_shapes:
+            _compare_with_module(self.module, x.shape, jnp.promote_types(x.dtype, np.float32))
+            self._compared_shapes.add(x.shape)
+        return output
 
 
 def call_on_example(function: Callable[[Tensor], PyTree], x: Tensor) -> PyTree:
@@ -93,22 +112,23 @@ def track_running_layer(module: Module) -> Generator[list[str]]:
         yield running
 
 
+@contextlib.contextmanager
+def _evaluating(module: Module) -> Generator[None]:
+    """Run a block in evaluation mode without autograd, and restore the module and the random generators afterward."""
+    with preserving_module(module, in_eval_mode=True), preserving_random_state(), import_torch().no_grad():
+        yield
+
+
+def _as_input(module: Module, x: np.ndarray) -> Tensor:
+    """Copy an array to a tensor with the dtype and the device of the module's weights."""
+    weight = next((p for p in module.parameters() if p.is_floating_point()), import_torch().zeros(()))
+    return as_tensor(x).to(weight, copy=True)
+
+
 def _translate(module: Module, parameters: Mapping[str, Array | np.ndarray], x: Array) -> Array:
     """Run a module on zeros shaped like the batch `x`, repeat its operations on `x` in JAX, and return the output."""
-    torch = import_torch()
-
-    # The zeros get the dtype and the device of the module's weights.
-    weight = next((p for p in module.parameters() if p.is_floating_point()), torch.zeros(()))
-    zeros = torch.zeros(x.shape, dtype=weight.dtype, device=weight.device)
-
-    # The module and the random generators are restored afterward. `running` tracks which layer is being run, so that an
-    # error message can name it.
-    with (
-        preserving_module(module, in_eval_mode=True),
-        preserving_random_state(),
-        track_running_layer(module) as running,
-        torch.no_grad(),
-    ):
+    with _evaluating(module), track_running_layer(module) as running:
+        zeros = _as_input(module, np.zeros(x.shape))
         values = [(zeros, x)]
         for name, array in parameters.items():
             parameter = module.get_parameter(name)
@@ -116,6 +136,40 @@ def _translate(module: Module, parameters: Mapping[str, Array | np.ndarray], x: 
                 parameter.data = parameter.new_zeros(array.shape)
             values.append((parameter, jnp.asarray(array, x.dtype)))
         return _Translator(values, running).translate(lambda: first_tensor(module(zeros)))
+
+
+def _compare_with_module(module: Module, shape: Shape, dtype: np.dtype) -> None:
+    """Raise `InputError` unless a module and its translation in `dtype` agree on random batches of this shape."""
+    generator = np.random.default_rng(0)
+    scales = np.repeat(_PROBE_SCALES, _PROBES_PER_SCALE)
+    with _evaluating(module), jax.ensure_compile_time_eval():
+        probes = [_as_input(module, scale * generator.standard_normal(shape)) for scale in scales]
+        translation = jit_run_once(lambda x: _translate(module, {}, x))
+        translated = np.stack([translation(np.array(as_array(probe), dtype)) for probe in probes])
+        outputs = np.stack([np.array(as_array(first_tensor(module(probe)))) for probe in probes])
+    by_scale = (len(_PROBE_SCALES), -1)
+    epsilon = import_torch().finfo(probes[0].dtype).eps
+    check_translation("model", translated.reshape(by_scale), outputs.reshape(by_scale), epsilon)
+
+
+def check_translation(argument: str, translated: np.ndarray, expected: np.ndarray, epsilon: float) -> None:
+    """Raise `InputError` unless the `translated` values are those of PyTorch, wherever these are finite.
+
+    Each row holds values of one order of magnitude. `epsilon` is the machine epsilon of the computation in PyTorch.
+    """
+    is_finite = np.isfinite(expected)
+    translated, expected = (np.where(is_finite, values, 0).astype(float) for values in (translated, expected))
+    magnitudes = np.abs(expected).max(axis=1, keepdims=True, initial=0)
+
+    # A deep network amplifies rounding errors, so a third of the digits must do. The second term is for a row in the
+    # tail of an activation, which has no correct digits. JAX may compute in 32 bits, and flush subnormal numbers.
+    single = np.finfo(np.float32)
+    epsilon = max(epsilon, float(single.eps))
+    tolerance = np.cbrt(epsilon) * magnitudes + epsilon * magnitudes.max() + single.tiny
+    errors = np.abs(translated - expected)
+    if not np.all(errors <= tolerance):
+        got = f"a computation in PyTorch that differs from its translation to JAX by {errors.max():.3g}"
+        raise InputError(argument, got, expected="PyTorch's own operations, without random numbers or a changing state")
 
 
 def translate_loss(
@@ -138,42 +192,59 @@ class _Translator:
         self._dtype = values[0][1].dtype
         self._running = running
         self._rules = NETWORK_RULES | LOSS_RULES if is_loss else NETWORK_RULES
-        # The tensors are held too, so that no `id` is used again. None marks one whose value cannot be followed.
-        self._values: dict[int, tuple[Tensor, Array | None]] = {id(pair[0]): pair for pair in values}
+        self._followed = FollowedTensors()
+        for tensor, value in values:
+            self._followed.store(tensor, value)
+        self._refusal: InputError | None = None
 
     def translate(self, compute: Callable[[], Tensor]) -> Array:
         """Run a computation in PyTorch, and return the JAX value of its result."""
-        with intercept_torch_calls(self.run, at_dispatch=True):
+        with intercept_torch_calls(self.watch), intercept_torch_calls(self.run, at_dispatch=True):
             result = compute()
+        if self._refusal is not None:  # The module has caught it.
+            raise self._refusal
         return jnp.asarray(self.look_up(result))
 
     def look_up(self, operand: Tensor) -> Tensor:
         """Return the JAX value of a tensor, a constant for one that does not depend on the input, or a non-tensor."""
         if not is_tensor(operand):
             return operand
-        if id(operand) not in self._values:
+        if operand not in self._followed:
             return np.array(as_array(operand), self._dtype if operand.is_floating_point() else None)
-        _, value = self._values[id(operand)]
+        value = self._followed.get_value(operand)
         if value is None:
-            raise self._refuse("a tensor that was changed in place through a view, or the indices of a maximum")
+            raise self._refuse(
+                "a tensor that was changed in place through a view, shares another's memory, or indexes a maximum"
+            )
         return value
+
+    def watch(self, function: Callable[..., object], args: tuple, options: dict) -> object:
+        """Call a function of PyTorch's Python interface, and refuse it if values bypass the ATen operations in it."""
+        result = function(*args, **options)
+        if name := find_escape(self._followed, function, args, options, result):
+            raise self._refuse(f"the call {name!r}, in which values leave PyTorch's operations")
+        return result
 
     def run(self, function: Any, args: tuple, options: dict) -> object:
         """Call one of PyTorch's low-level (ATen) operations, and repeat it in JAX if it depends on the module's input.
 
-        Return PyTorch's result. `_values` maps the id of each tensor that depends on the input to the pair (tensor, JAX
-        value). The JAX value is None for an unusable tensor, whose translation is unknown.
+        Return PyTorch's result.
 
-        **Raises:** `InputError` if the operation has no rule, or if an operand is unusable.
+        **Raises:** `InputError` if the operation has no rule, or if the value of an operand is unknown.
         """
         name = function.overloadpacket.__name__
-        if not any(id(leaf) in self._values for leaf in jax.tree.leaves((args, options))):
+        if not any(leaf in self._followed for leaf in jax.tree.leaves((args, options))):
             return function(*args, **options)
+
+        if name == "_local_scalar_dense":
+            raise self._refuse("a tensor that becomes a Python number or condition")
 
         # A trailing underscore marks the in-place form of an operation, which has the same rule.
         jax_rule = self._rules.get(name.removesuffix("_"))
         if jax_rule is None:
             raise self._refuse(f"the operation {name!r}")
+        if "out" in options:
+            raise self._refuse(f"the argument `out` of {name!r}")
 
         # Look up the operands first, since an in-place operation changes them.
         operands, keywords = jax.tree.map(self.look_up, (args, options))
@@ -187,19 +258,17 @@ class _Translator:
         except NotImplementedError as error:
             raise self._refuse(str(error)) from None
 
-        # An in-place operation also changes all views of the same memory, so these views become unusable too.
+        for tensor in unusable_tensors:
+            self._followed.store(tensor, None)
         if name.endswith("_"):
-            memory = main_result.untyped_storage().data_ptr()
-            tracked = [tensor for tensor, _ in self._values.values()]
-            unusable_tensors += [tensor for tensor in tracked if tensor.untyped_storage().data_ptr() == memory]
-        self._values.update({id(tensor): (tensor, None) for tensor in unusable_tensors})
-
-        # Store the main result last, since it may be one of those views.
-        self._values[id(main_result)] = (main_result, jax_value)
+            self._followed.forget_aliases(main_result)
+        self._followed.store(main_result, jax_value)
         return result
 
     def _refuse(self, cause: str) -> InputError:
-        return InputError("model", got=f"the layer {self._running[-1]}, with {cause}", expected=_EXPECTED_MODULE)
+        got = f"the layer {self._running[-1]}, with {cause}"
+        self._refusal = InputError("model", got, expected=_EXPECTED_MODULE)
+        return self._refusal
 
 
 # ---- the rules: each gets the shape of the result, and ATen's arguments ----------------------------
@@ -345,6 +414,13 @@ def _elu(shape: Shape, x: Array, alpha: float = 1, scale: float = 1, inner: floa
     return _scale(jax.nn.elu(x, alpha), scale)
 
 
+def _softplus(shape: Shape, x: Array, beta: float = 1, threshold: float = 20) -> Array:
+    # PyTorch switches to the identity at the threshold, with a jump of exp(−threshold). From 15 on, that is rounding.
+    if threshold < 15:
+        raise NotImplementedError("a softplus that jumps at a low threshold")
+    return _scale(jax.nn.softplus(_scale(x, beta)), 1 / beta)
+
+
 def _divide(shape: Shape, a: Any, b: Any, rounding_mode: str | None = None) -> Array:
     if rounding_mode is not None:
         raise NotImplementedError("a division that rounds")
@@ -428,7 +504,7 @@ NETWORK_RULES: dict[str, Callable[..., Array]] = {
     "elu": _elu,
     "gelu": lambda shape, x, approximate="none": jax.nn.gelu(x, approximate == "tanh"),
     "silu": rule_for(jax.nn.silu),
-    "softplus": lambda shape, x, beta=1, *_: _scale(jax.nn.softplus(_scale(x, beta)), 1 / beta),
+    "softplus": _softplus,
     "tanh": rule_for(jnp.tanh),
     "sigmoid": rule_for(jax.nn.sigmoid),
 }

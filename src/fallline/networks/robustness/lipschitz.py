@@ -72,6 +72,7 @@ def lipschitz_bound(model: PyTree, input_shape: tuple[int, ...]) -> Float[Array,
     can be a penalty. Products of norms are often far above the true constant.
 
     **Raises:** `InputError` for a network with an operation that has no bound here; it is named, with its layer.
+    Also for a module whose values leave PyTorch's operations, or that differs from its translation at random inputs.
 
     **Example:** The product of the layers' spectral norms, 3 and 2.
 
