@@ -30,6 +30,32 @@ def test_the_largest_of_all_layers_are_left():
     assert sum(layer.kept for layer in found.layers) == 22 and found.sparsity == pytest.approx(50 / 72)
 
 
+@pytest.mark.parametrize("options", [{}, {"paper": True}, {"method": "uniform"}], ids=str)
+def test_without_data_there_is_no_success(options):
+    found = prune(TREE, 0.1, **options)
+    assert not found.success and found.quality is None and "nothing was measured" in found.warnings[0]
+    assert str(found).count("nothing was measured") == 1
+    with pytest.raises(fl.RunError, match="success: False; nothing was measured"):
+        found.raise_for_status()
+
+
+@pytest.mark.parametrize(
+    "tables",
+    [
+        lambda: {"words": eqx.nn.Embedding(weight=TREE["c"])},
+        lambda: {"token_embedding": {"weight": TREE["c"]}},
+        lambda: {"params": {"Embed_0": {"embedding": TREE["c"]}}},
+    ],
+)
+def test_embeddings_are_spared_unless_they_are_asked_for(tables):
+    model = {"dense": TREE["a"], **tables()}
+    assert [layer[:2] for layer in prune(model, 0.5).layers] == [("dense", 24)]
+    for options in ({"paper": True}, {"where": lambda name: True}):
+        assert sum(layer.kept for layer in prune(model, 0.5, **options).layers) == 36
+    with pytest.raises(fl.InputError, match="embeddings count only if `where` selects them"):
+        prune(tables(), 0.5)
+
+
 def test_a_minimum_keeps_a_narrow_layer_alive():
     assert prune(TREE, 0.9).collapsed == ("c",)
     found = prune(TREE, 0.9, minimum=3)
@@ -132,7 +158,6 @@ def test_a_list_of_layers_becomes_a_smaller_list():
     assert [(w.tolist(), b) for w, b in compact(layers, jnp.ones(2))] == [([[3, 4]], None), ([[5]], None)]
 
 
-@pytest.mark.filterwarnings("ignore:embeddings were pruned")
 def test_the_multiplications_of_a_model_of_tokens_are_counted():
     class Words(eqx.Module):
         table: eqx.nn.Embedding
@@ -144,5 +169,5 @@ def test_the_multiplications_of_a_model_of_tokens_are_counted():
 
     key = jax.random.key(0)
     model = Words(eqx.nn.Embedding(8, 8, key=key), eqx.nn.MultiheadAttention(2, 8, key=key))
-    found = fl.networks.prune(model, 0.5, x=np.arange(6))
+    found = fl.networks.prune(model, 0.5, x=np.arange(6), paper=True)
     assert [layer.all_products for layer in found.layers] == [64] + [6 * 64] * 4

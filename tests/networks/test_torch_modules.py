@@ -30,8 +30,7 @@ def layers_of(module):
 def test_prune_takes_a_module_and_training_keeps_it_pruned():
     model = bert()
     batch = sentences(1)
-    with pytest.warns(UserWarning, match="embeddings were pruned"):
-        pruned = fl.networks.prune(model, 0.5, x=batch)
+    pruned = fl.networks.prune(model, 0.5, x=batch, paper=True)
     assert pruned.sparsity == pytest.approx(0.5, abs=0.01) and model.classifier.weight.all()
     products = {layer.name.removeprefix("bert."): layer.all_products for layer in pruned.layers}
     assert products["encoder.layer.0.output.dense.weight"] == 8 * 512 and products["classifier.weight"] == 32
@@ -44,6 +43,25 @@ def test_prune_takes_a_module_and_training_keeps_it_pruned():
         ft.keep_pruned(torch.optim.AdamW(model.parameters()), pruned)
     with pytest.raises(fl.InputError, match=r"the layer 0 \(LSTM\)"):
         fl.networks.prune(nn.Sequential(nn.LSTM(2, 2)), 0.5, x=torch.ones(3, 1, 2))
+
+
+def test_a_model_that_pruning_has_ruined_is_no_success():
+    """At this sparsity, the outputs hardly depend on the inputs any more, although no layer is empty."""
+    model = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 128), nn.ReLU(), nn.Linear(128, 10))
+    pruned = fl.networks.prune(model, 0.95, minimum=10)
+    x = torch.randn(100, 64)
+    assert pruned.model(x).std(0).mean() < 0.1 * model(x).std(0).mean()
+    assert not pruned.collapsed and not pruned.success and "nothing was measured" in str(pruned)
+
+
+def test_tied_tables_and_tables_of_positions_are_spared():
+    model = nn.ModuleDict({"head": nn.Linear(4, 9), "words": nn.Embedding(9, 4), "hidden": nn.Linear(4, 4)})
+    model["head"].weight = model["words"].weight
+    model.pos_embed = nn.Parameter(torch.randn(1, 5, 4))
+    pruned = fl.networks.prune(model, 0.5)
+    assert [layer[:2] for layer in pruned.layers] == [("hidden.weight", 8)] and pruned.model["words"].weight.all()
+    assert len(fl.networks.prune(model, 0.5, paper=True).layers) == 3
+    assert not [layer for layer in fl.networks.prune(gpt2(), 0.5).layers if ".h." not in layer.name]
 
 
 def test_snip_keeps_the_largest_products_of_weight_and_gradient():

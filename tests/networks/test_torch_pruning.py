@@ -216,8 +216,6 @@ def test_a_linear_bottleneck_keeps_its_width():
 def test_warnings():
     with pytest.warns(UserWarning, match="may be ruined"):
         assert not prune(perceptron(), 0.99, data=torch.randn(64, 8)).success
-    with pytest.warns(UserWarning, match="embeddings were pruned.*data="):
-        prune(gpt2(), 0.5)
     with pytest.warns(UserWarning, match="`from_pretrained` will not load it"):
         prune(gpt2(n_layer=2), 0.5, data=[padded(), padded()], pattern="units", where=lambda name: "h.0" in name)
     with pytest.warns(UserWarning, match="left dense.*1.weight_ih_l0"):

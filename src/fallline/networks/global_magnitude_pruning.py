@@ -38,8 +38,9 @@ Guarantee: without `data`, of all networks with k weights left it is the nearest
 ties. With `data` the choice is a heuristic, whose cost is measured on held-out batches.
 
 Departures: `minimum` is applied exactly, where the official code repeats a rescaling. The baselines of the paper's
-tables are other values of `method`. ZipLM and SlimGPT give each layer a width of its own; here the layers share one, so
-that Transformers loads the result. For `speedup`, the abstracts and summaries of these two were used, not their texts.
+tables are other values of `method`. Embeddings are spared, except with `paper=True`. ZipLM and SlimGPT give each layer
+a width of its own; here the layers share one, so that Transformers loads the result. For `speedup`, the abstracts and
+summaries of these two were used, not their texts.
 
 Magnitudes are not comparable between layers that are followed by a normalization, so give `data` for a pretrained
 model. Otherwise fine-tune after pruning: `masked` keeps what was removed at 0.
@@ -121,7 +122,7 @@ def prune(
 
     **Arguments:**
     - `model`: a `torch.nn.Module`, an Equinox or Flax NNX model, or any pytree of arrays. It is not changed. Without
-      `data`, arrays with two axes or more are pruned, unless they are named as biases. The adapters of PEFT are merged
+      `data`, arrays with two axes or more are pruned, but for biases and embeddings. The adapters of PEFT are merged
       first, and a `PeftModel` comes back with new ones and a `save_pretrained` that stores the whole model.
     - `sparsity`: κ, the fraction to remove, from 0 to below 1.
     - `speedup`: in its place, how many times as fast a PyTorch module is to be, on its device and on `data`. It loses
@@ -142,14 +143,16 @@ def prune(
     - `x`: an input, to count multiplications too; for a module, a batch of one, or a mapping of keyword arguments.
     - `loss`: `loss(model) -> number`, which `"snip"` and `"grasp"` need.
     - `key`: of `jax.random`, or a seed, for `"random"`.
-    - `paper`: whether to insist on global magnitude pruning. It refuses `data`, `speedup` and the baselines.
+    - `paper`: whether to insist on global magnitude pruning, embeddings included. It refuses `data`, `speedup` and the
+      baselines.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`. With `data`, a step prunes the layers that share
       an input, and the point has the new arrays by name. The search for a speed comes before that, with a step for
       each measurement, and the distillation after it. Without `data` there is one step, whose point has the masks.
 
     **Returns:** a `PrunedModel` with the pruned copy, its mask, the sizes `before` and `after`, and with `data` its
     `quality` on the held-out batches and its measured `speedup`. A model that looks ruined in any output or class, or
-    is slower than was asked for, comes with a warning and without `success`.
+    is slower than was asked for, comes with a warning and without `success`. Without `data` nothing is measured, so
+    `success` is false.
 
     **Raises:** `InputError` for numbers out of range, for a `minimum` that needs more weights than are to be left, for
     a quantized or offloaded model, and where there is nothing to prune.
@@ -185,6 +188,8 @@ def prune(
     def prune_plain_model(model: Model, where: Callable[[str], bool] | None) -> PrunedModel:
         """Prune a model that has no adapters, in the way that the arguments ask for."""
         if data is None:
+            if paper:
+                where = where or (lambda _: True)  # The paper spares no array.
             pruned = prune_by_scores(model, float(sparsity or 0), Scoring(method, loss, key), minimum, where, x)
             return name_algorithm(pruned, f"{method}-pruning")
 

@@ -13,7 +13,7 @@ from jaxtyping import Array, Bool, Float, Int, PRNGKeyArray, PyTree
 
 from ...core import models
 from ...core.compilation.compiling import AdaptiveEffortJit
-from ...core.errors import InputError, is_traced, join_first_names, warn_user
+from ...core.errors import InputError, is_traced
 from ...core.running._host_loop import run_host_loop
 from ...core.running.setup import as_random_key
 from ...parts._ignored import warn_of_ignored_options
@@ -21,7 +21,7 @@ from ...parts.selection import largest_of_all
 from ..multiplications import count_jax_multiplications, count_torch_multiplications
 from .cost import measure_size
 from .network import Batch, Model, Tensor
-from .result import PrunedLayer, PrunedModel
+from .result import NOT_MEASURED, PrunedLayer, PrunedModel
 
 _GRADIENT_METHODS = ("snip", "grasp")
 _GLOBAL_RANKING_METHODS = ("global", *_GRADIENT_METHODS)  # the other methods give each layer a fixed number of weights
@@ -51,15 +51,14 @@ def prune_by_scores(
     - `sparsity`: the fraction of the weights to set to 0.
     - `scoring`: how the weights are scored.
     - `minimum`: the least number of weights that each array keeps.
-    - `where`: selects the arrays by their path.
+    - `where`: selects the arrays by their path. None selects all but the embeddings.
     - `x`: an example input, or None. With an input, the result also counts the remaining multiplications.
     """
     parameters, rebuild = models.split(model)
-    arrays = select_prunable_arrays(parameters, where)
+    arrays = select_prunable_arrays(parameters, where or (lambda name: not _is_embedding(model, name)))
     if not arrays:
-        raise InputError(
-            "where" if where else "model", got="no weights to prune", expected="arrays with two axes or more"
-        )
+        expected = "arrays with two axes or more; embeddings count only if `where` selects them"
+        raise InputError("where" if where else "model", got="no weights to prune", expected=expected)
     if minimum and scoring.method not in _GLOBAL_RANKING_METHODS:
         raise InputError("minimum", got=minimum, expected="0: this method gives each layer the same fraction")
     kept_count = count_kept_weights(arrays, sparsity, minimum)
@@ -89,10 +88,9 @@ def prune_by_scores(
         pruned = rebuild(jax.tree.map(lambda values, is_kept: jnp.where(is_kept, values, 0), parameters, model_mask))
         multiplications = None if x is None else count_jax_multiplications(rebuild, parameters, x)
 
-    warnings = _warn_of_embeddings(model, list(arrays)) if where is None and sparsity else ()
     counts_by_layer = _count_weights(arrays, array_masks, multiplications)
     return PrunedModel(
-        pruned, model_mask, counts_by_layer, measure_size(model), measure_size(pruned), warnings=warnings
+        pruned, model_mask, counts_by_layer, measure_size(model), measure_size(pruned), warnings=(NOT_MEASURED,)
     )
 
 
@@ -302,31 +300,34 @@ def _apportion_kept_weights(densities: np.ndarray, sizes: np.ndarray, num_kept: 
     return counts.tolist()
 
 
-def _warn_of_embeddings(model: Model, names: Sequence[str]) -> tuple[str, ...]:
-    """Warn if some of the pruned arrays with these paths are embeddings, and return the warnings."""
-    embeddings = [name for name in names if _is_embedding(model, name)]
-    if not embeddings:
-        return ()
-    note = (
-        f"embeddings were pruned by magnitude ({join_first_names(embeddings, 3)}), which can ruin a pretrained model: "
-        "give calibration batches as `data=`, or choose the arrays with `where=`"
-    )
-    warn_user(note)
-    return (note,)
-
-
 def _is_embedding(model: Model, name: str) -> bool:
-    """Whether the array with this path belongs to an embedding layer of PyTorch, Equinox or Flax."""
+    """Whether the array with this path belongs to an embedding layer, or is named as a table of embeddings."""
+    *owner_path, array_name = name.lower().split(".")
+    if "embed" in array_name:  # as in Flax, and in the tables of positions that a model adds to its tokens
+        return True
+
+    if models.is_torch_module(model):
+        # A tied table may be listed under the name of the output layer.
+        table = dict(model.named_parameters()).get(name)
+        layers = [layer for layer in model.modules() if _is_embedding_layer(layer)]
+        return any(table is parameter for layer in layers for parameter in layer.parameters())
+
     owner = model
     for key in name.split(".")[:-1]:
-        if isinstance(owner, dict):
+        if isinstance(owner, Mapping):
             owner = owner.get(key)
         elif isinstance(owner, list | tuple) and key.isdigit():
             owner = owner[int(key)]
         else:
             owner = getattr(owner, key, None)
-    is_layer = any(kind.__name__ in ("Embedding", "EmbeddingBag") for kind in type(owner).__mro__)
-    return is_layer or name.endswith("embedding")
+
+    # A plain dictionary of arrays has only its name to show what it is.
+    is_named = isinstance(owner, Mapping) and bool(owner_path) and "embed" in owner_path[-1]
+    return is_named or _is_embedding_layer(owner)
+
+
+def _is_embedding_layer(layer: Model) -> bool:
+    return any(kind.__name__ in ("Embedding", "EmbeddingBag") for kind in type(layer).__mro__)
 
 
 def _count_weights(

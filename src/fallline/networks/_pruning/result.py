@@ -13,6 +13,10 @@ from ...core.results.status import NO_STOPPING_RULE, Ending, Status
 from .metrics import describe_output_change
 from .network import Model
 
+NOT_MEASURED = (
+    "nothing was measured, so the pruned model may be ruined: evaluate it yourself, or pass batches as `data=`"
+)
+
 
 class PrunedLayer(NamedTuple):
     """One array of weights: its path in the model, and how many of its `weights` are `kept`.
@@ -48,7 +52,7 @@ class PrunedModel(Result):
     model's outputs: constant outputs would give 1. `fidelity` compares the two models as their users would: by the
     agreement of predictions, the divergence of next tokens, or the cosine of embeddings, and otherwise by `change`.
     Of several outputs, both describe the worst. If a single class, label or column fails, `fidelity` names it and has
-    its figure. Both are None without `data`.
+    its figure. Without `data`, both are None, and there is no `success`.
 
     If a speed was asked for, `speedup` is the measured one, and `removed` has the paths of the deleted blocks.
     """
@@ -91,8 +95,8 @@ class PrunedModel(Result):
 
     @property
     def success(self) -> bool:
-        """Whether all layers were pruned, to the speed asked for, without a sign that the model is ruined."""
-        return bool(self.status.converged) and not self.collapsed
+        """Whether all layers were pruned, to the speed asked for, and held-out data show a usable model."""
+        return bool(self.status.converged) and not self.collapsed and self.change is not None
 
     def __str__(self) -> str:
         """Summarize what is left: of the whole model if it was pruned with data, and otherwise of each layer."""
@@ -122,4 +126,5 @@ class PrunedModel(Result):
         # A collapsed layer has no weights left.
         if self.collapsed:
             lines.append(f"nothing passes through {', '.join(self.collapsed)}: set `minimum`, or prune less")
-        return "\n".join(lines + [f"warning: {warning}" for warning in self.warnings])
+        lines.append(f"success: {self.success}; {NOT_MEASURED}")
+        return "\n".join(lines + [f"warning: {warning}" for warning in self.warnings if warning != NOT_MEASURED])
