@@ -144,8 +144,8 @@ def _compare_with_module(module: Module, shape: Shape, dtype: np.dtype) -> None:
     scales = np.repeat(_PROBE_SCALES, _PROBES_PER_SCALE)
     with _evaluating(module), jax.ensure_compile_time_eval():
         probes = [_as_input(module, scale * generator.standard_normal(shape)) for scale in scales]
-        translation = jit_run_once(lambda x: _translate(module, {}, x))
-        translated = np.stack([translation(np.array(as_array(probe), dtype)) for probe in probes])
+        translation = jit_run_once(jax.vmap(lambda x: _translate(module, {}, x)))
+        translated = np.asarray(translation(np.array([as_array(probe) for probe in probes], dtype)))
         outputs = np.stack([np.array(as_array(first_tensor(module(probe)))) for probe in probes])
     by_scale = (len(_PROBE_SCALES), -1)
     epsilon = import_torch().finfo(probes[0].dtype).eps
