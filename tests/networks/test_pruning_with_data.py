@@ -148,3 +148,24 @@ def test_a_skip_connection_of_flax_is_narrowed(x32):
     pruned = prune(FlaxUNet(), 0.5, pattern="units", data=list(normal(4, 16, 16, 1))).model
     assert pruned.up.kernel.shape == (2, 3, 2) and pruned.decode.kernel.shape == (3, 6, 1)
     assert pruned(normal(2, 16, 1)).shape == (2, 16, 1)
+
+
+def grouped_in_equinox():
+    keys = jax.random.split(jax.random.key(0), 3)
+    first, last = eqx.nn.Conv1d(3, 24, 1, key=keys[0]), eqx.nn.Conv1d(24, 3, 1, key=keys[1])
+    tanh = eqx.nn.Lambda(jax.nn.tanh)
+    return eqx.nn.Sequential([first, tanh, eqx.nn.Conv1d(24, 24, 1, groups=3, key=keys[2]), tanh, last])
+
+
+def grouped_in_flax():
+    rngs = nnx.Rngs(0)
+    first, last = nnx.Conv(3, 24, (1,), rngs=rngs), nnx.Conv(24, 3, (1,), rngs=rngs)
+    return nnx.Sequential(first, nnx.tanh, nnx.Conv(24, 24, (3,), feature_group_count=3, rngs=rngs), nnx.tanh, last)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("build", "shape"), [(grouped_in_equinox, (12, 4, 1)), (grouped_in_flax, (3, 4, 12))])
+def test_a_grouped_convolution_is_narrowed(build, shape, x32):
+    pruned = prune(build(), 0.5, pattern="units", data=list(0.5 * normal(3, 200, 3, 3)))
+    assert shape in [leaf.shape for leaf in jax.tree.leaves(eqx.filter(pruned.model, eqx.is_array))]
+    assert pruned.success and pruned.change < 0.3

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Collection
 from typing import NamedTuple
 
 import numpy as np
@@ -15,12 +16,14 @@ from .network import Graph, Layer
 class Component:
     """Connected `nodes` of a graph that was cut at the inputs of layers, and perhaps of concatenations.
 
-    `layers` are inside it. `readers` are the layers, and `links` the concatenations, that read it across a cut.
-    `concatenation_count` counts the concatenations inside it whose inputs were cut.
+    `layers` are inside it, and `writers` are those of them whose inputs were cut. `readers` are the layers, and `links`
+    the concatenations, that read it across a cut. `concatenation_count` counts the concatenations inside it whose
+    inputs were cut.
     """
 
     nodes: list[int]
     layers: list[Layer]
+    writers: list[Layer]
     concatenation_count: int
     readers: set[Layer] = dataclasses.field(default_factory=set)
     links: list[Link] = dataclasses.field(default_factory=list)
@@ -43,15 +46,15 @@ class Placement(NamedTuple):
     channel_count: int
 
 
-def split_into_components(graph: Graph, *, cuts_concatenations: bool) -> list[Component]:
+def split_into_components(graph: Graph, depthwise: Collection[Layer], *, cuts_concatenations: bool) -> list[Component]:
     """Cut the graph at the input of each layer, and find the connected components that remain.
 
-    Grouped convolutions, such as depthwise ones, are not cut. They count as ordinary operations.
+    The `depthwise` convolutions are not cut. They count as ordinary operations on each channel.
     """
     concatenations = graph.concatenations if cuts_concatenations else {}
     subsets = scipy.cluster.hierarchy.DisjointSet(range(len(graph.nodes)))
     for number, node in enumerate(graph.nodes):
-        if node.layer and node.layer.groups == 1:
+        if node.layer and node.layer not in depthwise:
             # All uses of a layer share its units, so they belong to one component.
             subsets.merge(number, graph.nodes_by_layer[node.layer][0])
         elif number not in concatenations:
@@ -64,11 +67,12 @@ def split_into_components(graph: Graph, *, cuts_concatenations: bool) -> list[Co
     for subset in subsets.subsets():
         nodes = sorted(subset)
         layers = dict.fromkeys(filter(None, (graph.nodes[number].layer for number in nodes)))
-        components.append(Component(nodes, list(layers), len(concatenations.keys() & subset)))
+        writers = [layer for layer in layers if layer not in depthwise]
+        components.append(Component(nodes, list(layers), writers, len(concatenations.keys() & subset)))
     component_by_node = {number: component for component in components for number in component.nodes}
 
     for node in graph.nodes:
-        if node.layer and node.layer.groups == 1:
+        if node.layer and node.layer not in depthwise:
             component_by_node[node.inputs[0]].readers.add(node.layer)
     for number, parts in concatenations.items():
         *offsets, total_length = np.cumsum([0, *(part.length for part in parts)]).tolist()
@@ -85,7 +89,7 @@ def place_units(
     """Follow units from a component through all concatenations. Return None if they meet others than by these."""
     placements = [Placement(component, positions, channel_count)]
     for target, offset, length, total_length in component.links:
-        has_other_source = target.concatenation_count > 1 or any(layer.groups == 1 for layer in target.layers)
+        has_other_source = target.concatenation_count > 1 or bool(target.writers)
         if has_other_source or length % channel_count:
             return None
         shifted_positions = offset + expand_positions(positions, channel_count, length, has_channels_first)

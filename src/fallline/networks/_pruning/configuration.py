@@ -158,7 +158,10 @@ class ConfigShapeProbe:
     def predict_resized_axes(self, group: UnitGroup, num_units: int) -> set[ParameterAxis]:
         """Return the axes of a group's parameters with the lengths that they have for `num_units` units."""
         unit_axes = [unit_axis for unit_axis in group.unit_axes if unit_axis.array_name in self._parameter_names]
-        return {(name, axis, positions[:num_units].size + others) for name, axis, positions, others in unit_axes}
+        return {
+            (axis.array_name, axis.axis, axis.positions[:num_units].size // axis.num_groups + axis.num_other_entries)
+            for axis in unit_axes
+        }
 
     def _list_axes(self, entries: ConfigEntries) -> set[ParameterAxis]:
         """List all axes of the parameters of a model that is built with these entries; none if they are invalid."""

@@ -189,11 +189,12 @@ def list_width_layers(width: PrunableWidth) -> list[Layer]:
 
 
 def _list_allowed_unit_counts(groups: Sequence[UnitGroup]) -> tuple[int, ...]:
-    """List the units that the first group may have, such that all groups have a multiple of 8 if they shrink alike."""
+    """List the units that the first group may have, if all shrink alike to multiples of 8 in equal partitions."""
     full = groups[0].num_units
     step = WIDTH_MULTIPLE * math.ceil(full / WIDTH_MULTIPLE / _MAX_CANDIDATE_COUNTS)
     counts = [count for count in range(step, full, step) if count >= _MIN_KEPT_UNIT_FRACTION * full]
-    aligned = [count for count in counts if all(g.num_units * count % (full * WIDTH_MULTIPLE) == 0 for g in groups)]
+    multiples = {group: math.lcm(WIDTH_MULTIPLE, group.num_partitions) for group in groups}
+    aligned = [count for count in counts if all(g.num_units * count % (full * multiples[g]) == 0 for g in groups)]
     return (full, *reversed(aligned))
 
 

@@ -49,7 +49,7 @@ def compact_module(module: Model, x: Batch) -> Model:
 def _remove_unread_units(
     network: TorchNetwork, groups: list[UnitGroup], changed_arrays: dict[str, Tensor]
 ) -> tuple[dict[str, Tensor], dict[UnitGroup, int]]:
-    """Remove the hidden units whose outgoing weights are all 0, but keep at least one unit in each group.
+    """Remove the hidden units whose outgoing weights are all 0, as far as all partitions stay equal and not empty.
 
     `changed_arrays` holds, by name, the arrays that already differ from the network's arrays.
 
@@ -59,10 +59,10 @@ def _remove_unread_units(
     kept_units: dict[UnitGroup, np.ndarray] = {}
     for group in reversed(groups):
         is_kept = _mark_connected_units(network, group, changed_arrays, outgoing=True)
-        if not is_kept.any():
-            is_kept[0] = True
-        if not is_kept.all():
-            kept_units[group] = np.flatnonzero(is_kept)
+        partition_size = max(1, int(is_kept.reshape(group.num_partitions, -1).sum(1).max()))
+        count = group.num_partitions * partition_size
+        if count < group.num_units:
+            kept_units[group] = group.choose_units(is_kept.astype(int), count)
             changed_arrays = zero_units(network, changed_arrays, group.unit_axes, kept_units[group])
     kept_counts = {group: len(units) for group, units in kept_units.items()}
     return remove_units(network, changed_arrays, kept_units), kept_counts
@@ -93,9 +93,10 @@ def _mark_connected_units(
         names_and_axes = [(layer.weight_name, layer.output_axes[0]) for layer in group.producers]
 
     is_connected = np.zeros(group.num_units, bool)
-    for name, axis, channels_by_unit, _ in group.unit_axes:
+    for unit_axis in group.unit_axes:
+        name, axis, channels_by_unit, *_ = unit_axis
         if (name, axis) in names_and_axes:
-            weights = changed_arrays.get(name, network.arrays[name])
+            weights = unit_axis.join_groups(network.xp, changed_arrays.get(name, network.arrays[name]))
             weights_by_channel = weights.movedim(axis, 0).flatten(1)
             is_channel_nonzero = without_tensors(weights_by_channel.any(1))  # as a NumPy array
 
@@ -128,24 +129,25 @@ def _fold_constant_units_into_bias(
         network.read_layer_inputs(changed_arrays=None, batch=0, layer=layer, first_changeable_node=layer_node)
     )
 
-    # Inputs and weights have a leading axis for grouped convolutions. Here that axis has length 1.
-    convolution_group = 0
-    layer_inputs = xp.cat(chunks, dim=1)[convolution_group]
+    # The groups of a convolution are put side by side.
+    layer_inputs = xp.cat(chunks, dim=1).transpose(0, 1).flatten(1)
 
     # Find the input columns that come from constant units. A layer without a bias can fold only those with c = 0.
     constant_columns = _find_foldable_columns(hidden_units, layer, layer_inputs, has_no_inputs)
 
     changed_arrays[layer.weight_name] = changed_arrays.get(layer.weight_name, network.arrays[layer.weight_name]).clone()
-    weight_matrix = layer.weight_matrices(xp, changed_arrays[layer.weight_name])[convolution_group]
+    matrices = layer.weight_matrices(xp, changed_arrays[layer.weight_name])  # of shape (groups, outputs, inputs)
+    is_folded = xp.zeros_like(layer_inputs[0], dtype=xp.bool)
+    is_folded[constant_columns] = True
     if layer.bias_name:
         bias = changed_arrays.get(layer.bias_name, network.arrays[layer.bias_name])
-        constants = layer_inputs[0, constant_columns].to(weight_matrix)  # All rows are equal in these columns.
-        changed_arrays[layer.bias_name] = (bias + weight_matrix[:, constant_columns] @ constants).to(bias)
-    weight_matrix[:, constant_columns] = 0
+        constants = xp.where(is_folded, layer_inputs[0], 0).to(matrices)  # All rows are equal in these columns.
+        shift = matrices @ constants.reshape(layer.groups, -1, 1)
+        changed_arrays[layer.bias_name] = (bias + shift.ravel()).to(bias)
 
-    # Write the matrix back in the layout of the stored weights. Clone it, since source and target may share memory.
+    # Write the matrices back in the layout of the stored weights.
     weights_view = layer.view_outputs_first(xp, changed_arrays[layer.weight_name])
-    weights_view[...] = weight_matrix.reshape(weights_view.shape).clone()
+    weights_view[...] = matrices.masked_fill(is_folded.reshape(layer.groups, 1, -1), 0).reshape(weights_view.shape)
 
 
 def _find_foldable_columns(
@@ -156,7 +158,7 @@ def _find_foldable_columns(
     All outputs of such a unit must be equal. Zero padding can prevent that even for a constant channel. If the layer
     has no bias, the outputs must be 0.
     """
-    columns_by_unit = group.find_unit_columns(layer, layer_inputs.shape[1])
+    columns_by_unit = group.find_unit_columns(layer, layer_inputs.shape[1] // layer.groups)
     unit_outputs = layer_inputs[:, columns_by_unit]  # The axes are (rows, units, columns of a unit).
     required_output = unit_outputs[:1, :, :1] if layer.bias_name else 0
     is_foldable = (unit_outputs == required_output).all(0).all(1)

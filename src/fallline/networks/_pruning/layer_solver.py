@@ -271,43 +271,53 @@ def _add_lower_panels(gram: Tensor, inputs: Tensor) -> None:
 
 
 class Elimination(NamedTuple):
-    """A layer's `weights` and `inverse_hessian`, from which `rank_units` eliminates the `columns` of units in place."""
+    """A layer's `weights` and `inverse_hessian`, from which `rank_units` eliminates the `columns` of units in place.
+
+    The columns are numbered through the matrices of all groups of a convolution.
+    """
 
     weights: Tensor
     inverse_hessian: Tensor
     columns: np.ndarray
 
 
-def rank_units(xp: ModuleType, layers: Sequence[Elimination], num_kept: int) -> np.ndarray:
+def rank_units(xp: ModuleType, layers: Sequence[Elimination], num_kept: int, num_partitions: int = 1) -> np.ndarray:
     """Rank the units that feed some layers by backward elimination. Return their indices, the most needed first.
 
     Each round removes the units whose removal raises the error least, and refits the other weights, until `num_kept`
-    units are left. The errors of each layer count relative to their sum over the units.
+    units are left. The errors of each layer count relative to their sum over the units. Each of `num_partitions` runs
+    of consecutive units loses equally many, and the ranking takes a unit from each in turn.
     """
-    unit_count = len(layers[0].columns)
-    ranking = np.arange(unit_count)
+    # The ranking has a column for each partition.
+    ranking = np.arange(len(layers[0].columns)).reshape(num_partitions, -1).T
 
-    # The number of survivors falls geometrically. They are always the first entries of the ranking.
-    schedule = np.geomspace(unit_count, num_kept, _NUM_ELIMINATION_ROUNDS + 1).round().astype(int)
+    # The number of survivors falls geometrically. They are always the first rows of the ranking.
+    schedule = np.geomspace(len(ranking), num_kept // num_partitions, _NUM_ELIMINATION_ROUNDS + 1).round().astype(int)
     survivor_counts = np.unique(schedule)[::-1]
     for survivor_count, next_survivor_count in itertools.pairwise(survivor_counts):
         # Sort the survivors within the ranking. The least needed come last, and are removed.
         survivors = ranking[:survivor_count]
-        saliency = np.zeros(survivor_count)
+        saliency = np.zeros(survivors.shape)
         for weights, inverse_hessian, columns in layers:
-            errors = _compute_saliency(xp, weights, inverse_hessian, columns[survivors]).astype(float)
-            saliency += errors / (np.abs(errors).sum() or 1.0)
-        ranking[:survivor_count] = survivors[np.argsort(-saliency, kind="stable")]
+            errors = _compute_saliency(xp, weights, inverse_hessian, columns[survivors.ravel()]).astype(float)
+            saliency += errors.reshape(survivors.shape) / (np.abs(errors).sum() or 1.0)
+        ranking[:survivor_count] = np.take_along_axis(survivors, np.argsort(-saliency, axis=0, kind="stable"), axis=0)
         removed_units = ranking[next_survivor_count:survivor_count]
 
         # The optimal brain surgeon's update eliminates these columns from the weights and the inverse Hessian.
         for weights, inverse_hessian, columns in layers:
-            removed_columns = xp.asarray(columns[removed_units].ravel(), device=weights.device)
-            removed_rows = inverse_hessian[removed_columns]
-            update = xp.linalg.solve(removed_rows[:, removed_columns], removed_rows)
-            weights -= weights[:, removed_columns] @ update
-            inverse_hessian -= removed_rows.mT @ update
-    return ranking
+            for group, removed_columns in enumerate(_split_columns(xp, weights, columns[removed_units])):
+                removed_rows = inverse_hessian[group][removed_columns]
+                update = xp.linalg.solve(removed_rows[:, removed_columns], removed_rows)
+                weights[group] -= weights[group][:, removed_columns] @ update
+                inverse_hessian[group] -= removed_rows.mT @ update
+    return ranking.ravel()
+
+
+def _split_columns(xp: ModuleType, weights: Tensor, columns: np.ndarray) -> list[Tensor]:
+    """Convert columns that are numbered through all groups of `weights` to the indices within each group's matrix."""
+    groups, indices = np.divmod(columns.ravel(), weights.shape[-1])
+    return [xp.asarray(indices[groups == group], device=weights.device) for group in range(len(weights))]
 
 
 class LayerProblem:
@@ -386,28 +396,27 @@ class LayerProblem:
 
     def start_elimination(self, columns: np.ndarray) -> Elimination:
         """Prepare `rank_units`. `columns[j]` holds the indices of the weight columns that unit j feeds."""
-        # The arrays have a leading axis for grouped convolutions. Here that axis has length 1.
-        (inverse_hessian,) = self._invert_shifted_hessian()
+        inverse_hessian = self._invert_shifted_hessian()
 
         # Start from the unconstrained minimizer: one Newton step from the unpruned ("dense") weights.
-        weights = self._scaled_dense_weights[0] + self._negative_gradient[0] @ inverse_hessian
+        weights = self._scaled_dense_weights + self._negative_gradient @ inverse_hessian
         return Elimination(weights, inverse_hessian, columns)
 
     def measure_saliency(self, columns: np.ndarray) -> np.ndarray:
         """Return the error that removing each unit alone would cause. Row j of `columns` has the inputs of unit j."""
-        return _compute_saliency(self.xp, self._scaled_dense_weights[0], self._invert_shifted_hessian()[0], columns)
+        return _compute_saliency(self.xp, self._scaled_dense_weights, self._invert_shifted_hessian(), columns)
 
     def fit_columns(self, columns: np.ndarray) -> Tensor:
         """Return the weights that minimize the quadratic if only the inputs in `columns` are used; all others are 0.
 
         The normal equations on these columns S are H_SS W_Sᵀ = H_S W₀ᵀ + G_Sᵀ, with the negative gradient G at W₀. The
-        layer must have one group.
+        columns are numbered through all groups of a convolution.
         """
-        index = self.xp.asarray(columns.ravel(), device=self._scaled_dense_weights.device)
-        rows = self._hessian[0][index]
-        right_side = rows @ self._scaled_dense_weights[0].mT + self._negative_gradient[0].mT[index]
         weights = self.xp.zeros_like(self._scaled_dense_weights)
-        weights[0][:, index] = self.xp.linalg.solve(rows[:, index], right_side).mT
+        for group, index in enumerate(_split_columns(self.xp, weights, columns)):
+            rows = self._hessian[group][index]
+            right_side = rows @ self._scaled_dense_weights[group].mT + self._negative_gradient[group].mT[index]
+            weights[group][:, index] = self.xp.linalg.solve(rows[:, index], right_side).mT
         return weights / self._input_scales
 
     def _invert_shifted_hessian(self, shift: float = 0.0) -> Tensor:
@@ -475,9 +484,9 @@ class LayerProblem:
 
 def _compute_saliency(xp: ModuleType, weights: Tensor, inverse: Tensor, columns: np.ndarray) -> np.ndarray:
     """Return tr W_S ((H⁻¹)_SS)⁻¹ W_Sᵀ for each row S of `columns`: the error after the best removal of these inputs."""
-    index = xp.asarray(columns, device=weights.device)
-    outgoing = weights.mT[index]
-    blocks = inverse[index[:, :, None], index[:, None, :]]
+    group, index = (xp.asarray(part, device=weights.device) for part in np.divmod(columns, weights.shape[-1]))
+    outgoing = weights.mT[group, index]
+    blocks = inverse[group[:, :, None], index[:, :, None], index[:, None, :]]
     return without_tensors((xp.linalg.inv(blocks) * (outgoing @ outgoing.mT)).sum((1, 2)))
 
 

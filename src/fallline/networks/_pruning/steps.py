@@ -301,7 +301,7 @@ class Pruner:
                 problem.start_elimination(group.find_unit_columns(layer, weights.shape[-1]))
                 for layer, (weights, _, problem) in problems.items()
             ]
-            kept_units = np.sort(rank_units(xp, eliminations, task.num_kept)[: task.num_kept])
+            kept_units = np.sort(rank_units(xp, eliminations, task.num_kept, group.num_partitions)[: task.num_kept])
             del eliminations
 
         for layer in refitted_layers:

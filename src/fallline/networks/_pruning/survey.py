@@ -110,7 +110,7 @@ def _rank_and_refit_units(pruner: Pruner, refits: TrialRefits, width: PrunableWi
             for consumer in consumers
             if consumer.layer in group.ranking_consumers
         ]
-        rankings.append(rank_units(pruner.network.xp, eliminations, min_units))
+        rankings.append(rank_units(pruner.network.xp, eliminations, min_units, group.num_partitions))
     _add_trial_refits(pruner, refits, width, group, statistics_by_expert, rankings)
 
 

@@ -189,7 +189,7 @@ class TorchNetwork:
         for name, tensor in changed_arrays.items():
             layer_path, _, attribute = name.rpartition(".")
             if tensor.shape != self.arrays[name].shape and attribute in ("weight", "running_mean"):
-                _update_size_attributes(module.get_submodule(layer_path), tensor.shape)
+                _update_size_attributes(module.get_submodule(layer_path), self.arrays[name].shape, tensor.shape)
         return module
 
     def close(self) -> None:
@@ -330,13 +330,15 @@ def _detach(tensor: Tensor) -> Tensor:
     return tensor.detach().clone() if tensor.is_inference() else tensor.detach()
 
 
-def _update_size_attributes(layer: Model, shape: Sequence[int]) -> None:
+def _update_size_attributes(layer: Model, old_shape: Sequence[int], shape: Sequence[int]) -> None:
     """Make the attributes of a layer of PyTorch or Transformers agree with the new shape of its weights."""
     if getattr(layer, "transposed", False):
         shape = (shape[1], shape[0])
     sizes = dict.fromkeys(("out_features", "out_channels", "num_features", "num_parameters", "nx"), shape[0])
     if len(shape) > 1:
-        groups = shape[0] if getattr(layer, "groups", 1) > 1 else 1  # of grouped layers only depthwise ones shrink
+        groups = getattr(layer, "groups", 1)
+        if groups > 1 and old_shape[1] == 1:  # A depthwise convolution loses whole groups.
+            groups = groups * shape[0] // old_shape[0]
         sizes |= {"in_features": shape[1], "nf": shape[1], "in_channels": shape[1] * groups, "groups": groups}
     for name, size in sizes.items():
         if name in vars(layer):

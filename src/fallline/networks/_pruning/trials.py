@@ -124,7 +124,7 @@ class ArchitectureTrials:
         kept_units = {}
         for width, count in architecture.unit_counts.items():
             for group, unit_count in width.compute_units_per_group(count).items():
-                kept_units[group] = np.arange(unit_count)
+                kept_units[group] = group.choose_units(np.zeros(group.num_units), unit_count)
         smaller_arrays = remove_units(self.network, changed_arrays={}, kept_units=kept_units)
         return self._build_trial_model(smaller_arrays, architecture)
 

@@ -3,6 +3,8 @@
 The operations between layers fall into connected components. One is a group of units if it acts on each channel by
 itself, and is neither a residual stream nor an output. A concatenation passes the units on, at an offset among others.
 The graph proposes the groups, and a forward pass confirms them.
+
+A grouped convolution splits the units on either side into partitions, which must stay equally large.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ import dataclasses
 import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from types import ModuleType
 from typing import NamedTuple
 
 import numpy as np
@@ -29,24 +32,47 @@ _AFFINE_OPS = ("batch_norm", "dropout", "pad")
 class UnitAxis(NamedTuple):
     """An axis of an array. Row j of `positions` has those along it that belong to unit j.
 
-    After a concatenation, the axis has `num_other_entries` that belong to none of these units.
+    After a concatenation, the axis has `num_other_entries` that belong to none of these units. The input axis of a
+    `grouped_reader`, which is a grouped convolution, counts the channels of all its groups in turn.
     """
 
     array_name: str
     axis: int
     positions: np.ndarray
     num_other_entries: int = 0
+    grouped_reader: Layer | None = None
+
+    @property
+    def num_groups(self) -> int:
+        """The number of a convolution's groups over which the positions run."""
+        return self.grouped_reader.groups if self.grouped_reader else 1
+
+    def join_groups(self, xp: ModuleType, array: Tensor) -> Tensor:
+        """Return the array with all positions along the axis: the kernels of a convolution's groups side by side."""
+        if self.grouped_reader is None:
+            return array
+        return _move_blocks(xp, array, self.num_groups, self.grouped_reader.output_axes[0], self.axis)
+
+    def split_groups(self, xp: ModuleType, array: Tensor) -> Tensor:
+        """Undo `join_groups`."""
+        if self.grouped_reader is None:
+            return array
+        return _move_blocks(xp, array, self.num_groups, self.axis, self.grouped_reader.output_axes[0])
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class UnitGroup:
-    """`num_units` units, which the `producers` write and the `consumers` read. The consumers' `unit_axes` come last."""
+    """`num_units` units, which the `producers` write and the `consumers` read. The consumers' `unit_axes` come last.
+
+    Each of the `num_partitions` runs of consecutive units must keep as many as the others.
+    """
 
     num_units: int
     producers: tuple[Layer, ...]
     consumers: tuple[Layer, ...]
     unit_axes: tuple[UnitAxis, ...]
     has_activation: bool
+    num_partitions: int = 1
 
     @property
     def num_experts(self) -> int:
@@ -73,16 +99,26 @@ class UnitGroup:
         """Return a matrix whose row j has the columns that unit j feeds in the weight matrix of the layer `consumer`.
 
         That matrix has `width` columns. For a convolution they are all input channels for each position of the kernel
-        in turn, so a unit has its channels once for each position.
+        in turn, so a unit has its channels once for each position. The columns of a grouped convolution are numbered
+        through the matrices of all its groups.
         """
         input_axis = (consumer.weight_name, consumer.input_axes[-1])
-        _, _, channels, other_channel_count = next(axis for axis in self.unit_axes if axis[:2] == input_axis)
-        kernel_offsets = np.arange(0, width, channels.size + other_channel_count)
-        return (channels[:, :, None] + kernel_offsets).reshape(self.num_units, -1)
+        unit_axis = next(axis for axis in self.unit_axes if axis[:2] == input_axis)
+        channels_per_group = (unit_axis.positions.size + unit_axis.num_other_entries) // consumer.groups
+        groups, channels = np.divmod(unit_axis.positions, channels_per_group)
+        kernel_offsets = np.arange(0, width, channels_per_group)
+        return ((groups * width + channels)[:, :, None] + kernel_offsets).reshape(self.num_units, -1)
+
+    def choose_units(self, priorities: np.ndarray, count: int) -> np.ndarray:
+        """Return the sorted indices of `count` units: those of the highest priority in each partition."""
+        by_partition = priorities.reshape(self.num_partitions, -1)
+        ranks = np.argsort(-by_partition, kind="stable").argsort()
+        return np.flatnonzero(ranks < count // self.num_partitions)
 
     def count_kept_units(self, sparsity: float) -> int:
-        """Return the number of units that are left at a sparsity: at least one."""
-        count = max(1, self.num_units - round(sparsity * self.num_units))
+        """Return the number of units that are left at a sparsity: at least one in each partition."""
+        partition_size = self.num_units // self.num_partitions
+        count = self.num_partitions * max(1, partition_size - round(sparsity * partition_size))
         if self.num_experts and self.num_units % WIDTH_MULTIPLE == 0:
             return max(1, round(count / WIDTH_MULTIPLE)) * WIDTH_MULTIPLE
         return count
@@ -96,7 +132,8 @@ def find_unit_groups(network: Network) -> list[UnitGroup]:
     remains is a candidate. Finally, a trial run checks that the model still works if some units of each are removed.
     """
     graph = network.graph
-    components = split_into_components(graph, cuts_concatenations=True)
+    depthwise = {layer for layer in graph.nodes_by_layer if _is_depthwise(network, layer)}
+    components = split_into_components(graph, depthwise, cuts_concatenations=True)
     groups = _find_removable_groups(network, components)
 
     # A concatenation along another axis, such as that of the tokens, is an ordinary operation on each channel.
@@ -104,12 +141,17 @@ def find_unit_groups(network: Network) -> list[UnitGroup]:
         covered_layers = {layer for group in groups for layer in group.producers}
         joined_components = [
             component
-            for component in split_into_components(graph, cuts_concatenations=False)
+            for component in split_into_components(graph, depthwise, cuts_concatenations=False)
             if not graph.concatenations.keys().isdisjoint(component.nodes)
             and covered_layers.isdisjoint(component.layers)
         ]
         groups += _find_removable_groups(network, joined_components)
     return sorted(groups, key=lambda group: graph.nodes_by_layer[group.consumers[0]])
+
+
+def _is_depthwise(network: Network, layer: Layer) -> bool:
+    """Whether a layer is a grouped convolution with one input channel in each group."""
+    return layer.groups > 1 and network.arrays[layer.weight_name].shape[layer.input_axes[-1]] == 1
 
 
 def _find_removable_groups(network: Network, components: Sequence[Component]) -> list[UnitGroup]:
@@ -128,18 +170,19 @@ def remove_units(
       each expert. Groups that share entries of an array must keep the same units.
     """
     # Mark the entries that stay along each axis that runs over units, with a row for each expert.
-    is_kept_by_axis: dict[tuple[str, int], np.ndarray] = {}
+    is_kept_by_axis: dict[tuple[str, int], tuple[UnitAxis, np.ndarray]] = {}
     for group, units in kept_units.items():
         units_by_expert = np.atleast_2d(units)
-        for name, axis, positions, others in group.unit_axes:
+        for unit_axis in group.unit_axes:
+            name, axis, positions, others, _ = unit_axis
             everything = np.ones((len(units_by_expert), positions.size + others), bool)
-            is_kept = is_kept_by_axis.setdefault((name, axis), everything)
+            _, is_kept = is_kept_by_axis.setdefault((name, axis), (unit_axis, everything))
             for row, expert_units in zip(is_kept, units_by_expert, strict=True):
                 row[np.delete(positions, expert_units, axis=0)] = False
 
     arrays = dict(changed_arrays)
-    for (name, axis), is_kept in is_kept_by_axis.items():
-        array = arrays.get(name, network.arrays[name])
+    for (name, axis), (unit_axis, is_kept) in is_kept_by_axis.items():
+        array = unit_axis.join_groups(network.xp, arrays.get(name, network.arrays[name]))
         if len(is_kept) == 1:
             array = _take(array, axis, np.flatnonzero(is_kept))
         else:
@@ -147,6 +190,7 @@ def remove_units(
             array = network.xp.stack(
                 [_take(array[expert], axis - 1, np.flatnonzero(row)) for expert, row in enumerate(is_kept)]
             )
+        array = unit_axis.split_groups(network.xp, array)
 
         # Flattening and reshaping back makes the array contiguous, as safetensors requires.
         arrays[name] = array.reshape(-1).reshape(array.shape)
@@ -158,15 +202,18 @@ def zero_units(
 ) -> dict[str, Tensor]:
     """Return the `changed_arrays`, and copies with zeros along the `unit_axes` for all but the `kept_units`."""
     arrays = dict(changed_arrays)
-    for name, axis, positions, _ in unit_axes:
-        arrays[name] = network.xp.asarray(arrays.get(name, network.arrays[name]), copy=True)
-        network.xp.moveaxis(arrays[name], axis, 0)[np.delete(positions, kept_units, axis=0).ravel()] = 0
+    xp = network.xp
+    for unit_axis in unit_axes:
+        name = unit_axis.array_name
+        array = unit_axis.join_groups(xp, xp.asarray(arrays.get(name, network.arrays[name]), copy=True))
+        xp.moveaxis(array, unit_axis.axis, 0)[np.delete(unit_axis.positions, kept_units, axis=0).ravel()] = 0
+        arrays[name] = unit_axis.split_groups(xp, array)
     return arrays
 
 
 def find_kept_columns(consumer: Layer, width: int, kept_units: Mapping[UnitGroup, np.ndarray]) -> np.ndarray:
-    """Return those of the `width` columns of a layer's weight matrix that no removed unit of these groups feeds."""
-    is_kept = np.ones(width, bool)
+    """Return those of the `width` columns of each of a layer's weight matrices that no removed unit feeds."""
+    is_kept = np.ones(consumer.groups * width, bool)
     for group, units in kept_units.items():
         if consumer in group.consumers:
             is_kept[np.delete(group.find_unit_columns(consumer, width), units, axis=0)] = False
@@ -187,6 +234,12 @@ def _take(array: Tensor, axis: int, positions: np.ndarray) -> Tensor:
     return array[(slice(None),) * axis + (positions,)]
 
 
+def _move_blocks(xp: ModuleType, array: Tensor, count: int, source_axis: int, target_axis: int) -> Tensor:
+    """Split an array into `count` equal blocks along one axis, and join them along another."""
+    blocks = np.arange(array.shape[source_axis]).reshape(count, -1)
+    return xp.concatenate([_take(array, source_axis, block) for block in blocks], target_axis)
+
+
 def _propose_unit_group(network: Network, component: Component) -> UnitGroup | None:
     """Describe the hidden units in a connected component of the graph, or return None if they cannot be removed.
 
@@ -195,14 +248,13 @@ def _propose_unit_group(network: Network, component: Component) -> UnitGroup | N
     """
     graph = network.graph
 
-    # Reject channels that more layers read than write. A grouped convolution only passes channels on.
-    writers = [layer for layer in component.layers if layer.groups == 1]
+    # Reject channels that more layers read than write. A depthwise convolution only passes channels on.
+    writers = component.writers
     if not writers or len(component.readers) > len(writers) or component.concatenation_count:
         return None
 
     # The shortest axis has one entry per unit. Every other length must be a multiple of that.
-    axes = _list_output_axes(component.layers) + _list_input_axes(component.readers)
-    lengths = [network.arrays[name].shape[axis] for name, axis in axes] + [link.length for link in component.links]
+    lengths = [*_count_channels(network, component).values(), *(link.length for link in component.links)]
     unit_count = min(lengths)
 
     # PyTorch and Equinox store a kernel with its channels first, and their feature maps have channels first too.
@@ -225,35 +277,62 @@ def _propose_unit_group(network: Network, component: Component) -> UnitGroup | N
     consumer_axes = _list_input_axes(consumers)
     unit_axes.sort(key=lambda unit_axis: unit_axis[:2] in consumer_axes)
     has_activation = any(graph.nodes[i].operation not in _AFFINE_OPS for i in nodes if not graph.nodes[i].layer)
-    return UnitGroup(unit_count, tuple(producers), tuple(consumers), tuple(unit_axes), has_activation)
+
+    # The groups of a convolution stay equally large only if the units are all its channels on that side.
+    grouped_writers = [layer for layer in writers if layer.groups > 1]
+    grouped_readers = [layer for layer in consumers if layer.groups > 1]
+    grouped_axes = _list_output_axes(grouped_writers) + _list_input_axes(grouped_readers)
+    if any(unit_axis.num_other_entries for unit_axis in unit_axes if unit_axis[:2] in grouped_axes):
+        return None
+    partition_count = math.lcm(*(layer.groups for layer in grouped_writers + grouped_readers))
+    if unit_count % partition_count or unit_count == partition_count:
+        return None
+    return UnitGroup(unit_count, tuple(producers), tuple(consumers), tuple(unit_axes), has_activation, partition_count)
+
+
+def _count_channels(network: Network, component: Component) -> dict[tuple[str, int], int]:
+    """Count the channels that each layer writes to a component or reads from it, by the axis of its weights."""
+    counts = {(name, axis): network.arrays[name].shape[axis] for name, axis in _list_output_axes(component.layers)}
+    for layer in component.readers:
+        name, axis = layer.weight_name, layer.input_axes[-1]
+        counts[name, axis] = layer.groups * network.arrays[name].shape[axis]
+    return counts
 
 
 def _locate_units(network: Network, placements: Sequence[Placement], has_channels_first: bool) -> list[UnitAxis] | None:
     """List the axes of arrays that run over the units in these components, or return None if a length does not fit."""
     positions_by_axis: dict[tuple[str, int], list[np.ndarray]] = {}
+    lengths: dict[tuple[str, int], int] = {}
     for component, positions, channel_count in placements:
-        if any(layer.groups not in (1, channel_count) for layer in component.layers):  # neither dense nor depthwise
+        depthwise = [layer for layer in component.layers if layer not in component.writers]
+        if any(layer.groups != channel_count for layer in depthwise):
             return None
         consumer_axes = _list_input_axes(component.readers)
-        layer_axes = _list_output_axes(component.layers) + consumer_axes
-        lengths = [network.arrays[name].shape[axis] for name, axis in layer_axes]
-        if any(length % channel_count for length in lengths):
+        layer_lengths = _count_channels(network, component)
+        if any(length % channel_count for length in layer_lengths.values()):
             return None
+
+        # A depthwise convolution with several outputs for each channel puts these side by side.
+        has_multiplier = any(layer_lengths[axis] > channel_count for axis in _list_output_axes(depthwise))
 
         # Biases, normalizations and activation slopes also have an entry for each unit.
         other_names = network.graph.find_non_layer_arrays(component.nodes)
         other_names += [layer.bias_name for layer in component.layers if layer.bias_name]
-        vector_axes = _find_vector_axes(network, other_names, [channel_count, *lengths])
+        vector_axes = _find_vector_axes(network, other_names, [channel_count, *layer_lengths.values()])
+        lengths |= {(name, axis): network.arrays[name].shape[axis] for name, axis in vector_axes} | layer_lengths
 
-        for name, axis in dict.fromkeys(layer_axes + vector_axes):
-            is_flattened = has_channels_first and (name, axis) in consumer_axes
-            entries = expand_positions(positions, channel_count, network.arrays[name].shape[axis], is_flattened)
+        for name, axis in dict.fromkeys([*layer_lengths, *vector_axes]):
+            is_flattened = has_multiplier or (has_channels_first and (name, axis) in consumer_axes)
+            entries = expand_positions(positions, channel_count, lengths[name, axis], is_flattened)
             positions_by_axis.setdefault((name, axis), []).append(entries)
 
+    grouped = [layer for placement in placements for layer in placement.component.readers if layer.groups > 1]
+    grouped_by_axis = dict(zip(_list_input_axes(grouped), grouped, strict=True))
     unit_axes = []
     for (name, axis), parts in positions_by_axis.items():
         positions = np.unique(np.hstack(parts), axis=1)  # A concatenation may hold the same units several times.
-        unit_axes.append(UnitAxis(name, axis, positions, network.arrays[name].shape[axis] - positions.size))
+        other_count = lengths[name, axis] - positions.size
+        unit_axes.append(UnitAxis(name, axis, positions, other_count, grouped_by_axis.get((name, axis))))
     return unit_axes
 
 
@@ -324,7 +403,7 @@ def _filter_removable_groups(network: Network, groups: list[UnitGroup]) -> list[
 def _is_removable(network: Network, groups: Sequence[UnitGroup]) -> bool:
     """Whether removing a random quarter of the units does the same as setting their outgoing weights to 0."""
     generator = np.random.default_rng(0)
-    kept = {group: generator.permutation(group.num_units)[: group.num_units * 3 // 4] for group in groups}
+    kept = {group: group.choose_units(generator.random(group.num_units), group.num_units * 3 // 4) for group in groups}
     try:
         output = network.make_output_function(remove_units(network, {}, kept))(0)
     except (InputError, IndexError):  # the model's code relies on the number of units
