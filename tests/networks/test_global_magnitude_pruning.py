@@ -35,7 +35,7 @@ def test_without_data_there_is_no_success(options):
     found = prune(TREE, 0.1, **options)
     assert not found.success and found.quality is None and "nothing was measured" in found.warnings[0]
     assert str(found).count("nothing was measured") == 1
-    with pytest.raises(fl.RunError, match="success: False; nothing was measured"):
+    with pytest.raises(fl.RunError, match="success: False\nwarning: nothing was measured"):
         found.raise_for_status()
 
 

@@ -14,6 +14,7 @@ from jaxtyping import Array, Bool, Float, Int, PRNGKeyArray, PyTree
 from ...core import models
 from ...core.compilation.compiling import AdaptiveEffortJit
 from ...core.errors import InputError, is_traced
+from ...core.results.status import NO_STOPPING_RULE, Ending, Status
 from ...core.running._host_loop import run_host_loop
 from ...core.running.setup import as_random_key
 from ...parts._ignored import warn_of_ignored_options
@@ -21,8 +22,9 @@ from ...parts.selection import largest_of_all
 from ..multiplications import count_jax_multiplications, count_torch_multiplications
 from .cost import measure_size
 from .network import Batch, Model, Tensor
-from .result import NOT_MEASURED, PrunedLayer, PrunedModel
+from .result import PrunedLayer, PrunedModel
 
+_NOT_MEASURED = "nothing was measured, so the model may be ruined: evaluate it, or pass batches as `data=`"
 _GRADIENT_METHODS = ("snip", "grasp")
 _GLOBAL_RANKING_METHODS = ("global", *_GRADIENT_METHODS)  # the other methods give each layer a fixed number of weights
 
@@ -89,8 +91,15 @@ def prune_by_scores(
         multiplications = None if x is None else count_jax_multiplications(rebuild, parameters, x)
 
     counts_by_layer = _count_weights(arrays, array_masks, multiplications)
+    status = Status(Ending.UNCERTIFIED, 1, NO_STOPPING_RULE, solver="prune", cause="nothing was measured")
     return PrunedModel(
-        pruned, model_mask, counts_by_layer, measure_size(model), measure_size(pruned), warnings=(NOT_MEASURED,)
+        pruned,
+        model_mask,
+        counts_by_layer,
+        measure_size(model),
+        measure_size(pruned),
+        status=status,
+        warnings=(_NOT_MEASURED,),
     )
 
 

@@ -13,10 +13,6 @@ from ...core.results.status import NO_STOPPING_RULE, Ending, Status
 from .metrics import describe_output_change
 from .network import Model
 
-NOT_MEASURED = (
-    "nothing was measured, so the pruned model may be ruined: evaluate it yourself, or pass batches as `data=`"
-)
-
 
 class PrunedLayer(NamedTuple):
     """One array of weights: its path in the model, and how many of its `weights` are `kept`.
@@ -96,7 +92,7 @@ class PrunedModel(Result):
     @property
     def success(self) -> bool:
         """Whether all layers were pruned, to the speed asked for, and held-out data show a usable model."""
-        return bool(self.status.converged) and not self.collapsed and self.change is not None
+        return bool(self.status.converged) and not self.collapsed
 
     def __str__(self) -> str:
         """Summarize what is left: of the whole model if it was pruned with data, and otherwise of each layer."""
@@ -126,5 +122,5 @@ class PrunedModel(Result):
         # A collapsed layer has no weights left.
         if self.collapsed:
             lines.append(f"nothing passes through {', '.join(self.collapsed)}: set `minimum`, or prune less")
-        lines.append(f"success: {self.success}; {NOT_MEASURED}")
-        return "\n".join(lines + [f"warning: {warning}" for warning in self.warnings if warning != NOT_MEASURED])
+        lines.append(f"success: {self.success}")
+        return "\n".join(lines + [f"warning: {warning}" for warning in self.warnings])
