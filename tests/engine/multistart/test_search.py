@@ -1,6 +1,7 @@
 """`minimize(..., starts=N)` finds the best minimum of models whose best minimum is known."""
 
 import pickle
+import tracemalloc
 
 import jax
 import jax.numpy as jnp
@@ -432,3 +433,27 @@ def test_the_record_is_plotted_saved_and_pickled(searched, tmp_path):
     fl.save(tmp_path / "solution", searched)
     for copy in (fl.load(tmp_path / "solution"), pickle.loads(pickle.dumps(searched))):
         assert str(copy.multistart) == str(searched.multistart)
+
+
+def separable_ripples(x):
+    x = np.asarray(x)
+    return float(np.sum((x - 1) ** 2 - 3 * np.cos(3 * x)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("jitter", [0, 1e-15, 1e-9, 1e-4])
+def test_a_search_from_equal_entries_leaves_the_first_minimum(jitter):
+    """The first minimum has the value 58.9, and the lowest one −20.7."""
+    start = -3 + jitter * np.random.default_rng(0).normal(size=10)
+    assert fl.minimize(separable_ripples, start, starts=20, key=3).value < 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("starts", [10**6, 10**12])
+def test_a_search_bounded_by_seconds_does_not_draw_all_its_starts_at_once(starts):
+    tracemalloc.start()
+    try:
+        fl.minimize(separable_ripples, np.arange(10.0), starts=starts, seconds=0.5)
+        assert tracemalloc.get_traced_memory()[1] < 100e6
+    finally:
+        tracemalloc.stop()

@@ -26,6 +26,12 @@ _RESTART_PROBABILITY = 0.15  # without components; where the minima form no funn
 _RESTART_SHARES = (0.25, 0.5, 0.25)  # wide, shuffled, noisy; the shuffled start most resembles what the user would draw
 _MAX_HALVINGS = 10  # of a move that leaves the domain, after which it is too short to matter
 
+# Entries that are almost equal say nothing about the size of a move. So a smaller spread counts as none.
+_MIN_START_SPREAD = 0.01  # of the way from the start to the minimum; less is a jitter that only breaks ties
+_MIN_SPREAD_IN_ROUNDING_ERRORS = 100
+_MIN_SPREAD_AFTER_EQUAL_START = 0.1  # of that way or of the start, for the spread of the minimum
+_COMPONENT_SPREAD_FACTOR = 1e-3  # for both fractions; components may be close together, and far from their start
+
 
 class Moves:
     """The moves for a problem with these sets of `components`. `minimum` is the end of the first descent, or the start.
@@ -39,10 +45,7 @@ class Moves:
         self._start = problem.flat_start
 
         self._arrays = index_arrays(problem)
-        self._start_spread = self._measure_spread(self._start)
-        spread = np.maximum(self._start_spread, self._measure_spread(minimum))
-        distance = np.maximum(np.abs(minimum - self._start), np.abs(self._start))
-        self.scales = np.where(spread > 0, spread, np.where(distance > 0, distance, 1))
+        self._start_spread, self.scales = self._measure_start_and_scales(minimum)
 
         # Equal initial components, as in a start of zeros, do not show how the user would draw others.
         is_varied = any(self._start_spread[table].any() for group in components for table in group.tables)
@@ -125,6 +128,27 @@ class Moves:
             proposal[table[replaced]] = source[original] + noise[original] * random.standard_normal(len(original))
         proposal[group.reset] = self._start[group.reset]
         return self._reflect_at_bounds(proposal)
+
+    def _measure_start_and_scales(self, minimum: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Return the spread of the start, which is 0 where it is negligible, and a typical change of each variable."""
+        epsilon = self.problem.machine_epsilon
+        travel = np.abs(minimum - self._start)
+        distance = np.maximum(travel, np.abs(self._start))
+        has_stayed_at_zero = (self._start == 0) & (travel < epsilon**0.5)
+        distance[has_stayed_at_zero] = 1
+
+        factors = np.ones(len(minimum))
+        for group in self.components:
+            for table in group.tables:
+                factors[table] = _COMPONENT_SPREAD_FACTOR
+
+        rounding = _MIN_SPREAD_IN_ROUNDING_ERRORS * epsilon * np.abs(self._start)
+        start_spread = self._measure_spread(self._start)
+        start_spread[start_spread < np.maximum(_MIN_START_SPREAD * factors * travel, rounding)] = 0
+
+        spread = np.maximum(start_spread, self._measure_spread(minimum))
+        is_telling = (start_spread > 0) | (spread > _MIN_SPREAD_AFTER_EQUAL_START * factors * distance)
+        return start_spread, np.where(is_telling, spread, distance)
 
     def _measure_spread(self, x: np.ndarray) -> np.ndarray:
         """Return a standard deviation for each variable: over the components, or else over its own array."""

@@ -32,6 +32,7 @@ from .starts import draw_starts, flatten_starts, make_point_comparison
 __all__ = ["MAX_MINIMA", "Searched", "list_minima", "plan_search", "solve_from_starts"]
 
 _MAX_VARIABLES_FOR_DRAWS = 20  # With more, a wide draw hardly ever lands in a good basin.
+_MAX_DRAWS = 20_000  # They are held in memory. A longer search goes on with chains, which also draw their starts.
 _MAX_ENDS_OF_STARTS = 200  # Many of them may turn out to lie in one flat valley.
 
 
@@ -72,7 +73,8 @@ def plan_search(solver: DefaultSolver, starts: PyTree) -> _Plan:
     seed = numpy_seed_from_key(0 if solver.options.key is None else solver.options.key)
     current_team().check_same("key", seed % 2**24, "the same key in all of them")  # Float32 holds this number exactly.
     is_small = np.sum(problem.lower < problem.upper) <= _MAX_VARIABLES_FOR_DRAWS
-    return _Plan(draw_starts(problem, count, seed) if is_small else problem.flat_start[None], count, seed)
+    rows = draw_starts(problem, min(count, _MAX_DRAWS), seed) if is_small else problem.flat_start[None]
+    return _Plan(rows, count, seed)
 
 
 @np.errstate(all="ignore")
