@@ -1,8 +1,10 @@
 """`search`: minima with known places, units, bounds, functions without values, and what it says."""
 
+import contextlib
 import math
 import signal
 import sys
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 
 import jax
@@ -13,6 +15,9 @@ from scipy.optimize import differential_evolution, rosen
 from scipy.signal import lfilter
 
 import fallline as fl
+from fallline._global.descent import run_local_descent
+from fallline._global.explorers import EXPLORERS
+from fallline._global.unit_cube import BudgetSpent, CubeObjective
 from fallline.blackbox import _search_model, search
 from fallline.blackbox._search_agreement import RunEnds, is_agreement_scattered
 
@@ -421,3 +426,54 @@ def test_equally_deep_minima_that_a_bare_majority_finds_are_no_success(monkeypat
     monkeypatch.setattr("fallline.blackbox._search_runs.Runs.run", lambda self, count, may_end_early: ends)
     found = search(np.sum, [-5], 5)
     assert found.agreeing == 3 and not found.success and "local minima of equal depth" in str(found)
+
+
+def measure_peak_megabytes(call):
+    tracemalloc.start()
+    try:
+        call()
+        return tracemalloc.get_traced_memory()[1] / 1e6
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("dimension", [1500, 50_000])
+def test_a_search_of_many_variables_takes_little_memory_before_its_first_calls(dimension):
+    assert measure_peak_megabytes(lambda: fl.blackbox.search(np.sum, np.zeros(dimension), 2, seconds=0.5)) < 150
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("explorer", EXPLORERS)
+def test_no_method_of_a_search_takes_memory_for_the_square_of_the_dimension(explorer):
+    dimension = 20_000
+    random = np.random.default_rng(0)
+    objective = CubeObjective(lambda x: x.sum(1), np.zeros(dimension), np.ones(dimension), 200, lambda: False)
+    objective.local_minima = [(0.0, random.random(dimension)) for _ in range(8)]
+
+    def explore():
+        with pytest.raises(BudgetSpent):
+            explorer(objective, random, 1)
+
+    assert measure_peak_megabytes(explore) < 150
+
+
+@pytest.mark.slow
+def test_a_gradient_in_several_batches_leads_to_the_minimum():
+    center = np.linspace(0.1, 0.9, 1500)
+    objective = CubeObjective(lambda x: ((x - center) ** 2).sum(1), 0 * center, 0 * center + 1, 10_000, lambda: False)
+    with contextlib.suppress(BudgetSpent):
+        run_local_descent(objective, np.full(1500, 0.5))
+    np.testing.assert_allclose(objective.best_point, center, atol=1e-4)
+
+
+@pytest.mark.slow
+def test_a_search_of_many_variables_resumes_only_by_its_own_schedule(tmp_path, monkeypatch):
+    def run(**options):
+        return fl.blackbox.search(np.sum, np.zeros(400), 1, calls=200, **options)
+
+    run(checkpoint=tmp_path, callback=lambda progress: progress.step > 0)
+    np.testing.assert_array_equal(run(checkpoint=tmp_path).ends, run().ends)
+    monkeypatch.setattr(sys.modules["fallline.blackbox.search"], "_SCHEDULE_WITH_LINEAR_MEMORY", -1)
+    with pytest.raises(fl.InputError, match="400 variables by an earlier release"):
+        run(checkpoint=tmp_path)

@@ -2,23 +2,34 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import math
-from collections.abc import Callable, Iterable
-from typing import TypeAlias
+from collections.abc import Callable
+from typing import Self
 
 import jax
 import numpy as np
 from jaxtyping import Array, PyTree
 
 from ..core.arrays.inputs import as_numpy, refuse_torch_module_as_function
-from ..core.errors import FalllineError, InputError, check_count, check_flag, summarize_error
+from ..core.errors import FalllineError, InputError, check_flag, summarize_error
+from ..parts.workers import (
+    Parcel,
+    TaskDropped,
+    UnfitWorkers,
+    WorkerPool,
+    Workers,
+    check_workers,
+    values_agree,
+    wait_for,
+)
 from .unit_cube import Point, Points, Values
 
-__all__ = ["BatchedFunction", "Workers", "call_with_args", "check_workers", "compile_in_blocks", "make_parallel_map"]
+__all__ = ["BatchedFunction", "call_with_args", "compile_in_blocks"]
 
-Workers: TypeAlias = int | Callable[..., Iterable[object]]
-"""A number of processes, −1 for one on each core, or a function like `map`."""
+_EPSILON = float(np.finfo(np.float64).eps)
+_NUM_WORKER_REPEATS = 8  # of a call with a doubted value; a random count often repeats itself a few times
 
 # points in a call of compiled code; most batches of a search are smaller, and one size compiles once
 _POINTS_PER_BLOCK = 16
@@ -52,7 +63,7 @@ def compile_in_blocks(function: Callable[[Array], Array]) -> Callable[[Points], 
 
 
 def call_with_args(function: Callable[..., object], args: tuple, x: PyTree) -> object:
-    """Return `function(x, *args)`. Unlike a closure, a partial of this can be sent to any process pool."""
+    """Return `function(x, *args)`. Error messages look through a partial of this."""
     return function(x, *args)
 
 
@@ -61,6 +72,16 @@ def _name_function(function: Callable[..., object]) -> str:
     if isinstance(function, functools.partial) and function.func is call_with_args:
         function = function.args[0]
     return getattr(function, "__name__", type(function).__name__)
+
+
+def _call_in_worker(
+    function: Callable[[PyTree], object], unflatten: Callable[[Point], PyTree], point: Point, _check: Callable[[], None]
+) -> np.ndarray:
+    """Return the function's result in NumPy, since unpickling an array of JAX may round it to 32 bits."""
+    with np.errstate(all="ignore"):
+        result = function(unflatten(point))
+    values = as_numpy(result)
+    return values.astype(np.float64) if isinstance(result, jax.Array) and values.dtype.kind == "V" else values
 
 
 class BatchedFunction:
@@ -72,7 +93,7 @@ class BatchedFunction:
     are infinite.
 
     `has_returned_jax_array` says whether the last result was an array of JAX. The caller may then set
-    `compiled_evaluation`.
+    `compiled_evaluation`. Use it in a `with` block, whose end confirms the workers' lowest value and ends them.
     """
 
     def __init__(
@@ -95,8 +116,8 @@ class BatchedFunction:
         - `stop`: once this returns True, an evaluation of one point at a time skips the remaining points.
         """
         check_flag("vectorized", vectorized)
-        self._map = make_parallel_map(workers)
-        if vectorized and self._map is not None:
+        check_workers(workers)
+        if vectorized and workers != 1:
             raise InputError(
                 "workers", got=repr(workers), expected="1 with vectorized=True, where one call takes all points"
             )
@@ -106,12 +127,29 @@ class BatchedFunction:
         self._argument_name = argument_name
         self._unflatten = unflatten
         self._is_vectorized = vectorized
+        parcel = Parcel(functools.partial(_call_in_worker, function, unflatten), is_thread_safe=True)
+        self._pool = WorkerPool(workers, parcel)
+        self._lowest_of_workers: tuple[float, Point] | None = None  # of those in other processes
 
         self.should_stop = stop
         self.has_returned_jax_array = False
         self.compiled_evaluation: Callable[[Points], np.ndarray] | None = None  # the caller may set a faster evaluation
         self.calls = 0  # points that were evaluated
         self.num_undefined = 0  # those with the value NaN
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        with self._pool:
+            if error_type is None and self._lowest_of_workers and not self._is_confirmed(*self._lowest_of_workers):
+                got = "a function that has other values in a worker at some points"
+                raise InputError("workers", got, expected="1, or a function that is the same in every process")
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """A warning if workers have failed."""
+        return self._pool.warnings
 
     def __call__(self, points: Points) -> Values:
         """Return the function's value at each row of `points`, and count the calls and the NaN values.
@@ -143,11 +181,63 @@ class BatchedFunction:
             stacked = jax.tree.map(lambda *leaves: np.stack(leaves, axis=-1), *map(self._unflatten, points))
             return self._as_real_values(self._function(stacked), len(points))
 
-        if self._map is not None and len(points) > 1:
-            results = self._map(self._function, [self._unflatten(point) for point in points])
-        else:
-            results = (self._function(self._unflatten(point)) for point in points if not self.should_stop())
-        return np.array([self._as_real_values(result, 1)[0] for result in results])
+        values = self._evaluate_by_workers(points) if len(points) > 1 else []
+        values += [self._evaluate_here(point) for point in points[len(values) :] if not self.should_stop()]
+        return np.array(values)
+
+    def _evaluate_here(self, point: Point) -> float:
+        return self._as_real_values(self._function(self._unflatten(point)), 1)[0]
+
+    def _evaluate_by_workers(self, points: Points) -> list[float]:
+        """Return the values of the first points. Those from other processes count once one of them is confirmed."""
+        values, is_from_other_process = self._ask_workers(points, self.should_stop)
+        if not is_from_other_process:
+            return values
+
+        row = int(np.argmin(np.nan_to_num(values, nan=np.inf)))
+        if self._lowest_of_workers is None and not self._is_confirmed(values[row], points[row]):
+            self._pool.note_failure(UnfitWorkers("the function has other values in a worker"))
+            return []
+        if self._lowest_of_workers is None or values[row] < np.nan_to_num(self._lowest_of_workers[0], nan=np.inf):
+            self._lowest_of_workers = values[row], points[row].copy()
+        return values
+
+    def _ask_workers(self, points: Points, should_stop: Callable[[], bool]) -> tuple[list[float], bool]:
+        """Return the values up to a stop or a failure, and whether any has come from another process."""
+
+        def check_limits() -> None:
+            if should_stop():
+                raise TaskDropped
+
+        values: list[float] = []
+        is_from_other_process = False
+        self._pool.start(len(points))
+        if not self._pool.is_available or should_stop():
+            return values, is_from_other_process
+
+        submitted = self._pool.submit(points)
+        with contextlib.closing(submitted), contextlib.suppress(TaskDropped):
+            for _, future in submitted:
+                reply = wait_for(future, check_limits)
+                if reply.error is not None:
+                    self._pool.note_failure(reply.error)
+                    break
+                values.append(self._as_real_values(reply.value, 1)[0])
+                is_from_other_process |= reply.is_from_other_process
+                check_limits()
+        return values, is_from_other_process
+
+    def _is_confirmed(self, value: float, point: Point) -> bool:
+        """Return whether the function has a worker's value here too, or differs by noise. These calls do not count."""
+        with np.errstate(all="ignore"):
+            if values_agree(value, functools.partial(self._evaluate_here, point), _EPSILON):
+                return True
+
+            # A value that was chosen as the lowest may be a rare event. Then other calls of the workers differ from it.
+            repeats, _ = self._ask_workers(np.tile(point, (_NUM_WORKER_REPEATS, 1)), should_stop=lambda: False)
+            other_values = [repeat for repeat in repeats if not np.array_equal(repeat, value, equal_nan=True)]
+            evaluate = functools.partial(self._evaluate_here, point)
+            return bool(other_values) and values_agree(np.median(other_values), evaluate, _EPSILON)
 
     def _as_real_values(self, result: object, count: int) -> Values:
         """Convert a result of the function to `count` numbers in float64, or raise `InputError`."""
@@ -160,31 +250,3 @@ class BatchedFunction:
             expected = f"a real number for each of the {count} columns" if self._is_vectorized else "one real number"
             raise InputError(self._argument_name, got, expected)
         return values.astype(np.float64).ravel()
-
-
-def check_workers(workers: Workers) -> None:
-    """Raise an `InputError` unless this is a valid argument `workers`."""
-    is_integer = isinstance(workers, int | np.integer) and not isinstance(workers, bool)
-    if not callable(workers) and not (is_integer and (workers >= 1 or workers == -1)):
-        raise InputError(
-            "workers", got=repr(workers), expected="a number of processes, -1 for all cores, or a function like map"
-        )
-    if is_integer:
-        check_count("workers", workers, -1)  # It refuses a number beyond 64 bits.
-
-
-def make_parallel_map(workers: Workers) -> Callable[..., Iterable[object]] | None:
-    """Return a function like `map` that runs on these workers, or None if this process works alone."""
-    check_workers(workers)
-    if callable(workers):
-        return workers
-    if workers == 1:
-        return None
-    return functools.partial(_map_in_processes, int(workers))
-
-
-def _map_in_processes(count: int, function: Callable[[PyTree], object], points: list[PyTree]) -> Iterable[object]:
-    """Map in joblib's processes, which take closures and are not forked: JAX's threads would not survive a fork."""
-    from joblib import Parallel, delayed
-
-    return Parallel(count, backend="loky")(delayed(function)(point) for point in points)

@@ -1,4 +1,4 @@
-"""The local descent of a global search: L-BFGS-B with finite differences, each gradient in one batch of calls."""
+"""The local descent of a global search: L-BFGS-B with finite differences, each gradient in batches of calls."""
 
 from __future__ import annotations
 
@@ -95,7 +95,11 @@ class _DescentObjective:
         # The usual step √ε is for variables of size 1; features of a function are smaller than its box.
         step = np.sqrt(self._objective.machine_epsilon) / 16
         steps = np.where(x > 0.5, -step, step)
-        gradient = (self._objective(x + np.diag(steps)) - value) / steps
+        shifted_values = [
+            self._objective(x + steps * np.eye(len(axes), len(x), axes.start))
+            for axes in self._objective.split_batch(len(x))
+        ]
+        gradient = (np.concatenate(shifted_values) - value) / steps
         return np.where(np.isfinite(gradient), gradient, 0)
 
     def stop_if_stalled(self, _: Point) -> None:

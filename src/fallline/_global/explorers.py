@@ -6,7 +6,7 @@ multistart a few wide basins, and basin hopping minima that lie close together.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 import numpy as np
 
@@ -16,9 +16,11 @@ from .unit_cube import CubeObjective, Point, Points, Values, reflect_into_cube
 __all__ = [
     "EXPLORERS",
     "GLOBAL_DEVIATION",
+    "MAX_FULL_COVARIANCE_DIMENSION",
     "Explorer",
     "converge_by_cma_es",
     "default_population",
+    "draw_sample",
     "iterate_cma_es",
     "latin_hypercube",
     "polish_by_cma_es",
@@ -40,6 +42,7 @@ _NUM_PARENTS = 8  # the lowest local minima that are recombined
 GLOBAL_DEVIATION = 0.25  # of the box, as Hansen advises for a start of CMA-ES
 _POLISH_DEVIATION = 1e-3  # of the box; CMA-ES widens or narrows it within a few dozen generations
 _MAX_POPULATION_DOUBLINGS = 7  # of CMA-ES; a larger population would spend a budget in a few generations
+MAX_FULL_COVARIANCE_DIMENSION = 320  # Beyond it, an update of the matrix takes tens of megabytes.
 _MAX_OFFSET = 1e30  # of a CMA-ES whose step size has exploded; its library refuses 1e32
 _MAX_DISTANCE_FROM_CUBE = 100  # in widths of the cube; a CMA-ES so far out only wanders among mirror images
 _MIN_POPULATION_WIDTH = 1e-15  # of a population; that is the spacing of the numbers
@@ -60,16 +63,29 @@ def latin_hypercube(random: np.random.Generator, count: int, dimension: int) -> 
     return (slices + random.random((count, dimension))) / count
 
 
-def _find_lowest_point(objective: CubeObjective, points: Points) -> Point:
-    """Evaluate the points, and return the one with the lowest value."""
-    return points[np.argmin(objective(points))]
+def draw_sample(objective: CubeObjective, random: np.random.Generator, count: int) -> Iterator[Points]:
+    """Draw `count` points of the objective's cube in batches, each of which is a Latin hypercube."""
+    return (latin_hypercube(random, len(batch), objective.dimension) for batch in objective.split_batch(count))
+
+
+def _descend_from_lowest(objective: CubeObjective, batches: Iterable[Points]) -> bool:
+    """Evaluate the batches, and descend from their lowest point. Return whether there was one."""
+    lowest_point = None
+    lowest_value = np.inf
+    for points in filter(len, batches):
+        values = objective(points)
+        if lowest_point is None or values.min() < lowest_value:
+            lowest_point = points[np.argmin(values)]
+            lowest_value = values.min()
+    if lowest_point is not None:
+        run_local_descent(objective, lowest_point)
+    return lowest_point is not None
 
 
 def _run_multistart(objective: CubeObjective, random: np.random.Generator, episode: int) -> None:
     """Descend from the best of a sample. Small samples also reach narrow basins whose surroundings are high."""
     sample_sizes = (10 * objective.dimension, 4, 1)
-    points = latin_hypercube(random, sample_sizes[episode % len(sample_sizes)], objective.dimension)
-    run_local_descent(objective, _find_lowest_point(objective, points))
+    _descend_from_lowest(objective, draw_sample(objective, random, sample_sizes[episode % len(sample_sizes)]))
 
 
 def _run_consensus(objective: CubeObjective, random: np.random.Generator, episode: int) -> None:
@@ -77,7 +93,7 @@ def _run_consensus(objective: CubeObjective, random: np.random.Generator, episod
     particles = latin_hypercube(random, 5 + 3 * episode, objective.dimension)
     consensus = particles[0]
     for _ in range(20 + _CONSENSUS_STEPS * objective.dimension):
-        consensus = _find_lowest_point(objective, particles)
+        consensus = particles[np.argmin(objective(particles))]
         stretch = 1 - _CONSENSUS_DRIFT + _CONSENSUS_NOISE * random.standard_normal(particles.shape)
         particles = reflect_into_cube(consensus + stretch * (particles - consensus))
     run_local_descent(objective, consensus)
@@ -130,10 +146,14 @@ def _run_basin_hopping(objective: CubeObjective, random: np.random.Generator, ep
     """Descend from the best of a few points at a random distance from the best point."""
     distance = 10 ** random.uniform(-2.3, -0.5)  # from the ripples that a scan resolves to a third of the box
     count = 1 if episode % 2 == 0 else 2 * objective.dimension
-    directions = random.standard_normal((count, objective.dimension))
-    lengths = np.linalg.norm(directions, axis=1, keepdims=True)
-    points = reflect_into_cube(objective.best_point + distance * directions / lengths)
-    run_local_descent(objective, _find_lowest_point(objective, points))
+    center = objective.best_point
+
+    def draw_neighbors(batch: range) -> Points:
+        directions = random.standard_normal((len(batch), objective.dimension))
+        lengths = np.linalg.norm(directions, axis=1, keepdims=True)
+        return reflect_into_cube(center + distance * directions / lengths)
+
+    _descend_from_lowest(objective, map(draw_neighbors, objective.split_batch(count)))
 
 
 def _run_recombination(objective: CubeObjective, random: np.random.Generator, episode: int) -> None:
@@ -146,17 +166,18 @@ def _run_recombination(objective: CubeObjective, random: np.random.Generator, ep
     parents = np.array([point for _, point in lowest_minima])
     num_children = _CHILDREN_PER_VARIABLE * objective.dimension
     first_indices, second_indices = random.integers(len(parents), size=(2, num_children))
-    a, b = parents[first_indices], parents[second_indices]
+    best = objective.best_point
 
     # Episodes alternate between the children (a + b) / 2 and the children best + (a − b).
     uses_midpoints = episode % 2 == 1
-    children = (a + b) / 2 if uses_midpoints else reflect_into_cube(objective.best_point + a - b)
 
-    distance_to_parents = np.abs(children[:, None] - parents).max(axis=2).min(axis=1)
-    new_children = children[distance_to_parents > _MIN_PARENT_DISTANCE]
-    if len(new_children) > 0:
-        run_local_descent(objective, _find_lowest_point(objective, new_children))
-    else:
+    def make_new_children(batch: range) -> Points:
+        a, b = parents[first_indices[batch]], parents[second_indices[batch]]
+        children = (a + b) / 2 if uses_midpoints else reflect_into_cube(best + a - b)
+        distance_to_parents = np.min([np.abs(children - parent).max(axis=1) for parent in parents], axis=0)
+        return children[distance_to_parents > _MIN_PARENT_DISTANCE]
+
+    if not _descend_from_lowest(objective, map(make_new_children, objective.split_batch(num_children))):
         _run_basin_hopping(objective, random, episode)
 
 
@@ -226,12 +247,17 @@ def default_population(dimension: int) -> int:
 def iterate_cma_es(
     objective: CubeObjective, random: np.random.Generator, start: Point, deviation: float, population: int
 ) -> Iterator[tuple[Points, Values]]:
-    """Yield the generations of CMA-ES with their values, until the population collapses or drifts far away."""
-    from cmaes import CMA
+    """Yield the generations of CMA-ES with their values, until the population collapses or drifts far away.
+
+    With many variables it learns only a diagonal covariance (Ros and Hansen 2008).
+    """
+    from cmaes import CMA, SepCMA
+
+    variant = CMA if len(start) <= MAX_FULL_COVARIANCE_DIMENSION else SepCMA
 
     # `CMA` samples unbounded offsets, beginning with the mean 0 and the deviation 1. An offset stands for the point
     # start + deviation · offset, reflected into the unit cube.
-    strategy = CMA(np.zeros(len(start)), 1.0, seed=int(random.integers(2**31)), population_size=population)
+    strategy = variant(np.zeros(len(start)), 1.0, seed=int(random.integers(2**31)), population_size=population)
     while True:
         offsets = np.array([strategy.ask() for _ in range(population)])
         points = reflect_into_cube(start + deviation * offsets)

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 import numpy as np
 
 from .descent import run_local_descent
-from .explorers import EXPLORERS, latin_hypercube, polish_by_cma_es
+from .explorers import EXPLORERS, draw_sample, polish_by_cma_es
 from .unit_cube import BudgetSpent, CubeObjective, Point, Points, Values
 
-__all__ = ["BoxSearchResult", "choose_sample_size", "explore_and_finish", "search_box"]
+__all__ = ["BoxSearchResult", "choose_sample_size", "evaluate_sample", "explore_and_finish", "search_box"]
 
 _FINISH_FRACTION = 0.12  # of the calls, kept for refining the best point
 _MIN_FIRST_SAMPLE = 20  # points; fewer say little about the typical value
@@ -58,11 +59,12 @@ def search_box(
     objective = CubeObjective(values, lower, upper, calls, should_stop=lambda: stop() or time.perf_counter() > deadline)
     random = np.random.default_rng(seed)
 
-    first_points = latin_hypercube(random, choose_sample_size(objective.dimension, calls), objective.dimension)
+    batches = draw_sample(objective, random, choose_sample_size(objective.dimension, calls))
     if starts is not None:
-        first_points = np.vstack([objective.from_box(starts), first_points])
+        first_batch = np.vstack([objective.from_box(starts), next(batches)])
+        batches = itertools.chain([first_batch[:calls]], batches)
     with np.errstate(all="ignore"):
-        sample = objective(first_points[:calls])
+        sample = evaluate_sample(objective, batches)
         if objective.dimension > 0:  # otherwise the bounds fix every variable
             explore_and_finish(objective, random)
 
@@ -78,6 +80,15 @@ def choose_sample_size(dimension: int, calls: int) -> int:
     if dimension == 0:
         return 1
     return min(max(_MIN_FIRST_SAMPLE, 10 * dimension), max(calls // 4, 1))
+
+
+def evaluate_sample(objective: CubeObjective, batches: Iterable[Points]) -> Values:
+    """Return the values of the first batch of a search, and of the later ones until it is stopped."""
+    values: list[Values] = []
+    with contextlib.suppress(BudgetSpent):
+        for points in batches:
+            values.append(objective(points))
+    return np.concatenate(values)
 
 
 def explore_and_finish(objective: CubeObjective, random: np.random.Generator, has_descended: bool = False) -> None:

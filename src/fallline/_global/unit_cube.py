@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
 
 import numpy as np
 from jaxtyping import Float
@@ -13,6 +13,9 @@ __all__ = ["BudgetSpent", "CubeObjective", "Point", "Points", "Values", "reflect
 Point = Float[np.ndarray, " n"]
 Points = Float[np.ndarray, "m n"]
 Values = Float[np.ndarray, " m"]
+
+# Batches with a point for each variable would take memory that grows with its square. So larger ones are split.
+_MAX_BATCH_ENTRIES = 2**20
 
 
 class BudgetSpent(Exception):
@@ -73,6 +76,11 @@ class CubeObjective:
             yield
         finally:
             self._should_stop = should_stop
+
+    def split_batch(self, count: int) -> Iterator[range]:
+        """Split the indices of `count` points into batches that fit into a few megabytes."""
+        size = max(_MAX_BATCH_ENTRIES // len(self._lower), 1)
+        return (range(first, min(first + size, count)) for first in range(0, count, size))
 
     def to_box(self, points: Points) -> Points:
         """Convert points of the unit cube to the caller's coordinates."""

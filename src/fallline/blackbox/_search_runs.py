@@ -17,8 +17,8 @@ from collections.abc import Callable, Generator
 import numpy as np
 
 from .._global.descent import run_local_descent
-from .._global.explorers import converge_by_cma_es, latin_hypercube, polish_by_cma_es
-from .._global.search import choose_sample_size, explore_and_finish, search_box
+from .._global.explorers import converge_by_cma_es, draw_sample, polish_by_cma_es
+from .._global.search import choose_sample_size, evaluate_sample, explore_and_finish, search_box
 from .._global.unit_cube import BudgetSpent, CubeObjective, Point, Points, Values
 from ._search_agreement import Noise, RunEnds, count_agreeing, has_converged, value_resolution
 from ._search_model import ModelDescents
@@ -170,8 +170,8 @@ class Runs:
         self._values.append(objective.best_value)
 
     def _draw_sample(self, objective: CubeObjective, size: int) -> None:
-        sample = latin_hypercube(self._random, size, objective.dimension)
-        self._sample_values = np.append(self._sample_values, objective(sample))
+        values = evaluate_sample(objective, draw_sample(objective, self._random, size))
+        self._sample_values = np.append(self._sample_values, values)
 
     def _descend_by_model(self, objective: CubeObjective) -> None:
         self._model.descend(objective, self._calls - self._remaining_calls, self._sample_values)

@@ -21,7 +21,8 @@ from jaxtyping import Float
 from numpy.typing import ArrayLike
 
 from .._deprecated import serve_old_names
-from .._global.batches import BatchedFunction, Workers, compile_in_blocks
+from .._global.batches import BatchedFunction, compile_in_blocks
+from .._global.explorers import MAX_FULL_COVARIANCE_DIMENSION
 from .._global.unit_cube import Points, Values
 from ..core.arrays.trees import is_random_key
 from ..core.checkpoints._identity import checkpoint_mismatch_error, reproduces_values
@@ -33,6 +34,7 @@ from ..core.running._host_loop import StateLoop
 from ..core.running._job import accepts_run_options
 from ..core.running.progress import Progress
 from ..parts.generators import generator
+from ..parts.workers import Workers
 from ._search_agreement import RunEnds, count_agreeing, has_converged, is_agreement_scattered, is_on_plateau
 from ._search_model import ModelDescents, allocate_model_points
 from ._search_runs import MIN_CALLS_PER_RUN, Runs
@@ -46,6 +48,7 @@ _MIN_CALLS_PER_SHORT_RUN = 4  # on average, which leaves enough to detect and me
 # These number the rules by which calls follow each other. A checkpoint can be replayed only by its own.
 _FULL_SCHEDULE = 2
 _SCHEDULE_WITH_EARLY_END = 3
+_SCHEDULE_WITH_LINEAR_MEMORY = 4  # beside one of these; it matters only with many variables
 
 _CHECKED_PARTS = 5  # of a stored search, whose best points are evaluated again: one for each run, by default
 _SAME_VALUE_TOLERANCE = 1e-6  # relative difference from a stored value that float32 on another machine explains
@@ -85,10 +88,15 @@ class Found(Result):
     standard_error: float | None = None
     on_plateau: bool = False
     _is_scattered: bool = dataclasses.field(default=False, repr=False)
+    _worker_warnings: tuple[str, ...] = dataclasses.field(default=(), repr=False)
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """Why `x` may not be the lowest point."""
+        """Why `x` may not be the lowest point, and whether workers have failed."""
+        return self._doubts + self._worker_warnings
+
+    @property
+    def _doubts(self) -> tuple[str, ...]:
         if self.on_plateau:
             return ("many random points are as low, so this may be a plateau; narrow the bounds, or raise `calls`",)
         if self.runs == 1:
@@ -105,7 +113,7 @@ class Found(Result):
     def __str__(self) -> str:
         """Summarize the best point, the agreement of the runs, any warnings, and the cost of the search."""
         point = np.array2string(self.x, precision=6, threshold=12, separator=", ")
-        remarks = list(self.warnings)
+        remarks = list(self._doubts)
         if self.runs > 1:
             remarks.insert(0, f"{self.agreeing} of {self.runs} independent runs agree")
         undefined_note = f", {self.undefined} of them without a value" if self.undefined else ""
@@ -113,6 +121,7 @@ class Found(Result):
             f"value {self.value:.10g} at {point}",
             *self._describe_noise(),
             ": ".join(remarks),
+            *self._worker_warnings,
             f"{self.calls} calls{undefined_note}, {self.seconds:.2f} s",
         )
 
@@ -202,20 +211,25 @@ def search(
         schedule=np.empty(0, int),
         model_points=np.empty((0, 0)),
     )
-    with StateLoop(
-        "search",
-        no_evaluations,
-        steps=int(calls),
-        compute_metrics=lambda state: {"value": state.lowest_value},
-        get_point=lambda state: state.best_point,
-    ) as loop:
-        counted_function = BatchedFunction(value, "value", workers=workers, vectorized=vectorized)
-
+    with (
+        StateLoop(
+            "search",
+            no_evaluations,
+            steps=int(calls),
+            compute_metrics=lambda state: {"value": state.lowest_value},
+            get_point=lambda state: state.best_point,
+        ) as loop,
+        BatchedFunction(value, "value", workers=workers, vectorized=vectorized) as counted_function,
+    ):
         # A checkpoint is recognized by the arguments of the call that wrote it. Leave two of them out of that test.
         ignored_arguments = {"value": None, "workers": None}
         loop.resume_from_checkpoint(identity=ignored_arguments)
         if len(loop.state.values) == 0:
-            loop.state = loop.state._replace(schedule=np.array([schedule]), model_points=model_points)
+            schedules = np.array([schedule, _SCHEDULE_WITH_LINEAR_MEMORY])
+            loop.state = loop.state._replace(schedule=schedules, model_points=model_points)
+        if len(low) > MAX_FULL_COVARIANCE_DIMENSION and _SCHEDULE_WITH_LINEAR_MEMORY not in loop.state.schedule:
+            got = f"a search of {len(low)} variables by an earlier release, which chose other points"
+            raise InputError("checkpoint", got, expected="a new folder; `read_checkpoint` gives its best point")
         has_current_schedule = len(loop.state.schedule) > 0
 
         # On a resumed search, the simulator answers from the checkpoint's values before it calls the function again.
@@ -305,13 +319,14 @@ def _compare_runs(
         standard_error=None if ends.noise is None else ends.noise.standard_error,
         on_plateau=is_on_plateau(ends, box_widths),
         _is_scattered=is_agreement_scattered(ends, box_widths),
+        _worker_warnings=function.warnings,
     )
 
 
 class _Evaluations(NamedTuple):
     """What a checkpoint holds: all `values` in the order of their calls, and the best point with its value.
 
-    `schedule` holds the number of the schedule, and is empty in a checkpoint up to release 0.5.0. `model_points` are
+    `schedule` holds the numbers of the schedule, and is empty in a checkpoint up to release 0.5.0. `model_points` are
     those of `ModelDescents`, and are empty up to 0.6.0.
     """
 

@@ -19,7 +19,7 @@ from .._engine.global_minimum.tolerance import DEFAULT_GAP
 from .._engine.problem.problem import HostProblem
 from .._engine.problem.specification import ProblemSpec, open_host_problem
 from .._engine.solver import DefaultSolver
-from .._global.batches import BatchedFunction, Workers, call_with_args, make_parallel_map
+from .._global.batches import BatchedFunction, call_with_args
 from .._global.meter import CountedFunction
 from .._global.unit_cube import Points, Values
 from ..core.arrays import inputs, trees
@@ -38,6 +38,7 @@ from ..core.objectives.problem import Problem
 from ..core.results.result import suppress_divergence_warnings
 from ..core.results.solution import Solution
 from ..core.running.progress import check_progress_option, compile_clock
+from ..parts.workers import Workers, check_workers
 from ._results import build_solution, finalize_solution
 
 __all__ = ["global_minimize"]
@@ -114,8 +115,9 @@ def global_minimize(
     options = _check_options(seconds, calls, gap, absolute_gap, key, progress)
     lower, upper = _as_finite_bounds(lower, upper)
     check_flag("vectorized", vectorized)
+    check_workers(workers)
 
-    is_batched = vectorized or make_parallel_map(workers) is not None
+    is_batched = vectorized or workers != 1
     meter = None
     if callable(problem) and not isinstance(problem, Problem):
         meter = CountedFunction(problem, vectorized=vectorized)
@@ -133,18 +135,23 @@ def global_minimize(
             raise
 
         # The search calls the user's function on batches of points, unless it can use compiled code for that.
-        batch_objective = None
+        batches = None
         if meter is not None and (is_batched or not is_compiled(host)):
             function = functools.partial(call_with_args, meter.function, args) if args else meter.function
-            batch_objective = _make_batch_objective(function, host, workers, vectorized)
+            batches = BatchedFunction(
+                function, "problem", host.flattener.unflatten, workers=workers, vectorized=vectorized
+            )
+            stack.enter_context(batches)
 
         # The limit on `calls` covers the local solver's calls only for a function that is not compiled.
         options = dataclasses.replace(options, meter=None if is_compiled(host) else meter)
 
+        batch_objective = None if batches is None else functools.partial(_evaluate_until, batches)
         outcome = solve_globally(host, options, start_time, objective=batch_objective)
         solution = build_solution(DefaultSolver(host), outcome.solved, outcome.minima)
 
-    solution = dataclasses.replace(solution, proof=outcome.proof)
+    warnings = solution.warnings + (() if batches is None else batches.warnings)
+    solution = dataclasses.replace(solution, proof=outcome.proof, warnings=warnings)
     return finalize_solution(solution, host, start_time, compile_seconds_before)
 
 
@@ -246,16 +253,7 @@ def _prepare_at_random_point(exit_stack: contextlib.ExitStack, spec: ProblemSpec
                 raise
 
 
-def _make_batch_objective(
-    function: Callable[[PyTree], object], host_problem: HostProblem, workers: Workers, vectorized: bool
-) -> Callable[[Points, Callable[[], bool]], Values]:
-    """Wrap the user's function so that it evaluates the rows of a matrix of flat points, until `stop()` is true."""
-    batches = BatchedFunction(
-        function, "problem", host_problem.flattener.unflatten, workers=workers, vectorized=vectorized
-    )
-
-    def evaluate_rows(points: Points, stop: Callable[[], bool]) -> Values:
-        batches.should_stop = stop
-        return batches(points)
-
-    return evaluate_rows
+def _evaluate_until(batches: BatchedFunction, points: Points, stop: Callable[[], bool]) -> Values:
+    """Evaluate the rows of a matrix of flat points, until `stop()` is true."""
+    batches.should_stop = stop
+    return batches(points)

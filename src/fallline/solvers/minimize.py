@@ -22,7 +22,6 @@ from .._engine.problem.programs import NO_DERIVATIVE_ERRORS
 from .._engine.problem.specification import ProblemSpec, find_processes, full_precision, open_host_problem
 from .._engine.solver import GIVEN_SOLVER_STEPS, DefaultSolver
 from .._engine.whole_call import solve_call
-from .._global.batches import Workers, check_workers
 from ..core.algorithms._marks import plan_run
 from ..core.algorithms.solver import Solver
 from ..core.checkpoints._revisions import revision_of_run
@@ -50,8 +49,10 @@ from ..core.running.hosts import is_sharded
 from ..core.running.progress import Progress, compile_clock
 from ..core.running.setup import prepare_run
 from ..core.running.stopping import StoppingRule
+from ..parts._ignored import warn_of_ignored_options
 from ..parts.released_runs import with_defaults_of_run
 from ..parts.tuning.tuned import Tuned
+from ..parts.workers import Workers, check_workers
 from ._blocked_run import raise_if_blocked
 from ._results import Outcome, build_solution, finalize_solution, round_solution
 from ._routes import run_by_route
@@ -188,6 +189,9 @@ def minimize(
     check_flag("certify", certify)
     if workers is not None:
         check_workers(workers)
+        warn_of_ignored_options(
+            "without `starts`, which only the default solver takes", workers=starts is None and workers != 1
+        )
     options = RunOptions(stop, key, record, every, callback, progress, seconds)
     spec = ProblemSpec(problem, x0, args, has_aux, constraints, lower, upper, fixed)
     saved = None if checkpoint is None or solver is not None else Checkpoint.of(checkpoint).load()

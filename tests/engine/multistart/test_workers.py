@@ -1,9 +1,7 @@
 """A search gives the same result with any `workers`, and survives their faults."""
 
-import contextlib
 import os
-import subprocess
-import sys
+import pickle
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -11,14 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 import jax
 import jax.numpy as jnp
 import numpy as np
-import psutil
+import optax
 import pytest
 
 import fallline as fl
 from fallline._engine.multistart import rounds
-from fallline._engine.multistart.descents import SearchStopped
-from fallline._engine.multistart.processes import Processes
-from fallline._engine.problem.specification import ProblemSpec
 
 pytestmark = pytest.mark.slow
 
@@ -56,9 +51,9 @@ def serial():
 def thread_names(monkeypatch):
     """The threads in which workers have descended."""
     names = set()
-    descend_aside = rounds.descend_aside
+    descend = rounds.descend_in_thread
     monkeypatch.setattr("joblib.cpu_count", lambda: 2)
-    monkeypatch.setattr(rounds, "descend_aside", lambda *a: names.add(threading.get_ident()) or descend_aside(*a))
+    monkeypatch.setattr(rounds, "descend_in_thread", lambda *a: names.add(threading.get_ident()) or descend(*a))
     return names
 
 
@@ -112,8 +107,7 @@ def test_a_map_gives_the_same_result(library, dtype, pool_map):
 
 
 def test_the_builtin_map_never_calls_the_function_beside_the_search(monkeypatch):
-    monkeypatch.setattr("cloudpickle.dumps", lambda spec: b"")
-    monkeypatch.setattr("cloudpickle.loads", lambda _: ProblemSpec(loss, START))
+    monkeypatch.setattr("fallline.parts.workers.Parcel.unpack", lambda parcel: parcel._function)  # It is not copied.
     buffer = np.zeros_like(START)
 
     def loss(means):
@@ -132,32 +126,6 @@ def test_a_noisy_function_is_accepted(pool_map):
         return np.sum((np.asarray(x) - 3) ** 2) + 1 + np.random.default_rng().normal()
 
     assert fl.minimize(loss, np.zeros(2), starts=2, steps=5, workers=pool_map).multistart.num_descents > 0
-
-
-def test_processes_end_when_their_caller_is_killed():
-    script = "from fallline._engine.multistart.processes import Processes; processes = Processes(1); "
-    script += "print(processes.first_pid.result(), flush=True); input()"
-    with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as caller:
-        worker = psutil.Process(int(caller.stdout.readline()))
-        caller.kill()
-    with contextlib.suppress(psutil.NoSuchProcess):
-        deadline = time.monotonic() + 60
-        while worker.status() != psutil.STATUS_ZOMBIE:
-            assert time.monotonic() < deadline
-            time.sleep(0.1)
-
-
-def test_the_descents_of_a_dropped_round_end_in_their_processes():
-    class Endless:
-        def descend(self, _trial, check_limits):
-            while True:
-                check_limits()
-                time.sleep(0.01)
-
-    with contextlib.closing(Processes(1)) as processes:
-        running, queued = (processes.submit(Endless(), None) for _ in range(2))
-        processes.drop_round()
-        assert isinstance(running.exception(60), SearchStopped) and isinstance(queued.exception(60), SearchStopped)
 
 
 def test_given_starts_and_constraints_are_sent_to_workers(pool_map):
@@ -198,17 +166,54 @@ def test_an_error_of_the_function_in_a_worker_is_raised_as_it_is(pool_map):
         fl.minimize(loss, np.array([1, 1.1, 0.9]), starts=20, workers=pool_map)
 
 
-def test_a_function_that_cannot_be_sent_is_refused_before_the_search():
+def test_a_function_that_cannot_be_sent_is_minimized_here(serial):
     lock = threading.Lock()
-    with pytest.raises(fl.InputError, match=r"workers.*cannot be sent to other processes.*lock"):
-        fl.minimize(make_loss(np, lambda: lock.locked()), START, starts=8, workers=2)
+    found = fl.minimize(make_loss(np, lambda: lock.locked()), START, starts=8, workers=2)
+    assert_same(found, serial)
+    assert any("cannot be sent to other processes" in warning and "lock" in warning for warning in found.warnings)
 
 
-def test_a_function_that_differs_in_a_worker_is_refused(pool_map):
+@pytest.mark.parametrize("is_everywhere", [True, False])
+def test_a_function_that_differs_in_a_worker_is_minimized_here(is_everywhere, pool_map):
     caller = threading.get_ident()
-    loss = make_loss(np)
-    with pytest.raises(fl.InputError, match=r"workers.*in a worker, where it is"):
-        fl.minimize(lambda x: loss(x) + (threading.get_ident() != caller), START, starts=8, workers=pool_map)
+    mixture = make_loss(np)
+
+    def loss(x):
+        differs = threading.get_ident() != caller and (is_everywhere or np.max(x) > 8)
+        return 1e6 + mixture(x) - 0.01 * differs
+
+    serial, found = (fl.minimize(loss, START, starts=8, workers=workers) for workers in (1, pool_map))
+    np.testing.assert_array_equal(found.x64, serial.x64)
+    np.testing.assert_array_equal(found.multistart.chain_values, serial.multistart.chain_values)
+    assert any("other values in a worker" in warning for warning in found.warnings)
+
+
+def test_the_result_of_a_worker_can_be_unpickled():
+    """`multiprocessing.Pool.map` never returns if it cannot unpickle a result, such as one that holds this error."""
+    torch = pytest.importorskip("torch")
+
+    class SimulationError(RuntimeError):
+        def __init__(self, code, part):
+            super().__init__(f"code {code} in the {part}")
+
+    def loss(x):
+        if x[0] < -0.05:
+            raise SimulationError(3, "mesh")
+        return (x**2 - 3 * torch.cos(3 * x)).sum()
+
+    def map_through_pickle(function, tasks):
+        return pickle.loads(pickle.dumps([function(task) for task in tasks]))
+
+    start = torch.tensor([2.0, 2.1], dtype=torch.float64)
+    serial, found = (fl.minimize(loss, start, starts=6, workers=workers) for workers in (1, map_through_pickle))
+    assert found.warnings == serial.warnings
+    assert any("SimulationError: code 3 in the mesh" in warning for warning in found.warnings)
+
+
+@pytest.mark.parametrize("options", [{}, {"solver": fl.optimizer(optax.sgd, learning_rate=0.1), "steps": 2}])
+def test_workers_without_starts_get_a_warning(options):
+    with pytest.warns(UserWarning, match="workers has no effect without `starts`"):
+        fl.minimize(lambda x: jnp.sum(x**2), np.ones(2), workers=4, **options)
 
 
 @pytest.mark.parametrize("workers", [0, -2, 1.5, "all", True])

@@ -9,11 +9,11 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
-from ..._global.batches import Workers
 from ...core.checkpoints._revisions import FIRST_REVISION_WITH_FLOAT64, revision_of_run
 from ...core.checkpoints.checkpoint import Checkpoint
 from ...core.checkpoints.saved_run import SavedRun
 from ...core.errors import check_count
+from ...parts.workers import Workers
 from ..account import LOGGER
 from ..journal import Journal, is_host_journal
 from ..multistart import Rounds, plan_search, solve_from_starts
@@ -57,7 +57,7 @@ def solve_call(
     def solve(solver: DefaultSolver) -> Answer:
         if plan is None:
             return Answer(solver, solver.solve(start))
-        with Rounds(solver.problem, workers, spec, has_64_bits=has_64_bits) as rounds:
+        with Rounds(solver.problem, workers, spec, plan.num_starts, has_64_bits=has_64_bits) as rounds:
             return Answer(solver, *solve_from_starts(solver, plan, rounds))
 
     if problem.dtype == np.float64:

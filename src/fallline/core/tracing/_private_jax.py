@@ -6,9 +6,10 @@ The exception is `cli/launched.py`, which may import only the standard library.
 from __future__ import annotations
 
 import contextlib
+import enum
 import importlib
 import types
-from collections.abc import Generator
+from collections.abc import Generator, Mapping
 from typing import Protocol, TypeGuard, runtime_checkable
 
 import jax
@@ -27,7 +28,9 @@ __all__ = [
     "is_described_by_text",
     "is_error_check",
     "lend_closed_jaxpr",
+    "read_jax_options",
     "stay_on_loopback",
+    "using_jax_options",
 ]
 
 CALLBACK_LOGGER = "jax._src.callback"  # It logs the errors that are raised in callbacks.
@@ -61,6 +64,24 @@ def find_used_inputs(jaxpr: jex.Jaxpr) -> list[bool]:
     """Tell for each input of a program whether an output depends on it, also through inner calls and scans."""
     _, is_used = partial_eval.dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))
     return is_used
+
+
+def read_jax_options() -> dict[str, object]:
+    """Return the options of JAX as this thread sees them, except those that hold an object such as a device."""
+    states = importlib.import_module("jax._src.config").config_states
+    plain_types = (bool, int, float, str, enum.Enum, types.NoneType)
+    return {name: state.value for name, state in list(states.items()) if isinstance(state.value, plain_types)}
+
+
+@contextlib.contextmanager
+def using_jax_options(options: Mapping[str, object]) -> Generator[None]:
+    """Within this block, give this thread the options that `read_jax_options` has returned in another."""
+    states = importlib.import_module("jax._src.config").config_states
+    with contextlib.ExitStack() as stack:
+        for name, value in options.items():
+            if name in states and states[name].value != value:
+                stack.enter_context(states[name](value))
+        yield
 
 
 @contextlib.contextmanager
