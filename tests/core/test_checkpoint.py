@@ -91,14 +91,13 @@ def test_what_is_no_file_is_neither_read_nor_written_through(what, tmp_path):
     in_the_way(tmp_path / "x", what)
     with pytest.raises(fl.CheckpointError, match="x: cannot be read"):
         read_arrays(tmp_path / "x")
-    in_the_way(tmp_path / "y.part", what)
     if what == "folder":
-        with pytest.raises(OSError, match=r"y\.part"):
-            write_arrays(tmp_path / "y", tree(), {})
-        return
-    write_arrays(tmp_path / "y", tree(), {"who": "me"})
-    assert read_arrays(tmp_path / "y")[1] == {"who": "me"}
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["x", "y"]
+        with pytest.raises(OSError, match="x"):
+            write_arrays(tmp_path / "x", tree(), {})
+    else:
+        write_arrays(tmp_path / "x", tree(), {"who": "me"})
+        assert read_arrays(tmp_path / "x")[1] == {"who": "me"}
+    assert [path.name for path in tmp_path.iterdir()] == ["x"]
 
 
 # --- runs -----------------------------------------------------------------------------------------
@@ -266,6 +265,7 @@ def test_a_run_goes_on_where_it_cannot_be_kept(tmp_path, x32, monkeypatch):
 def test_what_a_killed_process_left_half_written_is_removed(tmp_path, x32):
     problem, x0, solver, _ = RUNS["adam"]
     (tmp_path / "000000000007.checkpoint.part").write_bytes(b"half")
+    (tmp_path / "000000000008.checkpoint.0123456789abcdef.part").write_bytes(b"half")
     fl.minimize(problem, x0, solver, steps=10, stop=None, checkpoint=tmp_path)
     assert [path.name for path in tmp_path.iterdir()] == ["000000000010.checkpoint"]
 

@@ -36,7 +36,7 @@ from ..core.errors import warn_user
 from ..core.models._missed_terms import find_torch_problem
 from ..core.objectives.problem import EmpiricalRisk
 from ..core.results.status import Ending
-from ..core.running._job import current_team
+from ..core.running._job import current_job, current_team
 from ..core.running.chunk import encode_status
 from ..core.running.hosts import is_multiprocess_array
 from ..core.running.setup import parse_stopping_rules
@@ -120,6 +120,8 @@ class Journal:
         self._problem = problem
         self._has_64_bits = jax.config.read("jax_enable_x64")  # A widened run saves under another setting.
         self._team = current_team()
+        with current_job() as job:
+            job.check_folder_available(self._team)
         self._folder = Path(checkpoint.folder)
         self._record_interval = options.every or 1
         self._start_time = time.perf_counter()

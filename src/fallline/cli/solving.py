@@ -17,6 +17,7 @@ import jax
 from cyclopts import Parameter
 from jaxtyping import PyTree
 
+from ..core._atomic_write import write_atomically
 from ..core.algorithms.solver import Solver
 from ..core.checkpoints.checkpoint import Checkpoint, CheckpointError
 from ..core.errors import InputError
@@ -468,7 +469,8 @@ def _save_call_for_resume(folder: Path | None, call: _SolveCall) -> Generator[No
             if previous_content is None:
                 file.unlink()
             else:
-                file.write_bytes(previous_content)
+                with write_atomically(file) as restored:
+                    restored.write(previous_content)
         raise
 
 

@@ -23,6 +23,7 @@ from ..core.arrays import trees
 from ..core.arrays._columns import reorder_frame_columns
 from ..core.arrays._exact_integers import remember_integers
 from ..core.arrays.inputs import as_arrays, as_floats, cast_to_run_precision
+from ..core.arrays.memory import is_oversized_batch
 from ..core.errors import InputError, check_choice, check_count, check_fraction, check_positive
 from ..core.models.tensors import without_tensors
 from ..core.objectives._row_blocks import choose_subsample_size, evenly_spread_rows
@@ -82,6 +83,7 @@ class Clients(Sharded):
     - `loss`: `loss(x, batch) -> losses` of shape `(rows of the batch,)`.
     - `clients`: a list with one pytree of arrays for each client, such as `(X, y)`; the first axis is for its examples.
     - `batch_size`: the examples that a client draws for a gradient, uniformly with replacement; None for all of them.
+      A size above 4096 and above that of every client means all of them too.
     - `weights`: `"size"` for w_i in proportion to n_i, `"equal"`, or a number of at least 0 for each client.
 
     **Raises:** `InputError` naming a client without examples, with other shapes or columns than the first one's, or
@@ -120,7 +122,7 @@ class Clients(Sharded):
         sizes = np.array([count_examples(client) for client in client_arrays], np.int32)
         first_rows = np.cumsum(sizes, dtype=np.int32) - sizes
         self.loss = loss
-        self.batch_size = None if batch_size is None else int(batch_size)
+        self.batch_size = None if batch_size is None or is_oversized_batch(batch_size, sizes.max()) else int(batch_size)
         self.workers = Workers(len(client_arrays))
         self.declared_bound = None
         self.rebuild = None  # The function that builds a model from its parameter arrays is set when a run begins.

@@ -71,6 +71,7 @@ def train(
       Numbers that you give are used as they are.
     - `rounds`: the step limit.
     - `batch_size`: the examples that a client draws for a gradient, with replacement; None for all of them.
+      A size above 4096 and above that of every client means all of them too.
       Loaders make their own batches. A private method ignores both, and reads a `DataLoader` into memory.
     - `held_out`: the fraction of each client's rows kept for testing, the same rows for every key; or a list like
       `clients` with rows for testing. By default 0.2, and nothing for loaders, which take no fraction.

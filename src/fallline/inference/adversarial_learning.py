@@ -47,6 +47,7 @@ from jaxtyping import Array, PyTree
 from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
+from ..core.arrays.memory import limit_batch_size
 from ..core.errors import InputError, check_choice, check_nonnegative
 from ..core.models.entry import takes_modules
 from ..core.running.options import WatchOptions
@@ -334,7 +335,7 @@ def _train_adversarially(
         check_integer_in_range("critic_steps", critic_steps, 1, 100),
         check_integer_in_range("generator_steps", generator_steps, 1, 100),
     )
-    batch_size = check_integer_in_range("batch_size", batch_size)
+    batch_size = limit_batch_size(check_integer_in_range("batch_size", batch_size), len(x))
 
     # The networks see standardized rows. Known pairs form a second data set, with rows (sample, latent vector).
     rows = x.reshape(len(x), -1)

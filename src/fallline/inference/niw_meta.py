@@ -52,6 +52,7 @@ from .._deprecated import serve_old_names
 from ..core.algorithms.optimizer import optimizer
 from ..core.algorithms.solver import Solver
 from ..core.arrays import inputs, trees
+from ..core.arrays.memory import limit_batch_size
 from ..core.errors import (
     InputError,
     RunError,
@@ -439,7 +440,7 @@ def niw_meta(
         lengths=lengths,
         fit_quadratic=fit_quadratic,
         has_full_hessians=is_full,
-        batch_size=int(batch_size),
+        batch_size=int(batch_size) if lengths is None else limit_batch_size(batch_size, len(lengths)),
     )
     if is_exact and solver is None and lengths is not None:
         warn_of_ignored_options(

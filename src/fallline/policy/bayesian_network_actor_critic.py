@@ -53,6 +53,7 @@ from numpy.typing import ArrayLike
 from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
+from ..core.arrays.memory import limit_batch_size
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive
 from ..core.objectives.problem import Problem
 from ..core.running.options import StopOptions
@@ -170,7 +171,8 @@ class TeamPPO(EpisodeSolver):
         # Draw uniformly, with replacement, from the time steps before each episode's end.
         alive = played_episodes.alive
         probabilities = alive.ravel() / alive.sum()
-        minibatches = jax.random.choice(batch_key, alive.size, (self.minibatch_count, self.batch_size), p=probabilities)
+        batch_size = limit_batch_size(self.batch_size, alive.size)
+        minibatches = jax.random.choice(batch_key, alive.size, (self.minibatch_count, batch_size), p=probabilities)
 
         old_models = (state.x, state.critic)
         (models, optimizer_state), _ = jax.lax.scan(update, (old_models, state.optimizer_state), minibatches)

@@ -6,7 +6,6 @@ converted back when a file is read into a point with that dtype.
 
 from __future__ import annotations
 
-import os
 import zipfile
 from collections.abc import Iterable
 from pathlib import Path
@@ -16,6 +15,7 @@ import numpy as np
 from jaxtyping import PyTree
 
 from .._deprecated import serve_old_names
+from ..core._atomic_write import write_atomically
 from ..core.arrays import inputs, trees
 from ..core.errors import InputError
 from ..data.arrays import read_arrays
@@ -42,12 +42,10 @@ def save_point(path: Path, x: PyTree) -> None:
         arrays[name] = array if is_known_to_numpy else array.astype(np.float32)
 
     # Write the archive by hand, since np.savez rejects array names that collide with its arguments, such as "file".
-    partial_file = path.with_name(path.name + ".part")
-    with zipfile.ZipFile(partial_file, "w") as archive:
+    with write_atomically(path) as file, zipfile.ZipFile(file, "w") as archive:
         for name, array in arrays.items():
             with archive.open(f"{name}.npy", "w", force_zip64=True) as member:
                 np.lib.format.write_array(member, array, allow_pickle=False)
-    os.replace(partial_file, path)
 
 
 def load_point(path: Path, like: PyTree | None = None, *, argument_name: str = "point") -> PyTree:

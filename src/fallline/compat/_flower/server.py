@@ -13,6 +13,8 @@ from flwr.app import Context, Message
 from flwr.serverapp import Grid
 from jaxtyping import PyTree
 
+from ...core.checkpoints._folder_lock import folder_in_use_error, lock_folder
+from ...core.checkpoints.checkpoint import Checkpoint
 from ...core.errors import RunError
 from ...core.running._metric_log import MetricLog, Metrics
 from ...federated._deployment.agreement import Agreement, NodeMessage
@@ -40,6 +42,15 @@ class FlowerServer:
 
     def run(self, grid: Grid, context: Context) -> None:
         """Wait for the nodes, run all rounds of the training, and hand the result to the user's `on_server`."""
+        if self.folder is None:
+            return self._train(grid, context, None)
+        folder = Path(Checkpoint.of(self.folder / "server").folder)
+        with lock_folder(folder) as is_available:
+            if not is_available:
+                raise folder_in_use_error(self.folder)
+            return self._train(grid, context, folder)
+
+    def _train(self, grid: Grid, context: Context, checkpoint: Path | None) -> None:
         node_ids = self._wait_for_nodes(grid)
         metric_log = MetricLog(self.metrics, every=self.every)  # evaluates the user's metrics every so many rounds
 
@@ -54,7 +65,7 @@ class FlowerServer:
             log_line=_log.warning,
             connected=list_connected_nodes,
             patience=self.timeout,  # the seconds to wait while no node answers
-            checkpoint=None if self.folder is None else self.folder / "server",
+            checkpoint=checkpoint,
             metrics=metric_log,
         )
         training_result = server.train(self.callback, self._log_round)

@@ -11,7 +11,10 @@ import jax
 from ..._deprecated import serve_old_names
 from ..errors import InputError
 
-__all__ = ["check_fits_in_memory", "device_memory_bytes", "format_bytes"]
+__all__ = ["check_fits_in_memory", "device_memory_bytes", "format_bytes", "is_oversized_batch", "limit_batch_size"]
+
+# A batch of up to so many draws is cheap, and a default size must mean the same for a few rows as for many.
+_MAX_SMALL_BATCH = 4096
 
 
 def device_memory_bytes() -> float:
@@ -46,6 +49,16 @@ def check_fits_in_memory(argument: str, value: object, nbytes: float, alternativ
     if nbytes > available:
         got = f"{value}, which takes {format_bytes(nbytes)}"
         raise InputError(argument, got, expected=f"less than the {format_bytes(available)} of memory: {alternative}")
+
+
+def limit_batch_size(batch_size: int, num_rows: int) -> int:
+    """Limit a large batch that is drawn with replacement to the size of the data that it would estimate."""
+    return int(min(batch_size, max(num_rows, _MAX_SMALL_BATCH)))
+
+
+def is_oversized_batch(batch_size: int | None, num_rows: int) -> bool:
+    """Whether `limit_batch_size` would change a batch size."""
+    return batch_size is not None and batch_size > limit_batch_size(batch_size, num_rows)
 
 
 serve_old_names(__name__)

@@ -35,12 +35,15 @@ from ..running.hosts import is_multiprocess_array
 from ..tracing.fingerprint import fingerprint
 
 __all__ = [
+    "SUMMARY_TOLERANCE",
     "as_array",
     "checkpoint_mismatch_error",
     "describe_software",
     "first_differing_part",
+    "has_arrays",
     "has_replaced_array",
     "hash_arguments",
+    "pseudorandom_entries",
     "reproduces_values",
     "summarize_arrays",
 ]
@@ -50,7 +53,7 @@ ArraySummary = Sequence[str | float]
 
 _PACKAGES = ("jaxlib", "numpy", "optax", "equinox", "flax", "numpyro")
 _BLOCK_ENTRIES = 2**20  # entries that are summarized at once, which bounds the memory
-_SUMMARY_TOLERANCE = 1e-5  # relative; arrays that a program computes differ by rounding between versions
+SUMMARY_TOLERANCE = 1e-5  # relative; arrays that a program computes differ by rounding between versions
 _NOISE_MARGIN = 10  # times the measured scatter of a value
 # A value that does not agree at once is computed again with the point moved by so many units of rounding. Several
 # calls are needed, since a few values of a noisy function may be close by chance.
@@ -186,13 +189,13 @@ def _compute_norm_and_projection(vector: np.ndarray) -> tuple[float, float]:
     for start in range(0, vector.size, _BLOCK_ENTRIES):
         finite = np.nan_to_num(vector[start : start + _BLOCK_ENTRIES].astype(np.float64), posinf=0, neginf=0)
         block = np.clip(finite, -1e140, 1e140)  # The limit keeps the sum of squares from overflowing.
-        weights = _pseudorandom_entries(start, block.size)
+        weights = pseudorandom_entries(start, block.size)
         sum_of_squares += float(block @ block)
         projection += float(block @ weights)
     return sum_of_squares**0.5, projection
 
 
-def _pseudorandom_entries(start: int, count: int) -> np.ndarray:
+def pseudorandom_entries(start: int, count: int) -> np.ndarray:
     """Return `count` entries, from index `start` on, of a fixed pseudorandom sequence in [−1, 1).
 
     Each entry is a multiplicative hash of its squared position. NumPy's generators may change between versions.
@@ -208,6 +211,12 @@ def has_replaced_array(stored: Sequence[ArraySummary], current: Sequence[ArraySu
     return bool(_shapes_without_match(stored, current) & _shapes_without_match(current, stored))
 
 
+def has_arrays(stored: Sequence[ArraySummary], arrays: Sequence[ArrayLike]) -> bool:
+    """Whether each of these arrays has a summary, and one that is close to a stored one."""
+    summaries = summarize_arrays(arrays)
+    return len(summaries) == len(arrays) and not _shapes_without_match(summaries, stored)
+
+
 def _shapes_without_match(summaries: Sequence[ArraySummary], candidates: Sequence[ArraySummary]) -> set[str]:
     """Return the shapes of the array summaries that are not close to any candidate of the same shape.
 
@@ -221,7 +230,7 @@ def _shapes_without_match(summaries: Sequence[ArraySummary], candidates: Sequenc
     for shape, norm, projection in summaries:
         same_shape = candidates_by_shape.get(str(shape), ())
         distances = (np.abs(candidate - [norm, projection]).sum() for candidate in same_shape)
-        has_match = any(distance <= _SUMMARY_TOLERANCE * float(norm) for distance in distances)
+        has_match = any(distance <= SUMMARY_TOLERANCE * float(norm) for distance in distances)
         if not has_match:
             unmatched_shapes.add(str(shape))
     return unmatched_shapes

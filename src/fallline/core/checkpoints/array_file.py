@@ -11,7 +11,6 @@ import contextlib
 import hashlib
 import json
 import math
-import os
 import re
 import stat
 import struct
@@ -25,25 +24,27 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ..._deprecated import serve_old_names, stored_paths
+from .._atomic_write import PARTIAL_FILE_SUFFIX, try_remove_file, write_atomically
 from ..arrays import trees
 from ..errors import FalllineError, summarize_error
 
 __all__ = [
     "FORMAT_VERSION",
-    "PARTIAL_FILE_SUFFIX",
     "CheckpointError",
+    "is_array_file",
     "leaves_by_path",
     "map_by_path",
     "read_array_file",
     "read_arrays",
+    "remove_partial_files",
     "reporting_damaged_file",
     "require_content",
-    "try_remove_file",
     "write_arrays",
 ]
 
 FORMAT_VERSION = 3
-PARTIAL_FILE_SUFFIX = ".part"
+_FIRST_LINE = re.compile(rb"fallline checkpoint ([1-9]\d{0,5})\n")
+_MAX_FIRST_LINE_BYTES = 32
 _CHECKSUM_BYTES = 32
 _LENGTH_BYTES = 8  # of the header's length, a little-endian unsigned integer
 
@@ -68,12 +69,6 @@ def require_content(condition: object, expected: str) -> None:
     """Raise `ValueError` unless `condition` holds. A surrounding `reporting_damaged_file` names the file."""
     if not condition:
         raise ValueError(f"expected {expected}")
-
-
-def try_remove_file(path: Path) -> None:
-    """Remove a file if that is possible; it does no harm if it stays."""
-    with contextlib.suppress(OSError):
-        path.unlink()
 
 
 def _first_line(version: int) -> bytes:
@@ -110,37 +105,27 @@ def write_arrays(path: Path, tree: PyTree, metadata: Mapping[str, Any]) -> None:
         array_bytes.append(array.tobytes())
 
     header = json.dumps({"about": dict(metadata), "arrays": entries}).encode()
-    _write_with_checksum(path, [_first_line(FORMAT_VERSION), struct.pack("<Q", len(header)), header, *array_bytes])
-
-
-def _write_with_checksum(path: Path, blocks: list[bytes]) -> None:
-    """Write blocks of bytes and their SHA-256 checksum to a temporary file, and rename that once it is on the disk."""
-    temporary = path.with_name(path.name + PARTIAL_FILE_SUFFIX)
-    temporary.unlink(missing_ok=True)  # if it were a link or a pipe, opening it would write elsewhere
     checksum = hashlib.sha256()
+    with write_atomically(path) as file:
+        for block in (_first_line(FORMAT_VERSION), struct.pack("<Q", len(header)), header, *array_bytes):
+            checksum.update(block)
+            file.write(block)
+        file.write(checksum.digest())
+
+
+def remove_partial_files(folder: Path, name_pattern: str) -> None:
+    """Remove what a killed process has left of the files whose names match a regular expression."""
+    for file in folder.glob(f"*{PARTIAL_FILE_SUFFIX}"):
+        if re.fullmatch(rf"{name_pattern}(\.[0-9a-f]+)?", file.stem):
+            try_remove_file(file)
+
+
+def is_array_file(path: Path) -> bool:
+    """Whether a path is a readable file that begins as those of this format do."""
     try:
-        with temporary.open("xb") as file:
-            for block in blocks:
-                checksum.update(block)
-                file.write(block)
-            file.write(checksum.digest())
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(temporary, path)
-    except BaseException:
-        try_remove_file(temporary)
-        raise
-    _sync_folder(path.parent)
-
-
-def _sync_folder(folder: Path) -> None:
-    """Make sure that a renamed file keeps its new name after a power failure, where the system supports it."""
-    with contextlib.suppress(OSError):
-        descriptor = os.open(folder, os.O_RDONLY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+        return _FIRST_LINE.match(_read_bytes(path, _MAX_FIRST_LINE_BYTES)) is not None
+    except CheckpointError:
+        return False
 
 
 def read_arrays(path: Path) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -154,8 +139,11 @@ def read_array_file(path: Path) -> tuple[int, dict[str, Any], dict[str, Any]]:
     **Raises:** `CheckpointError` where it cannot be read, where any byte is missing or changed, where the header does
     not describe the arrays, and for a format of a later version.
     """
-    content = _read_bytes(path)
-    first_line_match = re.match(rb"fallline checkpoint ([1-9]\d{0,5})\n", bytes(content[:32]))
+    # A foreign file may be huge, so the rest is read only after a known first line.
+    content = _read_bytes(path, _MAX_FIRST_LINE_BYTES)
+    if _FIRST_LINE.match(content):
+        content = _read_bytes(path)
+    first_line_match = _FIRST_LINE.match(content)
     if first_line_match is None or len(content) < first_line_match.end() + _LENGTH_BYTES + _CHECKSUM_BYTES:
         raise CheckpointError(f"{path}: not a checkpoint of fallline, or cut short")
 
@@ -172,12 +160,13 @@ def read_array_file(path: Path) -> tuple[int, dict[str, Any], dict[str, Any]]:
     return version, arrays, about
 
 
-def _read_bytes(path: Path) -> memoryview:
-    """Return the content of a regular file, or raise `CheckpointError`."""
+def _read_bytes(path: Path, max_bytes: int = -1) -> memoryview:
+    """Return the content of a regular file, by default all of it, or raise `CheckpointError`."""
     try:
         if not stat.S_ISREG(path.stat().st_mode):  # opening a pipe would wait forever
             raise CheckpointError(f"{path}: cannot be read, it is not a regular file")
-        return memoryview(path.read_bytes())
+        with path.open("rb") as file:
+            return memoryview(file.read(max_bytes))
     except (OSError, ValueError) as error:  # ValueError: a character that no file name can have
         raise CheckpointError(f"{path}: cannot be read ({getattr(error, 'strerror', error)})") from None
 

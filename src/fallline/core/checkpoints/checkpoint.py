@@ -7,6 +7,7 @@ import dataclasses
 import errno
 import functools
 import os
+import re
 import shutil
 import tempfile
 import time
@@ -18,12 +19,13 @@ import jax
 from jaxtyping import PyTree
 
 from ..._deprecated import accepts_header, serve_old_names
+from .._atomic_write import try_remove_file
 from ..errors import InputError, check_nonnegative, warn_user
 from ..running.hosts import gather_full_array, is_multiprocess_array
 from ..running.progress import compile_clock
 from . import shard_files
 from ._revisions import REVISIONS, REVISIONS_FIELD
-from .array_file import PARTIAL_FILE_SUFFIX, CheckpointError, leaves_by_path, read_arrays, try_remove_file, write_arrays
+from .array_file import CheckpointError, is_array_file, leaves_by_path, read_arrays, remove_partial_files, write_arrays
 from .saved_run import SavedRun, read_saved_run, restore_leaves
 
 __all__ = [
@@ -37,6 +39,7 @@ __all__ = [
 ]
 
 _SUFFIX = ".checkpoint"
+_FILE_NAME = re.compile(rf"\d{{12}}{re.escape(_SUFFIX)}")
 _STAGE_PREFIX = "fallline-stage-"
 _NUM_KEPT_FILES = 2  # the older one serves if the newer one is damaged
 _FIRST_CHECKPOINT_SECONDS = 1.0  # from the start of a run to its first checkpoint
@@ -94,7 +97,7 @@ class Checkpoint:
             paths = list(Path(self.folder).iterdir())
         except FileNotFoundError:
             return []
-        return sorted(path for path in paths if path.name.endswith(_SUFFIX))
+        return sorted(path for path in paths if _FILE_NAME.fullmatch(path.name))
 
     def path(self, step: int) -> Path:
         """The file of a step."""
@@ -110,14 +113,9 @@ class Checkpoint:
         if folder.name.startswith(_STAGE_PREFIX):
             folder.mkdir(exist_ok=True)
 
-        # A process that was killed may have left partial files.
-        for partial_file in folder.glob(f"*{_SUFFIX}{PARTIAL_FILE_SUFFIX}"):
-            try_remove_file(partial_file)
-
+        remove_partial_files(folder, _FILE_NAME.pattern)
         write_arrays(self.path(step), tree, about)
-        for old_file in self.files()[:-_NUM_KEPT_FILES]:
-            try_remove_file(old_file)
-            shutil.rmtree(old_file.with_suffix(shard_files.SHARD_FOLDER_SUFFIX), ignore_errors=True)
+        _remove_checkpoints(self, num_kept=_NUM_KEPT_FILES)
 
     @accepts_header
     def load(self) -> SavedRun | None:
@@ -133,6 +131,14 @@ class Checkpoint:
         except CheckpointError as error:
             advice = f"; remove it to continue from {files[-2].name}" if len(files) > 1 else ""
             raise CheckpointError(f"{error}{advice}") from None
+
+
+def _remove_checkpoints(checkpoint: Checkpoint, *, num_kept: int) -> None:
+    """Remove all but the newest checkpoints. A file of another format is the user's, whatever its name."""
+    newest_first = [file for file in reversed(checkpoint.files()) if is_array_file(file)]
+    for file in newest_first[num_kept:]:
+        try_remove_file(file)
+        shutil.rmtree(file.with_suffix(shard_files.SHARD_FOLDER_SUFFIX), ignore_errors=True)
 
 
 def checkpoint_for_stage(checkpoint: Checkpoint, stage_number: int) -> Checkpoint:
@@ -152,8 +158,7 @@ def _stages_after(checkpoint: Checkpoint, stage_number: int) -> list[Checkpoint]
 def remove_stages_after(checkpoint: Checkpoint, stage_number: int) -> None:
     """Remove the checkpoints of later stages. Other files stay."""
     for stage in _stages_after(checkpoint, stage_number):
-        for file in stage.files():
-            try_remove_file(file)
+        _remove_checkpoints(stage, num_kept=0)
 
 
 def read_checkpoint(path: Checkpoint | str | Path) -> SavedRun:

@@ -61,7 +61,7 @@ class VerifiedCheckpoint:
     """A checkpoint that was found to belong to the run `setup`, whose header is `about`.
 
     `start(x)` returns the loop's state (the carry) and the first record at `x`. `advance(carry, until)` takes steps;
-    it is None for a stream, whose data cannot be compared or replayed.
+    it is None for a stream, which cannot be replayed.
 
     **Raises:** `InputError` where it belongs to another run.
     """
@@ -104,7 +104,7 @@ class VerifiedCheckpoint:
         has_same_paths = current_leaves.keys() == saved.arrays.keys()
 
         if self._is_stream:
-            # The data of a stream cannot be compared or replayed, so only the settings and the paths are checked.
+            # A stream cannot be replayed. Its run compares the data and the loss itself.
             differing_part = find_stream_mismatch(saved, self._run_header)
             if differing_part:
                 self._raise_mismatch(differing_part)

@@ -221,7 +221,7 @@ def _describe_rules(header: Mapping[str, PyTree]) -> list[str]:
 
 
 def find_stream_mismatch(saved: SavedRun, run_header: Mapping[str, Any]) -> str | None:
-    """Name the part in which a checkpoint differs from a streamed run, whose data and programs cannot be compared."""
+    """Name the part, other than its data and its loss, in which a streamed run differs from a checkpoint."""
     if not has_same_settings(saved.about, run_header):
         return "solver"
     return first_differing_part(saved.about, run_header, ("start", "key", "stop", "record", "every"))

@@ -37,6 +37,9 @@ class BatchReader:
     check_batch: Callable[[PyTree], None] | None = None
     """A function that sees each batch in the thread that takes it, and may raise an error."""
 
+    loaders: Sequence[Iterable[PyTree]] = ()
+    """The user's loaders from which the batches come, by which a checkpoint recognizes its data."""
+
     def __init__(
         self,
         batches: Iterable[Any],

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, ClassVar
 
 import equinox as eqx
@@ -86,6 +86,10 @@ class Stream(Problem):
         raise InputError(
             "problem", got=self.label, expected="one with all its data; a stream works in minimize and certify"
         )
+
+    def list_loaders(self) -> Sequence[Iterable[PyTree]]:
+        """Return the user's loaders, from which the batches come."""
+        return [self.source()]
 
     def check_solver(self, solver: Solver) -> None:
         """Raise `InputError` for a solver that relies on seeing the same data again."""

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import math
-import os
 import platform
 import re
 from collections.abc import Container, Mapping, Sequence
@@ -17,6 +15,7 @@ import jax
 import numpy as np
 
 from ..._deprecated import serve_old_names
+from .._atomic_write import write_atomically
 
 __all__ = ["environment", "format_metrics", "format_table", "matches_schema", "to_json_values", "write_json"]
 
@@ -98,14 +97,8 @@ def write_json(path: Path, content: Mapping[str, Any]) -> None:
     flat_list = r"\[\n\s+([^\[\]{}]*?)\n\s+\]"
     text = re.sub(flat_list, lambda match: "[" + re.sub(r",\n *", ", ", match[1]) + "]", text)
 
-    temporary = path.with_name(path.name + ".part")
-    try:
-        temporary.write_text(text + "\n", "utf-8")
-        os.replace(temporary, path)
-    except OSError:
-        with contextlib.suppress(OSError):
-            temporary.unlink()
-        raise
+    with write_atomically(path) as file:
+        file.write(f"{text}\n".encode())
 
 
 serve_old_names(__name__)

@@ -119,6 +119,7 @@ class HostLoop:
         """
         checkpoint = None if self._is_inner else self.job.next_checkpoint()
         if checkpoint is not None:
+            self.job.check_folder_available(self._hosts)
             self._checkpoint_manager = CheckpointManager(checkpoint, build_header())
             self._save = save
         return self._checkpoint_manager
@@ -395,6 +396,7 @@ def run_host_loop(
     get_point: Callable[[_S], PyTree] = lambda state: state,
     identity: Mapping[str, object] | None = None,
     template: Callable[[], _S] | None = None,
+    verify: Callable[[StateLoop[_S]], None] = lambda loop: None,
 ) -> StateLoop[_S]:
     """Run an iteration in Python, with a progress bar, a callback, a time limit and checkpoints.
 
@@ -413,6 +415,7 @@ def run_host_loop(
     - `identity`: a checkpoint is recognized by the arguments of the call. This mapping gives substitutes for some
       arguments, by name. For example, batches can stand for a loader.
     - `template()`: returns the structure of the state after a step. It is needed if the first step creates the state.
+    - `verify(loop)`: sees a loop that was restored from a checkpoint, and raises an error if that is of another run.
 
     **Returns:** the finished loop, with its last `state`, `step`, `history` and `stop_reason`.
     """
@@ -431,6 +434,8 @@ def run_host_loop(
 
     with loop:
         loop.resume_from_checkpoint(identity, template)
+        if loop.state is not state:
+            verify(loop)
         loop.run(take_chunk, is_running)
         loop.report_final_progress()
 

@@ -12,6 +12,7 @@ import dataclasses
 import functools
 import inspect
 import math
+import os
 import time
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
@@ -22,6 +23,7 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ..arrays.inputs import detached
+from ..checkpoints._folder_lock import folder_in_use_error, lock_folder
 from ..checkpoints.checkpoint import Checkpoint, checkpoint_for_stage
 from ..errors import InputError, check_positive, is_inside_jax_transform
 from ..models.entry import from_jax
@@ -81,6 +83,7 @@ class Job:
         self.has_advanced = False  # whether a checkpoint was saved or, without checkpoints, a step was taken
         self.is_in_loop = False  # whether a loop is running
         self.num_finished_stages = 0  # a stage is a loop that saves checkpoints
+        self.is_folder_available = True  # False if another call has locked the folder of the checkpoints
 
         # A loop may work in transformed variables. `using_point_transform` then sets these attributes.
         self.point_maps: list[Callable[[PyTree], PyTree]] = []  # from the loop's point to the user's variables
@@ -108,9 +111,15 @@ class Job:
 
     @functools.cached_property
     def checkpoint(self) -> Checkpoint | None:
-        """The user's folder, which is created at its first use."""
+        """The user's folder."""
         folder = self.options.get("checkpoint")
         return None if folder is None else Checkpoint.of(folder)
+
+    def check_folder_available(self, team: ProcessTeam) -> None:
+        """Raise `InputError` if another run uses the folder. The lock of any process of the `team` serves them all."""
+        (is_available,) = team.max_over_processes(self.is_folder_available)
+        if self.checkpoint is not None and not is_available:
+            raise folder_in_use_error(self.checkpoint.folder)
 
     def next_checkpoint(self) -> Checkpoint | None:
         """Folder of the next stage. After a stop there is none, since later stages start from unfinished work."""
@@ -156,6 +165,28 @@ def _start(job: Job) -> Generator[Job]:
     with set_job(job), deferring_interrupts(lambda: job.stop_reason is Ending.INTERRUPTED) as is_interrupted:
         job.is_interrupted = is_interrupted
         yield job
+
+
+@contextmanager
+def _reserve_folder(job: Job) -> Generator[None]:
+    """Try to lock the folder of a job's checkpoints for a block, before anything is read from it.
+
+    A failure is only noted. The lock may be held by another process of this very run, which only its loops can tell.
+    """
+    if job.checkpoint is None:
+        yield
+        return
+
+    # A tool may pass its folder on to another tool, with other options.
+    outer_job = _current_job.get()
+    outer = None if outer_job is None or outer_job.is_in_loop else outer_job.checkpoint
+    if outer_job is not None and outer is not None and os.path.samefile(outer.folder, job.checkpoint.folder):
+        job.is_folder_available = outer_job.is_folder_available
+        yield
+        return
+
+    with lock_folder(job.checkpoint.folder) as job.is_folder_available:
+        yield
 
 
 @contextmanager
@@ -220,7 +251,12 @@ def accepts_run_options(function: Callable[_P, _T]) -> Callable[_P, _T]:
             job.refuse_host_options()
 
         # Steps mix integer counters with real numbers, which JAX's strict promotion would refuse.
-        with _start(job), jax.numpy_dtype_promotion("standard"), suggesting_keywords(function, kwargs):
+        with (
+            _reserve_folder(job),
+            _start(job),
+            jax.numpy_dtype_promotion("standard"),
+            suggesting_keywords(function, kwargs),
+        ):
             return call()
 
     return run_job

@@ -315,7 +315,7 @@ class RunExecutor:
             content["exported"] = x_in_user_variables
 
         # Runs that began after release 0.3.0 are marked by this header field, since older runs resume differently.
-        header = self._extra_header_fields()
+        header = self._extra_header_fields(x)
         if began_after_0_3_0:
             header[STAGED_HEADER_FIELD] = True
         loop.write(host_state.step, content, header, x)
@@ -475,8 +475,8 @@ class RunExecutor:
         """Verify that a checkpoint belongs to this run, whose header is `run_header`."""
         return VerifiedCheckpoint(saved, run_header, self.setup, self._init_carry, self._advance)
 
-    def _extra_header_fields(self) -> dict[str, object]:
-        """Return the fields that a checkpoint's header has besides the identity of the run."""
+    def _extra_header_fields(self, x: PyTree) -> dict[str, object]:
+        """Return the fields that the header of a checkpoint at `x` has besides the identity of the run."""
         return {}
 
     def _restore_or_start(self, resumed: VerifiedCheckpoint | None) -> tuple[Carry, History, float]:

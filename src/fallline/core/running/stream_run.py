@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Callable, Mapping
+import math
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import jax
@@ -15,8 +16,13 @@ from jaxtyping import Array, PyTree
 from ..._deprecated import serve_old_names
 from ..algorithms.solver import Solver, State
 from ..arrays import trees
+from ..checkpoints._identity import checkpoint_mismatch_error, has_arrays, reproduces_values
+from ..checkpoints.array_file import reporting_damaged_file
+from ..checkpoints.checkpoint import CheckpointManager
 from ..checkpoints.resume import VerifiedCheckpoint
 from ..checkpoints.saved_run import SavedRun
+from ..checkpoints.stream_identity import MAX_TESTED_BATCHES, fits_no_batch, has_other_rows, summarize_rows
+from ..compilation._bounded_jit import BoundedCacheJit
 from ..errors import InputError, warn_user
 from ..objectives import model_state
 from ..objectives._narrowed_integers import BatchIntegerCheck
@@ -28,12 +34,18 @@ from ..objectives.problem import Problem
 from ..objectives.stream import Stream, convert_batch
 from ..results.solution import Solution
 from ..results.status import Ending
+from ..tracing.fingerprint import fingerprint
+from ..tracing.program import StaticPart
+from ._host_loop import HostLoop
 from ._programs import select_chunk_program
 from .chunk import Carry, encode_status
 from .execution import RunExecutor, copy_to_device
+from .hosts import ProcessTeam
 from .setup import RunSetup
 
 __all__ = ["StreamRun", "open_stream"]
+
+_ROUNDING_UNITS = 10  # units of rounding of the initial loss, which a loss near 0 may have as an absolute error
 
 
 def open_stream(
@@ -61,6 +73,7 @@ def open_stream(
             return place_on_device(convert_batch(split_into_words(batch) if takes_words else batch))
 
     reader = BatchReader(stream.source(), convert, stream.prefetch, tracks_position=tracks_position)
+    reader.loaders = stream.list_loaders()
     batch_problem = trace_problem(stream.problem_of(reader.first_batch), prepared.x, prepared.rebuild)
 
     def compute_loss(x: PyTree, batch: PyTree) -> Array:
@@ -141,7 +154,7 @@ class StreamRun(RunExecutor):
         self._requested_steps = setup.steps
 
         # Each step replaces the first batch's arrays among the arguments of the compiled loop.
-        problem: Any = setup.problem
+        problem: Any = self.problem
         batch_arrays, self._batch_structure = jax.tree.flatten(problem.data)
         first = next(i for i, leaf in enumerate(self.leaves_and_static[0]) if leaf is batch_arrays[0])
         self._batch_slice = slice(first, first + len(batch_arrays))
@@ -236,12 +249,108 @@ class StreamRun(RunExecutor):
 
     def _verify_checkpoint(self, saved: SavedRun, run_header: Mapping[str, Any]) -> VerifiedCheckpoint:
         resumed = VerifiedCheckpoint(saved, run_header, self.setup, self._init_carry, advance=None)
+        carry, _, _ = resumed.restore_loop_state()
+        if differing_part := self._find_other_data_or_loss(saved, run_header, carry.state.x):
+            raise checkpoint_mismatch_error(saved.path.parent, differing_part)
         if not self._reader.seek(saved.about.get("position")):
             warn_user("checkpoint: the loader cannot tell its position, so the run continues with its first batch")
         return resumed
 
-    def _extra_header_fields(self) -> dict[str, object]:
-        return {"position": self._reader.position}
+    def _find_other_data_or_loss(self, saved: SavedRun, run_header: Mapping[str, Any], x: PyTree) -> str | None:
+        """Name what differs from the run of a checkpoint, whose point is `x`, or return None."""
+        with reporting_damaged_file(saved.path):
+            stored = dict(saved.about.get("stream", {}))  # Releases up to 0.10.0 stored none of this.
+            stored_rows = [np.array(summary, float) for summary in stored.get("rows", ())]
+            last_loss = float(stored.get("last_loss", math.nan))
+            stored_arrays = saved.about["summaries"]["data"]
+        history = saved.history.get("value", np.zeros(0)).tolist()
+
+        # Each process may have a loader of its own, and the checkpoint describes that of the first one.
+        team = ProcessTeam((self.leaves_and_static[0], self.x))
+        first_batch = self.leaves_and_static[0][self._batch_slice]
+        has_new_rows, has_same_batch = team.max_over_processes(
+            team.is_primary and any(map(has_other_rows, stored_rows, self._row_summaries)),
+            team.is_primary and has_arrays(stored_arrays, first_batch),
+        )
+        if has_new_rows:
+            return "data set"
+
+        are_programs_comparable = (
+            saved.about["software"] == run_header["software"] and stored.get("shapes") == self._batch_shapes
+        )
+        has_same_program = are_programs_comparable and stored.get("program") == self._program_hash
+        if has_same_batch:
+            return None if has_same_program or self._reproduces_losses(history, last_loss, x) else "loss"
+        if are_programs_comparable and not has_same_program:
+            return "loss"
+        return "data set or loss" if fits_no_batch(self._losses_of_first_batches(x), history, last_loss) else None
+
+    def _reproduces_losses(self, history: list[float], last_loss: float, x: PyTree) -> bool:
+        """Whether the first batch has its losses of the checkpoint, at the start and at the stored point `x`."""
+        initial_loss = history[0] if history else math.nan
+        rounding = float(jnp.finfo(self.dtype).eps)
+
+        def reproduces(stored_loss: float, point: PyTree) -> bool:
+            def evaluate(factor: float) -> float:
+                return self._compute_loss(jax.tree.map(lambda leaf: factor * leaf, point))
+
+            error = _ROUNDING_UNITS * rounding * np.nan_to_num(abs(initial_loss))
+            return math.isnan(stored_loss) or reproduces_values(stored_loss, evaluate, rounding, error)
+
+        return reproduces(initial_loss, self.x) and reproduces(last_loss, x)
+
+    def _losses_of_first_batches(self, x: PyTree) -> Iterator[float]:
+        """Yield the loss at `x` of one batch after the other, and leave them to be read again."""
+        for index in range(MAX_TESTED_BATCHES):
+            for batch in self._reader.peek(index + 1)[index:]:
+                yield self._compute_loss(x, self._flatten_batch(batch, index + 1))
+
+    def _compute_loss(self, x: PyTree, batch_arrays: list[PyTree] | None = None) -> float:
+        """Compute the loss of a batch, by default of the first one."""
+        leaves, static = self.leaves_and_static
+        arguments = list(leaves)
+        if batch_arrays is not None:
+            arguments[self._batch_slice] = batch_arrays
+        return float(_compiled_loss(arguments, x, static=static))
+
+    @functools.cached_property
+    def _row_summaries(self) -> list[np.ndarray]:
+        return [summarize_rows(loader) for loader in self._reader.loaders]
+
+    @property
+    def _batch_shapes(self) -> str:
+        return str([(array.shape, str(array.dtype)) for array in self.leaves_and_static[0][self._batch_slice]])
+
+    @functools.cached_property
+    def _program_hash(self) -> str:
+        """A hash of the traced loss and of the arrays that it captures. It depends on the shapes of the first batch."""
+        problem: Any = self.setup.problem
+        arrays, static = StaticPart.split(problem)
+        program = jax.make_jaxpr(lambda arrays, x: static.join(arrays).value(x))(arrays, self.x)
+        batch_ids = set(map(id, jax.tree.leaves(problem.data)))
+        return fingerprint([array for array in arrays if id(array) not in batch_ids], program)
+
+    def _extra_header_fields(self, x: PyTree) -> dict[str, object]:
+        stream = {
+            "rows": [summary.tolist() for summary in self._row_summaries],
+            "shapes": self._batch_shapes,
+            "program": self._program_hash,
+            "last_loss": self._compute_loss(x),
+        }
+        return {"position": self._reader.position, "stream": stream}
+
+    def _load_checkpoint(
+        self, checkpoint_manager: CheckpointManager | None, loop: HostLoop
+    ) -> tuple[VerifiedCheckpoint | None, bool]:
+        if checkpoint_manager is not None:
+            _ = self._row_summaries, self._program_hash  # Steps may change what the user's objects hold.
+        return super()._load_checkpoint(checkpoint_manager, loop)
+
+
+@functools.partial(BoundedCacheJit, static=("static",))
+def _compiled_loss(leaves: list[PyTree], x: PyTree, *, static: StaticPart) -> Array:
+    problem, _, _ = static.join(leaves)
+    return problem.value(x)
 
 
 _is_finite = jax.jit(trees.all_finite)

@@ -63,6 +63,7 @@ class Messenger:
         self.accepted_reply_counts = [0] * len(self.sizes)
         self.committed_reply_counts = [0] * len(self.sizes)  # after the last complete round; a failed one returns here
         self.caveats = list[str]()
+        self.start_answers: dict[int, Mapping[str, object]] = {}  # of each client, at its latest start
         self.has_nonfinite_reply = False  # whether the present round has had one
         self.client_versions: dict[int, int] = {}  # the model's version that each started client is known to have
         self.updates: dict[int, PyTree] = {}  # updates[v] turns version v of the model into version v + 1.
@@ -135,11 +136,11 @@ class Messenger:
                 self.log_excluded_client(client, answers.pop(client).header["error"])
         return answers
 
-    def _start_clients(self, chosen: Sequence[int]) -> dict[int, NodeMessage]:
+    def _start_clients(self, chosen: Sequence[int], *, has_checkpoint: bool = False) -> dict[int, NodeMessage]:
         """Start the chosen clients by sending them the current model and the settings of the run.
 
         The server records which version of the model each client now has. Before the first round, the server also
-        records each client's initial loss.
+        records each client's initial loss. With `has_checkpoint`, the nodes say if their data or loss have changed.
 
         Return the answers of the clients that failed to start, by client.
         """
@@ -147,12 +148,14 @@ class Messenger:
             return {}
 
         message = self._make_start_message()
+        message.header["has_checkpoint"] = has_checkpoint
         failures = {}
         for client, answer in self._send(dict.fromkeys(chosen, message)).items():
             if "error" in answer.header:
                 failures[client] = answer
                 continue
             self.client_versions[client] = self._version()
+            self.start_answers[client] = answer.header
             if self.state.rounds == 0:
                 self.initial_losses[client] = as_number(answer.header.get("loss"))
             if answer.header.get("has_lost_memory"):

@@ -13,6 +13,7 @@ from jaxtyping import Array, PyTree
 
 from ..._deprecated import serve_old_names
 from ...core.arrays._columns import column_names, reorder_columns
+from ...core.checkpoints.stream_identity import has_other_loss, has_other_rows
 from ...core.errors import InputError
 from ...core.objectives.host_calls import reraising_callback_errors
 from .._modules.loss import ModuleLoss
@@ -213,7 +214,27 @@ class _Node:
         method_has_memory = bool(self.storage[self.memory_name].arrays)
         has_lost_memory = is_memory_new and accepted_reply_count > 0 and method_has_memory
         loss = self._report_loss(model, self.agreement.user_model.statistics)
-        return NodeMessage({"loss": loss, "has_lost_memory": has_lost_memory})
+        changes = self._compare_with_first_start() if header.get("has_checkpoint") else {}
+        return NodeMessage({"loss": loss, "has_lost_memory": has_lost_memory, **changes})
+
+    def _compare_with_first_start(self) -> dict[str, bool]:
+        """Tell whether the node has other data or another loss than when the run began. The evidence stays here.
+
+        The user's `load` may augment the rows at each call. So the answer also says whether they were the same when
+        the node was last started.
+        """
+        rows = self.site.summarize_data().tolist()
+        probed_rows, loss = self.site.probe_loss()
+        present = NodeMessage({"rows": rows, "probe": [probed_rows.tolist(), loss]})
+        first = self.storage.setdefault("first identity", present).header
+        previous = self.storage.get("latest identity", present).header
+        self.storage["latest identity"] = present
+
+        return {
+            "has_other_data": has_other_rows(first["rows"], rows),
+            "has_steady_data": not has_other_rows(previous["rows"], rows),
+            "has_other_loss": has_other_loss(first["probe"], (probed_rows, loss)),
+        }
 
     def trial(self, node_message: NodeMessage) -> NodeMessage:
         """Answer with the step size that short trials on the node's data choose."""

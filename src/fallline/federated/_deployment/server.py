@@ -14,6 +14,7 @@ from jaxtyping import PyTree
 from ..._deprecated import serve_old_names
 from ...core.algorithms.solver import get_algorithm_ids
 from ...core.arrays._arrays import is_finite
+from ...core.checkpoints._identity import checkpoint_mismatch_error
 from ...core.checkpoints.checkpoint import Checkpoint
 from ...core.results.result import warn_if_diverged
 from ...core.results.status import NO_STOPPING_RULE, Ending, Status
@@ -80,12 +81,28 @@ class Server(Messenger):
         self, callback: Callable[[int, PyTree], object] | None, report: Callable[[int], None] = lambda number: None
     ) -> Trained:
         """Run all rounds. `report(round)` and `callback(round, model)` follow each; a true result ends the run."""
-        self._start_clients(range(len(self.nodes)))
+        self._start_clients(range(len(self.nodes)), has_checkpoint=self.checkpoint is not None)
+        if self.checkpoint is not None and self._checkpoints.stored_header is not None:
+            self._check_same_nodes(self.checkpoint)
         self._record_metrics(self._export_model)
         ending, cause = self._run_rounds(callback, report)
         result = self._finish(ending, cause)
         warn_if_diverged(result.status)
         return result
+
+    def _check_same_nodes(self, checkpoint: Checkpoint) -> None:
+        """Raise `InputError` if a node of a resumed run has started with other data or another loss."""
+        for client, answer in self.start_answers.items():
+            if answer.get("has_other_loss"):
+                raise checkpoint_mismatch_error(checkpoint.folder, f"loss on client {client}")
+
+        # Rows that differ at each reading are only augmented, which a second start shows.
+        suspects = [client for client, answer in self.start_answers.items() if answer.get("has_other_data")]
+        self._start_clients(suspects, has_checkpoint=True)
+        for client in suspects:
+            answer = self.start_answers[client]
+            if answer.get("has_other_data") and answer.get("has_steady_data"):
+                raise checkpoint_mismatch_error(checkpoint.folder, f"data set on client {client}")
 
     def _run_rounds(
         self, callback: Callable[[int, PyTree], object] | None, report: Callable[[int], None]

@@ -12,6 +12,7 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ...core.arrays import inputs
+from ...core.checkpoints.stream_identity import summarize_rows
 from ...core.errors import call_or_raise_input_error
 from ...distributed.protocol.client import Client
 from ...distributed.protocol.federation import Request, make_client
@@ -39,6 +40,15 @@ class Site:
         if isinstance(self._agreement.user_model, UserModel):
             self._agreement.user_model.check_buffers(self._data, is_private=self._agreement.method.is_private)
         return {"size": self.size, "form": describe_data_layout(self._data)}
+
+    def summarize_data(self) -> np.ndarray:
+        """Summarize all rows of the node, in any order."""
+        return summarize_rows([self._data])
+
+    def probe_loss(self) -> tuple[np.ndarray, float]:
+        """Return a summary of some rows, and the initial model's loss on them."""
+        loss = self.compute_test_loss(self._agreement.x, self._agreement.user_model.statistics)
+        return summarize_rows([self._test_rows]), np.nan if loss is None else loss
 
     def join(self, number: int, sizes: Sequence[int], node_info: Mapping[str, PyTree]) -> Party:
         """Become the client with this number."""

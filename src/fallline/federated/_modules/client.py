@@ -14,6 +14,7 @@ from jaxtyping import Array, PyTree
 
 from ...core.arrays import _arrays as arrays
 from ...core.arrays._keys import draw_random_bits, numpy_seed_from_key
+from ...core.arrays.memory import is_oversized_batch
 from ...core.errors import InputError
 from ...core.models.tensors import Tensor, as_array, import_torch
 from ...core.tracing.layer_inputs import Layer
@@ -46,7 +47,7 @@ class ModuleClients:
         self.workers = Workers(len(weights))
         self.largest = largest
         self.weights = weights
-        self.batch_size = batch_size
+        self.batch_size = None if is_oversized_batch(batch_size, largest) else batch_size
         self.layers = layers
 
     def local_losses(self, x: Weights, rows: PyTree) -> Tensor:

@@ -16,6 +16,7 @@ from ...core.arrays import _arrays as arrays
 from ...core.arrays import inputs
 from ...core.arrays._keys import numpy_seed_from_key
 from ...core.checkpoints.array_file import map_by_path
+from ...core.checkpoints.stream_identity import summarize_rows
 from ...core.errors import InputError
 from ...core.results.calls import Calls
 from ...core.tracing.layer_inputs import Layer
@@ -31,6 +32,7 @@ from .client import IdleClient, ModuleClient, ModuleClients
 from .data import MAX_SAMPLE_BATCHES, ArrayData, LoaderData, as_pytree
 from .loss import ModuleLoss, Weights
 from .network import run_task
+from .probe import probe_loss
 from .step_trial import choose_step_size
 
 _DATA_NAME = "load"  # Error messages refer to a node's data by the name of the user's function that returns them.
@@ -164,12 +166,14 @@ class ModuleSite:
         self._loss = cast(ModuleLoss, agreement.user_model)
         self.has_loader = is_loader(data)
         if self.has_loader:
+            self._source = data
             self._data = _open_resumable_loader(data, seed=0)
             self.size = self._data.size if self._data.batches_per_pass else 1
         else:
             with jax.enable_x64(True):  # the module's precision decides, not JAX's
                 (rows,) = convert_client_data([as_pytree(data)], _DATA_NAME)
             inputs.check_finite(_DATA_NAME, rows)
+            self._source = [rows]
             self._data = ArrayData(rows, agreement.batch_size, _DATA_NAME)
 
             # The client's number, which the server assigns later, decides which rows are held out. But it does not
@@ -189,6 +193,13 @@ class ModuleSite:
             "form": describe_data_layout(()),  # the server traces nothing
             "layers": [with_stored_names(Layer, layer._asdict()) | {"axes": list(layer.axes)} for layer in layers],
         }
+
+    def summarize_data(self) -> np.ndarray:
+        return summarize_rows(self._source)
+
+    def probe_loss(self) -> tuple[np.ndarray, float]:
+        self._loss.buffers.values = {}  # those of the initial module; each message brings the present ones
+        return probe_loss(self._loss, self._data.sample(1)[0])
 
     def join(self, number: int, sizes: Sequence[int], node_info: Mapping[str, PyTree]) -> ModuleParty:
         """Set up this node as the client whose index among all clients is `number`.

@@ -7,7 +7,7 @@ import json
 import math
 import time
 import zlib
-from pathlib import Path
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -18,11 +18,19 @@ from ...core.algorithms.solver import get_algorithm_ids
 from ...core.arrays import _arrays as arrays
 from ...core.checkpoints._identity import checkpoint_mismatch_error
 from ...core.checkpoints.checkpoint import Checkpoint
+from ...core.checkpoints.stream_identity import (
+    LOSS_ROUNDING,
+    MAX_TESTED_BATCHES,
+    fits_no_batch,
+    has_other_loss,
+    has_other_rows,
+    summarize_rows,
+)
 from ...core.errors import InputError, check_choice, check_count
 from ...core.models.tensors import arrays_by_path, as_array, import_torch, is_tensor
 from ...core.results.calls import DEFAULT_ORACLE_COSTS, Calls
 from ...core.results.status import NO_STOPPING_RULE, Ending, Status
-from ...core.running._host_loop import run_host_loop
+from ...core.running._host_loop import StateLoop, run_host_loop
 from ...core.running._job import using_point_transform
 from ...core.running._metric_log import MetricLog
 from ...core.running.options import LoopOptions
@@ -32,12 +40,12 @@ from ...distributed.protocol.federation import FederationState
 from .data import ArrayData, LoaderData, LoaderExhausted
 from .loss import TORCH_CALL_LOCK, Weights
 from .methods import get_base_method
+from .probe import probe_loss
 from .simulation import Simulation
 from .step_trial import choose_step_size
 
 DEFAULT_RECORD_INTERVAL = 10  # rounds between two records, by default
 _RECORDED_SCALARS = ("rounds", "bytes_up", "bytes_down", "batch_value")  # the scalars of the state
-_LOSS_ROUNDING = 1e-2  # relative difference of a loss that rounding may cause, in 16 bits
 
 _METHOD_LABEL = "method, which knows the number of rounds,"  # as it stands within the sentence of an error message
 
@@ -57,6 +65,10 @@ class Carry(NamedTuple):
     buffers: list[np.ndarray]  # see `Buffers.as_list`
     met_rule_index: int = NO_STOPPING_RULE
     has_diverged: bool = False
+    row_summaries: Sequence[np.ndarray] = ()  # of each loader, by which other data are noticed
+    first_batches: np.ndarray = np.zeros(0, np.uint32)  # the checksums of all monitored clients
+    probed_rows: np.ndarray = np.zeros((0, 0))  # these two are from `probe_loss`
+    probed_loss: np.ndarray = np.zeros(0)
 
 
 class RoundLoop:
@@ -118,6 +130,8 @@ class RoundLoop:
                 compute_metrics=self._read_metrics,
                 get_point=self._read_point,
                 identity=checkpoint_identity,
+                template=self._make_template,
+                verify=self._check_same_run,
             )
 
         # The final state may come straight from a checkpoint, so the buffers and the loaders must be set from it.
@@ -213,7 +227,27 @@ class RoundLoop:
             rule_states=[rule.init() for rule in self._rules],
             buffers=simulation.loss.buffers.as_list(),
         )
+        if self._checkpoint is not None and self._loaders:
+            checksums = [_hash_batches(data.sample(1)) for data in self._monitored_data()]
+            summaries = [summarize_rows(data.loader) for data in self._loaders]
+            probed_rows, probed_loss = probe_loss(simulation.loss, self._monitored_data()[0].sample(1)[0])
+            carry = carry._replace(
+                row_summaries=summaries,
+                first_batches=np.array(checksums, np.uint32),
+                probed_rows=probed_rows,
+                probed_loss=np.array([probed_loss]),
+            )
         return self._compute_metric(carry)
+
+    def _make_template(self) -> Carry:
+        """Return the form of a stored carry. What a release up to 0.10.0 has not stored stays empty."""
+        summaries = [np.zeros((0, 0)) for _ in self.initial_carry.row_summaries]
+        return self.initial_carry._replace(
+            row_summaries=summaries, first_batches=np.zeros(0), probed_rows=np.zeros((0, 0)), probed_loss=np.zeros(0)
+        )
+
+    def _monitored_data(self) -> list[ArrayData | LoaderData]:
+        return [self._simulation.training_data[client] for client in self._simulation.monitored_clients]
 
     def _evaluate_first_batch(self) -> tuple[float, np.uint32]:
         """Return the initial model's loss on the first batch of one client, and the batch's checksum."""
@@ -256,34 +290,57 @@ class RoundLoop:
         needs_step_size = simulation.method.tunable and not carry.step_size
         if not needs_step_size:
             return carry
-        trial_data = [simulation.training_data[client] for client in simulation.monitored_clients]
-        step_size, calls = choose_step_size(simulation.loss, get_base_method(simulation.method), trial_data)
+        step_size, calls = choose_step_size(simulation.loss, get_base_method(simulation.method), self._monitored_data())
         return _add_calls(carry._replace(step_size=step_size), calls)
 
     def _restore_from_carry(self, carry: Carry) -> None:
-        """Set the module's buffers and the loaders' positions from the loop state `carry`.
-
-        **Raises:** an error if the state comes from a checkpoint that was written with another loss function.
-        """
+        """Set the module's buffers and the loaders' positions from the loop state `carry`."""
         self._simulation.loss.buffers.load_list(carry.buffers)
         if self._checkpoint is None:
             return
 
-        self._check_same_loss(carry, self._checkpoint)
         positions = json.loads(carry.loader_positions.tobytes())
         for loader, position in zip(self._loaders, positions, strict=True):
             loader.position = position
 
-    def _check_same_loss(self, carry: Carry, checkpoint: Checkpoint | str | Path) -> None:
-        """Raise an error if the loss of the first batch differs between the stored `carry` and the present run."""
+    def _check_same_run(self, resumed: StateLoop[Carry]) -> None:
+        """Raise `InputError` if the loop was restored from a run with another loss, or with other data in loaders."""
+        assert self._checkpoint is not None
+        if differing_part := self._find_other_data_or_loss(resumed.state, resumed.history.get("value", np.zeros(0))):
+            raise checkpoint_mismatch_error(Checkpoint.of(self._checkpoint).folder, differing_part)
+
+    def _find_other_data_or_loss(self, stored: Carry, history: np.ndarray) -> str | None:
+        """Name what differs from the run with the `stored` carry, whose loss of each round is in `history`."""
         present = self.initial_carry
+        if any(map(has_other_rows, stored.row_summaries, present.row_summaries)):
+            return "data set"
 
         # A loader may give another first batch in each run. `first_batch` is that batch's checksum, or 0 if unknown.
-        has_same_batch = carry.first_batch != 0 and carry.first_batch == present.first_batch
+        has_same_batch = stored.first_batch != 0 and stored.first_batch == present.first_batch
         are_comparable = has_same_batch or not self._loaders
-        has_same_loss = np.isclose(carry.first_loss, present.first_loss, rtol=_LOSS_ROUNDING, equal_nan=True)
+        has_same_loss = np.isclose(stored.first_loss, present.first_loss, rtol=LOSS_ROUNDING, equal_nan=True)
         if are_comparable and not has_same_loss:
-            raise checkpoint_mismatch_error(Checkpoint.of(checkpoint).folder, "loss")
+            return "loss"
+        if has_other_loss((stored.probed_rows, stored.probed_loss), (present.probed_rows, present.probed_loss)):
+            return "loss"
+
+        if are_comparable and np.array_equal(stored.first_batches, present.first_batches[: len(stored.first_batches)]):
+            return None
+        self._simulation.loss.buffers.load_list(stored.buffers)
+        records = history[:: self._record_interval].tolist()
+        losses = self._losses_of_first_batches(stored.state.x)
+        return "data set or loss" if fits_no_batch(losses, records, float(stored.state.batch_value)) else None
+
+    def _losses_of_first_batches(self, x: Weights) -> Iterator[float]:
+        """Yield the mean loss at `x` over the monitored clients' first batches, their second ones, and so on."""
+        loss = self._simulation.loss
+        for index in range(MAX_TESTED_BATCHES):
+            batches = [batch for data in self._monitored_data() for batch in data.sample(index + 1)[index:]]
+            if not batches:
+                return
+            with loss.borrow_module():
+                value = loss.mean_value(x, batches, _MODE_WITHOUT_DROPOUT)
+            yield value
 
     def _read_point(self, carry: Carry) -> Weights:
         """Return the weights of a carry, and let its buffers go into the module that is made of them."""

@@ -25,6 +25,7 @@ from ...core.objectives.batch_reader import BatchReader
 from ...core.objectives.problem import Problem
 from ...core.objectives.stream import Stream
 from ...core.results.calls import Calls
+from ...core.running._job import current_job
 from ...distributed.cluster.sharded import Batch, Sharded
 from ...distributed.co2 import CO2
 from ...distributed.decentralized_noise import DecentralizedNoise
@@ -98,7 +99,7 @@ class Loaders(Iterator[PyTree]):
 
         The batches are not consumed, so the rounds will still use them.
         """
-        self._loaders = clients
+        self.loaders = clients
         self._batches_per_round = _count_batches_per_round(method)
         self._batch_template = None  # the very first batch, whose form all others must have
         self._is_x64 = jax.config.read("jax_enable_x64")
@@ -124,7 +125,7 @@ class Loaders(Iterator[PyTree]):
         # If `train` chooses settings from the sample, a resumed run needs the same one, although loaders shuffle anew.
         has_tunable_settings = bool(getattr(method, "tunable", ""))
         if checkpoint is not None and has_tunable_settings:
-            self.sample = _store_or_restore_sample(self.sample, Path(Checkpoint.of(checkpoint).folder) / _SAMPLE_FILE)
+            self.sample = _store_or_restore_sample(self.sample, Checkpoint.of(checkpoint))
 
     def _convert_batch(self, name: str, batch: PyTree) -> PyTree:
         """Convert a loader's batch to NumPy arrays, and check that it has the form of the first one."""
@@ -153,7 +154,7 @@ class Loaders(Iterator[PyTree]):
         """
         if not (isinstance(weights, str) and weights == "size"):
             return weights, ()
-        sizes = [_count_rows(loader, size) for loader, size in zip(self._loaders, self._batch_sizes, strict=True)]
+        sizes = [_count_rows(loader, size) for loader, size in zip(self.loaders, self._batch_sizes, strict=True)]
         if all(sizes):
             return sizes, ()
         if not is_default:
@@ -246,12 +247,15 @@ def _concatenate(batches: list[PyTree]) -> PyTree:
     return jax.tree.map(lambda *arrays: np.concatenate(arrays), *batches)
 
 
-def _store_or_restore_sample(sample: list[PyTree], file: Path) -> list[PyTree]:
+def _store_or_restore_sample(sample: list[PyTree], checkpoint: Checkpoint) -> list[PyTree]:
     """Return the sample with which the run began, and store this one if the run is new.
 
     A resumed run must measure the same variables, although its loaders shuffle anew.
     """
-    if not file.exists():
+    file = Path(checkpoint.folder) / _SAMPLE_FILE
+    with current_job() as job:  # A run that ended before its first checkpoint may have left the sample of other data.
+        is_new_run = job.is_folder_available and not checkpoint.files()
+    if is_new_run or not file.exists():
         write_arrays(file, sample, {"kind": "first batches"})
     stored, _ = read_arrays(file)
     current = leaves_by_path(sample)
@@ -270,6 +274,9 @@ class _Rounds(Stream):
     def __init__(self, clients: Clients, loaders: Loaders):
         super().__init__(clients.loss, loaders, prefetch=1)
         self.clients = clients
+
+    def list_loaders(self) -> Sequence[Iterable[PyTree]]:
+        return cast(Loaders, self.source()).loaders
 
     def check_solver(self, solver: Solver) -> None:
         """`Loaders` has done it."""
