@@ -25,18 +25,17 @@ from ..result import Recovered, make_recovered_result
 from ..structures import Factors
 from ..trivial import compare_with_data_mean
 from ._exact_fit import try_exact_fit
-from ._factor_model import FactorModel, fit_factors
+from ._factor_model import FactorModel, fit_factors, grow_initial_model
 from ._factorizations import balance_factors
+from ._gap_patterns import draw_held_out_mask, has_patterned_gaps
 from ._held_out import NO_BETTER_THAN_MEANS, HeldOut
 from ._known_entries import KnownEntries, column_means, residual_structure_ratio
 from ._mean_field import MeanFieldModel, fit_mean_field, leaves_only_noise
 from ._normal_table import NormalModel, fill_conditional_means, fit_normal_model, is_em_affordable
 from ._regressions import solve_weighted_rows
 
-__all__ = ["choose_column_scales", "complete_matrix", "draw_held_out_mask", "rms", "select_normal_model"]
+__all__ = ["choose_column_scales", "complete_matrix", "rms", "select_normal_model"]
 
-_MIN_ENTRIES = 200  # entries; a tenth of fewer says too little about a model
-_MAX_HELD_OUT = 5000  # entries, which measure an error to about 1%
 _MIN_COLUMN_ENTRIES = 10  # entries, from which on the deviation of a column is known to about a quarter
 _MAX_DEVIATION_RATIO = 3.0  # ratio of deviations that such sampling errors do not reach
 _SHRINKAGES = (1.0, 1e-1, 1e-2, 1e-3, 1e-5)
@@ -49,18 +48,6 @@ _MAX_MISFIT_GROWTH = _RANK_SLACK  # the factor by which a refit may raise the mi
 def rms(a: np.ndarray) -> float:
     """Return the root mean square of an array."""
     return float(np.sqrt(np.mean(a**2)))
-
-
-def draw_held_out_mask(known: KnownEntries, rng: np.random.Generator) -> np.ndarray:
-    """Choose a random tenth of the entries for testing, but none of a small matrix, and never a whole row or column."""
-    count = len(known.values)
-    is_held = np.zeros(count, bool)
-    if count >= _MIN_ENTRIES:
-        is_held[rng.choice(count, min(count // 10, _MAX_HELD_OUT), replace=False)] = True
-    for indices, size in zip((known.rows, known.columns), known.shape, strict=True):
-        remaining_counts = np.bincount(indices[~is_held], minlength=size)
-        is_held &= remaining_counts[indices] > 0
-    return is_held
 
 
 def choose_column_scales(known: KnownEntries, standardize: bool | None) -> tuple[Float[np.ndarray, " n2"], bool]:
@@ -185,7 +172,8 @@ def complete_matrix(
         standardize = False
     scales, is_scaled = choose_column_scales(observed_entries, standardize)
     known = observed_entries._replace(values=observed_entries.values / scales[observed_entries.columns])
-    held = draw_held_out_mask(known, rng)
+    is_patterned = has_patterned_gaps(known)
+    held = draw_held_out_mask(known, rng, is_patterned=is_patterned)
     training = known.subset(~held)
     tested = known.subset(held)
     trial = None  # the predictions of the held-out entries
@@ -197,7 +185,9 @@ def complete_matrix(
     check_count("steps", steps, 0)
     run = Sweeps("matrix_completion", options)
     measure = _FitMetrics(known)
-    fit = functools.partial(fit_factors, rng=rng, noise_by_column=is_scaled, sweeps=run, measure=measure)
+    fit = functools.partial(
+        fit_factors, rng=rng, noise_by_column=is_scaled, is_grown=is_patterned, sweeps=run, measure=measure
+    )
     unit = np.sqrt(np.exp(np.mean(np.log(scales))))  # shared between the factors, so that neither overflows
 
     def restore_units(x: PyTree) -> Factors:
@@ -208,7 +198,8 @@ def complete_matrix(
         model = None
         if tries_mean_field and not is_scaled:
             model = _try_mean_field(training, rank, (int(steps) + 1) // 2, rng, run)
-        model = model or fit(training, rank, (int(steps) - run.steps + 1) // 2)
+        start = grow_initial_model(training, rank, rng, noise_by_column=is_scaled) if is_patterned else rank
+        model = model or fit(training, start, (int(steps) - run.steps + 1) // 2)
         normal = None
         if held.any():
             predictions = tested.product_at_entries(model.left.means, model.right.means)

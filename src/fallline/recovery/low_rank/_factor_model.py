@@ -22,7 +22,7 @@ from jaxtyping import Float
 from scipy import sparse
 
 from ..._deprecated import serve_old_names
-from .._sweeps import Sweeps
+from .._sweeps import Sweeps, UnrecordedSweeps
 from ._factorizations import balance_factors, truncated_svd
 from ._known_entries import KnownEntries, column_means, residual_structure_ratio
 from ._regressions import Matrix, unpack_triangles
@@ -35,6 +35,7 @@ __all__ = [
     "Side",
     "compute_row_posteriors",
     "fit_factors",
+    "grow_initial_model",
 ]
 
 # a change of the fit in a sweep, relative to the residual, that is far below the statistical error
@@ -47,6 +48,12 @@ _INITIAL_NOISE_FRACTION = 0.1
 _PSEUDO_COUNT = 10.0  # entries' worth of the pooled estimate in the mean or the noise of a single row or column
 _BLOCK_SIZE = 2**18  # numbers in a temporary array
 _REVIVAL_PROGRESS = 0.9  # the residual must fall to this fraction between two attempts to revive components
+_SWEEPS_PER_RANK = 30  # of a growing model; most ranks settle in ten
+
+# Scaled by their known entries, the columns of a block of gaps are outliers among columns that may be all alike. A
+# prior that fits the many closely would pull these few toward them.
+_PRIOR_WIDENING = 1.0
+_WEAK_PRECISION = 1e-3  # of a prior, relative to the size of the data, that leaves a regression to the data
 
 
 class Side(NamedTuple):
@@ -94,6 +101,7 @@ def fit_factors(
     rng: np.random.Generator,
     *,
     noise_by_column: bool = False,
+    is_grown: bool = False,
     sweeps: Sweeps | None = None,
     measure: Callable[[np.ndarray, np.ndarray], dict[str, float]] = lambda left, right: {},
 ) -> FactorModel:
@@ -101,7 +109,8 @@ def fit_factors(
 
     `start` is a rank, or a model of the same matrix to continue from. Each of at most `steps` iterations, called a
     sweep, updates L, R and the noise variance. With `noise_by_column` each column has its own noise variance. `sweeps`
-    runs the iterations, and records `measure(L, R)` after each.
+    runs the iterations, and records `measure(L, R)` after each. `is_grown` says that the start comes from
+    `grow_initial_model`; then no vanished component is restarted, and the prior of R is kept wide.
 
     Each factor of a model holds the posterior `means` and `covariances` of its rows, and their prior. Symmetric r × r
     matrices, such as covariances and second moments, are stored as flattened lower triangles.
@@ -128,7 +137,7 @@ def fit_factors(
         # regressions.
         grams = pattern.T @ left.second_moments
         right = _solve_posteriors(grams / noise[:, None], data.T @ left.means / noise[:, None], state.model.right)
-        right = _refit_prior(right, has_entries=column_counts > 0)
+        right = _refit_prior(right, has_entries=column_counts > 0, widening=_PRIOR_WIDENING if is_grown else 0.0)
 
         fitted = known.product_at_entries(left.means, right.means)
         column_squares = np.bincount(known.columns, (fitted - known.values) ** 2, len(column_counts))
@@ -146,7 +155,7 @@ def fit_factors(
         error_at_revival = state.error_at_revival
         is_inexact = errors[-1] > FLOAT32_LEVEL * data_rms
         has_improved = errors[-1] < _REVIVAL_PROGRESS * error_at_revival
-        if has_settled and is_inexact and has_improved and step < steps:
+        if has_settled and is_inexact and has_improved and step < steps and not is_grown:
             error_at_revival = errors[-1]
             revived = _revive_components(known, left.means, right.means, known.values - fitted, state.random)
             if revived:
@@ -273,13 +282,17 @@ def _solve_posteriors(grams: np.ndarray, targets: np.ndarray, factor: Side) -> S
     return factor._replace(means=means, covariances=covariances)
 
 
-def _refit_prior(side: Side, has_entries: np.ndarray) -> Side:
-    """Set a factor's normal prior to the mean and the covariance of those of its rows that have entries."""
+def _refit_prior(side: Side, has_entries: np.ndarray, widening: float = 0.0) -> Side:
+    """Set a factor's normal prior to the mean and the covariance of those of its rows that have entries.
+
+    Each variance is raised by `widening` times the mean square of its component.
+    """
     means = side.means[has_entries]
     mean = means.mean(axis=0)
     rank = means.shape[1]
     covariance = (means - mean).T @ (means - mean) / len(means)
     covariance += unpack_triangles(side.covariances[has_entries].mean(axis=0), rank)
+    covariance += widening * np.diag(np.diag(covariance) + mean**2)
     # With no more rows than the rank the covariance is singular; keep it invertible in any units.
     covariance += np.diag(FLOAT64_LEVEL * np.diag(covariance) + (FLOAT64_LEVEL * mean) ** 2 + 1e-200)
     return side._replace(prior_mean=mean, prior_precision=np.linalg.inv(covariance))
@@ -354,6 +367,66 @@ def _initial_model(known: KnownEntries, rank: int, rng: np.random.Generator) -> 
 
     u, singular_values, v = truncated_svd(multiply, multiply_transposed, known.shape, rank, rng)
     return _make_model_from_factors(known, u * np.sqrt(singular_values), v * np.sqrt(singular_values), float(variance))
+
+
+def grow_initial_model(
+    known: KnownEntries,
+    rank: int,
+    rng: np.random.Generator,
+    *,
+    noise_by_column: bool,
+    has_offsets: bool = False,
+    smaller: FactorModel | None = None,
+) -> FactorModel:
+    """Return an initial model for a table with patterned gaps, by adding components to a fit of a lower rank.
+
+    In the SVD of a rough completion, a block of gaps appears as a component of its own. It fits the block's columns
+    where they are known, but nothing determines it inside the block. A component that is added to a settled fit
+    takes only what the others cannot explain.
+
+    With `has_offsets` the left factor has a further, constant column, whose counterpart holds the columns' offsets.
+    The growth begins at the fit `smaller`, if there is one.
+    """
+    n1, n2 = known.shape
+    left = np.ones((n1, int(has_offsets)))
+    right = column_means(known)[:, None][:, : int(has_offsets)]
+    if smaller:
+        left, right = smaller.left.means, smaller.right.means
+    width = rank + has_offsets
+    data_rms = float(np.sqrt(np.mean(known.values**2)))
+    while True:
+        residuals = known.values - known.product_at_entries(left, right)
+        variance = max(float(np.mean(residuals**2)), (FLOAT64_LEVEL * data_rms) ** 2)
+
+        # High ranks grow by a quarter, which bounds the work. An exact fit gets all its spare components at once.
+        missing_count = width - left.shape[1]
+        is_exact = variance <= (FLOAT32_LEVEL * data_rms) ** 2
+        count = missing_count if is_exact else min(max(left.shape[1] // 4, 1), missing_count)
+        matrix = known.to_sparse_matrix(residuals * n1 * n2 / len(residuals))
+        u, singular_values, v = truncated_svd(matrix.dot, matrix.T.dot, known.shape, count, rng)
+        left = np.hstack([left, u * np.sqrt(singular_values)])
+        right = np.hstack([right, v * np.sqrt(singular_values)])
+
+        # The new components may change the old ones much, which a prior that is fitted to these would forbid.
+        model = _make_model_from_factors(known, left, right, variance)
+        weak_precision = _WEAK_PRECISION / data_rms * np.eye(right.shape[1])
+        model = model._replace(right=model.right._replace(prior_precision=weak_precision))
+        if has_offsets:
+            # A constant column that could vary at all would be bent in the last sweeps of an exact fit.
+            covariances = model.left.covariances * (np.tril_indices(left.shape[1])[1] > 0)
+            model = model._replace(left=_refit_prior(model.left._replace(covariances=covariances), np.ones(n1, bool)))
+        if count == missing_count:
+            return model
+        model = fit_factors(
+            known,
+            model,
+            _SWEEPS_PER_RANK,
+            rng,
+            noise_by_column=noise_by_column,
+            is_grown=True,
+            sweeps=UnrecordedSweeps(),
+        )
+        left, right = model.left.means, model.right.means
 
 
 def _make_model_from_factors(known: KnownEntries, left: np.ndarray, right: np.ndarray, variance: float) -> FactorModel:

@@ -23,8 +23,9 @@ from ._column_types import (
     list_indicators,
     restore_types,
 )
-from ._completion import choose_column_scales, draw_held_out_mask, select_normal_model
-from ._factor_model import FactorModel, compute_row_posteriors, fit_factors
+from ._completion import choose_column_scales, select_normal_model
+from ._factor_model import FactorModel, compute_row_posteriors, fit_factors, grow_initial_model
+from ._gap_patterns import MIN_ENTRIES, draw_held_out_mask, has_patterned_gaps
 from ._held_out import HeldOut
 from ._known_entries import KnownEntries, column_means
 from ._model_choice import (
@@ -44,6 +45,7 @@ __all__ = ["LowRankImputer"]
 _OUTLIER_DISTANCE = 30  # times the range of the central 90% of a column; one such entry in 10,000 doubles its variance
 _FOLDS = 5
 _MIN_CROSS_VALIDATED = 50  # entries; fewer cannot show that a model beats the means
+_CONVINCING_ERROR = 0.4  # standard deviations; even a few held-out entries seldom give so low an error by chance
 _MIN_SIGNED_ENTRIES = 20  # known entries of one sign, after which the next has the other one with a chance below 5%
 
 # Rows of a long table on which models are compared. With k rows for each column, estimating the covariance raises the
@@ -80,7 +82,7 @@ class LowRankImputer(CitableEstimator, TableTransformer):
     "02100" or truth values gets the most probable of its 50 commonest values, and enters the model as their indicators.
 
     After `fit`: `rank_`, the number of columns for the full covariance; `n_iter_`; `held_out_error_`, in standard
-    deviations of the columns, or NaN for fewer than 200 known entries.
+    deviations of the columns, or NaN if there are too few entries. Held-out entries resemble the gaps, blocks too.
 
     **Example:**
 
@@ -174,8 +176,11 @@ class LowRankImputer(CitableEstimator, TableTransformer):
         known = KnownEntries.from_table(sample)
 
         # The indicators of one entry give each other away, so all are held out with the first, whose code is 1.
+        is_patterned = has_patterned_gaps(KnownEntries.from_table(sample[:, codes <= 1]))
         first_indicators = np.arange(len(known.values)) - np.maximum(codes - 1, 0)[known.columns]
-        is_held_out = draw_held_out_mask(known, random)[first_indicators]
+        min_entries = _MIN_CROSS_VALIDATED if is_patterned else MIN_ENTRIES
+        is_drawn = draw_held_out_mask(known, random, is_patterned=is_patterned, min_entries=min_entries)
+        is_held_out = is_drawn[first_indicators]
         training = known.subset(~is_held_out)
         held_out = known.subset(is_held_out)
 
@@ -187,23 +192,40 @@ class LowRankImputer(CitableEstimator, TableTransformer):
             self._fit_default_model(standardized, known, random)
             return
 
-        def fit(entries: KnownEntries, rank_or_model: int | FactorModel) -> FactorModel:
-            return fit_factors(entries, rank_or_model, int(self.max_iter), random, noise_by_column=True)
+        last_model: FactorModel | None = None
+
+        def fit(entries: KnownEntries, start: int | FactorModel) -> FactorModel:
+            nonlocal last_model
+            if is_patterned and isinstance(start, int):
+                # The means of the known entries are not those of the columns, so offsets are fitted too.
+                start = grow_initial_model(
+                    entries, start, random, noise_by_column=True, has_offsets=True, smaller=last_model
+                )
+            last_model = fit_factors(
+                entries, start, int(self.max_iter), random, noise_by_column=True, is_grown=is_patterned
+            )
+            return last_model
 
         # The trial is None if the user has fixed the rank, or if normal models would take too long.
         normal_trial = select_normal_model(training, held_out) if self.rank is None else None
 
         # With many rows, a factor model can win only if the data have almost exactly a low rank. A sizable error of the
-        # normal model rules that out.
+        # normal model rules that out, unless it must extrapolate.
         is_noisy = normal_trial is not None and normal_trial.error > _NEARLY_EXACT
         factor_model = None
-        if not (is_noisy and has_many_rows):
+        if is_patterned or not (is_noisy and has_many_rows):
             max_rank = min(max(width // _COLUMNS_PER_FACTOR, _CHEAP_RANK), MAX_RANK) if is_noisy else MAX_RANK
 
             # Until the winner is known, `held_out_error_` is the error of the factor model.
             factor_model, self.held_out_error_ = best_factor_model(
-                functools.partial(fit, training), held_out, self.rank, max_rank
+                functools.partial(fit, training), held_out, self.rank, max_rank, min_rank=1 if is_patterned else 2
             )
+
+        is_small = len(known.values) < MIN_ENTRIES
+        if is_small and self.rank is None and self.held_out_error_ > _CONVINCING_ERROR:
+            self.held_out_error_ = np.nan
+            self._fit_default_model(standardized, known, random)
+            return
 
         if normal_trial and (factor_model is None or normal_trial.error <= self.held_out_error_):
             # Refit the normal model to as many rows as is cheap.
@@ -214,11 +236,11 @@ class LowRankImputer(CitableEstimator, TableTransformer):
         else:
             assert factor_model is not None
             final_model = fit(known, factor_model)
-            self._store_model(final_model, rank=factor_model.left.means.shape[1])
+            self._store_model(final_model, rank=factor_model.left.means.shape[1] - is_patterned)
             warn_if_unsettled(final_model.has_settled, self.max_iter)
             predictions = held_out.product_at_entries(factor_model.left.means, factor_model.right.means)
 
-        if is_held_out.any():
+        if is_held_out.any() and not is_small:
             validation = HeldOut(held_out.values, predictions, means=column_means(training)[held_out.columns])
             self._shrinkage_factor, self.held_out_error_ = trust_and_error(validation)
 

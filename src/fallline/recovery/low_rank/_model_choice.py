@@ -58,9 +58,9 @@ def check_settings_and_seed(rank: int | None, max_iter: int, seed: Seed, shape: 
         raise InputError("random_state", got=repr(seed), expected="a seed, or NumPy's RandomState") from None
 
 
-def _candidate_ranks(shape: tuple[int, int], max_rank: int) -> Iterator[int]:
-    """Yield 2, 4, 8, … and at last the largest rank that the shape and `max_rank` allow."""
-    rank = 2
+def _candidate_ranks(shape: tuple[int, int], min_rank: int, max_rank: int) -> Iterator[int]:
+    """Yield `min_rank`, its double, and so on, and at last the largest rank that the shape and `max_rank` allow."""
+    rank = min_rank
     largest = min(*shape, max_rank)
     while rank < largest:
         yield rank
@@ -69,7 +69,7 @@ def _candidate_ranks(shape: tuple[int, int], max_rank: int) -> Iterator[int]:
 
 
 def best_factor_model(
-    fit: Callable[[int], _Model], held: KnownEntries, rank: int | None, max_rank: int = MAX_RANK
+    fit: Callable[[int], _Model], held: KnownEntries, rank: int | None, max_rank: int = MAX_RANK, min_rank: int = 2
 ) -> tuple[_Model, float]:
     """Return the model `fit(rank)` and its root mean square error on the held-out entries `held`.
 
@@ -77,7 +77,7 @@ def best_factor_model(
     """
     best_model = None
     best_error = np.inf
-    candidates = _candidate_ranks(held.shape, max_rank) if rank is None else [int(rank)]
+    candidates = _candidate_ranks(held.shape, min_rank, max_rank) if rank is None else [int(rank)]
     for candidate_rank in candidates:
         model = fit(candidate_rank)
         if not len(held.values):

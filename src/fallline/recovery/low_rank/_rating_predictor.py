@@ -14,8 +14,9 @@ from ...core.arrays.inputs import as_float64, as_numpy
 from ...core.errors import InputError, check_flag, warn_user
 from ...core.models.tensors import is_tensor
 from ...core.results._references import CitableEstimator
-from ._completion import draw_held_out_mask, rms
+from ._completion import rms
 from ._factor_model import FactorModel, fit_factors
+from ._gap_patterns import draw_held_out_mask
 from ._held_out import Compression, HeldOut, choose_compression
 from ._known_entries import KnownEntries, column_means
 from ._mean_field import MeanFieldModel, fit_mean_field, leaves_only_noise

@@ -1,0 +1,72 @@
+"""Tables whose gaps form blocks, which a model must fill by extrapolation."""
+
+import numpy as np
+import pytest
+
+from fallline.recovery import LowRankImputer, matrix_completion, observed
+from fallline.recovery.low_rank._gap_patterns import has_patterned_gaps
+from fallline.recovery.low_rank._known_entries import KnownEntries
+
+MONTHS, STORES = np.indices((48, 60))
+GAPS = {
+    "block": (MONTHS >= 24) & (STORES < 6),
+    "one column": (MONTHS >= 24) & (STORES == 0),
+    "stairs": MONTHS > 12 + 0.7 * STORES,
+    "block among random gaps": (MONTHS >= 24) & (STORES < 6) | (np.random.default_rng(1).random((48, 60)) < 0.2),
+}
+
+
+def make_sales(noise):
+    """Sixty stores grow by 4% a month: a table of rank 1."""
+    random = np.random.default_rng(0)
+    sales = np.exp(0.04 * MONTHS) * random.uniform(50, 150, 60)
+    return sales * (1 + noise * random.normal(size=sales.shape))
+
+
+def relative_error(filled, truth, is_gap):
+    return np.sqrt(np.mean((filled / truth - 1)[is_gap] ** 2))
+
+
+@pytest.mark.parametrize("noise", [0.0, 0.02])
+@pytest.mark.parametrize("gaps", GAPS)
+def test_the_imputer_follows_a_common_trend_through_the_gaps(gaps, noise):
+    sales = make_sales(noise)
+    filled = LowRankImputer().fit_transform(np.where(GAPS[gaps], np.nan, sales))
+    assert relative_error(filled, sales, GAPS[gaps]) < 2 * noise + 1e-5
+
+
+@pytest.mark.parametrize("noise", [0.0, 0.02])
+@pytest.mark.parametrize("rank", [2, 5])
+def test_a_spare_rank_is_harmless(rank, noise):
+    sales = make_sales(noise)
+    table = np.where(GAPS["block"], np.nan, sales)
+    factors = matrix_completion(*observed(table), rank).x
+    for filled in (np.asarray(factors.left @ factors.right.T), LowRankImputer(rank).fit_transform(table)):
+        assert relative_error(filled, sales, GAPS["block"]) < 2 * noise + 1e-5
+
+
+def test_a_small_table_follows_its_trend_too():
+    sales, is_gap = make_sales(0.02)[::2, 4:12], GAPS["block"][::2, 4:12]
+    assert relative_error(LowRankImputer().fit_transform(np.where(is_gap, np.nan, sales)), sales, is_gap) < 0.05
+
+
+def test_the_held_out_error_shows_that_a_block_is_hard_to_predict():
+    """Each store goes its own way in the last two years, where random entries would be mostly the easy early ones."""
+    sales = make_sales(0.0)
+    sales[36:] *= 1 + 0.2 * np.random.default_rng(2).normal(size=(12, 60))
+    is_gap = (MONTHS >= 36) & (STORES < 6)
+    table = np.where(is_gap, np.nan, sales)
+    imputer = LowRankImputer().fit(table)
+    error = np.sqrt(np.mean(((imputer.transform(table) - sales) / sales.std(axis=0))[is_gap] ** 2))
+    assert 0.5 * error < imputer.held_out_error_ < 2 * error
+
+
+@pytest.mark.parametrize("shape", [(48, 60), (1000, 5), (20, 300)])
+@pytest.mark.parametrize("fraction", [0.001, 0.05, 0.5])
+def test_random_gaps_have_no_pattern(shape, fraction):
+    table = np.where(np.random.default_rng(0).random(shape) < fraction, np.nan, 1.0)
+    assert not has_patterned_gaps(KnownEntries.from_table(table))
+
+
+def test_blocks_that_leave_all_counts_equal_are_a_pattern():
+    assert has_patterned_gaps(KnownEntries.from_table(np.where(MONTHS // 8 == STORES // 10, np.nan, 1.0)))
