@@ -89,12 +89,15 @@ def test_hours_without_dates_keep_their_weekend():
 @pytest.mark.parametrize("period", [30, 100, 365.25])
 def test_a_second_period_is_found(period):
     t = np.arange(1200)
-    assert find_long_periods(3 * (t % 7 == 0) + 3 * np.sin(2 * np.pi * t / period) + NOISE, 7, ()) == [period]
+    y = 3 * (t % 7 == 0) + 3 * np.sin(2 * np.pi * t / period) + NOISE
+    assert find_long_periods(y, np.isnan(y), 7, ()) == [period]
 
 
 def test_noise_and_walks_have_no_long_period():
     for noise in np.random.default_rng(1).normal(size=(15, 500)):
-        assert not any(find_long_periods(y, 1, ()) for y in (noise, noise.cumsum(), noise.cumsum().cumsum()))
+        assert not any(
+            find_long_periods(y, np.isnan(y), 1, ()) for y in (noise, noise.cumsum(), noise.cumsum().cumsum())
+        )
 
 
 def test_counts_stay_nonnegative():

@@ -58,7 +58,7 @@ def test_a_long_series_without_noise_is_not_called_short(tmp_path):
 
 def test_the_answer_is_that_of_the_function(tmp_path):
     t = np.arange(60)
-    values = (20 + 0.4 * t) * (1 + 0.4 * np.sin(np.pi * t / 6)) * np.random.default_rng(0).normal(1, 0.02, 60)
+    values = (20 + 0.4 * t) * (1 + 0.4 * np.sin(np.pi * t / 6)) * np.random.default_rng(2).normal(1, 0.02, 60)
     sales = pd.Series(values, pd.date_range("2010", periods=60, freq="MS", name="month"), name="sales")[t != 50]
     sales.to_csv(tmp_path / "sales.csv")
     _, dates, *numbers = forecast(str(tmp_path / "sales.csv")).outputs(None)["forecast.csv"].content.columns

@@ -10,10 +10,11 @@ from typing import NamedTuple
 
 import numpy as np
 import scipy
-from jaxtyping import Float, Int
+from jaxtyping import Bool, Float, Int
 
 from ..core.errors import InputError, check_count, check_flag, warn_user
-from ._smoothing import Series
+from ._arma import Arma
+from ._observations import Observations, Series
 from .calendar_terms import Terms, compute_trend_p_value, find_season_in_residuals
 from .regression import Regression, fit_linear_regression
 
@@ -44,46 +45,86 @@ _POSSIBLE_TREND_P_VALUE = 0.02  # Below this a note suggests one.
 _EXTRA_VALUES_FOR_TESTS = 3  # The F tests for a trend and a season need this many values more than the fit.
 _MIN_RELATIVE_SIGMA = 1e-6  # A bootstrap refit whose σ is a smaller fraction of the original σ counts as exact.
 _SUGGESTED_LAG_LIMIT = 60  # Only shorter lags are tested for autocorrelation.
+_MIN_ROWS_PER_COEFFICIENT = 3  # With fewer rows that are free of gaps, a fit is too uncertain to be of use.
+_UNKNOWN_SHOCK = 1e3  # in units of σ; a shock of this size leaves a value free
 
 Lags = Int[np.ndarray, " lags"]
 
 
 class Futures(NamedTuple):
-    """The next steps of a series, for each draw of the parameters: their means, and their responses σψ to one shock."""
+    """The next steps of a series, for each draw of the parameters: their means, and their responses σψ to one shock.
+
+    `noise` is the relative size of the shock of each step, or one number for all.
+    """
 
     means: Float[np.ndarray, "draws steps"]
     responses: Float[np.ndarray, "draws steps"]
+    noise: Float[np.ndarray, " steps"] | float = 1.0
 
     def compute_step_moments(self) -> tuple[np.ndarray, np.ndarray]:
         """Return the mean and the standard deviation of each step."""
-        return self.means, np.hypot.accumulate(self.responses, axis=1)
+        if np.ptp(self.noise) == 0:
+            return self.means, self.noise * np.hypot.accumulate(self.responses, axis=1)
+        units = self.responses[:, :1]  # so that squares do not overflow
+        variances = _convolve_rows((self.responses / units) ** 2, np.square(self.noise))
+        return self.means, units * np.sqrt(variances)
 
-    def compute_total_moments(self) -> tuple[np.ndarray, np.ndarray]:
-        """Return the mean and the standard deviation of the sum of the steps."""
-        return self.means.sum(1), np.linalg.norm(np.cumsum(self.responses, axis=1), axis=1)
+    def compute_total_moments(
+        self, is_counted: Bool[np.ndarray, " steps"] | None = None
+    ) -> tuple[np.ndarray, np.ndarray]:
+        """Return the mean and the standard deviation of the sum of all steps, or of those that `is_counted` marks."""
+        if is_counted is None or is_counted.all():
+            means, effects = self.means, np.cumsum(self.responses, axis=1)
+        else:
+            means, effects = self.means[:, is_counted], _convolve_rows(self.responses, is_counted[::-1].astype(float))
+
+        # The effects of the shocks on the sum begin with that of the last shock.
+        return means.sum(1), np.linalg.norm(effects * np.flip(self.noise), axis=1)
 
     def cdf(self, y: Float[np.ndarray, " steps"]) -> Float[np.ndarray, " steps+1"]:
         """Evaluate the predictive distribution function of each step at its value in y, and that of their sum.
 
-        A backtest calls this because building SciPy's distributions for each of its forecasts would be slow.
+        The sum leaves out the steps at which y is NaN. A backtest calls this because building SciPy's distributions
+        for each of its forecasts would be slow.
         """
         step_means, step_deviations = self.compute_step_moments()
-        total_means, total_deviations = self.compute_total_moments()
+        total_means, total_deviations = self.compute_total_moments(~np.isnan(y))
         means = np.column_stack([step_means, total_means])
         deviations = np.column_stack([step_deviations, total_deviations])
-        return scipy.special.ndtr((np.append(y, y.sum()) - means) / deviations).mean(0)
+        return scipy.special.ndtr((np.append(y, np.nansum(y)) - means) / deviations).mean(0)
+
+
+def _convolve_rows(rows: Float[np.ndarray, "draws steps"], kernel: Float[np.ndarray, " steps"]) -> np.ndarray:
+    return scipy.signal.fftconvolve(rows, kernel[None], axes=1)[:, : len(kernel)]
 
 
 class Autoregression(NamedTuple):
     """An autoregression with these `lags` and calendar `terms`, fitted to the series `y`.
 
     A vector β of coefficients has the intercept, then one φ for each lag, and then the coefficients of the terms.
+    `times` are those of the values that the regression has fitted.
     """
 
-    y: Series
+    y: Observations
     lags: Lags
     terms: Terms
     fit: Regression
+    times: Int[np.ndarray, " rows"]
+
+    @property
+    def residuals(self) -> Series:
+        """The residual at each time of the series, or NaN where the regression has none."""
+        residuals = np.full(len(self.y.values), np.nan)
+        residuals[self.times] = self.fit.residuals
+        return residuals
+
+    @property
+    def polynomial(self) -> Float[np.ndarray, " order+1"]:
+        """The coefficients of 1 − Σₖ φₖ Bᵏ, in rising powers of the shift B."""
+        polynomial = np.zeros(self.lags[-1] + 1)
+        polynomial[0] = 1
+        polynomial[self.lags] = -self.fit.beta[self.phi_slice]
+        return polynomial
 
     @property
     def phi_slice(self) -> slice:
@@ -93,7 +134,7 @@ class Autoregression(NamedTuple):
     @property
     def has_noise(self) -> bool:
         """Whether the residuals are more than rounding errors."""
-        return bool(self.fit.sigma > _NEGLIGIBLE_NOISE * np.abs(self.y).max())
+        return bool(self.fit.sigma > _NEGLIGIBLE_NOISE * np.abs(self.y.values).max())
 
     @property
     def is_identified(self) -> bool:
@@ -113,7 +154,9 @@ class Autoregression(NamedTuple):
         constants = betas[:, 0] - betas[:, 1:] @ self.fit.center  # The regression has centered its columns.
         return constants[:, None] + betas[:, self.phi_slice.stop :] @ self.terms.regressors_at(times).T
 
-    def predict(self, steps: int, betas: np.ndarray, sigmas: np.ndarray) -> tuple[Futures, Futures]:
+    def predict(
+        self, steps: int, betas: np.ndarray, sigmas: np.ndarray, rng: np.random.Generator
+    ) -> tuple[Futures, Futures]:
         """Forecast the next `steps` values, both for random draws of the parameters and for their estimate.
 
         `betas` has the coefficients β of each draw as a row, and the column `sigmas` has the noise level σ of each
@@ -129,8 +172,12 @@ class Autoregression(NamedTuple):
         order = self.lags[-1]
         with np.errstate(over="ignore", invalid="ignore"):
             # The means continue the series without noise, driven by the constant, the trend and the season.
-            trend_and_season = self.deterministic_part(all_betas, len(self.y) + np.arange(steps))
-            means = _simulate_recurrence(self.y[-order:], self.lags, lag_coefficients, trend_and_season)
+            trend_and_season = self.deterministic_part(all_betas, len(self.y.values) + np.arange(steps))
+            means = _simulate_recurrence(self.y.values[-order:], self.lags, lag_coefficients, trend_and_season)
+            if self.y.is_gap[-order:].any():
+                correction, gap_errors = self._allow_for_recent_gaps(steps)
+                means += correction
+                means[1:] += sigmas * rng.standard_normal((len(sigmas), gap_errors.shape[1])) @ gap_errors.T
 
             # Each row is (σ, 0, 0, …). The responses continue a series of zeros with this noise.
             single_shock = all_sigmas * (np.arange(steps) == 0)
@@ -144,15 +191,41 @@ class Autoregression(NamedTuple):
             stable_draw_rows = 1 + np.flatnonzero(shock_growth[1:] <= max_growth)
         if len(stable_draw_rows) == 0:
             raise InputError("steps", got=steps, expected="fewer: all samples of the autoregression explode")
-        return Futures(means[stable_draw_rows], responses[stable_draw_rows]), Futures(means[:1], responses[:1])
+
+        # σ is that of the plain residuals, so rescale it to those that are divided by the size of their noise.
+        residuals = self.fit.residuals
+        noise_ratio = np.linalg.norm(residuals / self.y.noise[self.times]) / np.linalg.norm(residuals)
+        noise = noise_ratio * self.y.future_noise(steps)
+        return Futures(means[stable_draw_rows], responses[stable_draw_rows], noise), Futures(
+            means[:1], responses[:1], noise
+        )
+
+    def _allow_for_recent_gaps(self, steps: int) -> tuple[Float[np.ndarray, " steps"], Float[np.ndarray, "steps r"]]:
+        """Return the change of a forecast if the model itself estimates the gaps that the forecast starts from.
+
+        Also return a factor of the covariance that these gaps add, in units of σ.
+        """
+        values, is_gap, noise = self.y
+        order = self.lags[-1]
+        earlier_values, targets = build_lagged_regression(values, self.lags)
+        forcing = self.deterministic_part(self.fit.beta[None], np.arange(order, len(values)))[0]
+        shocks = targets - earlier_values @ self.fit.beta[self.phi_slice] - forcing
+
+        # The first values have no past, so their shocks are unknown.
+        shock_sizes = np.append(np.full(order, _UNKNOWN_SHOCK), noise[order : len(values)])
+        process = Arma(self.polynomial, np.ones(1), shock_sizes, is_gap)
+        errors = scipy.signal.lfilter([1.0], self.polynomial, np.pad(shocks, (order, steps)))
+        past_errors = errors[:-steps, None]
+        continued, gap_errors = process.extend(past_errors, process.whiten(past_errors)[0], steps)
+        return continued[:, 0] - errors[-steps:], gap_errors
 
 
-def fit_autoregression(y: Series, lags: Lags, terms: Terms, *, is_preliminary: bool = False) -> Autoregression:
+def fit_autoregression(y: Observations, lags: Lags, terms: Terms, *, is_preliminary: bool = False) -> Autoregression:
     """Fit an autoregression by least squares. Raise an `InputError` if the series has too little noise for that.
 
     A preliminary fit makes no forecast, so it need not be identified.
     """
-    model = Autoregression(y, lags, terms, _regress_on_past(y, lags, terms))
+    model = _fit_to_known_values(y, lags, terms)
     if model.is_identified or is_preliminary:
         return model
     if not model.has_noise:
@@ -162,12 +235,14 @@ def fit_autoregression(y: Series, lags: Lags, terms: Terms, *, is_preliminary: b
     )
 
 
-def continue_exact_series(y: Series, lags: Lags, terms: Terms, steps: int) -> Futures | None:
+def continue_exact_series(observations: Observations, lags: Lags, terms: Terms, steps: int) -> Futures | None:
     """Continue a series that its own past explains exactly, such as a constant or a line. Return None for any other.
 
     The noise is taken to be as large as rounding errors, so that the result is still a distribution.
     """
-    model = Autoregression(y, lags, terms, _regress_on_past(y, lags, terms))
+    y = observations.values
+    times = np.arange(lags[-1], len(y))
+    model = Autoregression(observations, lags, terms, _regress_on_past(y, lags, terms, times), times)
     if model.has_noise:
         return None
     beta = model.fit.beta[None]
@@ -180,11 +255,28 @@ def continue_exact_series(y: Series, lags: Lags, terms: Terms, steps: int) -> Fu
     return Futures(means, _NEGLIGIBLE_NOISE * sizes * np.arange(1, steps + 1))
 
 
-def _regress_on_past(y: Series, lags: Lags, terms: Terms) -> Regression:
-    """Regress each value of the series on its earlier values and on the calendar terms."""
-    earlier_values, targets = build_lagged_regression(y, lags)
-    times = np.arange(lags[-1], len(y))
-    return fit_linear_regression(np.hstack([earlier_values, terms.regressors_at(times)]), targets)
+def _fit_to_known_values(y: Observations, lags: Lags, terms: Terms) -> Autoregression:
+    """Fit an autoregression to the rows that are free of gaps, or else to all rows whose target is known."""
+    values, is_gap, _ = y
+    times = np.arange(lags[-1], len(values))
+    has_gap_at_lag, is_target_gap = build_lagged_regression(is_gap, lags)
+    complete_times = times[~is_target_gap & ~has_gap_at_lag.any(axis=1)]
+    coefficient_count = 1 + len(lags) + terms.num_coefficients
+    if is_gap.any() and len(complete_times) >= _MIN_ROWS_PER_COEFFICIENT * coefficient_count:
+        model = Autoregression(y, lags, terms, _regress_on_past(values, lags, terms, complete_times), complete_times)
+        if model.is_identified:
+            return model
+
+    # A filled value gives the next known one away, so the last known value stands in for it.
+    last_known_times = np.maximum.accumulate(np.where(is_gap, 0, np.arange(len(values))))
+    if np.count_nonzero(~is_target_gap) > coefficient_count:
+        times = times[~is_target_gap]
+    return Autoregression(y, lags, terms, _regress_on_past(values[last_known_times], lags, terms, times), times)
+
+
+def _regress_on_past(y: Series, lags: Lags, terms: Terms, times: Int[np.ndarray, " rows"]) -> Regression:
+    """Regress the values of the series at these times on their earlier values and on the calendar terms."""
+    return fit_linear_regression(np.hstack([y[times[:, None] - lags], terms.regressors_at(times)]), y[times])
 
 
 def build_lagged_regression(y: Series, lags: Lags) -> tuple[Float[np.ndarray, "rows lags"], Float[np.ndarray, " rows"]]:
@@ -223,7 +315,8 @@ def choose_trend_and_season(
     # Skip the tests if the series is too short for them, or if its noise is only rounding error.
     if len(y) < min_length + _EXTRA_VALUES_FOR_TESTS:
         return terms, []
-    fit = _regress_on_past(y, lags, terms)
+    times = np.arange(lags[-1], len(y))
+    fit = _regress_on_past(y, lags, terms, times)
     has_noise = fit.sigma > _NEGLIGIBLE_NOISE * np.abs(y).max()
     if not has_noise:
         return terms, []
@@ -234,7 +327,7 @@ def choose_trend_and_season(
         # If the period is among the lags, the autoregression already models the season.
         if found_period and found_period not in lags:
             terms = terms._replace(season=found_period)
-            fit = _regress_on_past(y, lags, terms)
+            fit = _regress_on_past(y, lags, terms, times)
 
     if not should_test_trend:
         return terms, []
@@ -247,7 +340,7 @@ def _add_trend_if_significant(y: Series, lags: Lags, terms: Terms, fit: Regressi
     Return the terms, and a list that has a note if a trend is possible but not clear.
     """
     with_trend = terms._replace(trend=True)
-    p_value = compute_trend_p_value(fit, _regress_on_past(y, lags, with_trend))
+    p_value = compute_trend_p_value(fit, _regress_on_past(y, lags, with_trend, np.arange(lags[-1], len(y))))
     if p_value < _CLEAR_TREND_P_VALUE:
         return with_trend, []
     if p_value < _POSSIBLE_TREND_P_VALUE:
@@ -275,12 +368,13 @@ def bootstrap_parameters(
 
         β = β̂ − (β* − β̂) σ̂ / σ*,    σ = σ̂² / σ*.
     """
-    y, lags, terms, fit = model
+    observations, lags, terms, fit, times = model
+    y = observations.values
     order = lags[-1]
     residual_count = len(fit.residuals)
 
     # Residuals are smaller than the true errors, so scale them up according to their degrees of freedom.
-    errors = rng.choice(fit.residuals, (num_draws, residual_count)) * np.sqrt(residual_count / fit.degrees_of_freedom)
+    errors = rng.choice(fit.residuals, (num_draws, len(y) - order)) * np.sqrt(residual_count / fit.degrees_of_freedom)
 
     # A simulated series follows yₜ = Σₖ φₖ yₜ₋ₖ + forcingₜ, where the forcing is intercept + trend + season + error.
     forcing = model.deterministic_part(fit.beta[None], np.arange(order, len(y))) + errors
@@ -291,7 +385,7 @@ def bootstrap_parameters(
 
     # Each simulated series begins with the same first values as the real one.
     for simulated in _simulate_recurrence(y[:order], lags, phis, forcing):
-        refit = _regress_on_past(np.append(y[:order], simulated), lags, terms)
+        refit = _regress_on_past(np.append(y[:order], simulated), lags, terms, times)
 
         # A refit has σ* = 0 if the same residual was drawn every time. Such a refit is skipped.
         if refit.sigma > _MIN_RELATIVE_SIGMA * fit.sigma:
@@ -322,10 +416,7 @@ def check_explosion(model: Autoregression, steps: int) -> list[str]:
 
     Return a list with the warning, or an empty list.
     """
-    polynomial = np.zeros(model.lags[-1] + 1)
-    polynomial[0] = 1
-    polynomial[model.lags] = -model.fit.beta[model.phi_slice]
-    growth_per_step = np.abs(np.roots(polynomial)).max()
+    growth_per_step = np.abs(np.roots(model.polynomial)).max()
     if growth_per_step <= 1:
         return []
 
@@ -361,8 +452,8 @@ def suggest_lags(model: Autoregression) -> list[str]:
     Return a list with the suggestion, or an empty list.
     """
     lags = model.lags
-    unit_residuals = model.fit.residuals / np.linalg.norm(model.fit.residuals)
-    count = len(unit_residuals)
+    unit_residuals = np.nan_to_num(model.residuals[lags[-1] :]) / np.linalg.norm(model.fit.residuals)
+    count = len(model.times)
     candidates = [lag for lag in range(1, min(count // 2, _SUGGESTED_LAG_LIMIT)) if lag not in lags]
     if not candidates:
         return []

@@ -10,8 +10,8 @@ walk around the cycle, which lets a few cycles show a long season.
 
 The season may grow linearly with the level, as in a multiplicative model whose origin is estimated too, and the noise
 wₜ with its square root, as that of counts does. Where σ has drifted, or grows faster, old residuals count less for its
-future value. A steep trend may break, so the forecast of a series with one is less certain than its model says, the
-more so the further it looks beyond the series' length.
+future value. Filled gaps do not count as data. A steep trend may break, so the forecast of a series with one
+is less certain than its model says, the more so the further it looks beyond the series' length.
 """
 
 from __future__ import annotations
@@ -26,17 +26,20 @@ import scipy
 from jaxtyping import Float
 
 from .._deprecated import serve_old_names
+from ._arma import Arma
+from ._observations import Observations, Series
 from .calendar_terms import Terms
 
 __all__ = [
     "Smoothing",
+    "choose_forgetting_factor",
     "compute_model_posterior",
+    "compute_residuals",
     "favor_walks_with_drift",
     "find_clear_period",
     "find_likely_period",
     "sample_model_forecasts",
 ]
-Series = Float[np.ndarray, " n"]
 
 _CALENDAR_PERIODS = (4, 7, 12, 24, 52)  # These are tried even where they are too weak to be found among all periods.
 _SEASON_P_VALUE = 0.05  # This is lenient, because the weights of the models decide afterwards.
@@ -181,14 +184,18 @@ def _add_wandering_season(model: _ErrorModel, period: int, theta: float, prior_w
     )
 
 
-def _local_levels(y: Series, period: int) -> Float[np.ndarray, " n+1"]:
+def _local_levels(y: Observations, period: int) -> Float[np.ndarray, " n+1"]:
     """Return the mean of the values just before each time, minus the overall mean; also for the next time."""
-    width = min(max(period, 8), len(y))
-    means = np.convolve(y - y.mean(), np.ones(width) / width, "valid")
+    width = min(max(period, 8), len(y.values))
+    means = np.convolve(y.values - y.values.mean(), np.ones(width) / width, "valid")
+
+    # The lowest level gets the least noise, so filled values must not set it.
+    gap_counts = np.convolve(y.is_gap, np.ones(width), "valid")
+    means = np.maximum(means, means[gap_counts <= np.median(gap_counts)].min())
     return np.concatenate([np.full(width, means[0]), means])
 
 
-def _compute_season_amplitudes(y: Series, period: int, growth: float, steps: int = 0) -> Series:
+def _compute_season_amplitudes(y: Observations, period: int, growth: float, steps: int = 0) -> Series:
     """Return the size of the season at each time of the series and `steps` more, scaled to a mean of 1 on the series.
 
     The size is linear in the local level, with the slope `growth`. In the future the level is taken as constant.
@@ -196,7 +203,7 @@ def _compute_season_amplitudes(y: Series, period: int, growth: float, steps: int
     levels = _local_levels(y, period)
     extended_levels = np.append(levels[:-1], np.full(steps, levels[-1]))
     sizes = 1 + growth * (extended_levels - levels.min())
-    return sizes / sizes[: len(y)].mean()
+    return sizes / sizes[: len(y.values)].mean()
 
 
 def _build_design_matrix(season_amplitudes: Series, period: int) -> Float[np.ndarray, "n k"]:
@@ -296,7 +303,7 @@ def _compute_period_p_value(values: Series, period: int) -> float:
 
 
 def compute_model_posterior(
-    y: Series, trend: bool | None, periods: Iterable[int], is_season_given: bool
+    y: Observations, trend: bool | None, periods: Iterable[int], is_season_given: bool
 ) -> tuple[list[Smoothing], np.ndarray]:
     """List the plausible models of the series y, and compute their posterior probabilities.
 
@@ -312,13 +319,7 @@ def compute_model_posterior(
         period_models, period_log_posteriors = _search_season_growth(y, trend, period, is_season_given)
         models += period_models
         log_posteriors += period_log_posteriors
-    weights = scipy.special.softmax(np.concatenate(log_posteriors))
-
-    # The forgetting factor makes old residuals count less in the estimate of the noise. It is chosen from the residuals
-    # of the best model, which need no forecast steps.
-    best_model = models[int(np.argmax(weights))]
-    forgetting_factor = _choose_forgetting_factor(_fit_model(y, best_model, steps=0).residuals)
-    return [model._replace(forgetting_factor=forgetting_factor) for model in models], weights
+    return models, scipy.special.softmax(np.concatenate(log_posteriors))
 
 
 def favor_walks_with_drift(models: list[Smoothing], probabilities: np.ndarray) -> np.ndarray:
@@ -332,7 +333,7 @@ def favor_walks_with_drift(models: list[Smoothing], probabilities: np.ndarray) -
 
 
 def _search_season_growth(
-    y: Series, trend: bool | None, period: int, is_season_given: bool
+    y: Observations, trend: bool | None, period: int, is_season_given: bool
 ) -> tuple[list[Smoothing], list[np.ndarray]]:
     """List models of the series y whose seasonal amplitude grows with the series' level (its local mean).
 
@@ -346,7 +347,7 @@ def _search_season_growth(
     Return the models, and for each ratio an array with the unnormalized log posteriors of its models.
     """
     # The slope below is divided by the range of the levels. The floor keeps it moderate if the level hardly varies.
-    level_range = max(np.ptp(_local_levels(y, period)), y.std())
+    level_range = max(np.ptp(_local_levels(y, period)), y.values.std())
     models = []
     log_posteriors_by_ratio = []
     best_log_evidence = -np.inf
@@ -363,12 +364,13 @@ def _search_season_growth(
     return models, log_posteriors_by_ratio
 
 
-def _choose_forgetting_factor(residuals: Series) -> float:
+def choose_forgetting_factor(y: Observations, model: Smoothing) -> float:
     """Choose the factor by which old squared residuals are discounted in each step, when the variance is estimated.
 
     For each candidate, every residual is predicted by Student's t distribution from the discounted residuals before
     it. The candidate with the highest posterior probability wins.
     """
+    residuals = _fit_model(y, model, steps=0).residuals
     squares = residuals**2 / np.mean(residuals**2)
 
     # Each residual adds 1 to the degrees of freedom of later predictions, and its square to their sum of squares.
@@ -406,7 +408,7 @@ def _compute_student_log_density(
 
 
 def _compute_model_evidences(
-    y: Series, trend: bool | None, period: int, is_season_given: bool, growth: float
+    y: Observations, trend: bool | None, period: int, is_season_given: bool, growth: float
 ) -> tuple[list[Smoothing], np.ndarray]:
     """List regression models with a given season, and compute their unnormalized log posteriors.
 
@@ -443,7 +445,7 @@ def _compute_model_evidences(
 
 
 def _compute_log_marginal_likelihoods(
-    y: Series, error_models: list[_ErrorModel], prior_deviations: np.ndarray, period: int, growth: float
+    y: Observations, error_models: list[_ErrorModel], prior_deviations: np.ndarray, period: int, growth: float
 ) -> Float[np.ndarray, "error_models priors"]:
     """Compute the log marginal likelihood of a regression of y on a trend and a season, up to a constant.
 
@@ -454,15 +456,14 @@ def _compute_log_marginal_likelihoods(
     amplitudes = _compute_season_amplitudes(y, period, growth)
 
     # The model takes the variance of the noise to be proportional to the season's amplitude.
-    noise_scales = np.sqrt(amplitudes[:, None])
-    regressors_and_y = np.column_stack([_build_design_matrix(amplitudes, period), _standardize(y)])
+    noise_scales = np.sqrt(amplitudes) * y.noise[: len(amplitudes)]
+    regressors_and_y = np.column_stack([_build_design_matrix(amplitudes, period), _standardize(y.values)])
 
-    # Inverting the ARMA filter and dividing by the scale of the noise makes the errors white.
     grams = []
-    for model in error_models:
-        whitened = (
-            scipy.signal.lfilter(model.ar_polynomial, model.ma_polynomial, regressors_and_y, axis=0) / noise_scales
-        )
+    half_log_covariances = np.empty((len(error_models), 1))
+    for row, model in enumerate(error_models):
+        errors = Arma(model.ar_polynomial, model.ma_polynomial, noise_scales, y.is_gap)
+        whitened, half_log_covariances[row] = errors.whiten(regressors_and_y)
         grams.append(whitened.T @ whitened)
 
     # `_factor_ridge_systems` multiplies the regressors by their prior deviations, so that the prior is N(0, I) and has
@@ -475,8 +476,8 @@ def _compute_log_marginal_likelihoods(
     half_log_determinants = log_diagonals[..., :-1].sum(axis=-1)
     log_residual_norms = log_diagonals[..., -1]
 
-    degrees_of_freedom = len(y) - 1  # The intercept takes one.
-    return -half_log_determinants - degrees_of_freedom * log_residual_norms - np.log(noise_scales).sum()
+    degrees_of_freedom = np.count_nonzero(~y.is_gap) - 1  # The intercept takes one.
+    return -half_log_determinants - degrees_of_freedom * log_residual_norms - half_log_covariances
 
 
 def _list_prior_scales(
@@ -518,42 +519,40 @@ class _RidgeFit(NamedTuple):
     """The ridge regression of one model.
 
     **Fields:**
-    - `noise`, `design`: the relative size of the noise and the regressors, at the times of the series and after it.
-    - `innovations`: the regressors and the standardized series, filtered by a/m.
+    - `amplitudes`, `design`: the size of the season and the regressors, at the times of the series and after it.
+    - `errors`: the process of the regression's errors.
+    - `columns`, `whitened`: the regressors and the standardized series, before and after whitening.
     - `cholesky_factor`, `prior_deviations`: the result of `_factor_ridge_systems`, and the prior standard deviations
       that went into it.
-    - `residuals`: the whitened residuals of the posterior mean.
+    - `residuals`: the whitened residuals of the posterior mean, without those at gaps.
     """
 
-    noise: Series
+    amplitudes: Series
     design: np.ndarray
-    innovations: np.ndarray
+    errors: Arma
+    columns: np.ndarray
+    whitened: np.ndarray
     cholesky_factor: np.ndarray
     prior_deviations: np.ndarray
     residuals: Series
 
 
-def _fit_model(y: Series, model: Smoothing, steps: int) -> _RidgeFit:
+def _fit_model(y: Observations, model: Smoothing, steps: int) -> _RidgeFit:
     """Fit the coefficients of one model to the series, and extend its regressors `steps` into the future.
 
     The fit is a ridge regression of the standardized series on a constant, the time and the season.
     """
-    n = len(y)
+    n = len(y.values)
 
     # The season's amplitude is a linear function of the series' local mean, with the slope `model.growth`.
     season_amplitudes = _compute_season_amplitudes(y, model.period, model.growth, steps)
     design = _build_design_matrix(season_amplitudes, model.period)
 
     # The model takes the variance of the noise to be proportional to the season's amplitude.
-    noise_scales = np.sqrt(season_amplitudes)
-
-    # Inverting the ARMA filter makes the errors uncorrelated.
-    ar_polynomial, ma_polynomial = model.ar_polynomial, model.ma_polynomial
-    regressors_and_y = np.column_stack([design[:n], _standardize(y)])
-    filtered_columns = scipy.signal.lfilter(ar_polynomial, ma_polynomial, regressors_and_y, axis=0)
-
-    # Dividing by the scale of the noise gives them equal variances.
-    whitened = filtered_columns / noise_scales[:n, None]
+    noise_scales = np.sqrt(season_amplitudes[:n]) * y.noise[:n]
+    errors = Arma(model.ar_polynomial, model.ma_polynomial, noise_scales, y.is_gap)
+    regressors_and_y = np.column_stack([design[:n], _standardize(y.values)])
+    whitened, _ = errors.whiten(regressors_and_y)
 
     # `trend_size` and `season_size` are the prior standard deviations of the coefficients.
     prior_deviations = _prior_deviations(model.trend_size, model.season_size, model.is_season_smooth, model.period)
@@ -565,15 +564,24 @@ def _fit_model(y: Series, model: Smoothing, steps: int) -> _RidgeFit:
     scaled_beta = np.linalg.solve(L.T, c)
     beta = scaled_beta * prior_deviations
 
-    whitened_regressors, whitened_y = whitened[:, :-1], whitened[:, -1]
+    whitened_regressors, whitened_y = whitened[~y.is_gap, :-1], whitened[~y.is_gap, -1]
     return _RidgeFit(
-        noise=noise_scales,
+        amplitudes=season_amplitudes,
         design=design,
-        innovations=filtered_columns,
+        errors=errors,
+        columns=regressors_and_y,
+        whitened=whitened,
         cholesky_factor=cholesky_factor,
         prior_deviations=prior_deviations,
         residuals=whitened_y - whitened_regressors @ beta,
     )
+
+
+def compute_residuals(y: Observations, model: Smoothing) -> Series:
+    """Return the whitened residuals of a model at each time, with NaN at the gaps."""
+    residuals = np.full(len(y.values), np.nan)
+    residuals[~y.is_gap] = _fit_model(y, model, steps=0).residuals
+    return residuals
 
 
 def _standardize(y: Series) -> Series:
@@ -581,25 +589,29 @@ def _standardize(y: Series) -> Series:
 
 
 def sample_model_forecasts(
-    y: Series, model: Smoothing, steps: int, num_draws: int, rng: np.random.Generator
+    y: Observations, model: Smoothing, steps: int, num_draws: int, rng: np.random.Generator
 ) -> tuple[Float[np.ndarray, "1+draws steps"], Float[np.ndarray, "1+draws steps"]]:
     """Forecast the series by one model. Return the means of the next steps, and their responses to one shock.
 
     The first row of both is for the estimate of the coefficients β and the noise σ, and each other row for one draw.
     """
-    n = len(y)
+    n = len(y.values)
     fit = _fit_model(y, model, steps)
     betas, sigmas = _draw_parameters(fit, model.forgetting_factor, num_draws, rng)
 
-    continued_design, continued_series, response = _continue_arma_filter(model, fit.innovations, steps)
+    continued, gap_errors = fit.errors.extend(fit.columns, fit.whitened, steps)
+    continued_design, continued_series = continued[:, :-1], continued[:, -1]
 
     # The forecast is the future of the regression plus the future error, which is the series minus the regression.
     means = continued_series + betas @ (fit.design[n:] - continued_design).T
+    means[1:] += sigmas[1:, None] * rng.standard_normal((num_draws, gap_errors.shape[1])) @ gap_errors.T
 
     # The fit was for the standardized series, so restore the units.
-    responses = y.std() * fit.noise[-1] * sigmas[:, None] * response
-    responses[1:] = _allow_for_trend_breaks(y, responses[1:])
-    return y.mean() + y.std() * means, responses
+    values = y.values
+    response = scipy.signal.lfilter(model.ma_polynomial, model.ar_polynomial, scipy.signal.unit_impulse(steps))
+    responses = values.std() * np.sqrt(fit.amplitudes[-1]) * sigmas[:, None] * response
+    responses[1:] = _allow_for_trend_breaks(values, responses[1:])
+    return values.mean() + values.std() * means, responses
 
 
 def _allow_for_trend_breaks(y: Series, responses: Float[np.ndarray, "draws steps"]) -> Float[np.ndarray, "draws steps"]:
@@ -609,25 +621,6 @@ def _allow_for_trend_breaks(y: Series, responses: Float[np.ndarray, "draws steps
     relative_drifts = np.minimum(drift / responses[:, :1], _MAX_RELATIVE_DRIFT)
     relative_ages = np.minimum(np.arange(responses.shape[1]) / len(y), _MAX_RELATIVE_AGE)
     return responses * (1 + _TREND_BREAK_GROWTH * relative_drifts * relative_ages)
-
-
-def _continue_arma_filter(
-    model: Smoothing, innovations: np.ndarray, steps: int
-) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Run the model's ARMA process on past innovations, and continue it for `steps` steps without further shocks.
-
-    `innovations` has a column for each regressor, and a last column for the series.
-
-    Return the continued regressors, the continued series, and the response to a unit shock in the first future step.
-    """
-    n, column_count = innovations.shape
-    shocks = np.zeros((n + steps, column_count + 1))
-    shocks[:n, :-1] = innovations
-    shocks[n, -1] = 1  # An extra column holds the unit shock.
-
-    ar_polynomial, ma_polynomial = model.ar_polynomial, model.ma_polynomial
-    future = scipy.signal.lfilter(ma_polynomial, ar_polynomial, shocks, axis=0)[n:]
-    return future[:, :-2], future[:, -2], future[:, -1]
 
 
 def _draw_parameters(

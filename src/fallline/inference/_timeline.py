@@ -14,7 +14,7 @@ from numpy.typing import ArrayLike
 
 from ..core.arrays.inputs import as_float64, as_numpy
 from ..core.errors import InputError, warn_user
-from ._smoothing import Series
+from ._observations import Series
 
 if TYPE_CHECKING:
     import pandas as pd

@@ -8,6 +8,7 @@ exponential smoothing, each weighted by its marginal likelihood. Walks with a dr
 
 For given parameters and the time series's last values, each future value is normal, and so is their total. The means
 follow the recursion without noise; the variance of step h is σ² Σ_{j<h} ψⱼ², where ψ is the response to one shock.
+Where the residuals clearly show it, σ follows the seasons.
 `confidence_distributions` has source and guarantee.
 """
 
@@ -52,11 +53,14 @@ from ._autoregression import (
 from ._counts import Censored, find_floor
 from ._fan_chart import draw_fan_chart
 from ._forecast_table import Forecasts, forecast_columns
-from ._long_seasons import MAX_SHORT_PERIOD, estimate_long_seasons, find_long_periods
+from ._long_seasons import MAX_SHORT_PERIOD, compute_short_season, estimate_long_seasons, find_long_periods
+from ._observations import Observations, Series
+from ._seasonal_noise import Seasons, estimate_seasonal_noise
 from ._smoothing import (
-    Series,
     Smoothing,
+    choose_forgetting_factor,
     compute_model_posterior,
+    compute_residuals,
     favor_walks_with_drift,
     find_clear_period,
     find_likely_period,
@@ -108,7 +112,7 @@ _COVERAGE_TOLERANCE = 0.05  # A backtest does not fail if its coverage is at mos
 _Futures = Futures  # the name under which older pickled forecasts have it
 
 # A function from the past of a series to its futures: those for draws of the parameters, and those for their estimate.
-_Forecaster = Callable[[Series, np.random.Generator], tuple[Futures, Futures]]
+_Forecaster = Callable[[Observations, np.random.Generator], tuple[Futures, Futures]]
 
 
 class Forecast(Censored, Result):
@@ -183,8 +187,9 @@ class Forecast(Censored, Result):
         chosen = rng.integers(self.draws, size=int(size))
         paths = self._futures.means[chosen]
         responses = self._futures.responses[chosen]
+        noise = np.broadcast_to(self._futures.noise, steps)
         for step in range(steps):  # The shock of each step moves that step and all later ones.
-            shocks = rng.standard_normal((len(paths), 1))
+            shocks = noise[step] * rng.standard_normal((len(paths), 1))
             paths[:, step:] += shocks * responses[:, : steps - step]
         return np.maximum(paths, self.floor)
 
@@ -299,8 +304,9 @@ def forecast(
     **Arguments:**
     - `y`: the time series, of shape (n,), at equal distances in time, the oldest first. If the series grows
       exponentially, pass its logarithm. A series without noise, such as a constant or a line, is continued exactly.
-      The dates of a pandas series give its order, its gaps and its likely periods. Gaps and NaN are filled in, and the
-      forecast begins after the last known value. Counts stay nonnegative. A data frame has a series in each column.
+      The dates of a pandas series give its order, its gaps and its likely periods. Gaps and NaN do not count as data,
+      and the forecast begins after the last known value. Counts stay nonnegative. A data frame has a series in each
+      column.
     - `steps`: the number of values to forecast.
     - `lags`: the order of the autoregression, or its lags, such as `(1, 12, 13)` for months whose season drifts.
       `"auto"` averages over many smoothing models instead. It means the order 1 with `bootstrap`, for fewer than 24
@@ -313,7 +319,7 @@ def forecast(
     - `bootstrap`: draw the parameters by resampling the residuals, which also corrects the bias of least squares.
     - `draws`, `key`: how many samples of the parameters, and their key or seed.
     - `paper`: whether to average one autoregression over its confidence distribution, and never over smoothing models.
-      `lags="auto"` is then the order 1.
+      `lags="auto"` is then the order 1, and the size of the noise does not follow the seasons.
 
     **Returns:** a `Forecast`. Printed, it also gives the coverage of such intervals on the past of the series; that
     check is always made without the bootstrap. If the coverage is clearly too low, a warning says so. For a data
@@ -348,36 +354,39 @@ def forecast(
 
     may_average = chooses_lags and not bootstrap and not paper
     record, short_period, long_periods = _complete_series(timeline, lag_array, season, may_average)
-    long_seasons = estimate_long_seasons(record, short_period, long_periods, steps)
+    is_gap = np.isnan(timeline.values)
+    long_seasons = estimate_long_seasons(record, is_gap, short_period, long_periods, steps)
     series = record - long_seasons[:-steps]
+    observations = Observations(series, is_gap, noise=np.ones(len(series) + steps))
 
     # An autoregression is always fitted. Even the average over models uses it to find a season and to detect problems.
     terms, trend_notes = choose_trend_and_season(series, lag_array, trend, season)
     rng = generator(key, "forecast")
 
     # To the average, a single jump is noise, even if the autoregression explains it exactly.
-    exact = continue_exact_series(series, lag_array, terms, steps)
+    exact = continue_exact_series(observations, lag_array, terms, steps)
     has_single_jump = np.count_nonzero(np.diff(series)) == 1
     if exact is not None and not (may_average and has_single_jump):
         prediction = _Prediction(exact, exact, terms, [EXACT_SERIES_NOTE], backtest=None)
         algorithm = "plug-in-forecast"
     else:
-        model = fit_autoregression(series, lag_array, terms, is_preliminary=may_average)
+        model = fit_autoregression(observations, lag_array, terms, is_preliminary=may_average)
+        longer_seasons = Seasons(long_periods, long_seasons)
         if may_average and not _is_autoregression_enough(model):
             calendar = _list_short_periods(timeline)
-            prediction = _predict_by_model_average(model, steps, trend, season, calendar, int(draws), rng)
+            prediction = _predict_by_model_average(
+                model, steps, trend, season, calendar, longer_seasons, int(draws), rng
+            )
             algorithm = "smoothing-average"
         else:
+            if not paper:
+                model = model._replace(y=_add_seasonal_noise(model.y, model.residuals, short_period, longer_seasons))
             prediction = _predict_by_autoregression(model, steps, bootstrap, trend_notes, int(draws), rng)
             algorithm = "confidence-distributions"
         prediction.notes.extend(_collect_forecast_notes(model, prediction))
 
-    # Filled values have too little noise. For a random walk, this factor makes up for it exactly.
-    gap_count = np.isnan(timeline.values).sum()
-    widening = np.sqrt(len(record) / (len(record) - gap_count))
-
     def build(futures: Futures, **fields: Any) -> Forecast:
-        restored = Futures(futures.means + long_seasons[-steps:], widening * futures.responses)
+        restored = futures._replace(means=futures.means + long_seasons[-steps:])
         result = Forecast(restored, record, lag_array, **fields)
         result.times = timeline.times
         result.long_periods = tuple(long_periods)
@@ -393,8 +402,8 @@ def forecast(
         backtest=prediction.backtest,
         algorithm_ids=(algorithm,),
     )
-    if gap_count:
-        result.notes += (f"Gaps were filled in at {gap_count} of {len(record)} times.",)
+    if is_gap.any():
+        result.notes += (f"Gaps were filled in at {is_gap.sum()} of {len(record)} times.",)
     if result.floor < 0 <= np.nanmin(timeline.values) and exact is None:
         chance = np.max(result.cdf(0))
         if chance > _MAX_NEGATIVE_PROBABILITY:
@@ -415,12 +424,21 @@ def _complete_series(
         if calendar_period and calendar_period % (period or 1) == 0:  # The first test may find only a harmonic.
             period = calendar_period
         if finds_long_periods:
-            long_periods = find_long_periods(fill_gaps(timeline.values, period or 1), period or 1, timeline.periods)
+            filled = fill_gaps(timeline.values, period or 1)
+            long_periods = find_long_periods(filled, np.isnan(timeline.values), period or 1, timeline.periods)
 
     # The same hour of another week tells more than that of another day, but another year has other weekdays.
     period = period or 1
     multiples = [int(long_period) for long_period in long_periods if long_period % period == 0]
     return fill_gaps(timeline.values, max([period, *multiples])), period, long_periods
+
+
+def _add_seasonal_noise(y: Observations, residuals: Series, short_period: int, longer_seasons: Seasons) -> Observations:
+    """Let the noise of a series follow its seasons as the `residuals` do. A `short_period` of 1 stands for none."""
+    periods = [period for period in (short_period, *longer_seasons.periods) if period > 1]
+    steps = len(y.noise) - len(y.values)
+    pattern = longer_seasons.pattern + compute_short_season(y.values, short_period, steps)
+    return y._replace(noise=estimate_seasonal_noise(residuals, Seasons(periods, pattern)))
 
 
 def _list_short_periods(timeline: Timeline) -> list[int]:
@@ -432,7 +450,7 @@ def _is_autoregression_enough(model: Autoregression) -> bool:
     if not model.is_identified:
         return False
     reverts_to_mean = not model.terms.trend and -1 < model.fit.beta[1] < _MAX_REVERTING_COEFFICIENT
-    is_short = len(model.y) < _SHORT_SERIES_LENGTH
+    is_short = len(model.y.values) < _SHORT_SERIES_LENGTH
     return (is_short and reverts_to_mean) or model.growth_z_score() > _EXPONENTIAL_Z_THRESHOLD
 
 
@@ -450,7 +468,7 @@ def _predict_by_autoregression(
         coefficients, noise_levels = bootstrap_parameters(model, num_draws, rng)
     else:
         coefficients, noise_levels = model.fit.draw_parameters(num_draws, rng)
-    sampled_forecasts, plug_in = model.predict(steps, coefficients, noise_levels)
+    sampled_forecasts, plug_in = model.predict(steps, coefficients, noise_levels, rng)
 
     # `predict` has left out the samples that explode.
     kept_draws = len(sampled_forecasts.means)
@@ -460,7 +478,7 @@ def _predict_by_autoregression(
 
     # The horizon is long if it exceeds a fixed fraction of the series' length. For a random walk, the intervals then
     # contain the outcome less often than they claim ("undercover").
-    is_far_ahead = steps > max(1, len(model.y) / _SERIES_LENGTH_PER_NEAR_STEP)
+    is_far_ahead = steps > max(1, len(model.y.values) / _SERIES_LENGTH_PER_NEAR_STEP)
     if not bootstrap and is_far_ahead and may_be_random_walk(model):
         notes.append("This may be a random walk. Later steps then undercover, except with `bootstrap=True`.")
 
@@ -481,14 +499,15 @@ def _predict_by_model_average(
     trend: bool | str,
     season: int | str | None,
     calendar_periods: Sequence[int],
+    longer_seasons: Seasons,
     num_draws: int,
     rng: np.random.Generator,
 ) -> _Prediction:
     """Forecast `steps` values by an average over smoothing models, each weighted by its posterior probability.
 
     `autoregression` is a preliminary fit to the series, which suggests a season. `trend` and `season` are the user's
-    arguments. The most probable smoothing model alone is used for the backtest, and for the plug-in forecast, which
-    treats the estimated parameters as exact.
+    arguments, and `longer_seasons` have been subtracted from the series. The most probable smoothing model alone is
+    used for the backtest, and for the plug-in forecast, which treats the estimated parameters as exact.
     """
     y = autoregression.y
 
@@ -496,8 +515,8 @@ def _predict_by_model_average(
 
     candidate_periods = {autoregression.terms.season}
     if not is_season_given:
-        candidate_periods.add(find_likely_period(y, calendar_periods))
-        candidate_periods.add(find_clear_period(y, MAX_SHORT_PERIOD))
+        candidate_periods.add(find_likely_period(y.values, calendar_periods))
+        candidate_periods.add(find_clear_period(y.values, MAX_SHORT_PERIOD))
 
     # Drop None. If no period is left, use the period 1, which `compute_model_posterior` reads as no season.
     periods = sorted(period for period in candidate_periods if period)
@@ -507,13 +526,20 @@ def _predict_by_model_average(
     # None tries models both with and without a trend.
     has_trend = None if is_auto(trend) else bool(trend)
     models, weights = compute_model_posterior(y, has_trend, periods, is_season_given)
+    best_index = int(np.argmax(weights))
+
+    # The seasons of the noise come first, or else they would pass for its drift.
+    residuals = compute_residuals(y, models[best_index])
+    y = _add_seasonal_noise(y, residuals, models[best_index].period, longer_seasons)
+    forgetting_factor = choose_forgetting_factor(y, models[best_index])
+    models = [model._replace(forgetting_factor=forgetting_factor) for model in models]
+    best_model = models[best_index]
 
     sampled_forecasts = _sample_model_average(y, steps, models, favor_walks_with_drift(models, weights), num_draws, rng)
-    best_model = models[int(np.argmax(weights))]
 
     # With no draws, `sample_model_forecasts` returns only the forecast at the estimates. `Futures` makes it a
     # distribution.
-    plug_in = Futures(*sample_model_forecasts(y, best_model, steps, num_draws=0, rng=rng))
+    plug_in = Futures(*sample_model_forecasts(y, best_model, steps, num_draws=0, rng=rng), y.future_noise(steps))
 
     notes = []
 
@@ -531,7 +557,7 @@ def _predict_by_model_average(
 
 
 def _sample_model_average(
-    y: Series, steps: int, models: list[Smoothing], weights: np.ndarray, num_draws: int, rng: np.random.Generator
+    y: Observations, steps: int, models: list[Smoothing], weights: np.ndarray, num_draws: int, rng: np.random.Generator
 ) -> Futures:
     """Draw futures of the series y from smoothing models, each in proportion to its weight.
 
@@ -547,7 +573,7 @@ def _sample_model_average(
         means, responses = sample_model_forecasts(y, models[index], steps, model_draws, rng)
         all_means.append(means[1:])  # The first row is for the estimate.
         all_responses.append(responses[1:])
-    return Futures(np.vstack(all_means), np.vstack(all_responses))
+    return Futures(np.vstack(all_means), np.vstack(all_responses), y.future_noise(steps))
 
 
 def _collect_forecast_notes(model: Autoregression, prediction: _Prediction) -> list[str]:
@@ -558,8 +584,7 @@ def _collect_forecast_notes(model: Autoregression, prediction: _Prediction) -> l
 
     # Outliers inflate the standard deviation above its robust estimate.
     if model.has_noise and residuals.std() > _OUTLIER_DEVIATION_RATIO * robust_deviation:
-        # With the largest lag p, residual i belongs to y[p + i].
-        outlier_index = model.lags[-1] + np.argmax(np.abs(residuals))
+        outlier_index = model.times[np.argmax(np.abs(residuals))]
         notes.append(
             f"Outliers, such as y[{outlier_index}], set the width of the intervals: replace them, or take logarithms."
         )
@@ -649,7 +674,7 @@ def backtest(
     **Raises:** `InputError` as `forecast` does, and if the time series leaves nothing to forecast.
     """
     timeline, steps, lag_array = _check_series(y, steps, lags)
-    series, *_ = _complete_series(timeline, lag_array, season, finds_long_periods=False)
+    series, period, _ = _complete_series(timeline, lag_array, season, finds_long_periods=False)
     if window is None:
         terms, _ = choose_trend_and_season(series, lag_array, trend, season)
         initial_history_length = _first_backtest_length(lag_array, terms)
@@ -658,9 +683,13 @@ def backtest(
         initial_history_length = int(window)
         terms, _ = choose_trend_and_season(series[-initial_history_length:], lag_array, trend, season)
 
+    observations = Observations(series, np.isnan(timeline.values), noise=np.ones(len(series)))
+    residuals = fit_autoregression(observations, lag_array, terms, is_preliminary=True).residuals
+    observations = _add_seasonal_noise(observations, residuals, period, Seasons((), np.zeros(len(series))))
+
     forecaster = _make_autoregression_forecaster(lag_array, terms, steps, _BACKTEST_DRAWS)
     coverage = _measure_coverage(
-        forecaster, series, steps, initial_history_length, is_sliding=window is not None, level=level
+        forecaster, observations, steps, initial_history_length, is_sliding=window is not None, level=level
     )
     if coverage is None:
         # No forecast could be made: the series is too short, or the model fits its early values exactly.
@@ -670,7 +699,13 @@ def backtest(
 
 
 def _measure_coverage(
-    forecaster: _Forecaster, y: Series, steps: int, first_length: int, *, is_sliding: bool = False, level: float = 0.9
+    forecaster: _Forecaster,
+    y: Observations,
+    steps: int,
+    first_length: int,
+    *,
+    is_sliding: bool = False,
+    level: float = 0.9,
 ) -> Backtest | None:
     """Forecast the series `y` from many points of its past, and count how often the intervals cover what followed.
 
@@ -678,18 +713,22 @@ def _measure_coverage(
     uncertainty, and the second (plug-in) does not.
 
     The first forecast sees `first_length` values. If `is_sliding` is set, every forecast sees that many recent values.
-    Otherwise each sees all earlier values. Return None if no forecast could be made.
+    Otherwise each sees all earlier values. Gaps are no outcomes. Return None if no forecast could be made.
     """
     rng = np.random.default_rng(0)
     lower_tail, upper_tail = compute_interval_tails(level)
     cdf_rows = []
-    for end in range(first_length, len(y) - steps + 1)[-_MAX_BACKTEST_FORECASTS:]:
+    outcomes = np.where(y.is_gap, np.nan, y.values)
+    known_counts = np.cumsum(~y.is_gap)
+    ends = np.arange(first_length, len(outcomes) - steps + 1)
+    ends = ends[~y.is_gap[ends] & (known_counts[ends - 1] >= first_length)]
+    for end in ends[-_MAX_BACKTEST_FORECASTS:].tolist():
         start = end - first_length if is_sliding else 0
         try:
-            full_forecast, plug_in_forecast = forecaster(y[start:end], rng)
+            full_forecast, plug_in_forecast = forecaster(y.window(start, end), rng)
         except InputError:  # A user would have got no forecast here.
             continue
-        outcome = y[end : end + steps]
+        outcome = outcomes[end : end + steps]
 
         # `cdf` returns steps + 1 numbers: one for each step, and one for the sum over the steps.
         cdf_rows.append([full_forecast.cdf(outcome), plug_in_forecast.cdf(outcome)])
@@ -699,16 +738,20 @@ def _measure_coverage(
     # The shape is (forecasts, 2, steps + 1). An interval covers the outcome if its cdf value lies between the two
     # tails.
     cdf_values = np.array(cdf_rows)
-    coverage, plug_in_coverage = np.mean((lower_tail <= cdf_values) & (cdf_values <= upper_tail), axis=0)
+    covered_counts = np.sum((lower_tail <= cdf_values) & (cdf_values <= upper_tail), axis=0)
+    with np.errstate(invalid="ignore"):  # A step whose outcomes are all gaps has the coverage NaN.
+        coverage, plug_in_coverage = covered_counts / np.sum(~np.isnan(cdf_values), axis=0)
     return Backtest(level, len(cdf_values), coverage, plug_in_coverage)
 
 
 def _make_autoregression_forecaster(lags: Lags, terms: Terms, steps: int, draws: int) -> _Forecaster:
     """Make a function that fits an autoregression to a part of a series, and forecasts the steps after it."""
 
-    def forecaster(past: Series, rng: np.random.Generator) -> tuple[Futures, Futures]:
+    def forecaster(past: Observations, rng: np.random.Generator) -> tuple[Futures, Futures]:
+        if np.count_nonzero(~past.is_gap) < min_series_length(lags):
+            raise InputError("y", got="a window of gaps", expected="one with known values")
         model = fit_autoregression(past, lags, terms)
-        return model.predict(steps, *model.fit.draw_parameters(draws, rng))
+        return model.predict(steps, *model.fit.draw_parameters(draws, rng), rng)
 
     return forecaster
 
@@ -716,13 +759,14 @@ def _make_autoregression_forecaster(lags: Lags, terms: Terms, steps: int, draws:
 def _make_smoothing_forecaster(model: Smoothing, steps: int) -> _Forecaster:
     """Make a function that fits a smoothing model to a part of a series, and forecasts the steps after it."""
 
-    def forecaster(past: Series, rng: np.random.Generator) -> tuple[Futures, Futures]:
-        if not np.ptp(past):
+    def forecaster(past: Observations, rng: np.random.Generator) -> tuple[Futures, Futures]:
+        if not np.ptp(past.values[~past.is_gap]):
             raise InputError("y", got="a constant series", expected="one with some noise")
-        means, responses = sample_model_forecasts(
-            past[-_MAX_BACKTEST_PAST:], model, steps, _QUICK_BACKTEST_DRAWS // 5, rng
-        )
-        return Futures(means[1:], responses[1:]), Futures(means[:1], responses[:1])
+        start = np.flatnonzero(~past.is_gap)[-_MAX_BACKTEST_PAST:][0]
+        recent = past.window(start, len(past.values))
+        means, responses = sample_model_forecasts(recent, model, steps, _QUICK_BACKTEST_DRAWS // 5, rng)
+        noise = past.future_noise(steps)
+        return Futures(means[1:], responses[1:], noise), Futures(means[:1], responses[:1], noise)
 
     return forecaster
 
