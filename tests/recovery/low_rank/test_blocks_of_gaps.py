@@ -70,3 +70,10 @@ def test_random_gaps_have_no_pattern(shape, fraction):
 
 def test_blocks_that_leave_all_counts_equal_are_a_pattern():
     assert has_patterned_gaps(KnownEntries.from_table(np.where(MONTHS // 8 == STORES // 10, np.nan, 1.0)))
+
+
+def test_a_run_with_a_block_of_gaps_resumes_to_the_same_answer(tmp_path):
+    entries = observed(np.where(GAPS["block"], np.nan, make_sales(0.02)))
+    first, second = (matrix_completion(*entries, 3, checkpoint=tmp_path / "run") for _ in range(2))
+    np.testing.assert_array_equal(second.x.left, first.x.left)
+    assert second.held_out_error == first.held_out_error

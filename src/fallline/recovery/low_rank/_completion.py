@@ -172,7 +172,9 @@ def complete_matrix(
         standardize = False
     scales, is_scaled = choose_column_scales(observed_entries, standardize)
     known = observed_entries._replace(values=observed_entries.values / scales[observed_entries.columns])
-    is_patterned = has_patterned_gaps(known)
+
+    # A checkpoint of an earlier release goes on with the held-out entries and the start that it began with.
+    is_patterned = has_patterned_gaps(known) and not resumes_state_without("prior_widening")
     held = draw_held_out_mask(known, rng, is_patterned=is_patterned)
     training = known.subset(~held)
     tested = known.subset(held)

@@ -85,6 +85,7 @@ class _Fitting(NamedTuple):
 
     `fitted` holds the model's values at the known entries, and `errors` the root mean square residual after each sweep
     so far. `error_at_revival` is that residual at the last attempt to revive components that had vanished.
+    Only a grown model has a `prior_widening`.
     """
 
     model: FactorModel
@@ -92,6 +93,7 @@ class _Fitting(NamedTuple):
     errors: Float[np.ndarray, " sweeps"]
     error_at_revival: float
     random: np.random.Generator
+    prior_widening: Float[np.ndarray, ""] | None = None
 
 
 def fit_factors(
@@ -137,7 +139,7 @@ def fit_factors(
         # regressions.
         grams = pattern.T @ left.second_moments
         right = _solve_posteriors(grams / noise[:, None], data.T @ left.means / noise[:, None], state.model.right)
-        right = _refit_prior(right, has_entries=column_counts > 0, widening=_PRIOR_WIDENING if is_grown else 0.0)
+        right = _refit_prior(right, has_entries=column_counts > 0, widening=float(state.prior_widening or 0))
 
         fitted = known.product_at_entries(left.means, right.means)
         column_squares = np.bincount(known.columns, (fitted - known.values) ** 2, len(column_counts))
@@ -162,7 +164,7 @@ def fit_factors(
                 left, right, noise = revived.left, revived.right, revived.noise
                 has_settled = False
         model = FactorModel(left, right, noise, has_settled, steps=step)
-        return _Fitting(model, fitted, errors, error_at_revival=error_at_revival, random=state.random)
+        return state._replace(model=model, fitted=fitted, errors=errors, error_at_revival=error_at_revival)
 
     def get_factors(state: _Fitting) -> tuple[np.ndarray, np.ndarray]:
         return state.model.left.means, state.model.right.means
@@ -170,6 +172,8 @@ def fit_factors(
     fitted = known.product_at_entries(start.left.means, start.right.means)
     errors = np.sqrt(np.mean((fitted - known.values) ** 2, keepdims=True))
     first = _Fitting(start._replace(has_settled=False, steps=0), fitted, errors, error_at_revival=np.inf, random=rng)
+    if is_grown:
+        first = first._replace(prior_widening=np.array(_PRIOR_WIDENING))
     last = (sweeps or Sweeps()).run(
         first,
         sweep,
