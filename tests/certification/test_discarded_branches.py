@@ -74,3 +74,23 @@ def test_kept_norms_are_still_relaxed():
     solution = fl.minimize(lambda x: jnp.sum((x - POINTS) ** 2) + 9 * jnp.triu(distances(x), 1).sum(), POINTS)
     assert solution.certificate.is_minimum
     assert solution.x64 == pytest.approx(np.tile(POINTS.mean(axis=0), (3, 1)))
+
+
+@pytest.mark.slow
+def test_a_nan_derivative_in_a_discarded_branch_is_harmless_under_vmap_too():
+    """Two dose-response curves include the dose 0."""
+    doses = jnp.arange(8.0)
+
+    def response(p):
+        return jnp.where(doses > 0, p[0] / (1 + (p[1] / doses) ** 2), 0.0)
+
+    def fit(measured):
+        return fl.minimize(lambda p, y: jnp.sum((response(p) - y) ** 2), jnp.array([1.2, 1.2]), args=(measured,)).x
+
+    truths = jnp.array([[1.0, 1.5], [2.0, 1.5]])
+    measured = jax.vmap(response)(truths)
+
+    np.testing.assert_allclose(jax.vmap(fit)(measured), truths, rtol=1e-3)
+
+    # The height is proportional to the data, so its derivative along them is the height.
+    assert jax.grad(lambda y: fit(y)[0])(measured[1]) @ measured[1] == pytest.approx(2, rel=1e-3)

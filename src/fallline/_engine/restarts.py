@@ -49,9 +49,9 @@ class Restarts:
         has_cheap_steps = traits.is_small and not traits.descends_first
         if certificate.verdict is Verdict.NOT_STATIONARY and not (traits.is_constrained or traits.descends_first):
             # Even this can help, because it resets the trust radius and the scaling.
-            return self._try_restarts(run, [run.x], MIN_RELATIVE_DECREASE)
+            return self.try_starts(run, [run.x], MIN_RELATIVE_DECREASE)
         min_gain = MIN_RELATIVE_DECREASE if has_cheap_steps else _MIN_PERTURBED_GAIN * certificate.tolerance
-        return self._try_restarts(run, self._choose_starts(run, examined, traits), min_gain)
+        return self.try_starts(run, self._choose_starts(run, examined, traits), min_gain)
 
     def _choose_starts(self, run: Run, examined: ExaminedPoint, traits: ProblemTraits) -> list[np.ndarray]:
         """Return the points near a stationary end from which a descent may lead lower.
@@ -107,7 +107,7 @@ class Restarts:
         points = [self.problem.clip_to_bounds(perturb(run.x, sign * direction)) for sign in (1, -1)]
         return np.array([self.problem.objective.value(point) - run.value for point in points])
 
-    def _try_restarts(self, run: Run, starts: list[np.ndarray], min_relative_gain: float) -> Run | None:
+    def try_starts(self, run: Run, starts: list[np.ndarray], min_relative_gain: float) -> Run | None:
         """Make short, tentative runs from `starts`. Continue the first that is lower and no less feasible.
 
         A collapse is lower than any minimum, but is no better answer. So a restart that ends in one is discarded.

@@ -2,6 +2,7 @@
 
 from typing import overload
 
+import numpy as np
 from jaxtyping import Array
 
 __all__ = [
@@ -10,6 +11,7 @@ __all__ = [
     "POINT_ERROR_IN_EPSILONS",
     "RESOLUTION_IN_EPSILONS",
     "SUM_ERROR_IN_EPSILONS",
+    "underflow_level",
     "vanishing_level",
 ]
 
@@ -23,6 +25,11 @@ POINT_ERROR_IN_EPSILONS = 30
 RESOLUTION_IN_EPSILONS = 100  # A shorter length, relative to the point, is lost in rounding.
 LANCZOS_STEP_ERROR_IN_EPSILONS = 10  # the error that each step adds to a Ritz value, relative to ‖H‖
 NEAR_UNDERFLOW = 1e-140  # a tiny value: steps stall from about 1e-153 on, where the squares of derivatives underflow
+
+
+def underflow_level(dtype: np.dtype[np.floating]) -> float:
+    """Return the size below which a value may have underflowed on the way, as its square does."""
+    return float(np.finfo(dtype).tiny) ** 0.5
 
 
 @overload

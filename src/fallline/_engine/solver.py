@@ -28,7 +28,7 @@ from .allowance import choose_max_work, limit_work
 from .certificate.budget import RunSummary
 from .certificate.examine import ExaminedPoint, certify_point
 from .certificate.limits import CertificateLimits
-from .certificate.measurements import Edge
+from .certificate.measurements import Edge, Flatness
 from .certificate.rule import default_tolerance
 from .collapse import explain_failure_by_collapse
 from .compiled_solver import DEFAULT_STEPS, CompiledSolver
@@ -36,6 +36,7 @@ from .constrained.augmented_lagrangian import descend_under_constraints
 from .constrained.barrier_host import barrier_on_host
 from .constrained.interior_point_host import interior_point_on_host, is_interior_point_restart
 from .costly_hessian import can_finish_by_newton, descend_by_quasi_newton, finish_by_newton
+from .flat_directions import UnexplainedFlatness, find_dormant_variables, find_runaway_variables
 from .journal import Journal, is_host_journal
 from .kinks.method import solve_with_kinks
 from .loop import HostMethod, Pause, Run, RunOptions, StepCallback, run_on_host, view_of_point
@@ -56,6 +57,7 @@ __all__ = ["DEFAULT_STEPS", "GIVEN_SOLVER_STEPS", "MIN_RELATIVE_DECREASE", "SHOR
 GIVEN_SOLVER_STEPS = 1000  # the step limit of any other solver
 _SAME_VALUE_FRACTION = 0.01  # of a certificate's tolerance: 1e-8, or ten units of rounding in float32
 _MAX_ESCAPES = 10  # each one lowers the value; more mean a function without a minimum, or noise
+_FLOOR_STEPS = 50  # of a descent onto the floor of a valley, which begins close to it
 _ESCAPES_BEFORE_SEARCH = 2  # a run that stops again and again above a lower point is jammed on kinks
 _ESCAPE_NOISE = 1e-3  # random part of the step out of a saddle, which opens its other descent directions too
 _NEWTON_ALGORITHMS = {"trust-region", "filter-line-search"}  # those that can follow a descent, and form Hessians
@@ -312,7 +314,8 @@ class DefaultSolver:
         Each escape uses the first of these ways that applies and succeeds:
         1. a search across kinks, which is made at most once,
         2. the descent step that the certificate has found,
-        3. short restarts nearby.
+        3. short restarts nearby,
+        4. an aimed restart from a point that is flat without a reason, which is otherwise no success.
 
         Before these, Newton's method once finishes a run that has left out some or all of its steps. Where the Hessian
         is costly, that replaces the first.
@@ -324,7 +327,7 @@ class DefaultSolver:
             before_noise = self._solve_before_noise(Solved(run))
             return Solved(_mark_if_infeasible(before_noise.run if before_noise else run, self.problem))
         solved = Solved(run)
-        examined = None
+        examined = unexplained = None
         asymptote_reason = None
         may_finish_by_newton = True
         may_search_kinks = not self.problem.route.descends_first
@@ -342,11 +345,12 @@ class DefaultSolver:
             solved = Solved(run, certificate, examined.model, examined.flatness.edge)
             remaining_steps = self.steps - run.steps
             if remaining_steps <= 0 or num_escapes == _MAX_ESCAPES or solved.passes_tests_of_minimum:
+                unexplained = self._find_unexplained_flatness(solved, examined.flatness)
                 break
 
             limited = dataclasses.replace(self, max_work=choose_max_work(self.problem, run))
             if before_noise := limited._solve_before_noise(solved):
-                solved = before_noise
+                solved, unexplained = before_noise, None
                 break
 
             has_converged = _has_converged_by_own_test(run)
@@ -364,11 +368,32 @@ class DefaultSolver:
                 lower_run = self.run_algorithm(escape_point, remaining_steps, previous_run=run)
             if lower_run is None and has_converged and self.restarts_nearby:
                 lower_run = limited._restart_nearby(run, examined)
+            unexplained = self._find_unexplained_flatness(solved, examined.flatness) if lower_run is None else None
+            if unexplained and has_converged:
+                restarts = Restarts(self.problem, self.steps, self.run_algorithm)
+                lower_run = restarts.try_starts(run, [unexplained.restart], certificate.tolerance)
             if lower_run is None:
                 break
             run = lower_run
+        if unexplained and solved.certificate:
+            changes = {"verdict": Verdict.INCONCLUSIVE, "reason": unexplained.reason, "obstacle": unexplained.obstacle}
+            solved = Solved(solved.run, dataclasses.replace(solved.certificate, **changes), solved.model)
         solved = _explain_underflow(_match_status_to_certificate(solved, self.problem), asymptote_reason)
         return _explain_collapse(solved, self.problem)
+
+    def _find_unexplained_flatness(self, solved: Solved, flatness: Flatness) -> UnexplainedFlatness | None:
+        """Test a flat end that would be a success for dormant and runaway variables. An exact fit needs no test."""
+        problem, run = self.problem, solved.run
+        is_exact_fit = abs(run.value) <= problem.machine_epsilon * min(abs(run.first_value), 1)
+        is_exempt = is_exact_fit or problem.constraints is not None or problem.is_quadratic_program
+        if is_exempt or not _match_status_to_certificate(solved, problem).is_flat_minimum:
+            return None
+
+        def descend(restricted: HostProblem, x: np.ndarray) -> Run:
+            return dataclasses.replace(self, problem=restricted).run_algorithm(x, _FLOOR_STEPS, run, is_tentative=True)
+
+        dormant = find_dormant_variables(problem, run, flatness)
+        return dormant or find_runaway_variables(problem, run, flatness, descend)
 
     def _solve_before_noise(self, solved: Solved) -> Solved | None:
         """If a run has ended in rounding noise, return the optimum before that noise. Otherwise return None."""

@@ -49,6 +49,7 @@ from ..core.running.hosts import is_sharded
 from ..core.running.progress import Progress, compile_clock
 from ..core.running.setup import prepare_run
 from ..core.running.stopping import StoppingRule
+from ..core.tracing._masked_derivatives import masking_derivatives
 from ..parts._ignored import warn_of_ignored_options
 from ..parts.released_runs import with_defaults_of_run
 from ..parts.tuning.tuned import Tuned
@@ -462,7 +463,7 @@ def _run_default_compiled(
     for argument, constraint in list_named_constraints(spec.constraints):
         if np.any(getattr(constraint, "keep_feasible", False)):
             raise InputError(argument, got="keep_feasible=True", expected="False inside jit, vmap and derivatives")
-    with full_precision():
+    with full_precision(), masking_derivatives():
         prepared = spec.prepare_for_jax()
         x, lower, upper = spec.clipped_point_and_bounds(prepared.x)
         return CompiledSolver(prepared.with_point(x), lower, upper, steps, options).solve_differentiably(checkpoint)

@@ -104,7 +104,9 @@ def _test_other_variables(
     """Examine the variables that are not at the `edge`. No point attains the limit, so at best this one is flat."""
     flatness = earlier.flatness
     problem = edge.fix_variables(budget.problem, budget.x)
-    restricted = dataclasses.replace(budget, problem=problem, known_hessian=earlier.hessian)
+    free = earlier.free_hessian
+    hessian = free.matrix if free is not None and free.is_free.all() else None
+    restricted = dataclasses.replace(budget, problem=problem, known_hessian=hessian)
     measurements, _, finding = _test_optimality(restricted, multipliers)
 
     # Nearer to the point, raising the other logits of a softmax would count as a further asymptote.

@@ -156,12 +156,6 @@ class Measurements:
     was_stopped: bool = False  # by the user or the clock
 
     @property
-    def hessian(self) -> np.ndarray | None:
-        """The Hessian that products have formed, if it covers all variables."""
-        free = self.free_hessian
-        return free.matrix if free is not None and free.is_free.all() else None
-
-    @property
     def is_feasible(self) -> bool:
         """Whether the constraints hold within the tolerance."""
         return (self.infeasibility or 0) <= self.tolerance

@@ -8,6 +8,7 @@ from typing import Any, ClassVar
 import equinox as eqx
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jaxtyping import Array, ArrayLike, Bool, Float, PyTree
 
 from ..._deprecated import serve_old_names
@@ -42,6 +43,7 @@ _EQUILIBRATION_SWEEPS = 2
 _MIN_FAR_PROBE_IN_STEPS = 4 * _NEAR_PROBE_IN_STEPS  # the far probe lies well beyond the near one
 _ESCAPE_ROUNDINGS = 100  # an escape from a saddle must lower the value by this many machine epsilons
 _ESCAPE_NOISE = 1e-3  # the size of the random part of the unit direction in which a saddle is left
+_FLAT_DIRECTIONS = 6  # random ones; a product of variables has the right sign in half of them
 _ZERO_MINIMUM_GAIN = 0.1  # a Newton step that promises this fraction of the value points to a minimum near 0
 
 
@@ -63,7 +65,7 @@ class TrustRegionState(State):
 class TrustRegion(Solver):
     """The method of `solvers.trust_region`. The bounds are flat vectors, infinite where there is none, or both None.
 
-    `leaves_saddles`: whether, with many coordinates, the solver itself looks for negative curvature where it ends.
+    `leaves_saddles`: whether the solver itself looks for a way down where it ends, along negative or zero curvature.
     `is_in_batch`: whether it may run under `vmap` and is not differentiated; members that are done then cost nothing.
     """
 
@@ -134,9 +136,8 @@ class TrustRegion(Solver):
         has_radius_collapsed = new.done & trial.on_boundary & ~new.was_accepted
         is_stuck = has_radius_collapsed & ~_is_stationary(box, new, scale, eps=oracle.machine_epsilon)
 
-        # Conjugate gradients may miss negative curvature. If the solver is set to leave saddles, check its final point.
-        must_check_for_saddle = model is None and self.leaves_saddles
-        if must_check_for_saddle:
+        # Conjugate gradients may miss negative curvature, and no model shows a flat saddle.
+        if self.leaves_saddles and (model is None or self.is_in_batch):
             new, escape_calls = self._escape_saddle_if_done(oracle, new)
             calls += escape_calls
 
@@ -149,12 +150,16 @@ class TrustRegion(Solver):
         return TrustRegionState(calls=state.calls + calls + Calls(gradient=1), gradient_norm=gradient_norm, **fields)
 
     def _escape_saddle_if_done(self, oracle: _TracedOracle, current: Iterate) -> tuple[Iterate, Calls]:
-        """Search for a lower point along negative curvature if the run has ended. Return the iterate and the cost."""
-        num_searches = current.done  # The boolean counts as 0 or 1.
-        calls = Calls(
-            gradient=num_searches, value=num_searches * 2 * _ESCAPE_HALVINGS, hvp=num_searches * 2 * _LANCZOS_STEPS
-        )
-        return jax.lax.cond(current.done, lambda: self._escape_saddle(oracle, current), lambda: current), calls
+        """Search for a lower point if the run has ended without positive curvature. Return the iterate and the cost."""
+        model = current.model
+        is_needed = current.done & (model is None or model.eigenvalues[0] <= model.eigenvalue_error)
+        num_directions, num_products = (1, 2 * _LANCZOS_STEPS) if model is None else (_FLAT_DIRECTIONS, 0)
+        num_values = 2 * _ESCAPE_HALVINGS * num_directions
+        calls = Calls(gradient=is_needed, value=is_needed * num_values, hvp=is_needed * num_products)
+        parts = self, oracle.problem, oracle.template
+        if self.is_in_batch:
+            return step_where(is_needed, TrustRegion._escape_saddle, current, *parts), calls
+        return jax.lax.cond(is_needed, lambda: TrustRegion._escape_saddle(*parts, current), lambda: current), calls
 
     def falls_beyond_newton_step(self, problem: Problem, state: TrustRegionState) -> Bool[Array, ""]:
         """Return whether the value keeps falling along Newton's step from a final state.
@@ -190,36 +195,44 @@ class TrustRegion(Solver):
         """Return the nearest point within the bounds."""
         return x if self.lower is None else jnp.clip(x, self.lower, self.upper)
 
-    def _escape_saddle(self, oracle: _TracedOracle, current: Iterate) -> Iterate:
-        """Search for a lower point along the direction of the most negative curvature, from a final iterate.
+    def _escape_saddle(self, problem: Problem, template: PyTree, current: Iterate) -> Iterate:
+        """Search for a lower point along the most negative curvature, or along a dense model's flat directions.
 
         If the search succeeds, return an iterate from which the run continues. Otherwise return `current` unchanged.
         """
-        x = current.x
+        oracle = _TracedOracle(problem, template)
+        x, model = current.x, current.model
         is_free = self.box.is_free(x, current.gradient)
-        multiply_by_hessian = oracle.products(x)
+        min_decrease = _ESCAPE_ROUNDINGS * oracle.machine_epsilon * jnp.abs(current.value)
+        if model is None:
+            # Lanczos' method finds the largest eigenvalue of −H in the variables without an active bound.
+            multiply_by_hessian = oracle.products(x)
+            random_vector = jax.random.normal(jax.random.key(0), x.shape, x.dtype)
+            random_unit_vector = random_vector / jnp.linalg.norm(random_vector)
+            _, eigenvector = leading_eigenvector(
+                lambda v: -multiply_by_hessian(is_free * v) * is_free, random_unit_vector, _LANCZOS_STEPS
+            )
 
-        # Lanczos' method finds the largest eigenvalue of −H in the variables without an active bound.
-        random_vector = jax.random.normal(jax.random.key(0), x.shape, x.dtype)
-        random_unit_vector = random_vector / jnp.linalg.norm(random_vector)
-        _, eigenvector = leading_eigenvector(
-            lambda v: -multiply_by_hessian(is_free * v) * is_free, random_unit_vector, _LANCZOS_STEPS
-        )
-
-        # A small random part breaks symmetries, so that later steps can also use other directions of descent.
-        direction = eigenvector + _ESCAPE_NOISE * is_free * random_unit_vector
-
-        def point_at(length: Array) -> Array:
-            return self._project(x + length * direction)
+            # A small random part breaks symmetries, so that later steps can also use other directions of descent.
+            directions = (eigenvector + _ESCAPE_NOISE * is_free * random_unit_vector)[None]
+        else:
+            coordinates = np.random.default_rng(0).standard_normal((_FLAT_DIRECTIONS, x.size)).astype(x.dtype)
+            directions = jax.vmap(model.to_step)(coordinates * (model.eigenvalues <= model.eigenvalue_error))
+            directions /= jnp.linalg.norm(directions, axis=1, keepdims=True)
+            min_decrease += oracle.machine_epsilon * jnp.abs(current.first_value)  # An exact fit has only noise left.
 
         # Try the step lengths ±s, ±s/2, ±s/4, and so on, where s = max(‖x‖, 1).
         positive_lengths = jnp.maximum(jnp.linalg.norm(x), 1) * 2.0 ** -jnp.arange(_ESCAPE_HALVINGS, dtype=x.dtype)
         lengths = jnp.concatenate([positive_lengths, -positive_lengths])
-        values = jax.lax.map(lambda length: oracle.problem.value(oracle.unflatten(point_at(length))), lengths)
-        lowest_point = point_at(lengths[jnp.nanargmin(values)])
+
+        def point_at(trial: Array) -> Array:
+            return self._project(x + lengths[trial % len(lengths)] * directions[trial // len(lengths)])
+
+        trials = jnp.arange(len(lengths) * len(directions))
+        values = jax.lax.map(lambda trial: problem.value(oracle.unflatten(point_at(trial))), trials)
+        lowest_point = point_at(jnp.nanargmin(values))
 
         value, gradient = oracle.first_order(lowest_point)
-        min_decrease = _ESCAPE_ROUNDINGS * oracle.machine_epsilon * jnp.abs(current.value)
         has_succeeded = (value < current.value - min_decrease) & jnp.all(jnp.isfinite(gradient))
 
         # `was_accepted` makes the next step build a new model.

@@ -18,7 +18,7 @@ from ...problem.active_set import ActiveSetModel
 from ...problem.differences import Numerical
 from ...problem.feasible_moves import FeasibleMoves
 from ...problem.problem import HostProblem
-from ...rounding import SUM_ERROR_IN_EPSILONS
+from ...rounding import SUM_ERROR_IN_EPSILONS, underflow_level
 from ..budget import RunSummary
 from ..measurements import Finding, LowerPoint, Measurements, Shape
 from .neighborhood import CLEAR_DECREASE_FACTOR
@@ -100,7 +100,7 @@ def find_asymptote(
 
     value = problem.objective.uncounted_value(x)
     noise = SUM_ERROR_IN_EPSILONS * problem.machine_epsilon * abs(value) + problem.objective.noise(x)
-    noise += _underflow_level(problem)
+    noise += underflow_level(problem.dtype)
     moves = FeasibleMoves(problem, x)
     for direction in _list_unbounded_directions(moves, _list_candidates(problem, x, measurements, run)):
         ray = _Ray(moves, value, direction)
@@ -141,11 +141,6 @@ def report_overshoot(lower_point: LowerPoint) -> Finding:
     return Finding(Shape.UNKNOWN, reason, lower_point, obstacle="asymptote")
 
 
-def _underflow_level(problem: HostProblem) -> float:
-    """Return the size below which a value may have underflowed on the way, as its square does."""
-    return float(np.finfo(problem.dtype).tiny) ** 0.5
-
-
 def _may_be_on_asymptote(problem: HostProblem, measurements: Measurements, finding: Finding) -> bool:
     """Return whether the point is feasible and neither a minimum nor a saddle, with no other known cause."""
     is_flat = finding.shape is Shape.FLAT and finding.lower_point is None
@@ -153,7 +148,7 @@ def _may_be_on_asymptote(problem: HostProblem, measurements: Measurements, findi
     # Underflow spoils second derivatives as a kink does, and a vanishing curvature spoils second differences.
     # A hinge that is met has the value 0 exactly.
     function = problem.objective.function
-    may_be_spoiled = isinstance(function, Numerical) or abs(measurements.value) < _underflow_level(problem)
+    may_be_spoiled = isinstance(function, Numerical) or abs(measurements.value) < underflow_level(problem.dtype)
     may_mimic_kink = finding.obstacle == "kink" and may_be_spoiled and measurements.value != 0
     is_spurious_kink = may_mimic_kink or (measurements.has_wrong_hessian and function.is_smooth)
     has_other_obstacle = finding.obstacle not in (None, "budget") and not is_spurious_kink

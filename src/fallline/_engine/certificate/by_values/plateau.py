@@ -6,6 +6,7 @@ import numpy as np
 
 from ...problem.active_set import variable_sizes_of
 from ...problem.problem import HostProblem
+from ...rounding import underflow_level
 from ..budget import RunSummary
 from ..measurements import Finding, LowerPoint, Measurements, Shape
 
@@ -65,6 +66,9 @@ def find_plateau(
 ) -> Finding | None:
     """Test whether a `run` has ended on a plateau at `x`. Return None if not, and otherwise the finding to report.
 
+    Derivatives mean nothing where their squares underflow, so such a point is tested whatever they show. That needs
+    a problem without constraints, which the far points ignore.
+
     Two kinds of plateau are genuine minima, and keep the earlier `finding`:
 
     - The run has brought a positive value down to 0, as with a hinge loss.
@@ -72,11 +76,9 @@ def find_plateau(
     """
     was_marked_as_plateau = finding.obstacle == "plateau"  # An earlier test found f constant on one side.
     is_flat = finding.shape is Shape.FLAT and finding.lower_point is None and finding.obstacle != "corner"
-
-    # Derivatives mean nothing where their squares underflow, so such a point may be on a plateau whatever they show.
-    underflow_level = np.finfo(problem.dtype).tiny ** 0.5
-    has_underflowed = abs(measurements.value) < underflow_level and not finding.is_minimum
-    if not (is_flat or was_marked_as_plateau or (has_underflowed and problem.constraints is None)):
+    looks_level = is_flat or was_marked_as_plateau
+    has_underflowed = abs(measurements.value) < underflow_level(problem.dtype) and not finding.is_minimum
+    if not (looks_level or (has_underflowed and problem.constraints is None)):
         return None
 
     value = problem.objective.uncounted_value(x)
@@ -84,7 +86,7 @@ def find_plateau(
     directions = np.concatenate([forward, -forward])
 
     # Two values count as equal within rounding, or if their difference is so tiny that its square underflows.
-    value_error = _VALUE_ERROR_IN_EPSILONS * problem.machine_epsilon * abs(value) + underflow_level
+    value_error = _VALUE_ERROR_IN_EPSILONS * problem.machine_epsilon * abs(value) + underflow_level(problem.dtype)
 
     probe_distance = max(_PLATEAU_PROBE_DISTANCE, (_MIN_PARABOLA_RISE * problem.machine_epsilon) ** 0.5)
     nearby_points = (problem.clip_to_bounds(x + probe_distance * direction) for direction in directions)
@@ -100,7 +102,7 @@ def find_plateau(
     lowest = int(np.argmin(changes))
     if changes[lowest] < -value_error:
         return _ON_PLATEAU._replace(lower_point=LowerPoint(far_points[lowest], -float(changes[lowest])))
-    if not (is_flat or was_marked_as_plateau):
+    if not looks_level:
         return None
 
     # Nothing is lower, so test for the two genuine minima. At the value 0, only a kink at the edge remains in doubt.

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ...problem.active_set import ActiveSetModel
+from ...problem.active_set import ActiveSetModel, variable_sizes_of
 from ...problem.problem import HostProblem
 from ..measurements import FreeHessian, Measurements
 
@@ -58,7 +58,8 @@ def list_valley_floors(
 
     may_move = (problem.lower < x) & (x < problem.upper)
     for _ in range(_MAX_SPLITS):
-        split = _split_point(x, hessian, may_move)
+        # A variable without effect has rounding errors for its curvature, which a unit diagonal may magnify too much.
+        split = _split_point(x, 0, hessian, may_move) or _split_point(x, abs(value), hessian, may_move)
         if split is None:
             return
         is_stopped = may_move & np.isfinite(np.where(split.null_part > 0, problem.upper, problem.lower))
@@ -85,14 +86,15 @@ def _find_dense_hessian(measurements: Measurements, model: ActiveSetModel | None
     return hessian
 
 
-def _split_point(x: np.ndarray, hessian: np.ndarray, may_move: np.ndarray) -> _Split | None:
+def _split_point(x: np.ndarray, min_rise: float, hessian: np.ndarray, may_move: np.ndarray) -> _Split | None:
     """Split the variables that may move into a null part and a curved part. Return None unless both exist."""
     block = hessian[np.ix_(may_move, may_move)]
     diagonal = np.abs(block.diagonal())
     if len(diagonal) < 2 or not diagonal.any():
         return None
 
-    units = np.maximum(diagonal, _NULL_CURVATURE**2 * diagonal.max()) ** -0.5
+    min_diagonal = np.maximum(min_rise / variable_sizes_of(x[may_move]) ** 2, _NULL_CURVATURE**2 * diagonal.max())
+    units = np.maximum(diagonal, min_diagonal) ** -0.5
     eigenvalues, eigenvectors = np.linalg.eigh(units[:, None] * block * units)
     nullity = _count_null_eigenvalues(eigenvalues)
     if not nullity:

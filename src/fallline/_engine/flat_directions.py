@@ -1,0 +1,157 @@
+"""A flat direction needs a reason: a symmetry, an edge, a variable that nothing depends on, or one behind a hinge.
+
+Only a run's whole way tells these from two failures. *Dormant* variables had no effect at either of its ends, but have
+one farther away. *Runaway* variables have grown along a valley, straight or curved, whose floor falls toward a limit.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections.abc import Callable
+from typing import Literal, NamedTuple
+
+import numpy as np
+
+from ..core.errors import join_first_names
+from ..core.results.status import Ending
+from .certificate.measurements import Flatness
+from .certificate.rule import default_tolerance
+from .loop import Run
+from .problem.active_set import variable_sizes_of
+from .problem.problem import HostProblem
+
+__all__ = ["UnexplainedFlatness", "find_dormant_variables", "find_runaway_variables"]
+
+_PROBE_DISTANCES = 2.0 ** np.arange(-1, 21)  # in sizes; a larger ratio would step over the range of the data
+_ONSET_CHANGES = (1e3, 1e6)  # relative, in machine epsilons; the first is just measured to a few percent
+_MAX_BISECTIONS = 55  # down to the rounding of the distance, where only a jump remains
+_MAX_DECAY_LENGTH = 0.1  # of the distance; more belongs to a minimum as flat as x¹⁰
+_MIN_TAIL_FRACTION = 0.02  # of the change, two decay lengths earlier: e⁻² on a tail, and 0 before a hinge
+_REACH_FACTOR = 8  # times the largest variable at the onset; a peak is felt from about seven widths away
+_MIN_MAGNITUDE = 0.01  # So small a weight lowers the value with one of its two signs.
+_NUM_SEARCHES, _SEARCH_VALUES = 6, 100  # A single search keeps to the first dip that it finds.
+_MIN_GROWTH = 1e3  # since the start; a valley that falls as 1/x looks level only after far more
+_MAX_FIRST_RISE = 1e3  # in negligible changes; a tenth of x has 100 times the excess on 1/x², and far more at a wall
+
+
+class UnexplainedFlatness(NamedTuple):
+    """Why a flat end is no minimum, and the point from which an aimed `restart` may find one."""
+
+    reason: str
+    obstacle: Literal["plateau", "asymptote"]
+    restart: np.ndarray
+
+
+@np.errstate(all="ignore")  # Far trial points overflow.
+def find_dormant_variables(problem: HostProblem, run: Run, flatness: Flatness) -> UnexplainedFlatness | None:
+    """Move the variables that never had an effect far away, and test how an effect sets in."""
+    start, objective = run.start, problem.objective
+    if start is None or flatness.curvatures is None:
+        return None
+    sizes = variable_sizes_of(start)
+    tolerance = default_tolerance(problem.machine_epsilon)
+    origin = run.x
+    is_dormant = flatness.curvatures * variable_sizes_of(run.x) ** 2 <= tolerance * abs(run.value)
+    if edge := flatness.edge:  # Behind a weight of 0, nothing could have an effect.
+        origin, is_dormant = np.where(edge.signs != 0, start, run.x), edge.is_idle
+    negligible = tolerance * min(abs(run.value), abs(run.first_value))
+    if is_dormant.any():
+        is_dormant = is_dormant & (np.abs(objective.gradient(start)) * sizes <= negligible)
+    if not is_dormant.any():
+        return None
+
+    move = is_dormant * np.random.default_rng(0).uniform(0.5, 1, len(start)) * sizes
+    way_back = is_dormant * (start - origin)
+    has_run_away = np.any(np.abs(way_back) > _MIN_GROWTH * sizes)
+    for direction in [way_back, move, -move] if has_run_away else [move, -move]:
+        if onset := _find_onset(problem, origin, direction):
+            distance, is_tail = onset
+            reach = _REACH_FACTOR * np.max(np.abs(origin) + distance * np.abs(direction))
+            searches = (_search_at_random(problem, origin, is_dormant, reach, seed) for seed in range(_NUM_SEARCHES))
+            restart = min(searches, key=objective.value)
+
+            # The lowest step of a staircase is a minimum, unless it is merely the last one that the numbers can hold.
+            if is_tail or has_run_away or objective.value(restart) < objective.value(origin) - negligible:
+                reason = f"the loss has a plateau in {_join_names(problem, is_dormant)}: start where it has a slope"
+                return UnexplainedFlatness(reason, "plateau", restart)
+    return None
+
+
+def _find_onset(problem: HostProblem, origin: np.ndarray, direction: np.ndarray) -> tuple[float, bool] | None:
+    """Return how far a ray is level if that ends in steps or in a tail like that of e⁻ˣ, and whether it is a tail."""
+    value = problem.objective.value(origin)
+
+    @functools.cache
+    def change_at(distance: float) -> float:
+        return abs(problem.objective.value(problem.clip_to_bounds(origin + distance * direction)) - value)
+
+    def locate(change: float) -> float | None:
+        level, beyond = 0.0, next((far for far in _PROBE_DISTANCES.tolist() if not change_at(far) <= change), None)
+        for _ in range(_MAX_BISECTIONS):
+            if beyond is not None and not change_at(beyond) <= 10 * change:
+                middle = (level + beyond) / 2
+                level, beyond = (middle, beyond) if change_at(middle) <= change else (level, middle)
+        return beyond
+
+    near, far = (locate(change * problem.machine_epsilon * abs(value)) for change in _ONSET_CHANGES)
+    if near is None or far is None or not np.isfinite(change_at(far)):
+        return None
+    slopes = problem.objective.gradient(problem.clip_to_bounds(origin + far * direction))
+    if change_at(far) <= 2 * change_at(near) or not slopes[direction != 0].any():
+        return far, False
+    decay_length = (far - near) / np.log(change_at(far) / change_at(near))
+    is_gradual = change_at(near - 2 * decay_length) > _MIN_TAIL_FRACTION * change_at(near)
+    return (far, True) if is_gradual and decay_length < _MAX_DECAY_LENGTH * near else None
+
+
+def _search_at_random(problem: HostProblem, x: np.ndarray, mask: np.ndarray, reach: float, seed: int) -> np.ndarray:
+    """Return the lowest point found where the masked variables have an effect, with magnitudes up to `reach`."""
+    random, n = np.random.default_rng(seed), len(x)
+    level, lowest = problem.objective.value(x), np.inf
+    for _ in range(_SEARCH_VALUES):
+        # A position is about uniform among the data, while a weight or a width may have any order of magnitude.
+        magnitudes = random.uniform(0, reach, n), np.exp(random.uniform(np.log(_MIN_MAGNITUDE), np.log(reach), n))
+        draws = random.choice([-1, 1], n) * np.where(random.random(n) < 1 / 3, *magnitudes)
+        trial = problem.clip_to_bounds(np.where(mask & (random.random(n) < 0.5), draws, x))
+        if -np.inf < (value := problem.objective.value(trial)) < lowest and value != level:
+            x, lowest = trial, value
+    return x
+
+
+def find_runaway_variables(
+    problem: HostProblem, run: Run, flatness: Flatness, descend: Callable[[HostProblem, np.ndarray], Run]
+) -> UnexplainedFlatness | None:
+    """Follow the floor of the valley: fix the variable that has grown most, and `descend` in the others.
+
+    On a symmetry the floor is level all the way back. On an asymptote it is level outward, and rises gradually inward.
+    """
+    growths = np.abs(run.x) / variable_sizes_of(run.x if run.start is None else run.start)
+    if flatness.edge:
+        growths[flatness.edge.is_undetermined] = 0
+    has_grown = growths > _MIN_GROWTH
+    is_leader = np.arange(len(growths)) == np.argmax(growths)
+    negligible = default_tolerance(problem.machine_epsilon) * abs(run.value)
+
+    def descend_to_floor(x: np.ndarray, factor: float) -> tuple[np.ndarray, float]:
+        scaled = problem.clip_to_bounds(np.where(has_grown, factor * x, x))
+        lower, upper = np.where(is_leader, scaled, [problem.lower, problem.upper])
+        floor = descend(dataclasses.replace(problem, lower=lower, upper=upper), scaled)
+        return floor.x, floor.value - run.value if floor.status.ending is Ending.CONVERGED else np.nan
+
+    inner_x, rise = run.x, 0.0
+    for _ in range(int(np.log10(growths.max())) if has_grown.any() else 0):
+        if abs(rise) <= negligible:
+            inner_x, rise = descend_to_floor(inner_x, 0.1)
+    rises_gradually = negligible < rise <= _MAX_FIRST_RISE * negligible
+    if not (rise < -negligible or (rises_gradually and descend_to_floor(run.x, 2.0)[1] <= negligible)):
+        return None
+
+    # A floor that falls as 1/x goes on falling beyond infinity, where the variables have the other sign.
+    restart = np.where(has_grown & rises_gradually, -inner_x, inner_x)
+    reason = f"the loss levels off as {_join_names(problem, has_grown)} run away: bound them, or start elsewhere"
+    return UnexplainedFlatness(reason, "asymptote", restart)
+
+
+def _join_names(problem: HostProblem, mask: np.ndarray) -> str:
+    return join_first_names([problem.names[index] for index in np.flatnonzero(mask)], 4)

@@ -1,0 +1,138 @@
+"""A flat end is a success only for a reason: a symmetry, an edge, an unused variable, or one behind a hinge."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from scipy import stats
+
+import fallline as fl
+
+pytestmark = pytest.mark.slow
+
+TIMES = np.linspace(0, 10, 40)
+WAVELENGTHS = np.linspace(400, 700, 151)
+ROUTES = ["jax", "numpy", "residuals"]
+
+
+def fit_by(route, model, x, y, start, **options):
+    """Return the solution of a fit and its sum of squares. `model` takes the array library as its last argument."""
+    problems = {
+        "jax": lambda p: jnp.sum((model(p, x, jnp) - y) ** 2),
+        "numpy": lambda p: np.sum((model(np.asarray(p), x, np) - y) ** 2),
+        "residuals": fl.Residuals(lambda p, x: model(p, x, jnp), x, y),
+    }
+    with np.errstate(all="ignore"):
+        solution = fl.minimize(problems[route], np.array(start, float), **options)
+        return solution, problems["numpy"](solution.x)
+
+
+def exponential(p, t, xp):
+    return p[0] * xp.exp(-t / p[1]) + p[2]
+
+
+def peak(p, x, xp):
+    return p[0] * xp.exp(-((x - p[1]) ** 2) / (2 * p[2] ** 2)) + p[3]
+
+
+def noise(n):
+    return np.random.default_rng(0).normal(0, 0.05, n)
+
+
+@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize(("time_constant", "start"), [(-5, [1, 1, 1]), (2, [1, 1000, 0])])
+def test_an_exponential_that_has_become_a_straight_line_comes_back(route, time_constant, start):
+    truth = [3, time_constant, 1]
+    solution, _ = fit_by(route, exponential, TIMES, exponential(truth, TIMES, np), start)
+    assert solution.success
+    np.testing.assert_allclose(solution.x, truth, rtol=1e-4)
+
+
+def test_a_peak_that_has_become_a_parabola_is_no_success():
+    """The data are flatter at the top than any Gaussian, so height and width grow along a curved valley."""
+    solution, _ = fit_by("jax", peak, TIMES, 30 - (TIMES - 5) ** 2 - 0.01 * (TIMES - 5) ** 4, [1, 5, 2, 0])
+    assert not solution.success
+    assert solution.certificate.obstacle == "asymptote"
+
+
+@pytest.mark.parametrize("route", ROUTES)
+def test_a_peak_that_never_reached_the_data_is_moved_there(route):
+    measured = peak([5, 550, 12, 1], WAVELENGTHS, np) + noise(151)
+    solution, squares = fit_by(route, peak, WAVELENGTHS, measured, np.ones(4))
+    assert solution.success
+    assert squares < 0.99 * np.sum((measured - measured.mean()) ** 2)
+
+
+@pytest.mark.parametrize("seed", [0, 1])
+def test_a_component_that_was_dead_from_the_start_gets_its_group(seed):
+    random = np.random.default_rng(seed)
+    waits = np.r_[random.normal(55, 6, 100), random.normal(80, 6, 170)]
+
+    def loss(p):
+        densities = jax.scipy.stats.norm.logpdf(waits[:, None], p["means"], jnp.exp(p["log_scales"]))
+        return -jax.nn.logsumexp(jax.nn.log_softmax(p["logits"]) + densities, axis=1).sum()
+
+    solution = fl.minimize(loss, {"logits": np.zeros(2), "means": np.array([0.0, 1.0]), "log_scales": np.zeros(2)})
+
+    assert solution.success
+    assert solution.value < -stats.norm.logpdf(waits, waits.mean(), waits.std()).sum() - 10
+    np.testing.assert_allclose(np.sort(solution.x["means"]), [55, 80], atol=2)
+
+
+def test_a_separated_softmax_with_nonnegative_weights_is_no_success():
+    random = np.random.default_rng(6)
+    labels = np.arange(120) % 4
+    features = random.normal(size=(120, 4)) + random.normal(size=(4, 4))[labels] * 0.7
+    features[labels == 0] += random.choice([-1, 1], 4) * 10
+    features = np.c_[features, np.ones(120)]
+
+    def loss(weights, features, labels):
+        return optax.softmax_cross_entropy_with_integer_labels(features @ weights, labels).mean()
+
+    solution = fl.minimize(loss, np.zeros((5, 4)), args=(features, labels), lower=0)
+
+    assert not solution.success
+    assert solution.certificate.obstacle == "asymptote"
+
+
+def test_an_orthogonal_layer_that_crosses_a_jump_is_no_success():
+    """Orthonormal rows cannot go below -11, but the parametrization rounds its diagonal to integers."""
+    torch = pytest.importorskip("torch")
+    torch.manual_seed(0)
+    variances = torch.arange(1.0, 7.0)
+    layer = torch.nn.utils.parametrizations.orthogonal(torch.nn.Linear(6, 2, bias=False))
+
+    solution = fl.minimize(lambda layer: -(layer.weight.square() * variances).sum(), layer)
+
+    assert not solution.success or solution.value == pytest.approx(-11, rel=1e-4)
+
+
+@pytest.mark.parametrize("num_factors", [3, 4])
+def test_a_flat_saddle_is_left_inside_jit_and_vmap(num_factors):
+    def solve(start):
+        solution = fl.minimize(lambda w: (jnp.prod(w[1:]) - 1) ** 2 + (w[0] - 2) ** 2, start)
+        return solution.value, solution.success
+
+    starts = jnp.zeros((2, num_factors + 1)).at[1].set(0.9)
+    for values, successes in (jax.jit(solve)(starts[0]), jax.vmap(solve)(starts)):
+        assert np.all(successes)
+        assert np.all(values < 1e-6)
+
+
+HARMLESS = {
+    "unused": (lambda p, t, xp: p[0] * t + p[1], [2, 1, 0], [1, 1, 1]),
+    "dead unit": (lambda p, t, xp: p[0] * t + p[1] * xp.maximum(p[2] * t + p[3], 0) ** 2, [2, 0, 0, 0], [1, 1, -1, -5]),
+    "large sum": (lambda p, t, xp: (p[0] + p[1]) * t, [1e4, 1e4], [1, 1]),
+    "large product": (lambda p, t, xp: 1e-8 * p[0] * p[1] * t, [1e4, 2e4], [1, 1]),
+    "wall": (lambda p, t, xp: xp.where(xp.abs(p[1]) < 10, p[0] * t, 1e5), [2, 0], [1, 0]),
+}
+
+
+@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize("name", HARMLESS)
+def test_a_flat_direction_with_a_reason_keeps_its_success(route, name):
+    model, truth, start = HARMLESS[name]
+    solution, squares = fit_by(route, model, TIMES, model(np.array(truth), TIMES, np) + noise(40), start)
+    assert solution.success
+    assert squares <= np.sum(noise(40) ** 2)
