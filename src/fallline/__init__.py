@@ -9,7 +9,6 @@ import importlib
 import pkgutil
 from typing import TYPE_CHECKING, Any
 
-from . import _deprecated
 from .certification.certify import certify, escape
 from .core.algorithms.optimizer import optimizer
 from .core.algorithms.sequence import sequence
@@ -157,6 +156,3 @@ if not TYPE_CHECKING:  # or a type checker would accept any name
 
 def __dir__() -> list[str]:
     return sorted({*globals(), *__all__, *_subpackage_names()})
-
-
-_deprecated.serve_old_names(__name__)

@@ -11,7 +11,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.objectives.constrained import Constrained
 from ..core.objectives.problem import Problem
@@ -155,6 +154,3 @@ def _conditions_with_bounds(solution: Solution, solver: TrustRegion | InteriorPo
         return jnp.where(is_active, z - flat_x, trees.flatten(problem.gradient(trees.unflatten(z, solution.x))))
 
     return _OptimalityConditions(equations, jax.lax.stop_gradient(flat_x), is_weakly_active)
-
-
-serve_old_names(__name__)

@@ -13,7 +13,6 @@ import jax
 import numpy as np
 from jaxtyping import Array
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import State
 from ..core.errors import InputError, check_count
 from ..core.results.calls import Calls
@@ -595,6 +594,3 @@ def run_on_host(
         monitor.termination = monitor.loop.stop_reason or monitor.termination
         monitor.loop.report_final_progress()
         return monitor.build_run(multipliers)._replace(start=x)
-
-
-serve_old_names(__name__)

@@ -13,7 +13,6 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.memory import check_fits_in_memory
 from ..core.checkpoints._identity import checkpoint_mismatch_error
@@ -649,6 +648,3 @@ def _blame_asymptote(solved: Solved, reason: str) -> Solved:
 def _has_converged_by_own_test(run: Run) -> bool:
     """Return whether a run has converged by the algorithm's own test, and not by a stopping rule of the user's."""
     return run.status.ending is Ending.CONVERGED and int(run.status.test) == NO_STOPPING_RULE
-
-
-serve_old_names(__name__)

@@ -20,7 +20,6 @@ import numpy as np
 import scipy
 from jaxtyping import Float, Int
 
-from .._deprecated import serve_old_names
 from ..core.running._host_loop import run_host_loop
 from ..core.running._job import current_stop_reason, is_stop_requested
 from ._label_transitions import count_anchor_labels, estimate_transitions, refit_transitions, spread_errors_evenly
@@ -459,6 +458,3 @@ def _has_systematic_errors(
     is_predicted_more_than_own_class = example_confusion > np.diag(example_confusion)[:, None]
     has_replaced_class = (is_majority_in_trusted_rows & is_predicted_more_than_own_class).any()
     return bool(has_replaced_class or has_excess_confusion)
-
-
-serve_old_names(__name__)

@@ -16,7 +16,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Bool, Float, Int, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.compilation.compiling import jit_run_once
@@ -333,6 +332,3 @@ def _test_lower_level(problem: Bilevel, point: PyTree, probe: Array) -> tuple[Ar
     newton = lower_level.minimize(preconditioner_factor)
     calls = Calls(lower_gradient=newton.gradient_calls, lower_product=product_count + newton.hessian_products)
     return is_definite & newton.is_solved, calls
-
-
-serve_old_names(__name__)

@@ -58,7 +58,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_flag, check_positive, is_traced
@@ -648,6 +647,3 @@ def _check_positive_fraction(argument: str, value: float) -> None:
     check_positive(argument, value)
     if not is_traced(value) and value > 1:
         raise InputError(argument, got=value, expected="a number above 0, at most 1")
-
-
-serve_old_names(__name__)

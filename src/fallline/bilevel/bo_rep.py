@@ -50,7 +50,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_flag, check_fraction, check_positive
@@ -437,6 +436,3 @@ def bo_rep(
         normalized=bool(normalized),
         paper=bool(paper),
     )
-
-
-serve_old_names(__name__)

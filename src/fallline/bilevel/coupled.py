@@ -13,7 +13,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Bool, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.errors import InputError, call_or_raise_input_error
 from ..core.results.calls import Calls
@@ -218,6 +217,3 @@ def _reduced_value(problem: CoupledBilevel, reference: tuple[PyTree, PyTree], x:
     both_y, is_active, is_solved = jax.vmap(lambda x: _solve_lower_level(problem, x, reference_y))(both_x)
     value = problem.value((x, jax.tree.map(lambda leaf: leaf[1], both_y)))
     return jnp.where(is_solved.all() & jnp.all(is_active[0] == is_active[1]), value, -jnp.inf)
-
-
-serve_old_names(__name__)

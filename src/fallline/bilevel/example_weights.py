@@ -25,7 +25,6 @@ import numpy as np
 from jaxtyping import Array, Float, Int, PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import init_solver_state, numbers_as_arrays
 from ..core.arrays import trees
 from ..core.arrays._columns import ColumnNames, column_names, reorder_columns
@@ -582,6 +581,3 @@ def _make_zero_model(rows: Array, classes: int) -> Model:
 
 def _mark_correct(model: Model, rows: Array, labels: Array) -> Array:
     return jnp.argmax(rows @ model[0] + model[1], axis=1) == labels
-
-
-serve_old_names(__name__)

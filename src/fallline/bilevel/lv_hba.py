@@ -55,7 +55,6 @@ import jax.numpy as jnp
 from jax.typing import ArrayLike
 from jaxtyping import Array, Float, Int, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_positive, is_traced, warn_user
@@ -352,6 +351,3 @@ def lv_hba(
         tolerance=tolerance,
         max_log_growth=max_log_growth,
     )
-
-
-serve_old_names(__name__)

@@ -14,7 +14,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Bool, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 
 __all__ = [
@@ -180,6 +179,3 @@ def preconditioned_curvature(metric: Metric | None, batch_size: int | None, fall
     if metric is None:
         return fallback
     return jnp.where(metric.is_used, 1 + (len(metric.root) / batch_size if batch_size else 0), fallback)
-
-
-serve_old_names(__name__)

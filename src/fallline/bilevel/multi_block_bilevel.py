@@ -50,7 +50,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_flag, check_nonnegative, check_positive, is_traced
@@ -688,6 +687,3 @@ def multi_block_bilevel(
         stores_hessians=bool(matrices),
         paper=bool(paper),
     )
-
-
-serve_old_names(__name__)

@@ -25,7 +25,6 @@ import numpy as np
 from jaxtyping import Array, Bool, Float, PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
 from ..core.errors import InputError, check_finite_number
@@ -322,6 +321,3 @@ def _orthonormalize(name: str, rows: np.ndarray, right_sides: np.ndarray) -> tup
 def _to_run_precision(rows: np.ndarray, right_sides: np.ndarray) -> tuple[PyTree, PyTree]:
     dtype = jax.dtypes.canonicalize_dtype(float)
     return rows.astype(dtype), right_sides.astype(dtype)
-
-
-serve_old_names(__name__)

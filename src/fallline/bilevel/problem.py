@@ -20,7 +20,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import inputs, trees
 from ..core.errors import InputError, call_or_raise_input_error, check_count, check_positive
 from ..core.models._torch_point import TorchPoint
@@ -437,6 +436,3 @@ def _iterate_powers(product: Callable[[PyTree], PyTree], start: PyTree, steps: i
     """Return the last product of a power iteration, which states store unnormalized, and its norm."""
     unit_vector, norm = power_iteration(product, start, steps)
     return jax.tree.map(lambda leaf: (norm * leaf).astype(leaf.dtype), unit_vector), norm
-
-
-serve_old_names(__name__)

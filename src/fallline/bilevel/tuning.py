@@ -16,7 +16,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver
 from ..core.arrays import trees
 from ..core.compilation.compiling import jit_adaptive_effort, jit_run_once
@@ -299,6 +298,3 @@ def _measure_pair_curvature(problem: CoupledBilevel, point: PyTree) -> Float[Arr
     lower_in_pair = measure(lambda point: problem.total_lower(*split_pair(point)), point)
     lower_in_y = measure(lambda y: problem.total_lower(x, y), y)
     return jnp.maximum(lower_in_y, jnp.maximum(upper_in_pair, lower_in_pair) / _STABLE_CURVATURE)
-
-
-serve_old_names(__name__)

@@ -49,7 +49,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.arrays.trees import promote_to_float32
@@ -446,6 +445,3 @@ def _check_cloud(particles: int, alpha: float, cooling: float) -> None:
 
 def _is_infinite(number: object) -> bool:
     return isinstance(number, float) and number == math.inf
-
-
-serve_old_names(__name__)

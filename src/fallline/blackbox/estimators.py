@@ -25,7 +25,6 @@ import numpy as np
 from jax.scipy.fft import idct
 from jaxtyping import Array, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_positive, is_traced
 from ..core.objectives.problem import Problem
@@ -271,6 +270,3 @@ def check_estimator(estimator: object) -> None:
     """Raise `InputError` for anything but `Differences`."""
     if not isinstance(estimator, Differences):
         raise InputError("estimator", got=repr(estimator), expected="forward_differences(…) or central_differences(…)")
-
-
-serve_old_names(__name__)

@@ -11,7 +11,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, ArrayLike, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError, check_flag
 from ..core.objectives.binding import trace_problem
 from ..core.objectives.oracles import Oracles
@@ -147,6 +146,3 @@ def simulator(
 
     # `Oracles` wraps a function that JAX cannot trace.
     return ValuesOnly(Oracles(seeded if noisy else fn), noisy, within)
-
-
-serve_old_names(__name__)

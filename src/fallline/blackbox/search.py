@@ -20,7 +20,6 @@ import numpy as np
 from jaxtyping import Float
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from .._global.batches import BatchedFunction, compile_in_blocks
 from .._global.explorers import MAX_FULL_COVARIANCE_DIMENSION
 from .._global.unit_cube import Points, Values
@@ -510,6 +509,3 @@ def _as_bound(argument: str, bound: ArrayLike) -> np.ndarray:
     if not (is_real_vector and np.isfinite(array).all()):
         raise InputError(argument, got=repr(bound), expected="finite numbers, one for each variable")
     return array.astype(np.float64)
-
-
-serve_old_names(__name__)

@@ -50,7 +50,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, Int, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.compilation.compiling import jit_with_problem
@@ -409,6 +408,3 @@ def paper_schedule(
 
     # This is the non-convex case.
     return {"step_size": 1 / math.sqrt(n), "estimator": estimator}
-
-
-serve_old_names(__name__)

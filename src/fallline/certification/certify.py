@@ -15,7 +15,6 @@ import jax
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from .._deprecated import serve_old_names
 from .._engine.certificate.by_products.large_models import (
     certify_by_gradient_step,
     evaluate_jax_gradient,
@@ -317,6 +316,3 @@ def escape(certificate: Certificate) -> PyTree:
     direction = jax.tree.map(jax.numpy.asarray, certificate.direction)  # in JAX's precision, as the point is
     new_flat_point = trees.flatten(point) + step * trees.flatten(direction)
     return rebuild(trees.unflatten(new_flat_point, point))
-
-
-serve_old_names(__name__)

@@ -15,7 +15,6 @@ from typing import Any
 
 import jax
 
-from .._deprecated import accepts_measure_control
 from ..core.errors import check_choice
 from .effects import Effects
 
@@ -90,7 +89,6 @@ Measured = Mapping[str, Any]
 """What was measured, by name: numbers, lists, dictionaries of them."""
 
 
-@accepts_measure_control
 @dataclasses.dataclass(frozen=True)
 class Claim:
     """One statement of a paper, and the experiment that could refute it.

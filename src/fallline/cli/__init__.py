@@ -12,7 +12,6 @@ from collections.abc import Generator, Sequence
 
 import jax
 
-from .._deprecated import serve_old_names
 from ..core._spelling import SPELL_OUT
 from ..core.checkpoints.checkpoint import CheckpointError
 from ..core.errors import InputError
@@ -139,6 +138,3 @@ def _report_failure(exit_code: int, message: str, error: BaseException, debug: b
         traceback.print_exception(error)
     print(escape_control_characters(f"fallline: {' '.join(message.split())}"), file=sys.stderr)
     return exit_code
-
-
-serve_old_names(__name__)

@@ -9,8 +9,6 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from .._deprecated import serve_old_names
-
 __all__ = ["IdleTimes", "ProcessActivity", "read_process_activities"]
 
 _IDLE_FRACTION = 0.01  # of a processor; the threads of JAX use less than this while a process waits
@@ -117,6 +115,3 @@ class IdleTimes:
     def reset(self) -> None:
         """Start to count again, because something happened for which the processes may have waited."""
         self.idle_seconds = [0.0] * len(self.leader_pids)
-
-
-serve_old_names(__name__)

@@ -14,7 +14,6 @@ import jax
 from cyclopts import App, Parameter
 
 from .. import __version__
-from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from ..core.results.records import to_json_values
 from ..core.results.status import Ending
@@ -133,6 +132,3 @@ def wrap_text(text: str, first_indent: str, later_indent: str) -> str:
         break_long_words=False,
         break_on_hyphens=False,
     )
-
-
-serve_old_names(__name__)

@@ -9,7 +9,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from ..data.cells import approximate_cell_value
 from ..data.dates import SECONDS_PER_UNIT, format_dates
@@ -460,6 +459,3 @@ def _parse_time(flag: str, text: str, is_time_of_day: bool) -> np.datetime64:
             flag, got=repr(text), expected="a time such as 12:00" if is_time_of_day else "a date such as 2024-01-31"
         )
     return time
-
-
-serve_old_names(__name__)

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import numpy as np
 from cyclopts import Parameter
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError, check_choice, check_positive
 from ..data.options import TableOptions
 from ..fitting.formula import FORMULA_ARGUMENT
@@ -291,6 +290,3 @@ def _parse_numbers(flag: str, items: Sequence[str], names: Sequence[str]) -> Val
         if not (is_number and math.isfinite(value)):
             raise InputError(flag, got=f"{name}={value}", expected="a finite number")
     return {name: float(value) for name, value in values.items()}
-
-
-serve_old_names(__name__)

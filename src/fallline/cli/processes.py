@@ -18,7 +18,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import IO, NamedTuple
 
-from .._deprecated import serve_old_names
 from ..distributed.cluster.processes import LaunchSettings
 from . import launched
 from .activity import IdleTimes
@@ -291,6 +290,3 @@ def _try_print(line: str, out: IO[str] | None) -> bool:
     except OSError:
         return False
     return True
-
-
-serve_old_names(__name__)

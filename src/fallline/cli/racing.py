@@ -9,7 +9,6 @@ from typing import Annotated, Any, Literal
 
 from cyclopts import Parameter
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver
 from ..core.errors import InputError, check_choice, check_count
 from ..core.results.records import environment
@@ -184,6 +183,3 @@ def _exit_code(result: Race) -> int:
         return INTERRUPTED
     endings = {run.status.ending for runs in result.solutions.values() for run in runs}
     return DIVERGED if endings == {Ending.DIVERGED} else 0
-
-
-serve_old_names(__name__)

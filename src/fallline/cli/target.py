@@ -20,7 +20,7 @@ import optax
 from jaxtyping import Array, PyTree
 from optax import contrib
 
-from .._deprecated import current_options, current_solver_name, serve_old_names
+from .._deprecated import current_options, current_solver_name
 from ..claims.registry import Entry, catalog
 from ..core.algorithms.optimizer import optimizer
 from ..core.algorithms.solver import Solver
@@ -466,6 +466,3 @@ def optax_factories() -> dict[str, Callable[..., Any]]:
             if "learning_rate" in parameters or "max_learning_rate" in parameters:
                 factories[name] = factory
     return factories
-
-
-serve_old_names(__name__)

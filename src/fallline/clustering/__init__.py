@@ -2,7 +2,6 @@
 
 from typing import TYPE_CHECKING, Any
 
-from .._deprecated import keep_module_attributes, serve_old_names
 from ..parts.k_means import KMeans, assign, k_means_plus_plus, lloyd
 from .few_shot_accuracy import few_shot_accuracy
 from .power_k_means import power_k_means
@@ -39,7 +38,4 @@ if not TYPE_CHECKING:  # or a type checker would accept any name
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
-serve_old_names(__name__)
-
 # In the first release these names were the modules, not the functions.
-keep_module_attributes(power_k_means)

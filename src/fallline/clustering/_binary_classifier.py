@@ -11,7 +11,6 @@ from sklearn.base import BaseEstimator, ClassifierMixin, ClassNamePrefixFeatures
 from sklearn.utils.class_weight import compute_class_weight
 from sklearn.utils.validation import check_is_fitted
 
-from .._deprecated import serve_old_names
 from ..core.arrays.inputs import detached
 from ..core.errors import InputError, check_count, check_flag
 from ..core.results._references import CitableEstimator
@@ -238,6 +237,3 @@ def _as_bits(bits: ArrayLike) -> _Bits:
     if not (is_matrix and is_binary):
         raise InputError("bits", got=f"{len(values)} different values of shape {array.shape}", expected=expected)
     return array > 0
-
-
-serve_old_names(__name__)

@@ -10,7 +10,6 @@ from numpy.typing import ArrayLike
 from sklearn.utils.multiclass import check_classification_targets
 from sklearn.utils.validation import check_random_state, validate_data
 
-from .._deprecated import serve_old_names
 from ..core.arrays.inputs import masked_to_nan
 from ..core.errors import InputError, check_flag
 from ..parts.scaling import ColumnScales, column_scales, warn_if_unscaled
@@ -83,6 +82,3 @@ def as_generator(random_state: Seed) -> np.random.RandomState:
         return check_random_state(random_state)
     except ValueError:
         raise InputError("random_state", got=repr(random_state), expected="a seed, or NumPy's RandomState") from None
-
-
-serve_old_names(__name__)

@@ -14,7 +14,6 @@ from sklearn.base import BaseEstimator, ClassifierMixin
 from sklearn.neighbors import NearestNeighbors
 from sklearn.utils.validation import check_array, check_is_fitted
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError, check_flag, warn_user
 from ..core.results._references import CitableEstimator
 from ..parts._ignored import warn_of_ignored_options
@@ -259,6 +258,3 @@ class TransductiveFewShot(CitableEstimator, ClassifierMixin, BaseEstimator):
             return centered / self._rms_distance
         norms = np.linalg.norm(centered, axis=1, keepdims=True)
         return centered / np.where(norms > 0, norms, 1)
-
-
-serve_old_names(__name__)

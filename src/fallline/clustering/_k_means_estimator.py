@@ -18,7 +18,6 @@ from sklearn.utils import Tags
 from sklearn.utils.extmath import randomized_svd
 from sklearn.utils.validation import check_is_fitted, validate_data
 
-from .._deprecated import serve_old_names
 from ..core.arrays.inputs import as_float64, masked_to_nan
 from ..core.errors import InputError, check_choice, check_count, check_flag, warn_user
 from ..core.results._references import NOT_RECORDED, CitableEstimator
@@ -298,6 +297,3 @@ def _as_sample_weights(sample_weight: ArrayLike | None, count: int) -> Float[np.
     if weights.min() < 0 or not weights.any():
         raise InputError("sample_weight", got=f"a weight of {weights.min():g}", expected=expected)
     return weights * np.ones(count)
-
-
-serve_old_names(__name__)

@@ -14,7 +14,6 @@ from scipy.sparse.csgraph import connected_components, reverse_cuthill_mckee
 from scipy.spatial import KDTree
 from scipy.special import softmax
 
-from .._deprecated import serve_old_names
 from ..parts._batched_cg import improve_by_batched_cg
 from ._nearest_points import nearest_points
 
@@ -308,6 +307,3 @@ def _label_by_k_means(points: Points, labels: Labels, class_count: int) -> Label
         nearest_mean = np.argmin(np.sum(means**2, axis=1) - 2 * points @ means.T, axis=1)
         predictions = np.where(labels < 0, nearest_mean, labels)
     return predictions
-
-
-serve_old_names(__name__)

@@ -4,12 +4,8 @@ All compare points by distances or angles, so the units of the columns matter. W
 scale each column inside; without it they warn where one column hides the others.
 """
 
-from .._deprecated import serve_old_names
 from ._binary_classifier import SimpleBinaryClassifier
 from ._few_shot_estimator import TransductiveFewShot
 from ._k_means_estimator import PowerKMeans
 
 __all__ = ["PowerKMeans", "SimpleBinaryClassifier", "TransductiveFewShot"]
-
-
-serve_old_names(__name__)

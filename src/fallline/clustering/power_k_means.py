@@ -45,7 +45,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, Int
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import ONE_GRADIENT_CALL, Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, is_traced
@@ -224,6 +223,3 @@ def _check_between(argument: str, value: float, lower: float, upper: float) -> N
     if not is_inside:
         bound = f"above {lower:g}" if math.isfinite(lower) else f"below {upper:g}"
         raise InputError(argument, got=repr(value), expected=f"a finite number {bound}")
-
-
-serve_old_names(__name__)

@@ -7,8 +7,6 @@ from typing import NamedTuple
 import numpy as np
 from jaxtyping import Bool, Float, Int
 
-from .._deprecated import serve_old_names
-
 __all__ = ["Level", "compute_membership_scores", "count_patterns", "encode_patterns", "score_points"]
 
 _BLOCK_PATTERNS = 1024  # A pattern has a difference for each pair of classes, which for millions would take gigabytes.
@@ -76,6 +74,3 @@ def score_points(bits: Bool[np.ndarray, "n m"], levels: list[Level]) -> Float[np
             is_known = level.patterns[set_positions] == set_codes
             total += np.where(is_known[:, None], level.scores[set_positions], 0)
     return total / (len(levels) * set_count)
-
-
-serve_old_names(__name__)

@@ -37,7 +37,6 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_float64, check_finite, detached
 from ..core.errors import InputError, check_flag
@@ -131,6 +130,3 @@ def _as_label_vector(y: ArrayLike, point_count: int) -> np.ndarray:
         )
     check_finite("y", labels)
     return labels
-
-
-serve_old_names(__name__)

@@ -48,7 +48,6 @@ import numpy as np
 from jaxtyping import Array, Float, Int
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_float64, as_floats, detached
 from ..core.compilation.compiling import AdaptiveEffortJit
@@ -635,6 +634,3 @@ def _count_classes(classes: int | None, labels: Int[Array, " n"], point_count: i
         if int(labels.max()) >= classes:
             raise InputError("y", got=f"a label {int(labels.max())}", expected=expected)
     return int(classes)
-
-
-serve_old_names(__name__)

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from ..diagnosis._inspection.examples import find_tokenizer
 from ..diagnosis._torch_optimizer import unwrap_optimizer
@@ -63,6 +62,3 @@ def _find_free_folder(report: Path) -> Path:
     """Return the folder itself if it has no report yet, or else the first of its subfolders 2, 3, … that has none."""
     subfolders = (report / str(number) for number in itertools.count(2))
     return next(folder for folder in itertools.chain([report], subfolders) if not (folder / "index.html").exists())
-
-
-serve_old_names(__name__)

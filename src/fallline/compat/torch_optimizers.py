@@ -1,6 +1,5 @@
 """Our methods, and any Optax transformation, as `torch.optim.Optimizer`s. Import them from `fallline.compat.torch`."""
 
-from .._deprecated import serve_old_names
 from ._optimizers.adagrad_norm import AdaGradNorm
 from ._optimizers.bridge import OptaxOptimizer
 from ._optimizers.diffgrad import DiffGrad
@@ -8,6 +7,3 @@ from ._optimizers.m_fac import MFAC
 from ._optimizers.psgd import PSGD
 
 __all__ = ["MFAC", "PSGD", "AdaGradNorm", "DiffGrad", "OptaxOptimizer"]
-
-
-serve_old_names(__name__)

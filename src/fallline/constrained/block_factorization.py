@@ -21,7 +21,6 @@ import jax.numpy as jnp
 from jaxtyping import Array, Float, PyTree, Scalar
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.errors import check_choice
 from ..core.objectives.problem import Problem
 from .models import Factorization, Found, ModelFunction
@@ -165,6 +164,3 @@ def _minimize_quadratic(quadratic: _Quadratic, within: ConvexSet, rounding: Scal
     initial_carry = (_evaluate(quadratic, within, start), start, start, jnp.ones_like(largest_eigenvalue), jnp.int32(0))
     best, *_ = jax.lax.while_loop(should_continue, step, initial_carry)
     return best
-
-
-serve_old_names(__name__)

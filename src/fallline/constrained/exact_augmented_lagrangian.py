@@ -42,7 +42,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Bool, Float, PyTree, Scalar
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_flag, check_positive
@@ -582,6 +581,3 @@ def exact_augmented_lagrangian(
         superlinear=superlinear,
         _has_small_shift=has_small_shift,
     )
-
-
-serve_old_names(__name__)

@@ -54,7 +54,6 @@ import numpy as np
 from jaxtyping import Bool, Int, PRNGKeyArray
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_float64
 from ..core.errors import InputError, check_count, check_positive, join_first_names
@@ -579,6 +578,3 @@ def _mark_largest(v: Vector, count: int) -> Bool[np.ndarray, " p"]:
     mask = np.zeros(len(v), bool)
     mask[np.argpartition(np.abs(v), -count)[-count:]] = True
     return mask
-
-
-serve_old_names(__name__)

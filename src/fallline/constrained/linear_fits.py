@@ -12,7 +12,6 @@ import numpy as np
 from jaxtyping import Array, Float, Scalar
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_float64
 from ..core.errors import InputError, summarize_error
@@ -351,6 +350,3 @@ def _check_loss(loss: RowLoss, y: np.ndarray) -> None:
         raise InputError(
             "loss", got=f"a function that returns {trees.describe_array(output)}", expected="one loss for each row"
         )
-
-
-serve_old_names(__name__)

@@ -41,7 +41,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_positive
@@ -271,6 +270,3 @@ def model_function_cg(
         max_trials=searches,
         tolerance=tolerance,
     )
-
-
-serve_old_names(__name__)

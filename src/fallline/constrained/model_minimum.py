@@ -21,8 +21,6 @@ import jax.numpy as jnp
 from jax.scipy.linalg import cho_factor, cho_solve
 from jaxtyping import Array, Float, Scalar
 
-from .._deprecated import serve_old_names
-
 __all__ = ["Copies", "ModelMinimum", "Pieces", "minimize_model_by_admm"]
 
 _STEPS_PER_ROUND = 50  # a round shares one factorization, and ends with one evaluation of the bound
@@ -294,6 +292,3 @@ def _balance_scale(scale: Scalar, new: Copies, old: Copies, sigma: Scalar, tau: 
     is_unbalanced = (ratio > _MAX_IMBALANCE) | (ratio < 1 / _MAX_IMBALANCE)
     factor = jnp.where(is_unbalanced, jnp.sqrt(jnp.clip(ratio, 0.1, 10)), 1)  # at most √10 in a round
     return jnp.clip(scale * factor, _MIN_SCALE, _MAX_SCALE)
-
-
-serve_old_names(__name__)

@@ -15,7 +15,6 @@ import numpy as np
 import optax
 from jaxtyping import Array, Bool, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.compilation.compiling import jit_with_problem
 from ..core.errors import InputError, check_positive
@@ -145,6 +144,3 @@ def _probe_set(sets: Within, x: PyTree) -> tuple[list[PyTree], Bool[Array, ""]]:
     ones = jax.tree.map(jnp.ones_like, x)
     minus_ones = jax.tree.map(jnp.negative, ones)
     return [sets.lmo(ones), sets.lmo(minus_ones)], sets.contains(x)
-
-
-serve_old_names(__name__)

@@ -27,7 +27,6 @@ import numpy as np
 from jaxtyping import Bool, Float, Int
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import detached
 from ..core.errors import InputError, check_choice, check_count
@@ -558,6 +557,3 @@ def _as_nonnegative(argument: str, values: ArrayLike, size: int) -> Float[np.nda
         index = invalid[0]
         raise InputError(f"{argument}[{index}]", got=array[index], expected="a finite number of at least 0")
     return array
-
-
-serve_old_names(__name__)

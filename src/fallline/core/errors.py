@@ -19,8 +19,6 @@ import jax.extend.core as jex
 import numpy as np
 from jaxtyping import PyTree
 
-from .._deprecated import serve_old_names
-
 __all__ = [
     "FalllineError",
     "InputError",
@@ -241,6 +239,3 @@ def join_first_names(names: Sequence[str], max_count: int) -> str:
     if len(names) > max_count:
         listing += f" and {len(names) - max_count} more"
     return listing
-
-
-serve_old_names(__name__)

@@ -11,7 +11,6 @@ from typing import IO
 
 import numpy as np
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from . import limits
 from .reading import explain_os_error
@@ -88,6 +87,3 @@ def _read_array(file: IO[bytes], size: int, path: Path | str, argument: str, exp
         )
     file.seek(0)
     return npy.read_array(file, allow_pickle=False)
-
-
-serve_old_names(__name__)

@@ -8,8 +8,6 @@ import numpy as np
 import pyarrow
 import pyarrow.compute
 
-from .._deprecated import serve_old_names
-
 __all__ = ["cells_matching", "compute", "is_text_column", "pa"]
 
 pa: Any = pyarrow
@@ -25,6 +23,3 @@ def cells_matching(column: pyarrow.ChunkedArray, pattern: str) -> np.ndarray:
     """Return a mask of the cells that contain a match of the pattern, ignoring case. Null cells do not match."""
     is_match = compute.match_substring_regex(column, pattern, ignore_case=True)
     return is_match.fill_null(False).to_numpy(zero_copy_only=False)
-
-
-serve_old_names(__name__)

@@ -7,8 +7,6 @@ import re
 from collections.abc import Collection
 from typing import Literal
 
-from .._deprecated import serve_old_names
-
 __all__ = [
     "CODE_PATTERN",
     "DAYS_PATTERN",
@@ -99,6 +97,3 @@ def approximate_cell_value(cell: str) -> float:
 def is_unit(cell: str) -> bool:
     """Return whether a cell looks like a unit: `mV`, `m/s²`, or anything in brackets."""
     return len(cell) < _MAX_UNIT_LENGTH and bool(_UNIT_PATTERN.fullmatch(cell))
-
-
-serve_old_names(__name__)

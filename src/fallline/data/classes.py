@@ -9,7 +9,6 @@ from pathlib import Path
 import numpy as np
 from jaxtyping import Float, Int
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError
 
 __all__ = ["load_mnist", "watches"]
@@ -64,6 +63,3 @@ def _locate_file(package: str, name: str) -> Path:
             "data", got=f"a data set of {package}, which is not installed", expected='pip install "fallline[data]"'
         )
     return Path(spec.origin).parent / name
-
-
-serve_old_names(__name__)

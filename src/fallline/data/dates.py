@@ -10,7 +10,6 @@ import numpy as np
 from numpy.typing import ArrayLike
 from pyarrow import ChunkedArray
 
-from .._deprecated import serve_old_names
 from ._durations import format_duration, parse_clock_times
 from .arrow import compute as pc
 from .arrow import pa
@@ -335,6 +334,3 @@ def format_dates(dates: ArrayLike, is_time_only: bool = False) -> list[str]:
     if is_time_only:
         return [text.partition("T")[2] for text in texts]
     return [text.replace("T", " ") for text in texts]
-
-
-serve_old_names(__name__)

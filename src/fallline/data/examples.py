@@ -9,7 +9,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from .reading import ReadSummary, format_name_list
 from .table import Table
@@ -113,6 +112,3 @@ def _unify_spellings(texts: np.ndarray, column_name: str, notes: list[str]) -> n
         changes = [f"{rare!r} is read as {common!r}" for rare, common in replacements.items()]
         notes.append(f"{column_name}: {format_name_list(changes, 4)}")
     return np.array([replacements.get(text, text) for text in texts.tolist()], object)
-
-
-serve_old_names(__name__)

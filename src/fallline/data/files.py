@@ -10,7 +10,6 @@ from typing import NamedTuple
 import numpy as np
 from jaxtyping import Complex, Float, Shaped
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from . import limits
 from .arrays import describe_array, read_arrays
@@ -228,6 +227,3 @@ def _require_array(path: Path | str, arrays: dict[str, np.ndarray], name: str, e
     if name not in arrays:
         raise InputError(_ARGUMENT, got=f"{path} with {', '.join(arrays) or 'nothing'}, no {name}", expected=expected)
     return arrays[name]
-
-
-serve_old_names(__name__)

@@ -18,7 +18,6 @@ import numpy as np
 import pyarrow
 from pyarrow import ChunkedArray, StringArray
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError, check_choice
 from . import _jcamp, limits
 from ._durations import unify_elapsed_times
@@ -573,6 +572,3 @@ def _format_cell(cell: object) -> str:
         has_three_decimals = text[-4:-3] == "." and "e" not in text
         return f"{text}0" if has_three_decimals else text  # 1.3030 cannot be mistaken for 1303
     return "" if cell is None else str(cell).strip()
-
-
-serve_old_names(__name__)

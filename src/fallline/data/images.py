@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from .._deprecated import serve_old_names
 from ..core._warning_filters import recorded_warnings
 from ..core.errors import InputError
 from . import limits
@@ -190,6 +189,3 @@ def _choose_levels(pixels: np.ndarray, is_finite: np.ndarray, notes: list[str]) 
         notes.append(f"the values from {lowest:.6g} to {highest:.6g} are scaled to the range from 0 to 1")
         return lowest, highest
     return lowest, nominal_white
-
-
-serve_old_names(__name__)

@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from .._deprecated import serve_old_names
 from .cells import HORIZONTAL_RULE_PATTERN, MAX_INSPECTED_COLUMNS, CellKind, classify_cell, is_unit
 from .limits import MAX_TABLE_BYTES
 from .options import DELIMITERS, TableOptions
@@ -940,6 +939,3 @@ class _LayoutSample:
             f"line {self.rows[index].line} has {format_count(count, 'name')} for {format_count(self.width, 'column')}"
         )
         layout.notes.append(f"{mismatch}: {outcome} (--columns names them)")
-
-
-serve_old_names(__name__)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError
 
 __all__ = [
@@ -27,6 +26,3 @@ def check_size(argument: str, file_name: object, size: int, limit: int, unit: st
     """Raise an `InputError` for `argument` if the file's `size`, counted in `unit`, exceeds the limit `limit`."""
     if size > limit:
         raise InputError(argument, got=f"{file_name} with {size:,} {unit}", expected=f"at most {limit:,}")
-
-
-serve_old_names(__name__)

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from jaxtyping import Float, Int
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from . import limits
 from .arrays import describe_array, read_arrays
@@ -249,6 +248,3 @@ def _to_finite_floats(path: Path, values: np.ndarray) -> Float[np.ndarray, " m"]
             _ARGUMENT, got=f"{path}: values that are not finite real numbers", expected="only observed values"
         )
     return values.astype(np.float64)
-
-
-serve_old_names(__name__)

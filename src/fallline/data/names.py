@@ -7,8 +7,6 @@ import unicodedata
 from collections import Counter
 from collections.abc import Sequence
 
-from .._deprecated import serve_old_names
-
 __all__ = ["as_identifier", "columns_by_spelling"]
 
 
@@ -44,6 +42,3 @@ def _list_lookalikes(name: str) -> set[str]:
     """Return the name with its accents composed, once with the micro sign and once with the Greek mu."""
     name = unicodedata.normalize("NFC", name)
     return {name, name.replace("\u00b5", "\u03bc"), name.replace("\u03bc", "\u00b5")}
-
-
-serve_old_names(__name__)

@@ -11,7 +11,6 @@ from typing import NamedTuple
 import numpy as np
 from pyarrow import ChunkedArray, StringArray
 
-from .._deprecated import serve_old_names
 from .arrow import cells_matching, is_text_column, pa
 from .arrow import compute as pc
 from .cells import MISSING_MARKS
@@ -358,6 +357,3 @@ def _normalize_notation(column: ChunkedArray) -> ChunkedArray:
         if cells_matching(column, trigger).any():
             column = pc.replace_substring_regex(column, pattern, replacement)
     return column
-
-
-serve_old_names(__name__)

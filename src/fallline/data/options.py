@@ -6,7 +6,6 @@ import dataclasses
 from collections.abc import Mapping
 from typing import Any, Literal
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError, check_choice
 
 __all__ = ["DELIMITERS", "TableOptions"]
@@ -184,6 +183,3 @@ def _check_option(name: str, value: object) -> None:
 def _can_delimit(text: str) -> bool:
     """Return whether a text is one ASCII character that is no letter, digit, quote, line break or zero byte."""
     return len(text) == 1 and text.isascii() and not text.isalnum() and text not in '"\r\n\0'
-
-
-serve_old_names(__name__)

@@ -8,7 +8,6 @@ from typing import Any
 import numpy as np
 from jaxtyping import Float, Int
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError, check_choice
 from .images import LUMINANCE_WEIGHTS
 
@@ -126,6 +125,3 @@ def _load_pines() -> Any:
     except ImportError:
         raise InputError("data", got="Indian Pines without TensorLy", expected='pip install "fallline[data]"') from None
     return load_indian_pines()
-
-
-serve_old_names(__name__)

@@ -10,7 +10,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.errors import join_first_names
 
 __all__ = [
@@ -130,6 +129,3 @@ def explain_os_error(error: BaseException) -> str:
     if isinstance(error, OSError) and error.strerror:
         return f" ({error.strerror})"
     return ""
-
-
-serve_old_names(__name__)

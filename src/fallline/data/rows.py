@@ -8,7 +8,6 @@ from typing import Literal
 import numpy as np
 from pyarrow import ChunkedArray
 
-from .._deprecated import serve_old_names
 from ._padding import count_zero_rows
 from .arrow import cells_matching, is_text_column, pa
 from .arrow import compute as pc
@@ -398,6 +397,3 @@ def _ends_with_its_sum(values: np.ndarray) -> bool:
     if not np.isfinite(values).all() or values[-1] == 0:
         return False
     return bool(np.isclose(values[:-1].sum(), values[-1], rtol=_SUM_TOLERANCE, atol=0))
-
-
-serve_old_names(__name__)

@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from ._counters import find_counter
 from .arrow import pa
@@ -455,6 +454,3 @@ def _date_months(months: np.ndarray, offset: int | np.ndarray, avoids_weekends: 
     if avoids_weekends:
         days = np.busday_offset(days, 0, roll="modifiedfollowing")
     return days.astype("datetime64[us]")
-
-
-serve_old_names(__name__)

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import numpy as np
 
-from .._deprecated import serve_old_names
-
 __all__ = ["assign_century", "parse_compact_dates", "unwrap_midnight", "years_of"]
 
 _LAST_YEAR = 2049  # that two digits can mean by default
@@ -201,6 +199,3 @@ def _decode_digits(numbers: np.ndarray, form: str) -> np.ndarray | None:
     if not np.all(is_valid_date & is_valid_time):
         return None
     return days.astype("datetime64[us]") + (3600 * hour + 60 * minute + second).astype("timedelta64[s]")
-
-
-serve_old_names(__name__)

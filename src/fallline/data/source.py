@@ -13,7 +13,6 @@ import zlib
 from pathlib import Path
 from typing import IO
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from . import limits
 from ._expansion import check_decompressed_size
@@ -165,6 +164,3 @@ def _is_utf8(data: bytes) -> bool:
     except UnicodeDecodeError:
         return False
     return True
-
-
-serve_old_names(__name__)

@@ -17,7 +17,6 @@ from typing import Any, NamedTuple
 import numpy as np
 from pyarrow import ChunkedArray
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError, check_choice
 from ._block_choice import choose_blocks
 from .arrow import cells_matching, is_text_column, pa
@@ -722,6 +721,3 @@ def _clean_text(text: str) -> str:
 
 def _is_empty(column: ChunkedArray) -> bool:
     return is_text_column(column) and not pc.max(pc.binary_length(column)).as_py()
-
-
-serve_old_names(__name__)

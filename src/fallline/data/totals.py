@@ -7,7 +7,6 @@ import re
 import numpy as np
 from pyarrow import ChunkedArray
 
-from .._deprecated import serve_old_names
 from .arrow import cells_matching, pa
 from .cells import MAX_INSPECTED_COLUMNS
 from .grid import CellGrid
@@ -199,6 +198,3 @@ def _check_sums_in_column(
         # A single summand or a sum of 0 is no evidence.
         adds_up |= is_close & (counts > 1) & (expected != 0)
     return adds_up
-
-
-serve_old_names(__name__)

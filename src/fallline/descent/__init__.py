@@ -1,6 +1,5 @@
 """Unconstrained optimization: gradient methods, preconditioners, and escape from saddle points."""
 
-from .._deprecated import keep_module_attributes
 from ._inverse_fisher import InverseFisher, inverse_fisher
 from .adadagrad import adadagrad, adagrad, adagrad_norm, scale_by_adagrad, scale_by_adagrad_norm
 from .adaptive_saddle_escape import (
@@ -100,16 +99,3 @@ __all__ = [
 ]
 
 # In the first release these names were the modules, not the functions.
-keep_module_attributes(
-    adadagrad,
-    adaptive_saddle_escape,
-    batch_size_learning_rates,
-    curvature_learner,
-    diffgrad,
-    last_iterate,
-    m_fac,
-    perturbed_gradient_descent,
-    psgd_lie_groups,
-    rapgrad_rapdual,
-    target_surrogate,
-)

@@ -11,7 +11,6 @@ import jax.numpy as jnp
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
 from ..core.arrays.memory import check_fits_in_memory
@@ -167,6 +166,3 @@ def check_fisher_memory(m: int, d: int, block_size: int, dtype: DTypeLike) -> No
     rank = min(m, block_size)
     entries = d * (2 * m + rank) + math.ceil(d / block_size) * rank**2
     check_fits_in_memory("gradients", f"[{m},{d}]", entries * jnp.dtype(dtype).itemsize, "fewer gradients")
-
-
-serve_old_names(__name__)

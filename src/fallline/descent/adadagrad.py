@@ -58,7 +58,6 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Float, Int, PyTree
 
-from .._deprecated import renamed_keywords, serve_old_names
 from ..core.algorithms.optimizer import Optimizer, optimizer
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
@@ -507,7 +506,6 @@ def _by_samples(schedule: optax.Schedule, initial_accumulator: float) -> optax.G
     return optax.chain(scale_by_adagrad_norm(initial_accumulator), by_samples(schedule))
 
 
-@renamed_keywords(learning_rate="step_size")
 def adadagrad(
     step_size: float | optax.Schedule | None = None,
     *,
@@ -618,6 +616,3 @@ def _as_first_order_optimizer(update: Optimizer | optax.GradientTransformation) 
         got = f"{update.label}, which needs {', '.join(unavailable)}"
         raise InputError("update", got, expected="one that needs only gradients")
     return update
-
-
-serve_old_names(__name__)

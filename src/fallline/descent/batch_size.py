@@ -36,7 +36,6 @@ import optax
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float, Int, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.extra_arguments import check_extra_arguments
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive, is_traced
@@ -461,6 +460,3 @@ def _sum_entries(tree: PyTree, dtype: DTypeLike) -> Float[Array, ""]:
 
 def _count_rows(stacked: PyTree) -> int:
     return jnp.shape(jax.tree.leaves(stacked)[0])[0]
-
-
-serve_old_names(__name__)

@@ -49,7 +49,6 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import Array, Bool, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_arrays
 from ..core.compilation.compiling import jit_run_once
@@ -456,6 +455,3 @@ def _check_all(
         raise InputError(argument, got=repr(value), expected=expected) from None
     if not np.all(is_valid(array)):
         raise InputError(argument, got=value, expected=expected)
-
-
-serve_old_names(__name__)

@@ -45,7 +45,6 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms._marks import with_algorithm
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_fraction, check_nonnegative, check_positive, is_traced
@@ -295,6 +294,3 @@ def _check_kappa_max(kappa_max: Scalar) -> None:
     check_positive("kappa_max", kappa_max)
     if not is_traced(kappa_max) and kappa_max < 1:
         raise InputError("kappa_max", got=kappa_max, expected="a finite number of at least 1")
-
-
-serve_old_names(__name__)

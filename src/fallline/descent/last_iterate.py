@@ -53,7 +53,6 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, ArrayLike, Float, Int, PyTree
 
-from .._deprecated import accepts_kind_first, renamed_hyperparameters, renamed_keywords, serve_old_names
 from ..core.algorithms._marks import with_algorithm, with_planner
 from ..core.algorithms.optimizer import Optimizer, optimizer
 from ..core.arrays import trees
@@ -162,8 +161,6 @@ def _check_step_scale(kind: Kind, learning_rate: float | None, strong_convexity:
         check_positive("learning_rate", learning_rate)
 
 
-@renamed_keywords(eta="learning_rate")
-@accepts_kind_first
 def last_iterate_schedule(
     learning_rate: float | None = None,
     steps: int | None = None,
@@ -310,8 +307,6 @@ def _descend_by_distance(steps: int | None, smoothness: float, prox: Prox | None
     return make_transformation(init, update)
 
 
-@renamed_hyperparameters(eta="learning_rate")
-@accepts_kind_first
 def last_iterate(
     learning_rate: float | None = None,
     steps: int | None = None,
@@ -375,6 +370,3 @@ def last_iterate(
     warn_of_ignored_options("without `strong_convexity`", strong_part=strong_part != "f")
     transformation = _descend_by_distance(None if kind == "decreasing" else steps, smoothness, prox)
     return with_planner(with_algorithm(transformation, "last-iterate-dog"), make_solver, steps)
-
-
-serve_old_names(__name__)

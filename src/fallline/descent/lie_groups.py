@@ -40,7 +40,6 @@ from jax.scipy.linalg import solve_triangular
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float
 
-from .._deprecated import serve_old_names
 from ..core.arrays.memory import check_fits_in_memory
 from ..core.errors import InputError, check_choice, check_count
 from ..parts._number_types import Scalar
@@ -657,6 +656,3 @@ def _max_diagonal(side: Side, q: Array) -> Array:
     if side == "dense":
         return jnp.max(jnp.diagonal(q))
     return jnp.max(q) if side == "diagonal" else jnp.max(q[0])
-
-
-serve_old_names(__name__)

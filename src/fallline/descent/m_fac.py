@@ -49,8 +49,6 @@ import numpy as np
 import optax
 from jaxtyping import Array, Bool, Float, PyTree
 
-from .._deprecated import serve_old_names
-from .._deprecated.stored_names import serve_old_fields_to_optax
 from ..core.algorithms._marks import with_algorithm
 from ..core.arrays import trees
 from ..core.arrays.memory import check_fits_in_memory
@@ -314,7 +312,3 @@ def _choose_damping(state: MFacState, lam: float | None) -> Scalar:
         return jnp.where(state.default_damping > 0, state.default_damping, 1)
     assert lam is not None
     return lam
-
-
-serve_old_fields_to_optax(MFacState)
-serve_old_names(__name__)

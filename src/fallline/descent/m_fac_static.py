@@ -46,7 +46,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Bool, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_arrays
 from ..core.compilation.compiling import AdaptiveEffortJit
@@ -526,6 +525,3 @@ def _count_gradients(gradients: GradientFunction, params: PyTree) -> int:
     if not (has_structure and has_shapes and gradient_count):
         raise InputError("gradients", got=[trees.describe_array(leaf) for leaf in leaves], expected=expected)
     return gradient_count
-
-
-serve_old_names(__name__)

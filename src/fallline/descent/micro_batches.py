@@ -9,7 +9,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Int, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.objectives._host_rows import seed_rows
 from ..core.objectives.problem import EmpiricalRisk
@@ -213,6 +212,3 @@ def _compute_losses_and_gradients(problem: EmpiricalRisk, x: PyTree, rows: PyTre
         return problem.losses(x, rows), problem.per_example_gradients(x, rows)
     losses, gradients = jax.vmap(_differentiate_example(problem), in_axes=(None, 0))(x, rows)
     return losses, jax.tree.map(jnp.conj, gradients)
-
-
-serve_old_names(__name__)

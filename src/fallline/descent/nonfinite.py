@@ -10,7 +10,6 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Bool, Int, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice
 from ..parts._transformations import is_transformation, make_extra_args_transformation
@@ -78,6 +77,3 @@ def on_nonfinite(inner: optax.GradientTransformation, action: str) -> optax.Grad
         return new_updates, state._replace(inner=inner_state)
 
     return make_extra_args_transformation(init, update)
-
-
-serve_old_names(__name__)

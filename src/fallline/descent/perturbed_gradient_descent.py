@@ -41,7 +41,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import ONE_GRADIENT_CALL, Solver, State, evaluate
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_positive
@@ -231,6 +230,3 @@ def theory_parameters(
         "decrease_threshold": c / chi**3 * math.sqrt(epsilon**3 / hessian_lipschitz),
         "patience": math.ceil(chi * smoothness / (c**2 * math.sqrt(hessian_lipschitz * epsilon))),
     }
-
-
-serve_old_names(__name__)

@@ -48,7 +48,6 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Int, PyTree
 
-from .._deprecated import renamed_hyperparameters
 from ..core.algorithms._marks import with_algorithm
 from ..core.algorithms.extra_arguments import check_extra_arguments
 from ..core.arrays import trees
@@ -83,7 +82,6 @@ class PSGDState(NamedTuple):
     fits: tuple[Fit, ...]
 
 
-@renamed_hyperparameters(seed="key")
 def scale_by_psgd(
     curvature: Curvature = "newton",
     group: Group | Callable[[Array], Group] | None = None,
@@ -214,7 +212,6 @@ def scale_by_psgd(
     return make_extra_args_transformation(init, newton if curvature == "newton" else fisher)
 
 
-@renamed_hyperparameters(seed="key")
 def psgd_lie_groups(
     learning_rate: optax.ScalarOrSchedule,
     curvature: Curvature = "newton",

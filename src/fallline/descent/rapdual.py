@@ -44,7 +44,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, Int, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.errors import InputError, is_traced, warn_user
 from ..core.objectives.problem import Objective, Problem
@@ -468,6 +467,3 @@ def _apply_transposed_matrices(problem: MultiBlock, dual: Float[Array, " n"]) ->
 def _prox_all_blocks(problem: MultiBlock, v: Float[Array, "K p"], step: Scalar) -> Float[Array, "K p"]:
     """Apply the proximal map of each block to its row of v."""
     return jax.vmap(problem.block_prox, in_axes=(0, 0, None))(jnp.arange(problem.size), v, step)
-
-
-serve_old_names(__name__)

@@ -41,7 +41,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, Int, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.trees import promote_to_float32
 from ..core.errors import InputError, check_count, check_positive, is_traced, warn_user
@@ -475,6 +474,3 @@ def _read_component(i: Int[Array, ""], points: PyTree, gradients: PyTree) -> _Co
         return jax.tree.map(lambda rows: jax.lax.dynamic_index_in_dim(rows, i, 0, keepdims=False), table)
 
     return _Component(i, read_row(points), read_row(gradients))
-
-
-serve_old_names(__name__)

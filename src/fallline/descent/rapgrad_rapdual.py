@@ -56,7 +56,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Int, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_flag
@@ -263,6 +262,3 @@ def rapgrad_rapdual(
         return ProximalPoint(RaDual(mu, smoothness, inner_steps, bool(merged)))
     label = problem.label if isinstance(problem, Problem) else type(problem).__name__
     raise InputError("problem", got=label, expected="a FiniteSum, or a MultiBlock")
-
-
-serve_old_names(__name__)

@@ -60,7 +60,6 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float, Int, PyTree
 
-from .._deprecated import renamed_keywords, serve_old_names
 from ..core.algorithms.optimizer import Optimizer, optimizer
 from ..core.algorithms.solver import ONE_GRADIENT_CALL, ONE_MINIBATCH_CALL, Solver, State
 from ..core.arrays import trees
@@ -487,7 +486,6 @@ def armijo(
     return optimizer(backtracking_descent, step_size=step_size, c=c, decrease=decrease, expand=expand)
 
 
-@renamed_keywords(eta="step_size")
 def target_surrogate(
     step_size: float,
     *,
@@ -560,6 +558,3 @@ def target_surrogate(
         schedule=schedule,
         mirror=mirror,
     )
-
-
-serve_old_names(__name__)

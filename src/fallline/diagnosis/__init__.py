@@ -1,9 +1,6 @@
 """What holds back the training of a network: `diagnose`, `watch`, `Monitor` and the top eigenvalues of the Hessian."""
 
-from .._deprecated import serve_old_names
 from .diagnose import inspect
 from .eigenvalues import top_eigenvalues
 
 __all__ = ["inspect", "top_eigenvalues"]
-
-serve_old_names(__name__)

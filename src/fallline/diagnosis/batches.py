@@ -13,7 +13,6 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.errors import InputError
 from ..core.models import Model, as_array, as_tensor, is_tensor
@@ -312,6 +311,3 @@ def reshuffle_examples(batches: Sequence[PyTree]) -> list[PyTree]:
         replace_arrays(batch, {path: concatenated[rows] for path, concatenated in concatenated_by_path.items()})
         for batch, rows in zip(batches, rows_by_batch, strict=True)
     ]
-
-
-serve_old_names(__name__)

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from .._deprecated import serve_old_names
 from ..core.models import Layer
 from ..core.models.model import Vector
 from ..core.models.torch_model import TorchModel
@@ -272,6 +271,3 @@ def count_units_on_kinks(training: Training, batches: Sequence[int]) -> int | No
             return None
         total += count
     return total
-
-
-serve_old_names(__name__)

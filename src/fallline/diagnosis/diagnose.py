@@ -22,7 +22,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import PyTree
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError, check_count, check_flag, check_positive
 from ..core.models import _lightning, is_tensor
 from ..core.models.torch_model import TorchModel
@@ -303,6 +302,3 @@ def _fill_in_from_lightning(
     if optimizer is None:
         optimizer = _lightning.find_lightning_optimizer(model)
     return loss, optimizer
-
-
-serve_old_names(__name__)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from .._deprecated import serve_old_names
 from ..core.models import is_weight
 from .measurements import Estimate
 from .result import Diagnosis, Finding, LayerReport, Trial
@@ -174,6 +173,3 @@ def find_unusually_sized_weights(layers: Sequence[LayerReport]) -> list[LayerRep
     if large:
         return large
     return small if 2 * len(small) >= len(by_size) else []
-
-
-serve_old_names(__name__)

@@ -9,7 +9,6 @@ from typing import Literal
 import numpy as np
 from jaxtyping import PyTree
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from ..core.models import is_weight
 from ..core.models.model import Vector
@@ -544,6 +543,3 @@ class Examination:
                 )
                 reports[i] = dataclasses.replace(reports[i], largest=largest, smallest=smallest)
                 self._update_diagnosis(layers=tuple(reports))  # at once, since the next layer may be interrupted
-
-
-serve_old_names(__name__)

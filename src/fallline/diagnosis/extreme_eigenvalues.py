@@ -19,7 +19,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from ..core.models.model import Vector
 from ..parts.lanczos_in_place import follow_in_place, start_in_place
@@ -267,6 +266,3 @@ def _combine_by_second_run(
 
 def _normalize(v: Vector, *, in_place: bool) -> Vector:
     return v / (v @ v) ** 0.5 if in_place else v / jnp.linalg.norm(v)
-
-
-serve_old_names(__name__)

@@ -8,7 +8,6 @@ from collections.abc import Sequence
 import numpy as np
 from jaxtyping import PyTree
 
-from .._deprecated import serve_old_names
 from ..core.models import Layer, is_weight
 from .batches import sample_entries
 from .measurements import GradientStatistics, compute_batch_losses, mark_varying_gradient_entries
@@ -366,6 +365,3 @@ def _count_duplicate_units(weights: np.ndarray, gradients: np.ndarray, living_ro
 
 def _equals_previous_row(rows: np.ndarray) -> np.ndarray:
     return np.linalg.norm(np.diff(rows, axis=0), axis=1) <= _DUPLICATE_ROW_TOLERANCE * np.linalg.norm(rows[1:], axis=1)
-
-
-serve_old_names(__name__)

@@ -9,7 +9,6 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import Bool, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from ..core.models.model import Vector
 from .batches import shuffle_labels
@@ -298,6 +297,3 @@ def estimate_input_dependence(
     # With only a few batches, widen the standard error by Student's t.
     error_factor = _SMALL_SAMPLE_ERROR_FACTORS.get(len(shuffled_indices), 1.0)
     return Estimate(rise.value, rise.error * error_factor)
-
-
-serve_old_names(__name__)

@@ -15,7 +15,6 @@ import jax
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.optimizer import Optimizer
 from ..core.arrays._arrays import is_finite
 from ..core.errors import InputError, check_count, check_fraction, check_positive, summarize_error
@@ -367,6 +366,3 @@ def _scaled_power_step(v: Vector, scale: Vector, image: Vector, shift: float) ->
 def _compute_minibatch_loss(problem: Problem, x: PyTree, seed: Array) -> Array:
     """Return the loss of the minibatch that a seed draws, or the whole loss of a problem without minibatches."""
     return problem.minibatch(x, jax.random.key(seed[0]))[0] if problem.random else problem.value(x)
-
-
-serve_old_names(__name__)

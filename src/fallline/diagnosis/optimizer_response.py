@@ -20,7 +20,6 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Bool, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 
 __all__ = ["Response", "optimizer_response"]
@@ -150,6 +149,3 @@ def _differentiate_update(
 def _finite_median(values: Array) -> Array:
     """Return the median of the finite entries."""
     return jnp.nanmedian(jnp.where(jnp.isfinite(values), values, jnp.nan))
-
-
-serve_old_names(__name__)

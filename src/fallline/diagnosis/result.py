@@ -8,7 +8,6 @@ from typing import Any
 
 import numpy as np
 
-from .._deprecated import serve_old_names
 from ..core.errors import join_first_names
 from ..core.results._outcome import Outcome
 from ..data.reading import escape_control_characters
@@ -346,6 +345,3 @@ class Diagnosis(Outcome):
         elif self.stands_still:
             rows.append(("trials", "the steps change nothing: set the learning rate that the training had"))
         return rows
-
-
-serve_old_names(__name__)

@@ -12,7 +12,6 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from .._deprecated import serve_old_names
 from ..core.models import Layer
 from ..core.models.torch_model import TorchModel
 from ._torch_optimizer import has_scheduler_kept_pace
@@ -554,6 +553,3 @@ def _find_negative_curvature(diagnosis: Diagnosis) -> list[Finding]:
     sentence = f"along one direction of negative curvature the loss falls by {decrease}, both ways"
     advice = "add noise of a fifth of their size to the weights"
     return [Finding("saddle", sentence, advice, decrease.value, threshold, EMPIRICAL_THRESHOLD_SOURCE)]
-
-
-serve_old_names(__name__)

@@ -7,7 +7,6 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from .._deprecated import serve_old_names
 from .evidence import (
     COSTLY_DECAY_FRACTION,
     DEAD_LAYER_UNIT_FRACTION,
@@ -606,6 +605,3 @@ def find_schedule_ended_early(diagnosis: Diagnosis) -> list[Finding]:
     )
     threshold = MIN_CLEAR_GAIN * compute_loss_magnitude(diagnosis)
     return [make_finding("schedule ended early", sentence, SCHEDULE_ADVICE, value=decrease.value, threshold=threshold)]
-
-
-serve_old_names(__name__)

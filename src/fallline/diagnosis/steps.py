@@ -10,7 +10,6 @@ import numpy as np
 import optax
 from jaxtyping import Array, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.optimizer import Optimizer
 from ..core.arrays import inputs, trees
 from ..core.errors import InputError, summarize_error
@@ -150,6 +149,3 @@ def _apply_scaled_update(
     updates, state = transformation.update(trees.unflatten(gradient, run.x), run.state, shown_x)
     scaled_updates = jax.tree.map(lambda update: scale * update, updates)
     return Run(optax.apply_updates(run.x, scaled_updates), state)
-
-
-serve_old_names(__name__)

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, cast
 
 import numpy as np
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError, summarize_error
 from ..core.models._torch_private import get_hook_tables
 from ..core.models.model import Vector
@@ -345,6 +344,3 @@ class TorchOptimizerAdapter:
         if isinstance(optimizer, optim.Adagrad) and "sum" in state:
             return divide_by_root(lr / (1 + float(state["step"]) * group["lr_decay"]), state["sum"]), 0.0
         return None
-
-
-serve_old_names(__name__)

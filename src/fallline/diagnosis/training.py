@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple, SupportsFloat
 import numpy as np
 from jaxtyping import PyTree
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from ..core.models import Model, adapt, is_torch_module
 from ..core.models._torch_private import get_parameter_table
@@ -314,6 +313,3 @@ def _adapt_optimizer(model: Model, optimizer: object, state: PyTree, restarts: b
             "optimizer", got=None, expected="the optimizer of the state: a state alone lacks the learning rate"
         )
     return None if optimizer is None else OptaxAdapter(optimizer, state, model.x)
-
-
-serve_old_names(__name__)

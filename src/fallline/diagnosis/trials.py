@@ -9,7 +9,6 @@ from typing import SupportsFloat
 import numpy as np
 from jaxtyping import PyTree
 
-from .._deprecated import serve_old_names
 from ..core.models.model import Vector
 from .batches import sample_entries
 from .measurements import compute_batch_losses, estimate_input_dependence, estimate_loss_gain, estimate_mean
@@ -217,6 +216,3 @@ def _measure_zero_gradient_steps(
         # Reset the parameters, but keep the optimizer's new state.
         run = Run(training.x, run.state)
     return np.array(inner_products)
-
-
-serve_old_names(__name__)

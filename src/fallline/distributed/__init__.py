@@ -1,6 +1,5 @@
 """Training with many workers, simulated or real: compression, lossy links, Byzantine workers, gossip, privacy."""
 
-from .._deprecated import keep_module_attributes, serve_old_names
 from ..parts.averaging import Averaged
 from ._lasso.node_problems import linear_loss
 from .aggregators import IterativeFiltering, Majority, Mean, Median, Total, TrimmedMean
@@ -107,6 +106,3 @@ __all__ = [
 ]
 
 # In the first release these names were the modules, not the functions.
-keep_module_attributes(byzantine_pgd, double_squeeze, mem_sgd, sign_sgd_majority_vote, topk_sparsified)
-
-serve_old_names(__name__)

@@ -34,7 +34,6 @@ import numpy as np
 from jaxtyping import Array, Float
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import check_finite, check_numeric_leaves, detached
 from ..core.errors import InputError, check_count, check_finite_number, check_flag, check_nonnegative
@@ -260,6 +259,3 @@ def flip_labels(labels: ArrayLike, byzantine: int, classes: int) -> np.ndarray:
     flipped = labels.copy()
     flipped[first_byzantine:] = classes - 1 - flipped[first_byzantine:]
     return flipped
-
-
-serve_old_names(__name__)

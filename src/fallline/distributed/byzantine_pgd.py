@@ -49,7 +49,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive
@@ -323,6 +322,3 @@ def ball_marginal(radius: float, height: float, dimension: int) -> float:
     from scipy.special import betainc  # here, because the import is slow
 
     return float(betainc((dimension + 1) / 2, 0.5, max(0.0, 1 - (height / radius) ** 2)))
-
-
-serve_old_names(__name__)

@@ -61,7 +61,6 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, ArrayLike, Float, Int, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import (
@@ -661,6 +660,3 @@ def co2(
         lookahead=lookahead,
         tunable=has_open_step_size,
     )
-
-
-serve_old_names(__name__)

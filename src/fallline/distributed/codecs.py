@@ -35,7 +35,6 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float, Int, PyTree, UInt32
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_count, check_counts, check_fraction
 from ..core.running.setup import as_random_key
@@ -440,6 +439,3 @@ def _cumulative_count(flags: Array) -> Int[Array, " n"]:
     row_totals = within_row[:, -1]
     before_row = jnp.cumsum(row_totals, dtype=jnp.int32) - row_totals
     return (within_row + before_row[:, None]).ravel()[: len(flags)]
-
-
-serve_old_names(__name__)

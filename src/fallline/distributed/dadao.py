@@ -47,7 +47,6 @@ from jax.typing import DTypeLike
 from jaxtyping import Array, Float, Int, PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_count, check_positive, warn_user
 from ..core.objectives.problem import Problem
@@ -539,6 +538,3 @@ def dadao(
         events=events,
         tunable=tunable_settings,
     )
-
-
-serve_old_names(__name__)

@@ -43,7 +43,6 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Bool, Int, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.errors import check_choice, check_count, check_flag, check_nonnegative, check_positive
 from ..core.results.calls import Calls
@@ -285,6 +284,3 @@ def decentralized_noise(
         optimizer=optimizer,
         tunable=tunable_settings,
     )
-
-
-serve_old_names(__name__)

@@ -59,7 +59,6 @@ import numpy as np
 import optax
 from jaxtyping import Array, Bool, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_count, check_fraction, check_positive, is_traced
@@ -839,6 +838,3 @@ def diff2(
     # Calibrate the noise now, so that the method is ready for `minimize`. If `rounds` is None, `train` calibrates it
     # again for its own number of rounds.
     return method.planned(rounds or _DEFAULT_ROUNDS)
-
-
-serve_old_names(__name__)

@@ -14,7 +14,6 @@ import jax.numpy as jnp
 from jaxtyping import Array, Float, Int, PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.errors import check_positive
 from ..core.objectives.problem import Problem
@@ -100,6 +99,3 @@ def extra(step_size: float | None = None, graph: Graph | ArrayLike | None = None
         step_size = DEFAULT_STEP_SIZE
     check_positive("step_size", step_size)
     return Extra(graph=None if graph is None else as_graph(graph), step_size=step_size, tunable=tunable)
-
-
-serve_old_names(__name__)

@@ -50,7 +50,6 @@ import numpy as np
 from jaxtyping import Array, Bool, Float, Int, PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import numbers_as_arrays
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_flag, check_nonnegative, check_positive
@@ -558,6 +557,3 @@ def network_lasso(
         local_steps=int(local_steps),
         standardize=bool(standardize),
     )
-
-
-serve_old_names(__name__)

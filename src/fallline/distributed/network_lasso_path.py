@@ -12,7 +12,6 @@ import numpy as np
 from jaxtyping import Array, Int, PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import renamed_keywords
 from ..core.algorithms.solver import numbers_as_arrays
 from ..core.arrays import inputs, trees
 from ..core.errors import InputError, check_count, warn_user
@@ -113,7 +112,6 @@ def _summarize_run(
     )
 
 
-@renamed_keywords(rounds="steps")
 @takes_modules("x0", functions=["problem"])
 @accepts_run_options
 def network_lasso_path(

@@ -31,7 +31,6 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float, Int, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_count
@@ -813,6 +812,3 @@ def _communicate_as_words(collective: Callable[[Array], Array], payloads: PyTree
         pack = jax.vmap(pack)
         unpack = jax.vmap(unpack)
     return unpack(collective(pack(payloads)))
-
-
-serve_old_names(__name__)

@@ -26,7 +26,6 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Float, Int, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.optimizer import Optimizer, optimizer
 from ..core.algorithms.solver import ONE_GRADIENT_CALL, ONE_MINIBATCH_CALL
 from ..core.arrays import trees
@@ -195,6 +194,3 @@ class Adopt(ServerRule):
 
     def apply(self, aggregate: Array, x: PyTree, memory: PyTree) -> tuple[PyTree, PyTree]:
         return trees.unflatten(aggregate, x), memory
-
-
-serve_old_names(__name__)

@@ -41,7 +41,6 @@ import optax
 from jaxtyping import Array, Int, PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import ONE_GRADIENT_CALL, ONE_MINIBATCH_CALL, Solver
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
@@ -299,6 +298,3 @@ def unreliable_network(
         optimizer=optimizer,
         tunable=tunable_settings,
     )
-
-
-serve_old_names(__name__)

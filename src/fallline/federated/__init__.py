@@ -1,6 +1,5 @@
 """Train one model on data that stay with the clients: `train(loss, x0, clients, method)`."""
 
-from .._deprecated import serve_old_names
 from .clients import Clients, dirichlet_split
 from .fed_adversarial import fed_adversarial
 from .fed_curricula import fed_curricula
@@ -33,5 +32,3 @@ __all__ = [
     "sparse_classifier",
     "train",
 ]
-
-serve_old_names(__name__)

@@ -18,7 +18,6 @@ import numpy as np
 from jaxtyping import Array, Float, Int, PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays._columns import reorder_frame_columns
 from ..core.arrays._exact_integers import remember_integers
@@ -575,6 +574,3 @@ def dirichlet_split(
         owners[example] = sizes.argmin()
         sizes = np.bincount(owners, minlength=clients)
     return [take_rows(data, owners == i) for i in range(clients)]
-
-
-serve_old_names(__name__)

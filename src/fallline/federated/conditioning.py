@@ -26,7 +26,6 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver
 from ..core.arrays import trees
 from ..core.compilation.compiling import jit_run_once
@@ -613,6 +612,3 @@ def _largest_curvature(problem: Clients, x: PyTree, batches: Batch) -> Float[Arr
 
     curvatures = jax.lax.map(client_curvature, batches)
     return jnp.max(jnp.where(jnp.isfinite(curvatures), curvatures, 0))
-
-
-serve_old_names(__name__)

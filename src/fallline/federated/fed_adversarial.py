@@ -38,7 +38,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from .._deprecated import accepts_box, serve_old_names
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive
 from ..core.models.tensors import arrays_by_path, is_tensor, map_arrays
@@ -240,7 +239,6 @@ def _find_input_index(paths: list[str], leaves: list[PyTree]) -> int:
     )
 
 
-@accepts_box
 def fed_adversarial(
     step_size: ScalarOrSchedule | None = None,
     radius: float | None = None,
@@ -318,6 +316,3 @@ def fed_adversarial(
         evaluations=evaluations,
         has_default_attack=has_default_attack,
     )
-
-
-serve_old_names(__name__)

@@ -45,7 +45,6 @@ import jax.numpy as jnp
 from jax.typing import ArrayLike
 from jaxtyping import Array, Float, Int, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import inputs, trees
 from ..core.errors import InputError, check_choice, check_count, check_positive, is_traced
 from ..core.models.tensors import is_torch_module
@@ -379,6 +378,3 @@ def fed_curricula(
         released_initial=released_initial,
         tunable=tunable,
     )
-
-
-serve_old_names(__name__)

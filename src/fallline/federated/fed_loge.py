@@ -46,7 +46,6 @@ import optax
 from jax.typing import ArrayLike
 from jaxtyping import Array, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import _arrays as arrays
 from ..core.errors import InputError, check_count, check_flag, check_fraction, check_positive
 from ..core.results.calls import Calls
@@ -368,6 +367,3 @@ def fed_loge(
         keeps_bias=not (warm_start and are_defaults(aligned_norm)),
         released_rate=1.0 * legacy_head_rate,
     )
-
-
-serve_old_names(__name__)

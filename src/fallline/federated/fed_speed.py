@@ -41,7 +41,6 @@ import optax
 from jax.typing import ArrayLike
 from jaxtyping import Array, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import _arrays as arrays
 from ..core.errors import (
     InputError,
@@ -245,6 +244,3 @@ def _none_if_zero(number: ArrayLike) -> Scalar | None:
     if is_traced(number):
         return cast(Array, number)
     return float(cast(float, number)) or None
-
-
-serve_old_names(__name__)

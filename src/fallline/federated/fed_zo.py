@@ -10,7 +10,6 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.errors import check_count, check_positive
 from ..core.results.calls import Calls
@@ -84,6 +83,3 @@ def fed_zo(
     fields = make_fed_avg_fields(step_size, {"optimizer": optax.adam, **options})
     fields["tunable"] = tunable
     return FedZO(**fields, radius=1.0 * radius, directions=int(directions))
-
-
-serve_old_names(__name__)

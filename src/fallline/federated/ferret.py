@@ -39,7 +39,6 @@ import equinox as eqx
 import jax
 from jaxtyping import Array, Float, Int, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import _arrays as arrays
 from ..core.arrays._keys import fold_into_key, split_keys
 from ..core.errors import InputError, check_count, check_flag, check_fraction
@@ -548,6 +547,3 @@ def ferret(
         shared=shared,
         dense=dense,
     )
-
-
-serve_old_names(__name__)

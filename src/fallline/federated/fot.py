@@ -39,7 +39,6 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Float, Int, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import _arrays as arrays
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive, is_traced
@@ -433,6 +432,3 @@ def fot(
         sketch_size=sketch_size,
         centered=is_centered,
     )
-
-
-serve_old_names(__name__)

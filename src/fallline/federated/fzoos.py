@@ -40,7 +40,6 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Float, PyTree
 
-from .._deprecated import accepts_box, serve_old_names
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive
 from ..core.objectives.problem import Problem
@@ -259,7 +258,6 @@ class FZooS(Federation):
         return dataclasses.replace(state, calls=state.calls + initial_calls)
 
 
-@accepts_box
 def fzoos(
     step_size: ScalarOrSchedule | None = None,
     *,
@@ -350,6 +348,3 @@ def fzoos(
         nearest=int(nearest),
         tunable=tunable_settings,
     )
-
-
-serve_old_names(__name__)

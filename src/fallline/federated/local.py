@@ -20,7 +20,6 @@ import jax
 import optax
 from jaxtyping import Array, Int, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import _arrays as arrays
 from ..core.arrays._keys import split_keys
 from ..core.arrays.inputs import as_floats
@@ -420,6 +419,3 @@ def fed_nova(
     return FedNova(
         **make_fed_avg_fields(step_size, {**options, "epochs": epochs}, excluded=("optimizer", "local_steps"))
     )
-
-
-serve_old_names(__name__)

@@ -8,7 +8,6 @@ from typing import Unpack, cast
 from jaxtyping import Array, PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_count, check_flag
@@ -176,6 +175,3 @@ def _is_evaluated(method: Solver, evaluate: bool | None, options: LoopOptions) -
         return True
     is_requested = asks_for_metrics(Clients.measures, options.get("record"), options.get("stop"))
     return is_requested or bool(first_format(options.get("checkpoint")))
-
-
-serve_old_names(__name__)

@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 from jaxtyping import Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import inputs
 from ..core.errors import InputError, check_count
 from ..core.results.calls import Calls
@@ -184,6 +183,3 @@ def describe_excluded_clients(left_out: dict[int, int]) -> str:
     if len(left_out) > _MAX_LISTED_CLIENTS:
         text += f" and {len(left_out) - _MAX_LISTED_CLIENTS} more"
     return text
-
-
-serve_old_names(__name__)

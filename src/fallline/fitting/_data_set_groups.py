@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from .._deprecated import serve_old_names
 from .data_sets import DataSet
 
 if TYPE_CHECKING:
@@ -88,6 +87,3 @@ class Grouped:
         offsets = np.cumsum(lengths)[:, None] - lengths
         padded_rows = table_rows[offsets + np.minimum(positions, lengths - 1)]  # a short group repeats its last point
         return self.all_data.select_rows(padded_rows), positions < lengths
-
-
-serve_old_names(__name__)

@@ -11,7 +11,6 @@ import numpy as np
 from jaxtyping import PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.objectives.residuals import Residuals
 from ._residual_checks import Judgment, judge_fit_residuals
 from ._symbolic import format_tree, input_names, split_sum, trace_formula
@@ -139,6 +138,3 @@ def _fit_constant(problem: Residuals) -> ArrayLike:
     at_zero = _compute_weighted_residuals(problem, 0.0)
     slope = (_compute_weighted_residuals(problem, step) - at_zero) / step
     return -np.vdot(slope, at_zero) / np.vdot(slope, slope)
-
-
-serve_old_names(__name__)

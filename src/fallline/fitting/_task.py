@@ -7,7 +7,6 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from .data_sets import Reader
 from .model import Model
@@ -47,6 +46,3 @@ class Task:
         """Make the error for a model that is not finite at any initial values that were tried."""
         got = f"{self.model.text!r}, which has no finite value for some points wherever it starts"
         return InputError("model", got, expected="one that is defined for all points, or starts p0 at which it is")
-
-
-serve_old_names(__name__)

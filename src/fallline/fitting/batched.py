@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import numpy as np
 
-from .._deprecated import serve_old_names
-
 __all__ = ["solve_positive_definite"]
 
 
@@ -23,6 +21,3 @@ def solve_positive_definite(matrices: np.ndarray, right_sides: np.ndarray) -> np
         augmented[:, i + 1 :] -= augmented[:, i, None] * pivot_row
         augmented[i, i + 1 :] = pivot_row
     return augmented[:, size:].transpose(2, 0, 1)
-
-
-serve_old_names(__name__)

@@ -12,7 +12,6 @@ import numpy as np
 from jaxtyping import PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays.inputs import as_numpy, detached
 from ..core.errors import InputError, check_choice
 from ..core.objectives.fit_data import as_days, as_numeric_array
@@ -526,6 +525,3 @@ def group_by_labels(by: Any, data: Columns | None, num_points: int) -> tuple[lis
     points_by_group = np.argsort(group_of_point, kind="stable")
     group_ends = np.cumsum(np.bincount(group_of_point))
     return list(labels), np.split(points_by_group, group_ends[:-1])
-
-
-serve_old_names(__name__)

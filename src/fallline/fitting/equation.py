@@ -7,7 +7,6 @@ import re
 import unicodedata
 from collections.abc import Collection, Iterator, Sequence
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError, check_choice
 from ..data.names import columns_by_spelling
 from .formula import Formula, parse_formula
@@ -210,6 +209,3 @@ def _list_factors(tree: Tree, side: int) -> Iterator[tuple[Tree, int]]:
             yield from _list_factors(base, side if exponent > 0 else -side)
         case _:
             yield tree, side
-
-
-serve_old_names(__name__)

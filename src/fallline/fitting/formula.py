@@ -12,7 +12,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import PyTree
 
-from .._deprecated import serve_old_names
 from .formula_functions import FUNCTIONS, Tree, evaluate_tree, names_in
 from .formula_parser import parse_with_terms
 from .formula_tokens import FORMULA_ARGUMENT
@@ -176,6 +175,3 @@ def _derive_unit(tree: Tree, unit_by_name: Mapping[str, np.ndarray], rules: list
         case _:  # exp, sin and the like need arguments without a unit
             rules += operand_units
     return dimensionless
-
-
-serve_old_names(__name__)

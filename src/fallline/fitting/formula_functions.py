@@ -15,8 +15,6 @@ from jax.scipy import special as jax_special
 from jaxtyping import PyTree
 from scipy import special
 
-from .._deprecated import serve_old_names
-
 __all__ = ["BINARY_FUNCTIONS", "FUNCTIONS", "Tree", "evaluate_tree", "names_in", "operators_in"]
 
 Tree = int | float | complex | str | tuple[Any, ...]
@@ -73,6 +71,3 @@ def names_in(tree: Tree) -> tuple[str, ...]:
     if isinstance(tree, tuple):
         return tuple(dict.fromkeys(name for part in tree[1:] for name in names_in(part)))
     return (tree,) if isinstance(tree, str) else ()
-
-
-serve_old_names(__name__)

@@ -10,7 +10,6 @@ from collections.abc import Collection, Sequence
 
 import numpy as np
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from ..data.names import columns_by_spelling
 from ._shapes import SHAPES
@@ -424,6 +423,3 @@ def _is_number(tree: Tree) -> bool:
 def _to_int_if_whole(number: float) -> float | int:
     """Convert a whole number to an integer, since powers with an integer exponent have derivatives everywhere."""
     return int(number) if number.is_integer() and abs(number) < 2**31 else number
-
-
-serve_old_names(__name__)

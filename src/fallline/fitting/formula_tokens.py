@@ -7,7 +7,6 @@ import unicodedata
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError, check_choice
 from ..data.names import columns_by_spelling
 
@@ -133,6 +132,3 @@ def _read_quoted_column(text: str, start: int, column_by_spelling: dict[str, str
     if column_by_spelling and name not in column_by_spelling:
         check_choice(f"{FORMULA_ARGUMENT}, in quotes", name, set(column_by_spelling.values()))
     return Token("column", column_by_spelling.get(name, name), start, closing + 1)
-
-
-serve_old_names(__name__)

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 import jax
 import numpy as np
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from ..core.objectives.trial_errors import evaluate_trial, tolerating_trial_errors
 from ..core.results.status import Ending
@@ -185,6 +184,3 @@ def _find_candidate_starts(task: Task, data_sets: Grouped | Stack) -> np.ndarray
             best_point = points_by_minimum[0][0]
             minima.append(best_point)
     return np.array(minima) if minima else None
-
-
-serve_old_names(__name__)

@@ -16,7 +16,6 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import ArrayLike, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays.inputs import refuse_torch_module_as_function
 from ..core.errors import InputError, check_choice
 from ..core.objectives.constraint_forms import ConstraintSpec, list_named_constraints
@@ -200,6 +199,3 @@ def _parse_constraints(text: str, names: Sequence[str]) -> list[ConstraintSpec]:
         ConstraintSpec(lambda p, left=left, right=right: left(p) - right(p), *_LIMITS_BY_RELATION[relation[0]])
         for left, relation, right in zip(sides, relations, sides[1:], strict=False)
     ]
-
-
-serve_old_names(__name__)

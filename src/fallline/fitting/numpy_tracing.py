@@ -11,8 +11,6 @@ import jax.scipy.special
 import numpy as np
 from jaxtyping import PyTree
 
-from .._deprecated import serve_old_names
-
 __all__ = ["redirect_numpy_to_jax"]
 
 
@@ -72,6 +70,3 @@ def _accept_wrappers(function: Callable[..., PyTree]) -> Callable[..., PyTree]:
 def redirect_numpy_to_jax(function: Callable[..., PyTree]) -> Callable[..., PyTree]:
     """Make a NumPy function take and return JAX's tracers. It fails if it calls something that JAX does not have."""
     return lambda *args: _unwrap_tracers(function(*_wrap_tracers(args)))
-
-
-serve_old_names(__name__)

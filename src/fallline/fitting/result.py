@@ -16,7 +16,7 @@ import numpy as np
 from jaxtyping import PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names, with_current_names
+from .._deprecated import with_current_names
 from .._engine.problem.active_set import ActiveSetModel
 from .._engine.problem.conversion import real_vector
 from .._engine.problem.matrices import dense
@@ -695,6 +695,3 @@ def _unpickled(kind: type[Result], state: bytes) -> Result:
     result = object.__new__(kind)
     vars(result).update(with_current_names(kind, pickle.loads(state)))
     return result
-
-
-serve_old_names(__name__)

@@ -9,7 +9,6 @@ from typing import Any
 
 import numpy as np
 
-from .._deprecated import serve_old_names
 from .._engine.loop import RunOptions
 from .._engine.problem.functions import Stacked
 from .._engine.problem.objectives import Squares
@@ -304,6 +303,3 @@ def _join_constraints(parts: list[HostProblem], indices: list[np.ndarray]) -> Co
         np.concatenate([constraint.upper_limits for constraint in constraints]),
         np.concatenate([constraint.keep_feasible for constraint in constraints]),
     )
-
-
-serve_old_names(__name__)

@@ -7,7 +7,6 @@ import functools
 
 import numpy as np
 
-from .._deprecated import serve_old_names
 from .._engine.certificate.examine import is_factorized_minimum
 from .._engine.loop import Run, RunOptions
 from .._engine.problem.problem import HostProblem
@@ -479,6 +478,3 @@ def _list_distinct_minima(problem: HostProblem, runs: list[Run]) -> list[np.ndar
         if has_converged and is_new and is_factorized_minimum(problem, run.x, run.multipliers):
             minima.append(run)
     return [run.x for run in minima]
-
-
-serve_old_names(__name__)

@@ -15,7 +15,6 @@ import dataclasses
 import jax
 import numpy as np
 
-from .._deprecated import serve_old_names
 from .._global.search import search_box
 from ..core.objectives.losses import loss_derivatives
 from ..core.objectives.residuals import Residuals
@@ -532,6 +531,3 @@ class _InitialValueSearch:
         calls = int(_BOX_CALLS_PER_PARAMETER * dimension * self.draw_fraction)
         result = search_box(objective, np.zeros(dimension), np.ones(dimension), calls=calls, seed=self.random)
         return to_parameters(result.points)
-
-
-serve_old_names(__name__)

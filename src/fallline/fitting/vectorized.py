@@ -16,7 +16,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from .._deprecated import serve_old_names
 from .._engine.certificate.rule import default_tolerance, is_nondegenerate_minimum
 from .._engine.problem.objectives import GEODESIC_PROBE_FRACTION, MIN_ENTRIES_FOR_GRAM
 from .._engine.trust_region.batched import NormalEquations, trust_region_in_batch
@@ -401,6 +400,3 @@ def _scale_and_decouple(matrices: np.ndarray, scales: np.ndarray, is_free: np.nd
     identity = np.eye(scales.shape[1])
     ones_for_fixed_variables = np.where(is_free[..., None], 0.0, identity)
     return matrices * _outer_by_row(scales) + ones_for_fixed_variables
-
-
-serve_old_names(__name__)

@@ -2,7 +2,6 @@
 
 from typing import TYPE_CHECKING, Any
 
-from .._deprecated import keep_module_attributes
 from .adversarial_learning import alice, gan, symmetric_vae
 from .adversarial_risk import (
     AdversarialRisk,
@@ -118,4 +117,3 @@ if not TYPE_CHECKING:  # or a type checker would accept any name
 
 
 # In the first release these names were the modules, not the functions.
-keep_module_attributes(adversarial_risk, sgld_generalization)

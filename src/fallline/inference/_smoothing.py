@@ -25,7 +25,6 @@ import numpy as np
 import scipy
 from jaxtyping import Float
 
-from .._deprecated import serve_old_names
 from ._arma import Arma
 from ._observations import Observations, Series
 from .calendar_terms import Terms
@@ -658,6 +657,3 @@ def _draw_parameters(
     right_sides = c + sigmas[:, None] * normals
     betas = np.linalg.solve(L.T, right_sides.T).T * fit.prior_deviations
     return betas, sigmas
-
-
-serve_old_names(__name__)

@@ -51,7 +51,6 @@ from jax.tree_util import Partial
 from jaxtyping import Array, Float, Scalar
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
 from ..core.errors import (
@@ -447,6 +446,3 @@ def projected_gradient_attack(
 def _negative_margins(network: MonotoneNetwork, y: Labels, x: Rows) -> Float[Array, " rows"]:
     """Return −y f(x) for each row, which the attack maximizes."""
     return -y * network(x)
-
-
-serve_old_names(__name__)

@@ -8,7 +8,6 @@ import numpy as np
 import scipy
 from jaxtyping import Float, Int
 
-from .._deprecated import serve_old_names
 from .regression import Regression
 
 __all__ = ["Terms", "compute_trend_p_value", "find_season_in_residuals"]
@@ -79,6 +78,3 @@ def find_season_in_residuals(fit: Regression) -> int | None:
     f_statistic = max(1 / unexplained[best_period] - 1, 0) * remaining_degrees_of_freedom / (best_period - 1)
     p_value = scipy.special.fdtrc(best_period - 1, remaining_degrees_of_freedom, f_statistic)
     return best_period if p_value < _SEASON_P_VALUE else None
-
-
-serve_old_names(__name__)

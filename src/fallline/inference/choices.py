@@ -18,7 +18,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_count, check_finite_number, is_traced
 from ..parts.surrogates import bernoulli_alternatives, normal_alternatives, score_surrogate
@@ -547,6 +546,3 @@ def _check_strategy(site_name: str, strategy_name: str, distribution: PyTree) ->
     if not is_valid:
         description = f"{strategy_name!r} for a site with the distribution {type(distribution).__name__}"
         raise InputError(f"strategies[{site_name!r}]", got=description, expected=f"another strategy: {reason}")
-
-
-serve_old_names(__name__)

@@ -13,7 +13,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float
 
-from .._deprecated import serve_old_names
 from .local_posterior import Quadratic
 
 __all__ = ["find_common_shift"]
@@ -49,6 +48,3 @@ def find_common_shift(
     best_fraction = fractions[jnp.nanargmin(losses)]
     predicted_gain = -gradient @ step / 2
     return jnp.where(predicted_gain > _MIN_GAIN, best_fraction * step, 0)
-
-
-serve_old_names(__name__)

@@ -20,7 +20,6 @@ import optax
 from jaxtyping import Array, Float, PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import inputs, trees
 from ..core.arrays._columns import column_names, reorder_columns
@@ -470,6 +469,3 @@ def check_integer_in_range(name: str, value: int, minimum: int = 1, maximum: int
     if value > maximum:
         raise InputError(name, got=value, expected=f"at most {maximum:,}")
     return int(value)
-
-
-serve_old_names(__name__)

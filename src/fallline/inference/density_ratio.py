@@ -23,7 +23,6 @@ from jaxtyping import Array, Float, PyTree
 from numpy.typing import ArrayLike
 from scipy.special import expit, log_expit
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays._columns import ColumnNames, column_names, reorder_columns
 from ..core.arrays.inputs import as_floats
@@ -398,6 +397,3 @@ def _warn_of_poor_fit(ratio: LogRatio) -> tuple[str, ...]:
             "steps: the ratio is too flat, and divergences are too small. Take more, or a larger learning_rate"
         )
     return ()
-
-
-serve_old_names(__name__)

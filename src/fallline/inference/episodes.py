@@ -12,7 +12,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.compilation.compiling import jit_run_once
 from ..core.objectives.problem import Problem
@@ -217,6 +216,3 @@ def choose_initial_prior_std(episodes: Episodes, mean: Array) -> Float[Array, " 
     curvature = jnp.abs(curvatures).mean(axis=0)
     variance = 1 / curvature + jnp.mean((gradients / curvature) ** 2, axis=0)
     return jnp.where(curvature > 0, jnp.sqrt(variance), 1)
-
-
-serve_old_names(__name__)

@@ -12,7 +12,6 @@ from scipy import special, stats
 from sklearn.base import BaseEstimator, RegressorMixin
 from sklearn.utils.validation import check_is_fitted, validate_data
 
-from .._deprecated import serve_old_names
 from ..core.arrays.inputs import as_float64, masked_to_nan
 from ..core.errors import InputError, warn_user
 from ..core.results._references import CitableEstimator
@@ -150,6 +149,3 @@ def _is_clean_array(value: object, ndim: int) -> bool:
     if type(value) is not np.ndarray or value.dtype != np.float64 or value.ndim != ndim:
         return False
     return bool(value.size and np.isfinite(value).all())
-
-
-serve_old_names(__name__)

@@ -11,7 +11,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver
 from ..core.arrays import trees
 from ..core.errors import is_traced, warn_user
@@ -130,6 +129,3 @@ def describe_last_quarter(run: Solution) -> list[str]:
             f"still moving: that quarter made {last_quarter_share:.0%} of the way; raise `steps`, or use units near 1"
         )
     return lines
-
-
-serve_old_names(__name__)

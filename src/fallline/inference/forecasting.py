@@ -25,7 +25,6 @@ import scipy
 from jaxtyping import Float, PRNGKeyArray
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays.memory import check_fits_in_memory
 from ..core.errors import InputError, check_count, check_counts, check_flag, warn_user
 from ..core.results._outcome import Outcome
@@ -803,6 +802,3 @@ def _check_series(y: ArrayLike, steps: int, lags: int | Sequence[int] | str) -> 
         expected = f"at least {min_series_length(lag_array)} for {lags=}, so that there are more rows than coefficients"
         raise InputError("y", got=f"{len(series)} values", expected=expected)
     return timeline, int(steps), lag_array
-
-
-serve_old_names(__name__)

@@ -16,7 +16,6 @@ from jaxtyping import Array, Float, PyTree
 from numpy.typing import ArrayLike
 from scipy.spatial.distance import pdist, squareform
 
-from .._deprecated import serve_old_names
 from ..core.errors import FalllineError
 from ..core.models._loaded import check_model_is_loaded
 from ..core.models.entry import to_jax
@@ -295,6 +294,3 @@ def _sample_conditional(conditional: Conditional, conditions: np.ndarray, rng: n
     check_model_is_loaded(conditional.network, "network")
     noise = rng.normal(size=(len(conditions), conditional.noises)).astype(conditions.dtype)
     return np.asarray(apply_to_rows(to_jax(conditional), conditions, noise))
-
-
-serve_old_names(__name__)

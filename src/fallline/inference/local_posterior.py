@@ -14,7 +14,6 @@ import jax.numpy as jnp
 from jax.scipy.linalg import solve_triangular
 from jaxtyping import Array, Float, PyTree, Scalar
 
-from .._deprecated import serve_old_names
 from ..core.errors import check_count, check_positive
 from .sgld_generalization import sgld
 
@@ -264,6 +263,3 @@ def _keep_diagonal_curvature(quadratic: Quadratic, scales: Array) -> Quadratic:
 def _map_eigenvalues(function: Callable[[Array], Array], matrix: Array) -> Array:
     eigenvalues, eigenvectors = jnp.linalg.eigh(matrix)
     return (eigenvectors * function(eigenvalues)) @ eigenvectors.T
-
-
-serve_old_names(__name__)

@@ -48,7 +48,6 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float, PRNGKeyArray, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.optimizer import optimizer
 from ..core.algorithms.solver import Solver
 from ..core.arrays import inputs, trees
@@ -638,6 +637,3 @@ def _trace_losses(loss: RowLosses, like: PyTree, rebuild: Callable[[PyTree], PyT
 
     theta = jax.eval_shape(trees.flatten, like)
     return call_or_raise_input_error("loss", trees.describe_array(loss), lambda: Traced(flat_losses, theta, task))
-
-
-serve_old_names(__name__)

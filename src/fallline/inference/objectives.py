@@ -24,7 +24,6 @@ import jax.numpy as jnp
 from jax.tree_util import Partial
 from jaxtyping import Array, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_count
 from .choices import Site, Term, get_current_run, list_site_plates, load_numpyro
@@ -570,6 +569,3 @@ def _minibatch_scale(log_weights: Term) -> float:
 def _check_num_particles(particles: int, minimum: int = 1) -> int:
     check_count("particles", particles, minimum)
     return int(particles)
-
-
-serve_old_names(__name__)

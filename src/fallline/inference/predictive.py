@@ -16,7 +16,6 @@ import scipy
 from jaxtyping import Float, PRNGKeyArray
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_float64
 from ..core.arrays.memory import check_fits_in_memory
@@ -364,6 +363,3 @@ def _broadcast_parameters(argument: str, distribution: FrozenDistribution) -> di
     except ValueError:
         shapes = [array.shape for array in arrays if array.size != 1]
         raise InputError(argument, got=f"parameters of the shapes {shapes}", expected="shapes that broadcast") from None
-
-
-serve_old_names(__name__)

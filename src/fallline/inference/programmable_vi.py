@@ -50,7 +50,6 @@ import numpy as np
 import optax
 from jaxtyping import Array, PRNGKeyArray, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.optimizer import optimizer
 from ..core.algorithms.solver import Solver
 from ..core.arrays import inputs, trees
@@ -825,6 +824,3 @@ def _call_raising_input_error(run: Callable[[], PyTree]) -> PyTree:
         raise InputError(
             "model, guide or objective", got=failure, expected="programs that JAX can trace with these data"
         ) from error
-
-
-serve_old_names(__name__)

@@ -15,7 +15,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.compilation.compiling import AdaptiveEffortJit
 from ..core.results.calls import Calls
@@ -423,6 +422,3 @@ def _compute_estimates(
     keys = jax.random.split(jax.random.fold_in(key, seed), _ESTIMATES_PER_CALL)
     values, gradients, products = jax.lax.map(estimate, keys)
     return values, gradients.mean(axis=0), products.mean(axis=0)
-
-
-serve_old_names(__name__)

@@ -7,7 +7,6 @@ from typing import NamedTuple
 import numpy as np
 from jaxtyping import Float
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError
 
 __all__ = ["Regression", "fit_linear_regression"]
@@ -102,6 +101,3 @@ def fit_linear_regression(rows: Float[np.ndarray, "n p"], y: Float[np.ndarray, "
         residuals=centered_y - left_vectors[:, :rank] @ coordinates,
         degrees_of_freedom=n - 1 - rank,
     )
-
-
-serve_old_names(__name__)

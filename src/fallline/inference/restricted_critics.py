@@ -17,7 +17,6 @@ import numpy as np
 from jaxtyping import Array, Float
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
 from ..core.errors import InputError, check_positive
@@ -200,6 +199,3 @@ def check_min_slope(slope: float) -> None:
     check_positive("slope", slope)
     if slope > 1:
         raise InputError("slope", got=slope, expected="a number above 0 and at most 1")
-
-
-serve_old_names(__name__)

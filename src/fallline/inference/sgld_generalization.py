@@ -52,7 +52,6 @@ import optax
 from jaxtyping import Array, Bool, Float, Int, PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import renamed_hyperparameters, serve_old_names
 from ..core.algorithms.extra_arguments import check_extra_arguments
 from ..core.arrays import trees
 from ..core.arrays.inputs import detached
@@ -96,7 +95,6 @@ class SamplerState(NamedTuple):
 # ---- the transformations ---------------------------------------------------------------------------
 
 
-@renamed_hyperparameters(seed="key")
 def sgld(
     learning_rate: optax.ScalarOrSchedule,
     clip: float = 1.0,
@@ -125,7 +123,6 @@ def sgld(
     return _build_langevin_sampler(learning_rate, clip, temperature, noise, key, None)
 
 
-@renamed_hyperparameters(seed="key")
 def sghmc(
     learning_rate: optax.ScalarOrSchedule,
     clip: float = 1.0,
@@ -526,6 +523,3 @@ def _read_failure_probability(delta: float) -> float:
     check_fraction("failure_probability", delta)
     check_positive("failure_probability", delta)
     return float(delta)
-
-
-serve_old_names(__name__)

@@ -15,7 +15,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PRNGKeyArray, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice
 from ..core.running.setup import as_random_key
@@ -351,6 +350,3 @@ def vmap_in_batches(fn: Callable[[Array], PyTree], inputs: Array) -> PyTree:
     if len(inputs) <= _MAX_BATCHED_RUNS:
         return jax.vmap(fn)(inputs)
     return jax.lax.map(fn, inputs, batch_size=_MAX_BATCHED_RUNS)
-
-
-serve_old_names(__name__)

@@ -9,7 +9,6 @@ import jax
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import inputs, trees
 from ..core.arrays._columns import reorder_frame_columns
 from ..core.errors import InputError, call_or_raise_input_error
@@ -86,6 +85,3 @@ def as_task(name: str, task: PyTree) -> PyTree:
 
 def count_rows(task: PyTree) -> int:
     return len(jax.tree.leaves(task)[0])
-
-
-serve_old_names(__name__)

@@ -1,6 +1,5 @@
 """Loss landscapes: local optimality, stability, implicit bias, and demonstrations of theorems."""
 
-from .._deprecated import keep_module_attributes, serve_old_names
 from .attention_path import AttentionPath, attention_loss, attention_path
 from .computational_robustness import Advantage, RobustTask, computational_robustness, moment_gap, sq_advantage
 from .convergent_learning import CommonUnits, UnitMatch, convergent_learning, match_units
@@ -101,7 +100,4 @@ __all__ = [
 ]
 
 
-serve_old_names(__name__)
-
 # In the first release these names were the modules, not the functions.
-keep_module_attributes(deep_linear_width, dynamical_stability, exponential_linear_nets)

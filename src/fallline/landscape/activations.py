@@ -10,7 +10,6 @@ import numpy as np
 from jaxtyping import Float, Int, PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats, check_finite
 from ..core.errors import InputError, is_traced
@@ -248,6 +247,3 @@ def _assign_bins(rows: Float[np.ndarray, "samples units"], num_bins: int) -> Int
             edges = np.quantile(values[is_active].astype(float), np.arange(1, num_bins) / num_bins)
             bin_indices[is_active, unit] = 1 + np.searchsorted(edges, values[is_active], side="left")
     return bin_indices
-
-
-serve_old_names(__name__)

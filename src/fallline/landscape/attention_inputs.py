@@ -11,7 +11,6 @@ import numpy as np
 from jaxtyping import Bool, Float, PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats, check_finite, is_nnx_module
 from ..core.errors import InputError, check_count, is_traced
@@ -273,6 +272,3 @@ def _as_float64(name: str, value: PyTree, expected: str, ndim: int | None = None
         raise InputError(name, got="a traced value", expected="a concrete array: margins are computed on the host")
     with jax.enable_x64(True):  # or 64-bit numbers would be converted to 32
         return np.asarray(as_floats(name, without_tensors(value), expected, ndim=ndim), float)
-
-
-serve_old_names(__name__)

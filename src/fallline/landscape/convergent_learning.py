@@ -42,7 +42,6 @@ from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_flag, check_nonnegative
-from ..core.results._added_members import replaceable
 from ..core.results._outcome import Outcome
 from ..core.results._references import Citable
 from .activations import (
@@ -233,7 +232,6 @@ class UnitMatch(Outcome, Citable):
     def _algorithm_ids(self) -> tuple[str, ...]:
         return ("convergent-learning",)
 
-    @replaceable
     @property
     def warnings(self) -> tuple[str, ...]:
         """A sentence for each layer with constant units, which lower the mean correlations."""
@@ -309,7 +307,6 @@ class CommonUnits(Outcome, Citable):
     def _algorithm_ids(self) -> tuple[str, ...]:
         return ("convergent-learning",)
 
-    @replaceable
     @property
     def warnings(self) -> tuple[str, ...]:
         """The warnings of all matches."""

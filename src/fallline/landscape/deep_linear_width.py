@@ -47,7 +47,6 @@ from jax.typing import DTypeLike
 from jaxtyping import Array, Bool, Float, Scalar
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.optimizer import optimizer
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats, cast_to_run_precision
@@ -487,6 +486,3 @@ def _as_counts(name: str, numbers: Sequence[int], minimum: int) -> tuple[int, ..
     for value in values:
         check_count(name, value, minimum)
     return tuple(map(int, values))
-
-
-serve_old_names(__name__)

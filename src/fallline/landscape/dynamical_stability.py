@@ -46,7 +46,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree, Scalar
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_arrays, as_floats, refuse_torch_modules
 from ..core.compilation.compiling import jit_run_once
@@ -550,6 +549,3 @@ def largest_stable_step(
     template = jnp.zeros((r, r), coordinates.dtype)
     largest_eigenvalue, _ = lanczos_quadrature(apply_operator, template, jax.random.key(0), min(steps, r * r)).largest
     return 1 / largest_eigenvalue
-
-
-serve_old_names(__name__)

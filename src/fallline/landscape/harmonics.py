@@ -25,7 +25,6 @@ import numpy as np
 from jaxtyping import Array, Bool, Float, PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
 from ..core.errors import InputError, check_count, check_counts, check_positive, summarize_error
@@ -439,6 +438,3 @@ def _average_over_pairs(directions: Array, residuals: Array, dimension: Array, d
     residual_means = join_blocks(residual_blocks)[:, : degrees + 1] / (count - 1)
     polynomial_means = join_blocks(polynomial_blocks) / (count - 1)
     return residual_means, polynomial_means
-
-
-serve_old_names(__name__)

@@ -44,7 +44,6 @@ from jaxtyping import Array, Float, PyTree
 from numpy.typing import ArrayLike
 from scipy.optimize import linprog, nnls
 
-from .._deprecated import renamed_keywords
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_float64, as_floats, detached
 from ..core.errors import InputError, check_choice, check_flag, check_rate_or_schedule, is_traced
@@ -110,7 +109,6 @@ class Interpolation(Result):
         return self.summary(f"the solution of least divergence from the start, {self.divergence:.6g}")
 
 
-@renamed_keywords(start="x0")
 def implicit_bias(
     X: ArrayLike, y: ArrayLike, mirror: Mirror | None = None, x0: ArrayLike | None = None
 ) -> Interpolation:

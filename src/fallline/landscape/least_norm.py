@@ -19,7 +19,6 @@ from typing import NamedTuple
 import numpy as np
 from jaxtyping import Bool, Float
 
-from .._deprecated import serve_old_names
 from ..core.arrays.memory import check_fits_in_memory
 from ..parts.bounded_quadratic import bounded_quadratic
 from .separation import find_feasible_point, find_min_norm_point
@@ -341,6 +340,3 @@ def _newton_step(constraints: BilinearConstraints, u: np.ndarray, mu: float) -> 
     scaled_hessian = scale[:, None] * (hessian + hessian.T) / 2 * scale + ridge
     step = -scale * cho_solve(cho_factor(scaled_hessian), scale * gradient)
     return step, -float(gradient @ step)
-
-
-serve_old_names(__name__)

@@ -13,7 +13,6 @@ import numpy as np
 from jaxtyping import Array, Float, PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_arrays, as_float64, check_finite, refuse_torch_modules, split_parameters
 from ..core.errors import InputError, call_or_raise_input_error, warn_user
@@ -230,6 +229,3 @@ def _predictions_and_gram(
 def _jacobian(predict: Predict, rebuild: _Rebuild, parameters: PyTree, examples: PyTree) -> Float[Array, "m p"]:
     gradients = example_gradients(lambda parameters, batch: predict(rebuild(parameters), batch), parameters, examples)
     return jnp.concatenate([leaf.reshape(len(leaf), -1) for leaf in jax.tree.leaves(gradients)], axis=1)
-
-
-serve_old_names(__name__)

@@ -30,7 +30,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Bool, Float, Int, PyTree, Scalar
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_nonnegative
@@ -586,6 +585,3 @@ def polish(tolerance: float = 0.0) -> Polish:
     """
     check_nonnegative("tolerance", tolerance)
     return Polish(tolerance)
-
-
-serve_old_names(__name__)

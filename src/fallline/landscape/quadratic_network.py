@@ -31,7 +31,6 @@ import optax
 from jaxtyping import Array, Float
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.optimizer import optimizer
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_float64, as_floats
@@ -410,6 +409,3 @@ def _check_default_decay(problem: QuadraticNetwork, weights: Float[Array, "units
         return ()
     warn_user(message)
     return (message,)
-
-
-serve_old_names(__name__)

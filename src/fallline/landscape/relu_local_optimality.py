@@ -45,7 +45,6 @@ import numpy as np
 from jaxtyping import Array, Bool, Float, PyTree, Scalar
 from scipy.optimize import linprog
 
-from .._deprecated import serve_old_names
 from ..core.arrays import inputs, trees
 from ..core.compilation.compiling import jit_with_problem
 from ..core.errors import InputError
@@ -519,6 +518,3 @@ def _gradient_jumps(problem: Problem, x: PyTree, sides: Array, indices: Array, m
     """Compute for each kink how the gradient changes when that kink is switched to its positive side."""
     piece = Piece(problem, sides, indices, multipliers)
     return piece.switched(x, jnp.arange(len(sides))) - trees.flatten(piece.gradient(x))
-
-
-serve_old_names(__name__)

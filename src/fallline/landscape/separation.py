@@ -12,7 +12,6 @@ from jaxtyping import Bool, Float
 from scipy.linalg import solve_triangular
 from scipy.optimize import linprog
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError
 
 __all__ = ["find_feasible_point", "find_min_norm_point", "make_bad_scaling_error"]
@@ -149,6 +148,3 @@ def make_bad_scaling_error(argument_name: str) -> InputError:
     """Build the error for a problem that has a solution, which rounding errors have hidden."""
     description = "separable data whose best margin float64 does not resolve"
     return InputError(argument_name, got=description, expected="centered and scaled columns")
-
-
-serve_old_names(__name__)

@@ -9,7 +9,6 @@ import jax
 import numpy as np
 from jaxtyping import Float, Int
 
-from .._deprecated import serve_old_names
 from ..core.results._outcome import Outcome
 from ..core.running import loop
 from ..parts.k_means import KMeans, lloyd
@@ -236,6 +235,3 @@ def _choose_orthogonal_rows(unit_rows: np.ndarray, first_index: int, count: int)
         largest_cosines = np.max(np.abs(unit_rows @ unit_rows[chosen].T), axis=1)
         chosen.append(int(np.argmin(largest_cosines)))
     return unit_rows[chosen]
-
-
-serve_old_names(__name__)

@@ -19,7 +19,6 @@ from jaxtyping import Array, Float, PyTree
 from scipy.sparse import csr_array
 from scipy.sparse.csgraph import connected_components
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.compilation.compiling import jit_with_problem
 from ..core.objectives.problem import Problem
@@ -195,6 +194,3 @@ def _is_constant_on_circle(weights: np.ndarray, tangent: np.ndarray, rises: Call
     sideways = np.outer(np.sin(_TEST_ANGLES) * np.linalg.norm(weights), tangent)
     inward = np.outer(np.cos(_TEST_ANGLES) - 1, weights)
     return not rises(sideways + inward).any()
-
-
-serve_old_names(__name__)

@@ -1,6 +1,5 @@
 """Neural networks: pruning, Lipschitz bounds, adversarial training, convex training, approximation."""
 
-from .._deprecated import serve_old_names
 from .approximation.approximants import hat_network, product_network
 from .approximation.deep_cnn_approximation import ConvolutionalTwin, ExpandingConvNet, ridge_network, shallow_to_cnn
 from .approximation.expressibility_sparse_coding import (
@@ -108,5 +107,3 @@ __all__ = [
     "zigzag_network",
     "zonotope_network",
 ]
-
-serve_old_names(__name__)

@@ -57,7 +57,6 @@ import numpy as np
 import optax
 from jaxtyping import Array, Int, PRNGKeyArray, PyTree
 
-from .._deprecated import serve_old_names
 from ..core import models
 from ..core.arrays import trees
 from ..core.errors import (
@@ -349,6 +348,3 @@ def gradual_pruning(
 def _check_where(where: object) -> None:
     if where is not None and not callable(where):
         raise InputError("where", got=repr(where), expected="a function from an array's path to whether it is pruned")
-
-
-serve_old_names(__name__)

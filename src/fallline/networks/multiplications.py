@@ -11,7 +11,6 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import Array, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import inputs
 from ..core.errors import InputError, summarize_error
 from ..core.models.tensors import as_tensor, import_torch, is_tensor, map_arrays
@@ -164,6 +163,3 @@ def _run_observed(module: Module, x: PyTree, observe: Callable[[str, tuple, dict
     except Exception as error:
         got = f"one for which the module fails with {summarize_error(error)}"
         raise InputError("x", got, expected="an input as the module takes it, with its batch axis") from error
-
-
-serve_old_names(__name__)

@@ -20,7 +20,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int, PyTree, Scalar
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.compilation.compiling import jit_run_once
 from ..core.objectives.problem import EmpiricalRisk
@@ -136,6 +135,3 @@ def _mixability_gap(mixture: Mixture, losses: Float[Array, " experts"]) -> Scala
     mean_loss = jnp.exp(log_weights) @ losses
     negative_soft_minimum = mixture.mixability_gap * jax.nn.logsumexp(log_weights - losses / mixture.mixability_gap)
     return jnp.fmax((mean_loss + negative_soft_minimum) / math.log(_NUM_EXPERTS), 0)
-
-
-serve_old_names(__name__)

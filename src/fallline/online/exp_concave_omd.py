@@ -22,7 +22,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from .learner import FeasibleSet, Learner, Rounds
 
@@ -133,6 +132,3 @@ def project_in_matrix_norm(
     initial_carry = (start, start, jnp.linalg.norm(start - y), jnp.int32(0))
     x, _, _, _ = jax.lax.while_loop(should_continue, step, initial_carry)
     return x
-
-
-serve_old_names(__name__)

@@ -17,7 +17,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, Int, PyTree, Scalar
 
-from .._deprecated import serve_old_names
 from ..core.arrays import inputs, trees
 from ..core.errors import InputError, check_positive, is_traced
 from ..core.objectives.problem import EmpiricalRisk
@@ -209,6 +208,3 @@ def _convert_to_match_point(argument: str, value: PyTree, point: PyTree) -> PyTr
                 argument, got=trees.describe_array(leaf), expected=f"{trees.describe_array(point_leaf)}, as the point"
             )
     return jax.tree.map(lambda leaf, point_leaf: jnp.asarray(leaf, point_leaf.dtype), value, point)
-
-
-serve_old_names(__name__)

@@ -23,7 +23,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..parts.mirror import Euclidean
 from .learner import FeasibleSet, Learner, Rounds
@@ -164,6 +163,3 @@ def _update_gradient_statistics(statistics: Rounds, gradient: PyTree, hint: PyTr
     updated = statistics.after(gradient, hint)
     variation = jnp.where(is_restart, 0.0, updated.variation)
     return eqx.tree_at(lambda fields: fields.variation, updated, variation)
-
-
-serve_old_names(__name__)

@@ -18,7 +18,6 @@ import numpy as np
 from jax.scipy.linalg import solve_triangular
 from jaxtyping import Array, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.objectives.problem import EmpiricalRisk
 from ..parts.ellipsoids import nearest_in_ball
@@ -157,6 +156,3 @@ def _project_in_norm(
 
     # A Euclidean projection removes what rounding has left outside.
     return trees.flatten(ball(trees.unflatten(y, template), 1.0))
-
-
-serve_old_names(__name__)

@@ -45,7 +45,6 @@ import equinox as eqx
 import jax.numpy as jnp
 from jaxtyping import Array, PyTree, Scalar
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError, check_count, check_flag, check_nonnegative, check_positive
 from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts.mirror import Euclidean
@@ -178,6 +177,3 @@ def optimistic_omd(
     if strong_convexity is not None:
         check_positive("strong_convexity", strong_convexity)
     return OptimisticOMD(within, gradient_bound, smoothness, strong_convexity)
-
-
-serve_old_names(__name__)

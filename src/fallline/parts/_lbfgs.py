@@ -9,8 +9,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, PyTree
 
-from .._deprecated import serve_old_names
-
 __all__ = ["Memory", "two_loop_recursion"]
 
 _NUM_STORED_PAIRS = 20  # steps that the curvature is estimated from; the upper end of the usual range, 3 to 20
@@ -81,6 +79,3 @@ def two_loop_recursion(
     q, alphas = jax.lax.scan(first_loop, g, pairs, reverse=True)
     product, _ = jax.lax.scan(second_loop, initial_inverse(q), (*pairs, alphas))
     return product
-
-
-serve_old_names(__name__)

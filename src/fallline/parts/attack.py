@@ -26,7 +26,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, ArrayLike, Float, PyTree
 
-from .._deprecated import accepts_box, serve_old_names
 from ..core.arrays import _arrays as arrays
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats, detached
@@ -55,7 +54,6 @@ class _WorstInputs(NamedTuple):
     losses: Array
 
 
-@accepts_box
 def worst_inputs(
     loss: Callable[[Array], Array],
     x: Float[Array | np.ndarray, "rows ..."],
@@ -394,6 +392,3 @@ def _normalize_rows(rows: PyTree) -> PyTree:
     largest = _reduce_rows(xp.amax, abs(rows))
     rows = rows / xp.where(largest > 0, largest, 1)
     return rows / xp.clip(_row_norms(rows), min=1)
-
-
-serve_old_names(__name__)

@@ -10,7 +10,6 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import PyTree
 
-from .._deprecated import serve_old_names
 from .scaling import ColumnScales, column_names, column_scales
 
 __all__ = ["Causes", "causes_in"]
@@ -194,6 +193,3 @@ def _describe(template: str, names: np.ndarray) -> tuple[str, ...]:
     if len(names) > _MAX_NAMED_COLUMNS:
         listed += ", …"
     return (template.format(listed),)
-
-
-serve_old_names(__name__)

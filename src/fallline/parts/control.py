@@ -9,7 +9,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Bool
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 
 __all__ = ["in_place"]
@@ -30,6 +29,3 @@ def in_place(flag: Bool[Array, ""], change: Callable[[_State], _State], state: _
 
     _, new_state = jax.lax.while_loop(lambda carry: carry[0], apply_once, (jnp.asarray(flag), state))
     return new_state
-
-
-serve_old_names(__name__)

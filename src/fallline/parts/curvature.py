@@ -14,7 +14,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.memory import check_fits_in_memory
 from ..core.errors import InputError, check_choice, check_count, check_positive
@@ -253,6 +252,3 @@ def _gauss_quadrature(diagonal: Array, offdiagonal: Array, is_valid: Array) -> t
     weights = eigenvectors[0] ** 2
     residuals = jnp.where(is_valid[-1], offdiagonal[-1], 0) * jnp.abs(eigenvectors[-1])
     return nodes, weights, residuals
-
-
-serve_old_names(__name__)

@@ -8,7 +8,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.errors import is_traced
 from ..core.results.status import NO_STOPPING_RULE, Ending, Status
 
@@ -46,6 +45,3 @@ def flag(value: ArrayLike) -> bool | Array:
     if is_traced(value) or np.ndim(value) > 0:
         return cast(Array, value)
     return bool(value)
-
-
-serve_old_names(__name__)

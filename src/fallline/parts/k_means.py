@@ -28,7 +28,6 @@ import numpy as np
 from jaxtyping import Array, Bool, Float, Int
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import ONE_GRADIENT_CALL, Solver, State
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
@@ -238,6 +237,3 @@ def _check_centers(name: str, centers: Array, data: Float[Array, "n d"]) -> None
     if not is_real_matrix or centers.shape[1] != d or not 1 <= centers.shape[0] <= n:
         expected = f"centers: a real floating array of shape (k, {d}), k from 1 to {n}"
         raise InputError(name, got=trees.describe_array(centers), expected=expected)
-
-
-serve_old_names(__name__)

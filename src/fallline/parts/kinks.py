@@ -14,7 +14,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.compilation.compiling import jit_with_problem
 from ..core.objectives.problem import Problem
@@ -201,6 +200,3 @@ def _estimate_distances(problem: Problem, x: PyTree, seed: Array, length: Array)
     distances = jnp.where(varies & (gaps != 0), jnp.abs(gaps) / gradient_norms, jnp.inf)
     is_exact_kink = (gaps == 0) & varies
     return distances, is_exact_kink
-
-
-serve_old_names(__name__)

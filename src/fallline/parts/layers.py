@@ -17,7 +17,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import inputs
 from ..core.errors import InputError, is_traced
 from ..core.tracing.marks import Operation, follow
@@ -248,6 +247,3 @@ def _write_weights(
 
     new_parameters = jax.tree.map(solve, parameters, scaled_weights, squared_constants)
     return new_parameters, dense_layers(rebuild(new_parameters), x)
-
-
-serve_old_names(__name__)

@@ -11,7 +11,6 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import Array, ArrayLike, Float, Int, PyTree
 
-from .._deprecated import serve_old_names
 from .backends import TRACED, Backend
 
 __all__ = [
@@ -512,6 +511,3 @@ def least_singular_value(rows: Float[Array, "m n"]) -> Float[Array, ""]:
     is_invertible = jnp.isfinite(inverse).all()
     has_nan = jnp.isnan(rows).any()  # then the result is NaN, not 0
     return jnp.where(is_invertible | has_nan, 1 / jnp.linalg.norm(inverse, 2), 0)
-
-
-serve_old_names(__name__)

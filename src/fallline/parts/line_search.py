@@ -8,7 +8,6 @@ from typing import NamedTuple, TypeVar
 import jax.numpy as jnp
 from jaxtyping import Array, ArrayLike, Float, Int
 
-from .._deprecated import serve_old_names
 from .backends import TRACED, Backend
 
 __all__ = ["Searched", "armijo", "backtrack"]
@@ -91,6 +90,3 @@ def armijo(
         value=jnp.where(is_accepted, trial_value, value),
         num_evaluations=num_trials,
     )
-
-
-serve_old_names(__name__)

@@ -48,7 +48,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, ArrayLike, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.trees import promote_to_float32
 from ..core.errors import InputError, check_nonnegative, check_positive, is_traced
@@ -368,6 +367,3 @@ def _duality_map(x: PyTree, p: float) -> PyTree:
         return (norm * jnp.sign(leaf) * (jnp.abs(leaf) / divisor) ** (p - 1)).astype(leaf.dtype)
 
     return jax.tree.map(map_leaf, x)
-
-
-serve_old_names(__name__)

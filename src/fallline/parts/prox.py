@@ -36,7 +36,6 @@ import numpy as np
 import optax
 from jaxtyping import Array, ArrayLike, Float, PyTree
 
-from .._deprecated import renamed_keywords, serve_old_names
 from ..core.arrays import inputs, trees
 from ..core.arrays.trees import promote_to_float32
 from ..core.errors import InputError, check_choice, check_nonnegative, check_positive, is_traced
@@ -168,7 +167,6 @@ class Box(_Projection):
     lower: PyTree
     upper: PyTree
 
-    @renamed_keywords(low="lower", high="upper")
     def __init__(self, lower: PyTree = -np.inf, upper: PyTree = np.inf):
         _check_real_bound("lower", lower)
         _check_real_bound("upper", upper)
@@ -335,6 +333,3 @@ def _broadcast_to_leaves(name: str, value: PyTree, like: PyTree) -> PyTree:
         got = f"the structure {jax.tree.structure(value)}"
         raise InputError(name, got, expected=f"one array, or {jax.tree.structure(like)} as the point")
     return value
-
-
-serve_old_names(__name__)

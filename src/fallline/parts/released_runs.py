@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver
 from ..core.checkpoints._revisions import revision_of_run
 from ..core.checkpoints.checkpoint import Checkpoint
@@ -110,6 +109,3 @@ def first_format(checkpoint: Checkpoint | str | Path | None) -> int | None:
         if saved.format == number or marker.exists():
             return number
     return None
-
-
-serve_old_names(__name__)

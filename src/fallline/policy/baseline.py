@@ -12,7 +12,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float
 
-from .._deprecated import serve_old_names
 from .rollout import Episodes, PolicyProblem
 
 __all__ = [
@@ -183,6 +182,3 @@ def _compute_baseline_features(
     # The returns to be predicted are discounted from the episode's start, so the regressors are too.
     step_weights = problem.discounts(dtype) * episodes.alive
     return step_weights[..., None] * jnp.dstack(features)
-
-
-serve_old_names(__name__)

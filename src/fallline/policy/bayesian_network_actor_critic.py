@@ -50,7 +50,6 @@ import optax
 from jaxtyping import Array, Float, PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.arrays.memory import limit_batch_size
@@ -386,6 +385,3 @@ def bayesian_network_actor_critic(
         return policy, team_ppo() if solver is None else solver
 
     return train_policy(problem, setup, steps=steps, every=every, key=key, **options)
-
-
-serve_old_names(__name__)

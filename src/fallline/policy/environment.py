@@ -13,7 +13,6 @@ from jax.tree_util import Partial
 from jax.typing import DTypeLike
 from jaxtyping import Array, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_count, summarize_error
 
@@ -407,6 +406,3 @@ def _jaxmarl_allowed(env: _JaxEnvironment, state: PyTree) -> Array:
     except NotImplementedError:
         action_count = env.action_space(env.agents[0]).n
         return jnp.ones((len(env.agents), action_count), bool)
-
-
-serve_old_names(__name__)

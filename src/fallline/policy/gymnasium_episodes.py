@@ -20,7 +20,6 @@ from jax.experimental.buffer_callback import buffer_callback
 from jaxtyping import Array, Float, PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError, summarize_error
 from ..core.objectives.host_calls import recording_callback_error
 
@@ -219,6 +218,3 @@ class GymnasiumEpisodes:
             self._idle_copies.append(copy.deepcopy(self._template))
         actions = np.zeros((_PROBE_STEPS, self._action_size), np.float32)
         return np.stack(self._replay_episode(self._idle_copies[0], 0, actions))
-
-
-serve_old_names(__name__)

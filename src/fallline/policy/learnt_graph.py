@@ -17,7 +17,6 @@ import numpy as np
 from jaxtyping import Array, Bool, Float, Int, PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays.inputs import as_floats
 from ..core.errors import InputError, check_choice
 from .gumbel_sinkhorn import best_permutation, soft_permutation, straight_through
@@ -139,6 +138,3 @@ def compute_edge_density(adjacency: Array) -> Array:
     """Count the edges, as a fraction of the most that a graph without cycles can have."""
     agents = adjacency.shape[-1]
     return jnp.sum(adjacency, axis=(-2, -1)) / (agents * (agents - 1) / 2)
-
-
-serve_old_names(__name__)

@@ -13,7 +13,6 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.compilation.compiling import AdaptiveEffortJit
 from ..core.errors import InputError, check_count, check_flag, check_positive
 from ..core.running.setup import as_random_key
@@ -111,6 +110,3 @@ class Policy(eqx.Module):
         if self.log_deviation is None:
             return outputs
         return outputs.reshape(self.log_deviation.shape), jnp.exp(self.log_deviation)
-
-
-serve_old_names(__name__)

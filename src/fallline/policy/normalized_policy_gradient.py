@@ -55,7 +55,6 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, PyTree, Scalar
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_count, check_flag, check_fraction, check_positive
@@ -674,6 +673,3 @@ def _list_discrete_solvers(problem: PolicyProblem, has_default_policy: bool, has
     elif has_default_policy and has_threshold:  # Long steps may collapse to a poor action, which only that reveals.
         solvers.append(policy_gradient(_LINEAR_STEP_LENGTH))
     return solvers
-
-
-serve_old_names(__name__)

@@ -15,7 +15,6 @@ from equinox.internal import unvmap_any
 from jax.typing import DTypeLike
 from jaxtyping import Array, Bool, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.arrays.memory import check_fits_in_memory
@@ -369,6 +368,3 @@ class EpisodeSolver(Solver):
             "batch_value": jnp.where(is_finite, value, jnp.nan),
             "done": state.done,
         }
-
-
-serve_old_names(__name__)

@@ -10,7 +10,6 @@ import jax.numpy as jnp
 from jaxtyping import Array, Bool, Float, Int, PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_count, check_flag
 from ..core.running.setup import as_random_key
@@ -229,6 +228,3 @@ class TeamProblem(EpisodeProblem):
     def judge(self, episodes: Episodes) -> dict[str, Array]:
         mean_density = jnp.mean(compute_edge_density(episodes.notes.graph.adjacency), where=episodes.alive)
         return {**super().judge(episodes), "density": mean_density}
-
-
-serve_old_names(__name__)

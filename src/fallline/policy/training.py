@@ -11,7 +11,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver
 from ..core.errors import InputError, is_traced, warn_user
 from ..core.results.result import Quality, Result
@@ -175,6 +174,3 @@ def _run_or_resume(problem: EpisodeProblem, make_policy_and_solver: PolicyAndSol
         "a new run may learn faster"
     )
     return solution
-
-
-serve_old_names(__name__)

@@ -11,7 +11,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.compilation.compiling import jit_run_once
 from ..core.errors import is_traced
 from ..parts.scaling import column_scales
@@ -159,6 +158,3 @@ def _play_random_episodes(environment: Environment) -> tuple[Array, Array, Array
 
     episodes = roll_out(environment, act, noise, environment_key)
     return episodes.observations, episodes.rewards, episodes.alive
-
-
-serve_old_names(__name__)

@@ -19,7 +19,6 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float
 
-from .._deprecated import accepts_seed_at
 from ..core.algorithms.optimizer import optimizer
 from ..core.errors import InputError, check_choice, check_count, check_positive
 from ..data.files import read_diffraction_patterns
@@ -43,7 +42,6 @@ _MAX_MEASUREMENTS = 15e6  # A run with so many pixels times patterns fits into 4
 _STEP_SIZES = {"intensity": 0.1, "truncated-poisson": 0.2, "reweighted-amplitude": 4.0}  # The other losses take 1.
 
 
-@accepts_seed_at(3)
 def coded_diffraction(
     data: str | None = None,
     loss: str = "truncated-amplitude",

@@ -8,8 +8,6 @@ from typing import Any
 import numpy as np
 from jaxtyping import Float, Int
 
-from .._deprecated import serve_old_names
-
 __all__ = ["IMAGE_SIDE", "as_image", "digits", "leading_pattern"]
 
 IMAGE_SIDE = 8
@@ -39,6 +37,3 @@ def leading_pattern(weights: Float[np.ndarray, "64 units"]) -> Float[np.ndarray,
     """Return the unit vector of pixels to which a layer responds most: the first left singular vector of `weights`."""
     left_vectors, _, _ = np.linalg.svd(np.asarray(weights, np.float64), full_matrices=False)
     return left_vectors[:, 0]
-
-
-serve_old_names(__name__)

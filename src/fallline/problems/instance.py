@@ -10,7 +10,6 @@ import jax
 import numpy as np
 from jaxtyping import Array, Float, Int, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver
 from ..core.objectives.problem import Problem
 from ..core.results.solution import Solution
@@ -122,6 +121,3 @@ def override_termination(solution: Solution, ending: Ending, cause: str) -> Solu
 def as_default_float(array: Any) -> Float[np.ndarray, ...]:
     """Convert an array to JAX's default precision: float64 where 64-bit mode is on, else float32."""
     return np.asarray(array, jax.dtypes.canonicalize_dtype(float))
-
-
-serve_old_names(__name__)

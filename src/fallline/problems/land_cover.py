@@ -14,7 +14,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, Int
 
-from .._deprecated import serve_old_names
 from ..core.errors import check_count
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
@@ -190,6 +189,3 @@ def _to_false_colors(image: Float[np.ndarray, "height width bands"]) -> Float[np
     low, high = np.quantile(bands, [0.02, 0.98], axis=(0, 1))
     span = np.where(high > low, high - low, 1)
     return np.clip((bands - low) / span, 0, 1)
-
-
-serve_old_names(__name__)

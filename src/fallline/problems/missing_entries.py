@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from jaxtyping import Bool, Float
 
-from .._deprecated import accepts_seed_at
 from ..core.errors import InputError, check_count, check_positive, is_traced, warn_user
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
@@ -63,7 +62,6 @@ _DEFAULT_NOISE = 0.1
 _NO_LIMITS = (-np.inf, np.inf)
 
 
-@accepts_seed_at(4)
 def missing_entries(
     data: str | None = None,
     rank: int | None = None,

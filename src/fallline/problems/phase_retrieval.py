@@ -17,7 +17,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array
 
-from .._deprecated import serve_old_names
 from ..core.errors import check_choice, check_count, check_positive
 from ..core.results.solution import Solution
 from ..data.files import read_magnitudes
@@ -120,6 +119,3 @@ def tabulate_signal(x: Array) -> OutputFile:
     else:
         sheet = OutputTable(["value"], [values])
     return OutputFile("the signal, up to its sign or phase", sheet)
-
-
-serve_old_names(__name__)

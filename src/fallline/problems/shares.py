@@ -20,7 +20,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, Int
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.errors import InputError, check_positive, warn_user
 from ..core.objectives.problem import Problem
@@ -253,6 +252,3 @@ def _load_indian_pines() -> Mixtures:
     labels = load_indian_pines_labels()
     parts = np.stack([scene[labels == label].mean(axis=0) for label in range(1, len(INDIAN_PINES_CLASSES) + 1)])
     return Mixtures(scene, parts, INDIAN_PINES_CLASSES)
-
-
-serve_old_names(__name__)

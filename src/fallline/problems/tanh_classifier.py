@@ -16,7 +16,6 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float, Int
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError, check_count, check_positive
 from ..core.objectives.problem import Objective
 from .digits import IMAGE_SIDE, as_image, digits, leading_pattern
@@ -117,6 +116,3 @@ def tanh_classifier(hidden: int = 8, weight_decay: float = 1e-3) -> Instance:
         measure=measure,
         draw=draw,
     )
-
-
-serve_old_names(__name__)

@@ -2,7 +2,6 @@
 
 from typing import TYPE_CHECKING
 
-from .._deprecated import serve_old_names
 from .convotron import OneFilter, convotron, filter_from_moments, patch_indices
 from .deconvolution.bilinear import Convolutions, Pair, pair_distance
 from .deconvolution.blind_deconvolution import blind_deconvolution
@@ -162,6 +161,3 @@ if not TYPE_CHECKING:  # or a type checker would accept any name
 
             return getattr(estimators, name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-
-serve_old_names(__name__)

@@ -11,7 +11,6 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import State
 from ..core.errors import InputError, check_choice, check_count, check_flag
 from ..core.results.calls import DEFAULT_ORACLE_COSTS, Calls
@@ -245,6 +244,3 @@ def _check_names(record: Sequence[str] | None) -> Sequence[str]:
     for name in record or ():
         check_choice("record", name, (*_MEASURES, *(f"calls.{oracle}" for oracle in DEFAULT_ORACLE_COSTS)))
     return _MEASURES if record is None else record
-
-
-serve_old_names(__name__)

@@ -47,7 +47,6 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import Array, Float, Int, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import ONE_GRADIENT_CALL, ONE_MINIBATCH_CALL, Solver, State
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats, detached
@@ -480,6 +479,3 @@ def _warn_if_not_centered(rows: Float[np.ndarray, "n d"]) -> None:
             f"X: the mean of a coordinate is {worst:.0f} standard errors from 0, and the filter will be biased; "
             "subtract the mean, or add the negative of each input with its own target"
         )
-
-
-serve_old_names(__name__)

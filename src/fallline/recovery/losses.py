@@ -32,7 +32,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_positive, is_traced
 from ..parts._number_types import Count, Scalar
@@ -304,6 +303,3 @@ def as_loss(loss: object) -> Loss:
         got = f"the class {loss.__name__}" if isinstance(loss, type) else trees.describe_array(loss)
         raise InputError("loss", got, expected=f"a loss such as Squared(), or its name: {', '.join(LOSSES)}")
     return loss
-
-
-serve_old_names(__name__)

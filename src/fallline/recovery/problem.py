@@ -18,7 +18,6 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import Array, Float, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
 from ..core.compilation.compiling import jit_run_once
@@ -282,6 +281,3 @@ def convert_data(y: Any, op: Operator, loss: Loss) -> Array:
     if not np.any(data):
         raise InputError("y", got="all zeros", expected="data of a signal other than 0")
     return y
-
-
-serve_old_names(__name__)

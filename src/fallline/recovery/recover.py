@@ -15,7 +15,6 @@ import numpy as np
 import optax
 from jaxtyping import Array, PyTree
 
-from .._deprecated import renamed_keywords, serve_old_names
 from ..core.algorithms.optimizer import optimizer
 from ..core.algorithms.solver import Solver
 from ..core.arrays import trees
@@ -61,7 +60,6 @@ _TOLERANCE = 1e-8  # for the norm of the gradient, relative to the size of the s
 _MIN_TOLERANCE_IN_EPSILONS = 8  # rounding limits the gradient's norm, which was seen to fall below 5 epsilons
 
 
-@renamed_keywords(init="x0")
 @accepts_run_options
 def recover(
     op: Operator | PyTree,
@@ -279,7 +277,6 @@ def _parse_tolerance(description: str) -> float | None:
     return None if match is None else float(match[1])
 
 
-@renamed_keywords(init="x0")
 def make_initial_point(problem: Recovery, x0: str | starts.Start | PyTree, key: Array) -> PyTree:
     """Return the initial point for `x0`, which is a name, a function `(problem, key) -> point`, or a point.
 
@@ -344,6 +341,3 @@ def default_stopping_rule(problem: Recovery, tolerance: float = _TOLERANCE) -> S
     epsilon = float(jnp.finfo(trees.real_dtype(problem.y)).eps)
     threshold = max(tolerance, _MIN_TOLERANCE_IN_EPSILONS * epsilon) * problem.scale
     return gradient_norm(cast(float, threshold) if is_traced(threshold) else float(threshold))
-
-
-serve_old_names(__name__)

@@ -10,7 +10,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.compilation.compiling import jit_run_once
 from ..core.errors import is_traced, join_first_names, warn_user
@@ -182,6 +181,3 @@ def _misfits(problem: Any, x: PyTree) -> tuple[Array, ...]:
     misfit = problem.misfit(x)
     beside = problem.beside_mean(x) if hasattr(problem, "beside_mean") else (jnp.ones_like(misfit), misfit)
     return misfit, *beside, trees.norm(x)
-
-
-serve_old_names(__name__)

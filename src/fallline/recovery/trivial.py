@@ -13,8 +13,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from .._deprecated import serve_old_names
-
 __all__ = ["BesideMean", "compare_with_data_mean"]
 
 # Data above this multiple of the geometric mean may hide the misfit of the rest, if they are at most this fraction.
@@ -140,6 +138,3 @@ def _compare_with_means(
         squared_ratio = xp.fmax(squared_ratio, xp.nanmedian(column_ratios))
     misfit_of_means = xp.sqrt(divide(total_trivial_squares, total_data_squares, fallback=1))
     return BesideMean(misfit_of_means, xp.sqrt(squared_ratio))
-
-
-serve_old_names(__name__)

@@ -16,7 +16,6 @@ import numpy as np
 from jaxtyping import PyTree
 from scipy.linalg import solve_triangular
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver
 from ..core.errors import is_traced, warn_user
 from ..core.running._job import using_point_transform
@@ -276,6 +275,3 @@ def _is_uneven(rows: np.ndarray) -> bool:
     )[1]
     marchenko_pastur_edge = (1 + math.sqrt(column_count / nonzero_row_count)) ** 2
     return float(largest_eigenvalue) > _MAX_EIGENVALUE_RATIO * marchenko_pastur_edge
-
-
-serve_old_names(__name__)

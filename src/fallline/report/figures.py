@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Literal, cast
 import numpy as np
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core._warning_filters import recorded_warnings
 from ..core.results._plots import (
     GRID_COLOR,
@@ -194,6 +193,3 @@ def show_image(axis: Axes, title: str, image: ArrayLike) -> None:
     axis.set_xticks([])
     axis.set_yticks([])
     axis.spines[:].set_visible(False)
-
-
-serve_old_names(__name__)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from pathlib import Path
 
-from .._deprecated import serve_old_names
 from ..claims.evidence import claims_of, finding_of
 from ..claims.labels import label, outcome
 from ..claims.registry import Entry
@@ -158,6 +157,3 @@ def describe_revision(method: Entry, claim: JsonObject) -> str:
     result = outcome(method, {**confirmation, "name": claim["name"]})
     details = "; ".join(map(describe_effect, confirmation["effects"])) or confirmation["reason"]
     return f"Revised after a first run. On fresh seeds: {result} ({details})."
-
-
-serve_old_names(__name__)

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 import numpy as np
 from jaxtyping import Float
 
-from .._deprecated import serve_old_names
 from ..core.results.records import environment, format_metrics, write_json
 from ..fitting._term_lines import draw_terms
 from ..problems.instance import OutputFile
@@ -218,6 +217,3 @@ def describe_inputs_and_files(record: JsonObject, outputs: Mapping[str, OutputFi
         Section("Files", table=[*files, ("fit.json", "all of this as JSON"), ("fit.svg", "the picture")]),
         Section("To repeat it", code=record["command"]),
     ]
-
-
-serve_old_names(__name__)

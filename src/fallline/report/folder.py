@@ -25,7 +25,6 @@ import numpy as np
 from jaxtyping import PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..certification.certify import escape
 from ..core.errors import InputError
 from ..core.results.calls import DEFAULT_ORACLE_COSTS
@@ -328,6 +327,3 @@ def _files_section(folder: Path, outputs: object) -> Section:
     }
     rows = [(name, description) for name, description in descriptions.items() if (folder / name).exists()]
     return Section("Files", table=rows)
-
-
-serve_old_names(__name__)

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import numpy as np
 
-from .._deprecated import serve_old_names
 from ..problems.instance import OutputFile, OutputTable
 
 __all__ = ["escape_spreadsheet_formula", "write_outputs", "write_sheet"]
@@ -88,6 +87,3 @@ def _write_image(path: Path, pixels: np.ndarray) -> None:
     levels = np.nan_to_num(np.clip(pixels, 0, 1, dtype=np.float32), copy=False)
     levels *= np.iinfo(dtype).max
     Image.fromarray(np.rint(levels, out=levels).astype(dtype)).save(path, compress_level=3)
-
-
-serve_old_names(__name__)

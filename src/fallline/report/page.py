@@ -9,7 +9,6 @@ from importlib import resources
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from .._deprecated import serve_old_names
 from ..core.results.records import matches_schema
 
 if TYPE_CHECKING:
@@ -72,6 +71,3 @@ def write_page(path: Path, *, title: str, lead: str, sections: Sequence[Section]
     """Write an HTML page. `lead` is a sentence under the title with the main result."""
     page = _load_template().render(title=title, lead=lead, sections=sections, footer=footer)
     path.write_text(page, encoding="utf-8")
-
-
-serve_old_names(__name__)

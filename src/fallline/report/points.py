@@ -14,7 +14,6 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
-from .._deprecated import serve_old_names
 from ..core._atomic_write import write_atomically
 from ..core.arrays import inputs, trees
 from ..core.errors import InputError
@@ -109,6 +108,3 @@ def _nest_by_name(arrays: dict[str, np.ndarray]) -> PyTree:
             subtree = subtree.setdefault(parent, {})
         subtree[key] = array
     return tree
-
-
-serve_old_names(__name__)

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import numpy as np
 
-from .._deprecated import serve_old_names
 from ..core.results.records import environment, write_json
 from ..solvers.race import Race, Row
 from . import figures
@@ -119,6 +118,3 @@ def _describe_settings(result: Race, record: JsonObject) -> Section:
         ("precision", f"{record['precision']} bits"),
     ]
     return Section("What was run", table=[(name, value) for name, value in rows if value])
-
-
-serve_old_names(__name__)

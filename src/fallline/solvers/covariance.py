@@ -17,7 +17,6 @@ from typing import Literal
 
 import numpy as np
 
-from .._deprecated import serve_old_names
 from .._engine.problem.active_set import ActiveSetModel
 from .._engine.problem.functions import MAX_DENSE_VARIABLES
 from .._engine.problem.matrices import scaled, submatrix
@@ -488,6 +487,3 @@ def _objective_noise(model: ActiveSetModel, degrees_of_freedom: int | None) -> f
     cancellation = _cancellation_error(model)
     typical_residual = np.sqrt(2 * abs(model.value) / ((degrees_of_freedom or 0) + model.num_free))
     return noise + cancellation * (cancellation + typical_residual)
-
-
-serve_old_names(__name__)

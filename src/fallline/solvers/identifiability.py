@@ -7,8 +7,6 @@ from fractions import Fraction
 
 import numpy as np
 
-from .._deprecated import serve_old_names
-
 __all__ = ["find_determined_combinations"]
 
 _MAX_PARAMETERS = 8  # a formula with more would not help the reader
@@ -141,6 +139,3 @@ def _format_sum(names: Sequence[str], coefficients: np.ndarray) -> str:
         factor = "" if abs(abs(coefficient) - 1) < _TOLERANCE else f"{abs(coefficient):.4g}*"
         text += f" {sign} {factor}{name}"
     return text.removeprefix(" + ")
-
-
-serve_old_names(__name__)

@@ -13,8 +13,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from .._deprecated import serve_old_names
-
 __all__ = ["NearbySearch"]
 
 _MAX_BASES = 4  # quadratic models that are built, each along the axes of the one before
@@ -216,6 +214,3 @@ class NearbySearch:
             else:
                 return None
         return None
-
-
-serve_old_names(__name__)

@@ -10,8 +10,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from .._deprecated import serve_old_names
-
 __all__ = ["Refit", "RefitsExhausted", "find_profile_endpoint"]
 
 Refit = Callable[[np.ndarray, int, float], tuple[np.ndarray, float]]
@@ -148,6 +146,3 @@ def _predict_starts(
         guesses.append(np.where(may_be_scale_factor, exponential_guess, linear_guess))
         guesses.append(linear_guess)
     return np.array(guesses)
-
-
-serve_old_names(__name__)

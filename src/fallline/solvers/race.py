@@ -22,7 +22,6 @@ import optax
 from jaxtyping import Array, Float, Int, PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.algorithms.optimizer import optimizer
 from ..core.algorithms.solver import Solver
 from ..core.compilation.debugging import allows_nonfinite
@@ -599,6 +598,3 @@ def _check_keys(keys: Sequence[int | Array] | Array, argument: str = "keys") -> 
             raise InputError(argument, got=f"{key} twice", expected="each key once")
         earlier_keys.add(key_bytes)
     return tuple(keys)
-
-
-serve_old_names(__name__)

@@ -13,7 +13,6 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float, PyTree
 
-from .._deprecated import serve_old_names
 from .._engine.certificate.examine import is_factorized_minimum
 from .._engine.plan import Algorithm
 from .._engine.problem.conversion import host_problem
@@ -349,6 +348,3 @@ def _sample_rows(table: PyTree) -> PyTree:
         table = np.asarray(table).reshape(-1, np.shape(table)[-1])
     stride = math.ceil(len(table) / _MAX_SAMPLED_ROWS)
     return table[::stride]
-
-
-serve_old_names(__name__)

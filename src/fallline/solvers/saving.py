@@ -10,7 +10,6 @@ from typing import Any
 
 import numpy as np
 
-from .._deprecated import serve_old_names
 from ..core.checkpoints.array_file import read_arrays, reporting_damaged_file, require_content, write_arrays
 from ..core.errors import InputError
 from ..core.results.solution import Solution
@@ -108,6 +107,3 @@ def encode(value: Any, arrays: list[np.ndarray]) -> Any:
 def decode(value: Any, arrays: list[np.ndarray]) -> Any:
     """Rebuild what `encode` has converted."""
     return decode_content(value, arrays)
-
-
-serve_old_names(__name__)

@@ -29,7 +29,6 @@ bounded.
 
 from __future__ import annotations
 
-from .._deprecated import serve_old_names
 from .._engine.trust_region.compiled import TrustRegion
 
 __all__ = ["TrustRegion", "trust_region"]
@@ -53,6 +52,3 @@ def trust_region() -> TrustRegion:
     ```
     """
     return TrustRegion()
-
-
-serve_old_names(__name__)

@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from .._deprecated import serve_old_names
 from ..core.running._host_loop import run_host_loop
 from .cycles import acyclicity_gradient, admissible_edges, topological_order
 from .order import Move, Order, OrderLoss
@@ -204,6 +203,3 @@ def _apply_disjoint_moves(order: Order, moves: Iterable[Move]) -> Order:
             new_order[interval] = order[positions]
             is_changed[interval] = True
     return new_order
-
-
-serve_old_names(__name__)

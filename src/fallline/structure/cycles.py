@@ -24,7 +24,6 @@ from jaxtyping import Bool, Float, Int
 from numpy.typing import ArrayLike
 from scipy.linalg import expm
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import check_finite, detached
 from ..core.errors import InputError, check_choice
@@ -211,6 +210,3 @@ def as_weights(argument: str, weights: ArrayLike) -> Float[np.ndarray, "d d"]:
         raise InputError(argument, got=trees.describe_array(matrix), expected=expected)
     check_finite(argument, matrix)
     return matrix.astype(float)
-
-
-serve_old_names(__name__)

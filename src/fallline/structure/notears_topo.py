@@ -47,7 +47,6 @@ import numpy as np
 from jaxtyping import Float, PRNGKeyArray
 from numpy.typing import ArrayLike
 
-from .._deprecated import renamed_keywords
 from ..core.errors import (
     InputError,
     check_choice,
@@ -94,7 +93,6 @@ _MIN_EXPLAINED = 1e-6  # of the variance; edges that explain less predict nothin
 _STANDARDIZED_TOLERANCE = 1e-4  # data count as standardized if their standard deviations agree to this relative error
 
 
-@renamed_keywords(start="x0")
 @accepts_run_options
 def notears_topo(
     X: ArrayLike,

@@ -27,7 +27,6 @@ from numpy.typing import ArrayLike
 from scipy.linalg import solve_triangular
 from scipy.special import stdtr
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import check_finite, detached
 from ..core.errors import InputError
@@ -204,6 +203,3 @@ def find_dependent_variables(covariance: Float[np.ndarray, "d d"]) -> list[int]:
         return []
     coefficients = np.abs(eigenvectors[:, 0])
     return np.flatnonzero(coefficients > _MIN_RELATIVE_COEFFICIENT * np.max(coefficients)).tolist()
-
-
-serve_old_names(__name__)

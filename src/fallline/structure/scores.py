@@ -19,7 +19,6 @@ import numpy as np
 from jaxtyping import Bool, Float, Int
 from scipy.special import expit
 
-from .._deprecated import serve_old_names
 from ..parts._private_scipy import scipy_minimize
 from .order import Move, Order
 
@@ -404,6 +403,3 @@ def _network_loss_and_gradient(
         ]
     )
     return loss, error_gradient + _WEIGHT_DECAY * parameters
-
-
-serve_old_names(__name__)

@@ -9,7 +9,6 @@ import numpy as np
 from jaxtyping import Float
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import check_finite, detached
 from ..core.errors import InputError
@@ -138,6 +137,3 @@ def _refuse_redundant_columns(
         raise InputError(
             "X", got=f"columns that determine each other, {names}", expected="independent ones: leave one out"
         )
-
-
-serve_old_names(__name__)

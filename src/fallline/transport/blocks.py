@@ -10,8 +10,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int, PyTree
 
-from .._deprecated import serve_old_names
-
 __all__ = ["MAX_SINGLE_BLOCK_ENTRIES", "dot", "map_score_blocks", "row_sums", "top_k_by_row"]
 
 MAX_SINGLE_BLOCK_ENTRIES = 2**20  # a matrix with up to so many entries is not split
@@ -119,6 +117,3 @@ def _select_among(scores: Array, candidates: Array, k: int) -> tuple[Array, Arra
     """Find each row's k largest scores among its candidate columns, and return them with their columns."""
     values, order = jax.lax.top_k(jnp.take_along_axis(scores, candidates, axis=1), k)
     return values, jnp.take_along_axis(candidates, order, axis=1)
-
-
-serve_old_names(__name__)

@@ -19,7 +19,6 @@ import numpy as np
 from jaxtyping import Array, Float, Int
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays._columns import ColumnNames, column_names, reorder_columns
 from ..core.arrays.inputs import as_floats
@@ -337,6 +336,3 @@ def _check_cost_function(function: object, source: Array, target: Array) -> None
         raise InputError(
             "cost", got=trees.describe_array(output), expected="a function that returns a real number for two points"
         )
-
-
-serve_old_names(__name__)

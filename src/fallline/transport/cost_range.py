@@ -11,7 +11,6 @@ import numpy as np
 from jaxtyping import Array, Float
 from scipy.spatial.distance import cdist
 
-from .._deprecated import serve_old_names
 from ..core.compilation.compiling import jit_run_once
 from ..core.errors import is_traced
 from .blocks import map_score_blocks, row_sums
@@ -144,6 +143,3 @@ def independent_plan_cost(cost: Cost, a: Float[Array, " n"], b: Float[Array, " m
     """Compute the cost of the independent plan, which spreads every source over the targets in proportion to `b`."""
     row_costs, _ = map_score_blocks(cost, jnp.zeros_like(b), lambda scores, _: (-row_sums(scores * b), None))
     return jnp.vdot(a, row_costs) / jnp.sum(b)
-
-
-serve_old_names(__name__)

@@ -23,7 +23,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int, PyTree
 
-from .._deprecated import serve_old_names
 from .blocks import dot, map_score_blocks
 from .cost import Cost
 from .newton import Iterate, factor_newton_matrix, search_ascent_step
@@ -200,6 +199,3 @@ def _build_preconditioner(scaled_costs: Cost, a: Array, b: Array, iterate: Itera
         return residual / diagonal + jnp.repeat(correction, size)[: len(residual)]
 
     return precondition
-
-
-serve_old_names(__name__)

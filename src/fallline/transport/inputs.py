@@ -9,7 +9,6 @@ import numpy as np
 from jaxtyping import Array, ArrayLike, Float, Int
 from numpy import typing as npt
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
 from ..core.compilation.compiling import jit_run_once
@@ -133,6 +132,3 @@ def to_real_like(value: ArrayLike, template: Array) -> Float[Array, ""]:
 def to_step_count(value: int | Array) -> Int[Array, ""]:
     """Convert a number of steps to int32. A larger one is as good as unlimited, and is capped."""
     return jnp.asarray(value if is_traced(value) else min(int(value), 2**31 - 1), jnp.int32)
-
-
-serve_old_names(__name__)

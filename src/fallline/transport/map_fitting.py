@@ -11,7 +11,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float
 
-from .._deprecated import serve_old_names
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..parts.nets import Perceptron
@@ -175,6 +174,3 @@ def _compute_discrepancy(x: Float[Array, "n d"], y: Float[Array, "n d"], fit: st
     if fit == "unbiased energy":
         return mean_kernel(x, x) * len(x) / max(len(x) - 1, 1) - 2 * mean_kernel(x, y)
     return mean_kernel(x, x) - 2 * mean_kernel(x, y)
-
-
-serve_old_names(__name__)

@@ -12,7 +12,6 @@ import numpy as np
 from jaxtyping import Array, Float
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays._columns import ColumnNames, reorder_columns
 from ..core.arrays.inputs import as_floats
@@ -226,6 +225,3 @@ class MongeMap(eqx.Module, Result):
 @jit_adaptive_effort
 def _move_in_units(frame: Frame, network: Perceptron, x: Array, units: Array) -> Array:
     return units * frame.apply_map(network, x / units)
-
-
-serve_old_names(__name__)

@@ -13,7 +13,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int
 
-from .._deprecated import serve_old_names
 from ..parts.selection import threshold_of_largest
 from .blocks import dot
 from .cost import Cost
@@ -217,6 +216,3 @@ def factor_newton_matrix(gram: Float[Array, "m m"], root: Float[Array, " m"]) ->
         return jnp.where(has_succeeded, solution.astype(residual.dtype), residual / root) / root
 
     return solve
-
-
-serve_old_names(__name__)

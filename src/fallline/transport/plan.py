@@ -21,7 +21,6 @@ import numpy as np
 from jaxtyping import Array, Float
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
 from ..core.arrays.memory import check_fits_in_memory
@@ -365,6 +364,3 @@ def solve_marginal_system(
         apply_schur_complement, jnp.zeros_like(h), right, tolerance, max_steps, preconditioner
     )
     return (g - multiply(q)) / row_sums, q, steps
-
-
-serve_old_names(__name__)

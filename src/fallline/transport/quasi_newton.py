@@ -14,7 +14,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Bool, Float, Int
 
-from .._deprecated import serve_old_names
 from ..parts._lbfgs import Memory
 from ..parts._wolfe import Scalar, Search, init_wolfe_search, try_step_length
 
@@ -162,6 +161,3 @@ def _accept_step(run: Run, x: Array, value: Array, gradient: Array) -> Run:
         value_at_window_start=jnp.where(ends_window, value, run.value_at_window_start),
         is_stuck=ends_window & has_hardly_fallen & is_steep,
     )
-
-
-serve_old_names(__name__)

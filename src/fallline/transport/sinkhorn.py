@@ -16,7 +16,6 @@ import jax.numpy as jnp
 from jaxtyping import Array
 from numpy.typing import ArrayLike
 
-from .._deprecated import renamed_keywords
 from ..core.arrays import trees
 from ..core.compilation.compiling import jit_adaptive_effort
 from ..core.errors import InputError, check_count, check_positive, is_inside_jax_transform
@@ -35,7 +34,6 @@ _UPDATES_PER_MATRIX = 20  # that share one matrix of exponentials, which costs m
 _UNSTORED_CHUNK_UPDATES = 5  # updates between two checks for Ctrl-C, if the costs are too many to store
 
 
-@renamed_keywords(start="x0")
 @refuses_torch_gradients
 @accepts_run_options
 def sinkhorn(

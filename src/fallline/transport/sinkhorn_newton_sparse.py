@@ -48,7 +48,6 @@ import numpy as np
 from jaxtyping import Array, Float, Int
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.checkpoints._state_files import stored_arrays
 from ..core.compilation.compiling import jit_adaptive_effort, jit_run_once
 from ..core.errors import (
@@ -719,6 +718,3 @@ def _advance_run(problem: _Problem, warm_up: Array | None, run: Run, max_iterati
         return jax.lax.cond(is_level_done(run), begin_next_level, take_newton_step, run), iteration + 1
 
     return jax.lax.while_loop(is_unfinished, iterate_once, (run, jnp.int32(0)))
-
-
-serve_old_names(__name__)

@@ -16,7 +16,6 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Float
 
-from .._deprecated import serve_old_names
 from ..core.compilation.compiling import jit_adaptive_effort, jit_run_once
 from ..core.errors import is_inside_jax_transform
 from ..core.running._host_loop import run_host_loop
@@ -208,6 +207,3 @@ def marginal_dual_term(alpha: Array, weights: Array, kl_weight: Array | None) ->
         return jnp.vdot(weights, alpha), weights
     marginal = weights * jnp.exp(-alpha / kl_weight)
     return kl_weight * jnp.sum(weights - marginal), marginal
-
-
-serve_old_names(__name__)

@@ -12,7 +12,6 @@ import numpy as np
 from jaxtyping import Array, Float, Int
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays._arrays import array_namespace
 from ..core.arrays.memory import check_fits_in_memory
@@ -299,6 +298,3 @@ class SparsePlan(eqx.Module, Result):
 def _to_dense(entries: Array, indices: Array, shape: tuple[int, int], by_rows: bool) -> Float[Array, "n m"]:
     lines = jnp.zeros(shape, entries.dtype).at[jnp.arange(shape[0])[:, None], indices].add(entries)
     return lines if by_rows else lines.T
-
-
-serve_old_names(__name__)

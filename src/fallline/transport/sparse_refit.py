@@ -18,7 +18,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int
 
-from .._deprecated import serve_old_names
 from .cost import Cost
 from .quasi_newton import minimize_by_lbfgs
 from .sparse_plan import distribute_masses
@@ -180,6 +179,3 @@ def _solve_on_support(
     alpha, _, _ = minimize_by_lbfgs(evaluate_negated_dual, alpha, tolerance, steps)
     scores, sorted_support = sort_by_score(alpha)
     return sorted_support._replace(entries=distribute_masses(scores, row_masses, gamma))
-
-
-serve_old_names(__name__)

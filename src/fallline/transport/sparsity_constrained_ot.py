@@ -41,7 +41,6 @@ import jax.numpy as jnp
 from jaxtyping import Array, Float, PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import serve_old_names
 from ..core.compilation.compiling import AdaptiveEffortJit
 from ..core.errors import (
     InputError,
@@ -314,6 +313,3 @@ def _relax_marginals(problem: Dual, potentials: Array) -> tuple[Array, Array, Ar
 
 def _kl_divergence(marginal: Array, weights: Array) -> Float[Array, ""]:
     return jnp.sum(jax.scipy.special.xlogy(marginal, marginal / weights) - marginal + weights)
-
-
-serve_old_names(__name__)

@@ -12,7 +12,6 @@ import numpy as np
 from jaxtyping import Array
 from numpy.typing import DTypeLike
 
-from ..._deprecated import serve_old_names
 from ...core.errors import check_count, check_fraction, check_positive
 from ...core.running._job import check_interruption, current_team
 from ...core.running.progress import ProgressBar, check_progress_option, deferring_interrupts
@@ -91,6 +90,3 @@ class CertificateLimits:
         if isinstance(key, int | np.integer) and not isinstance(key, bool):
             return np.random.default_rng(abs(int(key)))
         return np.random.default_rng(np.asarray(jax.random.key_data(as_random_key(key, "the certificate"))))
-
-
-serve_old_names(__name__)

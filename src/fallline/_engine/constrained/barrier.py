@@ -31,7 +31,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from ..._deprecated import serve_old_names, stored_name, with_stored_names
+from ..._deprecated import stored_name, with_stored_names
 from ..loop import IterationMonitor
 from ..named_arrays import NamedArrays, extract_section, join_sections
 from ..problem.matrices import saddle_matrix
@@ -587,6 +587,3 @@ def _fraction_to_boundary(distances: np.ndarray, changes: np.ndarray, barrier: f
     falling = changes < 0
     tau = max(0.99, 1 - max(barrier, 1e-8))
     return min(1.0, tau * float(np.min(distances[falling] / -changes[falling], initial=np.inf)))
-
-
-serve_old_names(__name__)

@@ -13,7 +13,6 @@ import equinox as eqx
 import jax.numpy as jnp
 from jaxtyping import Array, Bool, Float, Int, PyTree
 
-from ..._deprecated import serve_old_names
 from ...constrained.exact_augmented_lagrangian import AugmentedLagrangianState, System, exact_augmented_lagrangian
 from ...core.algorithms.solver import Solver, State, init_solver_state
 from ...core.arrays import trees
@@ -180,6 +179,3 @@ def _update_state(state: EquationsState, **changes: Any) -> EquationsState:
     new = dataclasses.replace(state, **changes)
     calls = new.lagrangian_state.calls + (Calls() if new.fallback_state is None else new.fallback_state.calls)
     return dataclasses.replace(new, calls=calls)
-
-
-serve_old_names(__name__)

@@ -31,7 +31,6 @@ from typing import Any, ClassVar
 import jax.numpy as jnp
 from jaxtyping import Array, ArrayLike, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.algorithms.solver import Solver
 from ...core.arrays import trees
 from ...core.errors import InputError
@@ -408,6 +407,3 @@ def _move_strictly_inside(v: Array, lower: Array, upper: Array, sizes: Array) ->
     """Move the iterate strictly inside its bounds."""
     margin = _BOUND_PUSH * jnp.where(jnp.isfinite(upper - lower), upper - lower, sizes)
     return jnp.where(lower < upper, jnp.clip(v, lower + margin, upper - margin), lower)
-
-
-serve_old_names(__name__)

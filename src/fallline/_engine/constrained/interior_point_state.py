@@ -7,7 +7,6 @@ from typing import NamedTuple
 import jax.numpy as jnp
 from jaxtyping import Array, Bool, Float, Int, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.algorithms.solver import State
 from ...core.arrays import trees
 from ...core.objectives.constrained import Constrained
@@ -121,6 +120,3 @@ def coordinate_sizes(problem: Constrained, v: Array, weights: Array) -> Array:
     """The size of each coordinate, at least 1, and of each slack, at least that of its constraint."""
     slacks = 1 / weights[jnp.asarray(problem.inequalities, jnp.int32)]
     return jnp.maximum(jnp.abs(v), jnp.ones_like(v).at[v.size - slacks.size :].set(slacks))
-
-
-serve_old_names(__name__)

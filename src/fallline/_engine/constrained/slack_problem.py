@@ -6,7 +6,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ..._deprecated import serve_old_names
 from ..problem.active_set import variable_sizes_of
 from ..problem.matrices import Matrix, dense, entries, is_dense, scaled, summed
 from ..problem.problem import HostProblem, relative_violations_of
@@ -308,6 +307,3 @@ class SlackProblem:
         stationarity = np.linalg.norm(dual_residual[: self.n] / self.units) / self.scaling.objective_factor
         excess = self.constraints.excess(self.to_user_point(point.v))
         return point.value / self.scaling.objective_factor, float(stationarity), float(np.linalg.norm(excess))
-
-
-serve_old_names(__name__)

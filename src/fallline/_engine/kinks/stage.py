@@ -6,7 +6,6 @@ import dataclasses
 
 import numpy as np
 
-from ..._deprecated import serve_old_names
 from ...core.tracing._relaxed_program import INFINITY_SUBSTITUTE
 from ...core.tracing._slope_sets import SubgradientSet
 from ..named_arrays import NamedArrays
@@ -146,6 +145,3 @@ def _first_penalties(problem: HostProblem, x: np.ndarray) -> np.ndarray:
     changes = np.where((changes > 0) & np.isfinite(changes), changes, 1)
     constraint_changes, objective_change = changes[:-1], changes[-1]
     return 10 * objective_change / constraint_changes**2
-
-
-serve_old_names(__name__)

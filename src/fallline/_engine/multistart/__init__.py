@@ -18,11 +18,8 @@ Source: the moves carry over to any loss the birth and death of neurons (Rotskof
 2019), split-and-merge EM (Ueda, Nakano, Ghahramani and Hinton 2000) and random swaps (Fränti 2018).
 """
 
-from ..._deprecated import serve_old_names
 from .rounds import Rounds
 from .solve import MAX_MINIMA, list_minima, plan_search, solve_from_starts
 from .starts import flatten_starts
 
 __all__ = ["MAX_MINIMA", "Rounds", "flatten_starts", "list_minima", "plan_search", "solve_from_starts"]
-
-serve_old_names(__name__)

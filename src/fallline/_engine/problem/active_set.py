@@ -13,7 +13,6 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from ..._deprecated import serve_old_names
 from .factor import Factor
 from .functions import MAX_DENSE_VARIABLES
 from .matrices import (
@@ -533,6 +532,3 @@ def _compute_polishing_step(model: ActiveSetModel) -> tuple[np.ndarray, np.ndarr
         return None
     step, multipliers = model.newton_step(factor)
     return model.step_to_user_units(step), multipliers
-
-
-serve_old_names(__name__)

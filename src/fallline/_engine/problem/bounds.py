@@ -9,7 +9,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.arrays import inputs, trees
 from ...core.errors import InputError, is_traced
 from ...core.objectives._plain_calls import real_vector
@@ -124,6 +123,3 @@ def _broadcast_leaf(name: str, bound: PyTree, shape: tuple[int, ...], dtype_kind
         expected = "flags, such as True" if dtype_kinds == "b" else "numbers, not NaN"
         raise InputError(name, got=trees.describe_array(bound), expected=expected)
     return array.ravel()
-
-
-serve_old_names(__name__)

@@ -13,7 +13,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.arrays.memory import check_fits_in_memory
 from ...core.compilation._bounded_jit import BoundedCacheJit
@@ -931,6 +930,3 @@ def _has_spurious_nan(derivatives: Matrix, values: np.ndarray) -> bool:
 @functools.lru_cache(maxsize=4)
 def _identity(n: int) -> np.ndarray:
     return np.eye(n)
-
-
-serve_old_names(__name__)

@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ..._deprecated import serve_old_names
 from ...core.errors import InputError
 from ...core.objectives._differences import (
     FLOAT64_EPS,
@@ -701,6 +700,3 @@ class Numerical(Function):
                     matrix[i, j] = (q_of_sum - second_difference(offsets[i] - offsets[j], center)) / 4
                 matrix[j, i] = matrix[i, j]
         return matrix
-
-
-serve_old_names(__name__)

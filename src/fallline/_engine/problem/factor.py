@@ -8,7 +8,6 @@ from typing import Any
 
 import numpy as np
 
-from ..._deprecated import serve_old_names
 from .fill import MAX_DENSE_FACTOR_ROWS, has_large_fill
 from .matrices import MAX_SMALL_MATRIX_ROWS, Matrix, as_csr, entries, equilibrated, is_dense
 
@@ -229,6 +228,3 @@ def _import_lapack() -> ModuleType:
     from scipy.linalg import lapack
 
     return lapack
-
-
-serve_old_names(__name__)

@@ -10,7 +10,6 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from ..._deprecated import serve_old_names
 from ...core.tracing._derivative_work import DerivativeWork
 from ..named_arrays import NamedArrays, extract_section, join_sections
 from .matrices import Matrix, dense, is_dense, stacked, summed
@@ -329,6 +328,3 @@ def _assemble_blocks(
     from scipy import sparse
 
     return sparse.csr_array((data, (row, column)), shape=shape)
-
-
-serve_old_names(__name__)

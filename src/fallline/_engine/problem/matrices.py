@@ -10,8 +10,6 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
-from ..._deprecated import serve_old_names
-
 __all__ = [
     "MAX_SMALL_MATRIX_ROWS",
     "Matrix",
@@ -155,6 +153,3 @@ def _row_maxima(a: Matrix, factors: np.ndarray) -> np.ndarray:
     maxima = np.maximum.reduceat(np.append(a.data * factors[a.indices], 0), a.indptr[:-1])
     maxima[np.diff(a.indptr) == 0] = 0
     return maxima
-
-
-serve_old_names(__name__)

@@ -8,7 +8,6 @@ from collections.abc import Callable
 
 import numpy as np
 
-from ..._deprecated import serve_old_names
 from .functions import Function
 from .matrices import Matrix, dense, is_dense, scaled, summed
 
@@ -381,6 +380,3 @@ def _qr_triangle(jacobian: Matrix, r: np.ndarray) -> np.ndarray:
     if not np.isfinite(system.sum()):
         system[:, ~np.isfinite(system).all(axis=0)] = 0
     return np.asarray(np.linalg.qr(system, mode="r"))[:n]
-
-
-serve_old_names(__name__)

@@ -13,7 +13,6 @@ import jax
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.objectives.host_functions import Flattener
 from ...core.objectives.prepared import PreparedProblem
@@ -276,6 +275,3 @@ class HostProblem:
         calls = self.objective.calls.copy()
         calls.update(self.earlier_calls)
         return calls
-
-
-serve_old_names(__name__)

@@ -12,7 +12,6 @@ import jax
 import numpy as np
 from jaxtyping import ArrayLike, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.arrays import inputs, trees
 from ...core.errors import InputError, check_flag
 from ...core.models import without_tensors
@@ -235,6 +234,3 @@ def _needs_32_bits(problem: HostProblem) -> bool:
         return False
     program = getattr(traced, "program", None) or getattr(traced, "model", None)
     return needs_32_bits(getattr(program, "jaxpr", None) or jax.make_jaxpr(traced.value)(problem.template).jaxpr)
-
-
-serve_old_names(__name__)

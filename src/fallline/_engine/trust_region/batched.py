@@ -12,7 +12,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ..._deprecated import serve_old_names
 from .spectral import (
     Model,
     affects_residuals,
@@ -228,6 +227,3 @@ def _gauss_newton_models(
         gradient_error=np.zeros(len(x)),
     )
     return models, is_well_conditioned
-
-
-serve_old_names(__name__)

@@ -11,7 +11,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, ArrayLike, Bool, Float, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.algorithms.solver import Solver, State
 from ...core.arrays import trees
 from ...core.objectives.problem import Problem
@@ -386,6 +385,3 @@ def _multiply_rows(product: Callable[[Array], Array], basis: Array) -> Array:
         k for k in range(_PRODUCTS_PER_BLOCK, 0, -1) if n % k == 0
     )  # a smaller last block would be compiled separately
     return jax.lax.map(product, basis, batch_size=block)
-
-
-serve_old_names(__name__)

@@ -10,7 +10,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ..._deprecated import serve_old_names
 from ...parts.backends import backend_of
 from ...parts.trust_region import boundary_step, decrease_of
 from .step import (
@@ -446,6 +445,3 @@ def geodesic_correction(
     acceleration = -_multiply(model.eigenvectors, right_side / model.shifted_eigenvalues(shift))
     is_small = 2 * norms_of(acceleration) / norms_of(model.scale * velocity) <= _MAX_ACCELERATION
     return xp.where(is_small[..., None], 0.5 * acceleration / model.scale, 0)
-
-
-serve_old_names(__name__)

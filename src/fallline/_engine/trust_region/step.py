@@ -12,7 +12,6 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from ..._deprecated import serve_old_names
 from ...parts.backends import backend_of
 from ...parts.trust_region import next_radius
 from ..rounding import vanishing_level
@@ -290,6 +289,3 @@ def norms_of(vectors: Array) -> Array:
 def smallest_normal(x: Array) -> float:
     """Return the least positive normal number in the precision of `x`."""
     return float(np.finfo(x.dtype).tiny)
-
-
-serve_old_names(__name__)

@@ -13,7 +13,6 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float
 
-from ..._deprecated import serve_old_names
 from ...core.algorithms.optimizer import optimizer
 from ...core.objectives.problem import FiniteSum
 from ...core.running import loop
@@ -362,5 +361,3 @@ DIGITS = Claim(
 )
 
 CLAIMS = (STREAMING, DIGITS)
-
-serve_old_names(__name__)

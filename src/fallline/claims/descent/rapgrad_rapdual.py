@@ -12,7 +12,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.objectives.problem import EmpiricalRisk
 from ...core.running import loop
 from ...core.running.stopping import gradient_norm
@@ -526,6 +525,3 @@ CONSTRAINT = Claim(
 )
 
 CLAIMS = (DESCENT, SVRG, RATE, BLOCKS, CONSTRAINT)
-
-
-serve_old_names(__name__)

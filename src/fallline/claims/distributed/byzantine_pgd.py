@@ -14,7 +14,6 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float
 
-from ..._deprecated import serve_old_names
 from ...core.results.status import Ending
 from ...core.running import loop
 from ...distributed.aggregators import Aggregator, IterativeFiltering, Mean, Median, TrimmedMean
@@ -392,6 +391,3 @@ COMPONENT = Claim(
 )
 
 CLAIMS = (MEDIAN, TRIMMED, FILTERING, PLAIN_MEAN, USUAL, COMPONENT)
-
-
-serve_old_names(__name__)

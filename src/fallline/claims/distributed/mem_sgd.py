@@ -20,7 +20,6 @@ from jaxtyping import Array, Float
 from scipy.optimize import minimize as scipy_minimize
 from scipy.sparse import csr_array
 
-from ..._deprecated import serve_old_names
 from ...core.running import loop
 from ...distributed.channels import StaleReads
 from ...distributed.cluster.sharded import Sharded
@@ -355,6 +354,3 @@ PARALLEL = Claim(
 )
 
 CLAIMS = (MEMORY, SHIFT, PARALLEL)
-
-
-serve_old_names(__name__)

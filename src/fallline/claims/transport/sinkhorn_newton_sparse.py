@@ -11,7 +11,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Float
 
-from ..._deprecated import serve_old_names
 from ...problems.digits import digits
 from ...transport import costs, sinkhorn, sinkhorn_newton_sparse
 from .._mnist import load_mnist
@@ -192,5 +191,3 @@ IMAGES = _comparison(
 )
 
 CLAIMS = (RANDOM, IMAGES)
-
-serve_old_names(__name__)

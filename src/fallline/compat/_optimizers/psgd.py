@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Literal, TypedDict, Unpack
 
 from jaxtyping import Array
 
-from ..._deprecated import renamed_keywords
 from ...core.errors import InputError, check_flag
 from ...core.models.tensors import import_torch
 from ...descent import psgd_kron, psgd_lie_groups
@@ -82,7 +81,6 @@ class PSGD(NativeOptimizer):
     **Raises:** `InputError` for options of both forms together, and for sharded parameters in the 2019 form.
     """
 
-    @renamed_keywords(seed="key")
     def __init__(
         self,
         params: ParamsT,

@@ -10,7 +10,6 @@ import numpy as np
 from numpy.typing import ArrayLike
 from scipy.optimize import Bounds, OptimizeResult
 
-from ..._deprecated import serve_old_names
 from ..._global.meter import CallsExhausted
 from ...core.arrays import inputs
 from ...core.arrays.inputs import detached
@@ -187,6 +186,3 @@ class Callback:
         # A callback of trust-constr can also end the run by returning True.
         has_returned_true = isinstance(answer, bool | np.bool_) and bool(answer)
         return self.takes_both and has_returned_true
-
-
-serve_old_names(__name__)

@@ -11,7 +11,6 @@ from numpy.typing import ArrayLike
 from scipy import sparse
 from scipy.optimize import Bounds, OptimizeResult
 
-from ..._deprecated import serve_old_names
 from ..._engine.problem.constraints import as_matrix
 from ..._engine.problem.conversion import real_vector, robust_loss
 from ..._engine.problem.differences import Numerical
@@ -310,6 +309,3 @@ def _compute_row_scales(loss: Loss, residuals: np.ndarray) -> np.ndarray:
     squares = residuals**2
     _, first_derivative, second_derivative = loss(squares)
     return np.sqrt(np.maximum(first_derivative + 2 * second_derivative * squares, np.finfo(float).eps))
-
-
-serve_old_names(__name__)

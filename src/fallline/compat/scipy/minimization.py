@@ -9,7 +9,6 @@ import numpy as np
 from numpy.typing import ArrayLike
 from scipy.optimize import Bounds, OptimizeResult
 
-from ..._deprecated import serve_old_names
 from ..._engine.solver import DEFAULT_STEPS
 from ...core.errors import InputError, check_choice
 from ...core.objectives.constraint_forms import list_named_constraints
@@ -171,6 +170,3 @@ def method(
     result = _run(stages, uses_scipy=stages.has_loose_tolerance)
     result.status = 0 if result.ending is Ending.CONVERGED else int(result.ending)
     return stages.finalize(result)
-
-
-serve_old_names(__name__)

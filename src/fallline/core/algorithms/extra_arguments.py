@@ -17,7 +17,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import PyTree
 
-from ..._deprecated import serve_old_names
 from .._closures import closure_variables
 from ..arrays import trees
 from ..errors import InputError
@@ -149,6 +148,3 @@ def _injected_transformations(captured: Mapping[str, Any]) -> list[object]:
         return []
     scheduled = {name: schedule(schedule.init()) for name, schedule in captured["sched_hps"].items()}
     return [captured["inner_factory"](**captured["other_hps"], **captured["numeric_hps"], **scheduled)]
-
-
-serve_old_names(__name__)

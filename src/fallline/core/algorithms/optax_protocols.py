@@ -13,7 +13,6 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import serve_old_names
 from ..arrays import trees
 from ..errors import InputError
 from ..results.calls import Calls
@@ -80,6 +79,3 @@ class ObjectiveCallbacks:
             has_changed = jax.tree.leaves(jax.tree.map(lambda a, b: jnp.any(a != b), old.nu, new.nu))
             num_products = num_products + jnp.any(jnp.stack(has_changed)).astype(jnp.int32)
         return Calls(gradient=self._num_gradients, hvp=num_products)
-
-
-serve_old_names(__name__)

@@ -13,7 +13,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, ArrayLike, PyTree
 
-from ..._deprecated import serve_old_names, with_current_keywords
+from ..._deprecated import with_current_keywords
 from ..arrays import trees
 from ..errors import (
     FalllineError,
@@ -704,6 +704,3 @@ def _compute_dummy_update(transformation: optax.GradientTransformation, params: 
     extra = {name: dummies[name] for name in find_extra_arguments(transformation) & dummies.keys()}
     updates, _ = transformation.update(gradient, state, params, **search_arguments, **extra)
     return updates
-
-
-serve_old_names(__name__)

@@ -14,7 +14,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Int, PyTree
 
-from ..._deprecated import serve_old_names
 from ..arrays import trees
 from ..errors import InputError, check_count
 from ..objectives.problem import Problem
@@ -309,6 +308,3 @@ def _needs_stopping_rule(solver: Solver) -> bool:
 def _without_weak_types(state: SequenceState) -> SequenceState:
     """Cast each leaf to its own dtype, which removes JAX's weak types."""
     return trees.cast_like(state, state)
-
-
-serve_old_names(__name__)

@@ -13,7 +13,6 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import adapt_old_state, serve_old_names
 from ..arrays import trees
 from ..objectives.problem import Problem
 from ..results.calls import Calls, counts_as_int32
@@ -56,10 +55,6 @@ class State(eqx.Module):
     gradient_norm: Any = None
     batch_value: Any = None
     done: Any = None
-
-    def __init_subclass__(cls, **kwargs: Any) -> None:
-        super().__init_subclass__(**kwargs)
-        adapt_old_state(cls, State)
 
     @property
     def has_given_up(self) -> Array | bool:
@@ -227,6 +222,3 @@ def label_solvers(solvers: Sequence[Solver]) -> tuple[str, ...]:
             text = f"{float(value):g}" if np.ndim(value) == 0 else "…"
             phrases.append(f"{field_name} {text}")
     return tuple(", ".join(phrases) for phrases in phrases_by_solver)
-
-
-serve_old_names(__name__)

@@ -15,7 +15,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import PyTree
 
-from ..._deprecated import serve_old_names
 from ..errors import InputError
 from . import trees
 from ._sparse import is_sparse_tensor
@@ -553,6 +552,3 @@ def _check_evaluation_mode(argument: str, model: object, modules: Iterable[tuple
         if uses_dropout or uses_batch_statistics:
             got = f"a {type(model).__name__} whose {type(module).__name__} is in training mode"
             raise InputError(argument, got, expected="a model in evaluation mode: call model.eval()")
-
-
-serve_old_names(__name__)

@@ -8,7 +8,6 @@ import sys
 
 import jax
 
-from ..._deprecated import serve_old_names
 from ..errors import InputError
 
 __all__ = ["check_fits_in_memory", "device_memory_bytes", "format_bytes", "is_oversized_batch", "limit_batch_size"]
@@ -59,6 +58,3 @@ def limit_batch_size(batch_size: int, num_rows: int) -> int:
 def is_oversized_batch(batch_size: int | None, num_rows: int) -> bool:
     """Whether `limit_batch_size` would change a batch size."""
     return batch_size is not None and batch_size > limit_batch_size(batch_size, num_rows)
-
-
-serve_old_names(__name__)

@@ -10,7 +10,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array
 
-from ..._deprecated import serve_old_names
 from ..checkpoints.checkpoint import Checkpoint
 from ..errors import InputError
 
@@ -64,6 +63,3 @@ def _read_or_store_key(path: Path, new_key: bytes, *, is_resumed: bool) -> bytes
         got = f"{path} of {len(stored_key)} bytes"
         raise InputError("checkpoint", got=got, expected=f"the {_KEY_BYTES} bytes of the run's key")
     return stored_key
-
-
-serve_old_names(__name__)

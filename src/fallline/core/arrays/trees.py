@@ -10,8 +10,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Bool, Float, PyTree
 
-from ..._deprecated import serve_old_names
-
 __all__ = [
     "all_finite",
     "cast_like",
@@ -170,6 +168,3 @@ def unflatten(vector: Array | np.ndarray, like: PyTree) -> PyTree:
             leaf = jax.lax.complex(leaf, imaginary_part)
         leaves.append(leaf.astype(template.dtype))
     return jax.tree.unflatten(structure, leaves)
-
-
-serve_old_names(__name__)

@@ -23,7 +23,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import PyTree
 
-from ..._deprecated import serve_old_names, stored_paths
+from ..._deprecated import stored_paths
 from .._atomic_write import PARTIAL_FILE_SUFFIX, try_remove_file, write_atomically
 from ..arrays import trees
 from ..errors import FalllineError, summarize_error
@@ -215,6 +215,3 @@ def _decode_array(entry: Mapping[str, Any], data: memoryview) -> tuple[np.ndarra
         require_content(isinstance(entry["key"], str) and dtype == np.uint32 and nbytes > 0, "the data of a random key")
         return jax.random.wrap_key_data(jnp.asarray(array), impl=entry["key"]), nbytes
     return array, nbytes
-
-
-serve_old_names(__name__)

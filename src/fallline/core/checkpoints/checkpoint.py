@@ -18,7 +18,6 @@ from typing import Any
 import jax
 from jaxtyping import PyTree
 
-from ..._deprecated import accepts_header, serve_old_names
 from .._atomic_write import try_remove_file
 from ..errors import InputError, check_nonnegative, warn_user
 from ..running.hosts import gather_full_array, is_multiprocess_array
@@ -117,7 +116,6 @@ class Checkpoint:
         write_arrays(self.path(step), tree, about)
         _remove_checkpoints(self, num_kept=_NUM_KEPT_FILES)
 
-    @accepts_header
     def load(self) -> SavedRun | None:
         """The newest checkpoint; None where there is none yet.
 
@@ -284,6 +282,3 @@ def _is_split_over_processes(leaf: PyTree) -> bool:
 def _run_clock() -> float:
     """A clock that does not count the time of compiling, so that the first checkpoint has more than the first step."""
     return time.perf_counter() - compile_clock.seconds
-
-
-serve_old_names(__name__)

@@ -19,7 +19,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import serve_old_names
 from ..arrays import trees
 from ..compilation._bounded_jit import BoundedCacheJit
 from ..errors import warn_user
@@ -549,6 +548,3 @@ def _last_attribute(path: str) -> tuple[str | int, ...]:
     # A dot inside brackets is part of a key, so the brackets are blanked before the last dot is sought.
     blanked = re.sub(r"\[[^]]*\]", lambda match: " " * len(match[0]), path)
     return path_parts(path[blanked.rfind(".") :])
-
-
-serve_old_names(__name__)

@@ -21,7 +21,7 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
-from ..._deprecated import serve_old_names, stored_name
+from ..._deprecated import stored_name
 from .._closures import closure_variables
 from ..algorithms.solver import Solver
 from ..arrays import trees
@@ -474,6 +474,3 @@ def _parameter_defaults(module: str) -> dict[str, set[str]]:
             if text is not None:
                 defaults.setdefault(name, set()).add(text)
     return defaults
-
-
-serve_old_names(__name__)

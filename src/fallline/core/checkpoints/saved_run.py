@@ -14,7 +14,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import PyTree
 
-from ..._deprecated import serve_old_names
 from ..errors import InputError
 from ..results.calls import Calls
 from ..results.status import Ending
@@ -391,6 +390,3 @@ def _convert_component_counts(arrays: dict[str, Any]) -> None:
             counts = {"component": count, "gradient": np.zeros_like(count), "minibatch": np.zeros_like(count)}
         for oracle, n in counts.items():
             arrays[f"{state}.calls.counts['{oracle}']"] = n
-
-
-serve_old_names(__name__)

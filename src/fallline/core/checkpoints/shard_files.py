@@ -11,7 +11,6 @@ from typing import Any
 import jax
 import numpy as np
 
-from ..._deprecated import serve_old_names
 from ..errors import InputError, summarize_error
 from .array_file import CheckpointError
 
@@ -69,6 +68,3 @@ def load_sharded_arrays(
         raise CheckpointError(f"{folder}: cannot be read ({summarize_error(error)})") from error
     restored_by_name = dict(zip(names, restored, strict=True))
     return {**arrays, **restored_by_name}
-
-
-serve_old_names(__name__)

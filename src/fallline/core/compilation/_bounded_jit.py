@@ -17,7 +17,6 @@ from typing import Any
 import jax
 from jaxtyping import PyTree
 
-from ..._deprecated import serve_old_names
 from ..errors import is_inside_jax_transform
 from ._forking import check_not_forked
 
@@ -127,6 +126,3 @@ class BoundedCacheJit:
     def _cache_size(self) -> int:
         """Number of programs that were compiled, the released ones included."""
         return self._num_released + sum(variant.num_compiled() for variant in self._variants.values())
-
-
-serve_old_names(__name__)

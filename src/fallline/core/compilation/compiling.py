@@ -21,7 +21,6 @@ import equinox as eqx
 import jax
 from jaxtyping import PyTree
 
-from ..._deprecated import serve_old_names
 from ..arrays import trees
 from ..objectives.problem import Problem
 from ..tracing._work import WorkEstimate, estimate_work
@@ -215,6 +214,3 @@ def _can_compile_with(options: dict[str, bool | int]) -> bool:
     except jax.errors.JaxRuntimeError:
         return False
     return True
-
-
-serve_old_names(__name__)

@@ -13,8 +13,6 @@ from typing import Any, ParamSpec, TypeVar
 
 import jax
 
-from ..._deprecated import serve_old_names
-
 __all__ = ["allows_nonfinite", "rerun_with_nan_debugging"]
 
 _P = ParamSpec("_P")
@@ -57,6 +55,3 @@ def rerun_with_nan_debugging(get_point: Callable[[], Any], *functions: Callable[
         with jax.debug_nans(nans), jax.debug_infs(infs):
             for function in functions:
                 function(x)
-
-
-serve_old_names(__name__)

@@ -1,6 +1,5 @@
 """One interface to networks of Equinox, Flax NNX and PyTorch, and to plain pytrees of parameters."""
 
-from ..._deprecated import serve_old_names
 from ._torch_devices import leave_gpu_memory_to_pytorch
 from .adapter import adapt, split
 from .model import Layer, Model, is_weight
@@ -20,4 +19,3 @@ __all__ = [
 ]
 
 leave_gpu_memory_to_pytorch()
-serve_old_names(__name__)

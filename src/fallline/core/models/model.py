@@ -11,8 +11,6 @@ from typing import Any, NamedTuple
 import numpy as np
 from jaxtyping import PyTree
 
-from ..._deprecated import serve_old_names
-
 __all__ = ["Layer", "Model", "Vector", "is_weight"]
 
 Vector = Any
@@ -98,6 +96,3 @@ class Model(abc.ABC):
     def random_state_kept(self, loader: object) -> contextlib.AbstractContextManager[Any]:
         """Return a context for reading a loader, after which its shuffling continues as if it had not been read."""
         return contextlib.nullcontext()
-
-
-serve_old_names(__name__)

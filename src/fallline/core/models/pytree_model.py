@@ -13,7 +13,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PRNGKeyArray, PyTree
 
-from ..._deprecated import serve_old_names
 from ..arrays import inputs, trees
 from ..errors import InputError, summarize_error
 from ..objectives.problem import Objective
@@ -210,6 +209,3 @@ _unflatten = jax.jit(trees.unflatten)
 @jax.jit
 def _add_vector(x: PyTree, change: Array) -> PyTree:
     return jax.tree.map(jnp.add, x, trees.unflatten(change, x))
-
-
-serve_old_names(__name__)

@@ -14,8 +14,6 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import PyTree
 
-from ..._deprecated import serve_old_names
-
 __all__ = [
     "arrays_by_path",
     "as_array",
@@ -145,6 +143,3 @@ def first_tensor(output: PyTree) -> Tensor:
     """Reduce a module's result to one tensor: the logits of a Hugging Face model, or else the first."""
     output = getattr(output, "logits", output)
     return next(iter(arrays_by_path(output).values()), output)
-
-
-serve_old_names(__name__)

@@ -16,7 +16,6 @@ import jax
 import numpy as np
 from jaxtyping import PRNGKeyArray, PyTree
 
-from ..._deprecated import serve_old_names
 from ..errors import InputError, summarize_error
 from ..running.setup import as_random_key
 from . import _lightning
@@ -632,6 +631,3 @@ def _find_gradient_edge(tensor: Tensor) -> PyTree:
     edge = tensor.to_dense().clone()
     edge.data = edge.new_zeros(()).expand(edge.shape)
     return edge
-
-
-serve_old_names(__name__)

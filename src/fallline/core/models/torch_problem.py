@@ -13,7 +13,6 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
-from ..._deprecated import serve_old_names
 from ..compilation.compiling import jit_run_once
 from ..errors import InputError
 from ..objectives._tensor_meaning import needs_tensors
@@ -297,6 +296,3 @@ def _pop_cached_loss(cache: threading.local, point: np.ndarray) -> float | None:
 def _is_same_view(candidate: object, array: np.ndarray) -> bool:
     """Tell whether `candidate` is an array with the same memory address, shape, strides and dtype as `array`."""
     return getattr(candidate, "__array_interface__", None) == array.__array_interface__
-
-
-serve_old_names(__name__)

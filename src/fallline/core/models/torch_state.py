@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from ..._deprecated import serve_old_names
 from ._torch_devices import list_accelerators
 from ._torch_private import get_buffer_table, is_compiler_loaded
 from ._torch_products import intercept_torch_calls
@@ -213,6 +212,3 @@ def _restoring_generators(
         _NUMPY_RANDOM.set_state(numpy_state)
 
     return restoring(restore)
-
-
-serve_old_names(__name__)

@@ -18,7 +18,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import serve_old_names
 from ..compilation.compiling import jit_run_once
 from ..errors import InputError, summarize_error
 from ._torch_flow import FollowedTensors, find_escape
@@ -522,6 +521,3 @@ LOSS_RULES: dict[str, Callable[..., Array]] = {
     "exp": rule_for(jnp.exp),
     "log": rule_for(jnp.log),
 }
-
-
-serve_old_names(__name__)

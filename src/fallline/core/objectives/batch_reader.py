@@ -12,7 +12,6 @@ from typing import Any
 import numpy as np
 from jaxtyping import PyTree
 
-from ..._deprecated import serve_old_names
 from ..errors import InputError
 from ..models.tensors import as_tensor, is_tensor
 
@@ -212,6 +211,3 @@ def _from_json(value: PyTree) -> PyTree:
     if kind == "dict":  # keys and values alternate
         return dict(zip(parts[::2], parts[1::2], strict=True))
     return parts if kind == "list" else tuple(parts)
-
-
-serve_old_names(__name__)

@@ -14,7 +14,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from ..._deprecated import serve_old_names
 from .._closures import list_captured_values, list_user_objects
 from ..arrays import inputs, trees
 from ..errors import InputError, call_or_raise_input_error, is_inside_jax_transform, is_traced
@@ -522,6 +521,3 @@ def check_required_oracles(solver: Any, problem: Problem) -> None:
         got = f"{problem.label} without the oracle '{min(missing)}'"
         expected = f"one that offers what {type(solver).__name__} needs: {', '.join(sorted(solver.needs))}"
         raise InputError("problem", got, expected)
-
-
-serve_old_names(__name__)

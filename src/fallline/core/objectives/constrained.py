@@ -12,7 +12,6 @@ import numpy as np
 from jaxtyping import Array, Float, PyTree
 from numpy.typing import ArrayLike
 
-from ..._deprecated import serve_old_names
 from ..arrays import inputs, trees
 from ..arrays.inputs import detached
 from ..errors import InputError, is_traced
@@ -332,6 +331,3 @@ def describe_dependent_constraints(jacobian: ArrayLike, violation: ArrayLike, pl
 
     involved = labels[np.abs(weights) > 0.1 * np.abs(weights).max()]  # smaller weights are not worth naming
     return f"the constraints {', '.join(map(str, involved[:-1]))} and {involved[-1]} {verb} each other"
-
-
-serve_old_names(__name__)

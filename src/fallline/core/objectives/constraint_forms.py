@@ -13,7 +13,6 @@ import numpy as np
 from jaxtyping import PyTree
 from numpy.typing import ArrayLike
 
-from ..._deprecated import serve_old_names
 from ..arrays import trees
 from ..errors import InputError, call_or_raise_input_error
 from .constrained import Constrained, MatrixProducts
@@ -242,6 +241,3 @@ def _parse_scipy_object(name: str, item: Any, n: int) -> ConstraintSpec:
     hessian = getattr(item, "hess", None)
     is_exact_hessian = callable(hessian) and not hasattr(hessian, "update")
     return make_spec(item.fun, jacobian=jacobian, hessian=hessian if is_exact_hessian else None)
-
-
-serve_old_names(__name__)

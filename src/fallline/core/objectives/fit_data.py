@@ -10,7 +10,6 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
-from ..._deprecated import serve_old_names
 from ..arrays import trees
 from ..arrays.inputs import as_numpy, as_unrounded_arrays, detached
 from ..errors import InputError, is_traced
@@ -321,6 +320,3 @@ def whitening_matrix(covariance: Any) -> Any:
         with contextlib.suppress(np.linalg.LinAlgError):
             return np.tril(np.linalg.inv(np.linalg.cholesky(covariance / scales))) / deviations
     raise InputError("sigma", got="a matrix that is not positive definite", expected=expected)
-
-
-serve_old_names(__name__)

@@ -18,7 +18,6 @@ import numpy as np
 from jax.experimental.buffer_callback import buffer_callback
 from jaxtyping import Array, Float, PyTree
 
-from ..._deprecated import serve_old_names
 from ..tracing._private_jax import CALLBACK_LOGGER
 
 __all__ = ["call_on_host", "pure_host_callback", "recording_callback_error", "reraising_callback_errors"]
@@ -194,6 +193,3 @@ def _is_unreported(record: logging.LogRecord) -> bool:
 
 
 logging.getLogger(CALLBACK_LOGGER).addFilter(_is_unreported)  # JAX also logs each error with its traceback
-
-
-serve_old_names(__name__)

@@ -15,7 +15,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Float, PyTree
 
-from ..._deprecated import serve_old_names
 from ..errors import FalllineError, InputError, summarize_error
 from ..results.calls import Calls
 from ..tracing.program import IdentityKey
@@ -293,6 +292,3 @@ def _probe_directions(n: int) -> Iterator[Vector]:
         v = rng.standard_normal(n)
         yield v / np.linalg.norm(v)
         yield np.eye(1, n, int(rng.integers(n)))[0]
-
-
-serve_old_names(__name__)

@@ -29,7 +29,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import serve_old_names
 from ..arrays import inputs, trees
 from ..errors import InputError
 from .problem import FiniteSum
@@ -350,6 +349,3 @@ def _is_dropout(node: object) -> bool:
 
 def _nnx() -> ModuleType:
     return sys.modules["flax.nnx"]  # the user has imported it, to make the model
-
-
-serve_old_names(__name__)

@@ -8,7 +8,6 @@ from typing import Any
 
 from jaxtyping import PyTree
 
-from ..._deprecated import serve_old_names
 from ..errors import InputError, check_flag
 from . import model_state
 from .binding import trace_problem
@@ -102,6 +101,3 @@ def _with_training_support(
     if model_state.uses_randomness(problem.loss, rebuild) or model_state.has_running_statistics(rebuild):
         return NetworkSum(problem, rebuild)
     return problem
-
-
-serve_old_names(__name__)

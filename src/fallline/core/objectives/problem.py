@@ -17,7 +17,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from ..._deprecated import accepts_rebuild_alone, adapt_old_problem, serve_old_names
 from ..arrays import trees
 from ..arrays._exact_integers import reduce_with_integers
 from ..errors import InputError, check_count, check_finite_number, check_flag
@@ -76,10 +75,6 @@ class Problem(eqx.Module):
     oracles: ClassVar[frozenset[str]] = frozenset({"value", "gradient", "hvp"})
     measures: ClassVar[tuple[str, ...]] = ("value", "gradient_norm")
     measuring: ClassVar[Calls] = Calls(gradient=1)
-
-    def __init_subclass__(cls, **kwargs: Any) -> None:
-        super().__init_subclass__(**kwargs)
-        adapt_old_problem(cls)
 
     def measure(self, x: PyTree) -> dict[str, Float[Array, ""]]:
         """Compute each metric that `measures` names at `x`, as a real scalar."""
@@ -162,7 +157,6 @@ class Problem(eqx.Module):
         """The running statistics of a network with the parameters `x`; see `core.objectives.model_state`."""
         return None
 
-    @accepts_rebuild_alone
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Problem:
         """The same problem for a point `x` made of arrays only; `rebuild` gives it the form of the user's."""
         return self
@@ -487,6 +481,3 @@ class _Minibatch(Problem):
 
     def value(self, x: PyTree) -> Float[Array, ""]:
         return jnp.mean(self.parent.losses(x, self.batch))
-
-
-serve_old_names(__name__)

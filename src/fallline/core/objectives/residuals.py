@@ -15,7 +15,7 @@ import numpy as np
 from jaxtyping import Array, Float, PyTree
 from numpy.typing import ArrayLike
 
-from ..._deprecated import serve_old_names, with_current_names
+from ..._deprecated import with_current_names
 from ..arrays import trees
 from ..arrays.inputs import check_no_nan
 from ..errors import InputError, call_or_raise_input_error, check_choice, check_flag, check_positive, is_traced
@@ -371,6 +371,3 @@ def _check_squares(targets: Any, sigma: Any) -> None:
         if limits.bits < 64:
             expected += ", or data and a start in float64"
         raise InputError("targets", got=got, expected=expected)
-
-
-serve_old_names(__name__)

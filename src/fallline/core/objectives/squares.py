@@ -8,7 +8,6 @@ from typing import ClassVar
 import jax.numpy as jnp
 from jaxtyping import Array, Float, PyTree
 
-from ..._deprecated import serve_old_names
 from ..results.calls import DEFAULT_ORACLE_COSTS
 from .problem import Problem
 
@@ -32,6 +31,3 @@ class LeastSquares(Problem):
     def prices(self) -> Mapping[str, float]:
         """The common cost weights, and that of `tangent`, the derivative of all residuals along one direction."""
         return {**DEFAULT_ORACLE_COSTS, "tangent": 1.0}
-
-
-serve_old_names(__name__)

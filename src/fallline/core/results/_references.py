@@ -15,8 +15,6 @@ from collections.abc import Iterable, Mapping
 from importlib import resources
 from typing import Any, Literal, NamedTuple
 
-from ._added_members import replaceable
-
 __all__ = [
     "NOT_RECORDED",
     "Algorithm",
@@ -86,13 +84,11 @@ class Citable:
         """Return the ids of the algorithms, in the order in which they run."""
         raise NotImplementedError
 
-    @replaceable
     @property
     def algorithm(self) -> str:
         """The name of the algorithm that was used. Those of several stages are joined by ", then"."""
         return format_names(self._algorithm_ids())
 
-    @replaceable
     def bibtex(self) -> str:
         """Return the references of `algorithm` as BibTeX. The text is empty if the library knows of none."""
         return format_bibtex(self._algorithm_ids())
@@ -111,7 +107,6 @@ class CitableEstimator:
             raise AttributeError(f"This {type(self).__name__} has run no algorithm yet. Call `fit` first.")
         return self._algorithm_ids()
 
-    @replaceable
     @property
     def algorithm_(self) -> str:
         """The name of the algorithm that `fit` has run."""

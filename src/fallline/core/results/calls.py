@@ -11,7 +11,6 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import Array, ArrayLike, Int
 
-from ..._deprecated import accepts_counts_by_position, accepts_weights, serve_old_names
 from ..errors import InputError, check_choice, check_nonnegative, is_traced
 
 __all__ = [
@@ -43,7 +42,6 @@ class Calls(eqx.Module):
 
     counts: dict[str, Int[Array, ""] | int]
 
-    @accepts_counts_by_position
     def __init__(self, **counts: Any):
         self.counts = {**dict.fromkeys(DEFAULT_ORACLE_COSTS, 0), **counts}
 
@@ -66,7 +64,6 @@ class Calls(eqx.Module):
         """The counted oracles: those of `DEFAULT_ORACLE_COSTS`, then others. (JAX sorts dictionary keys.)"""
         return (*DEFAULT_ORACLE_COSTS, *(name for name in self.counts if name not in DEFAULT_ORACLE_COSTS))
 
-    @accepts_weights
     def cost(self, prices: Mapping[str, float] = DEFAULT_ORACLE_COSTS, minibatch_share: float = 1.0) -> Any:
         """Return the cost of all calls, in gradients of the full objective.
 
@@ -159,6 +156,3 @@ def complete_oracle_costs(
 def counts_as_int32(calls: Calls) -> Calls:
     """The same counts as int32 arrays, as the compiled loop needs them."""
     return Calls(**{name: jnp.asarray(n, jnp.int32) for name, n in calls.counts.items()})
-
-
-serve_old_names(__name__)

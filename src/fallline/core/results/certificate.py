@@ -8,7 +8,6 @@ from typing import Any, Literal
 
 from jaxtyping import PyTree
 
-from ..._deprecated import serve_old_names
 from ..errors import join_first_names
 from ._outcome import Outcome
 from .calls import Calls
@@ -204,6 +203,3 @@ class Certificate(Outcome):
         if self.decrease is not None:
             rows.append(("escape", f"a step of {self.step:.3g} along v lowers the value by {self.decrease:.6g}"))
         return rows
-
-
-serve_old_names(__name__)

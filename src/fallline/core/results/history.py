@@ -6,8 +6,6 @@ import math
 
 import numpy as np
 
-from ..._deprecated import serve_old_names
-
 __all__ = ["MAX_RECORDS", "History"]
 
 MAX_RECORDS = 100_000
@@ -136,6 +134,3 @@ class History:
         rows = np.concatenate([rows, list(off_grid.values())])
         order = np.argsort(numbers)
         return numbers[order], rows[order]
-
-
-serve_old_names(__name__)

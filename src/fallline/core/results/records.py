@@ -14,7 +14,6 @@ from typing import Any
 import jax
 import numpy as np
 
-from ..._deprecated import serve_old_names
 from .._atomic_write import write_atomically
 
 __all__ = ["environment", "format_metrics", "format_table", "matches_schema", "to_json_values", "write_json"]
@@ -99,6 +98,3 @@ def write_json(path: Path, content: Mapping[str, Any]) -> None:
 
     with write_atomically(path) as file:
         file.write(f"{text}\n".encode())
-
-
-serve_old_names(__name__)

@@ -10,9 +10,7 @@ from typing import Any, Self
 
 import numpy as np
 
-from ..._deprecated import serve_old_names
 from ..errors import RunError, is_traced, warn_user
-from ._added_members import replaceable
 from ._outcome import Outcome
 from ._references import Citable
 from .status import Ending, Status
@@ -68,7 +66,6 @@ class Result(Outcome, Citable):
         is_batched_or_traced = getattr(converged, "ndim", 0) > 0 or is_traced(converged)
         return converged if is_batched_or_traced else bool(converged)
 
-    @replaceable
     def raise_for_status(self) -> Self:
         """Return the result if it is a `success`, or if all of a batch are. Else raise `RunError` with its text."""
         if not np.all(self.success):
@@ -125,6 +122,3 @@ def suppress_divergence_warnings() -> Generator[None]:
         yield
     finally:
         _is_trial.reset(token)
-
-
-serve_old_names(__name__)

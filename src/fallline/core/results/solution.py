@@ -9,9 +9,7 @@ import equinox as eqx
 import numpy as np
 from jaxtyping import PyTree
 
-from ..._deprecated import accepts_measures_as_fields, serve_old_names
 from ..errors import InputError, RunError, is_traced
-from ._added_members import replaceable
 from ._multistart import Multistart
 from ._plots import plot_history, plot_multistart
 from ._proof import Proof
@@ -28,7 +26,6 @@ __all__ = ["Solution"]
 MODEL_NORM = "model_norm"  # the only metric of a private run; it says nothing about quality
 
 
-@accepts_measures_as_fields("x value gradient_norm status steps history calls seconds compile_seconds state aux")
 class Solution(eqx.Module, Result):
     """The result of a run. It is a pytree: `jit` can return it and `vmap` can batch it.
 
@@ -141,7 +138,6 @@ class Solution(eqx.Module, Result):
             raise InputError("solution", got="one without standard errors", expected=expected)
         return self.uncertainty.interval(name, level, method=method)
 
-    @replaceable
     def plot(self) -> Figure:
         """Draw each quantity of the `history` against the steps, and return Matplotlib's figure.
 
@@ -230,6 +226,3 @@ class Solution(eqx.Module, Result):
 
     def __repr__(self) -> str:
         return f"<Solution: {'; '.join(str(self).splitlines())}>"
-
-
-serve_old_names(__name__)

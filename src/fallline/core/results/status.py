@@ -8,8 +8,6 @@ from typing import Any
 import equinox as eqx
 import numpy as np
 
-from ..._deprecated import serve_old_names
-
 __all__ = ["Ending", "Status"]
 
 
@@ -126,6 +124,3 @@ class Status(eqx.Module):
 
     def __repr__(self) -> str:
         return f"<Status: {self}>"
-
-
-serve_old_names(__name__)

@@ -18,7 +18,7 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import current_name, serve_old_names
+from ..._deprecated import current_name
 from ..algorithms.solver import Solver, State, init_solver_state
 from ..arrays import trees
 from ..objectives.problem import Problem
@@ -611,6 +611,3 @@ def finalize_run(problem: Problem, carry: Carry) -> RunOutcome:
         rule_index=rule_index,
         overflows=carry.overflows,
     )
-
-
-serve_old_names(__name__)

@@ -18,7 +18,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import serve_old_names
 from ..algorithms.solver import Solver, State, get_algorithm_ids
 from ..arrays import trees
 from ..arrays._arrays import is_finite
@@ -711,6 +710,3 @@ def _prepare_first_chunk(host_state: _HostState, processes: ProcessTeam, pace: p
 def _are_same_arrays(first: PyTree, second: PyTree) -> bool:
     """Tell whether corresponding leaves of two pytrees are the very same objects."""
     return all(a is b for a, b in zip(jax.tree.leaves(first), jax.tree.leaves(second), strict=False))
-
-
-serve_old_names(__name__)

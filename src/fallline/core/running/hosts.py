@@ -20,7 +20,6 @@ import numpy as np
 from jax.experimental import multihost_utils
 from jaxtyping import PyTree
 
-from ..._deprecated import serve_old_names
 from ..errors import InputError, RunError
 
 __all__ = ["ProcessTeam", "gather_full_array", "is_multiprocess_array", "is_sharded"]
@@ -135,6 +134,3 @@ def place_like(array: np.ndarray, template: jax.Array) -> jax.Array:
         host = np.asarray(array)
         return jax.make_array_from_callback(template.shape, template.sharding, lambda index: host[index])
     return jnp.array(array)
-
-
-serve_old_names(__name__)

@@ -11,7 +11,6 @@ from typing import Any
 
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import serve_old_names
 from ..algorithms.solver import Solver
 from ..checkpoints.checkpoint import Checkpoint
 from ..compilation.debugging import allows_nonfinite
@@ -172,6 +171,3 @@ def _execute(prepared_run: RunExecutor, start_time: float, throw: bool, *, is_ke
         return solution.raise_for_status()
     warn_if_diverged(solution.status)
     return solution
-
-
-serve_old_names(__name__)

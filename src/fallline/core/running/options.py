@@ -10,7 +10,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypedDict
 
-from ..._deprecated import serve_old_names
 from ..checkpoints.checkpoint import Checkpoint
 from ..errors import InputError
 from .progress import Progress
@@ -113,6 +112,3 @@ def _find_own_parameters() -> list[str]:
         if is_ours and (arguments.varkw or "").endswith("options"):
             parameters = arguments.args
     return parameters
-
-
-serve_old_names(__name__)

@@ -9,7 +9,6 @@ from typing import Any
 
 import numpy as np
 
-from ..._deprecated import serve_old_names
 from ..results.history import History
 from .progress import compile_clock
 
@@ -96,6 +95,3 @@ def _update_pace(pace: ChunkPace, duration: float, steps_taken: int) -> None:
     ideal_steps = int(CHUNK_SECONDS / pace.seconds_per_step)
 
     pace.chunk_steps = max(1, min(_MAX_GROWTH * pace.chunk_steps, ideal_steps))
-
-
-serve_old_names(__name__)

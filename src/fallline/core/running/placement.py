@@ -17,7 +17,6 @@ import numpy as np
 from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding, PartitionSpec
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import serve_old_names
 from ..arrays import trees
 
 __all__ = [
@@ -120,6 +119,3 @@ def _shard_last_axes(array: Array, mesh: Mesh | AbstractMesh, spec: Iterable[PyT
     """Constrain the last `num_axes` axes of an array to the partition `spec`, and leave the others to the compiler."""
     leading = [PartitionSpec.UNCONSTRAINED] * (array.ndim - num_axes)
     return jax.lax.with_sharding_constraint(array, NamedSharding(mesh, PartitionSpec(*leading, *spec)))
-
-
-serve_old_names(__name__)

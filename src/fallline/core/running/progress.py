@@ -15,7 +15,6 @@ from typing import Any, TypeVar
 
 import jax
 
-from ..._deprecated import accepts_measures_as_fields, serve_old_names
 from ..errors import InputError
 from ._interrupts import deferring_interrupts
 
@@ -61,9 +60,6 @@ class _CompileClock:
 compile_clock = _CompileClock()
 
 
-@accepts_measures_as_fields(
-    "step steps value gradient_norm seconds point", state=lambda: None, problem=None, solver=None
-)
 @dataclasses.dataclass(frozen=True)
 class Progress:
     """What a callback receives a few times a second, and at the end of a run.
@@ -205,6 +201,3 @@ def iterate_with_progress(label: str, items: Iterable[_T], total: int | None, sh
         for done, item in enumerate(items):
             bar.update(done, "")
             yield item
-
-
-serve_old_names(__name__)

@@ -11,7 +11,7 @@ import jax
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import current_name, serve_old_names
+from ..._deprecated import current_name
 from ..algorithms.solver import Solver, init_solver_state, numbers_as_arrays
 from ..arrays import trees
 from ..errors import InputError, check_count, is_inside_jit, is_traced
@@ -319,6 +319,3 @@ def state_shapes(setup: RunSetup) -> PyTree:
     """Return the solver's initial state with shapes and dtypes in the place of arrays, without computing it."""
     key = setup.settings.key if setup.plan.needs_key else None
     return eqx.filter_eval_shape(init_solver_state, setup.solver, setup.problem, setup.x, key)
-
-
-serve_old_names(__name__)

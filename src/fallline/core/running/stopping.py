@@ -12,7 +12,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Bool, PyTree
 
-from ..._deprecated import serve_old_names
 from ..errors import InputError, check_count, check_finite_number, check_nonnegative, check_positive, is_traced
 from ..results.calls import Calls, complete_oracle_costs
 
@@ -362,6 +361,3 @@ class _Both(_Combination):
 
     def describe(self) -> str:
         return "(" + " & ".join(rule.describe() for rule in self.rules) + ")"
-
-
-serve_old_names(__name__)

@@ -13,7 +13,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import serve_old_names
 from ..algorithms.solver import Solver, State
 from ..arrays import trees
 from ..checkpoints._identity import checkpoint_mismatch_error, has_arrays, reproduces_values
@@ -354,6 +353,3 @@ def _compiled_loss(leaves: list[PyTree], x: PyTree, *, static: StaticPart) -> Ar
 
 
 _is_finite = jax.jit(trees.all_finite)
-
-
-serve_old_names(__name__)

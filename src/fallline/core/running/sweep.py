@@ -27,7 +27,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import serve_old_names
 from ..algorithms.solver import Solver, get_algorithm_ids, label_solvers, numbers_as_arrays
 from ..arrays import trees
 from ..compilation._bounded_jit import BoundedCacheJit
@@ -643,6 +642,3 @@ def _count_calls_for_metrics(outcome: RunOutcome) -> Calls:
     solver_counts = outcome.state.calls.counts
     metric_counts = {oracle: np.asarray(count - solver_counts.get(oracle, 0)) for oracle, count in all_counts.items()}
     return Calls(**metric_counts)
-
-
-serve_old_names(__name__)

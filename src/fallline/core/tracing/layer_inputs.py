@@ -15,7 +15,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from ..._deprecated import serve_old_names
 from ..arrays import _arrays as arrays
 from ..errors import InputError
 from .marks import Operation, follow_marks
@@ -237,6 +236,3 @@ def _match_product(
 
     width = math.prod(weights.shape[axis] for axis in weight_axes)
     return weight_axes, jnp.moveaxis(data, data_axes, range(-len(data_axes), 0)).reshape(-1, width)
-
-
-serve_old_names(__name__)

@@ -9,7 +9,6 @@ import jax.extend.core as jex
 import jax.numpy as jnp
 from jaxtyping import Array, ArrayLike
 
-from ..._deprecated import serve_old_names
 from ._traversal import array_type
 
 __all__ = ["constants_to_inputs", "count_scan_operands", "evaluate_jaxpr", "isolate_equation", "trace_custom_vjp"]
@@ -88,6 +87,3 @@ def count_scan_operands(eqn: jex.JaxprEqn) -> tuple[int, int] | None:
     if [array_type(atom).shape for atom in eqn.invars] != body_shapes[:first_scanned] + scanned_shapes:
         return None
     return constant_count, carry_count
-
-
-serve_old_names(__name__)

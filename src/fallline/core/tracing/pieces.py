@@ -18,7 +18,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Bool, Float, Int, PyTree
 
-from ..._deprecated import serve_old_names
 from ..arrays import trees
 from ..objectives.problem import Problem
 from ._traversal import Interpreter, apply_equation
@@ -458,6 +457,3 @@ _GAP_RULES: dict[str, Callable[..., Array | None]] = {
     "eigh": lambda _, matrix: jnp.diff(jnp.linalg.eigvalsh(matrix), axis=-1),
     "svd": _gaps_of_svd,
 }
-
-
-serve_old_names(__name__)

@@ -7,7 +7,6 @@ from collections.abc import Iterator, Sequence
 import jax.extend.core as jex
 import numpy as np
 
-from ..._deprecated import serve_old_names
 from ._traversal import Atom, array_type, bare_jaxpr
 from .primitives import CALL_PRIMITIVES, name_set
 
@@ -107,6 +106,3 @@ def _narrows_precision(eqn: jex.JaxprEqn) -> bool:
     source = array_type(eqn.invars[0])
     is_from_64_bits = source.dtype in (np.float64, np.complex128) and not source.weak_type
     return is_from_64_bits and str(array_type(eqn.outvars[0]).dtype) in ("float32", "float16", "bfloat16", "complex64")
-
-
-serve_old_names(__name__)

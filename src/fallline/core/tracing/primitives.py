@@ -6,8 +6,6 @@ verdict.
 
 from __future__ import annotations
 
-from ..._deprecated import serve_old_names
-
 __all__ = ["CALL_PRIMITIVES", "COMPARISONS", "KNOWN_PRIMITIVES", "NONSMOOTH_PRIMITIVES", "PLAIN_CALLS", "name_set"]
 
 
@@ -67,6 +65,3 @@ _DISCRETE = name_set("""
 KNOWN_PRIMITIVES = (
     COMPARISONS | NONSMOOTH_PRIMITIVES | CALL_PRIMITIVES | _CONTROL | _SMOOTH | _DATA_MOVEMENT | _DISCRETE
 )
-
-
-serve_old_names(__name__)

@@ -24,7 +24,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, ArrayLike, PyTree
 
-from ..._deprecated import serve_old_names
 from ._masked_derivatives import evaluate_with_masked_derivatives, needs_masked_derivatives
 from ._private_jax import FlatCallback, is_debug_callback, is_described_by_text
 from ._traversal import Atom, array_type
@@ -426,6 +425,3 @@ class StaticPart:
 
 
 _ARRAY = enum.Enum("_Place", "ARRAY").ARRAY  # stands for an array among the static leaves
-
-
-serve_old_names(__name__)

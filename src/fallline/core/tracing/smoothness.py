@@ -16,7 +16,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import ArrayLike, PyTree
 
-from ..._deprecated import serve_old_names
 from ._traversal import (
     SPECIAL_FUNCTIONS,
     Atom,
@@ -327,6 +326,3 @@ def _merge_output_flags(flags_by_body: list[list[bool]], result_count: int) -> l
     if any(len(flags) != result_count for flags in flags_by_body):
         return [True] * result_count
     return [any(flags) for flags in zip(*flags_by_body, strict=True)]
-
-
-serve_old_names(__name__)

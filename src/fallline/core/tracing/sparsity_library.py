@@ -21,7 +21,6 @@ import jax
 import jax.core
 import jax.extend.core as jex
 
-from ..._deprecated import serve_old_names
 from ._private_jax import lend_closed_jaxpr
 
 __all__ = ["import_asdex", "watching_detection"]
@@ -97,6 +96,3 @@ def _import_with_cache_folder() -> ModuleType:
         return importlib.import_module("asdex")
     finally:
         numba_settings["CACHE_DIR"] = original_folder
-
-
-serve_old_names(__name__)

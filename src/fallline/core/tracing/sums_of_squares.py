@@ -12,7 +12,6 @@ import jax.extend.core as jex
 import numpy as np
 from jaxtyping import Array, ArrayLike
 
-from ..._deprecated import serve_old_names
 from ._traversal import Atom, array_type
 from .layout import evaluate_jaxpr
 
@@ -160,6 +159,3 @@ def compute_square_bases(
         variables = jaxpr.invars if term.equation == _INPUT else jaxpr.eqns[term.equation].outvars
         bases.append(variables[term.variable_index])
     return evaluate(jaxpr.replace(outvars=bases), inputs)
-
-
-serve_old_names(__name__)

@@ -9,7 +9,6 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
-from ..._deprecated import serve_old_names
 from ...core.errors import InputError, summarize_error
 from ...core.models.tensors import import_torch, is_torch_module
 from ...core.results._outcome import Outcome
@@ -363,6 +362,3 @@ def watch(
     if log is not None and not callable(log):
         raise InputError("log", got=repr(log), expected="a function, or None")
     return Watch(models, optimizers, log)
-
-
-serve_old_names(__name__)

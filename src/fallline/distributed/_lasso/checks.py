@@ -14,7 +14,6 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float, Int, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.compilation.compiling import jit_run_once
 from ...core.running.hosts import gather_full_array
@@ -229,6 +228,3 @@ def _constant_model_value(problem: Coupled, models: np.ndarray, template: PyTree
         return value_at_zero
     problem = eqx.tree_at(lambda p: _get_node_data(p.nodes), problem, _put_on_devices(problem.nodes, constant_data))
     return min(float(_objective(problem, models, template)), value_at_zero)
-
-
-serve_old_names(__name__)

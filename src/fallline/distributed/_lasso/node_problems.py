@@ -17,7 +17,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.errors import InputError, check_choice, check_nonnegative, check_positive
 from ..cluster.sharded import Sharded
@@ -387,6 +386,3 @@ def make_node_solver(problem: Sharded, local_data: PyTree, template: PyTree) -> 
     if kind in ("hinge", "one-class"):
         return _HingeNode(problem, local_data, template)
     return NodeSolver(problem, local_data, template)
-
-
-serve_old_names(__name__)

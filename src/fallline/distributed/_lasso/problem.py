@@ -9,7 +9,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Bool, Float, Int, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.objectives.problem import Problem
 from ...core.results.calls import Calls
@@ -70,6 +69,3 @@ class Coupled(Problem):
 
     def measure(self, x: PyTree) -> dict[str, Float[Array, ""]]:
         return {"value": self.value(x)}
-
-
-serve_old_names(__name__)

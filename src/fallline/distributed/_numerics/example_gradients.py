@@ -13,7 +13,6 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.compilation.compiling import jit_run_once
 from ..cluster.sharded import Sharded
@@ -82,6 +81,3 @@ def with_mean_inputs(rows: PyTree, axes: int = 1) -> PyTree | None:
     mean = inputs.mean(axis=tuple(range(axes)), dtype=np.float64)
     leaves[input_index] = np.broadcast_to(mean.astype(inputs.dtype), inputs.shape)
     return jax.tree.unflatten(structure, leaves)
-
-
-serve_old_names(__name__)

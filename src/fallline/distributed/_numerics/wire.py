@@ -8,8 +8,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, PyTree, UInt32
 
-from ..._deprecated import serve_old_names
-
 __all__ = ["count_words", "from_words", "to_words"]
 
 
@@ -59,6 +57,3 @@ def from_words(words: UInt32[Array, " words"], payload_template: PyTree) -> PyTr
         numbers = jax.lax.bitcast_convert_type(leaf_words, stored_dtype).reshape(-1)[: template.size]
         leaves.append(numbers.reshape(template.shape).astype(template.dtype))
     return jax.tree.unflatten(structure, leaves)
-
-
-serve_old_names(__name__)

@@ -14,7 +14,6 @@ import jax
 from jax.experimental import multihost_utils
 from jax.sharding import Mesh
 
-from ..._deprecated import serve_old_names
 from ...core.tracing._private_jax import stay_on_loopback
 from .workers import mesh_of
 
@@ -91,6 +90,3 @@ def _connect(settings: LaunchSettings) -> None:
     # The socket serves only to coordinate the processes. They exchange arrays over network connections, which this call
     # keeps on the loopback interface.
     stay_on_loopback()
-
-
-serve_old_names(__name__)

@@ -17,7 +17,6 @@ from jax.sharding import Mesh
 from jaxtyping import Array, Float, Int, PyTree
 from numpy.typing import ArrayLike
 
-from ..._deprecated import accepts_rebuild_alone
 from ...core.arrays import trees
 from ...core.arrays._exact_integers import reduce_with_integers, remember_integers
 from ...core.arrays.inputs import as_arrays, as_floats, as_unrounded_arrays
@@ -200,7 +199,6 @@ class Sharded(Problem):
         object.__setattr__(problem, "loss", joining_words(self.loss))
         return problem
 
-    @accepts_rebuild_alone
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Sharded:
         return eqx.tree_at(lambda p: p.rebuild, self, rebuild, is_leaf=lambda leaf: leaf is None)
 

@@ -23,7 +23,6 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jaxtyping import Array, Int, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.errors import InputError, check_count
 
 __all__ = ["WORKER_AXIS", "Workers", "mesh_of"]
@@ -213,6 +212,3 @@ def sum_in_fixed_order(stacked: Array) -> Array:
             total = total + stacked[row]
         return total
     return jax.lax.fori_loop(1, stacked.shape[0], lambda i, total: total + stacked[i], stacked[0])
-
-
-serve_old_names(__name__)

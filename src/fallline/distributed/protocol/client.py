@@ -12,7 +12,6 @@ import optax
 from jax.typing import ArrayLike
 from jaxtyping import Array, Float, Int, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.errors import InputError, check_positive, check_rate_or_schedule, summarize_error
 from ...core.tracing.layer_inputs import Layer
@@ -204,6 +203,3 @@ def check_optimizer(optimizer: Callable[[Scalar], optax.GradientTransformation])
         raise InputError("optimizer", got=f"one that fails with {summarize_error(error)}", expected=expected) from error
     except ValueError:  # it may have a mask or labels that fit only the user's model
         return
-
-
-serve_old_names(__name__)

@@ -26,7 +26,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Bool, Float, Int, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.algorithms.solver import State
 from ...core.arrays import _arrays as arrays
 from ...core.arrays import trees
@@ -510,6 +509,3 @@ def _finish(method: Federation, problem: Sharded, state: FederationState, key: A
 
     models = jax.lax.map(personal_model, (jnp.arange(problem.workers.count), state.clients))
     return dataclasses.replace(final_state, clients=None), models
-
-
-serve_old_names(__name__)

@@ -8,7 +8,6 @@ from typing import Any, ClassVar, NamedTuple
 import equinox as eqx
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.algorithms.solver import Solver
 from ...core.objectives.problem import Problem
 from ...core.running.stopping import StoppingRule
@@ -114,6 +113,3 @@ class Method(Solver):
 
     def stopping(self) -> StoppingRule | None:
         return None  # nobody knows the whole gradient
-
-
-serve_old_names(__name__)

@@ -10,7 +10,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Bool, Float, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.algorithms.solver import State
 from ...core.arrays import trees
 from ...core.errors import InputError
@@ -230,6 +229,3 @@ def lossy_mean(vectors: Float[Array, "workers d"], arrived: Arrivals, fallback: 
     means = jnp.einsum("wb,wbs->bs", weights, blocks, precision="highest").ravel()[:size]
     has_mean = jnp.repeat(arrived.reaches_worker, block_size, axis=1)[:, :size]
     return jnp.where(has_mean, means, fallback)
-
-
-serve_old_names(__name__)

@@ -18,7 +18,7 @@ import numpy as np
 from jaxtyping import Array, PyTree
 from numpy.typing import ArrayLike
 
-from ..._deprecated import printable_as_stored, serve_old_names
+from ..._deprecated import printable_as_stored
 from ...core.algorithms.solver import Solver, numbers_as_arrays
 from ...core.arrays import _arrays as arrays
 from ...core.arrays import trees
@@ -335,6 +335,3 @@ def make_zero_row(form: Mapping[str, Sequence]) -> PyTree:
         return np.zeros((1, *shape), jnp.dtype(dtype))
     children = {name: make_zero_row(part) for name, part in parts}
     return {"dict": children, "list": list(children.values()), "tuple": tuple(children.values())}[kind]
-
-
-serve_old_names(__name__)

@@ -10,7 +10,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.arrays._arrays import count_bytes, is_finite
 from ...core.objectives.model_state import Statistics, mean_statistics
 from ...distributed.protocol.federation import FederationState
@@ -323,6 +322,3 @@ def _fits_parameters(layer: Mapping[str, PyTree], shapes: Sequence[Sequence[int]
         return False
     axes = layer["axes"]
     return len(set(axes)) == len(axes) and set(axes) <= set(range(len(shapes[layer["weights"]])))
-
-
-serve_old_names(__name__)

@@ -11,7 +11,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.arrays._columns import column_names, reorder_columns
 from ...core.checkpoints.stream_identity import has_other_loss, has_other_rows
 from ...core.errors import InputError
@@ -370,6 +369,3 @@ class _Node:
 
     def _report_loss(self, model: PyTree, statistics: PyTree) -> float | None:
         return self.site.compute_test_loss(model, statistics) if self.agreement.is_evaluated else None
-
-
-serve_old_names(__name__)

@@ -8,7 +8,6 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from ..._deprecated import serve_old_names
 from ...core.errors import RunError
 from .agreement import NodeMessage
 from .replies import as_text, find_fault_in_greeting
@@ -238,6 +237,3 @@ def _most_common(values: Sequence[object]) -> list[object]:
     """Return the distinct values from JSON, the most frequent first, and otherwise in their order."""
     counts = collections.Counter(json.dumps(value) for value in values)
     return [json.loads(text) for text, _ in counts.most_common()]
-
-
-serve_old_names(__name__)

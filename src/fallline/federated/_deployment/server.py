@@ -11,7 +11,6 @@ from pathlib import Path
 import numpy as np
 from jaxtyping import PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.algorithms.solver import get_algorithm_ids
 from ...core.arrays._arrays import is_finite
 from ...core.checkpoints._identity import checkpoint_mismatch_error
@@ -233,6 +232,3 @@ class Server(Messenger):
 def _skip_round(state: FederationState) -> FederationState:
     """Count a private round that has failed: asking again would release a second noisy reply."""
     return dataclasses.replace(state, rounds=state.rounds + 1)
-
-
-serve_old_names(__name__)

@@ -20,7 +20,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int, PyTree
 
-from ..._deprecated import serve_old_names
 from ...parts._number_types import Count
 
 __all__ = ["budgets", "decode", "encode", "generate_direction", "relative_error"]
@@ -90,6 +89,3 @@ def generate_direction(key: Array, k: Count, template: Array) -> Array:
     h = (h ^ (h >> 13)) * jnp.uint32(0xC2B2AE35)
     signed = jax.lax.bitcast_convert_type(h, jnp.int32) >> 9  # its last step would change only the lower bits
     return (signed.astype(template.dtype) + 0.5) / 2**22
-
-
-serve_old_names(__name__)

@@ -19,7 +19,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, Int, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.arrays import _arrays as arrays
 from ...core.arrays import trees
 from ...core.models.tensors import Tensor, as_array, as_tensor, import_torch
@@ -311,6 +310,3 @@ def _add_decoded(projection: Projection, tree: PyTree, sketches: Sketch) -> PyTr
 
     flat_model, _ = jax.lax.scan(add_sketch, trees.flatten(tree), sketches)
     return trees.unflatten(flat_model, tree)
-
-
-serve_old_names(__name__)

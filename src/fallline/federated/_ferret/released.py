@@ -11,7 +11,6 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Float, Int, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.arrays._arrays import count_bytes
 from ...core.errors import InputError
@@ -248,6 +247,3 @@ class Ferret(FedAvg):
             raise InputError(
                 "directions", got=self.directions, expected=f"at least one for each of the model's {count} arrays"
             )
-
-
-serve_old_names(__name__)

@@ -15,7 +15,6 @@ from jax.scipy.linalg import cho_solve, solve_triangular
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float, Int
 
-from ..._deprecated import serve_old_names
 from ...parts._number_types import Scalar
 from .fourier import FourierFeatures
 
@@ -175,6 +174,3 @@ def fit_feature_weights(queries: Queries, features: FourierFeatures) -> Float[Ar
     ridge = _MIN_RIDGE + 8 * jnp.finfo(gram.dtype).eps * jnp.trace(gram)
     lower_factor = jnp.linalg.cholesky(gram + ridge * jnp.eye(len(gram), dtype=gram.dtype))
     return cho_solve((lower_factor, True), targets) @ design
-
-
-serve_old_names(__name__)

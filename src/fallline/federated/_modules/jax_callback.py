@@ -16,7 +16,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.arrays._generic_points import perturb
 from ...core.errors import InputError, summarize_error
 from ...core.models._torch_bridge import Bridge
@@ -330,6 +329,3 @@ def _describe_as_float32(arrays: PyTree) -> PyTree:
 
 def _as_float32(tensor: Tensor) -> np.ndarray:
     return as_array(tensor).astype(np.float32, copy=False)
-
-
-serve_old_names(__name__)

@@ -13,7 +13,6 @@ from typing import NamedTuple
 import numpy as np
 from jaxtyping import PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.algorithms.solver import get_algorithm_ids
 from ...core.arrays import _arrays as arrays
 from ...core.checkpoints._identity import checkpoint_mismatch_error
@@ -423,6 +422,3 @@ def _hash_batches(batches: list[PyTree]) -> np.uint32:
 
 def _add_calls(carry: Carry, calls: Calls) -> Carry:
     return carry._replace(state=dataclasses.replace(carry.state, calls=carry.state.calls + calls))
-
-
-serve_old_names(__name__)

@@ -13,7 +13,6 @@ import numpy as np
 from jaxtyping import Array, Float, PyTree
 from scipy.special import stdtrit
 
-from ..._deprecated import serve_old_names
 from ...core.algorithms.solver import Solver
 from ...core.arrays import trees
 from ...core.compilation.compiling import jit_run_once
@@ -254,6 +253,3 @@ def _has_classes(rows: PyTree) -> bool:
     are_integers = np.all(targets == np.round(1.0 * targets))
     max_classes = np.clip(len(targets) // _MIN_ROWS_PER_CLASS, 2, _MAX_CLASSES)
     return bool(are_integers and len(np.unique(targets)) <= max_classes)
-
-
-serve_old_names(__name__)

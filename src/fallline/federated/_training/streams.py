@@ -15,7 +15,6 @@ import numpy as np
 from jaxtyping import Array, Float, PyTree
 from numpy.typing import ArrayLike
 
-from ..._deprecated import serve_old_names
 from ...core.algorithms.solver import Solver
 from ...core.arrays import trees
 from ...core.checkpoints.array_file import leaves_by_path, read_arrays, write_arrays
@@ -343,6 +342,3 @@ class _Round(Sharded):
         weights = self.weights[:, None, None] * weights / weights.shape[1]
         rows = jax.tree.map(lambda a: a.reshape(-1, *a.shape[3:]), rows)
         return self.local_gradient(x, Batch(rows, weights.ravel(), self.dropout_key(key)))
-
-
-serve_old_names(__name__)

@@ -9,7 +9,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.tracing.layer_inputs import Layer
 
@@ -86,6 +85,3 @@ class Changed(eqx.Module):
 
     def __call__(self, z: PyTree) -> PyTree:
         return self.rebuild(self.variables(z))
-
-
-serve_old_names(__name__)

@@ -9,7 +9,6 @@ from typing import NamedTuple, cast
 
 import numpy as np
 
-from ..._deprecated import serve_old_names
 from ...core.errors import InputError
 from ...parts._heap import trim_heap
 from .layer_solver import CalibrationSample, LayerMoments, LayerProblem, measure_fit_errors, measure_moments, rank_units
@@ -369,6 +368,3 @@ class Pruner:
 def add_bias_shift(dense: Tensor, fitted: Tensor, moments: LayerMoments) -> LayerFit:
     """Complete new weights by the shift of the bias that gives the layer's outputs the dense model's mean."""
     return LayerFit(fitted, moments.mean_input @ (dense - fitted).mT + moments.mean_error)
-
-
-serve_old_names(__name__)

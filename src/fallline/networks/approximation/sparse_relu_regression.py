@@ -45,7 +45,6 @@ import numpy.typing as npt
 import optax
 from jaxtyping import Array, Float, Int, PyTree
 
-from ..._deprecated import renamed_keywords, serve_old_names
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_float64
 from ...core.arrays.memory import check_fits_in_memory
@@ -201,7 +200,6 @@ class SparseRegression(Result):
         return self.summary(text)
 
 
-@renamed_keywords(start="x0")
 @model_named("x0")
 @takes_modules("x0", results=["model"], form="layers")
 @accepts_run_options
@@ -614,6 +612,3 @@ def _prune_on_cubic_schedule(network: DenseNetwork, final_count: Array, t: Array
 
 
 # ---- making and rescaling networks -----------------------------------------------------------------
-
-
-serve_old_names(__name__)

@@ -21,7 +21,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.compilation.compiling import QuickCompileJit
 from ...core.errors import is_inside_jax_transform
 from ...core.running._host_loop import run_host_loop
@@ -240,6 +239,3 @@ def size_aware_jit(*static: str) -> Callable[[Callable[_Arguments, _Result]], Ca
         return call
 
     return decorate
-
-
-serve_old_names(__name__)

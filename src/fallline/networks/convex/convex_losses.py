@@ -19,7 +19,6 @@ from jax.scipy.linalg import cho_factor, cho_solve
 from jax.scipy.special import entr
 from jaxtyping import Array, Float
 
-from ..._deprecated import serve_old_names
 from ...parts._number_types import Count, Scalar
 
 __all__ = [
@@ -148,6 +147,3 @@ def _solve_logistic_example(base_margin: Array, gain: Array) -> Array:
         t = jax.nn.sigmoid(-margin)
         margin -= (margin - base_margin - gain * t) / (1 + gain * t * (1 - t))
     return jax.nn.sigmoid(-margin)
-
-
-serve_old_names(__name__)

@@ -45,7 +45,6 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import Array, Float, PyTree
 
-from ..._deprecated import renamed_keywords
 from ...core.arrays.memory import check_fits_in_memory
 from ...core.errors import InputError, check_count, check_flag, check_nonnegative, check_positive
 from ...core.models.entry import takes_modules
@@ -174,7 +173,6 @@ class ConvexNetwork(Result):
         return self.summary(f"{text}; no network has less than {self.bound:.6g}")
 
 
-@renamed_keywords(start="x0")
 @model_named("x0")
 @takes_modules("x0", results=["model"], form="layers")
 @accepts_run_options

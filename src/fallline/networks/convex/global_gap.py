@@ -27,7 +27,6 @@ from jaxtyping import Array, Bool, Float, PyTree
 from scipy.linalg import null_space
 from scipy.optimize import nnls
 
-from ..._deprecated import serve_old_names
 from ...core.arrays.memory import check_fits_in_memory
 from ...core.errors import check_positive
 from ...core.models.entry import takes_modules
@@ -304,6 +303,3 @@ def _stationarity_conditions(
         jacobians.append(np.ones((example_count, 1)))
         penalty_gradients.append(np.full(1, penalty * network.output_bias))
     return np.concatenate(jacobians, axis=1), np.concatenate(penalty_gradients)
-
-
-serve_old_names(__name__)

@@ -16,7 +16,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Bool, Float
 
-from ..._deprecated import serve_old_names
 from ...parts._number_types import Count, Scalar
 from ...parts.ellipsoids import shrink_weighted
 from ...parts.prox import L1, GroupL2
@@ -360,6 +359,3 @@ def fit_output_weights(
         steps=final_state.steps,
         admm_state=final_state,
     )
-
-
-serve_old_names(__name__)

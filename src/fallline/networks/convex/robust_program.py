@@ -17,7 +17,6 @@ import numpy as np
 from jax.scipy.linalg import cho_factor, cho_solve
 from jaxtyping import Array, Bool, Float
 
-from ..._deprecated import serve_old_names
 from ...parts._number_types import Count, Scalar
 from .admm import Blocks, LinearStep, PenaltyWeights, Split, admm, size_aware_jit
 from .pattern_program import Program, Units, compute_stationary_multipliers
@@ -339,6 +338,3 @@ def _prox_worst_squared_error(
     # Shrinking only lowers the worst error, so its present value bounds θ from above.
     theta = _bisect(is_below_worst_error, jnp.abs(errors) + jnp.abs(input_gradients) @ radius)
     return y + shrink_errors(theta), shrink_gradients(theta)
-
-
-serve_old_names(__name__)

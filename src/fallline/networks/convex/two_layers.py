@@ -11,7 +11,6 @@ import numpy.typing as npt
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.arrays import inputs, trees
 from ...core.arrays.inputs import detached
 from ...core.errors import InputError, check_choice, check_count
@@ -236,6 +235,3 @@ def _explained_variance(squared_error: float, y: np.ndarray) -> float:
     if reference == 0:
         return 1.0 if squared_error == 0 else 0.0
     return float(1 - squared_error / reference)
-
-
-serve_old_names(__name__)

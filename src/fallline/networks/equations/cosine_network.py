@@ -17,7 +17,6 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float, PyTree
 
-from ..._deprecated import serve_old_names
 from ...parts.adam import decaying_adam
 from ...parts.dense import affine
 
@@ -229,6 +228,3 @@ def _train_by_adam(parameters: _Parameters, points: Array, targets: Array, minib
 
     (parameters, _), _ = jax.lax.scan(step, (parameters, adam.init(parameters)), minibatches)
     return parameters
-
-
-serve_old_names(__name__)

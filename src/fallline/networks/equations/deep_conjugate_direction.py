@@ -47,7 +47,6 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import Array, Float, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.algorithms.optimizer import optimizer
 from ...core.algorithms.solver import Solver, State, evaluate
 from ...core.arrays import trees
@@ -466,6 +465,3 @@ def _draw_right_sides(product: _Product, template: Grid, num_ritz_vectors: int, 
     right_sides = coefficients @ jnp.asarray(eigenvectors.T, template.dtype) @ basis[: len(eigenvectors)]
     normalized = right_sides / jnp.linalg.norm(right_sides, axis=1, keepdims=True)
     return normalized.reshape(num_examples, *template.shape)
-
-
-serve_old_names(__name__)

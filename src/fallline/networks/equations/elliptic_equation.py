@@ -17,7 +17,6 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import Float
 
-from ..._deprecated import serve_old_names
 from ...core.arrays import inputs
 from ...core.errors import FalllineError, InputError, summarize_error
 
@@ -175,6 +174,3 @@ def _evaluate_user_function(argument: str, function: Callable[..., npt.ArrayLike
         got = f"a function that returns {values.dtype}{list(values.shape)} for arrays of shape {list(shape)}"
         raise InputError(argument, got, expected)
     return np.broadcast_to(values.astype(np.float64), shape)
-
-
-serve_old_names(__name__)

@@ -54,7 +54,6 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import Array, Float
 
-from ..._deprecated import serve_old_names
 from ...core.errors import InputError, check_choice, check_count, check_flag, check_positive
 from ...core.results.result import Quality, Result, warn_if_diverged
 from ...core.results.status import Ending, Status
@@ -364,6 +363,3 @@ def _choose_modes(modes: int | None, dimension: int) -> int:
     if modes > max_modes:
         raise InputError("modes", got=modes, expected=f"at most {max_modes} in {dimension} dimensions")
     return int(modes)
-
-
-serve_old_names(__name__)

@@ -41,7 +41,6 @@ import numpy.typing as npt
 import optax
 from jaxtyping import Array, Float, Int, PyTree
 
-from ..._deprecated import renamed_hyperparameters
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
 from ...core.errors import InputError, check_nonnegative, check_rate_or_schedule
@@ -259,7 +258,6 @@ class NoisyState(NamedTuple):
     key: Array
 
 
-@renamed_hyperparameters(seed="key")
 def mean_field_sgd(
     learning_rate: optax.ScalarOrSchedule,
     units: PyTree,

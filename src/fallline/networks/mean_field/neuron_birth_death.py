@@ -45,7 +45,6 @@ import numpy as np
 import optax
 from jaxtyping import Array, ArrayLike, Bool, Float, Int, PyTree
 
-from ..._deprecated import renamed_hyperparameters, serve_old_names
 from ...core.arrays import trees
 from ...core.errors import InputError, check_choice, check_count, check_nonnegative
 from ...parts._number_types import Scalar
@@ -73,7 +72,6 @@ class BirthDeathState(NamedTuple):
     inner: optax.OptState
 
 
-@renamed_hyperparameters(seed="key")
 def birth_death(
     optimizer: optax.GradientTransformation,
     units: PyTree,
@@ -375,6 +373,3 @@ def _find_state_axes(state: optax.OptState, params: PyTree, unit_axes_by_leaf: P
         return -1
 
     return jax.tree.map_with_path(find_axis, state)
-
-
-serve_old_names(__name__)

@@ -13,7 +13,6 @@ import numpy as np
 from jax.tree_util import Partial
 from jaxtyping import Array
 
-from ..._deprecated import serve_old_names
 from ...core.models._torch_bridge import Bridge
 from ...core.models._torch_gradients import compute_gradients, needs_loss_scale
 from ...core.models.tensors import import_torch
@@ -91,6 +90,3 @@ def _make_host_call(row_shape: tuple[int, ...]) -> Callable[[Array, Array], Arra
         return _get_bridge().apply([], (handle, x), [jax.ShapeDtypeStruct((len(x), *row_shape), x.dtype)])[0]
 
     return call
-
-
-serve_old_names(__name__)

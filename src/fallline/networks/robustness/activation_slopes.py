@@ -6,8 +6,6 @@ from collections.abc import Callable
 
 import numpy as np
 
-from ..._deprecated import serve_old_names
-
 __all__ = ["ACTIVATION_TEST_POINTS", "find_activation_lipschitz"]
 
 _POSITIVE_TEST_POINTS = np.concatenate([np.arange(1, 41) / 8, np.geomspace(1e-4, 1e4, 25)])
@@ -59,6 +57,3 @@ def find_activation_lipschitz(values: np.ndarray) -> float | None:
         if matches(activation(z)):
             return lipschitz_constant
     return None
-
-
-serve_old_names(__name__)

@@ -42,7 +42,6 @@ import numpy as np
 import optax
 from jaxtyping import Array, Complex, Float, Int, PyTree
 
-from ..._deprecated import renamed_keywords, serve_old_names
 from ...core.arrays.inputs import as_floats
 from ...core.compilation.compiling import jit_adaptive_effort
 from ...core.errors import InputError, check_choice, check_count, check_counts, check_flag, check_positive, warn_user
@@ -200,7 +199,6 @@ def _to_polyphase(
     return by_phase.reshape(*spatial_shape, -1, groups, outputs // groups).swapaxes(2, 3)
 
 
-@renamed_keywords(rounds="steps")
 def clip_conv_norm(
     kernel: Float[Array, "h w a b"],
     input_shape: tuple[int, int],
@@ -296,7 +294,6 @@ class _Steps(NamedTuple):
     steps: Int[Array, ""]
 
 
-@renamed_keywords(rounds="steps")
 def project_conv_norm(
     bound: float,
     input_shape: tuple[int, int],
@@ -406,6 +403,3 @@ def _move_spatial_axes_first(kernel: Array, layout: str, input_shape: _Pair) -> 
             "input_shape", got=input_shape, expected=f"two numbers, at least those of the kernel, {kernel.shape[:2]}"
         )
     return kernel
-
-
-serve_old_names(__name__)

@@ -23,7 +23,6 @@ import numpy.typing as npt
 from jax.tree_util import Partial
 from jaxtyping import Array, ArrayLike, Bool, Float, Int, PyTree
 
-from ..._deprecated import accepts_box
 from ...core.arrays import inputs, trees
 from ...core.compilation.compiling import jit_adaptive_effort, jit_run_once
 from ...core.errors import InputError, check_choice, check_count, check_flag, summarize_error
@@ -113,7 +112,6 @@ class _Classifier(NamedTuple):
     to_scores: Callable[[ScoreFunction], ScoreFunction]
 
 
-@accepts_box
 def robust_accuracy(
     model: PyTree,
     X: npt.ArrayLike | Iterable[PyTree],

@@ -46,7 +46,6 @@ from jax.tree_util import Partial
 from jaxtyping import Array, PyTree
 from numpy.typing import ArrayLike
 
-from ..._deprecated import accepts_box
 from ...core.arrays import trees
 from ...core.arrays.inputs import is_nnx_module, split_parameters
 from ...core.errors import InputError, check_flag, check_nonnegative, is_traced
@@ -69,7 +68,6 @@ _Arguments = tuple[tuple, dict[str, PyTree]]
 """The positional and the keyword arguments of a loss, after the model."""
 
 
-@accepts_box
 def adversarial(
     loss: _Loss,
     radius: Scalar,

@@ -43,7 +43,6 @@ import optax
 from jaxtyping import Array, Bool, Float, Int
 from scipy.special import bdtrc, softmax
 
-from ..._deprecated import serve_old_names
 from ...core.algorithms.optimizer import Optimizer, optimizer
 from ...core.algorithms.solver import Solver, State
 from ...core.arrays import trees
@@ -435,6 +434,3 @@ def _compute_principal_components(
     components = rows @ (axes[:, leading] / variances[leading] ** 0.25)
     components /= np.sqrt(np.mean(components**2))
     return components.T.reshape(-1, *pixels.shape[:2]).astype(np.float32)
-
-
-serve_old_names(__name__)

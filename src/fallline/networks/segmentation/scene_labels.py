@@ -12,7 +12,6 @@ import numpy.typing as npt
 import optax
 from jaxtyping import Array, Bool, Float, Int
 
-from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats, detached
 from ...core.errors import InputError, check_count, is_traced
@@ -174,6 +173,3 @@ def read_labels_and_names(
             "labels", got=f"no label of {', '.join(missing)}", expected="at least one labeled pixel of each class"
         )
     return labels, tuple(names)
-
-
-serve_old_names(__name__)

@@ -24,8 +24,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float
 
-from ..._deprecated import serve_old_names
-
 __all__ = ["FreeNet"]
 
 # The paper's channels at each level of the encoder and in the decoder, and its groups of channels for normalization.
@@ -193,6 +191,3 @@ def _reshape_to_channel_axis(values: Float[Array, " channels"], template: Array)
 def _upsample(x: FeatureMaps) -> FeatureMaps:
     """Double height and width by repeating each pixel."""
     return jnp.repeat(jnp.repeat(x, 2, axis=1), 2, axis=2)
-
-
-serve_old_names(__name__)

@@ -16,7 +16,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, Int, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.algorithms.solver import Solver
 from ...core.arrays import trees
 from ...core.compilation.compiling import jit_adaptive_effort
@@ -190,6 +189,3 @@ def _run_sgd(
     _, losses = jax.lax.scan(sgd_step, trees.drop_weak_types(x), jnp.asarray(batch_indices))
     late_mean = jnp.mean(losses[len(losses) // 2 :].astype(step_size.dtype))
     return _TrialLosses(late_mean, largest=jnp.max(jnp.where(jnp.isnan(losses), jnp.inf, losses)))
-
-
-serve_old_names(__name__)

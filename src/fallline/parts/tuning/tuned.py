@@ -10,7 +10,7 @@ import equinox as eqx
 import jax.numpy as jnp
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import current_name, serve_old_names
+from ..._deprecated import current_name
 from ...core.algorithms.solver import Solver, State, init_solver_state
 from ...core.arrays import trees
 from ...core.checkpoints.array_file import map_by_path
@@ -160,6 +160,3 @@ def _wrap_state(inner_state: State, tuning: Tuning) -> TunedState:
     x = tuning.point(inner_state.x)
     calls = counts_as_int32(inner_state.calls + tuning.calls)
     return TunedState(x, calls, inner_state, tuning, **tuning.fields(inner_state))
-
-
-serve_old_names(__name__)

@@ -22,7 +22,6 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import Array, Float, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
 from ...core.compilation.compiling import jit_run_once
@@ -412,6 +411,3 @@ def _check_distinct_codes(codes: Array | np.ndarray) -> None:
     if cross_correlations[first, second] > _MAX_CORRELATION:
         got = f"equal ones for the sources {first} and {second}"
         raise InputError("codes", got, expected="others: nothing else tells the sources apart")
-
-
-serve_old_names(__name__)

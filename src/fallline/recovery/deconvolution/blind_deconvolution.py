@@ -51,7 +51,6 @@ import equinox as eqx
 import numpy.typing as npt
 from jaxtyping import Array
 
-from ..._deprecated import renamed_keywords
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
 from ...core.errors import InputError
@@ -63,7 +62,6 @@ from .nonconvex_demixing import Deconvolved, nonconvex_demixing
 __all__ = ["blind_deconvolution"]
 
 
-@renamed_keywords(init="x0")
 @accepts_run_options
 def blind_deconvolution(
     codes: npt.ArrayLike,

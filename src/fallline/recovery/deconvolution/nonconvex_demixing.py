@@ -45,7 +45,6 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import Array, Float
 
-from ..._deprecated import renamed_keywords
 from ...core.algorithms.solver import Solver
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
@@ -171,7 +170,6 @@ class Deconvolved(eqx.Module, Result):
         )
 
 
-@renamed_keywords(init="x0")
 @accepts_run_options
 def nonconvex_demixing(
     codes: npt.ArrayLike,

@@ -9,7 +9,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.algorithms.solver import ONE_GRADIENT_CALL, Solver, State, evaluate
 from ...core.arrays import trees
 from ...core.objectives.problem import Problem
@@ -280,6 +279,3 @@ class PairSubgradient(_OnPairs):
             step_size=step_size,
             done=_is_negligible(step_size, x),
         )
-
-
-serve_old_names(__name__)

@@ -31,7 +31,6 @@ import optax
 import scipy.fft
 from jaxtyping import Array, Float, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.algorithms.optimizer import optimizer
 from ...core.objectives.problem import Problem
 from ...core.running import loop
@@ -274,6 +273,3 @@ def _evaluate_conjugates(potential: Potential, y: Array, x: Array) -> tuple[Arra
         return jnp.vdot(x, y) - value, jnp.sqrt(jnp.mean((gradient - x) ** 2))
 
     return jax.vmap(evaluate_pair)(y, x)
-
-
-serve_old_names(__name__)

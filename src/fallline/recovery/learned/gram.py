@@ -12,7 +12,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.compilation.compiling import jit_adaptive_effort, jit_run_once
 from ...core.errors import InputError
 from ...parts._number_types import Scalar
@@ -214,6 +213,3 @@ def _diagonalize_gram(op: Operator, dtype: np.dtype) -> tuple[np.ndarray, np.nda
     squared_norm = float(eigenvalues[-1])
     relative_values = eigenvalues[-rank:] / max(squared_norm, np.finfo(np.float64).tiny)
     return np.maximum(relative_values, 0).astype(dtype), eigenvectors[:, -rank:].astype(dtype), squared_norm
-
-
-serve_old_names(__name__)

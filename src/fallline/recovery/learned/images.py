@@ -5,8 +5,6 @@ from __future__ import annotations
 import numpy as np
 from jaxtyping import Float
 
-from ..._deprecated import serve_old_names
-
 __all__ = ["cut_into_tiles", "find_color_axis", "is_image", "list_pixel_axes"]
 
 _TILE_SIDE = 32
@@ -37,6 +35,3 @@ def cut_into_tiles(images: Float[np.ndarray, "n ..."]) -> Float[np.ndarray, "til
     windows = np.lib.stride_tricks.sliding_window_view(images, (1, *tile_shape))
     without_overlap = [slice(None, None, side) for side in tile_shape]
     return windows[:, *without_overlap].reshape(-1, *tile_shape)
-
-
-serve_old_names(__name__)

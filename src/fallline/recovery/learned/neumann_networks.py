@@ -58,7 +58,6 @@ import optax
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.algorithms.optimizer import optimizer
 from ...core.arrays import trees
 from ...core.arrays._keys import split_keys
@@ -531,6 +530,3 @@ def _check_network(network: Callable[[Signal], Signal], shape: tuple[int, ...], 
         raise InputError("network", got, expected) from error
     if getattr(output, "shape", None) != tuple(shape):
         raise InputError("network", got=f"a function that returns {trees.describe_array(output)}", expected=expected)
-
-
-serve_old_names(__name__)

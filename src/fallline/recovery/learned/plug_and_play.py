@@ -42,7 +42,6 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import Array, Float, Int, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.algorithms.solver import Solver, State, evaluate
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
@@ -482,6 +481,3 @@ class OnHost:
 
     def __call__(self, x: Array) -> Array:
         return on_host(self.function, x, x)
-
-
-serve_old_names(__name__)

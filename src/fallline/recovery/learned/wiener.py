@@ -16,7 +16,6 @@ import numpy.typing as npt
 import scipy.ndimage
 from jaxtyping import Array, Float, Inexact, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
 from ...core.compilation.compiling import jit_run_once
@@ -166,6 +165,3 @@ def to_real_rows(y: Array | np.ndarray) -> Float[np.ndarray, "n m"]:
     """Return a stack of measurements as real rows. Complex ones give their real parts, then their imaginary parts."""
     rows: Any = np.reshape(np.asarray(y), (len(y), -1))
     return np.hstack([rows.real, rows.imag] if np.iscomplexobj(rows) else [rows]).astype(np.float64)
-
-
-serve_old_names(__name__)

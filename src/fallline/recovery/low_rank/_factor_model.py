@@ -21,7 +21,6 @@ import numpy as np
 from jaxtyping import Float
 from scipy import sparse
 
-from ..._deprecated import serve_old_names
 from .._sweeps import Sweeps, UnrecordedSweeps
 from ._factorizations import balance_factors, truncated_svd
 from ._known_entries import KnownEntries, column_means, residual_structure_ratio
@@ -461,6 +460,3 @@ def _make_model_from_factors(known: KnownEntries, left: np.ndarray, right: np.nd
     return FactorModel(
         add_distributions(left, known.rows), add_distributions(right, known.columns), noise, has_settled=False
     )
-
-
-serve_old_names(__name__)

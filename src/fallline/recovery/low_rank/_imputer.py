@@ -10,7 +10,6 @@ from numpy.typing import ArrayLike
 from sklearn.linear_model import LogisticRegression
 from sklearn.utils.validation import check_is_fitted
 
-from ..._deprecated import serve_old_names
 from ...core.errors import join_first_names, warn_user
 from ...core.results._references import CitableEstimator
 from ...parts.scaling import column_names
@@ -336,6 +335,3 @@ def _warn_of_outliers(X: ArrayLike, table: Table) -> None:
     if has_outlier.any():
         names = join_first_names(np.array(column_names(X, table.shape[1]))[has_outlier].tolist(), MAX_NAMED)
         warn_user(f"X: outliers in {names} distort the filled entries; replace them by NaN, or take logarithms")
-
-
-serve_old_names(__name__)

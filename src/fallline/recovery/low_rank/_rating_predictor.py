@@ -9,7 +9,6 @@ from numpy.typing import ArrayLike
 from sklearn.base import BaseEstimator, RegressorMixin
 from sklearn.utils.validation import check_is_fitted
 
-from ..._deprecated import serve_old_names
 from ...core.arrays.inputs import as_float64, as_numpy
 from ...core.errors import InputError, check_flag, warn_user
 from ...core.models.tensors import is_tensor
@@ -289,6 +288,3 @@ def _convert_pairs(X: ArrayLike) -> pd.DataFrame:
     if missing.size:
         raise InputError("X", got=f"a missing label in row {missing[0]}", expected="a user and an item in each")
     return pairs
-
-
-serve_old_names(__name__)

@@ -29,7 +29,6 @@ from typing import Any, ClassVar
 import jax.numpy as jnp
 from jaxtyping import Array
 
-from ..._deprecated import serve_old_names
 from ...core.algorithms.solver import ONE_GRADIENT_CALL, Solver, State, evaluate
 from ...core.arrays import trees
 from ...core.errors import InputError, check_count, check_fraction, check_positive
@@ -125,6 +124,3 @@ def alternating_least_squares(tolerance: float = 1e-2, *, products: int = 50) ->
     check_fraction("tolerance", tolerance)
     check_count("products", products, 1)
     return AlternatingLeastSquares(tolerance, products)
-
-
-serve_old_names(__name__)

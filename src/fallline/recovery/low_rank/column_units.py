@@ -10,7 +10,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Float
 
-from ..._deprecated import serve_old_names
 from ...core.errors import is_traced, join_first_names, warn_user
 from ...core.results.result import suppress_divergence_warnings, warn_if_diverged
 from ...core.running._job import (
@@ -167,6 +166,3 @@ def _add_warning(result: Recovered, message: str) -> Recovered:
     """Issue a warning, and store it in the result."""
     warn_user(message)
     return dataclasses.replace(result, warnings=(*result.warnings, message))
-
-
-serve_old_names(__name__)

@@ -35,7 +35,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float
 
-from ..._deprecated import serve_old_names
 from ...core.algorithms.solver import ONE_GRADIENT_CALL, Solver, State
 from ...core.arrays import trees
 from ...core.errors import InputError, check_nonnegative
@@ -151,6 +150,3 @@ def completion_least_squares(ridge: float = 0.0) -> CompletionLeastSquares:
     """
     check_nonnegative("ridge", ridge)
     return CompletionLeastSquares(ridge)
-
-
-serve_old_names(__name__)

@@ -62,7 +62,6 @@ import numpy.typing as npt
 import optax
 from jaxtyping import Array, Float, Int, PyTree
 
-from ..._deprecated import renamed_keywords, serve_old_names
 from ...core.algorithms.optimizer import optimizer
 from ...core.algorithms.solver import Solver
 from ...core.arrays import trees
@@ -201,7 +200,6 @@ def _convert_entries(
     return i, j, v, shape
 
 
-@renamed_keywords(init="x0")
 @accepts_run_options
 def matrix_completion(
     rows: Int[Array | np.ndarray, " m"],
@@ -646,6 +644,3 @@ def _warn_of_few_entries(m: int, shape: tuple[int, ...], rank: int, psd: bool, m
         times = f"{m} entries are {m / freedom:.2g} times the {freedom} degrees of freedom"
         message = f"{times}; the method needs at least {min_oversampling:g} times (in theory n²p ≳ μ³ r³ n log³ n)"
         warn_user(message)
-
-
-serve_old_names(__name__)

@@ -52,7 +52,6 @@ import numpy as np
 import optax
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import renamed_keywords, serve_old_names
 from ...core.algorithms.optimizer import optimizer
 from ...core.algorithms.solver import Solver
 from ...core.arrays.inputs import as_floats
@@ -113,7 +112,6 @@ _METHODS_FOR_PSD = ("gradient", "scaled", "lbfgs")
 _METHODS_WITH_PENALTY = ("gradient", "lbfgs")
 
 
-@renamed_keywords(init="x0")
 @accepts_run_options
 def matrix_sensing(
     op: Operator | PyTree,
@@ -250,6 +248,3 @@ def warn_of_few_measurements(op: Operator, rank: int, psd: bool) -> None:
 def small_random(problem: Recovery, key: Array) -> PyTree:
     """Draw small normal factors. For a square matrix of spectral norm σ₁ their standard deviation is 0.01 √σ₁."""
     return random(_SMALL_START_DEVIATION * math.sqrt(max(problem.op.shape)))(problem, key)
-
-
-serve_old_names(__name__)

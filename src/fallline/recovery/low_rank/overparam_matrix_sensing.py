@@ -45,7 +45,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int
 
-from ..._deprecated import serve_old_names
 from ...core.algorithms.solver import ONE_GRADIENT_CALL, State
 from ...core.arrays import trees
 from ...core.errors import InputError, check_fraction, check_positive
@@ -186,6 +185,3 @@ def overparam_matrix_sensing(
     check_positive("threshold", threshold)
     check_fraction("threshold", threshold)
     return OverparamMatrixSensing(step_size, beta, threshold, has_defaults=has_defaults)
-
-
-serve_old_names(__name__)

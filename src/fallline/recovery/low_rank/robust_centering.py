@@ -14,7 +14,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.results.status import Ending
 from .._unmeasured import flag_unmeasured_unknowns
 from ..losses import Absolute
@@ -88,6 +87,3 @@ def solve_with_free_offset(problem: Recovery, solve: Callable[[Recovery], Recove
 
     # A result with `is_final=True` counts as a success whatever its status, so clear that flag.
     return dataclasses.replace(result, status=status, is_final=False)
-
-
-serve_old_names(__name__)

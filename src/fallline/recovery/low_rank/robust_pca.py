@@ -62,7 +62,6 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import Array, Bool, Float
 
-from ..._deprecated import accepts_solver_options, serve_old_names
 from ...core.algorithms.solver import ONE_GRADIENT_CALL, Solver, State, evaluate
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_float64, as_floats, as_numpy, check_numeric_leaves
@@ -392,7 +391,6 @@ def trimmed_gradient(
     return TrimmedGradient(step_size, incoherence, tolerance)
 
 
-@accepts_solver_options("recovery:trimmed_gradient", data=("y", "rank"))
 @accepts_run_options
 def robust_pca(
     y: npt.ArrayLike,
@@ -597,6 +595,3 @@ def _compute_column_deviations(matrix: np.ndarray, is_observed: np.ndarray | Non
     is_missing = False if is_observed is None else ~is_observed
     observed_entries = np.ma.masked_array(matrix, mask=is_missing, dtype=np.float64)
     return np.ma.filled(observed_entries.std(axis=0), 0)
-
-
-serve_old_names(__name__)

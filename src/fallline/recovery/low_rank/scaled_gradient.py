@@ -35,7 +35,6 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Float, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.algorithms.solver import ONE_GRADIENT_CALL, Solver, State, evaluate
 from ...core.arrays import trees
 from ...core.errors import InputError, check_positive
@@ -120,6 +119,3 @@ def scaled_gradient(step_size: float = 0.5) -> ScaledGradient:
     """
     check_positive("step_size", step_size)
     return ScaledGradient(step_size)
-
-
-serve_old_names(__name__)

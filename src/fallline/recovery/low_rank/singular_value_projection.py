@@ -34,7 +34,6 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float
 
-from ..._deprecated import serve_old_names
 from ...core.algorithms.solver import ONE_GRADIENT_CALL, Solver, State
 from ...core.arrays import trees
 from ...core.errors import InputError, check_count, check_positive
@@ -156,6 +155,3 @@ def singular_value_projection(step_size: float = 0.75, *, sweeps: int = 4) -> Si
     check_positive("step_size", step_size)
     check_count("sweeps", sweeps, 1)
     return SingularValueProjection(step_size, int(sweeps))
-
-
-serve_old_names(__name__)

@@ -55,7 +55,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from ..._deprecated import accepts_solver_options, serve_old_names
 from ...core.algorithms.solver import ONE_GRADIENT_CALL, Solver, State
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
@@ -348,7 +347,6 @@ def subgradient(
     return SubGM(step_size, decay, tolerance, noise, schedule)
 
 
-@accepts_solver_options("recovery:subgradient", data=("op", "y", "rank"))
 @accepts_run_options
 def subgm_robust_recovery(
     op: Operator | PyTree,
@@ -485,6 +483,3 @@ def _run_with_slow_enough_decay(problem: Recovery, start: Start, solver: SubGM, 
             # The longer run has not helped, and the earlier run has converged or the call was stopped.
             break
     return mark_if_stopped(result)
-
-
-serve_old_names(__name__)

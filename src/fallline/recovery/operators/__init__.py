@@ -10,7 +10,6 @@ For a matrix given by its factors, `mv_product` measures L Rᵀ, and `backprojec
 that can do this without a dense matrix override both.
 """
 
-from ..._deprecated import serve_old_names
 from .arguments import as_indices, as_plain, check_bytes, check_shape
 from .conversion import Lineax, as_operator
 from .dense import Dense, gaussian_measurements
@@ -38,6 +37,3 @@ __all__ = [
     "on_host",
     "structured_sensing",
 ]
-
-
-serve_old_names(__name__)

@@ -14,7 +14,6 @@ import numpy.typing as npt
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float
 
-from ..._deprecated import serve_old_names
 from ...core.arrays.inputs import as_floats
 from ...core.errors import InputError, check_count, check_flag
 from ...core.running.setup import as_random_key
@@ -212,6 +211,3 @@ def _interleave(z: Array | np.ndarray, axis: int = 0) -> Array:
         return cast(Array, z.view(np.finfo(z.dtype).dtype))
     stacked = jnp.stack([jnp.real(z), jnp.imag(z)], axis=axis + 1)
     return stacked.reshape(*z.shape[:axis], 2 * z.shape[axis], *z.shape[axis + 1 :])
-
-
-serve_old_names(__name__)

@@ -12,7 +12,6 @@ import numpy.typing as npt
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float, Int
 
-from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.errors import InputError, is_traced
 from ...parts._number_types import Count
@@ -206,6 +205,3 @@ def check_once(rows: Int[np.ndarray, " m"], columns: Int[np.ndarray, " m"], widt
         raise InputError(
             "rows and columns", got=f"the entry ({i}, {j}) {repetitions} times", expected="each entry once"
         )
-
-
-serve_old_names(__name__)

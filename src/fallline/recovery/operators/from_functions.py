@@ -13,7 +13,6 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.errors import InputError, check_positive, summarize_error
 from ...core.objectives.host_calls import call_on_host
@@ -182,6 +181,3 @@ def on_host(function: _Function, like: Array | jax.ShapeDtypeStruct, x: Array) -
     return trees.unflatten(
         call_on_host(call_flat, trees.flat_size(like), trees.flatten(x), user_functions=(function,)), like
     )
-
-
-serve_old_names(__name__)

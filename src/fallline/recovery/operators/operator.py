@@ -11,7 +11,6 @@ import jax.numpy as jnp
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float, Int
 
-from ..._deprecated import serve_old_names
 from ...core.compilation.compiling import jit_run_once
 from ...core.errors import InputError, is_traced
 from ...parts._number_types import Count
@@ -159,6 +158,3 @@ def compute_squared_row_norms(op: Operator) -> Float[Array, ...]:
     if is_exact:
         return jax.lax.fori_loop(0, op.size, add_probe, zeros)
     return jax.lax.fori_loop(0, _NUM_PROBES, add_probe, zeros) / _NUM_PROBES
-
-
-serve_old_names(__name__)

@@ -60,7 +60,6 @@ import numpy as np
 import optax
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import renamed_keywords, serve_old_names
 from ...core.algorithms.optimizer import optimizer
 from ...core.algorithms.solver import ONE_GRADIENT_CALL, Solver, State, evaluate
 from ...core.arrays import trees
@@ -225,7 +224,6 @@ METHODS: dict[str, Method] = {
 """The methods by name."""
 
 
-@renamed_keywords(init="x0")
 @accepts_run_options
 def phase_retrieval(
     op: Operator | PyTree,
@@ -380,6 +378,3 @@ def _warn_if_few_measurements(op: Operator, method: str, real: bool) -> None:
         f"y: {int(count)} measurements of {op.size} coordinates, {int(count) / op.size:.2g} of each, may be too few "
         f"for {method}: {definition.requirement_text}"
     )
-
-
-serve_old_names(__name__)

@@ -22,7 +22,6 @@ import numpy as np
 import scipy
 from jaxtyping import Inexact
 
-from ..._deprecated import serve_old_names
 from ...core.running._host_loop import run_host_loop
 from ...core.running._job import current_stop_reason
 from .groups import GROUPS
@@ -251,6 +250,3 @@ def _hermitian_part(a: np.ndarray) -> np.ndarray:
 
 def _adjoint(a: np.ndarray) -> np.ndarray:
     return np.swapaxes(a, -1, -2).conj()
-
-
-serve_old_names(__name__)

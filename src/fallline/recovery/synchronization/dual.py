@@ -17,7 +17,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, Inexact
 
-from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.compilation.compiling import QuickCompileJit
 from ...parts.linalg import Lanczos, extend_lanczos, max_ritz_error, tridiagonal_eigh
@@ -128,6 +127,3 @@ def _project_out(x: _Blocks, v: Inexact[Array, "n d 1"]) -> Inexact[Array, "n d 
 
 
 _compiled_extend_lanczos = QuickCompileJit(_extend_lanczos, ())
-
-
-serve_old_names(__name__)

@@ -9,7 +9,6 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import Array, Complex, Float, Int, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_float64, as_floats
 from ...core.errors import InputError, check_count
@@ -184,6 +183,3 @@ def _drop_repeated_pairs(i: _Indices, j: _Indices, scores: _Scores) -> tuple[_In
         pair = int(i[conflicts[0]]), int(j[conflicts[0]])
         raise InputError("differences", got=f"different ones for the pair {pair}", expected="one for each pair")
     return i[first_indices], j[first_indices], scores[first_indices]
-
-
-serve_old_names(__name__)

@@ -15,7 +15,6 @@ import numpy.typing as npt
 import scipy
 from jaxtyping import Array, Float, Inexact, Int, PyTree
 
-from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
 from ...core.errors import InputError, is_traced
@@ -246,6 +245,3 @@ def compute_leading_eigenpair(product: Callable[[Array], Array], start_vector: A
         _LANCZOS_STEPS,
     )
     return value, trees.unflatten(vector, start_vector)
-
-
-serve_old_names(__name__)

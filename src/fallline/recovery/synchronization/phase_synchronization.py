@@ -52,7 +52,6 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, Inexact, PyTree
 
-from ..._deprecated import renamed_keywords, serve_old_names
 from ...core.arrays import trees
 from ...core.compilation.compiling import QuickCompileJit
 from ...core.errors import InputError, check_choice, check_flag, check_nonnegative
@@ -118,7 +117,6 @@ class Synchronized(Result):
         return self.summary(str(self.status), f"agreement of the pairs {self.agreement:.2g}, {noise}", verdict)
 
 
-@renamed_keywords(init="x0")
 @accepts_run_options
 def phase_synchronization(
     pairs: PyTree,
@@ -368,6 +366,3 @@ def _estimate_noise(agreement: float, pairs: int, items: int) -> float:
         return math.inf
     mean_degree = 2 * pairs / items
     return math.sqrt(max(1 / agreement**2 - 1, 0.0) * pairs / redundant_pairs / mean_degree)
-
-
-serve_old_names(__name__)

@@ -38,7 +38,6 @@ import numpy.typing as npt
 from jax.tree_util import Partial
 from jaxtyping import Array, Bool, Float, Int
 
-from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
 from ...core.compilation.compiling import jit_adaptive_effort
@@ -268,6 +267,3 @@ def _run(product: Map, project: Map, x0: Array, shift: Array, tolerance: Array, 
     final = jax.lax.while_loop(should_continue, step, start)
     values = jax.lax.map(lambda x: jnp.real(jnp.vdot(x, product(x))), jnp.stack([start.x, final.x]))
     return PowerRun(final.x, final.steps, final.change, final.settled, values)
-
-
-serve_old_names(__name__)

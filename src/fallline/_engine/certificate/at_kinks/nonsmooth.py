@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from ...._deprecated import serve_old_names
 from ....core.results.calls import Calls
 from ....parts.kinks import Kinks, nearest_kinks
 from ...rounding import POINT_ERROR_IN_EPSILONS
@@ -282,6 +281,3 @@ def describe_kinks(kinks: Kinks) -> str:
     """Name the kinks at the point, and those that cannot be located, for a message."""
     located = [f"{count} of {name}" for name, count in sorted(kinks.operations_at_kink.items())]
     return ", ".join([*located, *kinks.unsupported_operations])
-
-
-serve_old_names(__name__)

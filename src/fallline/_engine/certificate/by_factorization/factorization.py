@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import numpy as np
 
-from ...._deprecated import serve_old_names
 from ...problem.active_set import ActiveSetModel
 from ..measurements import Measurements
 from ..rule import classify_face, default_tolerance
@@ -35,6 +34,3 @@ def note_dependent_constraints(measurements: Measurements, model: ActiveSetModel
     feasibility = measure_feasibility(model)
     if feasibility is not None and measurements.is_feasible and (repeated := feasibility.describe_dependence()):
         measurements.on_face = measurements.on_face._replace(reason=f"{measurements.on_face.reason}; {repeated}")
-
-
-serve_old_names(__name__)

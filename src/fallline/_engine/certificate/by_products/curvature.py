@@ -7,7 +7,6 @@ from collections.abc import Callable
 
 import numpy as np
 
-from ...._deprecated import serve_old_names
 from ..measurements import Finding, Shape
 from ..rule import NO_LOWER_VALUE, describe_saddle
 from .examination import DescentStep, Examination
@@ -188,6 +187,3 @@ def _search_weak_curvature(examination: Examination) -> DescentStep | None:
     value_error = examination.rise_from_rounding(1) + examination.value_noise
     min_decrease = examination.settings.tolerance * abs(examination.value) + _NOISE_MARGIN * value_error
     return descent if descent.decrease > min_decrease else None
-
-
-serve_old_names(__name__)

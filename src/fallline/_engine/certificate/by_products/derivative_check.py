@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import numpy as np
 
-from ...._deprecated import serve_old_names
 from .examination import Examination, draw_unit_vector
 from .face import deflate
 
@@ -110,6 +109,3 @@ def _estimate_gradient_error(examination: Examination, point_norm: float) -> flo
     """Estimate the gradient's error at a point of this norm, from rounding the point and from finite differences."""
     terms = examination.hessian_norm * point_norm + examination.face.gradient_terms
     return _GRADIENT_ERROR_IN_EPSILONS * examination.machine_epsilon * terms + examination.gradient_error
-
-
-serve_old_names(__name__)

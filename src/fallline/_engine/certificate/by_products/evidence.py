@@ -6,7 +6,6 @@ import functools
 
 import numpy as np
 
-from ...._deprecated import serve_old_names
 from ....parts.kinks import Kinks
 from ....parts.linalg import row_basis
 from ..at_kinks import nonsmooth, relu_networks, second_order
@@ -485,6 +484,3 @@ def _record_flat_directions(examination: Examination, spectrum: Spectrum) -> Non
         examination.record_flatness(flat_direction=null_vector, flat_part=to_user_step(flat_part))
     elif spectrum.direction is not None:  # Lanczos' lowest Ritz vector is a random flat direction already.
         examination.record_flatness(flat_direction=to_user_step(spectrum.direction))
-
-
-serve_old_names(__name__)

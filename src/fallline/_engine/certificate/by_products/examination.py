@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from ...._deprecated import serve_old_names
 from ....core.results.calls import Calls
 from ...problem.matrices import Matrix
 from ...rounding import POINT_ERROR_IN_EPSILONS, SUM_ERROR_IN_EPSILONS
@@ -343,6 +342,3 @@ class Examination:
     def record_flatness(self, **directions: np.ndarray) -> None:
         """Store some fields of `Flatness` in the measurements."""
         self.measurements.flatness = self.measurements.flatness._replace(**directions)
-
-
-serve_old_names(__name__)

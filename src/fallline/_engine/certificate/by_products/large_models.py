@@ -15,7 +15,6 @@ import jax
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from ...._deprecated import serve_old_names
 from ....core.arrays import trees
 from ....core.compilation.compiling import jit_with_problem
 from ....core.errors import InputError
@@ -211,6 +210,3 @@ def _detect_zero_minimum(first_order: GradientAtPoint, tolerance: float) -> tupl
     # A step in all weights can also make the loss of a deep network explode, so a second test must agree.
     is_near_zero = is_value_near_zero(value, first_order.flat_point, first_order.value_after_step, tolerance)
     return is_near_zero, Calls(value=2)
-
-
-serve_old_names(__name__)

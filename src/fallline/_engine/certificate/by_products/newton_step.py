@@ -11,7 +11,6 @@ import dataclasses
 
 import numpy as np
 
-from ...._deprecated import serve_old_names
 from ....parts.backends import backend_of
 from ....parts.linalg import conjugate_gradient
 from ..rule import MAX_CONTRACTION, MAX_HESSIAN_CHANGE
@@ -243,6 +242,3 @@ def _measure_hessian_change(
             break
         v = image / norm
     return norm
-
-
-serve_old_names(__name__)

@@ -6,7 +6,6 @@ import dataclasses
 
 import numpy as np
 
-from ...._deprecated import serve_old_names
 from .face import deflate
 
 __all__ = ["Spectrum", "dense_spectrum", "find_eigenvalues_in_user_units"]
@@ -99,6 +98,3 @@ def find_eigenvalues_in_user_units(
     symmetries_and_basis, _ = np.linalg.qr(units[:, None] * np.hstack([symmetries.T, basis]))
     user_basis = symmetries_and_basis[:, len(symmetries) :]
     return np.linalg.eigvalsh(user_basis.T @ user_hessian @ user_basis)
-
-
-serve_old_names(__name__)

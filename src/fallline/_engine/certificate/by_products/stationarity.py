@@ -18,7 +18,6 @@ from collections.abc import Callable
 
 import numpy as np
 
-from ...._deprecated import serve_old_names
 from ...rounding import RESOLUTION_IN_EPSILONS
 from ..measurements import Finding, Shape
 from ..rule import is_gain_negligible, is_step_short, length_scales
@@ -281,6 +280,3 @@ def _find_end_of_linear_decrease(decrease_at: Callable[[int], float], first: int
     while is_about_twice_previous(last + 1):
         last += 1
     return last
-
-
-serve_old_names(__name__)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import numpy as np
 
-from ...._deprecated import serve_old_names
 from ...constrained.multipliers import estimate_multipliers, fit_multipliers
 from ...plan import MAX_SMALL_PROBLEM_SIZE
 from ...problem.linearization import Linearization, Slacks
@@ -216,6 +215,3 @@ def _keep_near_limits(slacks: Slacks, values: np.ndarray, machine_epsilon: float
     above = np.where(is_near & (slacks.above <= slacks.below), slacks.above, np.inf)
     is_equation = interval == 0
     return Slacks(np.where(is_equation, 0, below), np.where(is_equation, 0, above))
-
-
-serve_old_names(__name__)

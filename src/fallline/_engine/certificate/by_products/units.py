@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import numpy as np
 
-from ...._deprecated import serve_old_names
 from .face import Product
 
 __all__ = ["choose_units", "estimate_curvatures", "measure_curvatures"]
@@ -81,6 +80,3 @@ def choose_units(curvatures: np.ndarray, floors: np.ndarray, normals: np.ndarray
     max_exponent = int(_MAX_EXPONENT_FRACTION * np.finfo(dtype).maxexp)
     units = 2.0 ** np.clip(np.floor(np.log2(units)), 0, max_exponent)
     return units if units.max() >= _MIN_UNIT_RATIO else np.ones(len(units))
-
-
-serve_old_names(__name__)

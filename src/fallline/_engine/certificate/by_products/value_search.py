@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ...._deprecated import serve_old_names
 from ...rounding import POINT_ERROR_IN_EPSILONS, SUM_ERROR_IN_EPSILONS
 from ..measurements import Finding, Shape
 from ..rule import AT_LOWER_BOUND
@@ -136,6 +135,3 @@ def _choose_rays(examination: Examination, symmetries: np.ndarray | None, *, sea
 
     pairs = zip(directions, curvatures, strict=True)
     return [make_ray(sign * direction, curvature) for direction, curvature in pairs for sign in (1, -1)]
-
-
-serve_old_names(__name__)
