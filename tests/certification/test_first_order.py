@@ -294,7 +294,7 @@ def find_users(*names):
     users = set()
     for file in SOURCE.rglob("*.py"):
         text = file.read_text("utf-8")
-        if "_deprecated" in file.parts or not any(name in text for name in names):
+        if not any(name in text for name in names):
             continue
         nodes = list(ast.walk(ast.parse(text)))
         compared = {part for node in nodes if isinstance(node, ast.Compare) for part in ast.walk(node)}

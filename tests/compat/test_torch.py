@@ -97,20 +97,6 @@ def test_the_first_test_of_a_large_module_does_not_hide_its_minimum():
     assert "module.float()" in fl.certify(bowl, module.bfloat16(), args=(1.0,)).reason
 
 
-def test_the_names_of_release_0_2_still_work(autoencoder):
-    from fallline.diagnosis.diagnose import diagnose_training
-
-    with pytest.warns(DeprecationWarning, match="is deprecated"):
-        from fallline.compat import torch_training
-
-        call = torch_training.functional_loss(torch, autoencoder, reconstruction)
-        value = torch_training.as_array(torch, call(dict(autoencoder.named_parameters())))
-        training = torch_training.TorchTraining(
-            torch, lambda module, x: ((module(x) - x) ** 2).mean(), autoencoder, DATA.numpy().reshape(5, 10, 5), None
-        )
-    assert diagnose_training(training, 0, 1, None, False).loss.value == pytest.approx(value, rel=1e-5)
-
-
 def test_what_cannot_be_used_is_refused(autoencoder):
     random = torch.nn.Sequential(torch.nn.Dropout(), autoencoder)
     with pytest.raises(fl.InputError, match=r"loss: got .* at the same point; expected .*module.eval\(\)"):

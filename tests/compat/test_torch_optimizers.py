@@ -311,12 +311,6 @@ def test_a_state_that_keeps_the_gradient_does_not_share_its_memory():
     assert weight.tolist() == [-11] * 64
 
 
-def test_psgd_takes_the_deprecated_seed_as_its_key():
-    with pytest.warns(DeprecationWarning, match="seed"):
-        (group,) = ft.PSGD(network().parameters(), seed=3).param_groups
-    assert (group["key"], group["curvature"]) == (3, "fisher")
-
-
 @EACH_NATIVE
 def test_a_distributed_checkpoint_resumes_a_model_whose_first_layer_is_frozen(make):
     from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict, set_optimizer_state_dict

@@ -1,4 +1,4 @@
-"""Runs of Ferret and of a federated PyTorch module. Release 7a1f4e5 and all later code can run this.
+"""Runs of Ferret and of a federated PyTorch module. Release 0a47f28 and all later code can run this.
 
     PYTHONPATH=<a checkout>/src python tests/releases/stored_federations.py tests/releases/files/<commit>_federations
 
@@ -6,16 +6,15 @@ It writes a checkpoint after `STORED_ROUNDS` rounds, and beside it the weights o
 """
 
 import sys
-import warnings
 from pathlib import Path
 
 import jax
 import numpy as np
 
 import fallline as fl
-
-with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # the path that the releases have
-    from fallline.federated.parties import Agreement, Server, handle_message
+from fallline.federated._deployment.agreement import Agreement
+from fallline.federated._deployment.node import handle_message
+from fallline.federated._deployment.server import Server
 
 STORED_ROUNDS = 3
 ROUNDS = 6

@@ -7,6 +7,8 @@ that the two libraries wrote.
 import dataclasses
 import importlib
 import json
+import pkgutil
+import re
 import sys
 from pathlib import Path
 
@@ -33,21 +35,28 @@ def list_fields(cls):
     return [field.name for field in dataclasses.fields(cls) if not field.metadata.get("static")]
 
 
+def list_annotated_classes(cls):
+    """List the classes that the annotations of a class's fields name."""
+    scope = vars(sys.modules[cls.__module__])
+    return [scope[word] for word in re.findall(r"\w+", str(cls.__annotations__)) if isinstance(scope.get(word), type)]
+
+
 def find_models():
     """Find the pytree classes that can be called and are no solvers or problems, and the classes of their fields."""
-    from releases.snapshot import annotated_classes, is_ours, module_paths
-
-    packages = ("inference", "landscape", "networks", "policy", "recovery", "transport")
-    modules = [importlib.import_module(f"fallline.{path}") for path in module_paths() if path.startswith(packages)]
-    classes = {cls for module in modules for cls in vars(module).values() if isinstance(cls, type) and is_ours(cls)}
+    packages = [fl.inference, fl.landscape, fl.networks, fl.policy, fl.recovery, fl.transport]
+    found = (
+        module for package in packages for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
+    )
+    modules = [importlib.import_module(module.name) for module in found]
+    classes = {cls for module in modules for cls in vars(module).values() if isinstance(cls, type)}
+    classes = {cls for cls in classes if cls.__module__.startswith("fallline.")}
     pytrees = {cls for cls in classes if issubclass(cls, eqx.Module | tuple)}
     pytrees = {cls for cls in pytrees if not issubclass(cls, fl.Solver | fl.Problem) and cls.__name__[0] != "_"}
     waiting = [cls for cls in pytrees if "__call__" in dir(cls)]
     models = set()
     while waiting:
         models.add(cls := waiting.pop())
-        parts = pytrees.intersection(annotated_classes(cls)) - models
-        waiting += [part for part in parts if part.__name__ in str(cls.__annotations__)]
+        waiting += pytrees.intersection(list_annotated_classes(cls)) - models
     return models
 
 

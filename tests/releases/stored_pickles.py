@@ -9,11 +9,13 @@ It prints what the release could not make, pickle or save. Names of calls after 
 
 import contextlib
 import dataclasses
+import dis
 import enum
 import functools
 import importlib
 import inspect
 import io
+import itertools
 import json
 import pickle
 import sys
@@ -154,9 +156,15 @@ class Pickler(pickle.Pickler):
         return "user's" if str(module).startswith(("conformance", "__main__")) else None
 
 
-class Unpickler(pickle.Unpickler):
-    def persistent_load(self, name):
-        return {"user's": wells, "relu": jax.nn.relu, "local": lambda x=0.0: wells(x)}[name]
+def unpickle(content, unpickler_class=pickle.Unpickler):
+    """Load a pickle, with stand-ins for what `Pickler` has left out."""
+    stand_ins = {"user's": wells, "relu": jax.nn.relu, "local": lambda x=0.0: wells(x)}
+
+    class Unpickler(unpickler_class):
+        def persistent_load(self, name):
+            return stand_ins[name]
+
+    return Unpickler(io.BytesIO(content)).load()
 
 
 def is_ours(value):
@@ -167,6 +175,17 @@ def stored_attributes(value):
     if dataclasses.is_dataclass(value) and not hasattr(value, "__dict__"):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
     return value._asdict() if hasattr(value, "_asdict") else getattr(value, "__dict__", {})
+
+
+def assigned_attributes(member):
+    """The attributes that a method assigns to `self`."""
+    function = inspect.unwrap(member) if inspect.isfunction(member) else None
+    if not inspect.isfunction(function) or dis.opmap["STORE_ATTR"] not in function.__code__.co_code[::2]:
+        return frozenset()
+    pairs = itertools.pairwise(dis.get_instructions(function))
+    return frozenset(
+        store.argval for load, store in pairs if store.opname == "STORE_ATTR" and load.argrepr.endswith("self")
+    )
 
 
 def walk(value, path="", parents=()):
@@ -281,7 +300,7 @@ def write(file, *names):
                 Pickler(stream := io.BytesIO()).dump(value := call())
                 content = stream.getvalue()
                 assert len(content) <= MAX_BYTES, "too large"
-                numbers[name] = read_numbers(name, Unpickler(io.BytesIO(content)).load())
+                numbers[name] = read_numbers(name, unpickle(content))
                 archive.writestr(name, content)
                 if hasattr(fl, "Result") and hasattr(value, "_repr_mimebundle_") and not hasattr(value, "get_params"):
                     save_result(value, results, name)

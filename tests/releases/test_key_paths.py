@@ -1,4 +1,4 @@
-"""Flax, Orbax and Optax find the arrays of released states and models, which they know by the names of fields."""
+"""Flax and Orbax find the arrays of released states and models, which they know by the names of fields."""
 
 import functools
 import json
@@ -16,9 +16,10 @@ from flax import nnx
 from releases.stored_key_paths import build_trees, list_fields, list_state_paths
 
 import fallline as fl
-from fallline._deprecated import current_name
+from fallline._stored.field_names import current_name
+from fallline._stored.places import find_current_place
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.* is deprecated; use :DeprecationWarning")]
+pytestmark = pytest.mark.slow
 
 FILES = Path(__file__).resolve().parent / "files"
 BEFORE_RENAMING = "fa6809c"
@@ -33,7 +34,7 @@ def test_states_and_models_keep_their_key_paths(release):
             paths = [re.sub("lam$", "default_damping", path.replace("alive", "mask")) for path in paths]
         assert list_state_paths(name) == paths, name
     for place, fields in stored["models"].items():
-        cls = pkgutil.resolve_name(place)
+        cls = pkgutil.resolve_name(":".join(find_current_place(*place.split(":"))))
         if release == BEFORE_RENAMING:
             fields = [current_name(cls, field) for field in fields]
         assert list_fields(cls) == fields, place
@@ -77,13 +78,6 @@ def test_the_state_of_an_nnx_optimizer_is_restored_from_its_old_names(as_tree, i
         read = functools.partial(checkpointer.restore, tmp_path / "old")
         restored = fl.compat.restore(read, [as_tree(build_optimizer(0)), own])
     jax.tree.map(np.testing.assert_array_equal, restored, [as_tree(trained), own])
-
-
-def test_optax_finds_the_damping_of_m_fac_by_both_names():
-    state = build_trees(key=1)["m_fac"]
-    assert optax.tree.get(state, "lam") == optax.tree.get(state, "default_damping") == pytest.approx(1.4)
-    with pytest.raises(KeyError, match="lam"):
-        optax.tree.set(state, lam=1.0)
 
 
 @pytest.mark.parametrize("release", [BEFORE_RENAMING, "55a992f"])

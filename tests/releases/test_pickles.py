@@ -1,9 +1,10 @@
 """The results, solvers, states and estimators that each release pickled load whole, and give the same numbers."""
 
 import dataclasses
-import io
+import importlib.util
 import json
-import re
+import pickle
+import pkgutil
 import subprocess
 import sys
 import zipfile
@@ -13,17 +14,17 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from releases.snapshot import assigned_attributes
-from releases.stored_pickles import Unpickler, answer, checksum, is_ours, stored_attributes, walk
+from releases.renamed_members import read_path
+from releases.stored_pickles import answer, assigned_attributes, checksum, is_ours, unpickle, walk
 
 import fallline as fl
 from conformance.cases import CASES
 from conformance.results import check_result
-from fallline._deprecated import stored_name
-from fallline._deprecated.members import renamed_attributes
+from fallline._stored import places, renamed, states
+from fallline._stored.pickles import Unpickler
 from fallline.core.results._outcome import Outcome
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.* is deprecated; use :DeprecationWarning")]
+pytestmark = pytest.mark.slow
 
 RELEASES = (
     "1e5e96e",
@@ -38,6 +39,9 @@ RELEASES = (
     "03efb92",
     "398cef3",
 )
+SOURCE = Path(fl.__file__).parent
+SOURCE_FILES = set(SOURCE.rglob("*.py"))
+SINCE_0_6 = RELEASES[RELEASES.index("0a47f28") :]
 
 
 def read(release, name):
@@ -45,8 +49,8 @@ def read(release, name):
         return archive.read(name)
 
 
-def load(release, name):
-    return Unpickler(io.BytesIO(read(release, name))).load()
+def load(release, name, unpickler_class=Unpickler):
+    return unpickle(read(release, name), unpickler_class)
 
 
 def missing_attributes(value):
@@ -55,24 +59,29 @@ def missing_attributes(value):
     return [name for name in {*names, *assigned_attributes(type(value).__init__)} if not hasattr(value, name)]
 
 
-def find_faults(release, name, numbers):
-    value = load(release, name)
+def find_faults(value, name, numbers):
     for _, part in walk(value):
         if is_ours(part) and (missing := missing_attributes(part)):
             yield f"{type(part).__module__}:{type(part).__name__} lacks {sorted(missing)}"
     for path, expected in numbers.items():
-        number = checksum(answer(name, value) if path == "answer" else eval(f"value{path}"))
+        number = checksum(answer(name, value) if path == "answer" else read_path(value, path))
         if number != pytest.approx(expected, rel=1e-4, abs=1e-5):
             yield f"{path} gives {number}, not {expected}"
     assert str(value)
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_every_pickle_loads_whole(release):
+@pytest.mark.parametrize(
+    ("release", "unpickler_class"),
+    [
+        *(pytest.param(release, Unpickler, id=release) for release in RELEASES),
+        *(pytest.param(release, pickle.Unpickler, id=f"{release}-plain") for release in SINCE_0_6),
+    ],
+)
+def test_every_pickle_loads_whole(release, unpickler_class):
     faults = []
     for name, numbers in json.loads(read(release, "numbers.json")).items():
         try:
-            faults += (f"{name}: {fault}" for fault in find_faults(release, name, numbers))
+            faults += (f"{name}: {fault}" for fault in find_faults(load(release, name, unpickler_class), name, numbers))
         except Exception as error:
             faults.append(f"{name}: {error!r}")
     assert not faults, "\n".join(faults)
@@ -98,22 +107,14 @@ def test_every_kind_of_result_is_saved_and_loads_in_a_new_process(tmp_path, chil
     assert len(texts) > 70
 
 
-def list_fields_without_stored_name(value, path):
-    """List the renamed fields on a path of the last release, such as `.here.u`, whose rows lack `Stored`."""
-    for attribute in re.finditer(r"\.(\w+)", path):
-        owner = eval(f"value{path[: attribute.start()]}")
-        new = renamed_attributes(type(owner)).get(attribute[1])
-        if new in stored_attributes(owner) and stored_name(type(owner), new) != attribute[1]:
-            yield f"{type(owner).__name__}.{attribute[1]}"
-
-
-def test_the_fields_of_solvers_and_states_keep_their_stored_names():
-    fields = set()
-    for name, paths in json.loads(read(RELEASES[-1], "numbers.json")).items():
-        if name.startswith(("solver.", "state.")):
-            value = load(RELEASES[-1], name)
-            fields.update(field for path in paths for field in list_fields_without_stored_name(value, path))
-    assert not fields, "these rows of MEMBERS need `Stored`"
+def test_the_tables_name_classes_and_functions_of_today():
+    tables = (renamed.STORED_FIELDS, renamed.PICKLED_ATTRIBUTES, states.ADDED_ATTRIBUTES, states.CONVERSIONS)
+    for place in {*places.MOVED_NAMES.values(), *states.OLD_TUPLES}.union(*tables):
+        found = pkgutil.resolve_name(f"fallline.{place}")
+        assert place in places.MOVED_NAMES.values() or places.place_of(found) == place
+    for old, new in places.MOVED_MODULES.items():
+        assert importlib.util.find_spec(f"fallline.{new}"), new
+        assert not {SOURCE / f"{old.replace('.', '/')}{end}" for end in (".py", "/__init__.py")} & SOURCE_FILES, old
 
 
 def list_settings(solver):

@@ -1,8 +1,8 @@
-"""A run continues from its files after fields were renamed by rows with `Stored`."""
+"""A run continues from its files after fields were renamed by rows of `STORED_FIELDS`."""
 
 import dataclasses
-import pickle
 from typing import NamedTuple
+from unittest import mock
 
 import equinox as eqx
 import jax
@@ -11,14 +11,18 @@ import numpy as np
 import pytest
 
 import fallline as fl
-from fallline._deprecated import printable_as_stored, stored_paths
-from fallline._deprecated.members import serve_old_members
-from fallline._deprecated.pickles import accept_old_pickles
-from fallline._deprecated.stored_names import Stored
+from fallline._stored.field_names import printable_as_stored, stored_paths
+from fallline._stored.renamed import STORED_FIELDS
 from fallline.core.algorithms.solver import Solver, State
 from fallline.core.checkpoints import run_identity
 from fallline.core.running._host_loop import run_host_loop
 from fallline.core.running._job import accepts_run_options
+
+
+@pytest.fixture(autouse=True)
+def restore_the_table():
+    with mock.patch.dict(STORED_FIELDS):
+        yield
 
 
 def define(kind, name, fields, renames, bases=()):
@@ -34,7 +38,7 @@ def define(kind, name, fields, renames, bases=()):
         if kind == "dataclass":
             jax.tree_util.register_dataclass(cls)
     cls.__module__ = "fallline.core.algorithms.solver"
-    serve_old_members(cls, {old: Stored(new) for old, new in renames.items()})
+    STORED_FIELDS[f"core.algorithms.solver:{name}"] = renames
     return cls
 
 
@@ -58,7 +62,7 @@ def make_momentum_solver(*, is_renamed, rate=0.25):
 
 def test_a_compiled_run_continues_and_knows_its_settings(tmp_path, monkeypatch):
     def run(solver, steps):
-        return fl.minimize(jnp.square, 8.0, solver, steps=steps, record=("value", "size"), checkpoint=tmp_path)
+        return fl.minimize(jnp.square, 8.0, solver, steps=steps, checkpoint=tmp_path)
 
     run(make_momentum_solver(is_renamed=False), steps=1)
     monkeypatch.setattr(run_identity, "describe_software", lambda: {"fallline": "a later release"})
@@ -66,7 +70,6 @@ def test_a_compiled_run_continues_and_knows_its_settings(tmp_path, monkeypatch):
         run(make_momentum_solver(is_renamed=True, rate=0.125), steps=2)
     solution = run(make_momentum_solver(is_renamed=True), steps=2)
     assert solution.x == 0  # without the stored velocity it would be 2
-    np.testing.assert_array_equal(solution.history["size"], [0, 4, 4])
     assert ".state.v" in fl.read_checkpoint(tmp_path).arrays
 
 
@@ -104,16 +107,3 @@ def test_a_name_changes_only_in_its_own_class(kind):
     renamed = build({"here": "current"})
     assert stored_paths(renamed) == [".current.here['current']", ".rest[1].here"]
     assert eqx.tree_pformat(printable_as_stored(renamed)) == eqx.tree_pformat(build({}))
-
-
-class Renamed:
-    current: int
-
-
-def test_a_pickle_has_plain_names():
-    serve_old_members(Renamed, {"here": Stored("current")})
-    accept_old_pickles(Renamed, None, None)
-    restored = Renamed.__new__(Renamed)
-    restored.__setstate__({"here": 1})
-    assert restored.current == 1
-    assert b"Stored" not in pickle.dumps(restored)

@@ -19,10 +19,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as numpy_st
-from releases.snapshot import assigned_attributes
+from releases.stored_pickles import assigned_attributes
 
 import fallline as fl
-from fallline._deprecated import current_name, stored_name
+from fallline._stored.field_names import current_name, stored_name
 from fallline.core.checkpoints.array_file import read_arrays, write_arrays
 from fallline.core.results._outcome import Outcome
 from fallline.solvers._saved_classes import find_class, find_tag, read_schema, select_fields

@@ -171,9 +171,9 @@ def source_hash(module: str, without: str | None = None) -> str:
     """Hash a module and the modules of fallline that it imports, directly or not.
 
     Imports of the core, the default solver, the entry points and the package `without` are not followed. Nor do
-    comments, docstrings, annotations, local names and the aliases of earlier releases count.
+    comments, docstrings, annotations and local names count.
     """
-    skipped = tuple(f"{package}." for package in (*_SHARED_PACKAGES, "fallline._deprecated", without) if package)
+    skipped = tuple(f"{package}." for package in (*_SHARED_PACKAGES, "fallline._stored", without) if package)
     pending = [module]
     sources = {}
     while pending:

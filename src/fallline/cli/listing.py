@@ -8,7 +8,6 @@ import inspect
 from collections.abc import Mapping
 from typing import Any
 
-from .._deprecated import old_method_keys
 from ..claims._standing import Standing, standing
 from ..claims.evidence import claims_of, finding_of, is_stale
 from ..claims.evidence import committed as load_saved_evidence
@@ -159,7 +158,6 @@ def _method_as_json(method: Entry) -> dict[str, Any]:
     # The summary also says whether the method's code has changed since these results were saved.
     summary = _summarize_method(method, evidence, checks_staleness=True)
     main_result_of_paper = dataclasses.asdict(method.headline)
-    deprecated_keys = old_method_keys(method)  # for scripts that still read them
     beside_peer = standing(method)
     return {
         **_describe_interface(method),
@@ -171,7 +169,6 @@ def _method_as_json(method: Entry) -> dict[str, Any]:
         "headline": main_result_of_paper,
         **summary,
         "claims": _claims_with_evidence(method, evidence),
-        **deprecated_keys,
     }
 
 

@@ -17,6 +17,7 @@ import jax
 from cyclopts import Parameter
 from jaxtyping import PyTree
 
+from .._stored.options import upgrade_command
 from ..core._atomic_write import write_atomically
 from ..core.algorithms.solver import Solver
 from ..core.checkpoints.checkpoint import Checkpoint, CheckpointError
@@ -278,6 +279,8 @@ def _call_from_json(saved_call: dict[str, Any]) -> _SolveCall:
 
     # JSON has turned the repeated flags `--set` and `--option` from tuples into lists.
     fields |= {"set": tuple(fields["set"]), "option": tuple(fields["option"])}
+    if fields["solver"] is not None:
+        fields["solver"], fields["set"] = upgrade_command(fields["solver"], fields["set"])
 
     # Releases 0.5.0 and 0.6.0 stored a flag for revision 1, and earlier ones had no drivers.
     revision = saved_call.get("driver_revision")

@@ -20,7 +20,6 @@ import optax
 from jaxtyping import Array, PyTree
 from optax import contrib
 
-from .._deprecated import current_options, current_solver_name
 from ..claims.registry import Entry, catalog
 from ..core.algorithms.optimizer import optimizer
 from ..core.algorithms.solver import Solver
@@ -361,9 +360,7 @@ def choose_solver(name: str, chosen_options: Mapping[str, Any], seed: int) -> So
 
     **Raises:** `InputError` for an unknown name, or an option that cannot be used.
     """
-    name = current_solver_name(name)
     factory, is_transformation = _find_factory(name)
-    chosen_options = current_options(factory, chosen_options)
     parameters = inspect.signature(factory).parameters
     _check_solver_options(name.replace("_", "-"), chosen_options, parameters)
 

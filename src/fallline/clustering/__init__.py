@@ -36,6 +36,3 @@ if not TYPE_CHECKING:  # or a type checker would accept any name
 
             return getattr(estimators, name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-
-# In the first release these names were the modules, not the functions.

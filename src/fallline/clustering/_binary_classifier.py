@@ -131,7 +131,7 @@ class SimpleBinaryClassifier(
         check_is_fitted(self, "levels_")
         if not self.projections_:
             raise InputError("X", got="points for a classifier of bits", expected="its own bits: `predict_bits`")
-        lower, upper = getattr(self, "limits_", (-np.inf, np.inf))  # A model pickled by release 0.4.0 has none.
+        lower, upper = self.limits_
         points = prepare_new_points(self, X)
         features = np.clip(points, lower, upper).astype(points.dtype, copy=False)
         for projection, levels in zip(self.projections_, self.levels_, strict=True):

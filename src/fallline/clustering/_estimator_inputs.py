@@ -64,7 +64,7 @@ def learn_scales(estimator: _Estimator, X: ArrayLike, points: Points, rows: slic
 def prepare_new_points(estimator: _Estimator, X: ArrayLike) -> Points:
     """Check new points, and standardize them if the fitted estimator does."""
     points = cast(Points, validate_data(estimator, masked_to_nan(X), reset=False, dtype=np.float64))
-    scales: ColumnScales | None = getattr(estimator, "scales_", None)  # one that an earlier version pickled has none
+    scales = estimator.scales_
     return points if scales is None else scales.standardize(points)
 
 

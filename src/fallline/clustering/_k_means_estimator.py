@@ -232,7 +232,7 @@ class PowerKMeans(CitableEstimator, ClassNamePrefixFeaturesOutMixin, Transformer
         check_is_fitted(self)
         if sparse.issparse(X):  # A shift would make them dense.
             return self._check_points(X, reset=False).astype(np.float64), self.cluster_centers_.astype(np.float64)
-        scales: ColumnScales | None = getattr(self, "scales_", None)  # one that an earlier version pickled has none
+        scales = self.scales_
         centers = self.cluster_centers_ if scales is None else scales.standardize(self.cluster_centers_)
         origin = np.median(centers, axis=0)  # The mean would follow an outlier, and the distances lose their digits.
         return prepare_new_points(self, X) - origin, centers - origin

@@ -8,7 +8,7 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
-from .._deprecated.stored_names import with_stored_paths
+from .._stored.field_names import with_stored_paths
 from ..core.errors import InputError
 
 __all__ = ["restore"]

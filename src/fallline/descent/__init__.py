@@ -97,5 +97,3 @@ __all__ = [
     "theory_inner_steps",
     "theory_parameters",
 ]
-
-# In the first release these names were the modules, not the functions.

@@ -104,5 +104,3 @@ __all__ = [
     "topk_sparsified",
     "unreliable_network",
 ]
-
-# In the first release these names were the modules, not the functions.

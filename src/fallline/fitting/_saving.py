@@ -12,8 +12,8 @@ import jax
 import numpy as np
 from jaxtyping import ArrayLike, PyTree
 
-from .._deprecated import with_current_names, with_stored_names
 from .._engine.problem.problem import HostProblem
+from .._stored.field_names import with_current_names, with_stored_names
 from ..core.checkpoints.array_file import read_arrays, reporting_damaged_file, require_content
 from ..core.errors import InputError, warn_user
 from ..solvers import saving

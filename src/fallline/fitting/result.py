@@ -16,7 +16,6 @@ import numpy as np
 from jaxtyping import PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import with_current_names
 from .._engine.problem.active_set import ActiveSetModel
 from .._engine.problem.conversion import real_vector
 from .._engine.problem.matrices import dense
@@ -693,5 +692,5 @@ def reduce_with_pickled_model(result: Result, state: dict[str, object]) -> tuple
 def _unpickled(kind: type[Result], state: bytes) -> Result:
     """Restore a pickled result. Pickles refer to this function by its name."""
     result = object.__new__(kind)
-    vars(result).update(with_current_names(kind, pickle.loads(state)))
+    vars(result).update(pickle.loads(state))
     return result

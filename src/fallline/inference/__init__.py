@@ -114,6 +114,3 @@ if not TYPE_CHECKING:  # or a type checker would accept any name
 
             return ConfidenceRegressor
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-
-# In the first release these names were the modules, not the functions.

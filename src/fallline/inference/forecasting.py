@@ -108,8 +108,6 @@ _MAX_NEGATIVE_PROBABILITY = 0.05  # A forecast of a nonnegative series gets a no
 _OUTLIER_DEVIATION_RATIO = 3  # Outliers dominate if the standard deviation is this many times its robust estimate.
 _COVERAGE_TOLERANCE = 0.05  # A backtest does not fail if its coverage is at most this far below the level.
 
-_Futures = Futures  # the name under which older pickled forecasts have it
-
 # A function from the past of a series to its futures: those for draws of the parameters, and those for their estimate.
 _Forecaster = Callable[[Observations, np.random.Generator], tuple[Futures, Futures]]
 

@@ -98,6 +98,3 @@ __all__ = [
     "training_complexity",
     "transformers_as_svm",
 ]
-
-
-# In the first release these names were the modules, not the functions.

@@ -20,7 +20,8 @@ import numpy as np
 import scipy
 from jaxtyping import PyTree
 
-from .._deprecated import with_current_names
+from .._stored.field_names import with_current_names
+from .._stored.states import upgrade
 from ..core.algorithms.solver import State
 from ..core.checkpoints.array_file import require_content
 from ..core.models.tensors import as_tensor, import_torch
@@ -187,7 +188,7 @@ def _build_record(cls: PyTree, stored: dict[str, PyTree]) -> object:
     else:
         instance = object.__new__(cls)
     if fields:
-        getattr(instance, "__setstate__", vars(instance).update)(fields)
+        getattr(instance, "__setstate__", vars(instance).update)(upgrade(cls, fields))
     return instance._from_file() if hasattr(cls, "_from_file") else instance
 
 

@@ -20,7 +20,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import PyTree
 
-from .._deprecated import with_stored_names
+from .._stored.field_names import with_stored_names
 from ..core.algorithms.solver import State
 from ..core.errors import InputError
 from ..core.models.tensors import as_array, is_tensor, is_torch_module

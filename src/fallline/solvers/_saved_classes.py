@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 from jaxtyping import PyTree
 
-from .._deprecated import stored_name
-from .._deprecated.places import current
+from .._stored.field_names import stored_name
+from .._stored.places import find_current_place
 from ..core.checkpoints.array_file import require_content
 
 __all__ = ["SavedClass", "find_class", "find_tag", "find_tag_of_place", "read_schema", "select_fields"]
@@ -48,8 +48,8 @@ def find_tag(cls: type) -> str | None:
 
 def find_tag_of_place(place: str) -> str | None:
     """Return the tag of the class that release 0.7.0 stored as `module:name`, wherever it is today."""
-    package, _, rest = place.partition(".")
-    return _index_tags().get(f"fallline.{current(rest)}" if package == "fallline" else place)
+    module, _, name = place.partition(":")
+    return _index_tags().get(":".join(find_current_place(module, name)))
 
 
 def find_class(tag: str) -> PyTree:

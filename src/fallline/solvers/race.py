@@ -359,6 +359,9 @@ class Race(Outcome):
         return f"<Race: {', '.join(f'{row.name} {row.value:.6g}' for row in self.table())} at cost {self.cost:g}>"
 
 
+Race.grids = {}  # A default of the class, since plain `pickle` must load the races of 0.6.0, which have none.
+
+
 def _subtract(values: np.ndarray, baseline: np.ndarray) -> Difference:
     pairs = min(len(values), len(baseline))  # An interruption leaves some solvers without the last key.
     with np.errstate(invalid="ignore", over="ignore"):

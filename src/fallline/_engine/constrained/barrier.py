@@ -31,7 +31,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from ..._deprecated import stored_name, with_stored_names
+from ...core.checkpoints.fields import export_fields, import_fields
 from ..loop import IterationMonitor
 from ..named_arrays import NamedArrays, extract_section, join_sections
 from ..problem.matrices import saddle_matrix
@@ -154,8 +154,7 @@ class BarrierMethod:
         point = slack_problem.with_derivatives(saved_point)
         problem.objective.calls["gradient"] -= 1
 
-        control_names = [field.name for field in dataclasses.fields(_BarrierControls)]
-        saved_controls = {name: state[stored_name(_BarrierControls, name)].item() for name in control_names}
+        saved_controls = {name: array.item() for name, array in import_fields(_BarrierControls, state).items()}
         run = BarrierMethod(slack_problem, point, _BarrierControls(**saved_controls), monitor)
         run.multipliers = state["multipliers"]
         run.bound_multipliers = state["bound_multipliers"]
@@ -190,8 +189,8 @@ class BarrierMethod:
         last_hessian = self.slack_problem.last_hessian
         return {
             **join_sections({"last_hessian": last_hessian._asdict()} if last_hessian else {}),
-            **with_stored_names(Scaling, self.slack_problem.scaling._asdict()),
-            **with_stored_names(_BarrierControls, vars(self.controls)),
+            **export_fields(self.slack_problem.scaling),
+            **export_fields(self.controls),
             "v": self.current.v,
             "value": self.current.value,
             "violation": self.current.violation,

@@ -8,7 +8,6 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
-from ..._deprecated import current_name
 from ...core.algorithms.solver import init_solver_state
 from ...core.arrays import trees
 from ...core.compilation.compiling import jit_with_problem
@@ -20,7 +19,7 @@ from .interior_point_state import InteriorPointState
 
 __all__ = ["interior_point_on_host", "is_interior_point_restart"]
 
-_RECORDED_SCALARS = ("radius", "barrier", "first_barrier", "penalty", "renewals", "first_value")
+_RECORDED_SCALARS = ("radius", "barrier", "first_barrier", "penalty", "first_value")
 
 
 @jit_with_problem
@@ -80,5 +79,5 @@ def _report_state(
     problem.objective.calls.update(state.calls.as_dict())
     problem.objective.calls.subtract(previous_calls)
     point = problem.flattener.flatten(state.x).astype(np.float64)
-    scalars = {name: getattr(state, current_name(type(state), name)) for name in _RECORDED_SCALARS}
+    scalars = {name: getattr(state, name) for name in _RECORDED_SCALARS} | {"renewals": state.num_rescalings}
     return monitor(point, state.value, state.stationarity, state.infeasibility, done=state.done, **scalars)

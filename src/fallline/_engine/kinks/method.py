@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ..._deprecated import with_stored_names
+from ...core.checkpoints.fields import export_fields
 from ...core.results.status import Ending
 from ...core.tracing._slope_sets import SubgradientSet
 from ..certificate.by_factorization.on_kinks import measure_on_kinks
@@ -198,7 +198,7 @@ class _MethodOfMultipliers:
         """Run stages until the monitor ends the run, and return the multipliers of the constraints."""
         while not self.monitor.has_ended:  # at its step limit at the latest
             if not self._run_stage():
-                self.monitor.mark_restart_point(lambda: with_stored_names(SmoothingStage, vars(self.stage)))
+                self.monitor.mark_restart_point(lambda: export_fields(self.stage))
             elif not self.monitor.has_ended:
                 self._finish_on_kinks()
         return None if self.problem.constraints is None else self.stage.multipliers

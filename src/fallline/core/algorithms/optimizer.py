@@ -13,7 +13,6 @@ import numpy as np
 import optax
 from jaxtyping import Array, ArrayLike, PyTree
 
-from ..._deprecated import with_current_keywords
 from ..arrays import trees
 from ..errors import (
     FalllineError,
@@ -517,8 +516,7 @@ def optimizer(factory: Callable | optax.GradientTransformation, /, **options: An
         raise InputError("factory", got="an optimizer of PyTorch", expected=expected)
 
     label = getattr(factory, "__name__", type(factory).__name__)
-    current_options = with_current_keywords(factory, options)
-    return _build_from_factory(factory, label, current_options)
+    return _build_from_factory(factory, label, options)
 
 
 def _build_from_factory(factory: Callable, label: str, options: dict[str, PyTree]) -> Optimizer:

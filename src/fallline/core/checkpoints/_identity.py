@@ -25,7 +25,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import ArrayLike, PyTree
 
-from ..._deprecated import stored_paths, with_stored_names
+from ..._stored.field_names import stored_paths, with_stored_names
 from ..arrays import trees
 from ..arrays._columns import column_names
 from ..arrays.inputs import as_numpy

@@ -23,7 +23,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import PyTree
 
-from ..._deprecated import stored_paths
+from ..._stored.field_names import stored_paths
 from .._atomic_write import PARTIAL_FILE_SUFFIX, try_remove_file, write_atomically
 from ..arrays import trees
 from ..errors import FalllineError, summarize_error

@@ -21,7 +21,8 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
-from ..._deprecated import stored_name
+from ..._stored.field_names import stored_name
+from ..._stored.options import drop_obsolete_settings
 from .._closures import closure_variables
 from ..algorithms.solver import Solver
 from ..arrays import trees
@@ -229,7 +230,7 @@ def find_stream_mismatch(saved: SavedRun, run_header: Mapping[str, Any]) -> str 
 
 def has_same_settings(stored: Mapping[str, Any], run_header: Mapping[str, Any]) -> bool:
     """Whether a solver has the settings in a stored header. A later version may add others, and change defaults."""
-    settings = stored.get("settings", {})
+    settings = drop_obsolete_settings(stored.get("settings", {}))
     defaults = set(stored.get("defaults", ())) & set(run_header["defaults"])
     return bool(settings) and all(
         run_header["settings"].get(path) == settings[path] for path in settings.keys() - defaults

@@ -15,7 +15,6 @@ import numpy as np
 from jaxtyping import Array, Float, PyTree
 from numpy.typing import ArrayLike
 
-from ..._deprecated import with_current_names
 from ..arrays import trees
 from ..arrays.inputs import check_no_nan
 from ..errors import InputError, call_or_raise_input_error, check_choice, check_flag, check_positive, is_traced
@@ -121,7 +120,7 @@ class Residuals(LeastSquares):
     def replaced(self, **fields: Any) -> Self:
         """A copy with other fields, which are not checked."""
         other = copy.copy(self)
-        vars(other).update(with_current_names(Residuals, fields))
+        vars(other).update(fields)
         return other
 
     def residuals(self, x: PyTree) -> Float[Array, " m"]:

@@ -18,7 +18,6 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import current_name
 from ..algorithms.solver import Solver, State, init_solver_state
 from ..arrays import trees
 from ..objectives.problem import Problem
@@ -166,15 +165,10 @@ def _compute_metrics(problem: Problem, x: PyTree, dtype: DTypeLike) -> dict[str,
     return {name: jnp.asarray(scalar).astype(dtype) for name, scalar in problem.measure(x).items()}
 
 
-def read_state_field(state: State, name: str) -> Array:
-    """Return a field of a solver's state. A history may have it under its stored name, which is not deprecated."""
-    return attrgetter(current_name(type(state), name))(state)
-
-
 def _make_record(plan: Plan, state: State, solver_calls: Calls, metrics: dict[str, Array], dtype: DTypeLike) -> Array:
     """Collect the quantities named in `plan.record` into one row: metrics, counts of calls, and fields of the state."""
     available: dict[str, Any] = metrics | {f"calls.{oracle}": count for oracle, count in solver_calls.counts.items()}
-    entries = [available[name] if name in available else read_state_field(state, name) for name in plan.record]
+    entries = [available[name] if name in available else attrgetter(name)(state) for name in plan.record]
     if not entries:
         return jnp.zeros(0, dtype)
     return jnp.stack([entry.astype(dtype) for entry in entries])

@@ -11,7 +11,6 @@ import jax
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import current_name
 from ..algorithms.solver import Solver, init_solver_state, numbers_as_arrays
 from ..arrays import trees
 from ..errors import InputError, check_count, is_inside_jit, is_traced
@@ -311,7 +310,7 @@ def _is_recordable_scalar(state: PyTree, name: str) -> bool:
     """Tell whether a solver's state has a scalar array of this name. The termination flag `done` does not count."""
     if name == "done":
         return False
-    attribute = getattr(state, current_name(type(state), name), None)
+    attribute = getattr(state, name, None)
     return getattr(attribute, "shape", None) == ()
 
 

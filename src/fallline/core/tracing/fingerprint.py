@@ -23,7 +23,7 @@ import numpy as np
 from jax.experimental import multihost_utils
 from jaxtyping import PyTree
 
-from ..._deprecated import with_stored_names
+from ..._stored.field_names import with_stored_names
 from ..arrays import inputs, trees
 from ..running.hosts import is_multiprocess_array
 from ._private_jax import is_error_check

@@ -18,7 +18,6 @@ import numpy as np
 from jaxtyping import Array, PyTree
 from numpy.typing import ArrayLike
 
-from ..._deprecated import printable_as_stored
 from ...core.algorithms.solver import Solver, numbers_as_arrays
 from ...core.arrays import _arrays as arrays
 from ...core.arrays import trees
@@ -26,6 +25,7 @@ from ...core.arrays._keys import fold_into_key
 from ...core.arrays.secret_keys import load_or_create_secret_key
 from ...core.checkpoints.array_file import leaves_by_path
 from ...core.checkpoints.checkpoint import restore_leaves
+from ...core.checkpoints.fields import format_settings
 from ...core.errors import InputError, check_choice, check_count, check_flag, check_fraction
 from ...core.models.tensors import is_tensor
 from ...core.results.calls import Calls
@@ -220,7 +220,7 @@ class Agreement:
 
         method = jax.tree.map(unwrap_scalar, self.method)
         options = self.batch_size, self.held_out, self.key is None, self.is_evaluated, self.statistics
-        printed_settings = eqx.tree_pformat(printable_as_stored((method, *options)))
+        printed_settings = format_settings((method, *options))
         settings_without_addresses = re.sub(r"0x[0-9a-f]+", "", printed_settings)
         description = {
             "method": self.method.name,

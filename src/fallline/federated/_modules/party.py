@@ -11,11 +11,11 @@ import jax
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import with_stored_names
 from ...core.arrays import _arrays as arrays
 from ...core.arrays import inputs
 from ...core.arrays._keys import numpy_seed_from_key
 from ...core.checkpoints.array_file import map_by_path
+from ...core.checkpoints.fields import export_fields
 from ...core.checkpoints.stream_identity import summarize_rows
 from ...core.errors import InputError
 from ...core.results.calls import Calls
@@ -191,7 +191,7 @@ class ModuleSite:
             "size": self.size,
             "has_size": self._data.batches_per_pass > 0,
             "form": describe_data_layout(()),  # the server traces nothing
-            "layers": [with_stored_names(Layer, layer._asdict()) | {"axes": list(layer.axes)} for layer in layers],
+            "layers": [export_fields(layer) | {"axes": list(layer.axes)} for layer in layers],
         }
 
     def summarize_data(self) -> np.ndarray:

@@ -10,7 +10,6 @@ import equinox as eqx
 import jax.numpy as jnp
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import current_name
 from ...core.algorithms.solver import Solver, State, init_solver_state
 from ...core.arrays import trees
 from ...core.checkpoints.array_file import map_by_path
@@ -86,7 +85,7 @@ class TunedState(State):
         is_under_construction = "tuning" not in vars(self)
         if name.startswith("_") or is_under_construction:
             raise AttributeError(name)
-        return self.tuning.attribute(self.method_state, current_name(type(self.method_state), name))
+        return self.tuning.attribute(self.method_state, name)
 
 
 class Tuned(Solver):

@@ -27,7 +27,7 @@ from ._model_choice import (
     trust_and_error,
     warn_if_unsettled,
 )
-from ._offsets import Offsets, fit_offsets
+from ._offsets import fit_offsets
 
 __all__ = ["RatingPredictor"]
 
@@ -64,12 +64,6 @@ class RatingPredictor(CitableEstimator, RegressorMixin, BaseEstimator):
     (4, 'c') [2.]
     ```
     """
-
-    # For predictors that were pickled by release 0.4.0.
-    _compression: Compression | None = None
-    _shrinkage_factor: float = 1.0
-    is_logarithmic_: bool = False
-    _offsets: Offsets | None = None  # and for those of release 0.5.0
 
     def __init__(self, rank: int | None = None, *, clip: bool = True, max_iter: int = 200, random_state: Seed = 0):
         self.rank = rank

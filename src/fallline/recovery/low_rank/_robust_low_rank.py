@@ -55,8 +55,6 @@ class RobustLowRank(CitableEstimator, TableTransformer):
     ```
     """
 
-    noise: float | None = None  # for estimators that were pickled by release 0.4.0
-
     def __init__(
         self,
         rank: int = 1,
