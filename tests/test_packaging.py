@@ -160,8 +160,8 @@ def test_fitting_and_diagnosis_are_loaded_at_their_first_use():
 import sys, fallline as fl
 assert not {"fallline.fitting", "fallline.diagnosis"} & set(sys.modules)
 assert set(fl.__all__) <= set(dir(fl))
-assert fl.data.reading and fl.solvers.saving and fl.fitting.result.Fit is fl.Fit
-assert fl.diagnosis.monitor.Monitor is fl.Monitor and not hasattr(fl.fitting, "absent")
+assert fl.Fit is fl.fitting.result.Fit
+assert fl.Monitor is fl.diagnosis.monitor.Monitor and not hasattr(fl.fitting, "absent")
 from fallline import *
 assert callable(fit) and callable(diagnose) and callable(watch)
 """

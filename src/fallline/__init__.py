@@ -56,11 +56,11 @@ if TYPE_CHECKING:  # editors and type checkers do not run `__getattr__`
     from . import report as report
     from . import structure as structure
     from . import transport as transport
+    from ._saving.files import load, save
     from .diagnosis._watch.watch import Watch, watch
     from .diagnosis.diagnose import Diagnosis, diagnose
     from .diagnosis.monitor import Monitor
     from .fitting._fits import Fits
-    from .fitting._saving import load, save
     from .fitting.fit import fit
     from .fitting.result import Fit
 
@@ -131,8 +131,8 @@ _MODULES_OF_LAZY_NAMES = {
     "Watch": "diagnosis._watch.watch",
     "diagnose": "diagnosis.diagnose",
     "fit": "fitting.fit",
-    "load": "fitting._saving",
-    "save": "fitting._saving",
+    "load": "_saving.files",
+    "save": "_saving.files",
     "watch": "diagnosis._watch.watch",
 }
 

@@ -11,7 +11,6 @@ import numpy as np
 import pytest
 
 import fallline as fl
-from fallline.solvers.saving import encode
 
 
 def copy_aligned(leaf):
@@ -32,7 +31,7 @@ def run_and_check_ownership(call):
 
     args, keywords = given = jax.tree.map(copy_aligned, (call.args, call.keywords), is_leaf=is_leaf)
     result = call.func(*args, **keywords)
-    encode(result, held := [])
+    Encoder(held := []).encode(result)
     held = [np.asarray(array) for array in held if not jax.dtypes.issubdtype(array.dtype, jax.dtypes.prng_key)]
     for path, leaf in jax.tree.leaves_with_path(given, is_leaf):
         if isinstance(leaf, np.ndarray):
@@ -52,7 +51,7 @@ def check_result(result, file):
     fl.save(file, result)
     if not isinstance(result, fl.Fit | fl.Fits) and not hasattr(result, "_to_file"):
         dropped = vars(result).keys() - vars(fl.load(file)).keys()
-        assert not dropped, f"solvers/saved_classes.toml lacks these fields of {type(result).__name__}"
+        assert not dropped, f"_saving/saved_classes.toml lacks these fields of {type(result).__name__}"
     for other in (fl.load(file), pickle.loads(pickle.dumps(result)), copy.copy(result)):
         assert type(other) is type(result) and str(other) == text
         if isinstance(result, fl.Result):

@@ -17,8 +17,9 @@ from matplotlib import pyplot
 
 import fallline as fl
 from conformance.results import check_result, copy_aligned, run_and_check_ownership
+from fallline._saving.decoding import decode_content
+from fallline._saving.encoding import Encoder
 from fallline.core.checkpoints.array_file import write_arrays
-from fallline.solvers.saving import decode, encode
 
 X = np.linspace(0, 5, 30)
 NOISE = np.sin(40 * X) / 50
@@ -208,7 +209,7 @@ def test_a_point_of_tensors_is_saved(tmp_path):
     ],
 )
 def test_labels_keep_their_types(labels):
-    assert repr(decode(encode(labels, arrays := []), arrays)) == repr(labels)
+    assert repr(decode_content(Encoder(arrays := []).encode(labels), arrays)) == repr(labels)
 
 
 @pytest.mark.parametrize(
@@ -216,13 +217,13 @@ def test_labels_keep_their_types(labels):
     [
         "this:s",
         "fallline.__main__:main",
-        "fallline.solvers.saving:Path",
-        "fallline.solvers.saving:load",
+        "fallline._saving.files:Path",
+        "fallline._saving.files:load",
         "optax._src.alias_test:AliasTest",
     ],
 )
 def test_a_file_names_nothing_but_records(place, tmp_path, capsys):
-    write_arrays(tmp_path / "file", [], {"kind": "solution", "fields": {"object": encode([place, [], {}], [])}})
+    write_arrays(tmp_path / "file", [], {"kind": "solution", "fields": {"object": Encoder([]).encode([place, [], {}])}})
     with pytest.raises(fl.CheckpointError, match="a part of a result"):
         fl.load(tmp_path / "file")
     assert not capsys.readouterr().out and "optax._src.alias_test" not in sys.modules

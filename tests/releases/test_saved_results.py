@@ -11,8 +11,8 @@ from releases.stored_pickles import checksum, walk
 from releases.stored_runs import race_own_solver
 
 import fallline as fl
+from fallline._saving.schema import find_class, find_tag_of_place, select_fields
 from fallline.core.checkpoints.array_file import read_arrays
-from fallline.solvers._saved_classes import find_class, find_tag_of_place, select_fields
 
 pytestmark = pytest.mark.slow
 

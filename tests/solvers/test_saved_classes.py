@@ -22,11 +22,12 @@ from hypothesis.extra import numpy as numpy_st
 from releases.stored_pickles import assigned_attributes
 
 import fallline as fl
+from fallline._saving.decoding import decode_content
+from fallline._saving.encoding import Encoder
+from fallline._saving.schema import find_class, find_tag, read_schema, select_fields
 from fallline._stored.field_names import current_name, stored_name
 from fallline.core.checkpoints.array_file import read_arrays, write_arrays
 from fallline.core.results._outcome import Outcome
-from fallline.solvers._saved_classes import find_class, find_tag, read_schema, select_fields
-from fallline.solvers.saving import decode, encode
 
 # These have kinds of their own in a file, or are left out of it.
 UNLISTED = {"Calls", "Verdict", "Profiler", "Piece", "Outcome", "Result", "Fit", "Fits", "Watch", "Layer"}
@@ -55,7 +56,7 @@ def test_the_schema_has_every_field_of_its_classes():
         assert all(current_name(cls, name) == name for name in fields), f"{cls} has the stored name of another field"
         if missing := sorted(stored_name(cls, name) for name in fields.keys() - select_fields(cls, fields).keys()):
             faults.append(f'add {missing} to the fields of "{find_tag(cls)}"')
-    assert not faults, "in src/fallline/solvers/saved_classes.toml:\n" + "\n".join(faults)
+    assert not faults, "in src/fallline/_saving/saved_classes.toml:\n" + "\n".join(faults)
 
 
 def list_subclasses(cls):
@@ -77,7 +78,7 @@ def test_the_schema_has_every_result_and_the_classes_of_its_fields():
         for cls in own
         if not find_tag(cls) and cls.__name__ not in UNLISTED and not issubclass(cls, fl.Solver | fl.Problem)
     ]
-    assert not rows, "add rows to src/fallline/solvers/saved_classes.toml for:\n" + "\n".join(rows)
+    assert not rows, "add rows to src/fallline/_saving/saved_classes.toml for:\n" + "\n".join(rows)
 
 
 # ---- round trips
@@ -128,10 +129,10 @@ repeatable = settings(derandomize=True, deadline=None, database=None, max_exampl
 
 
 def copy_through_file(value, folder):
-    fields = encode(value, arrays := [])
+    fields = Encoder(arrays := []).encode(value)
     write_arrays(folder / "value", arrays, {"fields": fields})
     stored, header = read_arrays(folder / "value")
-    return decode(header["fields"], list(stored.values()))
+    return decode_content(header["fields"], list(stored.values()))
 
 
 @pytest.fixture(scope="module")
@@ -187,7 +188,7 @@ def solution_holding(tmp_path, content, arrays=(), **header):
     """Write a file of a solution whose point is this encoded content."""
     status = fl.Status(fl.Ending.CONVERGED, 1, -1)
     solution = fl.Solution(x=0.0, measures={"value": 0.0}, status=status, steps=1, history={}, calls=fl.Calls())
-    fields = encode(solution, stored := list(arrays))
+    fields = Encoder(stored := list(arrays)).encode(solution)
     fields["Solution"]["x"] = content
     write_arrays(tmp_path / "file", stored, {"kind": "solution", "fields": fields, **header})
     return tmp_path / "file"
@@ -201,8 +202,8 @@ POINTS = np.eye(2, dtype=np.float32)
 EMPTY = np.zeros(0, int)
 NORMAL = {"distribution": "norm"}
 HUGE = {
-    "text": ({"labels": encode(["<U20000000", (1,), ["a"]], [])}, []),
-    "fields": ({"labels": encode(["20000000f8,f8", (1,), [0]], [])}, []),
+    "text": ({"labels": Encoder([]).encode(["<U20000000", (1,), ["a"]])}, []),
+    "fields": ({"labels": Encoder([]).encode(["20000000f8,f8", (1,), [0]])}, []),
     "range": ({"pandas": listed("Index", {"range": listed(0, 10**7, 1)}, listed(None))}, []),
     "rows": ({"sparse": listed({"array": 0}, {"tuple": [{"array": 0}] * 2}, {"tuple": [10**8, 1]})}, [EMPTY]),
     "copies": (listed(*[{"masked": listed({"array": 0}, {"array": 0})}] * 1000), [np.ones(20_000)]),
@@ -261,6 +262,6 @@ def test_loading_a_plan_does_not_call_its_cost(tmp_path):
 
 @pytest.mark.parametrize("zone", ["dateutil//etc/passwd", "../UTC", "/etc/localtime"])
 def test_a_zone_is_no_path(zone, tmp_path):
-    content = {"pandas": listed("timestamp", encode(np.datetime64("2024", "s"), []), zone)}
+    content = {"pandas": listed("timestamp", Encoder([]).encode(np.datetime64("2024", "s")), zone)}
     with pytest.raises(fl.CheckpointError, match="the name of a time zone"):
         fl.load(solution_holding(tmp_path, content))

@@ -16,7 +16,7 @@ __all__ = ["Unpickler", "derive_unpickler"]
 def derive_unpickler(base: PyTree) -> type[pickle.Unpickler]:
     """Add the migrations to an unpickler written in Python. The one in C lets no subclass see an object's state."""
 
-    class MigratingUnpickler(base):
+    class MigratingUnpickler(base):  # pyright: ignore[reportUntypedBaseClass]
         def find_class(self, module: str, name: str) -> object:
             place = find_current_place(module, name)
             return _NESTED_LOADERS.get(place) or super().find_class(*place)

@@ -319,7 +319,6 @@ MOVED_MODULES: dict[str, str] = {
     "front.nearby": "_engine.certificate.by_products.newton_step",
     "front.race": "solvers.race",
     "front.registry": "claims.registry",
-    "front.saving": "solvers.saving",
     "front.spectrum": "_engine.certificate.by_products.spectrum",
     "front.surface": "_engine.certificate.by_products.surface",
     "front.training": "diagnosis.training",

@@ -1,1 +1,1 @@
-"""The default solver behind `minimize`: trust region, interior point, multistart, implicit derivatives, covariance."""
+"""The entry points `minimize`, `global_minimize` and `race`, and the standard errors of their results."""

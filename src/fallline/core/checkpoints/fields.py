@@ -12,7 +12,7 @@ __all__ = ["export_fields", "format_settings", "import_fields"]
 
 def export_fields(record: PyTree) -> dict[str, PyTree]:
     """Return the fields of a named tuple or a dataclass."""
-    fields = record._asdict() if isinstance(record, tuple) else vars(record)
+    fields = record._asdict() if hasattr(record, "_asdict") else vars(record)
     return with_stored_names(type(record), fields)
 
 

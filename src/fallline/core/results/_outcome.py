@@ -18,7 +18,7 @@ __all__ = ["Outcome", "StandIn", "escape_unprintable"]
 class Outcome:
     """The base of results, certificates and reports. A subclass defines `__str__`, which a notebook displays too.
 
-    `fallline.save` stores the attributes that `solvers/saved_classes.toml` lists. A subclass that holds closures
+    `fallline.save` stores the attributes that `_saving/saved_classes.toml` lists. A subclass that holds closures
     defines `_to_file`, which returns other attributes to store, and `_from_file`, which completes the loaded object and
     returns it. That must not call a function of the user's, since the file would choose the arguments.
     """

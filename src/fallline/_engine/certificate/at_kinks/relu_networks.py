@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from ....core.errors import join_first_names
+from ....parts._unit_scalings import find_rescaling_directions, find_rotation_directions, name_unused_slices
 from ....parts.linalg import row_basis
 from ...rounding import SUM_ERROR_IN_EPSILONS
 from ..by_products.curvature import judge_negative_curvature
@@ -74,8 +75,6 @@ def find_relu_symmetries(examination: Examination, spectrum: Spectrum) -> np.nda
     hessian = examination.hessian
     if state is None or hessian is None or not _may_be_relu_network(examination):
         return no_directions
-    from ....landscape.unit_scalings import find_rescaling_directions, name_unused_slices
-
     is_used = hessian.any(axis=0) | (examination.gradient != 0)
     if state.conditions is not None:
         is_used |= state.conditions.normals.any(axis=0)
@@ -111,8 +110,6 @@ def find_duplicate_unit_symmetries(examination: Examination, spectrum: Spectrum)
     no_directions = np.zeros((0, examination.n))
     if examination.kink_state is None or not _may_be_relu_network(examination) or spectrum.eigendecomposition is None:
         return no_directions
-    from ....landscape.unit_scalings import find_rotation_directions
-
     eigenvalues, eigenvectors = spectrum.eigendecomposition
     null_vectors = eigenvectors[:, np.abs(eigenvalues) <= _SYMMETRY_CURVATURE * spectrum.hessian_norm].T
     if not len(null_vectors):
@@ -137,8 +134,6 @@ def judge_zero_weight_units(examination: Examination) -> Finding | None:
     state = examination.kink_state
     if state is None or state.conditions is None or not len(state.conditions.asleep):
         return None
-    from ....landscape.unit_scalings import name_unused_slices
-
     is_zero = np.abs(examination.flat_point) <= _ZERO_WEIGHT_SIZE * examination.point_scale
     if not is_zero.any():
         return None

@@ -1,4 +1,4 @@
-"""Rebuild a result from the data that `_encoding.py` has made of it.
+"""Rebuild a result from the data that `encoding.py` has made of it.
 
 A file is untrusted. It can build only the classes of `saved_classes.toml`, and only with their listed fields. What is
 built from it is charged to an allowance of memory that grows with its size.
@@ -26,9 +26,10 @@ from ..core.algorithms.solver import State
 from ..core.checkpoints.array_file import require_content
 from ..core.models.tensors import as_tensor, import_torch
 from ..core.results.calls import Calls
-from . import _file_types as file_types
-from ._encoding import COLLECTIONS, CONSTRUCTED_TAGS, RANGES, READERS_OF_TEXT
-from ._saved_classes import find_class, find_tag_of_place, select_fields
+from ..solvers._file_types import MissingCode
+from . import file_types
+from .encoding import COLLECTIONS, CONSTRUCTED_TAGS, RANGES, READERS_OF_TEXT
+from .schema import find_class, find_tag_of_place, select_fields
 
 __all__ = ["decode_content"]
 
@@ -117,7 +118,7 @@ class _Decoder:
             case "activation", name:
                 return file_types.ACTIVATIONS[name]
             case "omitted", str(name):
-                return file_types.MissingCode(name)
+                return MissingCode(name)
             case _:
                 return self._build_foreign(kind, content)
 
@@ -145,7 +146,7 @@ class _Decoder:
                 self._charge(_ENTRY_BYTES * _count_entries(shape))
                 return family.freeze(*arguments, **keywords)
             case "pandas", list(parts):
-                from ._pandas_encoding import join_pandas
+                from .pandas_encoding import join_pandas
 
                 if parts[0] == "range index":
                     self._charge(len(range(*parts[1:4])))

@@ -1,4 +1,4 @@
-"""Convert a result to data that JSON can hold. `_decoding.py` converts these back.
+"""Convert a result to data that JSON can hold. `decoding.py` converts these back.
 
 Anything but a plain scalar becomes `{kind: content}`. An array of numbers goes into a list, and its content is its
 index there. The kinds are part of the file format.
@@ -26,8 +26,8 @@ from ..core.errors import InputError
 from ..core.models.tensors import as_array, is_tensor, is_torch_module
 from ..core.results.calls import Calls
 from ..core.results.certificate import Verdict
-from . import _file_types as file_types
-from ._saved_classes import find_tag, select_fields
+from . import file_types
+from .schema import find_tag, select_fields
 
 __all__ = ["COLLECTIONS", "CONSTRUCTED_TAGS", "RANGES", "READERS_OF_TEXT", "Encoder"]
 
@@ -129,7 +129,7 @@ class Encoder:
         if is_tensor(value):
             return {"tensor": self.encode([as_array(value), str(value.dtype).removeprefix("torch.")])}
         if package == "pandas":
-            from ._pandas_encoding import split_pandas
+            from .pandas_encoding import split_pandas
 
             parts = split_pandas(value)
             return None if parts is None else {"pandas": self.encode(parts)}

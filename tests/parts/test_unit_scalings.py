@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 import fallline as fl
-from fallline.landscape.unit_scalings import find_rescaling_directions
+from fallline.parts._unit_scalings import find_rescaling_directions
 
 
 @pytest.mark.parametrize(("size", "count"), [(1.0, 1), (1e100, 0), (1e200, 0), (np.nan, 0)])

@@ -32,7 +32,7 @@ class SavedClass(NamedTuple):
 @functools.cache
 def read_schema() -> dict[str, SavedClass]:
     """Return the classes by their tags."""
-    text = resources.files("fallline").joinpath("solvers", "saved_classes.toml").read_text(encoding="utf-8")
+    text = resources.files("fallline").joinpath("_saving", "saved_classes.toml").read_text(encoding="utf-8")
     return {tag: SavedClass(row["class"], row.get("fields")) for tag, row in tomllib.loads(text).items()}
 
 

@@ -14,7 +14,7 @@ import pandas as pd
 from jaxtyping import PyTree
 
 from ..core.checkpoints.array_file import require_content
-from ._file_types import check_zone, describe_zone
+from .file_types import check_zone, describe_zone
 
 __all__ = ["join_pandas", "split_pandas"]
 

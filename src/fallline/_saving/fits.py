@@ -1,4 +1,4 @@
-"""`save` and `load` for all results, with the formats of fits. A file holds numbers and text, and never code."""
+"""Convert the results of `fit` to the content of their files, and back."""
 
 from __future__ import annotations
 
@@ -14,100 +14,49 @@ from jaxtyping import ArrayLike, PyTree
 
 from .._engine.problem.problem import HostProblem
 from .._stored.field_names import with_current_names, with_stored_names
-from ..core.checkpoints.array_file import read_arrays, reporting_damaged_file, require_content
+from ..core.checkpoints.array_file import reporting_damaged_file, require_content
 from ..core.errors import InputError, warn_user
-from ..solvers import saving
-from ._data_set_groups import Grouped, Stack
-from ._fits import Fits
-from ._fitted_curve import Curve
-from ._model_probe import ModelProbe
-from ._residual_checks import Judgment
-from ._symbolic import input_names, trace_formula
-from .data_sets import DataSet, Reader, fill_masked
-from .formula import Formula
-from .formula_functions import FUNCTIONS, names_in, operators_in
-from .model import Model, model_from_function
-from .result import Fit, Search
-from .shared import joined
-from .single import Task, problem_in_units
+from ..fitting._data_set_groups import Grouped, Stack
+from ..fitting._fits import Fits
+from ..fitting._fitted_curve import Curve
+from ..fitting._model_probe import ModelProbe
+from ..fitting._residual_checks import Judgment
+from ..fitting._symbolic import input_names, trace_formula
+from ..fitting.data_sets import DataSet, Reader, fill_masked
+from ..fitting.formula import Formula
+from ..fitting.formula_functions import FUNCTIONS, names_in, operators_in
+from ..fitting.model import Model, model_from_function
+from ..fitting.result import Fit, Search
+from ..fitting.shared import joined
+from ..fitting.single import Task, problem_in_units
 
-__all__ = ["load", "save"]
+__all__ = ["export_fit", "rebuild_fit"]
 
 _OPERATORS = {*"+-*/^", "voigt", *FUNCTIONS.values()}
-# The attributes of a `Fit` that are arrays, numbers, text, or records that `saving.encode` knows.
+# The attributes of a `Fit` that are arrays, numbers, text, or records that `Encoder` knows.
 _PLAIN_ATTRIBUTES = (
     *("names", "values", "value", "warnings", "chi2", "points", "omitted", "freedom", "r2", "loss_scale"),
     *("weighted_residuals", "_x", "_units", "_uncertainty_in_solver_units", "_multipliers", "_is_absolute"),
 )
 
 
-def save(path: str | Path, solution: object) -> None:
-    """Save the result of any tool, with its numbers, labels and status. An existing file is replaced.
-
-    The file holds no code. Of a model of your own class it has the arrays, and your functions are left out, except for
-    a fit's formula or elementwise NumPy function. A `Solution` is saved without the solver's `state` and your `aux`.
-
-    **Arguments:** `path` — of the file; `solution` — a `Result`, a certificate, a diagnosis or a race.
-
-    **Returns:** None. `load` reads the file.
-
-    **Raises:** `InputError` for anything else, and where nothing can be written.
-
-    **Example:**
-
-    ```pycon
-    >>> import fallline as fl
-    >>> fl.save("parabola.fit", fl.minimize(lambda x: (x - 3) ** 2, 0.0))
-    >>> print(fl.load("parabola.fit").x)
-    3.0
-    ```
-    """
-    if not isinstance(solution, Fit | Fits):
-        return saving.save(path, solution)
-    with jax.enable_x64(True):
-        if isinstance(solution, Fits):
-            return saving.write_encoded(path, "fits", _encode_fits(solution))
-        return saving.write_encoded(path, "fit", _encode_fit(solution))
+def export_fit(fit: Fit | Fits) -> tuple[str, dict[str, object]]:
+    """Return the kind of a fit's file, and its content."""
+    if isinstance(fit, Fits):
+        return "fits", _encode_fits(fit)
+    return "fit", _encode_fit(fit)
 
 
-def load(path: str | Path, *, model: Any = None) -> Any:
-    """Read a result that `save` has written. No code from the file is run.
-
-    **Arguments:**
-    - `path`: of the file.
-    - `model`: what the file could not hold: your function, a model of your class, or a tuple such as `(model, guide)`.
-      Without a function, the methods that need it ask for it. Without a model, its arrays come as a dictionary.
-      Models of one class come in the order of the result's fields, such as `(decoder, encoder)`.
-
-    **Returns:** the result. A `Solution` has NumPy arrays.
-
-    **Raises:** `CheckpointError` where the file is missing or damaged; `InputError` where it holds something else, or
-    where `model` is not that of the result.
-
-    **Example:**
-
-    ```pycon
-    >>> import fallline as fl
-    >>> fl.save("line.fit", fl.fit("a*x + b", [0, 1, 2, 3], [1.0, 3.1, 4.9, 7.0]))
-    >>> print(fl.load("line.fit").predict(10).round(2))
-    20.83
-    ```
-    """
-    arrays, metadata = read_arrays(saving.as_file_path(path))
-    if metadata.get("kind") not in ("fit", "fits"):
-        del arrays  # which may be large
-        return saving.load(path, model=model)
-    if model is not None and not callable(model):
-        raise InputError("model", got=type(model).__name__, expected="the function that was fitted, or None")
-
-    decode = _decode_fit if metadata["kind"] == "fit" else _decode_fits
-    with jax.enable_x64(True):
-        with reporting_damaged_file(Path(path)):
-            fields = saving.decode(metadata["fields"], list(arrays.values()))
-            stored_model = _decode_model(fields["model"])
-            result = decode(fields, stored_model)
-            str(result)  # reads most fields, so that one of a wrong type fails here and not in the user's code
-        return result if model is None else decode(fields, _check_function(model, stored_model, vars(result)["_probe"]))
+def rebuild_fit(kind: str, fields: dict[str, PyTree], function: Callable[..., object] | None, path: Path) -> Fit | Fits:
+    """Undo `export_fit`. The `function` that was fitted, if it is given, replaces the stored model."""
+    decode = _decode_fit if kind == "fit" else _decode_fits
+    with reporting_damaged_file(path):
+        stored_model = _decode_model(fields["model"])
+        result = decode(fields, stored_model)
+        str(result)  # reads most fields, so that one of a wrong type fails here and not in the user's code
+    if function is None:
+        return result
+    return decode(fields, _check_function(function, stored_model, vars(result)["_probe"]))
 
 
 def _encode_fits(fits: Fits) -> dict[str, object]:
