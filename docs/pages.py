@@ -30,6 +30,7 @@ METHODS = DOCS / "methods"
 EXAMPLE = "**Example:**"
 MAIN_FUNCTIONS = {f"fallline.{row.room}.{row.function}" for row in catalog().values()}
 PLACES = [getattr(fallline, room) for room in ("problems", *generated_tables.SUBPACKAGES)]
+PUBLIC_PARTS = ("curvature", "mirror", "prox")
 
 # ---- a page for each method ------------------------------------------------------------------
 
@@ -275,7 +276,7 @@ def cards(rows):
 
 
 def interface():
-    """What each subpackage offers, by the modules that have it; then what else there is in `parts`."""
+    """What each subpackage offers, by the modules that have it; then the public modules of `parts`."""
     seen = set()
     for place in PLACES:
         yield f"\n## {place.__name__}\n\n{place.__doc__}\n"
@@ -287,18 +288,16 @@ def interface():
                 seen.add(thing)
         yield from itertools.starmap(described, sorted(modules.items()))
     yield f"\n## {parts.__name__}\n\n{parts.__doc__}\n"
-    for found in pkgutil.iter_modules(parts.__path__, f"{parts.__name__}."):
-        if found.name.rpartition(".")[2].startswith("_"):  # what the API reference lists is public
-            continue
-        module = importlib.import_module(found.name)
+    for part in PUBLIC_PARTS:
+        module = importlib.import_module(f"{parts.__name__}.{part}")
         offered = {name: getattr(module, name) for name in getattr(module, "__all__", ())}
         others = [
-            f"{found.name}.{name}"
+            f"{module.__name__}.{name}"
             for name, thing in offered.items()
             if (inspect.isfunction(thing) or inspect.isclass(thing)) and thing not in seen
         ]
         if others:
-            yield described(found.name, others)
+            yield described(module.__name__, others)
 
 
 def described(module, names):
