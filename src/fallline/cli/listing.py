@@ -162,6 +162,8 @@ def _method_as_json(method: Entry) -> dict[str, Any]:
     return {
         **_describe_interface(method),
         **(_split_standing(beside_peer) if beside_peer else {}),
+        "kind": method.kind,
+        "room": method.room,
         "description": method.description(),
         "source": str(method.source),
         "bibtex": format_bibtex([method.id]),
