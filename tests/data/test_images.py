@@ -95,3 +95,29 @@ def test_matrices_that_claim_too_much(tmp_path):
     (tmp_path / "a.mtx").write_text("%%MatrixMarket matrix array real general\n100000 100000\n1\n")
     with pytest.raises(InputError, match="too short for 10000000000 entries"):
         read_matrix(tmp_path / "a.mtx")
+
+
+@pytest.mark.parametrize(
+    ("stored", "options"),
+    [
+        (((1 - RAMP) * 65535).astype(np.uint16), {"photometric": "miniswhite"}),
+        ((1 - RAMP).astype(np.float32), {"photometric": "miniswhite"}),
+        (1 - RAMP, {"photometric": "miniswhite"}),
+        (((1 - RAMP) * 255).astype(np.uint8), {"photometric": "miniswhite"}),
+        (np.stack([(RAMP * 65535).astype(np.uint16)] * 3), {"photometric": "rgb", "planarconfig": "separate"}),
+        (np.stack([(RAMP * 255).astype(np.uint8)] * 3), {"photometric": "rgb", "planarconfig": "separate"}),
+        ((RAMP * (2**32 - 1)).astype(np.uint32), {}),
+        ((RAMP * (2**32 - 1)).astype(np.uint32), {"compression": "zlib", "byteorder": ">"}),
+        ((RAMP * (2**31 - 1)).astype(np.int32), {}),
+    ],
+)
+def test_rare_kinds_of_tiff(stored, options, tmp_path):
+    tifffile.imwrite(tmp_path / "a.tif", stored, **options)
+    np.testing.assert_allclose(read_luminance(tmp_path / "a.tif"), RAMP, atol=0.005)
+
+
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+@pytest.mark.parametrize(("orientation", "stored"), [(2, RAMP[:, ::-1]), (3, RAMP[::-1, ::-1]), (6, np.rot90(RAMP))])
+def test_a_tiff_of_floats_is_turned_upright(orientation, stored, dtype, tmp_path):
+    tifffile.imwrite(tmp_path / "a.tif", stored.astype(dtype), extratags=[(274, "H", 1, orientation, True)])
+    np.testing.assert_allclose(read_luminance(tmp_path / "a.tif"), RAMP, atol=1e-6)

@@ -26,9 +26,15 @@ IMAGE_SUFFIXES = (".png", ".jpg", ".jpeg", ".tif", ".tiff", ".bmp", ".webp", ".g
 """The suffixes of image files."""
 
 LUMINANCE_WEIGHTS = np.array([0.299, 0.587, 0.114])  # of red, green and blue, by ITU-R BT.601
-_EXIF_ORIENTATION_TAG = 0x0112
 _NEARLY_WHITE = 250  # of 255; a drawing without a darker pixel cannot be seen on white
 _ARGUMENT = "--data"
+_TURNED_NOTE = "turned upright by its EXIF orientation"
+
+# Values of tags in TIFF 6.0.
+_MIN_IS_WHITE = 0  # of PhotometricInterpretation
+_GRAY_OR_RGB = (_MIN_IS_WHITE, 1, 2)
+_SEPARATE_PLANES = 2  # of PlanarConfiguration
+_UNSIGNED = 1  # of SampleFormat
 
 
 def load_image(
@@ -84,27 +90,37 @@ def _read_channels(path: Path, argument: str, notes: list[str]) -> tuple[list[Pi
     Whatever is changed on the way is added to `notes`.
     """
     from PIL import Image, ImageOps, UnidentifiedImageError
+    from PIL.ExifTags import Base as Tag
 
     try:
         opened_image = Image.open(path)
     except UnidentifiedImageError:
         # Pillow cannot open some TIFF files, such as those of 64-bit floats.
-        return _normalize_deep_channels(_read_tiff(path, argument), argument, path, notes), "TIFF"
+        return _read_tiff(path, argument, notes), "TIFF"
 
     with opened_image as image:
         limits.check_size(argument, path, image.width * image.height, limits.MAX_PIXELS, "pixels")
         file_format = str(image.format)
+        tiff_tags = dict(image.getexif()) if file_format == "TIFF" else {}
+        has_deep_samples = np.max(tiff_tags.get(Tag.BitsPerSample, 1)) > 8
+        if has_deep_samples and tiff_tags.get(Tag.PlanarConfiguration) == _SEPARATE_PLANES and image.mode[:3] == "RGB":
+            return _read_tiff(path, argument, notes), file_format  # Pillow would take each sample for two.
+
         # The further frames of a camera's MPO file are previews.
         if getattr(image, "n_frames", 1) > 1 and file_format != "MPO":
             notes.append("the first of several frames")
-        if image.getexif().get(_EXIF_ORIENTATION_TAG, 1) != 1:
-            notes.append("turned upright by its EXIF orientation")
+        if image.getexif().get(Tag.Orientation, 1) != 1:
+            notes.append(_TURNED_NOTE)
         image = ImageOps.exif_transpose(image)
 
     # Pillow's modes "I…" and "F" are those of wide integers and floats.
     has_more_than_8_bits = image.mode.startswith(("I", "F"))
     if has_more_than_8_bits:
-        return _normalize_deep_channels(np.asarray(image), argument, path, notes), file_format
+        pixels = np.asarray(image)
+        if tiff_tags and pixels.dtype == np.int32 and tiff_tags.get(Tag.SampleFormat, _UNSIGNED) == _UNSIGNED:
+            pixels = pixels.view(np.uint32)  # Pillow has only signed integers of 32 bits.
+        is_zero_white = tiff_tags.get(Tag.PhotometricInterpretation) == _MIN_IS_WHITE
+        return _normalize_deep_channels(pixels, argument, path, notes, is_zero_white), file_format
     if image.has_transparency_data:
         image = _put_on_background(image.convert("RGBA"), notes)
 
@@ -133,12 +149,14 @@ def _put_on_background(image: PillowImage, notes: list[str]) -> PillowImage:
     return composite
 
 
-def _read_tiff(path: Path, argument: str) -> np.ndarray:
-    """Read a TIFF file that Pillow cannot: one with 64-bit floats, or with floats in color. Channels come last.
+def _read_tiff(path: Path, argument: str, notes: list[str]) -> list[PillowImage]:
+    """Read the channels of a TIFF file that Pillow cannot, such as one with 64-bit floats or with floats in color.
 
     Any other file raises a `ValueError`.
     """
     import tifffile
+    from PIL import ImageOps
+    from PIL.ExifTags import Base as Tag
 
     with path.open("rb") as file:
         if file.read(2) not in (b"II", b"MM"):  # the byte order, with which every TIFF file begins
@@ -148,13 +166,29 @@ def _read_tiff(path: Path, argument: str) -> np.ndarray:
         page: Any = tiff.pages[0]
         limits.check_size(argument, path, page.imagewidth * page.imagelength, limits.MAX_PIXELS, "pixels")
         is_plain_image = page.axes in ("YX", "YXS", "SYX") and page.samplesperpixel <= 4  # S is the axis of channels
-        if not is_plain_image or page.dtype.kind not in "fiu":
+        if not is_plain_image or page.dtype.kind not in "fiu" or page.photometric not in _GRAY_OR_RGB:
             raise ValueError(path)
+        if page.compression not in tifffile.TIFF.DECOMPRESSORS:
+            got = f"{path}, a TIFF file of {page.dtype} with the compression {page.compression.name}"
+            raise InputError(argument, got, expected="such a file without compression, or with Deflate")
         pixels = page.asarray()
-        return np.moveaxis(pixels, 0, -1) if page.axes == "SYX" else pixels
+        orientation = page.tags.valueof("Orientation", 1)
+
+    if page.axes == "SYX":
+        pixels = np.moveaxis(pixels, 0, -1)
+    channels = _normalize_deep_channels(pixels, argument, path, notes, page.photometric == _MIN_IS_WHITE)
+    if orientation == 1:
+        return channels
+
+    notes.append(_TURNED_NOTE)
+    for channel in channels:
+        channel.getexif()[Tag.Orientation] = orientation
+    return list(map(ImageOps.exif_transpose, channels))
 
 
-def _normalize_deep_channels(pixels: np.ndarray, argument: str, path: Path, notes: list[str]) -> list[PillowImage]:
+def _normalize_deep_channels(
+    pixels: np.ndarray, argument: str, path: Path, notes: list[str], is_zero_white: bool
+) -> list[PillowImage]:
     """Scale an image with more than 8 bits to the range from 0 to 1, and split it into one or three channels.
 
     Values that are not finite become black. A note on that or on an unusual range is added to `notes`.
@@ -169,6 +203,8 @@ def _normalize_deep_channels(pixels: np.ndarray, argument: str, path: Path, note
         raise InputError(argument, got=f"{path} without a finite pixel", expected="an image")
 
     black_level, white_level = _choose_levels(channels, is_finite, notes)
+    if is_zero_white:
+        black_level, white_level = white_level, black_level
     if not is_finite.all():
         notes.append(f"{int(np.sum(~is_finite))} values that are not finite are black")
 
