@@ -15,23 +15,26 @@ import threadpoolctl
 from fallline.cli import main
 from fallline.cli.app import format_command_line
 from fallline.cli.target import _may_be_foreign
-from fallline.core._spelling import SPELL_OUT
+from fallline.core.results._outcome import Outcome
 
 
-@pytest.mark.parametrize(
-    ("encoding", "expected"),
-    [("cp1252", "chi² ||v^T|| <= 1 ± ü \\u6e29"), ("ascii", "chi^2 ||v^T|| <= 1 +/- \\xfc \\u6e29")],
-)
-def test_symbols_that_an_encoding_lacks_are_spelled_out(encoding, expected):
-    assert "χ² ‖vᵀ‖ ≤ 1 ± ü 温".encode(encoding, SPELL_OUT).decode(encoding) == expected
+@pytest.mark.parametrize(("encoding", "expected"), [("cp1252", "± ü \\u6e29"), ("ascii", "\\xb1 \\xfc \\u6e29")])
+def test_print_escapes_the_symbols_that_an_encoding_lacks(encoding, expected):
+    class Named(Outcome):
+        def __str__(self):
+            return "± ü 温"
+
+    output = io.TextIOWrapper(io.BytesIO(), encoding, write_through=True)
+    with contextlib.redirect_stdout(output):
+        print(Named(), end="")
+    assert output.buffer.getvalue().decode(encoding) == expected
 
 
-def test_the_redirected_list_has_no_escapes_on_windows():
+def test_the_list_can_be_redirected_on_windows():
     output = io.TextIOWrapper(io.BytesIO(), "cp1252", write_through=True)
     with contextlib.redirect_stdout(output):
         assert main(["list"]) == 0
-    escapes = output.buffer.getvalue().count(b"\\u")
-    assert escapes == 0
+    assert b"diffgrad" in output.buffer.getvalue()
 
 
 def test_launch_refuses_without_unix_sockets(tmp_path, monkeypatch, capsys):

@@ -51,7 +51,8 @@ def values(result):
     ],
 )
 def test_the_same_line(name, formula, b, run):
-    result = run("fit", CASES / name, formula, "--json")
+    options = ["--encoding", "cp1252"] if name == "cp1252.csv" else []
+    result = run("fit", CASES / name, formula, *options, "--json")
     assert values(result) == pytest.approx({"a": 300, "b": b}) and result.json["read"][0]["rows"] == 8
 
 

@@ -75,7 +75,7 @@ def test_unusable_text_leaves_no_folder(run, folder, content, message):
 def test_encodings_and_compression(folder):
     for encoding in ("utf-8-sig", "utf-16", "cp1252"):
         (folder / "text.gz").write_bytes(gzip.compress("a café\r\nopens\r\n".encode(encoding)))
-        assert read_text(folder / "text.gz", None) == "a café\nopens"
+        assert read_text(folder / "text.gz", None if encoding == "utf-8-sig" else encoding) == "a café\nopens"
 
 
 def test_the_code_of_a_model_is_not_run(run, folder):

@@ -122,7 +122,8 @@ def test_a_row_number_is_no_feature():
 
 
 def test_clients_in_cyrillic_stay_apart():
-    assert set(read_examples(read_table(CASES / "clients_cp1251.csv"), "client", "label").clients) == {"север", "запад"}
+    table = read_table(CASES / "clients_cp1251.csv", {"encoding": "cp1251"})
+    assert set(read_examples(table, "client", "label").clients) == {"север", "запад"}
 
 
 def test_classes_in_a_rare_spelling_or_missing(file):

@@ -52,7 +52,8 @@ LINES = {
 @pytest.mark.known_answer
 @pytest.mark.parametrize("name", LINES)
 def test_saved_files_have_the_same_line(name):
-    assert numbers(read_table(CASES / name), *LINES[name]) == [X, Y]
+    encoding = {"utf16.txt": "utf-16", "cp1252.csv": "cp1252"}.get(name)
+    assert numbers(read_table(CASES / name, {"encoding": encoding} if encoding else {}), *LINES[name]) == [X, Y]
 
 
 SAME = {
@@ -226,14 +227,27 @@ def test_day_and_month_in_either_order(read):
     assert str(read(text, dates="dmy").read_dates("when").values[-1]).startswith("2024-03-01")
 
 
-@pytest.mark.parametrize(("name", "encoding"), [("Время", "cp1251"), ("時間", "cp932"), ("Größe €", "cp1252")])
-def test_windows_encodings(name, encoding, read):
-    assert read(f"{name};y\n1;2\n".encode(encoding)).names == [name, "y"]
+@pytest.mark.parametrize(
+    ("name", "encoding"),
+    [
+        ("Długość", "cp1250"),
+        ("Время", "cp1251"),
+        ("時間", "cp932"),
+        ("Größe €", "cp1252"),
+        ("Długość", "utf-16"),
+        ("Время", "utf-16-le"),
+    ],
+)
+def test_another_encoding_is_refused_until_it_is_named(name, encoding, read):
+    content = (f"{name};y\n" + "1;2\n" * 500).encode(encoding)
+    with pytest.raises(InputError, match="needs --encoding: .*cp1252.*cp1250.*utf-16"):
+        read(content)
+    assert read(content, encoding=encoding).names == [name, "y"]
 
 
 def test_standard_input(monkeypatch):
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO((CASES / "utf16.txt").read_bytes())))
-    assert numbers(read_table("-"), "x", "y") == [X, Y]
+    assert numbers(read_table("-", {"encoding": "utf-16"}), "x", "y") == [X, Y]
 
 
 def test_parquet_keeps_its_types_and_its_index(tmp_path):
@@ -328,7 +342,8 @@ def random_table(draw):
         [i] * index + [cell(value) for value in row] for i, row in enumerate(zip(*columns.values(), strict=True))
     )
     out.write(draw.choice(["", end, f"{end}Source: the laboratory{end}"]))
-    return columns, out.getvalue().encode(draw.choice(["utf-8", "utf-8-sig", "utf-16", "cp1252"]))
+    encoding = draw.choice(["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+    return columns, out.getvalue().encode(encoding), {} if encoding.startswith("utf-8") else {"encoding": encoding}
 
 
 @pytest.mark.extended
@@ -336,8 +351,8 @@ def random_table(draw):
 def test_a_random_table_in_a_random_dialect_reads_back_equal(seed, read):
     draw = random.Random(seed)
     for _ in range(20):
-        columns, content = random_table(draw)
-        table = read(content)
+        columns, content, options = random_table(draw)
+        table = read(content, **options)
         assert [name for name in table.names if name != table.index_column] == list(columns), content
         numeric, dates, texts = ([n for n in columns if n.startswith(k)] for k in (("number", "whole"), "date", "text"))
         found = table.select(numeric, dates, texts, keeps_missing=True).columns

@@ -12,7 +12,6 @@ from collections.abc import Generator, Sequence
 
 import jax
 
-from ..core._spelling import SPELL_OUT
 from ..core.checkpoints.checkpoint import CheckpointError
 from ..core.errors import InputError
 from ..data.reading import escape_control_characters
@@ -39,8 +38,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     own_arguments, script_arguments = _split_off_script(list(sys.argv[1:] if arguments is None else arguments))
 
     for stream in (sys.stdout, sys.stderr):
-        if isinstance(stream, io.TextIOWrapper) and stream.errors != SPELL_OUT:
-            stream.reconfigure(errors=SPELL_OUT)  # for an encoding that lacks χ or a column's letters
+        if isinstance(stream, io.TextIOWrapper) and stream.errors != "backslashreplace":
+            stream.reconfigure(errors="backslashreplace")  # for an encoding that lacks χ or a column's letters
 
     # While a user's script runs, leave the format of warnings and the flushing of stdout as Python has them.
     if script_arguments:

@@ -39,7 +39,7 @@ Batch: TypeAlias = dict[str, Tensor]
 
 
 def read_text(path: Path, encoding: str | None) -> str:
-    """Read a text file, which may be compressed, in the given `encoding` or else in a guessed one.
+    """Read a text file, which may be compressed, in the given `encoding` or else in UTF-8.
 
     The result has Unicode's composed form (NFC), `\\n` at the ends of its lines, and no surrounding whitespace. Raise
     `InputError` for a document such as a PDF, for binary data, and for an empty file.
@@ -50,7 +50,7 @@ def read_text(path: Path, encoding: str | None) -> str:
             got = f"{path}, which is a document or an archive"
             raise InputError("--text", got, expected=f"{_PLAIN_TEXT}: export it as such")
 
-        text = as_utf8(data, encoding, str(path), "--text")[0].decode(errors="replace")
+        text = as_utf8(data, encoding, str(path), "--text").decode()
     except InputError as error:
         # The helpers above were written for tables, so their messages are reworded for text.
         error.args = (str(error).replace(EXPECTED_TABLE, _PLAIN_TEXT).replace("a table on", "text on"),)

@@ -72,7 +72,7 @@ def prune(
     checkpoint
         A folder from which the same command continues after an interruption.
     encoding
-        The encoding of the text; by default it is detected.
+        The encoding of the text; by default UTF-8.
     device
         The PyTorch device, such as cuda.
     json

@@ -83,21 +83,20 @@ def make_grid_reader(path: Path, file_name: str, options: TableOptions, argument
         return lambda *_: _read_parquet_grid(data, file_name, argument)
     if data.startswith((_ZIP_MAGIC, _XLS_MAGIC)):
         return functools.partial(_read_sheet_grid, _load_sheet(data, file_name, options, argument))
-    data, encoding = as_utf8(data, options.encoding, file_name, argument)
+    data = as_utf8(data, options.encoding, file_name, argument)
     _jcamp.refuse_packed_jcamp(data, file_name, argument)
-    return functools.partial(_read_text_grid, data, encoding, file_name, argument)
+    return functools.partial(_read_text_grid, data, file_name, argument)
 
 
 # ---- text files --------------------------------------------------------------------------------------
 
 
 def _read_text_grid(
-    data: bytes, encoding: str, file_name: str, argument: str, options: TableOptions, line_range: range | None
+    data: bytes, file_name: str, argument: str, options: TableOptions, line_range: range | None
 ) -> CellGrid:
     """Find the layout of a text file, or of a range of its lines, and split the table into cells.
 
-    `data` is the text in UTF-8, and `encoding` the one that it had in the file. Lines are numbered from 1. Errors are
-    raised for `argument`, and show the name `file_name`.
+    `data` is the text in UTF-8. Lines are numbered from 1. Errors are raised for `argument`, and show `file_name`.
     """
     # The sample of the first lines must reach beyond `--skip`, `--header` and the start of the range.
     lines_before_table = max(options.skip or 0, options.header or 0)
@@ -122,11 +121,9 @@ def _read_text_grid(
         grid = _parse_checked(data, preamble_bytes, layout, file_name, argument)
 
     # Record the file's format and the lines above the data.
-    grid.format = [_describe_delimiter(layout.delimiter), encoding]
+    grid.format = [_describe_delimiter(layout.delimiter), options.encoding or "UTF-8"]
     grid.nonblank_lines_above = [number for number, line in enumerate(preamble, 1) if line.strip(" \t,;")]
     grid.preamble = split_into_rows(preamble, layout.delimiter)
-    if not options.encoding and not encoding.startswith("UTF"):
-        layout.notes.append(f"the encoding {encoding} is a guess (--encoding)")
     return grid
 
 

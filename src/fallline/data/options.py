@@ -37,7 +37,7 @@ class TableOptions:
     decimal
         The decimal separator, point or comma. The other one may then separate thousands.
     encoding
-        The text encoding, such as utf-8, utf-16 or cp1251.
+        The text encoding, if it is not UTF-8. Excel often writes cp1252, cp1250 or utf-16.
     header
         The number of the line with the column names, or 0 if there is none.
     skip

@@ -23,16 +23,9 @@ EXPECTED_TABLE = "a table: a text file such as .csv, a workbook, or a Parquet fi
 """What the table reader accepts, as its error messages say it."""
 
 _OPENER_BY_MAGIC_NUMBER = {rb"\x1f\x8b": gzip.open, rb"BZh\d1AY": bz2.open, rb"\xfd7zXZ": lzma.open}
-_BYTE_ORDER_MARKS = {
-    codecs.BOM_UTF32_LE: "UTF-32",
-    codecs.BOM_UTF32_BE: "UTF-32",
-    codecs.BOM_UTF16_LE: "UTF-16",
-    codecs.BOM_UTF16_BE: "UTF-16",
-}
-_NON_LATIN_ENCODINGS = ["cp1251", "cp932", "gb18030", "cp949", "cp950", "cp1253", "cp1255", "cp1256", "cp874"]
-_BLOCK_BYTES = 1 << 20  # that are read or decoded at once, to bound the extra memory
-_HEAD_BYTES = 4096  # at the start of a file, which suffice to recognize UTF-16 and binary content
-_MAX_SAMPLE_LINES = 200  # from which an encoding is guessed, to bound the time
+_USUAL_ENCODINGS = 'for files from Excel, cp1252 (Western), cp1250 (Central European), or utf-16 ("Unicode Text")'
+_BLOCK_BYTES = 1 << 20  # that are read at once, to bound the extra memory
+_HEAD_BYTES = 4096  # at the start of a file, which suffice to recognize binary content
 
 
 def read_bytes(path: Path, argument: str) -> bytes:
@@ -73,94 +66,32 @@ def _decompress(data: bytes, path: Path, argument: str) -> bytes:
     return data
 
 
-def as_utf8(data: bytes, encoding: str | None, file_name: str, argument: str) -> tuple[bytes, str]:
-    """Convert text to UTF-8 with `\\n` at the ends of its lines. Return it with the name of its original encoding.
+def as_utf8(data: bytes, encoding: str | None, file_name: str, argument: str) -> bytes:
+    """Convert text from its `encoding`, by default UTF-8, to UTF-8 with `\\n` at the ends of its lines.
 
-    Without an `encoding` it is guessed, and bytes that do not fit the guess are replaced. Binary data are refused.
+    **Raises:** `InputError` for bytes that are no text in that encoding.
     """
-    original_encoding = encoding or _guess_encoding(data)
-
-    # Text that was recognized as UTF-8 needs no conversion.
-    if encoding or original_encoding != "UTF-8":
-        try:
-            data = data.decode(original_encoding, "strict" if encoding else "replace").encode()
-        except LookupError:
-            expected = "a text encoding, such as utf-8 or cp1252"
-            raise InputError("--encoding", got=repr(original_encoding), expected=expected) from None
-        except ValueError as error:
-            raise InputError(
-                "--encoding", got=repr(original_encoding), expected=f"the encoding of {file_name} ({error})"
-            ) from None
+    expected = f"{EXPECTED_TABLE}. Text that is not in UTF-8 needs --encoding: {_USUAL_ENCODINGS}"
+    refusal = InputError(argument, got=f"{file_name}, which is no text in {encoding or 'UTF-8'}", expected=expected)
+    try:
+        data = data.decode(encoding or "utf-8").encode()
+    except LookupError:
+        raise InputError("--encoding", got=repr(encoding), expected=f"a text encoding: {_USUAL_ENCODINGS}") from None
+    except ValueError:
+        raise refusal from None
 
     if b"\0" in data:
         if _looks_binary(data):
-            raise InputError(argument, got=f"{file_name}, which is no text", expected=EXPECTED_TABLE)
+            raise refusal
         data = data.replace(b"\0", b"")  # the padding of fixed-width exports
 
     if b"\r" in data:
         data = data.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
     data = data.removeprefix(codecs.BOM_UTF8)
-    data = data.removesuffix(b"\x1a")  # the end-of-file mark of DOS
-    return data, original_encoding
+    return data.removesuffix(b"\x1a")  # the end-of-file mark of DOS
 
 
 def _looks_binary(data: bytes) -> bool:
-    """Return whether the data begin with nothing but zero bytes, or with more than 1% of control characters."""
+    """Return whether the data begin with nothing but zero bytes, or with control characters."""
     head = data[:_HEAD_BYTES].rstrip(b"\0")
-    control_characters = re.findall(rb"[\x01-\x08\x0e-\x19]", head)
-    return not head or len(control_characters) > len(head) / 100
-
-
-def _guess_encoding(data: bytes) -> str:
-    """Guess the encoding of a text: by its byte order mark, else UTF-16, UTF-8 or a legacy code page."""
-    for mark, encoding in _BYTE_ORDER_MARKS.items():
-        if data.startswith(mark):
-            return encoding
-
-    # In UTF-16 every ASCII character has a zero byte, always on the same side.
-    head = data[:_HEAD_BYTES]
-    even_zeros = head[0::2].count(0)
-    odd_zeros = head[1::2].count(0)
-    has_many_zeros = max(even_zeros, odd_zeros) > len(head) / 4
-    are_on_one_side = min(even_zeros, odd_zeros) < max(even_zeros, odd_zeros) / 10
-    if has_many_zeros and are_on_one_side:
-        return "UTF-16-BE" if even_zeros > odd_zeros else "UTF-16-LE"
-
-    if data.isascii() or _is_utf8(data):
-        return "UTF-8"
-    return _guess_code_page(data)
-
-
-def _guess_code_page(data: bytes) -> str:
-    """Guess the legacy encoding of a text from the first of its lines that are not ASCII.
-
-    Western text is taken as cp1252. Other text goes to `charset_normalizer`, with Latin-1 as the fallback.
-    """
-    first_non_ascii = re.search(rb"[\x80-\xff]", data)
-    position = first_non_ascii.start() if first_non_ascii else 0
-    line_start = data.rfind(b"\n", 0, position) + 1
-    lines = data[line_start : line_start + _BLOCK_BYTES].splitlines()
-    non_ascii_lines = [line for line in lines if not line.isascii()]
-    sample = b"\n".join(non_ascii_lines[:_MAX_SAMPLE_LINES])
-
-    # Western text has single accents and signs among ASCII letters. Other scripts have four bytes in a row beyond
-    # ASCII, or two-byte characters in a row.
-    if not re.search(rb"[\x80-\xff]{4}|[\x81-\x9f][\x40-\xfc][\x81-\x9f]", sample):
-        return "cp1252"
-
-    from charset_normalizer import from_bytes
-
-    best_match = from_bytes(sample, cp_isolation=_NON_LATIN_ENCODINGS).best()
-    return "latin-1" if best_match is None else best_match.encoding
-
-
-def _is_utf8(data: bytes) -> bool:
-    """Return whether the data are valid UTF-8, without keeping a decoded copy."""
-    decoder = codecs.getincrementaldecoder("utf-8")()
-    try:
-        for start in range(0, len(data), _BLOCK_BYTES):
-            end = start + _BLOCK_BYTES
-            decoder.decode(data[start:end], final=end >= len(data))
-    except UnicodeDecodeError:
-        return False
-    return True
+    return not head or re.search(rb"[\x01-\x08\x0e-\x19]", head) is not None

@@ -7,10 +7,9 @@ import functools
 import html
 import os
 import pickle
+import sys
 from collections.abc import Callable
 from typing import Self, SupportsIndex, cast
-
-from .._spelling import spell_for_stdout
 
 __all__ = ["Outcome", "StandIn", "escape_unprintable"]
 
@@ -69,7 +68,14 @@ def escape_unprintable(text: str) -> str:
 
 
 def _make_printable(to_text: Callable[[Outcome], str]) -> Callable[[Outcome], str]:
-    return functools.wraps(to_text)(lambda self: spell_for_stdout(to_text(self)))
+    """Escape the characters that `print` could not write, such as χ in redirected output on Windows."""
+
+    @functools.wraps(to_text)
+    def to_printable_text(self: Outcome) -> str:
+        encoding = getattr(sys.stdout, "encoding", None) or "utf-8"
+        return to_text(self).encode(encoding, "backslashreplace").decode(encoding)
+
+    return to_printable_text
 
 
 def _can_pickle(value: object) -> bool:
