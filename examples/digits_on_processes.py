@@ -18,7 +18,7 @@ from sklearn.datasets import load_digits
 
 import fallline as fl
 from fallline.distributed import Sharded, join, shard
-from fallline.distributed.double_squeeze import double_squeeze
+from fallline.distributed import double_squeeze
 
 mesh = join()  # the devices of all processes; None where this one is alone
 
