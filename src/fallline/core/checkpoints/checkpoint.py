@@ -159,6 +159,23 @@ def remove_stages_after(checkpoint: Checkpoint, stage_number: int) -> None:
         _remove_checkpoints(stage, num_kept=0)
 
 
+def move_run(checkpoint: Checkpoint, destination: Path) -> None:
+    """Move the checkpoints of all stages to another folder. The newest one of the first stage goes last.
+
+    **Raises:** `OSError` where a file cannot be moved, or would replace another one.
+    """
+    stages = [Path(stage.folder) for stage in _stages_after(checkpoint, 0)]
+    files = [file for file in checkpoint.files() if is_array_file(file)]
+    shards = [folder for file in files if (folder := file.with_suffix(shard_files.SHARD_FOLDER_SUFFIX)).exists()]
+    paths = [*stages, *shards, *files]
+    if any((destination / path.name).exists() for path in paths):
+        raise FileExistsError(destination)
+
+    destination.mkdir(exist_ok=True)
+    for path in paths:
+        path.rename(destination / path.name)
+
+
 def read_checkpoint(path: Checkpoint | str | Path) -> SavedRun:
     """Read the point and the history of a checkpoint without its problem. Files of all releases can be read.
 

@@ -1,0 +1,137 @@
+"""The rule for a stored run whose algorithm has changed: keep its files, warn, and start anew at its point.
+
+The files move to a subfolder. Later calls read the same point there, and so recognize the new run as theirs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import TypeVar
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import PyTree
+
+from ..._stored.revisions import stored_revision
+from ..errors import InputError, warn_user
+from ..running._job import current_job, current_team
+from ..running.hosts import ProcessTeam
+from ._identity import checkpoint_mismatch_error
+from ._revisions import REVISIONS
+from .array_file import CheckpointError, reporting_damaged_file, require_content
+from .checkpoint import Checkpoint, move_run, read_checkpoint
+from .saved_run import SavedRun
+
+__all__ = ["has_changed", "refuse_if_changed", "restart_if_changed", "stored_point_like"]
+
+_T = TypeVar("_T")
+
+
+def has_changed(algorithm: str, saved: SavedRun) -> bool:
+    """Tell whether a stored run began with another revision of an algorithm than the current one.
+
+    **Raises:** `CheckpointError` for a revision of a later release.
+    """
+    with reporting_damaged_file(saved.path):
+        stored = stored_revision(algorithm, saved.about)
+        require_content(type(stored) is int and stored >= 0, "the number of a revision")
+    assert isinstance(stored, int)
+    current = REVISIONS.get(algorithm, 1)
+    if stored > current:
+        raise CheckpointError(f"{saved.path}: revision {stored} of the {algorithm} needs a later fallline")
+    return stored < current
+
+
+def restart_if_changed(
+    algorithm: str,
+    checkpoint: Checkpoint | str | Path | None,
+    read_start: Callable[[SavedRun], _T],
+    team: ProcessTeam | None = None,
+) -> _T | None:
+    """Return the start that replaces the caller's own if the folder's run began with an earlier algorithm, else None.
+
+    Call this before anything else reads the folder. Every later call of the new run gets the same start.
+
+    **Arguments:**
+    - `read_start(saved)`: converts the latest stage of the earlier run to a start. If it raises, no file has moved.
+    - `team`: the processes that share the folder, if they are not those of the current call.
+    """
+    if checkpoint is None:
+        return None
+    checkpoint = Checkpoint.of(checkpoint)
+    folder = Path(checkpoint.folder)
+    kept_folder = folder / f"before-{algorithm.replace(' ', '-')}-{REVISIONS.get(algorithm, 1)}"
+
+    saved = checkpoint.load()
+    is_changed = saved is not None and has_changed(algorithm, saved)
+    if is_changed:
+        read_start(read_checkpoint(folder))
+        _keep_files(checkpoint, kept_folder, team or current_team())
+    if not Checkpoint(kept_folder).files():
+        return None
+
+    start = read_start(read_checkpoint(kept_folder))
+    if is_changed or saved is None:
+        warn_user(
+            f"checkpoint: the algorithm ({algorithm}) has changed since the run in {folder} began. A new run starts "
+            f"at the stored point, and the earlier files are kept in its subfolder {kept_folder.name}"
+        )
+    return start
+
+
+def _keep_files(checkpoint: Checkpoint, kept_folder: Path, team: ProcessTeam) -> None:
+    """Move a run's files, once all processes have read them, unless another run is using the folder."""
+    with current_job() as job:
+        job.check_folder_available(team)
+
+    has_failed = False
+    if team.is_primary:
+        try:
+            move_run(checkpoint, kept_folder)
+        except OSError:
+            has_failed = True
+    (has_failed,) = team.max_over_processes(has_failed)
+    if has_failed:
+        got = f"a run of an earlier algorithm, whose files cannot be moved to {kept_folder}"
+        raise InputError("checkpoint", got, expected="a folder to write in, with no other run in that subfolder")
+
+
+def refuse_if_changed(algorithm: str, checkpoint: Checkpoint | str | Path | None, reason: str) -> None:
+    """Raise `InputError` if the folder's run began with an earlier algorithm. `reason` says why none can follow it."""
+    saved = None if checkpoint is None else Checkpoint.of(checkpoint).load()
+    if saved is not None and has_changed(algorithm, saved):
+        raise InputError(
+            "checkpoint",
+            got=f"{saved.path.parent}, whose algorithm ({algorithm}) has changed since the run began, and {reason}",
+            expected="a new folder; `read_checkpoint` still opens this one",
+        )
+
+
+def stored_point_like(saved: SavedRun, template: PyTree) -> PyTree:
+    """Return `saved.x` in the structure and the dtypes of a pytree of arrays. The leaves are matched by their order.
+
+    **Raises:** `InputError` if the shapes differ, since the checkpoint then belongs to another run.
+    """
+    stored = _leaves_in_stored_order(saved.x)
+    leaves, structure = jax.tree.flatten(template)
+    if [np.shape(array) for array in stored] != [np.shape(leaf) for leaf in leaves]:
+        raise checkpoint_mismatch_error(saved.path.parent, "start")
+    return structure.unflatten(map(_convert_like, stored, leaves))
+
+
+def _leaves_in_stored_order(point: PyTree) -> list[np.ndarray]:
+    """List the arrays of a stored point. JAX would sort the keys, which stand for a model's fields in their order."""
+    if not isinstance(point, dict | list):
+        return [point]
+    children = point.values() if isinstance(point, dict) else point
+    return [leaf for child in children for leaf in _leaves_in_stored_order(child)]
+
+
+def _convert_like(array: np.ndarray, leaf: PyTree) -> np.ndarray | jax.Array:
+    if not isinstance(leaf, jax.Array):
+        return array.astype(np.result_type(leaf))
+    if len(leaf.sharding.device_set) == 1:
+        return jnp.asarray(array, leaf.dtype)
+    return jax.make_array_from_callback(leaf.shape, leaf.sharding, array.astype(leaf.dtype).__getitem__)
