@@ -385,3 +385,27 @@ def test_co2_in_the_papers_form_refuses_the_state_of_another_form():
                 published.load_state_dict(other.state_dict())
     finally:
         torch.distributed.destroy_process_group()
+
+
+def test_parameters_with_equal_names_get_their_own_updates():
+    first, second = torch.nn.Linear(1, 1), torch.nn.Linear(1, 2)
+    before = [layer.weight.detach().clone() for layer in (first, second)]
+    optimizer = ft.OptaxOptimizer([*first.named_parameters(), *second.named_parameters()], optax.sgd, lr=0.1)
+    (first(torch.ones(1)) - second(torch.ones(1)).sum()).backward()
+    optimizer.step()
+    torch.testing.assert_close([first.weight, second.weight], [before[0] - 0.1, before[1] + 0.1])
+
+
+@pytest.mark.parametrize("options", [{"momentum": 0.9}, {"momentum": 0.5, "nesterov": True}])
+def test_an_option_of_one_group_is_used(options):
+    def descend(make_optimizer):
+        weights = [torch.nn.Parameter(torch.zeros(1)) for _ in range(2)]
+        optimizer = make_optimizer([{"params": weights[:1], "label": "head", **options}, {"params": weights[1:]}])
+        for _ in range(3):
+            for weight in weights:
+                weight.grad = torch.ones(1)
+            optimizer.step()
+        return weights
+
+    expected = descend(lambda groups: torch.optim.SGD(groups, lr=0.1))
+    torch.testing.assert_close(descend(lambda groups: ft.OptaxOptimizer(groups, optax.sgd, lr=0.1)), expected)

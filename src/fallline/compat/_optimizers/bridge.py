@@ -109,7 +109,7 @@ class OptaxOptimizer(Citable, Optimizer):  # pyright: ignore[reportUntypedBaseCl
     def _options(self, group: ParamGroup) -> Options:
         """Return the current options of a group that are arguments of the factory."""
         names = getattr(self, "_names", self.defaults)  # PyTorch's constructor adds the groups before `_names` exists
-        options = {name: group[name] for name in names}
+        options = {name: group[name] for name in (*names, *_list_option_names(self.factory)) if name in group}
         options["lr"] = float(group["lr"])
 
         weight_decay = options.pop("weight_decay")
@@ -335,8 +335,14 @@ def incompatible_state_error() -> InputError:
 
 
 @functools.cache
+def _list_option_names(factory: Factory) -> tuple[str, ...]:
+    """List the arguments of a factory after the learning rate, which a group may set although no default does."""
+    _, *names = inspect.signature(factory).parameters
+    return tuple(name for name in names if name != "params")
+
+
 def _takes_weight_decay(factory: Factory) -> bool:
-    return "weight_decay" in inspect.signature(factory).parameters
+    return "weight_decay" in _list_option_names(factory)
 
 
 def _default_weight_decay(factory: Factory) -> float | None:

@@ -34,8 +34,14 @@ _MAX_ACCELERATOR_BATCH_ENTRIES = 2**25
 
 
 def parameter_names(group: ParamGroup) -> list[str]:
-    """Return the names of a group's parameters. Unnamed ones are numbered, and are all called weights."""
-    return group.get("param_names") or [f"{index:06}.weight" for index in range(len(group["params"]))]
+    """Return distinct names for a group's parameters. Unnamed ones are all called weights.
+
+    PyTorch takes names as mere labels, so two modules may bring the same. Then all names are numbered.
+    """
+    names = group.get("param_names", [])
+    if names and len(set(names)) == len(names):
+        return names
+    return [f"{index:06}.{name}" for index, name in enumerate(names or ["weight"] * len(group["params"]))]
 
 
 def state_dtype(parameter: Tensor) -> dtype:
