@@ -125,3 +125,25 @@ def test_the_jax_forms_name_the_differentiable_ones(name):
     x = torch.randn(8, 2, requires_grad=True)
     with pytest.raises(fl.InputError, match=r"compat\.torch\.transport_loss"):
         getattr(fl.transport, name)(x, None if name == "expert_router" else x)
+
+
+@pytest.mark.filterwarnings("ignore:.*deprecated")  # Forward mode makes PyTorch load its own scripted functions.
+@pytest.mark.parametrize("loss_function", [ft.transport_loss, ft.monge_gap])
+def test_first_derivatives_work_in_every_mode_and_second_ones_are_refused(loss_function):
+    points, targets, direction = torch.randn(3, 16, 2, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+
+    def loss(x):
+        return loss_function(x, targets + 1, epsilon=0.5, tolerance=1e-9) + x.square().sum()
+
+    (gradient,) = torch.autograd.grad(loss(points.requires_grad_()), points, create_graph=True)
+    slope = (gradient * direction).sum()
+    if loss_function is ft.transport_loss:  # The gradient of the gap holds its relative ε fixed.
+        difference = (loss(points + 1e-4 * direction) - loss(points - 1e-4 * direction)) / 2e-4
+        torch.testing.assert_close(slope, difference, rtol=1e-4, atol=0)
+    torch.testing.assert_close(torch.func.grad(loss)(points.detach()), gradient)
+    torch.testing.assert_close(torch.func.jvp(loss, (points.detach(),), (direction,))[1], slope)
+
+    with pytest.raises(fl.InputError, match="second derivative"):
+        torch.autograd.grad((gradient * direction).sum(), points)
+    with pytest.raises(fl.InputError, match="second derivative"):
+        torch.func.jvp(torch.func.grad(loss), (points.detach(),), (direction,))

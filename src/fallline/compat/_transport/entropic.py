@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from ...core.models.tensors import Tensor, import_torch
 from ...transport._scaling import scale_kernel
+from .first_order import differentiable_once
 
 _FIRST_RANGE = 100  # of the costs in the first stage; so smooth a plan needs no guess
 _STAGE_RATIO = 4  # with a larger one, a stage would be a poor start for the next
@@ -64,7 +65,7 @@ def entropic_value(
 
     # The solver's own value includes the tiny masses of empty bins, which count if these lie far away.
     value = (a.detach() * solution.f).sum(-1) + (b.detach() * solution.g).sum(-1)
-    return value + (linearized - linearized.detach()), float(solution.error.max())
+    return differentiable_once(value + (linearized - linearized.detach())), float(solution.error.max())
 
 
 class _Problem(NamedTuple):
