@@ -1,5 +1,7 @@
 """Gymnasium's environments give the episodes that a plain loop over them gives."""
 
+import threading
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -142,3 +144,36 @@ def test_a_changed_environment_need_not_reach_the_threshold():
 def test_what_cannot_be_honored_is_named(make, words):
     with pytest.raises(fl.InputError, match=words):
         as_environment(make())
+
+
+class Guess(gym.Env, gym.utils.EzPickle):
+    """Rewards the action `target`. Like the environments of Box2D, it has a simulator that cannot be copied."""
+
+    action_space = gym.spaces.Discrete(2)
+    observation_space = gym.spaces.Box(-1, 1, (1,))
+
+    def __init__(self):
+        gym.utils.EzPickle.__init__(self)
+        self.simulator = threading.Lock()
+        self.target = 0
+        self.prizes = {"right": 1.0}
+
+    def reset(self, *, seed=None, options=None):
+        super().reset(seed=seed)
+        return np.zeros(1, np.float32), {}
+
+    def step(self, action):
+        with self.simulator:
+            return np.zeros(1, np.float32), self.prizes["right"] * (action == self.target), True, False, {}
+
+
+@pytest.mark.parametrize("wrap", [lambda env: env, lambda env: gym.wrappers.TimeLimit(env, 5)])
+def test_an_environment_keeps_the_settings_made_after_its_construction(wrap):
+    guess = Guess()
+    guess.target = 1
+    guess.prizes["right"] = 3.0
+    environment = fl.policy.as_environment(wrap(guess), horizon=1)
+    key = jax.random.key(0)
+    _, state = environment.reset(key)
+    _, _, reward, _ = environment.step(key, state, jnp.int32(1))
+    assert reward == 3

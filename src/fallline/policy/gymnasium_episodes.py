@@ -6,9 +6,11 @@ host. An episode for which no copy is waiting is played again from its seed.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import itertools
 import math
+import pickle
 import threading
 from typing import NamedTuple, SupportsFloat, cast
 
@@ -16,6 +18,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from gymnasium import Env, spaces
+from gymnasium.utils import EzPickle
 from jax.experimental.buffer_callback import buffer_callback
 from jaxtyping import Array, Float, PyTree
 from numpy.typing import ArrayLike
@@ -43,6 +46,23 @@ class _Episode(NamedTuple):
     has_ended: Array
 
 
+def _copy_environment(env: Env) -> Env:
+    """Copy an environment with its wrappers, and with the settings that were made after its construction."""
+    original = env.unwrapped
+    if not isinstance(original, EzPickle):
+        return copy.deepcopy(env)
+
+    # Such a copy is built anew from the constructor's arguments, since a simulator like Box2D cannot be copied.
+    duplicate = copy.deepcopy(original)
+    copies: dict[int, object] = {id(original): duplicate}
+    for name, value in vars(original).items():
+        with contextlib.suppress(TypeError, pickle.PicklingError):  # The new simulator stays.
+            more_copies = dict(copies)  # A failure would leave incomplete objects in it.
+            vars(duplicate)[name] = copy.deepcopy(value, more_copies)
+            copies = more_copies
+    return copy.deepcopy(env, copies)
+
+
 class GymnasiumEpisodes:
     """The `reset` and `step` of an `Environment`. The user's environment itself is never stepped, only its copies.
 
@@ -56,7 +76,7 @@ class GymnasiumEpisodes:
         if not isinstance(space, spaces.Discrete | spaces.Box):
             raise InputError("environment", got=f"actions in a {type(space).__name__}", expected="a Discrete or a Box")
         try:
-            self._template = copy.deepcopy(env)
+            self._template = _copy_environment(env)
             self._record_size = spaces.flatdim(env.observation_space) + 2  # with the reward and the flag `done`
         except Exception as error:
             expected = "one that `copy.deepcopy` can copy, with observations of a fixed size"
@@ -172,7 +192,7 @@ class GymnasiumEpisodes:
         if env is not None:
             record = self._take_action(env, actions[-1])
         else:
-            env = self._idle_copies.pop() if self._idle_copies else copy.deepcopy(self._template)
+            env = self._idle_copies.pop() if self._idle_copies else _copy_environment(self._template)
             record = self._replay_episode(env, seed, actions)[-1]
 
         if record[_DONE_INDEX] or len(actions) == self._horizon:
@@ -215,6 +235,6 @@ class GymnasiumEpisodes:
     def _play_determinism_probe(self) -> np.ndarray:
         """Play a few steps from a fixed seed. Every call uses the same copy, so that hidden state would show."""
         if not self._idle_copies:
-            self._idle_copies.append(copy.deepcopy(self._template))
+            self._idle_copies.append(_copy_environment(self._template))
         actions = np.zeros((_PROBE_STEPS, self._action_size), np.float32)
         return np.stack(self._replay_episode(self._idle_copies[0], 0, actions))
