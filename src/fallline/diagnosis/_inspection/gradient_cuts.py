@@ -5,7 +5,15 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from ..result import format_name_list
-from .graph import Node, Trace, find_producer, has_parameter_operand, has_zero_advantages, walk_ancestors
+from .graph import (
+    PREDICTION_KIND_BY_LOSS,
+    Node,
+    Trace,
+    find_producer,
+    has_parameter_operand,
+    has_zero_advantages,
+    walk_ancestors,
+)
 from .signs import FaultSign, Remedy, make_fault_sign, make_operation_edit, make_skip_remedy, make_warning_sign
 
 _DETACHING_OPS = ("detach", "data", "stop_gradient")
@@ -51,10 +59,30 @@ def find_gradient_cuts(
         freezing_cuts = [node for node in possibly_intended_cuts if list_parameters_behind([node])]
         yield _blame_stop_gradient(trace, freezing_cuts, stopped_names)
 
+    for term in _list_dropped_terms(trace):
+        if names := list_parameters_behind([term]):
+            sentence = (
+                f"the term {term} is computed but is no part of the loss, so {format_name_list(names)} never learn"
+            )
+            advice = "add it to the loss; if it is only a metric, compute it without gradients"
+            yield make_warning_sign("no gradient", sentence, advice, term.location)
+            break
+
     if affects_all_parameters and not any(node.op == "parameter" for node in trace.loss_ancestors):
         sentence = "the loss is not connected with any parameter of the model, so none gets a gradient"
         advice = "do not wrap the output or the loss in a new tensor or Variable, and check which model the loss calls"
         yield make_fault_sign("no gradient", sentence, advice, trace.loss_node.location)
+
+
+def _list_dropped_terms(trace: Trace) -> list[Node]:
+    """Return the scalars and the losses of rows that have a gradient but do not enter the loss.
+
+    An unused output of the model, such as that of BERT's pooler, is neither.
+    """
+    used_nodes = set(trace.loss_ancestors)
+    loss_functions = PREDICTION_KIND_BY_LOSS.keys() - {"sub", "log_softmax"}  # These two also occur inside models.
+    unused_nodes = (node for node in trace.nodes if node.passes_gradient and node not in used_nodes)
+    return [node for node in unused_nodes if node.batch_input_paths and (not node.shape or node.op in loss_functions)]
 
 
 def _list_cuts(trace: Trace, *, includes_python_conversions: bool) -> list[Node]:
