@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from forked_ranks import run_ranks
 from numpy.testing import assert_allclose
 
 import fallline as fl
@@ -100,7 +101,7 @@ def test_a_random_codec_on_tensors_has_the_right_mean(codec, share):
     ours = make_device_codec(codec, 5)
     mean = torch.empty(5)
     messages = torch.stack([ours.encode(v, seed) for seed in range(500)])
-    aggregate_messages(fd.Mean(), ours, messages, mean)
+    aggregate_messages(fd.Mean(), ours, messages, torch.ones(len(messages), dtype=torch.bool), mean)
     assert messages[0].nbytes == codec.nbytes(5)
     assert_allclose(mean, share * v, atol=0.07)  # three standard errors
 
@@ -110,3 +111,9 @@ def test_what_is_not_distributed_is_refused():
         ddp.top_k(module := torch.nn.Linear(2, 2))
     with pytest.raises(fl.InputError, match="init_process_group"):
         ddp.CO2(torch.optim.SGD(module.parameters()))
+
+
+def test_a_process_without_batches_does_not_vote(tmp_path, child_environment):
+    script = Path(__file__).with_name("scripts") / "uneven_inputs.py"
+    commands = [[script, tmp_path, rank] for rank in "012"]
+    run_ranks(commands, child_environment, ["torch._dynamo", "fallline.compat.ddp"], exit_codes=(0, 0, 0))

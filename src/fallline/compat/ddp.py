@@ -34,7 +34,7 @@ import jax
 from jaxtyping import Array, PyTree
 
 from ..core.errors import InputError, check_fraction
-from ..core.models._torch_private import call_after_backward_pass
+from ..core.models._torch_private import call_after_backward_pass, is_in_backward_pass
 from ..core.models.tensors import import_torch
 from ..core.running.setup import as_random_key
 from ..distributed.aggregators import Aggregator, Majority, Mean
@@ -91,6 +91,7 @@ class _BackwardPass:
         self.gradients: dict[Tensor, Tensor] = {}  # of each parameter, as a view of its bucket
         self.sent_segments: list[GradientSegment] = []
         self.sparse_exchanges: list[tuple[Work, Tensor]] = []
+        self.has_joined = False  # whether this process has run out of batches, and only serves the others
 
 
 class CompressionHook:
@@ -101,6 +102,7 @@ class CompressionHook:
     With a downlink, each process aggregates one slice of each bucket, as in `Round(exchange="sliced")`; without one, it
     receives all payloads. If a gradient is not finite anywhere, all get NaN and the state stays as it was. Sparse
     gradients are averaged without compression, as by DDP; a majority vote takes the sign of that average.
+    Under `model.join()`, a process without batches adds zeros to a mean, as in DDP, and abstains otherwise.
 
     **Attributes:** `steps`; `bytes_sent`, the payloads that this process has sent to the others.
 
@@ -264,7 +266,10 @@ class CompressionHook:
         """
         torch = self._torch
         is_first_bucket = not self._backward_pass.buckets
-        if is_first_bucket and self._skips_unused_buckets:
+        if is_first_bucket:
+            # Under `model.join()`, DDP hands zeros to the hook of a process without batches, outside any backward pass.
+            self._backward_pass.has_joined = not is_in_backward_pass()
+        if is_first_bucket and self._skips_unused_buckets and not self._backward_pass.has_joined:
             # If DDP skips buckets of unused parameters, the last bucket may never come. So autograd is told to call
             # `_finish_pass` at its end, which is before DDP waits for the futures.
             call_after_backward_pass(self._finish_pass)
@@ -294,7 +299,7 @@ class CompressionHook:
         segment.add_gradient(start, gradient)
         if segment.missing_entries == 0:
             # All processes must begin their exchanges in one order, so a segment is aggregated after the next is sent.
-            self.bytes_sent += segment.send_gradient(self._seed(segment, "send"))
+            self.bytes_sent += segment.send_gradient(self._seed(segment, "send"), self._backward_pass.has_joined)
             self._aggregate_latest()
             self._backward_pass.sent_segments.append(segment)
 

@@ -7,7 +7,7 @@ no form here, such as a user's own, runs in JAX on the host.
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import equinox as eqx
 import jax
@@ -50,9 +50,13 @@ class DeviceCodec:
 
     def add_decoded(self, words: Tensor, out: Tensor, weight: float) -> None:
         """Add a multiple of the vector that the words represent to `out`."""
-        work_space = self.torch.empty_like(out) if self._decoded is None else self._decoded
+        out.add_(self.decode_to_work_space(words, template=out), alpha=weight)
+
+    def decode_to_work_space(self, words: Tensor, template: Tensor) -> Tensor:
+        """Return the vector that the words represent, in memory that the next call reuses."""
+        work_space = self.torch.empty_like(template) if self._decoded is None else self._decoded
         self._decoded = self.decode(words, work_space)
-        out.add_(self._decoded, alpha=weight)
+        return self._decoded
 
     def _generator(self, v: Tensor, seed: int) -> Generator:
         """Make a generator of random numbers on the vector's device, so that the global one is left alone."""
@@ -375,27 +379,34 @@ def make_device_codec(codec: Codec, size: int) -> DeviceCodec:
     return DeviceCodec(size)
 
 
-def aggregate_messages(aggregator: Aggregator, codec: DeviceCodec, messages: Tensor, out: Tensor) -> None:
+def aggregate_messages(
+    aggregator: Aggregator, codec: DeviceCodec, messages: Tensor, is_counted: Tensor, out: Tensor
+) -> None:
     """Decode the rows of `messages`, one from each process, and write their aggregate into `out`.
 
     Sums, means and majority votes on unscaled signs are accumulated on the device, one message at a time. Any other
-    aggregator runs in JAX, and gets all decoded vectors on the host.
+    aggregator runs in JAX, and gets all decoded vectors on the host. Only sums and means ignore `is_counted`.
     """
     torch = import_torch()
     is_vote = isinstance(aggregator, Majority) and isinstance(codec, _SignCodec) and codec.scale == "none"
     is_sum_of_messages = type(aggregator) in (Mean, Total) or is_vote
     if not is_sum_of_messages:
-        vectors = torch.stack([codec.decode(message, torch.empty_like(out)) for message in messages])
+        vectors = torch.stack([codec.decode(message, torch.empty_like(out)) for message in messages[is_counted]])
         result = aggregator(jnp.asarray(vectors.numpy(force=True)))
         out.copy_(as_tensor(result))
         return
 
-    weight = 1 / len(messages) if type(aggregator) is Mean else 1.0
     out.zero_()
-    for message in messages:
-        codec.add_decoded(message, out, weight)
+    if not is_vote:
+        weight = 1 / len(messages) if type(aggregator) is Mean else 1.0
+        for message in messages:
+            codec.add_decoded(message, out, weight)
+        return
+
+    # The flags are factors, since a choice by them would wait for the device.
+    for message, factor in zip(messages, is_counted.float(), strict=True):
+        out.addcmul_(codec.decode_to_work_space(message, out), factor)
 
     # The sum of the votes is an integer, so adding ½ changes its sign only at a tie, which then gives +1 and not 0.
-    if isinstance(aggregator, Majority):
-        tie_breaker = 0.5 if aggregator.tie == "plus" else 0.0
-        out.add_(tie_breaker).sign_()
+    tie_breaker = 0.5 if cast(Majority, aggregator).tie == "plus" else 0.0
+    out.add_(tie_breaker).sign_()

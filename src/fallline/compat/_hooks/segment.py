@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from ...core.models.tensors import import_torch
-from ...distributed.aggregators import Aggregator
+from ...distributed.aggregators import Aggregator, Mean, Total
 from ...distributed.codecs import Codec
 from ...distributed.feedback import ErrorFeedback
 from ...distributed.round import get_codec
@@ -25,6 +25,10 @@ Link = Codec | ErrorFeedback
 
 _BYTES_PER_WORD = 4
 _MIN_ENTRIES = 1024  # the signs of fewer entries take about as many bytes as the headers of a packet
+
+# The bits of a message's last word.
+_IS_FINITE = 1
+_ABSTAINS = 2
 
 
 class ExchangeMethod(NamedTuple):
@@ -75,7 +79,7 @@ class GradientSegment:
 
     With a downlink the entries are cut into a block for each process, which aggregates that block for all. Without one
     they are a single block, which every process aggregates. A message is a vector of 32-bit words, of which the last
-    says whether the encoded vector was finite.
+    says whether the encoded vector was finite, and whether its process abstains.
 
     A step calls `add_gradient` for each parameter, and then `send_gradient`, `send_aggregate` and `receive_aggregate`.
     If all gradients were finite, it ends with `commit_memories`.
@@ -97,6 +101,7 @@ class GradientSegment:
         self.missing_entries = size  # how many entries the current backward pass has not supplied yet
         self._method = method
         self._group = group
+        self._abstains = False  # in the current step
 
         block_count = 1 if method.downlink is None else group.size()
         block_size = -(-size // block_count)  # rounded up; the last blocks are padded with zeros
@@ -134,14 +139,16 @@ class GradientSegment:
             self._torch.lerp(memory, gradient.to(memory), 1 - self._method.beta, out=outgoing)
         self.missing_entries -= len(gradient)
 
-    def send_gradient(self, seed: int) -> int:
+    def send_gradient(self, seed: int, has_joined: bool) -> int:
         """Encode this process's segment of the gradient, start sending it, and return the number of bytes sent.
 
         The segment is normally one block, which goes to all processes. If the aggregate is compressed too, there is a
-        block for each process, and block i goes to process i. `seed` is for a random codec.
+        block for each process, and block i goes to process i. `seed` is for a random codec. `has_joined` says that
+        this process has no gradient.
         """
         # Reset the count of the gradient entries that the next backward pass has yet to supply.
         self.missing_entries = self.size
+        self._abstains = has_joined and type(self._method.aggregator) not in (Mean, Total)
 
         # `_outgoing` has the segment's gradient, one block per row. With error feedback, `_encode` replaces each block
         # in place by its compression error.
@@ -149,6 +156,8 @@ class GradientSegment:
         messages: list[Tensor] = []
         for index, block in enumerate(self._outgoing):
             messages.append(self._encode(self._gradient_codec, block, has_feedback=has_feedback, seed=seed + index))
+            if self._abstains:
+                messages[-1][-1] |= _ABSTAINS
 
         # If the method has error feedback or a momentum (with the coefficient `beta`), the blocks now hold that
         # quantity, and the next step needs it. Then clear only the padding beyond the segment's end. Otherwise clear
@@ -174,9 +183,9 @@ class GradientSegment:
         """
         if self._aggregate_codec is None:
             return 0
-        received_messages, finite_flags = self._wait_for_messages()
+        received_messages, finite_flags, is_counted = self._wait_for_messages()
         block = self._aggregate  # This one buffer holds first the aggregate, and later its compression error.
-        aggregate_messages(self._method.aggregator, self._gradient_codec, received_messages, out=block)
+        aggregate_messages(self._method.aggregator, self._gradient_codec, received_messages, is_counted, out=block)
 
         # Entries beyond the end of the segment are padding. Decoding may have made them nonzero, so clear them.
         block_start = self._group.rank() * len(block)
@@ -202,10 +211,10 @@ class GradientSegment:
 
     def receive_aggregate(self, work_space: Tensor) -> tuple[Tensor, Tensor]:
         """Write the aggregate of all processes' gradients into `work_space`. Return it, and whether all were finite."""
-        words, finite_flags = self._wait_for_messages()
+        words, finite_flags, is_counted = self._wait_for_messages()
         blocks = work_space[: self.uplink_memory.numel()].view_as(self.uplink_memory)
         if self._aggregate_codec is None:
-            aggregate_messages(self._method.aggregator, self._gradient_codec, words, blocks[0])
+            aggregate_messages(self._method.aggregator, self._gradient_codec, words, is_counted, blocks[0])
         else:
             for block_words, block in zip(words, blocks, strict=True):
                 self._aggregate_codec.decode(block_words, block)
@@ -213,7 +222,8 @@ class GradientSegment:
 
     def commit_memories(self) -> None:
         """Keep the memories of this step. The old ones are the work space of the next."""
-        self.uplink_memory, self._outgoing = self._outgoing, self.uplink_memory
+        if not self._abstains:
+            self.uplink_memory, self._outgoing = self._outgoing, self.uplink_memory
         if self.downlink_memory is not None:
             self.downlink_memory, self._aggregate = self._aggregate, self.downlink_memory
 
@@ -237,8 +247,9 @@ class GradientSegment:
             self._exchange = distributed.all_to_all_single(self._received, messages, group=self._group, async_op=True)
         return _BYTES_PER_WORD * message_words * (process_count - 1)
 
-    def _wait_for_messages(self) -> tuple[Tensor, Tensor]:
-        """Wait for the exchange. Return a row of words from each process, and 1 for each whose vector was finite."""
+    def _wait_for_messages(self) -> tuple[Tensor, Tensor, Tensor]:
+        """Wait for the exchange. Return each process's words, 1 if its vector was finite, and whether it counts."""
         assert self._exchange is not None
         self._exchange.wait()
-        return self._received[:, :-1], self._received[:, -1]
+        flags = self._received[:, -1]
+        return self._received[:, :-1], flags & _IS_FINITE, (flags & _ABSTAINS) == 0

@@ -141,6 +141,11 @@ def read_ignored_label(node: Node) -> int:
     return node._saved_ignore_index  # pyright: ignore[reportAttributeAccessIssue]
 
 
+def is_in_backward_pass() -> bool:
+    """Whether autograd has called the code that is running."""
+    return import_torch()._C._current_graph_task_id() != -1
+
+
 def call_after_backward_pass(callback: Callable[[], None]) -> None:
     """Have autograd call a function at the end of the backward pass that is running."""
     import_torch().autograd.Variable._execution_engine.queue_callback(callback)
