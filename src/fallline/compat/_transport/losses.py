@@ -173,8 +173,8 @@ def _warn_of_nan_gradient(gradient: Tensor | None) -> None:
 def _mean_cost(costs: Tensor, a: Tensor, b: Tensor) -> Tensor:
     """Return the mean magnitude of the costs as a constant. It is positive even if all points coincide."""
     torch = import_torch()
-    with torch.no_grad():
-        return (a[:, None] @ costs.abs() @ b[..., None]).flatten().clamp(min=torch.finfo(torch.float32).tiny)
+    mean = a.detach()[:, None] @ costs.detach().abs() @ b.detach()[..., None]
+    return mean.flatten().clamp(min=torch.finfo(torch.float32).tiny)
 
 
 def _warn_unless_converged(name: str, error: float, tolerance: float) -> None:

@@ -61,9 +61,7 @@ def find_gradient_cuts(
 
     for term in _list_dropped_terms(trace):
         if names := list_parameters_behind([term]):
-            sentence = (
-                f"the term {term} is computed but is no part of the loss, so {format_name_list(names)} never learn"
-            )
+            sentence = f"the term {term} is no part of the loss, so no gradient reaches {format_name_list(names)}"
             advice = "add it to the loss; if it is only a metric, compute it without gradients"
             yield make_warning_sign("no gradient", sentence, advice, term.location)
             break
