@@ -136,3 +136,15 @@ def test_a_flat_direction_with_a_reason_keeps_its_success(route, name):
     solution, squares = fit_by(route, model, TIMES, model(np.array(truth), TIMES, np) + noise(40), start)
     assert solution.success
     assert squares <= np.sum(noise(40) ** 2)
+
+
+@pytest.mark.parametrize("start", [(-28.0, 1.0, 1.4), (-30.0, 1.0, 1.0), (-100.0, 1.0, 0.0)])
+def test_a_term_that_is_switched_off_is_tried_with_another_shape(start):
+    """A growing exponential only harms the fit of a decay, so its weight 0 is optimal until the rate changes."""
+    times = np.linspace(0, 10, 30)
+    data = 2 * np.exp(-0.5 * times) + 1
+
+    found = fl.minimize(lambda p: np.sum((np.exp(p[0] + p[1] * times) + p[2] - data) ** 2), np.array(start))
+
+    assert found.success
+    np.testing.assert_allclose(found.x, [np.log(2), -0.5, 1], rtol=1e-4)

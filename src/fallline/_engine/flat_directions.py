@@ -8,20 +8,20 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Literal, NamedTuple
 
 import numpy as np
 
 from ..core.errors import join_first_names
 from ..core.results.status import Ending
-from .certificate.measurements import Flatness
+from .certificate.measurements import Edge, Flatness
 from .certificate.rule import default_tolerance
 from .loop import Run
 from .problem.active_set import variable_sizes_of
 from .problem.problem import HostProblem
 
-__all__ = ["UnexplainedFlatness", "find_dormant_variables", "find_runaway_variables"]
+__all__ = ["UnexplainedFlatness", "find_dormant_variables", "find_runaway_variables", "search_behind_edge"]
 
 _PROBE_DISTANCES = 2.0 ** np.arange(-1, 21)  # in sizes; a larger ratio would step over the range of the data
 _ONSET_CHANGES = (1e3, 1e6)  # relative, in machine epsilons; the first is just measured to a few percent
@@ -31,6 +31,7 @@ _MIN_TAIL_FRACTION = 0.02  # of the change, two decay lengths earlier: e⁻² on
 _REACH_FACTOR = 8  # times the largest variable at the onset; a peak is felt from about seven widths away
 _MIN_MAGNITUDE = 0.01  # So small a weight lowers the value with one of its two signs.
 _NUM_SEARCHES, _SEARCH_VALUES = 6, 100  # A single search keeps to the first dip that it finds.
+_MIN_TERM_GAIN = 0.01  # relative; a spare term gains less than this by fitting the noise
 _MIN_GROWTH = 1e3  # since the start; a valley that falls as 1/x looks level only after far more
 _MAX_FIRST_RISE = 1e3  # in negligible changes; a tenth of x has 100 times the excess on 1/x², and far more at a wall
 
@@ -68,8 +69,7 @@ def find_dormant_variables(problem: HostProblem, run: Run, flatness: Flatness) -
         if onset := _find_onset(problem, origin, direction):
             distance, is_tail = onset
             reach = _REACH_FACTOR * np.max(np.abs(origin) + distance * np.abs(direction))
-            searches = (_search_at_random(problem, origin, is_dormant, reach, seed) for seed in range(_NUM_SEARCHES))
-            restart = min(searches, key=objective.value)
+            restart = min(_list_searches(problem, origin, is_dormant, reach), key=objective.value)
 
             # The lowest step of a staircase is a minimum, unless it is merely the last one that the numbers can hold.
             if is_tail or has_run_away or objective.value(restart) < objective.value(origin) - negligible:
@@ -103,6 +103,29 @@ def _find_onset(problem: HostProblem, origin: np.ndarray, direction: np.ndarray)
     decay_length = (far - near) / np.log(change_at(far) / change_at(near))
     is_gradual = change_at(near - 2 * decay_length) > _MIN_TAIL_FRACTION * change_at(near)
     return (far, True) if is_gradual and decay_length < _MAX_DECAY_LENGTH * near else None
+
+
+@np.errstate(all="ignore")
+def search_behind_edge(problem: HostProblem, run: Run, edge: Edge) -> list[np.ndarray]:
+    """Return a clearly lower point, if one is found, at which a term that the `edge` has switched off is used again.
+
+    The weight 0 is optimal only for the shape that its term happens to have, such as the rate b in exp(a + bt).
+    """
+    value_at = problem.objective.value
+    negligible = default_tolerance(problem.machine_epsilon) * abs(run.value)
+
+    # Where several variables switch off the same term, none of them can switch it on alone.
+    single_returns = (np.where(np.arange(len(run.x)) == i, edge.near_x, edge.far_x) for i in np.flatnonzero(edge.signs))
+    has_shape = edge.is_idle.any() or any(abs(value_at(x) - run.value) <= negligible for x in single_returns)
+    if not has_shape or problem.constraints is not None:
+        return []
+    reach = _REACH_FACTOR * np.max(variable_sizes_of(edge.near_x))
+    searches = _list_searches(problem, run.x, edge.is_undetermined, reach)
+    return next(([x] for x in searches if value_at(x) < run.value - _MIN_TERM_GAIN * abs(run.value)), [])
+
+
+def _list_searches(problem: HostProblem, x: np.ndarray, mask: np.ndarray, reach: float) -> Iterator[np.ndarray]:
+    return (_search_at_random(problem, x, mask, reach, seed) for seed in range(_NUM_SEARCHES))
 
 
 def _search_at_random(problem: HostProblem, x: np.ndarray, mask: np.ndarray, reach: float, seed: int) -> np.ndarray:

@@ -35,7 +35,7 @@ from .constrained.augmented_lagrangian import descend_under_constraints
 from .constrained.barrier_host import barrier_on_host
 from .constrained.interior_point_host import interior_point_on_host, is_interior_point_restart
 from .costly_hessian import can_finish_by_newton, descend_by_quasi_newton, finish_by_newton
-from .flat_directions import UnexplainedFlatness, find_dormant_variables, find_runaway_variables
+from .flat_directions import UnexplainedFlatness, find_dormant_variables, find_runaway_variables, search_behind_edge
 from .journal import Journal, is_host_journal
 from .kinks.method import solve_with_kinks
 from .loop import HostMethod, Pause, Run, RunOptions, StepCallback, run_on_host, view_of_point
@@ -418,7 +418,11 @@ class DefaultSolver:
         """Return a restart near the end of a run that ends lower, or None."""
         edge = examined.flatness.edge
         solver = self if edge is None else dataclasses.replace(self, problem=edge.bound_variables(self.problem, run.x))
-        return Restarts(solver.problem, self.steps, solver.run_algorithm).find_lower_run(run, examined)
+        lower_run = Restarts(solver.problem, self.steps, solver.run_algorithm).find_lower_run(run, examined)
+        if lower_run is not None or edge is None:
+            return lower_run
+        starts = search_behind_edge(self.problem, run, edge)
+        return Restarts(self.problem, self.steps, self.run_algorithm).try_starts(run, starts, MIN_RELATIVE_DECREASE)
 
     def _should_search_kinks(self, certificate: Certificate, num_escapes: int) -> bool:
         """Return whether to search across kinks from a certified point, after `num_escapes` escapes from other points.
