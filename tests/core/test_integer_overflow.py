@@ -1,5 +1,8 @@
 """Integers that fit into 32 bits, while their products do not."""
 
+import itertools
+import pickle
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -8,7 +11,9 @@ import pandas as pd
 import pytest
 
 import fallline as fl
+from fallline.core.objectives._narrowed_integers import IntegerCheck
 from fallline.core.objectives.prepared import prepare_problem
+from fallline.core.tracing import _integer_overflow
 
 pytestmark = pytest.mark.filterwarnings("ignore:64-bit numbers are converted")
 
@@ -101,3 +106,131 @@ def test_a_start_in_pytorch_keeps_64_bits(x32, kind):
     }
     solution = fl.minimize(problems[kind](), torch.zeros(()))
     assert solution.success and solution.x.item() == pytest.approx(2)
+
+
+PRICES, AMOUNTS = np.random.default_rng(0).integers(20_000, 90_000, (2, 400))
+SALES = PRICES, AMOUNTS, 3 * PRICES * AMOUNTS / 1e9 + 1
+SMALL_SALES = PRICES // 10, AMOUNTS // 10, SALES[2]
+WEIGHTS = np.zeros(2, np.float32)
+SGD = fl.optimizer(optax.sgd, learning_rate=0.01)
+
+
+def cost_errors(weights, batch):
+    prices, amounts, costs = batch
+    return (weights[0] * (prices * amounts) / 1e9 + weights[1] - costs) ** 2
+
+
+def deal(rows, count=4):
+    return [jax.tree.map(lambda a, i=i: a[i::count], rows) for i in range(count)]
+
+
+class Costs(fl.Problem):
+    rows: tuple
+
+    def value(self, x):
+        return cost_errors(x, self.rows).mean()
+
+
+def train(clients, **options):
+    return fl.federated.train(cost_errors, WEIGHTS, clients, fl.federated.fed_avg(0.01, local_steps=1), **options)
+
+
+def run_workers(problem):
+    return fl.minimize(problem, WEIGHTS, fl.distributed.double_squeeze(0.01), steps=3, key=0)
+
+
+def shard_sales():
+    return fl.distributed.Sharded(cost_errors, fl.distributed.shard(SALES, 4))
+
+
+def solve_bilevel():
+    problem = fl.bilevel.Bilevel(
+        lambda x, y: jnp.sum((x - y) ** 2), lambda x, y, rows: cost_errors(y, rows).mean(), lower_data=SALES
+    )
+    return prepare_problem(problem, (WEIGHTS, WEIGHTS))
+
+
+def make_late_loader():
+    """Yield so many small rows first that no sample has a large one."""
+    yield from [SMALL_SALES] * 3
+    yield from itertools.repeat(SALES)
+
+
+CALLS = {
+    "clients": lambda: train(deal(SALES)),
+    "held-out rows": lambda: train(deal(SMALL_SALES), held_out=deal(SALES)),
+    "later batch of a client": lambda: train([make_late_loader()], rounds=5),
+    "Clients": lambda: run_workers(fl.federated.Clients(cost_errors, deal(SALES))),
+    "Sharded": lambda: run_workers(shard_sales()),
+    "Sharded with the default solver": lambda: fl.minimize(shard_sales(), WEIGHTS),
+    "copy of Sharded": lambda: run_workers(pickle.loads(pickle.dumps(shard_sales()))),
+    "ShardedStream": lambda: run_workers(fl.distributed.ShardedStream(cost_errors, [SMALL_SALES, SALES], 2)),
+    "own problem": lambda: fl.minimize(Costs(SALES), WEIGHTS),
+    "own problem with a solver": lambda: fl.minimize(Costs(SALES), WEIGHTS, SGD),
+    "lower level": solve_bilevel,
+    "diagnose": lambda: fl.diagnose(lambda w, rows: cost_errors(w, rows).mean(), WEIGHTS, [SMALL_SALES, SALES]),
+    "tasks": lambda: fl.inference.niw_meta(cost_errors, WEIGHTS, [SMALL_SALES, SALES], key=0),
+    "index of a fit": lambda: fl.minimize(fl.Residuals(lambda w, q: w[q % 2] * (q * q), PRICES, SALES[2]), WEIGHTS),
+}
+
+
+@pytest.mark.parametrize("kind", CALLS)
+def test_each_way_into_jax_refuses_them(x32, kind):
+    with pytest.raises(fl.InputError, match="wraps around in the 32 bits"):
+        CALLS[kind]()
+
+
+def test_a_later_batch_is_refused_although_its_factors_have_no_more_bits(x32):
+    prices, amounts = np.sort(np.random.default_rng(0).integers(33_000, 65_000, (2, 400)))
+    batches = [(prices[i : i + 50], amounts[i : i + 50], np.ones(50)) for i in range(0, 400, 50)]
+    with pytest.raises(fl.InputError, match="wraps around in the 32 bits"):
+        fl.minimize(fl.Stream(cost_errors, batches), WEIGHTS, SGD, key=0)
+
+
+def test_a_hash_does_not_excuse_a_later_product(x32):
+    def errors(weights, batch):
+        return cost_errors(weights, batch) + weights[0] * (jnp.asarray(batch[0]) * 1_000_003 % 97)
+
+    fl.minimize(fl.Stream(errors, [SMALL_SALES]), WEIGHTS, SGD, steps=3, key=0)
+    with pytest.raises(fl.InputError, match="wraps around in the 32 bits"):
+        fl.minimize(fl.Stream(errors, [SMALL_SALES, SALES]), WEIGHTS, SGD, steps=3, key=0)
+
+
+def test_workers_with_int32_wrap_around_as_a_plain_call_does(x32):
+    rows = fl.distributed.shard(UNITS.astype(np.int32), 2)
+    problem = prepare_problem(fl.distributed.Sharded(lambda w, q: w * (q * q), rows), START).problem
+    assert problem.value(np.float32(1)) == pytest.approx(np.mean(rows * rows))
+
+
+def test_tokens_and_labels_are_cleared_without_computing_and_by_few_traces(x32, monkeypatch):
+    monkeypatch.delattr(_integer_overflow, "_WidthComparison")
+    traces = []
+
+    def errors(table, batch):
+        traces.append(batch)
+        tokens, mask, labels = batch
+        scores = (table[tokens] * mask[..., None]).sum(1) / mask.sum(1, keepdims=True)
+        return (2 * labels - 1) * (scores**2).argmax(1) + jnp.take_along_axis(scores, labels[:, None], 1)[:, 0]
+
+    check = IntegerCheck("problem", "errors", errors, np.zeros((100_000, 2), np.float32))
+    rng = np.random.default_rng(0)
+    for _ in range(20):
+        check((rng.integers(100_000, size=(64, 512)), rng.integers(2, size=(64, 512)), rng.integers(2, size=64)))
+    assert len(traces) == 1
+
+
+def test_the_refusal_of_a_private_run_does_not_depend_on_the_rows(x32):
+    method = fl.distributed.diff2(epsilon=3.0, delta=1e-5)
+    messages = set()
+    for rows in (SMALL_SALES, SALES):
+        with pytest.raises(fl.InputError, match="wraps around in the 32 bits") as error:
+            fl.federated.train(cost_errors, WEIGHTS, deal(rows), method)
+        messages.add(str(error.value))
+    assert len(messages) == 1
+
+
+@pytest.mark.parametrize("outlier", [1, 2**31 - 1])
+def test_a_private_run_accepts_labels_whatever_their_values(x32, outlier):
+    labels = np.array([0, 1, 0, outlier])
+    problem = fl.distributed.Sharded(lambda w, y: (w - (2 * y - 1)) ** 2, fl.distributed.shard(labels, 2))
+    assert prepare_problem(problem, START, is_private=True).problem.size == 2

@@ -165,6 +165,10 @@ class Bilevel(Problem):
         """Compute f at the pair `x`, with all data."""
         return self._evaluate_on_all_rows(self.upper_value, *split_pair(x), self.upper_data)
 
+    def _call_on_all_data(self, x: PyTree) -> PyTree:
+        pair = split_pair(x)
+        return self.upper_value(*pair, self.upper_data), self.lower_value(*pair, self.lower_data)
+
     def _evaluate_on_all_rows(
         self, level: Callable[..., Array], x: PyTree, y: PyTree, data: PyTree
     ) -> Float[Array, ""]:

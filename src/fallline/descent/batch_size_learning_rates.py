@@ -54,6 +54,7 @@ from ..core.arrays.inputs import as_arrays
 from ..core.compilation.compiling import jit_run_once
 from ..core.errors import InputError, check_choice, check_count, check_nonnegative, check_positive, is_traced
 from ..core.models.entry import on_parameters, takes_modules
+from ..core.objectives._narrowed_integers import IntegerCheck
 from ..core.running.setup import as_random_key
 from ..parts._number_types import Count, Scalar
 from ..parts.curvature import Estimate, hessian, per_example_hvp, probe
@@ -281,6 +282,7 @@ def noise_variance(
     x = jax.tree.map(jnp.asarray, x)
     prng_key = as_random_key(key, "noise_variance")
     _check_loss(loss, x, data, example_count)
+    IntegerCheck("loss", trees.describe_array(loss), loss, x)(data)
 
     parameter_count = trees.flat_size(x)
     variance, largest_eigenvalue, eigenvector, noise_on_eigenvector = _measure_noise(

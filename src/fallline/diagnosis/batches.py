@@ -5,6 +5,7 @@ The loss gets a batch as it is. Only the controls guess which part is the labels
 
 from __future__ import annotations
 
+import functools
 import itertools
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -17,7 +18,9 @@ from ..core.arrays import trees
 from ..core.errors import InputError
 from ..core.models import Model, as_array, as_tensor, is_tensor
 from ..core.models.model import Vector
+from ..core.models.pytree_model import PytreeModel
 from ..core.models.tensors import Tensor, arrays_by_path, map_arrays
+from ..core.objectives._narrowed_integers import IntegerCheck
 
 __all__ = [
     "batch_array_to_numpy",
@@ -73,6 +76,10 @@ def read_batches(
 
     for i, batch in enumerate(copies):
         model.check(batch, f"batches[{i}]")
+    if isinstance(model, PytreeModel):
+        check_integers = IntegerCheck("loss", "a function", functools.partial(model.uncompiled_loss, seed=0), model.x)
+        for batch in copies:
+            check_integers(batch)
     return copies
 
 

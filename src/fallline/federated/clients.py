@@ -157,6 +157,9 @@ class Clients(Sharded):
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Sharded:
         return super().of_arrays(x, rebuild) if self.rebuild is None else self  # `train` has done it already
 
+    def _call_on_all_data(self, x: PyTree) -> PyTree:
+        return self._block_losses(x, self.rows)
+
     @property
     def _row_count(self) -> int:
         """The number of rows of all clients. An array of a single row stands for that row at every index."""

@@ -65,6 +65,7 @@ from ..core.errors import (
 )
 from ..core.models.entry import bridge_for, from_jax, takes_modules, to_jax
 from ..core.models.stand_in import Bridged
+from ..core.objectives._narrowed_integers import IntegerCheck
 from ..core.results._unchanged import check_unchanged
 from ..core.results.result import Quality, Result
 from ..core.results.solution import Solution
@@ -417,6 +418,8 @@ def niw_meta(
         task_source, lengths, example_task = trace_task_sampler(tasks, key)
     else:
         task_source, lengths, example_task = stack_and_pad_tasks(tasks)
+        all_rows = jax.tree.map(lambda stack: stack.reshape(-1, *stack.shape[2:]), task_source)
+        IntegerCheck("loss", trees.describe_array(loss), lambda x, rows: loss(rebuild(x), rows), x)(all_rows)
 
     fit_quadratic = _choose_quadratic_fitter(curvature, trace, example_task, mean)
     is_exact = fit_quadratic is fit_laplace_quadratic

@@ -315,6 +315,7 @@ def _trace_problem_for(solver: Solver, spec: ProblemSpec) -> PreparedProblem:
         has_aux=spec.has_aux,
         constraints=spec.constraints,
         required_oracles=required_oracles,
+        is_private=solver.is_private,
     )
 
     # Look for constraints that the user has passed as an argument, and that the traced problem leaves to the solver.

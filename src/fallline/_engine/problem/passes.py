@@ -21,12 +21,11 @@ from ...core.arrays import trees
 from ...core.arrays._generic_points import perturb
 from ...core.models._torch_blocks import RowBlocks
 from ...core.models._torch_row_mean import RowMeanProblem
-from ...core.objectives._narrowed_integers import check_integers
 from ...core.objectives._passes import StreamPasses
 from ...core.objectives.binding import check_against_plain_call, trace_problem
 from ...core.objectives.host_functions import Flattener
 from ...core.objectives.problem import Objective, Problem
-from ...core.objectives.stream import Stream, convert_batch
+from ...core.objectives.stream import Stream, make_batch_converter
 from ...core.tracing._derivative_work import DerivativeWork
 from ...core.tracing._widening import call_as_user, is_widening
 from .compiled import Compiled
@@ -184,7 +183,7 @@ class _StreamRows:
             point = jax.tree.map(perturb, x)
             return call_as_user(lambda x: stream.loss(rebuild(jax.device_put(x)), jax.device_put(batch)), point)
 
-        self.passes = StreamPasses(stream, convert_batch, probe)
+        self.passes = StreamPasses(stream, make_batch_converter(stream, x, rebuild), probe)
         self.is_smooth = True
         self._label = stream.label
         self._loss = stream.loss
@@ -227,7 +226,6 @@ class _StreamRows:
 
     def iterate_batches(self) -> Iterator[tuple[Compiled, int]]:
         """Yield the mean loss of each batch as a function, with the number of its rows."""
-        is_first_pass = not self._functions
         self._batches_per_shape = {}
         for batch in self.passes:
             arrays, structure = jax.tree.flatten(batch)
@@ -235,20 +233,10 @@ class _StreamRows:
             if shape not in self._functions:
                 self._functions[shape] = self._compile(batch)
                 self._loss_shapes[shape] = self._find_loss_shape(batch)
-            elif is_first_pass:  # Tracing has checked the first batch of each shape.
-                self._check_integers(self._functions[shape].problem[0], batch)
             self._batches_per_shape[shape] = self._batches_per_shape.get(shape, 0) + 1
             function = self._functions[shape]
             num_rows = self.passes.count_current_rows(self._loss_shapes[shape])
             yield function.with_data((function.problem[0], arrays)), num_rows
-
-    def _check_integers(self, traced: PyTree, batch: PyTree) -> None:
-        arrays, structure = jax.tree.flatten(batch)
-
-        def compute_loss(x: PyTree, arrays: list[Array]) -> Array:
-            return self._mean_loss(self._rebuild(x), structure.unflatten(arrays))
-
-        check_integers("problem", self._label, compute_loss, (traced.program, traced.consts), self._template, arrays)
 
     def _find_loss_shape(self, batch: PyTree) -> tuple[int, ...]:
         def compute_losses(x: PyTree, rows: PyTree) -> Array:

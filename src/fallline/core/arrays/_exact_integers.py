@@ -1,12 +1,13 @@
-"""The exact values of integers beyond 32 bits, which a problem holds as floats because JAX would wrap them around.
+"""The 64-bit integers behind a problem's arrays, which are floats if they exceed 32 bits, and int32 on a device.
 
-Only a loss in PyTorch needs them. They are no fields of the problem, since its fields go to the device and identify a
-stored run.
+A loss in PyTorch needs their exact values, and the check for overflows their original type. They are no fields of the
+problem, since its fields go to the device and identify a stored run.
 """
 
 from __future__ import annotations
 
 import weakref
+from collections.abc import Sequence
 from typing import TypeVar
 
 import jax
@@ -15,23 +16,33 @@ from jaxtyping import PyTree
 
 from .inputs import needs_64_bits
 
-__all__ = ["recall_integers", "reduce_with_integers", "remember_integers"]
+__all__ = ["recall_integers", "recall_narrowed", "reduce_with_integers", "remember_integers"]
 
 _T = TypeVar("_T")
 
 _integers_by_id_of_floats: dict[int, np.ndarray] = {}
+_integers_by_id_of_narrowed: dict[int, np.ndarray] = {}
 
 
 def remember_integers(rounded: PyTree, exact: PyTree) -> None:
-    """Keep the wide integers of the `exact` data for as long as their `rounded` arrays exist."""
-    for floats, original in zip(jax.tree.leaves(rounded), jax.tree.leaves(exact), strict=True):
-        if isinstance(original, np.ndarray) and original.dtype.kind in "iu" and needs_64_bits(original):
-            _remember(floats, original.copy())
+    """Keep the 64-bit integers of the `exact` data for as long as their `rounded` or narrowed arrays exist."""
+    for array, original in zip(jax.tree.leaves(rounded), jax.tree.leaves(exact), strict=True):
+        if not isinstance(original, np.ndarray) or original.dtype.kind not in "iu":
+            continue
+        if needs_64_bits(original):
+            _remember(_integers_by_id_of_floats, array, original.copy())
+        elif array.dtype != original.dtype:
+            _remember(_integers_by_id_of_narrowed, array, original)
 
 
-def _remember(floats: object, integers: np.ndarray) -> None:
-    _integers_by_id_of_floats[id(floats)] = integers
-    weakref.finalize(floats, _integers_by_id_of_floats.pop, id(floats), None)
+def _remember(integers_by_id: dict[int, np.ndarray], array: object, integers: np.ndarray) -> None:
+    integers_by_id[id(array)] = integers
+    weakref.finalize(array, integers_by_id.pop, id(array), None)
+
+
+def recall_narrowed(arrays: Sequence[PyTree]) -> list[PyTree]:
+    """Replace the arrays whose integers a device has narrowed to 32 bits by the original ones."""
+    return [_integers_by_id_of_narrowed.get(id(array), array) for array in arrays]
 
 
 def recall_integers(data: PyTree) -> PyTree:
@@ -41,14 +52,20 @@ def recall_integers(data: PyTree) -> PyTree:
 
 def reduce_with_integers(problem: object) -> tuple[object, ...] | None:
     """Return a recipe by which `pickle` stores a problem with its exact integers, or None if it has none."""
-    rounded = [leaf for leaf in jax.tree.leaves(vars(problem)) if id(leaf) in _integers_by_id_of_floats]
-    if not rounded:
+    leaves = jax.tree.leaves(vars(problem))
+    rounded = [leaf for leaf in leaves if id(leaf) in _integers_by_id_of_floats]
+    narrowed = [leaf for leaf in leaves if id(leaf) in _integers_by_id_of_narrowed]
+    if not rounded and not narrowed:
         return None
-    return create_with_integers, (type(problem), rounded, recall_integers(rounded)), problem.__getstate__()
+    return create_with_integers, (type(problem), rounded, recall_integers(rounded), narrowed), problem.__getstate__()
 
 
-def create_with_integers(cls: type[_T], rounded: list[object], exact: list[np.ndarray]) -> _T:
+def create_with_integers(
+    cls: type[_T], rounded: list[object], exact: list[np.ndarray], narrowed: Sequence[jax.Array] = ()
+) -> _T:
     """Remember the integers of a problem that is being unpickled, and return it without fields. Pickles name this."""
     for floats, integers in zip(rounded, exact, strict=True):
-        _remember(floats, integers)
+        _remember(_integers_by_id_of_floats, floats, integers)
+    for array in narrowed:
+        _remember(_integers_by_id_of_narrowed, array, np.asarray(array).astype(f"{array.dtype.kind}8"))
     return cls.__new__(cls)

@@ -1,30 +1,34 @@
-"""Refuse a function whose data have 64-bit integers, if its arithmetic wraps around in the 32 bits of JAX."""
+"""The check of data that enter JAX: arithmetic on their 64-bit integers must not wrap around in JAX's 32 bits."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Sequence
+import math
+from collections.abc import Callable, Hashable, Sequence
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from jaxtyping import PyTree
 
+from ..arrays import trees
+from ..arrays._exact_integers import recall_narrowed
 from ..arrays._generic_points import perturb
 from ..errors import InputError, is_traced
-from ..tracing._integer_overflow import overflows_32_bits
-from ..tracing.program import Program, trace_to_program
+from ..tracing._integer_overflow import OverflowFinder
+from ..tracing.program import Program, StaticPart, trace_to_program
 from ._plain_calls import real_vector
+from ._table_loss import has_frames
+from .problem import Problem
 
-__all__ = [
-    "BatchIntegerCheck",
-    "IntegerOverflowError",
-    "check_integers",
-    "check_integers_of_loss",
-    "has_64_bit_integers",
-]
+__all__ = ["IntegerCheck", "IntegerOverflowError", "check_integers", "has_64_bit_integers"]
 
-_Loss = Callable[[PyTree, PyTree], PyTree]
+_Traced = tuple[Program, Sequence[PyTree]]  # a program, and the arrays that it captures
+
 _ROUNDING = 1e-5  # of the largest result; NumPy and JAX add numbers in float32 in different orders
+
+# The smallest integer whose square wraps around. Sums and small multiples of it, as of labels and indices, do not.
+_PUBLIC_INTEGER = math.isqrt(2**31) + 1
 
 
 class IntegerOverflowError(InputError):
@@ -36,84 +40,124 @@ def has_64_bit_integers(leaf: object) -> bool:
     return type(leaf) is int or str(getattr(leaf, "dtype", None)).removeprefix("torch.") in ("int64", "uint64")
 
 
-def _flag_narrowed_leaves(data: PyTree, *, is_table: bool) -> list[bool]:
-    is_narrowing = not jax.config.read("jax_enable_x64")
-    return [is_narrowing and (is_table or has_64_bit_integers(leaf)) for leaf in jax.tree.leaves(data)]
+def check_integers(problem: Problem, x: PyTree, *, is_private: bool = False, argument: str = "problem") -> None:
+    """Apply an `IntegerCheck` to all arrays of a problem."""
+    check = IntegerCheck(
+        argument,
+        problem.label,
+        lambda point, problem: problem._call_on_all_data(point),  # pyright: ignore[reportPrivateUsage]
+        x,
+        is_table=has_frames(problem),
+        is_private=is_private,
+    )
+    check(problem)
 
 
-def check_integers(
-    argument: str,
-    label: str,
-    loss: _Loss,
-    traced: tuple[Program, Sequence[PyTree]],
-    x: PyTree,
-    data: PyTree,
-    *,
-    is_table: bool = False,
-) -> None:
-    """Raise `IntegerOverflowError` if the program of `loss(x, data)` wraps integers around and a plain call does not.
+class IntegerCheck:
+    """Refuses data on which `function(x, data)` wraps integers around in JAX, although a plain call does not.
 
-    `traced` has the program and the arrays that it captures. With `is_table`, the data include the matrix of a frame,
-    which may hold 64-bit integers as floats.
-    """
-    is_narrowed = _flag_narrowed_leaves(data, is_table=is_table)
-    if not any(is_narrowed):
-        return
-    program, captured = traced
-    point = [None] * (program.in_tree.num_leaves - len(is_narrowed))
-    inputs = [*captured, *point, *jax.tree.leaves(data)]
-    if not overflows_32_bits(program.jaxpr, inputs, [False] * (len(captured) + len(point)) + is_narrowed):
-        return
-    if not _agrees_with_plain_call(loss, traced, x, data):
-        got = f"{label}, whose arithmetic on 64-bit integers wraps around in the 32 bits of JAX"
-        expected = "these integers as floats, or jax.config.update('jax_enable_x64', True) first"
-        raise IntegerOverflowError(argument, got, expected)
+    It may see every batch of a stream. The function is traced once for each shape, and only if there are such integers.
 
-
-def _agrees_with_plain_call(loss: _Loss, traced: tuple[Program, Sequence[PyTree]], x: PyTree, data: PyTree) -> bool:
-    """Tell whether the loss wraps around by itself, as a hash does that converts its integers to JAX's arrays."""
-    program, captured = traced
-
-    def choose_values(leaf: PyTree) -> np.ndarray:
-        return perturb(np.ones(leaf.shape, leaf.dtype) if is_traced(leaf) else np.asarray(leaf))
-
-    # NumPy comes first, since a product with an array of JAX narrows the other factor.
-    for convert in (np.asarray, jax.device_put):
-        with contextlib.suppress(Exception), jax.ensure_compile_time_eval(), np.errstate(all="ignore"):
-            point = jax.tree.map(choose_values, x)
-            plain = real_vector(loss(jax.tree.map(convert, point), data))
-            narrow = real_vector(program(captured, *jax.device_put((point, data))))
-            return bool(np.abs(plain - narrow).max() <= _ROUNDING * np.abs(plain).max())
-    return False  # Without a plain call, the overflow is the only evidence.
-
-
-def check_integers_of_loss(label: str, loss: _Loss, x: PyTree, data: PyTree, *, is_table: bool = False) -> None:
-    """Apply `check_integers` to a `loss(x, data)` that has no program yet."""
-    if not any(_flag_narrowed_leaves(data, is_table=is_table)):
-        return
-    try:
-        traced = trace_to_program(lambda point, rows: loss(point, rows), x, data)  # JAX caches by function.
-    except Exception:  # A subclass need not define this loss, nor accept all rows at once.
-        return
-    check_integers("problem", label, loss, traced, x, data, is_table=is_table)
-
-
-class BatchIntegerCheck:
-    """Applies `check_integers` to each batch of a stream in which some array needs more bits than in any before.
-
-    A check traces the loss, so one for every batch would take longer than the training.
+    **Arguments:**
+    - `argument`, `label`: the names of the argument and of the function in the message.
+    - `is_table`: whether the data include the matrix of a frame, which may hold 64-bit integers as floats.
+    - `is_private`: whether to judge made-up data of the same shapes, since a refusal would tell of the rows.
     """
 
-    def __init__(self, label: str, loss: _Loss, x: PyTree):
+    def __init__(
+        self,
+        argument: str,
+        label: str,
+        function: Callable[[PyTree, PyTree], PyTree],
+        x: PyTree,
+        *,
+        is_table: bool = False,
+        is_private: bool = False,
+    ):
+        self._argument = argument
         self._label = label
-        self._loss = loss
+        self._function = function
         self._x = x
-        self._checked_bits: dict[int, int] = {}  # by the position of the array in a batch
+        self._is_table = is_table
+        self._is_private = is_private
+        self._is_narrowing = not jax.config.read("jax_enable_x64")  # A loader may be read in another precision.
+        self._finders: dict[Hashable, tuple[_Traced, OverflowFinder] | None] = {}
 
-    def __call__(self, batch: PyTree) -> None:
-        leaves = zip(jax.tree.leaves(batch), _flag_narrowed_leaves(batch, is_table=False), strict=True)
-        bits = {i: int(np.abs(leaf).max(initial=0)).bit_length() for i, (leaf, is_wide) in enumerate(leaves) if is_wide}
-        larger = {i: count for i, count in bits.items() if count > self._checked_bits.get(i, -1)}
-        if larger:
-            self._checked_bits |= larger
-            check_integers_of_loss(self._label, self._loss, self._x, batch)
+    def __call__(self, data: PyTree, traced: _Traced | None = None) -> None:
+        """Raise `IntegerOverflowError` for such data. `traced` is the program for them, if the caller has it."""
+        if not self._is_narrowing:
+            return
+        arrays, static = StaticPart.split(data)
+        arrays = recall_narrowed(arrays)
+        is_narrowed = [self._is_table or has_64_bit_integers(array) for array in arrays]
+        if not any(is_narrowed):
+            return
+        if self._is_private:
+            arrays = list(map(_make_up_entries, arrays))
+
+        def call(x: PyTree, arrays: list[PyTree]) -> PyTree:
+            return self._function(x, static.join(arrays))
+
+        signature = static.treedef, trees.shapes_and_dtypes(arrays)
+        if signature not in self._finders:
+            self._finders[signature] = self._make_finder(traced or self._trace(call, arrays), is_narrowed)
+        if (entry := self._finders[signature]) is None:
+            return
+
+        traced, finder = entry
+        program, captured = traced
+        unknown_point = [None] * (program.in_tree.num_leaves - len(arrays))
+        inputs = [*captured, *unknown_point, *arrays]
+        if finder.finds_new_overflow(inputs) and not self._agrees_with_plain_call(call, traced, arrays):
+            del self._finders[signature]  # It would not report this overflow again.
+            raise self._make_error()
+
+    def _trace(self, call: Callable[[PyTree, list[PyTree]], PyTree], arrays: list[PyTree]) -> _Traced | None:
+        shapes = [jax.ShapeDtypeStruct(np.shape(a), a.dtype) if isinstance(a, jax.Array) else a for a in arrays]
+        try:
+            return trace_to_program(call, self._x, shapes)
+        except Exception:  # The run reports a function that fails. One that is written in NumPy keeps its 64 bits.
+            return None
+
+    def _make_finder(self, traced: _Traced | None, is_narrowed: list[bool]) -> tuple[_Traced, OverflowFinder] | None:
+        if traced is None:
+            return None
+        program, _ = traced
+        num_other_inputs = len(program.jaxpr.invars) - len(is_narrowed)
+        return traced, OverflowFinder(program.jaxpr, [False] * num_other_inputs + is_narrowed)
+
+    def _agrees_with_plain_call(
+        self, call: Callable[[PyTree, list[PyTree]], PyTree], traced: _Traced, arrays: list[PyTree]
+    ) -> bool:
+        """Tell whether the function wraps around by itself, as a hash does that converts its integers to JAX's."""
+        program, captured = traced
+
+        def choose_values(leaf: PyTree) -> np.ndarray:
+            is_known = not is_traced(leaf) and not isinstance(leaf, jax.ShapeDtypeStruct)
+            return perturb(np.asarray(leaf) if is_known else np.ones(leaf.shape, leaf.dtype))
+
+        # NumPy comes first, since a product with an array of JAX narrows the other factor.
+        for convert in (np.asarray, jax.device_put):
+            with contextlib.suppress(Exception), jax.ensure_compile_time_eval(), np.errstate(all="ignore"):
+                point = jax.tree.map(choose_values, self._x)
+                plain = real_vector(call(jax.tree.map(convert, point), arrays))
+                arguments = program.in_tree.unflatten(jax.device_put([*jax.tree.leaves(point), *arrays]))
+                narrow = real_vector(program(captured, *arguments))
+                return bool(np.abs(plain - narrow).max() <= _ROUNDING * np.abs(plain).max())
+        return False  # Without a plain call, the overflow is the only evidence.
+
+    def _make_error(self) -> IntegerOverflowError:
+        got = f"{self._label}, whose arithmetic on 64-bit integers wraps around in the 32 bits of JAX"
+        expected = "these integers as floats, or jax.config.update('jax_enable_x64', True) first"
+        if self._is_private:
+            got += f" if they are {_PUBLIC_INTEGER} (a private run does not look at their values)"
+            expected += ", or as int32 if no result exceeds 2³¹"
+        return IntegerOverflowError(self._argument, got, expected)
+
+
+def _make_up_entries(array: PyTree) -> PyTree:
+    """Return an array of the same shape and type whose entries do not depend on the given ones."""
+    if np.ndim(array) == 0 or trees.is_random_key(array):  # These are no rows of data.
+        return array
+    entry = _PUBLIC_INTEGER if has_64_bit_integers(array) else 1
+    return np.broadcast_to(np.asarray(entry, array.dtype), jnp.shape(array))

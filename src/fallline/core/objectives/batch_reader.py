@@ -33,9 +33,6 @@ class BatchReader:
     **Raises:** `InputError` for a loader without batches.
     """
 
-    check_batch: Callable[[PyTree], None] | None = None
-    """A function that sees each batch in the thread that takes it, and may raise an error."""
-
     loaders: Sequence[Iterable[PyTree]] = ()
     """The user's loaders from which the batches come, by which a checkpoint recognizes its data."""
 
@@ -133,8 +130,6 @@ class BatchReader:
 
         if batch is _END_OF_BATCHES:
             return None
-        if self.check_batch is not None:
-            self.check_batch(batch)
         self.position = position
         return batch
 

@@ -20,7 +20,7 @@ from ..errors import InputError, call_or_raise_input_error, is_inside_jax_transf
 from ..tracing._compiled_call import call_compiled
 from ..tracing.program import MIXED_PRECISION_MESSAGE, Program, mixes_precisions, trace_to_program
 from ..tracing.sums_of_squares import Term
-from ._narrowed_integers import check_integers, check_integers_of_loss
+from ._narrowed_integers import IntegerCheck, check_integers
 from ._plain_calls import find_trace_mismatch, may_change_when_traced, real_vector
 from ._sparse_arguments import list_traceable_forms
 from ._table_loss import TableLoss, cast_problem, has_frames
@@ -127,6 +127,7 @@ def trace_problem(
     args: tuple = (),
     has_aux: bool = False,
     required_oracles: frozenset[str] = frozenset(),
+    is_private: bool = False,
 ) -> Problem:
     """Turn the user's problem or function into a problem of the arrays `x`. Functions are traced once.
 
@@ -134,6 +135,7 @@ def trace_problem(
     - `rebuild`: a function that converts `x` to the type that the user's code expects, such as a model.
     - `args`, `has_aux`: the further arguments of a plain function, and whether the function returns (value, aux).
     - `required_oracles`: the names of the oracles that the solver calls.
+    - `is_private`: whether the solver is differentially private.
 
     **Raises:** `InputError` if the function fails at these shapes or does not return a real scalar, or if the data are
     not finite.
@@ -145,14 +147,19 @@ def trace_problem(
         user_problem = Objective(problem, args, has_aux=has_aux)
 
     if not isinstance(user_problem, Objective):
-        return _trace_problem_with_data(user_problem, x, rebuild, required_oracles)
+        return _trace_problem_with_data(user_problem, x, rebuild, required_oracles, is_private=is_private)
 
     trace_with_args = functools.partial(_trace_objective, user_problem, x=x, rebuild=rebuild)
     return call_with_converted_args(user_problem.args, trace_with_args)
 
 
 def _trace_problem_with_data(
-    user_problem: Problem, x: PyTree, rebuild: Callable[[PyTree], PyTree], required_oracles: frozenset[str]
+    user_problem: Problem,
+    x: PyTree,
+    rebuild: Callable[[PyTree], PyTree],
+    required_oracles: frozenset[str],
+    *,
+    is_private: bool,
 ) -> Problem:
     """Check the data that a problem holds, and trace the problem as a function of the arrays `x`.
 
@@ -175,8 +182,7 @@ def _trace_problem_with_data(
     if not isinstance(traced, Residuals):
         output = call_or_raise_input_error("problem", traced.label, lambda: jax.eval_shape(traced.value, x))
         _check_scalar(traced.label, output)
-    if isinstance(traced, EmpiricalRisk):
-        check_integers_of_loss(traced.label, traced.losses, x, traced.data, is_table=has_frames(problem))
+        check_integers(traced, x, is_private=is_private)
 
     # The problem's own checks of the starting point need concrete numbers.
     is_inside_transformation = is_traced(x)
@@ -278,7 +284,7 @@ def _trace_with_arrays(
         # Raise without `from`: the default solver retries in float32 only if this error has no cause.
         got = f"{label}, which {MIXED_PRECISION_MESSAGE}"
         raise InputError(argument, got=got, expected="one that has it in args, or captures a copy")
-    check_integers(argument, label, call_on_arrays, (program, captured_arrays), x, data_arrays)
+    IntegerCheck(argument, label, call_on_arrays, x)(data_arrays, traced=(program, captured_arrays))
     return program, captured_arrays, data_arrays
 
 
@@ -360,8 +366,8 @@ def _trace_finite_sum(
         programs[num_rows] = program
         captured_arrays[num_rows] = captured
 
-    traced = programs[problem.size], captured_arrays[problem.size]
-    check_integers("problem", problem.label, compute_losses, traced, x, problem.data, is_table=has_frames(problem))
+    check = IntegerCheck("problem", problem.label, compute_losses, x, is_table=has_frames(problem))
+    check(problem.data, traced=(programs[problem.size], captured_arrays[problem.size]))
     return TracedFiniteSum(problem, programs, captured_arrays)
 
 

@@ -49,10 +49,12 @@ def prepare_problem(
     has_aux: bool = False,
     constraints: object = None,
     required_oracles: frozenset[str] = frozenset(),
+    is_private: bool = False,
 ) -> PreparedProblem:
     """Convert and trace the arguments of `minimize` that state the problem.
 
     `required_oracles` names the oracles that the user's solver calls. It is empty if the user has given no solver.
+    `is_private` says that the solver is differentially private.
 
     **Returns:** the traced problem, the arrays `x` that are optimized, the function `rebuild` that gives such arrays
     the form of `x0`, and the untraced problem in the field `user_problem`.
@@ -82,7 +84,9 @@ def prepare_problem(
     elif isinstance(objective, Problem):
         # A `Problem` holds its own data, so `trace_problem` refuses `args` and `has_aux` that conflict with it.
         untraced = objective
-        traced = trace_problem(untraced, x, rebuild, args=args, has_aux=has_aux, required_oracles=required_oracles)
+        traced = trace_problem(
+            untraced, x, rebuild, args=args, has_aux=has_aux, required_oracles=required_oracles, is_private=is_private
+        )
     else:
         untraced = Objective(objective, args, has_aux=has_aux)
         traced = trace_problem(untraced, x, rebuild, required_oracles=required_oracles)

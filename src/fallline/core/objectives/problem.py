@@ -161,6 +161,10 @@ class Problem(eqx.Module):
         """The same problem for a point `x` made of arrays only; `rebuild` gives it the form of the user's."""
         return self
 
+    def _call_on_all_data(self, x: PyTree) -> PyTree:
+        """Call the user's functions on all data, without blocks or devices, for the check of their integers."""
+        return self.value(x)
+
     @property
     def label(self) -> str:
         """The name that messages use."""
@@ -338,6 +342,10 @@ class EmpiricalRisk(Declared):
     def value(self, x: PyTree) -> Float[Array, ""]:
         data = read_exact_data(self)
         return jnp.mean(losses_in_blocks(lambda rows: self.losses(x, rows), data, self.rows_per_block(x)))
+
+    def _call_on_all_data(self, x: PyTree) -> PyTree:
+        has_own_value = type(self).value is not EmpiricalRisk.value
+        return self.value(x) if has_own_value else self.losses(x, self.data)
 
     def value_and_gradient(self, x: PyTree) -> tuple[Float[Array, ""], PyTree]:
         if self._is_in_blocks(x):

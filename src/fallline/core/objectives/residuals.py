@@ -19,6 +19,7 @@ from ..arrays import trees
 from ..arrays.inputs import check_no_nan
 from ..errors import InputError, call_or_raise_input_error, check_choice, check_flag, check_positive, is_traced
 from ..tracing.program import MIXED_PRECISION_MESSAGE, mixes_precisions, trace_to_program
+from ._narrowed_integers import IntegerCheck, IntegerOverflowError
 from .fit_data import FitData, as_numeric_array, prepare_fit_data
 from .losses import LOSSES, deviance_residuals, loss_derivatives, orthogonal_residuals
 from .squares import LeastSquares
@@ -246,6 +247,8 @@ class Residuals(LeastSquares):
         for variant in self.variants():
             try:
                 return variant._trace_model(x, rebuild)
+            except IntegerOverflowError:
+                raise
             except InputError as error:
                 errors.append(error)
         raise errors[0]
@@ -270,6 +273,8 @@ class Residuals(LeastSquares):
             raise InputError("model", got, expected="one that captures a copy of it")
         check_no_nan("model", captured_arrays)
         self.check_predictions(program.output_types, x)
+        check = IntegerCheck("model", self.label, lambda x, arguments: predict(x, *arguments), x)
+        check(jax.tree.map(_widen_indices, inputs), traced=(program, captured_arrays))
 
         # Create the traced problem without its constructor, which would check the data again. Copy all fields into it,
         # but with the program as the model.
@@ -326,6 +331,11 @@ class _Traced(Residuals):
     @property
     def label(self) -> str:
         return "Residuals"
+
+
+def _widen_indices(leaf: PyTree) -> PyTree:
+    """Give the integer inputs of a variant NumPy's usual 64 bits again."""
+    return leaf.astype(np.int64) if isinstance(leaf, np.ndarray) and leaf.dtype == np.int32 else leaf
 
 
 def _scalar_sigma(sigma: Any, sigma_x: object) -> Any:

@@ -18,6 +18,7 @@ from ..errors import InputError, check_count
 from ..models.tensors import without_tensors
 from ..results.calls import Calls
 from . import model_state
+from ._narrowed_integers import IntegerCheck
 from .problem import Problem
 
 __all__ = ["Stream"]
@@ -106,6 +107,26 @@ class Stream(Problem):
     def problem_of(self, data: PyTree) -> Problem:
         """The problem of one step. It has the field `data` and the method `advance_statistics`."""
         return _OneBatch(self.loss, data, None)
+
+    def _call_on_batch(self, x: PyTree, rebuild: Callable[[PyTree], PyTree], batch: PyTree) -> PyTree:
+        """Call the user's loss on a batch that is not yet placed."""
+        return model_state.call_loss(self.loss, rebuild, x, batch)[0]
+
+
+def make_batch_converter(stream: Stream, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Callable[[PyTree], PyTree]:
+    """Return `convert_batch` with a check of each batch's integers, for a loss in JAX of the model `rebuild(x)`."""
+
+    def compute_losses(x: PyTree, batch: PyTree) -> PyTree:
+        return stream._call_on_batch(x, rebuild, batch)  # pyright: ignore[reportPrivateUsage]
+
+    check = IntegerCheck("problem", stream.label, compute_losses, x)
+
+    def convert(batch: PyTree) -> PyTree:
+        arrays = convert_batch(batch)
+        check(arrays)
+        return arrays
+
+    return convert
 
 
 def convert_batch(batch: PyTree) -> PyTree:

@@ -89,7 +89,9 @@ def prepare_run(
     if isinstance(problem, PreparedProblem):
         prepared = problem.with_point(x0)
     else:
-        prepared = prepare_problem(problem, x0, args=args, has_aux=has_aux, required_oracles=solver.needs)
+        prepared = prepare_problem(
+            problem, x0, args=args, has_aux=has_aux, required_oracles=solver.needs, is_private=solver.is_private
+        )
     traced_problem = prepared.problem
     label = prepared.user_problem.label
     check_required_oracles(solver, traced_problem)

@@ -24,13 +24,12 @@ from ..checkpoints.stream_identity import MAX_TESTED_BATCHES, fits_no_batch, has
 from ..compilation._bounded_jit import BoundedCacheJit
 from ..errors import InputError, warn_user
 from ..objectives import model_state
-from ..objectives._narrowed_integers import BatchIntegerCheck
 from ..objectives._wide_integers import WordSplitter
 from ..objectives.batch_reader import BatchReader
 from ..objectives.binding import trace_problem
 from ..objectives.prepared import PreparedProblem
 from ..objectives.problem import Problem
-from ..objectives.stream import Stream, convert_batch
+from ..objectives.stream import Stream, convert_batch, make_batch_converter
 from ..results.solution import Solution
 from ..results.status import Ending
 from ..tracing.fingerprint import fingerprint
@@ -64,21 +63,17 @@ def open_stream(
     uses_64_bits = jax.config.read("jax_enable_x64")
     takes_words = getattr(stream.loss, "takes_integers_as_words", False)
     split_into_words = WordSplitter()
+    convert_for_jax = make_batch_converter(stream, prepared.x, prepared.rebuild)
 
     def convert(batch: PyTree) -> PyTree:
         """Turn a batch from the user's loader into numeric arrays on their devices."""
         # This function may run in another thread, and JAX's precision is set for each thread separately.
         with jax.enable_x64(uses_64_bits):
-            return place_on_device(convert_batch(split_into_words(batch) if takes_words else batch))
+            return place_on_device(convert_batch(split_into_words(batch)) if takes_words else convert_for_jax(batch))
 
     reader = BatchReader(stream.source(), convert, stream.prefetch, tracks_position=tracks_position)
     reader.loaders = stream.list_loaders()
     batch_problem = trace_problem(stream.problem_of(reader.first_batch), prepared.x, prepared.rebuild)
-
-    def compute_loss(x: PyTree, batch: PyTree) -> Array:
-        return stream.problem_of(batch).of_arrays(x, prepared.rebuild).value(x)
-
-    reader.check_batch = BatchIntegerCheck(stream.label, compute_loss, prepared.x)
 
     # `_Streamed` extends the solver's state by the loss of the last batch and by a network's running statistics.
     tracks_loss_and_statistics = stream.follows_steps

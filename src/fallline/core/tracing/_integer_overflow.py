@@ -22,36 +22,54 @@ from jaxtyping import ArrayLike
 from ._traversal import Atom, Interpreter, apply_equation, array_type, inner_programs
 from .layout import count_scan_operands
 
-__all__ = ["overflows_32_bits"]
+__all__ = ["OverflowFinder"]
 
 _Value = TypeVar("_Value")
 
 _MAX_INT32 = float(np.iinfo(np.int32).max)
 _UNBOUNDED = 2.0**64  # It is finite, so that its product with 0 is 0.
-_SUMS = ("reduce_sum", "cumsum", "dot_general")
+_LOOKUPS = ("gather", "dynamic_slice")
 _FAST_GROWING = ("reduce_prod", "cumprod", "shift_left", "pow")
 _KEEPS_WIDTH = ("bitcast_convert_type", "pure_callback", "ffi_call", "torch_callback")
 
 
-def overflows_32_bits(jaxpr: jex.Jaxpr, inputs: Sequence[ArrayLike | None], has_64_bits: Sequence[bool]) -> bool:
-    """Tell whether a program computes something else if the integers from some of its inputs keep 64 bits.
+class OverflowFinder:
+    """Finds where a program computes something else if the integers from some of its inputs keep 64 bits.
 
-    `inputs` has None for each array that varies. `has_64_bits` marks those whose integers JAX has narrowed.
+    `has_64_bits` marks the inputs whose integers JAX has narrowed.
     """
-    arrays = [array if _is_known(array) else None for array in inputs]
-    bounds = _MagnitudeBounds()
-    holds_integers = [is_wide or _is_integer(atom) for atom, is_wide in zip(jaxpr.invars, has_64_bits, strict=True)]
-    bounds.run(
-        jaxpr, (_find_magnitude(array if holds else None) for array, holds in zip(arrays, holds_integers, strict=True))
-    )
-    if not bounds.may_overflow:
-        return False
 
-    comparison = _WidthComparison(has_unsigned=any(getattr(array, "dtype", None) == np.uint64 for array in arrays))
-    pairs = list(map(_make_pair, jaxpr.invars, arrays, has_64_bits))
-    with jax.ensure_compile_time_eval(), jax.enable_x64(True):
-        comparison.compare(comparison.run(jaxpr, pairs))
-    return comparison.differs
+    def __init__(self, jaxpr: jex.Jaxpr, has_64_bits: Sequence[bool]):
+        self._jaxpr = jaxpr
+        self._has_64_bits = has_64_bits
+        inputs = zip(jaxpr.invars, has_64_bits, strict=True)
+        self._integer_inputs = [i for i, (atom, is_wide) in enumerate(inputs) if is_wide or _is_integer(atom)]
+        self._safe_magnitudes = np.full(len(has_64_bits), -1.0)  # Up to these, the bounds exclude an overflow.
+        self._found = set[int]()
+
+    def finds_new_overflow(self, inputs: Sequence[ArrayLike | None]) -> bool:
+        """Tell whether these inputs change an array that no earlier ones have. None stands for an input that varies."""
+        magnitudes = np.zeros(len(inputs))
+        for i in self._integer_inputs:
+            magnitudes[i] = _find_magnitude(inputs[i] if _is_known(inputs[i]) else None)
+        if np.all(magnitudes <= self._safe_magnitudes):
+            return False
+
+        largest_magnitudes = np.maximum(magnitudes, self._safe_magnitudes)
+        bounds = _MagnitudeBounds()
+        bounds.run(self._jaxpr, largest_magnitudes.tolist())
+        if not bounds.may_overflow:
+            self._safe_magnitudes = largest_magnitudes
+            return False
+
+        has_unsigned = any(getattr(array, "dtype", None) == np.uint64 for array in inputs)
+        comparison = _WidthComparison(has_unsigned=has_unsigned)
+        pairs = list(map(_make_pair, self._jaxpr.invars, inputs, self._has_64_bits))
+        with jax.ensure_compile_time_eval(), jax.enable_x64(True):
+            comparison.compare(comparison.run(self._jaxpr, pairs))
+        new_overflows = set(np.flatnonzero(comparison.differences).tolist()) - self._found
+        self._found |= new_overflows
+        return bool(new_overflows)
 
 
 def _is_integer(atom: Atom) -> bool:
@@ -87,6 +105,20 @@ def _find_magnitude(array: ArrayLike | None) -> float:
     return min(_UNBOUNDED, max(-float(values.min(initial=0)), float(values.max(initial=0))))
 
 
+def _count_terms(eqn: jex.JaxprEqn) -> int:
+    """Return the number of terms in an entry of a sum or of a matrix product, and 1 for other operations."""
+    match eqn.primitive.name:
+        case "reduce_sum":
+            axes = eqn.params["axes"]
+        case "cumsum":
+            axes = (eqn.params["axis"],)
+        case "dot_general":
+            (axes, _), _ = eqn.params["dimension_numbers"]
+        case _:
+            return 1
+    return math.prod(array_type(eqn.invars[0]).shape[axis] for axis in axes)
+
+
 class _MagnitudeBounds(Interpreter[float]):
     """Bounds the magnitudes of the integers that come from the data. Inputs of floats count as 0."""
 
@@ -117,8 +149,9 @@ class _MagnitudeBounds(Interpreter[float]):
             bound = _UNBOUNDED
         elif name == "iota":
             bound = eqn.params["shape"][eqn.params["dimension"]]
-        if name in _SUMS:
-            bound *= array_type(eqn.invars[0]).size
+        elif name in _LOOKUPS:  # The other operands are indices.
+            bound = operands[0]
+        bound *= _count_terms(eqn)
 
         self.may_overflow |= bound > _MAX_INT32 and any(map(_is_integer, eqn.outvars))
         are_flags = [getattr(result.aval, "dtype", None) == np.bool_ for result in eqn.outvars]
@@ -143,18 +176,18 @@ class _WidthComparison(Interpreter[_Pair | None]):
     """Evaluates the operations on the data alone in both widths, and compares the arrays that the others read."""
 
     skips_unused = True
-    differs = False
 
     def __init__(self, *, has_unsigned: bool):
+        self.differences: list[bool] = []  # whether each compared array depends on the width, in the program's order
         self._wide_dtypes: dict[np.dtype, np.dtype] = {np.dtype(np.int32): np.dtype(np.int64)}
         if has_unsigned:  # Otherwise the program has chosen uint32 itself, as for random bits.
             self._wide_dtypes[np.dtype(np.uint32)] = np.dtype(np.uint64)
 
     def compare(self, pairs: Sequence[_Pair | None]) -> None:
-        """Note whether any of these arrays depends on the width."""
+        """Note whether each of these arrays depends on the width."""
         for pair in pairs:
             if pair is not None and pair.wide is not None and _is_known(pair.wide):
-                self.differs |= not np.array_equal(pair.narrow, pair.wide, equal_nan=True)
+                self.differences.append(not np.array_equal(pair.narrow, pair.wide, equal_nan=True))
 
     def constant(self, atom: Atom, value: ArrayLike) -> _Pair | None:
         return _make_pair(atom, value)

@@ -234,6 +234,9 @@ class Sharded(Problem):
         """Compute the loss of each row. Far more rows than a minibatch has are evaluated in blocks."""
         return losses_in_blocks(lambda rows: self._block_losses(x, rows), batch, self.rows_per_block(x, batch))
 
+    def _call_on_all_data(self, x: PyTree) -> PyTree:
+        return self._block_losses(x, jax.tree.map(lambda array: array.reshape(-1, *array.shape[2:]), self.data))
+
     def _pool_rows(self) -> FiniteSum | None:
         """Return the mean over the rows of all workers, or None if they are remote or may differ in weight."""
         if type(self) is not Sharded or self.workers.mesh is not None:

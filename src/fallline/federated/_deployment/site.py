@@ -14,6 +14,7 @@ from jaxtyping import Array, PyTree
 from ...core.arrays import inputs
 from ...core.checkpoints.stream_identity import summarize_rows
 from ...core.errors import call_or_raise_input_error
+from ...core.objectives._narrowed_integers import check_integers
 from ...distributed.protocol.client import Client
 from ...distributed.protocol.federation import Request, make_client
 from .._training.user_model import UserModel
@@ -37,6 +38,7 @@ class Site:
         """Return what the server must know of the data. Raise `InputError` if they do not fit the loss."""
         problem = Clients(self._agreement.loss, [self._data]).of_arrays(self._agreement.x, self._agreement.rebuild)
         call_or_raise_input_error("loss", problem.label, lambda: jax.eval_shape(problem.value, self._agreement.x))
+        check_integers(problem, self._agreement.x, is_private=self._agreement.method.is_private, argument="loss")
         if isinstance(self._agreement.user_model, UserModel):
             self._agreement.user_model.check_buffers(self._data, is_private=self._agreement.method.is_private)
         return {"size": self.size, "form": describe_data_layout(self._data)}

@@ -17,6 +17,7 @@ from ...core.arrays import trees
 from ...core.arrays._keys import fold_into_key
 from ...core.compilation.compiling import jit_run_once
 from ...core.errors import call_or_raise_input_error
+from ...core.objectives._narrowed_integers import check_integers
 from ...core.objectives.model_state import Statistics
 from ...core.objectives.problem import Problem
 from ...core.results.solution import Solution
@@ -181,6 +182,10 @@ def _pose_problem(
     problem = cast(Clients, problem.of_arrays(user_model.x, user_model.rebuild))
 
     call_or_raise_input_error("loss", problem.label, lambda: jax.eval_shape(problem.losses, user_model.x, rows[0]))
+    check_integers(problem, user_model.x, is_private=method.is_private, argument="loss")
+    if is_evaluated and data.has_test_rows:
+        test_problem = _pose_test_problem(user_model, list(filter(count_examples, data.testing)), data.batch_size)
+        check_integers(test_problem, user_model.x, is_private=method.is_private, argument="loss")
     if isinstance(user_model.loss, LinearLoss):
         user_model.loss.check_classes(problem.rows)
     first_finite_client = int(np.argmax(data.is_finite))

@@ -283,6 +283,9 @@ class _Rounds(Stream):
     def problem_of(self, data: PyTree) -> Problem:
         return _Round(self.clients, data)
 
+    def _call_on_batch(self, x: PyTree, rebuild: Callable[[PyTree], PyTree], batch: PyTree) -> PyTree:
+        return self.problem_of(batch)._call_on_all_data(x)  # pyright: ignore[reportPrivateUsage]
+
 
 class _Round(Sharded):
     """The clients during one round. `data` has rows of shape (clients, batches, rows, …), and their weights."""
@@ -310,6 +313,10 @@ class _Round(Sharded):
 
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Sharded:
         return self
+
+    def _call_on_all_data(self, x: PyTree) -> PyTree:
+        rows, _ = self.data
+        return self._block_losses(x, jax.tree.map(lambda a: a.reshape(-1, *a.shape[3:]), rows))
 
     def read_batches(self, own: PyTree, steps: int, key: Array) -> Batch:
         rows, weights = own
