@@ -25,8 +25,8 @@ def on_workers(method, step_size, *, default=None, workers=8):
     solver = method(step_size or default)
     run = fl.minimize(problem, fashion.initial_weights(), solver, steps=STEPS, key=0)
     state = run.state.inner if isinstance(solver, fd.Averaged) else run.state
-    dense = 4 * fl.core.arrays.trees.flat_size(run.x) * STEPS * workers
-    sent, received = (float(getattr(state, name, dense)) / workers / 1e6 for name in ("bytes_up", "bytes_down"))
+    dense = 4 * fl.core.arrays.trees.flat_size(run.x) * STEPS
+    sent, received = (float(getattr(state, name, dense)) / 1e6 for name in ("bytes_up", "bytes_down"))
     figures = {"MB sent": sent, "MB received": received}
     return fashion.accuracies(run.x) | figures | fashion.measured_step_size(run)
 

@@ -236,7 +236,7 @@ def test_trees_blocks_and_meshes_change_nothing(x64):
 
 def test_the_bytes_are_those_of_whole_vectors(x32):
     solution = run(np.zeros(3, np.float32), Median(), PARAMETERS, 0, attack=attack(), steps=5)
-    assert float(solution.state.round.bytes_up) == 5 * M * 3 * 4
+    assert float(solution.state.round.bytes_up) == 5 * 3 * 4
 
 
 # --- lost messages --------------------------------------------------------------------------------

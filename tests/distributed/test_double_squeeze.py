@@ -214,7 +214,7 @@ def test_both_directions_cost_what_the_codec_says(x32, codec, expected):
 
 def test_a_run_counts_the_bytes_of_all_workers(x64):
     last = states(double_squeeze(0.1), problem(), 3)[-1]
-    assert float(last.bytes_up) == float(last.bytes_down) == 3 * N * (4 + 8)  # a word of 12 bits, and a float64
+    assert float(last.bytes_up) == float(last.bytes_down) == 3 * (4 + 8)  # a word of 12 bits, and a float64
 
 
 @pytest.mark.extended

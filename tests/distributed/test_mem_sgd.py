@@ -145,8 +145,8 @@ def test_several_workers_with_a_share_of_gamma_and_shift_have_the_steps_of_one()
 def test_an_index_and_a_number_are_sent(x64):
     solution = run(mem_sgd(TopK(2), **settings()), WORKERS)
     inner = solution.state.inner
-    assert float(inner.bytes_up) == STEPS * WORKERS * 2 * (4 + 8)
-    assert float(inner.bytes_down) == STEPS * WORKERS * (WORKERS - 1) * 2 * (4 + 8)  # each hears of all the others
+    assert float(inner.bytes_up) == STEPS * 2 * (4 + 8)
+    assert float(inner.bytes_down) == STEPS * (WORKERS - 1) * 2 * (4 + 8)  # each hears of all the others
     account = mem_sgd(TopK(2), **settings()).solver.account(problem(WORKERS), START)
     assert (account.up, account.dense) == (24, 48)
 

@@ -222,7 +222,7 @@ def test_any_composition(solver, batch_size):
     up = solver.blocks * size_of(get_codec(solver.uplink), piece)
     down = (N - 1) * up if solver.downlink is None else solver.blocks * size_of(get_codec(solver.downlink), piece)
     assert (account.up, account.down, account.dense) == (up, down, 4 * D)
-    assert (float(state.bytes_up), float(state.bytes_down)) == (done * N * up, done * N * down)
+    assert (float(state.bytes_up), float(state.bytes_down)) == (done * up, done * down)
     # One question to all workers in a round, or one for each local step.
     each = 2 if isinstance(solver.worker, LocalSteps) else 1
     assert state.calls.as_dict() == ({} if not done else {"minibatch" if batch_size else "gradient": each * done})

@@ -145,7 +145,7 @@ def test_a_coordinate_is_one_bit_each_way(x32):
     account = sign_sgd_majority_vote(0.1).account(problem, np.zeros(100, np.float32))
     assert (account.up, account.down, account.dense) == (16, 16, 400)  # ⌈100/32⌉ words
     state = run(sign_sgd_majority_vote(0.1), problem, np.ones(100, np.float32), 5).state
-    assert float(state.bytes_up) == float(state.bytes_down) == 5 * 3 * 16
+    assert float(state.bytes_up) == float(state.bytes_down) == 5 * 16
 
 
 @pytest.mark.parametrize("s", [0.3, 1.0, 1.155, 2.0, 3.0])

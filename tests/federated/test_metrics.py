@@ -27,8 +27,8 @@ def train(rounds, **options):
 def test_each_record_has_the_metric_of_that_rounds_model_also_after_resuming(tmp_path):
     train(4, every=2, metrics={"error": error}, checkpoint=tmp_path)
     fit = train(7, every=2, metrics={"error": error}, checkpoint=tmp_path)
-    assert fit.history["step"].tolist() == [0, 2, 4, 6]
-    expected = [2.0, *(error(train(rounds, every=2).x) for rounds in (2, 4, 6))]
+    assert fit.history["step"].tolist() == [0, 2, 4, 6, 7]
+    expected = [2.0, *(error(train(rounds, every=2).x) for rounds in (2, 4, 6, 7))]
     np.testing.assert_allclose(fit.history["error"], expected, rtol=1e-6)
     np.testing.assert_array_equal(fit.x, train(7, every=2).x)
 

@@ -191,7 +191,7 @@ def test_a_run_on_shuffling_loaders_resumes_bit_for_bit_and_so_do_its_nodes(meth
     resumed = run(5, checkpoint=tmp_path / "simulated")
     torch.testing.assert_close(resumed.x.state_dict(), unbroken.x.state_dict(), rtol=0, atol=0)
     np.testing.assert_equal(resumed.history, unbroken.history)
-    assert unbroken.history["step"].tolist() == [0, 2, 4]
+    assert unbroken.history["step"].tolist() == [0, 2, 4, 5]
 
     options = {"checkpoint": tmp_path / "real", "kept": [{}, {}]}
     on_nodes(method, start, loaders(shuffle=True), 3, **options)

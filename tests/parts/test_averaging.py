@@ -98,7 +98,7 @@ def test_a_round_keeps_its_parts(x64):
     center = np.array([2.0, 2.0])
     np.testing.assert_allclose(solution.x, center * np.mean([0.0, 0.5, 0.75]), rtol=1e-14)
     assert solver.needs == round_.needs and solver.name == "Mine, averaged" and not solver.random
-    assert solver.stopping() is None and float(solution.state.inner.bytes_up) == 3 * 2 * 16
+    assert solver.stopping() is None and float(solution.state.inner.bytes_up) == 3 * 16
     with pytest.raises(fl.InputError, match="without the oracle 'workers'"):
         run(solver, 3, np.zeros(2), lambda x: jnp.sum(x**2))
 

@@ -104,7 +104,10 @@ class Account:
 
 
 class RoundState(State):
-    """The state after a round. The leading axis `n` is for the workers, `b` for the pieces of a message."""
+    """The state after a round. Bytes are those of an average worker since the start.
+
+    The leading axis `n` is for the workers, `b` for the pieces of a message.
+    """
 
     rounds: Int[Array, ""]
     bytes_up: Float[Array, ""]
@@ -432,8 +435,8 @@ class Round(Solver):
             calls=state.calls + self.worker.calls(problem),
             rounds=rounds,
             batch_value=shared_results.mean_loss.astype(state.batch_value.dtype),
-            bytes_up=rounds_as_float * bytes_per_worker.up * problem.workers.count,
-            bytes_down=rounds_as_float * bytes_per_worker.down * problem.workers.count,
+            bytes_up=rounds_as_float * bytes_per_worker.up,
+            bytes_down=rounds_as_float * bytes_per_worker.down,
             worker=new_worker_memories.rule,
             uplink=new_worker_memories.uplink,
             channel=new_worker_memories.channel,

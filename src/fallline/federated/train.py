@@ -81,8 +81,8 @@ def train(
     - `statistics`: the running statistics of batch normalization are computed for the final model on each client. They
       are `"averaged"`, or stay `"local"` to `model(i)`.
     - `metrics`: functions of the common model by name, such as `{"accuracy": accuracy}`. Each gets the complete model
-      in the form of `x0`, with its running statistics, at the start and after each `every` rounds. `history` has their
-      values.
+      in the form of `x0`, with its running statistics, at the start, after each `every` rounds and at the end.
+      `history` has their values.
     - `options`: `stop`, `record`, `every` (10 by default), `callback`, `checkpoint`, `progress`, `seconds`, as for
       `minimize`.
 

@@ -42,7 +42,7 @@ class Trained(Result):
     - `remarks`: what else the method has to say.
     - `success`: whether the final model can be used, at the step limit too. `shortfalls` says why not, and `warnings`
       has these sentences and more. `quality` has `mean_loss` beside `baseline`, which is that of a constant
-      prediction: `x0` is fitted to a sample of the training rows, all with the same input. `quality` has the loss of
+      prediction: the model is fitted to a sample of the training rows, all with one input. `quality` has the loss of
       `x0` instead for a loss without targets or derivatives, and after a short training run of a large model.
     - `variables`: the change of variables that was measured. `state.x` and `state.models` are the model's; what the
       method remembers beside them is in the variables z of its steps, and `variables(z)` is the model's arrays.

@@ -19,6 +19,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
+from ..._stored.byte_counts import has_summed_bytes, with_mean_bytes
 from ..arrays import trees
 from ..compilation._bounded_jit import BoundedCacheJit
 from ..errors import warn_user
@@ -91,6 +92,10 @@ class VerifiedCheckpoint:
         initial_carry, _ = start(setup.x)
         current_leaves = leaves_by_path(initial_carry)
         self._saved = saved.with_shards(current_leaves)
+        workers = getattr(setup.problem, "workers", None)
+        if workers is not None and has_summed_bytes(saved.about, saved.arrays):
+            arrays, history = (with_mean_bytes(part, workers.count) for part in (self._saved.arrays, saved.history))
+            self._saved = dataclasses.replace(self._saved, arrays=arrays, history=history)
         self._arrays = self._saved.arrays
         self._verify(initial_carry, current_leaves)
 

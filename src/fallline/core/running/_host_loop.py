@@ -222,7 +222,8 @@ class HostLoop:
             self._call_back(view)
 
     def report_final_progress(self) -> None:
-        """Show the end of the iteration to the callback."""
+        """Show the end of the iteration to the user's metrics and to the callback."""
+        self._record_metrics(is_last=True)
         if self._callback is not None:
             self._call_back(self._get_progress())
         self.job.team.max_over_processes()  # The others learn of an error in the callback before they compute on.
@@ -235,12 +236,12 @@ class HostLoop:
             self.stop_reason = self.job.stop_reason = Ending(int(reason))
         return bool(is_due)
 
-    def _record_metrics(self) -> None:
+    def _record_metrics(self, *, is_last: bool = False) -> None:
         """Evaluate the user's metrics if they are due, unless the run has diverged."""
         if self.metrics is None:
             return
         progress = self._get_progress()
-        if not self.metrics.is_due(progress.step):
+        if not self.metrics.is_due(progress.step, is_last=is_last):
             return
         point = progress.point()
         if not is_finite(point):

@@ -19,7 +19,7 @@ _HEADER_FIELD = "metrics"
 
 
 class MetricLog:
-    """The values of `metrics` at the multiples of `every`. `reserved` are the names that the history has already.
+    """The values of `metrics` at the multiples of `every` and at the end. `reserved` are the history's other names.
 
     **Raises:** `InputError` for anything but functions by name, and for a reserved name.
     """
@@ -41,9 +41,9 @@ class MetricLog:
         self._metrics = dict(metrics)
         self._rows: dict[str, dict[str, float]] = {}  # The keys are the steps as text, as JSON requires.
 
-    def is_due(self, step: int) -> bool:
+    def is_due(self, step: int, *, is_last: bool = False) -> bool:
         """Whether this step is to be recorded, and has not been."""
-        return bool(self._metrics) and step % self.every == 0 and str(step) not in self._rows
+        return bool(self._metrics) and (is_last or step % self.every == 0) and str(step) not in self._rows
 
     def record(self, step: int, model: PyTree) -> None:
         """Evaluate each metric on the model after a step."""
@@ -72,7 +72,7 @@ class MetricLog:
 
     def as_history(self, last_step: int) -> dict[str, np.ndarray]:
         """Return the columns and their steps, for a run that keeps no other records; nothing without metrics."""
-        steps = np.arange(0, last_step + 1, self.every)
+        steps = np.append(np.arange(0, last_step, self.every), last_step)
         return {**self.columns(steps), "step": steps} if self._metrics else {}
 
     def as_header(self) -> dict[str, object]:

@@ -18,6 +18,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
+from ..._stored.byte_counts import MEAN_BYTES_FIELD
 from ..algorithms.solver import Solver, State, get_algorithm_ids
 from ..arrays import trees
 from ..arrays._arrays import is_finite
@@ -314,7 +315,7 @@ class RunExecutor:
             content["exported"] = x_in_user_variables
 
         # Runs that began after release 0.3.0 are marked by this header field, since older runs resume differently.
-        header = self._extra_header_fields(x)
+        header = self._extra_header_fields(x) | {MEAN_BYTES_FIELD: True}
         if began_after_0_3_0:
             header[STAGED_HEADER_FIELD] = True
         loop.write(host_state.step, content, header, x)

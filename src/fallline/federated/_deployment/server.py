@@ -85,6 +85,7 @@ class Server(Messenger):
             self._check_same_nodes(self.checkpoint)
         self._record_metrics(self._export_model)
         ending, cause = self._run_rounds(callback, report)
+        self._record_metrics(self._export_model, is_last=True)
         result = self._finish(ending, cause)
         warn_if_diverged(result.status)
         return result
@@ -136,8 +137,8 @@ class Server(Messenger):
         """Return the complete present model. Its running statistics take a message to the nodes."""
         return self.agreement.user_model.export(self.state.x, self._collect_statistics())
 
-    def _record_metrics(self, model: Callable[[], PyTree]) -> None:
-        if self.metrics.is_due(int(self.state.rounds)):
+    def _record_metrics(self, model: Callable[[], PyTree], *, is_last: bool = False) -> None:
+        if self.metrics.is_due(int(self.state.rounds), is_last=is_last):
             self.metrics.record(int(self.state.rounds), model())
 
     def _run_round_with_retries(self) -> FederationState | None:

@@ -9,7 +9,6 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ...core.arrays import _arrays as arrays
-from ...core.errors import InputError
 from ...core.models.tensors import arrays_by_path, as_array, import_torch, is_tensor, map_arrays
 from .._training.constant_fit import MAX_FITTED_ROWS, choose_fitted_arrays, count_affordable_evaluations, fit_constant
 from .loss import Weights, count_rows, is_unlabeled
@@ -20,8 +19,10 @@ BatchTransform = Callable[[PyTree], PyTree]
 _MAX_FITTED_BATCHES = 32  # A small batch costs nearly as much as a usual one.
 
 
-def fit_constant_weights(simulation: Simulation, transform: BatchTransform, training_batches: int) -> Weights | None:
-    """Fit the initial module to a sample of the batches, whose inputs `transform` makes constant.
+def fit_constant_weights(
+    simulation: Simulation, transform: BatchTransform, trained: Weights, training_batches: int
+) -> Weights | None:
+    """Fit the module to a sample of the batches, whose inputs `transform` makes constant.
 
     Return None for a loss without targets, or if the fit would cost much beside the `training_batches`.
     """
@@ -49,29 +50,59 @@ def fit_constant_weights(simulation: Simulation, transform: BatchTransform, trai
         return float(batch_weights @ values), mean_gradient
 
     max_evaluations = count_affordable_evaluations(training_batches / len(batches), is_large=loss.is_large)
+    initial_arrays, trained_arrays = ([as_array(x[name]) for name in names] for x in (loss.x, trained))
     with loss.borrow_module():
         try:
-            fitted = fit_constant(value_and_gradient, [as_array(loss.x[name]) for name in names], max_evaluations)
-        except (InputError, RuntimeError):
-            # The loss may fail at these weights, and cuDNN's recurrent layers have no gradient in evaluation mode.
+            fitted = fit_constant(
+                value_and_gradient, initial_arrays, trained_arrays, max_evaluations, is_large=loss.is_large
+            )
+        except RuntimeError:  # cuDNN's recurrent layers have no gradient in evaluation mode.
             return None
     return build_weights(fitted) if fitted and has_targets else None
 
 
 def _sample_weighted_batches(simulation: Simulation) -> tuple[list[PyTree], np.ndarray]:
-    """Return training batches of evenly spaced clients, and the batches' weights in the mean loss."""
-    monitored = simulation.monitored_clients
-    clients = monitored[:: math.ceil(len(monitored) / _MAX_FITTED_BATCHES)]
+    """Return training batches of all clients that the run has read, and the batches' weights in the mean loss.
+
+    Each client may have its own classes. So many clients share batches, rather than some being left out.
+    """
+    clients = simulation.list_read_clients()
+    groups = np.array_split(clients, min(len(clients), _MAX_FITTED_BATCHES))
     batches = []
     weights = []
-    for client in clients:
-        available = simulation.sample_batches(client)
-        batch_count = min(MAX_FITTED_ROWS / count_rows(available[0]), _MAX_FITTED_BATCHES)
-        chosen = available[: math.ceil(batch_count / len(clients))]
+    for group in groups:
+        client_weights = simulation.problem.weights[group]
+        if len(group) > 1:
+            first_batches = [simulation.loss.to_device(simulation.training_data[i].sample(1)[0]) for i in group]
+            chosen = [_mix_rows(first_batches, client_weights)]
+        else:
+            data = simulation.training_data[group[0]]
+            batch_count = min(MAX_FITTED_ROWS / count_rows(data.sample(1)[0]), _MAX_FITTED_BATCHES)
+            chosen = simulation.sample_batches(group[0])[: math.ceil(batch_count / len(groups))]
         sizes = np.array([count_rows(batch) for batch in chosen])
         batches.extend(chosen)
-        weights.extend(simulation.problem.weights[client] * sizes / sizes.sum())
+        weights.extend(client_weights.sum() * sizes / sizes.sum())
     return batches, np.array(weights) / sum(weights)
+
+
+def _mix_rows(batches: list[PyTree], weights: np.ndarray) -> PyTree:
+    """Return one batch with rows of all, in proportion to the `weights`, or the first if their rows do not match."""
+    tables = [arrays_by_path(batch) for batch in batches]
+    sizes = [count_rows(batch) for batch in batches]
+    row_shapes = {path: array.shape[1:] for path, array in tables[0].items()}
+    for table, size in zip(tables, sizes, strict=True):
+        shapes = {path: array.shape for path, array in table.items() if is_tensor(array) and not array.is_sparse}
+        if shapes != {path: (size, *row_shape) for path, row_shape in row_shapes.items()}:
+            return batches[0]
+
+    row_count = max(*sizes, len(batches))
+    quantiles = (np.arange(row_count) + 0.5) / row_count
+    owners = np.searchsorted(np.cumsum(weights) / weights.sum(), quantiles)
+
+    def mix(path: str, _array: PyTree) -> PyTree:
+        return import_torch().stack([tables[owner][path][i % sizes[owner]] for i, owner in enumerate(owners)])
+
+    return map_arrays(mix, batches[0])
 
 
 def make_constant_input_transforms(simulation: Simulation) -> list[BatchTransform]:
@@ -80,7 +111,7 @@ def make_constant_input_transforms(simulation: Simulation) -> list[BatchTransfor
     The mean is estimated from the first batch of a few clients. The list is empty if the inputs cannot be identified.
     """
     to_device = simulation.loss.to_device
-    clients = simulation.monitored_clients[:MAX_AVERAGED_CLIENTS]
+    clients = simulation.list_read_clients()[:MAX_AVERAGED_CLIENTS]
     first_batches = [simulation.training_data[client].sample(1)[0] for client in clients]
     batches = [arrays_by_path(to_device(batch)) for batch in first_batches]
     input_path = _find_input_path(batches[0])

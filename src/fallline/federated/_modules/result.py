@@ -15,9 +15,9 @@ from ...core.results.result import warn_if_diverged
 from ...distributed.cluster.sharded import Sharded
 from ...distributed.protocol.client import Client
 from ...distributed.protocol.federation import FederationState
-from .._training.assessment import explain_loss_failure
+from .._training.assessment import explain_held_out_failure, explain_loss_failure
 from .._training.result import Evaluation, find_data_warnings, mark_diverged, report_excluded_clients
-from ..trained import Trained
+from ..trained import Trained, mean_ignoring_nan
 from .client import ModuleClient
 from .constant import BatchTransform, fit_constant_weights, make_constant_input_transforms
 from .data import ArrayData, as_pytree
@@ -128,12 +128,16 @@ def _evaluate(simulation: Simulation, run: RoundLoop, models: Sequence[Model], c
     transform = candidates[0] if candidates else None
     constant_losses = np.full(len(clients), np.nan)
     constant_loss = None  # on the training data
+    state = run.carry.state
+    read_clients = simulation.list_read_clients()
     with _using_initial_buffers(simulation):
         for candidate in candidates:
-            weights = fit_constant_weights(simulation, candidate, int(run.carry.state.calls.local_gradient))
+            weights = fit_constant_weights(simulation, candidate, state.x, int(state.calls.local_gradient))
             if weights is None:
                 break
-            loss = simulation.estimate_training_loss(lambda _, weights=weights: weights, candidate, mode="testing")
+            loss = simulation.estimate_training_loss(
+                lambda _, weights=weights: weights, candidate, "testing", read_clients
+            )
             if constant_loss is None or loss > constant_loss:  # The lower loss is that of constant targets.
                 transform = candidate
                 constant_loss = loss
@@ -141,6 +145,9 @@ def _evaluate(simulation: Simulation, run: RoundLoop, models: Sequence[Model], c
 
     failure_reasons = _check_training_loss(simulation, run, models, transform, constant_loss)
     evaluation = Evaluation(initial_losses, final_losses, constant_losses, failure_reasons)
+    if simulation.test_data and not failure_reasons:
+        failure_reasons = explain_held_out_failure(mean_ignoring_nan(final_losses), evaluation.baseline)
+        evaluation = evaluation._replace(failure_reasons=failure_reasons)
     if transform is None or simulation.has_loaders:  # The warnings examine the columns of whole arrays of inputs.
         return evaluation
 
@@ -180,9 +187,15 @@ def _check_training_loss(
         weights, _ = models[client]
         return weights
 
+    # The clients of the first round may have only a few of the classes, so all that the run has read are measured.
+    clients = simulation.list_read_clients()
+    estimate = functools.partial(simulation.estimate_training_loss, clients=clients)
     initial_loss = run.initial_carry.metric
-    final_loss = simulation.estimate_training_loss(weights_of)
-    ablated_loss = None if transform is None else simulation.estimate_training_loss(weights_of, transform)
+    if len(clients) > len(simulation.monitored_clients):
+        with _using_initial_buffers(simulation):
+            initial_loss = estimate(lambda _: simulation.loss.x)
+    final_loss = estimate(weights_of)
+    ablated_loss = None if transform is None else estimate(weights_of, transform)
     return explain_loss_failure(final_loss, initial_loss, constant_loss, ablated=ablated_loss)
 
 

@@ -140,6 +140,10 @@ class RoundLoop:
         self.history = {
             name: loop_result.history[name][:: self._record_interval] for name in (*self._recorded_names, "step")
         }
+        if self.history["step"][-1] < loop_result.step:
+            self.carry = self._compute_metric(self.carry)
+            last_record = self._read_metrics(self.carry) | {"step": loop_result.step}
+            self.history = {name: np.append(column, last_record[name]) for name, column in self.history.items()}
         if self._metrics is not None:
             self.history |= self._metrics.columns(self.history["step"])
 

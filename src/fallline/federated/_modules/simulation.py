@@ -128,22 +128,26 @@ class Simulation:
         model: Callable[[int], Weights],
         transform: Callable[[PyTree], PyTree] = lambda batch: batch,
         mode: str = "records",
+        clients: Sequence[int] | None = None,
     ) -> float:
-        """Estimate the training loss from a sample of the batches of each monitored client.
+        """Estimate the training loss from a sample of the batches of each client, by default of the monitored ones.
 
         `model(client)` gives the parameters for a client, and `transform` is applied to each batch first.
 
         Return the weighted mean of the clients' finite losses. The result is NaN if the clients with finite losses have
         less than half of the total weight.
         """
+        clients = self.monitored_clients if clients is None else clients
 
         def client_loss(client: int) -> float:
+            batches = self.sample_batches(client)
+            batch_count = math.ceil(len(batches) * len(self.monitored_clients) / len(clients))  # More get fewer each.
             with self.loss.attribute_errors_to(self.training_data[client].name):
-                return self.loss.mean_value(model(client), map(transform, self.sample_batches(client)), mode)
+                return self.loss.mean_value(model(client), map(transform, batches[:batch_count]), mode)
 
         with self.loss.borrow_module():
-            losses = np.array([client_loss(client) for client in self.monitored_clients])
-        weights = self.problem.weights[self.monitored_clients]
+            losses = np.array([client_loss(client) for client in clients])
+        weights = self.problem.weights[clients]
         is_finite = np.isfinite(losses)
         if 2 * weights[is_finite].sum() < weights.sum():
             return math.nan
@@ -155,6 +159,10 @@ class Simulation:
             return False
         data = self.training_data[client]
         return isinstance(data, ArrayData) or client in self.monitored_clients or data.position["taken"] > 0
+
+    def list_read_clients(self) -> list[int]:
+        """List the clients with a weight whose data can be measured without opening another loader."""
+        return [client for client, weight in enumerate(self.problem.weights) if weight > 0 and self.was_read(client)]
 
     def estimate_statistics(self, client: int, x: Weights) -> list[np.ndarray]:
         """Estimate the running statistics of a model on a client's data."""

@@ -225,6 +225,13 @@ def explain_loss_failure(
     return ()
 
 
+def explain_held_out_failure(value: float, constant: float | None) -> tuple[str, ...]:
+    """Return a sentence if a model has only memorized its rows, so that a constant prediction is as good on others."""
+    if constant is None or not value > min(constant, (1 - _CONSTANT_FIT_ERROR) * constant):
+        return ()
+    return (f"the held-out loss {value:.4g} is not clearly below that of a constant prediction, {constant:.4g}",)
+
+
 def list_data_warnings(causes: Causes, advice: str | None, *, has_failed: bool) -> tuple[str, ...]:
     """List what in the data speaks against the result. If the training has failed, also issue these as warnings.
 

@@ -1,7 +1,8 @@
 """The best constant prediction, which is the baseline of a training run.
 
 The user's loss hides the model's outputs. But a model that gets the same input in every row predicts a constant. So the
-initial model is fitted to such rows. That problem has as few degrees of freedom as the model has outputs.
+model is fitted to such rows. That problem has as few degrees of freedom as the model has outputs. But a unit that is
+off or saturated at this input has no gradient, so the fit has several starts.
 
 The inputs are usually a batch's largest array. But a smaller table that comes first may be the inputs of wider targets.
 Then both are tried, and the higher loss counts, since constant targets can be fitted exactly.
@@ -15,6 +16,8 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
+from ...core.errors import InputError
+
 MAX_FITTED_ROWS = 1024  # The mean of so many targets has a squared error within 0.1% of the best.
 
 _MAX_EVALUATIONS = 30
@@ -22,6 +25,10 @@ _MIN_EVALUATIONS = 5  # Fewer would leave the prediction near the initial one.
 _MAX_COST_FRACTION = 0.1  # of the training's gradients, for a large model
 _MAX_PARAMETERS = 10**5  # Of more, only the biases are fitted, since L-BFGS stores many copies.
 _MIN_RELATIVE_DECREASE = 1e-4  # in an iteration; a baseline is printed with four digits
+_NEUTRAL_BIAS = 0.1  # With weights of 0, it turns each ReLU on, and saturates no sigmoid.
+_MIN_RELATIVE_GAIN = 1e-3  # of a further start; a smaller one is the error of a fit that has found the same constant
+
+_Objective = Callable[[list[np.ndarray]], tuple[float, list[np.ndarray]]]  # the value and the gradient
 
 
 def count_affordable_evaluations(training_cost: float, *, is_large: bool) -> int:
@@ -35,19 +42,50 @@ def count_affordable_evaluations(training_cost: float, *, is_large: bool) -> int
 def choose_fitted_arrays(shapes: Sequence[Sequence[int]]) -> list[int]:
     """Return the indices of the parameter arrays that the fit changes."""
     is_small = sum(map(math.prod, shapes)) <= _MAX_PARAMETERS
-    return [i for i, shape in enumerate(shapes) if is_small or math.prod(shape) == max(shape, default=1)]
+    return [i for i, shape in enumerate(shapes) if is_small or _is_vector(shape)]
 
 
 def fit_constant(
-    value_and_gradient: Callable[[list[np.ndarray]], tuple[float, list[np.ndarray]]],
-    start: list[np.ndarray],
+    value_and_gradient: _Objective,
+    initial: list[np.ndarray],
+    trained: list[np.ndarray],
     max_evaluations: int,
+    *,
+    is_large: bool,
 ) -> list[np.ndarray] | None:
-    """Minimize a function of real arrays by L-BFGS. Return the best arrays, or None if no value was finite."""
+    """Minimize a function of a model's real arrays. Return the best arrays, or None if no value was finite.
+
+    The first start depends on no weights. The `initial` ones serve a model without biases, and are all that a large
+    model can afford. The `trained` ones are a start only if they are better than those fits.
+    """
+    if not initial or not max_evaluations or any(map(np.iscomplexobj, initial)):
+        return None
+    neutral = [np.full_like(array, _NEUTRAL_BIAS if _is_vector(array.shape) else 0) for array in initial]
+    best_value = math.inf
+    best_arrays = None
+
+    def is_better(value: float) -> bool:
+        return value + _MIN_RELATIVE_GAIN * abs(value) < best_value
+
+    for start in (initial, trained) if is_large else (neutral, initial, trained):
+        if start is trained and not is_better(_descend(value_and_gradient, start, max_evaluations=1)[0]):
+            break
+        value, arrays = _descend(value_and_gradient, start, max_evaluations)
+        if is_better(value):
+            best_value, best_arrays = value, arrays
+    return best_arrays
+
+
+def _is_vector(shape: Sequence[int]) -> bool:
+    return math.prod(shape) == max(shape, default=1)
+
+
+def _descend(
+    value_and_gradient: _Objective, start: list[np.ndarray], max_evaluations: int
+) -> tuple[float, list[np.ndarray] | None]:
+    """Run L-BFGS until the function settles or fails. Return the lowest value, and the arrays that have it."""
     from scipy.optimize import minimize  # here, because the import is slow
 
-    if not start or any(map(np.iscomplexobj, start)):
-        return None
     ends = np.cumsum([array.size for array in start])
     values: list[float] = []
     best_arrays = None
@@ -74,9 +112,9 @@ def fit_constant(
             raise StopIteration
         previous_value = values[-1]
 
-    with contextlib.suppress(StopIteration), np.errstate(all="ignore"):
+    with contextlib.suppress(StopIteration, InputError), np.errstate(all="ignore"):
         minimize(evaluate, _flatten(start), jac=True, method="L-BFGS-B", tol=0, callback=stop_if_settled)
-    return best_arrays
+    return min(values, default=math.inf), best_arrays
 
 
 def _flatten(arrays: list[np.ndarray]) -> np.ndarray:

@@ -13,7 +13,6 @@ from jaxtyping import Array, PyTree
 
 from ...core.arrays import trees
 from ...core.compilation.compiling import jit_adaptive_effort
-from ...core.errors import InputError
 from ...core.objectives.model_state import Statistics
 from ...core.tracing._convolutions import with_fast_convolutions
 from ...distributed.cluster.sharded import Batch
@@ -53,9 +52,9 @@ class ConstantModel(NamedTuple):
 
 
 def fit_constant_model(
-    setup: ConditionedSetup, sample: Sample, statistics: Statistics | None, training_rows: float
+    setup: ConditionedSetup, sample: Sample, trained: PyTree, statistics: Statistics | None, training_rows: float
 ) -> ConstantModel | None:
-    """Fit the initial model, with its running `statistics`, to a sample of the targets.
+    """Fit the model, with its initial running `statistics`, to a sample of the targets. `trained` is the run's result.
 
     Return None for a loss without targets or derivatives, or if the fit would cost much beside `training_rows`.
     """
@@ -65,7 +64,9 @@ def fit_constant_model(
     constant_leaves = jax.tree.leaves(constant_problem.rows)
     input_index = int(np.argmin([len(leaf) for leaf in constant_leaves]))
     whitening = setup.variables.whitening
-    start = setup.start if whitening is None else whitening(setup.start)
+    start = setup.start
+    if whitening is not None:
+        start, trained = whitening(start), whitening(trained)
     candidates = [ConstantModel(start, statistics, input_index, constant_leaves[input_index])]
 
     first = constant_leaves[0]
@@ -74,7 +75,7 @@ def fit_constant_model(
 
     fits = []
     for candidate in candidates:
-        fit = _fit_candidate(setup, sample, candidate, training_rows)
+        fit = _fit_candidate(setup, sample, candidate, trained, training_rows)
         if fit is None:
             break
         fits.append(fit)
@@ -83,7 +84,7 @@ def fit_constant_model(
 
 
 def _fit_candidate(
-    setup: ConditionedSetup, sample: Sample, model: ConstantModel, training_rows: float
+    setup: ConditionedSetup, sample: Sample, model: ConstantModel, trained: PyTree, training_rows: float
 ) -> tuple[float, ConstantModel] | None:
     """Fit a model for one choice of the inputs. Return its loss on the sample, and the fitted model."""
     batch = _draw_constant_batch(sample.pooled_batch, model)
@@ -106,9 +107,12 @@ def _fit_candidate(
 
     is_large = trees.flat_size(setup.start) >= LARGE_MODEL_PARAMETERS
     max_evaluations = count_affordable_evaluations(training_rows / len(batch.weights), is_large=is_large)
+    initial_arrays, trained_arrays = (
+        [np.asarray(parts[i]) for i in indices] for parts in (leaves, jax.tree.leaves(trained))
+    )
     try:
-        fitted = fit_constant(value_and_gradient, [np.asarray(leaves[i]) for i in indices], max_evaluations)
-    except (*NO_DERIVATIVE_ERRORS, InputError):
+        fitted = fit_constant(value_and_gradient, initial_arrays, trained_arrays, max_evaluations, is_large=is_large)
+    except NO_DERIVATIVE_ERRORS:
         return None
     if not (fitted and has_targets):
         return None

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import operator
 from collections.abc import Callable
 from typing import NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jaxtyping import Array, Float, PyTree
+from jaxtyping import Array, ArrayLike, Float, PyTree
 
 from ...core.algorithms.solver import Solver, numbers_as_arrays
 from ...core.arrays import trees
@@ -36,9 +37,9 @@ from ...distributed.serverless.replicas import ReplicaState
 from ...parts.released_runs import first_format, stored_step_size
 from .._modules.rounds import DEFAULT_RECORD_INTERVAL
 from ..clients import Clients, SealedClients, count_examples, take_rows
-from ..conditioning import ConditionedSetup, Sample, condition_problem, draw_row_sample
-from ..trained import Trained
-from .assessment import find_failure_reasons, find_overfitting
+from ..conditioning import ConditionedSetup, Sample, condition_problem, draw_row_sample, is_small_model
+from ..trained import Trained, mean_ignoring_nan
+from .assessment import explain_held_out_failure, find_failure_reasons, find_overfitting
 from .client_data import ClientData
 from .jax_constant import ConstantModel, fit_constant_model
 from .result import Evaluation, find_data_warnings, mark_diverged, report_excluded_clients
@@ -93,7 +94,7 @@ def train_in_jax(
     run = _run_rounds(plan, problem, user_model, data, key, rounds=rounds, metrics=metrics, options=options)
 
     answer_in_solver_variables, status = _finish_run(plan, run, key, trees.real_dtype(user_model.x))
-    constant = _fit_baseline(plan, run, user_model) if is_evaluated else None
+    constant = _fit_baseline(plan, run, answer_in_solver_variables, user_model) if is_evaluated else None
     failure_reasons = _find_failure_reasons(
         plan, answer_in_solver_variables, status, constant, is_evaluated=is_evaluated
     )
@@ -113,6 +114,12 @@ def train_in_jax(
         evaluation = _test_models(user_model, data, models, constant, to_model_variables)
         if models.personal is not None and data.has_test_rows and not failure_reasons:
             failure_reasons = find_overfitting(evaluation.final_losses, evaluation.initial_losses)
+        if data.has_test_rows and not failure_reasons:
+            no_gain = explain_held_out_failure(mean_ignoring_nan(evaluation.final_losses), evaluation.baseline)
+
+            # A small model is judged by its distance from a minimum, since even the best one may have nothing to gain.
+            if no_gain and not is_small_model(plan.conditioning.problem, plan.conditioning.start, plan.sample):
+                failure_reasons = no_gain
     loader_warnings = run.warnings if data.loaders else ()
 
     has_server = isinstance(method, Federation)
@@ -133,7 +140,7 @@ def train_in_jax(
         is_tested=data.has_test_rows,
         left_out=missed_by_excluded_client,
         status=status,
-        history=run.history | (metrics.columns(run.history["step"]) if metrics else {}),
+        history=_complete_history(run, metrics),
         calls=plan.conditioning.calls + run.calls + finishing_calls,
         state=answer.state,
         # The summary has three kinds of sentences: neutral remarks, reasons for a failure, and warnings.
@@ -295,12 +302,29 @@ def _finish_run(plan: _Plan, run: Solution, key: Array, dtype: np.dtype) -> tupl
 # ---- after the rounds
 
 
-def _fit_baseline(plan: _Plan, run: Solution, user_model: UserModel) -> ConstantModel | None:
+def _complete_history(run: Solution, metrics: MetricLog | None) -> dict[str, np.ndarray]:
+    """Add the last round to the loop's records, if it lies between two of them, and add the user's metrics."""
+
+    def read_final_value(name: str) -> ArrayLike:
+        if name == "step":
+            return run.steps
+        return run.measures[name] if name in run.measures else operator.attrgetter(name)(run.state)
+
+    history = run.history
+    if history["step"][-1] < run.steps and run.status.ending is not Ending.DIVERGED:
+        history = {
+            name: np.append(column, np.asarray(read_final_value(name), column.dtype))
+            for name, column in history.items()
+        }
+    return history | (metrics.columns(history["step"]) if metrics else {})
+
+
+def _fit_baseline(plan: _Plan, run: Solution, answer: Answer, user_model: UserModel) -> ConstantModel | None:
     """Fit the best constant prediction, at a cost that is small beside that of the run."""
     problem = plan.conditioning.problem
     batches = int(getattr(run.calls, "local_gradient", 0)) + int(run.calls.minibatch) * problem.workers.count
     training_rows = batches * (problem.batch_size or problem.size)
-    return fit_constant_model(plan.conditioning, plan.sample, user_model.statistics, training_rows)
+    return fit_constant_model(plan.conditioning, plan.sample, answer.common, user_model.statistics, training_rows)
 
 
 def _find_failure_reasons(

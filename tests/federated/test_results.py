@@ -1,0 +1,113 @@
+"""The figures of a result: the constant prediction, the bytes, and the last record."""
+
+import math
+import re
+
+import jax
+import numpy as np
+import pytest
+
+import fallline as fl
+from fallline import distributed as fd
+from fallline.federated import fed_avg, train
+
+pytestmark = pytest.mark.slow
+
+RNG = np.random.default_rng(0)
+X = RNG.random((600, 6), np.float32)
+NOISE = 20 + 3 * RNG.standard_normal((600, 2), np.float32)
+LINES = [(X[i::20], X[i::20, 0]) for i in range(20)]
+
+
+@pytest.fixture
+def torch():
+    torch = pytest.importorskip("torch")
+    torch.manual_seed(1)
+    return torch
+
+
+def squares(weights, batch):
+    return (batch[0] @ weights - batch[1]) ** 2
+
+
+def mean_square(model, batch):
+    return (model(batch[0]) - batch[1]).square().mean()
+
+
+def test_noise_is_no_success_if_a_final_relu_is_off_at_the_mean_input(torch):
+    nn = torch.nn
+    inputs, targets = torch.rand(600, 6), 20 + 3 * torch.randn(600, 1)
+    model = nn.Sequential(nn.Linear(6, 16), nn.ReLU(), nn.Linear(16, 1), nn.ReLU())
+    fit = train(mean_square, model, list(zip(inputs.split(200), targets.split(200), strict=True)), rounds=30)
+    assert fit.baseline == pytest.approx(9, rel=0.25) and not fit.success
+
+
+@pytest.mark.parametrize("last_biases", [(-50, -50), (1, -50)], ids=["off", "one off"])
+@pytest.mark.parametrize("library", ["jax", "torch"])
+def test_the_baseline_does_not_depend_on_the_initial_weights(library, last_biases, request):
+    def jax_loss(layers, batch):
+        outputs = batch[0]
+        for weights, biases in layers:
+            outputs = jax.nn.relu(outputs @ weights + biases)
+        return ((outputs - batch[1]) ** 2).mean(1)
+
+    loss = jax_loss
+    model = [(np.eye(6, dtype=np.float32), X[0]), (X[:6, :2], np.float32(last_biases))]
+    if library == "torch":
+        torch = request.getfixturevalue("torch")
+        loss = mean_square
+        model = torch.nn.Sequential(torch.nn.Linear(6, 6), torch.nn.ReLU(), torch.nn.Linear(6, 2), torch.nn.ReLU())
+        model[2].bias.data = torch.tensor(last_biases).float()
+    fit = train(loss, model, [(X, NOISE)], fed_avg(1e-3), rounds=2, held_out=0)
+    assert fit.baseline == pytest.approx(NOISE.var(0).mean(), rel=0.01) and not fit.success
+
+
+def test_a_network_that_memorizes_noise_is_no_success(torch):
+    nn = torch.nn
+    model = nn.Sequential(nn.Linear(40, 64), nn.ReLU(), nn.Linear(64, 1))
+    fit = train(mean_square, model, [(torch.randn(100, 40), torch.randn(100, 1))], fed_avg(0.03), rounds=10)
+    assert fit.history["value"][-1] < 0.5 * fit.baseline
+    assert not fit.success and "held-out" in fit.shortfalls[0]
+
+
+@pytest.mark.parametrize(("classes", "clients", "sampled"), [(10, 20, 5), (70, 70, 35)])
+def test_the_baseline_of_sampled_loaders_knows_the_classes_of_all(torch, classes, clients, sampled):
+    def loss(model, batch):
+        return torch.nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+    labels = torch.arange(clients).repeat_interleave(32) % classes
+    rows = zip(torch.randn(len(labels), 4).split(32), labels.split(32), strict=True)
+    loaders = [torch.utils.data.DataLoader(torch.utils.data.TensorDataset(*own), 32) for own in rows]
+    fit = train(loss, torch.nn.Linear(4, classes), loaders, fed_avg(0.01, local_steps=1, sampled=sampled), rounds=20)
+    assert fit.baseline == pytest.approx(math.log(classes), rel=0.02) and not fit.success
+
+
+@pytest.mark.parametrize(
+    ("method", "bytes_per_round"),
+    [(fed_avg(0.001, local_steps=1), 6 * 4), (fd.topk_sparsified(0.001, density=1 / 6), 4 + 4)],
+    ids=["FedAvg", "top-k"],
+)
+def test_bytes_are_those_of_an_average_client_up_to_the_last_round(method, bytes_per_round):
+    record = ("value", "bytes_up", "calls.local_gradient" if isinstance(method, fl.federated.FedAvg) else "rounds")
+    fit = train(squares, np.zeros(6, np.float32), LINES, method, rounds=15, record=record)
+    assert fit.history["step"].tolist() == [0, 10, 15]
+    assert fit.history["bytes_up"] == pytest.approx(bytes_per_round * fit.history["step"])
+    assert fit.history[record[2]][2] == 1.5 * fit.history[record[2]][1]
+    printed = re.findall(r"an average client sent (\S+) MB", str(fit))
+    assert float(printed[0]) == pytest.approx(15 * bytes_per_round / 1e6)
+
+
+@pytest.mark.parametrize("library", ["jax", "torch"])
+def test_the_last_record_is_that_of_a_longer_run(library, request):
+    loss, model = squares, np.zeros(6, np.float32)
+    if library == "torch":
+        loss, model = mean_square, request.getfixturevalue("torch").nn.Linear(6, 1)
+    clients = [(X[i::2], X[i::2, :1] if library == "torch" else X[i::2, 0]) for i in range(2)]
+    metrics = {"norm": lambda x: np.linalg.norm(x.weight.detach() if library == "torch" else x)}
+
+    short, long = (
+        train(loss, model, clients, fed_avg(0.01, local_steps=1), rounds=rounds, every=every, metrics=metrics).history
+        for rounds, every in ((15, 10), (20, 5))
+    )
+    for name in ("step", "value", "norm"):
+        np.testing.assert_allclose(short[name], long[name][[0, 2, 3]], rtol=1e-6)
