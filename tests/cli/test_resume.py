@@ -21,9 +21,10 @@ FALLLINE = (sys.executable, "-m", "fallline")
 OFTEN = """
 import functools, sys
 from fallline.cli import main, solving
-from fallline.core import checkpoint, loop, pacing
+from fallline.core.checkpoints import checkpoint
+from fallline.core.running import pacing
 pacing.CHUNK_SECONDS = 0.02
-loop.Checkpoint.of = staticmethod(lambda folder: checkpoint.Checkpoint(folder, seconds=0.0))
+checkpoint.Checkpoint.of = staticmethod(lambda folder: checkpoint.Checkpoint(folder, seconds=0.0))
 sys.exit(main(sys.argv[1:]))
 """
 FILE = """

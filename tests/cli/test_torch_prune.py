@@ -61,7 +61,7 @@ def test_the_table(run, folder):
         (b"short", "5 tokens; expected at least 1,280"),
         (b"ab" * 2000, "repeat themselves"),
         (b"%PDF-1.4", "a document"),
-        (bytes(range(256)), "no text; expected a file of plain text"),
+        (bytes(range(256)), "no text in UTF-8; expected a file of plain text"),
     ],
     ids=range(5),
 )

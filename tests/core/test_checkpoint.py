@@ -306,7 +306,8 @@ import gc, os, sys
 import jax, jax.numpy as jnp, numpy as np, optax
 import fallline as fl
 from fallline import descent  # it loads on first use, which must come before the forks
-from fallline.core import checkpoint, pacing
+from fallline.core.checkpoints import checkpoint
+from fallline.core.running import pacing
 pacing.CHUNK_SECONDS = 0.02
 gc.freeze()  # or each process would copy the memory of all imports as it collects garbage
 
