@@ -73,7 +73,7 @@ def entry(**fields):
 @pytest.mark.parametrize("release", ["1e5e96e", "7e26f2f"])
 def test_a_malformed_header_is_a_checkpoint_error(release, change, tmp_path):
     line, header, arrays = split(next((FILES / release / "adam").iterdir()))
-    join(tmp_path / "1.checkpoint", line, change(header), arrays)
+    join(tmp_path / "000000000001.checkpoint", line, change(header), arrays)
     with pytest.raises(fl.CheckpointError, match="1.checkpoint: damaged"):
         fl.minimize(**RUNS["adam"](), checkpoint=tmp_path)
 

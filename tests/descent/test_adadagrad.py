@@ -22,6 +22,7 @@ from fallline.descent.adadagrad import (
 )
 from fallline.descent.batch_size import CoordinateTest, InnerProductTest, NormTest, adapt_batch_size, by_samples
 from fallline.descent.micro_batches import Batch, _choose_chunk_size
+from fallline.parts.tuning.tuned import TunedState
 
 N = 60
 D = 4
@@ -614,8 +615,14 @@ def test_a_network_gets_a_looser_test_unless_one_is_given(x64):
 
 @pytest.mark.extended
 @pytest.mark.slow
-def test_a_stored_run_of_a_network_keeps_adagrad_norm(x64, tmp_path):
+def test_a_stored_run_by_adagrad_norm_is_followed_by_one_for_a_network(x64, tmp_path, monkeypatch):
     """With `step_size=1.0` a run is what the releases up to 0.5.0 made of the defaults."""
     run = functools.partial(fl.minimize, wide_regression(), np.zeros(1000), stop=None, key=0)
-    run(adadagrad(1.0), steps=3, checkpoint=tmp_path)
-    np.testing.assert_array_equal(run(adadagrad(), steps=6, checkpoint=tmp_path).x, run(adadagrad(1.0), steps=6).x)
+    with monkeypatch.context() as patch:
+        patch.setattr("fallline.core.checkpoints.checkpoint.REVISIONS", {})
+        earlier = run(adadagrad(1.0), steps=3, checkpoint=tmp_path)
+    with pytest.warns(UserWarning, match="has changed"):
+        restarted = run(adadagrad(), steps=1, checkpoint=tmp_path)
+    assert restarted.history["value"][0] == pytest.approx(earlier.value)
+    resumed = run(adadagrad(), steps=6, checkpoint=tmp_path)
+    assert isinstance(resumed.state, TunedState) and resumed.value < earlier.value

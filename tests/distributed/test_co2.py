@@ -97,27 +97,6 @@ def test_the_overlapped_run_resumes(x64, tmp_path):
         co2_overlapped(clients(), START, solver(momentum=0.4), checkpoint=tmp_path)
 
 
-def run_with_minimize(method, rounds, **options):
-    return minimize(clients(), START, method, steps=rounds, stop=None, **options).x
-
-
-def run_with_train(method, rounds, **options):
-    return train(squares, START, DATA, method, rounds=rounds, stop=None, **options).x
-
-
-def run_overlapped(method, rounds, **options):
-    return co2_overlapped(clients(), START, method, rounds=rounds, **options)
-
-
-@pytest.mark.extended
-@pytest.mark.slow
-@pytest.mark.parametrize("run", [run_with_minimize, run_with_train, run_overlapped])
-def test_a_run_that_began_with_the_earlier_default_momentum_keeps_it(x64, tmp_path, run):
-    run(solver(momentum=0.5), 3, checkpoint=tmp_path)
-    resumed = run(solver(), 6, checkpoint=tmp_path)
-    np.testing.assert_allclose(resumed, run(solver(momentum=0.5), 6), atol=1e-12)
-
-
 @pytest.mark.parametrize("options", [{"local_steps": 0}, {"momentum": 1}, {"clip": 0}, {"penalty": "gap"}])
 def test_bad_input(options):
     with pytest.raises(InputError, match=f"^{next(iter(options))}:"):

@@ -151,11 +151,9 @@ def test_a_poisson_sample_has_each_row_independently_however_large_it_is(monkeyp
     assert noise.std() == pytest.approx(solver.plan.restart_noise * 2 / 8, rel=0.02)
 
 
-@pytest.mark.parametrize(("stored", "restart"), [(None, 1), ({".has_network_defaults": "1.0"}, 1), ({}, 25)])
-def test_a_network_restarts_in_every_round_unless_its_run_began_otherwise(stored, restart):
-    solver = diff2() if stored is None else diff2().with_stored_defaults(stored)
-    solver = solver.for_model([np.ones((2, 2)), np.zeros(2)])
-    assert solver.plan.restart_period == restart and solver.spent(100) == pytest.approx(3)
+def test_a_network_restarts_in_every_round():
+    solver = diff2().for_model([np.ones((2, 2)), np.zeros(2)])
+    assert solver.plan.restart_period == 1 and solver.spent(100) == pytest.approx(3)
 
 
 def test_the_step_shrinks_only_while_the_published_estimates_oscillate():

@@ -221,11 +221,10 @@ def test_a_constant_step_gives_the_last_iterate_unless_a_shift_asks_for_the_aver
 @pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("shift", [1.0, None])
-def test_a_stored_run_keeps_its_kind_of_result(x64, shift, tmp_path):
-    """With `shift=1` a run is what the releases up to 0.5.0 made of a constant step."""
+def test_a_stored_run_resumes(x64, shift, tmp_path):
     began = mem_sgd(TopK(2), 0.1, shift=shift)
     fl.minimize(problem(1), START, began, steps=5, stop=None, key=0, checkpoint=tmp_path)
-    resumed = fl.minimize(problem(1), START, mem_sgd(TopK(2), 0.1), steps=STEPS, stop=None, key=0, checkpoint=tmp_path)
+    resumed = fl.minimize(problem(1), START, began, steps=STEPS, stop=None, key=0, checkpoint=tmp_path)
     np.testing.assert_array_equal(resumed.x, run(began).x)
 
 

@@ -63,7 +63,6 @@ def test_the_easiest_clients_come_first():
     assert fit.x == pytest.approx(1.5) and fit.calls.local_value == 5
 
 
-def test_most_examples_are_in_at_first_but_not_in_a_released_run():
+def test_most_examples_are_in_at_first():
     assert fed_curricula().count_admitted(0.0, 1000, 32) == 600
-    assert fed_curricula().as_released().count_admitted(0.0, 1000, 32) == 200
-    assert fed_curricula(initial=0.6).as_released().count_admitted(0.0, 1000, 32) == 600
+    assert fed_curricula(initial=0.2).count_admitted(0.0, 1000, 32) == 200

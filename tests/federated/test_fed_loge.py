@@ -64,12 +64,12 @@ def test_a_model_that_is_no_classifier_is_refused(regressions):
         regressions.train(fed_loge(), 1)
 
 
-def test_the_heads_learn_faster_by_default_but_not_in_a_released_run():
+def test_the_heads_learn_faster_by_default():
     assert fed_loge().head_rate == 0.5
-    assert fed_loge().as_released().head_rate == fed_loge(norm=0.5).head_rate == 0.1
-    assert fed_loge(head_rate=0.5).as_released().head_rate == 0.5
+    assert fed_loge(norm=0.5).head_rate == 0.1
+    assert fed_loge(head_rate=0.5, norm=0.5).head_rate == 0.5
 
 
-def test_the_common_head_keeps_its_bias_with_a_given_norm_and_in_a_released_run():
+def test_the_common_head_keeps_its_bias_with_a_given_norm():
     assert not fed_loge().keeps_bias
-    assert fed_loge(aligned_norm=1.7).keeps_bias and fed_loge().as_released().keeps_bias
+    assert fed_loge(aligned_norm=1.7).keeps_bias

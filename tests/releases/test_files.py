@@ -14,7 +14,6 @@ from releases import stored_runs
 from releases.stored_runs import DEFAULT_SOLVER, DEFAULT_SOLVER_IN_FLOAT64, ROWS, RUNS, SINCE_FA6809C, STORED_STEPS, X0
 
 import fallline as fl
-from fallline._engine import plan
 from fallline.cli import main
 
 FILES = Path(__file__).parent / "files"
@@ -35,6 +34,8 @@ NEWEST_BY_FORMAT = {file_format: release for release, file_format in RELEASES.it
 PAPERS_RUNS = RUNS | SINCE_FA6809C
 ALL_RUNS = PAPERS_RUNS | DEFAULT_SOLVER | DEFAULT_SOLVER_IN_FLOAT64 | stored_runs.SINCE_0A47F28
 STORED = [(release, name) for name in ALL_RUNS for release in RELEASES if (FILES / release / name).exists()]
+BEFORE_0_9 = list(RELEASES)[: list(RELEASES).index("03efb92")]  # The default solver has changed since.
+CHANGED = [(release, name) for release, name in STORED if release in BEFORE_0_9 and name not in PAPERS_RUNS]
 
 
 def copy(release, name, tmp_path):
@@ -54,26 +55,22 @@ def run_unbroken(tmp_path_factory):
     """Return a call and its solution by name. All releases share them, and so their compiled code."""
 
     @functools.lru_cache(maxsize=1)
-    def run(name, has_old_plan):
+    def run(name):
         call = ALL_RUNS[name]() | {"steps": 12 if name in PAPERS_RUNS else 1000}
-        with pytest.MonkeyPatch.context() as patch:
-            # A stored run keeps its algorithm. Since 0.9.0, float32 takes that of float64, to a lower minimum here.
-            if has_old_plan:
-                patch.setattr(plan, "PLANS", [plan.Plan("any", lambda _: True, (plan.Algorithm.INTERIOR_POINT,))])
-            return call, fl.minimize(**call, checkpoint=tmp_path_factory.mktemp("unbroken"))
+        return call, fl.minimize(**call, checkpoint=tmp_path_factory.mktemp("unbroken"))
 
     return run
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("release", "name"), STORED)
+@pytest.mark.parametrize(("release", "name"), [run for run in STORED if run not in CHANGED])
 def test_a_resumed_run_agrees_with_an_unbroken_one(release, name, tmp_path, run_unbroken):
-    is_before_0_9 = list(RELEASES).index(release) < list(RELEASES).index("03efb92")
-    call, unbroken = run_unbroken(name, has_old_plan=name == "interior_point" and is_before_0_9)
+    call, unbroken = run_unbroken(name)
     folder = copy(release, name, tmp_path)
     stored = fl.read_checkpoint(folder)
     resumed, said = resume(folder, **call)
     assert "cannot prove" in said or release != "1e5e96e"
+    assert "has changed" not in said
     assert resumed.status.ending is unbroken.status.ending
     for one, other in zip(jax.tree.leaves(resumed.x), jax.tree.leaves(unbroken.x), strict=True):
         np.testing.assert_allclose(one, other, rtol=1e-3, atol=1e-4)
@@ -87,6 +84,38 @@ def test_a_resumed_run_agrees_with_an_unbroken_one(release, name, tmp_path, run_
         assert "other steps" not in said
         assert resumed.calls.as_dict() == unbroken.calls.as_dict() and str(resumed.status) == str(unbroken.status)
         np.testing.assert_allclose(resumed.history["value"], unbroken.history["value"], rtol=1e-3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("release", "name"), CHANGED)
+def test_an_earlier_default_solver_is_followed_by_a_new_run_from_its_point(release, name, tmp_path, run_unbroken):
+    call, unbroken = run_unbroken(name)
+    folder = copy(release, name, tmp_path)
+    stored = fl.read_checkpoint(folder)
+    contents = stored.path.read_bytes()
+
+    restarted, said = resume(folder, **call)
+    assert "has changed" in said
+    assert (folder / "before-default-solver-4" / stored.path.name).read_bytes() == contents
+    if name != "interior_point":  # It moves its start off the bounds, and its plan has led to another minimum.
+        assert restarted.history["value"][0] == pytest.approx(stored.history["value"][-1], rel=1e-4, abs=1e-9)
+        np.testing.assert_allclose(restarted.x, unbroken.x, rtol=1e-3, atol=1e-4)
+    assert restarted.success and restarted.certificate.is_minimum
+
+    resumed, said = resume(folder, **call)
+    assert not said and resumed.steps == restarted.steps
+    np.testing.assert_array_equal(resumed.x, restarted.x)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", ["7e26f2f", "7c39463", "8809dd3", "398cef3"])
+@pytest.mark.parametrize(("name", "part"), [("adam", "solver"), ("trust_region", "problem")])
+def test_the_default_solver_leaves_the_files_of_another_run_alone(release, name, part, tmp_path):
+    folder = copy(release, name, tmp_path)
+    files = sorted(folder.iterdir())
+    with pytest.raises(fl.InputError, match=f"its {part} is different"):
+        fl.minimize(lambda x: 2 * stored_runs.valley(x), X0, checkpoint=folder)
+    assert sorted(folder.iterdir()) == files
 
 
 @pytest.mark.slow

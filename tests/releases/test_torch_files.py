@@ -16,6 +16,7 @@ stored_torch = pytest.importorskip("releases.stored_torch")
 pytestmark = pytest.mark.slow
 
 FILES = Path(__file__).parent / "files"
+STARTS_ANEW = pytest.mark.filterwarnings("ignore:checkpoint. the algorithm")
 
 
 def released_vectors(stored_key):
@@ -53,22 +54,23 @@ def test_the_hooks_and_co2_continue_on_two_processes(tmp_path, child_environment
     run_ranks(commands, child_environment, ["torch._dynamo", "releases.stored_torch"])
 
 
-def test_a_run_on_an_embedding_with_padding_continues(tmp_path):
+def test_an_earlier_run_on_an_embedding_starts_anew_with_fixed_padding(tmp_path):
     folder = shutil.copytree(FILES / "55a992f_torch" / "embedding", tmp_path / "run")
-    for steps in (4, 20):  # The second call reads what the first has written.
-        solution = stored_torch.fit_embedding(folder, steps)
-        assert any("padding_idx" in warning for warning in solution.warnings)
-    np.testing.assert_allclose(solution.x.weight.detach()[1:, 0], [2, 3], atol=1e-2)
+    with pytest.warns(UserWarning, match="has changed"):
+        stored_torch.fit_embedding(folder, 1)
+    solution = stored_torch.fit_embedding(folder, 20)
+    np.testing.assert_allclose(solution.x.weight.detach()[:, 0], [0, 2, 3], atol=1e-2)
 
 
-def test_a_run_that_has_untied_weights_continues_and_says_so(tmp_path):
+def test_a_run_that_has_untied_weights_starts_anew_with_tied_ones(tmp_path):
     folder = shutil.copytree(FILES / "55a992f_torch" / "tied", tmp_path / "run")
-    solution = stored_torch.fit_tied_weights(folder, steps=50)
-    assert solution.value == pytest.approx(2) and not solution.success
-    assert any("untie weights" in warning for warning in solution.warnings)
+    with pytest.warns(UserWarning, match="has changed"):
+        solution = stored_torch.fit_tied_weights(folder, steps=50)
+    assert solution.success and solution.value == pytest.approx(stored_torch.fit_tied_weights(None, 50).value)
+    torch.testing.assert_close(solution.x[0], solution.x[1])
 
 
-@pytest.mark.parametrize("release", ["8809dd3", "03efb92", "398cef3"])
+@pytest.mark.parametrize("release", [pytest.param("8809dd3", marks=STARTS_ANEW), "03efb92", "398cef3"])
 def test_runs_that_began_with_fixed_padding_and_tied_weights_keep_them(release, tmp_path):
     stored = shutil.copytree(FILES / f"{release}_torch", tmp_path / "runs")
     embedding = stored_torch.fit_embedding(stored / "embedding", steps=20)
@@ -79,9 +81,10 @@ def test_runs_that_began_with_fixed_padding_and_tied_weights_keep_them(release, 
     torch.testing.assert_close(tied.x[0], tied.x[1])
 
 
-def test_a_run_that_has_normalized_all_rows_at_once_continues(tmp_path):
+def test_a_run_that_has_normalized_all_rows_at_once_starts_anew(tmp_path):
     folder = shutil.copytree(FILES / "55a992f_torch" / "normalized", tmp_path / "run")
-    assert stored_torch.fit_normalized_rows(folder, steps=100).success
+    with pytest.warns(UserWarning, match="has changed"):
+        assert stored_torch.fit_normalized_rows(folder, steps=100).success
 
 
 @pytest.mark.parametrize("name", stored_torch.WRONG_IN_0_8_0)
@@ -94,17 +97,17 @@ def test_a_run_on_a_wrong_objective_opens_and_continues_on_the_right_one(name, t
         return
     stored = fl.read_checkpoint(folder)
     contents = stored.path.read_bytes()
-    with pytest.warns(UserWarning, match="begins at the stored point"):
+    with pytest.warns(UserWarning, match="starts at the stored point"):
         restarted = fit(folder, 0)
     path, parameter = next(restarted.x.named_parameters())
     np.testing.assert_array_equal(parameter.detach(), stored.x[path])
 
     solution = fit(folder, 60)
     assert solution.success and solution.value == pytest.approx(fit(tmp_path / "new", 60).value)
-    assert stored.path.with_suffix(".earlier").read_bytes() == contents
+    assert (folder / "before-default-solver-4" / stored.path.name).read_bytes() == contents
 
 
-@pytest.mark.parametrize("name", stored_torch.OTHER_DATA_IN_0_8_0)
+@pytest.mark.parametrize("name", ["float64_rows", pytest.param("sparse_arguments", marks=STARTS_ANEW)])
 def test_a_run_continues_although_its_data_are_read_in_another_way(name, tmp_path):
     folder = shutil.copytree(FILES / "8809dd3_torch" / name, tmp_path / "run")
     solution = stored_torch.OTHER_DATA_IN_0_8_0[name](checkpoint=folder, steps=100)

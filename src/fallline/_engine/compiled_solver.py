@@ -1,4 +1,4 @@
-"""The default solver as one compiled loop: inside `jit` and `vmap`, and for the checkpoints of earlier releases."""
+"""The default solver as one compiled loop, for use inside `jit` and `vmap`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from jaxtyping import Array, ArrayLike, PyTree
 
 from ..core.arrays import trees
 from ..core.checkpoints.checkpoint import Checkpoint
-from ..core.checkpoints.saved_run import SavedRun
 from ..core.errors import is_inside_jax_transform, is_traced
 from ..core.objectives.constrained import Constrained
 from ..core.objectives.prepared import PreparedProblem
@@ -51,14 +50,6 @@ class CompiledSolver:
         return TrustRegion(
             self.lower, self.upper, leaves_saddles=is_inside_jax_transform(), is_in_batch=is_inside_jax_transform()
         )
-
-    def resume(self, start: PyTree, checkpoint: Checkpoint, saved: SavedRun) -> Solution:
-        """Finish a stored run by the method that it began with. The solution has no certificate."""
-        from .constrained.equalities import Equations  # it loads the subpackage `constrained`
-
-        began_with_equations = ".state.tries" in saved.arrays
-        method = Equations(falls_back=True) if began_with_equations else self.method
-        return loop.run(self.prepared, start, method, steps=self.steps, checkpoint=checkpoint, **vars(self.options))
 
     def solve_differentiably(self, checkpoint: Checkpoint | str | Path | None) -> Solution:
         """Solve the problem inside `jit`, `vmap` or a derivative, and return a solution that JAX can differentiate.

@@ -7,10 +7,8 @@ is bit for bit that of a call without a checkpoint.
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import itertools
-import shutil
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -31,10 +29,15 @@ from ..core.checkpoints._identity import (
 )
 from ..core.checkpoints._state_files import build_checkpoint_tree, build_run_header, stored_arrays
 from ..core.checkpoints.array_file import reporting_damaged_file
+from ..core.checkpoints.changed_runs import (
+    check_stored_value,
+    is_of_compiled_default_solver,
+    restart_if_changed,
+    stored_point_like,
+    stored_search_hash,
+)
 from ..core.checkpoints.saved_run import SavedRun
-from ..core.errors import warn_user
 from ..core.models._missed_terms import find_torch_problem
-from ..core.objectives.problem import EmpiricalRisk
 from ..core.results.status import Ending
 from ..core.running._job import current_job, current_team
 from ..core.running.chunk import encode_status
@@ -51,17 +54,14 @@ from .problem.matrices import entries
 from .problem.passes import PassFunction
 from .problem.problem import HostProblem
 
-__all__ = ["Journal", "has_descended_first", "is_host_journal"]
+__all__ = ["ALGORITHM", "Journal", "has_descended_first"]
 
+ALGORITHM = "default solver"  # Its name among the revisions.
 _SOLVER_NAME = "default solver on the host"
 _LAYOUT_VERSION = "1"  # of the restart points, so that a later version can tell which arrays they have
-_QUASI_NEWTON_LAYOUT_VERSION = "2"  # Up to release 0.6.0, problems with a costly Hessian had the first layout too.
-_NOISE_MARGIN = 10  # a stored value may differ by this multiple of the noise that was stored with it
+_QUASI_NEWTON_LAYOUT_VERSION = "2"  # of a run that begins without Hessians
 
-
-def is_host_journal(saved: SavedRun) -> bool:
-    """Whether a checkpoint is a journal. Releases up to 0.2.0 stored the state of the compiled solver."""
-    return saved.about["solver"] == _SOLVER_NAME
+_Search = tuple[np.ndarray, int, int]  # The starts as rows, their number if they are drawn or else 0, and the seed.
 
 
 def has_descended_first(saved: SavedRun) -> bool:
@@ -91,8 +91,8 @@ def _is_of_search(entry: _JournalEntry) -> bool:
 class Journal:
     """The checkpoints of one call of the default solver.
 
-    `saved` is the checkpoint to continue, if there is one, and `steps` the number of iterations in it. The first run
-    begins at `origin`, which is the start, or the stored point of a run that can only begin anew there.
+    `steps` is the number of iterations in the checkpoint. The first run begins at `origin`, which is the start, or the
+    stored point of an earlier algorithm.
 
     **Raises:** `InputError` if the folder belongs to another run.
     """
@@ -103,8 +103,7 @@ class Journal:
         problem: HostProblem,
         start: np.ndarray,
         options: RunOptions,
-        saved: SavedRun | None,
-        search: tuple[np.ndarray | int, ...] = (),
+        search: _Search | None,
     ):
         """Open the journal of checkpoints for a call of the default solver from `start`.
 
@@ -112,10 +111,7 @@ class Journal:
 
         **Arguments:**
         - `checkpoint`: says where and how often to write.
-        - `saved`: the checkpoint from which to resume, or None for a new call.
-        - `search`: what identifies a search from several starts, if the call is one.
-
-        **Raises:** `InputError` if `saved` was written by a call with other arguments.
+        - `search`: the plan of a search from several starts, if the call is one.
         """
         self._problem = problem
         self._has_64_bits = jax.config.read("jax_enable_x64")  # A widened run saves under another setting.
@@ -125,23 +121,53 @@ class Journal:
         self._folder = Path(checkpoint.folder)
         self._record_interval = options.every or 1
         self._start_time = time.perf_counter()
-        self._start = start
-        self.origin = start
+        self._search = search
 
         # The values of the functions at these points identify the problem when a call is resumed.
         self._identifying_points = _choose_identifying_points(problem, start)
         self._identifying_values = _summarize_values(problem, self._identifying_points)
 
         header = _checkpoint_header(problem, start, options)
-        if search:
-            header["search"] = fingerprint(*map(np.asarray, search))
+        if search is not None:
+            header["starts"] = _describe_starts(*search)
         self._writer = files.CheckpointManager(checkpoint, header)
         self._entries: list[_JournalEntry] = []
         self._next_index = 0  # the index of the entry that the next run will use
         self._file_number = 0  # the number in the name of the newest checkpoint file
         self.steps = 0  # the number of iterations that were made before resuming
-        if saved is not None:
+
+        origin = restart_if_changed(ALGORITHM, checkpoint, self._read_origin, is_outdated=self._is_outdated)
+        self.origin = start if origin is None else origin
+        if saved := checkpoint.load():
             self._load_checkpoint(saved)
+
+    def _read_origin(self, saved: SavedRun) -> np.ndarray:
+        """Return the point of a run that cannot continue. Raise `InputError` if it belongs to another problem."""
+        if saved.about["solver"] != _SOLVER_NAME and not is_of_compiled_default_solver(saved.about, saved.arrays):
+            raise checkpoint_mismatch_error(saved.path.parent, "solver")
+        problem = self._problem
+        point = problem.flattener.flatten(stored_point_like(saved, problem.template)).astype(np.float64)
+        if not _may_be_corrected(problem):
+            with np.errstate(all="ignore"):
+                check_stored_value(saved, "value", lambda: problem.objective.uncounted_value(point))
+        return problem.clip_to_bounds(point)
+
+    def _is_outdated(self, saved: SavedRun) -> bool:
+        """Tell whether this call has stored restart points of other draws, or of differences that it needs no more."""
+        with reporting_damaged_file(saved.path):
+            if self._find_difference(saved) is not None:
+                return False
+            if self._has_same_starts(saved):
+                arrays = stored_arrays(saved)
+                compiled = [i for i, function in enumerate(self._problem.functions) if isinstance(function, Compiled)]
+                return any(f"0/restart/problem/{i}/errors" in arrays for i in compiled)
+        _, num_drawn, _ = self._search or (None, 0, 0)
+        return num_drawn > 0 and stored_search_hash(saved.about) is not None
+
+    def _has_same_starts(self, saved: SavedRun) -> bool:
+        if stored_hash := stored_search_hash(saved.about):
+            return self._search is not None and stored_hash == fingerprint(*map(np.asarray, self._search))
+        return saved.about.get("starts") == self._writer.run_header.get("starts")
 
     def _load_checkpoint(self, saved: SavedRun) -> None:
         """Load a checkpoint: the restart point of each solver run, the number of steps, and the elapsed time.
@@ -151,9 +177,10 @@ class Journal:
         with reporting_damaged_file(saved.path):
             arrays = stored_arrays(saved)
             identity = extract_section(arrays, "identity")
-            differing_argument = self._find_difference(saved)
-            has_same_values = differing_argument is None and self._has_same_values(saved, identity)
-            self.origin = identity.get("origin", self._start)
+            differing_argument = self._find_difference(saved) if self._has_same_starts(saved) else "x0, starts or key"
+            if differing_argument is None and not self._has_same_values(saved, identity):
+                differing_argument = "problem"
+            self.origin = identity.get("origin", self.origin)
 
             # The solver runs are stored in the sections "0", "1", and so on. Each pass appends one entry, so the number
             # of entries is the index of the next section.
@@ -170,54 +197,15 @@ class Journal:
 
         if differing_argument is not None:
             raise checkpoint_mismatch_error(self._folder, differing_argument)
-        if not (has_same_values or self._may_be_corrected(saved, identity)):
-            raise checkpoint_mismatch_error(self._folder, "problem")
-        if not has_same_values:
-            self._keep_earlier_file(saved)
-
-        # Restart points of another objective, or of the algorithm for finite differences, cannot be continued.
-        if not has_same_values or self._has_gained_derivatives(arrays):
-            self._entries.clear()
-            self.origin = identity["points"][-1]
-            return
         self.steps = saved.steps
         self._start_time -= saved.seconds  # The elapsed time includes the earlier call.
 
-    def _has_gained_derivatives(self, arrays: NamedArrays) -> bool:
-        """Tell whether a stored run took differences of a function that is compiled now, as with sparse `args`."""
-        compiled = [i for i, function in enumerate(self._problem.functions) if isinstance(function, Compiled)]
-        return "identity/points" in arrays and any(f"0/restart/problem/{i}/errors" in arrays for i in compiled)
-
-    def _may_be_corrected(self, saved: SavedRun, identity: NamedArrays) -> bool:
-        """Tell whether the release that wrote a checkpoint may have computed other values for this very call.
-
-        Up to 0.8.0, which stored no origin, that happened in PyTorch, in streams, and to the float64 data of a sum.
-        """
-        if "origin" in identity or "points" not in identity:
-            return False
-        prepared = self._problem.traced()
-        declared = None if prepared is None else prepared.user_problem
-        if isinstance(declared, EmpiricalRisk):
-            return self._has_rounded_data(saved)
-        return find_torch_problem(declared) is not None or isinstance(self._problem.objective.function, PassFunction)
-
-    def _keep_earlier_file(self, saved: SavedRun) -> None:
-        """Copy a checkpoint with other values, and warn. The user may have changed the problem, and need that run."""
-        backup = saved.path.with_suffix(".earlier")
-        if self._team.is_primary:
-            with contextlib.suppress(OSError):  # Nothing is overwritten in a folder that cannot be written.
-                shutil.copyfile(saved.path, backup)
-        warn_user(
-            f"the checkpoint in {self._folder} has other objective values: its release computed them wrongly, or "
-            f"the problem has changed. A new run begins at the stored point, and the old file is kept as {backup.name}"
-        )
-
     def _find_difference(self, saved: SavedRun) -> str | None:
-        """Name the argument in which this call differs from that of the checkpoint, or return None if there is none."""
+        """Name an argument other than `starts` in which this call differs from the stored one, or return None."""
         header = self._writer.run_header
-        if saved.about.get("search") != header.get("search"):
-            return "x0, starts or key"
-        if argument := first_differing_part(saved.about, header, ("start", "stop", "record", "every", "problem")):
+        if argument := first_differing_part(
+            saved.about, header, ("solver", "start", "stop", "record", "every", "problem")
+        ):
             return argument
 
         # Other software may trace other arrays, so their fingerprints are comparable only with the same software.
@@ -227,41 +215,29 @@ class Journal:
         stored_data, current_data = saved.about["summaries"]["data"], header["summaries"]["data"]
         return "problem" if has_replaced_array(stored_data, current_data) else None
 
-    def _has_rounded_data(self, saved: SavedRun) -> bool:
-        """Tell whether another release has stored other digits of the data, as some did even in a run of float64."""
-        header = self._writer.run_header
-        is_same_software = saved.about["software"] == header["software"]
-        return not is_same_software and saved.about["summaries"]["data"] != header["summaries"]["data"]
-
     def _has_same_values(self, saved: SavedRun, identity: NamedArrays) -> bool:
-        rounding = self._problem.machine_epsilon
-        if self._has_rounded_data(saved):
-            rounding = max(rounding, float(np.finfo(np.float32).eps))
-        if self._reproduces_stored_values(identity, rounding):
-            return True
-
-        # With differences, a sum of squares was not recognized, and stored its value instead of its residuals.
-        has_gained_derivatives = self._has_gained_derivatives(stored_arrays(saved))
-        return has_gained_derivatives and self._reproduces_stored_values(identity, rounding, as_scalar=True)
-
-    def _reproduces_stored_values(self, identity: NamedArrays, rounding: float, *, as_scalar: bool = False) -> bool:
         """Return whether the problem's functions still give the values that a checkpoint has stored to identify them.
 
-        `identity` is the part of the checkpoint that identifies the problem. It holds test points, and a table with a
-        row for each function and point. The columns are checksums of the function's outputs. `rounding` is the machine
-        epsilon with which they are compared.
+        `identity` holds test points, and a table with a row for each function and point. For outputs y, its columns are
+        Σ |yᵢ| and Σ i · |yᵢ| under "values", and Σ yᵢ under "signed".
         """
         problem = self._problem
+        header = self._writer.run_header
 
-        # Release 0.4.0 and earlier stored no points, so their points are computed again.
-        points = identity["points"] if "points" in identity else _legacy_identifying_points(problem, self._start)
-        stored_sums, tolerances = _read_stored_sums(identity, eps=problem.machine_epsilon)
-        num_columns = stored_sums.shape[1]  # An old checkpoint has fewer checksums.
+        # Other software may have stored other digits of the data, even in a run of float64.
+        rounding = problem.machine_epsilon
+        is_same_software = saved.about["software"] == header["software"]
+        if not is_same_software and saved.about["summaries"]["data"] != header["summaries"]["data"]:
+            rounding = max(rounding, float(np.finfo(np.float32).eps))
+
+        # The terms of Σ yᵢ may cancel, so its tolerance is relative to Σ |yᵢ|, as in `reproduces_values`.
+        stored_sums = np.column_stack([identity["values"].reshape(-1, 2), identity["signed"]])
+        tolerances = np.zeros_like(stored_sums)
+        tolerances[:, 2] = problem.machine_epsilon ** (2 / 3) * np.nan_to_num(stored_sums[:, 0], posinf=0)
 
         def recompute_table(factor: float) -> np.ndarray:
             """Recompute the table at the test points, multiplied by `factor` and clipped to the bounds."""
-            clipped_points = [problem.clip_to_bounds(factor * point) for point in points]
-            return _summarize_values(problem, clipped_points, as_scalar=as_scalar)[:, :num_columns]
+            return _summarize_values(problem, [problem.clip_to_bounds(factor * point) for point in identity["points"]])
 
         # `reproduces_values` tries the factor 1 first. On a mismatch, it measures the noise with factors near 1.
         return reproduces_values(stored_sums, recompute_table, rounding=rounding, error=tolerances)
@@ -278,7 +254,7 @@ class Journal:
         - `start`: the initial point of the next run.
         - `previous_run`: the run that the next run continues, or None.
         - `is_tentative`: whether the next run is only a trial, whose result may be discarded.
-        - `is_search`: whether it is a search. An earlier release may have stored other runs before that.
+        - `is_search`: whether it is a search. Other runs that are stored before it are then skipped.
         """
         index = self._next_index
         self._next_index += 1
@@ -376,23 +352,25 @@ def _choose_identifying_points(problem: HostProblem, start: np.ndarray) -> list[
     return [start, next(draw_nearby_points(problem, start, 0.1 * variable_sizes_of(start)))]
 
 
-def _legacy_identifying_points(problem: HostProblem, start: np.ndarray) -> list[np.ndarray]:
-    """Return the points at which release 0.4.0 and earlier stored values."""
-    start = problem.clip_to_bounds(start)
-    beside = problem.clip_to_bounds(start + 0.1 * variable_sizes_of(start) * np.cos(np.arange(len(start)) ** 2))
-    return [start, beside][: len(_choose_identifying_points(problem, start))]
+def _describe_starts(rows: np.ndarray, num_drawn: int, seed: int) -> str:
+    """Identify given starts by their hash, and drawn ones by count and seed, since processors round the draws."""
+    return f"{num_drawn} drawn with the seed {seed}" if num_drawn else fingerprint(rows)
 
 
-def _summarize_values(problem: HostProblem, points: Sequence[np.ndarray], *, as_scalar: bool = False) -> np.ndarray:
+def _may_be_corrected(problem: HostProblem) -> bool:
+    """Tell whether an earlier algorithm may have computed wrong values for a problem, as in PyTorch and in streams."""
+    prepared = problem.traced()
+    declared = None if prepared is None else prepared.user_problem
+    return find_torch_problem(declared) is not None or isinstance(problem.objective.function, PassFunction)
+
+
+def _summarize_values(problem: HostProblem, points: Sequence[np.ndarray]) -> np.ndarray:
     """Return a row for each point and function: two sums of the values' magnitudes, and the sum of the values.
 
-    Only the last one shows that an inequality was reversed. No cache of the solver changes. With `as_scalar`, the
-    objective gives its value even if it has residuals.
+    Only the last one shows that an inequality was reversed. No cache of the solver changes.
     """
     with np.errstate(all="ignore"):
         rows = [function.probe(x) for x in points for function in problem.functions]
-        if as_scalar:
-            rows[:: len(problem.functions)] = [np.array([problem.objective.uncounted_value(x)]) for x in points]
         return np.array([(np.abs(row).sum(), np.abs(row) @ np.arange(len(row)), row.sum()) for row in rows])
 
 
@@ -444,29 +422,3 @@ def _checkpoint_header(problem: HostProblem, start: np.ndarray, options: RunOpti
         data=fingerprint(*data),
         summaries={"data": summarize_arrays(data), "x0": []},  # The format requires "x0", which stays empty here.
     )
-
-
-def _read_stored_sums(identity: NamedArrays, eps: float) -> tuple[np.ndarray, np.ndarray]:
-    """Return the table of sums that identifies a problem in a checkpoint, and an absolute tolerance for each entry.
-
-    A row summarizes the outputs y of one function at one point. The columns are
-
-        Σ |yᵢ|,    Σ i · |yᵢ|,    Σ yᵢ.
-
-    `identity` is the section of the checkpoint that holds this table. The first two columns are under "values". The
-    third is under "signed", except in old checkpoints. `eps` is the machine epsilon of the functions.
-    """
-    magnitude_sums = identity["values"].reshape(-1, 2)
-
-    # Old checkpoints store the noise of the functions, as a scalar or as a flat array. New ones get the tolerance 0.
-    noise = identity.get("noise", 0.0)
-    flat_tolerances = np.broadcast_to(_NOISE_MARGIN * noise, magnitude_sums.size).astype(np.float64)
-    magnitude_tolerances = flat_tolerances.reshape(magnitude_sums.shape)
-    if "signed" not in identity:
-        return magnitude_sums, magnitude_tolerances
-
-    # The terms of Σ yᵢ may cancel, so its tolerance is relative to Σ |yᵢ|. If that is not finite, the tolerance is 0.
-    sums = np.column_stack([magnitude_sums, identity["signed"]])
-    relative_tolerance = eps ** (2 / 3)  # the same as in `reproduces_values`
-    signed_tolerances = relative_tolerance * np.nan_to_num(sums[:, 0], posinf=0)
-    return sums, np.column_stack([magnitude_tolerances, signed_tolerances])

@@ -91,7 +91,6 @@ class Run(NamedTuple):
     status: Status
     history: dict[str, np.ndarray]
     multipliers: np.ndarray | None = None
-    state: State | None = None  # of a stored run that the compiled solver has continued
     start: np.ndarray | None = None
     scalars: Mapping[str, Scalar] = {}  # of the method, after its last iteration
     first_value: float = np.nan

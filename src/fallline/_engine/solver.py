@@ -7,17 +7,12 @@ import dataclasses
 import functools
 import time
 from collections.abc import Generator
-from pathlib import Path
 from typing import NamedTuple
 
-import jax
 import numpy as np
 
 from ..core.arrays import trees
 from ..core.arrays.memory import check_fits_in_memory
-from ..core.checkpoints._identity import checkpoint_mismatch_error
-from ..core.checkpoints.checkpoint import Checkpoint
-from ..core.checkpoints.saved_run import SavedRun
 from ..core.errors import check_count
 from ..core.results.certificate import Certificate, Verdict
 from ..core.results.status import NO_STOPPING_RULE, Ending
@@ -33,10 +28,10 @@ from .collapse import explain_failure_by_collapse
 from .compiled_solver import DEFAULT_STEPS, CompiledSolver
 from .constrained.augmented_lagrangian import descend_under_constraints
 from .constrained.barrier_host import barrier_on_host
-from .constrained.interior_point_host import interior_point_on_host, is_interior_point_restart
+from .constrained.interior_point_host import interior_point_on_host
 from .costly_hessian import can_finish_by_newton, descend_by_quasi_newton, finish_by_newton
 from .flat_directions import UnexplainedFlatness, find_dormant_variables, find_runaway_variables, search_behind_edge
-from .journal import Journal, is_host_journal
+from .journal import Journal
 from .kinks.method import solve_with_kinks
 from .loop import HostMethod, Pause, Run, RunOptions, StepCallback, run_on_host, view_of_point
 from .noisy_range import exclude_noisy_ranges
@@ -136,11 +131,9 @@ class DefaultSolver:
     start_time: float | None = None  # from which the stopping rules of all runs count
     max_work: float = np.inf  # beyond which restarts and searches end, unless they still lower the value
 
-    def solve(self, start: np.ndarray, checkpoint: Checkpoint | str | Path | None = None) -> Solved:
+    def solve(self, start: np.ndarray) -> Solved:
         """Minimize from a flat point, and certify the result."""
         check_count("steps", self.steps, 0)
-        if checkpoint is not None:
-            return self._solve_with_checkpoints(start, Checkpoint.of(checkpoint))
         return self.finish_and_certify(self.run_algorithm(start, self._first_algorithm_step_limit(start)))
 
     def continue_descent(
@@ -218,10 +211,6 @@ class DefaultSolver:
             if pause is not None:
                 journal_entry.restart = journal_entry.restart or pause.restart
 
-            # A run continues with the method that has stored it, although an earlier release had another plan.
-            if journal_entry.restart is not None and is_interior_point_restart(journal_entry.restart):
-                algorithm = Algorithm.INTERIOR_POINT
-
         algorithm = algorithm or choose_plan(problem, start).algorithms[0]
         name, method = _METHODS[algorithm]
         step_callback = None if is_tentative else self.step_callback
@@ -241,43 +230,6 @@ class DefaultSolver:
         """The compiled form of this solver; None unless JAX can trace the problem."""
         prepared = self.problem.traced()
         return prepared and CompiledSolver(prepared, *self.problem.traced_bounds, steps, self.options)
-
-    # ---- checkpoints -------------------------------------------------------------------------------
-
-    def _solve_with_checkpoints(self, start: np.ndarray, checkpoint: Checkpoint) -> Solved:
-        """Solve the problem with a journal of checkpoints, and continue a stored run if there is one."""
-        saved = checkpoint.load()
-        if saved is not None and not is_host_journal(saved):
-            return self.resume_compiled(start, checkpoint, saved)
-        journal = Journal(checkpoint, self.problem, start, self.options, saved)
-        solved = dataclasses.replace(self, steps=max(self.steps, journal.steps), journal=journal).solve(journal.origin)
-        journal.save(solved.run)
-        return solved
-
-    def resume_compiled(self, start: np.ndarray, checkpoint: Checkpoint, saved: SavedRun) -> Solved:
-        """Finish a run of release 0.2.0 or earlier, by resuming the compiled solver that those releases used.
-
-        `checkpoint` is the user's option, which names the folder. `saved` is the file that was found there.
-
-        Raise an `InputError` if JAX cannot trace the problem, since that solver cannot have written the checkpoint.
-        """
-        compiled_solver = self.to_compiled_solver(self.steps)
-        if compiled_solver is None:
-            raise checkpoint_mismatch_error(checkpoint.folder, "problem")
-        start_as_pytree = self.problem.tree(start)
-        solution = compiled_solver.resume(start_as_pytree, checkpoint, saved)
-        self.problem.objective.calls.update(solution.calls.as_dict())
-
-        state, measures = jax.tree.map(np.asarray, (solution.state, solution.measures))
-        status = solution.status
-
-        # UNCERTIFIED means that the compiled solver has stopped, but could not confirm a minimum. Relabel this ending
-        # as CONVERGED, since the caller certifies only converged runs.
-        if status.ending is Ending.UNCERTIFIED:
-            status = dataclasses.replace(status, code=np.int32(Ending.CONVERGED))
-
-        flat_x = self.problem.flattener.flatten(state.x).astype(np.float64)
-        return self._certify_and_escape(Run(flat_x, measures, status, solution.history, state=state))
 
     # ---- the certificate ---------------------------------------------------------------------------
 

@@ -30,8 +30,15 @@ def with_current_options(function_name: str, options: Mapping[str, _Value]) -> d
 
 
 def drop_obsolete_settings(settings: Mapping[str, str]) -> dict[str, str]:
-    """Drop those of a checkpoint's settings that describe the wrapper by which a function took its old options."""
-    return {path: text for path, text in settings.items() if ".factory.adapter." not in path}
+    """Drop those of a checkpoint's settings that no solver has today.
+
+    They describe the wrapper by which a function took its old options, or mark a continued run of Diff2.
+    """
+    return {
+        path: text
+        for path, text in settings.items()
+        if ".factory.adapter." not in path and (path, text) != (".has_network_defaults", "0.0")
+    }
 
 
 def upgrade_command(solver: str, assignments: Sequence[str]) -> tuple[str, tuple[str, ...]]:

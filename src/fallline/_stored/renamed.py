@@ -394,11 +394,7 @@ PICKLED_ATTRIBUTES: dict[str, dict[str, str]] = {
     "distributed._lasso.node_problems:NodeSolver": {"own": "local_data", "like": "template"},
     "distributed.protocol.client:Client": {"own": "data"},
     "distributed.protocol.federation:Network": {"count": "num_clients", "requests": "num_requests"},
-    "federated._deployment.agreement:Agreement": {
-        "released": "for_legacy_run",
-        "is_released": "is_legacy_run",
-        "user": "user_model",
-    },
+    "federated._deployment.agreement:Agreement": {"user": "user_model"},
     "federated._deployment.agreement:Party": {"shapes": "state_template", "log": "update_log_template"},
     "federated._deployment.roster:Roster": {
         "reordered": "reordered_nodes",

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
+from pathlib import Path
 from typing import Any
 
-__all__ = ["describe_revisions", "stored_revision"]
+__all__ = [
+    "describe_revisions",
+    "has_unnumbered_change",
+    "is_of_compiled_default_solver",
+    "stored_revision",
+    "stored_search_hash",
+]
 
-_Header = Mapping[str, Any]  # parsed JSON
+_Header = Mapping[str, Any]  # A checkpoint's header, with its "folder" and the "paths" of its arrays.
 
 
 def _began_up_to_0_3(header: _Header) -> bool:
@@ -19,19 +26,73 @@ def _began_up_to_0_6(header: _Header) -> bool:
     return not header.get("revisions")
 
 
+def _began_in_format_1_or_2(header: _Header) -> bool:
+    """A later release that continued such a run has left an empty file in its folder."""
+    has_marker = any(header["folder"].glob("began-in-format-*"))
+    return _began_up_to_0_3(header) and (has_marker or "settings" not in header)
+
+
+def _has_setting(header: _Header, path: str, text: str) -> bool:
+    """Tell whether the stored solver may have this setting. Formats 1 and 2 stored none."""
+    return header.get("settings", {}).get(path, text) == text
+
+
+def _has_authors_momentum(header: _Header) -> bool:
+    return _began_up_to_0_6(header) and _has_setting(header, ".momentum", "0.5")
+
+
+def _lacks_measurements(header: _Header) -> bool:
+    """A run of 0.10.0 lacks them only where today's does too, as on several devices."""
+    began_up_to_0_9 = "plug and play" not in header.get("revisions", {})
+    return began_up_to_0_9 and not any(path.startswith(".state.tuning") for path in header["paths"])
+
+
+def _has_averaged_iterates(header: _Header) -> bool:
+    return _began_up_to_0_6(header) and _has_setting(header, ".name", "Mem-SGD, averaged")
+
+
+def _lacks_network_defaults(header: _Header) -> bool:
+    has_defaults = header.get("has_model_defaults") or not _has_setting(header, ".has_network_defaults", "0.0")
+    return _began_up_to_0_6(header) and not has_defaults
+
+
 # The changes that have no number, each with the test for a run from before it. No test holds for a run of today.
 _UNNUMBERED_CHANGES: Mapping[str, Callable[[_Header], bool]] = {
-    "co2": _began_up_to_0_6,
-    "federated training": _began_up_to_0_3,
+    "CO2": _has_authors_momentum,
+    "FedCurricula": _began_up_to_0_3,
+    "FedLoGe": _began_up_to_0_3,
+    "Ferret": _began_up_to_0_3,
+    "Mem-SGD": _has_averaged_iterates,
+    "federated training": _began_in_format_1_or_2,
+    "federated training in PyTorch": _began_up_to_0_3,
+    "lv_hba": _began_up_to_0_3,
+    "measured defaults": _lacks_measurements,
+    "private training of a network": _lacks_network_defaults,
 }
 
 
-def stored_revision(algorithm: str, header: _Header) -> object:
+def has_unnumbered_change(algorithm: str) -> bool:
+    """Tell whether an algorithm changed before the revisions were numbered."""
+    return algorithm in _UNNUMBERED_CHANGES
+
+
+def stored_revision(algorithm: str, header: _Header, folder: Path, paths: Collection[str]) -> object:
     """Return the revision in a checkpoint's header. Without one it is 1, or 0 before a change that has no number."""
-    is_before_change = algorithm in _UNNUMBERED_CHANGES and _UNNUMBERED_CHANGES[algorithm](header)
+    stored_run = {**header, "folder": folder, "paths": paths}
+    is_before_change = has_unnumbered_change(algorithm) and _UNNUMBERED_CHANGES[algorithm](stored_run)
     return 0 if is_before_change else header.get("revisions", {}).get(algorithm, 1)
 
 
 def describe_revisions(revisions: Mapping[str, int]) -> dict[str, object]:
     """Return the fields of a header from which `stored_revision` reads these revisions."""
     return {"staged": True, "revisions": dict(revisions)}
+
+
+def stored_search_hash(header: _Header) -> str | None:
+    """Return the hash of the starts by which a search was identified up to 0.10.0. Draws differ between processors."""
+    return header.get("search")
+
+
+def is_of_compiled_default_solver(header: _Header, paths: Collection[str]) -> bool:
+    """Tell by the paths of its arrays whether a checkpoint is of the default solver as it was up to 0.2.0."""
+    return _began_up_to_0_3(header) and any(f".state.{field}" in paths for field in ("radius", "barrier", "tries"))

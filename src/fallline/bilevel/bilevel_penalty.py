@@ -487,7 +487,7 @@ class _TunedForTraining(Tuned):
 
 
 class _TrainingDefaults(Tuning):
-    """Makes the step sizes adaptive. A stored run without this tuning keeps its fixed ones."""
+    """Makes the step sizes adaptive."""
 
     def solver(self, solver: Solver) -> Solver:
         return _AdaptiveSteps(solver)

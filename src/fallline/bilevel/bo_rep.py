@@ -322,7 +322,7 @@ class BoRep(Solver):
 
 
 class _SteadyCurvature(Tuning):
-    """Lets the curvature L fall only slowly. A stored run without this tuning takes L from each minibatch alone."""
+    """Lets the curvature L fall only slowly."""
 
     def solver(self, solver: Solver) -> Solver:
         steady = copy.copy(solver)  # The constructor of a user's subclass may take other arguments.

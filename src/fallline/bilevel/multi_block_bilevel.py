@@ -497,7 +497,7 @@ class MultiBlockBilevel(Solver):
 
 
 class _AdaptiveDefaults(Tuning):
-    """Makes the step sizes adaptive. A stored run without this tuning keeps its fixed ones."""
+    """Makes the step sizes adaptive."""
 
     def solver(self, solver: Solver) -> Solver:
         return _AdaptiveSteps(solver)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import functools
+import dataclasses
 import os
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Literal, NoReturn
@@ -13,8 +13,10 @@ from ..core.errors import InputError
 from ..core.models._torch_private import get_hook_tables
 from ..core.models.tensors import import_torch
 from ..core.results._references import Citable
-from ..distributed.co2 import co2, list_outer_step_options
+from ..distributed.co2 import CO2 as CO2Method
+from ..distributed.co2 import DEFAULT_MOMENTUM, co2, list_outer_step_options
 from ..distributed.codecs import Codec, Plain
+from ..parts.tuning.tuned import are_defaults
 from ._co2.averaging import AveragingRounds
 from ._co2.outer_momentum import OuterMomentumRounds
 from ._co2.peers import PeerGroup
@@ -106,13 +108,21 @@ class CO2(Citable, Optimizer):  # pyright: ignore[reportUntypedBaseClass]
             raise InputError("optimizer", got=type(optimizer).__name__, expected="a torch.optim.Optimizer")
 
         # Build the JAX solver `fallline.distributed.co2`, only to check the options and fill in their defaults. The
-        # partial omits `lookahead` and `codec`, since a checkpoint may later supply other values for them.
-        make_method = functools.partial(
-            co2, local_steps=local_steps, momentum=momentum, outer_step_size=outer_step_size, penalty=penalty, clip=clip
-        )
+        # function leaves open `lookahead` and `codec`, since a checkpoint may later supply other values for them.
+        def make_method(**form: PyTree) -> CO2Method:
+            method = co2(
+                local_steps=local_steps,
+                momentum=momentum,
+                outer_step_size=outer_step_size,
+                penalty=penalty,
+                clip=clip,
+                **form,
+            )
+            # The default is the authors' momentum. A `state_dict` does not hold it, so it must not follow that of JAX.
+            has_default = are_defaults(method.momentum)
+            return dataclasses.replace(method, momentum=float(DEFAULT_MOMENTUM)) if has_default else method
 
-        # A `state_dict` does not hold the momentum's coefficient, so its default must stay what it was.
-        method = make_method(lookahead=lookahead, codec=codec, paper=paper).as_released()
+        method = make_method(lookahead=lookahead, codec=codec, paper=paper)
         requested_outer_options = list_outer_step_options(
             momentum=momentum, outer_step_size=outer_step_size, penalty=penalty, clip=clip, lookahead=method.lookahead
         )
@@ -128,7 +138,7 @@ class CO2(Citable, Optimizer):  # pyright: ignore[reportUntypedBaseClass]
                 return AveragingRounds(part, peers, chosen_codec)
             if type(chosen_codec) is not Plain:
                 raise InputError("state", "that of a run without a codec", expected="that of one with this CO2's codec")
-            return OuterMomentumRounds(part, peers, make_method(lookahead="start" in saved).as_released())
+            return OuterMomentumRounds(part, peers, make_method(lookahead="start" in saved))
 
         # `Optimizer.__init__` would make global hooks see each step twice. The inner optimizer runs all hooks instead.
         self._optimizer = optimizer

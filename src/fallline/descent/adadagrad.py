@@ -436,7 +436,7 @@ class AdAdaGrad(Solver):
 
 
 class _NetworkDefaults(Tuning):
-    """Replaces the default update and test by those for a network. A stored run without this tuning keeps its own."""
+    """Replaces the default update and test by those for a network."""
 
     def solver(self, solver: Solver) -> Solver:
         assert isinstance(solver, AdAdaGrad)

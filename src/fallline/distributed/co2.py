@@ -52,8 +52,8 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Callable, Mapping
-from typing import Literal, NamedTuple, Self, cast
+from collections.abc import Callable
+from typing import Literal, NamedTuple, cast
 
 import equinox as eqx
 import jax
@@ -201,15 +201,6 @@ class CO2(Method):
     def tuned(self, problem: Problem, x: PyTree) -> Solver:
         """Choose the step size by short trials, if the user gave none and the model is a wide network."""
         return tune_network_step_size(self, problem, x, _MAX_TUNED_STEP_SIZE)
-
-    def as_released(self) -> Self:
-        """Return the method with the authors' momentum as its default, as in the releases before 0.6.0."""
-        return dataclasses.replace(self, momentum=float(DEFAULT_MOMENTUM)) if are_defaults(self.momentum) else self
-
-    def with_stored_defaults(self, stored_settings: Mapping[str, str]) -> Self:
-        """Return the method with the default momentum of the run that has stored these settings."""
-        has_earlier_default = stored_settings.get(".momentum") == str(DEFAULT_MOMENTUM)
-        return self.as_released() if has_earlier_default else self
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> CO2State:
         """Start all workers at `x`, with a new optimizer each and nothing to send."""

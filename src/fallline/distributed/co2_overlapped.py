@@ -17,6 +17,7 @@ from jaxtyping import Array, PyTree
 from ..core.algorithms.solver import Solver, init_solver_state, numbers_as_arrays
 from ..core.arrays import trees
 from ..core.checkpoints.array_file import read_arrays
+from ..core.checkpoints.changed_runs import restart_solver_if_changed
 from ..core.checkpoints.checkpoint import Checkpoint, restore_leaves
 from ..core.checkpoints.run_identity import build_identity_header, has_same_settings
 from ..core.errors import InputError, RunError, check_count, warn_user
@@ -63,11 +64,10 @@ def co2_overlapped(
     if not (isinstance(solver, CO2) and solver.overlap):
         raise InputError("solver", got=trees.describe_array(solver), expected="co2(…) with overlap=True")
     check_count("rounds", rounds, 1)
-    stored_settings = _read_settings(checkpoint)
-    solver = solver.with_stored_defaults(stored_settings)
     setup = prepare_run(problem, x0, solver, (), False, rounds, None, key, None, None)
+    setup = restart_solver_if_changed(setup)
     if solver.tunable:
-        setup = _with_default_step_size(setup, stored_settings)
+        setup = _with_default_step_size(setup, _read_settings(checkpoint))
     return from_jax(_OverlappedRun(setup).run(rounds, checkpoint))
 
 

@@ -49,7 +49,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import ClassVar, NamedTuple, Protocol, cast, runtime_checkable
 
 import equinox as eqx
@@ -543,14 +543,9 @@ class Diff2(Federation):
         """Compute the ε of the first so many rounds, `"exact"` or by the bound `"zcdp"`; see `epsilon_of`."""
         return epsilon_of(self._list_noisy_releases(self.plan, rounds), float(self.delta), accountant)
 
-    def with_stored_defaults(self, stored_settings: Mapping[str, str]) -> Diff2:
-        """Keep the plan of a run that began without a network's defaults. Halves of two plans could exceed ε."""
-        began_without = stored_settings.get(".has_network_defaults", "0.0") == "0.0"
-        return dataclasses.replace(self, has_network_defaults=False) if began_without else self
-
     def for_model(self, x: PyTree) -> Diff2:
         """Give a network its defaults: a restart in every round, and a step that is long at first and then decays."""
-        if self.paper or self.has_network_defaults is False or not _is_network(x):
+        if self.paper or not _is_network(x):
             return self
         method = dataclasses.replace(
             self, restart=self.restart or 1, has_network_defaults=True, has_decaying_step=are_defaults(self.step_size)

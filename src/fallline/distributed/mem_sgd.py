@@ -35,14 +35,12 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Mapping
 from typing import Unpack
 
 import equinox as eqx
 import optax
 from jaxtyping import Array, Float, Int, PyTree
 
-from ..core.algorithms.solver import Solver
 from ..core.arrays import trees
 from ..core.errors import InputError, check_positive, is_traced, warn_user
 from ..core.objectives.problem import Problem
@@ -124,14 +122,6 @@ class _UnaveragedMemSGD(MemSGD):
     @property
     def name(self) -> str:
         return self.solver.name
-
-    def as_released(self) -> Solver:
-        return MemSGD(self.solver, self.power, self.shift)
-
-    def with_stored_defaults(self, stored_settings: Mapping[str, str]) -> Solver:
-        """Continue the average of a stored run that has one, as all runs before release 0.5.0 do."""
-        averaged = self.as_released()
-        return averaged if stored_settings.get(".name") == averaged.name else self
 
     def step(self, problem: Problem, state: AveragedState, *, key: Array | None) -> AveragedState:
         stepped = super().step(problem, state, key=key)

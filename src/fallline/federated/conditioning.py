@@ -154,16 +154,13 @@ def condition_problem(
     method: Solver,
     sample: Sample,
     *,
-    keep_variables: bool = False,
     stored_step_size: float | None = None,
 ) -> ConditionedSetup:
     """Choose a change of variables and a step size from a sample of the data, unless the user has fixed them.
 
     A choice is skipped if it needs derivatives that JAX cannot compute.
 
-    **Arguments:**
-    - `keep_variables`: whether to choose only the step size.
-    - `stored_step_size`: the step size in the run's checkpoint, if there is one.
+    `stored_step_size` is the step size in the run's checkpoint, if there is one.
 
     Return the problem and the start in the new variables, together with the adapted method.
     """
@@ -175,7 +172,7 @@ def condition_problem(
     is_torch = isinstance(problem.loss, TorchLoss)
 
     has_batch_normalization = model_state.has_running_statistics(problem.rebuild)
-    may_change_variables = not (keep_variables or is_torch or has_batch_normalization)
+    may_change_variables = not (is_torch or has_batch_normalization)
 
     user_left_variables_open = method.tunable == "variables"
 

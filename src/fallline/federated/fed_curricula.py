@@ -75,7 +75,7 @@ _PACINGS: dict[str, Callable[[Array], Array]] = {
 _SCORERS = {"global": ("global",), "local": ("local",), "mix": ("global", "local"), "expert": ("expert",)}
 _ORDERS = ("curriculum", "anti", "random", "vanilla")
 _DEFAULT_INITIAL_FRACTION = Default(0.6)
-_PAPER_INITIAL_FRACTION = 0.2  # also the default up to release 0.3.0
+_PAPER_INITIAL_FRACTION = 0.2
 _DEFAULT_UNTIL = 0.8
 _ORDER_TAG = 0x6F7264  # folded into a key, so that the base method draws what it would draw alone
 
@@ -95,7 +95,7 @@ class FedCurricula(Federation):
     order: str = eqx.field(static=True)
     client_order: str = eqx.field(static=True)
     pacing: str = eqx.field(static=True)
-    released_initial: ArrayLike | None = None  # the b that release 0.3.0 gave to the same call
+    released_initial: ArrayLike | None = None  # No step reads it, but checkpoints have it in their hashes.
 
     def round(self, network: Network, x: PyTree, server: PyTree, key: Array) -> tuple[PyTree, PyTree]:
         """Run a round of the base method on clients that are sampled according to the curriculum.
@@ -219,10 +219,6 @@ class FedCurricula(Federation):
 
     def with_step_size(self, step_size: float) -> Method:
         return dataclasses.replace(self, base=self.base.with_step_size(step_size))
-
-    def as_released(self) -> Method:
-        initial = self.initial if self.released_initial is None else self.released_initial
-        return dataclasses.replace(self, base=self.base.as_released(), initial=initial, released_initial=None)
 
     def for_deployment(self) -> Federation:
         return dataclasses.replace(self, base=self.base.for_deployment()) if isinstance(self.base, Ferret) else self
@@ -361,10 +357,10 @@ def fed_curricula(
         if tunable:  # an expert is in the model's own variables, so only the step size may be measured
             tunable = "step"
 
-    # Release 0.3.0 had the paper's default, which an order of clients still has.
-    released_initial = _PAPER_INITIAL_FRACTION if are_defaults(initial) else 1.0 * initial
+    # An order of clients has the paper's default.
+    papers_initial = _PAPER_INITIAL_FRACTION if are_defaults(initial) else 1.0 * initial
     if client_order != "vanilla":
-        initial = released_initial
+        initial = papers_initial
     return FedCurricula(
         base=base,
         pacing_fraction=1.0 * until,
@@ -375,6 +371,6 @@ def fed_curricula(
         order=order,
         client_order=client_order,
         pacing=pacing,
-        released_initial=released_initial,
+        released_initial=papers_initial,
         tunable=tunable,
     )

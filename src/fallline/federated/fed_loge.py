@@ -35,7 +35,6 @@ A held-out row of a class that its client has never seen has a loss of about 30,
 
 from __future__ import annotations
 
-import dataclasses
 from typing import ClassVar, NamedTuple, Unpack
 
 import equinox as eqx
@@ -55,7 +54,6 @@ from ..distributed._schedules import ScalarOrSchedule
 from ..distributed.cluster.sharded import Batch, Sharded
 from ..distributed.protocol.client import Client, run_optimizer_steps
 from ..distributed.protocol.federation import Network, Reply
-from ..distributed.protocol.method import Method
 from ..parts._number_types import Count, Scalar
 from ..parts.tuning.tuned import Default, are_defaults
 from .clients import find_model_layers
@@ -69,7 +67,7 @@ _MAX_COSINE = 1 - 1e-5  # at ±1 the derivative of the arc cosine is infinite
 _DEFAULT_NORM = Default(1.0)
 _ALIGNED_NORM = Default(1.7)
 _HEAD_RATE = 0.5  # slower heads lag behind the features; on digits 1 is no better
-_CAUTIOUS_HEAD_RATE = 0.1  # where heads begin at random or a small γ makes the features large; and up to release 0.3.0
+_CAUTIOUS_HEAD_RATE = 0.1  # where heads begin at random or a small γ makes the features large
 
 
 class Heads(NamedTuple):
@@ -95,11 +93,7 @@ class FedLoGe(FedAvg):
     sparsity: float = eqx.field(static=True)
     warm_start: bool = eqx.field(static=True, default=True)
     keeps_bias: bool = eqx.field(static=True, default=True)  # of the common head, when it is aligned
-    released_rate: ArrayLike | None = None  # the `head_rate` that release 0.3.0 gave to the same call
-
-    def as_released(self) -> Method:
-        rate = self.head_rate if self.released_rate is None else self.released_rate
-        return dataclasses.replace(self, head_rate=rate, keeps_bias=True, released_rate=None)
+    released_rate: ArrayLike | None = None  # No step reads it, but checkpoints have it in their hashes.
 
     def init_server_memory(self, problem: Sharded, x: PyTree, key: Array) -> Heads:
         head = _find_head(problem, x).matrix(x)
@@ -349,8 +343,7 @@ def fed_loge(
     check_fraction("sparsity", sparsity)
     check_flag("warm_start", warm_start)
 
-    # A run that resumes a checkpoint of release 0.3.0 keeps that release's default rate.
-    legacy_head_rate = _CAUTIOUS_HEAD_RATE if head_rate is None else head_rate
+    hashed_rate = _CAUTIOUS_HEAD_RATE if head_rate is None else head_rate
     if head_rate is None:
         head_rate = _HEAD_RATE if warm_start and are_defaults(norm) else _CAUTIOUS_HEAD_RATE
     check_positive("norm", norm)
@@ -365,5 +358,5 @@ def fed_loge(
         sparsity=float(sparsity),
         warm_start=bool(warm_start),
         keeps_bias=not (warm_start and are_defaults(aligned_norm)),
-        released_rate=1.0 * legacy_head_rate,
+        released_rate=1.0 * hashed_rate,
     )

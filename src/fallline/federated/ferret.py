@@ -48,9 +48,7 @@ from ..distributed._schedules import ScalarOrSchedule
 from ..distributed.cluster.sharded import Batch, Sharded
 from ..distributed.protocol.client import Client, evaluate_schedule
 from ..distributed.protocol.federation import AggregatedReplies, Network, Reply, Task, UpdateLog
-from ..distributed.protocol.method import Method
 from ..parts._number_types import Count, Scalar
-from ._ferret import released
 from ._ferret.projection import Projection, Sketch
 from .local import ClientContext, ClientOptions, FedAvg, make_fed_avg_fields
 
@@ -58,7 +56,7 @@ __all__ = ["ferret"]
 
 _PARAMETERS_PER_DIRECTION = 1024  # by default, for a large model
 _MIN_DEFAULT_DIRECTIONS = 1021  # 4 kB; a prime, so that a direction does not stay in one column of a matrix
-_RELEASED_DIRECTIONS = 200  # the default of release 0.3.0
+
 _SMALL_NOISE = 0.03  # noise of this fraction of the model's norm is always allowed
 _SMOOTHING = 0.7  # the weight of the past in the running means of slope and curvature
 
@@ -418,11 +416,6 @@ class Ferret(FedAvg):
 
     def for_deployment(self) -> Ferret:
         return self if self.momentum else dataclasses.replace(self, momentum=None)  # then nobody keeps a velocity
-
-    def as_released(self) -> Method:
-        fields = {field.name: getattr(self, field.name) for field in dataclasses.fields(released.Ferret)}
-        fields["directions"] = self.directions or _RELEASED_DIRECTIONS
-        return released.Ferret(**fields)
 
 
 def _weight_sketches(network: Network, replies: AggregatedReplies, chosen: Array) -> tuple[Sketch, Array | None]:

@@ -18,7 +18,6 @@ from ..core.running.options import LoopOptions, check_options
 from ..core.running.privacy import asks_for_metrics, choose_private_key, privacy_caveats
 from ..core.running.setup import as_random_key
 from ..distributed.protocol.federation import Federation
-from ..parts.released_runs import first_format, is_legacy_checkpoint, with_defaults_of_run
 from ._modules.loss import ModuleLoss
 from ._modules.methods import runs_in_pytorch
 from ._modules.result import build_training_result
@@ -26,6 +25,7 @@ from ._modules.rounds import DEFAULT_RECORD_INTERVAL, RoundLoop
 from ._modules.simulation import Simulation
 from ._training.client_data import read_clients, resolve_client_weights
 from ._training.jax_training import train_in_jax
+from ._training.restarts import start_in_pytorch
 from ._training.user_model import UserModel
 from .clients import Clients
 from .local import fed_avg
@@ -130,10 +130,11 @@ def train(
             options["record"] = (*Clients.measures, *(options.get("record") or ()))
     run_key = as_random_key(0 if key is None else key, "train")
 
-    method = with_defaults_of_run(method, checkpoint)
-    if runs_in_pytorch(x0, method) and not is_legacy_checkpoint(checkpoint):  # A legacy run began in JAX.
+    if runs_in_pytorch(x0, method):
+        module_loss = ModuleLoss(loss, x0)
+        module_loss.x = start_in_pytorch(module_loss, method, checkpoint)
         simulation = Simulation(
-            ModuleLoss(loss, x0),
+            module_loss,
             clients,
             cast(Federation, method),
             run_key,
@@ -167,11 +168,8 @@ def train(
 
 
 def _is_evaluated(method: Solver, evaluate: bool | None, options: LoopOptions) -> bool:
-    """Whether losses are computed. A private run does so only on request, or if its first release always did."""
+    """Whether losses are computed. A private run does so only on request."""
     if evaluate is not None:
         check_flag("evaluate", evaluate)
         return evaluate
-    if not method.is_private:
-        return True
-    is_requested = asks_for_metrics(Clients.measures, options.get("record"), options.get("stop"))
-    return is_requested or bool(first_format(options.get("checkpoint")))
+    return not method.is_private or asks_for_metrics(Clients.measures, options.get("record"), options.get("stop"))

@@ -161,14 +161,9 @@ class LimitedInverse:
 
     def restore_state(self, state: Mapping[str, np.ndarray]) -> None:
         """Return to an exported state. An empty one discards all curvature."""
-        self._pairs: list[tuple[np.ndarray, np.ndarray, np.ndarray]] = []
-        self._diagonal = np.ones(1)
-
-        # Up to release 0.6.0, a checkpoint had no diagonal, and kept the pairs without positive curvature too.
-        for s, y in zip(state.get("steps", ()), state.get("changes", ()), strict=True):
-            if _has_positive_curvature(s, y):
-                self.update(s.copy(), y.copy())
-        self._diagonal = state.get("diagonal", self._diagonal)
+        pairs = zip(state.get("steps", ()), state.get("changes", ()), strict=True)
+        self._pairs = [(s.copy(), y.copy(), 1 / (s @ y)) for s, y in pairs][-self._max_pairs :]
+        self._diagonal = state.get("diagonal", np.ones(1))
 
 
 class DeferredDenseInverse:

@@ -90,9 +90,6 @@ def build_solution(solver: DefaultSolver, solved: Solved, minima: tuple[Certific
 
 def _final_state(problem: HostProblem, run: Run, calls: Calls) -> State:
     """Return the solver's state at the end of a run, with its point as a pytree of arrays."""
-    # Only a run that the compiled solver has continued from an old checkpoint has a state of its own.
-    if run.state is not None:
-        return run.state
     scalars = {name: run.scalars.get(name) for name in ("radius", "barrier")}
     return HostState(x=problem.tree(run.x), calls=calls, multipliers=run.multipliers, **run.measures, **scalars)
 

@@ -9,7 +9,6 @@
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import functools
 from collections.abc import Callable
@@ -20,8 +19,6 @@ from jaxtyping import PyTree
 
 from .._engine.certificate.by_products.large_models import keep_module_precision
 from .._engine.problem.specification import ProblemSpec
-from ..core.checkpoints._revisions import FIRST_REVISION_WITH_BLOCKS, revision_of_run
-from ..core.checkpoints.saved_run import SavedRun
 from ..core.errors import InputError
 from ..core.models._torch_call import TorchCall, recognize_torch_call
 from ..core.models._torch_sampled import BridgedLoss, BridgedProblem, HasLevels
@@ -50,10 +47,9 @@ def run_by_route(
     is_private: bool,
     has_checkpoint: bool,
     callback: Callable[..., object] | None,
-    saved: SavedRun | None,
     throw: bool,
 ) -> Solution:
-    """Call `run(spec, starts)` with arrays, and return its solution in the user's form. `saved` is a stored run."""
+    """Call `run(spec, starts)` with arrays, and return its solution in the user's form."""
     spec = _split_off_constraints(spec, is_default_solver=is_default_solver)
     problem = pool_workers(spec.problem, spec.x0) if is_default_solver else spec.problem
     warn_if_ranks_fit_alone(problem, spec.x0)
@@ -66,12 +62,6 @@ def run_by_route(
         if is_default_solver:
             return run_bridged(bridged)
         return run_translated(run_bridged, bridged, problem, spec.x0, has_checkpoint=has_checkpoint, callback=callback)
-
-    has_torch = any(is_tensor(leaf) or is_torch_module(leaf) for leaf in jax.tree.leaves(spec.x0))
-    revision = revision_of_run("default solver", saved if has_torch else None)
-    if type(problem) is FiniteSum and revision < FIRST_REVISION_WITH_BLOCKS:
-        problem = copy.copy(problem)
-        object.__setattr__(problem, "batch_size", None)
 
     with acting_together(find_ranks(spec.problem)):
         call = recognize_torch_call(
@@ -94,7 +84,6 @@ def run_by_route(
                 spec.for_torch(call) if is_default_solver else _restate_for_solver(spec, call),
                 call,
                 is_default_solver=is_default_solver,
-                revision=revision,
                 may_restart=is_default_solver and not has_checkpoint,
             )
         return solution.raise_for_status() if throw else solution

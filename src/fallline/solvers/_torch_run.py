@@ -12,7 +12,6 @@ from jaxtyping import PyTree
 
 from .._engine.problem.specification import ProblemSpec
 from .._engine.whole_call import withdraw_success
-from ..core.checkpoints._revisions import FIRST_REVISION_WITH_BLOCKS, FIRST_REVISION_WITH_FLOAT64
 from ..core.errors import InputError
 from ..core.models._missed_terms import choose_derivatives
 from ..core.models._torch_call import TorchCall
@@ -28,10 +27,6 @@ from ._results import Outcome, export_to_torch
 _PROBE_DISTANCE = 1e-2  # relative; it leaves a start of zeros, at which many derivatives vanish by accident
 _NUM_ROUNDING_PROBES = 3
 _ROUNDING_MARGIN = 10  # times the largest change of the loss when its parameters are rounded differently
-_UNFIXED_WARNING = (
-    "the checkpoint is of an earlier release, whose runs may move entries without a gradient, such as those at "
-    "padding_idx, and untie weights that share memory; use a new folder to avoid that"
-)
 
 
 def run_in_torch(
@@ -40,30 +35,21 @@ def run_in_torch(
     call: TorchCall,
     *,
     is_default_solver: bool,
-    revision: int,
     may_restart: bool,
 ) -> Solution:
     """Solve the problem of a call by `run`, and return the solution in PyTorch. `spec` holds arrays.
 
     For the default solver, bounds hold the entries that autograd does not train, and weights that share memory stay
-    tied. Bounds identify a stored run, so they follow its `revision`. With `may_restart`, a second run may follow.
+    tied. With `may_restart`, a second run may follow.
     """
     model = call.problem.model
-    may_fix = is_default_solver and revision >= FIRST_REVISION_WITH_BLOCKS
-    drops_ties = is_default_solver and not may_fix and model.ties is not None
-    if drops_ties:
-        model.ties = None
-
     idle = _IdleEntries(call.problem, spec) if is_default_solver and is_torch_module(call.start) else None
-    fixed_spec = spec if idle is None else idle.fix_withheld(includes_steps=revision >= FIRST_REVISION_WITH_FLOAT64)
-    solved_spec = fixed_spec if may_fix else spec
+    solved_spec = spec if idle is None else idle.fix_withheld()
     solution, rows = run(solved_spec)
     if rows is not None and isinstance(model, RowMeanModel):
         model.blocks = rows.model.blocks
     if may_restart and solution.status.ending in (Ending.UNCERTIFIED, Ending.STALLED):
         solution = _restart_if_term_is_missed(run, solved_spec, solution)
-    if drops_ties or solved_spec is not fixed_spec:
-        solution = dataclasses.replace(solution, warnings=(*solution.warnings, _UNFIXED_WARNING))
     if idle is not None and spec.constraints is None:
         solution = dataclasses.replace(solution, x=idle.restore(solution.x))
 
@@ -109,10 +95,10 @@ class _IdleEntries:
         if self._is_idle.any():
             self._is_idle &= self._compute_gradient(self._perturb(self._start)) == 0
 
-    def fix_withheld(self, *, includes_steps: bool) -> ProblemSpec:
+    def fix_withheld(self) -> ProblemSpec:
         """Fix the idle entries on which the loss depends, as it does on the padding vector of an embedding.
 
-        With `includes_steps` it may also depend on them in steps, as on the signs that an orthogonal layer stores.
+        It may also depend on them in steps, as on the signs that an orthogonal layer stores.
         """
         if not self._is_idle.any():
             return self._spec
@@ -124,8 +110,7 @@ class _IdleEntries:
             return abs(self._compute_value(np.where(mask, moved, generic)) - generic_value) > 0
 
         masks = list(filter(matters, self._split(self._is_idle))) if matters(self._is_idle) else []
-        if includes_steps:
-            masks.extend(self._find_steps(np.where(self._is_idle, self._start, generic)))
+        masks.extend(self._find_steps(np.where(self._is_idle, self._start, generic)))
         if not masks:
             return self._spec
         is_fixed = np.any(masks, axis=0)

@@ -15,7 +15,7 @@ import optax
 from jaxtyping import Array, PyTree
 
 from .._engine.compiled_solver import DEFAULT_STEPS, CompiledSolver
-from .._engine.journal import has_descended_first
+from .._engine.journal import ALGORITHM, has_descended_first
 from .._engine.loop import RunOptions
 from .._engine.problem.problem import HostProblem
 from .._engine.problem.programs import NO_DERIVATIVE_ERRORS
@@ -24,7 +24,7 @@ from .._engine.solver import GIVEN_SOLVER_STEPS, DefaultSolver
 from .._engine.whole_call import solve_call
 from ..core.algorithms._marks import plan_run
 from ..core.algorithms.solver import Solver
-from ..core.checkpoints._revisions import revision_of_run
+from ..core.checkpoints.changed_runs import has_changed, restart_solver_if_changed
 from ..core.checkpoints.checkpoint import Checkpoint, CheckpointError, read_checkpoint
 from ..core.checkpoints.saved_run import SavedRun
 from ..core.compilation.debugging import allows_nonfinite, rerun_with_nan_debugging
@@ -51,7 +51,6 @@ from ..core.running.setup import prepare_run
 from ..core.running.stopping import StoppingRule
 from ..core.tracing._masked_derivatives import masking_derivatives
 from ..parts._ignored import warn_of_ignored_options
-from ..parts.released_runs import with_defaults_of_run
 from ..parts.tuning.tuned import Tuned
 from ..parts.workers import Workers, check_workers
 from ._blocked_run import raise_if_blocked
@@ -195,14 +194,12 @@ def minimize(
         )
     options = RunOptions(stop, key, record, every, callback, progress, seconds)
     spec = ProblemSpec(problem, x0, args, has_aux, constraints, lower, upper, fixed)
-    saved = None if checkpoint is None or solver is not None else Checkpoint.of(checkpoint).load()
     run = functools.partial(
         _run,
         solver=solver,
         steps=steps,
         options=options,
         checkpoint=checkpoint,
-        saved=saved,
         start_time=start_time,
         throw=throw,
         certify=certify,
@@ -216,7 +213,6 @@ def minimize(
         is_private=isinstance(solver, Solver) and solver.is_private,
         has_checkpoint=checkpoint is not None,
         callback=callback,
-        saved=saved,
         throw=throw,
     )
 
@@ -229,7 +225,6 @@ def _run(
     steps: int | None,
     options: RunOptions,
     checkpoint: Checkpoint | str | Path | None,
-    saved: SavedRun | None,
     start_time: float,
     throw: bool,
     certify: bool,
@@ -249,7 +244,7 @@ def _run(
         return Outcome(solution.raise_for_status() if throw and can_raise else solution)
 
     outcome = _run_default_on_host(
-        spec, starts, max_steps, options, checkpoint, saved, start_time, certify=certify, workers=workers
+        spec, starts, max_steps, options, checkpoint, start_time, certify=certify, workers=workers
     )
     if throw:
         outcome.solution.raise_for_status()
@@ -285,14 +280,14 @@ def _run_given_solver(
     prepared = _trace_problem_for(solver, spec)
 
     # Some solvers measure default settings, such as a step size, on the problem.
-    tuned_solver = _tune_solver(solver, prepared, steps, options, checkpoint)
+    tuned_solver, start = _tune_solver(solver, prepared, steps, options, checkpoint)
 
     # Inside a JAX transformation only the loop itself can raise. Elsewhere the error must wait for the final tests,
     # which may change the status.
     raises_in_loop = throw and is_inside_jax_transform()
     raises_at_end = throw and not raises_in_loop
     solution = loop.run(
-        prepared, prepared.x, tuned_solver, steps=steps, checkpoint=checkpoint, throw=raises_in_loop, **vars(options)
+        prepared, start, tuned_solver, steps=steps, checkpoint=checkpoint, throw=raises_in_loop, **vars(options)
     )
 
     if not solver.is_private:  # These tests read the data, which a private run must not reveal.
@@ -335,7 +330,6 @@ def _run_default_on_host(
     steps: int,
     options: RunOptions,
     checkpoint: Checkpoint | str | Path | None,
-    saved: SavedRun | None,
     start_time: float,
     *,
     certify: bool,
@@ -348,21 +342,20 @@ def _run_default_on_host(
     """
     compile_seconds_before = compile_clock.seconds
 
-    # A stored run continues in its precision and with its first algorithm, although an earlier release had others.
-    if saved is not None:
-        revision_of_run("default solver", saved)  # It refuses a run of a later release.
-        spec = dataclasses.replace(spec, descends_first=has_descended_first(saved))
+    # A stored run of this algorithm continues in its precision and on its route.
+    saved = None if checkpoint is None else Checkpoint.of(checkpoint).load()
+    resumed = None if saved is None or has_changed(ALGORITHM, saved) else saved
+    if resumed is not None:
+        spec = dataclasses.replace(spec, descends_first=has_descended_first(resumed))
 
     with (
-        open_host_problem(spec, may_use_float64=saved is None or not _is_float32(saved.x)) as problem,
+        open_host_problem(spec, may_use_float64=resumed is None or not _is_float32(resumed.x)) as problem,
         acting_together(find_processes(spec, problem)),
         suppress_divergence_warnings(),
     ):
         _check_shared_checkpoint(checkpoint, saved)
         solver = DefaultSolver(problem, steps, options, certifies=certify)
-        answer = solve_call(
-            spec, solver, starts, workers, None if checkpoint is None else Checkpoint.of(checkpoint), saved
-        )
+        answer = solve_call(spec, solver, starts, workers, None if checkpoint is None else Checkpoint.of(checkpoint))
         with jax.enable_x64(answer.rounded is not None or jax.config.read("jax_enable_x64")):
             solution = build_solution(answer.solver, answer.best, answer.minima)
             raise_if_blocked(answer.solver.problem, answer.best.run)
@@ -404,21 +397,20 @@ def _tune_solver(
     steps: int,
     options: RunOptions,
     checkpoint: Checkpoint | str | Path | None,
-) -> Solver:
+) -> tuple[Solver, PyTree]:
     """Let the solver choose its default settings, such as a step size, from measurements on the problem.
 
-    The solver stays as it is if it cannot measure. A run that continues from a checkpoint keeps the settings with which
-    it began.
+    The solver stays as it is if it cannot measure. A run that continues from a checkpoint keeps its measurements.
+    Also return the start, which is the stored point if an earlier algorithm has measured nothing.
     """
-    base_solver = with_defaults_of_run(solver, checkpoint)
-    if not _can_tune(base_solver, prepared):
-        return base_solver
+    if not _can_tune(solver, prepared):
+        return solver, prepared.x
 
-    # This call only checks the arguments, so that bad ones raise before the measurement compiles anything.
-    prepare_run(
+    # Bad arguments must raise before the measurement compiles anything.
+    setup = prepare_run(
         prepared,
         prepared.x,
-        base_solver,
+        solver,
         args=(),
         has_aux=False,
         steps=steps,
@@ -428,17 +420,21 @@ def _tune_solver(
         every=options.every,
     )
     try:
-        tuned_solver = base_solver.tuned(prepared.problem, prepared.x)
+        tuned_solver = solver.tuned(prepared.problem, prepared.x)
     except InputError:
         raise
     except NO_DERIVATIVE_ERRORS:  # If the method itself needs that derivative too, the run will report it.
-        return base_solver
+        return solver, prepared.x
 
-    # A solver of the class `Tuned` holds measurements. Those in a readable checkpoint replace the new ones.
-    if checkpoint is not None and isinstance(tuned_solver, Tuned):
-        with contextlib.suppress(CheckpointError, InputError):
-            return tuned_solver.continuing(read_checkpoint(checkpoint).arrays)
-    return tuned_solver
+    if checkpoint is None or not isinstance(tuned_solver, Tuned):
+        return tuned_solver, prepared.x
+    restarted = restart_solver_if_changed(setup, algorithm="measured defaults")
+    start = prepared.x if restarted is setup else restarted.x
+
+    # The measurements in a readable checkpoint replace the new ones.
+    with contextlib.suppress(CheckpointError, InputError):
+        return tuned_solver.continuing(read_checkpoint(checkpoint).arrays), start
+    return tuned_solver, start
 
 
 def _can_tune(solver: Solver, prepared: PreparedProblem) -> bool:

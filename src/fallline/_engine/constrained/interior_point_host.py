@@ -12,12 +12,12 @@ from ...core.algorithms.solver import init_solver_state
 from ...core.arrays import trees
 from ...core.compilation.compiling import jit_with_problem
 from ...core.objectives.problem import Problem
-from ..loop import IterationMonitor, Restart
+from ..loop import IterationMonitor
 from ..problem.problem import HostProblem
 from .interior_point import InteriorPoint
 from .interior_point_state import InteriorPointState
 
-__all__ = ["interior_point_on_host", "is_interior_point_restart"]
+__all__ = ["interior_point_on_host"]
 
 _RECORDED_SCALARS = ("radius", "barrier", "first_barrier", "penalty", "first_value")
 
@@ -60,11 +60,6 @@ def interior_point_on_host(problem: HostProblem, x: np.ndarray, monitor: Iterati
         was_last_step = _report_state(problem, monitor, state, previous_calls)
         if not was_last_step:
             monitor.mark_restart_point(functools.partial(_checkpoint_arrays, state))
-
-
-def is_interior_point_restart(restart: Restart) -> bool:
-    """Whether this method has stored a restart point. No other method names its arrays by numbers."""
-    return "method/0" in restart.arrays
 
 
 def _checkpoint_arrays(state: InteriorPointState) -> dict[str, np.ndarray]:

@@ -27,10 +27,10 @@ _TOO_LARGE = (
 )
 
 
-def join_if_rows_interact(problem: HostProblem, *, keeps_batches: bool) -> tuple[HostProblem, tuple[str, ...]]:
+def join_if_rows_interact(problem: HostProblem) -> tuple[HostProblem, tuple[str, ...]]:
     """Test the rows near the start, which may save a wasted run. Return the problem to solve, and warnings."""
     rows = None if isinstance(problem.objective.function, RowSum) else find_blocked_rows(problem)  # It has been tested.
-    if rows is None or not rows.fit_in_memory or (keeps_batches and rows.batch_size is not None):
+    if rows is None or not rows.fit_in_memory:
         return problem, ()
     start = problem.flat_start
     nearby = next(draw_nearby_points(problem, start, _PROBE_DISTANCE * variable_sizes_of(start)))

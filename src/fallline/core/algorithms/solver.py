@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, ClassVar
 
 import equinox as eqx
@@ -142,14 +142,6 @@ class Solver(eqx.Module):
     def is_mostly_products(self, problem: Problem, x: PyTree) -> bool:
         """Whether a step is little more than a model's matrix products, so that less compiling makes it no slower."""
         return False
-
-    def as_released(self) -> Solver:
-        """The method as release 0.3.0 ran it, for a stored run that began there or earlier."""
-        return self
-
-    def with_stored_defaults(self, stored_settings: Mapping[str, str]) -> Solver:
-        """The method with the defaults of a run that has stored these settings, as texts by their paths."""
-        return self
 
     def cause(self, problem: Problem, state: Any, *, key: Array | None) -> str:
         """Why the run diverged in the step after `state`, for the message; empty if the method cannot tell.

@@ -20,7 +20,7 @@ from ..results.calls import Calls
 from ..tracing.fingerprint import fingerprint
 from ._identity import as_array, checkpoint_mismatch_error, first_differing_part, hash_arguments
 from .array_file import leaves_by_path, map_by_path, reporting_damaged_file, require_content
-from .saved_run import STAGED_HEADER_FIELD, SavedRun, path_parts
+from .saved_run import SavedRun, path_parts
 
 __all__ = [
     "build_call_header",
@@ -97,7 +97,7 @@ def build_call_header(label: str, arguments: Mapping[str, object], record: Seque
     """Return the header of a host iteration's checkpoint, with a hash of each argument of the user's call."""
     hashes = hash_arguments({name: value for name, value in arguments.items() if name not in _CHANGEABLE_ARGUMENTS})
     hashes["precision"] = str(jax.dtypes.canonicalize_dtype(float))
-    return build_run_header(label, record, arguments=hashes, **{STAGED_HEADER_FIELD: True})
+    return build_run_header(label, record, arguments=hashes)
 
 
 def copy_arrays(tree: PyTree) -> PyTree:

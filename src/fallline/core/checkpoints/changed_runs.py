@@ -5,6 +5,7 @@ The files move to a subfolder. Later calls read the same point there, and so rec
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
@@ -14,19 +15,40 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import PyTree
 
-from ..._stored.revisions import stored_revision
+from ..._stored.revisions import (
+    has_unnumbered_change,
+    is_of_compiled_default_solver,
+    stored_revision,
+    stored_search_hash,
+)
 from ..errors import InputError, warn_user
 from ..running._job import current_job, current_team
 from ..running.hosts import ProcessTeam
+from ..running.setup import RunSetup
 from ._identity import checkpoint_mismatch_error
 from ._revisions import REVISIONS
 from .array_file import CheckpointError, reporting_damaged_file, require_content
 from .checkpoint import Checkpoint, move_run, read_checkpoint
-from .saved_run import SavedRun
+from .saved_run import POINT_PATH, SavedRun, path_parts
 
-__all__ = ["has_changed", "refuse_if_changed", "restart_if_changed", "stored_point_like"]
+__all__ = [
+    "SPENT_BUDGET",
+    "check_stored_value",
+    "is_of_compiled_default_solver",
+    "has_changed",
+    "refuse_if_changed",
+    "restart_if_changed",
+    "restart_solver_if_changed",
+    "stored_point_like",
+    "stored_search_hash",
+]
 
 _T = TypeVar("_T")
+
+SPENT_BUDGET = "a new run would spend the privacy budget again"  # The reason to refuse any private run.
+
+# An earlier algorithm may have rounded the data, so its objective may differ by this share of its size or its decrease.
+_VALUE_TOLERANCE = 1e-3
 
 
 def has_changed(algorithm: str, saved: SavedRun) -> bool:
@@ -35,7 +57,7 @@ def has_changed(algorithm: str, saved: SavedRun) -> bool:
     **Raises:** `CheckpointError` for a revision of a later release.
     """
     with reporting_damaged_file(saved.path):
-        stored = stored_revision(algorithm, saved.about)
+        stored = stored_revision(algorithm, saved.about, saved.path.parent, saved.arrays.keys())
         require_content(type(stored) is int and stored >= 0, "the number of a revision")
     assert isinstance(stored, int)
     current = REVISIONS.get(algorithm, 1)
@@ -48,7 +70,9 @@ def restart_if_changed(
     algorithm: str,
     checkpoint: Checkpoint | str | Path | None,
     read_start: Callable[[SavedRun], _T],
+    *,
     team: ProcessTeam | None = None,
+    is_outdated: Callable[[SavedRun], bool] = lambda saved: False,
 ) -> _T | None:
     """Return the start that replaces the caller's own if the folder's run began with an earlier algorithm, else None.
 
@@ -57,6 +81,7 @@ def restart_if_changed(
     **Arguments:**
     - `read_start(saved)`: converts the latest stage of the earlier run to a start. If it raises, no file has moved.
     - `team`: the processes that share the folder, if they are not those of the current call.
+    - `is_outdated(saved)`: whether a run of the current revision must start anew too.
     """
     if checkpoint is None:
         return None
@@ -64,8 +89,8 @@ def restart_if_changed(
     folder = Path(checkpoint.folder)
     kept_folder = folder / f"before-{algorithm.replace(' ', '-')}-{REVISIONS.get(algorithm, 1)}"
 
-    saved = checkpoint.load()
-    is_changed = saved is not None and has_changed(algorithm, saved)
+    saved = checkpoint.load(accepts_bare_state=True)
+    is_changed = saved is not None and (has_changed(algorithm, saved) or is_outdated(saved))
     if is_changed:
         read_start(read_checkpoint(folder))
         _keep_files(checkpoint, kept_folder, team or current_team())
@@ -79,6 +104,38 @@ def restart_if_changed(
             f"at the stored point, and the earlier files are kept in its subfolder {kept_folder.name}"
         )
     return start
+
+
+def restart_solver_if_changed(setup: RunSetup, *, algorithm: str | None = None, is_stream: bool = False) -> RunSetup:
+    """Apply the rule to the first compiled run of the current call. By default, the solver names the `algorithm`.
+
+    **Raises:** `InputError` if a private solver has changed.
+    """
+    solver_name = setup.solver.name
+    algorithm = algorithm or solver_name
+    with current_job() as job:
+        is_first_loop = job.num_finished_stages == 0 and not job.is_in_loop
+        checkpoint = job.checkpoint if is_first_loop else None
+    if checkpoint is None or not (algorithm in REVISIONS or has_unnumbered_change(algorithm)):
+        return setup
+    if setup.solver.is_private:
+        refuse_if_changed(algorithm, checkpoint, SPENT_BUDGET)
+        return setup
+
+    def read_start(saved: SavedRun) -> PyTree:
+        """Return the point in the loop's variables, which a tool may have scaled."""
+        if not saved.about.get("settings", {}).get(".name", solver_name).startswith(solver_name):
+            raise checkpoint_mismatch_error(saved.path.parent, "solver")
+        prefix = path_parts(POINT_PATH)
+        leaves = [array for path, array in saved.arrays.items() if path_parts(path)[: len(prefix)] == prefix]
+        point = stored_point_like(dataclasses.replace(saved, x=leaves or saved.x), setup.x)
+        if not is_stream:  # Its records are of single batches.
+            metric = setup.problem.measures[0]
+            check_stored_value(saved, metric, lambda: float(setup.problem.measure(point)[metric]))
+        return point
+
+    start = restart_if_changed(algorithm, checkpoint, read_start, team=ProcessTeam((setup.problem, setup.x)))
+    return setup if start is None else dataclasses.replace(setup, x=start)
 
 
 def _keep_files(checkpoint: Checkpoint, kept_folder: Path, team: ProcessTeam) -> None:
@@ -100,13 +157,24 @@ def _keep_files(checkpoint: Checkpoint, kept_folder: Path, team: ProcessTeam) ->
 
 def refuse_if_changed(algorithm: str, checkpoint: Checkpoint | str | Path | None, reason: str) -> None:
     """Raise `InputError` if the folder's run began with an earlier algorithm. `reason` says why none can follow it."""
-    saved = None if checkpoint is None else Checkpoint.of(checkpoint).load()
+    saved = None if checkpoint is None else Checkpoint.of(checkpoint).load(accepts_bare_state=True)
     if saved is not None and has_changed(algorithm, saved):
         raise InputError(
             "checkpoint",
             got=f"{saved.path.parent}, whose algorithm ({algorithm}) has changed since the run began, and {reason}",
             expected="a new folder; `read_checkpoint` still opens this one",
         )
+
+
+def check_stored_value(saved: SavedRun, metric: str, compute: Callable[[], float], *, step: int | None = None) -> None:
+    """Raise `InputError` if `compute()` is far from a metric's exact record at a step, by default the stored one."""
+    values = saved.history.get(metric)
+    records = np.flatnonzero(saved.history["step"] == (saved.steps if step is None else step))
+    if values is None or not records.size or saved.about.get("estimates"):
+        return
+    first, stored = float(values[0]), float(values[records[0]])
+    if abs(compute() - stored) > _VALUE_TOLERANCE * max(abs(stored), abs(first - stored)):
+        raise checkpoint_mismatch_error(saved.path.parent, "problem")
 
 
 def stored_point_like(saved: SavedRun, template: PyTree) -> PyTree:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import errno
-import functools
 import os
 import re
 import shutil
@@ -18,12 +16,13 @@ from typing import Any
 import jax
 from jaxtyping import PyTree
 
+from ..._stored.revisions import describe_revisions
 from .._atomic_write import try_remove_file
 from ..errors import InputError, check_nonnegative, warn_user
 from ..running.hosts import gather_full_array, is_multiprocess_array
 from ..running.progress import compile_clock
 from . import shard_files
-from ._revisions import REVISIONS, REVISIONS_FIELD
+from ._revisions import REVISIONS
 from .array_file import CheckpointError, is_array_file, leaves_by_path, read_arrays, remove_partial_files, write_arrays
 from .saved_run import SavedRun, read_saved_run, restore_leaves
 
@@ -113,11 +112,11 @@ class Checkpoint:
             folder.mkdir(exist_ok=True)
 
         remove_partial_files(folder, _FILE_NAME.pattern)
-        write_arrays(self.path(step), tree, about)
+        write_arrays(self.path(step), tree, {**about, **describe_revisions(REVISIONS)})
         _remove_checkpoints(self, num_kept=_NUM_KEPT_FILES)
 
-    def load(self) -> SavedRun | None:
-        """The newest checkpoint; None where there is none yet.
+    def load(self, *, accepts_bare_state: bool = False) -> SavedRun | None:
+        """The newest checkpoint; None where there is none yet. `accepts_bare_state` admits one without records.
 
         **Raises:** `CheckpointError` where it is damaged.
         """
@@ -125,7 +124,7 @@ class Checkpoint:
         if not files:
             return None
         try:
-            return read_saved_run(files[-1])
+            return read_saved_run(files[-1], accepts_bare_state=accepts_bare_state)
         except CheckpointError as error:
             advice = f"; remove it to continue from {files[-2].name}" if len(files) > 1 else ""
             raise CheckpointError(f"{error}{advice}") from None
@@ -205,14 +204,14 @@ def read_checkpoint(path: Checkpoint | str | Path) -> SavedRun:
     if not isinstance(location, str | os.PathLike) or not str(location):
         raise InputError("path", got=repr(location), expected="a checkpoint file or its folder")
     if not os.path.isdir(location):
-        return read_saved_run(Path(location), gathers_shards=True)
+        return read_saved_run(Path(location), gathers_shards=True, accepts_bare_state=True)
 
     # Stage 0 of a run saves into the main folder, and each later stage into a numbered subfolder.
     main_folder = Checkpoint(location)
     try:
         stage_folders = [folder for folder in _stages_after(main_folder, 0) if folder.files()]
         latest_folder = stage_folders[-1] if stage_folders else main_folder
-        saved = latest_folder.load()
+        saved = latest_folder.load(accepts_bare_state=True)
     except OSError as error:
         raise CheckpointError(f"{location}: cannot be read ({error.strerror})") from None
 
@@ -268,21 +267,11 @@ class CheckpointManager:
 
         if is_writer:
             try:
-                self._checkpoint.save(step, gathered_tree, full_header | {REVISIONS_FIELD: self._revisions})
+                self._checkpoint.save(step, gathered_tree, full_header)
                 self._has_warned = False
             except OSError as error:
                 self._warn(self._checkpoint.path(step), error)
         self._next_due = _run_clock() + self._checkpoint.seconds
-
-    @functools.cached_property
-    def _revisions(self) -> Mapping[str, int]:
-        """The revisions of the algorithms when the run began. A later stage has those of the first one."""
-        folder = Path(self._checkpoint.folder)
-        first_stage = Checkpoint(folder.parent if folder.name.startswith(_STAGE_PREFIX) else folder)
-        with contextlib.suppress(CheckpointError):  # A file that is damaged during a run must not end it.
-            if saved := first_stage.load():
-                return saved.about.get(REVISIONS_FIELD, {})
-        return REVISIONS
 
     def _warn(self, path: Path, error: OSError) -> None:
         """Warn once, not at every attempt; again if a later checkpoint was written and then one fails."""

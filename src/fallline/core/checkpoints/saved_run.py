@@ -88,16 +88,18 @@ class SavedRun:
         return f"<SavedRun: {self.path}, step {self.steps}, {len(self.history['step'])} records; calls: {self.calls}>"
 
 
-def read_saved_run(path: Path, *, gathers_shards: bool = False) -> SavedRun:
+def read_saved_run(path: Path, *, gathers_shards: bool = False, accepts_bare_state: bool = False) -> SavedRun:
     """Read the run in a checkpoint file of any format.
 
     Arrays that were sharded over processes are read only with `gathers_shards`. Otherwise they are represented by their
-    shapes and dtypes.
+    shapes and dtypes. With `accepts_bare_state`, it may be a file of a Flower server or of `co2_overlapped`.
 
     **Raises:** `CheckpointError` where the file is damaged or holds no run.
     """
     version, arrays, header = read_array_file(path)
-    if "kind" in header:  # Only the header of a saved solution has this field.
+    if accepts_bare_state and header.get("kind") in ("federation", "co2_overlapped"):
+        return _read_bare_state(path, version, arrays, header)
+    if "kind" in header:  # The header of a run with records lacks this field.
         raise CheckpointError(f"{path}: not the checkpoint of a run; `load` reads a saved solution")
 
     with reporting_damaged_file(path):
@@ -111,6 +113,23 @@ def read_saved_run(path: Path, *, gathers_shards: bool = False) -> SavedRun:
             arrays[name] = jax.ShapeDtypeStruct(tuple(shape), jnp.dtype(dtype))
         all_arrays = load_sharded_arrays(path, arrays, names=shards if gathers_shards else (), templates=None)
         return _assemble_saved_run(path, version, all_arrays, header)
+
+
+def _read_bare_state(path: Path, version: int, arrays: dict[str, PyTree], header: dict[str, PyTree]) -> SavedRun:
+    """Build a `SavedRun` without records, calls or time from a file that has only the state after some rounds."""
+    with reporting_damaged_file(path):
+        point = {path_parts(name)[1:]: array for name, array in arrays.items() if path_parts(name)[0] == "x"}
+        return SavedRun(
+            x=_nest_by_path(point),
+            steps=_read_integer(arrays[".rounds"]),
+            seconds=0.0,
+            calls=Calls(),
+            history={"step": np.zeros(0, np.int64)},
+            arrays=arrays,
+            path=path,
+            format=version,
+            about=header,
+        )
 
 
 def _assemble_saved_run(path: Path, version: int, arrays: Mapping[str, PyTree], header: dict[str, PyTree]) -> SavedRun:

@@ -26,7 +26,7 @@ from ..arrays.memory import check_fits_in_memory
 from ..checkpoints.checkpoint import CheckpointManager
 from ..checkpoints.resume import VerifiedCheckpoint
 from ..checkpoints.run_identity import build_identity_header
-from ..checkpoints.saved_run import STAGED_HEADER_FIELD, SavedRun
+from ..checkpoints.saved_run import SavedRun
 from ..compilation.debugging import rerun_with_nan_debugging
 from ..errors import InputError
 from ..objectives import model_state
@@ -179,14 +179,11 @@ class RunExecutor:
             return self._progress_view(host_state)
 
         def save_checkpoint() -> None:
-            self._save(host_state, loop, began_after_0_3_0)
+            self._save(host_state, loop)
 
         with HostLoop(self.solver.name, self.steps, view_progress, hosts=processes) as loop:
             checkpoint_manager = loop.enable_checkpoints(lambda: build_identity_header(self.setup), save_checkpoint)
-
-            # Runs that began with release 0.3.0 or earlier resume differently, so the flag is passed on to each new
-            # checkpoint.
-            resumed, began_after_0_3_0 = self._load_checkpoint(checkpoint_manager, loop)
+            resumed = self._load_checkpoint(checkpoint_manager, loop)
             host_state = self._init_host_state(resumed, start_time)
             self._run_chunks(host_state, loop, processes, pace)
 
@@ -222,16 +219,16 @@ class RunExecutor:
 
     def _load_checkpoint(
         self, checkpoint_manager: CheckpointManager | None, loop: HostLoop
-    ) -> tuple[VerifiedCheckpoint | None, bool]:
-        """Read and verify the latest checkpoint, if there is one. Also return whether the run began after 0.3.0."""
+    ) -> VerifiedCheckpoint | None:
+        """Read and verify the latest checkpoint, if there is one."""
         saved = None if checkpoint_manager is None else checkpoint_manager.load()
         if checkpoint_manager is None or saved is None:
-            return None, True
+            return None
 
         resumed = self._verify_checkpoint(saved, checkpoint_manager.run_header)
         if loop.metrics is not None:
             loop.metrics.restore(saved.about)
-        return resumed, STAGED_HEADER_FIELD in saved.about
+        return resumed
 
     def _is_running(self, host_state: _HostState) -> bool:
         return host_state.status_code <= Ending.RUNNING and host_state.step < self.steps
@@ -294,7 +291,7 @@ class RunExecutor:
             host_state.snapshot = _to_host(host_state.carry)
             host_state.snapshot_time = time.perf_counter()
 
-    def _save(self, host_state: _HostState, loop: HostLoop, began_after_0_3_0: bool) -> None:
+    def _save(self, host_state: _HostState, loop: HostLoop) -> None:
         """Write a checkpoint of the run, provided that the current point is known to be finite."""
         if not self._confirm_finite_point(host_state, loop):
             return
@@ -314,11 +311,7 @@ class RunExecutor:
         if not _are_same_arrays(x_in_user_variables, x):
             content["exported"] = x_in_user_variables
 
-        # Runs that began after release 0.3.0 are marked by this header field, since older runs resume differently.
-        header = self._extra_header_fields(x) | {MEAN_BYTES_FIELD: True}
-        if began_after_0_3_0:
-            header[STAGED_HEADER_FIELD] = True
-        loop.write(host_state.step, content, header, x)
+        loop.write(host_state.step, content, self._extra_header_fields(x) | {MEAN_BYTES_FIELD: True}, x)
 
     def _confirm_finite_point(self, host_state: _HostState, loop: HostLoop) -> bool:
         """Tell whether the current point is known to be finite, so that it may go into a checkpoint.

@@ -12,6 +12,7 @@ from typing import Any
 from jaxtyping import Array, PyTree
 
 from ..algorithms.solver import Solver
+from ..checkpoints.changed_runs import restart_solver_if_changed
 from ..checkpoints.checkpoint import Checkpoint
 from ..compilation.debugging import allows_nonfinite
 from ..errors import InputError, check_flag
@@ -98,11 +99,18 @@ def run(
                 record=record,
                 every=1 if record_interval is None else record_interval,
             )
-            return _execute(StreamRun(setup, reader), start_time, throw, is_key_secret=is_key_secret)
+            return _execute(
+                StreamRun(restart_solver_if_changed(setup, is_stream=True), reader),
+                start_time,
+                throw,
+                is_key_secret=is_key_secret,
+            )
 
     setup = prepare_run(
         problem, x0, solver, args, has_aux, steps=steps, stop=stop, key=key, record=record, every=record_interval
     )
+
+    setup = restart_solver_if_changed(setup)
 
     # By default, the records of a large problem are estimated on a subsample of its data.
     if every is None:

@@ -160,43 +160,15 @@ class Agreement:
         self.is_evaluated = evaluate
         self.statistics = statistics
 
-        # To resume a checkpoint of release 0.3.0 or earlier, `for_legacy_run` makes a copy from the original arguments,
-        # and sets this flag in the copy.
-        self.is_legacy_run = False
-        self._arguments = method, loss, x0
-
-        self._set_user_model(ModuleLoss(loss, x0) if runs_in_pytorch(x0, method) else UserModel(loss, x0, method))
-        self.has_model_defaults = True
+        self.user_model = ModuleLoss(loss, x0) if runs_in_pytorch(x0, method) else UserModel(loss, x0, method)
+        self.x = self.user_model.x
+        if isinstance(self.user_model, UserModel):
+            self.loss = self.user_model.loss
+            self.rebuild = self.user_model.rebuild
         self.method = cast(Federation, self.method.for_model(self.x))
         self.held_out = held_out
         self.weights = resolve_client_weights(method, weights)
         self.key = None if key is None else as_random_key(key, "a federation")
-
-    def _set_user_model(self, user: ModuleLoss | UserModel) -> None:
-        self.user_model = user
-        self.x = user.x
-        if isinstance(user, UserModel):
-            self.loss = user.loss
-            self.rebuild = user.rebuild
-
-    @functools.cached_property
-    def for_legacy_run(self) -> Agreement:
-        """The agreement of a stored run that began in release 0.3.0 or earlier."""
-        method, loss, x0 = self._arguments
-        agreement = copy.copy(self)
-        agreement.is_legacy_run = True
-        agreement.has_model_defaults = False
-        agreement.method = cast(Federation, method.as_released()).for_deployment()
-        agreement._set_user_model(UserModel(loss, x0, agreement.method))
-        return agreement
-
-    def without_model_defaults(self) -> Agreement:
-        """Return the agreement of a stored run of release 0.4.0 or 0.5.0, whose defaults ignored the model."""
-        method, _, _ = self._arguments
-        agreement = copy.copy(self)
-        agreement.has_model_defaults = False
-        agreement.method = method.for_deployment()
-        return agreement
 
     def for_one_party(self) -> Agreement:
         """Return a copy whose module carries buffers of its own, since several parties may share a process."""
@@ -262,7 +234,7 @@ class Party:
         self.problem = _OneOfMany(agreement, rows, sizes)
         self.key = agreement.key_for_step(0)
         _, _, method = agreement.method.prepare_run(self.problem, agreement.x, agreement.rounds)
-        step_size = method.public_step_size(self.problem, agreement.x) if agreement.has_model_defaults else None
+        step_size = method.public_step_size(self.problem, agreement.x)
         if step_size is not None:
             method = method.with_step_size(step_size)
         self.method: Federation = numbers_as_arrays(method, trees.real_dtype(agreement.x))

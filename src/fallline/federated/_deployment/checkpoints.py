@@ -12,15 +12,15 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ...core.arrays._arrays import to_numpy
-from ...core.checkpoints._revisions import REVISIONS, REVISIONS_FIELD
 from ...core.checkpoints.array_file import read_arrays, reporting_damaged_file
+from ...core.checkpoints.changed_runs import SPENT_BUDGET, refuse_if_changed
 from ...core.checkpoints.checkpoint import Checkpoint
-from ...core.checkpoints.saved_run import STAGED_HEADER_FIELD
 from ...core.errors import InputError
 from ...core.running._metric_log import MetricLog
 from ...core.tracing.fingerprint import fingerprint
 from .._modules.buffers import BufferChanges, CarriedBuffers
 from .._modules.loss import ModuleLoss
+from .._training.restarts import TRAINING_IN_PYTORCH, refuse_other_privacy_plan
 from .agreement import Agreement, NodeMessage
 from .messenger import Messenger
 
@@ -28,9 +28,7 @@ from .messenger import Messenger
 class ServerCheckpoints:
     """The checkpoints of one run. `stored_header` is that of the latest file, or None if there is none.
 
-    For a run that an earlier release began, `agreement` has the method and the defaults of that release.
-
-    **Raises:** `InputError` if the latest file belongs to a run with other settings.
+    **Raises:** `InputError` if the latest file belongs to a run with other settings, or with an earlier algorithm.
     """
 
     def __init__(self, checkpoint: Checkpoint | None, agreement: Agreement):
@@ -38,16 +36,21 @@ class ServerCheckpoints:
         self.agreement = agreement
         self.stored_header: Mapping[str, PyTree] | None = None
         if checkpoint is not None and (files := checkpoint.files()):
+            self._refuse_changed_run(checkpoint)
             self._read(files[-1])
+
+    def _refuse_changed_run(self, checkpoint: Checkpoint) -> None:
+        """Refuse the run of an earlier algorithm. The server cannot start anew alone, since the nodes have its `x0`."""
+        method = self.agreement.method
+        refuse_other_privacy_plan(method, checkpoint)
+        reason = SPENT_BUDGET if method.is_private else "the server and all nodes must get its point as `x0`"
+        refuse_if_changed(method.name, checkpoint, reason)
+        if isinstance(self.agreement.user_model, ModuleLoss):
+            refuse_if_changed(TRAINING_IN_PYTORCH, checkpoint, reason)
 
     def _read(self, file: Path) -> None:
         self._stored_arrays, header = read_arrays(file)
         self.stored_header = header
-        if not header.get(STAGED_HEADER_FIELD):  # This flag marks a run that began after release 0.3.0.
-            self.agreement = self.agreement.for_legacy_run
-        elif not header.get("has_model_defaults"):
-            self.agreement = self.agreement.without_model_defaults()
-
         with reporting_damaged_file(file):
             differing = [name for name, setting in self._identity.items() if header["identity"].get(name) != setting]
         if differing:
@@ -93,13 +96,10 @@ class ServerCheckpoints:
         if self._checkpoint is None:
             return
 
-        revisions = REVISIONS if self.stored_header is None else self.stored_header.get(REVISIONS_FIELD, {})
-
         # The keys belong to the file format, and cannot change.
         header = {
             "kind": "federation",
             "identity": self._identity,
-            "has_model_defaults": self.agreement.has_model_defaults,
             "is_open": begins_private_round,
             "run": messenger.run_id,
             "seats": messenger.roster.client_identities,
@@ -107,8 +107,6 @@ class ServerCheckpoints:
             "taken": messenger.committed_reply_counts,
             "before": messenger.initial_losses,
             "step_size": messenger.step_size,
-            STAGED_HEADER_FIELD: not self.agreement.is_legacy_run,
-            REVISIONS_FIELD: revisions,
             "buffers": _encode_buffers(messenger.changed_buffers),
             **metrics.as_header(),
         }

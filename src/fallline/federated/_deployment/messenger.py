@@ -44,7 +44,7 @@ class Messenger:
         self.roster = Roster(
             agreement.settings_fingerprint,
             nodes,
-            self._deliver_with_legacy_flag,
+            deliver_messages,
             log_line,
             checkpoint_header,
             suits_model=self._is_compatible_with_model,
@@ -197,16 +197,9 @@ class Messenger:
 
         # A client without a node has the node None, which the key type admits for the lookup below.
         answers_by_node: Mapping[int | None, NodeMessage] = (
-            {**self._deliver_with_legacy_flag(messages_by_node)} if messages_by_node else {}
+            {**self.deliver_messages(messages_by_node)} if messages_by_node else {}
         )
         return {client: answers_by_node.get(self.nodes[client], NO_ANSWER) for client in messages_by_client}
-
-    def _deliver_with_legacy_flag(self, node_messages: Mapping[int, NodeMessage]) -> Mapping[int, NodeMessage]:
-        """Deliver messages by node, each marked with whether the run keeps the settings of an earlier release."""
-        flags = {"is_released": self.agreement.is_legacy_run, "has_model_defaults": self.agreement.has_model_defaults}
-        return self.deliver_messages(
-            {node: message._replace(header=message.header | flags) for node, message in node_messages.items()}
-        )
 
     @property
     def changed_buffers(self) -> BufferChanges:

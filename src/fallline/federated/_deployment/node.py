@@ -61,7 +61,8 @@ def handle_message(
     """
     header = node_message.header
 
-    agreement = _choose_agreement(agreement, header)
+    # The server and several nodes may share a process. So each gets a copy with its own buffers of a PyTorch module.
+    agreement = agreement.for_one_party()
 
     # A message for a PyTorch module ends with the module's buffers.
     user_model = agreement.user_model
@@ -86,18 +87,6 @@ def handle_message(
     node = _Node(agreement, site, storage, use_model, header)
     handle = getattr(node, kind)
     return handle(node_message)
-
-
-def _choose_agreement(agreement: Agreement, header: dict[str, Any]) -> Agreement:
-    """Return the settings under which the node answers a message with this header."""
-    began_in_old_release = header.get("is_released")  # A run of release 0.3.0 or earlier keeps that release's method.
-    if began_in_old_release:
-        return agreement.for_legacy_run
-    if not header.get("has_model_defaults"):
-        agreement = agreement.without_model_defaults()
-
-    # The server and several nodes may share a process. So each gets a copy with its own buffers of a PyTorch module.
-    return agreement.for_one_party()
 
 
 def _answer_greeting(agreement: Agreement, site: Site | ModuleSite, data: PyTree) -> NodeMessage:

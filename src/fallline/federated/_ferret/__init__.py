@@ -1,1 +1,1 @@
-"""Ferret's codec, and the form of Ferret that stored runs of release 0.3.0 continue."""
+"""Ferret's codec, and the tuples that stored results hold."""

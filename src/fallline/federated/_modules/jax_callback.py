@@ -1,7 +1,7 @@
 """A PyTorch module and its per-example loss as a JAX model and loss, for methods that need only values and gradients.
 
 The method runs in JAX, and calls back into PyTorch for each forward and backward pass, on the module's own device.
-The methods of `distributed`, those without gradients and stored runs of 0.3.0 use this; the others run on tensors.
+The methods of `distributed` and those without gradients use this; the others run on tensors.
 """
 
 from __future__ import annotations

@@ -34,7 +34,6 @@ from ...distributed.network_lasso import NetworkLasso
 from ...distributed.protocol.federation import Federation
 from ...distributed.protocol.method import Answer, Method
 from ...distributed.serverless.replicas import ReplicaState
-from ...parts.released_runs import first_format, stored_step_size
 from .._modules.rounds import DEFAULT_RECORD_INTERVAL
 from ..clients import Clients, SealedClients, count_examples, take_rows
 from ..conditioning import ConditionedSetup, Sample, condition_problem, draw_row_sample, is_small_model
@@ -42,6 +41,7 @@ from ..trained import Trained, mean_ignoring_nan
 from .assessment import explain_held_out_failure, find_failure_reasons, find_overfitting
 from .client_data import ClientData
 from .jax_constant import ConstantModel, fit_constant_model
+from .restarts import read_step_size, refuse_other_privacy_plan, start_in_jax
 from .result import Evaluation, find_data_warnings, mark_diverged, report_excluded_clients
 from .user_model import UserModel
 from .variables import Variables
@@ -90,7 +90,8 @@ def train_in_jax(
     statistics, such as those of batch normalization. `caveats` are remarks on the limits of the method's privacy.
     """
     problem, buffer_warnings = _pose_problem(user_model, data, method, is_evaluated=is_evaluated)
-    plan = _plan_run(problem, user_model.x, method, rounds, options)
+    start = start_in_jax(problem, user_model.x, method, options.get("checkpoint"))
+    plan = _plan_run(problem, start, method, rounds, options)
     run = _run_rounds(plan, problem, user_model, data, key, rounds=rounds, metrics=metrics, options=options)
 
     answer_in_solver_variables, status = _finish_run(plan, run, key, trees.real_dtype(user_model.x))
@@ -209,20 +210,15 @@ def _plan_run(problem: Clients, x: PyTree, method: Solver, rounds: int, options:
     """
     sample = draw_row_sample(problem, trees.real_dtype(x))
 
-    # `first_format` is None unless the run began with the checkpoint format of the library's first release. That
-    # release made no change of variables, so the resumed run must make none either.
-    is_from_first_release = bool(first_format(options.get("checkpoint")))
-    checkpoint_step_size = stored_step_size(options.get("checkpoint"))
-    conditioning = condition_problem(
-        problem, x, method, sample, keep_variables=is_from_first_release, stored_step_size=checkpoint_step_size
-    )
+    checkpoint_step_size = read_step_size(options.get("checkpoint"))
+    conditioning = condition_problem(problem, x, method, sample, stored_step_size=checkpoint_step_size)
 
     conditioned_solver = conditioning.method
     if not isinstance(conditioned_solver, Method):
         return _Plan(conditioning.problem, conditioning.start, conditioned_solver, conditioning, sample)
-    if isinstance(conditioned_solver, NetworkLasso) and is_from_first_release:
-        conditioned_solver = dataclasses.replace(conditioned_solver, preconditions=False)
-    prepared_problem, start, prepared_solver = conditioned_solver.for_model(x).prepare_run(
+    adapted_solver = conditioned_solver.for_model(x)
+    refuse_other_privacy_plan(adapted_solver, options.get("checkpoint"))
+    prepared_problem, start, prepared_solver = adapted_solver.prepare_run(
         conditioning.problem, conditioning.start, rounds
     )
 

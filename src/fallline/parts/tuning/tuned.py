@@ -141,8 +141,8 @@ class Tuned(Solver):
     def continuing(self, arrays: Mapping[str, PyTree]) -> Solver:
         """Return the solver that wrote a checkpoint with these arrays, so that its run resumes bit for bit.
 
-        That is the untuned solver if the checkpoint has no tuning. Otherwise the stored tuning replaces the one just
-        measured, which another machine may have rounded differently.
+        That is the untuned solver if the checkpoint has no tuning, as after a start on several devices. Otherwise the
+        stored tuning replaces the one just measured, which another machine may have rounded differently.
         """
         if not any(path.startswith(_TUNING_PATH) for path in arrays):
             return self.solver
