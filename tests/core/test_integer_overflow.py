@@ -167,6 +167,7 @@ CALLS = {
     "ShardedStream": lambda: run_workers(fl.distributed.ShardedStream(cost_errors, [SMALL_SALES, SALES], 2)),
     "own problem": lambda: fl.minimize(Costs(SALES), WEIGHTS),
     "own problem with a solver": lambda: fl.minimize(Costs(SALES), WEIGHTS, SGD),
+    "captured product": lambda: fl.minimize(lambda w: cost_errors(w, SALES).mean(), WEIGHTS),
     "lower level": solve_bilevel,
     "diagnose": lambda: fl.diagnose(lambda w, rows: cost_errors(w, rows).mean(), WEIGHTS, [SMALL_SALES, SALES]),
     "tasks": lambda: fl.inference.niw_meta(cost_errors, WEIGHTS, [SMALL_SALES, SALES], key=0),
@@ -194,6 +195,11 @@ def test_a_hash_does_not_excuse_a_later_product(x32):
     fl.minimize(fl.Stream(errors, [SMALL_SALES]), WEIGHTS, SGD, steps=3, key=0)
     with pytest.raises(fl.InputError, match="wraps around in the 32 bits"):
         fl.minimize(fl.Stream(errors, [SMALL_SALES, SALES]), WEIGHTS, SGD, steps=3, key=0)
+
+
+def test_captured_integers_that_fit_are_accepted(x32):
+    problem = prepare_problem(lambda w: cost_errors(w, SMALL_SALES).mean(), WEIGHTS).problem
+    assert problem.value(np.float32([300, 1])) == pytest.approx(0, abs=1e-4)
 
 
 def test_workers_with_int32_wrap_around_as_a_plain_call_does(x32):

@@ -14,6 +14,7 @@ from jaxtyping import PyTree
 from ..arrays import trees
 from ..arrays._exact_integers import recall_narrowed
 from ..arrays._generic_points import perturb
+from ..arrays.inputs import needs_64_bits
 from ..errors import InputError, is_traced
 from ..tracing._integer_overflow import OverflowFinder
 from ..tracing.program import Program, StaticPart, trace_to_program
@@ -26,6 +27,7 @@ __all__ = ["IntegerCheck", "IntegerOverflowError", "check_integers", "has_64_bit
 _Traced = tuple[Program, Sequence[PyTree]]  # a program, and the arrays that it captures
 
 _ROUNDING = 1e-5  # of the largest result; NumPy and JAX add numbers in float32 in different orders
+_MAX_ORDINARY = 2**20  # Labels and tokens are smaller, but only one in 2,000 integers that have wrapped around is.
 
 # The smallest integer whose square wraps around. Sums and small multiples of it, as of labels and indices, do not.
 _PUBLIC_INTEGER = math.isqrt(2**31) + 1
@@ -90,7 +92,7 @@ class IntegerCheck:
         arrays, static = StaticPart.split(data)
         arrays = recall_narrowed(arrays)
         is_narrowed = [self._is_table or has_64_bit_integers(array) for array in arrays]
-        if not any(is_narrowed):
+        if not any(is_narrowed) and not (traced and _has_large_integers(traced[1])):
             return
         if self._is_private:
             arrays = list(map(_make_up_entries, arrays))
@@ -99,7 +101,8 @@ class IntegerCheck:
             return self._function(x, static.join(arrays))
 
         signature = static.treedef, trees.shapes_and_dtypes(arrays)
-        if signature not in self._finders:
+        is_new_shape = signature not in self._finders
+        if is_new_shape:
             self._finders[signature] = self._make_finder(traced or self._trace(call, arrays), is_narrowed)
         if (entry := self._finders[signature]) is None:
             return
@@ -108,7 +111,10 @@ class IntegerCheck:
         program, captured = traced
         unknown_point = [None] * (program.in_tree.num_leaves - len(arrays))
         inputs = [*captured, *unknown_point, *arrays]
-        if finder.finds_new_overflow(inputs) and not self._agrees_with_plain_call(call, traced, arrays):
+        overflows = finder.finds_new_overflow(inputs)
+        if is_new_shape and not self._is_private and _has_large_integers(captured):
+            overflows |= self._captures_wide_integers(call, arrays)
+        if overflows and not self._agrees_with_plain_call(call, traced, arrays):
             del self._finders[signature]  # It would not report this overflow again.
             raise self._make_error()
 
@@ -118,6 +124,12 @@ class IntegerCheck:
             return trace_to_program(call, self._x, shapes)
         except Exception:  # The run reports a function that fails. One that is written in NumPy keeps its 64 bits.
             return None
+
+    def _captures_wide_integers(self, call: Callable[[PyTree, list[PyTree]], PyTree], arrays: list[PyTree]) -> bool:
+        """Tell whether the function hands JAX integers beyond 32 bits, such as a product that NumPy has computed."""
+        with jax.enable_x64(True):
+            _, captured = self._trace(call, arrays) or (None, ())
+        return any(has_64_bit_integers(array) and needs_64_bits(array) for array in captured)
 
     def _make_finder(self, traced: _Traced | None, is_narrowed: list[bool]) -> tuple[_Traced, OverflowFinder] | None:
         if traced is None:
@@ -153,6 +165,12 @@ class IntegerCheck:
             got += f" if they are {_PUBLIC_INTEGER} (a private run does not look at their values)"
             expected += ", or as int32 if no result exceeds 2³¹"
         return IntegerOverflowError(self._argument, got, expected)
+
+
+def _has_large_integers(arrays: Sequence[PyTree]) -> bool:
+    """Tell whether some NumPy array has integers that may be the remainders of larger ones."""
+    integers = [array for array in arrays if isinstance(array, np.ndarray) and array.dtype.kind in "iu"]
+    return any(array.max(initial=0) > _MAX_ORDINARY or array.min(initial=0) < -_MAX_ORDINARY for array in integers)
 
 
 def _make_up_entries(array: PyTree) -> PyTree:
