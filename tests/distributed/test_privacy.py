@@ -26,6 +26,13 @@ def test_each_example_is_clipped_alone_and_one_with_nan_counts_as_zero(minus, x6
     np.testing.assert_array_equal(found(0.0), 0)
 
 
+@pytest.mark.parametrize(("minus", "direction"), [(None, [0.6, 0.8]), (np.float32([3, 2]), [0, 1])])
+def test_an_example_that_overflows_points_outward_with_the_full_length(minus, direction):
+    rows = np.float32([[1e3, 0], [1e3, -1], [20, 0.1], [np.nan, 1]])  # with NaN, ∞ and a norm that overflows; missing
+    found = clipped_gradient(lambda x, a: jnp.exp(a @ x), jnp.array([3.0, 4.0]), rows, 2.0, minus=minus)
+    np.testing.assert_allclose(found, 2.0 * 3 / 4 * np.array(direction), rtol=1e-6)
+
+
 def test_the_exact_epsilon_has_the_delta_of_the_definition():
     releases = [Releases(5.0, 9), Releases(10.0, 64)]  # μ = 1
     t = np.linspace(-12, 12, 400001)

@@ -12,6 +12,7 @@ from sklearn.datasets import load_breast_cancer
 
 import fallline as fl
 from fallline.cli import main
+from fallline.core.checkpoints._folder_lock import lock_folder
 from fallline.distributed import Sharded, diff2
 
 pytestmark = pytest.mark.slow
@@ -177,3 +178,57 @@ def test_success_on_a_real_table_agrees_with_the_exact_loss(is_standardized, res
     fit = fl.federated.train(loss, np.zeros(30), [(features, labels)], diff2(restart=restart), held_out=0, key=0)
 
     assert fit.success == (loss(fit.x, (features, labels)).mean() < np.log(2)) == is_standardized
+
+
+def test_the_command_line_resumes_with_a_seed_that_was_given(tmp_path, problem_name):
+    solve = ["solve", problem_name, "--with", "diff2", "--seed", "0"]
+    main([*solve, "--steps", "30", "--checkpoint", str(tmp_path / "checkpoints")])
+    main(["resume", str(tmp_path / "checkpoints"), "--steps", "200", "--out", str(tmp_path / "resumed")])
+    main([*solve, "--out", str(tmp_path / "unbroken")])
+    assert np.array_equal(read_point(tmp_path / "resumed"), read_point(tmp_path / "unbroken"))
+
+
+def poisson_loss(weights, batch):
+    return jnp.exp(batch[0] @ weights) - batch[1] * (batch[0] @ weights)
+
+
+@pytest.mark.parametrize("restart", [None, 1])
+@pytest.mark.parametrize("mean_income", [0.0, 5e4])
+def test_a_model_that_overflows_is_no_success(mean_income, restart):
+    random = np.random.default_rng(0)
+    rows = np.c_[random.uniform(20, 80, 4000), random.normal(mean_income, 1e4, 4000)], random.poisson(5.0, 4000)
+
+    fit = fl.federated.train(poisson_loss, np.zeros(2), [rows], diff2(restart=restart), key=0)
+
+    assert not fit.success and "Standardize the columns" in fit.warnings[0]
+
+
+def test_a_second_run_leaves_the_key_of_a_running_one(tmp_path):
+    (tmp_path / "secret.key").write_bytes(b"12345678")
+    with lock_folder(tmp_path), pytest.raises(fl.InputError, match="no other run is using"):
+        fl.minimize(regression(), jnp.zeros(2), diff2(), checkpoint=tmp_path)
+    assert (tmp_path / "secret.key").read_bytes() == b"12345678"
+
+
+def test_one_row_that_overflows_is_harmless():
+    features = FEATURES.copy()
+    features[0, 1] = 1e30
+    solution = fl.minimize(Sharded(squared_errors, (features, TARGETS)), np.zeros(2), diff2(clip=4.0), key=0)
+    assert solution.success and np.allclose(solution.x, [2, -1], atol=0.2)
+
+
+@pytest.mark.parametrize("key", range(4))
+def test_a_model_that_swings_across_a_valley_is_no_success(key):
+    features, labels = load_breast_cancer(return_X_y=True)
+    problem = Sharded(
+        lambda w, batch: optax.sigmoid_binary_cross_entropy(batch[0] @ w, batch[1]), (features[None], labels[None])
+    )
+    solution = fl.minimize(problem, np.zeros(30), diff2(restart=1, clip=4.0), key=key)
+    assert not solution.success and problem.value(solution.x) > np.log(2)
+
+
+@pytest.mark.parametrize(("options", "rounds"), [({}, 1), ({"restart": 50}, 40), ({"rounds": 100}, 20)])
+def test_a_run_with_a_single_restart_is_no_success(options, rounds):
+    clients = list(zip(1e4 * FEATURES, TARGETS, strict=True))
+    fit = fl.federated.train(squared_errors, np.zeros(2), clients, diff2(**options), rounds=rounds, key=0)
+    assert not fit.success and fit.warnings[0].startswith("not judged")

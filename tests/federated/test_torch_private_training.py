@@ -51,6 +51,14 @@ def test_each_example_is_clipped_alone_and_one_with_nan_counts_as_zero(has_branc
     np.testing.assert_allclose([*total["w"], total["b"]], expected, atol=1e-4)
 
 
+@pytest.mark.parametrize(("points", "direction"), [([[3.0, 4.0]], [0.6, 0.8]), ([[3.0, 4.0], [3.0, 2.0]], [0, 1])])
+def test_an_example_that_overflows_points_outward_with_the_full_length(points, direction):
+    rows = torch.tensor([[1e3, 0], [1e3, -1], [np.nan, 1]])
+    parameters = [{"w": point} for point in torch.tensor(points)]
+    clipper = GradientClipper(lambda parameters, row: (row @ parameters["w"]).exp(), parameters, 2.0, np.inf)
+    np.testing.assert_allclose(clipper.weighted_sum(rows, torch.ones(3))["w"], 4 * np.array(direction), rtol=1e-6)
+
+
 def test_a_loader_neither_repeats_nor_mixes_examples():
     rows = torch.arange(5.0)
 

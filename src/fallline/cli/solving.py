@@ -282,6 +282,10 @@ def _call_from_json(saved_call: dict[str, Any]) -> _SolveCall:
     if fields["solver"] is not None:
         fields["solver"], fields["set"] = upgrade_command(fields["solver"], fields["set"])
 
+    # Releases up to 0.10.0 stored the default seed as 0, which a private run must not take for the user's choice.
+    if fields["seed"] == 0 and not saved_call.get("has_seed"):
+        fields["seed"] = None
+
     # Releases 0.5.0 and 0.6.0 stored a flag for revision 1, and earlier ones had no drivers.
     revision = saved_call.get("driver_revision")
     if not isinstance(revision, int):
@@ -458,8 +462,9 @@ def _save_call_for_resume(folder: Path | None, call: _SolveCall) -> Generator[No
     file = folder / _CALL_FILE
     previous_content = file.read_bytes() if file.exists() else None
 
+    saved_call = {**dataclasses.asdict(call), "has_seed": call.seed is not None}
     try:
-        write_json(file, {"format": _FORMAT_VERSION, "folder": str(Path.cwd()), "call": dataclasses.asdict(call)})
+        write_json(file, {"format": _FORMAT_VERSION, "folder": str(Path.cwd()), "call": saved_call})
     except OSError as error:
         if previous_content is None:
             raise InputError("--checkpoint", got=folder, expected=f"a folder to write in ({error.strerror})") from None

@@ -1,8 +1,9 @@
 """Whether a private run has approached a minimum, judged by the noisy means of clipped gradients that it has released.
 
-Two signs speak against a model. The gradient is still about as long as at the start, so the steps are too short for
+Three signs speak against a model. The gradient is still about as long as at the start, so the steps are too short for
 the targets, or they jump across a narrow valley. Or the gradient points away from the initial model x₀. A convex loss
-has f(x) − f(x₀) ≤ ⟨∇f(x), x − x₀⟩, so this happens wherever the loss has risen.
+has f(x) − f(x₀) ≤ ⟨∇f(x), x − x₀⟩, so this happens wherever the loss has risen. Or successive gradients oppose each
+other, so that the model swings widely while the clipping hides how high its loss is.
 """
 
 from __future__ import annotations
@@ -28,6 +29,14 @@ _MAX_OSCILLATING_GRADIENT = 0.5
 # Clipping and the end of a step move a good model a little beyond the minimum, up to this fraction of the radius.
 _MAX_OUTWARD_SLOPE = 0.03
 
+# Successive gradients oppose each other if their mean product is below minus this fraction of the first squared norm,
+# and below minus the square of a tenth of the radius. On public tables, good runs with default steps stay above both.
+_MAX_RELATIVE_REVERSAL = 0.15
+_MAX_REVERSAL = 0.01
+
+# A swing below this fraction of the distance from the start is harmless, as in the narrow valley of an exact fit.
+_MAX_RELATIVE_SWING = 0.05
+
 NOISE_MARGIN = 4  # in standard deviations, which noise alone exceeds with a probability below 0.04%
 
 
@@ -36,7 +45,7 @@ class GradientTrend(NamedTuple):
 
     `first_square` is the first ‖g‖². `square` and `outward_slope` are moving averages of ‖g‖² and of the component of g
     along x − `start`. Their noise is at most that of a mean of `window` gradients. `previous_slope` is
-    `outward_slope` before the last gradient.
+    `outward_slope` before the last gradient. `reversal` is the moving average of −⟨g, previous g⟩.
     """
 
     start: Float[Array, " d"]
@@ -46,12 +55,19 @@ class GradientTrend(NamedTuple):
     square: Float[Array, ""]
     outward_slope: Float[Array, ""]
     previous_slope: Float[Array, ""]
+    last_gradient: Float[Array, " d"]
+    reversal: Float[Array, ""]
 
     @staticmethod
     def begin(start: Float[Array, " d"]) -> GradientTrend:
         """Return the summary of no gradients."""
         zero = jnp.zeros((), trees.real_dtype(start))
-        return GradientTrend(start, jnp.int32(0), zero + 1, zero, zero, zero, zero)
+        return GradientTrend(start, jnp.int32(0), zero + 1, zero, zero, zero, zero, jnp.zeros_like(start), zero)
+
+    @property
+    def can_be_judged(self) -> Bool[Array, ""]:
+        """Whether there are two gradients to compare."""
+        return self.num_gradients > 1
 
     def add(self, x: Float[Array, " d"], gradient: Float[Array, " d"], max_window: Scalar) -> GradientTrend:
         """Include the noisy `gradient` at x. The averages forget gradients that are more than `max_window` back."""
@@ -59,6 +75,7 @@ class GradientTrend(NamedTuple):
         distance = trees.norm(displacement)
         slope = jnp.vdot(displacement, gradient).real / jnp.where(distance > 0, distance, 1)
         square = trees.norm(gradient) ** 2
+        reversal = -jnp.vdot(self.last_gradient, gradient).real
 
         count = self.num_gradients + 1
         window = jnp.clip(max_window, 1, count)
@@ -70,24 +87,38 @@ class GradientTrend(NamedTuple):
             square=self.square + (square - self.square) / window,
             outward_slope=self.outward_slope + (slope - self.outward_slope) / window,
             previous_slope=self.outward_slope,
+            last_gradient=gradient,
+            reversal=self.reversal + (reversal - self.reversal) / window,
         )
 
     def shows_failure(self, noise_std: Scalar) -> Bool[Array, ""]:
-        """Whether either sign is beyond doubt, if each entry of a gradient has noise of this standard deviation."""
-        size = self.start.size
-        noise_square = size * noise_std**2  # the expected squared norm of the noise
+        """Whether one of the first two signs is beyond doubt, for this deviation of the noise in a gradient's entry."""
+        noise_square = self.start.size * noise_std**2  # the expected squared norm of the noise
         noise_of_average = noise_std / jnp.sqrt(self.window)
         first_square = self.first_square - noise_square
         square = self.square - noise_square
 
-        # For a true gradient of the squared norm s, the noisy ‖g‖² has the variance σ² (4 s + 2 d σ²).
         max_square = jnp.maximum(MAX_FINAL_GRADIENT**2, _MAX_REMAINING_GRADIENT**2 * first_square)
-        square_error = noise_of_average * jnp.hypot(2 * jnp.sqrt(max_square), math.sqrt(2 * size) * noise_std)
-        is_still_long = square > max_square + NOISE_MARGIN * square_error
+        is_still_long = square > self._add_noise_margin(max_square, noise_std)
 
         max_slope = _MAX_OUTWARD_SLOPE + NOISE_MARGIN * noise_of_average
         is_small_oscillation = (self.previous_slope < max_slope) & (
             square < _MAX_OSCILLATING_GRADIENT**2 * first_square
         )
         points_outward = (self.outward_slope > max_slope) & ~is_small_oscillation
-        return (self.num_gradients > 1) & (is_still_long | points_outward)
+        return self.can_be_judged & (is_still_long | points_outward)
+
+    def swings_widely(self, x: Float[Array, " d"], swing: Scalar, noise_std: Scalar) -> Bool[Array, ""]:
+        """Whether the third sign is beyond doubt, for a final model x that moves by `swing` between two gradients."""
+        first_square = self.first_square - self.start.size * noise_std**2
+        max_reversal = jnp.maximum(_MAX_REVERSAL, _MAX_RELATIVE_REVERSAL * first_square)
+        is_wide = swing > _MAX_RELATIVE_SWING * trees.norm(x - self.start)
+        return is_wide & (self.reversal > self._add_noise_margin(max_reversal, noise_std))
+
+    def _add_noise_margin(self, square: Array, noise_std: Scalar) -> Float[Array, ""]:
+        """Return a limit for an average of products of noisy gradients, whose true value is at most `square`.
+
+        For a true gradient of the squared norm s, such a product has a variance of at most σ² (4 s + 2 d σ²).
+        """
+        deviation = noise_std * jnp.hypot(2 * jnp.sqrt(square), math.sqrt(2 * self.start.size) * noise_std)
+        return square + NOISE_MARGIN * deviation / jnp.sqrt(self.window)

@@ -65,7 +65,7 @@ from ..core.errors import InputError, check_choice, check_count, check_fraction,
 from ..core.objectives import model_state
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
-from ..core.running.privacy import NO_MINIMUM
+from ..core.running.privacy import NO_MINIMUM, NOT_JUDGED
 from ..core.running.stopping import RunObservation, StoppingRule
 from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts._number_types import Count, Scalar
@@ -358,21 +358,30 @@ class Diff2(Federation):
 
     def has_final_verdict(self, state: FederationState) -> Bool[Array, ""]:
         """Whether the rounds that ε pays for are over, with at least two gradients to compare."""
-        return (state.rounds >= self.plan.rounds) & (state.gradient_trend.num_gradients > 1)
+        return (state.rounds >= self.plan.rounds) & state.gradient_trend.can_be_judged
 
     def has_missed_minimum(self, problem: Sharded, state: FederationState) -> Bool[Array, ""]:
         """Whether the noisy gradients show that the model is far from a minimum."""
         # A mean over fewer clients has more noise.
         min_total_weight = jnp.sum(problem.weights * (state.missed_requests == 0))
         noise_std = _compute_restart_noise_std(self, problem) / (self.clip * min_total_weight)
-        if not self.has_decaying_step:
-            return state.gradient_trend.shows_failure(noise_std)
+        x = trees.flatten(state.x)
+        estimate, previous_x = state.server
+        has_missed = ~jnp.isfinite(trees.norm(x)) | state.gradient_trend.shows_failure(noise_std)
 
-        # A step that decays to 0 ends the oscillation, so the last gradient must be short.
-        estimate, _ = state.server
-        max_norm = jnp.hypot(MAX_FINAL_GRADIENT, noise_std * (math.sqrt(estimate.size) + NOISE_MARGIN))
-        is_long = (self.plan.restart_period == 1) & (trees.norm(estimate) / self.clip > max_norm)
-        return is_long | state.gradient_trend.shows_failure(noise_std)
+        if self.has_decaying_step:  # It ends the oscillation, so the last gradient must be short.
+            max_norm = jnp.hypot(MAX_FINAL_GRADIENT, noise_std * (math.sqrt(estimate.size) + NOISE_MARGIN))
+            return has_missed | ((self.plan.restart_period == 1) & (trees.norm(estimate) / self.clip > max_norm))
+        if _has_hidden_layer(state.x):  # Such a model learns well while it oscillates.
+            return has_missed
+        swing = self.plan.restart_period * trees.norm(x - trees.flatten(previous_x))
+        return has_missed | state.gradient_trend.swings_widely(x, swing, noise_std)
+
+    def explain_failure(self, problem: Sharded, state: FederationState) -> tuple[str, ...]:
+        """Return a sentence unless the noisy gradients show that the model can be used."""
+        if self.has_missed_minimum(problem, state):
+            return (NO_MINIMUM,)
+        return () if state.gradient_trend.can_be_judged else (NOT_JUDGED,)
 
     # ---- a client: it reports no loss, and after round R it does not look at its data
 
@@ -629,8 +638,8 @@ def _compute_restart_noise_std(method: Diff2, problem: Sharded) -> Float[Array, 
 
 
 def explain_unfinished_descent(method: Solver, problem: Sharded, state: FederationState) -> tuple[str, ...]:
-    """Return a sentence if the method is DIFF2, and its noisy gradients show that the model cannot be used."""
-    return (NO_MINIMUM,) if isinstance(method, Diff2) and method.has_missed_minimum(problem, state) else ()
+    """Return a sentence if the method is DIFF2, and its noisy gradients do not show that the model can be used."""
+    return method.explain_failure(problem, state) if isinstance(method, Diff2) else ()
 
 
 def _is_network(x: PyTree) -> bool:
@@ -641,7 +650,11 @@ def _is_network(x: PyTree) -> bool:
 
 def _is_wide_network(x: PyTree) -> bool:
     """Whether the model is a wide network: it has many parameters, and more than one matrix of them."""
-    return trees.flat_size(x) >= MIN_WIDE_NETWORK_PARAMETERS and sum(np.ndim(a) > 1 for a in jax.tree.leaves(x)) > 1
+    return trees.flat_size(x) >= MIN_WIDE_NETWORK_PARAMETERS and _has_hidden_layer(x)
+
+
+def _has_hidden_layer(x: PyTree) -> bool:
+    return sum(np.ndim(leaf) > 1 for leaf in jax.tree.leaves(x)) > 1
 
 
 def _average_poisson_sample(

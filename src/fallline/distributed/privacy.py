@@ -38,6 +38,7 @@ __all__ = ["Releases", "calibrate", "clipped_gradient", "epsilon_of"]
 _MAX_BLOCK_ENTRIES = 1 << 18  # of the examples' gradients that are in memory at once, so that they stay in the cache
 _MIN_BLOCK_ROWS = 8  # fewer examples at once would make the products slow
 _NORM_SLACK = 16  # in machine epsilons of the terms of a squared norm: more than the error of their inner products
+MIN_OUTWARD_DISTANCE = 1e-12  # The squares of a shorter vector may underflow, so that its norm is too small.
 _RENYI_ORDERS = np.array([*range(2, 64), 80, 96, 128, 192, 256])  # of the Rényi divergences; the best bound counts
 
 # `calibrate` searches between noise multipliers that hide nothing and everything.
@@ -60,7 +61,9 @@ def clipped_gradient(
 ) -> PyTree:
     """Sum the examples' clipped gradients, Σ_i w_i clip(∇loss_i(x), radius), in at least 32 bits.
 
-    An example whose gradient is not finite counts as 0. Otherwise a NaN in the result would reveal that example.
+    A NaN in the result would reveal an example. So a gradient that is not finite counts as 0 if its row is not finite
+    either. Otherwise the model has overflowed, which must not look like a minimum: the term then has the full length
+    `radius`, and points along x, or along x − `minus`. For a convex loss, the true term has a positive part there too.
 
     **Arguments:**
     - `loss`: `loss(x, rows) -> losses` of shape `(n,)`. It gets one row at a time.
@@ -87,23 +90,26 @@ def clipped_gradient(
     factored_gradient = FactoredGradient(jax.grad(row_loss), x, first_row)
     reference_point = minus
 
-    def clip_example(row: PyTree, weight: Array) -> list[_Leaf]:
-        """Return the leaves of one example's clipped gradient times its weight, or zeros if it is not finite."""
+    def clip_example(row: PyTree, weight: Array) -> tuple[list[_Leaf], Array]:
+        """Return one example's weighted clipped gradient, or zeros if it is not finite, and whether it overflowed."""
         gradient_leaves = _promote_gradient(factored_gradient(x, row), dtype)
         if reference_point is not None:
             reference_leaves = _promote_gradient(factored_gradient(reference_point, row), dtype)
             gradient_leaves = _subtract_gradients(gradient_leaves, reference_leaves, radius=each_radius, dtype=dtype)
         weighted_leaves, original_norm = _clip(gradient_leaves, radius, dtype, weight=weight)
-        return jax.tree.map(lambda a: jnp.where(jnp.isfinite(original_norm), a, 0), weighted_leaves)
+        is_finite = jnp.isfinite(original_norm)
+        return jax.tree.map(lambda a: jnp.where(is_finite, a, 0), weighted_leaves), ~is_finite & trees.all_finite(row)
 
-    def add_block(totals: list[Array], block: tuple[PyTree, Array]) -> tuple[list[Array], None]:
-        """Add the clipped gradients of a block of (rows, weights) to the sums, one for each leaf of x."""
-        gradient_leaves = jax.vmap(clip_example)(*block)
+    def add_block(totals: list[Array], block: tuple[PyTree, Array]) -> tuple[list[Array], Array]:
+        """Add the clipped gradients of a block of (rows, weights) to the sums. Also weigh the rows that overflow."""
+        block_rows, block_weights = block
+        gradient_leaves, has_overflowed = jax.vmap(clip_example)(block_rows, block_weights)
 
         # `_sum_examples` sums a leaf over the block's examples, and multiplies out any pairs of vectors.
-        return [
+        totals = [
             totals[index] + _sum_examples(factored_gradient, index, leaf) for index, leaf in enumerate(gradient_leaves)
-        ], None
+        ]
+        return totals, jnp.sum(block_weights * has_overflowed, dtype=dtype)
 
     # Work through the examples in blocks, which bounds the memory. The rows that pad the blocks have the weight 0.
     entries_per_example = factored_gradient.size
@@ -113,8 +119,22 @@ def clipped_gradient(
 
     # The sums start as zeros, which are promoted to the same dtypes as the gradients.
     zeros = _promote_gradient([jnp.zeros_like(a) for a in jax.tree.leaves(x)], dtype)
-    totals, _ = jax.lax.scan(add_block, zeros, blocks)
+    totals, overflowed_weights = jax.lax.scan(add_block, zeros, blocks)
+
+    overflow_length = (radius * overflowed_weights.sum()).astype(dtype)
+    direction = _find_outward_direction(x, minus, dtype)
+    totals = [total + overflow_length * leaf for total, leaf in zip(totals, direction, strict=True)]
     return jax.tree.unflatten(jax.tree.structure(x), totals)
+
+
+def _find_outward_direction(x: PyTree, origin: PyTree, dtype: np.dtype) -> list[Array]:
+    """Return the leaves of the unit vector from `origin`, or from 0 if that is None, to x. Zeros if there is none."""
+    leaves = [jnp.asarray(leaf, jnp.promote_types(leaf.dtype, dtype)) for leaf in map(jnp.asarray, jax.tree.leaves(x))]
+    if origin is not None:
+        leaves = list(map(jnp.subtract, leaves, jax.tree.leaves(origin)))
+    distance = trees.norm(leaves)
+    has_direction = jnp.isfinite(distance) & (distance > MIN_OUTWARD_DISTANCE)
+    return [jnp.where(has_direction, leaf / distance, 0) for leaf in leaves]
 
 
 def _promote_gradient(tree: PyTree, dtype: np.dtype) -> PyTree:

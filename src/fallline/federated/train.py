@@ -15,7 +15,8 @@ from ..core.objectives.host_calls import reraising_callback_errors
 from ..core.running._job import accepts_run_options
 from ..core.running._metric_log import MetricLog, Metrics
 from ..core.running.options import LoopOptions, check_options
-from ..core.running.privacy import asks_for_metrics, choose_private_key, privacy_caveats
+from ..core.running.privacy import asks_for_metrics, privacy_caveats
+from ..core.running.private_key import choose_private_key
 from ..core.running.setup import as_random_key
 from ..distributed.protocol.federation import Federation
 from ._modules.loss import ModuleLoss

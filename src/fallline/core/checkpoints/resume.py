@@ -38,6 +38,7 @@ from .run_identity import (
     find_stream_mismatch,
     has_matching_hashes,
     has_same_start,
+    replaces_default_seed,
     runs_only_optax,
 )
 from .saved_run import FIRST_FULL_FORMAT, POINT_PATH, STATUS_CODE_PATH, SavedRun, path_parts, restore_leaves
@@ -178,7 +179,7 @@ class VerifiedCheckpoint:
         self._arrays, missing_fields = self._merge_stored_arrays(fresh_carry)
 
         # A plain Optax optimizer takes the same steps in every version of fallline, so other steps mean another solver.
-        has_same_steps = self._reproduces_first_steps(initial_carry)
+        has_same_steps = replaces_default_seed(self._saved, self._setup) or self._reproduces_first_steps(initial_carry)
         if not has_same_steps and runs_only_optax(self._setup.solver):
             self._raise_mismatch("solver")
         self._warn_about_doubts(missing_fields, has_same_steps=has_same_steps)

@@ -26,6 +26,7 @@ from ..._stored.options import drop_obsolete_settings
 from .._closures import closure_variables
 from ..algorithms.solver import Solver
 from ..arrays import trees
+from ..arrays.secret_keys import has_late_secret_key
 from ..results.solution import MODEL_NORM
 from ..running import pacing
 from ..running._programs import traced_programs
@@ -145,9 +146,15 @@ def find_differing_part(saved: SavedRun, run_header: Mapping[str, Any], setup: R
     if has_replaced_array(stored_summaries.get("x0", []), current_summaries["x0"]):
         return "start"
 
-    if not _accepts_random_key(saved, setup.settings.key):
+    if not (_accepts_random_key(saved, setup.settings.key) or replaces_default_seed(saved, setup)):
         return "key"
     return _difference_in_options(saved, run_header)
+
+
+def replaces_default_seed(saved: SavedRun, setup: RunSetup) -> bool:
+    """Whether a private run goes on with a secret key after it began with 0, a default seed of releases to 0.10.0."""
+    has_new_key = setup.solver.is_private and has_late_secret_key(saved.path.parent)
+    return has_new_key and _accepts_random_key(saved, jax.random.key(0))
 
 
 def _accepts_random_key(saved: SavedRun, key: jax.Array | None) -> bool:

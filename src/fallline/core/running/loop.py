@@ -24,7 +24,8 @@ from ..results.result import warn_if_diverged
 from ..results.solution import Solution
 from ._job import accepts_run_options, current_job
 from .execution import RunExecutor
-from .privacy import choose_private_key, review_private_run
+from .privacy import review_private_run
+from .private_key import choose_private_key
 from .progress import Progress
 from .setup import RunSetup, prepare_run, with_subsampled_records
 from .stopping import StoppingRule

@@ -9,7 +9,6 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Sequence
-from pathlib import Path
 from typing import ClassVar, Protocol, cast, runtime_checkable
 
 import jax.numpy as jnp
@@ -17,9 +16,7 @@ from jaxtyping import Array, Bool, Float, PyTree
 
 from ..algorithms.solver import Solver
 from ..arrays import trees
-from ..arrays.secret_keys import began_without_secret_key, load_or_create_secret_key
-from ..checkpoints.checkpoint import Checkpoint
-from ..errors import InputError, is_inside_jax_transform, is_traced
+from ..errors import is_traced
 from ..objectives.problem import Problem
 from ..results.calls import Calls
 from ..results.solution import MODEL_NORM, Solution
@@ -28,6 +25,10 @@ from ..results.status import Ending
 NO_MINIMUM = (
     "no minimum: in the last rounds, the examples' clipped gradients were far from canceling. "
     "Standardize the columns and the targets by public figures, or take more rounds"
+)
+NOT_JUDGED = (
+    "not judged: the run has fewer than two restarts, whose noisy gradients show whether it has descended. "
+    "Take more rounds, or lower `restart`"
 )
 
 
@@ -76,26 +77,11 @@ def asks_for_metrics(metric_names: Sequence[str], record: object, stop: object) 
     return any(name in recorded or name in getattr(stop, "needs", ()) for name in metric_names)
 
 
-def choose_private_key(key: Array | int | None, checkpoint: Checkpoint | str | Path | None) -> tuple[Array | int, bool]:
-    """Return the key of a private run for the user's `key`, and whether it is a secret one.
-
-    **Raises:** `InputError` for no key inside a transformation of JAX.
-    """
-    if key is not None:
-        return key, False
-    if is_inside_jax_transform():
-        expected = "a new secret key for each private run inside jit or vmap, where a default would repeat its noise"
-        raise InputError("key", got=None, expected=expected)
-    if began_without_secret_key(checkpoint):  # Such a run may have had the default seed of an earlier release.
-        return 0, False
-    return load_or_create_secret_key(checkpoint), True
-
-
 def privacy_caveats(method: Solver, *, is_seeded: bool, is_evaluated: bool) -> tuple[str, ...]:
     """List what the user has asked for that the ε of a private method does not cover."""
     caveats: list[str] = []
     if method.is_private and is_seeded:
-        caveats.append("ε does not hold against anybody who knows the key: leave it out for a release")
+        caveats.append("ε does not hold against anybody who knows the key of the first rounds: start anew without one")
     if method.is_private and is_evaluated:
         caveats.append("ε does not cover the losses: they are exact")
     return tuple(caveats)
@@ -113,6 +99,10 @@ class _JudgesNoisyGradients(Protocol):
         """Whether the noisy gradients show that the model is far from a minimum."""
         ...
 
+    def explain_failure(self, problem: Problem, state: PyTree) -> tuple[str, ...]:
+        """Return a sentence unless the noisy gradients show that the model can be used."""
+        ...
+
 
 def review_private_run(solution: Solution, solver: Solver, problem: Problem, *, is_seeded: bool) -> Solution:
     """Decide the `success` of a private run from its state, and warn of what its ε does not cover."""
@@ -124,5 +114,5 @@ def review_private_run(solution: Solution, solver: Solver, problem: Problem, *, 
         is_final = has_finished & jnp.logical_not(has_missed_minimum)
         if not is_traced(is_final):
             is_final = bool(is_final)
-            warnings = (NO_MINIMUM, *warnings) if has_missed_minimum else warnings
+            warnings = (*solver.explain_failure(problem, solution.state), *warnings)
     return dataclasses.replace(solution, is_final=is_final, warnings=(*solution.warnings, *warnings))

@@ -41,7 +41,8 @@ def build_result(
     failure_reasons = [status.cause] if status.cause else []
     if agreement.is_evaluated and not _has_improved(initial_losses, judged_losses):
         failure_reasons.append("the nodes report no lower loss than at the start")
-    failure_reasons += explain_unfinished_descent(messenger.party.method, messenger.party.problem, state)
+    if not agreement.is_evaluated:
+        failure_reasons += explain_unfinished_descent(messenger.party.method, messenger.party.problem, state)
 
     nodes_used_own_statistics = running_statistics is not None and agreement.statistics == "local"
     nodes_used_own_models = any(answer.header.get("is_personal") for answer in answers.values())

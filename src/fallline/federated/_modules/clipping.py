@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 import operator
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
@@ -15,6 +16,7 @@ from ...core.errors import InputError
 from ...core.models._torch_gradients import needs_loss_scale, search_loss_scale
 from ...core.models.tensors import Tensor, import_torch
 from ...core.models.torch_state import preserving_random_state
+from ...distributed.privacy import MIN_OUTWARD_DISTANCE
 
 Tensors: TypeAlias = dict[str, Tensor]  # by the name of a parameter
 
@@ -56,25 +58,41 @@ class GradientClipper:
         self._needs_loss_scale: bool | None = None  # unknown until the first loss
 
     def weighted_sum(self, rows: PyTree, weights: Tensor) -> Tensors:
-        """Sum the examples' clipped gradients in float32. One that is not finite counts as 0, so that it is hidden."""
+        """Sum the examples' clipped gradients in float32. Those that are not finite count as in JAX."""
         parameters = self._points[0]
         totals = {name: weights.new_zeros(tensor.numel()) for name, tensor in parameters.items()}
         entries = sum(map(len, totals.values()))
         block_size = min(max(_MAX_BLOCK_ENTRIES // entries, 1), _MAX_BLOCK_ROWS)
 
+        overflowed_weight = 0.0
         for start in range(0, len(weights), block_size):
             block = slice(start, start + block_size)
-            terms = self._compute_terms(jax.tree.map(operator.itemgetter(block), rows))
+            block_rows = jax.tree.map(operator.itemgetter(block), rows)
+            terms = self._compute_terms(block_rows)
             norms = _row_norms(terms)
             factors = weights[block] * _clipping_factors(norms, self._radius)
 
             is_finite = norms.isfinite()
             if not is_finite.all():
+                overflowed_weight += float(weights[block][~is_finite & _are_rows_finite(block_rows)].sum())
                 factors = factors[is_finite]
                 terms = {name: matrix[is_finite] for name, matrix in terms.items()}
             for name, matrix in terms.items():
                 totals[name] += factors @ matrix
+
+        if overflowed_weight:
+            for name, direction in self._find_outward_direction().items():
+                totals[name] += overflowed_weight * self._radius * direction
         return {name: total.view(parameters[name].shape) for name, total in totals.items()}
+
+    def _find_outward_direction(self) -> Tensors:
+        """Return the flat parts of the unit vector from the second point, or from 0, to the first. Empty if none."""
+        vectors = {name: tensor.detach().float().flatten() for name, tensor in self._points[0].items()}
+        for origin in self._points[1:]:
+            vectors = {name: vector - origin[name].detach().flatten() for name, vector in vectors.items()}
+        distance = math.hypot(*(float(vector.norm()) for vector in vectors.values()))
+        has_direction = MIN_OUTWARD_DISTANCE < distance < math.inf
+        return {name: vector / distance for name, vector in vectors.items()} if has_direction else {}
 
     def _compute_terms(self, rows: PyTree) -> Tensors:
         """Compute what is clipped, as matrices with a row for each example: gradients, or their differences."""
@@ -136,6 +154,11 @@ class GradientClipper:
                 for name, gradient in self._plain_gradient(loss, parameters).items():
                     stacks[name][row].copy_(gradient)
         return stacks
+
+
+def _are_rows_finite(rows: PyTree) -> Tensor:
+    by_array = [array.isfinite().reshape(len(array), -1).all(dim=1) for array in jax.tree.leaves(rows)]
+    return import_torch().stack(by_array).all(dim=0)
 
 
 def _row_norms(gradients: Tensors) -> Tensor:
