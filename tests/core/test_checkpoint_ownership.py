@@ -1,6 +1,7 @@
 """A checkpoint belongs to one run: other data, other losses and other runs are refused, and other files are kept."""
 
 import concurrent.futures
+import itertools
 import os
 import subprocess
 import sys
@@ -68,9 +69,74 @@ def test_a_stream_resumes_when_shuffled_and_refuses_new_data_or_a_new_loss(load,
             train(tmp_path, load([1, 2], seed), penalized)
     assert contents(tmp_path) == stored
 
-    for seed in range(10):
-        np.testing.assert_array_equal(train(tmp_path, load([1, 2], seed)).x, first.x)
-    assert_allclose(train(tmp_path, load([1, 2], 1), steps=300).x, [1, 2], atol=0.05)
+    np.testing.assert_array_equal(train(tmp_path, load([1, 2], 0)).x, first.x)
+    for seed in range(1, 10):
+        assert_allclose(train(tmp_path, load([1, 2], seed), steps=200 + seed).x, [1, 2], atol=0.05)
+
+
+TABLE = np.c_[INPUTS, INPUTS @ [1, 2] + np.random.default_rng(1).normal(size=400)].astype(np.float32)
+
+
+def augment(rows, seed):
+    random = np.random.default_rng(seed)
+    while True:
+        batch = random.choice(rows, 50)
+        yield batch[:, :2] + np.float32(random.normal(0, 0.01)), batch[:, 2]
+
+
+def month_in_memory(month, seed):
+    return augment(TABLE[month::2], seed)
+
+
+def month_by_argument(month, seed):
+    yield from augment(TABLE[month::2], seed)
+
+
+class MonthInAttribute:
+    def __init__(self, month, seed):
+        self.rows, self.seed = TABLE[month::2], seed
+
+    def __iter__(self):
+        self.shard = np.random.default_rng(self.seed).choice(self.rows, 300)
+        return augment(self.shard, self.seed)
+
+
+def federate_on(folder, loader, steps=20):
+    method = fl.federated.fed_avg(0.05)
+    return fl.federated.train(squared_errors, np.zeros(2), [loader], method, rounds=steps, checkpoint=folder)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("load", [month_in_memory, month_by_argument, MonthInAttribute])
+@pytest.mark.parametrize("run", [train, federate_on])
+def test_a_finished_run_tells_another_month_from_another_shuffle(run, load, tmp_path):
+    first = run(tmp_path, load(0, seed=0))
+    with pytest.raises(fl.InputError, match="its data set (is|may be) different"):
+        run(tmp_path, load(1, seed=0))
+    np.testing.assert_array_equal(run(tmp_path, load(0, seed=1)).x, first.x)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("load", [month_in_memory, MonthInAttribute])
+def test_an_unfinished_run_refuses_another_month(load, tmp_path):
+    train(tmp_path, load(0, seed=0), steps=50)
+    with pytest.raises(fl.InputError, match="its data set is different"):
+        train(tmp_path, load(1, seed=0))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("run", [train, federate_on])
+def test_a_finished_run_refuses_other_rows_of_the_same_distribution(run, tmp_path):
+    run(tmp_path, as_generator([1, 2], 0))
+    with pytest.raises(fl.InputError, match="its data set may be different"):
+        run(tmp_path, as_generator([1, 2], 1))
+
+
+@pytest.mark.slow
+def test_a_run_whose_stream_has_ended_is_finished(tmp_path):
+    train(tmp_path, itertools.islice(as_generator([1, 2], 0), 100))
+    with pytest.raises(fl.InputError, match="its data set may be different"):
+        train(tmp_path, itertools.islice(as_generator([1, 2], 1), 100))
 
 
 @pytest.mark.slow
@@ -90,16 +156,17 @@ def test_a_federation_on_loaders_refuses_new_data_or_a_new_loss(load, tmp_path):
         def __iter__(self):
             return iter(load(*self.arguments))
 
-    def federate(weights, seed, loss=squared_errors):
+    def federate(weights, seed, loss=squared_errors, rounds=40):
         loaders = [Loader(weights, seed + client) for client in range(2)]
-        return fl.federated.train(loss, np.zeros(2, np.float32), loaders, rounds=40, checkpoint=tmp_path)
+        return fl.federated.train(loss, np.zeros(2, np.float32), loaders, rounds=rounds, checkpoint=tmp_path)
 
     first = federate([1, 2], 0)
     with pytest.raises(fl.InputError, match="its data set"):
         federate([1.5, 3], 0)
     with pytest.raises(fl.InputError, match="its loss is different"):
         federate([1, 2], 2, penalized)
-    np.testing.assert_array_equal(federate([1, 2], 2).x, first.x)
+    np.testing.assert_array_equal(federate([1, 2], 0).x, first.x)
+    assert_allclose(federate([1, 2], 2, rounds=41).x, [1, 2], atol=0.05)
 
 
 @pytest.mark.parametrize("num_records", [4, 10, 100])

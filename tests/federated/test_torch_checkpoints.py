@@ -35,6 +35,15 @@ class Augmented(data.Dataset):
         return self.inputs[row] + float(self.random.normal(0, 0.05)), self.targets[row]
 
 
+class FromFile(data.IterableDataset):
+    def __init__(self, path, noise):
+        self.path, self.noise = path, noise
+
+    def __iter__(self):
+        inputs, targets = torch.load(self.path)
+        return zip(inputs + np.random.default_rng().normal(0, self.noise), targets, strict=True)
+
+
 class Opaque:
     def __init__(self, loader):
         self.read = loader.__iter__
@@ -89,7 +98,7 @@ def test_shuffled_and_augmented_loaders_resume_and_new_data_or_a_new_loss_do_not
         torch.testing.assert_close(resumed.x.state_dict(), first.x.state_dict(), rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("kind", ["arrays", "tensors", "augmented", "arrays of JAX"])
+@pytest.mark.parametrize("kind", ["arrays", "tensors", "augmented", "files", "arrays of JAX"])
 def test_nodes_refuse_to_resume_with_new_data_or_a_new_loss(kind, tmp_path):
     storage = {}
     seeds = iter(range(10_000))
@@ -98,6 +107,9 @@ def test_nodes_refuse_to_resume_with_new_data_or_a_new_loss(kind, tmp_path):
     def load(weights, noise):
         if kind in ("tensors", "augmented"):
             return make_loader(kind, weights, 0)
+        if kind == "files":
+            torch.save((INPUTS, INPUTS @ torch.tensor(weights).float()), tmp_path / "rows.pt")
+            return data.DataLoader(FromFile(tmp_path / "rows.pt", noise), 20)
         inputs = INPUTS.numpy()
         return inputs + np.random.default_rng(next(seeds)).normal(0, noise), inputs @ np.float32(weights)
 

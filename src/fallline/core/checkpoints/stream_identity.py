@@ -2,14 +2,19 @@
 
 Rows that a loader holds in memory are compared by a summary that ignores their order (`summarize_rows`). Of any other
 loader only some batches are known. They count as new data if the stored model fits none of them (`fits_no_batch`).
-Neither test stores a row.
+Neither test stores a row. A finished run would return its model without a look at the data, so it needs more: the same
+first batches, or the same rows in memory with the same selection (`hash_selection`).
 """
 
 from __future__ import annotations
 
+import datetime
 import itertools
 import math
+import re
+import zlib
 from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import cast
 
 import jax
@@ -18,11 +23,22 @@ from jaxtyping import PyTree
 from numpy.typing import ArrayLike
 
 from ..arrays.trees import is_random_key
+from ..errors import InputError
 from ..models.tensors import is_tensor
 from ..running.hosts import is_multiprocess_array
 from ._identity import SUMMARY_TOLERANCE, as_array, pseudorandom_entries
+from ._loader_inputs import list_inputs
 
-__all__ = ["LOSS_ROUNDING", "MAX_TESTED_BATCHES", "fits_no_batch", "has_other_loss", "has_other_rows", "summarize_rows"]
+__all__ = [
+    "LOSS_ROUNDING",
+    "MAX_TESTED_BATCHES",
+    "fits_no_batch",
+    "has_other_loss",
+    "has_other_rows",
+    "hash_selection",
+    "summarize_rows",
+    "unconfirmed_data_error",
+]
 
 LOSS_ROUNDING = 1e-2  # relative difference of a loss that rounding may cause, in 16 bits
 MAX_TESTED_BATCHES = 12  # so many hardly ever exceed all earlier losses by chance
@@ -30,6 +46,8 @@ _MIN_EARLIER_LOSSES = 3  # fewer say nothing about their scatter
 _NEGLIGIBLE_RISE = 1e-3  # relative to the decrease of the whole run; covers the rounding errors of an exact fit
 _BLOCK_ENTRIES = 2**20  # entries that are converted to float64 at once, which bounds the memory
 _MAX_LIST_ITEMS = 100_000  # each takes some tens of microseconds
+_MIN_HELD_ROWS = 16  # A shorter array beside a loader is rather a key or a setting than its data.
+_SEED_NAME = re.compile("seed|random_state", re.IGNORECASE)
 
 
 def summarize_rows(loader: object) -> np.ndarray:
@@ -38,17 +56,33 @@ def summarize_rows(loader: object) -> np.ndarray:
     Each array of a row is projected on a fixed vector. The summary is the Gram matrix of these projections and of a
     constant, so it also shows which targets belong to which inputs.
     """
-    if not (hasattr(loader, "dataset") or isinstance(loader, list | tuple)):
-        return np.zeros((0, 0))
-
-    # Another sampler may mean anything by its `indices`, such as those of the present pass.
-    sampler = getattr(loader, "sampler", None)
-    indices = getattr(sampler, "indices", None) if type(sampler).__name__ == "SubsetRandomSampler" else None
-    projections = _project_data_set(getattr(loader, "dataset", loader), _as_indices(indices))
+    projections = _project_loader(loader)
+    if projections is None:
+        projections = _project_inputs(loader)
     if projections is None:
         return np.zeros((0, 0))
     columns = np.column_stack([np.ones(len(projections)), projections])
     return columns.T @ columns
+
+
+def hash_selection(loader: object) -> int:
+    """Hash the numbers and texts by which a generator or an iterable may choose among its rows, such as a month."""
+    settings = [
+        f"{name}={value!r}"
+        for name, value in _list_loader_inputs(loader)
+        if isinstance(value, int | float | str | Path | datetime.date | np.generic) and not _SEED_NAME.search(name)
+    ]
+    return zlib.crc32(repr(sorted(settings)).encode())
+
+
+def unconfirmed_data_error(folder: str | Path) -> InputError:
+    """Return the error for a finished run whose loaders may or may not have new data."""
+    expected = (
+        "a folder of the same run, but the run there is finished, and its data set may be different: the loader now "
+        "begins with another batch. Use a new folder for new data. For the same data, seed the loader as before, "
+        "ask for more steps or rounds, or take the stored model from read_checkpoint"
+    )
+    return InputError("checkpoint", got=folder, expected=expected)
 
 
 def has_other_rows(stored: ArrayLike, current: ArrayLike) -> bool:
@@ -93,6 +127,47 @@ def fits_no_batch(losses: Iterable[float], history: Sequence[float], last_loss: 
             return False
         count += 1
     return count >= _MIN_EARLIER_LOSSES
+
+
+def _project_loader(loader: object) -> np.ndarray | None:
+    """Return the projections of a list of batches, or of the rows of a loader's `dataset`. None if unknown."""
+    if not (hasattr(loader, "dataset") or isinstance(loader, list | tuple)):
+        return None
+
+    # Another sampler may mean anything by its `indices`, such as those of the present pass.
+    sampler = getattr(loader, "sampler", None)
+    indices = getattr(sampler, "indices", None) if type(sampler).__name__ == "SubsetRandomSampler" else None
+    return _project_data_set(getattr(loader, "dataset", loader), _as_indices(indices))
+
+
+def _list_loader_inputs(loader: object) -> list[tuple[str, object]]:
+    """List the inputs of a generator or an iterable. A data set with an index has none but its rows."""
+    source = getattr(loader, "dataset", loader)
+    return [] if hasattr(source, "__len__") and not hasattr(source, "__iter__") else list(list_inputs(source))
+
+
+def _project_inputs(loader: object) -> np.ndarray | None:
+    """Return the projections of the one loader that an iterable wraps, or else of the largest table that it holds."""
+    values = [value for _, value in _list_loader_inputs(loader)]
+    wrapped_loaders = [value for value in values if hasattr(value, "batch_sampler")]
+    if wrapped_loaders:
+        return _project_loader(wrapped_loaders[0]) if len(wrapped_loaders) == 1 else None
+
+    arrays = [value for value in values if _is_in_memory(value) and _shape(value)[:1] >= (_MIN_HELD_ROWS,)]
+    tables = [array for array in arrays if not _may_be_indices(array)]
+    if not tables:
+        return None
+    size = _shape(max(tables, key=lambda table: math.prod(_shape(table))))[0]
+    return _project_arrays([array for array in arrays if _shape(array)[0] == size and not _is_permutation(array)], None)
+
+
+def _shape(array: PyTree) -> tuple[int, ...]:
+    return tuple(array.shape)
+
+
+def _may_be_indices(array: PyTree) -> bool:
+    """Whether an array has the dtype of indices, which a loader may draw anew."""
+    return str(getattr(array, "dtype", "")).endswith(("int32", "int64"))
 
 
 def _project_data_set(data: PyTree, rows: np.ndarray | None) -> np.ndarray | None:

@@ -20,7 +20,14 @@ from ..checkpoints.array_file import reporting_damaged_file
 from ..checkpoints.checkpoint import CheckpointManager
 from ..checkpoints.resume import VerifiedCheckpoint
 from ..checkpoints.saved_run import SavedRun
-from ..checkpoints.stream_identity import MAX_TESTED_BATCHES, fits_no_batch, has_other_rows, summarize_rows
+from ..checkpoints.stream_identity import (
+    MAX_TESTED_BATCHES,
+    fits_no_batch,
+    has_other_rows,
+    hash_selection,
+    summarize_rows,
+    unconfirmed_data_error,
+)
 from ..compilation._bounded_jit import BoundedCacheJit
 from ..errors import InputError, warn_user
 from ..objectives import model_state
@@ -246,6 +253,8 @@ class StreamRun(RunExecutor):
         carry, _, _ = resumed.restore_loop_state()
         if differing_part := self._find_other_data_or_loss(saved, run_header, carry.state.x):
             raise checkpoint_mismatch_error(saved.path.parent, differing_part)
+        if self._is_finished(saved, carry) and not self._confirms_data(saved):
+            raise unconfirmed_data_error(saved.path.parent)
         if not self._reader.seek(saved.about.get("position")):
             warn_user("checkpoint: the loader cannot tell its position, so the run continues with its first batch")
         return resumed
@@ -279,6 +288,24 @@ class StreamRun(RunExecutor):
             return "loss"
         return "data set or loss" if fits_no_batch(self._losses_of_first_batches(x), history, last_loss) else None
 
+    def _is_finished(self, saved: SavedRun, carry: Carry) -> bool:
+        """Whether the stored run has done all that this call asks for, or as much of it as its stream allowed."""
+        unreached_limit = saved.about.get("stream", {}).get("unreached_limit", 0)
+        return max(int(carry.step), unreached_limit) >= self.steps or not carry.monitor.is_running
+
+    def _confirms_data(self, saved: SavedRun) -> bool:
+        """Whether a stream that shows no difference from a checkpoint has given evidence of the same data."""
+        stored = saved.about.get("stream")
+        if stored is None:  # The checkpoint has nothing to compare.
+            return True
+        knows_rows = all(np.size(summary) for summary in (*stored["rows"], *self._row_summaries))
+        has_same_rows = knows_rows and stored.get("selections") == self._selections
+        has_same_batch = has_arrays(saved.about["summaries"]["data"], self.leaves_and_static[0][self._batch_slice])
+
+        team = ProcessTeam((self.leaves_and_static[0], self.x))
+        (is_confirmed,) = team.max_over_processes(team.is_primary and (has_same_rows or has_same_batch))
+        return bool(is_confirmed)
+
     def _reproduces_losses(self, history: list[float], last_loss: float, x: PyTree) -> bool:
         """Whether the first batch has its losses of the checkpoint, at the start and at the stored point `x`."""
         initial_loss = history[0] if history else math.nan
@@ -311,6 +338,10 @@ class StreamRun(RunExecutor):
     def _row_summaries(self) -> list[np.ndarray]:
         return [summarize_rows(loader) for loader in self._reader.loaders]
 
+    @functools.cached_property
+    def _selections(self) -> list[int]:
+        return [hash_selection(loader) for loader in self._reader.loaders]
+
     @property
     def _batch_shapes(self) -> str:
         return str([(array.shape, str(array.dtype)) for array in self.leaves_and_static[0][self._batch_slice]])
@@ -327,6 +358,8 @@ class StreamRun(RunExecutor):
     def _extra_header_fields(self, x: PyTree) -> dict[str, object]:
         stream = {
             "rows": [summary.tolist() for summary in self._row_summaries],
+            "unreached_limit": int(self._requested_steps) if self.steps < self._requested_steps else 0,
+            "selections": self._selections,
             "shapes": self._batch_shapes,
             "program": self._program_hash,
             "last_loss": self._compute_loss(x),
@@ -337,7 +370,7 @@ class StreamRun(RunExecutor):
         self, checkpoint_manager: CheckpointManager | None, loop: HostLoop
     ) -> tuple[VerifiedCheckpoint | None, bool]:
         if checkpoint_manager is not None:
-            _ = self._row_summaries, self._program_hash  # Steps may change what the user's objects hold.
+            _ = self._row_summaries, self._selections, self._program_hash  # Steps may change the user's objects.
         return super()._load_checkpoint(checkpoint_manager, loop)
 
 

@@ -195,7 +195,9 @@ class ModuleSite:
         }
 
     def summarize_data(self) -> np.ndarray:
-        return summarize_rows(self._source)
+        """Summarize the rows that the node holds in memory, or else its first batch."""
+        summary = summarize_rows(self._source)
+        return summary if summary.size else summarize_rows(self._data.sample(1))
 
     def probe_loss(self) -> tuple[np.ndarray, float]:
         self._loss.buffers.values = {}  # those of the initial module; each message brings the present ones

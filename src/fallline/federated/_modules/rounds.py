@@ -23,7 +23,9 @@ from ...core.checkpoints.stream_identity import (
     fits_no_batch,
     has_other_loss,
     has_other_rows,
+    hash_selection,
     summarize_rows,
+    unconfirmed_data_error,
 )
 from ...core.errors import InputError, check_choice, check_count
 from ...core.models.tensors import arrays_by_path, as_array, import_torch, is_tensor
@@ -68,6 +70,7 @@ class Carry(NamedTuple):
     first_batches: np.ndarray = np.zeros(0, np.uint32)  # the checksums of all monitored clients
     probed_rows: np.ndarray = np.zeros((0, 0))  # these two are from `probe_loss`
     probed_loss: np.ndarray = np.zeros(0)
+    selections: np.ndarray = np.zeros(0, np.uint32)  # the `hash_selection` of each loader
 
 
 class RoundLoop:
@@ -130,7 +133,7 @@ class RoundLoop:
                 get_point=self._read_point,
                 identity=checkpoint_identity,
                 template=self._make_template,
-                verify=self._check_same_run,
+                verify=lambda resumed: self._check_same_run(resumed, rounds),
             )
 
         # The final state may come straight from a checkpoint, so the buffers and the loaders must be set from it.
@@ -239,6 +242,7 @@ class RoundLoop:
                 first_batches=np.array(checksums, np.uint32),
                 probed_rows=probed_rows,
                 probed_loss=np.array([probed_loss]),
+                selections=np.array([hash_selection(data.loader) for data in self._loaders], np.uint32),
             )
         return self._compute_metric(carry)
 
@@ -246,7 +250,11 @@ class RoundLoop:
         """Return the form of a stored carry. What a release up to 0.10.0 has not stored stays empty."""
         summaries = [np.zeros((0, 0)) for _ in self.initial_carry.row_summaries]
         return self.initial_carry._replace(
-            row_summaries=summaries, first_batches=np.zeros(0), probed_rows=np.zeros((0, 0)), probed_loss=np.zeros(0)
+            row_summaries=summaries,
+            first_batches=np.zeros(0),
+            probed_rows=np.zeros((0, 0)),
+            probed_loss=np.zeros(0),
+            selections=np.zeros(0),
         )
 
     def _monitored_data(self) -> list[ArrayData | LoaderData]:
@@ -306,11 +314,23 @@ class RoundLoop:
         for loader, position in zip(self._loaders, positions, strict=True):
             loader.position = position
 
-    def _check_same_run(self, resumed: StateLoop[Carry]) -> None:
+    def _check_same_run(self, resumed: StateLoop[Carry], rounds: int) -> None:
         """Raise `InputError` if the loop was restored from a run with another loss, or with other data in loaders."""
         assert self._checkpoint is not None
         if differing_part := self._find_other_data_or_loss(resumed.state, resumed.history.get("value", np.zeros(0))):
             raise checkpoint_mismatch_error(Checkpoint.of(self._checkpoint).folder, differing_part)
+        is_finished = int(resumed.state.state.rounds) >= rounds or resumed.state.met_rule_index != NO_STOPPING_RULE
+        if is_finished and not self._confirms_data(resumed.state):
+            raise unconfirmed_data_error(Checkpoint.of(self._checkpoint).folder)
+
+    def _confirms_data(self, stored: Carry) -> bool:
+        """Whether loaders that show no difference from the `stored` carry have given evidence of the same data."""
+        present = self.initial_carry
+        if not len(stored.first_batches):  # The checkpoint has nothing to compare.
+            return True
+        knows_rows = all(np.size(summary) for summary in (*stored.row_summaries, *present.row_summaries))
+        has_same_rows = knows_rows and np.array_equal(stored.selections, present.selections)
+        return has_same_rows or np.array_equal(stored.first_batches, present.first_batches)
 
     def _find_other_data_or_loss(self, stored: Carry, history: np.ndarray) -> str | None:
         """Name what differs from the run with the `stored` carry, whose loss of each round is in `history`."""
