@@ -240,6 +240,25 @@ def test_a_dask_cluster_measures_the_noise():
     assert not any("worker" in warning for warning in found.warnings)
 
 
+def test_the_iterators_of_a_map_are_released_before_the_search_returns():
+    """That of Dask then calls its client, which fails once the user has closed it."""
+    open_iterators = []
+
+    def slowly_closing_map(function, items):
+        open_iterators.append(items)
+        try:
+            yield from map(function, items)
+        finally:
+            time.sleep(0.02)
+            open_iterators.pop()
+
+    random = np.random.default_rng(0)
+    fl.blackbox.search(
+        lambda x: x @ x + 0.1 * random.normal(), [-1] * 2, [1] * 2, calls=300, workers=slowly_closing_map
+    )
+    assert not open_iterators
+
+
 # ---- how many processes, and what they get
 
 

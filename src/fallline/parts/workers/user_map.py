@@ -39,7 +39,9 @@ def submit_to_map(
             except BaseException as error:  # A lost worker raises what its library likes, also a cancellation.
                 future.set_exception(error)
 
-    threading.Thread(target=serve_requests, daemon=True).start()
+    reader = threading.Thread(target=serve_requests, daemon=True)
+    reader.start()
+    future = None
     try:
         for item in items:
             future = Future[Reply[_Result]]()
@@ -48,6 +50,11 @@ def submit_to_map(
     finally:
         requests.put(None)
         runner.drop()
+
+        # The iterator of a `map` may still talk to its cluster when it is released, which must happen before the
+        # user closes that cluster. Only a thread that waits for a dropped task is left behind.
+        if future is None or future.done():
+            reader.join()
 
 
 class _Task(Generic[_Item]):
