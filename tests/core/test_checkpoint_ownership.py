@@ -11,6 +11,7 @@ import tracemalloc
 import jax.numpy as jnp
 import numpy as np
 import optax
+import pandas as pd
 import pytest
 import scipy.optimize
 from numpy.testing import assert_allclose
@@ -92,6 +93,13 @@ def month_by_argument(month, seed):
     yield from augment(TABLE[month::2], seed)
 
 
+def month_in_data_frame(month, seed):
+    def batches(frame):
+        yield from augment(frame[["a", "b", "y"]].to_numpy(), seed)
+
+    return batches(pd.DataFrame(TABLE[month::2], columns=["a", "b", "y"]).assign(city="Oslo"))
+
+
 class MonthInAttribute:
     def __init__(self, month, seed):
         self.rows, self.seed = TABLE[month::2], seed
@@ -117,7 +125,7 @@ def test_a_finished_run_tells_another_month_from_another_shuffle(run, load, tmp_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("load", [month_in_memory, MonthInAttribute])
+@pytest.mark.parametrize("load", [month_in_memory, month_in_data_frame, MonthInAttribute])
 def test_an_unfinished_run_refuses_another_month(load, tmp_path):
     train(tmp_path, load(0, seed=0), steps=50)
     with pytest.raises(fl.InputError, match="its data set is different"):

@@ -81,7 +81,7 @@ def test_frozen_parameters_must_not_record_the_examples(max_norm):
     model = torch.nn.Sequential(table, torch.nn.Linear(2, 1))
     arguments = lambda model, batch: model(batch)[:, 0], model, [torch.arange(5)], fl.distributed.diff2()
     if max_norm is None:
-        assert fl.federated.train(*arguments, rounds=1).success
+        assert fl.federated.train(*arguments, rounds=1).state.rounds == 1
         table.register_forward_hook(lambda layer, tokens, _: layer.weight.data.index_fill_(0, *tokens, 0)[tokens])
     with pytest.raises(fl.InputError, match=r"changes the frozen parameters 0\.weight"):
         fl.federated.train(*arguments, rounds=1)

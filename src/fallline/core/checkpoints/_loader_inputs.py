@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Iterable, Iterator, Mapping
 from typing import cast
 
-__all__ = ["list_inputs"]
+__all__ = ["is_torch_loader", "list_inputs"]
 
 _MAX_DEPTH = 4  # as for a generator over a wrapper of a data set with a tuple of arrays; the limit also ends cycles
 _MAX_COLUMNS = 1000  # A longer tuple or dictionary holds rows, and walking through it would be slow.
@@ -21,6 +21,11 @@ def list_inputs(source: object, name: str = "", depth: int = _MAX_DEPTH) -> Iter
         return
     for part_name, part in parts.items():
         yield from list_inputs(part, f"{name}.{part_name}", depth - 1)
+
+
+def is_torch_loader(value: object) -> bool:
+    """Whether a value is a `DataLoader`. This neither imports PyTorch nor calls a user's `__getattr__`."""
+    return inspect.getattr_static(value, "batch_sampler", value) is not value
 
 
 def _list_parts(source: object) -> Mapping[object, object] | None:
@@ -39,7 +44,7 @@ def _list_parts(source: object) -> Mapping[object, object] | None:
             return None
         return items if isinstance(items, dict) else dict(enumerate(items))
 
-    is_leaf = hasattr(type(source), "__array__") or hasattr(source, "batch_sampler")
+    is_leaf = hasattr(type(source), "__array__") or is_torch_loader(source)
     if isinstance(source, Iterable) and hasattr(source, "__dict__") and not is_leaf:
         changing_names = _find_reassigned_attributes(type(cast(object, source)))
         return {name: value for name, value in vars(source).items() if name not in changing_names}

@@ -27,7 +27,7 @@ from ..errors import InputError
 from ..models.tensors import is_tensor
 from ..running.hosts import is_multiprocess_array
 from ._identity import SUMMARY_TOLERANCE, as_array, pseudorandom_entries
-from ._loader_inputs import list_inputs
+from ._loader_inputs import is_torch_loader, list_inputs
 
 __all__ = [
     "LOSS_ROUNDING",
@@ -149,7 +149,7 @@ def _list_loader_inputs(loader: object) -> list[tuple[str, object]]:
 def _project_inputs(loader: object) -> np.ndarray | None:
     """Return the projections of the one loader that an iterable wraps, or else of the largest table that it holds."""
     values = [value for _, value in _list_loader_inputs(loader)]
-    wrapped_loaders = [value for value in values if hasattr(value, "batch_sampler")]
+    wrapped_loaders = [value for value in values if is_torch_loader(value)]
     if wrapped_loaders:
         return _project_loader(wrapped_loaders[0]) if len(wrapped_loaders) == 1 else None
 
@@ -210,8 +210,9 @@ def _project_arrays(arrays: Sequence[PyTree], rows: np.ndarray | None) -> np.nda
     """Return the products of some `rows` of each array with a fixed vector, in a column for each array of numbers."""
     columns = list[np.ndarray]()
     for array in arrays:
-        values = np.asarray(as_array(array))
-        if values.dtype.kind in "OSUMm" or values.dtype.names or values.ndim == 0:
+        is_data_frame = hasattr(type(array), "select_dtypes")
+        values = np.asarray(as_array(array.select_dtypes("number") if is_data_frame else array))
+        if values.dtype.kind in "OSUMm" or values.dtype.names or values.ndim == 0 or 0 in values.shape[1:]:
             continue
         indices = np.arange(len(values)) if rows is None else rows
         row_size = math.prod(values.shape[1:])
@@ -237,8 +238,10 @@ def _is_in_memory(value: PyTree) -> bool:
     """Whether a value is a dense array, tensor or table that this process can read without touching a disk."""
     if is_tensor(value):
         return str(value.layout) == "torch.strided" and not (value.is_meta or value.is_nested)
-    is_array = isinstance(value, np.ndarray | np.generic | jax.Array) or hasattr(type(value), "iloc")
-    return is_array and not (isinstance(value, np.memmap) or is_multiprocess_array(value) or is_random_key(value))
+    if isinstance(value, jax.Array):
+        return not (is_multiprocess_array(value) or is_random_key(value))
+    is_array = isinstance(value, np.ndarray | np.generic) or hasattr(type(value), "iloc")
+    return is_array and not isinstance(value, np.memmap)
 
 
 def _is_long_list(node: object, size: int) -> bool:
