@@ -83,7 +83,9 @@ def test_the_first_call(name: str):
     row = catalog()[name]
     with jax.enable_x64(False):
         problem, start, is_regression = first_problem(row)
-        solution = minimize(problem, start, first_call(row), steps=FEWER_STEPS.get(name, STEPS), key=0)
+        solver = first_call(row)
+        record = problem.measures if solver.is_private else None  # A private run computes its loss only on request.
+        solution = minimize(problem, start, solver, steps=FEWER_STEPS.get(name, STEPS), key=0, record=record)
     before = float(solution.history["value"][0])
     after = float(solution.value)
     assert after < before, f"{name}: the loss went from {before} to {after}"

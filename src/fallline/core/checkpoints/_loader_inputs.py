@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dis
 import inspect
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sized
 from typing import cast
 
 __all__ = ["is_torch_loader", "list_inputs"]
@@ -14,7 +14,7 @@ _MAX_COLUMNS = 1000  # A longer tuple or dictionary holds rows, and walking thro
 
 
 def list_inputs(source: object, name: str = "", depth: int = _MAX_DEPTH) -> Iterator[tuple[str, object]]:
-    """Yield the innermost values that `source` holds, each with its name. A loader of PyTorch counts as one value."""
+    """Yield the innermost values that `source` holds, each with its name. A `DataLoader` with a length is one value."""
     parts = _list_parts(source) if depth else None
     if parts is None:
         yield name, source
@@ -36,6 +36,9 @@ def _list_parts(source: object) -> Mapping[object, object] | None:
         names = [*arguments.args, arguments.varargs, arguments.keywords, *frame.f_code.co_freevars]
         global_values = {name: frame.f_globals[name] for name in frame.f_code.co_names if name in frame.f_globals}
         return {**global_values, **{name: arguments.locals[name] for name in names if name in arguments.locals}}
+    if is_torch_loader(source):
+        dataset = vars(source).get("dataset")
+        return {"dataset": dataset} if isinstance(dataset, Iterable) and not isinstance(dataset, Sized) else None
     if inspect.ismethod(source):
         return {"self": source.__self__}
     if isinstance(source, tuple | dict):
@@ -44,8 +47,7 @@ def _list_parts(source: object) -> Mapping[object, object] | None:
             return None
         return items if isinstance(items, dict) else dict(enumerate(items))
 
-    is_leaf = hasattr(type(source), "__array__") or is_torch_loader(source)
-    if isinstance(source, Iterable) and hasattr(source, "__dict__") and not is_leaf:
+    if isinstance(source, Iterable) and hasattr(source, "__dict__") and not hasattr(type(source), "__array__"):
         changing_names = _find_reassigned_attributes(type(cast(object, source)))
         return {name: value for name, value in vars(source).items() if name not in changing_names}
     return None
