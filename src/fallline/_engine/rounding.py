@@ -7,6 +7,7 @@ from jaxtyping import Array
 
 __all__ = [
     "LANCZOS_STEP_ERROR_IN_EPSILONS",
+    "MIN_RESOLVED_STEP",
     "NEAR_UNDERFLOW",
     "POINT_ERROR_IN_EPSILONS",
     "RESOLUTION_IN_EPSILONS",
@@ -23,6 +24,7 @@ SUM_ERROR_IN_EPSILONS = 100
 POINT_ERROR_IN_EPSILONS = 30
 
 RESOLUTION_IN_EPSILONS = 100  # A shorter length, relative to the point, is lost in rounding.
+MIN_RESOLVED_STEP = 1e-9  # relative length of Newton's step below which differences give no more digits
 LANCZOS_STEP_ERROR_IN_EPSILONS = 10  # the error that each step adds to a Ritz value, relative to ‖H‖
 NEAR_UNDERFLOW = 1e-140  # a tiny value: steps stall from about 1e-153 on, where the squares of derivatives underflow
 

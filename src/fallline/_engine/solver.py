@@ -489,7 +489,8 @@ def _may_gain_from_newton(run: Run, certificate: Certificate, problem: HostProbl
     if problem.route.descends_first:
         return True
     has_saved_hessians = "trust-region" not in run.status.algorithm_ids or bool(run.scalars.get("has_idle_directions"))
-    return descends_by_differences(problem) and has_saved_hessians and certificate.obstacle != "kink"
+    can_resolve = certificate.obstacle != "kink" and problem.objective.function.has_matrices(run.x)
+    return descends_by_differences(problem) and has_saved_hessians and can_resolve
 
 
 def _is_unresolved(certificate: Certificate) -> bool:

@@ -15,7 +15,7 @@ from ..problem.functions import MAX_DENSE_VARIABLES
 from ..problem.matrices import MAX_SMALL_MATRIX_ROWS, Matrix, dense
 from ..problem.objectives import Squares
 from ..problem.problem import HostProblem
-from ..rounding import NEAR_UNDERFLOW, vanishing_level
+from ..rounding import MIN_RESOLVED_STEP, NEAR_UNDERFLOW, vanishing_level
 from .factorized import FactorizedModel
 from .idle_directions import without_idle_directions
 from .line_search import shorten_step
@@ -33,7 +33,6 @@ _MAX_CRAWLING_GAIN = 1e-3  # relative, in so many iterations; a hard fit that fo
 _LARGE_RESIDUAL_GAIN = 0.2
 _MAX_STEPS_AT_ZERO = 200  # iterations toward a degenerate zero after nothing is left of the first value
 _SETTLED_SCALE_RATIO = 2.0  # factor by which no scale changes in the last of the first sweeps
-_MIN_RESOLVED_STEP = 1e-9  # relative length of Newton's step below which differences give no more digits
 # of equilibration at the first point, enough for 20 decades; later points take one more each
 _FIRST_EQUILIBRATION_SWEEPS = 6
 
@@ -154,7 +153,7 @@ def _is_below_resolution(oracle: _HostOracle, current: Iterate, trial: TrialStep
     """Return whether a scalar objective with finite differences has a Newton step too short to give more digits."""
     is_newton_step = trial.is_convex and not trial.on_boundary
     if oracle.objective.function.uses_differences and not oracle.is_least_squares and is_newton_step:
-        return bool(np.all(np.abs(trial.step) <= _MIN_RESOLVED_STEP * np.minimum(np.abs(current.x), 1)))
+        return bool(np.all(np.abs(trial.step) <= MIN_RESOLVED_STEP * np.minimum(np.abs(current.x), 1)))
     return False
 
 
