@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -62,7 +61,6 @@ class Numerical(Function):
     - `lower`, `upper`: the bounds of x, within which the differences stay.
     - `jacobian(x)`, `curvature(x, weights)`, `product(x, weights, v)`: derivatives in closed form. The curvature is the
       Hessian of the weighted sum of the outputs, and the product multiplies it with v.
-    - `pattern`: the sparsity of the Jacobian.
     - `magnitude`: the norm of the terms that cancel in the function, such as the targets of residuals.
     - `is_scalar`: whether the function is an objective, whose first derivatives vanish where they matter most.
     """
@@ -76,7 +74,6 @@ class Numerical(Function):
         jacobian: Callable[[np.ndarray], Matrix] | None = None,
         curvature: Callable[[np.ndarray, np.ndarray], Matrix] | None = None,
         product: Callable[[np.ndarray, np.ndarray, np.ndarray], np.ndarray] | None = None,
-        pattern: Matrix | None = None,
         magnitude: float = 0.0,
         is_scalar: bool = False,
     ):
@@ -89,9 +86,6 @@ class Numerical(Function):
         self.given_jacobian = jacobian
         self.given_curvature = curvature
         self.given_product = product
-
-        # A pattern is of use only if the optional library that colors it is installed.
-        self.pattern = None if pattern is None or not import_asdex() else pattern
         self.uses_differences = curvature is None and product is None
 
         self._has_succeeded_once = False
@@ -199,7 +193,7 @@ class Numerical(Function):
             "errors": self._column_errors.copy(),
             "noise": np.array(self._value_noise),
         }
-        if self.given_jacobian is None and self.pattern is None and "jacobian" in self._cache:
+        if self.given_jacobian is None and "jacobian" in self._cache:
             point, memory["jacobian"] = self._cache["jacobian"]  # with today's steps it would come out differently
             memory["point"] = np.frombuffer(point)
         return memory | join_sections({"hessian": self._last_hessian._asdict() if self._last_hessian else {}})
@@ -221,9 +215,7 @@ class Numerical(Function):
     def jacobian(self, x: np.ndarray) -> Matrix:
         if self.given_jacobian is not None:
             return self._cached("jacobian", x, lambda x: self.given_jacobian(x.copy()).copy())  # type: ignore[misc]
-        return self._cached(
-            "jacobian", x, self._dense_differences if self.pattern is None else self._sparse_differences
-        )
+        return self._cached("jacobian", x, self._differenced_jacobian)
 
     def rough_jacobian(self, x: np.ndarray, step: np.ndarray | float = FLOAT64_EPS**0.5) -> Matrix:
         """Return the user's Jacobian if there is one, or else a cheap one from one-sided differences.
@@ -256,7 +248,7 @@ class Numerical(Function):
         self.jacobian(x)
         return self._column_errors
 
-    def _dense_differences(self, x: np.ndarray) -> np.ndarray:
+    def _differenced_jacobian(self, x: np.ndarray) -> Matrix:
         """Return the Jacobian by adaptive differences in each variable, and store the steps and the errors."""
         values = self.values(x)
         noise = self._bound_value_error(x, values)
@@ -273,8 +265,7 @@ class Numerical(Function):
         return self.output_epsilon * float(np.linalg.norm(np.abs(jacobian) @ np.abs(x)))
 
     def short_step_jacobian(self, x: np.ndarray) -> Matrix:
-        has_adaptive_steps = self.given_jacobian is None and self.pattern is None
-        return self._cached("short steps", x, self._short_differences) if has_adaptive_steps else self.jacobian(x)
+        return self.jacobian(x) if self.given_jacobian else self._cached("short steps", x, self._short_differences)
 
     def _short_differences(self, x: np.ndarray) -> np.ndarray:
         """Return the Jacobian from stencils of five points that fit within one usual step on each side of `x`."""
@@ -343,57 +334,13 @@ class Numerical(Function):
             function, x, values_at_x, i, noise, uses_five_points=uses_five_points, bounds=bounds, first_step=step
         )
 
-    @functools.cached_property
-    def _coloring(self) -> Coloring:
-        return Coloring.of_jacobian(self.pattern, by_columns=True)
-
-    def _sparse_differences(self, x: np.ndarray) -> Matrix:
-        """Return the sparse Jacobian by finite differences of second order, and store the steps.
-
-        Columns that have no nonzero row in common get the same color, and their variables move together. With the step
-        h and the change Δ(t) = F(x + t) − F(x) of this function F, the derivative is
-
-            (Δ(h) − Δ(−h)) / 2h     if both sides are within the bounds,
-            (4Δ(h) − Δ(2h)) / 2h    otherwise, with h toward the interior.
-        """
-        # ε^(1/3) is the best relative step for second order. A third of the bounds' width leaves room for 2h.
-        steps = np.minimum(FLOAT64_EPS ** (1 / 3) * np.maximum(np.abs(x), 1), (self.upper - self.lower) / 3)
-        is_central = np.minimum(x - self.lower, self.upper - x) >= steps
-        signs = np.where(self.upper - x >= x - self.lower, 1, -1)  # toward the side with more room
-        coloring = self._coloring
-        values_at_x = self.values(x)
-
-        def changes_over(offsets: np.ndarray) -> Matrix:
-            """Return the sparse matrix of the changes of each output when each variable moves by its offset."""
-            # Each row of `coloring.seeds` is the 0/1 mask of one color.
-            return coloring.matrix(
-                np.array(
-                    [
-                        self.probe(self.clip_to_bounds(x + color_mask * offsets)) - values_at_x
-                        for color_mask in coloring.seeds
-                    ]
-                )
-            )
-
-        # Compute Δ(h), and then Δ(−h) or Δ(2h). Both matrices have the same pattern, so their stored entries (`data`)
-        # can be combined directly. The first matrix is then overwritten with the derivatives.
-        matrix = changes_over(signs * steps)
-        first_changes = matrix.data
-        second_changes = changes_over(signs * steps * np.where(is_central, -1, 2)).data
-        columns = matrix.indices  # the column of each stored entry
-        signed_steps = signs * np.where(steps > 0, steps, np.inf)  # a fixed variable gets the derivative 0
-        numerators = np.where(is_central[columns], first_changes - second_changes, 4 * first_changes - second_changes)
-        matrix.data = numerators / (2 * signed_steps[columns])
-        self.difference_steps = steps
-        return matrix
-
     # ---- second derivatives ------------------------------------------------------------------------
 
     def curvature(self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None = None) -> Matrix:
         """Return the Hessian H of weights · F, or BᵀHB for a basis B: as given, from products, or by differences."""
         if self.is_scalar and self.uses_differences and self.given_jacobian is None and basis is None:
             if not (self._last_hessian and self._last_hessian.holds_at(x)):
-                steps = self._choose_second_difference_steps(x)
+                steps = self.second_difference_steps(x)
                 self._last_hessian = _DifferencedHessian(x, steps, self._differenced_curvature(x, np.ones(1), None, 1))
             return weights[0] * self._last_hessian.matrix
         if self.uses_differences:
@@ -418,7 +365,7 @@ class Numerical(Function):
         """Return the rounding error of each second difference of values, which a comparison of two steps may miss."""
         if not self.uses_differences or self.given_jacobian is not None:
             return np.zeros(len(x))
-        steps = self._choose_second_difference_steps(x)
+        steps = self.second_difference_steps(x)
         return self._value_error / np.where(steps > 0, steps, np.inf) ** 2
 
     def products(self, x: np.ndarray, weights: np.ndarray) -> Callable[[np.ndarray], np.ndarray]:
@@ -451,8 +398,7 @@ class Numerical(Function):
         if basis is None and len(x) <= MAX_DENSE_VARIABLES and not weights.any():  # as for inactive constraints
             return np.zeros((len(x), len(x)))
 
-        has_cheap_jacobian = self.given_jacobian is not None or self.pattern is not None
-        if not has_cheap_jacobian:
+        if self.given_jacobian is None:
             return self._hessian_from_values(x, weights, basis, step_factor)
         jacobian = self.jacobian(x)
         if self.is_scalar and basis is None:
@@ -486,14 +432,11 @@ class Numerical(Function):
 
     def _choose_steps_for_jacobian(self, x: np.ndarray, jacobian: Matrix, step_factor: float) -> np.ndarray:
         """Return each variable's step for differences of the Jacobian at `x`, multiplied by `step_factor`."""
-        # This method is used in two cases: the user has given the Jacobian, or the user has given only its sparsity
-        # `pattern`. In the second case, the Jacobian itself comes from differences.
-        has_exact_jacobian = self.pattern is None
         length_scales = np.maximum(np.abs(x), 1)
 
         # Shorten the length scale of a sensitive variable to (size of the function) / ‖its column of J‖. This is the
         # distance over which the variable changes the function by the function's own size.
-        if has_exact_jacobian and is_dense(jacobian):
+        if is_dense(jacobian):
             column_norms = np.linalg.norm(jacobian, axis=0)
             size_of_terms = np.linalg.norm(self.values(x)) + self.magnitude  # including the terms that cancel
             typical_contribution = np.median(column_norms * np.abs(x))  # of one variable xᵢ to the output
@@ -502,10 +445,7 @@ class Numerical(Function):
             # Where both x and the function are 0 up to rounding, their sizes give no length.
             if self.magnitude or function_size > FLOAT64_EPS**0.5 * np.median(column_norms):
                 length_scales = np.fmin(length_scales, function_size / column_norms)
-
-        # A Jacobian that itself comes from differences needs longer steps.
-        exponent = 1 / 3 if has_exact_jacobian else 1 / 4
-        return step_factor * FLOAT64_EPS**exponent * length_scales
+        return step_factor * FLOAT64_EPS ** (1 / 3) * length_scales
 
     def _hessian_from_gradients(self, x: np.ndarray, weights: np.ndarray, step_factor: float) -> np.ndarray:
         """Return the Hessian of the weighted objective at `x`, from differences of the given gradient.
@@ -563,12 +503,12 @@ class Numerical(Function):
 
     def _hessian_from_values(
         self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None, step_factor: float
-    ) -> np.ndarray:
+    ) -> Matrix:
         """Return the Hessian H of the weighted sum of the outputs at `x`, from second differences of the values.
 
         With a `basis` B of columns, return BᵀHB. All steps are multiplied by `step_factor`.
         """
-        variable_steps = step_factor * self._choose_second_difference_steps(x)
+        variable_steps = step_factor * self.second_difference_steps(x)
 
         # The directions are the rows of this matrix. A fixed variable has the step 0, and does not move.
         all_directions = np.eye(len(x)) if basis is None else basis.T
@@ -595,7 +535,7 @@ class Numerical(Function):
         )
         return offset_products / np.outer(rescaling_factors, rescaling_factors)
 
-    def _choose_second_difference_steps(self, x: np.ndarray) -> np.ndarray:
+    def second_difference_steps(self, x: np.ndarray) -> np.ndarray:
         """Return each variable's step for second differences at `x`, derived from its step for first differences."""
         if self._last_hessian and self._last_hessian.holds_at(x):  # Its error needs the steps that it was made with.
             return self._last_hessian.steps
@@ -607,7 +547,7 @@ class Numerical(Function):
         steps = np.minimum(steps, max_steps)
         if self.is_scalar and self.output_epsilon == _FLOAT32_EPS:
             return self._cached("second steps", np.append(x, steps), lambda _: self._shorten_for_float32(x, steps))
-        if not self.is_scalar and self.pattern is None:
+        if not self.is_scalar:
             key = np.append(x, steps)
             return self._cached("second steps", key, lambda _: self._lengthen_where_flat(x, steps, max_steps))
         return steps

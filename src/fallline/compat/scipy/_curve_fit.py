@@ -65,10 +65,10 @@ def curve_fit(
     bands and intervals.
 
     **Returns:** `(popt, pcov)`, or with `full_output` `(popt, pcov, infodict, mesg, ier)` as in SciPy. `infodict` also
-    has the `certificate`.
+    has the `certificate`, or None if `maxfev` has left no room for it.
     Parameters that the data do not determine have infinite variances.
 
-    **Raises:** `InputError`, a `ValueError`, for arguments that cannot be used; `RuntimeError` after `maxfev` steps.
+    **Raises:** `InputError`, a `ValueError`, for arguments that cannot be used; `RuntimeError` after `maxfev` calls.
 
     **Example:**
 
@@ -127,7 +127,8 @@ def curve_fit(
     if not full_output:
         return result.x, covariance
 
-    information = {"nfev": result.nfev, "fvec": result.fun, "certificate": result.certificate}
+    certificate = None if result.nfev == max_nfev and solved.certificate is None else result.certificate
+    information = {"nfev": result.nfev, "fvec": result.fun, "certificate": certificate}
     if imitates_minpack:
         information |= _minpack_fields(problem, result.x, point_count)
     return result.x, covariance, information, result.message, result.status

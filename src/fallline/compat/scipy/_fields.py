@@ -15,8 +15,10 @@ from ..._engine.problem.active_set import ActiveSetModel
 from ..._engine.problem.functions import MAX_DENSE_VARIABLES, Stacked
 from ..._engine.problem.matrices import dense
 from ..._engine.problem.problem import Constraints, HostProblem
+from ..._engine.solver import MIN_RELATIVE_DECREASE
+from ...core.results.certificate import Certificate, Verdict
 
-__all__ = ["InverseHessian", "Result", "compute_point_fields"]
+__all__ = ["InverseHessian", "Result", "compute_point_fields", "detect_changed_function"]
 
 # The fields that a `Result` computes when one of them is first read.
 _DEFERRED_FIELDS = frozenset(
@@ -56,6 +58,25 @@ class Result(OptimizeResult):
     def __reduce__(self) -> tuple[type[OptimizeResult], tuple[dict[str, object]]]:
         self._complete()
         return OptimizeResult, (dict(self),)
+
+
+def detect_changed_function(problem: HostProblem, x: np.ndarray, value: float) -> Certificate | None:
+    """Return an inconclusive certificate if the objective no longer has this `value` at `x`, and otherwise None."""
+    # Evaluate another point first, so that the value at `x` cannot come from a cache.
+    problem.objective.plain_value(problem.flat_start)
+    current_value = problem.objective.plain_value(x)
+    if np.isclose(current_value, value, rtol=10 * MIN_RELATIVE_DECREASE, atol=MIN_RELATIVE_DECREASE**2):
+        return None
+    return Certificate(
+        verdict=Verdict.INCONCLUSIVE,
+        reason="the function has changed since the run: read the certificate before its data change",
+        x=x,
+        value=value,
+        gradient_norm=np.nan,
+        gradient_scale=np.nan,
+        tolerance=MIN_RELATIVE_DECREASE,
+        dimension=len(x),
+    )
 
 
 class InverseHessian(LbfgsInvHessProduct):

@@ -25,12 +25,11 @@ from ..._engine.solver import DEFAULT_STEPS, MIN_RELATIVE_DECREASE, DefaultSolve
 from ...core.arrays.inputs import detached
 from ...core.errors import InputError, check_count, check_nonnegative
 from ...core.objectives.constraint_forms import list_named_constraints
-from ...core.results.certificate import Certificate, Verdict
 from ...core.results.status import Ending
 from ...parts._private_scipy import scipy_minimize
 from ...solvers._results import build_solution
 from ._errors import is_numerical_breakdown, scipy_call_context
-from ._fields import InverseHessian, Result, compute_point_fields
+from ._fields import InverseHessian, Result, compute_point_fields, detect_changed_function
 from ._fixed_steps import FixedStepDifferences
 from ._near_end import refine_by_newton
 from ._problem import functions_of, problem_of
@@ -557,17 +556,7 @@ class MinimizeStages:
         self.functions.objective.limit = np.inf
         with scipy_call_context(), np.errstate(all="ignore"):
             problem = self.problem
-            if not self._still_has_value(x, value):
-                inconclusive = Certificate(
-                    verdict=Verdict.INCONCLUSIVE,
-                    reason="the function has changed since the run: read the certificate before its data change",
-                    x=x,
-                    value=value,
-                    gradient_norm=np.nan,
-                    gradient_scale=np.nan,
-                    tolerance=_CERTIFICATE_TOLERANCE,
-                    dimension=len(x),
-                )
+            if inconclusive := detect_changed_function(problem, x, value):
                 return {"certificate": inconclusive}
 
             clipped_x = problem.clip_to_bounds(x)
@@ -578,12 +567,3 @@ class MinimizeStages:
             multipliers = None if model is None else model.multipliers
             derivative_fields = compute_point_fields(problem, clipped_x, multipliers, model, self.method_name)
             return {**derivative_fields, "certificate": certificate}
-
-    def _still_has_value(self, x: np.ndarray, value: float) -> bool:
-        """Evaluate the user's function at `x` again, and return whether the result is close to the earlier `value`."""
-        function = self.problem.objective.function
-
-        # Evaluate another point first, so that the value at `x` cannot come from a cache.
-        function.probe(self.start)
-        current_value = function.probe(x)[0]
-        return bool(np.isclose(current_value, value, rtol=10 * MIN_RELATIVE_DECREASE, atol=MIN_RELATIVE_DECREASE**2))

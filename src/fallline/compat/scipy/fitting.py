@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -11,21 +13,25 @@ from numpy.typing import ArrayLike
 from scipy import sparse
 from scipy.optimize import Bounds, OptimizeResult
 
+from ..._engine.certificate.examine import certify_point
+from ..._engine.certificate.limits import CertificateLimits
 from ..._engine.problem.constraints import as_matrix
-from ..._engine.problem.conversion import real_vector, robust_loss
-from ..._engine.problem.differences import Numerical
-from ..._engine.problem.functions import MAX_DENSE_VARIABLES
+from ..._engine.problem.conversion import robust_loss
 from ..._engine.problem.matrices import scaled
 from ..._engine.problem.objectives import Loss, Squares
 from ..._engine.problem.problem import HostProblem
 from ..._engine.solver import DEFAULT_STEPS, DefaultSolver, Solved
 from ...core.errors import InputError, check_choice, check_count, check_positive
 from ...core.objectives.losses import LOSSES
+from ...core.results.certificate import Certificate
 from ...core.results.status import Ending
+from ...core.tracing.sparsity_library import import_asdex
 from ...solvers._results import build_solution
 from ._errors import scipy_call_context
+from ._fields import Result, detect_changed_function
+from ._residuals import CountedResiduals, SparseResiduals
 from ._squares import Tolerances, solve_least_squares
-from .arguments import Callback, Counted, message, vector
+from .arguments import Callback, CallsExhausted, Counted, message, vector
 from .minimization import FINITE_DIFFERENCE_SCHEMES
 
 __all__ = ["least_squares"]
@@ -59,7 +65,7 @@ def least_squares(
     callback: Callable[..., Any] | None = None,
     workers: Any = None,
 ) -> OptimizeResult:
-    """`scipy.optimize.least_squares`, ending at a certified minimum.
+    """`scipy.optimize.least_squares`, with a check that it ends at a minimum.
 
     Both SciPy's `method` and this library's default solver run from `x0`. If SciPy's method reaches the lower cost, the
     default solver continues from SciPy's point. The run continues to full precision, unless a tolerance is 1e-6 or
@@ -69,10 +75,12 @@ def least_squares(
     effect, since the solver chooses its own scaling and finite-difference steps. An `x0` outside the bounds is clipped
     to them.
 
-    **Returns:** an `OptimizeResult` with a `certificate`. `nfev` leaves out the calls for finite differences. `status`
-    is
+    **Returns:** an `OptimizeResult` with a `certificate`. It is computed when you first read it, if a loose
+    tolerance or `max_nfev` has ended the run, or if it would cost far more than the run. `max_nfev` limits the calls
+    of `fun`, except those for a Jacobian by differences. `nfev` counts these calls, or without a limit the iterates.
+    `status` is
     - 1 if the run has reached a minimum,
-    - 0 if it has used up `max_nfev` steps,
+    - 0 if it has used up `max_nfev` calls,
     - −1 if it has stopped at a point that is not a minimum,
     - −2 if the callback has stopped it.
 
@@ -186,12 +194,13 @@ def build_problem(
     pattern = _as_sparsity_pattern(sparsity, jacobian_shape)
     jacobian = functools.partial(_evaluate_jacobian, jac, jacobian_shape) if callable(jac) else None
 
-    def residuals(x: np.ndarray) -> np.ndarray:
-        """Return the residuals as a real vector. Those at the initial point are known, and cost no further call."""
-        return real_vector(initial_residuals if np.array_equal(x, x0) else np.asarray(fun(x)))
-
     # The finite differences and the cost estimate their rounding errors from the magnitude of the data.
-    residual_function = Numerical(residuals, lower, upper, jacobian=jacobian, pattern=pattern, magnitude=data_norm)
+    arguments = fun, x0, initial_residuals, (lower, upper), jacobian, data_norm
+    if pattern is not None and jacobian is None and import_asdex():
+        residual_function = SparseResiduals(*arguments)
+        residual_function.pattern = pattern
+    else:
+        residual_function = CountedResiduals(*arguments)
     cost = Squares(residual_function, loss, magnitude=data_norm)
     return HostProblem(cost, lower, upper, x0, lower_bound=0.0)  # the cost is never negative
 
@@ -206,12 +215,12 @@ def _check_initial_residuals(residuals: np.ndarray, start_name: str) -> None:
 
 
 def _as_sparsity_pattern(sparsity: Any, shape: tuple[int, int]) -> Any:
-    """Check `jac_sparsity`, and return it as a sparse matrix of ones, or None if dense matrices are used anyway."""
+    """Check `jac_sparsity`, and return it as a sparse matrix of ones, or None if it is not given."""
     if sparsity is None:
         return None
     if np.shape(sparsity) != shape:
         raise InputError("jac_sparsity", got=f"shape {np.shape(sparsity)}", expected=f"shape {shape}")
-    return 1.0 * (sparse.csr_array(sparsity) != 0) if shape[1] > MAX_DENSE_VARIABLES else None
+    return 1.0 * (sparse.csr_array(sparsity) != 0)
 
 
 def _evaluate_jacobian(jac: Callable[..., Any], shape: tuple[int, int], x: np.ndarray) -> Any:
@@ -236,24 +245,38 @@ def solve_problem(
     """
     if max_nfev is not None:
         check_count("max_nfev", max_nfev, 1)
-    objective = problem.objective
+    function = problem.objective.function
+    assert isinstance(function, CountedResiduals)
+    function.limit = max_nfev or np.inf
 
     def describe_iterate(x: np.ndarray, value: float) -> dict[str, Any]:
         """Return the fields of the intermediate result for the user's callback."""
-        residuals = objective.function.values(x)
-
-        # SciPy's `nfev` leaves out the calls for finite differences, so the number of gradients stands in for it.
-        evaluation_count = objective.calls["gradient"]
-        return {"cost": value, "fun": residuals, "nfev": evaluation_count}
+        evaluation_count = function.calls if max_nfev else problem.objective.calls["gradient"]
+        return {"cost": value, "fun": function.values(x), "nfev": evaluation_count}
 
     # The callback of `least_squares` gets either the point or the intermediate result, and never both.
     step_callback = Callback(callback, describe_iterate, takes_both=False) if callback else None
 
-    # Each step costs one evaluation, and the initial point costs one more.
-    max_steps = DEFAULT_STEPS if max_nfev is None else int(max_nfev) - 1
-    solver = DefaultSolver(problem, max_steps, step_callback=step_callback)
+    solver = DefaultSolver(problem, max_nfev or DEFAULT_STEPS, step_callback=step_callback)
     solved = solve_least_squares(solver, method, tolerances)
-    return _build_result(solver, solved), solved
+    result = _build_result(solver, solved)
+    result.nfev = function.calls if max_nfev else solved.run.steps + 1
+    function.limit = np.inf  # for a covariance or a certificate that is asked for later
+    if solved.certificate is not None or solved.termination not in (Ending.CONVERGED, Ending.STEP_LIMIT):
+        return OptimizeResult(result, certificate=solved.certificate), solved
+
+    lazy_result = Result(result, message=f"{result.message}; not certified, until you read `certificate`")
+    lazy_result.defer_fields(functools.partial(_certify_later, problem, solved.run.x.copy(), solved.run.value))
+    return lazy_result, solved
+
+
+def _certify_later(problem: HostProblem, x: np.ndarray, value: float) -> dict[str, Certificate]:
+    """Compute the field `certificate` of a result that has ended at `x` with this `value`."""
+    with scipy_call_context(), np.errstate(all="ignore"):
+        certificate = detect_changed_function(problem, x, value)
+        if certificate is None:
+            certificate = certify_point(problem, x, None, CertificateLimits(key=0), time.perf_counter()).certificate
+    return {"certificate": certificate}
 
 
 def _build_result(solver: DefaultSolver, solver_run: Solved) -> OptimizeResult:
@@ -282,8 +305,10 @@ def _build_result(solver: DefaultSolver, solver_run: Solved) -> OptimizeResult:
     # SciPy counts one Jacobian for each accepted step. A rejected step leaves the value unchanged.
     accepted_steps = int(np.count_nonzero(np.diff(run.history["value"])))
 
-    solution = build_solution(solver, solver_run)
-    status_text = message(solution)
+    status_text = "converged" if solver_run.termination is Ending.CONVERGED else "stopped"
+    status_text += " with no calls left"
+    with contextlib.suppress(CallsExhausted):  # The solution's test for a noisy function takes two calls.
+        status_text = message(build_solution(solver, solver_run))
     return OptimizeResult(
         x=x,
         cost=run.value,
@@ -292,12 +317,10 @@ def _build_result(solver: DefaultSolver, solver_run: Solved) -> OptimizeResult:
         grad=gradient,
         optimality=optimality,
         active_mask=active_mask,
-        nfev=run.steps + 1,  # the initial point counts too
         njev=accepted_steps + 1,
         status=STATUS_BY_TERMINATION.get(solver_run.termination, -1),
         success=solver_run.termination is Ending.CONVERGED,
         message=status_text,
-        certificate=solver_run.certificate,
     )
 
 
