@@ -3,9 +3,9 @@
 import contextlib
 import math
 import signal
-import sys
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -20,6 +20,7 @@ from fallline._global.explorers import EXPLORERS
 from fallline._global.unit_cube import BudgetSpent, CubeObjective
 from fallline.blackbox import _search_model, search
 from fallline.blackbox._search_agreement import RunEnds, is_agreement_scattered
+from fallline.core.checkpoints._revisions import REVISIONS
 
 MINIMUM = np.array([0.3, -0.7])
 
@@ -227,9 +228,8 @@ def test_a_noisy_function_gets_the_whole_default_budget():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("may_end_early", [True, False], ids=["today", "release 0.9.0"])
 @pytest.mark.usefixtures("long_call")
-def test_a_resumed_search_keeps_the_points_of_its_stored_values(tmp_path, monkeypatch, may_end_early):
+def test_a_resumed_search_keeps_the_points_of_its_stored_values(tmp_path):
     asked = []
 
     def ripples(x):
@@ -241,15 +241,11 @@ def test_a_resumed_search_keeps_the_points_of_its_stored_values(tmp_path, monkey
             signal.raise_signal(signal.SIGINT)
         return ripples(x)
 
-    with monkeypatch.context() as patch:
-        if not may_end_early:
-            patch.setattr(sys.modules[search.__module__], "_SCHEDULE_WITH_EARLY_END", 2)
-            patch.setattr("fallline.blackbox._search_runs.Runs._try_to_end_early", lambda self, count: False)
-        stopped = search(interrupted, [-5], 5, checkpoint=tmp_path)
+    stopped = search(interrupted, [-5], 5, checkpoint=tmp_path)
     assert (stopped.calls, stopped.value) == (120, min(map(ripples, asked)))
 
     resumed = search(interrupted, [-5], 5, checkpoint=tmp_path)
-    whole = search(ripples, [-5], 5, calls=None if may_end_early else 5000)
+    whole = search(ripples, [-5], 5)
     assert resumed.calls == whole.calls >= len(asked) - 6  # Up to six stored values are checked.
     np.testing.assert_array_equal(resumed.ends, whole.ends)
 
@@ -468,12 +464,36 @@ def test_a_gradient_in_several_batches_leads_to_the_minimum():
 
 
 @pytest.mark.slow
-def test_a_search_of_many_variables_resumes_only_by_its_own_schedule(tmp_path, monkeypatch):
+def test_a_search_of_many_variables_resumes(tmp_path):
     def run(**options):
         return fl.blackbox.search(np.sum, np.zeros(400), 1, calls=200, **options)
 
     run(checkpoint=tmp_path, callback=lambda progress: progress.step > 0)
     np.testing.assert_array_equal(run(checkpoint=tmp_path).ends, run().ends)
-    monkeypatch.setattr(sys.modules["fallline.blackbox.search"], "_SCHEDULE_WITH_LINEAR_MEMORY", -1)
-    with pytest.raises(fl.InputError, match="400 variables by an earlier release"):
-        run(checkpoint=tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("size", "calls", "missing_revision"),
+    [(400, 200, "black-box search in many variables"), (1, None, "plug and play")],
+    ids=["0.10.0 with many variables", "0.9.0 with the default calls"],
+)
+def test_a_changed_search_first_asks_for_the_stored_best_point(size, calls, missing_revision, tmp_path):
+    asked = []
+
+    def run():
+        def bowl(x):
+            asked.append(x.copy())
+            return float(np.sum(np.log(x) ** 2))
+
+        return search(bowl, np.full(size, 1e-3), 10, calls=calls, checkpoint=tmp_path)
+
+    with mock.patch.dict(REVISIONS):
+        del REVISIONS[missing_revision]
+        stored = run()
+    asked.clear()
+    with pytest.warns(UserWarning, match="has changed"):
+        restarted = run()
+    np.testing.assert_allclose(asked[0], stored.x, rtol=1e-9)
+    assert restarted.value <= stored.value + 1e-9
+    np.testing.assert_array_equal(run().ends, restarted.ends)

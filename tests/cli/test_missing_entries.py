@@ -2,12 +2,14 @@
 
 import csv
 import json
+from unittest import mock
 
 import numpy as np
 import pandas as pd
 import pytest
 
 from fallline import InputError
+from fallline.core.checkpoints._revisions import REVISIONS
 from fallline.problems import missing_entries
 from fallline.recovery import LowRankImputer
 
@@ -182,20 +184,22 @@ def test_times_and_traits_of_users_are_not_taken_for_items(column):
 
 
 @pytest.mark.extended
-def test_a_stored_run_keeps_its_method(run, folder):
+@pytest.mark.filterwarnings("default:checkpoint")
+def test_a_stored_run_restarts_by_todays_method(run, folder):
     """Before release 0.5.0 the default was plain alternating least squares, and the stored call did not say so."""
     write(pd.DataFrame(np.where(IS_RATED, STARS, np.nan)), header=False)
     words = ("solve", "missing-entries", "--data", "table.csv", "--option=rank=2", "--steps=2", "--checkpoint")
     run(*words, "new")
     assert run("resume", "new", "--steps=500", "--json").json["solver"]["name"] == "matrix_completion"
 
-    run(*words, "old", "--with=alternating-least-squares")
+    with mock.patch.dict(REVISIONS, clear=True):
+        run(*words, "old", "--with=alternating-least-squares")
     stored = json.loads((folder / "old" / "solve.json").read_text())
-    del stored["call"]["driver_revision"]
     stored["call"]["solver"] = None
     (folder / "old" / "solve.json").write_text(json.dumps(stored))
     resumed = run("resume", "old", "--steps=500", "--json")
-    assert resumed.code == 0 and "least" in resumed.json["solver"]["name"].lower()
+    assert resumed.code == 0 and resumed.json["solver"]["name"] == "matrix_completion"
+    assert (folder / "old" / "before-matrix-completion-1").is_dir()
 
 
 @pytest.mark.extended

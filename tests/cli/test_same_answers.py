@@ -2,6 +2,7 @@
 
 import json
 from pathlib import Path
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -11,6 +12,7 @@ import pytest
 from PIL import Image
 
 import fallline as fl
+from fallline.core.checkpoints._revisions import REVISIONS
 from fallline.problems.color_transfer import Palette
 from fallline.problems.land_cover import generate_scene, subsample_labels
 
@@ -54,19 +56,20 @@ def test_phase_retrieval(run, x64, problem):
 
 
 @pytest.mark.extended
-def test_a_run_that_was_stored_without_a_driver_continues_without_it(run, x64, folder):
+@pytest.mark.filterwarnings("default:checkpoint")
+def test_a_run_that_was_stored_without_a_driver_restarts_with_it(run, x64, folder):
     np.savez("data.npz", **measure_through_masks()[1])
     words = ("solve", "coded-diffraction", "--data", "data.npz", "--steps=2", "--checkpoint")
     run(*words, "new")
-    run(*words, "old", "--with=sgd", "--set=learning_rate=1.0")
+    with mock.patch.dict(REVISIONS, clear=True):
+        run(*words, "old", "--with=sgd", "--set=learning_rate=1.0")
     stored = json.loads((folder / "old" / "solve.json").read_text())
-    del stored["call"]["driver_revision"]
     stored["call"] |= {"solver": None, "set": [], "may_use_driver": True}
     (folder / "old" / "solve.json").write_text(json.dumps(stored))
 
-    for name, solver in [("new", "phase_retrieval"), ("old", "sgd")]:
+    for name in ("new", "old"):
         resumed = run("resume", name, "--steps=500", "--json")
-        assert (resumed.code, resumed.json["solver"]["name"]) == (0, solver)
+        assert (resumed.code, resumed.json["solver"]["name"]) == (0, "phase_retrieval")
 
 
 @pytest.mark.extended

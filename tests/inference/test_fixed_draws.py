@@ -97,15 +97,17 @@ def test_a_stopped_fit_resumes_with_its_own_data_only(tmp_path):
 
 @pytest.mark.extended
 @pytest.mark.slow
-def test_the_papers_form_and_an_older_run_take_stochastic_steps(tmp_path, monkeypatch):
+def test_the_papers_form_takes_stochastic_steps_and_an_older_run_restarts_on_fixed_draws(tmp_path, monkeypatch):
     guide = guides.AutoNormal(model)
     with monkeypatch.context() as patch:
         patch.setitem(REVISIONS, "variational fit", 1)
-        fit(model, guide, Y, steps=2, checkpoint=tmp_path)
-    resumed = fit(model, guide, Y, steps=5, checkpoint=tmp_path)
-    published = fit(model, guide, Y, steps=5, paper=True)
+        published = fit(model, guide, Y, steps=2, paper=True, checkpoint=tmp_path)
     assert published.algorithm == "Programmable variational inference"
-    jax.tree.map(np.testing.assert_array_equal, resumed.params, published.params)
+    with pytest.warns(UserWarning, match="has changed"):
+        restarted = fit(model, guide, Y, checkpoint=tmp_path)
+    jax.tree.map(
+        lambda a, b: np.testing.assert_allclose(a, b, atol=0.02), restarted.params, fit(model, guide, Y).params
+    )
 
 
 @pytest.mark.extended

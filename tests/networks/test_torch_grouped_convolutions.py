@@ -2,6 +2,8 @@
 
 import pytest
 
+from fallline import InputError, read_checkpoint
+from fallline.core.checkpoints._revisions import REVISIONS
 from fallline.networks import compact, prune
 from tiny_torch_models import seeded, torch, transformers  # noqa: F401
 
@@ -96,3 +98,18 @@ def test_the_search_for_a_speed_narrows_a_grouped_convolution():
     pruned = prune(resnext_block(192, 12), speedup=1.5, data=torch.randn(128, 3, 8, 8).split(16), distill=False)
     grouped = pruned.model[2]
     assert grouped.groups == 12 and grouped.in_channels == grouped.out_channels < 192
+
+
+@pytest.mark.parametrize("groups", [1, 8, 32], ids=["dense", "grouped", "depthwise"])
+def test_only_a_stored_run_that_could_not_narrow_a_convolution_is_refused(groups, tmp_path, monkeypatch):
+    model = resnext_block(32, groups)
+    options = {"data": list(torch.randn(256, 3, 4, 4).split(32)), "pattern": "units", "checkpoint": tmp_path}
+    with monkeypatch.context() as patch:
+        patch.setitem(REVISIONS, "pruning of grouped convolutions", 1)
+        stored = prune(model, 0.5, **options)
+    if groups == 8:
+        with pytest.raises(InputError, match="grouped convolutions"):
+            prune(model, 0.5, **options)
+        assert read_checkpoint(tmp_path).steps > 0
+    else:
+        assert torch.equal(prune(model, 0.5, **options).model[2].weight, stored.model[2].weight)

@@ -1,6 +1,7 @@
 """Gymnasium's environments give the episodes that a plain loop over them gives."""
 
 import threading
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -8,6 +9,7 @@ import numpy as np
 import pytest
 
 import fallline as fl
+from fallline.core.checkpoints._revisions import REVISIONS
 from fallline.policy import as_environment, normalized_policy_gradient, policy_gradient
 from fallline.policy._solved import read_required_reward
 from fallline.policy.rollout import roll_out
@@ -93,12 +95,14 @@ def test_a_policy_learns_and_resumes(tmp_path):
 
 @pytest.mark.extended
 @pytest.mark.slow
-def test_a_stored_run_with_shorter_steps_resumes_and_is_no_success_below_the_threshold(tmp_path):
+def test_a_stored_run_with_shorter_steps_restarts_and_is_no_success_below_the_threshold(tmp_path):
     env = gym.make("CartPole-v1")
-    stored = policy_gradient(env, solver=policy_gradient(0.05), steps=100, checkpoint=tmp_path)
-    resumed = policy_gradient(env, checkpoint=tmp_path, callback=lambda progress: True)
-    assert stored.success and resumed.status.step >= 100
-    assert not resumed.success and "the reward threshold is 475" in str(resumed)
+    with mock.patch.dict(REVISIONS, clear=True):
+        stored = policy_gradient(env, solver=policy_gradient(0.05), steps=100, checkpoint=tmp_path)
+    with pytest.warns(UserWarning, match="has changed"):
+        restarted = policy_gradient(env, checkpoint=tmp_path, callback=lambda progress: True)
+    assert stored.success and restarted.history["total_reward"][0] > 0.7 * stored.history["total_reward"][-1]
+    assert not restarted.success and "the reward threshold is 475" in str(restarted)
 
 
 class Alternating(gym.Env):

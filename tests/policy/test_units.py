@@ -4,11 +4,9 @@ import jax
 import jax.numpy as jnp
 import pytest
 
-from fallline import minimize
 from fallline.policy import (
     Environment,
     Policy,
-    PolicyProblem,
     bayesian_network_actor_critic,
     normalized_policy_gradient,
     policy_gradient,
@@ -50,12 +48,3 @@ def test_a_policy_made_inside_jit_has_the_same_units():
     assert jax.jit(lambda key: Policy(environment, key=key))(jax.random.key(0)).observation_units == (
         Policy(environment).observation_units
     )
-
-
-def test_the_checkpoint_of_a_policy_without_units_continues(tmp_path):
-    environment = guessing(1.0)
-    call = PolicyProblem(environment), Policy(environment, standardize=False), policy_gradient()
-    minimize(*call, steps=100, every=100, key=0, checkpoint=tmp_path)
-    with pytest.warns(UserWarning, match="does not standardize"):
-        found = normalized_policy_gradient(environment, steps=200, checkpoint=tmp_path)
-    assert found.steps == 200 and not found.success and "no clear gain" in found.warnings[0]

@@ -155,7 +155,7 @@ def test_no_short_row_keeps_a_fit_that_follows_its_errors(is_wide):
 def test_a_stored_second_attempt_is_not_taken_for_the_sweeps_with_a_ridge(tmp_path, monkeypatch):
     y = np.float32(corrupted((60, 30), 3, 5, noise=0.3)[1] * np.geomspace(1, 1e4, 30))
     with monkeypatch.context() as patch:
-        patch.setattr(_robust_factors, "resumes_state_without", lambda field: True)  # as in releases without a ridge
+        patch.setattr(_robust_factors, "_is_next_stage_another_fit", lambda: True)  # as at a step limit
         fl.recovery.robust_pca(y, 2, checkpoint=tmp_path)
     assert (tmp_path / "fallline-stage-1").exists()
     resumed = fl.recovery.robust_pca(y, 2, checkpoint=tmp_path)

@@ -1,5 +1,7 @@
 """The method against Newton steps for both potentials in NumPy, an exact assignment, and Sinkhorn's algorithm."""
 
+from unittest import mock
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -8,6 +10,7 @@ from scipy.optimize import linear_sum_assignment
 from scipy.spatial.distance import cdist
 
 from fallline import InputError
+from fallline.core.checkpoints._revisions import REVISIONS
 from fallline.transport import blocks, costs, sinkhorn_newton_sparse
 from fallline.transport.newton import Iterate, search_ascent_step
 
@@ -205,13 +208,16 @@ def test_empty_and_nearly_empty_bins_inside_jit(x32, monkeypatch):
 
 @pytest.mark.extended
 @pytest.mark.slow
-def test_a_checkpoint_with_all_bins_is_resumed_with_them(x64, tmp_path, monkeypatch):
+def test_a_checkpoint_with_all_bins_gives_the_start(x64, tmp_path, monkeypatch):
     x, y = np.random.default_rng(0).random((2, 1100, 2))
     options = {"a": np.arange(1100.0) % 2, "eta": 10, "checkpoint": tmp_path}
-    with monkeypatch.context() as patch:
+    with monkeypatch.context() as patch, mock.patch.dict(REVISIONS, clear=True):
         patch.setattr("fallline.transport._empty_bins._MAX_KEPT_FRACTION", 0)
         stored = sinkhorn_newton_sparse(x, y, **options)
-    assert np.array_equal(sinkhorn_newton_sparse(x, y, **options).u, stored.u)
+    with pytest.warns(UserWarning, match="has changed"):
+        restarted = sinkhorn_newton_sparse(x, y, **options)
+    assert restarted.success and restarted.newton_steps == 0
+    np.testing.assert_allclose(restarted.cost, stored.cost, rtol=1e-6)
 
 
 def test_a_large_smooth_plan_needs_no_newton_step(x64):

@@ -26,6 +26,10 @@ def _began_up_to_0_6(header: _Header) -> bool:
     return not header.get("revisions")
 
 
+def _began_up_to_0_9(header: _Header) -> bool:
+    return "plug and play" not in header.get("revisions", {})
+
+
 def _began_in_format_1_or_2(header: _Header) -> bool:
     """A later release that continued such a run has left an empty file in its folder."""
     has_marker = any(header["folder"].glob("began-in-format-*"))
@@ -43,8 +47,7 @@ def _has_authors_momentum(header: _Header) -> bool:
 
 def _lacks_measurements(header: _Header) -> bool:
     """A run of 0.10.0 lacks them only where today's does too, as on several devices."""
-    began_up_to_0_9 = "plug and play" not in header.get("revisions", {})
-    return began_up_to_0_9 and not any(path.startswith(".state.tuning") for path in header["paths"])
+    return _began_up_to_0_9(header) and not any(path.startswith(".state.tuning") for path in header["paths"])
 
 
 def _has_averaged_iterates(header: _Header) -> bool:
@@ -56,18 +59,46 @@ def _lacks_network_defaults(header: _Header) -> bool:
     return _began_up_to_0_6(header) and not has_defaults
 
 
+def _began_plan_by_newton(header: _Header) -> bool:
+    return _began_up_to_0_6(header) and header["solver"] != "sinkhorn"
+
+
+def _has_early_dense_network(header: _Header) -> bool:
+    return _began_up_to_0_6(header) and any(".network.layers" in path for path in header["paths"])
+
+
 # The changes that have no number, each with the test for a run from before it. No test holds for a run of today.
 _UNNUMBERED_CHANGES: Mapping[str, Callable[[_Header], bool]] = {
+    "bilevel_penalty": _began_up_to_0_6,
+    "black-box search with an early end": _began_up_to_0_9,
+    "black-box search": _began_up_to_0_6,
+    "bo_rep": _began_up_to_0_6,
     "CO2": _has_authors_momentum,
+    "EM for a prior": _began_in_format_1_or_2,
     "FedCurricula": _began_up_to_0_3,
+    "federated training in PyTorch": _began_up_to_0_3,
+    "federated training": _began_in_format_1_or_2,
     "FedLoGe": _began_up_to_0_3,
     "Ferret": _began_up_to_0_3,
-    "Mem-SGD": _has_averaged_iterates,
-    "federated training": _began_in_format_1_or_2,
-    "federated training in PyTorch": _began_up_to_0_3,
     "lv_hba": _began_up_to_0_3,
+    "matrix completion": _began_up_to_0_6,
+    "matrix sensing": _began_up_to_0_3,
     "measured defaults": _lacks_measurements,
+    "Mem-SGD": _has_averaged_iterates,
+    "model of label errors": _began_up_to_0_6,
+    "Neumann network for images": _has_early_dense_network,
+    "phase retrieval": _began_up_to_0_6,
+    "policies": _began_in_format_1_or_2,
+    "policy gradient for rare rewards": _began_up_to_0_9,
     "private training of a network": _lacks_network_defaults,
+    "recovery": _began_up_to_0_3,
+    "robust matrix sensing": _began_up_to_0_6,
+    "robust PCA": _began_up_to_0_6,
+    "training of a policy": _began_up_to_0_6,
+    "transport plan without empty bins": _began_up_to_0_6,
+    "transport plan": _began_plan_by_newton,
+    "variational fit to large data": _began_up_to_0_3,
+    "ZerothOrderCG": _began_up_to_0_3,
 }
 
 

@@ -7,22 +7,21 @@ come from these regressions, and the last also from the labels of similar exampl
 
 Errors may also depend on the features. Then T(x) = (1 − g(x)) T₀ + g(x) T₁, where the gate g is a logistic regression
 on x and ‖x‖², and so marks a soft half-space or ball. This model is used if it predicts held-out labels better.
-
-A checkpoint up to release 0.5.0 has a single error rate in place of T. Its run continues with one rate, and gives way
-to the bilevel problem if the trusted rows contradict that.
 """
 
 from __future__ import annotations
 
+import functools
 from typing import NamedTuple
 
 import numpy as np
 import scipy
 from jaxtyping import Float, Int
 
+from ..core.checkpoints.changed_runs import restart_if_changed, stored_point_like
 from ..core.running._host_loop import run_host_loop
-from ..core.running._job import current_stop_reason, is_stop_requested
-from ._label_transitions import count_anchor_labels, estimate_transitions, refit_transitions, spread_errors_evenly
+from ..core.running._job import current_job, current_stop_reason, is_stop_requested
+from ._label_transitions import estimate_transitions, refit_transitions, spread_errors_evenly
 from ._similar_examples import combine_with_similar_examples
 from ._trusted_tests import bound_unverified, find_inflated_class, measure_balanced_accuracy
 
@@ -47,10 +46,6 @@ _INITIAL_REGIONAL_RATES = np.array([0.02, 0.4])  # They must differ, or the gate
 _PRIOR_SCORE_VARIANCE = 8.0  # of a regression's scores, which lets probabilities range from about 1% to 99%
 _GATE_ROUNDS = 2  # one with the initial rates, and one with fitted ones
 _JOINT_ROUNDS = 5  # The classes and the gate need more rounds to adapt to each other.
-
-# For runs with a single error rate:
-_SINGLE_RATE_PENALTIES = (1.0, *_PENALTIES[:-1])
-_SYSTEMATIC_P_VALUE = 1e-3  # below which the trusted rows of a class contradict its labels
 
 
 class RandomNoise(NamedTuple):
@@ -77,14 +72,6 @@ class _Validated(NamedTuple):
     held_out_probabilities: Float[np.ndarray, "n classes"]
     log_likelihood: float
     steps: int
-
-    @property
-    def has_single_rate(self) -> bool:
-        return self.error_rate.ndim == 0
-
-    @property
-    def penalties(self) -> tuple[float, ...]:
-        return _SINGLE_RATE_PENALTIES if self.has_single_rate else _PENALTIES
 
 
 def _fit_softmax(rows: Rows, likelihoods: np.ndarray, penalty: float, start: Model) -> Model:
@@ -125,22 +112,6 @@ def _predict_classes(rows: Rows, model: Model) -> Labels:
     return np.argmax(rows @ model, axis=1)
 
 
-def _compute_likelihoods(labels: Labels, classes: int, error_rate: np.ndarray) -> np.ndarray:
-    """Compute for each example and each true class the probability of getting the example's label."""
-    if error_rate.ndim == 2:
-        return error_rate.T[labels]
-    return np.where(labels[:, None] == np.arange(classes), 1 - error_rate, error_rate / (classes - 1))
-
-
-def _estimate_single_rate(probabilities: np.ndarray, labels: Labels) -> np.ndarray:
-    """Estimate the fraction of wrong labels as that of the surest predictions which the labels contradict."""
-    counts = count_anchor_labels(probabilities, labels, _CONFIDENT_FRACTION)
-    error_count = counts.sum() - np.trace(counts)
-    rate = (error_count + 0.5) / (counts.sum() + 1)  # half an error more keeps it positive
-    classes = probabilities.shape[1]
-    return np.array(min(rate, 0.9 * (1 - 1 / classes)))  # at 1 − 1/classes the labels would say nothing
-
-
 def fit_label_noise_model(
     rows: Rows,
     labels: Labels,
@@ -161,7 +132,7 @@ def fit_label_noise_model(
     - `plain_accuracy`: of a model that takes all labels to be right.
     - `trusted_accuracy`: of models of the other trusted rows alone.
 
-    Return None if there are too few examples, or if the trusted rows contradict a single error rate.
+    Return None if there are too few examples.
     """
     rows = _append_ones(rows)
     trusted_rows = _append_ones(trusted_rows)
@@ -183,17 +154,17 @@ def fit_label_noise_model(
     # Choose the penalty and the error rates by cross-validation.
     validation = _cross_validate(rows, labels, folds, trusted_rows, trusted_likelihoods)
     penalty_index = validation.steps - 1  # Each step of the cross-validation tries the next penalty.
-    penalty = validation.penalties[penalty_index]
+    penalty = _PENALTIES[penalty_index]
     held_out_probabilities = validation.held_out_probabilities
     error_rate = validation.error_rate
-    if not validation.has_single_rate and not current_stop_reason():
+    if not current_stop_reason():
         held_out_probabilities = combine_with_similar_examples(held_out_probabilities, rows, labels, error_rate, rng)
         error_rate = estimate_transitions(held_out_probabilities, labels, _CONFIDENT_FRACTION)
-    likelihoods = _compute_likelihoods(labels, class_count, error_rate)
+    likelihoods = error_rate.T[labels]
 
     trusted_scores = rows @ trusted_model.astype(rows.dtype)
     regions = _RegionalErrors(rows, labels, folds, trusted_rows, trusted_likelihoods, trusted_model, penalty)
-    regional_fit = None if validation.has_single_rate else regions.improve(held_out_probabilities, likelihoods)
+    regional_fit = regions.improve(held_out_probabilities, likelihoods)
     if regional_fit is not None:
         held_out_probabilities, likelihoods = regional_fit
         error_rate = estimate_transitions(held_out_probabilities, labels, _CONFIDENT_FRACTION)
@@ -202,15 +173,10 @@ def fit_label_noise_model(
         # A rare class is often far more frequent among the trusted rows, whose model would dispute right doubts.
         trusted_scores += np.log(held_out_probabilities.mean(axis=0) / trusted_likelihoods.mean(axis=0))
 
-    # Fit a model without the trusted rows, so that they can test it. Skip the test if the user has stopped the run.
+    # Fit a model without the trusted rows, so that they can test it.
     model_without_trusted_rows = _fit_softmax(rows, likelihoods, penalty, plain_model)
     trusted_predictions = _predict_classes(trusted_rows, model_without_trusted_rows)
     example_predictions = np.argmax(held_out_probabilities, axis=1)
-    needs_test = validation.has_single_rate and not current_stop_reason()
-    if needs_test and _has_systematic_errors(
-        example_predictions, labels, trusted_predictions, trusted_labels, class_count
-    ):
-        return None
 
     def measure_accuracy(predictions: Labels) -> float:
         return float(np.mean(predictions == trusted_labels))
@@ -218,7 +184,7 @@ def fit_label_noise_model(
     weights = _weigh_labels(held_out_probabilities, labels, likelihoods)
     corrected_labels = np.argmax(held_out_probabilities * likelihoods, axis=1)
     trusted_probabilities = _predict_probabilities(trusted_rows, model_without_trusted_rows)
-    likelihoods_if_untrusted = _compute_likelihoods(trusted_labels, class_count, error_rate)
+    likelihoods_if_untrusted = error_rate.T[trusted_labels]
     trusted_weights = _weigh_labels(trusted_probabilities, trusted_labels, likelihoods_if_untrusted)
 
     # A trusted row stands for so many right labels, since a rare class is often oversampled among the trusted rows.
@@ -355,7 +321,7 @@ def _cross_validate(
     - `folds`: the fold of each row.
     - `trusted_likelihoods`: the one-hot labels of the trusted rows.
 
-    **Returns:** the result for the best penalty, which is `result.penalties[result.steps - 1]`.
+    **Returns:** the result for the best penalty, which is `_PENALTIES[result.steps - 1]`.
     """
     classes = trusted_likelihoods.shape[1]
 
@@ -364,21 +330,20 @@ def _cross_validate(
 
     def try_penalty(best: _Validated, step: int) -> _Validated:
         """Refit each fold's model with the next penalty, and keep the result if it is better."""
-        penalty = best.penalties[step - 1]  # Steps count from 1.
+        penalty = _PENALTIES[step - 1]  # Steps count from 1.
 
         models = []
         held_out_probabilities = np.empty((len(rows), classes))
         for fold, start in enumerate(best.models):
             # A model is trained on the matrix P(given label | true class), which is one-hot for trusted labels.
-            training_likelihoods = _compute_likelihoods(labels[folds != fold], classes, best.error_rate)
+            training_likelihoods = best.error_rate.T[labels[folds != fold]]
             likelihoods = np.vstack([training_likelihoods, trusted_likelihoods])
             model = _fit_softmax(training_rows[fold], likelihoods, penalty, start)
             held_out_probabilities[folds == fold] = _predict_probabilities(rows[folds == fold], model)
             models.append(model)
 
-        estimate_rate = _estimate_single_rate if best.has_single_rate else estimate_transitions
-        error_rate = estimate_rate(held_out_probabilities, labels)
-        label_probabilities = np.sum(held_out_probabilities * _compute_likelihoods(labels, classes, error_rate), axis=1)
+        error_rate = estimate_transitions(held_out_probabilities, labels)
+        label_probabilities = np.sum(held_out_probabilities * error_rate.T[labels], axis=1)
         log_likelihood = np.mean(np.log(label_probabilities))
         if log_likelihood <= best.log_likelihood:
             # Returning the old result leaves `steps` unchanged, which ends the loop.
@@ -394,6 +359,13 @@ def _cross_validate(
     zero_model = np.zeros((rows.shape[1], classes))
     trusted_model = _fit_softmax(trusted_rows, trusted_likelihoods, _FIXED_PENALTY, zero_model)
     initial_probabilities = _predict_probabilities(rows, trusted_model)
+    read_probabilities = functools.partial(stored_point_like, template=initial_probabilities)
+    with current_job() as job:
+        stored_probabilities = restart_if_changed(
+            "model of label errors", job.checkpoint, read_probabilities, data_arguments=("X", "y")
+        )
+    if stored_probabilities is not None:
+        initial_probabilities = stored_probabilities
     initial_state = _Validated(
         models=[zero_model] * _NUM_FOLDS,
         error_rate=estimate_transitions(initial_probabilities, labels),
@@ -424,37 +396,3 @@ def _predict_by_other_folds(rows: Rows, likelihoods: np.ndarray, folds: Labels) 
         model = _fit_softmax(rows[~is_held_out], likelihoods[~is_held_out], _FIXED_PENALTY, zero_model)
         predictions[is_held_out] = _predict_classes(rows[is_held_out], model)
     return predictions
-
-
-def _has_systematic_errors(
-    predictions: Labels, labels: Labels, trusted_predictions: Labels, trusted_labels: Labels, classes: int
-) -> bool:
-    """Test whether some class of the training examples is mislabeled systematically.
-
-    `labels` belong to the training examples, and may be wrong. `trusted_labels` are correct. The test compares a
-    model's confusion matrices on the two sets. Entry (c, k) counts the rows with the label c and the prediction k.
-    """
-
-    def count_confusions(given: Labels, predicted: Labels) -> np.ndarray:
-        return np.bincount(given * classes + predicted, minlength=classes**2).reshape(classes, classes)
-
-    example_confusion = count_confusions(labels, predictions)
-    trusted_confusion = count_confusions(trusted_labels, trusted_predictions)
-    trusted_totals = trusted_confusion.sum(axis=1, keepdims=True)
-
-    # The model's confusion rates on the examples are smoothed by one pseudo-count, so that no rate is 0.
-    expected_rates = (example_confusion + 1 / classes) / (example_confusion.sum(axis=1, keepdims=True) + 1)
-
-    # First test: suppose that many cats are labeled as dogs. The model learns to call them dogs, which looks right on
-    # the examples but wrong on the trusted rows. So look for a confusion that is too frequent in the trusted rows.
-    # This is a one-sided binomial test. `bdtrc(n - 1, trials, rate)` is the probability of a count of at least n.
-    p_values = scipy.special.bdtrc(trusted_confusion - 1, trusted_totals, expected_rates)
-    is_off_diagonal = ~np.eye(classes, dtype=bool)
-    has_excess_confusion = (p_values[is_off_diagonal] < _SYSTEMATIC_P_VALUE).any()
-
-    # Second test: for the label c, some other class k is predicted for most trusted rows, and is predicted more often
-    # than c for the examples too.
-    is_majority_in_trusted_rows = 2 * trusted_confusion > trusted_totals
-    is_predicted_more_than_own_class = example_confusion > np.diag(example_confusion)[:, None]
-    has_replaced_class = (is_majority_in_trusted_rows & is_predicted_more_than_own_class).any()
-    return bool(has_replaced_class or has_excess_confusion)

@@ -21,11 +21,9 @@ from ..core.arrays import trees
 from ..core.compilation.compiling import jit_run_once
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls, counts_as_int32
-from ..core.running._job import current_job
 from ..core.running.stopping import StoppingRule
 from ..parts._lbfgs import Memory
 from ..parts.prox import Box
-from ..parts.released_runs import is_resuming_legacy_run
 from ._kinks import has_kink_at_zero
 from ._lower_solution import LowerLevel, LowerSolution
 from .metric import NUM_INITIAL_HESSIANS
@@ -276,26 +274,14 @@ def try_reduced_descent(solver: Solver, problem: Bilevel, point: PyTree) -> Solv
     if not has_at_most_box:
         return None
 
-    # A checkpoint from a release without this replacement must continue with the original solver.
-    if is_resuming_legacy_run():
-        return None
-
     # Refuse a lower level with a kink at y = 0, such as a lasso: it may pass the test below, and fail later when an
-    # entry of y reaches 0. The exception is a checkpoint that already holds an L-BFGS run, which must continue as such.
-    if has_kink_at_zero(problem, x, y, problem.lower_data) and not _resumes_reduced_descent():
+    # entry of y reaches 0.
+    if has_kink_at_zero(problem, x, y, problem.lower_data):
         return None
 
     probe = np.random.default_rng(0).standard_normal(trees.flat_size(y)).astype(dtypes.pop())
     is_suited, calls = _test_lower_level(problem, point, probe)
     return ReducedDescent(solver.name, calls) if is_suited else None
-
-
-def _resumes_reduced_descent() -> bool:
-    """Return whether the checkpoint holds a run of `ReducedDescent`, which release 0.4.0 also chose despite kinks."""
-    with current_job() as job:
-        checkpoint = job.next_checkpoint()
-    saved = None if checkpoint is None else checkpoint.load()
-    return saved is not None and any(".spent" in path or ".label" in path for path in saved.about.get("settings", {}))
 
 
 @jit_run_once

@@ -46,7 +46,6 @@ level, which leaves a poor x. Without such constraints `bilevel_penalty` is simp
 
 from __future__ import annotations
 
-import dataclasses
 import math
 from typing import ClassVar, cast
 
@@ -112,9 +111,6 @@ class LvHba(Solver):
 
     def stopping(self) -> StoppingRule | None:
         return None  # `done` tests how far the last step moved
-
-    def as_released(self) -> Solver:
-        return dataclasses.replace(self, max_log_growth=None)
 
     def tuned(self, problem: Problem, x: PyTree) -> Solver:
         """Measure a unit for the pair, unless the user has set anything that has units."""

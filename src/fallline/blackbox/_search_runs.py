@@ -12,13 +12,14 @@ go on from there. A majority would not suffice, since short runs may meet in a l
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Callable, Generator
 
 import numpy as np
 
 from .._global.descent import run_local_descent
 from .._global.explorers import converge_by_cma_es, draw_sample, polish_by_cma_es
-from .._global.search import choose_sample_size, evaluate_sample, explore_and_finish, search_box
+from .._global.search import choose_sample_size, evaluate_sample, explore_and_finish
 from .._global.unit_cube import BudgetSpent, CubeObjective, Point, Points, Values
 from ._search_agreement import Noise, RunEnds, count_agreeing, has_converged, value_resolution
 from ._search_model import ModelDescents
@@ -50,7 +51,10 @@ def _limiting_calls(objective: CubeObjective, calls_per_variable: int) -> Genera
 
 
 class Runs:
-    """The runs of one search, which evaluate `calls` rows between the bounds unless `should_stop()` ends them early."""
+    """The runs of one search, which evaluate `calls` rows between the bounds unless `should_stop()` ends them early.
+
+    The first run's sample includes `first_point`, if there is one.
+    """
 
     def __init__(
         self,
@@ -60,12 +64,14 @@ class Runs:
         random: np.random.Generator,
         should_stop: Callable[[], bool],
         model: ModelDescents,
+        first_point: Point | None = None,
     ):
         self._function = evaluate
         self._bounds = bounds
         self._calls = calls
         self._remaining_calls = calls
         self._model = model
+        self._first_point = first_point
         self._has_opened = False
         self._random = random
         self._should_stop = should_stop
@@ -91,16 +97,6 @@ class Runs:
                 return ends
             ends = ends._replace(noise=Noise())
             return measure_afresh(self._evaluate, ends, self._remaining_calls, self._should_stop)
-
-    def run_with_equal_shares(self, count: int) -> RunEnds:
-        """Make `count` runs that neither overdraw nor test for noise. Checkpoints up to 0.5.0 hold their calls."""
-        while len(self._values) < count and not self._should_stop():
-            share = self._remaining_calls // (count - len(self._values))
-            result = search_box(self._evaluate, *self._bounds, calls=share, seed=self._random, stop=self._should_stop)
-            self._points.append(result.points[0])
-            self._values.append(result.values[0])
-            self._sample_values = np.append(self._sample_values, result.sample_values)
-        return self._collect_ends()
 
     def _collect_ends(self) -> RunEnds:
         points = [*self._points, *(run.to_box(run.best_point[None])[0] for run in self._begun_runs)]
@@ -170,8 +166,12 @@ class Runs:
         self._values.append(objective.best_value)
 
     def _draw_sample(self, objective: CubeObjective, size: int) -> None:
-        values = evaluate_sample(objective, draw_sample(objective, self._random, size))
-        self._sample_values = np.append(self._sample_values, values)
+        batches = draw_sample(objective, self._random, size)
+        if self._first_point is None or len(self._sample_values):
+            self._sample_values = np.append(self._sample_values, evaluate_sample(objective, batches))
+        else:
+            batches = itertools.chain([objective.from_box(self._first_point[None])], batches)
+            self._sample_values = evaluate_sample(objective, batches)[1:]  # Only random points serve as a baseline.
 
     def _descend_by_model(self, objective: CubeObjective) -> None:
         self._model.descend(objective, self._calls - self._remaining_calls, self._sample_values)

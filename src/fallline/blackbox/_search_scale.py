@@ -19,11 +19,11 @@ _LINEAR_WEIGHT = 0.5
 class SearchScale:
     """Replaces each variable x whose bounds span decades by t = log(z) + z, where z is a multiple of x.
 
-    `lower` and `upper` are the bounds in the new coordinates. Without `allows_logarithms`, no variable is replaced.
+    `lower` and `upper` are the bounds in the new coordinates.
     """
 
-    def __init__(self, lower: Point, upper: Point, allows_logarithms: bool):
-        self._is_logarithmic = allows_logarithms & (lower > 0) & (upper / _MIN_RATIO >= lower)
+    def __init__(self, lower: Point, upper: Point):
+        self._is_logarithmic = (lower > 0) & (upper / _MIN_RATIO >= lower)
         self._min_x = lower[self._is_logarithmic]
         self._max_x = upper[self._is_logarithmic]
         log_ratio = np.log(self._max_x) - np.log(self._min_x)
@@ -34,6 +34,13 @@ class SearchScale:
         self.upper = upper.copy()
         self.lower[self._is_logarithmic] = log_min_z + np.exp(log_min_z)
         self.upper[self._is_logarithmic] = np.log(self._max_z) + self._max_z
+
+    def to_coordinates(self, point: Point) -> Point:
+        """Convert a point in the user's variables to coordinates."""
+        z = point[self._is_logarithmic] / self._max_x * self._max_z
+        coordinates = point.copy()
+        coordinates[self._is_logarithmic] = np.log(z) + z
+        return coordinates
 
     def to_variables(self, points: Points) -> Points:
         """Convert rows of coordinates to the user's variables. A bound is converted without rounding."""

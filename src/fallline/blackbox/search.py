@@ -10,6 +10,7 @@ the simulator is where the time goes: a first call compiles nothing, and points 
 from __future__ import annotations
 
 import dataclasses
+import functools
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -25,6 +26,7 @@ from .._global.explorers import MAX_FULL_COVARIANCE_DIMENSION
 from .._global.unit_cube import Points, Values
 from ..core.arrays.trees import is_random_key
 from ..core.checkpoints._identity import checkpoint_mismatch_error, reproduces_values
+from ..core.checkpoints.changed_runs import restart_if_changed, stored_point_like
 from ..core.checkpoints.checkpoint import Checkpoint
 from ..core.errors import InputError, check_count
 from ..core.results.result import Quality, Result
@@ -43,11 +45,6 @@ __all__ = ["Found", "search"]
 
 _DEFAULT_CALLS_PER_VARIABLE = 5000
 _MIN_CALLS_PER_SHORT_RUN = 4  # on average, which leaves enough to detect and measure noise
-
-# These number the rules by which calls follow each other. A checkpoint can be replayed only by its own.
-_FULL_SCHEDULE = 2
-_SCHEDULE_WITH_EARLY_END = 3
-_SCHEDULE_WITH_LINEAR_MEMORY = 4  # beside one of these; it matters only with many variables
 
 _CHECKED_PARTS = 5  # of a stored search, whose best points are evaluated again: one for each run, by default
 _SAME_VALUE_TOLERANCE = 1e-6  # relative difference from a stored value that float32 on another machine explains
@@ -193,7 +190,7 @@ def search(
         raise InputError("value", got=repr(value), expected="a function from a vector to a real number")
     low, high = _check_bounds(lower, upper)
     check_count("runs", runs, 1)
-    schedule = _SCHEDULE_WITH_EARLY_END if calls is None else _FULL_SCHEDULE
+    may_end_early = calls is None
     if calls is None:
         calls = _DEFAULT_CALLS_PER_VARIABLE * len(low)
     check_count("calls", calls, max(MIN_CALLS_PER_RUN, _MIN_CALLS_PER_SHORT_RUN * int(runs)))
@@ -201,14 +198,14 @@ def search(
     if len(model_points) < calls:  # The search is not a short one.
         check_count("calls", calls, MIN_CALLS_PER_RUN * int(runs))
     random = _make_generator(key)
+    stored_point = _read_stored_best_point(checkpoint, low, may_end_early=may_end_early)
 
     # The loop provides the progress bar, the callback and checkpoints.
     no_evaluations = _Evaluations(
         values=np.empty(0),
         best_point=(low + high) / 2,
         lowest_value=np.inf,
-        schedule=np.empty(0, int),
-        model_points=np.empty((0, 0)),
+        model_points=model_points,
     )
     with (
         StateLoop(
@@ -223,19 +220,12 @@ def search(
         # A checkpoint is recognized by the arguments of the call that wrote it. Leave two of them out of that test.
         ignored_arguments = {"value": None, "workers": None}
         loop.resume_from_checkpoint(identity=ignored_arguments)
-        if len(loop.state.values) == 0:
-            schedules = np.array([schedule, _SCHEDULE_WITH_LINEAR_MEMORY])
-            loop.state = loop.state._replace(schedule=schedules, model_points=model_points)
-        if len(low) > MAX_FULL_COVARIANCE_DIMENSION and _SCHEDULE_WITH_LINEAR_MEMORY not in loop.state.schedule:
-            got = f"a search of {len(low)} variables by an earlier release, which chose other points"
-            raise InputError("checkpoint", got, expected="a new folder; `read_checkpoint` gives its best point")
-        has_current_schedule = len(loop.state.schedule) > 0
 
         # On a resumed search, the simulator answers from the checkpoint's values before it calls the function again.
         may_compile = not vectorized and workers == 1
         replaying_simulator = _Simulator(counted_function, value if may_compile else None, loop, (low, high))
 
-        scale = SearchScale(low, high, allows_logarithms=has_current_schedule)
+        scale = SearchScale(low, high)
         all_runs = Runs(
             lambda points: replaying_simulator(scale.to_variables(points)),
             (scale.lower, scale.upper),
@@ -243,16 +233,27 @@ def search(
             random,
             should_stop=lambda: bool(loop.stop_reason),
             model=ModelDescents(loop.state.model_points, stored_calls=len(loop.state.values)),
+            first_point=None if stored_point is None else scale.to_coordinates(stored_point),
         )
-        if has_current_schedule:
-            ends = all_runs.run(int(runs), may_end_early=_SCHEDULE_WITH_EARLY_END in loop.state.schedule)
-        else:
-            ends = all_runs.run_with_equal_shares(int(runs))
+        ends = all_runs.run(int(runs), may_end_early=may_end_early)
 
         loop.report_and_check_stop(is_last=True)
         loop.report_final_progress()
 
     return _compare_runs(ends, int(runs), scale, counted_function, loop.stop_reason, start_time)
+
+
+def _read_stored_best_point(
+    checkpoint: Checkpoint | str | Path | None, low: np.ndarray, *, may_end_early: bool
+) -> np.ndarray | None:
+    """Return the best point of a stored search whose values belong to other points than this search would choose."""
+    algorithm = "black-box search"
+    if len(low) > MAX_FULL_COVARIANCE_DIMENSION:
+        algorithm = "black-box search in many variables"
+    elif may_end_early:
+        algorithm = "black-box search with an early end"
+    read_point = functools.partial(stored_point_like, template=low)
+    return restart_if_changed(algorithm, checkpoint, read_point, data_arguments=("lower", "upper"))
 
 
 def _make_generator(key: jax.Array | int) -> np.random.Generator:
@@ -325,14 +326,12 @@ def _compare_runs(
 class _Evaluations(NamedTuple):
     """What a checkpoint holds: all `values` in the order of their calls, and the best point with its value.
 
-    `schedule` holds the numbers of the schedule, and is empty in a checkpoint up to release 0.5.0. `model_points` are
-    those of `ModelDescents`, and are empty up to 0.6.0.
+    `model_points` are those of `ModelDescents`.
     """
 
     values: Values
     best_point: Float[np.ndarray, " d"]
     lowest_value: float
-    schedule: np.ndarray
     model_points: Points
 
 

@@ -39,7 +39,6 @@ derivatives, or in a few dimensions, other methods need far fewer function evalu
 
 from __future__ import annotations
 
-import dataclasses
 import math
 from collections.abc import Callable
 from typing import Any, ClassVar
@@ -65,7 +64,6 @@ from ..core.errors import (
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..core.running.stopping import StoppingRule
-from ..parts.released_runs import is_resuming_legacy_run
 from .estimators import Differences, central_differences, check_estimator, forward_differences, propagate_nan
 from .problem import is_noisy, minimize_linear, project_to_feasible_set
 
@@ -130,12 +128,6 @@ class ZerothOrderCG(_WithinSet):
 
     has_memory: bool | None = eqx.field(static=True, default=None)
     _is_estimator_default: bool = eqx.field(static=True, default=False)
-
-    def tuned(self, problem: Problem, x: PyTree) -> Solver:
-        """Switch the default memory off for a checkpoint of a release that had none."""
-        if self.has_memory is None and is_resuming_legacy_run():
-            return dataclasses.replace(self, has_memory=False)
-        return self
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> ConditionalGradientState:
         """Start at `x`. A method with memory starts from the gradient estimate 0."""

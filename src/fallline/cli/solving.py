@@ -88,7 +88,6 @@ class _SolveCall:
     seed: int | None  # None stands for 0, except that a private solver then draws secret noise
     precision: str
     out: str | None
-    driver_revision: int = 2  # The run uses no driver of a later revision.
 
 
 @app.command
@@ -285,12 +284,7 @@ def _call_from_json(saved_call: dict[str, Any]) -> _SolveCall:
     # Releases up to 0.10.0 stored the default seed as 0, which a private run must not take for the user's choice.
     if fields["seed"] == 0 and not saved_call.get("has_seed"):
         fields["seed"] = None
-
-    # Releases 0.5.0 and 0.6.0 stored a flag for revision 1, and earlier ones had no drivers.
-    revision = saved_call.get("driver_revision")
-    if not isinstance(revision, int):
-        revision = 1 if saved_call.get("may_use_driver") is True else 0
-    return _SolveCall(**fields, driver_revision=revision)
+    return _SolveCall(**fields)
 
 
 def _run_call(call: _SolveCall, checkpoint: Path | None, json: bool, quiet: bool) -> int:
@@ -312,7 +306,7 @@ def _run_call(call: _SolveCall, checkpoint: Path | None, json: bool, quiet: bool
     # There are two ways to run. A built-in problem may bring its own routine, a driver, which chooses the start and the
     # solver. It is used only if the user has chosen neither. Otherwise the usual loop runs.
     leaves_choices_open = call.solver is None and call.init is None
-    driver = target.driver if leaves_choices_open and target.driver_revision <= call.driver_revision else None
+    driver = target.driver if leaves_choices_open else None
     if driver is not None:
         start = None
         run_solver = driver

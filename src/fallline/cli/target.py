@@ -80,7 +80,6 @@ class CommandProblem:
     read_summaries: Sequence[ReadSummary] = ()
     outputs: Callable[[PyTree], Mapping[str, OutputFile]] = lambda x: {}
     driver: Callable[..., Solution] | None = None
-    driver_revision: int = 1
 
     def without_views_of_data(self) -> CommandProblem:
         """The problem for a private run, without the metrics, tests, pictures and summaries that read its data."""
@@ -238,7 +237,6 @@ def _problem_from_instance(name: str, chosen_options: Mapping[str, Any], instanc
         read_summaries=instance.readings,  # summaries of the user's input files
         outputs=instance.outputs,  # turns the solution into output files
         driver=instance.driver,  # the problem's own solution routine, or None
-        driver_revision=instance.driver_revision,
     )
 
 

@@ -12,8 +12,6 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ..core.arrays import trees
-from ..core.checkpoints._revisions import revision_of_run
-from ..core.checkpoints.checkpoint import Checkpoint
 from ..core.compilation.compiling import AdaptiveEffortJit
 from ..core.results.calls import Calls
 from ..core.results.solution import Solution
@@ -57,10 +55,8 @@ def is_automatic_normal(guide: Program) -> bool:
 
 
 def allows_fixed_draws(options: LoopOptions) -> bool:
-    """Whether neither an option nor a stored run of an earlier release refers to stochastic steps."""
-    folder = options.get("checkpoint")
-    revision = revision_of_run("variational fit", None if folder is None else Checkpoint.of(folder).load())
-    return revision > 1 and all(options.get(name) is None for name in ("stop", "record", "every"))
+    """Whether no option refers to stochastic steps."""
+    return all(options.get(name) is None for name in ("stop", "record", "every"))
 
 
 def fit_on_fixed_draws(

@@ -39,6 +39,7 @@ have almost no gradient where the critic is sure that a sample is generated; `no
 
 from __future__ import annotations
 
+import functools
 from typing import NamedTuple, Unpack
 
 import equinox as eqx
@@ -46,8 +47,9 @@ import numpy as np
 from jaxtyping import Array, PyTree
 from numpy.typing import ArrayLike
 
-from ..core.arrays import trees
+from ..core.arrays import inputs, trees
 from ..core.arrays.memory import limit_batch_size
+from ..core.checkpoints.changed_runs import restart_if_changed, stored_point_like
 from ..core.errors import InputError, check_choice, check_nonnegative
 from ..core.models.entry import takes_modules
 from ..core.running.options import WatchOptions
@@ -335,7 +337,7 @@ def _train_adversarially(
         check_integer_in_range("critic_steps", critic_steps, 1, 100),
         check_integer_in_range("generator_steps", generator_steps, 1, 100),
     )
-    batch_size = limit_batch_size(check_integer_in_range("batch_size", batch_size), len(x))
+    batch_size = check_integer_in_range("batch_size", batch_size)
 
     # The networks see standardized rows. Known pairs form a second data set, with rows (sample, latent vector).
     rows = x.reshape(len(x), -1)
@@ -362,12 +364,16 @@ def _train_adversarially(
         latent=latent_size,
         normals=random_numbers_per_example,
         divergence=loss,
-        batch_size=batch_size,
+        batch_size=limit_batch_size(batch_size, len(x)),
     )
 
-    run = train_players(
-        game, (critics, conditionals), learning_rate, steps, network_factory.rng, options, steps_per_turn
-    )
+    players = (critics, conditionals)
+    if game.batch_size < batch_size:
+        weights, rebuild = inputs.split_parameters(players, name="networks")
+        read_weights = functools.partial(stored_point_like, template=weights)
+        players = rebuild(restart_if_changed("oversized batches", options.get("checkpoint"), read_weights) or weights)
+
+    run = train_players(game, players, learning_rate, steps, network_factory.rng, options, steps_per_turn)
     _, (decoder, encoder) = run.x
 
     # The model keeps some training samples, to measure its own quality.

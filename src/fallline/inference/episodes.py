@@ -119,7 +119,6 @@ class Evidence(Problem):
     measuring: ClassVar[Calls] = Calls(value=1)
 
     episodes: Episodes
-    may_shift: bool = eqx.field(static=True, default=True)  # whether EM also uses `find_common_shift`
 
     def take_em_step(self, x: dict[str, Array]) -> tuple[dict[str, Array], dict[str, Array]]:
         """Take one step of EM for a diagonal Gaussian prior: fit each task's posterior, and match their moments.
@@ -138,7 +137,7 @@ class Evidence(Problem):
         # EM is slow if parameters are strongly correlated. A Newton step that shifts the means of all tasks by the same
         # vector then speeds it up. That step needs the full Hessians of all tasks in memory at once.
         hessians_fit_in_memory = episodes.num_tasks * parameter_count**2 <= _MAX_HESSIAN_ENTRIES
-        uses_shift = self.may_shift and episodes.has_full_hessians and hessians_fit_in_memory
+        uses_shift = episodes.has_full_hessians and hessians_fit_in_memory
 
         def fit_posterior(loss: Loss) -> PyTree:
             """Fit one task's Gaussian posterior by Laplace's method, from a quadratic model of the task's loss."""

@@ -52,6 +52,7 @@ from ..core.algorithms.optimizer import optimizer
 from ..core.algorithms.solver import Solver
 from ..core.arrays import inputs, trees
 from ..core.arrays.memory import limit_batch_size
+from ..core.checkpoints.changed_runs import restart_if_changed, stored_point_like
 from ..core.errors import (
     InputError,
     RunError,
@@ -77,7 +78,6 @@ from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts._paper import check_paper
 from ..parts.adam import decaying_adam
 from ..parts.column_causes import causes_in
-from ..parts.released_runs import first_format
 from .episodes import (
     EM,
     Episodes,
@@ -449,7 +449,7 @@ def niw_meta(
             "with exact curvature and the default solver", spread=differs_from_default(spread, _DEFAULT_SPREAD)
         )
         start = {"mean": mean, "log_spread": jnp.log(choose_initial_prior_std(episodes, mean))}
-        problem = Evidence(episodes, may_shift=not first_format(options.get("checkpoint")))
+        problem = Evidence(episodes)
         solver = EM()
     else:
         start = {"mean": mean, "log_spread": jnp.log(jnp.full_like(mean, spread))}
@@ -457,6 +457,12 @@ def niw_meta(
         problem = ExpectedLoss(episodes, record_key, start)
         if solver is None:
             solver = optimizer(optax.adam, learning_rate=1e-3)
+
+    read_start = functools.partial(stored_point_like, template=start)
+    if isinstance(problem, Evidence):
+        start = restart_if_changed("EM for a prior", options.get("checkpoint"), read_start) or start
+    elif episodes.batch_size < batch_size:
+        start = restart_if_changed("oversized batches", options.get("checkpoint"), read_start) or start
 
     run = minimize_expected_loss(problem, start, solver, steps, key, **options)
     if isinstance(solver, EM) and steps > 0:

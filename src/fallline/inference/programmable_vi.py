@@ -55,6 +55,7 @@ from ..core.algorithms.solver import Solver
 from ..core.arrays import inputs, trees
 from ..core.arrays._arrays import is_finite
 from ..core.arrays._keys import split_keys
+from ..core.checkpoints.changed_runs import restart_if_changed, stored_point_like
 from ..core.compilation.compiling import jit_run_once
 from ..core.compilation.debugging import allows_nonfinite
 from ..core.errors import FalllineError, InputError, RunError, check_count, check_flag, summarize_error
@@ -66,7 +67,6 @@ from ..core.running._job import accepts_run_options, mark_if_stopped
 from ..core.running.options import LoopOptions, check_options
 from ..core.running.setup import as_random_key
 from ..parts._paper import name_algorithm
-from ..parts.released_runs import is_legacy_checkpoint
 from ._arguments import accepts_numpyro_arguments
 from ._automatic_guides import FIXED_DRAWS, allows_fixed_draws, fit_on_fixed_draws, is_automatic_normal, set_up_guide
 from ._cautious_restart import is_overflowing, measure_loss, prepare_restart
@@ -611,16 +611,22 @@ def fit(
     init_key, record_key, step_key = split_keys(as_random_key(key, "fit"), 3)
     x, constraints = _initial_parameters(programs, init_key)
 
+    def choose_start(algorithm: str) -> Parameters:
+        stored = restart_if_changed(algorithm, options.get("checkpoint"), lambda saved: stored_point_like(saved, x))
+        return x if stored is None else stored
+
     has_defaults = samples is None and solver is None and not strategies and objective is elbo()
     if has_defaults and steps and is_automatic_normal(guide) and allows_fixed_draws(options):
+        x = choose_start("variational fit")
         run = fit_on_fixed_draws(programs, x, constraints, steps, step_key)
         if run is not None:
             return _build_result(programs, constraints, run)
 
-    # For large data, one estimate in each step is enough. A checkpoint of an earlier release keeps the old default.
+    # For large data, one estimate in each step is enough.
     sample_count = int(samples or _DEFAULT_SAMPLES)
-    if has_defaults and not is_legacy_checkpoint(options.get("checkpoint")) and programs.needs_one_sample(init_key):
+    if has_defaults and programs.needs_one_sample(init_key):
         sample_count = 1
+        x = choose_start("variational fit to large data")
 
     def loss(x: Parameters, key: Array) -> Array:
         estimate = functools.partial(programs.estimate, constrain_all(x, constraints))

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import ClassVar
 
 from jaxtyping import Array
 
-from ..core.checkpoints.checkpoint import Checkpoint
 from ..core.running.stopping import RunObservation, StoppingRule
 
 __all__ = ["make_reward_threshold_rule", "read_required_reward"]
@@ -31,21 +29,11 @@ class _Solved(StoppingRule):
         return f"reward_threshold({float(self.threshold):g})"
 
 
-def make_reward_threshold_rule(environment: object, checkpoint: Checkpoint | str | Path | None) -> StoppingRule | None:
-    """Build the rule that stops at the environment's reward threshold.
-
-    Return None if it declares no threshold, or if the run in `checkpoint` began without this rule.
-    """
+def make_reward_threshold_rule(environment: object) -> StoppingRule | None:
+    """Build the rule that stops at the environment's reward threshold. Return None if it declares no threshold."""
     spec = getattr(environment, "spec", None)
     threshold = getattr(spec, "reward_threshold", None)
-    if threshold is None:
-        return None
-
-    rule = _Solved(float(threshold))
-    saved_run = None if checkpoint is None else Checkpoint.of(checkpoint).load()
-    if saved_run is not None and rule.describe() not in saved_run.about["stop"]:
-        return None
-    return rule
+    return None if threshold is None else _Solved(float(threshold))
 
 
 def read_required_reward(environment: object) -> float | None:

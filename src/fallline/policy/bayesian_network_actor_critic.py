@@ -52,7 +52,7 @@ from numpy.typing import ArrayLike
 
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
-from ..core.arrays.memory import limit_batch_size
+from ..core.arrays.memory import is_oversized_batch, limit_batch_size
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive
 from ..core.objectives.problem import Problem
 from ..core.running.options import StopOptions
@@ -378,10 +378,12 @@ def bayesian_network_actor_critic(
     ```
     """
     problem = TeamProblem(environment, discount)
+    policy = TeamPolicy(problem.environment, graph, key=key)
+    solver = team_ppo() if solver is None else solver
 
-    def setup(uses_current_defaults: bool) -> tuple[TeamPolicy, Solver]:
-        """Build the initial policy and the solver. The earlier defaults serve to resume old checkpoints."""
-        policy = TeamPolicy(problem.environment, graph, key=key, standardize=uses_current_defaults)
-        return policy, team_ppo() if solver is None else solver
-
-    return train_policy(problem, setup, steps=steps, every=every, key=key, **options)
+    algorithm = "training of a policy"
+    if isinstance(solver, TeamPPO) and is_oversized_batch(
+        solver.batch_size, solver.episodes * problem.environment.horizon
+    ):
+        algorithm = "oversized batches"
+    return train_policy(problem, policy, solver, algorithm=algorithm, steps=steps, every=every, key=key, **options)

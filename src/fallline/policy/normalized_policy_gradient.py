@@ -75,7 +75,7 @@ from .baseline import (
     count_baseline_features,
 )
 from .environment import EnvironmentLike
-from .networks import DEFAULT_ACTION_DEVIATION, Policy
+from .networks import Policy
 from .rollout import Episodes, EpisodeSolver, PolicyProblem
 from .training import Training, train_policy
 from .units import has_rare_reward, measure_flat_reward
@@ -605,71 +605,52 @@ def normalized_policy_gradient(
     """
     problem = PolicyProblem(environment, discount)
 
-    def setup(discrete_solver: Solver, uses_current_defaults: bool) -> tuple[PyTree, Solver]:
-        """Return the initial policy and the solver, with defaults for whichever the user has not given.
+    is_discrete = problem.environment.is_discrete
+    algorithm = "training of a policy"
+    if solver is None and is_discrete:
+        solver = _choose_discrete_solver(problem, policy is None, read_required_reward(environment) is not None)
+        if solver.entropy_weight is not None:
+            algorithm = "policy gradient for rare rewards"
+    elif solver is None:
+        solver = policy_gradient(episodes=_CONTINUOUS_EPISODES, gae_lambda=_CONTINUOUS_GAE_LAMBDA)
 
-        `uses_current_defaults` is False only to resume a checkpoint of an earlier release. Those releases did not
-        standardize the observations, and had no special defaults for continuous actions.
-        """
-        uses_continuous_defaults = uses_current_defaults and not problem.environment.is_discrete
-        if uses_continuous_defaults:
-            hidden = _CONTINUOUS_HIDDEN_SIZES
-            deviation = _CONTINUOUS_DEVIATION
-            default_solver = policy_gradient(episodes=_CONTINUOUS_EPISODES, gae_lambda=_CONTINUOUS_GAE_LAMBDA)
-        else:
-            hidden = ()
-            deviation = DEFAULT_ACTION_DEVIATION
-            default_solver = discrete_solver
-
-        initial_policy = policy
-        if initial_policy is None:
-            initial_policy = Policy(
-                problem.environment, hidden, key=key, standardize=uses_current_defaults, deviation=deviation
-            )
-        return initial_policy, default_solver if solver is None else solver
+    if policy is None and is_discrete:
+        policy = Policy(problem.environment, (), key=key)
+    elif policy is None:
+        policy = Policy(problem.environment, _CONTINUOUS_HIDDEN_SIZES, key=key, deviation=_CONTINUOUS_DEVIATION)
 
     # A run to a limit of the user's choice is not expected to solve the task.
     required_reward = read_required_reward(environment) if steps is None and "stop" not in options else None
 
     if "stop" not in options:
-        stopping_rule = make_reward_threshold_rule(environment, options.get("checkpoint"))
+        stopping_rule = make_reward_threshold_rule(environment)
         if stopping_rule is not None:
             options["stop"] = stopping_rule
 
-    def train(discrete_solver: Solver) -> Training:
-        return train_policy(
-            problem,
-            functools.partial(setup, discrete_solver),
-            required_reward=required_reward,
-            steps=_DEFAULT_STEPS if steps is None else steps,
-            every=every,
-            key=key,
-            **options,
-        )
-
-    # The checkpoint of an earlier release may belong to one of the later candidates.
-    if solver is None and problem.environment.is_discrete:
-        for candidate in _list_discrete_solvers(problem, policy is None, read_required_reward(environment) is not None):
-            try:
-                return train(candidate)
-            except InputError as error:
-                if error.argument != "checkpoint":
-                    raise
-    return train(policy_gradient())
+    return train_policy(
+        problem,
+        policy,
+        solver,
+        algorithm=algorithm,
+        required_reward=required_reward,
+        steps=_DEFAULT_STEPS if steps is None else steps,
+        every=every,
+        key=key,
+        **options,
+    )
 
 
-def _list_discrete_solvers(problem: PolicyProblem, has_default_policy: bool, has_threshold: bool) -> list[Solver]:
-    """List the solvers that suit this task with discrete actions better than the plain default, the best first."""
-    solvers: list[Solver] = []
+def _choose_discrete_solver(problem: PolicyProblem, has_default_policy: bool, has_threshold: bool) -> PolicyGradient:
+    """Return the default solver for a task with discrete actions."""
     flat_reward = measure_flat_reward(problem.environment) if has_default_policy else None
     has_small_observations = math.prod(problem.environment.observation_shape) <= _RARE_REWARD_OBSERVATION_SIZE
     if has_small_observations and has_rare_reward(problem.environment):
         step_size = _LINEAR_STEP_LENGTH if has_default_policy else _FLAT_REWARD_STEP_LENGTH
         solver = policy_gradient(step_size, episodes=_RARE_REWARD_EPISODES, gae_lambda=_RARE_REWARD_GAE_LAMBDA)
-        solvers.append(dataclasses.replace(solver, flat_reward=flat_reward, entropy_weight=_RARE_REWARD_ENTROPY_WEIGHT))
+        return dataclasses.replace(solver, flat_reward=flat_reward, entropy_weight=_RARE_REWARD_ENTROPY_WEIGHT)
 
     if flat_reward is not None:
-        solvers.append(dataclasses.replace(policy_gradient(_FLAT_REWARD_STEP_LENGTH), flat_reward=flat_reward))
-    elif has_default_policy and has_threshold:  # Long steps may collapse to a poor action, which only that reveals.
-        solvers.append(policy_gradient(_LINEAR_STEP_LENGTH))
-    return solvers
+        return dataclasses.replace(policy_gradient(_FLAT_REWARD_STEP_LENGTH), flat_reward=flat_reward)
+    if has_default_policy and has_threshold:  # Long steps may collapse to a poor action, which only that reveals.
+        return policy_gradient(_LINEAR_STEP_LENGTH)
+    return policy_gradient()

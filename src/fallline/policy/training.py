@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable
 from typing import Any
 
 import equinox as eqx
@@ -12,7 +11,10 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ..core.algorithms.solver import Solver
-from ..core.errors import InputError, is_traced, warn_user
+from ..core.arrays import inputs
+from ..core.checkpoints.changed_runs import refuse_if_changed, restart_if_changed, stored_point_like
+from ..core.checkpoints.saved_run import SavedRun
+from ..core.errors import InputError, is_traced
 from ..core.results.result import Quality, Result
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
@@ -24,9 +26,6 @@ __all__ = ["Training", "train_policy"]
 
 # standard errors by which the total reward must rise; chance does that in about 1 run of 40
 _MIN_GAIN_IN_STANDARD_ERRORS = 2
-
-PolicyAndSolverFactory = Callable[[bool], tuple[PyTree, Solver]]
-"""A function that returns an initial policy and a solver: with today's defaults for True, earlier ones for False."""
 
 
 class Training(Solution, Result):
@@ -83,26 +82,33 @@ class Training(Solution, Result):
         return details if self._is_traced or has_verdict else self.summary(details)
 
 
-# The values of the flag that a `PolicyAndSolverFactory` takes.
-_CURRENT_DEFAULTS = True
-_EARLIER_DEFAULTS = False
-
-
 def train_policy(
     problem: EpisodeProblem,
-    make_policy_and_solver: PolicyAndSolverFactory,
+    policy: PyTree,
+    solver: Solver,
     *,
+    algorithm: str,
     required_reward: float | None = None,
     **options: Any,
 ) -> Training:
     """Train a policy, and add a warning to the result if the reward has not clearly risen.
 
-    `make_policy_and_solver` returns the initial policy and the solver. It takes a flag, which is False only to get the
-    defaults of earlier releases for an old checkpoint. `options` are those of `minimize`.
+    `algorithm` is the name by which a stored run is known to have changed. `options` are those of `minimize`.
 
     Raise an `InputError` if even the initial policy's return is not finite.
     """
-    solution = _run_or_resume(problem, make_policy_and_solver, **options)
+    checkpoint = options.get("checkpoint")
+    refuse_if_changed("policies", checkpoint, "its policy does not standardize the observations")
+
+    def read_policy(saved: SavedRun) -> PyTree:
+        weights, rebuild = inputs.split_parameters(policy, name="policy")
+        return rebuild(stored_point_like(saved, weights))
+
+    stored_policy = restart_if_changed(algorithm, checkpoint, read_policy)
+    if stored_policy is not None:
+        policy = stored_policy
+
+    solution = loop.run(problem.with_level(measure_reward_offset(problem.environment)), policy, solver, **options)
     fields = {field.name: getattr(solution, field.name) for field in dataclasses.fields(solution)}
     result = Training(**fields, required_reward=required_reward)
     if is_traced(result.value):
@@ -144,33 +150,3 @@ def _check_greedy_actions(problem: EpisodeProblem, result: Training) -> Training
         return result
     warning = f"the most likely actions earn only {reward:.4g}; sample the actions, or train longer with `stop=None`"
     return dataclasses.replace(result, warnings=(*result.warnings, warning), _fails_when_greedy=True)
-
-
-def _run_or_resume(problem: EpisodeProblem, make_policy_and_solver: PolicyAndSolverFactory, **options: Any) -> Solution:
-    """Run with the current defaults. If a checkpoint does not match them, try the defaults of earlier releases.
-
-    `make_policy_and_solver` returns the initial policy and the solver for either set of defaults. With the current
-    defaults, a large constant offset of the rewards is also measured and subtracted.
-    """
-    try:
-        reward_offset = measure_reward_offset(problem.environment)
-        problem_with_offset = problem.with_level(reward_offset)
-        policy, solver = make_policy_and_solver(_CURRENT_DEFAULTS)
-        return loop.run(problem_with_offset, policy, solver, **options)
-    except InputError as error:
-        if error.argument != "checkpoint":
-            raise
-        checkpoint_error = error
-
-    # If the earlier defaults do not match either, report the first error.
-    try:
-        policy, solver = make_policy_and_solver(_EARLIER_DEFAULTS)
-        solution = loop.run(problem, policy, solver, **options)
-    except InputError:
-        raise checkpoint_error from None
-
-    warn_user(
-        "checkpoint: it has earlier defaults, such as a policy that does not standardize its observations; "
-        "a new run may learn faster"
-    )
-    return solution

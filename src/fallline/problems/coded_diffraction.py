@@ -142,7 +142,6 @@ def coded_diffraction(
         readings=read_summaries,
         outputs=outputs,
         driver=driver,
-        driver_revision=2,
     )
 
 

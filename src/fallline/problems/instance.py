@@ -93,7 +93,6 @@ class Instance:
     - `outputs`: `x -> {name of a file: OutputFile}`, the answer in the user's terms.
     - `driver`: a function that does the whole job better than `solver` from `start`. It takes `steps`, `stop`, `key`,
       `checkpoint` and `progress`, and `fallline solve` calls it unless a solver or an initial point is named.
-    - `driver_revision`: 2 if release 0.6.0 lacked this driver, so that its stored runs continue without it.
     """
 
     problem: Problem
@@ -109,7 +108,6 @@ class Instance:
     readings: Sequence[ReadSummary] = ()
     outputs: Callable[[PyTree], Mapping[str, OutputFile]] = _return_nothing
     driver: Callable[..., Solution] | None = None
-    driver_revision: int = 1
 
 
 def override_termination(solution: Solution, ending: Ending, cause: str) -> Solution:

@@ -21,7 +21,6 @@ from ..core.errors import check_choice, check_count, check_positive
 from ..core.results.solution import Solution
 from ..data.files import read_magnitudes
 from ..data.reading import ReadSummary
-from ..recovery._gains import find_uneven_row_norms
 from ..recovery.phase.phase_retrieval import METHODS
 from ..recovery.phase.phase_retrieval import phase_retrieval as retrieve
 from ..recovery.problem import Recovery
@@ -86,7 +85,6 @@ def phase_retrieval(
             measures["relative error of the digit"] = float(problem.distance(x, jnp.asarray(signal)))
         return measures
 
-    has_uneven_rows = find_uneven_row_norms(np.abs(rows)) is not None
     signal_size = problem.op.size
     source = "a digit" if data is None else Path(data).name
     content = f"A of shape {matrix.shape} and its measurements"
@@ -102,7 +100,6 @@ def phase_retrieval(
         readings=() if data is None else (ReadSummary(source, "NumPy", content),),
         outputs=lambda x: {"signal.csv": tabulate_signal(x)},
         driver=None if data is None else functools.partial(retrieve, rows, problem.y, method, noise=noise),
-        driver_revision=1 if has_uneven_rows else 2,
     )
 
 

@@ -19,7 +19,6 @@ from ..core.errors import is_inside_jax_transform, is_traced
 from ..core.results.result import suppress_divergence_warnings, warn_if_diverged
 from ..core.results.status import Ending
 from ..core.running._job import current_stop_reason, mark_if_stopped
-from ..parts.released_runs import is_legacy_checkpoint
 from .operators import Dense, Operator
 from .result import Recovered
 
@@ -62,10 +61,6 @@ def solve_with_row_scaling(
     rows = np.asarray(op.rows)
     row_norms = find_uneven_row_norms(rows)
     if row_norms is None:  # all rows have about the same norm
-        return solve(op, y, options)
-
-    # A run that resumes a checkpoint of an earlier release gets only one attempt.
-    if is_legacy_checkpoint(options.get("checkpoint")):
         return solve(op, y, options)
 
     # A failure of one attempt must neither raise nor warn, since the other attempt may succeed.

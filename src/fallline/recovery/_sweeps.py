@@ -17,13 +17,13 @@ from ..core.results.calls import DEFAULT_ORACLE_COSTS, Calls
 from ..core.results.solution import Solution
 from ..core.results.status import NO_STOPPING_RULE, Ending, Status
 from ..core.running._host_loop import run_host_loop
-from ..core.running._job import current_job, current_stop_reason
+from ..core.running._job import current_stop_reason
 from ..core.running.options import RecordOptions, check_options
 from ..core.running.setup import parse_stopping_rules
 from ..core.running.stopping import RunObservation
 from .structures import Factors
 
-__all__ = ["Sweeps", "UnrecordedSweeps", "resumes_state_without"]
+__all__ = ["Sweeps", "UnrecordedSweeps"]
 
 _S = TypeVar("_S")
 _Point = np.ndarray | tuple[np.ndarray, np.ndarray]  # a signal, or two factors
@@ -220,17 +220,6 @@ class UnrecordedSweeps(Sweeps):
             state = sweep(state, step)
         self.records.append(measure(state))
         return state
-
-
-def resumes_state_without(field: str) -> bool:
-    """Return whether the call's next stage continues a checkpoint whose state lacks a field of this name.
-
-    Such a run began with another method, as in an earlier release, and must go on with it.
-    """
-    with current_job() as job:
-        checkpoint = job.next_checkpoint()
-    saved = checkpoint and checkpoint.load()
-    return saved is not None and not any(field in name for name in saved.arrays)
 
 
 def _as_pytree(point: _Point) -> PyTree:

@@ -26,9 +26,9 @@ from ..core.running._job import accepts_run_options, current_job
 from ..core.running.options import RecordOptions, WatchOptions
 from ..core.running.setup import as_random_key
 from ..core.running.stopping import StoppingRule, gradient_norm
-from ..parts.released_runs import first_format, is_legacy_checkpoint
 from . import starts
 from ._gains import solve_with_row_scaling
+from ._stored_start import StoredStart, read_stored_start
 from ._unmeasured import flag_unmeasured_unknowns
 from .learned.plug_and_play import plug_and_play
 from .losses import Loss, as_loss
@@ -132,14 +132,16 @@ def recover(
                 )
         return plug_and_play(op, y, prior, noise=noise, steps=steps, **watch_options)
 
+    stored_start = read_stored_start("recovery", options)
+    is_start_of_library = isinstance(x0, StoredStart) or getattr(x0, "__module__", None) == starts.__name__
+
     def solve(op: Operator, y: PyTree, options: Mapping[str, Any]) -> Recovered:
         """Run the solver on these measurements as they are."""
         problem = Recovery(op, y, structure, loss)
         checked_key = as_random_key(key, "the initial point")
-        start = _start_of_format_1(problem, x0) if first_format(options.get("checkpoint")) == 1 else x0
         chosen_solver = default_solver(problem) if solver is None else solver
-        point = make_initial_point(problem, start, checked_key)
-        is_blind_descent = isinstance(x0, str) or getattr(x0, "__module__", None) == starts.__name__
+        point = make_initial_point(problem, stored_start or x0, checked_key)
+        is_blind_descent = isinstance(x0, str) or is_start_of_library
         max_misfit = _limit_misfit_of_single_pattern(problem, noise) if is_blind_descent else noise
         return run_recovery(
             problem, point, chosen_solver, noise=max_misfit, steps=steps, stop=stop, key=checked_key, **options
@@ -150,16 +152,16 @@ def recover(
     def solve_with_scaling(op: Operator, y: PyTree, options: Mapping[str, Any]) -> Recovered:
         """Run the solver in variables in which the columns of the operator are about orthonormal."""
         if structure is None or type(structure) is Vector:
-            return solve_with_orthogonal_columns(op, lambda even: solve(even, y, options), options)
+            return solve_with_orthogonal_columns(op, lambda even: solve(even, y, options))
         if has_defaults and type(structure) is TwoFactors:
             op, y = shrink_equation_mean(op, as_floats("y", y, "a real floating array", requires_finite=False))
-            return solve_with_equilibrated_sides(op, lambda even: solve(even, y, options), options)
+            return solve_with_equilibrated_sides(op, lambda even: solve(even, y, options))
         return solve(op, y, options)
 
     # A solver, point or stopping rule that the user chose refers to the user's units, so these must then stay.
-    is_start_from_data = isinstance(x0, str) or (has_defaults and getattr(x0, "__module__", None) == starts.__name__)
+    is_start_from_data = isinstance(x0, str) or (has_defaults and is_start_of_library)
     may_rescale = (solver is None or has_defaults) and is_start_from_data and isinstance(stop, str)
-    if may_rescale and not is_legacy_checkpoint(options.get("checkpoint")):
+    if may_rescale:
         return solve_with_row_scaling(
             as_operator(op), y, solve_with_scaling, options, is_phaseless=as_loss(loss).phaseless
         )
@@ -221,32 +223,15 @@ def _choose_stopping_rule(problem: Recovery, solver: Solver) -> StoppingRule | N
     needs_rule = bool(solver.stopping())
     default_rule = default_stopping_rule(problem) if needs_rule else None
 
-    # A resumed run keeps the default with which it began.
     stored_rule = _stored_stopping_rule(default_rule)
     return default_rule if stored_rule is None else stored_rule
-
-
-def _start_of_format_1(problem: Recovery, x0: PyTree) -> PyTree:
-    """Return the `x0` that repeats the start of a run whose checkpoint was begun in the first file format.
-
-    At that time the norm of a random vector was estimated as if the data were intensities, even if they were linear.
-    """
-    if isinstance(x0, str) and x0 in ("auto", "random") and type(problem.structure) is Vector:
-        norm = jnp.sqrt(jnp.sum(jnp.abs(problem.y)) / problem.gain)
-        return x0 if problem.loss.phaseless else starts.random(float(norm / problem.scale))
-    return x0
 
 
 def _stored_stopping_rule(default: StoppingRule | None) -> StoppingRule | None:
     """Return the stopping rule of the checkpoint to resume, if that rule should replace `default`.
 
-    A run can only be resumed with the rule with which it began. The default rule is a tolerance for the gradient norm.
-    The stored tolerance replaces it in two cases:
-
-    - The two tolerances differ only in their last digits, which depend on the compiler.
-    - The run began in file format 1, which had another default.
-
-    In all other cases, return None.
+    A run can only be resumed with the rule with which it began. The default rule is a tolerance for the gradient norm,
+    whose last digits depend on the compiler. So a stored tolerance that differs only in these replaces it.
     """
     with current_job() as job:
         checkpoint = job.next_checkpoint()
@@ -265,10 +250,7 @@ def _stored_stopping_rule(default: StoppingRule | None) -> StoppingRule | None:
     differs_by_rounding = current_tolerance is not None and math.isclose(
         stored_tolerance, current_tolerance, rel_tol=1e-3
     )
-    if differs_by_rounding:
-        return gradient_norm(stored_tolerance)
-    original_file_format = first_format(checkpoint)
-    return gradient_norm(stored_tolerance) if original_file_format == 1 else None
+    return gradient_norm(stored_tolerance) if differs_by_rounding else None
 
 
 def _parse_tolerance(description: str) -> float | None:

@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable
 
 import equinox as eqx
 import numpy as np
@@ -20,7 +19,6 @@ from ..core.algorithms.solver import Solver
 from ..core.errors import is_traced, warn_user
 from ..core.running._job import using_point_transform
 from ..parts._power_iteration import power_iteration
-from ..parts.released_runs import is_legacy_checkpoint
 from ._unmeasured import flag_unmeasured_unknowns
 from .operators import Dense, Operator
 from .result import Recovered
@@ -52,17 +50,13 @@ class StepSolver(Solver):
     has_defaults: bool = eqx.field(static=True, default=False, kw_only=True)
 
 
-def solve_with_orthogonal_columns(
-    op: Operator, solve: Callable[[Operator], Recovered], options: Mapping[str, Any]
-) -> Recovered:
+def solve_with_orthogonal_columns(op: Operator, solve: Callable[[Operator], Recovered]) -> Recovered:
     """Call `solve` with an operator that has orthonormal columns, if the matrix A of `op` is badly conditioned.
 
     That is needed if the columns of A are correlated or differ much in norm. With A = QR, the problem is solved for z =
     Rx with the operator Q, because Qz = Ax. The result is mapped back to x.
-
-    `options` are those of `minimize`. A run whose checkpoint comes from an earlier release is not transformed.
     """
-    if is_legacy_checkpoint(options.get("checkpoint")) or not isinstance(op, Dense) or op.is_complex or is_traced(op):
+    if not isinstance(op, Dense) or op.is_complex or is_traced(op):
         return solve(op)
 
     # R⁻¹ is None if A needs no change, or has dependent columns.
@@ -150,9 +144,7 @@ def scale_mean(rows: np.ndarray, axis: int, factor: float) -> np.ndarray:
     return (rows - (1 - factor) * rows.mean(axis=axis, dtype=np.float64, keepdims=True)).astype(rows.dtype)
 
 
-def solve_with_equilibrated_sides(
-    op: Operator, solve: Callable[[Operator], Recovered], options: Mapping[str, Any]
-) -> Recovered:
+def solve_with_equilibrated_sides(op: Operator, solve: Callable[[Operator], Recovered]) -> Recovered:
     """Call `solve` for an unknown matrix X = L Rᵀ, after a change of variables that evens out the operator.
 
     The operator may be far more sensitive to some rows and columns of X than to others. In that case `solve` gets an
@@ -160,12 +152,8 @@ def solve_with_equilibrated_sides(
 
         X' = diag(row_scales) X diag(column_scales),
 
-    which has the same rank. The factors of X' are divided by the scales to give those of X. `options` are those of
-    `minimize`. A run whose checkpoint comes from an earlier release is not scaled.
+    which has the same rank. The factors of X' are divided by the scales to give those of X.
     """
-    if is_legacy_checkpoint(options.get("checkpoint")):
-        return solve(op)
-
     even_op, scales = _find_equilibrating_scales(op)
     if scales is None:  # the operator is even enough
         return solve(op)

@@ -40,6 +40,7 @@ An edge says that a variable helps to predict another, no more.
 
 from __future__ import annotations
 
+import functools
 from typing import Unpack
 
 import jax
@@ -47,6 +48,7 @@ import numpy as np
 from jaxtyping import Float, PRNGKeyArray
 from numpy.typing import ArrayLike
 
+from ..core.checkpoints.changed_runs import restart_if_changed, stored_point_like
 from ..core.errors import (
     InputError,
     check_choice,
@@ -61,7 +63,6 @@ from ..core.running._job import accepts_run_options, current_stop_reason
 from ..core.running.options import WatchOptions, check_options
 from ..core.running.setup import as_random_key
 from ..parts._ignored import warn_of_ignored_options
-from ..parts.released_runs import has_first_revision
 from ._grown_networks import GrownNetworkScore
 from ._order_search import MOVE_KINDS, Score, search_by_insertions, search_by_swaps
 from ._significance import EXPECTED_FALSE_EDGES, describe_unequal_errors, fit_significant_weights
@@ -165,10 +166,7 @@ def notears_topo(
     # By default, the edges of a linear model must pass a t test as well as the threshold.
     tests_edges = threshold is None and score == "linear" and not paper
 
-    # A stored search compares new orders with its stored loss, so it must keep its score.
-    grows_networks = (
-        score == "networks" and not paper and not has_first_revision("graph of networks", options.get("checkpoint"))
-    )
+    grows_networks = score == "networks" and not paper
     if threshold is None and grows_networks:
         threshold = _DEFAULT_GROWN_THRESHOLD
     elif threshold is None:
@@ -193,6 +191,12 @@ def notears_topo(
 
     # The order by increasing variance is a possible start, and a baseline for the result.
     variance_order = np.argsort(table.deviations, kind="stable")
+    if grows_networks:
+        read_order = functools.partial(stored_point_like, template=variance_order)
+        stored_order = restart_if_changed(
+            "graph of networks", options.get("checkpoint"), read_order, data_arguments=("X",)
+        )
+        x0 = x0 if stored_order is None else stored_order
     if x0 is not None:
         initial_order = _read_initial_order(x0, d)
     elif paper:

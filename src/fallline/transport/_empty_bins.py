@@ -9,10 +9,8 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Int
 
-from ..core.checkpoints._state_files import stored_arrays
 from ..core.compilation.compiling import jit_run_once
 from ..core.errors import is_inside_jax_transform, is_traced
-from ..core.running._job import current_job
 from .blocks import MAX_SINGLE_BLOCK_ENTRIES
 from .cost import Cost
 
@@ -23,7 +21,6 @@ __all__ = ["Support", "extend_potentials", "find_support", "restrict_to_support"
 _OMITTED_FRACTION = 1 / 8
 _MAX_KEPT_FRACTION = 0.95  # of the entries; a smaller saving is not worth compiling for another shape
 _MIN_BINS = 64  # Fewer would save no time, and each size is compiled anew.
-_STORED_POTENTIALS = ("[0]", "[1]", ".here.u", ".here.v")  # their paths in the states of Sinkhorn's updates and L-BFGS
 
 
 class Support(NamedTuple):
@@ -44,7 +41,7 @@ def find_support(a: Array, b: Array, tolerance: Array) -> Support | None:
     rounded_counts = [max(2 ** (count - 1).bit_length(), _MIN_BINS) for count in counts]
     if math.prod(rounded_counts) <= MAX_SINGLE_BLOCK_ENTRIES:
         counts = list(map(min, rounded_counts, (len(a), len(b))))
-    if math.prod(counts) > _MAX_KEPT_FRACTION * len(a) * len(b) or _resumes_with_all_bins(a, b):
+    if math.prod(counts) > _MAX_KEPT_FRACTION * len(a) * len(b):
         return None
     return Support(*map(_list_heaviest_bins, marginals, counts))
 
@@ -56,16 +53,6 @@ def _count_needed_bins(weights: np.ndarray, tolerance: float) -> int:
 
 def _list_heaviest_bins(weights: np.ndarray, count: int) -> Int[np.ndarray, " count"]:
     return np.sort(np.argsort(weights, kind="stable")[-count:]).astype(np.int32)
-
-
-def _resumes_with_all_bins(a: Array, b: Array) -> bool:
-    """Whether the call continues a checkpoint with potentials for all bins, as releases up to 0.5.0 wrote them."""
-    with current_job() as job:
-        saved = job.checkpoint and job.checkpoint.load()
-    if saved is None:
-        return False
-    shapes = {array.shape for name, array in stored_arrays(saved).items() if name in _STORED_POTENTIALS}
-    return shapes == {a.shape, b.shape}
 
 
 @jit_run_once

@@ -50,6 +50,7 @@ from ..core.algorithms.optimizer import optimizer
 from ..core.arrays import trees
 from ..core.arrays._columns import column_names, reorder_columns
 from ..core.arrays.memory import check_fits_in_memory
+from ..core.checkpoints.changed_runs import restart_if_changed, stored_point_like
 from ..core.compilation.compiling import jit_run_once
 from ..core.errors import (
     InputError,
@@ -72,7 +73,6 @@ from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts.adam import decaying_adam
 from ..parts.endings import ended
 from ..parts.nets import Perceptron
-from ..parts.released_runs import has_first_revision
 from ..parts.scaling import column_scales, unscaled, warn_if_unscaled
 from ._affine_map import add_affine_map, compare_images
 from ._matched_pairs import PairFitting, has_dense_clouds, match_points
@@ -240,10 +240,8 @@ def monge_gap(
     power = 0.0 if callable(cost) or isinstance(cost, str) else read_cost_power(cost)
     has_defaults = fit == "auto" and form is None and power == 2 and strength == 1 and epsilon == _DEFAULT_EPSILON
     fits_pairs = has_defaults and not paper and has_dense_clouds(sources, targets)
-    # A checkpoint fits only the loss and the schedule with which its run began.
-    is_plain = paper or has_first_revision("Monge map", options.get("checkpoint"))
     if fit == "auto":
-        fit = "sinkhorn" if is_plain or has_dense_clouds(sources, targets) else "unbiased energy"
+        fit = "sinkhorn" if paper or has_dense_clouds(sources, targets) else "unbiased energy"
     starts_affine = fit == "unbiased energy" and power == 2 and form != "free"
     learning_rate = learning_rate or (1e-2 if fits_pairs else 1e-3)
     form = _choose_form(form, power)
@@ -271,7 +269,12 @@ def monge_gap(
     batch_size = min(int(batch_size), len(train_x), len(train_y))
     cost_unit = _measure_cost_unit(train_x, train_y, frame, function)
 
+    checkpoint = None if paper else options.get("checkpoint")  # The paper's form has never changed.
+    stored_network = restart_if_changed("Monge map", checkpoint, lambda saved: stored_point_like(saved, network))
     affine_frame = add_affine_map(frame, train_x, train_y)
+    if stored_network is not None:
+        network = stored_network
+        starts_affine = False  # The stored network has learned the affine part too.
     if starts_affine:
         frame = affine_frame
 
@@ -289,7 +292,7 @@ def monge_gap(
     )
 
     has_held_out = max(len(sources), len(targets)) >= _MIN_POINTS_TO_HOLD_OUT
-    final_steps = int(FINAL_FRACTION * steps) if has_held_out and not is_plain else 0
+    final_steps = int(FINAL_FRACTION * steps) if has_held_out and not paper else 0
     run = _train(problem, network, learning_rate, int(steps) - final_steps, rng, options)
     ending = run.status.ending
     steps_taken = int(run.status.step)

@@ -48,7 +48,8 @@ import numpy as np
 from jaxtyping import Array, Float, Int
 from numpy.typing import ArrayLike
 
-from ..core.checkpoints._state_files import stored_arrays
+from ..core.checkpoints.changed_runs import restart_if_changed, stored_point_like
+from ..core.checkpoints.saved_run import SavedRun
 from ..core.compilation.compiling import jit_adaptive_effort, jit_run_once
 from ..core.errors import (
     InputError,
@@ -60,7 +61,7 @@ from ..core.errors import (
     warn_user,
 )
 from ..core.running._host_loop import run_host_loop
-from ..core.running._job import accepts_run_options, current_job, current_stop_reason, stop_flags, using_point_transform
+from ..core.running._job import accepts_run_options, current_stop_reason, stop_flags, using_point_transform
 from ..core.running.options import WatchOptions, check_options
 from ..parts._ignored import warn_of_ignored_options
 from ..parts._paper import check_paper
@@ -250,7 +251,11 @@ def sinkhorn_newton_sparse(
         problem = _Problem(
             solver_costs.times(inverse_unit), solver_a, solver_b, final_eta, max_error, kept, to_step_count(steps)
         )
-        result = _solve_without_empty_bins(problem) if chooses_method else _solve_by_newton(problem, warm_up_updates)
+        result = (
+            _solve_without_empty_bins(problem, options)
+            if chooses_method
+            else _solve_by_newton(problem, warm_up_updates)
+        )
         result = _trim_records(result)
 
         u, v = (result.v, result.u) if is_transposed else (result.u, result.v)
@@ -399,7 +404,7 @@ def _trim_records(result: _Result) -> _Result:
     return result._replace(errors=result.errors[:length], values=result.values[:length])
 
 
-def _solve_by_newton(problem: _Problem, warm_up: Array | None) -> _Result:
+def _solve_by_newton(problem: _Problem, warm_up: Array | None, start: Run | None = None) -> _Result:
     """Run Newton's method at a growing sequence of values of η, up to `problem.eta`.
 
     `warm_up` is None, or a number of Sinkhorn's updates with which to begin. With a number, the run skips the sequence
@@ -408,7 +413,7 @@ def _solve_by_newton(problem: _Problem, warm_up: Array | None) -> _Result:
     Inside a JAX transformation the run is one compiled loop. Otherwise it proceeds in chunks, between which progress,
     checkpoints and Ctrl-C are handled.
     """
-    run = _start_run(problem.a, problem.b, problem.eta, warm_up)
+    run = start or _start_run(problem.a, problem.b, problem.eta, warm_up)
     if is_inside_jax_transform():
         run, _ = _advance_run(problem, warm_up, run, to_step_count(_UNLIMITED_STEPS))
         return _collect_result(run)
@@ -478,12 +483,13 @@ def _collect_result(run: Run | Refining, orders: tuple[Array, Array] | None = No
     return _Result(u, v, run.steps, run.iterate.cg_steps, errors, values)
 
 
-def _solve_without_empty_bins(problem: _Problem) -> _Result:
+def _solve_without_empty_bins(problem: _Problem, options: WatchOptions) -> _Result:
     """Solve a problem on the bins that have mass, and extend the potentials to the others."""
-    if _resumes_newton_run():
-        return _solve_by_newton(problem, None)
-
     support = find_support(problem.a, problem.b, problem.tolerance)
+    algorithm = "transport plan" if support is None else "transport plan without empty bins"
+    stored_run = restart_if_changed(algorithm, options.get("checkpoint"), functools.partial(_read_stored_run, problem))
+    if stored_run is not None:
+        return _solve_by_newton(problem, None, stored_run)
     if support is None:
         return _solve_by_fastest_method(problem)
 
@@ -506,11 +512,14 @@ def _solve_without_empty_bins(problem: _Problem) -> _Result:
     return result._replace(u=u, v=v)
 
 
-def _resumes_newton_run() -> bool:
-    """Whether the call continues a checkpoint that begins with Newton's method, as small plans did up to 0.5.0."""
-    with current_job() as job:
-        saved = job.checkpoint and job.checkpoint.load()
-    return saved is not None and any(name.endswith(".level") for name in stored_arrays(saved))
+def _read_stored_run(problem: _Problem, saved: SavedRun) -> Run | None:
+    """Return a run whose next level begins at the stored potentials and their η, or None if they are still 0."""
+    u, _ = stored_point_like(saved, (problem.a, problem.b))
+    if not u.any():
+        return None
+    eta = to_real_like(saved.history["eta"][-1], u) if "eta" in saved.history else problem.eta
+    run = _start_run(problem.a, problem.b, problem.eta, None)
+    return run._replace(eta=eta / _ETA_FACTOR, iterate=run.iterate._replace(u=u / _ETA_FACTOR))
 
 
 def _solve_by_fastest_method(problem: _Problem) -> _Result:

@@ -1,5 +1,7 @@
 """Signals that are photographs: the stationary Wiener filter, the ridge denoiser, and the default networks."""
 
+from unittest import mock
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -101,12 +103,12 @@ def test_plug_and_play_beats_the_wiener_filter_on_a_photograph(x32):
 
 @pytest.mark.extended
 @pytest.mark.slow
-@pytest.mark.parametrize(("revision", "trial_steps"), [(2, 30), (1, 60)])
-def test_short_runs_estimate_the_strength_unless_long_ones_are_stored(tmp_path, monkeypatch, revision, trial_steps):
+def test_short_runs_estimate_the_strength_also_after_a_stored_run_with_long_ones(tmp_path, monkeypatch):
     samples = np.random.default_rng(0).normal(size=(200, 4)).astype(np.float32)
     denoiser = learned_proximal_networks(samples, 0.1, gammas=(), steps=2)
     run = loop.run
     limits = []
+    starts = []
 
     def restore():
         matrix = np.tile(np.eye(4, dtype=np.float32), (5, 1))
@@ -114,14 +116,17 @@ def test_short_runs_estimate_the_strength_unless_long_ones_are_stored(tmp_path, 
 
     def run_and_record(*arguments, steps, **options):
         limits.append(steps)
+        starts.append(arguments[1])
         return run(*arguments, steps=steps, **options)
 
     with monkeypatch.context() as patch:
-        patch.setitem(REVISIONS, "plug and play", revision)
+        patch.setitem(REVISIONS, "plug and play", 1)
         first = restore()
     monkeypatch.setattr(loop, "run", run_and_record)
-    np.testing.assert_array_equal(restore(), first)
-    assert limits == [trial_steps] * 4 + [60]
+    with pytest.warns(UserWarning, match="has changed"):
+        restore()
+    np.testing.assert_array_equal(starts[0], first)
+    assert limits == [30] * 4 + [60]
 
 
 @pytest.mark.extended
@@ -186,3 +191,16 @@ def test_small_color_images_are_denoised_better_than_by_a_blur():
 def test_a_standard_deviation_in_place_of_the_misfit_gets_a_warning():
     restored = plug_and_play(np.eye(4), np.arange(4.0), lambda x: 0.9 * x, strength=1.0, noise=25)
     assert any("accepts any fit" in warning for warning in restored.warnings)
+
+
+@pytest.mark.extended
+@pytest.mark.slow
+def test_a_denoiser_of_the_first_revision_is_trained_further(tmp_path):
+    random = np.random.default_rng(0)
+    samples = np.float32(random.normal(size=(300, 2)) @ random.normal(size=(2, 6)))
+    options = {"steps": 200, "hidden": 8, "checkpoint": tmp_path}
+    with mock.patch.dict(REVISIONS, {"learned denoiser": 1}):
+        stored = learned_proximal_networks(samples, 0.3, paper=True, **options)
+    with pytest.warns(UserWarning, match="has changed"):
+        restarted = learned_proximal_networks(samples, 0.3, **options)
+    assert restarted.error < 0.9 * stored.error

@@ -1,8 +1,11 @@
 """Tables whose gaps form blocks, which a model must fill by extrapolation."""
 
+from unittest import mock
+
 import numpy as np
 import pytest
 
+from fallline.core.checkpoints._revisions import REVISIONS
 from fallline.recovery import LowRankImputer, matrix_completion, observed
 from fallline.recovery.low_rank._gap_patterns import has_patterned_gaps
 from fallline.recovery.low_rank._known_entries import KnownEntries
@@ -77,3 +80,13 @@ def test_a_run_with_a_block_of_gaps_resumes_to_the_same_answer(tmp_path):
     first, second = (matrix_completion(*entries, 3, checkpoint=tmp_path / "run") for _ in range(2))
     np.testing.assert_array_equal(second.x.left, first.x.left)
     assert second.held_out_error == first.held_out_error
+
+
+def test_a_run_from_before_the_test_for_patterns_restarts_and_fills_the_block(tmp_path):
+    entries = observed(np.where(GAPS["block"], np.nan, make_sales(0.02)))
+    has_no_pattern = mock.patch("fallline.recovery.low_rank._completion.has_patterned_gaps", return_value=False)
+    with has_no_pattern, mock.patch.dict(REVISIONS, {"completion of patterned gaps": 1}):
+        matrix_completion(*entries, 3, checkpoint=tmp_path)
+    with pytest.warns(UserWarning, match="has changed"):
+        left, right = matrix_completion(*entries, 3, checkpoint=tmp_path).x
+    assert relative_error(left @ right.T, make_sales(0.0), GAPS["block"]) < 0.02

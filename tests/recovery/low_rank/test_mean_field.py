@@ -1,9 +1,12 @@
 """Matrix completion of sparse entries, which begins with diagonal covariances."""
 
+from unittest import mock
+
 import numpy as np
 import pytest
 
 import fallline as fl
+from fallline.core.checkpoints._revisions import REVISIONS
 from fallline.recovery.low_rank import _completion, _rating_predictor
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*degrees of freedom")
@@ -60,14 +63,15 @@ def test_a_run_resumes(tmp_path):
     np.testing.assert_array_equal(resumed.x.left, unbroken.x.left)
 
 
-def test_a_checkpoint_with_full_covariances_continues_with_them(tmp_path, monkeypatch):
-    _, entries = sparse_entries(noise=0.5)
-    with monkeypatch.context() as patch:
-        patch.setattr(_completion, "resumes_state_without", lambda field: True)
-        unbroken = fl.recovery.matrix_completion(*entries, SHAPE, 4)
+def test_a_checkpoint_from_before_the_diagonal_covariances_gives_the_start(tmp_path):
+    matrix, entries = sparse_entries(noise=0.5)
+    with mock.patch.dict(REVISIONS, clear=True):
         fl.recovery.matrix_completion(*entries, SHAPE, 4, steps=4, checkpoint=tmp_path)
-    resumed = fl.recovery.matrix_completion(*entries, SHAPE, 4, checkpoint=tmp_path)
-    np.testing.assert_array_equal(resumed.x.left, unbroken.x.left)
+    with pytest.warns(UserWarning, match="has changed"):
+        restarted = fl.recovery.matrix_completion(*entries, SHAPE, 4, checkpoint=tmp_path)
+    unbroken = fl.recovery.matrix_completion(*entries, SHAPE, 4)
+    errors = [np.linalg.norm(result.x.left @ result.x.right.T - matrix) for result in (restarted, unbroken)]
+    assert restarted.success and errors[0] < 1.05 * errors[1]
 
 
 def test_the_predictor_of_ratings_finds_the_rank(monkeypatch):

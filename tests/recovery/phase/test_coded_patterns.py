@@ -1,10 +1,13 @@
 """Phase retrieval from coded diffraction patterns, which runs on the host."""
 
+from unittest import mock
+
 import jax
 import numpy as np
 import pytest
 
 import fallline as fl
+from fallline.core.checkpoints._revisions import REVISIONS
 from fallline.parts import _threads
 from fallline.recovery import Amplitude, CodedDiffraction, Recovery
 from fallline.recovery.phase import _coded_patterns
@@ -85,14 +88,16 @@ def test_neither_threads_nor_a_checkpoint_change_the_answer(tmp_path, monkeypatc
 
 @pytest.mark.extended
 @pytest.mark.slow
-def test_a_checkpoint_of_the_compiled_method_continues_with_it(tmp_path, monkeypatch):
-    _, masks, y = patterns()
+def test_a_checkpoint_from_before_the_run_on_the_host_gives_its_start(tmp_path):
+    signal, masks, y = patterns()
     op = CodedDiffraction(masks)
-    with monkeypatch.context() as patch:
-        patch.setattr(_coded_patterns, "_MIN_MASKS", 10**9)
-        unbroken = fl.recovery.phase_retrieval(op, y)
-        fl.recovery.phase_retrieval(op, y, steps=3, checkpoint=tmp_path)
-    np.testing.assert_array_equal(fl.recovery.phase_retrieval(op, y, checkpoint=tmp_path).x, unbroken.x)
+    with mock.patch.object(_coded_patterns, "_MIN_MASKS", 10**9), mock.patch.dict(REVISIONS, clear=True):
+        stored = fl.recovery.phase_retrieval(op, y, steps=3, checkpoint=tmp_path)
+    with pytest.warns(UserWarning, match="has changed"):
+        start = fl.recovery.phase_retrieval(op, y, steps=0, checkpoint=tmp_path)
+    assert error_of(start.x, stored.x) < 1e-5
+    with pytest.warns(UserWarning, match="has changed"):
+        assert error_of(fl.recovery.phase_retrieval(op, y, checkpoint=tmp_path).x, signal) < 1e-4
 
 
 @pytest.mark.extended

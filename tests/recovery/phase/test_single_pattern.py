@@ -1,9 +1,12 @@
 """Signals from one oversampled diffraction pattern: they are found, or there is no success."""
 
+from unittest import mock
+
 import numpy as np
 import pytest
 from sklearn.datasets import load_sample_image
 
+from fallline.core.checkpoints._revisions import REVISIONS
 from fallline.recovery import OversampledFourier, phase_retrieval
 
 NOISE = np.random.default_rng(0).random((2, 8, 7))
@@ -100,3 +103,12 @@ def test_a_resumed_search_ends_at_the_same_signal(tmp_path):
     signal = NOISE[0] - 0.1
     assert not retrieve(signal, steps=1, checkpoint=tmp_path)[0].success
     assert np.array_equal(retrieve(signal, checkpoint=tmp_path)[0].x, retrieve(signal)[0].x)
+
+
+@pytest.mark.slow
+def test_a_search_restarts_from_the_descent_of_an_earlier_algorithm(tmp_path):
+    with mock.patch.dict(REVISIONS, clear=True):
+        retrieve(NOISE[0], method="truncated-amplitude", steps=3, checkpoint=tmp_path)
+    with pytest.warns(UserWarning, match="has changed"):
+        found, error = retrieve(NOISE[0], checkpoint=tmp_path)
+    assert found.success and error < 1e-3

@@ -6,7 +6,7 @@ The files move to a subfolder. Later calls read the same point there, and so rec
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import TypeVar
 
@@ -25,7 +25,7 @@ from ..errors import InputError, warn_user
 from ..running._job import current_job, current_team
 from ..running.hosts import ProcessTeam
 from ..running.setup import RunSetup
-from ._identity import checkpoint_mismatch_error
+from ._identity import checkpoint_mismatch_error, first_differing_part, hash_arguments
 from ._revisions import REVISIONS
 from .array_file import CheckpointError, reporting_damaged_file, require_content
 from .checkpoint import Checkpoint, move_run, read_checkpoint
@@ -73,6 +73,7 @@ def restart_if_changed(
     *,
     team: ProcessTeam | None = None,
     is_outdated: Callable[[SavedRun], bool] = lambda saved: False,
+    data_arguments: Collection[str] = (),
 ) -> _T | None:
     """Return the start that replaces the caller's own if the folder's run began with an earlier algorithm, else None.
 
@@ -82,6 +83,7 @@ def restart_if_changed(
     - `read_start(saved)`: converts the latest stage of the earlier run to a start. If it raises, no file has moved.
     - `team`: the processes that share the folder, if they are not those of the current call.
     - `is_outdated(saved)`: whether a run of the current revision must start anew too.
+    - `data_arguments`: the arguments of the call that must equal those of a stored run on the host.
     """
     if checkpoint is None:
         return None
@@ -91,7 +93,8 @@ def restart_if_changed(
 
     saved = checkpoint.load(accepts_bare_state=True)
     is_changed = saved is not None and (has_changed(algorithm, saved) or is_outdated(saved))
-    if is_changed:
+    if saved is not None and is_changed:
+        _check_arguments(saved, data_arguments)
         read_start(read_checkpoint(folder))
         _keep_files(checkpoint, kept_folder, team or current_team())
     if not Checkpoint(kept_folder).files():
@@ -136,6 +139,15 @@ def restart_solver_if_changed(setup: RunSetup, *, algorithm: str | None = None, 
 
     start = restart_if_changed(algorithm, checkpoint, read_start, team=ProcessTeam((setup.problem, setup.x)))
     return setup if start is None else dataclasses.replace(setup, x=start)
+
+
+def _check_arguments(saved: SavedRun, names: Collection[str]) -> None:
+    """Raise `InputError` if one of these arguments of the current call differs from its stored hash."""
+    stored_hashes = saved.about.get("arguments", {})
+    with current_job() as job:
+        arguments = {name: value for name, value in job.read_arguments().items() if name in names}
+    if differing_name := first_differing_part(stored_hashes, hash_arguments(arguments), arguments):
+        raise checkpoint_mismatch_error(saved.path.parent, differing_name)
 
 
 def _keep_files(checkpoint: Checkpoint, kept_folder: Path, team: ProcessTeam) -> None:

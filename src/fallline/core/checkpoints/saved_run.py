@@ -35,7 +35,6 @@ __all__ = [
 # The paths of the point and of the code that says how the run ended, in the carry (the loop's state).
 POINT_PATH = ".state.x"
 STATUS_CODE_PATH = ".monitor.code"
-STAGED_HEADER_FIELD = "staged"  # field of the header that runs have if they began after release 0.3.0
 FIRST_FULL_FORMAT = 3  # since this format, the header has the software, the solver's settings and summaries of the data
 
 _CARRY_PREFIX = "['carry']"

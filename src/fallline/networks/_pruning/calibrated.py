@@ -23,7 +23,7 @@ from .result import PrunedModel
 from .selection import count_entries, describe_arrays, describe_unprunable_matrices, select_layers
 from .steps import Pruner, State, UnitTask, WeightTask
 from .torch_network import TorchNetwork
-from .unit_groups import UnitGroup, find_unit_groups, remove_units
+from .unit_groups import UnitGroup, check_stored_units, find_unit_groups, remove_units
 
 # of the parameters; the small hidden layer of a classifier's head is not worth a warning
 _MIN_FRACTION_FOR_WARNING = 0.1
@@ -59,6 +59,7 @@ def prune_with_data(
     config_changes: list[ConfigChange] = []
     if pattern == "units":
         groups, config_changes = _select_unit_groups(model, network, layers, sparsity, warnings)
+        check_stored_units(network, groups)
         layers = [layer for group in groups for layer in group.producers + group.consumers]
         tasks = [UnitTask(group, num_kept=group.count_kept_units(sparsity)) for group in groups]
     else:

@@ -23,7 +23,7 @@ from .search import find_architecture
 from .selection import describe_unprunable_matrices, select_layers
 from .torch_network import TorchNetwork
 from .trials import ArchitectureTrials
-from .unit_groups import remove_units
+from .unit_groups import check_stored_units, remove_units
 
 _FINAL_TIMING_ROUNDS = 3  # of the timing that the result states
 _RETIMING_ROUNDS = 8  # of a second timing, which takes its place if the first has missed the target
@@ -53,6 +53,7 @@ def prune_to_speedup(
         got = "one without hidden units, attention heads or residual blocks that can be removed"
         expected = "layers wider than 8 units, whose sizes a Transformers configuration must hold; or a `sparsity`"
         raise InputError("model", got, expected)
+    check_stored_units(network, [group for width in trials.widths for group in width.groups])
 
     weight_names = [layer.weight_name for layer in layers]
 

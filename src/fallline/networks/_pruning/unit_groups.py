@@ -18,7 +18,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from ...core.checkpoints.changed_runs import refuse_if_changed
 from ...core.errors import InputError
+from ...core.running._job import current_job
 from .components import Component, Placement, expand_positions, place_units, split_into_components
 from .network import ADDITION_OPS, ArraysByName, Graph, Layer, Network, OutputsByName, Tensor, have_same_shapes
 
@@ -147,6 +149,17 @@ def find_unit_groups(network: Network) -> list[UnitGroup]:
         ]
         groups += _find_removable_groups(network, joined_components)
     return sorted(groups, key=lambda group: graph.nodes_by_layer[group.consumers[0]])
+
+
+def check_stored_units(network: Network, groups: Sequence[UnitGroup]) -> None:
+    """Refuse a stored run that began before the grouped convolutions among these units could be narrowed."""
+
+    def has_wide_groups(layer: Layer) -> bool:
+        return 1 < layer.groups < network.arrays[layer.weight_name].shape[layer.output_axes[0]]
+
+    if any(group.num_partitions > 1 or any(map(has_wide_groups, group.producers)) for group in groups):
+        with current_job() as job:
+            refuse_if_changed("pruning of grouped convolutions", job.checkpoint, "its steps were planned without them")
 
 
 def _is_depthwise(network: Network, layer: Layer) -> bool:

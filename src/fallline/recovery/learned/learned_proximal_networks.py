@@ -55,6 +55,7 @@ from jaxtyping import Array, Float
 from ...core.algorithms.optimizer import optimizer
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
+from ...core.checkpoints.changed_runs import refuse_if_changed, restart_if_changed, stored_point_like
 from ...core.compilation.compiling import jit_adaptive_effort
 from ...core.errors import (
     InputError,
@@ -79,7 +80,6 @@ from ...parts._ignored import differs_from_default, warn_of_ignored_options
 from ...parts._paper import check_paper
 from ...parts.balancing import balance
 from ...parts.endings import ended
-from ...parts.released_runs import has_first_revision, has_stored_field
 from ...parts.scaling import column_scales, find_intensities
 from .convex_potentials import (
     ColorPotential,
@@ -325,8 +325,6 @@ def learned_proximal_networks(
     ```
     """
     check_options(options, WatchOptions)
-    if kind is None and has_stored_field(options.get("checkpoint"), "skips"):
-        kind = "dense"  # which earlier releases gave to color images and to small ones
     check_paper(paper, "the paper's network is deep", kind=isinstance(kind, str) and kind == "ridge")
     has_architecture = hidden is not None or differs_from_default(layers, 2) or differs_from_default(sharpness, 10)
     may_choose_kind = kind is None and not has_architecture and not paper
@@ -336,10 +334,7 @@ def learned_proximal_networks(
         kind = "ridge"
         are_images = True
     is_ridge = kind == "ridge"
-    # A checkpoint fits only the potential, the units and the schedule with which its run began.
-    is_earlier_run = has_first_revision("learned denoiser", options.get("checkpoint"))
-    is_plain = paper or is_earlier_run
-    starts_as_wiener = kind == "dense" and data[0].size > 1 and not is_plain
+    starts_as_wiener = kind == "dense" and data[0].size > 1 and not paper
     if steps is None:
         steps = 2000 if is_ridge or starts_as_wiener else 6000
     if batch_size is None and starts_as_wiener:
@@ -348,8 +343,11 @@ def learned_proximal_networks(
         batch_size = _RIDGE_BATCH_SIZE if is_ridge else _BATCH_SIZE
 
     may_have_units = noise is None and kind == "dense"
-    are_pixels = may_have_units and not is_earlier_run and find_intensities(data.reshape(len(data), -1)).all()
+    are_pixels = may_have_units and find_intensities(data.reshape(len(data), -1)).all()
     units = _find_entry_units(data) if may_have_units and not are_pixels else 1.0
+    checkpoint = None if paper else options.get("checkpoint")  # The paper's form has never changed.
+    if are_pixels and np.ndim(_find_entry_units(data)):
+        refuse_if_changed("learned denoiser", checkpoint, "its network has another unit for each pixel")
     data = data / units
     center, spread, warnings = _find_center_and_deviation(data, per_entry=kind == "dense")
     if not spread > 1e-6 * np.max(np.abs(center)):
@@ -399,10 +397,14 @@ def learned_proximal_networks(
         network = _make_ridge_potential(shape, sigma, convexity, may_have_colors=are_images)
     else:
         network = ConvexPotential(rng, shape, int(hidden), int(layers), kernel, sharpness, convexity)
-        if starts_as_wiener:
-            network = WienerPotential(network, training_pairs[0], sigma)
+    stored_network = restart_if_changed("learned denoiser", checkpoint, lambda saved: stored_point_like(saved, network))
+    if stored_network is not None:
+        network = stored_network
+    elif starts_as_wiener:
+        assert isinstance(network, ConvexPotential)
+        network = WienerPotential(network, training_pairs[0], sigma)
 
-    final_steps = 0 if is_plain else int(FINAL_FRACTION * steps / 2)  # Matching has half of the steps.
+    final_steps = 0 if paper else int(FINAL_FRACTION * steps / 2)  # Matching has half of the steps.
     stages = _plan_stages(gammas, sigma, math.prod(shape), int(steps) - final_steps)
     network, ending, steps_taken = _train(network, training_pairs, sigma, stages, int(batch_size), rng, options)
 

@@ -62,6 +62,7 @@ from ...core.algorithms.optimizer import optimizer
 from ...core.arrays import trees
 from ...core.arrays._keys import split_keys
 from ...core.arrays.inputs import as_floats
+from ...core.checkpoints.changed_runs import refuse_if_changed
 from ...core.compilation.compiling import jit_adaptive_effort, jit_run_once
 from ...core.errors import InputError, check_choice, check_count, check_positive, summarize_error, warn_user
 from ...core.models._loaded import check_model_is_loaded
@@ -80,7 +81,6 @@ from ...parts._final_steps import FINAL_FRACTION, take_final_steps
 from ...parts.adam import decaying_adam
 from ...parts.balancing import balance
 from ...parts.nets import ConvNet, Perceptron
-from ...parts.released_runs import has_stored_field
 from .._unmeasured import find_unmeasured_coordinates
 from ..operators import Dense, Operator, as_operator
 from ..operators.from_functions import FromFunctions
@@ -361,9 +361,7 @@ def neumann_networks(
     check_choice("form", form, _INITIAL_RATES)
     check_count("blocks", blocks, 0)
     op = jax.tree.map(lambda leaf: leaf.copy() if eqx.is_array(leaf) else leaf, as_operator(op))  # the result keeps it
-    # Up to release 0.5.0, color images got a dense network.
-    resumes_dense_network = network is None and has_stored_field(options.get("checkpoint"), "network.layers")
-    are_images = is_image(op.shape) and not resumes_dense_network
+    are_images = is_image(op.shape)
     if steps is None:
         steps = 300 if are_images else 2000
     check_count("steps", steps, 0)
@@ -375,6 +373,8 @@ def neumann_networks(
     network_key, run_key = split_keys(as_random_key(key, "the training"), 2)
     units = _find_entry_units(op, signals[train]) if network is None and not are_images else 1.0
     is_convolutional = network is None and are_images
+    if is_convolutional:
+        refuse_if_changed("Neumann network for images", options.get("checkpoint"), "its network is not convolutional")
     if network is None:
         network = _default_network(network_key, are_images, op.shape)
     _check_network(network, op.shape, signals.dtype)

@@ -30,6 +30,7 @@ Guarantee: ADMM with large ρ and proximal gradients converge to critical points
 from __future__ import annotations
 
 import dataclasses
+import functools
 import math
 import sys
 from collections.abc import Callable
@@ -45,6 +46,7 @@ from jaxtyping import Array, Float, Int, PyTree
 from ...core.algorithms.solver import Solver, State, evaluate
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
+from ...core.checkpoints.changed_runs import restart_if_changed, stored_point_like
 from ...core.errors import InputError, check_choice, check_count, check_positive, is_traced, summarize_error
 from ...core.models.tensors import is_torch_module
 from ...core.objectives.problem import Problem
@@ -59,7 +61,6 @@ from ...core.tracing.program import Program, trace_to_program
 from ...parts._number_types import Scalar
 from ...parts.linalg import conjugate_gradient, leading_eigenvector
 from ...parts.prox import Box
-from ...parts.released_runs import has_first_revision
 from ...parts.scaling import unscaled
 from .._unmeasured import flag_unmeasured_unknowns
 from ..operators import Dense, Operator, as_operator, on_host
@@ -318,10 +319,11 @@ def plug_and_play(
     start = solver.clip(start)
     if estimates_strength and not is_traced((problem, solver)):
         check_count("steps", steps, 0)
-        has_long_trials = has_first_revision("plug and play", options.get("checkpoint"))  # as the stored ones are
-        trial_steps = steps if has_long_trials else min(steps, _MAX_TRIAL_STEPS)
+        read_start = functools.partial(stored_point_like, template=start)
+        stored_start = restart_if_changed("plug and play", options.get("checkpoint"), read_start)
+        start = start if stored_start is None else solver.clip(stored_start)
         with suppress_divergence_warnings():
-            solver, start = _estimate_strength(problem, start, solver, trial_steps, options)
+            solver, start = _estimate_strength(problem, start, solver, min(steps, _MAX_TRIAL_STEPS), options)
 
     run = loop.run(problem, start, solver, steps=steps, **options)
     result = judge_recovery(problem, dataclasses.replace(run, x=solver.clip(run.x)), noise)

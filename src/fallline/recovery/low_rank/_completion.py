@@ -20,12 +20,13 @@ from ...core.errors import check_count
 from ...core.results.status import Ending
 from ...core.running._job import using_point_transform
 from ...parts._paper import name_algorithm
-from .._sweeps import Sweeps, resumes_state_without
+from .._stored_start import StoredStart, factor_shapes, read_stored_start
+from .._sweeps import Sweeps
 from ..result import Recovered, make_recovered_result
 from ..structures import Factors
 from ..trivial import compare_with_data_mean
 from ._exact_fit import try_exact_fit
-from ._factor_model import FactorModel, fit_factors, grow_initial_model
+from ._factor_model import FactorModel, fit_factors, grow_initial_model, make_model_at
 from ._factorizations import balance_factors
 from ._gap_patterns import draw_held_out_mask, has_patterned_gaps
 from ._held_out import NO_BETTER_THAN_MEANS, HeldOut
@@ -160,21 +161,23 @@ def complete_matrix(
     rng: np.random.Generator,
     dtype: DTypeLike,
     options: Mapping[str, object],
+    stored_start: StoredStart | None = None,
 ) -> Recovered:
     """Complete a matrix from `observed_entries`, sorted by rows. The other arguments are as for `matrix_completion`.
 
     A factor model is fitted without some held-out entries, which measure its error, and then to all entries. An exact
     fit or the predictions of a normal model replace it where they are better.
     """
-    # A checkpoint of an earlier release may have begun with full covariances, and then goes on with these.
-    tries_mean_field = not observed_entries.is_dense and not resumes_state_without("prior_variance")
+    tries_mean_field = not observed_entries.is_dense
     if tries_mean_field and standardize is None and _has_one_unit(observed_entries):
         standardize = False
     scales, is_scaled = choose_column_scales(observed_entries, standardize)
     known = observed_entries._replace(values=observed_entries.values / scales[observed_entries.columns])
 
-    # A checkpoint of an earlier release goes on with the held-out entries and the start that it began with.
-    is_patterned = has_patterned_gaps(known) and not resumes_state_without("prior_widening")
+    is_patterned = has_patterned_gaps(known)
+    if is_patterned:
+        shapes = factor_shapes(known.shape, rank)
+        stored_start = stored_start or read_stored_start("completion of patterned gaps", options, shapes)
     held = draw_held_out_mask(known, rng, is_patterned=is_patterned)
     training = known.subset(~held)
     tested = known.subset(held)
@@ -198,9 +201,12 @@ def complete_matrix(
     with using_point_transform(restore_units):
         # Spend half of the steps on the training entries, and test the model.
         model = None
-        if tries_mean_field and not is_scaled:
-            model = _try_mean_field(training, rank, (int(steps) + 1) // 2, rng, run)
-        start = grow_initial_model(training, rank, rng, noise_by_column=is_scaled) if is_patterned else rank
+        if stored_start is not None:
+            start = make_model_at(training, *stored_start.divide_by_scales())
+        else:
+            if tries_mean_field and not is_scaled:
+                model = _try_mean_field(training, rank, (int(steps) + 1) // 2, rng, run)
+            start = grow_initial_model(training, rank, rng, noise_by_column=is_scaled) if is_patterned else rank
         model = model or fit(training, start, (int(steps) - run.steps + 1) // 2)
         normal = None
         if held.any():

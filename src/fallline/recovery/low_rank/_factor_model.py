@@ -35,6 +35,7 @@ __all__ = [
     "compute_row_posteriors",
     "fit_factors",
     "grow_initial_model",
+    "make_model_at",
 ]
 
 # a change of the fit in a sweep, relative to the residual, that is far below the statistical error
@@ -84,7 +85,6 @@ class _Fitting(NamedTuple):
 
     `fitted` holds the model's values at the known entries, and `errors` the root mean square residual after each sweep
     so far. `error_at_revival` is that residual at the last attempt to revive components that had vanished.
-    Only a grown model has a `prior_widening`.
     """
 
     model: FactorModel
@@ -92,7 +92,6 @@ class _Fitting(NamedTuple):
     errors: Float[np.ndarray, " sweeps"]
     error_at_revival: float
     random: np.random.Generator
-    prior_widening: Float[np.ndarray, ""] | None = None
 
 
 def fit_factors(
@@ -138,7 +137,7 @@ def fit_factors(
         # regressions.
         grams = pattern.T @ left.second_moments
         right = _solve_posteriors(grams / noise[:, None], data.T @ left.means / noise[:, None], state.model.right)
-        right = _refit_prior(right, has_entries=column_counts > 0, widening=float(state.prior_widening or 0))
+        right = _refit_prior(right, has_entries=column_counts > 0, widening=_PRIOR_WIDENING if is_grown else 0.0)
 
         fitted = known.product_at_entries(left.means, right.means)
         column_squares = np.bincount(known.columns, (fitted - known.values) ** 2, len(column_counts))
@@ -171,8 +170,6 @@ def fit_factors(
     fitted = known.product_at_entries(start.left.means, start.right.means)
     errors = np.sqrt(np.mean((fitted - known.values) ** 2, keepdims=True))
     first = _Fitting(start._replace(has_settled=False, steps=0), fitted, errors, error_at_revival=np.inf, random=rng)
-    if is_grown:
-        first = first._replace(prior_widening=np.array(_PRIOR_WIDENING))
     last = (sweeps or Sweeps()).run(
         first,
         sweep,
@@ -370,6 +367,13 @@ def _initial_model(known: KnownEntries, rank: int, rng: np.random.Generator) -> 
 
     u, singular_values, v = truncated_svd(multiply, multiply_transposed, known.shape, rank, rng)
     return _make_model_from_factors(known, u * np.sqrt(singular_values), v * np.sqrt(singular_values), float(variance))
+
+
+def make_model_at(known: KnownEntries, left: np.ndarray, right: np.ndarray) -> FactorModel:
+    """Return an initial model at the factors of another fit."""
+    left, right = np.asarray(left, float), np.asarray(right, float)
+    variance = np.mean((known.values - column_means(known)[known.columns]) ** 2) or np.mean(known.values**2)
+    return _make_model_from_factors(known, left, right, float(variance))
 
 
 def grow_initial_model(

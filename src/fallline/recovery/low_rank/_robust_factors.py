@@ -20,11 +20,11 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import Float, PyTree
 
-from ...core.checkpoints._state_files import stored_arrays
 from ...core.errors import check_count
 from ...core.running._job import current_job, using_point_transform
 from ...parts._threads import map_in_threads, one_blas_thread
-from .._sweeps import Sweeps, UnrecordedSweeps, resumes_state_without
+from .._stored_start import StoredStart
+from .._sweeps import Sweeps, UnrecordedSweeps
 from ..result import Recovered, explain_poor_fit, make_recovered_result
 from ..structures import Factors
 from ..trivial import BesideMean, compare_with_data_mean
@@ -142,25 +142,12 @@ def _project_rows(data: ScaledMatrix, basis: Matrix, spreads: ColumnSpreads) -> 
     return coefficients
 
 
-def _read_released_factors(data: ScaledMatrix) -> tuple[Matrix, Matrix] | None:
-    """Return the factors in a checkpoint that 0.5.0 wrote for a large matrix, or None without such a checkpoint."""
+def _is_next_stage_another_fit() -> bool:
+    """Whether the next stored stage is a second attempt, which began when a lower step limit had ended this fit."""
     with current_job() as job:
         checkpoint = job.next_checkpoint()
     saved = checkpoint and checkpoint.load()
-    arrays = stored_arrays(saved) if saved else {}
-    if ".fit.next_left" not in arrays:
-        return None
-
-    # They belong to the transpose of a wide matrix, and have another unit.
-    left, right = (np.asarray(arrays[name]) for name in (".fit.left", ".fit.right"))
-    if len(data.y) < data.y.shape[1]:
-        left, right = right, left
-    if (len(left), len(right)) != data.y.shape:
-        return None
-    rows = _space_rows(data)
-    values = data.at(rows).read()
-    ratios = (left[rows] @ right.T)[values != 0] / values[values != 0]
-    return balance_factors(left / (np.median(ratios) or 1.0), right)
+    return saved is not None and not any("with_ridge" in path for path in saved.arrays)
 
 
 def _space_rows(data: ScaledMatrix) -> slice:
@@ -258,14 +245,13 @@ def fit_robust_factors(
     rng: np.random.Generator,
     sweeps: Sweeps | None = None,
     floor: float = 1e-12,
-    released_factors: tuple[Matrix, Matrix] | None = None,
+    start: tuple[Matrix, Matrix] | None = None,
 ) -> RobustFit:
     """Fit low-rank factors by alternating least squares, while leaving out the entries that are gross errors.
 
     The fit starts with the strong components and adds weaker ones up to `rank`. A residual is a gross error if it is
     above `floor`, and among the largest `fraction` of its row and its column, or without a fraction far above their
-    medians. `sweeps` records the measures of each of the at most `steps` sweeps. `released_factors` replace the state
-    in a checkpoint of another format.
+    medians. `sweeps` records the measures of each of the at most `steps` sweeps. `start` replaces the initial factors.
     """
     is_observed = data.is_observed
     seen_fraction = 1.0 if is_observed is None else float(is_observed.mean())
@@ -327,23 +313,13 @@ def fit_robust_factors(
         return np.pad(state.left, widths), np.pad(state.right, widths)
 
     def resumes_other_stage() -> bool:
-        return not isinstance(sweeps, UnrecordedSweeps) and resumes_state_without("with_ridge")
+        return not isinstance(sweeps, UnrecordedSweeps) and _is_next_stage_another_fit()
 
     sweeps = sweeps or Sweeps()
-    start = released_factors or (_start_from_sample(data, rank, floor, rng) if fraction is None else None)
+    start = start or (_start_from_sample(data, rank, floor, rng) if fraction is None else None)
     start = start or _initial_factors(data.read(), is_observed, rank, rng)
     first = assess(*start, math.inf, np.empty((0, 2)))
-
-    # The state None stands for `first`, and takes only the history from a checkpoint.
-    last = sweeps.run(
-        None if released_factors else first,
-        lambda state, step: sweep(state or first, step),
-        steps,
-        is_done=lambda state: (state or first).is_done,
-        measure=lambda state: (state or first).measures,
-        point=lambda state: pad_factors(state or first),
-    )
-    last = last or first
+    last = sweeps.run(first, sweep, steps, lambda state: state.is_done, lambda state: state.measures, pad_factors)
     steps_taken = len(last.visits) - 1
 
     # After a full run, try two refits: from the rows without errors, and with all rows scaled to one size. Each returns
@@ -521,6 +497,7 @@ def run_robust_recovery(
     is_observed: Mask | None,
     rank: int,
     fraction: float | None,
+    start: StoredStart | None = None,
     *,
     noise: float | None,
     steps: int,
@@ -544,7 +521,7 @@ def run_robust_recovery(
     floor = 4 * float(jnp.finfo(dtype).eps)  # smaller residuals are the rounding errors of the data
     check_count("steps", steps, 0)
 
-    # Checkpoints know the default of `noise` by the number that it was up to release 0.8.0.
+    # Checkpoints know the default of `noise` by this number.
     sweeps = Sweeps("robust_pca", options, {"noise": DEFAULT_NOISE if noise is None else noise})
 
     def restore_units(x: PyTree) -> Factors:
@@ -553,12 +530,20 @@ def run_robust_recovery(
 
     # Callbacks see the factors in the user's units.
     with using_point_transform(restore_units):
-        fit = fit_robust_factors(data, rank, fraction, int(steps), rng, sweeps, floor, _read_released_factors(data))
+        factors = None if start is None else _drop_empty_components(*start.divide_by_scales())
+        fit = fit_robust_factors(data, rank, fraction, int(steps), rng, sweeps, floor, factors)
     solution = sweeps.solution(restore_units(fit), fit.has_settled, dtype)
     misfit, comparison_with_column_means = compute_robust_residuals(data, fit)
     if noise is None:
         noise = choose_misfit_limit(data, fit, misfit, float(comparison_with_column_means.misfit_ratio))
     return make_recovered_result(solution, misfit, comparison_with_column_means, noise)
+
+
+def _drop_empty_components(left: Matrix, right: Matrix) -> tuple[Matrix, Matrix] | None:
+    """Undo the padding of a fit that has not reached its rank. Return None if no component is left."""
+    lengths = np.linalg.norm(right, axis=0)
+    is_used = lengths > np.sqrt(np.finfo(right.dtype).eps) * lengths.max()
+    return (np.asarray(left[:, is_used], float), np.asarray(right[:, is_used], float)) if is_used.any() else None
 
 
 def _product_distance(a: tuple[Matrix, Matrix], b: tuple[Matrix, Matrix]) -> float:

@@ -17,7 +17,6 @@ from ...core.running._job import (
     mark_if_stopped,
     using_point_transform,
 )
-from ...parts.released_runs import is_legacy_checkpoint
 from ..result import Recovered
 from ..structures import Factors
 
@@ -123,8 +122,7 @@ def solve_or_retry_standardized(
         cause = f"in these units the other columns are outweighed by {_name_columns(large_column_indices, names)}"
         return f"{argument}: {cause}; {advice}"
 
-    # There is no retry with `standardize=False`, or if the run resumes a checkpoint of an earlier release.
-    if standardize is not None or is_legacy_checkpoint(options.get("checkpoint")):
+    if standardize is not None:  # The user has ruled out a second attempt.
         result = solve(False, options)
         return _add_warning(result, explain_failure("pass standardize=True")) if _has_failed(result) else result
 

@@ -66,8 +66,6 @@ from ...core.algorithms.optimizer import optimizer
 from ...core.algorithms.solver import Solver
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats, as_numpy
-from ...core.checkpoints.checkpoint import Checkpoint
-from ...core.checkpoints.saved_run import STAGED_HEADER_FIELD
 from ...core.errors import (
     InputError,
     check_choice,
@@ -85,7 +83,7 @@ from ...parts._ignored import warn_of_ignored_options
 from ...parts._number_types import Scalar
 from ...parts._paper import check_paper, name_algorithm
 from ...parts.generators import generator
-from ...parts.released_runs import first_format, is_legacy_checkpoint
+from .._stored_start import StoredStart, factor_shapes, read_stored_start
 from .._unmeasured import flag_undetermined_lines
 from ..operators import as_indices, as_plain, check_shape
 from ..operators.entries import Entries, check_once
@@ -295,12 +293,20 @@ def matrix_completion(
     is_auto = is_named and method == "auto"
     is_x0_auto = isinstance(x0, str) and x0 == "auto"
     is_plain = not psd and step_size is None and not ridge and is_x0_auto
-    if is_auto and is_plain and not is_legacy_checkpoint(options.get("checkpoint")):
+
+    def read_start(shapes: list[tuple[int, ...]]) -> StoredStart | None:
+        def find_column_units() -> np.ndarray:
+            sizes = _column_sizes(make_completion_problem(rows, columns, values, shape, rank))
+            return np.where(sizes > 0, sizes, 1)
+
+        return read_stored_start("matrix completion", options, shapes, find_column_units if standardize else None)
+
+    if is_auto and is_plain:
         warn_of_ignored_options(
             'with method="auto"', balance=balance != _DEFAULT_BALANCE, incoherence=incoherence is not None
         )
         return _complete_on_host(
-            rows, columns, values, shape, rank, noise, steps, key, standardize, {**options, "stop": stop}
+            rows, columns, values, shape, rank, noise, steps, key, standardize, read_start, {**options, "stop": stop}
         )
 
     needs_no_penalty = is_named and method in (*_TWO_FACTOR_METHODS, "scaled_gradient")
@@ -308,14 +314,14 @@ def matrix_completion(
     problem = make_completion_problem(rows, columns, values, shape, rank, psd=psd, balance=used_balance)
     assert isinstance(problem.op, Entries)
     noise = 0.1 if noise is None else noise
-    may_regularize = is_auto and not psd and step_size is None and not _resumes_descent(options.get("checkpoint"))
+    may_regularize = is_auto and not psd and step_size is None
     if may_regularize and not ridge and _fewest_entries(problem.op) < rank:
         ridge = _estimate_ridge(problem, rank)
     sizes = _column_sizes(problem)
     units = np.where(sizes > 0, sizes, 1)
     has_defaults = not psd and step_size is None and isinstance(x0, str) and isinstance(stop, str)
-    has_defaults = has_defaults and not first_format(options.get("checkpoint"))
     checked_key = as_random_key(key, "the initial point")
+    stored_start = read_start(factor_shapes(problem.op.shape, rank, psd=psd))
 
     def solve(standardize: bool, options: Mapping[str, Any]) -> Recovered:
         """Choose the method and the initial point, and run it, on standardized columns if `standardize` says so."""
@@ -344,7 +350,7 @@ def matrix_completion(
             start = "random" if name == "alternating_least_squares" else "spectral"
         if isinstance(start, str) and start == "spectral":
             start = trimmed_spectral_start
-        point = make_initial_point(scaled_problem, start, checked_key)
+        point = make_initial_point(scaled_problem, stored_start or start, checked_key)
         if isinstance(chosen, str):
             solver = _make_solver(chosen, scaled_problem, point, step_size, ridge, incoherence)
         else:
@@ -377,6 +383,7 @@ def _complete_on_host(
     steps: int,
     key: Array | int,
     standardize: bool | None,
+    read_start: Callable[[list[tuple[int, ...]]], StoredStart | None],
     options: Mapping[str, Any],
 ) -> Recovered:
     """Check the arguments of `matrix_completion`, run its default method in NumPy, and add warnings about the data.
@@ -409,6 +416,7 @@ def _complete_on_host(
         rng=random,
         dtype=rounded_values.dtype,
         options=options,
+        stored_start=read_start(factor_shapes(shape, rank)),
     )
 
     result = _report_few_entries(result, len(row_indices), shape, rank)
@@ -441,17 +449,6 @@ def _report_few_entries(result: Recovered, entry_count: int, shape: tuple[int, i
         message = "the entries are too few to tell weak components from noise: `held_out_error` says what was reached"
         return dataclasses.replace(result, warnings=(*result.warnings, message))
     return result
-
-
-def _resumes_descent(checkpoint: PyTree) -> bool:
-    """Return whether the checkpoint holds a run of gradient descent, which must be continued with that method.
-
-    Earlier releases chose it also where the default is now a ridge regression.
-    """
-    saved = None if checkpoint is None else Checkpoint.of(checkpoint).load()
-    if saved is None or STAGED_HEADER_FIELD in saved.about:
-        return False
-    return saved.about.get("settings", {}).get(".name") != completion_least_squares().name
 
 
 def _estimate_ridge(problem: Recovery, rank: int) -> float:

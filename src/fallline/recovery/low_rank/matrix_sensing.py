@@ -65,7 +65,7 @@ from ...core.running._job import (
 from ...core.running.options import RecordOptions
 from ...core.running.stopping import StoppingRule
 from ...parts._paper import name_algorithm
-from ...parts.released_runs import first_format, is_legacy_checkpoint
+from .._stored_start import factor_shapes, read_stored_start
 from ..operators import Operator, as_operator
 from ..problem import Recovery
 from ..recover import recover
@@ -170,7 +170,7 @@ def matrix_sensing(
     if is_auto:
         is_plain = step_size is None and balance is None and isinstance(x0, str) and x0 == "spectral"
         method = "lbfgs" if psd else "alternating"
-        if not is_plain or is_legacy_checkpoint(options.get("checkpoint")):
+        if not is_plain:
             method = "gradient"
     if psd and method not in _METHODS_FOR_PSD:
         raise InputError("method", got=repr(method), expected=f"one of {', '.join(_METHODS_FOR_PSD)} with psd=True")
@@ -182,7 +182,7 @@ def matrix_sensing(
         check_positive("step_size", step_size)
 
     op = as_operator(op)
-    if step_size is None and not first_format(options.get("checkpoint")):
+    if step_size is None:
         op, y = shrink_equation_mean(op, as_floats("y", y, "a real floating array", requires_finite=False))
     starts_small = isinstance(x0, str) and x0 == "random"
     if balance is None:
@@ -195,12 +195,13 @@ def matrix_sensing(
     solver = METHODS[method]() if step_size is None else METHODS[method](step_size)
     if is_auto and method == "alternating":
         solver = alternating_least_squares(_SWEEP_TOLERANCE)
-    start = small_random if starts_small else x0
+    stored_start = read_stored_start("matrix sensing", options, factor_shapes(op.shape, rank, psd=psd))
+    start = stored_start or (small_random if starts_small else x0)
     settings: dict[str, Any] = {"noise": noise, "steps": steps, "stop": stop, "key": key, **options}
     throw = settings.pop("throw", False)
     check_flag("throw", throw)
     has_defaults = not psd and step_size is None and isinstance(x0, str) and isinstance(stop, str)
-    may_repeat = method == "projection" and has_defaults and not is_legacy_checkpoint(options.get("checkpoint"))
+    may_repeat = method == "projection" and has_defaults
 
     def solve(op: Operator) -> Recovered:
         """Run the method. A projection that overshoots is repeated with shorter steps, as long as that helps."""
@@ -219,7 +220,7 @@ def matrix_sensing(
         return result
 
     with suppress_divergence_warnings():
-        result = mark_if_stopped(solve_with_equilibrated_sides(op, solve, options) if has_defaults else solve(op))
+        result = mark_if_stopped(solve_with_equilibrated_sides(op, solve) if has_defaults else solve(op))
     if throw:
         result.raise_for_status()
     warn_if_diverged(result.status)

@@ -53,7 +53,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Mapping
-from typing import Any, ClassVar, Unpack, cast
+from typing import Any, ClassVar, Unpack
 
 import equinox as eqx
 import jax
@@ -75,8 +75,8 @@ from ...parts._ignored import warn_of_ignored_options
 from ...parts._number_types import Count, Scalar
 from ...parts.generators import generator
 from ...parts.linalg import leading_svd
-from ...parts.released_runs import is_legacy_checkpoint
 from ...parts.selection import threshold_of_largest
+from .._stored_start import StoredStart, factor_shapes, read_stored_start
 from .._unmeasured import flag_undetermined_lines
 from ..losses import Loss
 from ..operators import Operator, as_plain
@@ -194,11 +194,8 @@ class Trimmed(Loss):
         return self.alpha * self.observed_fraction * jnp.where(self.observed_fraction < 1, self.gamma, 1)
 
 
-class _ReleasedTrimmed(Trimmed):
-    """The loss of runs that were stored up to release 0.3.0."""
-
-    def start_fraction(self) -> Array | float:
-        return self.alpha * self.observed_fraction
+class _ReleasedTrimmed(Trimmed):  # pyright: ignore[reportUnusedClass]
+    """A name of `Trimmed` in saved results."""
 
 
 class ObservedMatrix(Operator):
@@ -248,8 +245,6 @@ class RobustPCA(Recovery):
     **Raises:** `InputError` for values out of range, and for data that are not a finite matrix.
     """
 
-    _loss_type: ClassVar[type[Trimmed]] = Trimmed
-
     structure: TwoFactors  # type: ignore[override]
     loss: Trimmed  # type: ignore[override]
 
@@ -263,17 +258,13 @@ class RobustPCA(Recovery):
             seen = jnp.mean(mask)
             y = jnp.where(observed, y, 0)
         op = ObservedMatrix((int(y.shape[0]), int(y.shape[1])), mask)
-        super().__init__(op, y, TwoFactors(rank, _BALANCE_WEIGHT), self._loss_type(alpha, gamma, seen))
+        super().__init__(op, y, TwoFactors(rank, _BALANCE_WEIGHT), Trimmed(alpha, gamma, seen))
 
     def parts(self, x: Factors) -> tuple[Float[Array, "n1 n2"], Float[Array, "n1 n2"]]:
         """Return the low-rank part UVᵀ, and the sparse part: the residuals that count as gross errors."""
         low_rank = self.structure.lift(x)
         residuals = self.y - self.op.mv(low_rank)
         return low_rank, jnp.where(self.loss.errors(residuals), residuals, 0)
-
-
-class _ReleasedRobustPCA(RobustPCA):
-    _loss_type: ClassVar[type[Trimmed]] = _ReleasedTrimmed
 
 
 def _convert_matrix(y: Any, observed: Any) -> tuple[Any, Any]:
@@ -449,21 +440,17 @@ def robust_pca(
 
     # The default method runs in NumPy. It needs concrete data, and none of the settings of gradient descent.
     uses_default_method = step_size is None and isinstance(incoherence, float) and incoherence == math.inf
-    uses_default_method = uses_default_method and not paper and not is_legacy_checkpoint(options.get("checkpoint"))
-    if uses_default_method and not (is_inside_jax_transform() or is_traced((y, alpha, gamma, observed))):
+    if uses_default_method and not paper and not (is_inside_jax_transform() or is_traced((y, alpha, gamma, observed))):
         return _solve_on_host(
             y, rank, alpha, gamma, observed, noise, steps, key, standardize, {**options, "stop": stop}
         )
 
-    # Otherwise use the paper's gradient descent. A checkpoint of an earlier release continues with its own loss.
+    # Otherwise use the paper's gradient descent.
     noise = DEFAULT_NOISE if noise is None else noise
     alpha = 0.1 if alpha is None else alpha
     step_size = 0.5 if step_size is None else step_size
     observed = _convert_matrix(y, observed)[1]
-    problem_type = cast(
-        type[RobustPCA], _ReleasedRobustPCA if is_legacy_checkpoint(options.get("checkpoint")) else RobustPCA
-    )
-    problem = problem_type(y, rank, alpha, gamma=gamma, observed=observed)
+    problem = RobustPCA(y, rank, alpha, gamma=gamma, observed=observed)
 
     # Standardizing divides each column by its median magnitude, which is not known for traced data.
     column_sizes = np.zeros(problem.op.shape[1])
@@ -475,13 +462,14 @@ def robust_pca(
     solver = trimmed_gradient(step_size, incoherence=incoherence)
     checked_key = as_random_key(key, "the initial point")
     names = getattr(y, "columns", None)
+    start = _read_stored_start(options, problem.op.shape, rank, units if standardize else None) or robust_pca_start
 
     def solve(standardize: bool, options: Mapping[str, Any]) -> Recovered:
         """Run gradient descent from the paper's initial point, on standardized columns if `standardize` says so."""
         scaled_problem = (
-            problem_type(problem.y / units, rank, alpha, gamma=gamma, observed=observed) if standardize else problem
+            RobustPCA(problem.y / units, rank, alpha, gamma=gamma, observed=observed) if standardize else problem
         )
-        x0 = make_initial_point(scaled_problem, robust_pca_start, checked_key)
+        x0 = make_initial_point(scaled_problem, start, checked_key)
         result = run_recovery(
             scaled_problem, x0, solver, noise=noise, steps=steps, stop=stop, key=checked_key, **options
         )
@@ -500,6 +488,13 @@ def robust_pca(
         if observed is None or is_traced(result)
         else _flag_undetermined_lines(result, np.asarray(observed), rank)
     )
+
+
+def _read_stored_start(
+    options: Mapping[str, Any], shape: tuple[int, ...], rank: int, column_units: np.ndarray | None
+) -> StoredStart | None:
+    find_column_units = None if column_units is None else lambda: column_units
+    return read_stored_start("robust PCA", options, factor_shapes(shape, rank), find_column_units)
 
 
 def _flag_undetermined_lines(result: Recovered, is_observed: np.ndarray, rank: int) -> Recovered:
@@ -562,6 +557,7 @@ def _solve_on_host(
     column_sizes = _column_sizes(matrix[:: math.ceil(len(matrix) / _SAMPLE_ROWS)].astype(np.float64))
     names = getattr(y, "columns", None)
     column_divisors = np.where(column_sizes > 0, column_sizes, 1)  # a column of zeros is not scaled
+    start = _read_stored_start(options, matrix.shape, rank, column_divisors if standardize else None)
 
     def solve(is_standardized: bool, run_options: Mapping[str, Any]) -> Recovered:
         """Fit the matrix, with each column divided by its typical entry if `is_standardized`."""
@@ -573,7 +569,7 @@ def _solve_on_host(
         settings: dict[str, Any] = {"noise": limit, "steps": steps, "dtype": rounded.dtype, "options": run_options}
         error_fraction = None if alpha is None else gamma * alpha
         random = generator(key, "the initial point")
-        result = run_robust_recovery(scaled, is_observed, int(rank), error_fraction, rng=random, **settings)
+        result = run_robust_recovery(scaled, is_observed, int(rank), error_fraction, start, rng=random, **settings)
 
         # Convert the factors back to the given units, with a warning about columns whose variation the fit misses.
         if is_standardized:

@@ -69,7 +69,7 @@ from ...core.running.options import RecordOptions
 from ...core.running.setup import as_random_key
 from ...core.running.stopping import StoppingRule
 from ...parts._number_types import Scalar
-from ...parts.released_runs import is_legacy_checkpoint, stored_start_norm
+from .._stored_start import factor_shapes, read_stored_start
 from ..losses import Absolute
 from ..operators import Operator, as_operator
 from ..problem import Recovery, check_problem
@@ -86,7 +86,7 @@ _SCHEDULES = ("geometric", "spectral", "loss", "constant")
 _DEFAULT_STEP_SIZE = 0.3
 _DEFAULT_DECAY = 0.99
 _DEFAULT_ALPHA = 1e-6  # so that the spare columns stay small while a weak component grows
-_RELEASED_ALPHA = 1e-4  # the default up to release 0.5.0, which its stored runs keep
+
 _SUFFICIENT_MISFIT = 1e-3  # a misfit that is small enough: no longer schedule is tried
 _DECAYING_SCHEDULES = ("geometric", "spectral")
 
@@ -398,7 +398,9 @@ def subgm_robust_recovery(
     ```
     """
     problem = Recovery(op, y, PSD(rank), Absolute())
-    start = _default_start(stored_start_norm(options.get("checkpoint"))) if alpha is None else small_signs(alpha)
+    shapes = factor_shapes(problem.op.shape, rank, psd=True)
+    start = _default_start if alpha is None else small_signs(alpha)
+    start = read_stored_start("robust matrix sensing", options, shapes) or start
     checked_key = as_random_key(key, "the initial point")
     has_default_stop = isinstance(stop, str)  # the only valid string is "auto"
     should_preprocess = step_size is None and decay is None and has_default_stop
@@ -411,9 +413,8 @@ def subgm_robust_recovery(
     solver = eqx.tree_at(lambda solver: solver.noise, solver_with_misfit_limit, math.inf)
     settings: dict[str, Any] = {"noise": noise, "steps": steps, "stop": stop, "key": checked_key, **options}
 
-    # There is a single run if the user chose the decay, for a checkpoint of an earlier release, and under JAX's
-    # transformations.
-    if decay is not None or is_legacy_checkpoint(options.get("checkpoint")) or is_inside_jax_transform():
+    # There is a single run if the user chose the decay, and under JAX's transformations.
+    if decay is not None or is_inside_jax_transform():
         return run_recovery(problem, make_initial_point(problem, start, checked_key), solver, throw=throw, **settings)
 
     # Otherwise there may be several runs with ever slower decays. Only the final result may raise an error.
@@ -425,15 +426,8 @@ def subgm_robust_recovery(
     return result
 
 
-def _default_start(stored_norm: float) -> Start:
-    """Return the start with the default α, or with the released one if that is nearer to a stored run's norm."""
-
-    def start(problem: Recovery, key: Array) -> PyTree:
-        point = signs(problem, key)
-        is_released = stored_norm and stored_norm > math.sqrt(_DEFAULT_ALPHA * _RELEASED_ALPHA) * trees.norm(point)
-        return (_RELEASED_ALPHA if is_released else _DEFAULT_ALPHA) * point
-
-    return start
+def _default_start(problem: Recovery, key: Array) -> PyTree:
+    return _DEFAULT_ALPHA * signs(problem, key)
 
 
 def _solve_preprocessed(problem: Recovery, solve: Callable[[Recovery], Recovered], noise: float) -> Recovered:

@@ -24,8 +24,8 @@ from ...core.errors import check_count, check_positive, is_inside_jax_transform,
 from ...core.running._job import using_point_transform
 from ...parts._threads import map_in_threads, one_blas_thread
 from ...parts.generators import generator
-from ...parts.released_runs import PHASE_RETRIEVAL_IDENTITY
-from .._sweeps import Sweeps, UnrecordedSweeps, resumes_state_without
+from .._stored_start import StoredStart
+from .._sweeps import Sweeps, UnrecordedSweeps
 from .._unmeasured import flag_unmeasured_unknowns
 from ..losses import Amplitude
 from ..operators import CodedDiffraction, Operator
@@ -33,7 +33,10 @@ from ..problem import convert_data
 from ..result import Recovered, make_recovered_result
 from ..trivial import BesideMean, compare_with_data_mean
 
-__all__ = ["retrieve_on_host"]
+__all__ = ["IDENTITY_OF_AUTO", "retrieve_on_host"]
+
+# Checkpoints know `method="auto"` by this name.
+IDENTITY_OF_AUTO = {"method": "truncated-amplitude"}
 
 Signal = Inexact[np.ndarray, "..."]
 
@@ -102,7 +105,15 @@ class _Descent(NamedTuple):
 
 
 def retrieve_on_host(
-    op: Operator, y: PyTree, *, real: bool, noise: float, steps: int, key: jax.Array, options: Mapping[str, object]
+    op: Operator,
+    y: PyTree,
+    stored_start: StoredStart | None,
+    *,
+    real: bool,
+    noise: float,
+    steps: int,
+    key: jax.Array,
+    options: Mapping[str, object],
 ) -> Recovered | None:
     """Recover a signal from coded diffraction patterns. The arguments are those of `phase_retrieval`.
 
@@ -112,7 +123,7 @@ def retrieve_on_host(
         return None
     check_positive("noise", noise)
     check_count("steps", steps, 0)
-    sweeps = Sweeps("phase_retrieval", options, PHASE_RETRIEVAL_IDENTITY)
+    sweeps = Sweeps("phase_retrieval", options, IDENTITY_OF_AUTO)
     intensities = np.asarray(convert_data(y, op, Amplitude()))
 
     # `patterns` has the masks and the measured magnitudes in normalized units. `loss_unit` converts their loss to the
@@ -149,6 +160,8 @@ def retrieve_on_host(
         return driver.run(first, descend, min(int(steps), _MAX_STEPS), has_settled, measure, lambda state: state.signal)
 
     with using_point_transform(lambda signal: patterns.signal_units * signal):
+        if stored_start is not None:
+            start = stored_start.divide_by_scales().astype(start.dtype)
         last = run_from(start, sweeps)
     is_stopped = sweeps.is_cut_short or sweeps.steps == steps
     if not is_stopped:
@@ -194,11 +207,11 @@ def _try_random_starts(
 
 
 def _suits_host(op: CodedDiffraction, *arguments: object) -> bool:
-    """Return whether the patterns are enough and concrete, and no checkpoint of the compiled method goes on."""
+    """Return whether the patterns are enough and concrete, and the run is on a CPU."""
     if len(op.masks) < _MIN_MASKS:
         return False
     is_concrete = not (is_inside_jax_transform() or is_traced((op, arguments)))
-    return is_concrete and jax.default_backend() == "cpu" and not resumes_state_without("velocity")
+    return is_concrete and jax.default_backend() == "cpu"
 
 
 def _normalize(masks: np.ndarray, intensities: np.ndarray, real: bool) -> tuple[_Patterns, float]:

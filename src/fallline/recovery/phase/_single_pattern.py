@@ -27,11 +27,12 @@ from jaxtyping import Float, Inexact, PyTree
 
 from ...core.errors import check_count, check_positive, is_inside_jax_transform, is_traced
 from ...parts.generators import generator
-from ...parts.released_runs import PHASE_RETRIEVAL_IDENTITY
-from .._sweeps import Sweeps, resumes_state_without
+from .._stored_start import StoredStart
+from .._sweeps import Sweeps
 from ..operators import Operator, OversampledFourier
 from ..result import Recovered, deny_success, make_recovered_result
 from ..trivial import compare_with_data_mean
+from ._coded_patterns import IDENTITY_OF_AUTO
 from ._detector import Recording, compute_hidden_fraction, read_recording
 
 __all__ = ["retrieve_from_single_pattern"]
@@ -134,10 +135,12 @@ class _Pattern:
                 signals = np.maximum(signals, 0)
         return signals
 
-    def start(self, random: np.random.Generator) -> _Search:
+    def start(self, random: np.random.Generator, first_signal: np.ndarray | None = None) -> _Search:
         noise = random.random((_STARTS, *self.shape), self.magnitudes.dtype)
         if self.assumption == "complex":
             noise = noise + 1j * random.random(noise.shape, noise.dtype)
+        if first_signal is not None:
+            noise[0] = first_signal if self.assumption == "complex" else np.real(first_signal)
         iterates = self.project(noise)
         candidates = self.descend(noise, 1)
         return _Search(iterates, candidates, self.compute_misfits(candidates))
@@ -210,19 +213,25 @@ class _Answer(NamedTuple):
 
 
 def retrieve_from_single_pattern(
-    op: Operator, y: PyTree, *, real: bool, noise: float, steps: int, key: jax.Array, options: Mapping[str, object]
+    op: Operator,
+    y: PyTree,
+    stored_start: StoredStart | None,
+    *,
+    real: bool,
+    noise: float,
+    steps: int,
+    key: jax.Array,
+    options: Mapping[str, object],
 ) -> Recovered | None:
     """Recover a signal from the intensities of `OversampledFourier`. The arguments are those of `phase_retrieval`.
 
-    Return None where the compiled method is needed: for other operators, inside `jit`, and for its checkpoints.
+    Return None where the compiled method is needed: for other operators, and inside `jit`.
     """
     if type(op) is not OversampledFourier or is_inside_jax_transform() or is_traced((y, key, noise, steps)):
         return None
-    if resumes_state_without("candidates"):
-        return None
     check_positive("noise", noise)
     check_count("steps", steps, 0)
-    sweeps = Sweeps("hybrid input-output", options, PHASE_RETRIEVAL_IDENTITY)
+    sweeps = Sweeps("hybrid input-output", options, IDENTITY_OF_AUTO)
     recording = read_recording(y, op)
     intensities = recording.intensities
     mean_intensity = float(intensities.mean(dtype=np.float64))
@@ -231,7 +240,10 @@ def retrieve_from_single_pattern(
 
     assumptions: list[Assumption] = ["nonnegative", "real"] if real else ["nonnegative", "real", "complex"]
     patterns = [_Pattern(magnitudes, recording.is_missing, op.shape, assumption) for assumption in assumptions]
-    answer = _search_in_turn(patterns, sweeps, int(steps), generator(key, "the initial point"), signal_unit)
+    first_signal = None if stored_start is None else stored_start.point / signal_unit
+    answer = _search_in_turn(
+        patterns, sweeps, int(steps), generator(key, "the initial point"), signal_unit, first_signal
+    )
 
     x = signal_unit * answer.signal[0]
     has_finished = answer.is_confirmed or sweeps.steps < steps
@@ -277,7 +289,12 @@ def _is_nonnegative(signal: Signals) -> bool:
 
 
 def _search_in_turn(
-    patterns: list[_Pattern], sweeps: Sweeps, steps: int, random: np.random.Generator, signal_unit: float
+    patterns: list[_Pattern],
+    sweeps: Sweeps,
+    steps: int,
+    random: np.random.Generator,
+    signal_unit: float,
+    first_signal: np.ndarray | None,
 ) -> _Answer:
     """Search under ever weaker assumptions, until one stands. A signal times `signal_unit` is in the user's units."""
     weakest = patterns[-1]
@@ -290,7 +307,7 @@ def _search_in_turn(
 
     def search_under(pattern: _Pattern) -> _Answer:
         search = sweeps.run(
-            pattern.start(random),
+            pattern.start(random, first_signal),
             pattern.sweep,
             min(_MAX_SWEEPS, steps - sweeps.steps),
             pattern.is_done,

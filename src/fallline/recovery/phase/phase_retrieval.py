@@ -75,16 +75,16 @@ from ...core.errors import (
 from ...core.results.calls import Calls
 from ...core.results.result import suppress_divergence_warnings
 from ...core.results.status import Ending
-from ...core.running._job import accepts_run_options, current_job
+from ...core.running._job import accepts_run_options, current_stop_reason, mark_if_stopped
 from ...core.running.options import RecordOptions
 from ...core.running.setup import as_random_key
 from ...core.running.stopping import StoppingRule
 from ...parts._number_types import Count, Scalar
 from ...parts._paper import check_paper, name_algorithm
 from ...parts.linalg import conjugate_gradient
-from ...parts.released_runs import is_legacy_checkpoint
 from .. import starts
 from .._gains import solve_with_row_scaling
+from .._stored_start import read_stored_start
 from ..losses import Amplitude, Intensity, Loss, ReweightedAmplitude, TruncatedAmplitude, TruncatedPoisson
 from ..operators import Operator, OversampledFourier, as_operator
 from ..recover import recover
@@ -275,7 +275,7 @@ def phase_retrieval(
     """
     check_choice("method", method, ("auto", *METHODS))
     check_paper(paper, "L-BFGS is a baseline, and no published method of phase retrieval", method=method == "lbfgs")
-    may_substitute = method == "auto" or _resumes_host_run()
+    may_substitute = method == "auto"
     if method == "auto":
         method = "truncated-amplitude"
     op = as_operator(op)
@@ -296,8 +296,10 @@ def phase_retrieval(
 
     has_defaults = not paper and step_size is None and isinstance(stop, str) and (x0 is None or isinstance(x0, str))
     default_step_size = definition.default_step_size(real)
+    stored_start = read_stored_start("phase retrieval", options, [op.shape])
+    first_start = stored_start or start
 
-    def run(step_size: float, start: starts.Start | PyTree = start, rescales: bool = has_defaults) -> Recovered:
+    def run(step_size: float, start: starts.Start | PyTree = first_start, rescales: bool = has_defaults) -> Recovered:
         """Run the method. If it `rescales`, even out the rows and columns of the operator where that is needed."""
 
         def attempt(op: Operator, y: PyTree, options: Mapping[str, Any]) -> Recovered:
@@ -308,14 +310,14 @@ def phase_retrieval(
                 result = recover(op, y, None, definition.loss(real), x0=start, solver=solver, **settings)
                 return name_algorithm(result, method)
 
-            return solve_with_orthogonal_columns(op, solve, options) if rescales else solve(op)
+            return solve_with_orthogonal_columns(op, solve) if rescales else solve(op)
 
         if not rescales:
             return attempt(op, y, options)
         return solve_with_row_scaling(op, y, attempt, options, is_phaseless=True)
 
     if method == "truncated-amplitude" and has_defaults and x0 is None:
-        may_run_again = not (is_inside_jax_transform() or is_legacy_checkpoint(options.get("checkpoint")))
+        may_run_again = not is_inside_jax_transform()
         throws_at_end = may_run_again and options.get("throw") is True
         if throws_at_end:
             options["throw"] = False
@@ -323,10 +325,16 @@ def phase_retrieval(
         result = None
         if may_substitute:
             host_options = {**options, "stop": stop}
-            result = retrieve(op, y, real=real, noise=noise, steps=steps, key=checked_key, options=host_options)
+            result = retrieve(
+                op, y, stored_start, real=real, noise=noise, steps=steps, key=checked_key, options=host_options
+            )
         if result is None:
             _warn_if_few_measurements(op, method, real)
             result = run(default_step_size)
+            may_be_trapped = stored_start is not None and steps > 0 and not (result.success or current_stop_reason())
+            if may_be_trapped:  # Unlike the spectral start, a stored point may lie near a spurious minimum.
+                second = run(default_step_size, start)
+                result = mark_if_stopped(second if second.misfit < result.misfit else result)
         if may_run_again and not is_traced(result.status):
             run_from = functools.partial(run, default_step_size, rescales=False)
             result = compare_with_rivals(result, op, y, checked_key, run_from)
@@ -337,9 +345,7 @@ def phase_retrieval(
     _warn_if_few_measurements(op, method, real)
     if step_size is not None:
         return run(step_size)
-    may_retry = (
-        method == "wirtinger" and not options.get("throw") and not is_legacy_checkpoint(options.get("checkpoint"))
-    )
+    may_retry = method == "wirtinger" and not options.get("throw")
     if paper or not may_retry:
         return run(default_step_size)
 
@@ -352,13 +358,6 @@ def phase_retrieval(
         f"run again with {_FALLBACK_STEP_SIZE:g}"
     )
     return run(_FALLBACK_STEP_SIZE)
-
-
-def _resumes_host_run() -> bool:
-    """Whether the call continues a run on the host, which up to 0.6.0 also replaced a method that was named."""
-    with current_job() as job:
-        saved = job.checkpoint and job.checkpoint.load()
-    return saved is not None and saved.about["solver"] in ("phase_retrieval", "hybrid input-output")
 
 
 def _is_signal_real(op: Operator, start: str | starts.Start | PyTree) -> bool:
