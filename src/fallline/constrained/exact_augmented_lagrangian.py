@@ -40,7 +40,7 @@ from typing import ClassVar, NamedTuple, cast
 import equinox as eqx
 import jax
 import jax.numpy as jnp
-from jaxtyping import Array, Bool, Float, PyTree, Scalar
+from jaxtyping import Array, Float, PyTree, Scalar
 
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
@@ -133,7 +133,6 @@ class System(NamedTuple):
     right_side: Float[Array, " n+m"]
     hessian: Float[Array, "n n"]  # of the Lagrangian, without a shift
     jacobian: Float[Array, "m n"]  # G, of the constraints
-    is_convex: Bool[Array, ""]  # whether the Hessian is positive along the constraints
     gram_eigenvalues: Float[Array, " m"]  # of GGᵀ, in ascending order
     inverse_bound: Float[Array, ""]  # the paper's Ψ, which bounds the norm of the matrix's inverse
     derivative_bound: Float[Array, ""]  # the paper's Υ, which bounds the norms of the Hessian and of G
@@ -208,27 +207,16 @@ class ExactAugmentedLagrangian(Solver):
         )
 
     def step(self, problem: Problem, state: AugmentedLagrangianState, *, key: Array | None) -> AugmentedLagrangianState:
-        state, _, _ = self.advance(cast(Constrained, problem), state, key, allow_correlated=self.linear_solver == "lu")
-        return state
-
-    def advance(
-        self,
-        problem: Constrained,
-        state: AugmentedLagrangianState,
-        key: Array | None,
-        *,
-        allow_correlated: bool = False,
-    ) -> tuple[AugmentedLagrangianState, System, Array]:
         """Take a Newton step on the KKT conditions, with a line search on the merit function.
 
-        Return the new state, the system that was solved, and the scaled KKT residual after the step.
-
-        Nearly dependent constraints end the run with the value NaN. With `allow_correlated`, that happens only if they
-        are dependent up to rounding errors.
+        Nearly dependent constraints end the run with the value NaN. With the linear solver "lu", that happens only if
+        they are dependent up to rounding errors.
         """
+        allow_correlated = self.linear_solver == "lu"
+
         # Work with the objective and the equations divided by their scales. The state's multipliers are unscaled.
         objective_unit, constraint_units = state.units
-        scaled_problem = _ScaledProblem(problem, objective_unit, constraint_units)
+        scaled_problem = _ScaledProblem(cast(Constrained, problem), objective_unit, constraint_units)
         multipliers = state.multipliers * constraint_units / objective_unit
         current = scaled_problem.evaluate(state.x, multipliers)
         system = _build_system(scaled_problem, state.x, multipliers, current, has_small_shift=self._has_small_shift)
@@ -245,7 +233,7 @@ class ExactAugmentedLagrangian(Solver):
 
         # The constraints are dependent if the smallest eigenvalue of GGᵀ, for their Jacobian G, is too small.
         is_singular = system.gram_eigenvalues[0] < _singularity_threshold(system.gram_eigenvalues, allow_correlated)
-        state = AugmentedLagrangianState(
+        return AugmentedLagrangianState(
             x=x,
             calls=state.calls + Calls(gradient=trials + 1, constraint=trials + 2, hvp=trees.flat_size(x)),
             multipliers=scaled_problem.unscale_multipliers(multipliers),
@@ -257,7 +245,6 @@ class ExactAugmentedLagrangian(Solver):
             value=jnp.where(is_singular, jnp.nan, new_evaluation.value * objective_unit),
             done=(jnp.linalg.norm(kkt_residual) <= self.tolerance) & ~is_singular,
         )
-        return state, system, kkt_residual
 
     def _search_line(
         self,
@@ -472,7 +459,6 @@ def _build_system(
         right_side=-jnp.concatenate([current.gradient, current.violation]),
         hessian=hessian,
         jacobian=jacobian,
-        is_convex=is_positive_along_constraints,
         gram_eigenvalues=gram_eigenvalues,
         inverse_bound=inverse_bound,
         derivative_bound=jnp.maximum(derivative_norm, 1),
