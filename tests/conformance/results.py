@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 import fallline as fl
+from fallline._saving.encoding import Encoder
 
 
 def copy_aligned(leaf):

@@ -35,7 +35,7 @@ def check_sharded(*trees):
 def resumed(mesh, name):
     for steps in (5, 10):
         run = fl.minimize(loss, spread(mesh), adam, steps=steps, checkpoint=f"{folder}/{name}")
-        check_sharded(run.x, run.state.inner[0].mu)
+        check_sharded(run.x, run.state.optimizer_states[0].mu)
     np.testing.assert_allclose(run.history["value"], expected.history["value"], rtol=1e-5)
 
 
@@ -57,9 +57,9 @@ if is_alone:
     check_sharded(diverged.x)
     workers = fd.Sharded(lambda x, rows: loss(x) * rows, np.ones((3, 1), np.float32))
     state = fl.minimize(workers, spread(automatic), fd.co2(0.01, optimizer=optax.adam), steps=2).state
-    check_sharded(state.x, state.outer.momentum, state.pending, state.inner[0].mu)
+    check_sharded(state.x, state.outer.momentum, state.pending, state.optimizer_states[0].mu)
     with jax.set_mesh(explicit := jax.make_mesh((2,), ("d",))):
         resumed(explicit, "explicit")
         state = fl.minimize(workers, spread(explicit), fd.co2(0.01, optimizer=optax.adam), steps=2).state
-        check_sharded(state.x, state.outer.momentum, state.pending, state.inner[0].mu)
+        check_sharded(state.x, state.outer.momentum, state.pending, state.optimizer_states[0].mu)
 np.save(f"{folder}/expected.npy", expected.x["w"])

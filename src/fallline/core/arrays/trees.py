@@ -40,9 +40,8 @@ def describe_array(leaf: Any) -> str:
 def describe_torch_module(leaf: object) -> str | None:
     """Name a PyTorch module for a message, also if it is wrapped for JAX. Return None for anything else."""
     from ..models.tensors import is_torch_module  # `models` imports this module
-    from ..models.torch_translation import TranslatedModule
 
-    module = leaf.module if isinstance(leaf, TranslatedModule) else leaf
+    module = leaf if is_torch_module(leaf) else getattr(leaf, "module", None)
     return f"{type(module).__name__}, a PyTorch module" if is_torch_module(module) else None
 
 
