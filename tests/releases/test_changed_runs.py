@@ -68,7 +68,7 @@ def test_all_stages_are_kept_and_the_last_gives_the_point(tmp_path, monkeypatch)
 
 
 def test_the_files_of_a_running_call_stay(tmp_path, earlier_files):
-    call = accepts_run_options(lambda checkpoint: halve(np.ones(2), checkpoint))
+    call = accepts_run_options(lambda checkpoint=None: halve(np.ones(2), checkpoint))
     with lock_folder(tmp_path), pytest.raises(fl.InputError, match="no other run is using"):
         call(checkpoint=tmp_path)
     assert {path.name for path in tmp_path.glob("*.checkpoint")} == earlier_files.keys()

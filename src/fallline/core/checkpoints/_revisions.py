@@ -1,7 +1,4 @@
-"""The revisions of algorithms, by which a stored run continues as it began.
-
-A checkpoint has the whole table from the start of its run, since one call may run several algorithms.
-"""
+"""The revisions of the algorithms. Each checkpoint has the whole table, since one call may run several of them."""
 
 from __future__ import annotations
 
