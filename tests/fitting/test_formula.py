@@ -163,6 +163,11 @@ def test_parameters_that_resemble_a_column_or_a_constant(text, declared, name):
     assert name in parse_equation(text, ["x", "y"], parameters=declared)[1].names
 
 
+@pytest.mark.parametrize(("column", "name"), [("0", "y0"), ("10 (nM)", "k10"), ("0.5", "c0_5"), ("2", "a12")])
+def test_a_parameter_may_end_in_the_digits_that_name_a_column(column, name):
+    assert name in parse_equation(f"'5' = {name} + a*exp(-k*time)", ["time", column, "5"])[1].names
+
+
 def test_random_text_has_a_value_or_raises_input_error():
     pieces = [*"xxxaabe12.,+-*/^()()[]|='\" ²⁻√π\0é٣½", "1e308", "np.", "time (s)", "**", *(f"{f}(" for f in FUNCTIONS)]
     weights = [0.1 if len(piece) > 2 and piece.endswith("(") else 1 for piece in pieces]

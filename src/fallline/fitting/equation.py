@@ -165,7 +165,7 @@ def _guess_intended(name: str, column: str) -> str | None:
     if name.casefold() == column.casefold():
         return column
     prefix = name.removesuffix(column)
-    if prefix == name:
+    if prefix == name or column[0].isdigit():  # The digits of `y0` or `log10` belong to the name.
         return None
     if prefix.lower() in FUNCTIONS and len(prefix) > 1:
         return f"{prefix}({column})"
