@@ -1,5 +1,7 @@
 """Files of which `fallline fit` must lose nothing without saying so."""
 
+import json
+
 import numpy as np
 import pytest
 
@@ -80,10 +82,11 @@ def test_a_packed_line_is_refused_wherever_it_stands(fit, table):
     assert code == 2 and "JCAMP-DX" in said
 
 
-def test_a_factor_of_jcamp_is_reported(fit):
-    labels = "##XFACTOR=1.0\n##YFACTOR= 1E-3\n##XYPOINTS=(XY..XY)\n"
-    code, said = fit(f"{labels}{join([row[:2] for row in ROWS], ', ')}##END=\n")
-    assert code == 0 and "multiply y by 0.001" in said and "XFACTOR" not in said and "1 name" not in said
+def test_a_jcamp_spectrum_is_fitted_in_the_units_of_its_file(fit):
+    labels = "##TITLE=dye\n##XFACTOR=0.1\n##YFACTOR= 1E-3\n##XYPOINTS=(XY..XY)\n"
+    code, said = fit(f"{labels}{join([(10 * x, 1000 * y) for x, y, _ in ROWS], ', ')}##END=\n", "--json")
+    parameters = json.JSONDecoder().raw_decode(said)[0]["parameters"]
+    assert code == 0 and [parameters[name]["value"] for name in "ab"] == pytest.approx([1, 2], abs=0.05)
 
 
 def test_names_that_are_moved_past_row_labels_are_reported(fit):

@@ -258,6 +258,63 @@ def test_parquet_keeps_its_types_and_its_index(tmp_path):
     assert found["y"].tolist() == [1.303, 997] and str(found[table.index_column][-1]).startswith("2024-01-03")
 
 
+@pytest.mark.parametrize(
+    ("index", "names"),
+    [
+        (pd.RangeIndex(1990, 2010, 5, name="year"), ["year", "y"]),
+        (pd.RangeIndex(4, name="step"), ["step", "y"]),
+        (pd.RangeIndex(9, 1, -2), ["column1", "y"]),
+    ],
+)
+def test_parquet_keeps_an_evenly_spaced_index(index, names, read):
+    table = read(pd.DataFrame({"y": [1.5, 2.5, 4, 3]}, index).to_parquet())
+    assert table.names == names and table.read_numbers(names[0]).tolist() == list(index)
+
+
+def test_parquet_gains_no_column_from_a_default_or_repeated_index(read):
+    frame = pd.DataFrame({"x": [1, 2, 3], "y": [1.5, 2.5, 4]})
+    assert read(frame.to_parquet()).names == ["x", "y"]
+    assert read(frame.set_axis(pd.RangeIndex(1, 4, name="x")).to_parquet()).names == ["x", "y"]
+
+
+@pytest.mark.parametrize("frequency", ["Y", "Q-MAR", "M", "W", "D", "h"])
+def test_parquet_keeps_its_periods(frequency, read):
+    periods = pd.period_range("2021-03-04", periods=4, freq=frequency, name="when")
+    table = read(
+        pd.DataFrame({"y": [1.5, 2.5, 4, 3], "due": periods.shift(1).insert(1, pd.NaT)[:4]}, periods).to_parquet()
+    )
+    assert table.names == ["when", "y", "due"]
+    np.testing.assert_array_equal(table.read_dates("when").values, periods.to_timestamp())
+    assert np.isnat(table.read_dates("due").values).tolist() == [False, True, False, False]
+
+
+@pytest.mark.parametrize("separator", [",", ", ", " ", "\t"])
+@pytest.mark.parametrize(
+    "labels",
+    [
+        "##XFACTOR=0.5\n##YFACTOR= 1E-3 $$ per count\n##XYPOINTS=(XY..XY)",
+        "##x_factor = .5\n##Y Factor=0.001\n##PEAK TABLE=(XY..XY)",
+        "##NTUPLES=MASS SPECTRUM\n##SYMBOL= T, X, Y\n##FACTOR= 7, 0.5, 0.001\n##DATA TABLE= (XY..XY), PEAKS",
+    ],
+)
+def test_the_factors_of_jcamp_are_applied(labels, separator, read):
+    rows = "".join(f"{x}{separator}{y}\n" for x, y in zip(X, Y, strict=True))
+    table = read(f"##TITLE=dye\n{labels}\n{rows}9{separator}-999\n##END=\n", missing="-999", columns="x,y")
+    assert numbers(table, "x", "y") == [[x / 2 for x in X], [y / 1000 for y in Y]]
+
+
+def test_each_block_of_jcamp_has_its_own_factors(read):
+    rows = "".join(f"{x}, {y}\n" for x, y in zip(X, Y, strict=True))
+    text = "".join(f"##TITLE=dye\n{factor}##XYPOINTS=(XY..XY)\n{rows}##END=\n" for factor in ("##YFACTOR=2\n", ""))
+    assert numbers(read(text, block="all"), "y") == [[2 * y for y in Y] + Y]
+    assert numbers(read(text, block="2"), "y") == [Y]
+
+
+def test_a_factor_of_jcamp_must_be_a_number(read):
+    with pytest.raises(InputError, match="0,001.*FACTOR"):
+        read("##TITLE=dye\n##YFACTOR=0,001\n##XYPOINTS=(XY..XY)\n1, 2\n2, 3\n##END=\n")
+
+
 def workbook(**sheets):
     """The bytes of a workbook whose sheets have these cells, by their addresses."""
     main = "http://schemas.openxmlformats.org/spreadsheetml/2006/main"

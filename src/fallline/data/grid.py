@@ -85,6 +85,7 @@ def make_grid_reader(path: Path, file_name: str, options: TableOptions, argument
         return functools.partial(_read_sheet_grid, _load_sheet(data, file_name, options, argument))
     data = as_utf8(data, options.encoding, file_name, argument)
     _jcamp.refuse_packed_jcamp(data, file_name, argument)
+    data = _jcamp.apply_jcamp_factors(data, options.missing_marks, file_name, argument)
     return functools.partial(_read_text_grid, data, file_name, argument)
 
 
@@ -110,7 +111,6 @@ def _read_text_grid(
     layout = sniff_layout(blank_out_padding(sample) or [""], options)
     if layout.first_data_line > len(sample):
         raise InputError(argument, got=f"{file_name} without data", expected=EXPECTED_TABLE)
-    layout.notes += _jcamp.describe_jcamp_factors(data)  # A JCAMP-DX spectrum may have scale factors to warn about.
 
     preamble = sample[: layout.first_data_line - 1]
     preamble_bytes = sum(len(line.encode()) + 1 for line in preamble)
@@ -390,20 +390,14 @@ def _read_parquet_grid(data: bytes, file_name: str, argument: str) -> CellGrid:
     try:
         parquet_file = parquet.ParquetFile(pa.BufferReader(data))
         check_parquet_size(data, parquet_file.metadata, file_name, argument)
-        table = parquet_file.read(use_threads=False)
-        pandas_metadata = table.schema.pandas_metadata or {}
+        table = _apply_pandas_metadata(parquet_file.read(use_threads=False))
     except InputError:
         raise
-    except (pa.ArrowException, OSError, ValueError) as error:
+    except (pa.ArrowException, OSError, ValueError, LookupError, TypeError) as error:
         raise InputError(argument, got=f"{file_name}, which is damaged", expected=f"a Parquet file ({error})") from None
 
-    stored_names = table.column_names
-    index_names = [name for name in pandas_metadata.get("index_columns", ()) if name in stored_names]
-
-    # The sort is stable, and False comes before True.
-    column_order = sorted(range(table.num_columns), key=lambda index: stored_names[index] not in index_names)
-    columns = [table.column(index) for index in column_order]
-    names = [stored_names[index] for index in column_order]
+    columns = table.columns
+    names = table.column_names
 
     # pandas calls an index without a name `__index_level_0__`.
     header = Row(line=0, cells=["" if name.startswith("__index_level_") else name for name in names])
@@ -415,6 +409,38 @@ def _read_parquet_grid(data: bytes, file_name: str, argument: str) -> CellGrid:
         format=["Parquet"],
         duration_columns={index for index, column in enumerate(columns) if pa.types.is_duration(column.type)},
     )
+
+
+def _apply_pandas_metadata(table: pyarrow.Table) -> pyarrow.Table:
+    """Restore what only the metadata of pandas tell: periods, which become their first instants, and the index."""
+    import pandas as pd
+
+    metadata = table.schema.pandas_metadata or {}
+    names = table.column_names
+    columns = table.columns
+    for description in metadata.get("columns", ()):
+        name = description.get("field_name")
+        if name in names and str(description.get("numpy_type")).startswith("period["):
+            position = names.index(name)
+            ordinals = pc.cast(columns[position], pa.int64()).fill_null(pd.NaT.value).to_numpy()
+            periods = pd.arrays.PeriodArray(ordinals, dtype=pd.PeriodDtype(description["numpy_type"]))
+            columns[position] = pa.chunked_array([pa.array(periods.to_timestamp())])
+
+    index_levels = metadata.get("index_columns", ())
+    order = sorted(range(len(names)), key=lambda position: names[position] not in index_levels)  # False comes first.
+    table = pa.Table.from_arrays([columns[position] for position in order], [names[position] for position in order])
+
+    # Evenly spaced integers are stored as a range. An unnamed one from 0 is only the default, and one of another
+    # length is left over from before the rows were filtered.
+    for level in index_levels:
+        if isinstance(level, dict):
+            labels = range(level["start"], level["stop"], level["step"])
+            is_default = level["name"] is None and labels == range(len(table))
+            if len(labels) == len(table) and not is_default:
+                name = "" if level["name"] is None else str(level["name"])
+                if name not in names:  # `set_index(drop=False)` keeps the column too.
+                    table = table.add_column(0, name, pa.array(np.arange(labels.start, labels.stop, labels.step)))
+    return table
 
 
 def _to_numbers_or_text(column: ChunkedArray) -> ChunkedArray:
