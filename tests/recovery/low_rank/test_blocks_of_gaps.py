@@ -48,6 +48,28 @@ def test_a_spare_rank_is_harmless(rank, noise):
         assert relative_error(filled, sales, GAPS["block"]) < 2 * noise + 1e-5
 
 
+@pytest.mark.parametrize("rank", [None, 2])
+@pytest.mark.parametrize("offset", [500.0, -1e11])
+def test_the_columns_may_have_offsets(offset, rank):
+    sales = make_sales(0.02)
+    offsets = offset * np.random.default_rng(3).random(60)
+    filled = LowRankImputer(rank).fit_transform(np.where(GAPS["block"], np.nan, sales + offsets))
+    assert relative_error(filled - offsets, sales, GAPS["block"]) < 0.08
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+def test_a_short_panel_of_drifting_series_is_filled_at_a_high_rank(seed):
+    """Twelve years of 140 countries, which grow by 10% a year and drift apart by 3%: 7% over the six missing years."""
+    panel = np.exp(np.cumsum(np.random.default_rng(seed).normal(0.1, 0.03, (12, 140)), axis=0))
+    is_gap = np.zeros(panel.shape, bool)
+    is_gap[6:, :20] = True
+    table = np.where(is_gap, np.nan, panel)
+    factors = matrix_completion(*observed(table), 8).x
+    for filled in (np.asarray(factors.left @ factors.right.T), LowRankImputer().fit_transform(table)):
+        assert relative_error(filled, panel, is_gap) < 0.08
+
+
 def test_a_small_table_follows_its_trend_too():
     sales, is_gap = make_sales(0.02)[::2, 4:12], GAPS["block"][::2, 4:12]
     assert relative_error(LowRankImputer().fit_transform(np.where(is_gap, np.nan, sales)), sales, is_gap) < 0.05

@@ -50,8 +50,8 @@ _BLOCK_SIZE = 2**18  # numbers in a temporary array
 _REVIVAL_PROGRESS = 0.9  # the residual must fall to this fraction between two attempts to revive components
 _SWEEPS_PER_RANK = 30  # of a growing model; most ranks settle in ten
 
-# Scaled by their known entries, the columns of a block of gaps are outliers among columns that may be all alike. A
-# prior that fits the many closely would pull these few toward them.
+# Scaled by their known entries, the columns of a block of gaps are larger or smaller multiples of the typical column.
+# The prior must allow any such multiple. Widened in all directions, it would keep spare components alive.
 _PRIOR_WIDENING = 1.0
 _WEAK_PRECISION = 1e-3  # of a prior, relative to the size of the data, that leaves a regression to the data
 
@@ -285,14 +285,14 @@ def _solve_posteriors(grams: np.ndarray, targets: np.ndarray, factor: Side) -> S
 def _refit_prior(side: Side, has_entries: np.ndarray, widening: float = 0.0) -> Side:
     """Set a factor's normal prior to the mean and the covariance of those of its rows that have entries.
 
-    Each variance is raised by `widening` times the mean square of its component.
+    The variance along the mean is raised by `widening` times its squared norm.
     """
     means = side.means[has_entries]
     mean = means.mean(axis=0)
     rank = means.shape[1]
     covariance = (means - mean).T @ (means - mean) / len(means)
     covariance += unpack_triangles(side.covariances[has_entries].mean(axis=0), rank)
-    covariance += widening * np.diag(np.diag(covariance) + mean**2)
+    covariance += widening * np.outer(mean, mean)
     # With no more rows than the rank the covariance is singular; keep it invertible in any units.
     covariance += np.diag(FLOAT64_LEVEL * np.diag(covariance) + (FLOAT64_LEVEL * mean) ** 2 + 1e-200)
     return side._replace(prior_mean=mean, prior_precision=np.linalg.inv(covariance))
@@ -377,36 +377,24 @@ def make_model_at(known: KnownEntries, left: np.ndarray, right: np.ndarray) -> F
 
 
 def grow_initial_model(
-    known: KnownEntries,
-    rank: int,
-    rng: np.random.Generator,
-    *,
-    noise_by_column: bool,
-    has_offsets: bool = False,
-    smaller: FactorModel | None = None,
+    known: KnownEntries, rank: int, rng: np.random.Generator, *, noise_by_column: bool
 ) -> FactorModel:
     """Return an initial model for a table with patterned gaps, by adding components to a fit of a lower rank.
 
     In the SVD of a rough completion, a block of gaps appears as a component of its own. It fits the block's columns
     where they are known, but nothing determines it inside the block. A component that is added to a settled fit
     takes only what the others cannot explain.
-
-    With `has_offsets` the left factor has a further, constant column, whose counterpart holds the columns' offsets.
-    The growth begins at the fit `smaller`, if there is one.
     """
     n1, n2 = known.shape
-    left = np.ones((n1, int(has_offsets)))
-    right = column_means(known)[:, None][:, : int(has_offsets)]
-    if smaller:
-        left, right = smaller.left.means, smaller.right.means
-    width = rank + has_offsets
+    left = np.empty((n1, 0))
+    right = np.empty((n2, 0))
     data_rms = float(np.sqrt(np.mean(known.values**2)))
     while True:
         residuals = known.values - known.product_at_entries(left, right)
         variance = max(float(np.mean(residuals**2)), (FLOAT64_LEVEL * data_rms) ** 2)
 
         # High ranks grow by a quarter, which bounds the work. An exact fit gets all its spare components at once.
-        missing_count = width - left.shape[1]
+        missing_count = rank - left.shape[1]
         is_exact = variance <= (FLOAT32_LEVEL * data_rms) ** 2
         count = missing_count if is_exact else min(max(left.shape[1] // 4, 1), missing_count)
         matrix = known.to_sparse_matrix(residuals * n1 * n2 / len(residuals))
@@ -418,10 +406,6 @@ def grow_initial_model(
         model = _make_model_from_factors(known, left, right, variance)
         weak_precision = _WEAK_PRECISION / data_rms * np.eye(right.shape[1])
         model = model._replace(right=model.right._replace(prior_precision=weak_precision))
-        if has_offsets:
-            # A constant column that could vary at all would be bent in the last sweeps of an exact fit.
-            covariances = model.left.covariances * (np.tril_indices(left.shape[1])[1] > 0)
-            model = model._replace(left=_refit_prior(model.left._replace(covariances=covariances), np.ones(n1, bool)))
         if count == missing_count:
             return model
         model = fit_factors(

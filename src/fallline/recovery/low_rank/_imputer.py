@@ -44,7 +44,6 @@ __all__ = ["LowRankImputer"]
 _OUTLIER_DISTANCE = 30  # times the range of the central 90% of a column; one such entry in 10,000 doubles its variance
 _FOLDS = 5
 _MIN_CROSS_VALIDATED = 50  # entries; fewer cannot show that a model beats the means
-_CONVINCING_ERROR = 0.4  # standard deviations; even a few held-out entries seldom give so low an error by chance
 _MIN_SIGNED_ENTRIES = 20  # known entries of one sign, after which the next has the other one with a chance below 5%
 
 # Rows of a long table on which models are compared. With k rows for each column, estimating the covariance raises the
@@ -102,6 +101,7 @@ class LowRankImputer(CitableEstimator, TableTransformer):
     _shrinkage_factor: float = 1.0  # and for those of release 0.4.0
     _categories: Categories = {}  # and for those up to release 0.6.0
     _times: TimeSamples = {}  # and for those up to release 0.7.0
+    _levels: np.ndarray | float = 0.0  # and for those up to release 0.10.0
 
     def __init__(self, rank: int | None = None, *, max_iter: int = 200, random_state: Seed = 0):
         self.rank = rank
@@ -191,19 +191,18 @@ class LowRankImputer(CitableEstimator, TableTransformer):
             self._fit_default_model(standardized, known, random)
             return
 
-        last_model: FactorModel | None = None
+        # Beside a block of gaps, a column's known entries do not give its mean. So the factor model is fitted without
+        # centering, where growing columns are multiples of each other, and a further component holds the offsets.
+        self._levels = levels = self._means / self._scales if is_patterned else np.zeros(width)
+
+        def add_levels(entries: KnownEntries) -> KnownEntries:
+            return entries._replace(values=entries.values + levels[entries.columns])
 
         def fit(entries: KnownEntries, start: int | FactorModel) -> FactorModel:
-            nonlocal last_model
+            entries = add_levels(entries)
             if is_patterned and isinstance(start, int):
-                # The means of the known entries are not those of the columns, so offsets are fitted too.
-                start = grow_initial_model(
-                    entries, start, random, noise_by_column=True, has_offsets=True, smaller=last_model
-                )
-            last_model = fit_factors(
-                entries, start, int(self.max_iter), random, noise_by_column=True, is_grown=is_patterned
-            )
-            return last_model
+                start = grow_initial_model(entries, start + 1, random, noise_by_column=True)
+            return fit_factors(entries, start, int(self.max_iter), random, noise_by_column=True, is_grown=is_patterned)
 
         # The trial is None if the user has fixed the rank, or if normal models would take too long.
         normal_trial = select_normal_model(training, held_out) if self.rank is None else None
@@ -215,16 +214,17 @@ class LowRankImputer(CitableEstimator, TableTransformer):
         if is_patterned or not (is_noisy and has_many_rows):
             max_rank = min(max(width // _COLUMNS_PER_FACTOR, _CHEAP_RANK), MAX_RANK) if is_noisy else MAX_RANK
 
+            # The spare components of a grown model vanish, whereas held-out blocks choose among low ranks by chance.
+            # But with a component for each column, the noise would be undetermined and the fit would not settle.
+            min_rank = 2
+            if is_patterned:
+                min_rank = _CHEAP_RANK
+                max_rank = min(max_rank, max(width - 2, 1))
+
             # Until the winner is known, `held_out_error_` is the error of the factor model.
             factor_model, self.held_out_error_ = best_factor_model(
-                functools.partial(fit, training), held_out, self.rank, max_rank, min_rank=1 if is_patterned else 2
+                functools.partial(fit, training), add_levels(held_out), self.rank, max_rank, min_rank
             )
-
-        is_small = len(known.values) < MIN_ENTRIES
-        if is_small and self.rank is None and self.held_out_error_ > _CONVINCING_ERROR:
-            self.held_out_error_ = np.nan
-            self._fit_default_model(standardized, known, random)
-            return
 
         if normal_trial and (factor_model is None or normal_trial.error <= self.held_out_error_):
             # Refit the normal model to as many rows as is cheap.
@@ -238,8 +238,9 @@ class LowRankImputer(CitableEstimator, TableTransformer):
             self._store_model(final_model, rank=factor_model.left.means.shape[1] - is_patterned)
             warn_if_unsettled(final_model.has_settled, self.max_iter)
             predictions = held_out.product_at_entries(factor_model.left.means, factor_model.right.means)
+            predictions -= levels[held_out.columns]
 
-        if is_held_out.any() and not is_small:
+        if is_held_out.any():
             validation = HeldOut(held_out.values, predictions, means=column_means(training)[held_out.columns])
             self._shrinkage_factor, self.held_out_error_ = trust_and_error(validation)
 
@@ -288,9 +289,9 @@ class LowRankImputer(CitableEstimator, TableTransformer):
             # The model is left @ right.T plus noise. Infer the left factor of the new rows, with the fitted right
             # factor.
             known_mask = (~np.isnan(standardized)).astype(float)
-            zero_filled = np.nan_to_num(standardized)
+            zero_filled = np.nan_to_num(standardized + self._levels)
             new_left = compute_row_posteriors(known_mask, zero_filled, model.right, model.noise, prior=model.left)
-            predictions = new_left.means @ model.right.means.T
+            predictions = new_left.means @ model.right.means.T - self._levels
 
         predictions = np.where(self._is_constant, 0, self._shrinkage_factor * predictions) * self._scales + self._means
 
