@@ -35,7 +35,7 @@ def check_sharded(*trees):
 def resumed(mesh, name):
     for steps in (5, 10):
         run = fl.minimize(loss, spread(mesh), adam, steps=steps, checkpoint=f"{folder}/{name}")
-        check_sharded(run.x, run.state.optimizer_states[0].mu)
+        check_sharded(run.x, run.state.inner[0].mu)
     np.testing.assert_allclose(run.history["value"], expected.history["value"], rtol=1e-5)
 
 
