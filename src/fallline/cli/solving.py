@@ -349,7 +349,9 @@ def _run_call(call: _SolveCall, checkpoint: Path | None, json: bool, quiet: bool
         print_json({**record, **reports.summarize_solution(solution, oracle_costs), **environment()})
     elif not quiet:
         _print_run(solution, record, call.out, checkpoint)
-    return 0 if solution.success else EXIT_CODES.get(solution.status.ending, NOT_CONVERGED)
+    if solver.is_private and solution.success:  # It ends when its budget is spent, and never by a tolerance.
+        return 0
+    return EXIT_CODES.get(solution.status.ending, NOT_CONVERGED)
 
 
 def _check_key_stays_out_of_report(call: _SolveCall, checkpoint: Path | None) -> None:
@@ -421,7 +423,7 @@ def _print_run(solution: Solution, record: dict[str, Any], report_folder: str | 
         for file_name, description in record.get("outputs", {}).items():
             print(f"{description}: {Path(report_folder) / file_name}")
         print(f"report: {Path(report_folder) / 'index.html'}")
-    if not solution.success:
+    if not (solution.success if "private" in record else solution.status.converged):
         print(f"fallline: {solution.status.name}: {_convergence_advice(solution, checkpoint)}", file=sys.stderr)
 
 

@@ -173,7 +173,7 @@ def missing_entries(
         """Call a run a poor fit if its misfit is large, or if the column means predict the test entries as well."""
         if not isinstance(solution, Recovered):  # The driver's result has been judged by its misfit already.
             solution = judge_recovery(problem, solution, _DEFAULT_NOISE if noise is None else noise)
-        if not solution.status.converged or not len(test.values):
+        if not solution.success or not len(test.values):
             return solution
 
         comparison = compare_with_means(solution.x)
