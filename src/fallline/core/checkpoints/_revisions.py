@@ -17,7 +17,3 @@ REVISIONS = {
     "plug and play": 2,  # estimates its strength from short runs
     "variational fit": 2,  # fits automatic normal guides on fixed draws
 }
-
-# The revisions of the default solver from which stored runs differ.
-FIRST_REVISION_WITH_BLOCKS = 3  # Before it, a loss in PyTorch got all rows at once, and its idle entries could move.
-FIRST_REVISION_WITH_FLOAT64 = 4  # Earlier restart points hold values in float32, and fewer entries were fixed.

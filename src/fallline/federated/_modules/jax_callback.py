@@ -21,8 +21,8 @@ from ...core.errors import InputError, summarize_error
 from ...core.models._torch_bridge import Bridge
 from ...core.models._torch_point import TorchPoint, export_point
 from ...core.models._torch_private import count_writes, has_user_hooks
-from ...core.models._torch_vmap import agree, inner_product, replacing_parameters
-from ...core.models.tensors import Module, Tensor, as_array, as_tensor, import_torch, is_tensor
+from ...core.models._torch_vmap import agree, replacing_parameters
+from ...core.models.tensors import Module, Tensor, as_array, import_torch, is_tensor
 from ...core.objectives.host_calls import call_with_all_bits
 from ...core.objectives.model_state import Buffers
 from ...distributed.cluster.sharded import Batch
@@ -232,30 +232,6 @@ class TorchLoss:
             got = f"shape {tuple(loss.shape)}" if is_tensor(loss) else type(loss).__name__
             raise InputError("loss", got=f"{got} from one row", expected=_EXPECTED_LOSS)
         return loss.sum()
-
-    def run(
-        self, mode: str, keeps_graph: bool, parameters: PyTree, inputs: PyTree, cotangent: np.ndarray | None = None
-    ) -> PyTree:
-        """Run the forward pass or the backward pass of the PyTorch module on the host.
-
-        **Arguments:**
-        - `keeps_graph`: has no effect.
-        - `inputs`: the triple (running statistics, batch, dropout seed).
-        - `cotangent`: None for the forward pass. For the backward pass, a weight for each row's loss.
-
-        The forward pass returns the rows' losses and the new running statistics. The backward pass returns the gradient
-        of the weighted sum of the losses.
-        """
-        statistics, batch, seed = jax.tree.map(np.asarray, inputs)
-        x = np.concatenate([np.ravel(parameters[name]) for name in self._parameter_names])
-        pass_inputs = _Inputs(mode, statistics, self._to_tensors(batch))
-        model = self._bridge.model
-        with self._set_mode(pass_inputs, int(seed)), model.using_parameters(x, int(seed)):
-            losses, *updated = self._compute_losses(pass_inputs)
-            if cotangent is None:
-                return _as_float32(losses), self._name_statistics(list(map(as_array, updated)))
-            gradient = model.flat_gradient_of(inner_product([losses], [as_tensor(cotangent)]))
-        return self._split_by_name(gradient.astype(np.float32))
 
     @contextlib.contextmanager
     def _set_mode(self, inputs: _Inputs, _seed: int) -> Generator[None]:

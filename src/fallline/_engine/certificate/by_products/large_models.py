@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import numpy as np
@@ -35,7 +35,6 @@ __all__ = [
     "is_large_network",
     "is_value_near_zero",
     "keep_module_precision",
-    "problem_of_module",
 ]
 
 # beyond both, in arrays and in coordinates, a point counts as a large network
@@ -46,16 +45,6 @@ _FIRST_DECREASE = 0.4
 _STEP_FACTOR = 0.25
 _LINEAR_DECREASE_RANGE = 0.2, 2.0  # a decrease within these multiples of the predicted one is due to the gradient
 _HALF_PRECISION_THRESHOLD = 1e-4  # a larger machine epsilon belongs to a 16-bit format
-
-
-def problem_of_module(loss: Any, module: Any, args: tuple, has_aux: bool) -> TorchProblem:
-    """The problem `loss(module, *args)`."""
-    if isinstance(loss, TorchProblem) or not callable(loss):
-        raise InputError(
-            "problem", got=type(loss).__name__, expected="a function of the module that returns a scalar tensor"
-        )
-    function: Any = loss
-    return TorchProblem(module, lambda module: function(module, *args)[0] if has_aux else function(module, *args))
 
 
 def keep_module_precision(problem: object) -> AbstractContextManager[object]:
