@@ -30,21 +30,6 @@ def find_current_place(module: str, name: str) -> tuple[str, str]:
 
 # An old place has its module under today's path, from the table below.
 MOVED_NAMES: dict[str, str] = {
-    "_engine.certificate.by_products.examination:Finding": "_engine.certificate.measurements:Finding",
-    "_engine.certificate.by_products.examination:Settings": (
-        "_engine.certificate.by_products.examination:ExaminationSettings"
-    ),
-    "_engine.certificate.by_products.examination:Subject": "_engine.certificate.by_products.face:Face",
-    "_engine.certificate.by_products.large_models:Slope": (
-        "_engine.certificate.by_products.large_models:GradientAtPoint"
-    ),
-    "_engine.certificate.by_products.newton_step:Lower": "_engine.certificate.by_products.examination:DescentStep",
-    "_engine.certificate.by_products.newton_step:Newton": "_engine.certificate.by_products.newton_step:NewtonStep",
-    "_engine.certificate.by_products.stationarity:Negligible": (
-        "_engine.certificate.by_products.stationarity:NegligibleGainReason"
-    ),
-    "_engine.certificate.by_products.units:Rescaled": "_engine.certificate.at_kinks.traced:Rescaled",
-    "_engine.certificate.by_products.value_search:Lower": "_engine.certificate.by_products.examination:DescentStep",
     "_engine.constrained.slack_problem:Point": "_engine.constrained.slack_problem:SlackPoint",
     "_engine.constrained.slack_problem:Slacked": "_engine.constrained.slack_problem:SlackProblem",
     "_engine.loop:Watch": "_engine.loop:IterationMonitor",
@@ -201,6 +186,7 @@ MOVED_MODULES: dict[str, str] = {
     "certification.stationarity": "_engine.certificate.by_products.stationarity",
     "certification.value_search": "_engine.certificate.by_products.value_search",
     "clustering.k_means": "parts.k_means",
+    "cli.formula": "fitting.formula",
     "core._proof": "core.results._proof",
     "core.array_file": "core.checkpoints.array_file",
     "core.batch_reader": "core.objectives.batch_reader",

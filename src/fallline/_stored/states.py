@@ -69,6 +69,7 @@ ADDED_ATTRIBUTES: dict[str, dict[str, object]] = {
     "policy.networks:Policy": {"observation_units": None},
     "policy.rollout:EpisodeProblem": {"reward_offset": None},
     "policy.team:TeamPolicy": {"observation_units": None},
+    "recovery.low_rank._imputer:LowRankImputer": {"_nearest_to_zero": math.nan, "_shrinkage_factor": 1.0},
     "recovery.low_rank._rating_predictor:RatingPredictor": {
         "_compression": None,
         "_shrinkage_factor": 1.0,
@@ -93,9 +94,10 @@ def _gather(state: State, *, into: str, names: tuple[str, ...]) -> State:
     return state
 
 
-def _count_target_gradients(state: State) -> State:
-    if "target_gradients" in state:
-        state["calls"] += type(state["calls"])(target_gradient=state.pop("target_gradients"))
+def _move_to_calls(state: State, *, attribute: str, oracle: str) -> State:
+    """Move a count that a state held beside its `calls` into these."""
+    if attribute in state:
+        state["calls"] += type(state["calls"])(**{oracle: state.pop(attribute)})
     return state
 
 
@@ -135,7 +137,12 @@ CONVERSIONS: dict[str, Callable[[State], State]] = {
         _gather, into="counts", names=("gradient", "value", "hvp", "minibatch")
     ),
     "core.results.solution:Solution": functools.partial(_gather, into="measures", names=("value", "gradient_norm")),
-    "descent.target_surrogate:TargetState": _count_target_gradients,
+    "descent.rapgrad_rapdual:ProximalState": functools.partial(
+        _move_to_calls, attribute="component_calls", oracle="component"
+    ),
+    "descent.target_surrogate:TargetState": functools.partial(
+        _move_to_calls, attribute="target_gradients", oracle="target_gradient"
+    ),
     "distributed.byzantine_pgd:EscapeState": lambda state: {"batch_value": state["round"].batch_value} | state,
     "inference.forecasting:Forecast": _add_forecast_terms,
     "recovery.deconvolution.bilinear:Convolutions": (

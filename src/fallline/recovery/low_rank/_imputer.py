@@ -97,9 +97,7 @@ class LowRankImputer(CitableEstimator, TableTransformer):
     ```
     """
 
-    _nearest_to_zero: np.ndarray | float = np.nan  # for imputers that were pickled by release 0.3.0
-    _shrinkage_factor: float = 1.0  # and for those of release 0.4.0
-    _categories: Categories = {}  # and for those up to release 0.6.0
+    _categories: Categories = {}  # for imputers that were pickled up to release 0.6.0
     _times: TimeSamples = {}  # and for those up to release 0.7.0
     _levels: np.ndarray | float = 0.0  # and for those up to release 0.10.0
 
