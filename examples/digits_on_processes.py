@@ -17,8 +17,7 @@ import optax
 from sklearn.datasets import load_digits
 
 import fallline as fl
-from fallline.distributed import Sharded, join, shard
-from fallline.distributed import double_squeeze
+from fallline.distributed import Sharded, double_squeeze, join, shard
 
 mesh = join()  # the devices of all processes; None where this one is alone
 
