@@ -7,6 +7,7 @@ To add the files of a release, run it with that release's code:
 
 import contextlib
 import importlib
+import pickle
 import sys
 import tempfile
 from pathlib import Path
@@ -172,6 +173,17 @@ def race_own_solver():
     return fl.race(loss, X0, {"heavy ball": HeavyBall()}, cost=5)
 
 
+def pickle_loaded_fits(file):
+    """Save and load a fit of a formula and one of a function that has none, and pickle the two."""
+    x = np.linspace(0, 3, 12)
+    y = 2 * np.exp(-x) + 0.01 * np.cos(7 * x)
+    loaded_fits = []
+    for model in ("a*exp(-b*x)", lambda x, a, b: float(a) * np.exp(-float(b) * np.asarray(x))):
+        fl.save(file, fl.fit(model, x, y, [1.0, 1.0]))
+        loaded_fits.append(fl.load(file))
+    file.write_bytes(pickle.dumps(loaded_fits))
+
+
 def write(folder):
     runs = (
         RUNS
@@ -188,6 +200,8 @@ def write(folder):
         fl.save(folder / "fit.solution", fit())
     if hasattr(fl, "Result"):
         fl.save(folder / "own_solver.race", race_own_solver())
+    if Version(fl.__version__) >= Version("0.10.0"):
+        pickle_loaded_fits(folder / "loaded_fits.pickle")
     write_command(folder)
 
 

@@ -1,6 +1,7 @@
 """The results that each release saved load whole, also after they are saved again."""
 
 import json
+import pickle
 import re
 import zipfile
 from pathlib import Path
@@ -60,6 +61,15 @@ def test_every_saved_result_loads_whole(release, tmp_path, subtests):
             assert ":" not in "".join(re.findall(r'"fallline\.[^"]*"', json.dumps(read_arrays(tmp_path / "again")[1])))
             again = fl.load(tmp_path / "again")
             assert str(again) == str(result) and list_numbers(again) == numbers
+
+
+@pytest.mark.parametrize("load", [lambda path: pickle.loads(path.read_bytes()), fl.compat.load_pickle])
+def test_loaded_fits_that_were_pickled_open(load):
+    """Release 0.10.0 loaded a fit of a formula and one of an untraceable function, and pickled the two."""
+    of_formula, without_function = load(FILES / "398cef3" / "loaded_fits.pickle")
+    np.testing.assert_allclose(of_formula.predict([0.0, 1.0]), [2, 2 / np.e], atol=0.02)
+    with pytest.raises(fl.InputError, match="without its function"):
+        without_function.predict([0.0])
 
 
 def test_a_race_with_the_users_solver_loads(tmp_path):

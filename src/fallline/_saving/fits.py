@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import jax
 import numpy as np
@@ -21,7 +21,8 @@ from ..fitting._fits import Fits
 from ..fitting._fitted_curve import Curve
 from ..fitting._model_probe import ModelProbe
 from ..fitting._residual_checks import Judgment
-from ..fitting._symbolic import input_names, trace_formula
+from ..fitting._saving import _evaluated, _missing, _without_constraints
+from ..fitting._symbolic import trace_formula
 from ..fitting.data_sets import DataSet, Reader, fill_masked
 from ..fitting.formula import Formula
 from ..fitting.formula_functions import FUNCTIONS, names_in, operators_in
@@ -203,24 +204,6 @@ def _decode_model(fields: dict[str, Any]) -> Model:
 
     function = functools.partial(_evaluated, formula, parameter_names)
     return Model(function, parameter_names, text, formula, axis=fields["axis"])
-
-
-# A loaded fit that is pickled refers to the next three functions by their names.
-def _evaluated(formula: Formula, names: Sequence[str], inputs: PyTree, *p: ArrayLike) -> ArrayLike:
-    """Evaluate a stored formula at the inputs, for the values p of the parameters `names`."""
-    values = dict(zip((*input_names(inputs, names), *names), (*jax.tree.leaves(inputs), *p), strict=True))
-    return formula(values, jax.numpy if any(isinstance(a, jax.Array) for a in p) else np)
-
-
-def _missing(text: str, *_: object) -> NoReturn:
-    raise InputError(
-        "fit", got=f"one that was loaded without its function {text}", expected="fallline.load(path, model=function)"
-    )
-
-
-def _without_constraints(*_: object, **__: object) -> NoReturn:
-    got = "one that was loaded without its constraints, which were functions"
-    raise InputError("fit", got, expected="the fit itself, or one whose constraints are texts, for bands and intervals")
 
 
 def _decode_fit(fields: dict[str, Any], model: Model) -> Fit:
