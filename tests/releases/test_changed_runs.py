@@ -131,6 +131,18 @@ def test_a_solver_with_new_defaults_starts_at_the_stored_point(run, earlier, cur
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("factor", "start", "part"), [(-1, ZEROS, "problem"), (1, WEIGHTS, "start")])
+def test_a_run_without_records_is_no_start_for_another_call(factor, start, part, tmp_path):
+    with writing_header():
+        overlap(CO2(momentum=0.5), 3, tmp_path)
+    files = sorted(tmp_path.iterdir())
+    workers = fl.distributed.Sharded(squares, (ROWS, factor * ROWS @ WEIGHTS), 8)
+    with pytest.raises(fl.InputError, match=f"its {part} is different"):
+        fl.distributed.co2_overlapped(workers, start, CO2(), rounds=3, key=0, checkpoint=tmp_path)
+    assert sorted(tmp_path.iterdir()) == files
+
+
+@pytest.mark.slow
 def test_a_private_run_is_never_started_anew(tmp_path, monkeypatch):
     def train_network(folder):
         start = [np.ones((2, 2), np.float32), np.ones(2, np.float32)]

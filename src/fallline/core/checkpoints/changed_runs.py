@@ -6,14 +6,14 @@ The files move to a subfolder. Later calls read the same point there, and so rec
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 from typing import TypeVar
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jaxtyping import PyTree
+from jaxtyping import ArrayLike, PyTree
 
 from ..._stored.revisions import (
     has_unnumbered_change,
@@ -25,7 +25,14 @@ from ..errors import InputError, warn_user
 from ..running._job import current_job, current_team
 from ..running.hosts import ProcessTeam
 from ..running.setup import RunSetup
-from ._identity import checkpoint_mismatch_error, first_differing_part, hash_arguments
+from ..tracing.program import StaticPart
+from ._identity import (
+    checkpoint_mismatch_error,
+    first_differing_part,
+    has_replaced_array,
+    hash_arguments,
+    summarize_arrays,
+)
 from ._revisions import REVISIONS
 from .array_file import CheckpointError, reporting_damaged_file, require_content
 from .checkpoint import Checkpoint, move_run, read_checkpoint
@@ -132,13 +139,23 @@ def restart_solver_if_changed(setup: RunSetup, *, algorithm: str | None = None, 
         prefix = path_parts(POINT_PATH)
         leaves = [array for path, array in saved.arrays.items() if path_parts(path)[: len(prefix)] == prefix]
         point = stored_point_like(dataclasses.replace(saved, x=leaves or saved.x), setup.x)
-        if not is_stream:  # Its records are of single batches.
+        _check_summaries(saved, "x0", jax.tree.leaves(setup.x), part="start")
+        if not is_stream:  # Its data and its records are of single batches.
+            data, _ = StaticPart.split(setup.problem)
+            _check_summaries(saved, "data", data, part="problem")
             metric = setup.problem.measures[0]
             check_stored_value(saved, metric, lambda: float(setup.problem.measure(point)[metric]))
         return point
 
     start = restart_if_changed(algorithm, checkpoint, read_start, team=ProcessTeam((setup.problem, setup.x)))
     return setup if start is None else dataclasses.replace(setup, x=start)
+
+
+def _check_summaries(saved: SavedRun, section: str, arrays: Iterable[ArrayLike], *, part: str) -> None:
+    """Raise `InputError` for this `part` of the call if the header's `section` summarizes other arrays."""
+    stored_summaries = saved.about.get("summaries", {}).get(section, [])
+    if has_replaced_array(stored_summaries, summarize_arrays(arrays)):
+        raise checkpoint_mismatch_error(saved.path.parent, part)
 
 
 def _check_arguments(saved: SavedRun, names: Collection[str]) -> None:
