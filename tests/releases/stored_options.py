@@ -19,8 +19,8 @@ SOLVE = ["solve", "rosenbrock", "--with", "last-iterate", "--set", "steps=12", "
 ROWS = np.sin(np.arange(48.0) ** 1.5).reshape(12, 2, 2).astype(np.float32)
 
 
-def train_on_stream(steps, folder=None):
-    stream = fl.Stream(lambda w, rows: (rows @ w - 1) ** 2, list(ROWS))
+def train_on_stream(steps, folder=None, batches=ROWS):
+    stream = fl.Stream(lambda w, rows: (rows @ w - 1) ** 2, list(batches))
     solver = fl.optimizer(fl.descent.last_iterate, learning_rate=0.1, steps=12)
     return fl.minimize(stream, np.zeros(2, np.float32), solver, steps=steps, key=0, checkpoint=folder)
 

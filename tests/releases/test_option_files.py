@@ -6,8 +6,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from releases.stored_options import FOLDER, SOLVE, train_on_stream
+from releases.stored_options import FOLDER, ROWS, SOLVE, train_on_stream
 
+from fallline import InputError, read_checkpoint
 from fallline._stored.options import upgrade_command
 from fallline.cli import main
 
@@ -35,3 +36,10 @@ def test_a_command_with_an_old_option_resumes(tmp_path, capsys):
 
 def test_a_command_gets_todays_name_of_its_solver():
     assert upgrade_command("robust-pca", ["step_size=0.5"]) == ("trimmed-gradient", ("step_size=0.5",))
+
+
+def test_a_finished_run_on_a_stream_is_returned_only_for_its_data(tmp_path):
+    folder = shutil.copytree(FILES / "stream", tmp_path / "run")
+    with pytest.raises(InputError, match="finished, and its data set may be different"):
+        train_on_stream(6, folder, batches=ROWS[1:])
+    np.testing.assert_array_equal(train_on_stream(6, folder).x, read_checkpoint(FILES / "stream").x)

@@ -295,10 +295,8 @@ class StreamRun(RunExecutor):
 
     def _confirms_data(self, saved: SavedRun) -> bool:
         """Whether a stream that shows no difference from a checkpoint has given evidence of the same data."""
-        stored = saved.about.get("stream")
-        if stored is None:  # The checkpoint has nothing to compare.
-            return True
-        knows_rows = all(np.size(summary) for summary in (*stored["rows"], *self._row_summaries))
+        stored = saved.about.get("stream", {})  # Up to 0.10.0, only the first batch was summarized.
+        knows_rows = all(np.size(summary) for summary in (*stored.get("rows", ()), *self._row_summaries))
         has_same_rows = knows_rows and stored.get("selections") == self._selections
         has_same_batch = has_arrays(saved.about["summaries"]["data"], self.leaves_and_static[0][self._batch_slice])
 
