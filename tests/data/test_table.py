@@ -245,6 +245,13 @@ def test_another_encoding_is_refused_until_it_is_named(name, encoding, read):
     assert read(content, encoding=encoding).names == [name, "y"]
 
 
+def test_a_byte_order_mark_is_never_read_as_letters(read):
+    text = "Größe;y\n1;2\n3;4\n"
+    assert read(text.encode("utf-8-sig"), encoding="cp1250").names == ["Größe", "y"]
+    with pytest.raises(InputError, match="no text in cp1252.*saved as UTF-8.*utf-16"):
+        read(text.encode("utf-16"), encoding="cp1252")
+
+
 def test_standard_input(monkeypatch):
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO((CASES / "utf16.txt").read_bytes())))
     assert numbers(read_table("-", {"encoding": "utf-16"}), "x", "y") == [X, Y]

@@ -69,11 +69,21 @@ def _decompress(data: bytes, path: Path, argument: str) -> bytes:
 def as_utf8(data: bytes, encoding: str | None, file_name: str, argument: str) -> bytes:
     """Convert text from its `encoding`, by default UTF-8, to UTF-8 with `\\n` at the ends of its lines.
 
+    A file with the byte order mark of UTF-8 is read as such, since one `encoding` serves all files of a command.
+
     **Raises:** `InputError` for bytes that are no text in that encoding.
     """
-    expected = f"{EXPECTED_TABLE}. Text that is not in UTF-8 needs --encoding: {_USUAL_ENCODINGS}"
+    if data.startswith(codecs.BOM_UTF8):
+        encoding = None
+
+    # `resume` and `certify` have no --encoding, so the advice includes another way.
+    advice = f"Text must be saved as UTF-8, or needs --encoding: {_USUAL_ENCODINGS}"
+    expected = f"{EXPECTED_TABLE}. {advice}"
     refusal = InputError(argument, got=f"{file_name}, which is no text in {encoding or 'UTF-8'}", expected=expected)
     try:
+        is_marked_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        if is_marked_utf16 and not codecs.lookup(encoding or "utf-8").name.startswith(("utf-16", "utf-32")):
+            raise refusal  # A code page would read the mark as letters.
         data = data.decode(encoding or "utf-8").encode()
     except LookupError:
         raise InputError("--encoding", got=repr(encoding), expected=f"a text encoding: {_USUAL_ENCODINGS}") from None
