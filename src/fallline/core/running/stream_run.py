@@ -366,7 +366,7 @@ class StreamRun(RunExecutor):
 
     def _load_checkpoint(
         self, checkpoint_manager: CheckpointManager | None, loop: HostLoop
-    ) -> tuple[VerifiedCheckpoint | None, bool]:
+    ) -> VerifiedCheckpoint | None:
         if checkpoint_manager is not None:
             _ = self._row_summaries, self._selections, self._program_hash  # Steps may change the user's objects.
         return super()._load_checkpoint(checkpoint_manager, loop)
