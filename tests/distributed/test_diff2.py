@@ -137,17 +137,17 @@ def test_a_poisson_sample_has_each_row_independently_however_large_it_is(monkeyp
     problem = Clients(lambda x, places: x[places], [np.arange(32), np.arange(40)])
     solver = diff2(1.0, sample_rate=0.25, noise_by="each")
     client = make_client(problem, 0, jnp.int32(0))
-    x = np.zeros(40, np.float32)
+    x = jnp.zeros(40, np.float32)
     keys = jax.random.split(jax.random.key(0), 2000)
     work = jax.jit(jax.vmap(lambda solver, key: solver.work(client, None, (x, x, 0.0), key), (None, 0)))
 
     exact = work(silent(solver), keys)
-    is_drawn = 8 * np.asarray(exact.message)
+    is_drawn = 8 * np.asarray(exact.message)[:, :40]
     assert set(is_drawn.ravel()) == {0, 1} and not is_drawn[:, 32:].any()
     np.testing.assert_allclose(is_drawn[:, :32].mean(0), 0.25, atol=0.04)
     assert is_drawn.sum(1).var() == pytest.approx(32 * 0.25 * 0.75, rel=0.1)
     assert np.ptp(exact.calls.local_gradient) == 0
-    noise = np.asarray(work(solver, keys).message) - is_drawn / 8
+    noise = np.asarray(work(solver, keys).message)[:, :40] - is_drawn / 8
     assert noise.std() == pytest.approx(solver.plan.restart_noise * 2 / 8, rel=0.02)
 
 

@@ -28,6 +28,7 @@ def test_a_small_network_learns_when_the_noise_is_slight(form, options):
 
     trained = fl.federated.train(loss, model, clients, fl.distributed.diff2(epsilon=50, **options), rounds=60, key=0)
     assert (trained.x(pixels[2::3]).argmax(1) == labels[2::3]).float().mean() > 0.85
+    assert trained.success
     assert "not measured" in str(trained) and "ε = 50 " in str(trained)
 
 
@@ -89,3 +90,29 @@ def test_frozen_parameters_must_not_record_the_examples(max_norm):
     with pytest.raises(fl.InputError, match=r"changes the frozen parameters 0\.weight"):
         fl.minimize(fl.federated.Clients(loss, clients), model, method)
     assert (table.weight == 1).all()
+
+
+@pytest.mark.parametrize("has_branch", [False, True])
+def test_each_example_has_a_loss_of_its_own(has_branch):
+    def loss(parameters, row):
+        residual = row @ parameters["w"]
+        return (-residual if has_branch and residual < 0 else residual) ** 2
+
+    rows = torch.linspace(-1, 1, 520).reshape(260, 2)
+    losses = GradientClipper(loss, [{"w": torch.ones(2)}], 1.0, 1.0).losses(rows)
+    np.testing.assert_allclose(losses, rows.sum(1) ** 2, atol=1e-6)
+
+
+def test_a_module_that_is_worse_than_its_start_is_no_success():
+    torch.manual_seed(0)
+    rows = 100 + 10 * torch.randn(2000, 2), (torch.rand(2000) < 0.2).float()
+    model = torch.nn.Linear(2, 1, bias=False)
+    torch.nn.init.zeros_(model.weight)
+
+    def loss(model, batch):
+        return torch.nn.functional.binary_cross_entropy_with_logits(model(batch[0])[:, 0], batch[1])
+
+    method = fl.distributed.diff2(0.002, epsilon=10, restart=1, sample_rate=0.5)
+    trained = fl.federated.train(loss, model, [rows], method, rounds=60, key=0)
+    assert loss(trained.x, rows) > 1.3 * np.log(2)
+    assert not trained.success and trained.warnings[0].startswith("worse than the start")

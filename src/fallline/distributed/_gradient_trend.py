@@ -4,6 +4,8 @@ Three signs speak against a model. The gradient is still about as long as at the
 the targets, or they jump across a narrow valley. Or the gradient points away from the initial model x₀. A convex loss
 has f(x) − f(x₀) ≤ ⟨∇f(x), x − x₀⟩, so this happens wherever the loss has risen. Or successive gradients oppose each
 other, so that the model swings widely while the clipping hides how high its loss is.
+
+Clipped gradients can also cancel at a high loss. Only the noisy changes of the losses show that.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from jaxtyping import Array, Bool, Float, Int
 
 from ..core.arrays import trees
 from ..parts._number_types import Scalar
+from ._loss_change import NUM_BINS, shows_rise
 
 # Near a minimum, clipped gradients cancel to about a tenth of their radius. A mean above this fraction is far from it.
 MAX_FINAL_GRADIENT = 0.25
@@ -45,7 +48,10 @@ class GradientTrend(NamedTuple):
 
     `first_square` is the first ‖g‖². `square` and `outward_slope` are moving averages of ‖g‖² and of the component of g
     along x − `start`. Their noise is at most that of a mean of `window` gradients. `previous_slope` is
-    `outward_slope` before the last gradient. `reversal` is the moving average of −⟨g, previous g⟩.
+    `outward_slope` before the last gradient. `reversal` is the moving average of −⟨g, previous g⟩. The squares are
+    without the expected square of their noise.
+
+    `loss_changes` is the sum of the noisy histograms of `_loss_change`, with `loss_change_variance` in each bin.
     """
 
     start: Float[Array, " d"]
@@ -57,30 +63,45 @@ class GradientTrend(NamedTuple):
     previous_slope: Float[Array, ""]
     last_gradient: Float[Array, " d"]
     reversal: Float[Array, ""]
+    loss_changes: Float[Array, " bins"]
+    loss_change_variance: Float[Array, ""]
 
     @staticmethod
     def begin(start: Float[Array, " d"]) -> GradientTrend:
         """Return the summary of no gradients."""
         zero = jnp.zeros((), trees.real_dtype(start))
-        return GradientTrend(start, jnp.int32(0), zero + 1, zero, zero, zero, zero, jnp.zeros_like(start), zero)
+        no_gradient = jnp.zeros_like(start)
+        no_changes = jnp.zeros(NUM_BINS, zero.dtype)
+        return GradientTrend(start, jnp.int32(0), zero + 1, zero, zero, zero, zero, no_gradient, zero, no_changes, zero)
 
     @property
     def can_be_judged(self) -> Bool[Array, ""]:
         """Whether there are two gradients to compare."""
         return self.num_gradients > 1
 
-    def add(self, x: Float[Array, " d"], gradient: Float[Array, " d"], max_window: Scalar) -> GradientTrend:
+    @property
+    def has_loss_risen(self) -> Bool[Array, ""]:
+        """Whether the noisy changes of the losses show that the model is worse than `start`."""
+        return shows_rise(self.loss_changes, jnp.sqrt(self.loss_change_variance))
+
+    def add_loss_changes(self, histogram: Float[Array, " bins"], noise_std: Scalar) -> GradientTrend:
+        """Include a noisy histogram, with this deviation of the noise in each bin."""
+        variance = self.loss_change_variance + noise_std**2
+        return self._replace(loss_changes=self.loss_changes + histogram, loss_change_variance=variance)
+
+    def add(
+        self, x: Float[Array, " d"], gradient: Float[Array, " d"], noise_std: Scalar, max_window: Scalar
+    ) -> GradientTrend:
         """Include the noisy `gradient` at x. The averages forget gradients that are more than `max_window` back."""
         displacement = x - self.start
         distance = trees.norm(displacement)
         slope = jnp.vdot(displacement, gradient).real / jnp.where(distance > 0, distance, 1)
-        square = trees.norm(gradient) ** 2
+        square = trees.norm(gradient) ** 2 - gradient.size * noise_std**2
         reversal = -jnp.vdot(self.last_gradient, gradient).real
 
         count = self.num_gradients + 1
         window = jnp.clip(max_window, 1, count)
-        return GradientTrend(
-            start=self.start,
+        return self._replace(
             num_gradients=count,
             window=window,
             first_square=jnp.where(count == 1, square, self.first_square),
@@ -93,25 +114,20 @@ class GradientTrend(NamedTuple):
 
     def shows_failure(self, noise_std: Scalar) -> Bool[Array, ""]:
         """Whether one of the first two signs is beyond doubt, for this deviation of the noise in a gradient's entry."""
-        noise_square = self.start.size * noise_std**2  # the expected squared norm of the noise
         noise_of_average = noise_std / jnp.sqrt(self.window)
-        first_square = self.first_square - noise_square
-        square = self.square - noise_square
-
-        max_square = jnp.maximum(MAX_FINAL_GRADIENT**2, _MAX_REMAINING_GRADIENT**2 * first_square)
-        is_still_long = square > self._add_noise_margin(max_square, noise_std)
+        max_square = jnp.maximum(MAX_FINAL_GRADIENT**2, _MAX_REMAINING_GRADIENT**2 * self.first_square)
+        is_still_long = self.square > self._add_noise_margin(max_square, noise_std)
 
         max_slope = _MAX_OUTWARD_SLOPE + NOISE_MARGIN * noise_of_average
         is_small_oscillation = (self.previous_slope < max_slope) & (
-            square < _MAX_OSCILLATING_GRADIENT**2 * first_square
+            self.square < _MAX_OSCILLATING_GRADIENT**2 * self.first_square
         )
         points_outward = (self.outward_slope > max_slope) & ~is_small_oscillation
         return self.can_be_judged & (is_still_long | points_outward)
 
     def swings_widely(self, x: Float[Array, " d"], swing: Scalar, noise_std: Scalar) -> Bool[Array, ""]:
         """Whether the third sign is beyond doubt, for a final model x that moves by `swing` between two gradients."""
-        first_square = self.first_square - self.start.size * noise_std**2
-        max_reversal = jnp.maximum(_MAX_REVERSAL, _MAX_RELATIVE_REVERSAL * first_square)
+        max_reversal = jnp.maximum(_MAX_REVERSAL, _MAX_RELATIVE_REVERSAL * self.first_square)
         is_wide = swing > _MAX_RELATIVE_SWING * trees.norm(x - self.start)
         return is_wide & (self.reversal > self._add_noise_margin(max_reversal, noise_std))
 

@@ -23,8 +23,12 @@ Guarantee: the sequence of all models is (ε, δ)-private against the replacemen
 G-Lipschitz, L-smooth losses and n examples in d dimensions, a random iterate has E‖∇f‖² = Õ((LGd)^{2/3} / (nε)^{4/3}),
 where DP-GD has Õ(√d / (nε)).
 
-Without a key, the noise comes from the operating system's entropy, and no loss is computed, sent or recorded unless it
-is asked for. The privacy does not cover:
+To judge the run, the restarts of its last eighth, or else the last one, also release how the losses have changed since
+the start. An example's term is then (√¾ · clipped gradient, √¼ · C₁ · h), with a vector h of norm at most 1. Its norm
+is still at most C₁, so the noise and the account are those of any restart, and the gradient is 15% noisier.
+
+Without a key, the noise comes from the operating system's entropy, and no exact loss is sent or recorded unless it is
+asked for. The privacy does not cover:
 - anybody who knows or guesses a key that you give: seeds are for experiments. JAX's generator is not a cryptographic
   one, and the proof is for real numbers, not for floating-point ones;
 - losses that you ask for, also by a stopping rule or a `race`, and checkpoints, which are as secret as the data;
@@ -35,7 +39,7 @@ is asked for. The privacy does not cover:
 
 Departures: the result is the last iterate. The accounting is exact for K = 1 without sampling, and otherwise a Rényi
 bound. The noise of the local steps is a reconstruction; they clip with C₂, and their ε assumes that the same client is
-chosen every time. The gradients of single examples count as `local_gradient`s, one for as many rows as a batch has.
+chosen every time. Single examples' gradients and losses count as `local_gradient`s, one for the rows of a batch.
 For a network (in `minimize`, for one of 10,000 or more parameters), both gradients of a difference are first clipped
 to C₁. That changes nothing under the paper's hypothesis G ≤ C₁, nor the privacy. But a network's gradients are far
 longer, and v would add their changes to clipped ones.
@@ -65,7 +69,7 @@ from ..core.errors import InputError, check_choice, check_count, check_fraction,
 from ..core.objectives import model_state
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
-from ..core.running.privacy import NO_MINIMUM, NOT_JUDGED
+from ..core.running.privacy import NO_MINIMUM, NOT_JUDGED, WORSE_THAN_START
 from ..core.running.stopping import RunObservation, StoppingRule
 from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts._number_types import Count, Scalar
@@ -74,6 +78,7 @@ from ..parts.tuning._step_trial import MIN_WIDE_NETWORK_PARAMETERS
 from ..parts.tuning.tuned import Default, are_defaults
 from ._bias_search import BiasSearch, find_output_bias
 from ._gradient_trend import MAX_FINAL_GRADIENT, NOISE_MARGIN, GradientTrend
+from ._loss_change import NUM_BINS, bin_loss_changes
 from ._schedules import ScalarOrSchedule
 from .cluster.sharded import Batch, Sharded
 from .privacy import PoissonReleases, Releases, calibrate, clipped_gradient, epsilon_of
@@ -115,6 +120,13 @@ _MAX_SEARCH_FRACTION = 0.6  # of the rounds, for the output bias; the other weig
 # A run is judged by about this last fraction of its rounds. An average over more would remember the descent.
 _JUDGED_FRACTION = 0.125
 
+# A judged restart divides an example's radius between its gradient and the change of its loss. The squares must add up
+# to 1. A larger part for the loss finds few more bad runs on public tables, and makes each run's last steps noisier.
+_LOSS_PART = 0.5
+_GRADIENT_PART = math.sqrt(1 - _LOSS_PART**2)
+
+_LOSS_BLOCK_ROWS = 256  # whose losses are computed at once, with the activations of a usual batch
+
 # A block has room for a sample that is so many standard deviations above its mean. A larger one takes more blocks.
 _BLOCK_MARGIN = 3
 
@@ -135,6 +147,10 @@ class _ClippingLoss(Protocol):
         self, x: PyTree, batch: Batch, radius: Scalar, minus: PyTree, each_radius: Scalar | None
     ) -> PyTree:
         """Compute what `privacy.clipped_gradient` does."""
+
+    def example_losses(self, x: PyTree, batch: Batch) -> Float[Array, " rows"]:
+        """Compute the loss of each row as a batch of its own, without dropout."""
+        ...
 
 
 class Plan(NamedTuple):
@@ -230,7 +246,9 @@ class Diff2(Federation):
 
         # In the mode "clients", the shares must add up to the total noise in the weighted sum. Otherwise they are 0.
         client_noise_std = total_noise_std / jnp.linalg.norm(weights) * (self.noise_by == "clients")
-        replies = network.ask(self.work, (x, previous_x, client_noise_std))
+        start = trees.unflatten(network.state.gradient_trend.start, x)
+        reference_x = optax.tree.where(is_restart, trees.cast_like(start, previous_x), previous_x)
+        replies = network.ask(self.work, (x, reference_x, client_noise_std))
         is_absent = jnp.isnan(replies.losses)  # A client without a reply has the loss NaN.
 
         if self.noise_by == "clients":  # The server makes up for the noise of the absent clients.
@@ -242,9 +260,10 @@ class Diff2(Federation):
 
         # The mean is the weighted sum divided by the total weight, so the noise is divided in the same way.
         noise_std_of_mean = server_noise_std / replies.total_weight
-        standard_noise = jax.random.normal(noise_key, old_estimate.shape, old_estimate.dtype)
-        noisy_mean = replies.mean + noise_std_of_mean * standard_noise
+        release = _add_gaussian_noise(replies.mean, noise_std_of_mean, noise_key)
+        noisy_mean = release[:-NUM_BINS] / self._gradient_part(network.round)
         estimate = jnp.where(is_restart, noisy_mean, old_estimate + noisy_mean)
+        self._update_trend(network, x, release, replies.total_weight)
 
         if self.has_decaying_step and self.local_steps == 1:
             next_x = self._take_default_step(network, x, estimate, server)
@@ -305,6 +324,16 @@ class Diff2(Federation):
     def _is_restart(self, round_: Array) -> Array:
         return round_ % self.plan.restart_period == 0
 
+    def _is_judged(self, round_: Array) -> Array:
+        """Whether the round is one of the last restarts, which also release the changes of the losses."""
+        remaining = self.plan.rounds - round_
+        is_late = remaining <= jnp.maximum(self.plan.restart_period, _JUDGED_FRACTION * self.plan.rounds)
+        return self._is_restart(round_) & is_late & (round_ > 0) & (remaining > 0)
+
+    def _gradient_part(self, round_: Array) -> Array:
+        """Return the factor of the clipped gradients in what a round releases."""
+        return jnp.where(self._is_judged(round_), _GRADIENT_PART, 1.0)
+
     def _noise_scale(self, is_restart: Array, difference_radius: Array) -> Float[Array, ""]:
         """Return the noise multiplier of a round times the largest norm of an example's term.
 
@@ -335,36 +364,44 @@ class Diff2(Federation):
         step_size = self._planned_step_size(round_, estimate.dtype)
         return trees.unflatten(trees.flatten(x) - step_size * estimate, x)
 
-    # ---- the test of the result: only noisy gradients and models enter, so it spends no privacy
+    # ---- the test of the result: only noisy releases and models enter, so it spends no privacy
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> FederationState:
         state = super().init(problem, x, key=key)
         return dataclasses.replace(state, gradient_trend=GradientTrend.begin(trees.flatten(x)))
 
-    def run_phase(
-        self, part: str, problem: Sharded, state: FederationState, key: Array, network: Callable[..., Network] = Network
-    ) -> FederationState:
-        """Run a phase, and add the gradient of a restart to the trend. Clipped differences would drift away from it."""
-        new_state = super().run_phase(part, problem, state, key, network)
-        if part != "round":
-            return new_state
-        estimate, _ = new_state.server
+    def _update_trend(self, network: Network, x: PyTree, release: Array, total_weight: Array) -> None:
+        """Add what a restart has released to the trend in the network's state. Clipped differences would drift."""
+        old_trend: GradientTrend = network.state.gradient_trend
+        gradient_part = self._gradient_part(network.round)
+        gradient = release[:-NUM_BINS] / (self.clip * gradient_part)
+        histogram = release[-NUM_BINS:] / self.clip
+        noise_std = self._relative_noise_std(network.problem, total_weight)
+
         judged_restarts = _JUDGED_FRACTION * self.plan.rounds / self.plan.restart_period
-        old_trend = state.gradient_trend
-        trend = old_trend.add(trees.flatten(state.x), estimate / self.clip, judged_restarts)
-        has_restarted = self._is_restart(state.rounds) & (state.rounds < self.plan.rounds)
+        trend = old_trend.add(trees.flatten(x), gradient, noise_std / gradient_part, judged_restarts)
+        is_judged = self._is_judged(network.round)
+        trend = trend.add_loss_changes(is_judged * histogram, is_judged * noise_std)
+
+        has_restarted = self._is_restart(network.round) & (network.round < self.plan.rounds) & (total_weight > 0)
         trend = optax.tree.where(has_restarted, trees.cast_like(trend, old_trend), old_trend)
-        return dataclasses.replace(new_state, gradient_trend=trend._replace(start=old_trend.start))
+        network.state = dataclasses.replace(network.state, gradient_trend=trend._replace(start=old_trend.start))
+
+    def _relative_noise_std(self, problem: Sharded, total_weight: Array) -> Float[Array, ""]:
+        """Return the noise in an entry of a restart over C₁. A mean over clients of less total weight has more."""
+        return _compute_restart_noise_std(self, problem) / (self.clip * total_weight)
 
     def has_final_verdict(self, state: FederationState) -> Bool[Array, ""]:
         """Whether the rounds that ε pays for are over, with at least two gradients to compare."""
         return (state.rounds >= self.plan.rounds) & state.gradient_trend.can_be_judged
 
     def has_missed_minimum(self, problem: Sharded, state: FederationState) -> Bool[Array, ""]:
-        """Whether the noisy gradients show that the model is far from a minimum."""
-        # A mean over fewer clients has more noise.
+        """Whether the noisy releases show that the model is far from a minimum, or worse than the start."""
+        return self._has_bad_gradients(problem, state) | state.gradient_trend.has_loss_risen
+
+    def _has_bad_gradients(self, problem: Sharded, state: FederationState) -> Bool[Array, ""]:
         min_total_weight = jnp.sum(problem.weights * (state.missed_requests == 0))
-        noise_std = _compute_restart_noise_std(self, problem) / (self.clip * min_total_weight)
+        noise_std = self._relative_noise_std(problem, min_total_weight) / _GRADIENT_PART
         x = trees.flatten(state.x)
         estimate, previous_x = state.server
         has_missed = ~jnp.isfinite(trees.norm(x)) | state.gradient_trend.shows_failure(noise_std)
@@ -378,9 +415,11 @@ class Diff2(Federation):
         return has_missed | state.gradient_trend.swings_widely(x, swing, noise_std)
 
     def explain_failure(self, problem: Sharded, state: FederationState) -> tuple[str, ...]:
-        """Return a sentence unless the noisy gradients show that the model can be used."""
-        if self.has_missed_minimum(problem, state):
+        """Return a sentence unless the noisy releases show that the model can be used."""
+        if self._has_bad_gradients(problem, state):
             return (NO_MINIMUM,)
+        if state.gradient_trend.has_loss_risen:
+            return (WORSE_THAN_START,)
         return () if state.gradient_trend.can_be_judged else (NOT_JUDGED,)
 
     # ---- a client: it reports no loss, and after round R it does not look at its data
@@ -389,39 +428,49 @@ class Diff2(Federation):
         """Compute a client's contribution to the private estimate of the gradient.
 
         In a restart round, the client sends the mean of its examples' clipped gradients. In other rounds, it sends the
-        mean of the clipped differences between the gradients at x and at the previous model. The reported loss is
-        always 0, since the true loss would not be private.
+        mean of the clipped differences between the gradients at x and at the previous model. A histogram of the
+        changes of the losses follows, which is 0 unless the round is judged. The reported loss is always 0, since the
+        true loss would not be private.
+
+        The second point of the `message` is the start of the run in a restart, and otherwise the previous model.
 
         `self.noise_by` says who adds the noise. With "server" the client adds none. With "clients" it adds a share,
         whose standard deviation is in the `message`. With "each" it adds enough noise to make its own reply private.
         """
-        x, previous_x, noise_share_std = message
-        difference_radius = self._difference_radius(x, previous_x)
+        x, reference_x, noise_share_std = message
+        difference_radius = self._difference_radius(x, reference_x)
+        is_judged = self._is_judged(client.round)
+        no_changes = jnp.zeros(NUM_BINS, trees.real_dtype(x))
         batch_key, noise_key = (key, key) if self._rate == 1 else jax.random.split(key)
 
         def send_zeros() -> Array:
-            return jnp.zeros_like(trees.flatten(x))
+            return jnp.concatenate([jnp.zeros_like(trees.flatten(x)), no_changes])
 
         def average(weighted_sum: Callable[[Batch], Array]) -> Array:
             if self._rate == 1:
                 return weighted_sum(client.full_batch()._replace(key=client.problem.dropout_key(batch_key)))
             return _average_poisson_sample(weighted_sum, send_zeros(), client, self._rate, batch_key)
 
-        def send_gradients() -> Array:
-            # `self.clip` bounds the norm of a gradient, and `difference_radius` bounds the norm of a difference.
-            return average(lambda batch: _mean_clipped_gradient(client, batch, x, reference_x=None, radius=self.clip))
+        def bin_changes(batch: Batch) -> Array:
+            losses, initial_losses = (_compute_example_losses(client, batch, point) for point in (x, reference_x))
+            histogram = bin_loss_changes(losses, initial_losses, batch.weights)
+            return (_LOSS_PART * self.clip * histogram).astype(no_changes.dtype)
 
-        def send_differences() -> Array:
+        def sum_gradients(batch: Batch) -> Array:
+            gradient = _mean_clipped_gradient(client, batch, x, reference_x=None, radius=self.clip)
+            changes = jax.lax.cond(is_judged, lambda: bin_changes(batch), lambda: no_changes)
+            return jnp.concatenate([self._gradient_part(client.round) * gradient, changes])
+
+        def sum_differences(batch: Batch) -> Array:
             gradient_radius = self._gradient_radius(x)  # If it is not None, both gradients are clipped to it first.
-            return average(
-                lambda batch: _mean_clipped_gradient(client, batch, x, previous_x, difference_radius, gradient_radius)
-            )
+            difference = _mean_clipped_gradient(client, batch, x, reference_x, difference_radius, gradient_radius)
+            return jnp.concatenate([difference, no_changes])
 
         # An example needs 0 gradients once the privacy budget is spent, 1 at a restart, and 2 for a difference. This
         # count also serves as the index of the function that computes the reply.
         has_budget = client.round < self.plan.rounds
         gradients_per_example = jnp.where(self._is_restart(client.round), 1, 2) * has_budget
-        senders_by_gradient_count = send_zeros, send_gradients, send_differences
+        senders_by_gradient_count = send_zeros, lambda: average(sum_gradients), lambda: average(sum_differences)
         clipped_mean = jax.lax.switch(gradients_per_example, senders_by_gradient_count)
 
         if self.noise_by == "clients":
@@ -434,7 +483,7 @@ class Diff2(Federation):
 
         # The true size of a sample is a secret, on which the account relies.
         expected_rows = jnp.ceil(self._rate * client.size).astype(jnp.int32)
-        calls = _count_calls(client, rows=gradients_per_example * expected_rows)
+        calls = _count_calls(client, rows=(gradients_per_example + 2 * is_judged) * expected_rows)
         return Reply(clipped_mean, memory=None, value=jnp.zeros(()), calls=calls)
 
     def walk(self, client: Client, memory: None, message: PyTree, key: Array) -> Reply:
@@ -723,6 +772,18 @@ def _mean_clipped_gradient(
         losses, x, examples, radius, weights=batch.weights, minus=reference_x, each_radius=each_radius
     )
     return trees.flatten(mean)
+
+
+def _compute_example_losses(client: Client, batch: Batch, x: PyTree) -> Float[Array, " rows"]:
+    """Compute the loss of each row as a batch of its own, so that no other example can affect it."""
+    loss = client.problem.loss
+    if isinstance(loss, _ClippingLoss):
+        return loss.example_losses(x, batch)
+
+    def row_loss(row: PyTree) -> Array:
+        return client.problem.losses(x, jax.tree.map(lambda a: a[None], row))[0]
+
+    return jax.lax.map(row_loss, batch.rows, batch_size=min(len(batch.weights), _LOSS_BLOCK_ROWS))
 
 
 def _count_calls(client: Client, rows: Count) -> Calls:

@@ -35,7 +35,7 @@ class Trained(Result):
       of clients; `model(i)` gives one. `common`: the model for somebody who did not take part.
     - `losses`: the mean loss of each client on its held-out rows, shape `(clients,)`; NaN for a client without any.
       `losses_before`: the same for `x0`. If nothing was held out (`is_tested` is False), both are on the training rows.
-      Unless `is_evaluated`, as by default for a private method, all are NaN, and `success` rests on no loss.
+      Unless `is_evaluated`, as by default for a private method, all are NaN, and `success` rests on no exact loss.
       A private method then judges its run by its noisy gradients.
     - `left_out`: for each client that ever sent NaN or nothing, how often.
     - `status`, `history`, `calls`, `state`: as in a `Solution`. A step is a round, and the history has training losses.

@@ -26,6 +26,10 @@ NO_MINIMUM = (
     "no minimum: in the last rounds, the examples' clipped gradients were far from canceling. "
     "Standardize the columns and the targets by public figures, or take more rounds"
 )
+WORSE_THAN_START = (
+    "worse than the start: the noisy changes of the examples' losses show that their mean has risen. "
+    "Standardize the columns and the targets by public figures, or lower `step_size`"
+)
 NOT_JUDGED = (
     "not judged: the run has fewer than two restarts, whose noisy gradients show whether it has descended. "
     "Take more rounds, or lower `restart`"
@@ -96,11 +100,11 @@ class _JudgesNoisyGradients(Protocol):
         ...
 
     def has_missed_minimum(self, problem: Problem, state: PyTree) -> Bool[Array, ""]:
-        """Whether the noisy gradients show that the model is far from a minimum."""
+        """Whether the noisy releases show that the model is far from a minimum, or worse than the start."""
         ...
 
     def explain_failure(self, problem: Problem, state: PyTree) -> tuple[str, ...]:
-        """Return a sentence unless the noisy gradients show that the model can be used."""
+        """Return a sentence unless the noisy releases show that the model can be used."""
         ...
 
 

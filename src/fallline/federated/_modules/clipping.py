@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import math
 import operator
@@ -84,6 +85,30 @@ class GradientClipper:
             for name, direction in self._find_outward_direction().items():
                 totals[name] += overflowed_weight * self._radius * direction
         return {name: total.view(parameters[name].shape) for name, total in totals.items()}
+
+    def losses(self, rows: PyTree) -> Tensor:
+        """Compute the examples' losses at the first point, as isolated from each other as their gradients are."""
+        torch = import_torch()
+        parameters = self._points[0]
+        count = len(jax.tree.leaves(rows)[0])
+        if self._can_vectorize:
+            together = torch.func.vmap(self._loss, (None, 0), randomness="different", chunk_size=_MAX_BLOCK_ROWS)
+            # A true error is raised again by the loop.
+            falling_back = contextlib.suppress(InputError, RuntimeError)
+            with falling_back, torch.no_grad(), recorded_warnings("There is a performance drop"):
+                return together(parameters, rows)
+
+        losses = torch.empty(count)
+
+        def record_loss(row: int, point: Tensors) -> Tensor:
+            loss = self._loss(point, jax.tree.map(operator.itemgetter(row), rows))
+            losses[row] = loss.detach()
+            return loss
+
+        for row in range(count):
+            with torch.enable_grad():
+                self._plain_gradient(functools.partial(record_loss, row), parameters)
+        return losses
 
     def _find_outward_direction(self) -> Tensors:
         """Return the flat parts of the unit vector from the second point, or from 0, to the first. Empty if none."""

@@ -183,15 +183,39 @@ class TorchLoss:
     def _sum_clipped_on_host(self, mode: str, *arguments: PyTree) -> dict[str, np.ndarray]:
         points, rows, weights, (radius, each_radius), seed = jax.tree.map(np.asarray, arguments)
         tensor_points = [self._to_parameters(point) for point in points]
-        is_example = weights != 0  # and not padding
-        examples = self._to_tensors(jax.tree.map(lambda a: a[is_example], rows))
-        example_weights = import_torch().tensor(weights[is_example], device=self._loss.device).float()
-
-        if self._is_vmap_right is None and len(example_weights):
-            self._is_vmap_right = self._test_vmap(examples, example_weights)
-        clipper = self._make_clipper(tensor_points, float(radius), float(each_radius), bool(self._is_vmap_right))
+        examples, example_weights = self._select_examples(rows, weights)
+        uses_vmap = self._may_use_vmap(examples, example_weights)
+        clipper = self._make_clipper(tensor_points, float(radius), float(each_radius), uses_vmap)
         with self._loss.borrow_module(mode=mode, seed=int(seed)):
             return jax.tree.map(_as_float32, clipper.weighted_sum(examples, example_weights))
+
+    def example_losses(self, x: PyTree, batch: Batch) -> Array:
+        """Compute the loss of each row as a batch of its own, without dropout, in one callback. Padding gets 0."""
+        losses_on_host = functools.partial(_call_locked, self._compute_example_losses_on_host)
+        vars(losses_on_host)["__wrapped__"] = self._bridge, _MODE_WITHOUT_DROPOUT
+        arguments = x.parameters, batch.rows, batch.weights
+        return call_with_all_bits(losses_on_host, _describe_as_float32(batch.weights), *arguments)
+
+    def _compute_example_losses_on_host(self, *arguments: PyTree) -> np.ndarray:
+        point, rows, weights = jax.tree.map(np.asarray, arguments)
+        examples, example_weights = self._select_examples(rows, weights)
+        uses_vmap = self._may_use_vmap(examples, example_weights)
+        clipper = self._make_clipper([self._to_parameters(point)], np.inf, np.inf, uses_vmap)
+        losses = np.zeros(len(weights), np.float32)
+        with self._loss.borrow_module(mode=_MODE_WITHOUT_DROPOUT, seed=0):
+            losses[weights != 0] = _as_float32(clipper.losses(examples))
+        return losses
+
+    def _select_examples(self, rows: PyTree, weights: np.ndarray) -> tuple[PyTree, Tensor]:
+        """Return the rows that are no padding, and their weights, as tensors."""
+        is_example = weights != 0
+        examples = self._to_tensors(jax.tree.map(lambda a: a[is_example], rows))
+        return examples, import_torch().tensor(weights[is_example], device=self._loss.device).float()
+
+    def _may_use_vmap(self, examples: PyTree, weights: Tensor) -> bool:
+        if self._is_vmap_right is None and len(weights):
+            self._is_vmap_right = self._test_vmap(examples, weights)
+        return bool(self._is_vmap_right) and len(weights) > 0
 
     def _make_clipper(
         self, points: list[Tensors], radius: float, each_radius: float, uses_vmap: bool
