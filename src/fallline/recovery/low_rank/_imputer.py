@@ -53,6 +53,7 @@ _SAMPLE_ROWS_PER_COLUMN = 25
 
 # On a table of this length a factor model gains 2% at most, and choosing its rank takes seconds.
 _LONG_ROWS_PER_COLUMN = 15
+_CLEAR_GAIN = 0.9  # Many rows determine a normal model, so a smaller gain on it is the chance of the held-out entries.
 _NEARLY_EXACT = 0.02  # held-out error in standard deviations; the smallest shrinkage alone causes about a tenth of this
 
 # With fewer columns for each factor, the model saves few parameters over the full covariance, and is slow to fit.
@@ -224,7 +225,8 @@ class LowRankImputer(CitableEstimator, TableTransformer):
                 functools.partial(fit, training), add_levels(held_out), self.rank, max_rank, min_rank
             )
 
-        if normal_trial and (factor_model is None or normal_trial.error <= self.held_out_error_):
+        margin = _CLEAR_GAIN if is_noisy and has_many_rows else 1
+        if normal_trial and (factor_model is None or margin * normal_trial.error <= self.held_out_error_):
             # Refit the normal model to as many rows as is cheap.
             rows = sample_rows(standardized, max(count_affordable_rows(sample), len(sample)), random)
             self._store_model(fit_normal_model(rows, normal_trial.shrinkage, normal_trial.model), rank=width)
