@@ -128,9 +128,7 @@ class Trained(Result):
     def _describe_losses(self) -> list[str]:
         """Return the summary's lines on the clients' losses: their mean and the worst, and which clients have none."""
         if not self.is_evaluated:
-            return [
-                "the model was not measured, so it may be poor: no losses were computed; evaluate=True asks for them"
-            ]
+            return ["the model was not measured, so it may be poor: evaluate=True computes its exact losses"]
 
         loss_name = "held-out loss" if self.is_tested else "training loss"
         if self.is_personal:
