@@ -135,8 +135,7 @@ class IntegerCheck:
         if traced is None:
             return None
         program, _ = traced
-        num_other_inputs = len(program.jaxpr.invars) - len(is_narrowed)
-        return traced, OverflowFinder(program.jaxpr, [False] * num_other_inputs + is_narrowed)
+        return traced, OverflowFinder(program.jaxpr, is_narrowed)
 
     def _agrees_with_plain_call(
         self, call: Callable[[PyTree, list[PyTree]], PyTree], traced: _Traced, arrays: list[PyTree]

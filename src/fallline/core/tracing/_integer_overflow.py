@@ -36,10 +36,11 @@ _KEEPS_WIDTH = ("bitcast_convert_type", "pure_callback", "ffi_call", "torch_call
 class OverflowFinder:
     """Finds where a program computes something else if the integers from some of its inputs keep 64 bits.
 
-    `has_64_bits` marks the inputs whose integers JAX has narrowed.
+    `has_64_bits` says for each of the last inputs whether JAX has narrowed its integers.
     """
 
     def __init__(self, jaxpr: jex.Jaxpr, has_64_bits: Sequence[bool]):
+        has_64_bits = [False] * (len(jaxpr.invars) - len(has_64_bits)) + list(has_64_bits)
         self._jaxpr = jaxpr
         self._has_64_bits = has_64_bits
         inputs = zip(jaxpr.invars, has_64_bits, strict=True)
