@@ -6,8 +6,7 @@ from typing import TYPE_CHECKING, TypedDict, Unpack
 
 from ...core.models.tensors import import_torch
 from ...descent import adagrad_norm
-from .native import NativeOptimizer, decay_weights, default_options
-from .tensors import (
+from ...parts.torch_optimizers.tensors import (
     ParamGroup,
     State,
     local_gradient,
@@ -16,6 +15,7 @@ from .tensors import (
     state_dtype,
     sum_over_parameters,
 )
+from .native import NativeOptimizer, decay_weights, default_options
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]

@@ -8,8 +8,15 @@ import optax
 
 from ...core.models.tensors import import_torch
 from ...descent import diffgrad
+from ...parts.torch_optimizers.tensors import (
+    ParamGroup,
+    State,
+    local_gradient,
+    local_shard,
+    split_into_batches,
+    zero_state,
+)
 from .native import NativeOptimizer, optax_leaf_order
-from .tensors import ParamGroup, State, local_gradient, local_shard, split_into_batches, zero_state
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]

@@ -10,8 +10,16 @@ from typing import TYPE_CHECKING, TypedDict, Unpack, cast
 
 from ...core.models.tensors import import_torch
 from ...descent.m_fac import default_damping, m_fac, resolve_window_size
+from ...parts.torch_optimizers.tensors import (
+    ParamGroup,
+    State,
+    local_gradient,
+    local_shard,
+    state_dtype,
+    sum_over_parameters,
+    zero_state,
+)
 from .native import NativeOptimizer, default_options, optax_leaf_order
-from .tensors import ParamGroup, State, local_gradient, local_shard, state_dtype, sum_over_parameters, zero_state
 
 if TYPE_CHECKING:
     from jaxtyping import Array

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 import jax
 
 from ...core.models.tensors import import_torch
-from .bridge import OptaxOptimizer, incompatible_state_error
-from .compiled import Factory
-from .tensors import ParamGroup, State, is_sharded, parameter_names, shard_like
+from ...parts.torch_optimizers.compiled import Factory
+from ...parts.torch_optimizers.optax_optimizer import OptaxOptimizer, incompatible_state_error
+from ...parts.torch_optimizers.tensors import ParamGroup, State, is_sharded, parameter_names, shard_like
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]

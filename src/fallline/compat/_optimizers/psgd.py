@@ -13,10 +13,8 @@ from ...descent import psgd_kron, psgd_lie_groups
 from ...descent._whitening import Factors, choose_dense_sides, clip_update, is_fit_due, update_factors, whiten_matrices
 from ...descent.lie_groups import Normalizer
 from ...descent.psgd_lie_groups import GroupChoice
-from . import psgd_triangular
-from .bridge import OptaxOptimizer
-from .native import NativeOptimizer, check_by_tracing, decay_weights, default_options
-from .tensors import (
+from ...parts.torch_optimizers.optax_optimizer import OptaxOptimizer
+from ...parts.torch_optimizers.tensors import (
     Options,
     ParamGroup,
     State,
@@ -29,6 +27,8 @@ from .tensors import (
     split_into_batches,
     zero_state,
 )
+from . import psgd_triangular
+from .native import NativeOptimizer, check_by_tracing, decay_weights, default_options
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]

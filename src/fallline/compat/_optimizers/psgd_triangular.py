@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from ...core.models.tensors import import_torch
 from ...descent.lie_groups import Kronecker
 from ...descent.psgd_lie_groups import default_group
-from .native import optax_leaf_order
-from .tensors import (
+from ...parts.torch_optimizers.tensors import (
     Options,
     ParamGroup,
     State,
@@ -27,6 +26,7 @@ from .tensors import (
     state_dtype,
     sum_over_parameters,
 )
+from .native import optax_leaf_order
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]

@@ -207,7 +207,7 @@ def find_frozen_running_statistics(module: nn.Module) -> Iterator[FaultSign]:
 
 def rounds_updates(optimizer: Optimizer) -> bool:
     """Tell whether an optimizer is PyTorch's or ours. Others may keep weights in 32 bits, or round stochastically."""
-    return type(optimizer).__module__.startswith(("torch.optim", "fallline.compat._optimizers"))
+    return type(optimizer).__module__.startswith(("torch.optim", "fallline.compat._optimizers", "fallline.parts"))
 
 
 def check_half_precision_updates(parameters: Mapping[str, Tensor], optimizer: Optimizer) -> Iterator[FaultSign]:
