@@ -14,9 +14,9 @@ from numpy.testing import assert_allclose, assert_array_equal
 
 import fallline as fl
 from fallline import distributed as fd
-from fallline.compat._hooks.codecs import make_device_codec
 from fallline.distributed._numerics.change_encoding import GroupMaxima, choose_encoding
 from fallline.distributed._numerics.wire import to_words
+from fallline.distributed._torch_codecs import make_device_codec
 
 torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.slow

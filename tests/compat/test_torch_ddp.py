@@ -15,7 +15,7 @@ from numpy.testing import assert_allclose
 import fallline as fl
 from fallline import distributed as fd
 from fallline.compat import ddp
-from fallline.compat._hooks.codecs import aggregate_messages, make_device_codec
+from fallline.distributed._torch_codecs import aggregate_messages, make_device_codec
 
 torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.slow

@@ -11,8 +11,8 @@ from jaxtyping import PyTree
 from ...core.errors import InputError
 from ...core.models.tensors import import_torch
 from ...distributed._numerics.change_encoding import choose_encoding
+from ...distributed._torch_codecs import make_device_codec
 from ...distributed.codecs import Codec, Plain
-from .._hooks.codecs import make_device_codec
 from .._shards import ParameterPart
 from .peers import PeerGroup
 

@@ -10,11 +10,11 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from ...core.models.tensors import import_torch
+from ...distributed._torch_codecs import DeviceCodec, aggregate_messages, fits_any_length, make_device_codec
 from ...distributed.aggregators import Aggregator, Mean, Total
 from ...distributed.codecs import Codec
 from ...distributed.feedback import ErrorFeedback
 from ...distributed.round import get_codec
-from .codecs import DeviceCodec, aggregate_messages, fits_any_length, make_device_codec
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]

@@ -15,11 +15,11 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array
 
-from ...core.models.tensors import as_tensor, import_torch
-from ...distributed._numerics.change_encoding import GroupLayout, GroupMaxima
-from ...distributed._numerics.wire import from_words, to_words
-from ...distributed.aggregators import Aggregator, Majority, Mean, Total
-from ...distributed.codecs import QSGD, Codec, Plain, RandomK, Signs, TopK
+from ..core.models.tensors import as_tensor, import_torch
+from ._numerics.change_encoding import GroupLayout, GroupMaxima
+from ._numerics.wire import from_words, to_words
+from .aggregators import Aggregator, Majority, Mean, Total
+from .codecs import QSGD, Codec, Plain, RandomK, Signs, TopK
 
 if TYPE_CHECKING:
     from torch import Generator, Tensor  # pyright: ignore[reportMissingImports]
