@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fallline.core.errors import InputError
-from fallline.distributed.aggregators import IterativeFiltering, Majority, Mean, Median, Total, TrimmedMean
+from fallline.distributed.aggregators import ClippedMean, IterativeFiltering, Majority, Mean, Median, Total, TrimmedMean
 from fallline.distributed.codecs import QSGD, Plain, RandomK, Signs, Split, TopK
 
 
@@ -248,3 +248,18 @@ def test_tolerances():
 def test_bad_input(make, argument):
     with pytest.raises(InputError, match=f"^{argument}: got"):
         make()
+
+
+@pytest.mark.known_answer
+def test_clipped_mean_shortens_messages_to_the_median_norm():
+    messages = np.array([[3.0, 4], [0, 1], [-600, 800], [np.nan, 0], [2, 0]], np.float32)
+    np.testing.assert_allclose(ClippedMean()(messages), np.array([3 - 3 + 2, 4 + 1 + 4]) / 4, rtol=1e-6)
+    np.testing.assert_array_equal(ClippedMean()(np.zeros((3, 2), np.float32)), 0)
+
+
+@pytest.mark.parametrize("rule", [Median(), TrimmedMean(1), ClippedMean(), Majority(), IterativeFiltering(1.0)])
+def test_absent_messages_play_no_part(rule):
+    messages = np.random.default_rng(0).normal(size=(7, 6)).astype(np.float32)
+    is_present = np.array([1, 0, 1, 1, 0, 1, 0], bool)
+    expected = rule(jnp.asarray(messages[is_present]))
+    np.testing.assert_allclose(rule.of_present(jnp.asarray(messages), is_present), expected, atol=1e-5)

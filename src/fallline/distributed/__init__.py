@@ -2,7 +2,7 @@
 
 from ..parts.averaging import Averaged
 from ._lasso.node_problems import linear_loss
-from .aggregators import IterativeFiltering, Majority, Mean, Median, Total, TrimmedMean
+from .aggregators import ClippedMean, IterativeFiltering, Majority, Mean, Median, Total, TrimmedMean
 from .attacks import (
     InnerProduct,
     LargeNoise,
@@ -43,6 +43,7 @@ __all__ = [
     "Account",
     "Adopt",
     "Averaged",
+    "ClippedMean",
     "Corrupts",
     "Delays",
     "Drops",

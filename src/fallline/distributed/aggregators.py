@@ -9,6 +9,7 @@
 | `Median`             | the median; of an even number the mean of the two in the middle   | fewer than n/2     |
 | `TrimmedMean`        | the mean without the b largest and the b smallest                 | b, for 2b < n      |
 | `Majority`           | the sign that more workers have                                   | fewer than n/2     |
+| `ClippedMean`        | the mean of whole messages that are clipped to the median norm    | fewer than n/2     |
 | `IterativeFiltering` | a weighted mean, not separate by coordinate                       | fewer than n/2     |
 
 Robust rules treat a message with NaN like one from a Byzantine worker. You can call an aggregator on any stacked array.
@@ -34,7 +35,7 @@ from ._numerics.voting import majority
 from .cluster.workers import sum_in_fixed_order
 from .codecs import Codec, Signs
 
-__all__ = ["Aggregator", "IterativeFiltering", "Majority", "Mean", "Median", "Total", "TrimmedMean"]
+__all__ = ["Aggregator", "ClippedMean", "IterativeFiltering", "Majority", "Mean", "Median", "Total", "TrimmedMean"]
 
 
 _OVERFLOW_MARGIN = 16  # centering adds four entries of a Gram matrix; this leaves room for their sum
@@ -57,6 +58,11 @@ class Aggregator(eqx.Module):
     def of_payloads(self, payloads: PyTree, codec: Codec, m: int) -> Float[Array, " m"]:
         """Combine n encoded messages of length m, which are stacked along the leading axis."""
         return self(jax.vmap(lambda payload: codec.decode(payload, m))(payloads))
+
+    def of_present(self, messages: Float[Array, "n m"], is_present: Bool[Array, " n"]) -> Float[Array, " m"]:
+        """Combine only some of the messages, under a traced mask. By default their median stands in for the others."""
+        present = jnp.where(is_present[:, None], messages, jnp.nan)
+        return self(jnp.where(is_present[:, None], messages, jnp.nanmedian(present, axis=0)))
 
     def tolerates(self, n: int) -> tuple[int, str] | None:
         """Return how many of n workers may be Byzantine, and that limit as text. None means no limit."""
@@ -113,12 +119,43 @@ class TrimmedMean(Aggregator):
     def __call__(self, messages: Float[Array, "n m"]) -> Float[Array, " m"]:
         return trimmed_mean(messages, self.cut)
 
+    def of_present(self, messages: Float[Array, "n m"], is_present: Bool[Array, " n"]) -> Float[Array, " m"]:
+        count = jnp.sum(is_present)
+        cut = jnp.minimum(self.cut, (count - 1) // 2)  # Too few messages give their median.
+        ordered = jnp.sort(jnp.where(is_present[:, None], messages, jnp.inf), axis=0)
+        ranks = jnp.arange(len(messages))[:, None]
+        return jnp.mean(ordered, axis=0, where=(cut <= ranks) & (ranks < count - cut))
+
     def tolerates(self, n: int) -> tuple[int, str] | None:
         return self.cut, f"at most cut = {self.cut} workers"
 
     def check(self, n: int) -> None:
         if 2 * self.cut >= n:
             raise InputError("cut", got=self.cut, expected=f"less than half of the {n} workers (2 cut < n)")
+
+
+class ClippedMean(Aggregator):
+    """The mean of the messages, after each is shortened to at most the median of their norms.
+
+    It does not compare coordinates, so it suits sparse messages. b of n Byzantine workers add at most b/n times the
+    median norm. A message that is not finite counts as the longest, and is left out of the mean.
+    """
+
+    coordinatewise: ClassVar[bool] = False
+
+    def __call__(self, messages: Float[Array, "n m"]) -> Float[Array, " m"]:
+        return self.of_present(messages, jnp.ones(len(messages), bool))
+
+    def of_present(self, messages: Float[Array, "n m"], is_present: Bool[Array, " n"]) -> Float[Array, " m"]:
+        vectors = jnp.asarray(messages, jnp.promote_types(messages.dtype, jnp.float32))
+        norms = jnp.linalg.norm(vectors, axis=1)
+        norms = jnp.where(jnp.isnan(norms), jnp.inf, norms)
+        radius = jnp.nanmedian(jnp.where(is_present, norms, jnp.nan))
+        factors = jnp.where(norms > radius, radius / norms, 1)
+
+        is_counted = is_present & jnp.isfinite(norms)
+        clipped = jnp.where(is_counted[:, None], factors[:, None] * vectors, 0)
+        return (sum_in_fixed_order(clipped) / jnp.sum(is_counted)).astype(messages.dtype)
 
 
 class Majority(Aggregator):
@@ -140,6 +177,9 @@ class Majority(Aggregator):
         if self.tie == "zero":
             return jnp.sign(margin).astype(messages.dtype)
         return jnp.where(margin >= 0, 1, -1).astype(messages.dtype)
+
+    def of_present(self, messages: Float[Array, "n m"], is_present: Bool[Array, " n"]) -> Float[Array, " m"]:
+        return self(jnp.where(is_present[:, None], messages, 0))
 
     def of_payloads(self, payloads: PyTree, codec: Codec, m: int) -> Float[Array, " m"]:
         are_packed_votes = isinstance(codec, Signs) and codec.scale == "none"
@@ -192,6 +232,9 @@ class IterativeFiltering(Aggregator):
         weights = self._filter_weights(usable_gram, initial_weights)
         mean = jnp.dot(weights / jnp.sum(weights), usable_vectors, precision="highest")
         return (center + mean).astype(messages.dtype)
+
+    def of_present(self, messages: Float[Array, "n m"], is_present: Bool[Array, " n"]) -> Float[Array, " m"]:
+        return self(jnp.where(is_present[:, None], messages, jnp.nan))
 
     def _filter_weights(self, gram: Float[Array, "n n"], weights: Float[Array, " n"]) -> Float[Array, " n"]:
         """Lower the weights of outlying messages until the variance along every direction is at most the threshold.

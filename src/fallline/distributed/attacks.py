@@ -39,6 +39,7 @@ from ..core.arrays.inputs import check_finite, check_numeric_leaves, detached
 from ..core.errors import InputError, check_count, check_finite_number, check_flag, check_nonnegative
 from ..core.models.tensors import without_tensors
 from ..parts._number_types import Count, Scalar
+from .aggregators import Aggregator
 
 __all__ = [
     "Attack",
@@ -71,7 +72,7 @@ class Place(NamedTuple):
 class Attack(eqx.Module):
     """An attack by the last `byzantine` workers.
 
-    A `Round` rejects more of them than its aggregator tolerates, unless `beyond_tolerance=True`.
+    A `Round` or a federated rule rejects more of them than its aggregator tolerates, unless `beyond_tolerance=True`.
     """
 
     random: ClassVar[bool] = False
@@ -85,6 +86,21 @@ class Attack(eqx.Module):
 
     def check(self, size: int) -> None:
         """Raise `InputError` if the attack was made for another number of coordinates."""
+
+    def check_tolerated(self, aggregator: Aggregator | None, workers: int, sampled: int) -> None:
+        """Refuse more Byzantine workers, in an average round of `sampled`, than the aggregator tolerates."""
+        if self.byzantine >= workers:
+            raise InputError(
+                "attack", got=f"{self.byzantine} Byzantine workers", expected=f"fewer than the {workers} workers"
+            )
+        tolerance = None if aggregator is None else aggregator.tolerates(sampled)
+        if tolerance is None or self.beyond_tolerance:
+            return
+        max_byzantine, description = tolerance
+        mean_byzantine = self.byzantine * sampled / workers
+        if mean_byzantine > max_byzantine:
+            expected = f"{description}, which is what {type(aggregator).__name__} tolerates"
+            raise InputError("attack", got=f"{mean_byzantine:g} Byzantine workers of {sampled}", expected=expected)
 
     def messages(self, honest: Float[Array, "n m"], place: Place) -> Float[Array, "n m"]:
         """Return the messages that arrive: the honest ones, with those of the Byzantine workers replaced."""

@@ -189,14 +189,14 @@ class Round(Solver):
         label: str = "Round",
     ):
         """Check that the parts are of the right kinds and fit together, and store them."""
-        _check_part("worker", worker, WorkerRule, "a worker rule such as Gradient()")
-        _check_part("uplink", uplink, Link, "a codec such as Signs(), or ErrorFeedback of one")
-        _check_part("aggregator", aggregator, Aggregator, "an aggregator such as Mean()")
-        _check_part("downlink", downlink, Link | None, "a codec such as Signs(), ErrorFeedback of one, or None")
-        _check_part("server", server, ServerRule, "a server rule such as Step(optax.sgd, learning_rate=0.1)")
-        _check_part("channel", channel, Channel | None, "a channel such as Drops(0.1), or None")
-        _check_part("attack", attack, Attack | None, "an attack such as SignFlip(1), or None")
-        _check_part("reads", reads, StaleReads | None, "StaleReads(most), or None")
+        check_part("worker", worker, WorkerRule, "a worker rule such as Gradient()")
+        check_part("uplink", uplink, Link, "a codec such as Signs(), or ErrorFeedback of one")
+        check_part("aggregator", aggregator, Aggregator, "an aggregator such as Mean()")
+        check_part("downlink", downlink, Link | None, "a codec such as Signs(), ErrorFeedback of one, or None")
+        check_part("server", server, ServerRule, "a server rule such as Step(optax.sgd, learning_rate=0.1)")
+        check_part("channel", channel, Channel | None, "a channel such as Drops(0.1), or None")
+        check_part("attack", attack, Attack | None, "an attack such as SignFlip(1), or None")
+        check_part("reads", reads, StaleReads | None, "StaleReads(most), or None")
         check_count("blocks", blocks, 1)
         check_choice("exchange", exchange, ("gathered", "sliced"))
 
@@ -243,7 +243,7 @@ class Round(Solver):
         self.aggregator.check(workers.count)
         self.server.check(x)
         if self.attack is not None:  # An attack simulates malicious workers.
-            self._check_attack(self.attack, workers.count)
+            self.attack.check_tolerated(self.aggregator, workers.count, workers.count)
             self.attack.check(size)
 
         # Each message is cut into `self.blocks` blocks. In a "sliced" exchange, each device aggregates an equal share
@@ -272,20 +272,6 @@ class Round(Solver):
         encoded_zeros = codec.encode(jnp.zeros(block_size), key=jax.random.key(0))
         if bool(jnp.any(codec.decode(encoded_zeros, block_size) != 0)):
             raise InputError("channel", got="Delays", expected=f"an uplink that can send zeros, which {codec} cannot")
-
-    def _check_attack(self, attack: Attack, workers: int) -> None:
-        """Refuse more Byzantine workers than the aggregator tolerates, unless the attack says that this is meant."""
-        if attack.byzantine >= workers:
-            raise InputError(
-                "attack", got=f"{attack.byzantine} Byzantine workers", expected=f"fewer than the {workers} workers"
-            )
-        tolerance = self.aggregator.tolerates(workers)
-        if tolerance is None or attack.beyond_tolerance:
-            return
-        max_byzantine, description = tolerance
-        if attack.byzantine > max_byzantine:
-            expected = f"{description}, which is what {type(self.aggregator).__name__} tolerates"
-            raise InputError("attack", got=f"{attack.byzantine} Byzantine workers of {workers}", expected=expected)
 
     def account(self, problem: Sharded, x: PyTree, devices: int | None = None) -> Account:
         """Count the bytes of one round. `devices` is by default the problem's number of devices.
@@ -739,7 +725,7 @@ def get_codec(link: Link) -> Codec:
     return link.codec if isinstance(link, ErrorFeedback) else link
 
 
-def _check_part(argument: str, part: object, kind: type | UnionType, expected: str) -> None:
+def check_part(argument: str, part: object, kind: type | UnionType, expected: str) -> None:
     """Refuse a part of the wrong kind, such as a class in place of its instance."""
     if not isinstance(part, kind):
         got = f"the class {part.__name__}" if isinstance(part, type) else type(part).__name__

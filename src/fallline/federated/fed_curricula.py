@@ -211,6 +211,7 @@ class FedCurricula(Federation):
     minimizes = property(lambda self: self.base.minimizes)  # type: ignore[assignment]
     needs_layers = property(lambda self: self.base.needs_layers)  # type: ignore[assignment]
     needs_input_gradients = property(lambda self: self.base.needs_input_gradients)  # type: ignore[assignment]
+    weighs = property(lambda self: self.base.weighs)  # type: ignore[assignment]
     least_layers = property(lambda self: self.base.least_layers)  # type: ignore[assignment]
 
     @property
@@ -232,6 +233,18 @@ class FedCurricula(Federation):
     def init_client_memory(self, client: Client, x: PyTree, key: Array) -> PyTree:
         last_model = x if "local" in self.scoring_models else None
         return self.base.init_client_memory(client, x, key), last_model
+
+    def init_errors(self, client: Client, x: PyTree, key: Array) -> list[PyTree] | None:
+        return self.base.init_errors(client, x, key)
+
+    def init_change_sums(self, problem: Sharded, x: PyTree) -> PyTree:
+        return self.base.init_change_sums(problem, x)
+
+    def forget_unsent(self, memory: PyTree, unsent: PyTree) -> PyTree:
+        return self.base.forget_unsent(memory[0], unsent), memory[1]
+
+    def describe_doubts(self) -> tuple[str, ...]:
+        return self.base.describe_doubts()
 
     def update_log(self, server: PyTree) -> UpdateLog | None:
         return self.base.update_log(server)

@@ -80,8 +80,12 @@ class FedSpeed(FedAvg):
     corrected: bool = eqx.field(static=True)
     over_all: bool = eqx.field(static=True)
 
+    @property
+    def keeps_running_mean(self) -> bool:
+        return self.corrected and self.over_all
+
     def init_server_memory(self, problem: Sharded, x: PyTree, key: Array) -> PyTree:
-        return arrays.zeros_like(x) if self.corrected and self.over_all else None
+        return arrays.zeros_like(x) if self.keeps_running_mean else None
 
     def init_client_memory(self, client: Client, x: PyTree, key: Array) -> PyTree:
         correction = arrays.zeros_like(x) if self.corrected else None
@@ -139,6 +143,10 @@ class FedSpeed(FedAvg):
         # The server does not know the relaxed start, so it needs both changes.
         return (change, correction_change), memory
 
+    def forget_unsent(self, memory: PyTree, unsent: PyTree) -> PyTree:
+        correction, last_model = memory
+        return (optax.tree.sub(correction, unsent), last_model) if self.keeps_running_mean else memory
+
     def combine_replies(self, replies: AggregatedReplies, server: PyTree) -> tuple[PyTree, PyTree]:
         if server is None:
             return replies.mean, None
@@ -146,7 +154,7 @@ class FedSpeed(FedAvg):
             change = correction_change = replies.mean
         else:
             change, correction_change = replies.mean
-        server = arrays.add_scale(server, replies.total_weight, correction_change)
+        server = replies.update_running_mean(server, correction_change)
         return optax.tree.add(change, server), server
 
 

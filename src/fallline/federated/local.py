@@ -13,7 +13,7 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple, Self, TypedDict, Unpack, cast
+from typing import Any, ClassVar, NamedTuple, Self, TypedDict, Unpack, cast
 
 import equinox as eqx
 import jax
@@ -23,18 +23,23 @@ from jaxtyping import Array, Int, PyTree
 from ..core.arrays import _arrays as arrays
 from ..core.arrays._keys import split_keys
 from ..core.arrays.inputs import as_floats
-from ..core.errors import InputError, check_count, check_nonnegative, check_positive
+from ..core.errors import InputError, check_count, check_nonnegative, check_positive, warn_user
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..core.running.options import check_option_names
 from ..distributed._schedules import ScalarOrSchedule
+from ..distributed.aggregators import Aggregator
+from ..distributed.attacks import Attack
 from ..distributed.cluster.sharded import Batch, Sharded
 from ..distributed.protocol.client import Client, check_step_size, evaluate_schedule
 from ..distributed.protocol.federation import AggregatedReplies, Federation, Network, Reply, Task
 from ..distributed.protocol.method import DEFAULT_STEP_SIZE, choose_tunable_settings
+from ..distributed.protocol.uplink import Uplink
+from ..distributed.round import Link
 from ..parts._number_types import Count, Scalar
 from ..parts.attack import box_of
 from ._local_optimizer import OptimizerFactory, TorchOptimizer, read_optimizer
+from ._uplink_options import describe_poor_pair, find_vote, has_units, read_uplink
 
 __all__ = ["ClientContext", "FedAvg", "as_box", "fed_avg", "fed_nova", "fed_prox", "make_fed_avg_fields", "scaffold"]
 
@@ -58,8 +63,11 @@ class FedAvg(Federation):
     """The method of `fed_avg`, and the base class of other rules with local steps.
 
     A subclass declares its settings as fields, and overrides `local_start`, `local_direction`, `make_client_message` or
-    `combine_replies`. If it sets `runs_on_tensors = True`, `train` runs it in PyTorch for a module, and else in JAX.
+    `combine_replies`. For a module, `train` tries these on tensors of zeros. If they return tensors, as arithmetic
+    operators and `jax.tree.map` do, the rule runs in PyTorch, and otherwise in JAX. `runs_on_tensors` overrides that.
     """
+
+    runs_on_tensors: ClassVar[bool | None] = None
 
     step_size: ScalarOrSchedule
     server_step_size: ScalarOrSchedule | None
@@ -67,6 +75,30 @@ class FedAvg(Federation):
     epochs: float | None = eqx.field(static=True)
     sampled: int | None = eqx.field(static=True)
     optimizer: Callable[[Scalar], optax.GradientTransformation] = eqx.field(static=True)
+    uplink: Uplink | None = eqx.field(default=None, kw_only=True)
+
+    def __check_init__(self) -> None:
+        if self.uplink is None:
+            return
+        has_own_exchange = type(self).exchange is not FedAvg.exchange or type(self).round is not FedAvg.round
+        if has_own_exchange:
+            expected = f"None: {self.name} exchanges its messages in its own way"
+            raise InputError("codec, aggregator or attack", got="one", expected=expected)
+        if (vote := find_vote(self.uplink)) is None:
+            return
+        if self.keeps_running_mean:
+            raise InputError(*vote, expected=f"one that keeps the size of the changes, which {self.name} adds up")
+        if isinstance(self.server_step_size, float) and self.server_step_size == 1:
+            raise InputError(*vote, expected="a server_step_size with it, such as 0.001: it makes each change ±1")
+
+    @property
+    def keeps_running_mean(self) -> bool:
+        """Whether the server follows the clients' memories by `update_running_mean` of their messages' last change."""
+        return False
+
+    @property
+    def weighs(self) -> bool:  # type: ignore[override]
+        return self.uplink is None or self.uplink.aggregator is None
 
     @classmethod
     def from_options(cls, step_size: ScalarOrSchedule | None = None, **options: PyTree) -> Self:
@@ -80,8 +112,22 @@ class FedAvg(Federation):
         count = cast(Sharded, problem).workers.count
         if self.sampled is not None and self.sampled > count:
             raise InputError("sampled", got=self.sampled, expected=f"at most the number of clients, {count}")
+        if self.uplink is not None:
+            self.uplink.check(x, count, self.sampled or count)
+        if self.uplink is not None and self.keeps_running_mean:  # The sums of all clients are aggregated too.
+            self.uplink.check(x, count, count)
+
+    def describe_doubts(self) -> tuple[str, ...]:
+        return describe_poor_pair(self.uplink)
 
     # ---- the server
+
+    def init_change_sums(self, problem: Sharded, x: PyTree) -> PyTree:
+        if self.uplink is None or self.uplink.aggregator is None or not self.keeps_running_mean:
+            return None
+        xp = arrays.small_array_namespace(x)
+        dtype = xp.promote_types(arrays.real_dtype(x), xp.float32)
+        return xp.zeros((problem.workers.count, arrays.flat_size(x)), dtype)
 
     def round(self, network: Network, x: PyTree, server: PyTree, key: Array) -> tuple[PyTree, PyTree]:
         choice_key, key = split_keys(key, 2)
@@ -92,12 +138,12 @@ class FedAvg(Federation):
         self, network: Network, work: Task, chosen: Array, x: PyTree, server: PyTree, key: Array
     ) -> tuple[PyTree, PyTree]:
         """Let the chosen clients run the task `work`. Return the next model and the server's new memory."""
-        replies = network.ask(work, (x, self.make_server_extras(server)), chosen)
+        replies = network.ask(work, (x, self.make_server_extras(server)), chosen, uplink=self.uplink)
         change, server = self.combine_replies(replies, server)
         return self.apply_server_step(network, x, change), server
 
     def make_server_extras(self, server: PyTree) -> PyTree:
-        """Return what the clients get besides the model. They find it in `ClientContext.told`."""
+        """Return what the clients get besides the model. They find it in `ClientContext.server_extras`."""
         return None
 
     def combine_replies(self, replies: AggregatedReplies, server: PyTree) -> tuple[PyTree, PyTree]:
@@ -109,6 +155,15 @@ class FedAvg(Federation):
         return arrays.add_scale(x, evaluate_schedule(self.server_step_size, network.round), change)
 
     # ---- a client
+
+    def init_errors(self, client: Client, x: PyTree, key: Array) -> list[PyTree] | None:
+        if self.uplink is None or not self.uplink.has_feedback:
+            return None
+        # A message after no steps has the form of any other.
+        server_extras = self.make_server_extras(self.init_server_memory(client.problem, x, key))
+        context = ClientContext(client, self.init_client_memory(client, x, key), x, server_extras)
+        message, _ = self.make_client_message(context, self.local_start(context))
+        return self.uplink.init_errors(message, x)
 
     def work(self, client: Client, memory: PyTree, message: PyTree, key: Array) -> Reply:
         """Run a client's part of a round."""
@@ -187,6 +242,10 @@ class FedProx(FedAvg):
 class Scaffold(FedAvg):
     """The method of `scaffold`. A client remembers its control variate c_i, and the server their mean c."""
 
+    @property
+    def keeps_running_mean(self) -> bool:
+        return True
+
     def init_server_memory(self, problem: Sharded, x: PyTree, key: Array) -> PyTree:
         return arrays.zeros_like(x)
 
@@ -222,9 +281,12 @@ class Scaffold(FedAvg):
         variate_change = arrays.select_tree(total_step_size > 0, proposed_change, arrays.zeros_like(proposed_change))
         return (model_change, variate_change), optax.tree.add(client_variate, variate_change)
 
+    def forget_unsent(self, memory: PyTree, unsent: PyTree) -> PyTree:
+        return optax.tree.sub(memory, unsent)
+
     def combine_replies(self, replies: AggregatedReplies, server: PyTree) -> tuple[PyTree, PyTree]:
         change, variate_change = replies.mean
-        return change, arrays.add_scale(server, replies.total_weight, variate_change)
+        return change, replies.update_running_mean(server, variate_change)
 
 
 class FedNova(FedAvg):
@@ -258,9 +320,12 @@ class SamplingOptions(TypedDict, total=False):
 
 
 class ServerOptions(SamplingOptions, total=False):
-    """The same, with the step size of the server."""
+    """The same, with the step size of the server and the way of the changes to it."""
 
     server_step_size: ScalarOrSchedule
+    codec: Link | None
+    aggregator: Aggregator | None
+    attack: Attack | None
 
 
 class ClientOptions(SamplingOptions, total=False):
@@ -288,6 +353,9 @@ def fed_avg(
     sampled: int | None = None,
     optimizer: OptimizerFactory = optax.sgd,
     server_step_size: ScalarOrSchedule = 1.0,
+    codec: Link | None = None,
+    aggregator: Aggregator | None = None,
+    attack: Attack | None = None,
 ) -> FedAvg:
     """Federated averaging, a method for `train`.
 
@@ -302,12 +370,19 @@ def fed_avg(
     - `optimizer`: a function from η to an Optax optimizer, such as `optax.adam`. For a module it may be a class
       of `torch.optim`, a `functools.partial` of one, or a function `(parameters, lr)` that makes one. Its state is new
       in each round.
+    - `codec`: compresses each client's change, such as `ErrorFeedback(TopK(density=0.05))` of `fallline.distributed`.
+      A client keeps its errors until it is sampled again. The model goes to the clients whole.
+    - `aggregator`: replaces the weighted mean of the changes, such as `ClippedMean()`. It gives all who reply the same
+      weight. With any of these three arguments, the server holds all changes of a round at once.
+    - `attack`: what the last clients send instead of their change, such as `SignFlip(4, scale=10)`. It passes through
+      the codec. A sample may have more attackers than the aggregator tolerates; an average sample may not.
 
     The default of η depends on the model. For a PyTorch module, `train` chooses η by short trials, even with an
     optimizer of PyTorch. For other models with the default `optimizer`, `train` rescales the model's variables and
     chooses η from the data, so that the units of the data do not matter. In all other cases the default is η = 0.1.
 
-    **Raises:** `InputError` for a number out of range; and when a run begins, for more sampled clients than there are.
+    **Raises:** `InputError` for a number out of range, or parts that do not fit together; and when a run begins, for
+    more sampled clients than there are, or more attackers than the aggregator tolerates.
 
     **Source:** H. B. McMahan and others, *Communication-Efficient Learning of Deep Networks from Decentralized Data*,
     AISTATS 2017 (arXiv 1602.05629). Batches are drawn with replacement here.
@@ -326,17 +401,21 @@ def fed_avg(
     ```
     """
     optimizer = read_optimizer(optimizer)
+    uplink = read_uplink(codec, aggregator, attack)
+    for warning in describe_poor_pair(uplink):
+        warn_user(warning)
+    with_units = (uplink,) if uplink is not None and has_units(uplink) else ()
 
     # Name what `train` may still choose from the data: the step size, perhaps with a rescaling of the variables. The
     # name is "" if the user's arguments leave nothing to choose.
     if isinstance(optimizer, TorchOptimizer):
-        tunable_settings = "" if optimizer.has_user_learning_rate else choose_tunable_settings(step_size)
+        tunable_settings = "" if optimizer.has_user_learning_rate else choose_tunable_settings(step_size, *with_units)
 
         # A PyTorch optimizer may bring its own learning rate.
         step_size = optimizer.choose_rate(step_size)
     else:
         is_plain_sgd = optimizer is optax.sgd
-        tunable_settings = choose_tunable_settings(step_size, is_plain=is_plain_sgd)
+        tunable_settings = choose_tunable_settings(step_size, *with_units, is_plain=is_plain_sgd)
     if step_size is None:
         step_size = DEFAULT_STEP_SIZE
 
@@ -357,6 +436,7 @@ def fed_avg(
         sampled=sampled,
         optimizer=optimizer,
         tunable=tunable_settings,
+        uplink=uplink,
     )
 
 
@@ -374,7 +454,7 @@ def make_fed_avg_fields(
     allowed = inspect.signature(fed_avg).parameters.keys() - set(excluded)
     check_option_names(options, allowed)
     base = fed_avg(step_size, **options)
-    tunable = choose_tunable_settings(None, *with_units) if base.tunable else ""
+    tunable = choose_tunable_settings(None, *with_units) if str(base.tunable) == "variables" else str(base.tunable)
     return {**vars(base), "tunable": tunable}
 
 

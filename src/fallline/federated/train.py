@@ -131,7 +131,7 @@ def train(
             options["record"] = (*Clients.measures, *(options.get("record") or ()))
     run_key = as_random_key(0 if key is None else key, "train")
 
-    if runs_in_pytorch(x0, method):
+    if runs_in_pytorch(loss, x0, method, checkpoint):
         module_loss = ModuleLoss(loss, x0)
         module_loss.x = start_in_pytorch(module_loss, method, checkpoint)
         simulation = Simulation(

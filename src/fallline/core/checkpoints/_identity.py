@@ -136,7 +136,9 @@ def _list_children(container: PyTree) -> list[tuple[str, PyTree]]:
     def is_child(node: PyTree) -> bool:
         return node is not container
 
-    return list(zip(stored_paths(container, is_child), jax.tree.leaves(container, is_child), strict=True))
+    # Hashes up to 0.10.0 lack the field `uplink` of a federated rule.
+    children = zip(stored_paths(container, is_child), jax.tree.leaves(container, is_child), strict=True)
+    return [(key, child) for key, child in children if key != ".uplink" or child is not None]
 
 
 def _static_content(node: PyTree) -> object:

@@ -18,6 +18,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Callable
+from types import MethodType
 from typing import ClassVar, NamedTuple, cast
 
 import equinox as eqx
@@ -39,6 +40,7 @@ from ...parts._number_types import Count, Scalar
 from ..cluster.sharded import Sharded
 from .client import Client
 from .method import Answer, Method
+from .uplink import FeedbackMemory, Uplink, rule_memory, unflatten_change
 
 __all__ = [
     "AggregatedReplies",
@@ -57,6 +59,8 @@ _MAX_GROUP_SIZE = 8
 
 # A run has diverged when so many different clients in a row give no finite reply. A few may just have bad data.
 _MAX_UNANSWERED = 10
+
+_UPLINK_TAG = 0x75706C  # folded into a key, so that a task draws what it would draw without a codec or an attack
 
 
 def _add_weighted_messages(total: PyTree, weights: Array, messages: PyTree) -> PyTree:
@@ -90,12 +94,23 @@ class Reply(NamedTuple):
 class AggregatedReplies(NamedTuple):
     """What the server receives: the weighted `mean` of the messages, and the `total_weight` of those who replied.
 
-    The `losses` are NaN for the clients who were not asked or did not reply.
+    The `losses` are NaN for the clients who were not asked or did not reply. With an aggregator, `mean` is its result,
+    and `aggregate_of_sums` its result for the state's `change_sums`, if there are any.
     """
 
     mean: PyTree
     total_weight: Float[Array, ""]
     losses: Float[Array, " clients"]
+    aggregate_of_sums: PyTree = None
+
+    def update_running_mean(self, running_mean: PyTree, mean_change: PyTree) -> PyTree:
+        """Return the new mean, over all clients, of the sum of each one's changes so far.
+
+        Only a mean can be updated by the mean change. The errors of any other aggregator would add up over the rounds.
+        """
+        if self.aggregate_of_sums is not None:
+            return self.aggregate_of_sums
+        return arrays.add_scale(running_mean, self.total_weight, mean_change)
 
 
 Task = Callable[..., Reply]
@@ -114,6 +129,7 @@ class Request(NamedTuple):
     key: Array
     is_replayed: bool = False
     is_stacked: bool = False
+    uplink: Uplink | None = None
 
     @property
     def can_repeat_client(self) -> bool:
@@ -126,9 +142,34 @@ class Request(NamedTuple):
 
     def reply(self, client: Client, memory: PyTree) -> tuple[Reply, Bool[Array, ""]]:
         """Run the task on one client. Return its reply, and whether the message and the loss in it are finite."""
-        reply = self.task(client, memory, self.message, jax.random.fold_in(self.key, client.number))
+        reply = self.run(client, memory, jax.random.fold_in(self.key, client.number))
         reply = reply._replace(memory=trees.cast_like(reply.memory, memory), calls=counts_as_int32(reply.calls))
         return reply, trees.all_finite((reply.message, reply.value))
+
+    def run(self, client: Client, memory: PyTree, key: Array) -> Reply:
+        """Run the task with a client's key, and encode its message if the request has an uplink."""
+        errors = memory.errors if isinstance(memory, FeedbackMemory) else None
+        reply = self.task(client, rule_memory(memory), self.message, key)
+        if self.uplink is not None:
+            reply, errors = self._encode_reply(self.uplink, reply, errors, fold_into_key(key, _UPLINK_TAG))
+        return reply if errors is None else reply._replace(memory=FeedbackMemory(reply.memory, errors))
+
+    def _encode_reply(self, uplink: Uplink, reply: Reply, errors: PyTree, key: Array) -> tuple[Reply, PyTree]:
+        """Return the reply as it travels, and the new errors, which are None without error feedback."""
+        x, _ = self.message
+        sent, new_errors = uplink.send(reply.message, x, errors, key)
+
+        # A payload may hide NaN in its bits, so the loss reports it.
+        is_finite = arrays.is_finite if arrays.has_tensors(x) else trees.all_finite
+        value = arrays.small_array_namespace(x).where(is_finite(reply.message), reply.value, np.nan)
+        reply = reply._replace(message=sent, value=value)
+        if uplink.has_feedback:
+            return reply, new_errors
+        if uplink.codec is None:
+            return reply, None
+        method = cast(MethodType, self.task).__self__
+        memory = cast(Federation, method).forget_unsent(reply.memory, unflatten_change(new_errors[-1], x))
+        return reply._replace(memory=memory), None
 
     def compress_message(self, client_message: PyTree) -> PyTree:
         """Return a client's message in the form in which it travels: compressed, if the request has a sketch."""
@@ -158,6 +199,7 @@ class FederationState(State):
     missed_requests: Int[Array, " clients"]  # how often each one was asked and left out
     unanswered: Bool[Array, " clients"]  # who was asked since the last reply
     gradient_trend: PyTree = eqx.field(default=None, kw_only=True)  # by which a private method judges its run
+    change_sums: PyTree = eqx.field(default=None, kw_only=True)  # a row for each client; see `init_change_sums`
 
 
 class Network:
@@ -198,6 +240,7 @@ class Network:
         *,
         is_replayed: bool = False,
         is_stacked: bool = False,
+        uplink: Uplink | None = None,
     ) -> AggregatedReplies:
         """Send a message to the chosen clients, by default to all, and aggregate their replies.
 
@@ -210,18 +253,26 @@ class Network:
           pair (model, rest). Only the rest is counted as a download here, and the solver counts the replayed updates.
         - `is_stacked`: whether the server receives all replies instead of their mean. They are in the order of the
           chosen clients, with zeros for a client that did not reply.
+        - `uplink`: a codec, an aggregator and an attack for the replies. `message` is then a pair (model, rest).
         """
         xp = self.xp  # This is NumPy for a PyTorch model, and otherwise `jax.numpy`.
         asked = xp.arange(self.num_clients) if chosen is None else xp.asarray(chosen)
+        if uplink is not None:
+            asked = xp.sort(asked)
+            is_stacked = True
 
         request_key = fold_into_key(self.key, self.num_requests)
-        request = Request(task, message, sketch, request_key, is_replayed, is_stacked)
+        request = Request(task, message, sketch, request_key, is_replayed, is_stacked, uplink)
         sum_or_stack, losses, calls, memories = self.collect(request, asked)
         self.num_requests += 1
 
         downloaded = message[1] if is_replayed else message
         self.count_download(len(asked) * arrays.count_bytes(downloaded))
         bytes_per_reply = arrays.count_bytes(sum_or_stack) // (len(asked) if is_stacked else 1)
+
+        aggregate_of_sums = None
+        if uplink is not None:
+            sum_or_stack, losses, aggregate_of_sums = self._receive(uplink, request, sum_or_stack, asked, losses)
 
         has_replied = ~xp.isnan(losses)
         total_weight = xp.sum(xp.where(has_replied, self.problem.weights, 0)).astype(losses.dtype)
@@ -230,9 +281,30 @@ class Network:
         self.state = dataclasses.replace(self.state, calls=self.state.calls + calls, clients=memories)
 
         if is_stacked:
-            return AggregatedReplies(sum_or_stack, total_weight, losses)
+            return AggregatedReplies(sum_or_stack, total_weight, losses, aggregate_of_sums)
         mean = self.divide_by_weight(sum_or_stack, xp.where(total_weight > 0, total_weight, 1))
         return AggregatedReplies(mean, total_weight, losses)
+
+    def _receive(
+        self, uplink: Uplink, request: Request, messages: PyTree, asked: Array, losses: Array
+    ) -> tuple[PyTree, Array, PyTree]:
+        """Aggregate stacked payloads, and leave out those that are not finite once they are decoded or forged.
+
+        Return the aggregate, the losses with NaN for those who were left out, and the aggregate of the `change_sums`.
+        """
+        xp = self.xp
+        x, _ = request.message
+        weights = xp.where(xp.isnan(losses), 0, self.problem.weights)
+        key = fold_into_key(request.key, _UPLINK_TAG)
+        aggregate, changes, is_counted = uplink.receive(messages, asked, weights, x, key)
+        is_counted_by_client = is_counted[xp.minimum(xp.searchsorted(asked, xp.arange(len(losses))), len(asked) - 1)]
+        losses = xp.where(is_counted_by_client, losses, xp.nan)  # Those who were not asked have NaN already.
+
+        if self.state.change_sums is None:
+            return aggregate, losses, None
+        sums, aggregate_of_sums = uplink.add_to_sums(self.state.change_sums, asked, changes, is_counted, x)
+        self.state = dataclasses.replace(self.state, change_sums=sums)
+        return aggregate, losses, aggregate_of_sums
 
     def _record_participation(self, client_numbers: PyTree, has_replied: PyTree, bytes_per_reply: int) -> None:
         """Count the uploaded bytes of a request, and record which clients failed to reply.
@@ -380,6 +452,24 @@ class Federation(Method):
         """Return a client's initial memory."""
         return None
 
+    def init_errors(self, client: Client, x: PyTree, key: Array) -> list[PyTree] | None:
+        """Return the initial errors of a client's codec, or None without error feedback."""
+        return None
+
+    def init_stored_memory(self, client: Client, x: PyTree, key: Array) -> PyTree:
+        """Return all that a client stores at the start: its memory, and any errors of its codec."""
+        memory = self.init_client_memory(client, x, key)
+        errors = self.init_errors(client, x, key)
+        return memory if errors is None else FeedbackMemory(memory, errors)
+
+    def init_change_sums(self, problem: Sharded, x: PyTree) -> PyTree:
+        """Return zeros for the sum of each client's changes, if the server needs that for `update_running_mean`."""
+        return None
+
+    def forget_unsent(self, memory: PyTree, unsent: PyTree) -> PyTree:
+        """Return a client's memory, given the part of its message's last change that a codec has lost for good."""
+        return memory
+
     def round(self, network: Network, x: PyTree, server: PyTree, key: Array) -> tuple[PyTree, PyTree]:
         """Run one round; return the next model and the server's memory. Every round must make the same requests."""
         raise NotImplementedError
@@ -408,6 +498,10 @@ class Federation(Method):
         """Return sentences about the finished run, which its summary shows."""
         return ()
 
+    def describe_doubts(self) -> tuple[str, ...]:
+        """Return warnings about the method's settings, which the result of a run repeats."""
+        return ()
+
     def check(self, problem: Problem, x: PyTree) -> None:
         if cast(Sharded, problem).workers.mesh is not None:
             raise InputError(
@@ -417,7 +511,7 @@ class Federation(Method):
     def init_memory_of_client(self, problem: Sharded, x: PyTree, number: Count, key: Array) -> PyTree:
         """Return the initial memory of the client with this number, given the key of `init`."""
         key = jax.random.fold_in(jax.random.split(key)[1], number)
-        return trees.drop_weak_types(self.init_client_memory(make_client(problem, number, jnp.int32(0)), x, key))
+        return trees.drop_weak_types(self.init_stored_memory(make_client(problem, number, jnp.int32(0)), x, key))
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> FederationState:
         """Create the memories of the server and of all clients, and set the counters to zero."""
@@ -439,6 +533,7 @@ class Federation(Method):
             ),
             missed_requests=jnp.zeros(client_count, jnp.int32),
             unanswered=jnp.zeros(client_count, bool),  # who was asked since any client last replied
+            change_sums=self.init_change_sums(problem, x),
         )
 
     def run_phase(
@@ -493,7 +588,7 @@ class Federation(Method):
         assert isinstance(problem, Sharded)
         final_state, personal_models = _finish(self, problem, state, key)
         state = dataclasses.replace(final_state, clients=state.clients)
-        return Answer(state.x, personal_models, state, self.remarks(problem, state))
+        return Answer(state.x, personal_models, state, self.remarks(problem, state), self.describe_doubts())
 
 
 @jit_run_once
@@ -505,7 +600,7 @@ def _finish(method: Federation, problem: Sharded, state: FederationState, key: A
     def personal_model(number_and_memory: tuple[Array, PyTree]) -> PyTree:
         number, memory = number_and_memory
         client = make_client(problem, number, final_state.rounds)
-        return method.personal_model(client, memory, final_state.x, final_state.server)
+        return method.personal_model(client, rule_memory(memory), final_state.x, final_state.server)
 
     models = jax.lax.map(personal_model, (jnp.arange(problem.workers.count), state.clients))
     return dataclasses.replace(final_state, clients=None), models

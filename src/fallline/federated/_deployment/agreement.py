@@ -35,7 +35,7 @@ from ...distributed.cluster.workers import Workers
 from ...distributed.protocol.federation import Federation, FederationState, Network, Request
 from .._modules.buffers import BufferChanges, CarriedBuffers
 from .._modules.loss import ModuleLoss
-from .._modules.methods import runs_in_pytorch
+from .._modules.methods import get_base_method, runs_in_pytorch
 from .._training.client_data import resolve_client_weights
 from .._training.user_model import UserModel
 from ..clients import Clients, normalize_client_weights, take_rows
@@ -139,6 +139,10 @@ class Agreement:
         if not isinstance(method, Federation):
             got = getattr(method, "name", trees.describe_array(method))
             raise InputError("method", got, expected="one with a server, such as fed_avg() or diff2()")
+        uplink = getattr(get_base_method(method), "uplink", None)
+        if uplink is not None and uplink.attack is not None:
+            expected = "None on real machines, since only a simulation knows all messages; try attacks with `train`"
+            raise InputError("attack", got=type(uplink.attack).__name__, expected=expected)
         if not callable(loss):
             raise InputError(
                 "loss", got=trees.describe_array(loss), expected="a callable loss(x, batch) -> per-example losses"
@@ -160,7 +164,8 @@ class Agreement:
         self.is_evaluated = evaluate
         self.statistics = statistics
 
-        self.user_model = ModuleLoss(loss, x0) if runs_in_pytorch(x0, method) else UserModel(loss, x0, method)
+        is_in_pytorch = runs_in_pytorch(loss, x0, method)
+        self.user_model = ModuleLoss(loss, x0) if is_in_pytorch else UserModel(loss, x0, method)
         self.x = self.user_model.x
         if isinstance(self.user_model, UserModel):
             self.loss = self.user_model.loss

@@ -66,7 +66,7 @@ def build_result(
         state=state,
         remarks=_list_remarks(messenger, are_losses_personal=nodes_used_own_models or nodes_used_own_statistics),
         shortfalls=tuple(failure_reasons),
-        doubts=tuple(dict.fromkeys(messenger.caveats)),  # without repetitions
+        doubts=(*messenger.party.method.describe_doubts(), *dict.fromkeys(messenger.caveats)),  # without repetitions
         is_evaluated=agreement.is_evaluated,
     )
 

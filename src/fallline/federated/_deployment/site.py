@@ -17,6 +17,7 @@ from ...core.errors import call_or_raise_input_error
 from ...core.objectives._narrowed_integers import check_integers
 from ...distributed.protocol.client import Client
 from ...distributed.protocol.federation import Request, make_client
+from ...distributed.protocol.uplink import rule_memory
 from .._training.user_model import UserModel
 from ..clients import Clients, convert_client_data, count_examples, held_out_indices, split_held_out_rows, take_rows
 from .agreement import Agreement, NodeMessage, Party, describe_data_layout
@@ -78,9 +79,8 @@ class Site:
 
     def personal_model(self, round_: int, memory: NodeMessage, model: PyTree, server: PyTree) -> PyTree:
         """Return the node's personal model, or None if it uses the common one."""
-        return eqx.filter_jit(self._party.method.personal_model)(
-            *self._client_and_memory(round_, memory), model, server
-        )
+        client, stored_memory = self._client_and_memory(round_, memory)
+        return eqx.filter_jit(self._party.method.personal_model)(client, rule_memory(stored_memory), model, server)
 
     def estimate_statistics(self, model: PyTree) -> PyTree:
         """Estimate the running statistics of a model on the node's rows."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Callable
+from pathlib import Path
 from typing import cast
 
 import jax
@@ -11,6 +13,7 @@ from jaxtyping import Array, PyTree
 
 from ...core.arrays import _arrays as arrays
 from ...core.arrays._keys import fold_into_key, split_keys
+from ...core.checkpoints.checkpoint import Checkpoint
 from ...core.errors import InputError
 from ...core.models.tensors import is_torch_module
 from ...core.results.calls import Calls
@@ -28,6 +31,7 @@ from ..local import FedAvg, FedNova, FedProx, Scaffold
 from .client import IdleClient, ModuleClients
 from .data import ArrayData, LoaderData
 from .loss import ModuleLoss, Weights
+from .rehearsal import computes_on_tensors
 
 # Not their subclasses, which may compute in JAX.
 _TENSOR_METHODS = (FedAdversarial, FedAvg, FedLoGe, FedNova, FedProx, FedSpeed, Ferret, FOT, Scaffold)
@@ -38,10 +42,22 @@ def get_base_method(method: object) -> FedAvg:
     return cast(FedAvg, method.base if type(method) is FedCurricula else method)
 
 
-def runs_in_pytorch(x0: PyTree, method: object) -> bool:
+def runs_in_pytorch(
+    loss: Callable[..., PyTree], x0: PyTree, method: object, checkpoint: Checkpoint | str | Path | None = None
+) -> bool:
     """Whether this is a module with a method whose rule takes tensors. Others call PyTorch from JAX."""
-    rule = type(get_base_method(method))
-    return is_torch_module(x0) and (rule in _TENSOR_METHODS or getattr(rule, "runs_on_tensors", False))
+    rule = get_base_method(method)
+    if not is_torch_module(x0) or not isinstance(rule, FedAvg) or not rule.differentiates:
+        return False
+    if type(rule) in _TENSOR_METHODS:
+        return True
+    if rule.runs_on_tensors is not None:
+        return rule.runs_on_tensors
+
+    # Up to 0.10.0 a user's rule ran in JAX's loop, which alone stores a hash of the problem. Such a run stays there.
+    saved = None if checkpoint is None else Checkpoint.of(checkpoint).load(accepts_bare_state=True)
+    began_in_jax = saved is not None and "problem" in saved.about
+    return not began_in_jax and computes_on_tensors(rule, loss, x0)
 
 
 def check_data(method: Federation, data: ArrayData | LoaderData) -> None:
@@ -77,7 +93,7 @@ def prepare_method(method: Federation, problem: ModuleClients, rounds: int) -> F
 def init_client_memory(method: Federation, problem: ModuleClients, x: Weights, number: int, key: Array) -> PyTree:
     """Create a client's initial memory, with the key that `Federation.init_memory_of_client` would give it."""
     client_key = fold_into_key(split_keys(key, 2)[1], number)
-    return method.init_client_memory(cast(Client, IdleClient(problem)), x, client_key)
+    return method.init_stored_memory(cast(Client, IdleClient(problem)), x, client_key)
 
 
 def init_federation_state(method: Federation, problem: ModuleClients, key: Array, memories: PyTree) -> FederationState:
@@ -97,5 +113,6 @@ def init_federation_state(method: Federation, problem: ModuleClients, key: Array
         "clients": memories,
         "missed_requests": np.zeros(problem.workers.count, np.int32),
         "unanswered": np.zeros(problem.workers.count, bool),
+        "change_sums": method.init_change_sums(cast(Sharded, problem), problem.loss.x),
     }
     return FederationState(**fields)

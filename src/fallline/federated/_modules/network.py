@@ -24,7 +24,7 @@ def run_task(request: Request, client: ModuleClient, memory: PyTree) -> Reply:
     """Run a request on a client, and return its reply, which need not be finite. This sets its `changed_buffers`."""
     key = fold_into_key(request.key, client.number)
     with client.loss.borrow_module(client.data.name), np.errstate(all="ignore"):
-        reply = request.task(cast(Client, client), memory, request.message, key)
+        reply = request.run(cast(Client, client), memory, key)
         client.changed_buffers = client.loss.buffers.read_changes(client.loss.module)
     return reply
 

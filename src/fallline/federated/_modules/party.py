@@ -23,6 +23,7 @@ from ...core.tracing.layer_inputs import Layer
 from ...distributed.cluster.sharded import Sharded
 from ...distributed.protocol.client import Client
 from ...distributed.protocol.federation import Federation, FederationState, Reply, Request
+from ...distributed.protocol.uplink import rule_memory
 from .._deployment.agreement import Agreement, NodeMessage, describe_data_layout
 from .._training.streams import is_loader
 from .._training.tally import HostNetwork, ReplyAccumulator
@@ -253,8 +254,9 @@ class ModuleSite:
 
     def personal_model(self, round_: int, memory: NodeMessage, model: Weights, server: PyTree) -> Weights | None:
         client = cast(Client, self._make_client(round_))
+        own_memory = rule_memory(memory.unpack(self._party.memory_template))
         with self._loss.borrow_module():
-            return self._party.method.personal_model(client, memory.unpack(self._party.memory_template), model, server)
+            return self._party.method.personal_model(client, own_memory, model, server)
 
     def estimate_statistics(self, model: Weights) -> PyTree:
         with self._loss.borrow_module():

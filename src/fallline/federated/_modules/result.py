@@ -15,6 +15,7 @@ from ...core.results.result import warn_if_diverged
 from ...distributed.cluster.sharded import Sharded
 from ...distributed.protocol.client import Client
 from ...distributed.protocol.federation import FederationState
+from ...distributed.protocol.uplink import rule_memory
 from .._training.assessment import explain_held_out_failure, explain_loss_failure
 from .._training.result import Evaluation, find_data_warnings, mark_diverged, report_excluded_clients
 from ..trained import Trained, mean_ignoring_nan
@@ -55,6 +56,7 @@ def build_training_result(
     if run.carry.step_size:
         remarks.append(f"the step size is {run.carry.step_size:.3g}, by short trials")
 
+    buffer_warnings = simulation.loss.buffers.describe_resized()
     common_module = simulation.loss.export(*common_model)
     return Trained(
         # `x` is the common module even if the clients have personal models. `own_model` gives those.
@@ -72,7 +74,7 @@ def build_training_result(
         # The summary has three kinds of sentences: neutral remarks, reasons for a failure, and warnings.
         remarks=(*remarks, *simulation.remarks),
         shortfalls=evaluation.failure_reasons,
-        doubts=(*evaluation.data_warnings, *run.warnings, *simulation.loss.buffers.describe_resized()),
+        doubts=(*simulation.method.describe_doubts(), *evaluation.data_warnings, *run.warnings, *buffer_warnings),
         baseline=evaluation.baseline,
         is_evaluated=is_evaluated,
         own_model=functools.partial(_export_client_model, simulation.loss.export, models) if own_models else None,
@@ -98,7 +100,8 @@ def _find_personal_models(
             continue
         client = cast(Client, ModuleClient(simulation.problem, data, number, int(state.rounds)))
         with loss.borrow_module(data.name):
-            personal_weights = simulation.method.personal_model(client, state.clients[number], state.x, state.server)
+            memory = rule_memory(state.clients[number])
+            personal_weights = simulation.method.personal_model(client, memory, state.x, state.server)
         has_personal_weights = personal_weights is not None
         any_personal_weights |= has_personal_weights
 

@@ -9,7 +9,7 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ...core.arrays import _arrays as arrays
-from ...core.models.tensors import is_tensor
+from ...core.models.tensors import import_torch, is_tensor
 from ...core.results.calls import Calls
 from ...distributed.protocol.federation import Network, Request
 from ...parts._number_types import Scalar
@@ -56,7 +56,7 @@ class ReplyAccumulator:
         template = next(iter(self._messages.values())) if self._messages else make_template()
         zeros = _zeros(template)
         messages = [self._messages.get(client, zeros) for client in self._chosen]
-        return jax.tree.map(lambda *leaves: np.stack(leaves), *messages)
+        return jax.tree.map(lambda *leaves: (import_torch() if is_tensor(leaves[0]) else np).stack(leaves), *messages)
 
 
 def _add_scaled(total: PyTree, weight: float, array: PyTree) -> PyTree:
