@@ -3,7 +3,7 @@
 import jax.numpy as jnp
 import numpy as np
 
-from fallline.diagnosis.extreme_eigenvalues import _compute_distinct_ritz_values
+from fallline.diagnosis.extreme_eigenvalues import compute_distinct_ritz_values
 from fallline.parts.linalg import Lanczos
 
 
@@ -12,7 +12,7 @@ def test_of_two_copies_the_more_exact_one_is_kept(x64):
     for near in (0.99, 1.01):
         diagonal = jnp.array([1.0, near])
         off = jnp.array([1e-4, 0.1])
-        values, errors, _ = _compute_distinct_ritz_values(
+        values, errors, _ = compute_distinct_ritz_values(
             Lanczos(jnp.zeros(1), jnp.zeros(1), diagonal, off, jnp.int32(2), jnp.bool_(True))
         )
         np.testing.assert_allclose(values, [1.0], atol=1e-5)

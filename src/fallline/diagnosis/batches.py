@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import operator
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
@@ -15,7 +16,7 @@ import numpy.typing as npt
 from jaxtyping import PyTree
 
 from ..core.arrays import trees
-from ..core.errors import InputError
+from ..core.errors import InputError, warn_user
 from ..core.models import Model, as_array, as_tensor, is_tensor
 from ..core.models.model import Vector
 from ..core.models.pytree_model import PytreeModel
@@ -51,13 +52,14 @@ _MIN_USABLE_BATCHES = 3  # that a diagnosis needs
 
 
 def read_batches(
-    batches: object, model: Model, max_batches: int = 512, is_out_of_time: Callable[[], bool] = lambda: False
+    batches: object, model: Model, max_batches: int, is_out_of_time: Callable[[], bool], *, reads_all: bool
 ) -> list[PyTree]:
     """Copy the first batches from a loader or a sequence, and check that the loss works on each.
 
     Reading ends once there are 64 batches and 2,048 examples, or `max_batches` batches. From three batches on, it also
     ends at 1 GB, or when `is_out_of_time()` reports the time limit. A last batch that is smaller than all others is
-    dropped, provided that three batches remain.
+    dropped, provided that three batches remain. With `reads_all`, reading ends early only at 1 GB, or at `max_batches`
+    if the loader has no length, and then warns.
 
     **Raises:** `InputError` if `batches` is not an iterable of batches, or if the loss fails on a batch.
     """
@@ -65,12 +67,15 @@ def read_batches(
     if not isinstance(batches, Iterable) or isinstance(batches, str | Mapping) or is_scalar_array:
         raise InputError("batches", got=trees.describe_array(batches), expected=_EXPECTED_BATCHES)
 
-    copies = _copy_first_batches(batches, model, max_batches, is_out_of_time)
+    if reads_all:
+        copies = _copy_all_batches(batches, model, max(max_batches, operator.length_hint(batches)))
+    else:
+        copies = _copy_first_batches(batches, model, max_batches, is_out_of_time)
     if not copies:
         raise InputError("batches", got="no batch", expected=_EXPECTED_BATCHES)
 
     *earlier_batches, last_batch = copies
-    can_spare_last_batch = len(earlier_batches) >= _MIN_USABLE_BATCHES
+    can_spare_last_batch = not reads_all and len(earlier_batches) >= _MIN_USABLE_BATCHES
     if can_spare_last_batch and count_batch_examples(last_batch) < min(map(count_batch_examples, earlier_batches)):
         copies.pop()
 
@@ -107,6 +112,20 @@ def _copy_first_batches(
             # If memory or time runs out, stop earlier, but only with the few batches that any diagnosis needs.
             if len(copies) >= _MIN_USABLE_BATCHES and (byte_count > _MAX_BYTES or is_out_of_time()):
                 break
+    return copies
+
+
+def _copy_all_batches(loader: Iterable[PyTree], model: Model, max_batches: int) -> list[PyTree]:
+    copies: list[PyTree] = []
+    byte_count = 0
+    with model.random_state_kept(loader):
+        for i, original in enumerate(loader):
+            if i == max_batches or byte_count > _MAX_BYTES:
+                reason = "the loader has no length; pass a list to use more" if i == max_batches else "they fill 1 GB"
+                warn_user(f"Only the first {i} batches are used, since {reason}.")
+                break
+            copies.append(model.kept(original, f"batches[{i}]"))
+            byte_count += sum(array.nbytes for array in _dense_arrays_by_path(copies[-1]).values())
     return copies
 
 

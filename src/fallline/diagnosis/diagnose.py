@@ -56,8 +56,8 @@ def diagnose(
     """Find out what holds back the training of a network. Nothing that is passed is changed.
 
     **Arguments:**
-    - `loss`: `loss(model, batch)` returns the mean loss over a batch. In JAX it may take a key for dropout as well.
-      None for a `LightningModule`, which has its `training_step` and its optimizer.
+    - `loss`: `loss(model, batch)` returns the mean loss over a batch, or one loss for each row. In JAX it may take a
+      key for dropout as well. None for a `LightningModule`, which has its `training_step` and its optimizer.
     - `model`: a `torch.nn.Module`, an Equinox or Flax NNX model, or any pytree of parameters, as it is now.
     - `batches`: a loader or a sequence of batches, with the batch size of the training. The loss gets them as they are.
       20 are enough. Up to 64 are read, or up to 512 small ones; for a model above 200,000 parameters, up to 32.
@@ -82,8 +82,8 @@ def diagnose(
 
     **Returns:** a `Diagnosis`: `print` it.
 
-    **Raises:** `InputError` for fewer than three batches, for a loss that fails or is no scalar, and for the optimizer
-    or the state of another model. Numbers that are not finite are a verdict.
+    **Raises:** `InputError` for fewer than three batches, for a loss that fails or has another shape, and for the
+    optimizer or the state of another model. Numbers that are not finite are a verdict.
 
     **Example:** A linear model whose learning rate is far too small.
 

@@ -5,13 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-import numpy as np
-
-from ..core.errors import InputError, check_count, check_positive
-from ..core.models.model import Vector
+from ..core.errors import check_count, check_positive
+from ._landscape import Landscape
 from .curvature import compute_hessian_extremes
 from .extreme_eigenvalues import Extremes
-from .training import Training
 
 __all__ = ["top_eigenvalues"]
 
@@ -35,9 +32,12 @@ def top_eigenvalues(
     for SGD, and η (1 − β₁) / ((1 − β₁ᵗ)(√v̂ + ε)) for Adam.
 
     **Arguments:**
-    - `loss`: `loss(model, batch)` returns the mean loss over a batch.
+    - `loss`: `loss(model, batch)` returns the mean loss over a batch, or one loss for each row. In JAX it may take a
+      key for dropout as well.
     - `model`: a `torch.nn.Module`, an Equinox or Flax NNX model, or any pytree of parameters.
-    - `batches`: a loader or a sequence of batches. A list with a single batch is enough, and is fastest.
+    - `batches`: a loader or a sequence of batches, which count by their rows. A list with a single batch is enough, and
+      is fastest. They are read once. Reading ends with a warning at 1 GB, and for a loader without a length at 512
+      batches, or 32 above 200,000 parameters.
     - `optimizer`, `optimizer_state`: a PyTorch or Flax NNX optimizer, or an Optax transformation and its state.
     - `count`: how many eigenvalues.
     - `tolerance`: the bound on the relative error of each. The true error is usually far smaller.
@@ -47,8 +47,8 @@ def top_eigenvalues(
     **Returns:** `Extremes`: `largest` has the eigenvalues in descending order, `largest_errors` bounds their errors,
     and `products` counts the products. Equal eigenvalues appear once.
 
-    **Raises:** `InputError` as `diagnose` does. It is also raised if the optimizer has no diagonal preconditioner, or
-    has not yet made the step that creates its state.
+    **Raises:** `InputError` for a loss that fails, or whose value or curvature is not finite. It is also raised if the
+    optimizer has no diagonal preconditioner, or has not yet made the step that creates its state.
 
     **Example:**
 
@@ -65,27 +65,12 @@ def top_eigenvalues(
     check_count("count", count, 1)
     check_positive("tolerance", tolerance)
     check_count("max_hvp", max_hvp, count)
-    training = Training(loss, model, batches, optimizer, optimizer_state, key)
-    sqrt_rates = _compute_sqrt_rates(training, optimizer_name=type(optimizer).__name__)
-
-    indices = range(len(training.batches))
-    for i in indices:
-        value = training.loss(training.x, i)
-        if not np.isfinite(value):
-            raise InputError(
-                "loss", got=f"{value} for batches[{i}]", expected="a finite number; `diagnose` finds the cause"
-            )
+    landscape = Landscape(loss, model, batches, optimizer, optimizer_state, key)
     return compute_hessian_extremes(
-        training, indices, sqrt_rates, num_largest=int(count), tolerance=float(tolerance), max_steps=int(max_hvp)
+        landscape,
+        landscape.indices,
+        landscape.sqrt_rates,
+        num_largest=int(count),
+        tolerance=float(tolerance),
+        max_steps=int(max_hvp),
     )
-
-
-def _compute_sqrt_rates(training: Training, optimizer_name: str) -> Vector | None:
-    """Return the square roots of the optimizer's per-coordinate learning rates, or None if there is no optimizer."""
-    response = training.compute_response()
-    if response is None:
-        return None
-    if not response.is_linear:
-        expected = "one with a rate for each coordinate, such as SGD or Adam, after at least one step"
-        raise InputError("optimizer", got=optimizer_name, expected=expected)
-    return training.to_device(response.rates) ** 0.5

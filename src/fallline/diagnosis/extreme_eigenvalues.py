@@ -24,7 +24,7 @@ from ..core.models.model import Vector
 from ..parts.lanczos_in_place import follow_in_place, start_in_place
 from ..parts.linalg import Lanczos, follow_lanczos, start_lanczos
 
-__all__ = ["Extremes", "extreme_eigenvalues"]
+__all__ = ["Extremes", "check_last_step_finite", "compute_distinct_ritz_values", "extreme_eigenvalues"]
 
 _MAX_BASIS_BYTES = 2**28  # up to which all Lanczos vectors are stored
 _CHECK_INTERVAL = 3  # steps between two tests of convergence
@@ -95,13 +95,13 @@ def extreme_eigenvalues(
         if stores_basis:
             basis.append(lanczos.current)
         lanczos = take_step(lanczos, product(lanczos.current))
-        _check_last_step_finite(lanczos)
+        check_last_step_finite(lanczos)
 
         steps = int(lanczos.steps)
         is_krylov_space_exhausted = not bool(lanczos.alive)
         must_stop = steps == max_steps or is_krylov_space_exhausted
         if must_stop or _is_convergence_test_due(steps, len(lanczos.current), wants_smallest=num_smallest > 0):
-            ascending_values, errors, coefficients = _compute_distinct_ritz_values(lanczos)
+            ascending_values, errors, coefficients = compute_distinct_ritz_values(lanczos)
             if must_stop or _has_converged(ascending_values, errors, num_largest, num_smallest, tolerance):
                 break
 
@@ -127,7 +127,7 @@ def extreme_eigenvalues(
     )
 
 
-def _check_last_step_finite(run: Lanczos) -> None:
+def check_last_step_finite(run: Lanczos) -> None:
     """Raise `InputError` if the last Hessian–vector product of a Lanczos run was not finite."""
     last_diagonal_entry = np.asarray(run.diagonal)[int(run.steps) - 1]
     if not np.isfinite(last_diagonal_entry):
@@ -169,7 +169,7 @@ def _has_converged(
     return has_largest and has_smallest
 
 
-def _compute_distinct_ritz_values(run: Lanczos) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+def compute_distinct_ritz_values(run: Lanczos) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Return (values, error bounds, vectors) for the distinct Ritz values of a Lanczos run, in ascending order.
 
     Without reorthogonalization, converged eigenvalues reappear as spurious copies, which are dropped here. Each vector

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import dataclasses
 from collections.abc import Callable, Generator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, SupportsFloat
 
+import jax
 import numpy as np
 from jaxtyping import PyTree
 
@@ -15,7 +17,7 @@ from ..core.models import Model, adapt, is_torch_module
 from ..core.models._torch_private import get_parameter_table
 from ..core.models.model import Vector
 from ..core.models.pytree_model import PytreeModel
-from ..core.models.tensors import as_array, as_tensor, import_torch, is_tensor
+from ..core.models.tensors import as_array, as_tensor, import_torch, is_array, is_tensor, promote_to_float32
 from ..core.models.torch_model import TorchModel
 from ..parts.kinks import nearest_kinks
 from ._device_model import DeviceModel
@@ -56,13 +58,29 @@ _REDUCED_BUDGET = MeasurementBudget(
 )
 
 
+@jax.tree_util.register_dataclass
+@dataclasses.dataclass(frozen=True)
+class _MeanOverRows:
+    """The user's `loss`, averaged if it returns a vector or a column. It is a pytree, to share compiled code."""
+
+    loss: Callable[..., Vector]
+    __wrapped__ = property(lambda self: self.loss)  # whose signature says whether it takes a key
+    __name__ = property(lambda self: self.loss.__name__)
+
+    def __call__(self, *arguments: object) -> Vector:
+        values = self.loss(*arguments)
+        if not is_array(values) or values.ndim == 0 or tuple(values.shape[1:]) not in ((), (1,)):
+            return values
+        return (promote_to_float32(values) if is_tensor(values) else values).mean()
+
+
 class Training:
     """The loss of a model on some batches.
 
     `x` is the present point, and `key` the seed for dropout. Each loss, derivative and step first calls
     `before_each_pass`, which may raise `DiagnosisInterrupted`. A step takes the mean gradient of `batches_per_step`
     batches, clipped to `max_grad_norm`. With `restarts`, a PyTorch schedule whose rate is 0 continues at half of its
-    peak rate. The reading of batches ends once `is_late()`.
+    peak rate. The reading of batches ends once `is_late()`, or once there are enough, unless `reads_all`.
 
     Vectors are tensors on the model's device in PyTorch. `to_device` and `to_numpy` convert between them and NumPy.
     """
@@ -79,13 +97,16 @@ class Training:
         max_grad_norm: float | None = None,
         is_late: Callable[[], bool] = lambda: False,
         restarts: bool = False,
+        reads_all: bool = False,
     ):
+        if callable(loss):
+            loss = _MeanOverRows(loss)
         is_pytorch = is_torch_module(model) and callable(loss)
         adapter = DeviceModel(model, loss, key) if is_pytorch else adapt(model, loss, key)
         self.model = adapter
         self.user_loss = loss
         self.user_model = model
-        self._key = key
+        self.key = key
         self.x = adapter.x
         self.layers = adapter.layers
         self.size = adapter.size
@@ -102,7 +123,7 @@ class Training:
         self.loader_batch_size: int | None = getattr(batches, "batch_size", None)
         self.is_shuffled = "Random" in type(getattr(batches, "sampler", None)).__name__
         self.tokenizer = find_tokenizer(batches)
-        self.batches = read_batches(batches, adapter, self.budget.max_batches, is_out_of_time=is_late)
+        self.batches = read_batches(batches, adapter, self.budget.max_batches, is_late, reads_all=reads_all)
 
         self.optimizer = _adapt_optimizer(adapter, optimizer, optimizer_state, restarts)
         self._max_grad_norm = max_grad_norm
@@ -130,7 +151,7 @@ class Training:
 
     def with_loss(self, loss: Callable[..., object]) -> Training:
         """Return the same training with another loss in the user's form, which takes the model and a batch."""
-        return self.with_model(adapt(self.user_model, loss, self._key))
+        return self.with_model(adapt(self.user_model, loss, self.key))
 
     def with_parameters(self, extra_tensors: Sequence[Tensor]) -> Training | None:
         """Return a copy of a PyTorch training run whose optimizer also trains the `extra_tensors`.
@@ -151,7 +172,7 @@ class Training:
             self.batches,
             self.optimizer.with_extra_parameters(extra_tensors),
             optimizer_state=None,
-            key=self._key,
+            key=self.key,
             max_grad_norm=self._max_grad_norm,
             restarts=self.is_schedule_restarted,  # so that the copy uses the same learning rate
         )
