@@ -24,6 +24,7 @@ from .extreme_eigenvalues import check_last_step_finite, compute_distinct_ritz_v
 from .measurements import Estimate, estimate_mean
 
 _ROUNDING_EPSILONS = 100  # times the matrix's norm: the error of a product, which sums over many rows and weights
+_SAFETY_FACTOR = 3  # of an error over a residual: that reaches some eigenvalue, but in a cluster not the outermost
 _MIN_RELATIVE_SCALE = 0.01  # of the norm; an eigenvalue among a network's many zeros reaches no relative accuracy
 _ISOLATION = 0.1  # a Ritz value whose residual is below this fraction of its gap stands for a single eigenvalue
 _MAX_SIMPLE_WEIGHT = 16  # n times the weight of a simple eigenvalue is χ² with one degree of freedom: rarely more
@@ -87,7 +88,7 @@ class HessianLanczos:
             norm = float(np.abs(self.values).max())
             self.rounding_error = self._epsilon * norm
             scales = np.maximum(np.abs(self.values), _MIN_RELATIVE_SCALE * norm)
-            is_accurate = residuals <= np.maximum(tolerance * scales, self.rounding_error)
+            is_accurate = _SAFETY_FACTOR * residuals <= np.maximum(tolerance * scales, self.rounding_error)
             has_converged = bool(is_accurate[-num_largest:].all() and is_accurate[:num_smallest].all())
             if must_stop or has_converged:
                 self._lanczos = self._lanczos._replace(previous=None, current=None)  # frees two vectors
@@ -133,7 +134,8 @@ class HessianLanczos:
             residual = self._multiply(vector)
             value = inner(vector, residual)
             add_multiple(residual, -value, vector)
-            pairs[index] = Eigenpair(value, inner(residual, residual) ** 0.5 + self.rounding_error, vector)
+            error = _SAFETY_FACTOR * inner(residual, residual) ** 0.5 + self.rounding_error
+            pairs[index] = Eigenpair(value, error, vector)
         return pairs
 
     def _combine_basis(self, coefficients: np.ndarray) -> list[Vector]:

@@ -226,9 +226,9 @@ def _drop_spurious_copies(
         do_overlaps_differ = np.min(overlaps[pair]) < _MAX_COPY_OVERLAP_RATIO * np.max(overlaps[pair])
         return bool(gap <= np.max(residuals[pair]) and do_overlaps_differ)
 
-    # Drop the values with a negligible overlap, but keep at least one value.
+    # Drop the values with a negligible overlap, but keep at least one. A converged value is an eigenvalue in any case.
     min_overlap = min(_MIN_GENUINE_OVERLAP, np.max(overlaps))
-    candidates = [int(i) for i in np.flatnonzero(overlaps >= min_overlap)]
+    candidates = [int(i) for i in np.flatnonzero((overlaps >= min_overlap) | (residuals <= rounding_error))]
 
     kept = [candidates[0]]
     for i in candidates[1:]:
