@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import itertools
-from collections.abc import Generator
-
 import jax
 import numpy as np
 from jaxtyping import PyTree
@@ -13,7 +9,6 @@ from jaxtyping import PyTree
 from ..core.errors import InputError
 from ..core.models.model import Vector
 from ..core.models.torch_model import TorchModel
-from ..core.running.progress import ProgressBar, check_progress_option
 from ..core.running.setup import as_random_key
 from .batches import count_batch_examples
 from .training import Training
@@ -52,15 +47,6 @@ class Landscape(Training):
     def to_model_shape(self, vector: Vector) -> PyTree:
         """Give a flat vector the shape of a gradient: tensors by name in PyTorch, and a pytree in JAX."""
         return self.model.split_by_name(vector) if isinstance(self.model, TorchModel) else self.model.point(vector)
-
-    @contextlib.contextmanager
-    def showing_progress(self, label: str, passes: int | None, show: bool | str) -> Generator[None]:
-        """Count the passes over single batches in a progress bar."""
-        check_progress_option(show)
-        pass_numbers = itertools.count(1)
-        with contextlib.closing(ProgressBar(label, passes, show)) as bar:
-            self.before_each_pass = lambda: bar.update(next(pass_numbers), "passes")
-            yield
 
     def _compute_sqrt_rates(self, optimizer_name: str) -> Vector | None:
         """Return the square roots of the optimizer's per-coordinate learning rates, or None without an optimizer."""

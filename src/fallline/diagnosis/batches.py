@@ -67,10 +67,7 @@ def read_batches(
     if not isinstance(batches, Iterable) or isinstance(batches, str | Mapping) or is_scalar_array:
         raise InputError("batches", got=trees.describe_array(batches), expected=_EXPECTED_BATCHES)
 
-    if reads_all:
-        copies = _copy_all_batches(batches, model, max(max_batches, operator.length_hint(batches)))
-    else:
-        copies = _copy_first_batches(batches, model, max_batches, is_out_of_time)
+    copies = _copy_first_batches(batches, model, max_batches, is_out_of_time, reads_all=reads_all)
     if not copies:
         raise InputError("batches", got="no batch", expected=_EXPECTED_BATCHES)
 
@@ -89,43 +86,35 @@ def read_batches(
 
 
 def _copy_first_batches(
-    loader: Iterable[PyTree], model: Model, max_batches: int, is_out_of_time: Callable[[], bool]
+    loader: Iterable[PyTree], model: Model, max_batches: int, is_out_of_time: Callable[[], bool], *, reads_all: bool
 ) -> list[PyTree]:
     """Copy batches from `loader` until there are enough, or until the memory or the time for them is used up."""
     copy_batch, preserving_random_state = model.kept, model.random_state_kept
     copies: list[PyTree] = []
     byte_count = 0
     example_count = 0
+    max_all_batches = max(max_batches, operator.length_hint(loader)) if reads_all else None
 
     # Iterating over a shuffling loader would advance the user's random generators.
     with preserving_random_state(loader):
-        for i, original in enumerate(itertools.islice(iter(loader), max_batches)):
+        for i, original in enumerate(itertools.islice(iter(loader), None if reads_all else max_batches)):
+            if reads_all and (byte_count > _MAX_BYTES or i == max_all_batches):
+                reason = "they fill 1 GB" if byte_count > _MAX_BYTES else "the loader has no length; pass a list"
+                warn_user(f"Only the first {i} batches are used, since {reason}.")
+                break
+
             batch = copy_batch(original, f"batches[{i}]")
             copies.append(batch)
             byte_count += sum(array.nbytes for array in _dense_arrays_by_path(batch).values())
             example_count += count_batch_examples(batch)
 
             # Stop at the desired amount of data, which makes the loss precise enough to compare trials.
-            if len(copies) >= _MIN_BATCHES and example_count >= _MIN_EXAMPLES:
+            if not reads_all and len(copies) >= _MIN_BATCHES and example_count >= _MIN_EXAMPLES:
                 break
 
             # If memory or time runs out, stop earlier, but only with the few batches that any diagnosis needs.
-            if len(copies) >= _MIN_USABLE_BATCHES and (byte_count > _MAX_BYTES or is_out_of_time()):
+            if not reads_all and len(copies) >= _MIN_USABLE_BATCHES and (byte_count > _MAX_BYTES or is_out_of_time()):
                 break
-    return copies
-
-
-def _copy_all_batches(loader: Iterable[PyTree], model: Model, max_batches: int) -> list[PyTree]:
-    copies: list[PyTree] = []
-    byte_count = 0
-    with model.random_state_kept(loader):
-        for i, original in enumerate(loader):
-            if i == max_batches or byte_count > _MAX_BYTES:
-                reason = "the loader has no length; pass a list to use more" if i == max_batches else "they fill 1 GB"
-                warn_user(f"Only the first {i} batches are used, since {reason}.")
-                break
-            copies.append(model.kept(original, f"batches[{i}]"))
-            byte_count += sum(array.nbytes for array in _dense_arrays_by_path(copies[-1]).values())
     return copies
 
 

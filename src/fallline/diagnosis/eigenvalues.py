@@ -65,12 +65,8 @@ def top_eigenvalues(
     check_count("count", count, 1)
     check_positive("tolerance", tolerance)
     check_count("max_hvp", max_hvp, count)
+    count, tolerance, max_hvp = int(count), float(tolerance), int(max_hvp)
     landscape = Landscape(loss, model, batches, optimizer, optimizer_state, key)
     return compute_hessian_extremes(
-        landscape,
-        landscape.indices,
-        landscape.sqrt_rates,
-        num_largest=int(count),
-        tolerance=float(tolerance),
-        max_steps=int(max_hvp),
+        landscape, landscape.indices, landscape.sqrt_rates, num_largest=count, tolerance=tolerance, max_steps=max_hvp
     )

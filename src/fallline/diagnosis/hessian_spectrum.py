@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import itertools
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, cast
 
@@ -13,6 +15,7 @@ from ..core.errors import InputError, check_count, check_counts, check_positive
 from ..core.models.model import Vector
 from ..core.results._outcome import Outcome
 from ..core.results._plots import LINE_COLORS, hide_frame, open_figure
+from ..core.running.progress import ProgressBar, check_progress_option
 from ..parts.lanczos_in_place import inner
 from ._hessian_lanczos import HessianLanczos
 from ._landscape import Landscape
@@ -25,7 +28,7 @@ if TYPE_CHECKING:
 _MAX_HALVINGS = 24  # of a step as long as the weights, after which it is lost in float32
 
 
-@dataclasses.dataclass(frozen=True, eq=False, repr=False)
+@dataclasses.dataclass(frozen=True, eq=False)
 class Spectrum(Outcome):
     """The eigenvalues of the Hessian of the mean `loss`, for a model with `size` trained weights.
 
@@ -71,8 +74,6 @@ class Spectrum(Outcome):
         if not self.converged:
             lines.append("not converged: the true ends may lie further out, so raise `max_steps`")
         return "\n".join(lines)
-
-    __repr__ = __str__
 
     def plot(self, ax: Axes | None = None) -> Figure:
         """Draw the density on a logarithmic scale, with both ends marked, into `ax` or a new figure."""
@@ -143,9 +144,12 @@ def spectrum(
     check_count("max_steps", max_steps, max(num_largest, num_smallest))
     check_count("probes", probes, 2)
     check_positive("max_bytes", max_bytes)
+    check_progress_option(progress)
     landscape = Landscape(loss, model, batches, optimizer, optimizer_state, key)
 
-    with landscape.showing_progress("spectrum", None, progress):
+    pass_numbers = itertools.count(1)
+    with contextlib.closing(ProgressBar("spectrum", None, progress)) as bar:
+        landscape.before_each_pass = lambda: bar.update(next(pass_numbers), "passes")
         with landscape.hessian(landscape.indices) as product:
             lanczos = HessianLanczos(landscape, product, int(max_steps), max_bytes)
             converged = lanczos.run(num_largest, num_smallest, tolerance, min_steps)
