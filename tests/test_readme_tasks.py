@@ -32,6 +32,13 @@ def clients_find_their_common_regression(random):
     assert np.asarray(trained.x) == pytest.approx([2, -1], abs=0.01)
 
 
+@checks("diagnosis.spectrum")
+def a_regression_has_the_spectrum_of_its_covariance(random):
+    X = random.normal(size=(200, 50))
+    found = fl.diagnosis.spectrum(lambda w, rows: (rows @ w) ** 2 / 2, np.zeros(50), [X])
+    assert [*found.smallest, *found.largest] == pytest.approx(np.linalg.eigvalsh(X.T @ X / 200)[[0, -1]], rel=0.02)
+
+
 @checks("networks.robust_accuracy")
 def a_linear_classifier_loses_the_points_within_the_radius(random):
     points, labels = two_classes(random, 20)

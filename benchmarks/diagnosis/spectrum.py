@@ -3,8 +3,8 @@
     python -m benchmarks.diagnosis.spectrum [cnn | transformer | distilgpt2]
 
 Both tools get their defaults, and compute the three largest eigenvalues, the trace and the density on 256 images. Each
-figure is a mean over five seeds. The reference has its ends from SciPy's `eigsh`, its trace from 20 such eigenvalues and
-300 probes outside their subspace, and its density from three more of PyHessian's runs. The error of a density is its
+figure is a mean over five seeds. The reference has its ends from SciPy's `eigsh`, its trace from 20 eigenvalues and 300
+probes outside their subspace, and its density from three more of PyHessian's runs. The error of a density is its
 earth mover's distance on the bins of `plot()`, relative to the largest eigenvalue. Times are CPU times on one thread.
 """
 

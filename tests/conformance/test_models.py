@@ -212,6 +212,10 @@ CALLS = {
     "diagnosis.top_eigenvalues": lambda lib: fl.diagnosis.top_eigenvalues(
         lib.mean_loss, lib.network(), [lib.data()]
     ).largest[0],
+    "diagnosis.spectrum": lambda lib: fl.diagnosis.spectrum(lib.losses, lib.network(), [lib.data()], count=21).largest,
+    "diagnosis.loss_surface": lambda lib: (
+        fl.diagnosis.loss_surface(lib.losses, lib.network(), [lib.data()], to=lib.network(seed=1)).losses
+    ),
     "minimize, Composite": fit_robustly,
     "distributed.co2_overlapped": lambda lib: lib.read(
         fl.distributed.co2_overlapped(sharded(lib), lib.network(), fl.distributed.co2(0.05), rounds=2, key=0)

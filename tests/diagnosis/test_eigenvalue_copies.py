@@ -17,3 +17,9 @@ def test_of_two_copies_the_more_exact_one_is_kept(x64):
         )
         np.testing.assert_allclose(values, [1.0], atol=1e-5)
         assert errors[0] < 0.02
+
+
+def test_a_converged_eigenvalue_is_kept_although_the_start_hardly_has_it():
+    run = Lanczos(np.zeros(1), np.zeros(1), np.array([1.0, 2.0]), np.array([1e-4, 0.0]), 2, False)
+    values, errors, _ = compute_distinct_ritz_values(run)
+    np.testing.assert_allclose([values, errors], [[1, 2], [0, 0]], atol=1e-6)

@@ -119,6 +119,8 @@ def test_the_line_carries_statistics_and_frozen_weights_to_the_other_model(make)
         found = loss_surface(losses, model, [data], to=to, grid=[0, 0.5, 1])
         assert found.losses == pytest.approx(true, rel=1e-5)
         assert found.barrier == pytest.approx(max(0, true[1] - (true[0] + true[2]) / 2), abs=1e-5)
+    with pytest.raises(fl.InputError, match=r"to: got a model that differs in \d.bias"):
+        loss_surface(losses, model, [data], to=nn.Sequential(*other, nn.Linear(3, 3)))
 
 
 def test_random_directions_have_the_norm_of_each_filter():

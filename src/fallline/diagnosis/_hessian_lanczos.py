@@ -165,7 +165,7 @@ class HessianLanczos:
                 overlaps = np.array([inner(pair.vector, probe) for pair in eigenpairs])
             else:
                 overlaps = self._landscape.to_numpy(self._basis[: len(values)] @ probe) @ self.coefficients
-            return inner(probe, self._multiply(probe)) - values @ overlaps**2
+            return inner(probe, self._multiply(probe)) - float(values @ overlaps**2)
 
         remainder = estimate_mean([0.0] if self._spans_all else [sample_remainder() for _ in range(num_probes)])
         return Estimate(float(values.sum()) + remainder.value, remainder.error + self.rounding_error)

@@ -30,13 +30,11 @@ class Landscape(Training):
             raise InputError("loss", f"{losses[i]} for batches[{i}]", "a finite number; `diagnose` finds the cause")
         self.value = float(np.average(losses, weights=self.row_counts))
 
-    def mean_loss(self, x: PyTree) -> float:
-        """Return the mean loss of all rows at `x`, or infinity if it is not finite."""
+    def mean_loss(self, x: PyTree, change: Vector | None = None) -> float:
+        """Return the mean loss of all rows at x + change, or infinity if it is not finite."""
+        x = x if change is None else self.add_to_parameters(x, change)
         total = sum(count * self.loss(x, i) for i, count in enumerate(self.row_counts))
         return total / sum(self.row_counts) if np.isfinite(total) else np.inf
-
-    def loss_along(self, change: Vector) -> float:
-        return self.mean_loss(self.add_to_parameters(self.x, change))
 
     def hessian_product(self, x: PyTree, v: Vector, i: int) -> Vector:
         """Weight the product of batch `i`, so that the plain mean over all batches is the mean over their rows."""

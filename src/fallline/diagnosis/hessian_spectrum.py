@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
+_MIN_STEPS = 30  # with fewer, the density is crude, and the many zeros of a network can pose as the lower end
 _MAX_HALVINGS = 24  # of a step as long as the weights, after which it is lost in float32
 
 
@@ -97,7 +98,7 @@ def spectrum(
     *,
     count: int | tuple[int, int] = 1,
     tolerance: float = 0.02,
-    min_steps: int = 30,
+    min_steps: int | None = None,
     max_steps: int = 100,
     probes: int = 20,
     max_bytes: float = 2**31,
@@ -112,7 +113,7 @@ def spectrum(
     - `loss`, `model`, `batches`, `optimizer`, `optimizer_state`: as for `top_eigenvalues`. None of them is changed.
     - `count`: how many eigenvalues at each end, or a pair for the upper and the lower end.
     - `tolerance`: the bound on the error of each, relative to its size, or to 1% of the largest size if that is more.
-    - `min_steps`, `max_steps`: the limits on the number of Lanczos steps. More steps give a finer density.
+    - `min_steps`, `max_steps`: the limits on Lanczos steps, by default 30 and 100. More give a finer density.
     - `probes`: the number of random vectors for the trace. Each step, probe and eigenvector costs one product.
     - `max_bytes`: the memory for Lanczos vectors, by default 2 GiB. If `max_steps` of them need more, only three are
       held. Then each step costs two products, and the trace is less precise.
@@ -140,8 +141,8 @@ def spectrum(
     check_counts("count", counts, 1)
     num_largest, num_smallest = map(int, counts)
     check_positive("tolerance", tolerance)
-    check_count("min_steps", min_steps, 1)
-    check_count("max_steps", max_steps, max(num_largest, num_smallest))
+    check_count("min_steps", 1 if min_steps is None else min_steps, 1)
+    check_count("max_steps", max_steps, max(num_largest, num_smallest, min_steps or 1))
     check_count("probes", probes, 2)
     check_positive("max_bytes", max_bytes)
     check_progress_option(progress)
@@ -152,7 +153,7 @@ def spectrum(
         landscape.before_each_pass = lambda: bar.update(next(pass_numbers), "passes")
         with landscape.hessian(landscape.indices) as product:
             lanczos = HessianLanczos(landscape, product, int(max_steps), max_bytes)
-            converged = lanczos.run(num_largest, num_smallest, tolerance, min_steps)
+            converged = lanczos.run(num_largest, num_smallest, tolerance, min_steps or _MIN_STEPS)
             ascending = range(len(lanczos.values))
             upper, lower = ascending[::-1][:num_largest], ascending[:num_smallest]
             pairs = lanczos.compute_eigenpairs(sorted({*upper, *lower}))
@@ -197,7 +198,7 @@ def _search_line(landscape: Landscape, direction: Vector) -> tuple[float, float]
     longest = max(inner(weights, weights) ** 0.5, 1.0)
     best = 0.0, 0.0
     for length in (longest / 2**k for k in range(_MAX_HALVINGS)):
-        trials = [(landscape.value - landscape.loss_along(step * direction), step) for step in (length, -length)]
+        trials = [(landscape.value - landscape.mean_loss(landscape.x, t * direction), t) for t in (length, -length)]
         if best[0] > 0 and max(trials) < best:
             break
         best = max(best, *trials, key=lambda trial: trial[0])

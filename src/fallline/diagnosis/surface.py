@@ -116,7 +116,7 @@ def loss_surface(
     axes = _read_grid(default_grid if grid is None else grid, num_directions=len(vectors) or 1)
 
     def loss_along_vectors(*coordinates: float) -> float:
-        return landscape.loss_along(sum(a * vector for a, vector in zip(coordinates, vectors, strict=True)))
+        return landscape.mean_loss(landscape.x, sum(a * vector for a, vector in zip(coordinates, vectors, strict=True)))
 
     compute_loss = loss_along_vectors if to is None else _connect_models(landscape, to)
     other_loss = None if to is None else compute_loss(1.0)
@@ -138,7 +138,7 @@ def loss_surface(
 def _read_grid(grid: PyTree, num_directions: int) -> tuple[np.ndarray, ...]:
     """Return an array of coordinates for each direction."""
     try:
-        axes = tuple(np.array(axis, np.float64) for axis in (grid if np.ndim(grid[0]) else [grid] * num_directions))
+        axes = tuple(np.asarray(a, np.float64).copy() for a in (grid if np.ndim(grid[0]) else [grid] * num_directions))
     except (TypeError, ValueError, LookupError):
         axes = ()
     if len(axes) != num_directions or not all(a.ndim == 1 and len(a) > 1 and np.isfinite(a).all() for a in axes):
@@ -152,9 +152,10 @@ def _read_directions(landscape: Landscape, directions: PyTree) -> list[Vector]:
         raise InputError("model", got="complex parameters", expected="real ones")
     if isinstance(directions, Integral) and int(directions) in (1, 2):
         return [_draw_filter_normalized(landscape, landscape.seed + i) for i in range(int(directions))]
-    if not isinstance(directions, list | tuple) or len(directions) not in (1, 2):
+    listed = directions if isinstance(directions, list | tuple) else [directions]
+    if isinstance(directions, Integral) or len(listed) not in (1, 2):
         raise InputError("directions", got=f"{directions!r:.50}", expected="1, 2, or a list of one or two directions")
-    return [_flatten_by_name(landscape, direction, f"directions[{i}]") for i, direction in enumerate(directions)]
+    return [_flatten_by_name(landscape, direction, f"directions[{i}]") for i, direction in enumerate(listed)]
 
 
 def _draw_filter_normalized(landscape: Landscape, seed: int) -> Vector:
@@ -186,7 +187,7 @@ def _flatten_by_name(landscape: Landscape, arrays: PyTree, argument: str) -> Vec
     for layer in landscape.layers:
         array = by_name.get(split_path(layer.name))
         if array is None or tuple(np.shape(array)) != layer.shape:
-            got = "none" if array is None else f"the shape {tuple(np.shape(array))}"
+            got = f"a {type(arrays).__name__} without it" if array is None else f"the shape {tuple(np.shape(array))}"
             raise InputError(argument, got, expected=f"an array of shape {layer.shape} for {layer.name}")
         vector[layer.flat_slice] = landscape.to_device(array.detach() if is_tensor(array) else array).reshape(-1)
     return vector
@@ -217,6 +218,8 @@ def _connect_modules(landscape: Landscape, model: TorchModel, other: PyTree) -> 
     other = other.module if type(other).__name__ == "DistributedDataParallel" else other
     state = other.state_dict() if is_torch_module(other) else other
     last_x = _flatten_by_name(landscape, state, "to")
+    if unmatched := state.keys() ^ model.module.state_dict().keys():
+        raise InputError("to", got=f"a model that differs in {min(unmatched)}", expected="one of the same form")
 
     def compute_loss(t: float) -> float:
         with preserving_module(model.module):

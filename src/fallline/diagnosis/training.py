@@ -6,7 +6,7 @@ import contextlib
 import copy
 import dataclasses
 from collections.abc import Callable, Generator, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, SupportsFloat
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, SupportsFloat
 
 import jax
 import numpy as np
@@ -143,7 +143,7 @@ class Training:
         training.batches = batches
         return training
 
-    def with_model(self, model: Model) -> Training:
+    def with_model(self, model: Model) -> Self:
         """Return the same training with another loss of the same parameters."""
         training = copy.copy(self)
         training.model = model
