@@ -343,7 +343,7 @@ def _with(data, i, x):
         ({"batches": batches()[:2]}, "batches: got only 2; expected at least 3"),
         ({"batches": []}, "batches: got no batch"),
         ({"batches": DIGITS[0, 0]}, "batches: got"),
-        ({"loss": lambda model, batch: jax.vmap(model)(batch[0])[:, 0]}, r"loss: got float32\[64\] from <lambda>"),
+        ({"loss": lambda model, batch: jax.vmap(model)(batch[0])}, r"loss: got float32\[64,10\] from <lambda>"),
         ({"loss": lambda model, batch: model.missing}, "loss: got <lambda>, which fails with AttributeError"),
         ({"optimizer_state": ADAM.init(jnp.ones(3))}, "optimizer_state: got a state with"),
         ({"optimizer": None}, "optimizer: got None; expected the optimizer of the state"),
