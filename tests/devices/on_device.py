@@ -231,3 +231,17 @@ def test_sums_and_bilevel_problems_train_on_the_device_as_on_the_cpu():
     for result, expected in zip(results, solve("cpu"), strict=True):
         assert result.device == DEVICE
         torch.testing.assert_close(result.cpu(), expected)
+
+
+@pytest.mark.parametrize("max_bytes", [2**31, 1])
+def test_the_landscape_is_measured_on_the_device(max_bytes):
+    model = network(256)
+    other = network(256, nn.Tanh).state_dict()
+    expected = fl.diagnosis.spectrum(loss, network(256), batches()[:1])
+    with simulate(has_float64=False) as counted:
+        found = fl.diagnosis.spectrum(loss, model.to(DEVICE), batches(DEVICE)[:1], max_bytes=max_bytes)
+        for options in ({}, {"directions": expected.smallest_vectors}, {"to": other}):
+            surface = fl.diagnosis.loss_surface(loss, model, batches(DEVICE)[:1], grid=[0, 1], **options)
+            assert surface.losses.flat[0] == pytest.approx(expected.loss)
+    assert found.largest == pytest.approx(expected.largest, rel=1e-3)
+    assert found.largest_vectors[0]["0.weight"].device == DEVICE and counted.bytes_to_host < model[0].weight.nbytes
