@@ -7,6 +7,8 @@ Below a `{code-cell}`, and before the next one, a page may ask for
 - the cell's figure, by an ordinary image `![What it shows](../_static/outputs/some_name.png)`: that file is written.
   Name it `.jpg` if it has photographs, since a `.png` gets few colors.
 
+The name `README` draws the figure of that file's race.
+
 Runs are cached with those of `make docs-executed`, which shows every cell's own output in place of the stored ones.
 """
 
@@ -24,9 +26,11 @@ from jupyter_cache.base import CacheBundleIn
 from jupyter_cache.executors.utils import single_nb_execution
 from myst_nb.core.read import read_myst_markdown_notebook
 from nbformat import NotebookNode
+from nbformat.v4 import new_code_cell, new_notebook
 from PIL import Image
 
 CACHE = generated_tables.DOCS / "_build" / ".jupyter_cache"
+README = generated_tables.DOCS.parent / "README.md"
 SECONDS_PER_CELL = 300  # a cell starts processes, and machines may be busy
 COLORS = 64  # enough for smooth lines and color maps, and far smaller than full color
 JPEG_QUALITY = 85  # titles stay sharp
@@ -94,18 +98,32 @@ def store(page: Path) -> None:
     page.write_text(text, "utf-8")
 
 
+def store_readme_figure() -> None:
+    """Run the README's last example, and write its figure."""
+    *_, source = re.findall(r"^```python\n(.*?)^```", README.read_text("utf-8"), re.DOTALL | re.MULTILINE)
+    done = single_nb_execution(new_notebook(cells=[new_code_cell(source)]), None, SECONDS_PER_CELL, allow_errors=False)
+    if done.err is not None:
+        raise ValueError(done.exc_string)
+    save_figures(done.nb.cells[0], [generated_tables.DOCS / "_static" / "outputs" / "first_race.png"])
+
+
 def main(names: list[str]) -> int:
     """Store the outputs of the named pages, or of all that have any. The exit status is 1 if a page failed."""
     os.environ.pop("MPLBACKEND", None)  # the kernel's own backend hands the figures over
     texts = {page: page.read_text("utf-8") for page in generated_tables.list_pages()}
     runnable = {page.stem: page for page, text in texts.items() if CELL.search(text)}
+    with_outputs = [name for name, page in runnable.items() if remove_stored(texts[page]) != texts[page]]
+    runnable["README"] = README
     if unknown := sorted(set(names) - set(runnable)):
         sys.exit(f"No page with examples is named {', '.join(unknown)}. Choose from {', '.join(runnable)}.")
     failed = False
-    for name in names or [name for name, page in runnable.items() if remove_stored(texts[page]) != texts[page]]:
+    for name in names or [*with_outputs, "README"]:
         print(name, flush=True)
         try:
-            store(runnable[name])
+            if name == "README":
+                store_readme_figure()
+            else:
+                store(runnable[name])
         except ValueError as error:
             print(error, file=sys.stderr)
             failed = True

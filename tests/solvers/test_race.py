@@ -12,6 +12,7 @@ import optax
 import pytest
 
 import fallline as fl
+from fallline.core.objectives._epochs import shuffle_positions
 from fallline.core.results.history import MAX_RECORDS
 
 A = np.array([1.0, 2.0, 0.5])
@@ -172,7 +173,8 @@ def stochastic(seed, steps, rate, batch=8):
     x = np.zeros(3)
     values = [0.5 * np.mean((ROWS @ x - TARGETS) ** 2)]
     for t in range(1, steps + 1):
-        rows = np.asarray(jax.random.randint(jax.random.fold_in(jax.random.key(seed), t), (batch,), 0, 40))
+        positions = np.arange((t - 1) * batch, t * batch, dtype=np.uint32)
+        rows = shuffle_positions(positions, 40, np.array([0, seed], np.uint32))
         x = x - rate * ROWS[rows].T @ (ROWS[rows] @ x - TARGETS[rows]) / batch
         values.append(0.5 * np.mean((ROWS @ x - TARGETS) ** 2))
     return np.array(values)

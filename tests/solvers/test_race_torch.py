@@ -29,7 +29,7 @@ def make_model(key):
 
 
 @pytest.mark.extended
-def test_both_libraries_get_the_same_weights_batches_and_dropout():
+def test_optimizers_of_both_libraries_get_the_same_weights_batches_and_dropout():
     metrics = {"loss": lambda model: loss(model, (X, Y))}
     result = fl.race(fl.FiniteSum(losses, (X, Y), 3), make_model, TWINS, cost=1, keys=(0, 1), metrics=metrics)
     for ours, theirs in zip(*result.solutions.values(), strict=True):

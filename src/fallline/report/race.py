@@ -45,7 +45,7 @@ def write_race(folder: Path, result: Race, record: JsonObject) -> None:
         title=f"{record['problem']['name']}: {', '.join(record['solvers'])} at equal cost",
         lead=_describe_winners(result, record["seeds"]),
         sections=[
-            Section("Value against cost", figures=[(svg, _figure_caption(record["seeds"]))]),
+            Section("Value against cost", figures=[(svg, _figure_caption(result, record["seeds"]))]),
             Section("Where they ended", grid=[result.columns, *(row.in_words() for row in rows)]),
             *input_files_section(record),
             _describe_settings(result, record),
@@ -84,8 +84,8 @@ def _describe_winners(result: Race, seeds: int) -> str:
     return f"Interrupted. {sentence}." if result.interrupted else f"{sentence}."
 
 
-def _figure_caption(seeds: int) -> str:
-    subject = "The lowest value reached within a cost"
+def _figure_caption(result: Race, seeds: int) -> str:
+    subject = f"The {'last' if result.judges_end else 'lowest'} value reached within a cost"
     if seeds > 1:
         subject += f", the median of {seeds} seeds and a band from the lowest to the highest"
     return f"{subject}. A dot marks where a solver ended by itself. The cost counts only the solver's own oracle calls."

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import dataclasses
 import numbers
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import numpy as np
 
 from ..core.algorithms.solver import Solver, label_solvers
-from ..core.arrays import inputs
 from ..core.errors import InputError
+from ._race_models import Parameters
 from ._race_optimizer import TorchFactory, TorchSolver, is_torch_factory
-from ._race_parameters import HostParameters
-from ._race_start import Start
 
 Entry = Solver | TorchFactory
 
 
-def expand_solvers(entries: Mapping[str, Entry | Sequence[Entry]], start: Start) -> dict[str, dict[str, Solver]]:
+def expand_solvers(
+    entries: Mapping[str, Entry | Sequence[Entry]], get_parameters: Callable[[], Parameters]
+) -> dict[str, dict[str, Solver]]:
     """Return for each entry its solvers by name. Those of a list are named after the settings in which they differ."""
     if not isinstance(entries, Mapping):
         raise InputError("solvers", got=type(entries).__name__, expected="a dictionary of solvers by name")
@@ -30,19 +30,18 @@ def expand_solvers(entries: Mapping[str, Entry | Sequence[Entry]], start: Start)
         if not isinstance(name, str):
             raise InputError("solvers", got=f"the name {name!r}", expected="names as text")
         if isinstance(entry, list | tuple) and entry and not hasattr(entry, "update"):  # Optax's rules are tuples.
-            solvers = [_as_solver(name, candidate, start) for candidate in entry]
+            solvers = [_as_solver(name, candidate, get_parameters) for candidate in entry]
             grids[name] = {f"{name}, {label}": s for label, s in zip(_label_distinctly(solvers), solvers, strict=True)}
         else:
-            grids[name] = {name: _as_solver(name, entry, start)}
+            grids[name] = {name: _as_solver(name, entry, get_parameters)}
     return grids
 
 
-def _as_solver(name: str, entry: object, start: Start) -> Solver:
+def _as_solver(name: str, entry: object, get_parameters: Callable[[], Parameters]) -> Solver:
     if isinstance(entry, Solver):
         return entry
     if is_torch_factory(entry):
-        x, _ = inputs.split_parameters(start.x0)
-        return TorchSolver(entry, HostParameters(x, start.original, None).in_order)
+        return TorchSolver(entry, get_parameters())
     expected = (
         "a fallline solver; wrap Optax ones in optimizer(...), "
         "and give those of PyTorch as functools.partial(torch.optim.Adam, lr=...)"

@@ -1,49 +1,47 @@
-"""An optimizer of `torch.optim` in a race.
-
-It may keep its state anywhere, so its steps run in Python. Its gradients come from the oracles that the other solvers
-call, with the same keys, so that all see the same batches and dropout.
-"""
+"""The optimizers of PyTorch in a race, and those of Optax that join them in one plain training loop."""
 
 from __future__ import annotations
 
-import functools
+import contextlib
+import dataclasses
 import inspect
+import math
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, ClassVar, NamedTuple, TypeGuard, cast
+from collections.abc import Callable, Generator, Mapping, Sequence
+from typing import TYPE_CHECKING, ClassVar, NamedTuple, TypeGuard
 
 import equinox as eqx
 import jax
 import numpy as np
+import optax
 from jaxtyping import Array, PyTree
 
-from ..core.algorithms.solver import ONE_GRADIENT_CALL, ONE_MINIBATCH_CALL, Solver, State
-from ..core.compilation._bounded_jit import BoundedCacheJit
-from ..core.errors import InputError, summarize_error
+from ..core.algorithms import optimizer as optax_solvers
+from ..core.algorithms.solver import Solver, State
+from ..core.errors import InputError, join_first_names, summarize_error
 from ..core.models.tensors import Tensor, import_torch
-from ..core.objectives.model_state import has_running_statistics
+from ..core.models.torch_state import preserving_random_state
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
-from ..core.results.result import warn_if_diverged
 from ..core.results.solution import Solution
 from ..core.results.status import NO_STOPPING_RULE, Ending, Status
 from ..core.running.progress import compile_clock
-from ..core.running.setup import RunSetup
-from ..core.running.stopping import RunObservation
-from ..core.tracing.program import StaticPart
-from ._race_parameters import HostParameters
-from ._race_start import Start, seeding_torch
+from ._race_models import ModelInJax, ModelInTorch, Parameters
+from ._race_records import FinishedRun, Recorder, Reporter, to_columns, using_copies
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer  # pyright: ignore[reportMissingImports]
     from torch.optim.lr_scheduler import LRScheduler  # pyright: ignore[reportMissingImports]
 
-TorchFactory = Callable[[list[Tensor]], "Optimizer | LRScheduler | Sequence[Optimizer | LRScheduler]"]
-Reporter = Callable[[int, Mapping[str, PyTree]], bool]  # shows a step and its measures; true ends the run
+TorchFactory = Callable[[Parameters], "Optimizer | LRScheduler | Sequence[Optimizer | LRScheduler]"]
 
 # A scheduler overwrites a group's rate, and keeps the user's in the first of these that it has.
 _SCHEDULED_RATE_NAMES = ("max_lr", "initial_lr")
+
+_REPORT_SECONDS = 0.05  # between two checks for Ctrl-C
+_MAX_NAMES_SHOWN = 3  # in a warning
+_HVP_MINIBATCHES = 2  # the cost of a Hessian-vector product on a minibatch, as for Optax's optimizers
 
 
 def is_torch_factory(entry: object) -> TypeGuard[TorchFactory]:
@@ -59,21 +57,23 @@ class TorchSolver(Solver):
     factory: TorchFactory = eqx.field(static=True)
     settings: dict[str, object] = eqx.field(static=True)
 
-    def __init__(self, factory: TorchFactory, parameters: list[Tensor]):
+    def __init__(self, factory: TorchFactory, parameters: Parameters):
         """Try the factory on `parameters` like those of the runs, and read its settings, which label a grid."""
         self.factory = factory
         self.settings = {}
-        with seeding_torch(jax.random.key(0)):
+        with preserving_random_state(0):
             optimizers, _ = self.make(parameters)
         groups = [group for optimizer in optimizers for group in optimizer.param_groups if group["params"]]
         self.settings = {f"group {index}": _read_settings(group) for index, group in enumerate(groups)}
 
-    def make(self, parameters: list[Tensor]) -> tuple[list[Optimizer], list[LRScheduler]]:
+    def make(self, parameters: Parameters) -> tuple[list[Optimizer], list[LRScheduler]]:
         """Make the optimizers of these parameters, and their schedulers."""
         optim = import_torch().optim
         expected = "a fallline solver, or a function from parameters to optimizers of PyTorch or to their schedulers"
         try:
-            parts = jax.tree.leaves(self.factory(list(parameters)), is_leaf=lambda part: part is None)
+            parts = jax.tree.leaves(
+                self.factory(Parameters(parameters.named_parameters())), is_leaf=lambda part: part is None
+            )
         except Exception as error:
             raise InputError("solvers", f"a function that fails with {summarize_error(error)}", expected) from error
 
@@ -103,33 +103,74 @@ def _read_settings(group: Mapping[str, object]) -> dict[str, object]:
     return settings | {"lr": scheduled_rates[0]} if scheduled_rates else settings
 
 
-class _Evaluation(NamedTuple):
-    """The `loss` at the point `x`, and the `gradients` of the parameters in their order."""
+@dataclasses.dataclass(frozen=True)
+class _OptaxFactory:
+    """Makes a solver's transformation from its floats. The solvers of a grid have equal ones, and so compile once."""
 
-    x: PyTree
-    loss: Array
+    factory: Callable[..., optax.GradientTransformation]
+    options: Mapping[str, object]
+    float_names: tuple[str, ...]
+
+    def __call__(self, _: float, floats: Sequence[float]) -> optax.GradientTransformation:
+        return self.factory(**dict(zip(self.float_names, floats, strict=True)), **self.options)
+
+
+def wrap_optax(solver: optax_solvers.Optimizer, parameters: Parameters) -> Optimizer:
+    """Return an optimizer of PyTorch that takes the steps of a solver of Optax."""
+    from ..parts.torch_optimizers.optax_optimizer import OptaxOptimizer  # It imports PyTorch.
+
+    shapes = {name: jax.ShapeDtypeStruct(p.shape, np.float32) for name, p in parameters.named_parameters()}
+    jax.eval_shape(solver.init_optax_state, shapes)  # It refuses what would silently take other steps.
+    numbers = {name: np.asarray(number).item() for name, number in solver.numbers.items()}
+    floats = {name: number for name, number in numbers.items() if isinstance(number, float)}
+    integers = {name: number for name, number in numbers.items() if name not in floats}
+    factory = _OptaxFactory(solver.factory, type(solver.options)(solver.options | integers), tuple(floats))
+    return OptaxOptimizer(parameters.named_parameters(), factory, floats=tuple(floats.values()))
+
+
+class _Evaluation(NamedTuple):
+    """The `gradients` of the parameters where they had the `values`."""
+
+    values: list[Tensor]
     gradients: list[Tensor | None]
 
 
 class TorchRun:
-    """One run of a `TorchSolver` from a `start`, on copies of the parameters on the host."""
+    """One run of a `solver` on a `model`. With `keeps_graph`, the optimizers can differentiate the gradients."""
 
-    def __init__(self, solver: TorchSolver, setup: RunSetup, start: Start):
-        if has_running_statistics(setup.rebuild):
-            expected = "solvers of fallline, since this problem has running statistics"
-            raise InputError("solvers", got="an optimizer of PyTorch", expected=expected)
-        self._setup = setup
-        self._key = cast(Array, setup.settings.key)
-        self._problem_leaves, self._static = StaticPart.split(setup.problem)
-        self._parameters = HostParameters(setup.x, start.original, start.model)
+    def __init__(self, solver: TorchSolver, model: ModelInTorch | ModelInJax, recorder: Recorder, *, keeps_graph: bool):
+        self._solver = solver
+        self._model = model
+        self._recorder = recorder
+        self._keeps_graph = keeps_graph
         self._step = 0
-        self._calls = Calls()
-        self._rule_states = [rule.init() for rule in setup.settings.rules]
+        self._num_gradients = 0
+        self._num_products = 0  # with the Hessian
         self._last_evaluation: _Evaluation | None = None
         self._has_called_closure = False  # in the current step
-        with seeding_torch(jax.random.fold_in(self._key, 0)):
-            self._optimizers, self._schedulers = solver.make(self._parameters.in_order)
-        self._set_mode("train")
+        self._unreached = dict(model.parameters.named_parameters())
+        self._history: dict[int, dict[str, float]] = {}  # by step
+        recorder.is_only_record = model.is_random
+
+    @contextlib.contextmanager
+    def _training(self) -> Generator[None]:
+        with self._model.training():
+            self._optimizers, self._schedulers = self._solver.make(self._model.parameters)
+            self._takes_closure = [self._may_get_closure(optimizer) for optimizer in self._optimizers]
+
+            # A point may be asked for twice: by a closure, or on all data by a record and by the next step.
+            may_ask_again = any(map(_may_evaluate_again, self._optimizers)) and any(self._takes_closure)
+            self._remembers = may_ask_again or not self._model.is_random
+            self._set_mode("train")
+            yield
+
+    def _may_get_closure(self, optimizer: Optimizer) -> bool:
+        """Whether `step` gets a closure. Several optimizers share one gradient, unless one cannot do without it."""
+        _, *arguments = inspect.signature(type(optimizer).step).parameters.values()
+        if not arguments:
+            return False
+        is_required = arguments[0].name == "closure" and arguments[0].default is inspect.Parameter.empty
+        return is_required or len(self._optimizers) == 1
 
     def _set_mode(self, mode: str) -> None:
         """Call "train" or "eval" of the optimizers that train at one point and evaluate at another."""
@@ -137,33 +178,41 @@ class TorchRun:
             if hasattr(optimizer, "train") and hasattr(optimizer, "eval"):
                 getattr(optimizer, mode)()
 
-    def _read_point(self) -> PyTree:
-        """Return the point that the optimizers offer for evaluation."""
-        training_point = self._parameters.read()
-        self._set_mode("eval")
-        point = self._parameters.read()
-        self._set_mode("train")
-        self._parameters.write(training_point)  # The way back has rounding errors, so records would change the run.
-        return point
+    @property
+    def _calls(self) -> Calls:
+        if self._model.is_random:
+            return Calls(minibatch=self._num_gradients + _HVP_MINIBATCHES * self._num_products)
+        return Calls(gradient=self._num_gradients, hvp=self._num_products)
+
+    @property
+    def _spent(self) -> float:
+        """The cost of `_calls`, which are too slow to build in each step."""
+        prices = self._recorder.terms.prices
+        if self._model.is_random:
+            return prices["minibatch"] * (self._num_gradients + _HVP_MINIBATCHES * self._num_products)
+        return prices["gradient"] * self._num_gradients + prices["hvp"] * self._num_products
 
     def _is_at_last_evaluation(self) -> bool:
-        last = self._last_evaluation
-        return last is not None and jax.tree.all(jax.tree.map(np.array_equal, self._parameters.read(), last.x))
-
-    def _evaluate(self) -> _Evaluation:
-        """Evaluate the current point. Asking again for the same point and batch costs nothing."""
-        if self._last_evaluation is None or not self._is_at_last_evaluation():
-            x = self._parameters.read()
-            self._parameters.forget_backward_passes()
-            loss, gradient = _evaluate(self._problem_leaves, x, self._key, self._step, static=self._static)
-            gradients = self._parameters.as_autograd_gives(jax.block_until_ready(gradient))
-            self._last_evaluation = _Evaluation(x, loss, gradients)
-            self._calls += ONE_MINIBATCH_CALL if self._setup.problem.random else ONE_GRADIENT_CALL
-        return self._last_evaluation
+        if self._last_evaluation is None:
+            return False
+        with self._recorder.timing(-1):
+            return all(map(import_torch().equal, self._model.parameters, self._last_evaluation.values))
 
     def _set_gradients(self) -> None:
-        for parameter, gradient in zip(self._parameters.in_order, self._evaluate().gradients, strict=True):
-            parameter.grad = None if gradient is None else gradient.clone()
+        """Evaluate the current point. Asking again for the same point and batch costs nothing."""
+        parameters = self._model.parameters
+        if self._last_evaluation is not None and self._is_at_last_evaluation():
+            for parameter, gradient in zip(parameters, _clone(self._last_evaluation.gradients), strict=True):
+                parameter.grad = gradient
+            return
+
+        self._loss = self._model.compute_gradients(keeps_graph=self._keeps_graph)
+        self._num_gradients += 1
+        self._unreached = {name: parameter for name, parameter in self._unreached.items() if parameter.grad is None}
+        if self._remembers:
+            with self._recorder.timing(-1), import_torch().enable_grad():
+                values = [parameter.detach().clone() for parameter in parameters]
+                self._last_evaluation = _Evaluation(values, _clone([parameter.grad for parameter in parameters]))
 
     def _closure(self) -> Tensor:
         """Set the gradients and return the loss.
@@ -172,116 +221,156 @@ class TorchRun:
         must keep what has been done since, such as a clipping before the step of a base class.
         """
         caller = sys._getframe(1).f_globals.get("__name__", "")  # pyright: ignore[reportPrivateUsage]
-        needs_no_closure = caller.startswith("torch.optim.") and caller != "torch.optim.lbfgs"
-        has_gradients = any(p.grad is not None and p.grad.any() for p in self._parameters.in_order)
-        is_first_request = has_gradients and not self._has_called_closure
+        is_first_request = not self._has_called_closure
         self._has_called_closure = True
-        if not (is_first_request and (needs_no_closure or self._is_at_last_evaluation())):
+        if is_first_request and _calls_closure_once(caller):
+            return self._loss
+        with self._recorder.timing(-1):
+            has_gradients = any(p.grad is not None and p.grad.any() for p in self._model.parameters)
+        if not (is_first_request and has_gradients and self._is_at_last_evaluation()):
             self._set_gradients()
-        return import_torch().tensor(np.asarray(cast(_Evaluation, self._last_evaluation).loss))
+        return self._loss
 
-    def _takes_closure(self, optimizer: Optimizer) -> bool:
-        """Whether `step` gets a closure. Several optimizers share one gradient, unless one cannot do without it."""
-        _, *arguments = inspect.signature(type(optimizer).step).parameters.values()
-        if not arguments:
-            return False
-        is_required = arguments[0].name == "closure" and arguments[0].default is inspect.Parameter.empty
-        return is_required or len(self._optimizers) == 1
-
-    def _take_step(self) -> None:
+    def _take_step(self) -> bool:
+        """Take one step, and return True. Return False if its loss and gradient are not finite."""
         self._step += 1
-        if self._setup.problem.random:
+        self._model.begin_step(self._step)
+        if self._model.is_random:
             self._last_evaluation = None
         self._set_gradients()
         first_evaluation = self._last_evaluation
+        gradients = [parameter.grad for parameter in self._model.parameters if parameter.grad is not None]
+
+        # A batch whose labels are all ignored has the loss NaN, but does no harm.
+        if not math.isfinite(self._loss.item()) and not all(g.to_dense().isfinite().all() for g in gradients):
+            return False
+
+        # A product with the Hessian is a backward pass through the gradients.
+        passes = [0] * len(gradients)
+        if self._keeps_graph:
+            for index, gradient in enumerate(gradients):
+                if gradient.requires_grad:
+                    gradient.register_hook(lambda _, index=index: passes.__setitem__(index, passes[index] + 1))
 
         self._has_called_closure = False
-        for optimizer in self._optimizers:
-            optimizer.step(*([self._closure] if self._takes_closure(optimizer) else []))
+        for optimizer, takes_closure in zip(self._optimizers, self._takes_closure, strict=True):
+            optimizer.step(*([self._closure] if takes_closure else []))
         for scheduler in self._schedulers:
             scheduler.step()
+        self._num_products += max(passes, default=0)
 
         # A plain loop also pays for a step that does not move. If it were free, the budget would never end the run.
         if self._last_evaluation is first_evaluation and self._is_at_last_evaluation():
             self._last_evaluation = None
+        if not self._model.is_random:
+            self._set_gradients()  # The other solvers also pay for the gradient at a point before it counts.
+        return True
 
-    def _measure(self, x: PyTree) -> dict[str, np.ndarray]:
-        if not self._setup.problem.random:
-            self._evaluate()  # The other solvers also pay for the gradient at a point before it counts.
-        return jax.tree.map(np.asarray, _measure(self._problem_leaves, x, static=self._static))
+    def rehearse(self) -> None:
+        """Take a step, which raises the errors of a run, and pays for what PyTorch and JAX do only once."""
+        with self._training():
+            self._take_step()
 
-    def _observe(self, measures: dict[str, np.ndarray], seconds: PyTree) -> RunObservation:
-        problem = self._setup.problem
-        return RunObservation(measures, problem.lower_bound, self._calls, self._calls, problem.prices, seconds)
+    def _record(self, *, is_due: bool, is_last: bool) -> bool:
+        """Measure the point that the optimizers offer for evaluation, and return whether it is finite.
 
-    def _is_over_budget(self) -> bool:
-        return any(rule(self._observe({}, 0.0), ())[0] for rule in self._setup.settings.rules if rule.counts_calls)
+        The way back from that point has rounding errors, so it is visited with copies of the weights.
+        """
+        needs = {name for rule in self._recorder.terms.rules for name in rule.needs}
+        is_exact = is_last or not needs.isdisjoint({"value", "gradient_norm"})
+        with using_copies(self._model.holder):
+            self._set_mode("eval")
+            x = self._model.read()
+            with using_copies(self._model.holder):  # Batch normalization would learn from these passes.
+                measures = self._model.measure(is_exact=is_exact, with_gradient="gradient_norm" in needs)
+            is_finite = all(map(math.isfinite, measures.values()))
+            if is_finite or not self._history:
+                self._x = x
+                self._measures = measures
+                counts = {f"calls.{oracle}": int(count) for oracle, count in self._calls.counts.items()}
+                self._history[self._step] = {"step": self._step, **measures, **counts}
+                if is_due:
+                    self._recorder.add(self._step, self._calls, measures, self._model.get_point)
+            self._set_mode("train")
+        return is_finite
 
-    def _find_met_rule(self, measures: dict[str, np.ndarray], seconds: float) -> int:
-        for index, rule in enumerate(self._setup.settings.rules):
-            is_met, self._rule_states[index] = rule(self._observe(measures, seconds), self._rule_states[index])
-            if is_met:
-                return index
-        return NO_STOPPING_RULE
+    def _train(self, report: Reporter) -> tuple[Ending, int]:
+        """Take steps until the run ends. Return how it has ended, and the index of the rule that was met."""
+        recorder = self._recorder
+        terms = recorder.terms
+        is_random = self._model.is_random
+        diverged = Ending.DIVERGED, NO_STOPPING_RULE
+        if not is_random:
+            with recorder.timing():
+                self._set_gradients()
+        if not self._record(is_due=True, is_last=False):
+            return diverged
+        ending, rule_index = recorder.find_ending(self._calls, self._measures)
+        counts_calls = any(rule.counts_calls for rule in terms.rules[:-1])
+        budget = terms.rules[-1].cost  # pyright: ignore[reportAttributeAccessIssue]
+        next_report = time.perf_counter()
 
-    def run(self, report: Reporter) -> Solution:
-        """Take steps until the run ends. A divergence returns the last record's point."""
-        setup = self._setup
-        start_time = time.perf_counter()
+        while ending is Ending.RUNNING and self._step < terms.steps:
+            with recorder.timing():
+                if not self._take_step():
+                    return diverged
+
+            is_interrupted = False
+            if time.perf_counter() >= next_report:
+                is_interrupted = report(self._step, self._measures)
+                next_report = time.perf_counter() + _REPORT_SECONDS
+            is_last = self._step == terms.steps or self._spent >= budget
+            is_last = is_last or (counts_calls and recorder.find_ending(self._calls, None)[0] is not Ending.RUNNING)
+            is_due = recorder.is_due(self._step, self._spent) or is_last or is_interrupted
+            if is_random and not is_due:
+                continue
+
+            if not self._record(is_due=is_due, is_last=is_last):
+                return diverged
+            ending, rule_index = recorder.find_ending(self._calls, self._measures)
+            if ending is Ending.RUNNING and is_interrupted and not is_last:
+                return Ending.INTERRUPTED, NO_STOPPING_RULE
+            if ending is not Ending.RUNNING and not is_last and not self._record(is_due=True, is_last=True):
+                return diverged
+        return (Ending.STEP_LIMIT if ending is Ending.RUNNING else ending), rule_index
+
+    def run(self, report: Reporter) -> FinishedRun:
+        """Return the run. Its state has the arrays of the last record's point."""
         compile_seconds_before = compile_clock.seconds
-        x = self._read_point()
-        measures = self._measure(x)
-        records = [self._make_record(measures)]
-        rule_index = self._find_met_rule(measures, 0.0)
-        ending = Ending.STEP_LIMIT
+        with self._training():
+            ending, rule_index = self._train(report)
+        compile_seconds = compile_clock.seconds - compile_seconds_before
 
-        with seeding_torch(jax.random.fold_in(self._key, 1)):
-            while rule_index == NO_STOPPING_RULE and self._step < setup.steps:
-                self._take_step()
-                is_interrupted = report(self._step, measures)
-                is_last = is_interrupted or self._step == setup.steps or self._is_over_budget()
-                if self._step % setup.settings.every and not is_last:
-                    continue
-                trial = self._read_point()
-                trial_measures = self._measure(trial)
-                if not np.isfinite(list(trial_measures.values())).all():
-                    ending = Ending.DIVERGED
-                    break
-                x, measures = trial, trial_measures
-                records.append(self._make_record(measures))
-                if is_interrupted:
-                    ending = Ending.INTERRUPTED
-                    break
-                rule_index = self._find_met_rule(measures, time.perf_counter() - start_time)
-
-        if rule_index != NO_STOPPING_RULE:
-            ending = Ending.CONVERGED if setup.settings.rules[rule_index].converges else Ending.BUDGET
+        warnings = self._model.warnings
+        if self._unreached and self._num_gradients:
+            names = join_first_names(list(self._unreached), _MAX_NAMES_SHOWN)
+            warnings += (f"autograd gives no gradient for {names}; freeze them if they are not meant to be trained",)
         steps = np.int32(self._step)
+        descriptions = tuple(rule.describe() for rule in self._recorder.terms.rules)
         name = " and ".join(type(optimizer).__name__ for optimizer in self._optimizers)
-        status = Status(np.int32(ending), steps, np.int32(rule_index), setup.rule_descriptions, name)
-        warn_if_diverged(status)
-        return Solution(
-            x=setup.rebuild(x),
-            measures=measures,
-            status=status,
+        solution = Solution(
+            x=None,
+            measures={name: np.asarray(value) for name, value in self._measures.items()},
+            status=Status(np.int32(ending), steps, np.int32(rule_index), descriptions, name),
             steps=steps,
-            history={name: np.array([record[name] for record in records]) for name in records[0]},
+            history=to_columns(list(self._history.values())),
             calls=self._calls,
-            seconds=time.perf_counter() - start_time,
-            compile_seconds=compile_clock.seconds - compile_seconds_before,
-            state=State(x, self._calls),
+            seconds=self._recorder.seconds + compile_seconds,
+            compile_seconds=compile_seconds,
+            state=State(self._x, self._calls),
+            warnings=warnings,
         )
-
-    def _make_record(self, measures: dict[str, np.ndarray]) -> dict[str, object]:
-        return {"step": self._step, **measures, **{f"calls.{name}": n for name, n in self._calls.counts.items()}}
+        return FinishedRun(solution, to_columns(self._recorder.rows))
 
 
-@functools.partial(BoundedCacheJit, static=("static",))
-def _evaluate(leaves: list[PyTree], x: PyTree, key: Array, step: int, *, static: StaticPart) -> tuple[Array, PyTree]:
-    problem = static.join(leaves)
-    return problem.minibatch(x, jax.random.fold_in(key, step)) if problem.random else problem.value_and_gradient(x)
+def _clone(gradients: list[Tensor | None]) -> list[Tensor | None]:
+    return [None if gradient is None else gradient.clone() for gradient in gradients]
 
 
-@functools.partial(BoundedCacheJit, static=("static",))
-def _measure(leaves: list[PyTree], x: PyTree, *, static: StaticPart) -> dict[str, Array]:
-    return static.join(leaves).measure(x)
+def _calls_closure_once(module_name: str) -> bool:
+    """Whether the optimizers of a Python module are known to ask only for the gradients at the start of a step."""
+    return module_name.startswith(("torch.optim.", "fallline.")) and module_name != "torch.optim.lbfgs"
+
+
+def _may_evaluate_again(optimizer: Optimizer) -> bool:
+    return not _calls_closure_once(inspect.unwrap(type(optimizer).step).__module__)

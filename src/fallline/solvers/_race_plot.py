@@ -1,4 +1,4 @@
-"""The plot of a race, for `Race.plot` and for reports."""
+"""The plots of a race, for `Race.plot` and for reports."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from ..core.results._plots import (
     open_figure,
     suits_log_axis,
 )
+from ._race_curves import RunCurves, align_runs, compute_standard_error
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -25,6 +26,11 @@ if TYPE_CHECKING:
 _LINE_STYLES = ("-", "--", "-.")  # take turns once the colors are used up
 _RACE_POINTS = 300  # of a curve in a race; enough for a smooth line
 _MIN_RELATIVE_VALUE = 1e-16  # values below this fraction of the largest one are rounding errors, and are not shown
+_MIN_LOG_RATIO = 10  # of the largest value to the smallest, from which a loss or the bytes get a logarithmic axis
+_MAX_MARKED_RECORDS = 25  # More markers would hide the line.
+_MARKERS = "os^Dv"  # tell the lines apart in gray print
+
+_AXIS_LABELS = {"cost": "Cost in gradients", "seconds": "Training time (s)", "bytes": "Upload per client (MB)"}
 
 
 class _Row(Protocol):
@@ -44,6 +50,8 @@ class _Race(Protocol):
 
     @property
     def cost(self) -> float: ...
+    @property
+    def judges_end(self) -> bool: ...
     @functools.cached_property
     def curves(self) -> Mapping[str, Sequence[_Curve]]: ...
     def at(self, cost: np.ndarray) -> Mapping[str, np.ndarray]: ...
@@ -51,7 +59,7 @@ class _Race(Protocol):
 
 
 def plot_race(result: _Race, lower_bound: float | None, new_figure: FigureMaker = open_figure) -> Figure:
-    """Plot, for each solver of a race, the lowest objective value so far against the cost.
+    """Plot, for each solver of a race, the value that `Race.at` gives against the cost.
 
     A line shows the median over the random seeds, and a band their range. A dot marks where a solver stopped by itself;
     after it the line is dotted. Values are shown as the excess over `lower_bound`, or else over the lowest value of
@@ -81,7 +89,7 @@ def plot_race(result: _Race, lower_bound: float | None, new_figure: FigureMaker 
 
     baseline_name = "the lowest of all" if lower_bound is None else "lower bound"
     axes.set_xlabel("cost of the oracle calls, in gradients")
-    axes.set_ylabel(f"lowest value so far − {baseline_name}")
+    axes.set_ylabel(f"{'value' if result.judges_end else 'lowest value so far'} − {baseline_name}")
     add_grid(axes)
     axes.legend(frameon=False)
     return figure
@@ -138,3 +146,51 @@ def _choose_costs(result: _Race) -> np.ndarray:
     even = np.linspace(0, len(costs) - 1, _RACE_POINTS)
     geometric = np.geomspace(1, len(costs) - 1, _RACE_POINTS)
     return costs[np.unique(np.concatenate([even, geometric]).astype(int))]
+
+
+def plot_metric(runs: Sequence[RunCurves], metric: str, axis: str, label: str, *, is_loss: bool) -> Figure:
+    """Plot each solver's mean of a metric over the keys, in a band of one standard error, in a paper's column.
+
+    A line ends with the shortest of its runs, and with a cross if one has diverged.
+    """
+    from matplotlib.ticker import FuncFormatter, MaxNLocator
+
+    figure = open_figure(4.8, 3.3)
+    axes = figure.subplots()
+    by_solver = {run.solver: [other for other in runs if other.solver == run.solver] for run in runs}
+    has_one_solver_each = len({run.method for run in runs}) == len(by_solver)
+    for index, (solver, solver_runs) in enumerate(by_solver.items()):
+        positions, values = align_runs(solver_runs, metric, axis)
+        positions = positions / 1e6 if axis == "bytes" else positions
+        values = mask_diverged(values)
+        mean = values.mean(axis=0)
+        error = compute_standard_error(values)
+
+        color = LINE_COLORS[index % len(LINE_COLORS)]
+        style = _LINE_STYLES[index // len(LINE_COLORS) % len(_LINE_STYLES)]
+        marker = _MARKERS[index % len(_MARKERS)] if len(positions) <= _MAX_MARKED_RECORDS else ""
+        name = escape_math_text(solver_runs[0].method if has_one_solver_each else solver)
+        axes.plot(positions, mean, linestyle=style, marker=marker, markersize=3.5, color=color, label=name)
+        axes.fill_between(positions, mean - error, mean + error, color=color, alpha=0.2, linewidth=0)
+        if any(run.has_diverged for run in solver_runs):
+            axes.plot(positions[-1], mean[-1], "x", markersize=9, color=color)
+
+    drawn = np.concatenate([line.get_xydata() for line in axes.get_lines()])
+    drawn_values = drawn[np.isfinite(drawn[:, 1]), 1]
+    if is_loss and len(drawn_values) and 0 < _MIN_LOG_RATIO * drawn_values.min() < drawn_values.max():
+        axes.set_yscale("log")
+    ends = [run.columns[axis][-1] for run in runs]
+    if axis == "bytes" and 0 < _MIN_LOG_RATIO / 2 * min(ends) < max(ends):
+        axes.set_xscale("log", nonpositive="mask")
+        axes.xaxis.set_major_formatter(FuncFormatter(lambda number, _: f"{number:g}"))
+    elif axis in ("steps", "rounds", "epochs"):
+        axes.xaxis.set_major_locator(MaxNLocator("auto", integer=True, steps=[1, 2, 5, 10]))
+
+    axes.set_xlabel(_AXIS_LABELS.get(axis, axis.capitalize()))
+    axes.set_ylabel(escape_math_text(label[:1].upper() + label[1:] if label.islower() else label))
+    add_grid(axes)
+
+    # Matplotlib would leave out a name that begins with an underscore.
+    lines = [line for line in axes.get_lines() if line.get_marker() != "x"]
+    axes.legend(lines, [str(line.get_label()) for line in lines], frameon=False, fontsize="small")
+    return figure

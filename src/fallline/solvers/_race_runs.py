@@ -1,193 +1,293 @@
-"""The runs of a race: each solver with each key, until it has spent the budget."""
+"""One run of a race: a solver with a key, in the plain loop of PyTorch or else in the compiled loop."""
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
 import functools
-import itertools
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from typing import ClassVar, NamedTuple
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
-from numpy.typing import ArrayLike
 
-from ..core.algorithms.solver import Solver, State
+from ..core.algorithms.optimizer import Optimizer
+from ..core.algorithms.solver import Solver, State, get_algorithm_ids
 from ..core.arrays import inputs
-from ..core.errors import InputError
-from ..core.models.tensors import is_torch_module, without_tensors
-from ..core.models.torch_state import preserving_module
-from ..core.results.calls import complete_oracle_costs
-from ..core.results.records import format_metrics
+from ..core.errors import InputError, check_count, summarize_error
+from ..core.models.tensors import is_torch_module
+from ..core.objectives.host_calls import reraising_callback_errors
+from ..core.objectives.problem import FiniteSum, Problem
+from ..core.objectives.stream import Stream
+from ..core.results.calls import Calls, complete_oracle_costs
+from ..core.results.result import suppress_divergence_warnings
 from ..core.results.solution import Solution
-from ..core.results.status import Ending
-from ..core.running import loop
-from ..core.running.chunk import state_has_metrics
-from ..core.running.progress import ProgressBar
-from ..core.running.setup import RunSetup, prepare_run, state_shapes
+from ..core.running.setup import RunSetup, parse_stopping_rules, prepare_run, state_shapes
 from ..core.running.stopping import OwnBudget, StoppingRule
-from ..core.running.sweep import evaluate_user_metrics, minibatch_fraction
-from ._race_optimizer import Reporter, TorchRun, TorchSolver
-from ._race_start import Start
+from ..core.running.sweep import minibatch_fraction
+from ._race_batches import Batches
+from ._race_compiled import CompiledRun, choose_record_interval, rebuild_point
+from ._race_folder import PackedRun, pack_run, unpack_run
+from ._race_grids import Entry, expand_solvers
+from ._race_models import ModelInJax, ModelInTorch, Parameters
+from ._race_optimizer import TorchRun, TorchSolver, wrap_optax
+from ._race_records import FinishedRun, Metric, Recorder, Reporter, Terms, evaluate_metrics
+from ._race_start import Start, convert_start, find_torch_problem, has_torch_parts
 
-Metric = Callable[[PyTree], ArrayLike]
+_BUDGET_ROUNDING = 3e-7  # Without it, the fractions of an epoch could add up to just below 1 in float32.
 
-_MIN_RECORDS = 20  # of a run over minibatches, if that is more than one for each pass over the data
-_MAX_RECORDS_PER_PASS = 2  # Each record is a pass over the data too.
-_MAX_CHEAP_ENTRIES = 10_000  # of data in JAX, over which a pass takes microseconds
+_torch_generator_lock = threading.RLock()  # Threads would share the global generator, so their runs take turns.
+
+
+class Task(NamedTuple):
+    """The run of the solver `name` with the key and the initial point of this index."""
+
+    name: str
+    key_index: int
+
+
+class RaceArguments(NamedTuple):
+    """The arguments of `race` that decide its runs, with an initial point for each key."""
+
+    problem: Problem | Callable[..., PyTree]
+    points: Sequence[PyTree]
+    keys: Sequence[Array]
+    solvers: Mapping[str, Entry | Sequence[Entry]]
+    args: tuple
+    has_aux: bool
+    cost: float
+    weights: Mapping[str, float]
+    steps: int
+    stop: StoppingRule | None
+    metrics: Mapping[str, Metric]
 
 
 class RaceRunner:
-    """Runs solvers from `starts` with the `keys` of the same indices. The other arguments are those of `race`."""
+    """Takes the runs of a race. `grids` has the solvers of each entry by name, and `solvers` has all of them."""
 
-    def __init__(
-        self,
-        solvers: Mapping[str, Solver],
-        starts: Sequence[Start],
-        keys: Sequence[Array],
-        cost: float,
-        weights: Mapping[str, float],
-        steps: int,
-        stop: StoppingRule | None,
-        bar: ProgressBar,
-    ):
-        """Prepare all solvers before the first one runs, so that bad arguments raise before anything is compiled."""
-        for name, solver in solvers.items():
-            looks_inside = getattr(solver, "needs_layers", False) or getattr(solver, "needs_input_gradients", False)
-            if looks_inside and is_torch_module(starts[0].original):
-                got = "a method that needs the layers of a PyTorch module, or the gradients of its inputs"
-                raise InputError(f"solvers[{name!r}]", got, expected="another method; `federated.train` runs this one")
+    def __init__(self, arguments: RaceArguments):
+        """Prepare all solvers before the first one runs, so that no run is lost to a bad argument."""
+        self.arguments = arguments
+        self._starts: dict[int, Start] = {}  # These two go by the identity of the initial point.
+        self._initial_metrics: dict[int, dict[str, float]] = {}
+        self._setups: dict[str, RunSetup] = {}
+        self._torch_solvers: dict[str, tuple[TorchSolver, bool]] = {}  # with whether their gradients keep a graph
+        self._states: dict[str, State] = {}  # of the compiled solvers, with shapes in the place of arrays
+        self._get_template = functools.lru_cache(1)(self._open_model)  # A model that is never trained.
+        check_count("steps", arguments.steps, 0)
 
-        self._solvers = solvers
-        self._starts = starts
-        self._keys = keys
-        self._steps = steps
-        self._bar = bar
-        self._finished_count = 0
-        self._setups = {name: self._prepare(solver, 0, stop, None) for name, solver in solvers.items()}
-        self._states = {name: state_shapes(setup) for name, setup in self._setups.items()}
-        for name, solver in solvers.items():
-            if isinstance(solver, TorchSolver):
-                TorchRun(solver, self._setups[name], starts[0])
-
-        first_setup = next(iter(self._setups.values()))
-        self.initial_point = starts[0].export(first_setup.rebuild(first_setup.x))
-        self.measures = first_setup.problem.measures
-        self.batch_fraction = minibatch_fraction(first_setup.problem)
-        self.weights = complete_oracle_costs(weights, first_setup.problem.prices)
-        self._budget = OwnBudget(cost, oracle_prices(self.weights, self.batch_fraction))
-        self._stop = self._budget if stop is None else stop | self._budget
-
-    def _prepare(self, solver: Solver, key_index: int, stop: StoppingRule | None, every: int | None) -> RunSetup:
-        _, problem, x0, args, has_aux, *_ = self._starts[key_index]
-        record = getattr(problem, "measures", None) if solver.is_private else None  # A race compares exact values.
-        return prepare_run(problem, x0, solver, args, has_aux, self._steps, stop, self._keys[key_index], record, every)
-
-    def run_all(
-        self, names: Iterable[str], key_indices: range, must_end: Callable[[], bool]
-    ) -> tuple[dict[str, tuple[Solution, ...]], bool]:
-        """Run these solvers with these keys. Return each solver's runs, and whether `must_end()` has cut them short.
-
-        All solvers run with one key before the next key is used, so that an interrupted race still compares them.
-        """
-        runs: dict[str, list[Solution]] = {}
-        schedule = list(itertools.product(key_indices, names))
-        ended_early = False
-
-        def report(label: str, step: int, measures: Mapping[str, PyTree]) -> bool:
-            self._bar.update(self._finished_count, f"{label}: step {step}, {format_metrics(measures)}")
-            return must_end()
-
-        for key_index, name in schedule:
-            solver_runs = runs.setdefault(name, [])
-
-            # Without randomness, a run from the same start would repeat the first one, which is reused.
-            is_deterministic = not self._setups[name].plan.needs_key
-            if solver_runs and is_deterministic and _are_equal(self._starts[key_index], self._starts[key_indices[0]]):
-                run = solver_runs[0]
+        x0 = arguments.points[0]
+        torch_problem = find_torch_problem(arguments.problem, x0, arguments.args, arguments.has_aux)
+        self._batches = None if torch_problem is None else Batches(torch_problem, x0, arguments.steps)
+        with self._keep_precision():
+            self.grids = expand_solvers(arguments.solvers, lambda: self._parameters)
+            self.solvers = {name: solver for grid in self.grids.values() for name, solver in grid.items()}
+            if self._batches is None:
+                problem = self._prepare(next(iter(self.solvers.values())), 0).problem
+                self.is_random = problem.random
+                self.batch_fraction = minibatch_fraction(problem)
             else:
-                label = f"{name}, key {len(solver_runs) + 1} of {len(key_indices)}"
-                run = self._run(name, key_index, functools.partial(report, label))
-                start = self._starts[key_index]
-                run = dataclasses.replace(run, x=start.export(run.x), warnings=run.warnings + start.collect_warnings())
-            solver_runs.append(run)
-            self._finished_count += 1
+                problem = self._batches.problem
+                self.is_random = self._batches.is_random
+                self.batch_fraction = 1 / self._batches.per_epoch
+                inputs.check_finite("data", problem.data if isinstance(problem, FiniteSum) else None)
+            self.measure = problem.measures[0]
+            self.weights = complete_oracle_costs(arguments.weights, problem.prices)
+            self._terms = self._make_terms(problem)
 
-            is_last = (key_index, name) == schedule[-1]
-            ended_early = run.status.ending is Ending.INTERRUPTED or (not is_last and must_end())
-            if ended_early:
-                break
-        return {name: tuple(solver_runs) for name, solver_runs in runs.items()}, ended_early
+            for name in self.solvers:
+                self._choose_loop(name)
+            self._make_recorder(Task(next(iter(self.solvers)), 0))  # It tries the metrics.
 
-    def _run(self, name: str, key_index: int, report: Reporter) -> Solution:
-        """Run one solver with one key until it has spent the budget, recording its calls."""
-        solver = self._solvers[name]
-        start = self._starts[key_index]
-        state = self._states[name]
-        minibatch_price = self._budget.weights["minibatch"]
-        every = _choose_record_interval(self._setups[name], start, state, self._budget.cost, minibatch_price)
-        if isinstance(solver, TorchSolver):
-            return TorchRun(solver, self._prepare(solver, key_index, self._stop, every), start).run(report)
-        return loop.run(
-            start.problem,
-            start.x0,
-            solver,
-            args=start.args,
-            has_aux=start.has_aux,
-            steps=self._steps,
-            stop=self._stop,
-            key=self._keys[key_index],
-            record=(*self.measures, *(f"calls.{oracle}" for oracle in state.calls.counts)),
-            every=every,
-            callback=lambda progress: report(progress.step, progress.measures),
-            progress=False,
+    def _make_terms(self, problem: Problem) -> Terms:
+        arguments = self.arguments
+        prices = oracle_prices(self.weights, self.batch_fraction)
+        budget = OwnBudget(arguments.cost * (1 - _BUDGET_ROUNDING * (self.batch_fraction != 1)), prices)
+        self._stop = budget if arguments.stop is None else arguments.stop | budget
+        rules = parse_stopping_rules(self._stop, None, problem.measures, problem.lower_bound, problem.label)
+        return Terms(
+            arguments.cost, arguments.steps, prices, rules, problem.lower_bound, self.batch_fraction, arguments.metrics
         )
 
+    def _keep_precision(self) -> contextlib.AbstractContextManager[object]:
+        """Return a context in which a module of 64 bits keeps them in JAX, whatever JAX is set to."""
+        leaves = jax.tree.leaves(self.arguments.points[0])
+        tensors = [tensor for leaf in leaves for tensor in (leaf.parameters() if is_torch_module(leaf) else [leaf])]
+        has_float64 = any(str(getattr(tensor, "dtype", "")) == "torch.float64" for tensor in tensors)
+        is_in_torch = self._batches is not None or any(map(is_torch_module, leaves))
+        return jax.enable_x64(True) if has_float64 and is_in_torch else contextlib.nullcontext()
 
-def evaluate_metrics(metrics: Mapping[str, Metric], point: PyTree) -> dict[str, float]:
-    """Evaluate the user's metrics at a point, whose PyTorch modules are in evaluation mode meanwhile."""
-    with contextlib.ExitStack() as undo:
-        for module in filter(is_torch_module, jax.tree.leaves(point)):
-            undo.enter_context(preserving_module(module, in_eval_mode=True))
-        detached = {name: lambda x, metric=metric: without_tensors(metric(x)) for name, metric in metrics.items()}
-        return evaluate_user_metrics(detached, point)
+    def _get_start(self, key_index: int) -> Start:
+        arguments = self.arguments
+        point = arguments.points[key_index]
+        if id(point) not in self._starts:
+            self._starts[id(point)] = convert_start(arguments.problem, point, arguments.args, arguments.has_aux)
+        return self._starts[id(point)]
+
+    def _prepare(self, solver: Solver, key_index: int, stop: StoppingRule | None = None, **options: PyTree) -> RunSetup:
+        problem, x0, args, has_aux, *_ = self._get_start(key_index)
+        record = getattr(problem, "measures", None) if solver.is_private else None  # A race compares exact values.
+        options = {"steps": self.arguments.steps, "record": record, "every": None} | options
+        return prepare_run(problem, x0, solver, args, has_aux, stop=stop, key=self.arguments.keys[key_index], **options)
+
+    def _open_model(self, key_index: int) -> ModelInTorch | ModelInJax:
+        """Return a new copy of an initial point, for an optimizer of PyTorch."""
+        point = self.arguments.points[key_index]
+        if self._batches is None:
+            return ModelInJax(self._prepare(_AnyTorchOptimizer(), key_index), point, self._get_start(key_index).export)
+        return ModelInTorch(self._batches, point, self.arguments.keys[key_index])
+
+    @functools.cached_property
+    def _parameters(self) -> Parameters:
+        """Those on which the factories of optimizers are tried."""
+        model = self._get_template(0)
+        if isinstance(model, ModelInTorch):
+            model.check_loss()
+        return model.parameters
+
+    def _choose_loop(self, name: str) -> None:
+        """Let a solver join the loop in PyTorch if it can take a step there, and else prepare its compiled run."""
+        solver = self.solvers[name]
+        is_module = is_torch_module(self.arguments.points[0])
+        if isinstance(solver, TorchSolver):
+            self._torch_solvers[name] = solver, self._needs_graph(solver)
+            return
+
+        reason = "it is no optimizer(...), or the point is not one module"
+        if self._batches is not None and is_module and type(solver) is Optimizer:
+            parameters = self._parameters
+            try:
+                wrapped = TorchSolver(functools.partial(wrap_optax, solver), parameters)
+                self._torch_solvers[name] = wrapped, self._needs_graph(wrapped)
+                return
+            except Exception as error:  # Such as a line search, which needs the loss as a function in JAX.
+                reason = f"its step fails with {summarize_error(error)}"
+        if isinstance(self.arguments.problem, Stream):
+            expected = f"an optimizer of PyTorch or Optax for a Stream, but {reason}; a FiniteSum takes all solvers"
+            raise InputError(f"solvers[{name!r}]", got=solver.name, expected=expected)
+        if is_module and (getattr(solver, "needs_layers", False) or getattr(solver, "needs_input_gradients", False)):
+            got = "a method that needs the layers of a PyTorch module, or the gradients of its inputs"
+            raise InputError(f"solvers[{name!r}]", got, expected="another method; `federated.train` runs this one")
+        self._setups[name] = self._prepare(solver, 0, self._stop)
+        self._states[name] = state_shapes(self._setups[name])
+
+    def _needs_graph(self, solver: TorchSolver) -> bool:
+        """Try a step, and tell whether it works only with gradients that can be differentiated, as for Newton's."""
+
+        def rehearse(keeps_graph: bool) -> bool:
+            recorder = Recorder(self._terms, {}, takes_one_batch=True)
+            TorchRun(solver, self._open_model(0), recorder, keeps_graph=keeps_graph).rehearse()
+            return keeps_graph
+
+        try:
+            return rehearse(False)
+        except (InputError, RuntimeError) as error:
+            with contextlib.suppress(InputError, RuntimeError):
+                return rehearse(True)
+            raise error
+
+    def _make_recorder(self, task: Task, steps: int | None = None) -> Recorder:
+        point = self.arguments.points[task.key_index]
+        if id(point) not in self._initial_metrics and self.arguments.metrics:
+            start = point
+            if self._batches is None:
+                setup = self._prepare(self.solvers[task.name], task.key_index)
+                start = self._get_start(task.key_index).export(setup.rebuild(setup.x))
+            self._initial_metrics[id(point)] = evaluate_metrics(self.arguments.metrics, start)
+        terms = self._terms if steps is None else self._terms._replace(steps=steps)
+        takes_one_batch = self.is_random and isinstance(self.solvers[task.name], TorchSolver | Optimizer)
+        return Recorder(terms, self._initial_metrics.get(id(point), {}), takes_one_batch=takes_one_batch)
+
+    def run(self, task: Task, report: Reporter, steps: int | None = None) -> FinishedRun:
+        """Run one solver with one key until it has spent the budget, or taken these `steps`."""
+        with self._keep_precision(), reraising_callback_errors(), suppress_divergence_warnings():
+            recorder = self._make_recorder(task, steps)
+            solver = self.solvers[task.name]
+            if task.name not in self._torch_solvers:
+                start = self._get_start(task.key_index)
+                setup = self._prepare_compiled(task, recorder.terms.steps)
+                solution, trace = CompiledRun(setup, recorder, start.export).run(report)
+                warnings = solution.warnings + start.collect_warnings()
+                return FinishedRun(dataclasses.replace(solution, warnings=warnings), trace)
+
+            torch_solver, keeps_graph = self._torch_solvers[task.name]
+            model = self._open_model(task.key_index)
+            solution, trace = TorchRun(torch_solver, model, recorder, keeps_graph=keeps_graph).run(report)
+            if torch_solver is not solver:
+                status = dataclasses.replace(
+                    solution.status, solver=solver.name, algorithm_ids=get_algorithm_ids(solver)
+                )
+                solution = dataclasses.replace(solution, status=status)
+            return FinishedRun(solution, trace)
+
+    def _prepare_compiled(self, task: Task, steps: int) -> RunSetup:
+        first_setup = self._setups[task.name]
+        state = self._states[task.name]
+        num_batches = self.arguments.cost / (self._terms.prices["minibatch"] or math.nan)
+        is_in_jax = not self._get_start(task.key_index).is_bridged
+        every = choose_record_interval(first_setup, state, num_batches, is_in_jax=is_in_jax)
+        record = (*first_setup.problem.measures, *(f"calls.{oracle}" for oracle in state.calls.counts))
+        setup = self._prepare(
+            self.solvers[task.name], task.key_index, self._stop, steps=steps, record=record, every=every
+        )
+        return dataclasses.replace(setup, plan=dataclasses.replace(setup.plan, visits_epochs=self.is_random))
+
+    def unpack(self, task: Task, packed: PackedRun) -> FinishedRun:
+        """Rebuild a run that a worker or a file has held."""
+        with self._keep_precision():
+            if task.name in self._setups:
+                return unpack_run(packed, self._states[task.name])
+            return unpack_run(packed, State(self._get_template(task.key_index).read(), Calls()))
+
+    def export(self, task: Task, solution: Solution) -> Solution:
+        """Give a solution its point in the user's form."""
+        with self._keep_precision(), reraising_callback_errors():
+            model = self._get_template(task.key_index) if task.name in self._torch_solvers else None
+            if isinstance(model, ModelInTorch):
+                return dataclasses.replace(solution, x=model.export(solution.state.x))
+            x = solution.x
+            if x is None:
+                setup = self._prepare(self.solvers[task.name], task.key_index)
+                x = rebuild_point(setup, jax.tree.map(jnp.asarray, solution.state.x))
+            return dataclasses.replace(solution, x=self._get_start(task.key_index).export(x))
+
+    def find_equal_task(self, task: Task, first_key_index: int) -> Task:
+        """Return the solver's first task if this one would repeat it, for lack of randomness. Else return this one."""
+        if task.name not in self._setups or self._setups[task.name].plan.needs_key:
+            return task
+        first, second = self._get_start(first_key_index), self._get_start(task.key_index)
+        leaves = [jax.tree.leaves(inputs.split_parameters(start.x0)[0]) for start in (first, second)]
+        is_equal = first.problem is second.problem and all(map(np.array_equal, *leaves))
+        return Task(task.name, first_key_index) if is_equal else task
+
+
+class WorkerTask:
+    """The function of a worker, which prepares the race for itself at its first call."""
+
+    def __init__(self, arguments: RaceArguments):
+        self._arguments = arguments
+        self._runner: RaceRunner | None = None
+
+    def __call__(self, task: Task, check_wanted: Callable[[], None]) -> PackedRun:
+        with _torch_generator_lock if has_torch_parts(self._arguments.points[0]) else contextlib.nullcontext():
+            self._runner = self._runner or RaceRunner(self._arguments)
+            return pack_run(self._runner.run(task, lambda *_: bool(check_wanted())))
+
+
+class _AnyTorchOptimizer(Solver):
+    """Stands for the optimizers of PyTorch while a problem in JAX is prepared for them."""
+
+    random: ClassVar[bool] = True
+
+    @property
+    def name(self) -> str:
+        return "an optimizer of PyTorch"
 
 
 def oracle_prices(weights: Mapping[str, float], minibatch_fraction: float) -> dict[str, float]:
     """Return the cost of one call of each oracle. That of a minibatch is scaled by its fraction of the data."""
     return {**weights, "minibatch": weights["minibatch"] * minibatch_fraction}
-
-
-def _choose_record_interval(setup: RunSetup, start: Start, state: State, cost: float, minibatch_price: float) -> int:
-    """Choose the number of steps between two records of a run with this budget `cost`.
-
-    It is 1 if the solver computes the metrics itself. Otherwise it is that of `minimize`, or less if the budget would
-    end before there are enough records for a curve, as far as these cost at most twice the training.
-    """
-    if state_has_metrics(setup.problem, state):
-        return 1
-    default_interval = int(setup.settings.every)
-    if default_interval == 1 or minibatch_price == 0:
-        return default_interval
-    batches_per_step = getattr(setup.solver, "local_steps", None) or 1  # A step may be a federated round.
-    num_steps = cost / (batches_per_step * minibatch_price)
-    is_in_jax = start.x0 is start.original
-    if is_in_jax and sum(map(np.size, jax.tree.leaves(setup.problem))) <= _MAX_CHEAP_ENTRIES:
-        return max(1, min(default_interval, int(num_steps / _MIN_RECORDS)))
-
-    # The first and the last point are recorded in any case.
-    num_passes = cost / minibatch_price * minibatch_fraction(setup.problem)
-    affordable_intervals = max(1, round(_MAX_RECORDS_PER_PASS * num_passes) - 2)
-    affordable_interval = math.ceil(num_steps / affordable_intervals)
-    return max(affordable_interval, min(default_interval, int(num_steps / _MIN_RECORDS)))
-
-
-def _are_equal(first: Start, second: Start) -> bool:
-    """Return whether two starts have the same problem, and initial points with equal arrays."""
-    if first.problem is not second.problem or first is second:
-        return first is second
-    first_leaves = jax.tree.leaves(inputs.split_parameters(first.x0)[0])
-    second_leaves = jax.tree.leaves(inputs.split_parameters(second.x0)[0])
-    return all(np.array_equal(a, b) for a, b in zip(first_leaves, second_leaves, strict=True))

@@ -1,8 +1,7 @@
-"""The problem and the initial point of a race's runs with one key, converted from PyTorch where necessary."""
+"""The problem and the initial points of a race, which are converted from PyTorch only for a solver that needs it."""
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -11,67 +10,85 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ..core.arrays._keys import numpy_seed_from_key
+from ..core.errors import InputError
 from ..core.models._torch_call import recognize_torch_call
-from ..core.models.tensors import is_torch_module
-from ..core.models.torch_model import TorchModel
+from ..core.models._torch_point import find_first_parameter
+from ..core.models._torch_recognition import computes_in_pytorch
+from ..core.models._torch_row_mean import is_mean_of_rows
+from ..core.models.tensors import is_tensor, is_torch_module
 from ..core.models.torch_state import preserving_random_state
-from ..core.objectives.problem import Problem
+from ..core.objectives._sparse_arguments import with_sparse_tensors
+from ..core.objectives.problem import FiniteSum, Objective, Problem, refuse_group
+from ..core.objectives.stream import Stream
 from ..core.running.sweep import is_start_sampler
 from ._module_problems import bridge_for_solvers
 
 
 class Start(NamedTuple):
-    """The arguments of a run. `export` gives a point the form of `original`, which is the user's initial point.
+    """The arguments of a compiled run. `export` gives a point the user's form.
 
-    `model` computes the gradients of a loss in PyTorch. `collect_warnings` names parameters that a run has missed.
+    `collect_warnings` names parameters that a run has missed.
     """
 
-    original: PyTree
     problem: Problem | Callable[..., PyTree]
     x0: PyTree
     args: tuple = ()
     has_aux: bool = False
     export: Callable[[PyTree], PyTree] = lambda x: x
-    model: TorchModel | None = None
     collect_warnings: Callable[[], tuple[str, ...]] = tuple
+    is_bridged: bool = False
 
 
-def make_starts(
-    problem: Problem | Callable[..., PyTree], x0: PyTree, args: tuple, has_aux: bool, keys: list[Array]
-) -> list[Start]:
-    """Return a start for each key. Each module needs its own problem, which holds its frozen parameters and buffers."""
+def draw_points(x0: PyTree, keys: list[Array]) -> list[PyTree]:
+    """Return the initial point of each key."""
     if is_torch_module(x0) or not is_start_sampler(x0):
-        return [_convert(problem, x0, args, has_aux)] * len(keys)
-    return [_convert(problem, _draw_point(x0, key), args, has_aux) for key in keys]
-
-
-def keep_torch_precision(start: Start) -> contextlib.AbstractContextManager[object]:
-    """Return a context in which tensors of 64 bits keep them, whatever JAX is set to."""
-    has_float64 = start.x0 is not start.original and any(np.result_type(a) == "f8" for a in jax.tree.leaves(start.x0))
-    return jax.enable_x64(True) if has_float64 else contextlib.nullcontext()
-
-
-def seeding_torch(key: Array) -> contextlib.AbstractContextManager[None]:
-    """Return a context in which the key has seeded the global generators. PyTorch's reads only 32 bits of a seed."""
-    return preserving_random_state(int(np.random.SeedSequence(numpy_seed_from_key(key)).generate_state(1)[0]))
+        return [x0] * len(keys)
+    return [_draw_point(x0, key) for key in keys]
 
 
 def _draw_point(draw: Callable[[Array], PyTree], key: Array) -> PyTree:
     """Draw an initial point. Modules take their weights from global generators, so the key must seed these."""
     point = draw(key)
-    if not any(map(is_torch_module, jax.tree.leaves(point))):
+    if not has_torch_parts(point):
         return point
-    with seeding_torch(key):
+    with preserving_random_state(derive_torch_seed(key)):
         return draw(key)
 
 
-def _convert(problem: Problem | Callable[..., PyTree], x0: PyTree, args: tuple, has_aux: bool) -> Start:
+def has_torch_parts(point: PyTree) -> bool:
+    """Tell whether a point holds a module or a tensor."""
+    return any(is_torch_module(leaf) or is_tensor(leaf) for leaf in jax.tree.leaves(point))
+
+
+def derive_torch_seed(key: Array) -> int:
+    """Return a seed of 32 bits, since PyTorch's generator reads no more."""
+    return int(np.random.SeedSequence(numpy_seed_from_key(key)).generate_state(1)[0])
+
+
+def find_torch_problem(
+    problem: Problem | Callable[..., PyTree], x0: PyTree, args: tuple, has_aux: bool
+) -> Objective | FiniteSum | Stream | None:
+    """Return the problem if a plain loop in PyTorch can train on it, and otherwise None."""
+    if isinstance(problem, Stream) and not has_torch_parts(x0):
+        raise InputError("problem", "a Stream for a point in JAX", expected="a FiniteSum, or a point in PyTorch")
+    if not has_torch_parts(x0):
+        return None
+    if not isinstance(problem, Problem):
+        problem = Objective(problem, args, has_aux=has_aux)
+    elif args or has_aux:
+        raise InputError("args", got="args or has_aux", expected=f"neither: {problem.label} has its own data")
+    if type(problem) is Objective and computes_in_pytorch(problem, x0):
+        return with_sparse_tensors(problem, find_first_parameter)
+    if isinstance(problem, FiniteSum | Stream) and is_mean_of_rows(problem, x0):
+        refuse_group(problem)
+        return problem
+    return None
+
+
+def convert_start(problem: Problem | Callable[..., PyTree], x0: PyTree, args: tuple, has_aux: bool) -> Start:
+    """Return the arguments in JAX. Each module needs its own problem, which holds its frozen parameters and buffers."""
     if bridged := bridge_for_solvers(problem, x0):
-        return Start(
-            x0, bridged.problem, bridged.x0, args, has_aux, bridged.export, bridged.model, bridged.collect_warnings
-        )
+        return Start(bridged.problem, bridged.x0, args, has_aux, bridged.export, bridged.collect_warnings, True)
     if call := recognize_torch_call(problem, x0, args, has_aux, copies_module=True):
-        return Start(
-            x0, call.problem, call.problem.start, (), False, call.export, call.problem.model, call.collect_warnings
-        )
-    return Start(x0, problem, x0, args, has_aux)
+        return Start(call.problem, call.problem.start, (), False, call.export, call.collect_warnings, True)
+    return Start(problem, x0, args, has_aux)

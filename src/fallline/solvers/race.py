@@ -11,10 +11,11 @@ import dataclasses
 import functools
 import itertools
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
+from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING, NamedTuple, SupportsInt
+from typing import TYPE_CHECKING, Literal, NamedTuple, SupportsInt
 
 import jax
 import numpy as np
@@ -24,8 +25,18 @@ from numpy.typing import ArrayLike
 
 from ..core.algorithms.optimizer import optimizer
 from ..core.algorithms.solver import Solver
+from ..core.checkpoints.checkpoint import Checkpoint
 from ..core.compilation.debugging import allows_nonfinite
-from ..core.errors import InputError, check_choice, check_flag, check_positive, is_inside_jit, is_traced, warn_user
+from ..core.errors import (
+    InputError,
+    check_choice,
+    check_finite_number,
+    check_flag,
+    check_positive,
+    is_inside_jit,
+    is_traced,
+    warn_user,
+)
 from ..core.objectives.host_calls import reraising_callback_errors
 from ..core.objectives.problem import Problem
 from ..core.results._outcome import Outcome, escape_unprintable
@@ -36,10 +47,14 @@ from ..core.results.status import Ending
 from ..core.running.progress import ProgressBar, check_progress_option, deferring_interrupts
 from ..core.running.setup import as_random_key
 from ..core.running.stopping import StoppingRule
-from ._race_grids import Entry, describe_edges, expand_solvers
-from ._race_plot import plot_race
-from ._race_runs import Metric, RaceRunner, evaluate_metrics, oracle_prices
-from ._race_start import keep_torch_precision, make_starts
+from ..parts.workers import Workers, check_workers
+from ._race_curves import AXES, RunCurves, compute_standard_error, tabulate_curves, tabulate_means
+from ._race_grids import Entry, describe_edges
+from ._race_plot import plot_metric, plot_race
+from ._race_records import METRIC_PREFIX, FinishedRun, Metric, Trace
+from ._race_runs import RaceArguments, RaceRunner, oracle_prices
+from ._race_schedule import Schedule
+from ._race_start import draw_points
 from .trust_region import trust_region
 
 if TYPE_CHECKING:
@@ -50,6 +65,7 @@ __all__ = ["COLUMNS", "Curve", "Race", "Row", "race"]
 
 _COST_TOLERANCE = 1e-9  # relative rounding error allowed in sums of prices
 _MAX_OVERSHOOT = 1.1  # of the budget; a run of ten equal steps or more stays below it
+_BLOW_UP_RISE = 2  # times the lowest value. The noise of minibatches hardly triples a loss.
 _BUDGET_FREE_TERMINATIONS = (Ending.CONVERGED, Ending.DIVERGED, Ending.STALLED)
 
 
@@ -76,8 +92,8 @@ class Curve:
 class Row(NamedTuple):
     """One solver in the table of a race.
 
-    `value`, `lowest` and `highest` are median, minimum and maximum over the keys of the lowest value within the full
-    cost. `steps`, `calls` and `cost` are medians, and so is `seconds`, the time of a run without compiling;
+    `value`, `lowest` and `highest` are median, minimum and maximum over the keys of `Race.at` at the full cost.
+    `steps`, `calls` and `cost` are medians, and so is `seconds`, the time of training without metrics or compiling;
     `compile_seconds` is its grid's sum. `metrics` are medians of what else was measured at the end, by name.
     """
 
@@ -129,10 +145,12 @@ class Race(Outcome):
       fraction of the data.
     - `measure`: the name of what is compared, the problem's first measure.
     - `interrupted`: whether Ctrl-C or the limit on `seconds` ended the race early.
-    - `metrics`: for each solver and metric its value at the end of each run.
+    - `metrics`: for each solver and metric its value at the end of each run; NaN if it has diverged.
     - `grids`: for each name given to `race` the names of its solvers.
     - `tuning`: the race from which the best of each grid was chosen; None without a grid.
     - `warnings`: reasons why the comparison may be unfair.
+    - `traces`: for each solver and key the records of the metrics, which `to_frame("curves")` shows.
+    - `judges_end`: whether a run counts by its last value, as on minibatches, and not by its lowest.
     """
 
     solutions: Mapping[str, tuple[Solution, ...]]
@@ -146,6 +164,8 @@ class Race(Outcome):
     grids: Mapping[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)
     tuning: Race | None = None
     warnings: tuple[str, ...] = ()
+    traces: Mapping[str, tuple[Trace, ...]] | None = None
+    judges_end: bool = False
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -160,13 +180,21 @@ class Race(Outcome):
     def at(self, cost: ArrayLike) -> dict[str, np.ndarray]:
         """The lowest value that each solver reached within a cost, for each key; NaN where there is none yet.
 
+        If the race `judges_end`, it is the latest value, which is infinite after a divergence.
+
         **Arguments:** `cost`: a number up to the cost of the benchmark, or an array of them, whose axes come last.
 
         **Raises:** `InputError` for a cost beyond that of the race.
         """
         if not np.all(np.asarray(cost) <= self.cost * (1 + _COST_TOLERANCE)):
             raise InputError("cost", got=cost, expected=f"at most the cost of the benchmark, {self.cost:g}")
-        return {name: np.stack([curve.best(cost) for curve in curves]) for name, curves in self.curves.items()}
+
+        def read(run: Solution, curve: Curve) -> np.ndarray:
+            if not self.judges_end:
+                return curve.best(cost)
+            return _read_latest(curve, cost, self.cost, has_diverged=run.status.ending is Ending.DIVERGED)
+
+        return {name: np.stack([*map(read, self.solutions[name], curves)]) for name, curves in self.curves.items()}
 
     def table(self) -> list[Row]:
         """A row for each solver, the lowest median first."""
@@ -177,7 +205,7 @@ class Race(Outcome):
     def differences(self, metric: str | None = None, *, baseline: str | None = None) -> dict[str, Difference]:
         """Each solver's result minus that of `baseline` with the same key, by the names given to `race`.
 
-        **Arguments:** `metric`: one of the metrics, by default the lowest value. `baseline`: by default the first one.
+        **Arguments:** `metric`: one of the metrics, by default the value. `baseline`: by default the first one.
         """
         if metric is None:
             results = self.at(self.cost)
@@ -192,9 +220,33 @@ class Race(Outcome):
         check_choice("baseline", baseline, results)
         return {name: _subtract(values, results[baseline]) for name, values in results.items() if name != baseline}
 
-    def to_frame(self) -> pd.DataFrame:
-        """Return a data frame with a row for each run. Its `stage` is "final", or "tuning" if the table omits it."""
+    def to_frame(
+        self, kind: Literal["runs", "curves", "means"] = "runs", *, target: tuple[str, float] | None = None
+    ) -> pd.DataFrame:
+        """Return the results as a data frame.
+
+        **Arguments:**
+        - `kind`: "runs" gives a row for each run, whose `stage` is "final", or "tuning" if the table omits it. "curves"
+          gives a row for each record of the final runs. "means" gives a row for each solver, with the `mean` over the
+          keys and its standard error `sem` for each column of the last record.
+        - `target`: a metric's name and a level, such as `("accuracy", 0.9)`, for "means". The columns are then the
+          fraction of the runs that `reached` it from their start, and the cost of the first record that did. That is
+          NaN unless all runs did.
+        """
         import pandas as pd
+
+        check_choice("kind", kind, ("runs", "curves", "means"))
+        if target is not None:
+            if kind != "means" or not isinstance(target, tuple | list) or len(target) != 2:
+                raise InputError("target", repr(target), expected='a name and a level, with the kind "means"')
+            check_finite_number("target", target[1])
+            target = self._find_column("target", target[0]), target[1]
+        if kind != "runs":
+            return (
+                tabulate_curves(self._list_curves())
+                if kind == "curves"
+                else tabulate_means(self._list_curves(), target)
+            )
 
         rows = list(self._describe_runs("final"))
         if self.tuning is not None:
@@ -210,7 +262,7 @@ class Race(Outcome):
                     "method": self._find_method(name),
                     "solver": name,
                     "key": _key_as_integer(self.keys[index]),
-                    "status": run.status.name,
+                    "status": self._describe_status(name)[index],
                     "steps": int(run.steps),
                     "cost": self._cost_of_run(run),
                     "seconds": (run.seconds or 0.0) - (run.compile_seconds or 0.0),
@@ -224,9 +276,67 @@ class Race(Outcome):
         """Return the name under which a solver, or its grid, was given to `race`."""
         return next((method for method, grid in self.grids.items() if solver in grid), solver)
 
-    def plot(self) -> Figure:
-        """Draw each solver's lowest value so far against the cost, and return Matplotlib's figure."""
-        return plot_race(self, lower_bound=None)
+    def _describe_status(self, name: str) -> list[str]:
+        """Name the ending of each run of a solver."""
+        return [
+            "blown up"
+            if self.judges_end and run.status.ending is not Ending.DIVERGED and _has_blown_up(curve)
+            else run.status.name
+            for run, curve in zip(self.solutions[name], self.curves[name], strict=True)
+        ]
+
+    def _list_curves(self) -> list[RunCurves]:
+        """List the records of all runs, in the user's terms."""
+        if self.traces is None:
+            raise InputError("race", got="one of a release before 0.11.0", expected="one that has recorded its metrics")
+        curves = []
+        for name, traces in self.traces.items():
+            for key, run, trace in zip(self.keys, self.solutions[name], traces, strict=False):
+                is_federated = "bytes_up" in trace
+                columns = {
+                    "rounds" if is_federated else "steps": trace["step"],
+                    "epochs": trace["epochs"],
+                    "cost": np.sum([self._prices[o] * trace[f"calls.{o}"] for o in run.state.calls.counts], axis=0),
+                    "seconds": trace["seconds"],
+                    **({"bytes": trace["bytes_up"]} if is_federated else {}),
+                    self.measure: trace[self.measure],
+                }
+                columns |= {
+                    self._find_column("metric", m): trace[METRIC_PREFIX + m] for m in self.metrics.get(name, ())
+                }
+                has_diverged = run.status.ending is Ending.DIVERGED
+                curves.append(RunCurves(self._find_method(name), name, _key_as_integer(key), columns, has_diverged))
+        return curves
+
+    def _find_column(self, argument: str, metric: str) -> str:
+        """Return the column of a metric, or of the race's `measure`, in the frame of the curves."""
+        metrics = self.columns[len(COLUMNS) :]
+        check_choice(argument, metric, (*metrics, self.measure))
+        is_taken = metric in metrics and metric in (*AXES, "method", "solver", "key", self.measure)
+        return METRIC_PREFIX + metric if is_taken else metric
+
+    def plot(self, metric: str | None = None, *, against: str | None = None) -> Figure:
+        """Draw each solver's value against the cost, or else the curves of a metric, and return Matplotlib's figure.
+
+        **Arguments:**
+        - `metric`: the name of a metric, or "value" for the loss. A line shows its mean over the keys, and a band the
+          standard error. A cross marks where a run has diverged.
+        - `against`: "epochs", "seconds", "cost" or "steps". Federated rules have "rounds", and the "bytes" that an
+          average client has sent. By default rounds, or else epochs on minibatches, or else the cost.
+        """
+        if metric is None and against is None:
+            return plot_race(self, lower_bound=None)
+        metric = self.measure if metric is None else metric
+        column = self._find_column("metric", metric)
+        runs = self._list_curves()
+        axes = [axis for axis in AXES if all(axis in run.columns for run in runs)]
+        if against is None:
+            against = "rounds" if "rounds" in axes else "epochs" if self.judges_end else "cost"
+        check_choice("against", against, axes)
+
+        is_loss = column == self.measure
+        label = "training loss" if is_loss and self.judges_end else metric
+        return plot_metric(runs, column, against, label, is_loss=is_loss or "loss" in metric.lower())
 
     def with_weights(self, weights: Mapping[str, float]) -> Race:
         """The same runs compared under other cost weights, up to the largest cost that all of them reached.
@@ -258,7 +368,7 @@ class Race(Outcome):
 
     def _cost_of_run(self, run: Solution) -> float:
         """Return the cost of the calls that the solver itself made in this run."""
-        return float(run.state.calls.cost(self._prices))
+        return float(jax.device_get(run.state.calls).cost(self._prices))
 
     def _build_curve(self, run: Solution) -> Curve:
         """Return a run's curve: at each record the step, the solver's calls so far, their cost, and the value.
@@ -283,15 +393,10 @@ class Race(Outcome):
     def _summarize_solver(self, name: str, values: Float[np.ndarray, " keys"]) -> Row:
         """Summarize the runs of the solver `name` as a row of the table, mostly by medians over the random keys.
 
-        `values` has the lowest value that each key's run has reached within the budget. The time of a run excludes
-        compiling, which is summed separately.
+        `values` has the result of each key's run. The time of a run excludes compiling, which is summed separately.
         """
         runs = self.solutions[name]
-        finite_values = values[np.isfinite(values)]
-
-        def quantile(level: float) -> float:
-            return float(np.quantile(finite_values, level)) if len(finite_values) else np.nan
-
+        known_values = values[~np.isnan(values)] if not np.isnan(values).all() else values
         median_calls = {
             oracle: _median_count(run.state.calls.counts[oracle] for run in runs)
             for oracle in runs[0].state.calls.counts
@@ -305,10 +410,10 @@ class Race(Outcome):
         distinct_runs = {(run.seconds, run.compile_seconds): run for run in itertools.chain(runs, *grid_runs)}.values()
         return Row(
             name=name,
-            value=quantile(0.5),
-            lowest=quantile(0.0),
-            highest=quantile(1.0),
-            status=_summarize_statuses(runs),
+            value=float(np.median(known_values)),
+            lowest=float(known_values.min()),
+            highest=float(known_values.max()),
+            status=_summarize_statuses(self._describe_status(name)),
             steps=_median_count(run.steps for run in runs),
             calls=Calls(**median_calls),
             cost=float(np.median([self._cost_of_run(run) for run in runs])),
@@ -322,7 +427,8 @@ class Race(Outcome):
         # Each solver runs once for each random key. After an interruption, some solvers have fewer runs.
         num_random_keys = max(len(runs) for runs in self.solutions.values())
         random_keys_text = "1 key" if num_random_keys == 1 else f"{num_random_keys} keys"
-        heading = f"lowest {self.measure} within cost {self.cost:g} ({self._describe_call_costs()}), {random_keys_text}"
+        subject = f"{'last' if self.judges_end else 'lowest'} {self.measure}"
+        heading = f"{subject} within cost {self.cost:g} ({self._describe_call_costs()}), {random_keys_text}"
         if self.interrupted:
             heading += "; the benchmark was interrupted before all runs had ended"
 
@@ -362,14 +468,27 @@ class Race(Outcome):
 Race.grids = {}  # A default of the class, since plain `pickle` must load the races of 0.6.0, which have none.
 
 
+def _read_latest(curve: Curve, cost: ArrayLike, budget: float, *, has_diverged: bool) -> np.ndarray:
+    """Return the value of the last record within each cost. The step that reaches the `budget` counts for it."""
+    last_record = np.searchsorted(curve.cost, np.asarray(cost) * (1 + _COST_TOLERANCE), side="right") - 1
+    final_record = min(np.searchsorted(curve.cost, budget * (1 - _COST_TOLERANCE)), len(curve.cost) - 1)
+    last_record = np.where(np.asarray(cost) >= budget, final_record, last_record)
+    values = np.where(last_record >= 0, curve.value[last_record], np.nan)
+    return np.where(has_diverged & (np.asarray(cost) > curve.cost[-1]), np.inf, values)
+
+
+def _has_blown_up(curve: Curve) -> bool:
+    """Whether the last value lies far above the lowest one, and has lost most of what the run had gained."""
+    lowest = curve.value.min()
+    rise = curve.value[-1] - lowest
+    return bool(rise > max(_BLOW_UP_RISE * abs(lowest), (curve.value[0] - lowest) / 2))
+
+
 def _subtract(values: np.ndarray, baseline: np.ndarray) -> Difference:
     pairs = min(len(values), len(baseline))  # An interruption leaves some solvers without the last key.
     with np.errstate(invalid="ignore", over="ignore"):
         differences = values[:pairs] - baseline[:pairs]
-
-        # After the shift, equal differences have no scatter from rounding.
-        error = np.std(differences - differences[0], ddof=1) / np.sqrt(pairs) if pairs > 1 else np.nan
-        return Difference(float(differences.mean()), float(error), pairs)
+        return Difference(float(differences.mean()), float(compute_standard_error(differences)), pairs)
 
 
 def _key_as_integer(key: int | Array) -> int:
@@ -383,11 +502,11 @@ def _median_count(counts: Iterable[SupportsInt]) -> int:
     return int(np.median([int(count) for count in counts]))
 
 
-def _summarize_statuses(runs: Sequence[Solution]) -> str:
+def _summarize_statuses(statuses: Sequence[str]) -> str:
     """Return the status that all runs share, or else how many runs have each status."""
-    counts = collections.Counter(run.status.name for run in runs)
+    counts = collections.Counter(statuses)
     if len(counts) == 1:
-        return runs[0].status.name
+        return statuses[0]
     return ", ".join(f"{count} × {status}" for status, count in counts.items())
 
 
@@ -410,38 +529,49 @@ def race(
     maximize: bool = False,
     tuning_keys: Sequence[int] | Array | None = None,
     progress: bool | str = "auto",
+    workers: Workers = 1,
+    checkpoint: Checkpoint | str | Path | None = None,
 ) -> Race:
     """Benchmark several solvers: run them until each has spent the same cost on oracle calls.
 
     **Arguments:**
-    - `problem`, `args`, `has_aux`, `steps`: as for `minimize`.
+    - `problem`, `args`, `has_aux`, `steps`: as for `minimize`. For a point in PyTorch, the problem may be a `Stream`
+      of a loader, and the loss of a batch may be its mean. Of a loader without a length, at most `steps` batches count
+      as an epoch.
     - `x0`: the initial point of all runs, or a function that makes one from each key. It may be a PyTorch module, also
       for a `FiniteSum` or `Clients`. The key seeds PyTorch's generator for a function that makes a module.
     - `solvers`: a dictionary from names, as the results show them, to solvers. A list under one name is a grid, such as
       one solver for each learning rate, of which the best stays. By default the solver of `minimize` is compared with
       L-BFGS, and Adam with three learning rates. An optimizer of PyTorch is a function of a list of parameters, such
       as `functools.partial(torch.optim.Adam, lr=0.01)`. It may return a scheduler, which advances with each step, or
-      a list of optimizers and schedulers, which share each gradient.
-    - `cost`: what each run may spend, in gradients; a run ends with the step that reaches it.
+      a list of optimizers and schedulers, which share each gradient. The list of parameters also has a module's
+      method `named_parameters`.
+    - `cost`: what each run may spend, in gradients; a run ends with the step that reaches it. An epoch costs 1.
     - `weights`: the cost of one call by oracle name. By default a gradient costs 1, a value 0.5, a Hessian–vector
       product 2 and a minibatch 1 times its fraction of the data; the problem's `prices` hold those of other oracles.
       Only the calls of the method itself count, not those of the loop for the records.
     - `keys`: seeds or keys, by default 0; every solver runs with each of them. A private solver runs only if you give
       them, since a race shows its keys and exact losses.
     - `stop`: a rule that may end a run earlier; with None only a method's own test does. A `time_limit` in it applies
-      to each run separately.
+      to each run's seconds of training, without metrics or compiling.
     - `seconds`: a time limit for the whole race, compiling included, which ends it as Ctrl-C does.
     - `metrics`: further numbers to show, by name: functions of a point, such as the accuracy on held-out data. They are
-      tried once on the first initial point, and computed at the end of each run. A module is in evaluation mode.
+      recorded after each epoch, more often in a short race, and at the end. A module is in evaluation mode.
     - `select`, `maximize`: the name of the metric whose median chooses from each grid, and whether higher is better.
-      A diverged run counts as the worst. By default the lowest value chooses. A winner at a grid's edge gets a warning.
+      A diverged run counts as the worst. By default the value chooses. A winner at a grid's edge gets a warning.
     - `tuning_keys`: other seeds, on which the grids run. Only their winners then run with `keys`, so that no solver
       profits from having been chosen for its luck.
     - `progress`: one bar for the whole race.
+    - `workers`: the number of processes that take the runs, −1 for one on each core, or a function like `map`, as for
+      `minimize`. Only the seconds depend on it.
+    - `checkpoint`: a folder that keeps each finished run. The same call then takes only the missing runs, also those
+      of further solvers and keys.
 
-    Where a method does not compute the value itself, for example with minibatches, it is known at the records only:
-    one for each pass over the data, or more in a short race. Where neither solver nor problem is random, keys with the
-    same initial point share one run.
+    A run on minibatches is judged by its last value, and any other run by its lowest. The minibatches of a `FiniteSum`
+    visit each row once in an epoch, unless a method draws samples of its own.
+
+    A module and optimizers of PyTorch or Optax train in a plain PyTorch loop. It estimates the loss on a few batches
+    until the last record. Where neither solver nor problem is random, keys with the same initial point share one run.
 
     **Returns:** a `Race`. After the first Ctrl-C it has the runs that had started.
 
@@ -465,6 +595,7 @@ def race(
         raise InputError("race", got="a traced value", expected="a call outside jit and vmap")
     check_positive("cost", cost)
     check_progress_option(progress)
+    check_workers(workers)
     checked_keys = _check_keys((0,) if keys is None else keys)
     if seconds is not None:
         check_positive("seconds", seconds)
@@ -476,10 +607,16 @@ def race(
     all_keys = _check_keys((*checked_keys, *separate_keys), "keys and tuning_keys")
 
     random_keys = [as_random_key(key, "the benchmark") for key in all_keys]
-    starts = make_starts(problem, x0, args, has_aux, random_keys)
-    with keep_torch_precision(starts[0]):
-        grids = expand_solvers(_default_solvers() if solvers is None else solvers, starts[0])
-    entrants = {name: solver for grid in grids.values() for name, solver in grid.items()}
+    solvers = _default_solvers() if solvers is None else solvers
+    points = draw_points(x0, random_keys)
+    weights = dict(weights) if isinstance(weights, Mapping) else weights  # A read-only view cannot be pickled.
+    arguments = RaceArguments(
+        problem, points, random_keys, solvers, args, has_aux, float(cost), weights, steps, stop, dict(metrics)
+    )
+    with reraising_callback_errors():
+        runner = RaceRunner(arguments)
+    grids = runner.grids
+    entrants = runner.solvers
     if keys is None and any(solver.is_private for solver in entrants.values()):
         expected = "seeds, to benchmark a private solver on public data: a race shows its keys and exact losses"
         raise InputError("keys", got=None, expected=expected)
@@ -489,45 +626,28 @@ def race(
         separate_keys
     )
 
+    def must_end() -> bool:
+        return interrupted() or time.perf_counter() >= deadline
+
+    def run_stage(names: Iterable[str], key_indices: range) -> Race:
+        runs, ended_early = schedule.run_all(names, key_indices)
+        return _collect_runs(runner, runs, tuple(all_keys[index] for index in key_indices), ended_early)
+
     with (
-        keep_torch_precision(starts[0]),
-        reraising_callback_errors(),
         deferring_interrupts() as interrupted,
         closing(ProgressBar("race", run_count, progress)) as bar,
+        Schedule(runner, workers, bar, must_end).opened(checkpoint) as schedule,
     ):
-        runner = RaceRunner(entrants, starts, random_keys, float(cost), weights, steps, stop, bar)
-        evaluate_metrics(metrics, runner.initial_point)  # No run should be lost to a metric that fails.
-
-        def must_end() -> bool:
-            return interrupted() or time.perf_counter() >= deadline
-
-        def run_stage(names: Iterable[str], key_indices: range) -> Race:
-            solutions, ended_early = runner.run_all(names, key_indices, must_end)
-            return Race(
-                solutions=solutions,
-                keys=tuple(all_keys[index] for index in key_indices),
-                cost=float(cost),
-                weights=runner.weights,
-                minibatch_share=runner.batch_fraction,
-                interrupted=ended_early,
-                measure=runner.measures[0],
-                grids={method: tuple(grid) for method, grid in grids.items()},
-            )
-
         if is_tuned_separately:
             trials = run_stage(tuned_names, range(len(checked_keys), len(all_keys)))
         else:
             trials = run_stage(entrants, range(len(checked_keys)))
-        if select is not None:
-            trials = _add_metrics(trials, metrics, skips_diverged=True)
         winners = _choose_winners(trials, select, maximize)
 
         if is_tuned_separately and not trials.interrupted:
             result = run_stage(winners.values(), range(len(checked_keys)))
         else:
-            solutions = {name: runs for name, runs in trials.solutions.items() if name in winners.values()}
-            result = dataclasses.replace(trials, solutions=solutions)
-        result = _add_metrics(result, metrics)
+            result = _keep_solvers(trials, winners.values())
 
     if trials.interrupted and tuned_names:
         warnings = ("the tuning was interrupted, so these are the best of its runs so far",)
@@ -537,9 +657,51 @@ def race(
             warnings = tuple(f"{text}, or pass maximize=True if a higher {select} is better" for text in warnings)
     if metrics and (overspent := [row.name for row in result.table() if row.cost > _MAX_OVERSHOOT * cost]):
         warnings += (f"the last step of {'; '.join(overspent)} went far beyond the cost, which favors its metrics",)
+    warnings += (*_describe_blow_ups(result), *schedule.pool.warnings)
     for warning in warnings:
         warn_user(warning)
     return dataclasses.replace(result, tuning=trials if tuned_names else None, warnings=warnings)
+
+
+def _collect_runs(
+    runner: RaceRunner, runs: Mapping[str, Sequence[FinishedRun]], keys: tuple[int | Array, ...], is_interrupted: bool
+) -> Race:
+    """Build a race from each solver's runs with these keys."""
+
+    def read_last(run: FinishedRun, metric: str) -> float:
+        has_diverged = run.solution.status.ending is Ending.DIVERGED
+        return np.nan if has_diverged else float(run.trace[METRIC_PREFIX + metric][-1])
+
+    metrics = runner.arguments.metrics
+    last_metrics = {name: {m: tuple(read_last(run, m) for run in runs[name]) for m in metrics} for name in runs}
+    return Race(
+        solutions={name: tuple(run.solution for run in runs[name]) for name in runs},
+        keys=keys,
+        cost=runner.arguments.cost,
+        weights=runner.weights,
+        minibatch_share=runner.batch_fraction,
+        interrupted=is_interrupted,
+        measure=runner.measure,
+        metrics=last_metrics if metrics else {},
+        grids={method: tuple(grid) for method, grid in runner.grids.items()},
+        traces={name: tuple(run.trace for run in runs[name]) for name in runs},
+        judges_end=runner.is_random or any("bytes_up" in runs[name][0].trace for name in runs),
+    )
+
+
+def _keep_solvers(result: Race, names: Collection[str]) -> Race:
+    fields = {field: getattr(result, field) for field in ("solutions", "metrics", "traces")}
+    kept = {field: {name: runs[name] for name in runs if name in names} for field, runs in fields.items()}
+    return dataclasses.replace(result, **kept)
+
+
+def _describe_blow_ups(result: Race) -> Iterator[str]:
+    for name, curves in result.curves.items():
+        statuses = result._describe_status(name)  # pyright: ignore[reportPrivateUsage]
+        if "blown up" in statuses:
+            values = curves[statuses.index("blown up")].value
+            rise = f"its {result.measure} rose from {values.min():.3g} to {values[-1]:.3g}"
+            yield f"{name} has blown up in {statuses.count('blown up')} of {len(statuses)} runs: {rise}"
 
 
 def _check_selection(select: str | None, maximize: bool, metrics: Mapping[str, Metric]) -> None:
@@ -551,7 +713,7 @@ def _check_selection(select: str | None, maximize: bool, metrics: Mapping[str, M
 
 
 def _choose_winners(trials: Race, select: str | None, maximize: bool) -> dict[str, str]:
-    """Choose the solver with the best median of each grid. The lowest value decides without `select`, and in a tie."""
+    """Choose the solver with the best median of each grid. The value decides without `select`, and in a tie."""
     ranking = [row.name for row in trials.table()]
     if select is not None:
 
@@ -561,23 +723,6 @@ def _choose_winners(trials: Race, select: str | None, maximize: bool) -> dict[st
 
         ranking.sort(key=median_loss)
     return {method: next((name for name in ranking if name in grid), grid[0]) for method, grid in trials.grids.items()}
-
-
-def _add_metrics(result: Race, metrics: Mapping[str, Metric], *, skips_diverged: bool = False) -> Race:
-    """Evaluate the user's metrics at the end of each run, and store them by solver and metric."""
-    if not metrics:
-        return result
-
-    def evaluate(run: Solution) -> dict[str, float]:
-        if skips_diverged and run.status.ending is Ending.DIVERGED:
-            return dict.fromkeys(metrics, np.nan)
-        return evaluate_metrics(metrics, run.x)
-
-    by_solver = {}
-    for name, runs in result.solutions.items():
-        by_run = [evaluate(run) for run in runs]
-        by_solver[name] = {metric: tuple(values[metric] for values in by_run) for metric in metrics}
-    return dataclasses.replace(result, metrics=by_solver)
 
 
 def _default_solvers() -> dict[str, Solver]:

@@ -22,6 +22,7 @@ from ..arrays._exact_integers import reduce_with_integers
 from ..errors import InputError, check_count, check_finite_number, check_flag
 from ..results.calls import DEFAULT_ORACLE_COSTS, Calls
 from ..tracing.smoothness import find_nonsmooth_operations
+from ._epochs import draw_rows
 from ._host_rows import convert_examples, seed_rows
 from ._row_blocks import (
     choose_block_size,
@@ -404,8 +405,8 @@ class EmpiricalRisk(Declared):
         return jax.tree.map(lambda g: jnp.conj(g) if jnp.iscomplexobj(g) else g, gradients)
 
     def sample(self, key: Array) -> PyTree:
-        """A minibatch of `batch_size` rows, uniform with replacement."""
-        rows = jax.random.randint(key, (self.batch_size or self.size,), 0, self.size)
+        """A minibatch of `batch_size` rows: uniform with replacement, or in a race the next of an epoch."""
+        rows = draw_rows(key, self.batch_size or self.size, self.size)
         return seed_rows(jax.tree.map(lambda a: jnp.take(a, rows, axis=0), read_exact_data(self)), key)
 
     def minibatch(self, x: PyTree, key: Array) -> tuple[Float[Array, ""], PyTree]:

@@ -6,6 +6,7 @@ one is a single pytree, donated whole; the host reads only a few scalars and one
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 from operator import attrgetter
@@ -20,6 +21,7 @@ from jaxtyping import Array, PyTree
 
 from ..algorithms.solver import Solver, State, init_solver_state
 from ..arrays import trees
+from ..objectives._epochs import visiting_epochs
 from ..objectives.problem import Problem
 from ..results.calls import Calls, count_overflows, counts_as_int32, true_counts_as_floats
 from ..results.status import NO_STOPPING_RULE, Ending
@@ -92,6 +94,7 @@ class Plan(eqx.Module):
     - `shardings`: those of the point's arrays, if it is sharded.
     - `uses_subsample`: records are measured on a subsample of the problem's rows. The result is measured on all of
       them, unless `estimates_result`.
+    - `visits_epochs`: the minibatches of the steps are drawn without replacement.
     """
 
     record: tuple[str, ...] = eqx.field(static=True)
@@ -103,6 +106,7 @@ class Plan(eqx.Module):
     shardings: Shardings = eqx.field(static=True, default=())
     uses_subsample: bool = eqx.field(static=True, default=False)
     estimates_result: bool = eqx.field(static=True, default=False)
+    visits_epochs: bool = eqx.field(static=True, default=False)
 
     @property
     def is_inside_transformation(self) -> bool:
@@ -359,7 +363,8 @@ def take_step(
 def _step_solver(state: State, problem: Problem, solver: Solver, settings: Settings, plan: Plan, step: Array) -> State:
     """Take step number `step` of the solver. The new state keeps the dtypes and shardings, as a compiled loop needs."""
     key = jax.random.fold_in(settings.key, step) if plan.needs_key else None
-    new_state = solver.step(problem, state, key=key)
+    with visiting_epochs(key, step, settings.key) if plan.visits_epochs else contextlib.nullcontext():
+        new_state = solver.step(problem, state, key=key)
     _check_same_oracles(solver, state, new_state)
     return constrain_shardings(trees.cast_like(new_state, state), plan.shardings)
 

@@ -31,7 +31,7 @@ from .setup import RunSetup, prepare_run, with_subsampled_records
 from .stopping import StoppingRule
 from .stream_run import StreamRun, open_stream
 
-__all__ = ["run"]
+__all__ = ["execute_run", "run"]
 
 
 @accepts_run_options
@@ -100,7 +100,7 @@ def run(
                 record=record,
                 every=1 if record_interval is None else record_interval,
             )
-            return _execute(
+            return execute_run(
                 StreamRun(restart_solver_if_changed(setup, is_stream=True), reader),
                 start_time,
                 throw,
@@ -124,7 +124,7 @@ def run(
         point = setup.rebuild(x)
         return user_problem.value(point) if isinstance(user_problem, Problem) else user_problem(point, *args)
 
-    return _execute(RunExecutor(setup, untraced_objective), start_time, throw, is_key_secret=is_key_secret)
+    return execute_run(RunExecutor(setup, untraced_objective), start_time, throw, is_key_secret=is_key_secret)
 
 
 def _with_subsampled_final_metrics(setup: RunSetup) -> RunSetup:
@@ -146,7 +146,7 @@ def _with_default_records(
     return estimating
 
 
-def _execute(prepared_run: RunExecutor, start_time: float, throw: bool, *, is_key_secret: bool) -> Solution:
+def execute_run(prepared_run: RunExecutor, start_time: float, throw: bool, *, is_key_secret: bool) -> Solution:
     """Execute a prepared run, and return its solution. With `throw`, a run that does not converge raises `RunError`."""
     setup = prepared_run.setup
 

@@ -1,0 +1,138 @@
+"""The batches of a race in PyTorch, which are the same for all runs with one key."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import itertools
+from collections.abc import Generator, Iterable, Iterator, Sized
+
+import jax
+import numpy as np
+from jaxtyping import Array, PyTree
+
+from ..core.errors import InputError, warn_user
+from ..core.models._torch_blocks import RowBlocks, read_rows
+from ..core.models._torch_point import find_first_parameter
+from ..core.models.tensors import Tensor, is_tensor, move_batch
+from ..core.models.torch_state import list_generators, preserving_random_state
+from ..core.objectives._epochs import shuffle_positions
+from ..core.objectives._passes import sum_bit_patterns
+from ..core.objectives._table_loss import read_exact_data
+from ..core.objectives.problem import FiniteSum, Objective
+from ..core.objectives.stream import Stream
+
+# The loss between the first and the last step is estimated on some batches, at a few percent of the cost of training.
+_MIN_SAMPLE_BATCHES = 8
+_MAX_SAMPLE_BATCHES = 64
+_SAMPLE_DIVISOR = 32  # of an epoch
+_FINAL_BATCHES_PER_STEP = 3  # So many forward passes cost about as much as a step.
+_MAX_COUNTED_BATCHES = 10_000  # of a loader without a length
+_SHUFFLED_STEPS = 64  # whose rows are computed at once
+
+
+class Batches:
+    """The batches of a problem in PyTorch, with the dtype and the device of the `start`. A function has None."""
+
+    def __init__(self, problem: Objective | FiniteSum | Stream, start: PyTree, steps: int):
+        self.problem = problem
+        self.is_random = isinstance(problem, Stream) or problem.random
+        self._parameter = find_first_parameter(jax.tree.map(lambda a: 1.0 * a if is_tensor(a) else a, start))
+        self._data = read_exact_data(problem, for_jax=False) if isinstance(problem, FiniteSum) else None
+        self.per_epoch: float = 1
+        if isinstance(problem, Stream):
+            self.per_epoch = self._inspect_loader(problem.source(), steps)
+        elif isinstance(problem, FiniteSum):
+            self.per_epoch = problem.size / (problem.batch_size or problem.size)
+
+        sample_size = np.clip(self.per_epoch // _SAMPLE_DIVISOR, _MIN_SAMPLE_BATCHES, _MAX_SAMPLE_BATCHES)
+        with self.seeded(0):
+            self.sample = [copy.deepcopy(batch) for batch in itertools.islice(self.read_all(), int(sample_size))]
+
+    def _inspect_loader(self, loader: Iterable[PyTree], steps: int) -> int:
+        """Return the number of a loader's batches, and warn if a seed does not decide them."""
+        if isinstance(loader, Iterator):
+            expected = "a loader or a list, since each run of a race reads the batches anew"
+            raise InputError("batches", got="an iterator, which can be read only once", expected=expected)
+        checksums = set[int]()
+        for _ in range(2):
+            with self.seeded(0):
+                checksums.update(map(sum_bit_patterns, itertools.islice(self.read_all(), 1)))
+        if not checksums:
+            raise InputError("batches", got="none", expected="an iterable with at least one batch")
+        if len(checksums) > 1:
+            warn_user("the loader has a random generator of its own, so the runs of one key get different batches")
+
+        with contextlib.suppress(TypeError):  # A `DataLoader` has `__len__` even if its data set has none.
+            if isinstance(loader, Sized):
+                return len(loader)
+        limit = min(max(steps, 1), _MAX_COUNTED_BATCHES)
+        with self.seeded(0):
+            count = sum(1 for _ in itertools.islice(self.read_all(), limit + 1))
+        if limit < min(count, steps):
+            warn_user(
+                f"the loader has no length and may be endless, so {limit} batches count as an epoch; pass `steps`"
+            )
+        return min(count, limit)
+
+    @contextlib.contextmanager
+    def seeded(self, seed: int) -> Generator[None]:
+        """Run a block in which the global generators, and those of a `DataLoader`, begin from a seed."""
+        generators: list[PyTree] = list_generators(self.problem.source()) if isinstance(self.problem, Stream) else []
+        with preserving_random_state(seed, extra_generators=generators):
+            for generator in generators:
+                generator.manual_seed(seed)
+            yield
+
+    def read_all(self) -> Iterator[PyTree]:
+        """Yield the batches of one pass over the data."""
+        problem = self.problem
+        if isinstance(problem, FiniteSum):
+            return iter(RowBlocks.of_size(self._data, self._parameter, problem.batch_size or problem.size))
+        if not isinstance(problem, Stream):
+            return iter([None])
+        loader = problem.source()
+        if getattr(loader, "persistent_workers", False):  # They would carry their random state into the next run.
+            loader = copy.copy(loader)
+            vars(loader)["persistent_workers"] = False
+        return (move_batch(batch, self._parameter) for batch in loader)
+
+    def read_final_pass(self, steps: int) -> Iterator[PyTree]:
+        """Yield the batches of the last record. A loader may hold far more than a run of so many steps has seen."""
+        if not isinstance(self.problem, Stream):
+            return self.read_all()
+        affordable = max(_MAX_SAMPLE_BATCHES, _FINAL_BATCHES_PER_STEP * steps)
+        return itertools.islice(self.read_all(), min(affordable, int(self.per_epoch)))
+
+    def read_epochs(self, key: Array) -> Generator[PyTree]:
+        """Yield the batch of each step. Those of a `FiniteSum` are the same as in a compiled run."""
+        problem = self.problem
+        if not self.is_random:
+            yield from itertools.repeat(self.sample[0])
+        while isinstance(problem, Stream):
+            batches = self.read_all()
+            for first_batch in itertools.islice(batches, 1):
+                yield first_batch
+                yield from batches
+                break
+            else:
+                raise InputError("batches", got="none in a later pass", expected="an iterable that starts again")
+
+        assert isinstance(problem, FiniteSum) and problem.batch_size
+        key_words = np.asarray(jax.random.key_data(key))
+        count = _SHUFFLED_STEPS * problem.batch_size
+        for first in itertools.count(0, count):
+            rows = shuffle_positions(np.arange(first, first + count).astype(np.uint32), problem.size, key_words)
+            for indices in rows.astype(int).reshape(_SHUFFLED_STEPS, -1):
+                yield read_rows(self._data, indices, self._parameter)
+
+    def compute_loss(self, point: PyTree, batch: PyTree) -> Tensor:
+        """Return the mean loss of a batch."""
+        problem = self.problem
+        losses: Tensor = problem.value(point) if isinstance(problem, Objective) else problem.loss(point, batch)
+        is_one_loss = is_tensor(losses) and losses.numel() == 1
+        if not is_tensor(losses) or (isinstance(problem, Objective) and not is_one_loss):
+            got = f"a tensor of shape {tuple(losses.shape)}" if is_tensor(losses) else type(losses).__name__
+            expected = "a tensor with the loss, or for a batch with the loss of each row"
+            raise InputError("loss", got=f"a function that returns {got}", expected=expected)
+        return losses.mean() if losses.ndim else losses
