@@ -32,7 +32,7 @@ def test_the_iterates_without_noise_which_end_with_the_budget(restart, clip, x64
     x = START
     before = START
     v = 0
-    for r in range(10):
+    for r in range(9):  # The tenth round tests the model.
         each = A * (A @ x - b)[:, None]
         radius = clip
         if r % restart:
@@ -90,7 +90,7 @@ def test_local_steps_are_gradient_descent_if_all_rows_curve_alike(x64):
     solver = silent(diff2(0.1, clip=1e3, difference_clip=2, rounds=4, restart=2, local_steps=3, sampled=0.25))
     problem = Clients(lambda x, rows: jnp.sum((x - rows[0]) ** 2, axis=1) / 2, DATA)
     mean = np.concatenate([A for A, _ in DATA]).mean(0)
-    np.testing.assert_allclose(minimize(problem, START, solver, key=0).x, mean + 0.9**12 * (START - mean))
+    np.testing.assert_allclose(minimize(problem, START, solver, key=0).x, mean + 0.9**9 * (START - mean))
 
 
 def test_the_budget_is_spread_over_the_rounds_of_train():
@@ -139,7 +139,7 @@ def test_a_poisson_sample_has_each_row_independently_however_large_it_is(monkeyp
     client = make_client(problem, 0, jnp.int32(0))
     x = jnp.zeros(40, np.float32)
     keys = jax.random.split(jax.random.key(0), 2000)
-    work = jax.jit(jax.vmap(lambda solver, key: solver.work(client, None, (x, x, 0.0), key), (None, 0)))
+    work = jax.jit(jax.vmap(lambda solver, key: solver.work(client, None, (x, x, 0.0, 1.0), key), (None, 0)))
 
     exact = work(silent(solver), keys)
     is_drawn = 8 * np.asarray(exact.message)[:, :40]

@@ -26,7 +26,8 @@ def test_without_a_key_the_noise_is_secret_and_no_loss_is_computed():
     second = private()
     assert float(first.x[0]) != float(second.x[0])
     assert np.isnan([first.losses, first.losses_before]).all() and set(first.history) == {"model_norm", "step"}
-    assert first.success and first.quality is None and first.calls.value == 0
+    assert first.quality is None and first.calls.value == 0
+    assert not first.success and "noise is too large" in first.warnings[0]  # There are only 50 rows.
     assert "ε = 0.5" in str(first) and "ε does not" not in str(first)
 
 
@@ -57,7 +58,9 @@ def test_a_node_sends_no_loss_and_adds_all_its_noise_whatever_the_server_says():
     agreed = Agreement(fd.diff2(epsilon=0.1, clip=3, rounds=20), location, x, 20, 32, 0.2, None, None)
     start = NodeMessage.pack(x, kind="start", sizes=[5, 5], number=1, taken=0)
     assert handle_message(agreed, rows, start, kept, print).header["loss"] is None
-    ask = NodeMessage.pack((x, x, np.float32(0)), kind="ask", part="round", request=0, round=0, taken=0, saved=0)
+    ask = NodeMessage.pack(
+        (x, x, np.float32(0), np.float32(1)), kind="ask", part="round", request=0, round=0, taken=0, saved=0
+    )
     sent, value = (a.view(np.float32) for a in handle_message(agreed, rows, ask, kept, print).arrays[:2])
     assert sent.std() == pytest.approx(agreed.method.plan.restart_noise * 2 * 3 / 5, rel=0.03) and value == 0
     with pytest.raises(InputError, match="answers each request once"):  # the mean of many replies has little noise

@@ -18,7 +18,7 @@ from jaxtyping import Array, Bool, Float, Int
 
 from ..core.arrays import trees
 from ..parts._number_types import Scalar
-from ._loss_change import NUM_BINS, shows_rise
+from ._loss_change import NUM_BINS, NoisyMean
 
 # Near a minimum, clipped gradients cancel to about a tenth of their radius. A mean above this fraction is far from it.
 MAX_FINAL_GRADIENT = 0.25
@@ -51,7 +51,7 @@ class GradientTrend(NamedTuple):
     `outward_slope` before the last gradient. `reversal` is the moving average of −⟨g, previous g⟩. The squares are
     without the expected square of their noise.
 
-    `loss_changes` is the sum of the noisy histograms of `_loss_change`, with `loss_change_variance` in each bin.
+    `histogram` and `capped_change` are the two noisy summaries of the changes of the losses; see `_loss_change`.
     """
 
     start: Float[Array, " d"]
@@ -63,31 +63,21 @@ class GradientTrend(NamedTuple):
     previous_slope: Float[Array, ""]
     last_gradient: Float[Array, " d"]
     reversal: Float[Array, ""]
-    loss_changes: Float[Array, " bins"]
-    loss_change_variance: Float[Array, ""]
+    histogram: NoisyMean
+    capped_change: NoisyMean
 
     @staticmethod
     def begin(start: Float[Array, " d"]) -> GradientTrend:
         """Return the summary of no gradients."""
         zero = jnp.zeros((), trees.real_dtype(start))
         no_gradient = jnp.zeros_like(start)
-        no_changes = jnp.zeros(NUM_BINS, zero.dtype)
-        return GradientTrend(start, jnp.int32(0), zero + 1, zero, zero, zero, zero, no_gradient, zero, no_changes, zero)
+        no_changes = NoisyMean.begin((NUM_BINS,), zero.dtype), NoisyMean.begin((), zero.dtype)
+        return GradientTrend(start, jnp.int32(0), zero + 1, zero, zero, zero, zero, no_gradient, zero, *no_changes)
 
     @property
     def can_be_judged(self) -> Bool[Array, ""]:
         """Whether there are two gradients to compare."""
         return self.num_gradients > 1
-
-    @property
-    def has_loss_risen(self) -> Bool[Array, ""]:
-        """Whether the noisy changes of the losses show that the model is worse than `start`."""
-        return shows_rise(self.loss_changes, jnp.sqrt(self.loss_change_variance))
-
-    def add_loss_changes(self, histogram: Float[Array, " bins"], noise_std: Scalar) -> GradientTrend:
-        """Include a noisy histogram, with this deviation of the noise in each bin."""
-        variance = self.loss_change_variance + noise_std**2
-        return self._replace(loss_changes=self.loss_changes + histogram, loss_change_variance=variance)
 
     def add(
         self, x: Float[Array, " d"], gradient: Float[Array, " d"], noise_std: Scalar, max_window: Scalar
@@ -108,7 +98,7 @@ class GradientTrend(NamedTuple):
             square=self.square + (square - self.square) / window,
             outward_slope=self.outward_slope + (slope - self.outward_slope) / window,
             previous_slope=self.outward_slope,
-            last_gradient=gradient,
+            last_gradient=jnp.where(jnp.isnan(reversal), 0, gradient),  # This order lets XLA overwrite it in place.
             reversal=self.reversal + (reversal - self.reversal) / window,
         )
 

@@ -23,9 +23,10 @@ Guarantee: the sequence of all models is (ε, δ)-private against the replacemen
 G-Lipschitz, L-smooth losses and n examples in d dimensions, a random iterate has E‖∇f‖² = Õ((LGd)^{2/3} / (nε)^{4/3}),
 where DP-GD has Õ(√d / (nε)).
 
-To judge the run, the restarts of its last eighth, or else the last one, also release how the losses have changed since
-the start. An example's term is then (√¾ · clipped gradient, √¼ · C₁ · h), with a vector h of norm at most 1. Its norm
-is still at most C₁, so the noise and the account are those of any restart, and the gradient is 15% noisier.
+To judge the run, its late restarts also release a histogram of how the losses have changed since the start. An
+example's term is then (√¾ · clipped gradient, √¼ · C₁ · h), with a vector h of norm at most 1, so the gradient is 15%
+noisier. The last twentieth of the rounds take no step. They test the final model by the mean change of the losses,
+with a cap on each example's change. Both releases have the sensitivity and the noise of their round in the account.
 
 Without a key, the noise comes from the operating system's entropy, and no exact loss is sent or recorded unless it is
 asked for. The privacy does not cover:
@@ -37,9 +38,10 @@ asked for. The privacy does not cover:
 - the server, unless `noise_by="each"`, which is the default on real machines. A node then answers each round of a run
   once, but it joins any new run that the server begins.
 
-Departures: the result is the last iterate. The accounting is exact for K = 1 without sampling, and otherwise a Rényi
-bound. The noise of the local steps is a reconstruction; they clip with C₂, and their ε assumes that the same client is
-chosen every time. Single examples' gradients and losses count as `local_gradient`s, one for the rows of a batch.
+Departures: the result is the last iterate, and the last rounds only test it. The accounting is exact for K = 1 without
+sampling, and otherwise a Rényi bound. The noise of the local steps is a reconstruction; they clip with C₂, and their ε
+assumes that the same client is chosen every time. Single examples' gradients and losses count as `local_gradient`s, one
+for the rows of a batch.
 For a network (in `minimize`, for one of 10,000 or more parameters), both gradients of a difference are first clipped
 to C₁. That changes nothing under the paper's hypothesis G ≤ C₁, nor the privacy. But a network's gradients are far
 longer, and v would add their changes to clipped ones.
@@ -52,6 +54,7 @@ curvature of single examples: clipped differences drift away from the gradient b
 from __future__ import annotations
 
 import dataclasses
+import functools
 import math
 from collections.abc import Callable
 from typing import ClassVar, NamedTuple, Protocol, cast, runtime_checkable
@@ -69,7 +72,7 @@ from ..core.errors import InputError, check_choice, check_count, check_fraction,
 from ..core.objectives import model_state
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
-from ..core.running.privacy import NO_MINIMUM, NOT_JUDGED, WORSE_THAN_START
+from ..core.running.privacy import NO_EVIDENCE, NO_MINIMUM, NOT_JUDGED, WORSE_THAN_START
 from ..core.running.stopping import RunObservation, StoppingRule
 from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts._number_types import Count, Scalar
@@ -78,7 +81,7 @@ from ..parts.tuning._step_trial import MIN_WIDE_NETWORK_PARAMETERS
 from ..parts.tuning.tuned import Default, are_defaults
 from ._bias_search import BiasSearch, find_output_bias
 from ._gradient_trend import MAX_FINAL_GRADIENT, NOISE_MARGIN, GradientTrend
-from ._loss_change import NUM_BINS, bin_loss_changes
+from ._loss_change import NUM_BINS, bin_changes, cap_changes, choose_cap, shows_fall, shows_rise, subtract_losses
 from ._schedules import ScalarOrSchedule
 from .cluster.sharded import Batch, Sharded
 from .privacy import PoissonReleases, Releases, calibrate, clipped_gradient, epsilon_of
@@ -124,6 +127,12 @@ _JUDGED_FRACTION = 0.125
 # to 1. A larger part for the loss finds few more bad runs on public tables, and makes each run's last steps noisier.
 _LOSS_PART = 0.5
 _GRADIENT_PART = math.sqrt(1 - _LOSS_PART**2)
+
+# One in so many rounds tests the final model. At ε = 3, the noise then hides large rises in only a few dozen rows.
+_ROUNDS_PER_TEST = 20
+
+# Clipping a fall can only cost a success, so its limit may be this fraction of the cap, which saves noise.
+_FLOOR_FRACTION = 0.25
 
 _LOSS_BLOCK_ROWS = 256  # whose losses are computed at once, with the activations of a usual batch
 
@@ -216,6 +225,18 @@ class Diff2(Federation):
         """The probability with which an example takes part in a round."""
         return self.sample_rate or 1.0
 
+    @property
+    def _stepping_rounds(self) -> Array:
+        """The number of rounds that take a step. The others test the final model, if two restarts come before them."""
+        rounds, period = self.plan.rounds, self.plan.restart_period
+        test_rounds = -(-rounds // _ROUNDS_PER_TEST)
+        return jnp.minimum(jnp.maximum(rounds - test_rounds, period + 1), rounds)
+
+    @property
+    def _floor_fraction(self) -> float:
+        """The account of a sample bounds the size of each term, and not only the difference of two."""
+        return _FLOOR_FRACTION if self._rate == 1 else 1.0
+
     # ---- the server
 
     def init_server_memory(self, problem: Sharded, x: PyTree, key: Array) -> PyTree:
@@ -241,14 +262,15 @@ class Diff2(Federation):
 
         # Replacing one example changes its client's mean by at most 2 · radius / size, for the clipping radius. The
         # noise is a multiplier times the largest weighted such change.
-        multiplier_times_radius = self._noise_scale(is_restart, self._difference_radius(x, previous_x))
+        multiplier_times_radius = self._noise_scale(network.round, self._difference_radius(x, previous_x))
         total_noise_std = multiplier_times_radius * (2 * jnp.max(weights / network.problem.sizes))
 
         # In the mode "clients", the shares must add up to the total noise in the weighted sum. Otherwise they are 0.
         client_noise_std = total_noise_std / jnp.linalg.norm(weights) * (self.noise_by == "clients")
+        needs_start = is_restart | self._is_test(network.round)
         start = trees.unflatten(network.state.gradient_trend.start, x)
-        reference_x = optax.tree.where(is_restart, trees.cast_like(start, previous_x), previous_x)
-        replies = network.ask(self.work, (x, reference_x, client_noise_std))
+        reference_x = optax.tree.where(needs_start, trees.cast_like(start, previous_x), previous_x)
+        replies = network.ask(self.work, (x, reference_x, client_noise_std, self._choose_cap(network)))
         is_absent = jnp.isnan(replies.losses)  # A client without a reply has the loss NaN.
 
         if self.noise_by == "clients":  # The server makes up for the noise of the absent clients.
@@ -270,9 +292,8 @@ class Diff2(Federation):
         else:
             next_x = self._find_next_model(network, x, estimate, is_absent, choice_key)
 
-        # After the planned rounds, the privacy budget is spent and nothing changes.
-        has_budget = network.round < self.plan.rounds
-        return optax.tree.where(has_budget, (next_x, (estimate, x)), (x, server))
+        takes_step = network.round < self._stepping_rounds
+        return optax.tree.where(takes_step, (next_x, (estimate, x)), (x, server))
 
     def _take_default_step(self, network: Network, x: PyTree, estimate: Array, server: PyTree) -> PyTree:
         """Take a network's damped step, or at first a step of its output bias alone, if that is far off.
@@ -325,24 +346,29 @@ class Diff2(Federation):
         return round_ % self.plan.restart_period == 0
 
     def _is_judged(self, round_: Array) -> Array:
-        """Whether the round is one of the last restarts, which also release the changes of the losses."""
-        remaining = self.plan.rounds - round_
+        """Whether the round is one of the last restarts, which also release a histogram of the losses."""
+        remaining = self._stepping_rounds - round_
         is_late = remaining <= jnp.maximum(self.plan.restart_period, _JUDGED_FRACTION * self.plan.rounds)
         return self._is_restart(round_) & is_late & (round_ > 0) & (remaining > 0)
+
+    def _is_test(self, round_: Array) -> Array:
+        """Whether the round releases only the capped change of the final model's losses."""
+        return (round_ >= self._stepping_rounds) & (round_ < self.plan.rounds)
 
     def _gradient_part(self, round_: Array) -> Array:
         """Return the factor of the clipped gradients in what a round releases."""
         return jnp.where(self._is_judged(round_), _GRADIENT_PART, 1.0)
 
-    def _noise_scale(self, is_restart: Array, difference_radius: Array) -> Float[Array, ""]:
-        """Return the noise multiplier of a round times the largest norm of an example's term.
+    def _noise_multiplier(self, round_: Array) -> Float[Array, ""]:
+        return jnp.where(self._is_restart(round_), self.plan.restart_noise, self.plan.difference_noise)
 
-        That norm is the clipping radius. In a sample it is larger, since each term is divided by the sample rate.
+    def _noise_scale(self, round_: Array, difference_radius: Array) -> Float[Array, ""]:
+        """Return the noise multiplier of a round times the radius of a ball that holds every example's term.
+
+        That is the clipping radius. In a sample it is larger, since each term is divided by the sample rate.
         """
-        scale = jnp.where(
-            is_restart, self.plan.restart_noise * self.clip, self.plan.difference_noise * difference_radius
-        )
-        return scale / self._rate
+        radius = jnp.where(self._is_restart(round_) | self._is_test(round_), self.clip, difference_radius)
+        return self._noise_multiplier(round_) * radius / self._rate
 
     def _difference_radius(self, x: PyTree, previous_x: PyTree) -> Float[Array, ""]:
         """Return the norm to which the difference of an example's gradients at two points is clipped."""
@@ -356,7 +382,7 @@ class Diff2(Federation):
     def _planned_step_size(self, round_: Array, dtype: np.dtype) -> Scalar:
         step_size = evaluate_schedule(self.step_size, round_)
         if self.has_decaying_step:
-            remaining_fraction = 1 - round_ / self.plan.rounds
+            remaining_fraction = 1 - round_ / self._stepping_rounds
             step_size = step_size * jnp.minimum(remaining_fraction / _DECAY_FRACTION, 1).astype(dtype)
         return step_size
 
@@ -371,37 +397,54 @@ class Diff2(Federation):
         return dataclasses.replace(state, gradient_trend=GradientTrend.begin(trees.flatten(x)))
 
     def _update_trend(self, network: Network, x: PyTree, release: Array, total_weight: Array) -> None:
-        """Add what a restart has released to the trend in the network's state. Clipped differences would drift."""
+        """Add what a restart or a test has released to the trend in the network's state. Differences would drift."""
         old_trend: GradientTrend = network.state.gradient_trend
         gradient_part = self._gradient_part(network.round)
         gradient = release[:-NUM_BINS] / (self.clip * gradient_part)
-        histogram = release[-NUM_BINS:] / self.clip
-        noise_std = self._relative_noise_std(network.problem, total_weight)
+        changes = release[-NUM_BINS:] / self.clip
+        noise_std = self._relative_noise_std(network.problem, total_weight, self._noise_multiplier(network.round))
+
+        def add_if(condition: Array, new: PyTree, old: PyTree) -> PyTree:
+            return optax.tree.where(condition & (total_weight > 0), trees.cast_like(new, old), old)
 
         judged_restarts = _JUDGED_FRACTION * self.plan.rounds / self.plan.restart_period
         trend = old_trend.add(trees.flatten(x), gradient, noise_std / gradient_part, judged_restarts)
-        is_judged = self._is_judged(network.round)
-        trend = trend.add_loss_changes(is_judged * histogram, is_judged * noise_std)
+        histogram = old_trend.histogram.add(changes / _LOSS_PART, noise_std / _LOSS_PART)
+        capped_change = old_trend.capped_change.add(changes[0], noise_std)
 
-        has_restarted = self._is_restart(network.round) & (network.round < self.plan.rounds) & (total_weight > 0)
-        trend = optax.tree.where(has_restarted, trees.cast_like(trend, old_trend), old_trend)
-        network.state = dataclasses.replace(network.state, gradient_trend=trend._replace(start=old_trend.start))
+        has_restarted = self._is_restart(network.round) & (network.round < self._stepping_rounds)
+        trend = add_if(has_restarted, trend, old_trend)._replace(
+            start=old_trend.start,
+            histogram=add_if(self._is_judged(network.round), histogram, old_trend.histogram),
+            capped_change=add_if(self._is_test(network.round), capped_change, old_trend.capped_change),
+        )
+        network.state = dataclasses.replace(network.state, gradient_trend=trend)
 
-    def _relative_noise_std(self, problem: Sharded, total_weight: Array) -> Float[Array, ""]:
-        """Return the noise in an entry of a restart over C₁. A mean over clients of less total weight has more."""
-        return _compute_restart_noise_std(self, problem) / (self.clip * total_weight)
+    def _choose_cap(self, network: Network) -> Float[Array, ""]:
+        """Return the cap on an example's change of loss, which is the same in all rounds that test the final model."""
+        test_rounds = jnp.arange(2) + self._stepping_rounds  # A rare restart among them makes little difference.
+        multiplier = jnp.max(self._noise_multiplier(test_rounds))
+        count = jnp.maximum(self.plan.rounds - self._stepping_rounds, 1)
+        noise_std = self._relative_noise_std(network.problem, 1.0, multiplier) / jnp.sqrt(count)
+        return choose_cap(network.state.gradient_trend.histogram, noise_std, self._floor_fraction).astype(jnp.float32)
+
+    def _relative_noise_std(self, problem: Sharded, total_weight: Scalar, multiplier: Scalar) -> Float[Array, ""]:
+        """Return the noise in an entry of a release over its radius. A mean over less total weight has more."""
+        return multiplier * _compute_sensitivity(self, problem) / (self.clip * total_weight)
 
     def has_final_verdict(self, state: FederationState) -> Bool[Array, ""]:
         """Whether the rounds that ε pays for are over, with at least two gradients to compare."""
         return (state.rounds >= self.plan.rounds) & state.gradient_trend.can_be_judged
 
     def has_missed_minimum(self, problem: Sharded, state: FederationState) -> Bool[Array, ""]:
-        """Whether the noisy releases show that the model is far from a minimum, or worse than the start."""
-        return self._has_bad_gradients(problem, state) | state.gradient_trend.has_loss_risen
+        """Whether the noisy releases show the model far from a minimum, or fail to show it better than the start."""
+        trend = state.gradient_trend
+        has_loss_fallen = shows_fall(trend.capped_change) & ~shows_rise(trend.histogram, trend.capped_change)
+        return self._has_bad_gradients(problem, state) | ~has_loss_fallen
 
     def _has_bad_gradients(self, problem: Sharded, state: FederationState) -> Bool[Array, ""]:
         min_total_weight = jnp.sum(problem.weights * (state.missed_requests == 0))
-        noise_std = self._relative_noise_std(problem, min_total_weight) / _GRADIENT_PART
+        noise_std = self._relative_noise_std(problem, min_total_weight, self.plan.restart_noise) / _GRADIENT_PART
         x = trees.flatten(state.x)
         estimate, previous_x = state.server
         has_missed = ~jnp.isfinite(trees.norm(x)) | state.gradient_trend.shows_failure(noise_std)
@@ -416,11 +459,14 @@ class Diff2(Federation):
 
     def explain_failure(self, problem: Sharded, state: FederationState) -> tuple[str, ...]:
         """Return a sentence unless the noisy releases show that the model can be used."""
+        trend = state.gradient_trend
         if self._has_bad_gradients(problem, state):
             return (NO_MINIMUM,)
-        if state.gradient_trend.has_loss_risen:
+        if shows_rise(trend.histogram, trend.capped_change):
             return (WORSE_THAN_START,)
-        return () if state.gradient_trend.can_be_judged else (NOT_JUDGED,)
+        if not (trend.can_be_judged and trend.capped_change.num_releases > 0):
+            return (NOT_JUDGED,)
+        return () if shows_fall(trend.capped_change) else (NO_EVIDENCE,)
 
     # ---- a client: it reports no loss, and after round R it does not look at its data
 
@@ -429,15 +475,17 @@ class Diff2(Federation):
 
         In a restart round, the client sends the mean of its examples' clipped gradients. In other rounds, it sends the
         mean of the clipped differences between the gradients at x and at the previous model. A histogram of the
-        changes of the losses follows, which is 0 unless the round is judged. The reported loss is always 0, since the
-        true loss would not be private.
+        changes of the losses follows, which is 0 unless the round is judged. In a test of the final model, the first
+        bin holds the mean capped change, and all else is 0. The reported loss is always 0, since the true loss would
+        not be private.
 
-        The second point of the `message` is the start of the run in a restart, and otherwise the previous model.
+        The second point of the `message` is the start of the run in a restart or a test, and otherwise the previous
+        model. Its last entry is the cap.
 
         `self.noise_by` says who adds the noise. With "server" the client adds none. With "clients" it adds a share,
         whose standard deviation is in the `message`. With "each" it adds enough noise to make its own reply private.
         """
-        x, reference_x, noise_share_std = message
+        x, reference_x, noise_share_std, cap = message
         difference_radius = self._difference_radius(x, reference_x)
         is_judged = self._is_judged(client.round)
         no_changes = jnp.zeros(NUM_BINS, trees.real_dtype(x))
@@ -451,14 +499,20 @@ class Diff2(Federation):
                 return weighted_sum(client.full_batch()._replace(key=client.problem.dropout_key(batch_key)))
             return _average_poisson_sample(weighted_sum, send_zeros(), client, self._rate, batch_key)
 
-        def bin_changes(batch: Batch) -> Array:
-            losses, initial_losses = (_compute_example_losses(client, batch, point) for point in (x, reference_x))
-            histogram = bin_loss_changes(losses, initial_losses, batch.weights)
+        def compute_changes(batch: Batch) -> Array:
+            return subtract_losses(*(_compute_example_losses(client, batch, point) for point in (x, reference_x)))
+
+        def sum_bins(batch: Batch) -> Array:
+            histogram = bin_changes(compute_changes(batch), batch.weights)
             return (_LOSS_PART * self.clip * histogram).astype(no_changes.dtype)
+
+        def sum_capped_changes(batch: Batch) -> Array:
+            total = jnp.sum(batch.weights * cap_changes(compute_changes(batch), cap, self._floor_fraction))
+            return send_zeros().at[-NUM_BINS].set((self.clip * total).astype(no_changes.dtype))
 
         def sum_gradients(batch: Batch) -> Array:
             gradient = _mean_clipped_gradient(client, batch, x, reference_x=None, radius=self.clip)
-            changes = jax.lax.cond(is_judged, lambda: bin_changes(batch), lambda: no_changes)
+            changes = jax.lax.cond(is_judged, lambda: sum_bins(batch), lambda: no_changes)
             return jnp.concatenate([self._gradient_part(client.round) * gradient, changes])
 
         def sum_differences(batch: Batch) -> Array:
@@ -466,24 +520,23 @@ class Diff2(Federation):
             difference = _mean_clipped_gradient(client, batch, x, reference_x, difference_radius, gradient_radius)
             return jnp.concatenate([difference, no_changes])
 
-        # An example needs 0 gradients once the privacy budget is spent, 1 at a restart, and 2 for a difference. This
-        # count also serves as the index of the function that computes the reply.
-        has_budget = client.round < self.plan.rounds
-        gradients_per_example = jnp.where(self._is_restart(client.round), 1, 2) * has_budget
-        senders_by_gradient_count = send_zeros, lambda: average(sum_gradients), lambda: average(sum_differences)
-        clipped_mean = jax.lax.switch(gradients_per_example, senders_by_gradient_count)
+        # An example needs 0 gradients once the steps are over, 1 at a restart, and 2 for a difference. Outside of a
+        # test, this count also serves as the index of the function that computes the reply.
+        is_test = self._is_test(client.round)
+        gradients_per_example = jnp.where(self._is_restart(client.round), 1, 2) * (client.round < self._stepping_rounds)
+        averages = [functools.partial(average, terms) for terms in (sum_gradients, sum_differences, sum_capped_changes)]
+        clipped_mean = jax.lax.switch(jnp.where(is_test, 3, gradients_per_example), [send_zeros, *averages])
 
         if self.noise_by == "clients":
             clipped_mean = _add_gaussian_noise(clipped_mean, noise_share_std, noise_key)
         elif self.noise_by == "each":
             # Replacing one example changes the client's mean by at most 2 · radius / size, for the clipping radius.
-            is_restart = self._is_restart(client.round) & has_budget
-            own_noise_std = 2 * self._noise_scale(is_restart, difference_radius) / client.size
+            own_noise_std = 2 * self._noise_scale(client.round, difference_radius) / client.size
             clipped_mean = _add_gaussian_noise(clipped_mean, own_noise_std, noise_key)
 
         # The true size of a sample is a secret, on which the account relies.
         expected_rows = jnp.ceil(self._rate * client.size).astype(jnp.int32)
-        calls = _count_calls(client, rows=(gradients_per_example + 2 * is_judged) * expected_rows)
+        calls = _count_calls(client, rows=(gradients_per_example + 2 * (is_judged | is_test)) * expected_rows)
         return Reply(clipped_mean, memory=None, value=jnp.zeros(()), calls=calls)
 
     def walk(self, client: Client, memory: None, message: PyTree, key: Array) -> Reply:
@@ -518,9 +571,8 @@ class Diff2(Federation):
             # Take the step. The current model becomes the previous model of the next step.
             return self._descend(local_model, estimate, client.round), local_model, estimate
 
-        # Once the privacy budget is spent, the loop is empty, so that the client does not look at its data.
-        has_budget = client.round < self.plan.rounds
-        further_steps = (self.local_steps - 1) * has_budget
+        # Once the steps are over, the loop is empty, so that the client does not look at its data.
+        further_steps = (self.local_steps - 1) * (client.round < self._stepping_rounds)
         initial_estimate = server_estimate.astype(trees.real_dtype(x))
         after_first_step = self._descend(x, initial_estimate, client.round)
         local_model, _, _ = jax.lax.fori_loop(0, further_steps, step, (after_first_step, x, initial_estimate))
@@ -677,13 +729,17 @@ class Diff2(Federation):
 
 def _compute_restart_noise_std(method: Diff2, problem: Sharded) -> Float[Array, ""]:
     """Compute the standard deviation of the noise in the weighted mean of all examples' clipped gradients."""
+    return _compute_sensitivity(method, problem) * method.plan.restart_noise
+
+
+def _compute_sensitivity(method: Diff2, problem: Sharded) -> Float[Array, ""]:
+    """Compute the factor of the noise multiplier in the weighted mean of all examples' clipped gradients."""
     example_weights = jnp.asarray(problem.weights) / problem.sizes  # of one example of each client
 
     # Usually the noise must hide only the example with the largest weight. But if each client hides its own
     # examples, independent noises add up, and the total is in proportion to √(Σ example_weights²).
     effective_weight = jnp.linalg.norm(example_weights) if method.noise_by == "each" else example_weights.max()
-    sensitivity = 2 * method.clip * effective_weight / (method.sample_rate or 1.0)
-    return sensitivity * method.plan.restart_noise
+    return 2 * method.clip * effective_weight / (method.sample_rate or 1.0)
 
 
 def explain_unfinished_descent(method: Solver, problem: Sharded, state: FederationState) -> tuple[str, ...]:

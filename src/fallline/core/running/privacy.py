@@ -30,9 +30,13 @@ WORSE_THAN_START = (
     "worse than the start: the noisy changes of the examples' losses show that their mean has risen. "
     "Standardize the columns and the targets by public figures, or lower `step_size`"
 )
+NO_EVIDENCE = (
+    "not shown to be better than the start: the noise is too large to tell whether the mean loss has fallen. "
+    "Standardize the columns and the targets by public figures, use more rows, or raise `epsilon`"
+)
 NOT_JUDGED = (
-    "not judged: the run has fewer than two restarts, whose noisy gradients show whether it has descended. "
-    "Take more rounds, or lower `restart`"
+    "not judged: that takes two restarts, and then the last of the planned rounds, which test the final model. "
+    "Take all planned rounds, plan more of them, or lower `restart`"
 )
 
 
@@ -100,7 +104,7 @@ class _JudgesNoisyGradients(Protocol):
         ...
 
     def has_missed_minimum(self, problem: Problem, state: PyTree) -> Bool[Array, ""]:
-        """Whether the noisy releases show that the model is far from a minimum, or worse than the start."""
+        """Whether the noisy releases show the model far from a minimum, or fail to show it better than the start."""
         ...
 
     def explain_failure(self, problem: Problem, state: PyTree) -> tuple[str, ...]:
