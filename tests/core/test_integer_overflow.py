@@ -156,6 +156,20 @@ def make_late_loader():
     yield from itertools.repeat(SALES)
 
 
+def fit_costs(sales):
+    numpyro = pytest.importorskip("numpyro")
+    normal = numpyro.distributions.Normal
+
+    def model(prices, amounts, costs):
+        slope = numpyro.sample("slope", normal(0, 10))
+        numpyro.sample("costs", normal(slope * (prices * amounts / 1e9) + 1, 1), obs=costs)
+
+    def guide(prices, amounts, costs):
+        numpyro.sample("slope", normal(numpyro.param("mean", 0.0), 0.1))
+
+    return fl.inference.fit(model, guide, sales, solver=SGD, steps=0)
+
+
 CALLS = {
     "clients": lambda: train(deal(SALES)),
     "held-out rows": lambda: train(deal(SMALL_SALES), held_out=deal(SALES)),
@@ -171,6 +185,11 @@ CALLS = {
     "lower level": solve_bilevel,
     "diagnose": lambda: fl.diagnose(lambda w, rows: cost_errors(w, rows).mean(), WEIGHTS, [SMALL_SALES, SALES]),
     "tasks": lambda: fl.inference.niw_meta(cost_errors, WEIGHTS, [SMALL_SALES, SALES], key=0),
+    "variational fit": lambda: fit_costs(SALES),
+    "new data of a variational fit": lambda: fit_costs(SMALL_SALES).sample(data=SALES),
+    "stability": lambda: fl.landscape.dynamical_stability(
+        lambda w, q: w[0] * (q * q), WEIGHTS, PRICES, SALES[2], step_size=0.1
+    ),
     "index of a fit": lambda: fl.minimize(fl.Residuals(lambda w, q: w[q % 2] * (q * q), PRICES, SALES[2]), WEIGHTS),
 }
 

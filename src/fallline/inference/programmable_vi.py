@@ -54,11 +54,13 @@ from ..core.algorithms.optimizer import optimizer
 from ..core.algorithms.solver import Solver
 from ..core.arrays import inputs, trees
 from ..core.arrays._arrays import is_finite
+from ..core.arrays._exact_integers import remember_integers
 from ..core.arrays._keys import split_keys
 from ..core.checkpoints.changed_runs import restart_if_changed, stored_point_like
 from ..core.compilation.compiling import jit_run_once
 from ..core.compilation.debugging import allows_nonfinite
 from ..core.errors import FalllineError, InputError, RunError, check_count, check_flag, summarize_error
+from ..core.objectives._narrowed_integers import IntegerCheck
 from ..core.results._unchanged import check_unchanged
 from ..core.results.result import Quality, Result
 from ..core.results.solution import Solution
@@ -293,6 +295,15 @@ class _Programs:
         """Compute one estimate of the objective, whose gradient is unbiased."""
         return expectation(with_params(self.evaluate_objective, params), key, self.strategies)
 
+    def check_integers(self, x: Parameters, constraints: Constraints | None = None) -> None:
+        """Refuse data whose 64-bit integers wrap around in the programs. `constraints` map `x` to the parameters."""
+
+        def estimate_on(_: tuple[()], data: tuple) -> Array:
+            params = x if constraints is None else constrain_all(x, constraints)
+            return dataclasses.replace(self, data=data).estimate(params, jax.random.key(0))
+
+        IntegerCheck("data", "the model or the guide", estimate_on, x=())(self.data)
+
     def trace_user_function(self, function: Callable[..., PyTree], *args: PyTree) -> Traced:
         """Trace a function that runs the user's programs. An error in them becomes an `InputError`."""
         return _call_raising_input_error(lambda: Traced(lambda *args: function(*args), *args))
@@ -492,7 +503,11 @@ class VariationalFit(Result):
         return values
 
     def _programs_with_data(self, data: PyTree) -> _Programs:
-        return self._programs if data is None else dataclasses.replace(self._programs, data=_as_data(data))
+        if data is None:
+            return self._programs
+        programs = dataclasses.replace(self._programs, data=_as_data(data))
+        programs.check_integers(self.params)
+        return programs
 
     def _map_over_keys(
         self, programs: _Programs, function: Callable[[Parameters, Array], PyTree], count: int, key: PRNGKeyArray | int
@@ -610,6 +625,7 @@ def fit(
     programs = _Programs(model, guide, objective, as_strategies(strategies), _as_data(data))
     init_key, record_key, step_key = split_keys(as_random_key(key, "fit"), 3)
     x, constraints = _initial_parameters(programs, init_key)
+    programs.check_integers(x, constraints)
 
     def choose_start(algorithm: str) -> Parameters:
         stored = restart_if_changed(algorithm, options.get("checkpoint"), lambda saved: stored_point_like(saved, x))
@@ -812,7 +828,12 @@ def _as_data(data: PyTree) -> tuple:
 
     def to_device(leaf: PyTree) -> PyTree:
         is_numeric_array = isinstance(leaf, np.ndarray) and leaf.dtype.kind in "biuf"
-        return jax.device_put(leaf.copy()) if is_numeric_array else leaf
+        if not is_numeric_array:
+            return leaf
+        host_array = leaf.copy()
+        device_array = jax.device_put(host_array)
+        remember_integers(device_array, host_array)
+        return device_array
 
     data = jax.tree.map(unwrap_column, data)
     arguments = data if type(data) is tuple else (data,)  # a named tuple is one argument

@@ -60,6 +60,7 @@ from ..core.errors import (
 )
 from ..core.models.entry import on_parameters, takes_modules
 from ..core.models.tensors import without_tensors
+from ..core.objectives._narrowed_integers import IntegerCheck
 from ..core.results._outcome import Outcome
 from ..core.running.setup import as_random_key
 from ..core.tracing.example_gradients import example_gradients
@@ -219,6 +220,7 @@ def dynamical_stability(
     inputs = as_arrays(inputs)
     targets = as_arrays(targets)
     example_count = _check_model_and_data(predict, params, inputs, targets)
+    IntegerCheck("predict", trees.describe_array(predict), predict, params)(inputs)
     _check_batch_size(batch_size, example_count, replacement=replacement)
     check_count("probes", probes, 2)
     check_count("lanczos_steps", lanczos_steps, 1)
