@@ -247,3 +247,16 @@ def test_success_at_the_step_limit_rests_on_the_last_point():
     perfect, ruined = (fr.recover(ROWS, LINEAR, stop=None, steps=steps) for steps in (60, 1))
     assert perfect.status.name == ruined.status.name == "step limit"
     assert perfect.success and not ruined.success and "success: False" in str(ruined)
+
+
+def test_a_column_of_zeros_is_not_filled_in_the_units_of_the_largest_one():
+    random = np.random.default_rng(1)
+    matrix = random.uniform(1, 2, (60, 2)) @ random.uniform(10, 20, (2, 30))
+    matrix[:, 3] = 0
+    matrix[:, 7] *= 100
+    noisy = matrix * (1 + 0.05 * random.normal(size=matrix.shape))
+    rows, columns = np.nonzero(random.random(matrix.shape) < 0.6)
+
+    left, right = fr.matrix_completion(rows, columns, noisy[rows, columns], matrix.shape, 2).x
+
+    assert np.abs(left @ right[3]).max() < 0.2

@@ -71,9 +71,10 @@ def choose_column_scales(known: KnownEntries, standardize: bool | None) -> tuple
         centered = known.values / largest_magnitude - relative_means[known.columns]
         return np.full(column_count, largest_magnitude * (rms(centered) or 1.0)), False
 
-    # A constant column is divided by its magnitude instead, or by 1 if it is 0.
-    scales_of_constants = np.where(relative_means != 0, np.abs(relative_means), 1.0)
-    return largest_magnitude * np.where(varies, relative_deviations, scales_of_constants), True
+    # A constant column is divided by its magnitude, and one of zeros by the smallest scale, since the errors of
+    # its predictions grow with its scale.
+    scales = np.where(varies, relative_deviations, np.abs(relative_means))
+    return largest_magnitude * np.where(scales > 0, scales, np.min(scales[scales > 0], initial=1.0)), True
 
 
 def _have_uneven_deviations(deviations: np.ndarray, counts: np.ndarray, varies: np.ndarray, row_count: int) -> bool:
