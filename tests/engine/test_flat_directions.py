@@ -6,6 +6,7 @@ import numpy as np
 import optax
 import pytest
 from scipy import stats
+from scipy.optimize import LinearConstraint
 
 import fallline as fl
 
@@ -47,6 +48,61 @@ def test_an_exponential_that_has_become_a_straight_line_comes_back(route, time_c
     solution, _ = fit_by(route, exponential, TIMES, exponential(truth, TIMES, np), start)
     assert solution.success
     np.testing.assert_allclose(solution.x, truth, rtol=1e-4)
+
+
+def saturated_step(p, x, xp):
+    return p[0] * xp.tanh(p[1] * x + p[2]) + p[3]
+
+
+def power_law(p, t, xp):
+    return p[0] * (t + 1) ** p[1] + p[2]
+
+
+# The model, its inputs, and parameters that a run from ones misses in a flat direction.
+FLAT_ENDS = {
+    "dormant": (saturated_step, WAVELENGTHS, [2, 0.02, -11, 1]),
+    "runaway": (exponential, TIMES, [3, -5, 1]),
+}
+
+
+@pytest.mark.parametrize("kind", FLAT_ENDS)
+def test_a_flat_end_under_constraints_needs_a_reason_too(kind):
+    model, x, truth = FLAT_ENDS[kind]
+    y = model(truth, x, np) + noise(len(x))
+    floor = LinearConstraint(np.ones((1, len(truth))), -1e12, np.inf)
+    solution, squares = fit_by("jax", model, x, y, np.ones(len(truth)), constraints=floor)
+    assert solution.success and squares <= np.sum(noise(len(x)) ** 2)
+
+
+def test_a_constraint_may_keep_a_peak_from_the_data():
+    y = peak([5, 550, 12, 1], WAVELENGTHS, np)
+    limits = LinearConstraint(np.eye(4)[1:3], 0.5, 3)
+    solution, _ = fit_by("jax", peak, WAVELENGTHS, y, np.ones(4), constraints=limits)
+    assert solution.success and solution.x[3] == pytest.approx(y.mean())
+
+
+@pytest.mark.parametrize("kind", FLAT_ENDS)
+def test_a_flat_end_is_no_success_under_vmap(kind, x64):
+    model, x, truth = FLAT_ENDS[kind]
+    y = model(truth, x, np) + noise(len(x))
+    starts = jnp.array([np.ones(len(truth)), truth])
+    solutions = jax.vmap(lambda start: fl.minimize(lambda p: jnp.sum((model(p, x, jnp) - y) ** 2), start))(starts)
+    assert solutions.success.tolist() == [False, True]
+
+
+def test_collinear_columns_an_unused_variable_and_a_quartic_keep_their_success_inside_jit(x64):
+    prices = 1e6 * (np.arange(40) % 2 + 1 + noise(40))
+
+    def loss(p):
+        return jnp.mean((p[0] + p[1:3][np.arange(40) % 2] - prices) ** 2) + 1e6 * p[3] ** 4
+
+    assert jax.jit(lambda start: fl.minimize(loss, start))(jnp.zeros(5)).success
+
+
+def test_a_power_law_that_has_become_a_logarithm_is_no_success():
+    y = power_law([-8, -0.5, 9], TIMES, np) + noise(40) / 5
+    solution, squares = fit_by("numpy", power_law, TIMES, y, np.ones(3))
+    assert not solution.success or squares < 0.01
 
 
 def test_a_peak_that_has_become_a_parabola_is_no_success():

@@ -19,6 +19,7 @@ from ..core.results.solution import Solution
 from ..core.results.status import NO_STOPPING_RULE, Ending
 from ..core.running import loop
 from .certificate.kkt.compiled_check import has_falling_variable, meets_first_order_conditions
+from .certificate.kkt.compiled_flatness import has_unexplained_flatness
 from .constrained.interior_point import InteriorPoint
 from .implicit_derivatives import attach_implicit_derivatives
 from .loop import RunOptions
@@ -97,7 +98,8 @@ class CompiledSolver:
         # If the value keeps falling beyond Newton's step, the point is no minimum. It may be an inflection point.
         keeps_falling = method.falls_beyond_newton_step(problem, solution.state)
         keeps_falling |= has_falling_variable(problem, solution.state, method.box)
-        is_false_minimum = _has_converged_by_own_test(solution) & keeps_falling
+        is_on_flat = has_unexplained_flatness(problem, solution.state, trees.flatten(start), method.box)
+        is_false_minimum = _has_converged_by_own_test(solution) & (keeps_falling | is_on_flat)
         return _set_termination_where(solution, is_false_minimum, Ending.UNCERTIFIED)
 
 

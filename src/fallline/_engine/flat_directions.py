@@ -19,6 +19,7 @@ from .certificate.measurements import Edge, Flatness
 from .certificate.rule import default_tolerance
 from .loop import Run
 from .problem.active_set import variable_sizes_of
+from .problem.feasible_moves import FeasibleMoves
 from .problem.problem import HostProblem
 
 __all__ = ["UnexplainedFlatness", "find_dormant_variables", "find_runaway_variables", "search_behind_edge"]
@@ -62,14 +63,15 @@ def find_dormant_variables(problem: HostProblem, run: Run, flatness: Flatness) -
     if not is_dormant.any():
         return None
 
+    moves = FeasibleMoves(problem, origin)
     move = is_dormant * np.random.default_rng(0).uniform(0.5, 1, len(start)) * sizes
     way_back = is_dormant * (start - origin)
     has_run_away = np.any(np.abs(way_back) > _MIN_GROWTH * sizes)
     for direction in [way_back, move, -move] if has_run_away else [move, -move]:
-        if onset := _find_onset(problem, origin, direction):
+        if onset := _find_onset(moves, direction):
             distance, is_tail = onset
             reach = _REACH_FACTOR * np.max(np.abs(origin) + distance * np.abs(direction))
-            restart = min(_list_searches(problem, origin, is_dormant, reach), key=objective.value)
+            restart = min(_list_searches(moves, is_dormant, reach), key=objective.value)
 
             # The lowest step of a staircase is a minimum, unless it is merely the last one that the numbers can hold.
             if is_tail or has_run_away or objective.value(restart) < objective.value(origin) - negligible:
@@ -78,13 +80,14 @@ def find_dormant_variables(problem: HostProblem, run: Run, flatness: Flatness) -
     return None
 
 
-def _find_onset(problem: HostProblem, origin: np.ndarray, direction: np.ndarray) -> tuple[float, bool] | None:
+def _find_onset(moves: FeasibleMoves, direction: np.ndarray) -> tuple[float, bool] | None:
     """Return how far a ray is level if that ends in steps or in a tail like that of e⁻ˣ, and whether it is a tail."""
+    problem, origin = moves.problem, moves.x
     value = problem.objective.value(origin)
 
     @functools.cache
     def change_at(distance: float) -> float:
-        return abs(problem.objective.value(problem.clip_to_bounds(origin + distance * direction)) - value)
+        return abs(_value_if_feasible(moves, problem.clip_to_bounds(origin + distance * direction)) - value)
 
     def locate(change: float) -> float | None:
         level, beyond = 0.0, next((far for far in _PROBE_DISTANCES.tolist() if not change_at(far) <= change), None)
@@ -117,19 +120,24 @@ def search_behind_edge(problem: HostProblem, run: Run, edge: Edge) -> list[np.nd
     # Where several variables switch off the same term, none of them can switch it on alone.
     single_returns = (np.where(np.arange(len(run.x)) == i, edge.near_x, edge.far_x) for i in np.flatnonzero(edge.signs))
     has_shape = edge.is_idle.any() or any(abs(value_at(x) - run.value) <= negligible for x in single_returns)
-    if not has_shape or problem.constraints is not None:
+    if not has_shape:
         return []
     reach = _REACH_FACTOR * np.max(variable_sizes_of(edge.near_x))
-    searches = _list_searches(problem, run.x, edge.is_undetermined, reach)
+    searches = _list_searches(FeasibleMoves(problem, run.x), edge.is_undetermined, reach)
     return next(([x] for x in searches if value_at(x) < run.value - _MIN_TERM_GAIN * abs(run.value)), [])
 
 
-def _list_searches(problem: HostProblem, x: np.ndarray, mask: np.ndarray, reach: float) -> Iterator[np.ndarray]:
-    return (_search_at_random(problem, x, mask, reach, seed) for seed in range(_NUM_SEARCHES))
+def _value_if_feasible(moves: FeasibleMoves, x: np.ndarray) -> float:
+    return moves.problem.objective.value(x) if moves.may_reach(x) else np.nan
 
 
-def _search_at_random(problem: HostProblem, x: np.ndarray, mask: np.ndarray, reach: float, seed: int) -> np.ndarray:
+def _list_searches(moves: FeasibleMoves, mask: np.ndarray, reach: float) -> Iterator[np.ndarray]:
+    return (_search_at_random(moves, mask, reach, seed) for seed in range(_NUM_SEARCHES))
+
+
+def _search_at_random(moves: FeasibleMoves, mask: np.ndarray, reach: float, seed: int) -> np.ndarray:
     """Return the lowest point found where the masked variables have an effect, with magnitudes up to `reach`."""
+    problem, x = moves.problem, moves.x
     random, n = np.random.default_rng(seed), len(x)
     level, lowest = problem.objective.value(x), np.inf
     for _ in range(_SEARCH_VALUES):
@@ -137,7 +145,7 @@ def _search_at_random(problem: HostProblem, x: np.ndarray, mask: np.ndarray, rea
         magnitudes = random.uniform(0, reach, n), np.exp(random.uniform(np.log(_MIN_MAGNITUDE), np.log(reach), n))
         draws = random.choice([-1, 1], n) * np.where(random.random(n) < 1 / 3, *magnitudes)
         trial = problem.clip_to_bounds(np.where(mask & (random.random(n) < 0.5), draws, x))
-        if -np.inf < (value := problem.objective.value(trial)) < lowest and value != level:
+        if -np.inf < (value := _value_if_feasible(moves, trial)) < lowest and value != level:
             x, lowest = trial, value
     return x
 
@@ -154,24 +162,28 @@ def find_runaway_variables(
         growths[flatness.edge.is_undetermined] = 0
     has_grown = growths > _MIN_GROWTH
     is_leader = np.arange(len(growths)) == np.argmax(growths)
-    negligible = default_tolerance(problem.machine_epsilon) * abs(run.value)
+    tolerance = default_tolerance(problem.machine_epsilon)
+    negligible = tolerance * abs(run.value)
 
     def descend_to_floor(x: np.ndarray, factor: float) -> tuple[np.ndarray, float]:
         scaled = problem.clip_to_bounds(np.where(has_grown, factor * x, x))
         lower, upper = np.where(is_leader, scaled, [problem.lower, problem.upper])
         floor = descend(dataclasses.replace(problem, lower=lower, upper=upper), scaled)
-        return floor.x, floor.value - run.value if floor.status.ending is Ending.CONVERGED else np.nan
+        is_feasible = problem.constraints is None or problem.infeasibility(floor.x) <= tolerance
+        return floor.x, floor.value - run.value if is_feasible and floor.status.ending is Ending.CONVERGED else np.nan
 
     inner_x, rise = run.x, 0.0
     for _ in range(int(np.log10(growths.max())) if has_grown.any() else 0):
         if abs(rise) <= negligible:
             inner_x, rise = descend_to_floor(inner_x, 0.1)
     rises_gradually = negligible < rise <= _MAX_FIRST_RISE * negligible
-    if not (rise < -negligible or (rises_gradually and descend_to_floor(run.x, 2.0)[1] <= negligible)):
+    outward_rise = descend_to_floor(run.x, 2.0)[1] if rise > negligible else np.nan
+    falls_outward = outward_rise <= (negligible if rises_gradually else -negligible)
+    if not (rise < -negligible or falls_outward):
         return None
 
     # A floor that falls as 1/x goes on falling beyond infinity, where the variables have the other sign.
-    restart = np.where(has_grown & rises_gradually, -inner_x, inner_x)
+    restart = np.where(has_grown & falls_outward, -inner_x, inner_x)
     reason = f"the loss levels off as {_join_names(problem, has_grown)} run away: bound them, or start elsewhere"
     return UnexplainedFlatness(reason, "asymptote", restart)
 

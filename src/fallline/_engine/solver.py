@@ -336,7 +336,7 @@ class DefaultSolver:
         """Test a flat end that would be a success for dormant and runaway variables. An exact fit needs no test."""
         problem, run = self.problem, solved.run
         is_exact_fit = abs(run.value) <= problem.machine_epsilon * min(abs(run.first_value), 1)
-        is_exempt = is_exact_fit or problem.constraints is not None or problem.is_quadratic_program
+        is_exempt = is_exact_fit or problem.is_quadratic_program
         if is_exempt or not _match_status_to_certificate(solved, problem).is_flat_minimum:
             return None
 

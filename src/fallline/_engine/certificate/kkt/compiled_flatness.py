@@ -1,0 +1,76 @@
+"""A looser form of `flat_directions.py` for `jit` and `vmap`, where no further descent can follow a valley."""
+
+from __future__ import annotations
+
+import jax
+import jax.numpy as jnp
+from jaxtyping import Array, PyTree
+
+from ....core.arrays import trees
+from ....core.objectives.problem import Problem
+from ....core.tracing.smoothness import find_nonsmooth_operations
+from ...trust_region.compiled import TrustRegionState
+from ...trust_region.step import Box
+from ..rule import default_tolerance
+
+__all__ = ["has_unexplained_flatness"]
+
+_NUM_DOUBLINGS = 22  # of a probe's distance, from half a variable's size to a million sizes
+_MIN_ONSET_RATIO = 1e4  # of the changes at two successive distances; a minimum as flat as x¹⁰ has 1e3
+_MIN_GROWTH = 1e3  # since the start
+
+
+def has_unexplained_flatness(problem: Problem, state: TrustRegionState, start: Array, box: Box) -> Array:
+    """Return whether a run from the flat `start` has ended with dormant variables, or with runaway ones that cancel."""
+    model = state.model
+    if model is None:  # The variables are too many for a dense Hessian.
+        return jnp.bool_(False)
+    x = trees.flatten(state.x)
+    machine_epsilon = float(jnp.finfo(x.dtype).eps)
+    tolerance = default_tolerance(machine_epsilon)
+    sizes = jnp.maximum(jnp.abs(start), 1)
+    curvatures = model.scale**2 * jnp.abs(model.eigenvectors**2 @ model.eigenvalues)
+    is_exact_fit = jnp.abs(state.value) <= tolerance**2 * jnp.abs(state.first_value)
+
+    # Along a symmetry, such as that of collinear columns, the terms stay about as large as the data that they fit.
+    has_grown = jnp.abs(x) > _MIN_GROWTH * sizes
+    has_huge_term = curvatures * x**2 > _MIN_GROWTH**2 * (jnp.abs(state.first_value) + jnp.abs(state.value))
+    is_singular = model.eigenvalues[0] <= model.eigenvalue_error
+    has_run_away = is_singular & (jnp.sum(has_grown & has_huge_term) > 1)
+
+    # A variable behind a hinge, such as a dead ReLU, is at a minimum.
+    if find_nonsmooth_operations(problem.value, state.x):
+        return has_run_away & ~is_exact_fit
+    negligible = tolerance * jnp.minimum(jnp.abs(state.value), jnp.abs(state.first_value))
+    is_flat = curvatures * sizes**2 <= negligible
+    first_gradient = problem.gradient(trees.unflatten(start, state.x))
+    is_dormant = is_flat & (jnp.abs(trees.flatten(first_gradient)) * sizes <= negligible) & ~is_exact_fit
+
+    # Behind a weight that has gone to 0 nothing could have an effect, so the flat variables return to the start.
+    origin = trees.unflatten(jnp.where(is_flat, start, x), state.x)
+    return (has_run_away & ~is_exact_fit) | _has_sudden_effect(problem, origin, is_dormant * sizes, box)
+
+
+def _has_sudden_effect(problem: Problem, origin: PyTree, move: Array, box: Box) -> Array:
+    """Return whether the value is level along ±`move` at first, and then changes as suddenly as on the tail of e⁻ˣ."""
+    x = trees.flatten(origin)
+    value = problem.value(origin)
+    rounding_error = jnp.finfo(x.dtype).eps * jnp.abs(value)
+    move = move * jnp.linspace(1, 0.5, x.size, dtype=x.dtype)  # Equal moves could cancel.
+
+    def should_continue(carry: tuple[Array, Array, Array]) -> Array:
+        count, _, is_found = carry
+        return jnp.any(move != 0) & (count < 2 * _NUM_DOUBLINGS) & ~is_found
+
+    def probe(carry: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:
+        count, previous_change, _ = carry
+        side, doublings = jnp.divmod(count, _NUM_DOUBLINGS)
+        distance = jnp.ldexp((0.5 - side).astype(x.dtype), doublings)
+        point = jnp.clip(x + distance * move, box.lower, box.upper)
+        change = jnp.abs(problem.value(trees.unflatten(point, origin)) - value).astype(x.dtype)
+        was_level = (doublings > 0) & (previous_change <= _MIN_ONSET_RATIO * rounding_error)
+        return count + 1, change, was_level & (change > _MIN_ONSET_RATIO * (previous_change + rounding_error))
+
+    first_carry = jnp.int32(0), jnp.zeros((), x.dtype), jnp.asarray(False)
+    _, _, is_found = jax.lax.while_loop(should_continue, probe, first_carry)
+    return is_found
