@@ -62,7 +62,7 @@ def race(train, test, epochs=2, seeds=3, workers=1):
 
 def compare_with_loop(train, test):
     runs = {"loop": lambda: by_hand(train, test), "race": lambda: race(train, test)}
-    seconds = interleaved(runs, rounds=5, warm=0, clock=time.process_time)
+    seconds = interleaved(runs, rounds=5, warm=0, pick=min, clock=time.process_time)
     return {
         "its seconds": seconds["loop"],
         "race's seconds": seconds["race"],
@@ -75,7 +75,7 @@ def compare_workers(train, test):
     results = {}
     for workers in (1, 2):
         began = time.perf_counter()
-        results[workers] = race(train, test, epochs=16, seeds=5, workers=workers).metrics
+        results[workers] = race(train, test, epochs=14, seeds=5, workers=workers).metrics
         seconds[workers] = time.perf_counter() - began
     assert results[1] == results[2]
     return {"its seconds": seconds[1], "race's seconds": seconds[2], "ratio": seconds[2] / seconds[1]}
@@ -85,5 +85,11 @@ if __name__ == "__main__":
     torch.set_num_threads(1)
     torch.optim.Adam(make_model().parameters())  # The first optimizer imports much.
     data = read("train", ROWS), read("t10k", 2000)
-    rows = {"a plain loop": compare_with_loop(*data), "one process, with `workers=2`": compare_workers(*data)}
-    report("beside", {name: {column: round(value, 2) for column, value in row.items()} for name, row in rows.items()})
+    rows = {
+        "a plain loop, 12 epochs in all": compare_with_loop(*data),
+        "one process, 140 epochs, for `workers=2`": compare_workers(*data),
+    }
+    report(
+        "`race` beside",
+        {name: {column: round(value, 2) for column, value in row.items()} for name, row in rows.items()},
+    )

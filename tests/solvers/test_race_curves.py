@@ -146,6 +146,7 @@ def test_federated_rules_have_curves_against_rounds_and_bytes(x32):
     result = fl.race(clients, np.zeros(100), {"avg": rule}, steps=20, metrics={"mean": jnp.mean})
     curves = result.to_frame("curves")
     assert curves["rounds"].tolist() == list(range(0, 21, 2))
+    np.testing.assert_allclose(curves["epochs"], curves["rounds"] / 64)
     np.testing.assert_allclose(curves["bytes"], 400 * curves["rounds"])
     np.testing.assert_allclose(curves["mean"], 1 - 0.8 ** curves["rounds"], rtol=1e-5)
     assert result.plot("mean").axes[0].get_xlabel() == "Rounds"

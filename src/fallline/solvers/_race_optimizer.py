@@ -373,4 +373,4 @@ def _calls_closure_once(module_name: str) -> bool:
 
 
 def _may_evaluate_again(optimizer: Optimizer) -> bool:
-    return not _calls_closure_once(inspect.unwrap(type(optimizer).step).__module__)
+    return not _calls_closure_once(inspect.unwrap(type(optimizer).step).__module__ or "")

@@ -121,7 +121,8 @@ class Recorder:
         if step and metrics:
             metrics = evaluate_metrics(self.terms.metrics, get_point())
         fraction = self.terms.batch_fraction
-        num_passes = float(calls.minibatch) * fraction + float(calls.gradient)
+        prices = {**self.terms.prices, "minibatch": fraction, "gradient": 1, "value": 0, "hvp": 0}
+        num_passes = sum(prices[oracle] * int(count) for oracle, count in calls.counts.items())
         row = {
             "step": step,
             "epochs": step * fraction if self._takes_one_batch else num_passes,
