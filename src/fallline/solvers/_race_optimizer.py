@@ -167,7 +167,7 @@ class TorchRun:
     def _may_get_closure(self, optimizer: Optimizer) -> bool:
         """Whether `step` gets a closure. Several optimizers share one gradient, unless one cannot do without it."""
         _, *arguments = inspect.signature(type(optimizer).step).parameters.values()
-        if not arguments:
+        if not arguments or (type(optimizer).__module__.startswith("torch.") and not _may_evaluate_again(optimizer)):
             return False
         is_required = arguments[0].name == "closure" and arguments[0].default is inspect.Parameter.empty
         return is_required or len(self._optimizers) == 1

@@ -35,7 +35,8 @@ def shuffle_positions(positions: _Integers, num_rows: int, key_words: np.ndarray
         round_seeds = _hash(round_seeds + np.uint32(1))
 
         # The rows form pairs with a random sum, and a coin that both partners share decides whether they swap.
-        partners = (round_seeds % size + size - rows) % size
+        partners = round_seeds % size - rows
+        partners = partners + size * (partners >> 31)  # A difference below 0 has wrapped around.
         swaps = _hash(round_seeds + rows * partners + (rows ^ partners)) >> 31
         rows = rows + swaps * (partners - rows)
     return cast(_Integers, rows)
