@@ -189,9 +189,10 @@ class FedAvg(Federation):
         # Batches are prepared for the largest number of steps among the clients, so that their shapes agree.
         batch_at = client.batches(self.max_local_steps(client.problem), batch_key, order, first)
         steps = self.count_local_steps(client)
+        local_direction = self.local_direction  # Equinox takes a tenth of a small module's pass to bind a method.
 
         def direction(local_model: PyTree, k: Array, key: Array) -> tuple[Array, PyTree]:
-            return self.local_direction(context, local_model, batch_at(k), key)
+            return local_direction(context, local_model, batch_at(k), key)
 
         start = self.local_start(context)
         step_size = evaluate_schedule(self.step_size, client.round)

@@ -60,8 +60,6 @@ _MAX_GROUP_SIZE = 8
 # A run has diverged when so many different clients in a row give no finite reply. A few may just have bad data.
 _MAX_UNANSWERED = 10
 
-_UPLINK_TAG = 0x75706C  # folded into a key, so that a task draws what it would draw without a codec or an attack
-
 
 def _add_weighted_messages(total: PyTree, weights: Array, messages: PyTree) -> PyTree:
     """Add the weighted sum of stacked messages to `total`, in the dtypes of `total`."""
@@ -151,7 +149,7 @@ class Request(NamedTuple):
         errors = memory.errors if isinstance(memory, FeedbackMemory) else None
         reply = self.task(client, rule_memory(memory), self.message, key)
         if self.uplink is not None:
-            reply, errors = self._encode_reply(self.uplink, reply, errors, fold_into_key(key, _UPLINK_TAG))
+            reply, errors = self._encode_reply(self.uplink, reply, errors, key)
         return reply if errors is None else reply._replace(memory=FeedbackMemory(reply.memory, errors))
 
     def _encode_reply(self, uplink: Uplink, reply: Reply, errors: PyTree, key: Array) -> tuple[Reply, PyTree]:
@@ -272,7 +270,12 @@ class Network:
 
         aggregate_of_sums = None
         if uplink is not None:
-            sum_or_stack, losses, aggregate_of_sums = self._receive(uplink, request, sum_or_stack, asked, losses)
+            weights = xp.where(xp.isnan(losses), 0, self.problem.weights)
+            sum_or_stack, weights, sums, aggregate_of_sums = uplink.receive(
+                sum_or_stack, asked, weights, self.state.change_sums, message[0], request_key
+            )
+            losses = xp.where(weights > 0, losses, xp.nan)
+            self.state = dataclasses.replace(self.state, change_sums=sums)
 
         has_replied = ~xp.isnan(losses)
         total_weight = xp.sum(xp.where(has_replied, self.problem.weights, 0)).astype(losses.dtype)
@@ -284,27 +287,6 @@ class Network:
             return AggregatedReplies(sum_or_stack, total_weight, losses, aggregate_of_sums)
         mean = self.divide_by_weight(sum_or_stack, xp.where(total_weight > 0, total_weight, 1))
         return AggregatedReplies(mean, total_weight, losses)
-
-    def _receive(
-        self, uplink: Uplink, request: Request, messages: PyTree, asked: Array, losses: Array
-    ) -> tuple[PyTree, Array, PyTree]:
-        """Aggregate stacked payloads, and leave out those that are not finite once they are decoded or forged.
-
-        Return the aggregate, the losses with NaN for those who were left out, and the aggregate of the `change_sums`.
-        """
-        xp = self.xp
-        x, _ = request.message
-        weights = xp.where(xp.isnan(losses), 0, self.problem.weights)
-        key = fold_into_key(request.key, _UPLINK_TAG)
-        aggregate, changes, is_counted = uplink.receive(messages, asked, weights, x, key)
-        is_counted_by_client = is_counted[xp.minimum(xp.searchsorted(asked, xp.arange(len(losses))), len(asked) - 1)]
-        losses = xp.where(is_counted_by_client, losses, xp.nan)  # Those who were not asked have NaN already.
-
-        if self.state.change_sums is None:
-            return aggregate, losses, None
-        sums, aggregate_of_sums = uplink.add_to_sums(self.state.change_sums, asked, changes, is_counted, x)
-        self.state = dataclasses.replace(self.state, change_sums=sums)
-        return aggregate, losses, aggregate_of_sums
 
     def _record_participation(self, client_numbers: PyTree, has_replied: PyTree, bytes_per_reply: int) -> None:
         """Count the uploaded bytes of a request, and record which clients failed to reply.

@@ -12,27 +12,32 @@ A client's tensors are encoded on their device. The server aggregates in JAX for
 from __future__ import annotations
 
 import functools
+import zlib
+from collections.abc import Callable
 from typing import NamedTuple
 
 import equinox as eqx
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jaxtyping import Array, Bool, Float, Int, PyTree
+from jaxtyping import Array, Float, Int, PyTree
 
 from ...core.arrays import _arrays as arrays
 from ...core.arrays import trees
 from ...core.arrays._keys import fold_into_key, numpy_seed_from_key
-from ...core.compilation.compiling import jit_adaptive_effort
+from ...core.compilation.compiling import jit_run_once
 from ...core.errors import InputError
 from ...core.models.tensors import as_array, as_tensor, import_torch, is_tensor
+from ...parts._number_types import Count
 from .._torch_codecs import make_device_codec
 from ..aggregators import Aggregator, Median
 from ..attacks import Attack, Place
 from ..cluster.workers import sum_in_fixed_order
 from ..codecs import Codec
 
-__all__ = ["FeedbackMemory", "Uplink", "rule_memory"]
+__all__ = ["FeedbackMemory", "Uplink", "rule_memory", "unflatten_change"]
+
+_KEY_TAG = 0x75706C  # folded into a key, so that a task draws what it would draw without a codec or an attack
 
 
 class FeedbackMemory(NamedTuple):
@@ -47,10 +52,14 @@ def rule_memory(memory: PyTree) -> PyTree:
     return memory.rule if isinstance(memory, FeedbackMemory) else memory
 
 
-class _Encoded(NamedTuple):
-    """The place of a change in a message."""
+class _Change(NamedTuple):
+    """Marks a change in a message. Its `content` is a payload, and on the server a vector."""
 
-    payload: PyTree
+    content: PyTree
+
+
+def _is_change(part: PyTree) -> bool:
+    return isinstance(part, _Change)
 
 
 class Uplink(eqx.Module):
@@ -72,116 +81,90 @@ class Uplink(eqx.Module):
             self.attack.check(size)
             self.attack.check_tolerated(self.aggregator, client_count, sampled)
 
-    # ---- a client
-
     def init_errors(self, message: PyTree, x: PyTree) -> list[PyTree]:
-        """Return the errors before the first message of this form."""
-        parts, _, change_indices = _split_message(message, x)
-        return [arrays.zeros_like(_promote(_flatten(parts[index]))) for index in change_indices]
+        """Return a client's errors before its first message of this form."""
+        changes = filter(_is_change, jax.tree.leaves(_mark_changes(message, x), _is_change))
+        return [arrays.zeros_like(_promote(change.content)) for change in changes]
 
     def send(self, message: PyTree, x: PyTree, errors: list[PyTree] | None, key: Array) -> tuple[PyTree, list[PyTree]]:
         """Encode the changes in a message, each with its old error. Return what travels, and the new errors."""
-        parts, layout, change_indices = _split_message(message, x)
         new_errors = []
-        for number, index in enumerate(change_indices):
-            vector = _flatten(parts[index])
-            if errors is not None:
-                vector = vector + errors[number]
-            payload, error = _encode(self.codec, vector, fold_into_key(key, number))
-            parts[index] = _Encoded(payload)
+
+        def encode(part: PyTree) -> PyTree:
+            if not _is_change(part):
+                return part if is_tensor(part) else arrays.small_array_namespace(x).asarray(part)
+            number = len(new_errors)
+            vector = part.content if errors is None else part.content + errors[number]
+            payload, error = _encode(self.codec, vector, key, number)
             new_errors.append(error)
+            return _Change(payload)
 
-        xp = arrays.small_array_namespace(x)
-        sent = jax.tree.map(lambda a: a if is_tensor(a) else xp.asarray(a), layout.unflatten(parts))
-        return sent, new_errors
-
-    # ---- the server
+        return jax.tree.map(encode, _mark_changes(message, x), is_leaf=_is_change), new_errors
 
     def receive(
-        self, messages: PyTree, clients: Int[Array, " s"], weights: Float[Array, " n"], x: PyTree, key: Array
-    ) -> tuple[PyTree, Float[Array, "s m"], Bool[Array, " s"]]:
+        self, messages: PyTree, clients: Int[Array, " s"], weights: Array, sums: Array | None, x: PyTree, key: Array
+    ) -> tuple[PyTree, Array, Array | None, PyTree]:
         """Decode the stacked messages of some clients, let the attackers replace theirs, and aggregate them.
 
-        `clients` has the senders' numbers in ascending order. `weights` is 0 for any client that has not replied.
+        **Arguments:**
+        - `clients`: the numbers of the senders, in ascending order.
+        - `weights`: for all clients, and 0 for any that has not replied.
+        - `sums`: for all clients, the sum of the last change of each message so far; or None.
 
-        Return the aggregate in the form of a message, the last change of each sender, and whose changes are finite.
+        Return the aggregate in the form of a message, the weights with 0 for those whose changes are not finite, the
+        new sums, and their aggregate in the form of the model.
         """
-        parts, layout = jax.tree.flatten(messages, is_leaf=lambda part: isinstance(part, _Encoded))
-        xp = arrays.small_array_namespace(x)
-        has_replied = xp.asarray(weights)[clients] > 0
-
-        changes = {}
-        is_counted = has_replied
-        for index, part in enumerate(parts):
-            if isinstance(part, _Encoded):
-                vectors = _decode(self.codec, part.payload, x)
-                if self.attack is not None:
-                    attack_key = fold_into_key(key, index)
-                    vectors = self._attack(vectors, clients, has_replied, len(weights), x, attack_key)
-                changes[index] = vectors
-                is_counted = is_counted & xp.isfinite(vectors).all(axis=1)
-
-        counted_weights = xp.where(is_counted, xp.asarray(weights)[clients], 0)
-        for index, part in enumerate(parts):
-            if index in changes:
-                parts[index] = unflatten_change(_aggregate(self.aggregator, changes[index], counted_weights), x)
+        parts, layout = jax.tree.flatten(messages, _is_change)
+        stacks = []
+        for number, part in enumerate(parts):
+            if not _is_change(part):
+                stacks.append(arrays.to_numpy(part))
                 continue
-            rule = None if self.aggregator is None else Median()
-            combined = _aggregate(rule, arrays.to_numpy(part).reshape(len(clients), -1), counted_weights)
-            combined = combined.reshape(tuple(part.shape[1:]))
-            parts[index] = arrays.convert_like(combined, part) if is_tensor(part) else combined
-        return layout.unflatten(parts), changes[max(changes)], is_counted
+            vectors = _decode(self.codec, part.content, x)
+            if self.attack is not None:
+                attack_key = fold_into_key(key, _KEY_TAG + number)
+                vectors = self._replace_by_forgeries(self.attack, vectors, clients, weights, x, attack_key)
+            stacks.append(_Change(vectors))
+        results, weights, sums, of_sums = _call_beside(x, _aggregate, self.aggregator, stacks, clients, weights, sums)
 
-    def add_to_sums(
-        self, sums: Float[Array, "n m"], clients: Array, changes: Array, is_counted: Array, x: PyTree
-    ) -> tuple[Float[Array, "n m"], PyTree]:
-        """Add the counted changes to their clients' sums. Return the sums, and their aggregate as a model."""
-        xp = arrays.small_array_namespace(x)
-        counted = xp.where(is_counted[:, None], changes, 0)
-        if xp is jnp:
-            sums = jnp.asarray(sums).at[clients].add(counted)
-        else:
-            sums = sums.copy()
-            sums[clients] += counted
-        was_heard = (sums != 0).any(axis=1)
-        return sums, unflatten_change(_aggregate(self.aggregator, sums, was_heard.astype(sums.dtype)), x)
+        def restore(result: PyTree, part: PyTree) -> PyTree:
+            if _is_change(part):
+                return unflatten_change(result, x)
+            return arrays.convert_like(result, part) if is_tensor(part) else result
 
-    def _attack(
-        self, vectors: Array, clients: Array, has_replied: Array, client_count: int, x: PyTree, key: Array
+        aggregate = layout.unflatten(map(restore, results, parts))
+        return aggregate, weights, sums, None if sums is None else unflatten_change(of_sums, x)
+
+    def _replace_by_forgeries(
+        self, attack: Attack, vectors: Array, clients: Array, weights: Array, x: PyTree, key: Array
     ) -> Float[Array, "s m"]:
         """Replace the attackers' rows by their forged changes, which pass through the codec too."""
-        assert self.attack is not None
         xp = arrays.small_array_namespace(x)
-        is_attacker = clients >= client_count - self.attack.byzantine
-        first = max(len(clients) - self.attack.byzantine, 0)  # No attacker comes before this row.
-        min_count = max(len(clients) - (client_count - self.attack.byzantine), 0)
-        model = arrays.to_numpy(_flatten(x))
-        forged = _run(_forge, self.attack, vectors, is_attacker, has_replied, min_count, model, key)[first:]
-
-        if self.codec is not None and xp is jnp:
-            keys = jax.random.split(key, len(forged))
-            payloads, _ = jax.vmap(functools.partial(_encode, self.codec))(forged, keys)
-            forged = _decode(self.codec, payloads, x)
-        elif self.codec is not None:
-            payloads = [_encode(self.codec, as_tensor(row), fold_into_key(key, i))[0] for i, row in enumerate(forged)]
-            forged = _decode(self.codec, np.stack(payloads), x)
-        return xp.concatenate([vectors[:first], xp.where(is_attacker[first:, None], forged, vectors[first:])])
+        first = max(len(clients) - attack.byzantine, 0)  # No attacker comes before this row.
+        forged = _call_beside(x, _forge, attack, vectors, clients, weights, arrays.to_numpy(_flatten(x)), key)[first:]
+        if xp is jnp:
+            payloads, _ = jax.vmap(lambda row, i: _encode(self.codec, row, key, i))(forged, jnp.arange(len(forged)))
+        else:
+            payloads = np.stack([_encode(self.codec, row, key, i)[0] for i, row in enumerate(as_tensor(forged))])
+        is_attacker = clients[first:, None] >= len(weights) - attack.byzantine
+        last_rows = xp.where(is_attacker, _decode(self.codec, payloads, x), vectors[first:])
+        return xp.concatenate([vectors[:first], last_rows])
 
 
-def _split_message(message: PyTree, x: PyTree) -> tuple[list[PyTree], PyTree, list[int]]:
-    """Cut a message into its changes and its other leaves. Return these, the layout, and the changes' indices."""
+def _mark_changes(message: PyTree, x: PyTree) -> PyTree:
+    """Replace each part of a message that has the form of the model by a `_Change` with its entries as a vector."""
+    model_leaves, model_structure = jax.tree.flatten(x)
 
-    def describe(tree: PyTree) -> PyTree:
-        leaves, structure = jax.tree.flatten(tree)
-        return structure, [tuple(np.shape(leaf)) for leaf in leaves]
+    def has_model_form(part: PyTree) -> bool:
+        leaves, structure = jax.tree.flatten(part)
+        return structure == model_structure and list(map(np.shape, leaves)) == list(map(np.shape, model_leaves))
 
-    model_form = describe(x)
-    parts, layout = jax.tree.flatten(message, is_leaf=lambda part: describe(part) == model_form)
-    change_indices = [index for index, part in enumerate(parts) if describe(part) == model_form]
-    if not change_indices:
+    parts, layout = jax.tree.flatten(message, has_model_form)
+    marked = [_Change(_flatten(part)) if has_model_form(part) else part for part in parts]
+    if not any(map(_is_change, marked)):
         expected = "one with a part in the form of the model, on which codec, aggregator and attack can act"
         raise InputError("make_client_message", got="a message without a change", expected=expected)
-    return parts, layout, change_indices
+    return layout.unflatten(marked)
 
 
 def _flatten(change: PyTree) -> PyTree:
@@ -204,15 +187,16 @@ def _promote(vectors: PyTree) -> PyTree:
     return vectors if is_tensor(vectors) else vectors.astype(jnp.promote_types(vectors.dtype, jnp.float32))
 
 
-def _encode(codec: Codec | None, vector: PyTree, key: Array) -> tuple[PyTree, PyTree]:
+def _encode(codec: Codec | None, vector: PyTree, key: Array, number: Count) -> tuple[PyTree, PyTree]:
     """Return the payload of a vector, and its error. A tensor's payload is an array of NumPy."""
     if codec is None:
         return arrays.to_numpy(vector), None
     if not is_tensor(vector):
-        return codec.encode_with_residual(_promote(vector), key=key)
+        return codec.encode_with_residual(_promote(vector), key=jax.random.fold_in(key, _KEY_TAG + number))
+    seed = zlib.crc32(f"{numpy_seed_from_key(key)} codec {number}".encode()) if codec.random else 0
     device_codec = make_device_codec(codec, len(vector))
     single = vector.float()
-    words = device_codec.encode(single, numpy_seed_from_key(key) % 2**32)
+    words = device_codec.encode(single, seed)
     return as_array(words), vector - device_codec.decode(words, import_torch().empty_like(single))
 
 
@@ -234,52 +218,65 @@ def _decode(codec: Codec | None, payloads: PyTree, x: PyTree) -> Float[Array, "s
     return vectors.astype(arrays.real_dtype(x), copy=False)
 
 
-def _run(function: PyTree, part: Attack | Aggregator | None, vectors: PyTree, *arguments: PyTree) -> PyTree:
-    """Call a compiled function of stacked vectors. Those of NumPy keep their library, and their 64 bits."""
-    if not isinstance(vectors, np.ndarray):
-        return function(part, vectors, *arguments)
-    with jax.enable_x64(vectors.dtype == np.float64):
-        return np.asarray(function(part, vectors, *arguments))
+def _call_beside(x: PyTree, function: Callable[..., PyTree], *arguments: PyTree) -> PyTree:
+    """Call a function of JAX. Beside a model of tensors it computes in their precision, and returns NumPy's arrays."""
+    if not arrays.has_tensors(x):
+        return function(*arguments)
+    with jax.enable_x64(arrays.real_dtype(x) == np.float64):
+        return jax.device_get(function(*arguments))
 
 
-def _aggregate(aggregator: Aggregator | None, vectors: PyTree, weights: Array) -> PyTree:
+@jit_run_once  # It runs in each round, but costs little beside the clients' steps.
+def _aggregate(
+    aggregator: Aggregator | None, stacks: list[PyTree], clients: Array, weights: Array, sums: Array | None
+) -> tuple[list[Array], Array, Array | None, Array | None]:
+    """Combine each stacked part of the messages. See `Uplink.receive` for the other results."""
+    changes = [_promote(stack.content) for stack in stacks if _is_change(stack)]
+    is_finite = jnp.stack([jnp.isfinite(vectors).all(axis=1) for vectors in changes]).all(axis=0)
+    sender_weights = jnp.where(is_finite, weights[clients], 0)
+
+    def combine(stack: PyTree) -> Array:
+        if _is_change(stack):
+            return _combine(aggregator, _promote(stack.content), sender_weights)
+        rows = _promote(stack).reshape(len(clients), -1)
+        return _combine(None if aggregator is None else Median(), rows, sender_weights).reshape(stack.shape[1:])
+
+    aggregate_of_sums = None
+    if sums is not None:
+        sums = sums.at[clients].add(jnp.where(sender_weights[:, None] > 0, changes[-1], 0))
+        was_heard = (sums != 0).any(axis=1)
+        aggregate_of_sums = _combine(aggregator, sums, was_heard)
+    return list(map(combine, stacks)), weights.at[clients].set(sender_weights), sums, aggregate_of_sums
+
+
+def _combine(aggregator: Aggregator | None, vectors: Float[Array, "s m"], weights: Array) -> Float[Array, " m"]:
     """Combine the vectors that have a weight. Only the mean, for which `aggregator` is None, follows the weights."""
-    is_complete = isinstance(weights, np.ndarray) and bool(weights.all())  # This saves compiling the other case.
-    return _run(_combine, aggregator, vectors, weights, is_complete)
-
-
-@jit_adaptive_effort
-def _combine(aggregator: Aggregator | None, vectors: Array, weights: Array, is_complete: bool) -> Array:
-    vectors = _promote(vectors)
     is_present = weights > 0
     if aggregator is None:
-        fractions = (weights / jnp.where(is_present.any(), weights.sum(), 1)).astype(vectors.dtype)
+        fractions = (weights / weights.sum()).astype(vectors.dtype)
         return sum_in_fixed_order(jnp.where(is_present[:, None], fractions[:, None] * vectors, 0))
-    if is_complete:
-        return aggregator(vectors)
-    combined = jax.lax.cond(
-        is_present.all(), lambda: aggregator(vectors), lambda: aggregator.of_present(vectors, is_present)
+    return jax.lax.cond(
+        is_present.all(),
+        lambda: aggregator(vectors),
+        lambda: jnp.where(is_present.any(), aggregator.of_present(vectors, is_present), 0),
     )
-    return jnp.where(is_present.any(), combined, 0)
 
 
-@jit_adaptive_effort
-def _forge(
-    attack: Attack, vectors: Array, is_attacker: Array, has_replied: Array, min_count: int, x: Array, key: Array
-) -> Float[Array, "s m"]:
-    """Return the vectors with those of the attackers replaced, who come last and are at least `min_count`."""
+@jit_run_once
+def _forge(attack: Attack, vectors: Array, clients: Array, weights: Array, x: Array, key: Array) -> Float[Array, "s m"]:
+    """Return the vectors of the clients, with those of the attackers replaced. These come last."""
+    honest_count = len(weights) - attack.byzantine
+    is_attacker = clients >= honest_count
+
     # The mean of the honest replies stands in for an honest client without one.
-    is_heard = (has_replied & ~is_attacker)[:, None]
-    honest_mean = jnp.where(is_heard, vectors, 0).sum(axis=0) / jnp.maximum(is_heard.sum(), 1)
-    vectors = jnp.where(is_heard | is_attacker[:, None], vectors, honest_mean.astype(vectors.dtype))
+    is_heard = (weights[clients] > 0) & ~is_attacker
+    vectors = jnp.where((is_heard | is_attacker)[:, None], vectors, _combine(None, vectors, is_heard))
 
     def forge_last(count: int) -> Array:
-        if count == 0:
-            return vectors
-        honest, own = vectors[:-count], vectors[-count:]
-        forged = attack.say(honest if len(honest) else own, own, Place(x, key, first_index=0))
+        honest, own = jnp.split(vectors, [len(vectors) - count])
+        forged = attack.say(honest if len(honest) else own, own, Place(x, key, first_index=0)) if count else own
         return jnp.concatenate([honest, jnp.broadcast_to(forged, own.shape).astype(vectors.dtype)])
 
     # An attack needs static shapes, so there is a branch for each number of attackers that a sample may have.
-    counts = range(min_count, min(attack.byzantine, len(vectors)) + 1)
-    return jax.lax.switch(is_attacker.sum() - min_count, [functools.partial(forge_last, count) for count in counts])
+    counts = range(max(len(vectors) - honest_count, 0), min(attack.byzantine, len(vectors)) + 1)
+    return jax.lax.switch(is_attacker.sum() - counts[0], [functools.partial(forge_last, count) for count in counts])
