@@ -52,7 +52,9 @@ def test_packed_numbers_come_back(bits, n, seed):
 
 @pytest.mark.extended
 @pytest.mark.slow
-@pytest.mark.parametrize(("n", "k"), [(5, 5), (1000, 1), (1000, 3), (1000, 17), (4099, 10), (4099, 4099)])
+@pytest.mark.parametrize(
+    ("n", "k"), [(5, 5), (1000, 1), (1000, 3), (1000, 17), (4099, 10), (4099, 4099), (40_003, 600)]
+)
 def test_the_largest_are_those_of_a_stable_sort(n, k):
     places = jax.jit(largest, static_argnums=1)
     for values in (vector(n), np.random.default_rng(1).integers(0, 4, n).astype(np.float32), np.zeros(n, np.float32)):

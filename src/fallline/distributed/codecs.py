@@ -46,7 +46,7 @@ _MAX_LEVELS = 127  # a signed level of QSGD then fits in a byte
 _MAX_UNROLLED_PAYLOADS = 64  # up to so many are summed in one fused pass
 _BLOCK_SIZE = 32  # entries of a block; `largest` first compares the maxima of blocks
 _MIN_BLOCKS_PER_RESULT = 4  # with fewer blocks for each entry that it selects, that saves no time
-_MIN_K_FOR_COUNTING = 256  # a CPU then counts faster than it keeps a heap, by enough to repay the longer compilation
+_MIN_K_FOR_COUNTING = 512  # a CPU then counts so much faster than it keeps a heap that 500 rounds repay the compiling
 _MAX_EXACT_COUNT = 2**24  # float32 counts exactly up to here
 _INTEGER_DTYPES = {2: jnp.int16, 4: jnp.int32, 8: jnp.int64}
 

@@ -186,6 +186,8 @@ class Workers(eqx.Module):
         """
 
         def average(array: Array) -> Array:
+            if self.mesh is None:
+                return jax.lax.optimization_barrier(sum_in_fixed_order(array)) / self.count
             local_worker_count, *shape = array.shape
             size = int(np.prod(shape))
 
