@@ -23,7 +23,7 @@ ATTACKERS = 4
 ROUNDS = 30
 STEPS = 5
 BATCH = 32
-STEP_SIZE = 0.1
+STEP_SIZE = 0.05
 DENSITY = 0.05
 
 
@@ -108,7 +108,7 @@ def measure(case, seed=0):
     torch.optim.SGD(make_model(0).parameters())  # The first optimizer imports much.
     images, labels = read("train", 12_000)
     test_images, test_labels = read("t10k", 10_000)
-    split = ff.dirichlet_split((images, labels), labels, CLIENTS, 0.5)
+    split = ff.dirichlet_split((images, labels), labels, CLIENTS, concentration=1.0)
     clients = [tuple(map(torch.as_tensor, client)) for client in split]
 
     def timed(run, **options):

@@ -196,9 +196,9 @@ def test_a_resumed_run_keeps_its_errors_and_sums(library, tmp_path):
     np.testing.assert_array_equal(loaded.state.change_sums, resumed.state.change_sums)
 
 
-def train_on_nodes(library, method, on_the_way=lambda node, reply: reply):
-    agreement = Agreement(method, loss, make_start(library), 4, None, 0, None, 0)
-    storages = [{} for _ in CLIENTS]
+def train_on_nodes(library, method, on_the_way=lambda node, reply: reply, rounds=4, storages=None, checkpoint=None):
+    agreement = Agreement(method, loss, make_start(library), rounds, None, 0, None, 0)
+    storages = storages or [{} for _ in CLIENTS]
 
     def answer(node, message):
         reply = handle_message(agreement, CLIENTS[node], message, storages[node], id)
@@ -207,12 +207,12 @@ def train_on_nodes(library, method, on_the_way=lambda node, reply: reply):
     def deliver(messages):
         return {node: answer(node, message) for node, message in messages.items()}
 
-    return Server(agreement, range(6), deliver, id).train(None)
+    return Server(agreement, range(6), deliver, id, checkpoint=checkpoint).train(None)
 
 
 @pytest.mark.slow
 @libraries
-def test_real_nodes_send_the_counted_bytes_and_agree_with_the_simulation(library):
+def test_real_nodes_send_the_counted_bytes_and_agree_with_the_simulation(library, tmp_path):
     sent = []
 
     def measure(node, reply):
@@ -220,7 +220,9 @@ def test_real_nodes_send_the_counted_bytes_and_agree_with_the_simulation(library
         sent.append(sum(array.nbytes for array in reply.arrays[:payload_count]))
         return reply
 
-    fit = train_on_nodes(library, composed(), measure)
+    kept = {"storages": [{} for _ in CLIENTS], "checkpoint": tmp_path}
+    train_on_nodes(library, composed(), measure, rounds=2, **kept)
+    fit = train_on_nodes(library, composed(), measure, **kept)
     assert_allclose(weights_of(fit), weights_of(train(library, composed())), atol=1e-9)
     assert float(fit.state.bytes_up) == pytest.approx(sum(sent) / 6)
 
@@ -321,3 +323,12 @@ def test_an_own_rule_that_began_in_jax_resumes_there(tmp_path, monkeypatch):
         train("torch", rule, rounds=2, checkpoint=tmp_path)
         expected = train("torch", rule)
     np.testing.assert_array_equal(weights_of(train("torch", rule, checkpoint=tmp_path)), weights_of(expected))
+
+
+@pytest.mark.slow
+def test_a_rule_that_was_pickled_without_an_uplink_resumes(tmp_path):
+    train("torch", ff.scaffold(STEP), rounds=2, checkpoint=tmp_path)
+    stored = ff.scaffold(STEP)
+    del vars(stored)["uplink"]
+    resumed = train("torch", stored, checkpoint=tmp_path)
+    np.testing.assert_array_equal(weights_of(resumed), weights_of(train("torch", ff.scaffold(STEP))))

@@ -138,7 +138,7 @@ def _list_children(container: PyTree) -> list[tuple[str, PyTree]]:
 
     # Hashes up to 0.10.0 lack the field `uplink` of a federated rule.
     children = zip(stored_paths(container, is_child), jax.tree.leaves(container, is_child), strict=True)
-    return [(key, child) for key, child in children if key != ".uplink" or child is not None]
+    return [(key, child) for key, child in children if key != ".uplink" or container.uplink is not None]
 
 
 def _static_content(node: PyTree) -> object:
