@@ -79,7 +79,6 @@ def test_a_grid_of_pytorch_optimizers_with_stopping_and_divergence():
 
 class Damped(fl.federated.FedAvg):
     factor: float
-    runs_on_tensors = True
 
     def combine_replies(self, replies, server):
         return jax.tree.map(lambda change: self.factor * change, replies.mean), server
