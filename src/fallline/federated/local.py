@@ -88,7 +88,7 @@ class FedAvg(Federation):
             return
         if self.keeps_running_mean:
             raise InputError(*vote, expected=f"one that keeps the size of the changes, which {self.name} adds up")
-        if isinstance(self.server_step_size, float) and self.server_step_size == 1:
+        if isinstance(self.server_step_size, float) and self.server_step_size == 1.0:
             raise InputError(*vote, expected="a server_step_size with it, such as 0.001: it makes each change ±1")
 
     @property

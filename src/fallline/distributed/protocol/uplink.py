@@ -200,7 +200,7 @@ def _encode(codec: Codec | None, vector: PyTree, key: Array, number: Count) -> t
     return as_array(words), vector - device_codec.decode(words, import_torch().empty_like(single))
 
 
-def _decode(codec: Codec | None, payloads: PyTree, x: PyTree) -> Float[Array, "s m"]:
+def _decode(codec: Codec | None, payloads: PyTree, x: PyTree) -> PyTree:
     """Return the vectors of stacked payloads. Beside tensors they are NumPy's."""
     size = arrays.flat_size(x)
     if codec is None:
