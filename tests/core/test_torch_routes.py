@@ -20,7 +20,6 @@ import pytest
 import fallline as fl
 from devices.models import nn, torch
 from fallline._engine.problem.specification import ProblemSpec
-from fallline.core.models import _torch_compiled
 from fallline.core.models._torch_call import recognize_torch_call
 from fallline.core.models._torch_private import list_function_modes
 from fallline.core.models.entry import bridge_for, from_jax, takes_modules, to_jax
@@ -285,30 +284,13 @@ def bilevel(module, losses, data):
     return differentiate(lambda y: bridged.problem.lower(weight, y, bridged.problem.lower_data), y)
 
 
-def compiled_method(module, losses, data):
+def network_method(module, losses, data):
     @takes_modules("model", functions=["loss"])
     def method(model, loss, rows):
         return differentiate(lambda model: jnp.mean(jax.vmap(loss, (None, 0))(model, rows)), model)
 
     value, gradient = method(module.eval(), losses, as_arrays(data, 6, 1))
     return value, gradient.parameters
-
-
-def network_method(module, losses, data):
-    with mock.patch.object(_torch_compiled, "_MAX_WEIGHTS", 0):
-        return compiled_method(module, losses, data)
-
-
-def compiled_sum(*arguments):
-    return _torch_compiled.run_with_translations(lambda: named_solver(*arguments), can_repeat=False)
-
-
-def compiled_workers(*arguments):
-    return _torch_compiled.run_with_translations(lambda: workers(*arguments), can_repeat=False)
-
-
-def compiled_bilevel(*arguments):
-    return _torch_compiled.run_with_translations(lambda: bilevel(*arguments), can_repeat=False)
 
 
 ROWS_PER_BATCH = {
@@ -323,13 +305,9 @@ ROWS_PER_BATCH = {
     private_workers: 1,
     bilevel: 6,
     network_method: 1,
-    compiled_method: 1,
-    compiled_sum: 6,
-    compiled_workers: 3,
-    compiled_bilevel: 6,
 }
-IN_EVALUATION_MODE = (private_workers, network_method, compiled_method)
-SHARING_PASSES = (named_solver, stream, bilevel, compiled_method, compiled_workers, compiled_bilevel)
+IN_EVALUATION_MODE = (private_workers, network_method)
+SHARING_PASSES = (named_solver, stream, bilevel)
 REFUSED = {("dropout", route) for route in (default_solver, default_stream, ranks)}
 REFUSED.add(("batch normalization", single_rows))
 
@@ -367,23 +345,6 @@ def test_a_route_has_the_value_and_the_gradient_of_a_plain_call(name, route):
         np.testing.assert_allclose(gradient[path], expected, rtol=1e-4, atol=1e-5, err_msg=path)
     torch.testing.assert_close(module.state_dict(), build(name)[0].state_dict(), atol=0, rtol=0)
     assert not list_function_modes()
-
-
-COMPILED = ("plain", "reused layer", "tied weight", "frozen layer", "padding", "teacher")
-NOT_COMPILED = ("observing hook", "gradient hook", "dropout", "batch normalization", "shared memory", "64-bit integers")
-
-
-@pytest.mark.parametrize("name", COMPILED + NOT_COMPILED)
-def test_only_a_module_without_side_effects_is_compiled(name):
-    module, losses, data = build(name)
-    bridged = bridge_for_solvers(fl.FiniteSum(losses, data), module)
-
-    def trace():
-        return str(jax.make_jaxpr(bridged.problem.value)(bridged.x0))
-
-    assert ("torch_callback" in _torch_compiled.run_with_translations(trace, can_repeat=False)) == (
-        name in NOT_COMPILED
-    )
 
 
 @pytest.mark.parametrize("name", ["plain", "checkpointing", "reentrant checkpointing", "custom function"])

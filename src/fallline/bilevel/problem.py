@@ -188,8 +188,7 @@ class Bilevel(Problem):
         if type(self) is not Bilevel or self.batch_size is None:
             return None
 
-        # The subsample consists of whole blocks of rows that fit in memory. The size of a row is taken from the lower
-        # level's data, if there is any.
+        # The size of a row is taken from the lower level's data, if there is any.
         data = self.upper_data if self.lower_data is None else self.lower_data
         _, y = split_pair(x)
         rows_per_block = choose_block_size(data, y, self.batch_size)
@@ -201,7 +200,7 @@ class Bilevel(Problem):
         smaller = replace_fields(self, **subsamples)
 
         num_levels = 2  # The rows are counted once for the upper level and once for the lower level.
-        return smaller, Calls(minibatch=num_levels * row_count // self.batch_size)
+        return smaller, Calls(minibatch=num_levels * math.ceil(row_count / self.batch_size))
 
     def curvature_rows(self, data: PyTree) -> PyTree:
         """Return the rows of a level from which its curvature is estimated: with minibatches, a bounded number."""

@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterator
 __all__ = [
     "closure_variables",
     "is_installed",
-    "list_attributes",
     "list_captured_values",
     "list_user_objects",
     "nested_code",
@@ -51,7 +50,7 @@ def list_captured_values(fn: types.FunctionType) -> list[object]:
     return values
 
 
-def list_attributes(item: object) -> dict[str, object]:
+def _list_attributes(item: object) -> dict[str, object]:
     """Return the attributes that an object holds itself, in its dictionary or in slots."""
     attributes = dict(getattr(item, "__dict__", {}))
     if hasattr(type(item), "__slots__"):
@@ -117,7 +116,7 @@ def _referenced_objects(item: object, is_user_code: Callable[[object], bool]) ->
         return [*vars(item).values(), *base_classes]
 
     if is_user_code(type(item)):
-        return [type(item), *list_attributes(item).values()]
+        return [type(item), *_list_attributes(item).values()]
     if callable(item):  # a wrapper such as `jax.jit`, the `Model` of a fit, or a container of PyTorch
         return [inspect.getattr_static(item, name, None) for name in ("__wrapped__", "function", "_modules")]
     return []

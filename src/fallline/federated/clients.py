@@ -186,7 +186,7 @@ class Clients(Sharded):
         """
         if type(self) is not Clients or self.batch_size is None:
             return None
-        total_rows = choose_subsample_size(self._row_count, self.rows_per_block(x, self.rows))
+        total_rows = choose_subsample_size(self._row_count, self.rows_per_block(x, self.rows), may_be_rough=False)
         if total_rows is None or total_rows < self.workers.count:
             return None
 

@@ -6,7 +6,7 @@ import copy
 import dataclasses
 import functools
 import operator
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -16,9 +16,7 @@ from jaxtyping import PyTree
 from ..core.arrays._exact_integers import recall_integers
 from ..core.errors import InputError, warn_user
 from ..core.models._torch_bridge import Bridge
-from ..core.models._torch_compiled import run_with_translations
 from ..core.models._torch_dropout import without_dropout
-from ..core.models._torch_function import TORCH_CALL_LOCK
 from ..core.models._torch_point import TorchPoint
 from ..core.models._torch_reach import describe_unreached
 from ..core.models._torch_recognition import computes_in_pytorch
@@ -28,7 +26,7 @@ from ..core.models._torch_sampled import (
     HasLevels,
     compute_first_losses,
 )
-from ..core.models.entry import HasFunctions, bridge_fields, from_jax, needs_exact_bits, to_jax
+from ..core.models.entry import HasFunctions, bridge_fields, from_jax, to_jax
 from ..core.models.tensors import Module, Tensor, as_array, is_tensor, is_torch_module
 from ..core.models.torch_model import TorchModel
 from ..core.objectives._passes import count_rows
@@ -39,9 +37,8 @@ from ..core.objectives.constrained import Constrained
 from ..core.objectives.constraint_forms import ConstraintSpec, parse_constraints
 from ..core.objectives.problem import FiniteSum, refuse_group
 from ..core.objectives.stream import Stream
-from ..core.results.solution import Solution
 
-__all__ = ["bridge_constraints", "bridge_for_solvers", "pool_workers", "run_translated"]
+__all__ = ["bridge_constraints", "bridge_for_solvers", "pool_workers"]
 
 
 def bridge_for_solvers(problem: object, x0: PyTree, *, is_private: bool = False) -> BridgedProblem | None:
@@ -60,28 +57,6 @@ def bridge_for_solvers(problem: object, x0: PyTree, *, is_private: bool = False)
     if type(problem) is FiniteSum and computes_in_pytorch(problem, x0):
         return _bridge_sum(problem, x0)
     return None
-
-
-def run_translated(
-    run: Callable[[BridgedProblem], Solution],
-    bridged: BridgedProblem,
-    problem: object,
-    x0: PyTree,
-    *,
-    has_checkpoint: bool,
-    callback: Callable[..., object] | None,
-) -> Solution:
-    """Return `run(bridged)`, in which a small module runs as compiled code. `bridged` stands for `problem` and `x0`."""
-    if needs_exact_bits(problem):
-        return run(bridged)
-    unused = [bridged]
-
-    def run_once() -> Solution:
-        # A repeated run needs new bridges, since JAX keeps the code that it has compiled for these.
-        return run(unused.pop() if unused else bridge_for_solvers(problem, x0) or bridged)
-
-    reads_iterator = isinstance(problem, Stream) and isinstance(problem.source(), Iterator)
-    return run_with_translations(run_once, can_repeat=not (reads_iterator or has_checkpoint), callback=callback)
 
 
 def pool_workers(problem: PyTree, x0: PyTree) -> PyTree:
@@ -123,7 +98,6 @@ def bridge_constraints(
             raise InputError(constraint.name, f"{constraint.label}, which returns no tensor", "tensors, for a solver")
         types = jax.eval_shape(list, list(map(as_array, results)))
         bridge = Bridge(model.module, compute, lambda *_: without_dropout(model.module), constraint.function)
-        model.lock = TORCH_CALL_LOCK  # XLA may call the loss and the constraint at once.
         bridge.model.gradient_layouts = model.gradient_layouts  # A parameter may occur only in a constraint.
         function = functools.wraps(constraint.function, updated=())(lambda x: bridge.apply(order(x), None, types))
         return dataclasses.replace(constraint, function=function, takes_args=False)

@@ -31,7 +31,7 @@ from ..core.objectives.stream import Stream
 from ..core.results.solution import Solution
 from ..core.running._job import acting_together, using_point_transform
 from ..core.running._ranks import find_ranks, warn_if_ranks_fit_alone
-from ._module_problems import bridge_constraints, bridge_for_solvers, pool_workers, run_translated
+from ._module_problems import bridge_constraints, bridge_for_solvers, pool_workers
 from ._results import Outcome
 from ._torch_run import run_in_torch
 
@@ -46,7 +46,6 @@ def run_by_route(
     is_default_solver: bool,
     is_private: bool,
     has_checkpoint: bool,
-    callback: Callable[..., object] | None,
     throw: bool,
 ) -> Solution:
     """Call `run(spec, starts)` with arrays, and return its solution in the user's form."""
@@ -58,10 +57,7 @@ def run_by_route(
     needs_no_bridge = is_default_solver and (type(problem) is FiniteSum or isinstance(problem, Stream | HasLevels))
     bridged = None if needs_no_bridge else bridge_for_solvers(problem, spec.x0, is_private=is_private)
     if bridged is not None:
-        run_bridged = functools.partial(_run_bridged, run, spec, starts)
-        if is_default_solver:
-            return run_bridged(bridged)
-        return run_translated(run_bridged, bridged, problem, spec.x0, has_checkpoint=has_checkpoint, callback=callback)
+        return _run_bridged(run, spec, starts, bridged)
 
     with acting_together(find_ranks(spec.problem)):
         call = recognize_torch_call(

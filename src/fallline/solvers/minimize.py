@@ -212,7 +212,6 @@ def minimize(
         is_default_solver=solver is None,
         is_private=isinstance(solver, Solver) and solver.is_private,
         has_checkpoint=checkpoint is not None,
-        callback=callback,
         throw=throw,
     )
 

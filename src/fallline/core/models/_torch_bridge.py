@@ -1,14 +1,15 @@
 """`Bridge`: a function of a PyTorch module as a function in JAX. It means a plain forward and backward pass.
 
 The passes are those of `TorchModel`. A batch of them takes `torch.vmap` only where that has given the same numbers.
-The same holds for the translation of a small module, with which a run needs no passes at all.
 """
 
 from __future__ import annotations
 
 import contextlib
 import math
+import threading
 from collections.abc import Callable, Hashable, Sequence
+from typing import NamedTuple
 
 import jax
 import numpy as np
@@ -16,8 +17,7 @@ from jaxtyping import Array, ArrayLike, PyTree
 
 from .._warning_filters import recorded_warnings
 from ..arrays._generic_points import perturb
-from ._torch_compiled import apply_translation
-from ._torch_function import TORCH_CALL_LOCK, Operands, Request, call_from_jax
+from ._torch_function import Operands, Request, call_from_jax, split_request
 from ._torch_gradients import compute_gradients, has_node
 from ._torch_hooks import observing_members, show_gradients
 from ._torch_point import hold_tensors
@@ -28,16 +28,25 @@ from .tensors import Module, Tensor, as_array, import_torch, promote_to_float32
 from .torch_model import TorchModel
 from .torch_state import read_random_state, without_fused_kernels
 
+_MAX_MEMBERS_IN_TURN = 8  # The set-up of `torch.vmap` takes as long as so many small passes.
 _PROBED_MEMBERS = 2  # along each axis of a batch
 _ROWS = -1  # the position of the rows that were read, among the arguments of the shortcut
+
+
+class _Variables(NamedTuple):
+    """The `model` of some of a pass's arguments, the `buffer` for their values, and their `slices` by position."""
+
+    model: TorchModel
+    buffer: np.ndarray
+    slices: dict[int, slice]
 
 
 class Bridge:
     """Makes `compute(inputs)`, a list of tensors, a JAX function of the inputs and of `module`'s trainable parameters.
 
-    Each pass runs inside the context `set_mode(inputs, seed)`, and leaves the module as it was. With `read`, the inputs
-    only name data, and `compute` gets `read(inputs)`. If those are `num_rows` rows in memory, a translation may copy
-    them. A checkpoint's fingerprint of the run covers `identity`.
+    Each pass runs inside the context `set_mode(inputs, seed)`, which may change the module, since that is restored
+    afterward. With `read`, the inputs only name data, and `compute` gets `read(inputs)`. A checkpoint's fingerprint of
+    the run covers `identity`.
     """
 
     def __init__(
@@ -47,7 +56,6 @@ class Bridge:
         set_mode: Callable[[PyTree, int], contextlib.AbstractContextManager[object]],
         identity: object,
         read: Callable[[PyTree], PyTree] | None = None,
-        num_rows: int | None = None,
     ):
         torch = import_torch()
         if not any(p.requires_grad for p in module.parameters()):  # A `TorchModel` needs a parameter.
@@ -55,17 +63,17 @@ class Bridge:
         self.model = TorchModel(module, lambda _, compute_scalar: compute_scalar(), argument="x0")
         self.model.ties = find_ties(list(self.model.parameters.values()))
         self.may_vectorize = self.model.ties is None and not has_backward_hooks(module)
-        self.may_translate = self.model.ties is None and (read is None or num_rows is not None)
-        self.num_rows = num_rows
         self.compute = compute
         self.set_mode = set_mode
         self.read = read
         self.__wrapped__ = identity
-        self._models: dict[Hashable, TorchModel] = {}  # whose variables include some of the inputs
+        self._variables: dict[Hashable, _Variables] = {}  # by the inputs that are among them
         self._is_vmap_right: dict[Hashable, bool] = {}
+        self._lock = threading.RLock()  # XLA may make several calls at once.
 
-        # JAX asks for a value and for its gradient in separate calls, which share one forward pass.
-        self._last_pass: tuple[list[PyTree], list[Tensor]] = [], []
+        # If a cotangent depends on the values, JAX asks for these and for the gradient in separate calls. The first one
+        # leaves its arguments and its results here, so that both share one forward pass.
+        self._open_pass: tuple[Hashable, list[Tensor]] | None = None
 
     def apply(
         self, parameters: list[PyTree], inputs: PyTree, types: Sequence[jax.ShapeDtypeStruct], seed: ArrayLike = 0
@@ -73,28 +81,35 @@ class Bridge:
         """Return the results, which have these `types`, for arrays of the parameters in the module's order."""
         arrays, signature = jax.tree.flatten((parameters or [self.model.x], inputs, seed))
         request = Request(self, signature, tuple(types))
-        translated = apply_translation(request, self, arrays)
-        return translated or call_from_jax(request, Operands(dict(enumerate(arrays)), [], []))
+        return call_from_jax(request, Operands(dict(enumerate(arrays)), [], []))
 
     def __call__(self, request: Request, operands: Operands) -> list[np.ndarray]:
         """Answer a request of the primitive on the host."""
-        is_batch = math.prod(_find_batch_shape(request, operands)) > 1
-        with TORCH_CALL_LOCK, import_torch().inference_mode(False):
-            if self.may_vectorize and is_batch:
+        with self._lock:
+            if not request.batch_rank:
+                return self._evaluate_plainly(request, operands)
+            if self.may_vectorize and math.prod(_find_batch_shape(request, operands)) > _MAX_MEMBERS_IN_TURN:
                 # `vmap` refuses much, such as a branch on the data. The plain passes raise a true error again.
-                with contextlib.suppress(Exception), recorded_warnings():
-                    key = request.signature, request.types, request.targets, jax.tree.structure(operands)
-                    if key not in self._is_vmap_right:
-                        self._is_vmap_right[key] = self._test_vmap(request, operands)
-                    if self._is_vmap_right[key]:
-                        return self._evaluate_together(request, operands)
+                with contextlib.suppress(Exception), recorded_warnings(), import_torch().inference_mode(False):
+                    parts = split_request(request, operands)
+                    if all(self._may_use_vmap(*part) for part in parts):
+                        return [result for part in parts for result in self._evaluate_together(*part)]
             return self._evaluate_in_turn(request, operands)
+
+    def _may_use_vmap(self, request: Request, operands: Operands) -> bool:
+        *_, seeds = operands.arguments.values()
+        key = request.signature, request.types, request.targets, jax.tree.structure(operands), bool(seeds.any())
+        if key not in self._is_vmap_right:
+            self._is_vmap_right[key] = False  # for a test that raises an error
+            self._is_vmap_right[key] = self._test_vmap(request, operands)
+        return self._is_vmap_right[key]
 
     def _evaluate_in_turn(self, request: Request, operands: Operands) -> list[np.ndarray]:
         """Compute a batch by one plain pass for each member. Along an axis of length 1, their results are added."""
         totals = [np.zeros(kind.shape, kind.dtype) for kind in request.types]
+        arrays, structure = jax.tree.flatten(operands)
         for index in np.ndindex(_find_batch_shape(request, operands)):
-            member = _select(operands, index)
+            member = structure.unflatten(_select(arrays, index))
             if _is_zero_product(member):
                 continue
             results = self._evaluate_plainly(request, member)
@@ -110,63 +125,61 @@ class Bridge:
         # The variables are all parameters, and those inputs with respect to which JAX differentiates.
         differentiated = {*request.targets, *request.prepared}.union(*operands.directions)
         varied_inputs = {i: arguments[i] for i in sorted(differentiated) if i >= len(parameters)}
-        positions = [*range(len(parameters)), *varied_inputs]
-        model = self._find_model(varied_inputs)
-        variables = dict(zip(positions, model.parameters.values(), strict=True))
-
-        def flatten(arrays: dict[int, np.ndarray]) -> np.ndarray:
-            parts = [arrays[i].ravel() if i in arrays else np.zeros(arguments[i].size) for i in positions]
-            return np.concatenate(parts, dtype=model.dtype)
+        model, x, slices = self._find_variables(varied_inputs)
 
         def forward() -> list[Tensor]:
             if self.read:
                 return self.compute(self.read(inputs))
+            variables = dict(zip(slices, model.parameters.values(), strict=True))
             arrays, structure = jax.tree.flatten(inputs)
             numbered = enumerate(arrays, start=len(parameters))
             tensors = [variables[i].clone() if i in variables else _copy_to_tensor(array) for i, array in numbered]
             return self.compute(structure.unflatten(tensors))
 
-        x = flatten(arguments)
-        directions = list(map(flatten, operands.directions))
-        u = list(map(_copy_to_tensor, operands.cotangent))
-        with self.set_mode(inputs, int(seed)):
-            if directions:
+        def identify_pass() -> Hashable:
+            others = [array.tobytes() for i, array in arguments.items() if i not in slices]
+            return request.signature, id(model), *others
+
+        outputs = None
+        if self._open_pass is not None and request.targets and self._open_pass[0] == identify_pass():
+            has_same_variables = all((x[part] == arguments[i].ravel()).all() for i, part in slices.items())
+            outputs = self._open_pass[1] if has_same_variables else None
+        self._open_pass = None  # Two graphs would double the memory.
+
+        np.concatenate([arguments[i].ravel() for i in slices], out=x)
+        with model.using_parameters(x, int(seed)), self.set_mode(inputs, int(seed)):
+            u = list(map(_copy_to_tensor, operands.cotangent))
+            if operands.directions:
+                directions = [_flatten_direction(v, slices, like=x) for v in operands.directions]
                 results = _differentiate(model, forward, int(seed), x, directions, u)
             else:
-                with model.using_parameters(x, int(seed)):
-                    key = [request.signature, positions, *arguments.values()]
-                    outputs = self._run_or_recall(forward, key, request)
-                    results = [self._pull_back(model, inner_product(outputs, u))] if u else [*map(as_array, outputs)]
+                with import_torch().set_grad_enabled(bool(request.targets or request.prepared)):
+                    outputs = outputs or forward()
+                results = list(map(as_array, outputs)) if request.num_values or not u else []
+                if u:
+                    results.append(self._pull_back(model, inner_product(outputs, u)))
+                elif request.prepared:
+                    self._open_pass = identify_pass(), outputs
 
         if not request.targets:
             return results
-        (flat_gradient,) = results
-        layouts = dict(zip(positions, model.layers, strict=True))
-        return [flat_gradient[layouts[i].flat_slice] for i in request.targets]
+        *values, flat_gradient = results
+        return [*values, *(flat_gradient[slices[i]] for i in request.targets)]
 
-    def _find_model(self, inputs: dict[int, np.ndarray]) -> TorchModel:
-        """Return the model whose variables are the module's parameters, and then these inputs."""
+    def _find_variables(self, inputs: dict[int, np.ndarray]) -> _Variables:
+        """Return the variables that consist of the module's parameters, and then of these inputs."""
         key = tuple((i, array.shape, array.dtype) for i, array in inputs.items())
-        if inputs and key not in self._models:
-            leaves = hold_tensors(_copy_to_tensor(array).requires_grad_() for array in inputs.values())
-            holder = import_torch().nn.ModuleList([self.model.module, leaves])
-            self._models[key] = TorchModel(holder, self.model.loss_function)
-            self._models[key].ties = self.model.ties
-        return self._models.get(key, self.model)
-
-    def _run_or_recall(self, forward: Callable[[], list[Tensor]], key: list[PyTree], request: Request) -> list[Tensor]:
-        """Return the results of the last forward pass if it had this `key`, and else those of a new one."""
-        last_key, results = self._last_pass
-        self._last_pass = [], []
-        lacks_graph = request.targets and not any(result.requires_grad for result in results)
-        if lacks_graph or not results or not all(map(np.array_equal, key, last_key)):
-            del results  # Two graphs would double the memory.
-            with import_torch().set_grad_enabled(bool(request.targets or request.prepared)):
-                results = forward()
-
-        keeps_graph = request.prepared and not request.targets
-        self._last_pass = key, results if keeps_graph else [result.detach() for result in results]
-        return results
+        if key not in self._variables:
+            model = self.model
+            with import_torch().inference_mode(False):
+                if inputs:
+                    leaves = hold_tensors(_copy_to_tensor(array).requires_grad_() for array in inputs.values())
+                    model = model.with_module(import_torch().nn.ModuleList([model.module, leaves]))
+                buffer = model.make_buffer()
+            positions = [*range(len(self.model.parameters)), *inputs]
+            slices = {i: layer.flat_slice for i, layer in zip(positions, model.layers, strict=True)}
+            self._variables[key] = _Variables(model, buffer, slices)
+        return self._variables[key]
 
     def _pull_back(self, model: TorchModel, scalar: Tensor) -> np.ndarray:
         """Run the backward pass. A subclass may scale the loss in its own way."""
@@ -186,14 +199,14 @@ class Bridge:
                 return self.compute(arguments.get(_ROWS, inputs))
 
         with (
-            observing_members(model.module),  # It comes first, since a mode adds hooks that are not the user's.
-            self.set_mode(_select(inputs, (0,) * len(batch_shape)), int(seeds.max())),
             model.using_parameters(np.full_like(model.x, np.nan)),  # NaN shows a pass that bypasses the replacements.
+            observing_members(model.module),  # It precedes the mode, which adds hooks that are not the user's.
+            self.set_mode(_select(inputs, (0,) * len(batch_shape)), int(seeds.max())),
             without_fused_kernels(model.module),
         ):
-            random_state = read_random_state()
             if self.read:
-                tensors.arguments[_ROWS] = _read_members(self.read, inputs, request.batch_rank)
+                tensors.arguments[_ROWS] = self._read_members(self.read, inputs, seeds)
+            random_state = read_random_state()
             results = evaluate_by_vmap(function, request, tensors, batch_shape)
             if read_random_state() != random_state or any(result.sum().isnan() for result in results):
                 raise RuntimeError("each member of the batch needs its own pass")
@@ -204,6 +217,16 @@ class Bridge:
                 if position in gradients:
                     show_gradients(parameter, gradients[position].to(parameter))
         return [np.broadcast_to(as_array(r), kind.shape) for r, kind in zip(results, request.types, strict=True)]
+
+    def _read_members(self, read: Callable[[PyTree], PyTree], inputs: PyTree, seeds: np.ndarray) -> PyTree:
+        """Read the rows of each member with its own seed, as its plain pass would, and stack them like the batch."""
+        shape = np.broadcast_shapes(*(array.shape[: seeds.ndim] for array in jax.tree.leaves((inputs, seeds))))
+        rows = []
+        for index in np.ndindex(shape):
+            member_inputs, seed = _select((inputs, seeds), index)
+            with self.model.using_seed(int(seed)):
+                rows.append(read(member_inputs))
+        return jax.tree.map(lambda *tensors: import_torch().stack(tensors).unflatten(0, shape), *rows)
 
     def _test_vmap(self, request: Request, operands: Operands) -> bool:
         """Compare the shortcut with the plain passes of a few members, at other weights and along random vectors."""
@@ -222,7 +245,7 @@ class Bridge:
         expected = self._evaluate_in_turn(probe_request, probe)
 
         # The backward passes have shown whether they need 16 bits, for which the shortcut has no loss scale.
-        epsilon = max(model.machine_epsilon for model in (self.model, *self._models.values()))
+        epsilon = max(model.machine_epsilon for model in (self.model, *(v.model for v in self._variables.values())))
         return epsilon <= float(np.finfo(np.float32).eps) and agree(actual, expected, epsilon)
 
 
@@ -275,11 +298,12 @@ def _is_zero_product(operands: Operands) -> bool:
     return is_higher_derivative and not all(any(map(np.any, vector)) for vector in vectors)
 
 
-def _read_members(read: Callable[[PyTree], PyTree], inputs: PyTree, batch_rank: int) -> PyTree:
-    """Read the rows of each member of a batch, and stack them along the axes of the batch."""
-    shape = np.broadcast_shapes(*(array.shape[:batch_rank] for array in jax.tree.leaves(inputs)))
-    rows = [read(_select(inputs, index)) for index in np.ndindex(shape)]
-    return jax.tree.map(lambda *tensors: import_torch().stack(tensors).unflatten(0, shape), *rows)
+def _flatten_direction(arrays: dict[int, np.ndarray], slices: dict[int, slice], like: np.ndarray) -> np.ndarray:
+    """Join the arrays of some variables into a vector of all, which is 0 for the others."""
+    direction = np.zeros_like(like)
+    for position, array in arrays.items():
+        direction[slices[position]] = array.ravel()
+    return direction
 
 
 def _find_batch_shape(request: Request, operands: Operands) -> tuple[int, ...]:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import importlib.util
+import math
 import os
 from collections.abc import Generator, Mapping
 from typing import TYPE_CHECKING, TypeAlias
 
-from ._torch_settings import shared_by_threads
+from .._threads import restoring, shared_by_threads
 from .tensors import import_torch
 
 if TYPE_CHECKING:
@@ -55,6 +56,19 @@ def using_autocast(state: AutocastState) -> Generator[None]:
         for kind in {*state, *read_autocast()}:
             contexts.enter_context(import_torch().autocast(kind, state.get(kind), enabled=kind in state))
         yield
+
+
+def flushes_subnormals() -> bool:
+    """Tell whether this thread treats subnormal numbers as 0, as XLA makes it do during a callback."""
+    return math.ulp(0.0) / 1.0 == 0
+
+
+def using_subnormal_mode(flushes: bool) -> contextlib.AbstractContextManager[None]:
+    """Return a context in which this thread treats subnormal numbers as 0 if it `flushes`, and otherwise keeps them."""
+    if flushes == flushes_subnormals():
+        return contextlib.nullcontext()
+    import_torch().set_flush_denormal(flushes)
+    return restoring(lambda: import_torch().set_flush_denormal(not flushes))
 
 
 @shared_by_threads

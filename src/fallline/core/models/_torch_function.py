@@ -8,7 +8,6 @@ Batching gives all arrays a leading axis. An operand of length 1 there is shared
 from __future__ import annotations
 
 import functools
-import threading
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
@@ -21,9 +20,6 @@ from jax.interpreters import ad, batching, mlir
 from jaxtyping import Array, PyTree
 
 from ..objectives.host_calls import call_with_all_bits
-
-# A call changes the module and PyTorch's generator, and XLA or the nodes of one process may make several at once.
-TORCH_CALL_LOCK = threading.RLock()
 
 
 class Operands(NamedTuple):
@@ -43,6 +39,26 @@ class Request(NamedTuple):
     targets: tuple[int, ...] = ()  # the arguments whose gradient is the result
     prepared: tuple[int, ...] = ()  # the arguments whose gradient will probably be asked for next
     batch_rank: int = 0
+    num_values: int = 0  # So many of the results are the values of F, which precede a gradient.
+
+    def is_gradient_of(self, forward: Request) -> bool:
+        """Tell whether this asks for a gradient of the function whose values `forward` asks for."""
+        is_same_function = self.evaluate is forward.evaluate and self.signature == forward.signature
+        is_plain_pair = bool(self.targets) and not (self.num_values or forward.targets)
+        return is_same_function and is_plain_pair and self.batch_rank == forward.batch_rank
+
+    def with_values_of(self, forward: Request) -> Request:
+        """Return the request for the results of `forward`, followed by this gradient."""
+        return self._replace(types=(*forward.types, *self.types), num_values=len(forward.types))
+
+
+def split_request(request: Request, operands: Operands) -> list[tuple[Request, Operands]]:
+    """Split a request for values with their gradient into one for each. Any other request stays whole."""
+    if not request.num_values:
+        return [(request, operands)]
+    values = request._replace(types=request.types[: request.num_values], targets=(), num_values=0)
+    gradient = request._replace(types=request.types[request.num_values :], num_values=0)
+    return [(values, Operands(operands.arguments, [], [])), (gradient, operands)]
 
 
 def call_from_jax(request: Request, operands: Operands) -> list[Array]:
@@ -61,7 +77,7 @@ def _is_floating(array: Array) -> bool:
 
 
 def _call_pytorch(*arrays: Array, request: Request, structure: PyTree) -> list[Array]:
-    return call_with_all_bits(lambda x: request.evaluate(request, x), [*request.types], structure.unflatten(arrays))
+    return call_with_all_bits(lambda *x: request.evaluate(request, structure.unflatten(x)), [*request.types], *arrays)
 
 
 def _differentiate(
@@ -69,6 +85,16 @@ def _differentiate(
 ) -> tuple[list[Array], list[Array | ad.Zero]]:
     """Apply the product rule: the tangent of x is a further direction, and the result is linear in each vector."""
     x, directions, u = operands = structure.unflatten(arrays)
+    if request.num_values:
+        all_results, all_changes = [], []
+        for part, part_operands in split_request(request, operands):
+            part_arrays, part_structure = jax.tree.flatten(part_operands)
+            part_tangents = tangents[: len(part_arrays)]
+            results, changes = _differentiate(part_arrays, part_tangents, request=part, structure=part_structure)
+            all_results += results
+            all_changes += changes
+        return all_results, all_changes
+
     dx, direction_tangents, du = structure.unflatten(tangents)
     dx = {i: v for i, v in dx.items() if not isinstance(v, ad.Zero) and _is_floating(v) and v.size}
     terms = [Operands(x, [*directions, dx], u)] if dx else []

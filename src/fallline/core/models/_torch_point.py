@@ -11,7 +11,6 @@ from jaxtyping import PyTree
 
 from ..arrays import inputs
 from ..errors import InputError
-from ._torch_compiled import note_final_weights
 from ._torch_copy import copy_module, share_frozen_parameters
 from ._torch_private import get_parameter_table
 from ._torch_reach import choose_working_point, list_module_parameters
@@ -96,12 +95,7 @@ def export_point(start: PyTree, x: PyTree) -> PyTree:
             if is_torch_module(part):
                 names = [name for name, _ in part.named_parameters() if name in arrays]
                 assign_parameters(part, {name: np.asarray(arrays[name]) for name in reversed(names)})
-    note_final_weights(_list_weights(leaves), _list_weights(parts))
     return structure.unflatten(parts)
-
-
-def _list_weights(leaves: list[Module | Tensor]) -> list[Tensor]:
-    return [*list_module_parameters(leaves), *filter(is_tensor, leaves)]
 
 
 def find_normalizations(point: PyTree) -> list[Module]:

@@ -66,12 +66,6 @@ def has_backward_hooks(module: Module) -> bool:
     return any(part._backward_pre_hooks or part._backward_hooks for part in module.modules())
 
 
-def has_global_hooks() -> bool:
-    """Whether hooks are registered for all modules."""
-    tables = vars(import_torch().nn.modules.module)
-    return any(tables[f"_global_{kind}_hooks"] for kind in ("forward_pre", "forward", "backward_pre", "backward"))
-
-
 def has_user_hooks(module: Module) -> bool:
     """Whether a pass runs any hook of the user's."""
     hooks = [hook for table in list_forward_hook_tables(module) for hook in table.values()]

@@ -50,7 +50,7 @@ def choose_working_point(start: PyTree, copy: PyTree, loss: Callable[[PyTree], T
     with contextlib.ExitStack() as stack:
         modules = torch.nn.ModuleList(filter(is_torch_module, jax.tree.leaves((start, copy))))
         stack.enter_context(preserving_module(modules))
-        stack.enter_context(preserving_random_state(0))
+        stack.enter_context(preserving_random_state())
         if is_in_inference_mode:
             stack.enter_context(copying_inference_tensors())
         parameters = [p for p in modules.parameters() if p.requires_grad]

@@ -13,7 +13,7 @@ from jaxtyping import Array, PyTree
 
 from ..arrays import inputs
 from ..errors import InputError
-from ..objectives._host_rows import HostRows, number_rows
+from ..objectives._host_rows import number_rows
 from ..objectives._passes import StreamPasses, count_rows
 from ..objectives._table_loss import read_exact_data
 from ..objectives._wide_integers import keeping_wide_integers
@@ -23,7 +23,6 @@ from ..objectives.stream import Stream
 from ._torch_blocks import RowBlocks, read_rows
 from ._torch_bridge import Bridge
 from ._torch_dropout import without_dropout
-from ._torch_function import TORCH_CALL_LOCK
 from ._torch_point import (
     TorchPoint,
     export_point,
@@ -34,7 +33,7 @@ from ._torch_point import (
 from ._torch_private import count_writes, is_batch_norm
 from .tensors import Tensor, import_torch, is_tensor, move_batch
 from .torch_model import TorchModel, call_user_function
-from .torch_state import list_generators, preserving_random_state
+from .torch_state import list_generators, locking_module, preserving_random_state
 
 _STATISTICS_BATCHES = 50  # The mean of so many batches is more precise than PyTorch's moving average, of about 20.
 
@@ -65,10 +64,9 @@ class BridgedLoss:
 
         modes = [part.training for part in point.holder.modules()]
         identity = [function, str(point.holder), modes, list(point.holder.state_dict().values()), jax.tree.leaves(data)]
-        rows_in_memory = None if isinstance(data, HostRows) else row_count
-        self._bridge = Bridge(point.holder, self._compute, self._set_mode, identity, self._read_batch, rows_in_memory)
+        self._bridge = Bridge(point.holder, self._compute, self._set_mode, identity, self._read_batch)
         self.model = self._bridge.model
-        with TORCH_CALL_LOCK, self.model.using_parameters(self.model.x):
+        with self.model.using_parameters(self.model.x):
             result = refuse_unusable_pass(name, self.model, lambda: self._call_on_rows(self._batches[0]))
             self._shape = tuple(result.shape)
             identity.append(self._read_batch(self._batches[0]))  # A `Dataset` may be too large to read in full.
@@ -86,7 +84,7 @@ class BridgedLoss:
 
     def export(self, x: PyTree) -> PyTree:
         """Return a solver's point in PyTorch, with running statistics from this function's data."""
-        with TORCH_CALL_LOCK:
+        with locking_module(self.point.holder):
             point = export_point(self.point.tree, x)
             flat = np.concatenate([np.ravel(array) for array in self.point.order_arrays(x)])
             with without_dropout(self.point.tree):

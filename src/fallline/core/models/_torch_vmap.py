@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import operator
 from collections.abc import Callable, Generator, Iterable, Sequence
 
 import jax
@@ -38,7 +39,8 @@ def agree(actual: Sequence[np.ndarray], expected: Sequence[np.ndarray], epsilon:
 def inner_product(tensors: Iterable[Tensor], weights: Iterable[Tensor]) -> Tensor:
     """Return ⟨tensors, weights⟩ on the CPU. Tensors of integers have no weights."""
     pairs = zip((tensor for tensor in tensors if tensor.is_floating_point()), weights, strict=True)
-    return sum((tensor.reshape(-1) * weight.reshape(-1).to(tensor.device)).sum().cpu() for tensor, weight in pairs)
+    terms = [(tensor.flatten() * weight.flatten().to(tensor.device)).sum().cpu() for tensor, weight in pairs]
+    return functools.reduce(operator.add, terms)
 
 
 def evaluate_by_vmap(

@@ -8,7 +8,7 @@ from __future__ import annotations
 import copy
 import functools
 import inspect
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import ParamSpec, Protocol, TypeVar, runtime_checkable
 
 import equinox as eqx
@@ -19,7 +19,6 @@ from ..arrays import inputs
 from ..objectives._wide_integers import keeping_wide_integers
 from ..objectives.host_calls import reraising_callback_errors
 from ..objectives.problem import FiniteSum, Objective, Problem
-from ._torch_compiled import run_with_translations
 from .stand_in import Bridged, Form, StandIn
 from .tensors import is_torch_module
 
@@ -28,7 +27,6 @@ __all__ = [
     "bridge_for",
     "from_jax",
     "from_jax_stacked",
-    "needs_exact_bits",
     "on_parameters",
     "takes_modules",
     "to_jax",
@@ -107,15 +105,6 @@ def takes_modules(
             arguments: dict[str, PyTree] = dict(zip(signature.parameters, args, strict=False)) | kwargs
             if not _has_node([arguments.get(name) for name in models], is_torch_module):
                 return tool(*args, **kwargs)
-            if any(map(needs_exact_bits, arguments.values())):
-                return call_with_stand_ins(*args, **kwargs)
-            has_iterator = any(isinstance(argument, Iterator) for argument in arguments.values())
-            can_repeat = not has_iterator and arguments.get("checkpoint") is None
-            run = functools.partial(call_with_stand_ins, *args, **kwargs)
-            return run_with_translations(run, can_repeat=can_repeat, callback=arguments.get("callback"))
-
-        def call_with_stand_ins(*args: _P.args, **kwargs: _P.kwargs) -> _T:
-            arguments: dict[str, PyTree] = dict(zip(signature.parameters, args, strict=False)) | kwargs
             converted = {name: to_jax(arguments[name], name, form) for name in models if name in arguments}
             stand_ins = list(converted.values())
             converted |= {name: bridge_for(stand_ins, arguments[name], name) for name in functions if name in arguments}
@@ -129,11 +118,6 @@ def takes_modules(
         return call
 
     return decorate
-
-
-def needs_exact_bits(problem: object) -> bool:
-    """Tell whether simulated workers must give the bits of real processes, whose modules are never translated."""
-    return getattr(getattr(problem, "workers", None), "exact", False) is True
 
 
 def _replace_fields(instance: _T, fields: dict[str, PyTree]) -> _T:

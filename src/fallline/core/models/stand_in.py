@@ -1,11 +1,11 @@
 """`StandIn`: a PyTorch module as an Equinox model, and `Bridged`: a function in PyTorch as a function in JAX.
 
-The weights are JAX's arrays. Each call, with its derivatives and batches, runs in PyTorch on the module's device,
-unless the `Bridge` translates it.
+The weights are JAX's arrays. Each call, with its derivatives and batches, runs in PyTorch on the module's device.
 """
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Hashable, Mapping
 from typing import Literal, TypeAlias
 
@@ -19,13 +19,13 @@ from ..arrays import inputs
 from ..errors import InputError, is_traced, warn_user
 from ._torch_bridge import Bridge
 from ._torch_copy import copy_module, share_frozen_parameters
-from ._torch_function import TORCH_CALL_LOCK
 from ._torch_point import export_point
 from ._torch_private import is_dropout
+from ._torch_products import intercept_torch_calls
 from ._torch_reach import choose_working_point
 from .tensors import Module, Tensor, as_array, as_tensor, import_torch, is_tensor, move_batch
 from .torch_model import call_user_function, trainable_parameters
-from .torch_state import without_fused_kernels
+from .torch_state import locking_module, read_torch_random_state
 from .torch_translation import TranslatedModule, call_on_example
 
 __all__ = ["Bridged", "Form", "StandIn"]
@@ -77,7 +77,7 @@ class StandIn(eqx.Module):
         """Return a new module with these parameters. A dense layer may have got another number of units."""
         if self.form != "layers":
             parameters = jax.device_get(self.parameters)
-            with TORCH_CALL_LOCK:
+            with locking_module(self.module):
                 return export_point(self.module, parameters)
         module = copy_module(self.module)
         for name, array in self.parameters.items():
@@ -144,7 +144,7 @@ class Bridged:
         stand_ins = {i: node for i, node in enumerate(nodes) if isinstance(node, StandIn)}
         arrays = {i: jnp.asarray(node) for i, node in enumerate(nodes) if eqx.is_array(node)}
         jax.block_until_ready([a for a in arrays.values() if not is_traced(a)])  # A pending pass needs the lock.
-        with TORCH_CALL_LOCK:
+        with locking_module(import_torch().nn.ModuleList(node.module for node in stand_ins.values())):
             parameters = []
             for i, node in stand_ins.items():
                 names = [name for name, _ in node.module.named_parameters() if name in node.parameters]
@@ -155,9 +155,6 @@ class Bridged:
             key = structure, static, tuple((array.shape, array.dtype) for array in arrays.values())
             if key not in self._calls:
                 self._calls[key] = _Call(self, structure, static, [nodes[i] for i in stand_ins], arrays)
-
-                # A copy is never exported, so its translation could not be compared at the final weights.
-                self._calls[key].bridge.may_translate &= all(nodes[i] is s.module for i, s in stand_ins.items())
         call = self._calls[key]
         return call.result_structure.unflatten(call.bridge.apply(parameters, arrays, call.result_types))
 
@@ -185,13 +182,14 @@ class _Call:
         self._static = static
         self._holder = holder = import_torch().nn.ModuleList(modules)
         identity = [self._function, *([str(module), *module.state_dict().values()] for module in modules)]
-        self.bridge = Bridge(holder, self._compute, lambda *_: without_fused_kernels(holder), identity)
+        self.bridge = Bridge(holder, self._compute, lambda *_: contextlib.nullcontext(), identity)
 
         probe = {i: np.zeros(a.shape, a.dtype) if is_traced(a) else np.array(a) for i, a in arrays.items()}
         results, self.result_structure = jax.tree.flatten(self._run_checked(probe))
         if not results or not all(is_tensor(result) and not result.is_complex() for result in results):
             got = f"a function that returns {', '.join(type(result).__name__ for result in results) or 'nothing'}"
             raise InputError(self._argument, got, expected="real tensors")
+        self.bridge.model.is_deterministic = True
         self.result_types = jax.eval_shape(list, list(map(as_array, results)))
 
     def _compute(self, tensors: dict[int, Tensor]) -> list[Tensor]:
@@ -203,14 +201,24 @@ class _Call:
 
     def _run_checked(self, arrays: dict[int, np.ndarray]) -> PyTree:
         """Run the function, and refuse it unless it is pure. A derivative repeats the call, and must see the same."""
-        torch = import_torch()
-        with self.bridge.model.using_parameters(self.bridge.model.x.copy()), without_fused_kernels(self._holder):
+        draws = []
+
+        def note_draws(operation: Callable[..., object], args: tuple, kwargs: dict) -> object:
+            """Note an operation that moves the generator. Its state alone would show the draws of other threads too."""
+            if import_torch().Tag.nondeterministic_seeded not in getattr(operation, "tags", ()):
+                return operation(*args, **kwargs)
+            state = read_torch_random_state()
+            result = operation(*args, **kwargs)
+            draws.extend([operation] if read_torch_random_state() != state else [])
+            return result
+
+        with self.bridge.model.using_parameters(self.bridge.model.x.copy()):
             tensors = jax.tree.map(as_tensor, arrays)
             self._run(tensors)  # The first pass may fill caches.
             buffers = {name: buffer.to_dense().clone() for name, buffer in self._holder.named_buffers()}
-            generator_state = torch.get_rng_state()
-            result = self._run(tensors)
-            if not torch.equal(generator_state, torch.get_rng_state()):
+            with intercept_torch_calls(note_draws, at_dispatch=True):
+                result = self._run(tensors)
+            if draws:
                 raise InputError(self._argument, "a pass that draws random numbers, as dropout does", _EXPECTED_PASS)
             for name, values in buffers.items():
                 if not self._holder.get_buffer(name).to_dense().equal(values):

@@ -20,7 +20,7 @@ from ..errors import InputError, summarize_error
 from ..running.setup import as_random_key
 from . import _lightning
 from ._torch_copy import copy_module
-from ._torch_devices import using_autocast, without_tf32
+from ._torch_devices import flushes_subnormals, using_autocast, using_subnormal_mode, without_tf32
 from ._torch_gradients import find_backward_dtypes, find_leaves, has_node, search_loss_scale
 from ._torch_ties import Ties
 from .model import Layer, Model, Vector
@@ -30,6 +30,7 @@ from .torch_state import (
     list_generators,
     preserving_module,
     preserving_random_state,
+    read_torch_random_state,
     without_fused_kernels,
 )
 
@@ -38,6 +39,7 @@ __all__ = ["TorchModel", "assign_parameters", "copy_with_parameters", "trainable
 _TRANSPOSED_LAYER_TYPES = ("Conv1D", "ConvTranspose1d", "ConvTranspose2d", "ConvTranspose3d")
 _MAX_PRODUCT_ERROR = 0.1  # relative distance from a difference of gradients at which a product is wrong
 _MIN_PART_OF_PRODUCT = 0.01  # of its norm; a parameter's smaller part is mostly rounding errors
+_MAX_SMALL_SIZE = 2**22  # Up to 16 MB, a second copy of a gradient costs less than the hooks that would save it.
 
 
 class Wrapper(contextlib.AbstractContextManager[None], Protocol):
@@ -124,7 +126,10 @@ class TorchModel(Model):
     uses_full_precision = False
     ties: Ties | None = None
     narrow: TorchModel | None = None  # the original of a model from `in_float64`
-    lock: contextlib.AbstractContextManager[object] = contextlib.nullcontext()  # for a module that a `Bridge` uses too
+    is_deterministic = False  # whether the loss is known to draw no random numbers, so that it needs no seed
+    _widening: contextlib.AbstractContextManager[object] = contextlib.nullcontext()
+    _has_drawn: bool | None = None  # unknown until a pass with a seed other than 0
+    _views: tuple[Vector, list[Tensor]] | None = None  # a vector from `make_buffer`, and its tensors
     _uses_float16: bool | None = None  # unknown until a loss has been computed
 
     def __init__(
@@ -161,6 +166,7 @@ class TorchModel(Model):
         self.gradient_layouts: dict[str, object] = {}
         self._is_lightning = _lightning.is_lightning_module(module)
         self._is_in_inference_mode = torch.is_inference_mode_enabled()
+        self.flushes_subnormals = flushes_subnormals()
         self._seed = None if key is None else _derive_seed(key)
 
         # Whether the loss accepts NumPy arrays. This is None until the first evaluation of the loss.
@@ -172,10 +178,18 @@ class TorchModel(Model):
         # Whether the second derivatives have passed their checks, which are made at the first Hessian product.
         self._has_verified_graph = False
 
+    def with_module(self, module: Module) -> TorchModel:
+        """Return the model of a module whose parameters begin with those of this one."""
+        model = TorchModel(module, self.loss_function)
+        model.ties = self.ties
+        model.is_deterministic = self.is_deterministic
+        model.flushes_subnormals = self.flushes_subnormals
+        return model
+
     def in_float64(self, widen: Wrapper) -> Self:
         """Return a model whose parameters are in float64 during each call. `widen` adapts the loss to them."""
         wide = copy.copy(self)
-        wide.narrow, wide.lock = self, widen
+        wide.narrow, wide._widening = self, widen
         wide.loss_function = widen(self.loss_function)
         wide._dtype = self._torch.float64
         wide.dtype = np.dtype(np.float64)
@@ -197,6 +211,15 @@ class TorchModel(Model):
         """Return a new vector of zeros."""
         return self._as_vector(self._torch.zeros(self.size, dtype=self._dtype, device=self._home()))
 
+    def make_buffer(self) -> Vector:
+        """Return a vector to be overwritten with one point after another, which is split into tensors only once."""
+        buffer = self.zeros()
+        pieces = self.split_into_tensors(buffer)
+        storages = {piece.untyped_storage().data_ptr() for piece in pieces if piece.is_cpu}
+        are_views = all(piece.is_cpu for piece in pieces) and storages == {as_tensor(buffer).data_ptr()}
+        self._views = (buffer, pieces) if are_views else None
+        return buffer
+
     def join_into_vector(self, tensors: list[Tensor]) -> Vector:
         """Join a tensor for each parameter into a vector; None gives zeros. It empties the list, to save memory."""
         flat = self._torch.empty(self.size, dtype=self._dtype, device=self._home())
@@ -212,11 +235,15 @@ class TorchModel(Model):
     def _backpropagate(self, outputs: Tensor | list[Tensor], retain: bool) -> Vector:
         """Run a backward pass from scalar `outputs`, and return the gradient as one flat vector.
 
-        To save memory, a hook copies each parameter's gradient into the vector as soon as the gradient is computed.
-        `retain` keeps autograd's graph for another pass.
+        To save memory in a large model, a hook copies each parameter's gradient into the vector as soon as the gradient
+        is computed. `retain` keeps autograd's graph for another pass.
         """
         torch = self._torch
         parameters = list(self.parameters.values())
+        if self.size <= _MAX_SMALL_SIZE:
+            gradients = torch.autograd.grad(outputs, parameters, retain_graph=retain, allow_unused=True)
+            return self._add_to_sources(self._concatenate_gradients(gradients))
+
         flat = torch.empty(self.size, dtype=self._dtype, device=self._home())
 
         def store(layout: Layer, gradient: Tensor) -> Tensor:
@@ -246,6 +273,18 @@ class TorchModel(Model):
                 flat[layout.flat_slice] = 0
         return self._add_to_sources(self._as_vector(flat))
 
+    def _concatenate_gradients(self, gradients: Iterable[Tensor | None]) -> Vector:
+        """Join a gradient for each parameter into a vector. None gives zeros."""
+        home = self._home()
+        pieces = []
+        for (name, parameter), gradient in zip(self.parameters.items(), gradients, strict=True):
+            if gradient is None:
+                gradient = self._torch.zeros_like(parameter)
+            else:
+                self.gradient_layouts[name] = gradient.layout
+            pieces.append(gradient.to_dense().to(home, self._dtype).flatten())
+        return self._as_vector(self._torch.cat(pieces).detach())
+
     def _add_to_sources(self, gradient: Vector) -> Vector:
         """Move the entries of duplicates in a gradient to their sources, in place."""
         if self.ties is not None:
@@ -255,6 +294,8 @@ class TorchModel(Model):
 
     def split_into_tensors(self, vector: Vector) -> list[Tensor]:
         """Split a vector into a tensor like each parameter: a view, unless dtype, device or memory format differ."""
+        if self._views is not None and vector is self._views[0]:
+            return self._views[1]
         flat = vector if is_tensor(vector) else as_tensor(vector)
         if self.ties is not None:
             flat = flat.clone()
@@ -332,23 +373,35 @@ class TorchModel(Model):
     @contextlib.contextmanager
     def using_parameters(self, x: Vector, seed: int = 0) -> Generator[None]:
         """Return a context in which the module has the parameters `x`, and its random numbers follow `seed`."""
-        start = None if self._seed is None else self._seed + seed
-        with (
-            self.lock,
-            preserving_module(self.module),
-            preserving_random_state(start, self._devices),
-            contextlib.ExitStack() as precision,
-        ):
+        with contextlib.ExitStack() as contexts:
+            contexts.enter_context(preserving_module(self.module))
+            contexts.enter_context(self._widening)
+            contexts.enter_context(using_subnormal_mode(self.flushes_subnormals))
+            contexts.enter_context(self.using_seed(seed))
             if self.uses_full_precision:
-                precision.enter_context(without_tf32())
-                precision.enter_context(using_autocast({}))
+                contexts.enter_context(without_tf32())
+                contexts.enter_context(using_autocast({}))
             if self._is_in_inference_mode:
-                precision.enter_context(copying_inference_tensors())
+                contexts.enter_context(copying_inference_tensors())
             for p, piece in zip(self.parameters.values(), self.split_into_tensors(x), strict=True):
                 p.data = piece
             if self._is_lightning:
                 _lightning.disable_logging(self.module)
             yield
+
+    @contextlib.contextmanager
+    def using_seed(self, seed: int) -> Generator[None]:
+        """Return a context in which random numbers follow `seed`. Only a loss that draws waits for other threads."""
+        start = None if self._seed is None or self.is_deterministic else self._seed + seed
+        waits = start is not None and self._has_drawn is not False
+        with preserving_random_state(start, self._devices, waits=waits):
+            is_watched = start is not None and not self._has_drawn
+            state = read_torch_random_state() if is_watched else None
+            yield
+            if is_watched and read_torch_random_state() != state:
+                self._has_drawn = True
+            elif is_watched and seed:  # A `Bridge` turns dropout off for the seed 0.
+                self._has_drawn = False
 
     def loss_tensor(self, batch: PyTree, function: Callable[..., Tensor] | None = None) -> Tensor:
         """Return the loss as a scalar tensor, or another `function` in its place. Call it inside `using_parameters`."""

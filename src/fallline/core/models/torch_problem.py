@@ -276,12 +276,16 @@ def _unflatten(model: TorchModel, structure: PyTree, vector: np.ndarray) -> PyTr
 
 
 def refuse_random_loss(model: TorchModel) -> None:
-    """Raise `InputError` if the loss at the model's current parameters differs between two random seeds."""
+    """Raise `InputError` if the loss at the model's current parameters differs between two random seeds.
+
+    If it is exactly the same, the model is marked as deterministic.
+    """
     first = model.loss(model.x, batch=None, seed=0)
     second = model.loss(model.x, batch=None, seed=1)
     if not np.allclose(first, second, rtol=REPEATABILITY_TOLERANCE, atol=0, equal_nan=True):
         expected = "the same value at each call; `module.eval()` turns dropout off"
         raise InputError("loss", got=f"{first:.6g}, then {second:.6g} at the same point", expected=expected)
+    model.is_deterministic = first == second
 
 
 def _pop_cached_loss(cache: threading.local, point: np.ndarray) -> float | None:

@@ -190,7 +190,7 @@ class _Translator:
     def __init__(self, values: list[tuple[Tensor, Array]], running: list[str], *, is_loss: bool = False):
         self._dtype = values[0][1].dtype
         self._running = running
-        self._rules = NETWORK_RULES | LOSS_RULES if is_loss else NETWORK_RULES
+        self._rules = _RULES | _LOSS_RULES if is_loss else _RULES
         self._followed = FollowedTensors()
         for tensor, value in values:
             self._followed.store(tensor, value)
@@ -436,7 +436,7 @@ def _product(a: Any, b: Any) -> Array:
     return jnp.matmul(a, b, precision="highest")
 
 
-def reduce_losses(losses: Array, reduction: int) -> Array:
+def _reduce_losses(losses: Array, reduction: int) -> Array:
     """Apply ATen's code of a reduction: 0 for none, 1 for the mean, and 2 for the sum."""
     return (jnp.asarray, jnp.mean, jnp.sum)[reduction](losses)
 
@@ -447,7 +447,7 @@ def _negative_log_likelihood(
     if weights is not None or np.any(labels == ignored):
         raise NotImplementedError("class weights or ignored labels")
     is_label = labels[..., None] == np.arange(log_probabilities.shape[-1])
-    return reduce_losses(-jnp.sum(log_probabilities * is_label, axis=-1), reduction)
+    return _reduce_losses(-jnp.sum(log_probabilities * is_label, axis=-1), reduction)
 
 
 def _logistic_loss(
@@ -460,64 +460,64 @@ def _logistic_loss(
 ) -> Array:
     if weights is not None or positive_weights is not None:
         raise NotImplementedError("a weighted logistic loss")
-    return reduce_losses(jax.nn.softplus(logits) - targets * logits, reduction)
+    return _reduce_losses(jax.nn.softplus(logits) - targets * logits, reduction)
 
 
-def rule_for(function: Callable[..., Array]) -> Callable[..., Array]:
+def _rule_for(function: Callable[..., Array]) -> Callable[..., Array]:
     """Return the rule for an operation whose arguments are those of a function of JAX."""
     return lambda shape, *operands: function(*operands)
 
 
 _RESHAPE_OPERATIONS = ("view", "_unsafe_view", "squeeze", "unsqueeze", "clone", "detach", "alias")
-NETWORK_RULES: dict[str, Callable[..., Array]] = {
+_RULES: dict[str, Callable[..., Array]] = {
     **dict.fromkeys(_RESHAPE_OPERATIONS, _reshape),
     **dict.fromkeys(("native_batch_norm", "_native_batch_norm_legit_no_training", "cudnn_batch_norm"), _batch_norm),
     "_to_copy": _convert,
-    "t": rule_for(jnp.transpose),
-    "permute": rule_for(jnp.transpose),
-    "transpose": rule_for(jnp.swapaxes),
+    "t": _rule_for(jnp.transpose),
+    "permute": _rule_for(jnp.transpose),
+    "transpose": _rule_for(jnp.swapaxes),
     "expand": lambda shape, x, *_, **__: jnp.broadcast_to(x, shape),
     "slice": _slice,
     "select": _select,
-    "cat": rule_for(jnp.concatenate),
+    "cat": _rule_for(jnp.concatenate),
     "constant_pad_nd": _pad,
-    "mm": rule_for(_product),
-    "mv": rule_for(_product),
+    "mm": _rule_for(_product),
+    "mv": _rule_for(_product),
     "addmm": lambda shape, c, a, b, beta=1, alpha=1: _scale(_product(a, b), alpha) + _scale(c, beta),
     "convolution": _convolution,
     "add": lambda shape, a, b, alpha=1: jnp.add(a, _scale(b, alpha)),
     "sub": lambda shape, a, b, alpha=1: jnp.subtract(a, _scale(b, alpha)),
-    "mul": rule_for(jnp.multiply),
+    "mul": _rule_for(jnp.multiply),
     "div": _divide,
     "pow": _power,
-    "neg": rule_for(jnp.negative),
-    "abs": rule_for(jnp.abs),
+    "neg": _rule_for(jnp.negative),
+    "abs": _rule_for(jnp.abs),
     "mean": _rule_for_reduction(jnp.mean),
     "sum": _rule_for_reduction(jnp.sum),
     "max_pool2d_with_indices": _max_pool,
     "avg_pool2d": _average_pool,
     "_adaptive_avg_pool2d": _adaptive_pool,
-    "relu": rule_for(jax.nn.relu),
+    "relu": _rule_for(jax.nn.relu),
     "hardtanh": lambda shape, x, low=-1.0, high=1.0: jnp.minimum(jnp.maximum(x, low), high),
-    "leaky_relu": rule_for(jax.nn.leaky_relu),
+    "leaky_relu": _rule_for(jax.nn.leaky_relu),
     "elu": _elu,
     "gelu": lambda shape, x, approximate="none": jax.nn.gelu(x, approximate == "tanh"),
-    "silu": rule_for(jax.nn.silu),
+    "silu": _rule_for(jax.nn.silu),
     "softplus": _softplus,
-    "tanh": rule_for(jnp.tanh),
-    "sigmoid": rule_for(jax.nn.sigmoid),
+    "tanh": _rule_for(jnp.tanh),
+    "sigmoid": _rule_for(jax.nn.sigmoid),
 }
 
 # Only a loss may have these operations, since the tools that bound a network have no rules for them.
-LOSS_RULES: dict[str, Callable[..., Array]] = {
-    "mse_loss": lambda shape, a, b, reduction=1: reduce_losses((a - b) ** 2, reduction),
+_LOSS_RULES: dict[str, Callable[..., Array]] = {
+    "mse_loss": lambda shape, a, b, reduction=1: _reduce_losses((a - b) ** 2, reduction),
     "nll_loss_forward": _negative_log_likelihood,
     "binary_cross_entropy_with_logits": _logistic_loss,
     "_log_softmax": lambda shape, x, axis, _: jax.nn.log_softmax(x, axis),
     "rsub": lambda shape, a, b, alpha=1: jnp.subtract(b, _scale(a, alpha)),
-    "clamp": rule_for(jnp.clip),
-    "maximum": rule_for(jnp.maximum),
-    "dot": rule_for(_product),
-    "exp": rule_for(jnp.exp),
-    "log": rule_for(jnp.log),
+    "clamp": _rule_for(jnp.clip),
+    "maximum": _rule_for(jnp.maximum),
+    "dot": _rule_for(_product),
+    "exp": _rule_for(jnp.exp),
+    "log": _rule_for(jnp.log),
 }

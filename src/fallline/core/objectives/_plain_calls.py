@@ -22,10 +22,10 @@ from jaxtyping import PyTree
 from .._closures import nested_code
 from .host_functions import Flattener
 
-__all__ = ["RANDOM_GENERATORS", "TraceMismatch", "find_trace_mismatch", "may_change_when_traced", "real_vector"]
+__all__ = ["TraceMismatch", "find_trace_mismatch", "may_change_when_traced", "real_vector"]
 
 _RELATIVE_OFFSET = 1e-2  # relative distance of the compared point from the start, where terms often vanish or coincide
-RANDOM_GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
+_RANDOM_GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
 
 # Limits on the relative difference of two results. A number of ULPs is a multiple of the machine epsilon.
 _ROUNDING_ULPS = 100  # equal calls may differ by this much, since threads may sum in any order
@@ -169,7 +169,7 @@ def may_change_when_traced(reachable: Sequence[object]) -> bool:
     """
     uses_numpy = any(item is np for item in reachable)
     for item in reachable:
-        if isinstance(item, RANDOM_GENERATORS) or item is random or item is np.random:
+        if isinstance(item, _RANDOM_GENERATORS) or item is random or item is np.random:
             return True
         if not isinstance(item, types.FunctionType):
             continue

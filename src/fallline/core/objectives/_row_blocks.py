@@ -21,6 +21,7 @@ from ..tracing._convolutions import with_fast_convolutions
 from ._host_rows import HostRows
 
 __all__ = [
+    "MIN_LARGE_ROWS",
     "choose_block_size",
     "choose_subsample_size",
     "evenly_spread_rows",
@@ -39,8 +40,11 @@ _BLOCK_WORK = 2**25
 _SUBSAMPLE_DIVISOR = 32
 # With fewer rows the standard error of a mean loss is above 3% of the losses' standard deviation.
 _MIN_SUBSAMPLE = 1024
-# A subsample must be this many times smaller than the data, or it saves too little to give up exact records.
+# A subsample has at most this fraction of the rows, so that the records of a short run cost at most a tenth of it.
 _MIN_SAVING = 16
+MIN_LARGE_ROWS = _MIN_SAVING * _MIN_SUBSAMPLE
+# The mean loss of fewer rows says little, and so few rows take no longer than the start of a pass.
+_MIN_ROUGH_SUBSAMPLE = 64
 # 2³² divided by the golden ratio: its multiples are spread evenly, and resonate with no period in the order of rows.
 _GOLDEN_STEP = 2654435769
 
@@ -59,10 +63,23 @@ def choose_block_size(data: PyTree, x: PyTree, batch_size: int, *, num_parallel_
     return batch_size * max(1, rows // (num_parallel_blocks * batch_size))
 
 
-def choose_subsample_size(num_rows: int, block_rows: int) -> int | None:
-    """Choose the number of rows, in whole blocks, from which records are estimated; None if it saves too little."""
+def choose_subsample_size(num_rows: int, block_rows: int, *, may_be_rough: bool = True) -> int | None:
+    """Choose the number of rows from which records are estimated, or None for data so small that they need none.
+
+    If it `may_be_rough`, small data get a subsample too, with a standard error above that of `_MIN_SUBSAMPLE` rows.
+    """
     size = block_rows * math.ceil(max(num_rows / _SUBSAMPLE_DIVISOR, _MIN_SUBSAMPLE) / block_rows)
-    return size if _MIN_SAVING * size <= num_rows else None
+    if _MIN_SAVING * size <= num_rows:
+        return size
+    if not may_be_rough:
+        return None
+
+    size = num_rows // _MIN_SAVING
+    if size >= block_rows:
+        return size - size % block_rows
+    if size >= _MIN_ROUGH_SUBSAMPLE:
+        return size
+    return min(block_rows, _MIN_ROUGH_SUBSAMPLE) if block_rows < num_rows else None
 
 
 def evenly_spread_rows(count: int, num_rows: int | Int[Array, "*lead 1"]) -> Int[Array, "*lead count"]:

@@ -22,6 +22,7 @@ from ..tracing.program import MIXED_PRECISION_MESSAGE, Program, mixes_precisions
 from ..tracing.sums_of_squares import Term
 from ._narrowed_integers import IntegerCheck, check_integers
 from ._plain_calls import find_trace_mismatch, may_change_when_traced, real_vector
+from ._row_blocks import choose_subsample_size
 from ._sparse_arguments import list_traceable_forms
 from ._table_loss import TableLoss, cast_problem, has_frames
 from .host_functions import Flattener
@@ -333,7 +334,8 @@ def _trace_finite_sum(
     """Trace the loss of a `FiniteSum`, and return the traced problem.
 
     A traced program is valid for only one shape. So the loss is traced for each number of rows that a run may use: all
-    rows, a minibatch, a block of a pass over the data, and a single row if the solver needs per-example gradients.
+    rows, a minibatch, a block of a pass over the data, the subsample of the records, and a single row if the
+    solver needs per-example gradients.
 
     `rebuild(x)` is the point as the loss expects it.
     """
@@ -344,7 +346,9 @@ def _trace_finite_sum(
 
     row_counts = {problem.size}
     if problem.batch_size is not None:
-        row_counts |= {problem.batch_size, problem.rows_per_block(x)}
+        block_rows = problem.rows_per_block(x)
+        subsample_rows = choose_subsample_size(problem.size, block_rows) or block_rows
+        row_counts |= {problem.batch_size, block_rows, min(subsample_rows, block_rows)}
     if "per_example" in required_oracles:
         row_counts.add(1)
 

@@ -50,14 +50,24 @@ def pure_host_callback(function: Callable[..., PyTree], shapes: PyTree, *argumen
     `pure_callback` leaves the copying of large arguments to XLA's thread pool, so it deadlocks if it occupies the only
     thread, as on one core. A buffer callback needs no second thread, but would run once for each device of a mesh.
     """
-    if jax.default_backend() == "cpu" and jax.device_count() == 1:
-        return buffer_callback(_BufferCallback(function), shapes, vmap_method=vmap_method)(*arguments)
+    if _is_on_one_cpu():
+        # XLA reuses its buffers, and the function may keep its arguments.
+        return buffer_callback(_BufferCallback(function, np.array), shapes, vmap_method=vmap_method)(*arguments)
     return jax.pure_callback(function, shapes, *arguments, vmap_method=vmap_method)
 
 
+def _is_on_one_cpu() -> bool:
+    return jax.default_backend() == "cpu" and jax.device_count() == 1
+
+
 def call_with_all_bits(function: Callable[..., PyTree], types: PyTree, *arguments: PyTree) -> PyTree:
-    """Call a pure function of pytrees of NumPy arrays from compiled code, for results with these shapes and dtypes."""
+    """Call a pure function of pytrees of NumPy arrays from compiled code, for results with these shapes and dtypes.
+
+    The arrays may be views of XLA's memory, so the function must neither change nor keep them.
+    """
     arguments = jax.tree.map(jnp.asarray, arguments)
+    if _is_on_one_cpu():
+        return buffer_callback(_BufferCallback(function, np.asarray), types, vmap_method="sequential")(*arguments)
     callback = _WordCallback(function, jax.tree.map(jax.typeof, arguments), types)
     word_types = jax.eval_shape(lambda results: jax.tree.map(_to_words, results), types)
     words = pure_host_callback(callback, word_types, *jax.tree.map(_to_words, arguments), vmap_method="sequential")
@@ -81,26 +91,25 @@ class _WordCallback:
         self._result_types = result_types
 
     def __call__(self, *words: PyTree) -> PyTree:
-        # A read-only array is JAX's own memory, which the function's caches would outlive.
-        words = jax.tree.map(lambda array: np.require(array, requirements="W"), words)
         with recording_callback_error():
             results = self.__wrapped__(*jax.tree.map(_from_words, words, self._argument_types))
         return jax.tree.map(lambda result, kind: _to_words(np.asarray(result, kind.dtype)), results, self._result_types)
 
 
 class _BufferCallback:
-    """A function of arrays as a buffer callback. A checkpoint's fingerprint of the run covers `__wrapped__`."""
+    """A function of arrays, which `convert` makes of buffers. A checkpoint's fingerprint covers `__wrapped__`."""
 
-    def __init__(self, function: Callable[..., PyTree]):
+    def __init__(self, function: Callable[..., PyTree], convert: Callable[[object], np.ndarray]):
         self.__wrapped__ = function
+        self._convert = convert
 
     def __call__(self, context: object, outputs: PyTree, *buffers: PyTree) -> None:
-        # XLA reuses its buffers, and the function may keep its arguments.
-        arguments = jax.tree.map(lambda buffer: np.asarray(buffer).copy(), buffers)
-        answers = self.__wrapped__(*arguments)
+        leaves, structure = jax.tree.flatten(buffers)
+        with recording_callback_error():
+            answers = self.__wrapped__(*structure.unflatten(map(self._convert, leaves)))
         for output, answer in zip(jax.tree.leaves(outputs), jax.tree.leaves(answers), strict=True):
             target = np.asarray(output)
-            target[...] = np.reshape(answer, target.shape)
+            target[...] = np.asarray(answer).reshape(target.shape)
 
 
 class _BitwiseCallback:

@@ -83,7 +83,7 @@ class Problem(eqx.Module):
         return {"value": value, "gradient_norm": trees.norm(gradient)}
 
     def subsample_for_records(self, x: PyTree) -> tuple[Problem, Calls] | None:
-        """For large data, return the problem on a fixed subsample, and the calls of one `measure` of it; else None."""
+        """Return the problem on a fixed subsample of its data and the calls of one `measure` of that, or None."""
         return None
 
     @property
@@ -380,9 +380,8 @@ class EmpiricalRisk(Declared):
         cls = type(self)
         has_custom_metrics = cls.measure is not Problem.measure
         has_custom_gradient = cls.value_and_gradient is not EmpiricalRisk.value_and_gradient
-
-        # Large data are evaluated in blocks of `rows_per_block` rows. Data that fit into one block need no subsample.
-        if self.batch_size is None or has_custom_metrics or has_custom_gradient or not self._is_in_blocks(x):
+        has_custom_value = cls.value is not EmpiricalRisk.value
+        if self.batch_size is None or has_custom_metrics or has_custom_gradient or has_custom_value:
             return None
         num_rows = choose_subsample_size(self.size, self.rows_per_block(x))
         if num_rows is None:
@@ -393,7 +392,7 @@ class EmpiricalRisk(Declared):
 
         subsample = jax.tree.map(take_subsample, read_exact_data(self))
         restricted = eqx.tree_at(lambda problem: problem.data, self, subsample)
-        return restricted, Calls(minibatch=num_rows // self.batch_size)
+        return restricted, Calls(minibatch=-(-num_rows // self.batch_size))
 
     def per_example_gradients(self, x: PyTree, batch: PyTree) -> PyTree:
         """The gradient of the loss of each row, stacked on a leading axis."""

@@ -448,7 +448,7 @@ class RunExecutor:
             compile_seconds=min(seconds, compile_clock.seconds - compile_seconds_before),
             state=state,
             aux=aux,
-            warnings=_warnings_if_value_rose(final_metrics, columns),
+            warnings=_warnings_if_value_rose(final_metrics, columns, are_estimates=self.plan.uses_subsample),
         )
 
     def _return_to_finite_point(self, host_state: _HostState, resumed: VerifiedCheckpoint | None) -> None:
@@ -661,13 +661,18 @@ class RunExecutor:
         return f"batch loss {batch_loss:.3g}, "
 
 
-def _warnings_if_value_rose(final_metrics: dict[str, Array], records: dict[str, np.ndarray]) -> tuple[str, ...]:
+def _warnings_if_value_rose(
+    final_metrics: dict[str, Array], records: dict[str, np.ndarray], *, are_estimates: bool
+) -> tuple[str, ...]:
     """Return a warning if the value of a run without constraints has risen by more than its initial magnitude."""
     if "value" not in records or "infeasibility" in final_metrics:
         return ()
     initial = float(records["value"][0])
     final = float(final_metrics["value"])
-    if final > initial + abs(initial):
+
+    # An estimate may lack the rows with the largest losses, so a fall of the records outweighs the final value.
+    has_last_record_fallen = len(records["value"]) > 1 and records["value"][-1] < initial
+    if final > initial + abs(initial) and not (are_estimates and has_last_record_fallen):
         return (f"the value rose from {initial:.3g} to {final:.3g}: the step size may be too large for its scale",)
     return ()
 

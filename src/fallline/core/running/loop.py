@@ -27,7 +27,7 @@ from .execution import RunExecutor
 from .privacy import review_private_run
 from .private_key import choose_private_key
 from .progress import Progress
-from .setup import RunSetup, prepare_run, with_subsampled_records
+from .setup import RunSetup, prepare_run, with_spaced_records, with_subsampled_records
 from .stopping import StoppingRule
 from .stream_run import StreamRun, open_stream
 
@@ -113,9 +113,11 @@ def run(
 
     setup = restart_solver_if_changed(setup)
 
-    # By default, the records of a large problem are estimated on a subsample of its data.
+    # By default, records are estimated on a subsample of the data.
     if every is None:
         setup = _with_default_records(setup, stop, checkpoint)
+        if default_every is None and setup.plan.uses_subsample:
+            setup = with_spaced_records(setup)
     if not measures_result:
         setup = _with_subsampled_final_metrics(setup)
 
@@ -137,7 +139,7 @@ def _with_subsampled_final_metrics(setup: RunSetup) -> RunSetup:
 def _with_default_records(
     setup: RunSetup, stop: StoppingRule | None | str, checkpoint: Checkpoint | str | Path | None
 ) -> RunSetup:
-    """Estimate the records of a large problem on a subsample, unless the run continues one with exact records."""
+    """Estimate the records on a subsample, unless the run continues one with exact records."""
     estimating = with_subsampled_records(setup, has_user_rule=not isinstance(stop, str))
     if estimating.plan.uses_subsample and checkpoint is not None:
         saved = Checkpoint.of(checkpoint).load()

@@ -11,9 +11,11 @@ import jax
 import numpy as np
 from jaxtyping import Array, PyTree
 
+from ..algorithms.optimizer import Optimizer
 from ..algorithms.solver import Solver, init_solver_state, numbers_as_arrays
 from ..arrays import trees
 from ..errors import InputError, check_count, is_inside_jit, is_traced
+from ..objectives._row_blocks import MIN_LARGE_ROWS
 from ..objectives.binding import check_required_oracles
 from ..objectives.prepared import PreparedProblem, prepare_problem
 from ..objectives.problem import Problem
@@ -27,9 +29,11 @@ __all__ = [
     "parse_stopping_rules",
     "prepare_run",
     "state_shapes",
+    "with_spaced_records",
     "with_subsampled_records",
 ]
 
+_MIN_RECORD_INTERVAL = 16  # steps, so that estimated records cost less than a tenth of them
 _MAX_STEPS = 2**31 - 1
 _MAX_SMALL_SIZE = 100_000  # with up to so many numbers in point and data, a run takes milliseconds
 
@@ -199,22 +203,41 @@ def with_subsampled_records(setup: RunSetup, *, has_user_rule: bool) -> RunSetup
     whether the user has chosen the stopping rule. If such a rule reads a metric, the metrics stay exact.
     """
     problem = setup.problem
-    metric_names = set(problem.measures)
+    if setup.plan.is_inside_transformation or not problem.random:
+        return setup
 
-    # The `needs` of a stopping rule are the names of the quantities that it reads.
-    needs_exact_metrics = has_user_rule and any(rule.needs & metric_names for rule in setup.settings.rules)
-    if needs_exact_metrics or setup.plan.is_inside_transformation or not problem.random:
+    # An estimate does not show that the exact gradient vanishes. An optimizer never gets there by noisy gradients, but
+    # a method that reduces the noise does, and on small data it can afford to find out.
+    is_small = np.sum(getattr(problem, "sizes", getattr(problem, "size", 0))) < MIN_LARGE_ROWS
+    may_converge_exactly = is_small and not _runs_only_optimizers(setup.solver)
+    reads_metrics = any(rule.needs & set(problem.measures) for rule in setup.settings.rules)
+    if reads_metrics and (has_user_rule or may_converge_exactly):
         return setup
 
     # Find out whether the problem offers a subsample, without computing it.
     subsample_shapes = eqx.filter_eval_shape(lambda problem, x: problem.subsample_for_records(x), problem, setup.x)
-    if subsample_shapes is None:  # The data are small.
+    if subsample_shapes is None:  # The data are tiny.
         return setup
     if state_has_metrics(problem, state_shapes(setup)):  # The solver computes exact metrics anyway.
         return setup
 
     subsampling_plan = dataclasses.replace(setup.plan, uses_subsample=True)
     return dataclasses.replace(setup, plan=subsampling_plan)
+
+
+def with_spaced_records(setup: RunSetup) -> RunSetup:
+    """Return a setup whose records are so far apart that each may cost as much as a step."""
+    if setup.settings.every >= _MIN_RECORD_INTERVAL:
+        return setup
+    every = np.asarray(_MIN_RECORD_INTERVAL, setup.settings.every.dtype)
+    settings = dataclasses.replace(setup.settings, every=every)
+    return dataclasses.replace(setup, settings=settings, plan=dataclasses.replace(setup.plan, record_each_step=False))
+
+
+def _runs_only_optimizers(solver: Solver) -> bool:
+    """Tell whether a solver is an `optimizer`, or only wraps or chains such."""
+    inner_solvers = [part for part in getattr(solver, "stages", [getattr(solver, "solver", None)]) if part is not None]
+    return all(map(_runs_only_optimizers, inner_solvers)) if inner_solvers else isinstance(solver, Optimizer)
 
 
 def as_random_key(key: object, needed_by: str) -> Array:

@@ -18,6 +18,7 @@ import jax.extend.core as jex
 import numpy as np
 from jax import lax
 
+from ._merged_passes import merge_passes
 from ._traversal import Atom, array_type
 
 __all__ = ["with_fast_convolutions"]
@@ -51,7 +52,7 @@ def _rewrite(value: object) -> object:
     Without any, the very same object is returned, which keeps JAX's caches valid.
     """
     if isinstance(value, jex.Jaxpr):
-        eqns = [new_eqn for eqn in value.eqns for new_eqn in _rewrite_equation(eqn)]
+        eqns = [new_eqn for eqn in merge_passes(value) for new_eqn in _rewrite_equation(eqn)]
         return value if _are_identical(eqns, value.eqns) else value.replace(eqns=eqns)
     if isinstance(value, jex.ClosedJaxpr):
         jaxpr = _rewrite(value.jaxpr)

@@ -401,18 +401,17 @@ class Sharded(Problem):
         if type(self) is not Sharded or self.batch_size is None:
             return None
 
-        # A worker evaluates its rows in blocks, whose size depends on the model and on the shapes of the data. The
-        # subsample consists of whole blocks.
+        # A worker evaluates its rows in blocks, whose size depends on the model and on the shapes of the data.
         worker_block_rows = self.rows_per_block(x, self._worker_data_shapes())
         subsample_rows = choose_subsample_size(
             num_rows=self.workers.count * self.size, block_rows=self.workers.count * worker_block_rows
         )
         if subsample_rows is None:
             return None
-        rows_per_worker = subsample_rows // self.workers.count
+        rows_per_worker = -(-subsample_rows // self.workers.count)
 
         subsample = self._take_spread_rows(rows_per_worker)
-        return eqx.tree_at(lambda p: p.data, self, subsample), Calls(minibatch=rows_per_worker // self.batch_size)
+        return eqx.tree_at(lambda p: p.data, self, subsample), Calls(minibatch=-(-rows_per_worker // self.batch_size))
 
     def _take_spread_rows(self, count: int) -> PyTree:
         """Return `count` evenly spread rows of each worker's data. Each device takes its own rows, so no data move."""

@@ -20,7 +20,7 @@ from ...core.models.torch_state import preserving_random_state
 from ...core.objectives.batch_reader import BatchReader
 from .._training.streams import count_items
 from ..clients import count_examples, take_rows
-from .loss import TORCH_CALL_LOCK, count_rows
+from .loss import count_rows
 
 MAX_SAMPLE_BATCHES = 32  # at most, which stand in for a client's data in measurements
 _SAMPLE_BYTES = 2**23  # from which a loader's sample gets no further batch, since every client keeps one
@@ -99,11 +99,10 @@ class LoaderData:
             return count_items(batch_sampler.sampler) or count_items(getattr(self.loader, "dataset", None))
 
         # A custom batch sampler may use only some rows, so count the indices that it yields in one pass.
-        # The counting runs with a 32-bit seed and restores the random generators afterward. The lock keeps other
-        # threads from using PyTorch's generator meanwhile.
+        # The counting runs with a 32-bit seed and restores the random generators afterward.
         generator = getattr(batch_sampler, "generator", None)
         generators = [generator] if isinstance(generator, torch.Generator) else []
-        with TORCH_CALL_LOCK, preserving_random_state(self.position["seed"] % 2**32, extra_generators=generators):
+        with preserving_random_state(self.position["seed"] % 2**32, extra_generators=generators):
             return sum(len(indices) for indices in itertools.islice(batch_sampler, self.batches_per_pass))
 
     @property
@@ -173,7 +172,7 @@ class LoaderData:
     def _read_next(self) -> PyTree:
         """Read a batch, with the global generators seeded by its number. Return None at an iterator's end."""
         seed = zlib.crc32(repr((self.position["seed"], self._next_batch_index)).encode())
-        with TORCH_CALL_LOCK, preserving_random_state(seed):
+        with preserving_random_state(seed):
             if self._reader is None:
                 self._reader = BatchReader(
                     self.loader, self._convert, 0, tracks_position=self._tracks_position, argument=self.name

@@ -19,16 +19,18 @@ from jaxtyping import Array, PyTree
 from ...core.arrays._generic_points import perturb
 from ...core.errors import InputError, summarize_error
 from ...core.models._torch_bridge import Bridge
+from ...core.models._torch_devices import using_subnormal_mode
 from ...core.models._torch_point import TorchPoint, export_point
 from ...core.models._torch_private import count_writes, has_user_hooks
 from ...core.models._torch_vmap import agree, replacing_parameters
 from ...core.models.tensors import Module, Tensor, as_array, import_torch, is_tensor
+from ...core.models.torch_state import locking_module
 from ...core.objectives.host_calls import call_with_all_bits
 from ...core.objectives.model_state import Buffers
 from ...distributed.cluster.sharded import Batch
 from ...parts._number_types import Scalar
 from .clipping import GradientClipper, Tensors
-from .loss import TORCH_CALL_LOCK, ModuleLoss
+from .loss import ModuleLoss
 
 __all__ = ["TorchLoss", "TorchWeights"]
 
@@ -36,11 +38,6 @@ _EXPECTED_LOSS = "a function of the module and a batch of tensors that returns o
 _PROBED_ROWS = 8  # of the batch that shows which buffers change
 
 _MODE_WITHOUT_DROPOUT = "records"  # the mode that has no dropout, but uses the batch's statistics
-
-
-def _call_locked(function: Callable[..., PyTree], *arguments: PyTree) -> PyTree:
-    with TORCH_CALL_LOCK:
-        return function(*arguments)
 
 
 def _take_probed_rows(array: np.ndarray) -> np.ndarray:
@@ -77,12 +74,11 @@ class TorchLoss:
         self._loss = ModuleLoss(loss, module)
         self._is_vmap_right: bool | None = None  # for clipped gradients; unknown until the first ones
         holder = import_torch().nn.ModuleList([module])
-        with TORCH_CALL_LOCK:
+        with locking_module(module):
             self._bridge = Bridge(holder, self._compute_losses, self._set_mode, identity=(loss, str(module)))
 
         # Each worker has its own statistics, and a large model has no memory for the activations of all workers.
         self._bridge.may_vectorize &= not (self._loss.statistic_names or self._loss.is_large)
-        self._bridge.may_translate &= not self._loss.statistic_names
         self._parameter_names = [name.removeprefix("0.") for name in self._bridge.model.parameters]
         self.__name__ = getattr(loss, "__name__", type(loss).__name__)
 
@@ -181,9 +177,13 @@ class TorchLoss:
         points = [x.parameters] if minus is None else [x.parameters, minus.parameters]
         radii = jnp.array([radius, jnp.inf if each_radius is None else each_radius])
         arguments = points, batch.rows, batch.weights, radii, seed
-        sum_on_host = functools.partial(_call_locked, self._sum_clipped_on_host, mode)
+        sum_on_host = functools.partial(self._call_on_host, self._sum_clipped_on_host, mode)
         vars(sum_on_host)["__wrapped__"] = self._bridge, mode  # A checkpoint's fingerprint of the run covers this.
         return call_with_all_bits(sum_on_host, _describe_as_float32(x.parameters), *arguments)
+
+    def _call_on_host(self, function: Callable[..., PyTree], *arguments: PyTree) -> PyTree:
+        with locking_module(self._loss.module), using_subnormal_mode(self._bridge.model.flushes_subnormals):
+            return function(*arguments)
 
     def _sum_clipped_on_host(self, mode: str, *arguments: PyTree) -> dict[str, np.ndarray]:
         points, rows, weights, (radius, each_radius), seed = jax.tree.map(np.asarray, arguments)
@@ -196,7 +196,7 @@ class TorchLoss:
 
     def example_losses(self, x: PyTree, batch: Batch) -> Array:
         """Compute the loss of each row as a batch of its own, without dropout, in one callback. Padding gets 0."""
-        losses_on_host = functools.partial(_call_locked, self._compute_example_losses_on_host)
+        losses_on_host = functools.partial(self._call_on_host, self._compute_example_losses_on_host)
         vars(losses_on_host)["__wrapped__"] = self._bridge, _MODE_WITHOUT_DROPOUT
         arguments = x.parameters, batch.rows, batch.weights
         return call_with_all_bits(losses_on_host, _describe_as_float32(batch.weights), *arguments)
@@ -264,8 +264,8 @@ class TorchLoss:
 
     @contextlib.contextmanager
     def _set_mode(self, inputs: _Inputs, _seed: int) -> Generator[None]:
-        """Put the module into a mode, with these running statistics. Restore it afterward."""
-        with self._loss.borrow_module(mode=inputs.mode):
+        """Put the module into a mode, with these running statistics."""
+        with self._loss.using_mode(inputs.mode):
             self._loss.write_statistics([inputs.statistics[name] for name in self._loss.statistic_names])
             yield
 
@@ -312,7 +312,8 @@ class LossInCopy(TorchLoss):
         if self.warnings is None:
             self.warnings = ()
             for fill_value in (0, 1):  # A length or a scale must be positive.
-                with TORCH_CALL_LOCK, contextlib.suppress(InputError):  # A loss that refuses both keeps the original.
+                # A loss that refuses both keeps the original.
+                with locking_module(self._loss.module), contextlib.suppress(InputError):
                     self._choose_module(batch, fill_value)
                     break
         return super().__call__(weights, batch, key)

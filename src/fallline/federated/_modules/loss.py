@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import copy
 import math
-import random
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 
 import numpy as np
@@ -14,7 +13,6 @@ from jaxtyping import PyTree
 from ...core.arrays import _arrays as arrays
 from ...core.errors import InputError, summarize_error
 from ...core.models._torch_copy import copy_module, share_frozen_parameters
-from ...core.models._torch_function import TORCH_CALL_LOCK
 from ...core.models._torch_gradients import needs_loss_scale, search_loss_scale
 from ...core.models._torch_private import is_batch_norm
 from ...core.models.tensors import (
@@ -30,7 +28,7 @@ from ...core.models.tensors import (
     promote_to_float32,
 )
 from ...core.models.torch_model import trainable_parameters
-from ...core.models.torch_state import preserving_module, preserving_random_state
+from ...core.models.torch_state import locking_module, preserving_module, preserving_random_state, seed_host_generators
 from ...core.tracing.fingerprint import fingerprint
 from .buffers import CarriedBuffers
 
@@ -80,7 +78,7 @@ class ModuleLoss:
             )
         self.function = function
         self.module = module
-        with TORCH_CALL_LOCK:  # another thread may have borrowed it
+        with locking_module(module):  # another thread may have borrowed it
             self._inspect(module)
 
     def _inspect(self, module: Module) -> None:
@@ -119,11 +117,17 @@ class ModuleLoss:
         `seed`. On exit, both are restored. Errors of the loss within the block name the given `client`.
         """
         with (
-            TORCH_CALL_LOCK,
-            preserving_module(self.module, in_eval_mode=mode != "training"),
+            preserving_module(self.module),
             preserving_random_state(seed, self._devices),
             self.attribute_errors_to(client),
+            self.using_mode(mode),
         ):
+            yield
+
+    @contextlib.contextmanager
+    def using_mode(self, mode: str) -> Generator[None]:
+        """Give the module a `mode` and the current values of `self.buffers`, inside `preserving_module`."""
+        with contextlib.nullcontext() if mode == "training" else preserving_module(self.module, in_eval_mode=True):
             self.buffers.write_to_module(self.module)
             try:
                 self._set_mode(mode)
@@ -144,8 +148,7 @@ class ModuleLoss:
     def seed_all(self, seed: int) -> None:
         """Seed the global generators, inside `borrow_module`."""
         self._seed(seed)
-        random.seed(seed)
-        np.random.seed(seed)  # noqa: NPY002  (a loss may draw from it)
+        seed_host_generators(seed)
 
     def to_device(self, batch: PyTree) -> PyTree:
         """Convert a batch to tensors on the module's device: floats to its dtype, and int32 to PyTorch's int64."""
@@ -306,7 +309,7 @@ class ModuleLoss:
         The copy gets the current values of `self.buffers`, and the running `statistics` if these are given. The frozen
         parameters of the copy share their memory with the user's module.
         """
-        with TORCH_CALL_LOCK:
+        with locking_module(self.module):
             module = copy_module(self.module, share_frozen_parameters(self.module), "x0")
 
         tensors = dict(module.named_parameters()) | dict(module.named_buffers())

@@ -29,6 +29,7 @@ from ...core.checkpoints.stream_identity import (
 )
 from ...core.errors import InputError, check_choice, check_count
 from ...core.models.tensors import arrays_by_path, as_array, import_torch, is_tensor
+from ...core.models.torch_state import locking_module
 from ...core.results.calls import DEFAULT_ORACLE_COSTS, Calls
 from ...core.results.status import NO_STOPPING_RULE, Ending, Status
 from ...core.running._host_loop import StateLoop, run_host_loop
@@ -39,7 +40,7 @@ from ...core.running.setup import parse_stopping_rules
 from ...core.running.stopping import RunObservation
 from ...distributed.protocol.federation import FederationState
 from .data import ArrayData, LoaderData, LoaderExhausted
-from .loss import TORCH_CALL_LOCK, Weights
+from .loss import Weights
 from .methods import get_base_method
 from .probe import probe_loss
 from .simulation import Simulation
@@ -171,7 +172,7 @@ class RoundLoop:
             client_fingerprint = tuple(loader.batches_per_pass for loader in self._loaders)
         else:  # Arrays are identified by the number of clients and by their contents.
             client_fingerprint = len(simulation.training_data), training_rows
-        with TORCH_CALL_LOCK:
+        with locking_module(simulation.loss.module):
             initial_module = dict(simulation.loss.module.state_dict())
         return {
             "rounds": None,  # A resumed run may take more rounds.

@@ -39,8 +39,8 @@ class _RowBridge(Bridge):
     def close(self, handle: int) -> None:
         """Forget a function, with its last pass and what was learned about its graph."""
         del self.functions[handle]
-        self._models.clear()
-        self._last_pass = [], []
+        self._variables.clear()
+        self._open_pass = None
 
     def _call_function(self, inputs: tuple[Tensor, Tensor]) -> list[Tensor]:
         handle, x = inputs
