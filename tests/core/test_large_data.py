@@ -255,3 +255,12 @@ def test_a_call_budget_ends_a_run_between_estimated_records(data):
     assert run.status.ending == fl.Ending.BUDGET
     assert run.steps == 100 - 1024 // BATCH  # the first record counts too
     np.testing.assert_allclose(run.value, exact(np.asarray(run.x), *data)[0], rtol=1e-5)
+
+
+@pytest.mark.parametrize(("rows", "batch_size"), [(1024, 32), (2000, 256), (5000, 64), (12_000, 64)])
+def test_the_records_of_smaller_data_cost_at_most_a_tenth_of_the_steps(data, rows, batch_size):
+    inputs, targets = (array[:rows] for array in data)
+    run = fl.minimize(fl.FiniteSum(squares, (inputs, targets), batch_size), START, SGD, steps=640, key=0)
+    assert int(run.calls.gradient) == 1  # for the result
+    assert 640 < int(run.calls.minibatch) <= 1.1 * 640
+    assert run.value == pytest.approx(exact(np.asarray(run.x), *map(np.asarray, (inputs, targets)))[0], rel=1e-4)

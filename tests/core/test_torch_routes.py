@@ -9,7 +9,6 @@ import dataclasses
 import functools
 import pickle
 import threading
-from unittest import mock
 
 import jax
 import jax.numpy as jnp

@@ -18,7 +18,7 @@ from jaxtyping import Array, Float, PyTree
 
 from ..core.algorithms.solver import Solver, State, init_solver_state, numbers_as_arrays
 from ..core.arrays import trees
-from ..core.compilation.compiling import jit_run_once
+from ..core.compilation.compiling import jit_adaptive_effort, jit_run_once
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
 from ..core.running._job import is_stop_requested
@@ -125,7 +125,7 @@ def _train_at_initial_x(problem: Bilevel, x0: PyTree, solver: Solver, key: Array
     solver = numbers_as_arrays(solver, trees.real_dtype(x0))
     late_steps = {math.ceil(fraction * steps) for fraction in _LATE_FRACTIONS}
 
-    state = eqx.filter_jit(init_solver_state)(solver, problem, x0, jax.random.fold_in(key, 0))
+    state = _init_state(solver, problem, x0, jax.random.fold_in(key, 0))
     for step in range(1, steps + 1):
         if is_stop_requested():
             return
@@ -138,12 +138,15 @@ def _constant_level(*_: PyTree) -> Array:
     return jnp.zeros(())
 
 
-@eqx.filter_jit
+_init_state = jit_run_once(init_solver_state)
+
+
+@jit_adaptive_effort
 def _take_step(solver: Solver, problem: Bilevel, state: State, key: Array) -> State:
     return trees.cast_like(solver.step(problem, state, key=key), state)
 
 
-@eqx.filter_jit
+@jit_run_once
 def _evaluate_groups(problem: Bilevel, state: State) -> Float[Array, " groups"]:
     """Compute the upper loss on disjoint groups of rows."""
     point = _get_lower_solution(state)

@@ -60,8 +60,8 @@ class Bilevel(Problem):
     """Minimize `upper` over x, where y minimizes `lower` for that x. The point is a pair `(x, y)` of pytrees.
 
     **Arguments:**
-    - `upper`, `lower`: f and g, functions `(x, y) -> scalar`; where the level has data, `(x, y, batch) -> scalar`, the
-      mean over the rows of the batch. For functions in PyTorch, x and y are modules or pytrees of tensors.
+    - `upper`, `lower`: f and g, functions `(x, y) -> scalar`; where the level has data, `(x, y, batch)`, with
+      one loss for each row or their mean. For functions in PyTorch, x and y are modules or pytrees of tensors.
     - `upper_data`, `lower_data`: pytrees of arrays or tensors with one leading axis of rows, or PyTorch `Dataset`s.
     - `batch_size`: rows of a minibatch, drawn uniformly with replacement from the data of each level. A level with no
       more rows than that uses all of them. With None the problem is deterministic.
@@ -306,7 +306,11 @@ class Bilevel(Problem):
         """Call a user's function with the point in the user's form, and with the sample if its level has data."""
         if self.rebuild is not None:
             x, y = self.rebuild((x, y))
-        return function(x, y) if sample is None else function(x, y, sample)
+        if sample is None:
+            return function(x, y)
+        result = function(x, y, sample)
+        has_row_losses = getattr(result, "shape", None) == (_count_rows(sample),)
+        return jnp.mean(result) if has_row_losses else result
 
 
 def has_settings(solver: object, settings: Mapping[str, float | None]) -> bool:

@@ -23,7 +23,7 @@ from jaxtyping import Array, Float, Int, PyTree, Scalar
 from ..core.arrays import trees
 from ..core.compilation.compiling import jit_run_once
 from ..core.objectives.problem import EmpiricalRisk
-from .learner import Learner, compute_row_loss_and_gradient, row_loss
+from .learner import Learner, compute_row_loss_and_gradient
 from .optimistic_omd import OptimisticOMDState
 
 __all__ = ["Mixture", "average_expert_points", "init_mixture", "play_mixture_round"]
@@ -90,18 +90,20 @@ def play_mixture_round(
     Return the next mixture, and the pair of the played point and its loss.
     """
 
-    def update_expert(state: OptimisticOMDState, x: PyTree, is_optimistic: Array) -> tuple[OptimisticOMDState, Array]:
-        """Update one expert from the gradient at its own point `x`. Return its new state and its loss."""
-        loss, gradient = compute_row_loss_and_gradient(problem, x, row)
-
+    def update_expert(state: OptimisticOMDState, gradient: PyTree, is_optimistic: Array) -> OptimisticOMDState:
         # The hint predicts the next gradient: this gradient for an optimistic expert, and 0 for the others.
         hint = jax.tree.map(lambda leaf: is_optimistic * leaf, gradient)
-        return learner.update(state, gradient, hint), loss
+        return learner.update(state, gradient, hint)
+
+    # The played point joins the experts' points, so that a loss in PyTorch takes one call for all.
+    x, expert_points = average_expert_points(learner, mixture)
+    points = jax.tree.map(lambda stacked, leaf: jnp.concatenate([stacked, leaf[None]]), expert_points, x)
+    all_losses, all_gradients = jax.vmap(lambda point: compute_row_loss_and_gradient(problem, point, row))(points)
+    losses, gradients = jax.tree.map(lambda stacked: stacked[:-1], (all_losses, all_gradients))
 
     # Only expert 0 is optimistic, which means that it expects the next gradient to equal this one.
     indices = jnp.arange(_NUM_EXPERTS)
-    x, expert_points = average_expert_points(learner, mixture)
-    stepped_experts, losses = jax.vmap(update_expert)(mixture.experts, expert_points, indices == 0)
+    stepped_experts = jax.vmap(update_expert)(mixture.experts, gradients, indices == 0)
 
     # An expert's variation is the sum Σ ‖gradient − hint‖², and its step size shrinks as that sum grows. The experts
     # with odd indices let the sum decay, so that their steps stop shrinking and can follow a drift.
@@ -119,7 +121,7 @@ def play_mixture_round(
         mixability_gap=mixture.mixability_gap + _mixability_gap(mixture, excess_losses),
         skipped=mixture.skipped + has_skipped.all(),  # counts the rounds that every expert has skipped
     )
-    return trees.cast_like(next_mixture, mixture), (x, row_loss(problem, x, row))
+    return trees.cast_like(next_mixture, mixture), (x, all_losses[-1])
 
 
 def _subtract_best_loss(losses: Array, is_valid: Array) -> Array:

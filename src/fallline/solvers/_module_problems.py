@@ -29,7 +29,6 @@ from ..core.models._torch_sampled import (
 from ..core.models.entry import HasFunctions, bridge_fields, from_jax, to_jax
 from ..core.models.tensors import Module, Tensor, as_array, is_tensor, is_torch_module
 from ..core.models.torch_model import TorchModel
-from ..core.objectives._passes import count_rows
 from ..core.objectives._table_loss import read_exact_data
 from ..core.objectives._tensor_meaning import needs_tensors
 from ..core.objectives._wide_integers import joining_words
@@ -129,7 +128,8 @@ def _bridge_batches(problem: Any, module: Module, *, is_private: bool) -> Bridge
         return None
     if isinstance(problem, Sharded):
         problem = problem._with_exact_integers()  # pyright: ignore[reportPrivateUsage]
-    loss = LossInCopy(module, _for_each_row(problem.loss) if isinstance(problem, Stream) else problem.loss)
+    loss = LossInCopy(module, joining_words(problem.loss) if isinstance(problem, Stream) else problem.loss)
+    loss.returns_mean = isinstance(problem, Stream)
     if isinstance(problem, Sharded):
         rows = problem.rows if isinstance(problem, Clients) else jax.tree.map(_first_local_rows, problem.data)
         if is_private:
@@ -146,14 +146,3 @@ def _bridge_batches(problem: Any, module: Module, *, is_private: bool) -> Bridge
 def _first_local_rows(array: PyTree) -> PyTree:
     """Return the rows of this process's first worker, from an array of shape (workers, rows, …)."""
     return jax.device_get(array.addressable_data(0) if isinstance(array, jax.Array) else array)[0]
-
-
-def _for_each_row(loss: Callable[[Module, PyTree], Tensor]) -> Callable[[Module, PyTree], Tensor]:
-    """Give each row the mean loss of its batch, since a stream's loss may return that mean itself."""
-
-    def losses(module: Module, batch: PyTree) -> Tensor:
-        result = loss(module, batch)
-        return result.mean().expand(count_rows(batch)) if is_tensor(result) else result
-
-    losses.__name__ = getattr(loss, "__name__", "loss")
-    return joining_words(losses)

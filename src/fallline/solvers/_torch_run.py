@@ -179,7 +179,7 @@ class _IdleEntries:
 def _describe_mismatch(call: TorchCall, point: PyTree, x: np.ndarray, value: float) -> str | None:
     """Say how the user's loss of the returned `point`, whose parameters are `x`, differs from the reported `value`."""
     try:
-        first, second = call.compute_losses(point, x, seeds=(1, 2))
+        first, second = call.compute_losses(point, x, seeds=(2, 3))
         difference = np.max(np.abs([first - value, second - value]))
         if difference <= REPEATABILITY_TOLERANCE * abs(value):
             return None

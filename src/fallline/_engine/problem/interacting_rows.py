@@ -103,11 +103,17 @@ def find_blocked_rows(problem: HostProblem) -> BlockedRows | None:
 
     traced = function.problem
     if isinstance(traced, EmpiricalRisk) and traced._is_in_blocks(problem.template):  # pyright: ignore[reportPrivateUsage]
+
+        def sum_in_order(x: np.ndarray) -> float:
+            if getattr(traced, "returns_mean", False):  # Its blocks cannot be padded.
+                return _drop_batch_size(problem, traced).objective.plain_value(x)
+            return sum_consecutive_batches(function, problem.template, x)
+
         return BlockedRows(
             problem,
             batch_size=traced.batch_size,
             estimate_work=lambda: function.work.evaluation,
-            sum_consecutive_blocks=lambda x: sum_consecutive_batches(function, problem.template, x),
+            sum_consecutive_blocks=sum_in_order,
             join=lambda: _drop_batch_size(problem, traced),
         )
     if not isinstance(function, RowSum):

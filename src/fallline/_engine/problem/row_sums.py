@@ -246,7 +246,7 @@ def _find_rows(declared: Problem, traced: Problem, x: PyTree, rebuild: _Rebuild)
 
     # A subclass with its own value or derivatives may be more than the mean of its rows' losses.
     overrides_oracle = any(getattr(type(traced), name) is not getattr(EmpiricalRisk, name) for name in _ORACLES)
-    if overrides_oracle:
+    if overrides_oracle or (isinstance(traced, TracedFiniteSum) and traced.returns_mean):
         return None
 
     def trace(rows: PyTree) -> Problem:

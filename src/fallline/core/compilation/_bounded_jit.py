@@ -67,9 +67,9 @@ class BoundedCacheJit:
     def __call__(self, *args: Any, **keywords: Any) -> Any:
         return self._jitted(args, keywords)(*args, **keywords)
 
-    def jitted_for_arguments(self, *args: Any) -> jax.stages.Wrapped:
+    def jitted_for_arguments(self, *args: PyTree, **keywords: PyTree) -> jax.stages.Wrapped:
         """The jitted function for arguments like these, which a caller with fixed shapes looks up once."""
-        return self._jitted(args, {})
+        return self._jitted(args, keywords)
 
     def lower(self, *args: Any, **keywords: Any) -> jax.stages.Lowered:
         """Lower the function for these arguments, as the method `lower` of a jitted function does."""

@@ -23,6 +23,7 @@ from jaxtyping import PyTree
 
 from ..arrays import trees
 from ..objectives.problem import Problem
+from ..tracing._merged_passes import calls_pytorch
 from ..tracing._work import WorkEstimate, estimate_work
 from ..tracing.program import StaticPart
 from ._bounded_jit import BoundedCacheJit, CompilerOptions
@@ -44,6 +45,7 @@ _OPTIMIZATION_LEVELS = {"quick": 0, "lean": 1, "medium": 2}
 # Up to so many array entries per operation, a lower effort is enough. Full effort costs some 4 ms more per operation.
 _MAX_LEAN_ENTRIES = 512  # starting an operation takes about as long as computing so many entries
 _MAX_LEAN_ENTRIES_IF_LONG = 4096
+_MAX_LEAN_ENTRIES_BESIDE_PASSES = 16_384  # PyTorch's passes of such a model take most of a step
 _MAX_QUICK_ENTRIES_IF_RUN_ONCE = 200_000  # about 0.5 ms of unoptimized code
 _MAX_LEAN_ENTRIES_IF_RUN_ONCE = 10_000_000  # about 3 ms of code that is not vectorized
 # A program is long from so many operations on: full effort then costs seconds, which 10,000 steps do not repay.
@@ -72,7 +74,8 @@ class AdaptiveEffortJit(BoundedCacheJit):
     def compiler_options(self, trace: Callable[[], jax.stages.Traced]) -> CompilerOptions | None:
         if jax.default_backend() != "cpu":
             return None
-        effort = _choose_compile_effort(estimate_work(trace().jaxpr.jaxpr), self._runs_once)
+        program = trace().jaxpr
+        effort = _choose_compile_effort(estimate_work(program.jaxpr), self._runs_once, calls_pytorch(program))
         user_wants_less = effort == "lean" and jax.config.read("jax_disable_most_optimizations")
         if effort == "full" or user_wants_less:
             return None
@@ -88,7 +91,7 @@ class MatmulHeavyJit(AdaptiveEffortJit):
         return super().compiler_options(trace) or _options_for("medium")
 
 
-def _choose_compile_effort(work: WorkEstimate, runs_once: bool) -> str:
+def _choose_compile_effort(work: WorkEstimate, runs_once: bool, has_passes: bool = False) -> str:
     """Choose the compiler's effort from the mean number of array entries that an operation of the program computes."""
     if runs_once:
         if work.repeated_entries <= _MAX_QUICK_ENTRIES_IF_RUN_ONCE * work.operations:
@@ -99,6 +102,8 @@ def _choose_compile_effort(work: WorkEstimate, runs_once: bool) -> str:
 
     is_long = work.operations >= _MIN_LONG_OPERATIONS
     max_entries = _MAX_LEAN_ENTRIES_IF_LONG if is_long else _MAX_LEAN_ENTRIES
+    if has_passes:
+        max_entries = _MAX_LEAN_ENTRIES_BESIDE_PASSES
     return "lean" if work.entries <= max_entries * work.operations else "full"
 
 

@@ -31,7 +31,8 @@ def read_rows(data: PyTree, indices: np.ndarray, parameter: Tensor) -> PyTree:
             data.dataset, batch_sampler=[indices.tolist()], generator=generator
         )
     else:
-        batch = jax.tree.map(lambda array: np.asarray(array)[indices], recall_integers(data))
+        arrays, structure = jax.tree.flatten(recall_integers(data))
+        batch = structure.unflatten(np.asarray(array).take(indices, axis=0) for array in arrays)
     return move_batch(batch, parameter)
 
 

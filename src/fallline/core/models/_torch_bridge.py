@@ -17,7 +17,7 @@ from jaxtyping import Array, ArrayLike, PyTree
 
 from .._warning_filters import recorded_warnings
 from ..arrays._generic_points import perturb
-from ._torch_function import Operands, Request, call_from_jax, split_request
+from ._torch_function import Operands, Request, call_from_jax
 from ._torch_gradients import compute_gradients, has_node
 from ._torch_hooks import observing_members, show_gradients
 from ._torch_point import hold_tensors
@@ -91,9 +91,8 @@ class Bridge:
             if self.may_vectorize and math.prod(_find_batch_shape(request, operands)) > _MAX_MEMBERS_IN_TURN:
                 # `vmap` refuses much, such as a branch on the data. The plain passes raise a true error again.
                 with contextlib.suppress(Exception), recorded_warnings(), import_torch().inference_mode(False):
-                    parts = split_request(request, operands)
-                    if all(self._may_use_vmap(*part) for part in parts):
-                        return [result for part in parts for result in self._evaluate_together(*part)]
+                    if self._may_use_vmap(request, operands):
+                        return self._evaluate_together(request, operands)
             return self._evaluate_in_turn(request, operands)
 
     def _may_use_vmap(self, request: Request, operands: Operands) -> bool:
@@ -206,17 +205,19 @@ class Bridge:
         ):
             if self.read:
                 tensors.arguments[_ROWS] = self._read_members(self.read, inputs, seeds)
-            random_state = read_random_state()
+            read_state = bytes if model.is_deterministic else read_random_state
+            random_state = read_state()
             results = evaluate_by_vmap(function, request, tensors, batch_shape)
-            if read_random_state() != random_state or any(result.sum().isnan() for result in results):
+            arrays = list(map(as_array, results))
+            if read_state() != random_state or any(np.isnan(array).any() for array in arrays):
                 raise RuntimeError("each member of the batch needs its own pass")
-            gradients = dict(zip(request.targets, results, strict=False))
+            gradients = dict(zip(request.targets, results[request.num_values :], strict=False))
             for position, parameter in enumerate(model.parameters.values()):
                 if list_gradient_hooks(parameter) and operands.directions:
                     raise RuntimeError("a hook may change the gradient that is differentiated")
-                if position in gradients:
+                if position in gradients and list_gradient_hooks(parameter):
                     show_gradients(parameter, gradients[position].to(parameter))
-        return [np.broadcast_to(as_array(r), kind.shape) for r, kind in zip(results, request.types, strict=True)]
+        return [np.broadcast_to(array, kind.shape) for array, kind in zip(arrays, request.types, strict=True)]
 
     def _read_members(self, read: Callable[[PyTree], PyTree], inputs: PyTree, seeds: np.ndarray) -> PyTree:
         """Read the rows of each member with its own seed, as its plain pass would, and stack them like the batch."""

@@ -52,10 +52,8 @@ class Request(NamedTuple):
         return self._replace(types=(*forward.types, *self.types), num_values=len(forward.types))
 
 
-def split_request(request: Request, operands: Operands) -> list[tuple[Request, Operands]]:
-    """Split a request for values with their gradient into one for each. Any other request stays whole."""
-    if not request.num_values:
-        return [(request, operands)]
+def _split_request(request: Request, operands: Operands) -> list[tuple[Request, Operands]]:
+    """Split a request for values with their gradient into one for each."""
     values = request._replace(types=request.types[: request.num_values], targets=(), num_values=0)
     gradient = request._replace(types=request.types[request.num_values :], num_values=0)
     return [(values, Operands(operands.arguments, [], [])), (gradient, operands)]
@@ -87,7 +85,7 @@ def _differentiate(
     x, directions, u = operands = structure.unflatten(arrays)
     if request.num_values:
         all_results, all_changes = [], []
-        for part, part_operands in split_request(request, operands):
+        for part, part_operands in _split_request(request, operands):
             part_arrays, part_structure = jax.tree.flatten(part_operands)
             part_tangents = tangents[: len(part_arrays)]
             results, changes = _differentiate(part_arrays, part_tangents, request=part, structure=part_structure)

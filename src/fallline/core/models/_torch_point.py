@@ -63,6 +63,8 @@ class TorchPoint:
 
     def read_holder(self) -> PyTree:
         """Return `tree` with the tensors that the holder has now. A `Bridge` may have replaced them."""
+        if is_torch_module(self.tree):
+            return self.tree
         leaves, structure = jax.tree.flatten(self.tree)
         return structure.unflatten(p[0] if is_tensor(leaf) else p for leaf, p in zip(leaves, self.holder, strict=True))
 

@@ -82,11 +82,13 @@ class RowMeanModel(TorchModel):
             return self.loss_function(self.point_of_loss, self._prepare_batch(batch))
 
     def call(self, point: PyTree, batch: PyTree) -> Tensor:
-        """Return the user's losses of a batch. Those of a stream may be averaged already."""
-        shape = (count_rows(batch),) if isinstance(self.blocks, RowBlocks) else None
-        losses = call_checked("loss", self.loss_function, [point, batch], shape)
+        """Return the user's losses of a batch, which may be averaged already."""
         blocks = self.blocks
-        self.block_rows = len(losses) if isinstance(blocks, RowBlocks) else blocks.count_current_rows(losses.shape)
+        rows = count_rows(batch) if isinstance(blocks, RowBlocks) else None
+        losses = call_checked("loss", self.loss_function, [point, batch], rows)
+        self.block_rows = (
+            count_rows(batch) if isinstance(blocks, RowBlocks) else blocks.count_current_rows(losses.shape)
+        )
         return losses
 
     def loss_tensor(self, batch: PyTree, function: Callable[..., Tensor] | None = None) -> Tensor:

@@ -41,9 +41,11 @@ _STATISTICS_BATCHES = 50  # The mean of so many batches is more precise than PyT
 class BridgedLoss:
     """The user's `function(*point, batch)` in PyTorch, as a JAX function of the point's arrays and of `HostRows`.
 
-    `name` is that of the argument. A "loss" returns one value for each row, and any other function a fixed shape.
-    `rows` stands for the `data`; without data both are None, and the function takes no batch.
+    `name` is that of the argument. A function with `data` returns one loss for each row or their mean, and only a
+    "loss" passes the former on. `rows` stands for the data. Without data both are None, and there is no batch.
     """
+
+    _is_averaged = False
 
     def __init__(
         self, name: str, function: Callable[..., Tensor], point: TorchPoint, data: PyTree, batch_size: int | None
@@ -68,12 +70,13 @@ class BridgedLoss:
         self.model = self._bridge.model
         with self.model.using_parameters(self.model.x):
             result = refuse_unusable_pass(name, self.model, lambda: self._call_on_rows(self._batches[0]))
-            self._shape = tuple(result.shape)
+            self._is_averaged = data is not None and (name != "loss" or result.ndim == 0)
+            self._shape = () if self._is_averaged else tuple(result.shape)
             identity.append(self._read_batch(self._batches[0]))  # A `Dataset` may be too large to read in full.
 
     def __call__(self, *arguments: PyTree) -> Array:
         x, rows = (arguments, number_rows((1,))) if self.rows is None else (arguments[:-1], arguments[-1])
-        shape = rows.indices.shape if self._name == "loss" else self._shape
+        shape = rows.indices.shape if self._name == "loss" and not self._is_averaged else self._shape
         if self._name == "loss" and shape == (1,) and self._has_batch_norm:
             got = "batch normalization in training mode, where the run needs the losses of single examples"
             raise InputError("x0", got, expected="these layers in evaluation mode, or GroupNorm")
@@ -99,9 +102,9 @@ class BridgedLoss:
 
     def _compute(self, batch: list[PyTree]) -> list[Tensor]:
         point = self.point.read_holder()
-        if self._name == "loss":
-            return [call_checked(self._name, self._function, [point, *batch], (count_rows(batch),))]
-        return [call_checked(self._name, self._function, [*point, *batch])]
+        arguments = [point, *batch] if self._name == "loss" else [*point, *batch]
+        result = call_checked(self._name, self._function, arguments, count_rows(batch) if batch else None)
+        return [result.mean() if self._is_averaged and result.ndim else result]
 
     def _call_on_rows(self, indices: np.ndarray) -> Tensor:
         return self._compute(self._read_batch(indices))[0]
@@ -110,13 +113,11 @@ class BridgedLoss:
         return contextlib.nullcontext() if seed else without_dropout(self.point.tree)
 
 
-def call_checked(
-    name: str, function: Callable[..., Tensor], arguments: Sequence[PyTree], shape: tuple[int, ...] | None = None
-) -> Tensor:
-    """Call the user's function, the argument `name`, and check its result. One with a `shape` has a loss per row."""
-    expected = "a real tensor" if shape is None else 'a tensor with one loss for each row: pass reduction="none"'
+def call_checked(name: str, function: Callable[..., Tensor], arguments: Sequence[PyTree], rows: int | None) -> Tensor:
+    """Call the user's function, the argument `name`. With a number of `rows`, it must return their losses or mean."""
+    expected = "a real tensor" if rows is None else f"a tensor with one loss for each of the {rows} rows, or their mean"
     result = call_user_function(name, function, arguments, "x0 and a batch of its data")
-    if not is_tensor(result) or not result.is_floating_point() or shape not in (None, result.shape):
+    if not is_tensor(result) or not result.is_floating_point() or (rows and result.shape not in ((), (rows,))):
         got = f"{result.dtype} of shape {tuple(result.shape)}" if is_tensor(result) else type(result).__name__
         raise InputError(name, got=f"a function that returns {got}", expected=expected)
     return result

@@ -25,7 +25,7 @@ from ._torch_products import intercept_torch_calls
 from ._torch_reach import choose_working_point
 from .tensors import Module, Tensor, as_array, as_tensor, import_torch, is_tensor, move_batch
 from .torch_model import call_user_function, trainable_parameters
-from .torch_state import locking_module, read_torch_random_state
+from .torch_state import locking_module, read_random_state, read_torch_random_state
 from .torch_translation import TranslatedModule, call_on_example
 
 __all__ = ["Bridged", "Form", "StandIn"]
@@ -180,6 +180,7 @@ class _Call:
         self._argument = bridged.argument
         self._structure = structure
         self._static = static
+        self._template: Tensor | None = None  # It has the device and the precision of the weights.
         self._holder = holder = import_torch().nn.ModuleList(modules)
         identity = [self._function, *([str(module), *module.state_dict().values()] for module in modules)]
         self.bridge = Bridge(holder, self._compute, lambda *_: contextlib.nullcontext(), identity)
@@ -189,7 +190,6 @@ class _Call:
         if not results or not all(is_tensor(result) and not result.is_complex() for result in results):
             got = f"a function that returns {', '.join(type(result).__name__ for result in results) or 'nothing'}"
             raise InputError(self._argument, got, expected="real tensors")
-        self.bridge.model.is_deterministic = True
         self.result_types = jax.eval_shape(list, list(map(as_array, results)))
 
     def _compute(self, tensors: dict[int, Tensor]) -> list[Tensor]:
@@ -216,10 +216,12 @@ class _Call:
             tensors = jax.tree.map(as_tensor, arrays)
             self._run(tensors)  # The first pass may fill caches.
             buffers = {name: buffer.to_dense().clone() for name, buffer in self._holder.named_buffers()}
+            random_state = read_random_state()
             with intercept_torch_calls(note_draws, at_dispatch=True):
                 result = self._run(tensors)
             if draws:
                 raise InputError(self._argument, "a pass that draws random numbers, as dropout does", _EXPECTED_PASS)
+            self.bridge.model.is_deterministic = read_random_state() == random_state
             for name, values in buffers.items():
                 if not self._holder.get_buffer(name).to_dense().equal(values):
                     got = f"a pass that changes the buffer {name.partition('.')[2]}"
@@ -228,7 +230,14 @@ class _Call:
 
     def _run(self, tensors: dict[int, Tensor]) -> PyTree:
         """Call the user's function. Its data get the device and the precision of the weights."""
-        candidates = (*self._holder.parameters(), *self._holder.buffers(), *tensors.values(), import_torch().zeros(()))
-        tensors = move_batch(tensors, next(tensor for tensor in candidates if tensor.is_floating_point()))
+        if self._template is None:
+            candidates = (
+                *self._holder.parameters(),
+                *self._holder.buffers(),
+                *tensors.values(),
+                import_torch().zeros(()),
+            )
+            self._template = next(tensor for tensor in candidates if tensor.is_floating_point()).new_zeros(())
+        tensors = move_batch(tensors, self._template)
         arguments = self._structure.unflatten(tensors.get(i, node) for i, node in enumerate(self._static))
         return call_user_function(self._argument, self._function, arguments, "its arguments as tensors")

@@ -47,12 +47,13 @@ def is_torch_module(thing: object) -> bool:
 
 def is_tensor(thing: object) -> bool:
     """Whether this is a `torch.Tensor`."""
-    return sys.modules.get("torch") is not None and isinstance(thing, import_torch().Tensor)
+    torch = sys.modules.get("torch")
+    return torch is not None and isinstance(thing, torch.Tensor)
 
 
 def is_array(value: object) -> bool:
     """Whether this is an array of NumPy, JAX or PyTorch."""
-    return isinstance(value, np.ndarray | jax.Array) or is_tensor(value)
+    return isinstance(value, np.ndarray) or is_tensor(value) or isinstance(value, jax.Array)
 
 
 def promote_to_float32(tensor: Tensor) -> Tensor:
@@ -71,7 +72,11 @@ def as_array(tensor: Tensor) -> np.ndarray:
 
 def as_tensor(array: npt.ArrayLike) -> Tensor:
     """Convert a NumPy or JAX array to a tensor on the CPU, which shares its memory where it can."""
-    if isinstance(array, jax.Array) and all(device.platform == "cpu" for device in array.devices()):
+    if (
+        not isinstance(array, np.ndarray)
+        and isinstance(array, jax.Array)
+        and all(device.platform == "cpu" for device in array.devices())
+    ):
         return import_torch().from_dlpack(array.block_until_ready())
     array = np.asarray(array)
     can_share = array.flags.writeable and array.flags.c_contiguous
@@ -85,6 +90,8 @@ def map_arrays(function: Callable[[str, Tensor], object], batch: PyTree, path: s
 
     The path locates the array in the batch, as in `['labels'][0]`; the argument `path` is that of `batch` itself.
     """
+    if type(batch) in (list, tuple):
+        return type(batch)([map_arrays(function, value, f"{path}[{i}]") for i, value in enumerate(batch)])
     if is_array(batch):
         return function(path, batch)
     if isinstance(batch, Mapping):
@@ -94,10 +101,8 @@ def map_arrays(function: Callable[[str, Tensor], object], batch: PyTree, path: s
             mapping[key] = map_arrays(function, value, f"{path}[{key!r}]")
         return mapping
 
-    is_named_tuple = isinstance(batch, tuple) and hasattr(batch, "_fields")
-    if type(batch) in (list, tuple) or is_named_tuple:
-        items = [map_arrays(function, value, f"{path}[{i}]") for i, value in enumerate(batch)]
-        return type(batch)(*items) if is_named_tuple else type(batch)(items)
+    if isinstance(batch, tuple) and hasattr(batch, "_fields"):
+        return type(batch)(*map_arrays(function, list(batch), path))
 
     if dataclasses.is_dataclass(batch) and not isinstance(batch, type):
         # `object.__setattr__` also works on a frozen dataclass.

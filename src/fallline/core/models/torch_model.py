@@ -246,6 +246,8 @@ class TorchModel(Model):
 
         flat = torch.empty(self.size, dtype=self._dtype, device=self._home())
 
+        stored_names = set[str]()
+
         def store(layout: Layer, gradient: Tensor) -> Tensor:
             """Copy one parameter's gradient into the vector, and return a placeholder that takes no memory.
 
@@ -254,6 +256,7 @@ class TorchModel(Model):
             """
             if gradient is None:
                 return None
+            stored_names.add(layout.name)
             self.gradient_layouts[layout.name] = gradient.layout
             flat[layout.flat_slice].view(layout.shape).copy_(gradient.detach().to_dense())
 
@@ -271,6 +274,8 @@ class TorchModel(Model):
             is_unused_parameter = kept_gradient is None
             if is_unused_parameter:
                 flat[layout.flat_slice] = 0
+            elif layout.name not in stored_names:  # PyTorch skips the hooks of a tensor after `swap_tensors`.
+                store(layout, kept_gradient)
         return self._add_to_sources(self._as_vector(flat))
 
     def _concatenate_gradients(self, gradients: Iterable[Tensor | None]) -> Vector:
@@ -394,7 +399,7 @@ class TorchModel(Model):
         """Return a context in which random numbers follow `seed`. Only a loss that draws waits for other threads."""
         start = None if self._seed is None or self.is_deterministic else self._seed + seed
         waits = start is not None and self._has_drawn is not False
-        with preserving_random_state(start, self._devices, waits=waits):
+        with preserving_random_state(start, self._devices, waits=waits, only_torch=self.is_deterministic):
             is_watched = start is not None and not self._has_drawn
             state = read_torch_random_state() if is_watched else None
             yield

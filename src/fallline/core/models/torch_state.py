@@ -59,8 +59,8 @@ def _without_compiler() -> contextlib.AbstractContextManager[object]:
 @contextlib.contextmanager
 def without_fused_kernels(module: Module) -> Generator[None]:
     """Turn off the fused kernels of attention and of cuDNN's recurrent layers, which have no second derivative."""
-    nn = import_torch().nn
-    uses_cudnn = any(p.is_cuda for part in module.modules() if isinstance(part, nn.RNNBase) for p in part.parameters())
+    layers = [part for part in list_parts(module)[0] if isinstance(part, import_torch().nn.RNNBase)]
+    uses_cudnn = any(p.is_cuda for layer in layers for p in layer.parameters())
     recurrent_kernels = without_cudnn() if uses_cudnn else contextlib.nullcontext()
     with recurrent_kernels, _without_fused_attention():
         yield
@@ -95,14 +95,14 @@ def copying_inference_tensors() -> contextlib.AbstractContextManager[object]:
 
 def locking_module(module: Module) -> contextlib.AbstractContextManager[object]:
     """Return a context in which no other thread of this library uses a part of the module."""
-    return _locking(*_list_parts(module))
+    return _locking(*list_parts(module))
 
 
 def _locking(parts: list[Module], parameters: list[Tensor]) -> contextlib.AbstractContextManager[object]:
     return borrowing({*map(id, parts), *(id(parameter) for parameter in parameters if parameter.requires_grad)})
 
 
-def _list_parts(module: Module) -> tuple[list[Module], list[Tensor]]:
+def list_parts(module: Module) -> tuple[list[Module], list[Tensor]]:
     """List a module with its submodules, and their parameters. PyTorch's iterators take as long as a small pass."""
     parts = [module]
     seen = {id(module), id(None)}
@@ -125,7 +125,7 @@ def preserving_module(module: Module, *, in_eval_mode: bool = False) -> Generato
     Afterward, the module's parameters, gradients, buffers, modes and plain attributes are the same objects as before.
     """
     torch = import_torch()
-    parts, parameters = _list_parts(module)
+    parts, parameters = list_parts(module)
     with contextlib.ExitStack() as contexts:
         contexts.enter_context(_locking(parts, parameters))
         if is_compiler_loaded():
@@ -199,6 +199,7 @@ def preserving_random_state(
     extra_generators: Iterable[TorchGenerator] = (),
     *,
     waits: bool = True,
+    only_torch: bool = False,
 ) -> Generator[None]:
     """Run a block, and afterward restore the global random generators of PyTorch, NumPy and Python.
 
@@ -212,6 +213,7 @@ def preserving_random_state(
     - `devices`: devices whose generators are included, besides those of the accelerator that the program has started.
     - `extra_generators`: further `torch.Generator` objects to restore.
     - `waits`: whether to wait for the end of another thread's block. If not, the global generators are left to that.
+    - `only_torch`: whether to leave NumPy and Python alone, which saves as much time as a small pass takes.
     """
     was_in_library_call = _IN_LIBRARY_CALL.get()
     extra_states = [(generator, generator.get_state()) for generator in extra_generators]
@@ -229,14 +231,16 @@ def preserving_random_state(
             return
         with (
             borrowing(_GENERATOR_IDS, waits=waits, preempts=waits) as is_granted,
-            _seeding(seed, devices, is_alone=is_alone) if is_granted else contextlib.nullcontext(),
+            _seeding(seed, devices, includes_host=is_alone and not only_torch)
+            if is_granted
+            else contextlib.nullcontext(),
         ):
             yield
 
 
 @contextlib.contextmanager
-def _seeding(seed: int | None, devices: Iterable[Device], *, is_alone: bool) -> Generator[None]:
-    """Seed PyTorch's global generators for a block, and if this thread `is_alone` also those of NumPy and Python."""
+def _seeding(seed: int | None, devices: Iterable[Device], *, includes_host: bool) -> Generator[None]:
+    """Seed PyTorch's global generators for a block, and if it `includes_host` also those of NumPy and Python."""
     torch = import_torch()
     accelerators = [device for device in {*devices, *list_accelerators()} if device.type != "cpu"]
     block = object()
@@ -256,13 +260,14 @@ def _seeding(seed: int | None, devices: Iterable[Device], *, is_alone: bool) -> 
     with restoring(restore):
         _pending_restores[block] = [
             _save_torch_generators(accelerators),
-            *([_save_host_generators()] if is_alone else []),
+            *([_save_host_generators()] if includes_host else []),
         ]
         if seed is not None:
             torch.default_generator.manual_seed(seed)
             for device in accelerators:
                 seeded = torch.Generator(device).manual_seed(seed)
                 torch.get_device_module(device).set_rng_state(seeded.get_state(), device)
+        if seed is not None and includes_host:
             seed_host_generators(seed)
         yield
 
@@ -294,6 +299,8 @@ def _save_host_generators() -> Callable[[], None]:
     """Return a function that gives the generators of NumPy and Python their present states, if no thread began."""
     python_state = random.getstate()
     numpy_state = _NUMPY_RANDOM.get_state(legacy=False)
+    if numpy_state["bit_generator"] == "MT19937":  # NumPy reads a list twenty times as fast as an array.
+        numpy_state["state"]["key"] = numpy_state["state"]["key"].tolist()
 
     def restore() -> None:
         if not has_other_user_thread():

@@ -7,6 +7,7 @@ normalization gives losses that say nothing about the model.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import math
 from collections.abc import Callable
@@ -17,11 +18,13 @@ import numpy as np
 from jaxtyping import Array, Float, Int, PyTree
 
 from ..arrays import trees
+from ..errors import InputError
 from ..tracing._convolutions import with_fast_convolutions
 from ._host_rows import HostRows
 
 __all__ = [
     "MIN_LARGE_ROWS",
+    "check_losses_or_mean",
     "choose_block_size",
     "choose_subsample_size",
     "evenly_spread_rows",
@@ -29,6 +32,8 @@ __all__ = [
     "gradient_in_blocks",
     "losses_in_blocks",
     "mean_of_blocks",
+    "refuse_mean",
+    "require_rows",
     "row_count",
 ]
 
@@ -52,6 +57,28 @@ _GOLDEN_STEP = 2654435769
 def row_count(data: PyTree) -> int:
     """Length of the leading axis of the arrays in `data`."""
     return np.shape(jax.tree.leaves(data)[0])[0]
+
+
+def check_losses_or_mean(outputs: PyTree, rows: int) -> None:
+    """Raise `InputError` unless the arrays or the types that a loss returns are one loss for each row, or one mean."""
+    is_real_array = hasattr(outputs, "dtype") and jnp.issubdtype(outputs.dtype, jnp.floating)
+    if not is_real_array or outputs.shape not in ((), (rows,)):
+        got = ", ".join(map(trees.describe_array, jax.tree.leaves(outputs)))
+        expected = f"one real loss for each row, float[{rows}], or their mean"
+        raise InputError("loss", got=f"{got} from {rows} rows", expected=expected)
+
+
+def refuse_mean(losses: Array | jax.ShapeDtypeStruct, rows: int) -> None:
+    """Raise `InputError` if a loss has returned one number for several rows."""
+    if losses.shape == () and rows > 1:
+        expected = f'one real loss for each row, which this method needs: float[{rows}], as from reduction="none"'
+        raise InputError("loss", got=f"one number from {rows} rows", expected=expected)
+
+
+def require_rows(losses: Array, batch: PyTree) -> Float[Array, " rows"]:
+    """Return the loss of each row of a batch. Refuse a mean, unless it is that of a single row."""
+    refuse_mean(losses, row_count(batch))
+    return losses if losses.ndim else losses[None]
 
 
 def choose_block_size(data: PyTree, x: PyTree, batch_size: int, *, num_parallel_blocks: int = 1) -> int:
@@ -106,10 +133,11 @@ def _take_rows(data: PyTree, indices: Int[Array, " block"]) -> PyTree:
     return jax.tree.map(lambda array: jnp.take(array, indices, axis=0, mode="clip"), data)
 
 
-def losses_in_blocks(compute_losses: Callable[[PyTree], Array], data: PyTree, block_rows: int) -> Float[Array, " rows"]:
+def losses_in_blocks(compute_losses: Callable[[PyTree], Array], data: PyTree, block_rows: int) -> Array:
     """Compute `compute_losses(data)`, the loss of each row, in blocks of `block_rows` rows, to bound memory.
 
-    The rows are shuffled first, since batch normalization needs each block to be a typical sample of the data.
+    The rows are shuffled first, since batch normalization needs each block to be a typical sample of the data. If
+    the function returns the mean of its rows, so does this one.
     """
     num_rows = row_count(data)
     if num_rows <= block_rows:
@@ -122,6 +150,8 @@ def losses_in_blocks(compute_losses: Callable[[PyTree], Array], data: PyTree, bl
     map_over_blocks = with_fast_convolutions(jax.lax.map)
     block_indices = _shuffle_into_blocks(num_rows, block_rows)  # The shape is (blocks, block_rows).
     shuffled_losses = map_over_blocks(evaluate_block, block_indices)
+    if shuffled_losses.ndim == 1:
+        return mean_of_blocks(compute_losses, data, block_rows)
 
     positions = _find_shuffled_positions(num_rows, block_rows)
     return _take_rows(shuffled_losses.ravel(), positions)
@@ -154,6 +184,7 @@ def gradient_in_blocks(
     For complex leaves the gradient is the conjugate of JAX's, which makes it the direction of steepest ascent.
     """
     num_rows = row_count(data)
+    returns_mean = False  # The trace of a block finds it out.
 
     def add_block(gradient_sum: PyTree, indices_and_offset: tuple[Array, Array]) -> tuple[PyTree, Array]:
         """Add the gradient of one block's mean loss to the sum, and return the new sum and that mean."""
@@ -167,7 +198,12 @@ def gradient_in_blocks(
         is_real_row = positions < num_rows
 
         def block_mean(x: PyTree) -> Array:
-            return jnp.mean(jnp.where(is_real_row, compute_losses(x, _take_rows(data, indices)), 0))
+            nonlocal returns_mean
+            losses = compute_losses(x, _take_rows(data, indices))
+            returns_mean = jnp.ndim(losses) == 0
+            losses = jnp.broadcast_to(losses, (block_rows,))
+            # `jnp.where` is a call, inside which `merge_passes` cannot see that the cotangent is known in advance.
+            return jnp.mean(jax.lax.select(is_real_row, losses, jnp.zeros_like(losses)))
 
         value, gradient = jax.value_and_grad(block_mean)(x)
         return jax.tree.map(jnp.add, gradient_sum, gradient), value
@@ -178,6 +214,13 @@ def gradient_in_blocks(
     block_indices = _shuffle_into_blocks(num_rows, block_rows)
     block_offsets = jnp.arange(0, num_rows, block_rows)
     gradient_sum, block_means = jax.lax.scan(add_block, zeros, (block_indices, block_offsets))
+
+    # A mean cannot leave out the padding, so the remaining rows need a block of their own.
+    if returns_mean and num_rows % block_rows:
+        value, gradient = jax.value_and_grad(
+            lambda x: mean_of_blocks(functools.partial(compute_losses, x), data, block_rows)
+        )(x)
+        return value, jax.tree.map(jnp.conj, gradient)
 
     # The mean over all rows is Σ (block mean) · block_rows / num_rows.
     weight = block_rows / num_rows

@@ -57,7 +57,7 @@ class BatchReader:
         """
         self._batches = batches
         self._convert = convert
-        self._num_prefetched = num_prefetched
+        self.num_prefetched = num_prefetched
         self._tracks_position = tracks_position
         self._iterator = iter(batches)
         self._count = 0  # of the batches read in the current pass
@@ -114,16 +114,16 @@ class BatchReader:
         `_ready` has batches that were read before the thread started, and `_queue` has the futures of its reads.
         `position` is set to the loader's position after the returned batch.
         """
-        if self._num_prefetched:
-            # Keep `_num_prefetched` reads queued after this call. If no batch is ready, this call takes one from the
+        if self.num_prefetched:
+            # Keep `num_prefetched` reads queued after this call. If no batch is ready, this call takes one from the
             # queue, so one more is requested.
-            queue_length = self._num_prefetched if self._ready else self._num_prefetched + 1
+            queue_length = self.num_prefetched if self._ready else self.num_prefetched + 1
             while len(self._queue) < queue_length:
                 self._queue.append(self._thread.submit(self._read))
 
         if self._ready:
             batch, position = self._ready.popleft()
-        elif self._num_prefetched:
+        elif self.num_prefetched:
             batch, position = self._queue.popleft().result()
         else:
             batch, position = self._read()

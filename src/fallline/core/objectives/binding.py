@@ -22,7 +22,7 @@ from ..tracing.program import MIXED_PRECISION_MESSAGE, Program, mixes_precisions
 from ..tracing.sums_of_squares import Term
 from ._narrowed_integers import IntegerCheck, check_integers
 from ._plain_calls import find_trace_mismatch, may_change_when_traced, real_vector
-from ._row_blocks import choose_subsample_size
+from ._row_blocks import check_losses_or_mean, choose_subsample_size, refuse_mean, require_rows
 from ._sparse_arguments import list_traceable_forms
 from ._table_loss import TableLoss, cast_problem, has_frames
 from .host_functions import Flattener
@@ -104,7 +104,15 @@ class TracedFiniteSum(EmpiricalRisk):
         self.programs = _HashableDict(programs)
         self.consts = consts
 
+    @property
+    def returns_mean(self) -> bool:
+        """Whether the user's loss returns the mean of its rows."""
+        return self.programs[max(self.programs)].output_types[0].shape == ()
+
     def losses(self, x: PyTree, batch: PyTree) -> Float[Array, " rows"]:
+        return require_rows(self._losses_or_mean(x, batch), batch)
+
+    def _losses_or_mean(self, x: PyTree, batch: PyTree) -> Array:
         rows = jnp.shape(jax.tree.leaves(batch)[0])[0]
         return self.programs[rows](self.consts[rows], x, batch)
 
@@ -357,7 +365,8 @@ def _trace_finite_sum(
 
     programs = {}
     captured_arrays = {}
-    for num_rows in sorted(row_counts):
+    pending = sorted(row_counts)
+    for num_rows in pending:  # The list may grow meanwhile.
         trace_loss = functools.partial(trace_to_program, compute_losses, x, _abstract_batch(problem.data, num_rows))
         if isinstance(problem.loss, TableLoss) and problem.loss.forms is None:
             # The first call tries several forms of the tables, and those that fail leave operations in its trace.
@@ -366,21 +375,21 @@ def _trace_finite_sum(
             call_or_raise_input_error("problem", problem.label, functools.partial(jax.eval_shape, first_call, x, batch))
         program, captured = call_or_raise_input_error("problem", problem.label, trace_loss)
         inputs.check_no_nan("loss", captured)
-        _check_one_loss_per_row(program, num_rows)
+        output = jax.tree.unflatten(program.out_tree, program.output_types)
+        check_losses_or_mean(output, num_rows)
+        if "per_example" in required_oracles:
+            refuse_mean(output, num_rows)
+
+        # A mean cannot leave out rows that pad a block, so a pass ends with a shorter one.
+        remaining_rows = problem.size % problem.rows_per_block(x)
+        if output.shape == () and remaining_rows and remaining_rows not in pending:
+            pending.append(remaining_rows)
         programs[num_rows] = program
         captured_arrays[num_rows] = captured
 
     check = IntegerCheck("problem", problem.label, compute_losses, x, is_table=has_frames(problem))
     check(problem.data, traced=(programs[problem.size], captured_arrays[problem.size]))
     return TracedFiniteSum(problem, programs, captured_arrays)
-
-
-def _check_one_loss_per_row(program: Program, rows: int) -> None:
-    """Raise `InputError` unless a traced loss returns one real vector of length `rows`."""
-    outputs = program.output_types
-    if not _is_one_real_array(outputs, shape=(rows,)):
-        got = ", ".join(map(trees.describe_array, outputs))
-        raise InputError("loss", got=f"{got} from {rows} rows", expected=f"one real loss for each row: float[{rows}]")
 
 
 def _abstract_batch(data: PyTree, rows: int) -> PyTree:

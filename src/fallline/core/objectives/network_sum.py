@@ -10,9 +10,8 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, PyTree
 
-from ..arrays import trees
-from ..errors import InputError
 from . import model_state
+from ._row_blocks import check_losses_or_mean, require_rows, row_count
 from .problem import EmpiricalRisk, FiniteSum, Problem, refuse_group
 
 __all__ = ["NetworkSum"]
@@ -41,12 +40,12 @@ class NetworkSum(EmpiricalRisk):
     def label(self) -> str:
         return f"FiniteSum({getattr(self.loss, '__name__', type(self.loss).__name__)}) in training mode"
 
-    def losses(self, x: PyTree, batch: PyTree, key: Array | None = None) -> Float[Array, " rows"]:
+    def losses(self, x: PyTree, batch: PyTree) -> Float[Array, " rows"]:
+        return require_rows(self._losses_or_mean(x, batch), batch)
+
+    def _losses_or_mean(self, x: PyTree, batch: PyTree, key: Array | None = None) -> Array:
         losses = model_state.call_loss(self.loss, self.rebuild, x, batch, key)[0]
-        rows = len(jax.tree.leaves(batch)[0])
-        if getattr(losses, "shape", None) != (rows,) or not jnp.issubdtype(losses.dtype, jnp.floating):
-            expected = f"one real loss for each row: float[{rows}]"
-            raise InputError("loss", got=f"{trees.describe_array(losses)} from {rows} rows", expected=expected)
+        check_losses_or_mean(losses, row_count(batch))
         return losses
 
     def sample(self, key: Array) -> PyTree:
@@ -55,7 +54,7 @@ class NetworkSum(EmpiricalRisk):
     def minibatch(self, x: PyTree, key: Array) -> tuple[Float[Array, ""], PyTree]:
         batch = self.sample(key)
         dropout_key = jax.random.fold_in(key, 1)
-        value, gradient = jax.value_and_grad(lambda x: jnp.mean(self.losses(x, batch, dropout_key)))(x)
+        value, gradient = jax.value_and_grad(lambda x: jnp.mean(self._losses_or_mean(x, batch, dropout_key)))(x)
         return value, jax.tree.map(jnp.conj, gradient)
 
     @eqx.filter_jit

@@ -326,6 +326,10 @@ class EmpiricalRisk(Declared):
         """Per-example losses on the given rows."""
         raise NotImplementedError(f"{type(self).__name__} does not define 'losses'")
 
+    def _losses_or_mean(self, x: PyTree, batch: PyTree) -> Array:
+        """Compute `losses` for a caller that only averages them, so that a user's loss may return the mean itself."""
+        return self.losses(x, batch)
+
     @property
     def random(self) -> bool:
         return self.batch_size is not None
@@ -342,15 +346,15 @@ class EmpiricalRisk(Declared):
 
     def value(self, x: PyTree) -> Float[Array, ""]:
         data = read_exact_data(self)
-        return jnp.mean(losses_in_blocks(lambda rows: self.losses(x, rows), data, self.rows_per_block(x)))
+        return jnp.mean(losses_in_blocks(lambda rows: self._losses_or_mean(x, rows), data, self.rows_per_block(x)))
 
     def _call_on_all_data(self, x: PyTree) -> PyTree:
         has_own_value = type(self).value is not EmpiricalRisk.value
-        return self.value(x) if has_own_value else self.losses(x, self.data)
+        return self.value(x) if has_own_value else self._losses_or_mean(x, self.data)
 
     def value_and_gradient(self, x: PyTree) -> tuple[Float[Array, ""], PyTree]:
         if self._is_in_blocks(x):
-            return gradient_in_blocks(self.losses, x, read_exact_data(self), self.rows_per_block(x))
+            return gradient_in_blocks(self._losses_or_mean, x, read_exact_data(self), self.rows_per_block(x))
         return super().value_and_gradient(x)
 
     def hessian(self, x: PyTree) -> Callable[[PyTree], PyTree]:
@@ -418,9 +422,10 @@ class FiniteSum(EmpiricalRisk):
     """The mean of per-example losses: (1/n) Σᵢ loss(x, data)ᵢ.
 
     **Arguments:**
-    - `loss`: `loss(x, batch) -> losses` of shape `(rows of the batch,)`. With a third parameter `key` it gets a new key
-      for each minibatch. A network may be in training mode if `minimize` is given a solver: the result then has the
-      running statistics of the final parameters. For a loss in PyTorch, `x` is a module or a pytree of tensors.
+    - `loss`: `loss(x, batch) -> losses` of shape `(rows of the batch,)`, or their mean unless the method needs single
+      rows. With a third parameter `key` it gets a new key for each minibatch. A network may be in training mode if
+      `minimize` is given a solver: the result then has the running statistics of the final parameters. For a loss in
+      PyTorch, `x` is a module or a pytree of tensors.
     - `data`: a pytree of arrays or tensors with one leading axis of length n, or a PyTorch `Dataset`. It may hold
       frames of pandas or Polars, which the loss reads as `rows["age"]` or as a matrix, and sparse matrices of SciPy,
       JAX or PyTorch, whose rows it gets as a `BCOO` or a sparse tensor. Each run rounds the data to its own precision.
@@ -488,4 +493,4 @@ class _Minibatch(Problem):
     batch: PyTree
 
     def value(self, x: PyTree) -> Float[Array, ""]:
-        return jnp.mean(self.parent.losses(x, self.batch))
+        return jnp.mean(self.parent._losses_or_mean(x, self.batch))  # pyright: ignore[reportPrivateUsage]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, ClassVar
 
@@ -42,7 +43,8 @@ class Stream(Problem):
     - `loss`: `loss(x, batch)` returns the loss of each row, or their mean. It may take a `key` too, as for `FiniteSum`.
     - `batches`: such as a PyTorch `DataLoader`; each is a pytree of arrays or tensors. It starts again when it is
       exhausted; an iterator ends the run instead. Each new shape of a batch compiles the step once more.
-    - `prefetch`: the number of batches that a background thread prepares for an `optimizer`.
+    - `prefetch`: the number of batches that a background thread prepares for an `optimizer`. With 0, and for a PyTorch
+      module, each batch is read just before its step; the workers of a `DataLoader` still read ahead.
 
     ```pycon
     >>> import fallline as fl, numpy as np, optax
@@ -154,6 +156,7 @@ class _OneBatch(Problem):
     loss: Callable[..., Any] = eqx.field(static=True)
     data: PyTree
     rebuild: Any
+    known_minibatch: tuple[PyTree, Array, Array, PyTree] | None = None  # a point, a key, their value and gradient
 
     @property
     def random(self) -> bool:
@@ -170,9 +173,22 @@ class _OneBatch(Problem):
         return jnp.mean(model_state.call_loss(self.loss, self.rebuild, x, self.data, key)[0])
 
     def minibatch(self, x: PyTree, key: Array) -> tuple[Float[Array, ""], PyTree]:
+        if self.known_minibatch is not None and x is self.known_minibatch[0] and key is self.known_minibatch[1]:
+            return self.known_minibatch[2:]
         value, gradient = jax.value_and_grad(self.value)(x, key)
         return value, jax.tree.map(jnp.conj, gradient)
 
-    def advance_statistics(self, x: PyTree, statistics: model_state.Statistics, key: Array) -> Any:
-        """The running statistics after this batch. The compiler can share the forward pass with `minibatch`."""
-        return model_state.call_loss(self.loss, self.rebuild, x, self.data, key, statistics)[1]
+    def advance_statistics(
+        self, x: PyTree, statistics: model_state.Statistics, key: Array
+    ) -> tuple[Problem, model_state.Statistics | None]:
+        """Return the problem for the step from `x`, and the running statistics after this batch."""
+
+        def run_forward(x: PyTree) -> tuple[Array, model_state.Statistics | None]:
+            losses, updated = model_state.call_loss(self.loss, self.rebuild, x, self.data, key, statistics)
+            return jnp.mean(losses), updated
+
+        # The compiler can share the forward pass with `minibatch`, unless that is a callback.
+        if not getattr(self.loss, "is_in_pytorch", False):
+            return self, run_forward(x)[1]
+        (value, updated), gradient = jax.value_and_grad(run_forward, has_aux=True)(x)
+        return dataclasses.replace(self, known_minibatch=(x, key, value, gradient)), updated

@@ -68,7 +68,7 @@ def open_stream(
     stream.check_solver(solver)
     place_on_device = stream.placed
     uses_64_bits = jax.config.read("jax_enable_x64")
-    takes_words = getattr(stream.loss, "takes_integers_as_words", False)
+    is_in_pytorch = getattr(stream.loss, "is_in_pytorch", False)
     split_into_words = WordSplitter()
     convert_for_jax = make_batch_converter(stream, prepared.x, prepared.rebuild)
 
@@ -76,9 +76,11 @@ def open_stream(
         """Turn a batch from the user's loader into numeric arrays on their devices."""
         # This function may run in another thread, and JAX's precision is set for each thread separately.
         with jax.enable_x64(uses_64_bits):
-            return place_on_device(convert_batch(split_into_words(batch)) if takes_words else convert_for_jax(batch))
+            return place_on_device(convert_batch(split_into_words(batch)) if is_in_pytorch else convert_for_jax(batch))
 
-    reader = BatchReader(stream.source(), convert, stream.prefetch, tracks_position=tracks_position)
+    # A loader in another thread would draw from PyTorch's generator while a pass has seeded that for its dropout.
+    prefetch = 0 if is_in_pytorch else stream.prefetch
+    reader = BatchReader(stream.source(), convert, prefetch, tracks_position=tracks_position)
     reader.loaders = stream.list_loaders()
     batch_problem = trace_problem(stream.problem_of(reader.first_batch), prepared.x, prepared.rebuild)
 
@@ -122,10 +124,10 @@ class _Streamed(Solver):
         return _wrap_state(self.solver.init(problem, x, key=key), statistics, problem.value(x))
 
     def step(self, problem: Any, state: StreamState, *, key: Array | None) -> StreamState:
-        inner = self.solver.step(problem, _unwrap_state(state), key=key)
         statistics = state.statistics
         if statistics:
-            statistics = problem.advance_statistics(state.x, statistics, key)
+            problem, statistics = problem.advance_statistics(state.x, statistics, key)
+        inner = self.solver.step(problem, _unwrap_state(state), key=key)
         batch_loss = problem.value(state.x) if inner.batch_value is None else inner.batch_value
         return _wrap_state(inner, statistics, batch_loss)
 
@@ -192,6 +194,8 @@ class StreamRun(RunExecutor):
             loop_arguments[self._batch_slice] = self._flatten_batch(batch, step)
             position_by_step[step] = self._reader.position
             carry = run_until(carry, loop_arguments, step)
+            if not self._reader.num_prefetched:  # The loader may change what the loss computes.
+                carry.step.block_until_ready()
 
         # If the run has ended early, the later calls of `run_until` did nothing, but their batches were still read. A
         # checkpoint needs the reader's position after the last step that was really taken, so go back to that.
@@ -213,16 +217,15 @@ class StreamRun(RunExecutor):
         first_record_number = np.int32(start_step // self._record_interval + 1)
         run_time = np.asarray(seconds, self.dtype)
 
+        options = {"static": static_arguments, "plan": self.plan}
+        jitted_by_shapes: dict[tuple[tuple[int, ...], ...], Callable[..., Carry]] = {}
+
         def run_until(carry: Carry, arrays: list[PyTree], last_step: int) -> Carry:
-            return compiled_loop(
-                carry,
-                arrays,
-                np.int32(last_step),
-                first_record_number,
-                run_time,
-                static=static_arguments,
-                plan=self.plan,
-            )
+            arguments = carry, arrays, np.int32(last_step), first_record_number, run_time
+            shapes = tuple(array.shape for array in arrays[self._batch_slice])
+            if shapes not in jitted_by_shapes:  # Looking it up takes as long as a small step.
+                jitted_by_shapes[shapes] = compiled_loop.jitted_for_arguments(*arguments, **options)
+            return jitted_by_shapes[shapes](*arguments, **options)
 
         return run_until
 

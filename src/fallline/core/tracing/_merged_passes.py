@@ -9,15 +9,24 @@ from __future__ import annotations
 import jax.extend.core as jex
 import numpy as np
 
-from ._traversal import Atom, array_type, find_used_variables
+from ._traversal import Atom, array_type, find_used_variables, inner_programs
 
-__all__ = ["merge_passes"]
+__all__ = ["calls_pytorch", "merge_passes"]
+
+_PASS = "torch_callback"  # the name of the primitive
+
+
+def calls_pytorch(program: jex.ClosedJaxpr) -> bool:
+    """Tell whether a program runs a pass in PyTorch."""
+    return any(
+        eqn.primitive.name == _PASS or any(map(calls_pytorch, inner_programs(eqn))) for eqn in program.jaxpr.eqns
+    )
 
 
 def merge_passes(jaxpr: jex.Jaxpr) -> list[jex.JaxprEqn]:
     """Return the equations of a program, in which a backward pass also gives the values of its forward pass."""
     eqns = list(jaxpr.eqns)
-    calls = [eqn for eqn in eqns if eqn.primitive.name == "torch_callback"]
+    calls = [eqn for eqn in eqns if eqn.primitive.name == _PASS]
     if len(calls) < 2:
         return eqns
 
@@ -37,8 +46,11 @@ def _is_forward_pass_of(forward: jex.JaxprEqn, backward: jex.JaxprEqn, sources: 
     if not backward.params["request"].is_gradient_of(forward.params["request"]):
         return False
     operands = backward.params["structure"].unflatten(backward.invars)
-    shapes = [array_type(result).shape for result in forward.outvars if array_type(result).dtype.kind == "f"]
-    if operands.directions or shapes != [array_type(atom).shape for atom in operands.cotangent]:
+    rank = backward.params["request"].batch_rank
+    batch_shape = np.broadcast_shapes(
+        *(array_type(atom).shape[:rank] for atom in (*backward.invars, *backward.outvars))
+    )
+    if operands.directions or any(array_type(result).shape[:rank] != batch_shape for result in forward.outvars):
         return False
     arguments = list(operands.arguments.values())
     return len(arguments) == len(forward.invars) and all(

@@ -24,11 +24,13 @@ from ...core.errors import InputError, check_count, check_finite_number, check_f
 from ...core.models.entry import bridge_fields
 from ...core.objectives import model_state
 from ...core.objectives._row_blocks import (
+    check_losses_or_mean,
     choose_block_size,
     choose_subsample_size,
     evenly_spread_rows,
     gradient_in_blocks,
     losses_in_blocks,
+    require_rows,
     row_count,
 )
 from ...core.objectives._wide_integers import joining_words, recall_words
@@ -59,8 +61,9 @@ class Sharded(Problem):
     """The mean over all workers of each worker's mean loss.
 
     **Arguments:**
-    - `loss`: `loss(x, batch) -> losses` of shape `(rows of the batch,)`. It may take a `key` too, and the model
-      may be in training mode; the result then has the workers' mean running statistics.
+    - `loss`: `loss(x, batch) -> losses` of shape `(rows of the batch,)`, or their mean unless the method needs single
+      rows. It may take a `key` too, and the model may be in training mode; the result then has the workers' mean
+      running statistics.
     - `data`: a pytree of arrays of shape (workers, examples, …): see `shard`.
     - `batch_size`: the number of examples that a worker draws for a gradient, uniformly with replacement; with None it
       uses all of its examples.
@@ -232,6 +235,14 @@ class Sharded(Problem):
 
     def losses(self, x: PyTree, batch: PyTree) -> Float[Array, " rows"]:
         """Compute the loss of each row. Far more rows than a minibatch has are evaluated in blocks."""
+        return require_rows(self._evaluate_in_blocks(x, batch), batch)
+
+    def _losses_or_mean(self, x: PyTree, batch: PyTree) -> Array:
+        """Compute `losses` for a caller that only averages them, so that a user's loss may return the mean itself."""
+        has_own_losses = type(self).losses is not Sharded.losses
+        return self.losses(x, batch) if has_own_losses else self._evaluate_in_blocks(x, batch)
+
+    def _evaluate_in_blocks(self, x: PyTree, batch: PyTree) -> Array:
         return losses_in_blocks(lambda rows: self._block_losses(x, rows), batch, self.rows_per_block(x, batch))
 
     def _call_on_all_data(self, x: PyTree) -> PyTree:
@@ -262,23 +273,17 @@ class Sharded(Problem):
         """The largest number of workers whose losses are evaluated at the same time."""
         return self.workers.count
 
-    def _block_losses(self, x: PyTree, batch: PyTree) -> Float[Array, " rows"]:
-        """Call the user's loss on rows that fit in memory, and check that it returns one number for each."""
+    def _block_losses(self, x: PyTree, batch: PyTree) -> Array:
+        """Call the user's loss on rows that fit in memory, and check that it returns their losses or their mean."""
         key, statistics = self.mode or (None, None)
         is_testing = statistics is not None
         losses, _ = model_state.call_loss(self.loss, self.rebuild, x, batch, key, statistics, is_testing=is_testing)
-        rows = jnp.shape(jax.tree.leaves(batch)[0])[0]
-        if jnp.shape(losses) != (rows,) or not jnp.issubdtype(losses.dtype, jnp.floating):
-            raise InputError(
-                "loss",
-                got=f"{trees.describe_array(losses)} from {rows} rows",
-                expected=f"one real loss a row: float[{rows}]",
-            )
+        check_losses_or_mean(losses, row_count(batch))
         return losses
 
     def mean_loss(self, x: PyTree, batch: PyTree) -> Float[Array, ""]:
         """Compute the mean loss over the rows of a batch."""
-        return jnp.mean(self.losses(x, batch))
+        return jnp.mean(self._losses_or_mean(x, batch))
 
     def local_losses(self, x: PyTree, rows: PyTree) -> Float[Array, " rows"]:
         """Compute `losses` for a method that asks for values alone. This is the oracle `local_value`."""
@@ -298,7 +303,7 @@ class Sharded(Problem):
         if key is None:
             block = self.rows_per_block(x, own)
             if block < row_count(own):
-                return gradient_in_blocks(self.losses, x, own, block)
+                return gradient_in_blocks(self._losses_or_mean, x, own, block)
         value, gradient = jax.value_and_grad(self._sample_value)(x, own, key)
         return value, jax.tree.map(lambda g: jnp.conj(g) if jnp.iscomplexobj(g) else g, gradient)
 

@@ -86,8 +86,8 @@ class _OneRound(Sharded):
 
     def advance_statistics(
         self, x: PyTree, statistics: model_state.Statistics, key: Array | None
-    ) -> model_state.Statistics:
-        """Update the running statistics on each worker's share of this batch, and average them."""
+    ) -> tuple[Problem, model_state.Statistics]:
+        """Return this problem, and the mean of the running statistics after each worker's share of its batch."""
 
         def advance(own: PyTree, shared: PyTree) -> PyTree:
             x, statistics = shared
@@ -98,4 +98,4 @@ class _OneRound(Sharded):
             return None, self.workers.gather(self.workers.map_workers(advance, data, shared))
 
         _, by_worker = self.workers.run_on_devices(on_device)(self.data, (x, statistics))
-        return model_state.mean_statistics(by_worker, self.weights)
+        return self, model_state.mean_statistics(by_worker, self.weights)

@@ -67,6 +67,8 @@ class TorchLoss:
     **Raises:** `InputError` for a module without trainable parameters; at the first call, for a loss that fails.
     """
 
+    returns_mean = False  # in the place of the rows' losses
+
     def __init__(self, module: Module, loss: Callable[..., Tensor]):
         self._connect(module, loss)
 
@@ -163,7 +165,7 @@ class TorchLoss:
         names = self._loss.statistic_names
 
         parameters = [weights.parameters[name] for name in self._parameter_names]
-        loss_type = jax.ShapeDtypeStruct((row_count,), jnp.result_type(*parameters))
+        loss_type = jax.ShapeDtypeStruct(() if self.returns_mean else (row_count,), jnp.result_type(*parameters))
         types = [loss_type, *_describe_as_float32([statistics[name] for name in names])]
         losses, *updated = self._bridge.apply(parameters, _Inputs(mode, statistics, batch), types, seed)
         return losses, Buffers(jax.lax.stop_gradient(dict(zip(names, updated, strict=True))))
@@ -292,7 +294,9 @@ class TorchLoss:
         """Return the user's loss of each row of a batch of tensors, and then the new running statistics."""
         losses = self._call_loss({}, self._loss.to_device(inputs.batch))
         row_count = len(jax.tree.leaves(inputs.batch)[0])
-        if not is_tensor(losses) or tuple(losses.shape) != (row_count,):
+        if self.returns_mean and is_tensor(losses):
+            losses = losses.mean()
+        elif not is_tensor(losses) or tuple(losses.shape) != (row_count,):
             got = f"shape {tuple(losses.shape)}" if is_tensor(losses) else type(losses).__name__
             expected = 'one loss for each row, for this method: pass reduction="none"'
             raise InputError("loss", got=f"{got} from {row_count} rows", expected=expected)
@@ -306,7 +310,7 @@ class LossInCopy(TorchLoss):
     """
 
     warnings: tuple[str, ...] | None = None  # until the first call
-    takes_integers_as_words = True  # A stream asks for this before it rounds integers beyond 32 bits.
+    is_in_pytorch = True  # A stream asks for this.
 
     def __call__(self, weights: TorchWeights, batch: PyTree, key: Array | None = None) -> tuple[Array, Buffers]:
         if self.warnings is None:
@@ -322,7 +326,8 @@ class LossInCopy(TorchLoss):
         function = self._loss.function
         probe = jax.tree.map(lambda array: np.full(array.shape, fill_value, array.dtype), batch)
         with self._loss.borrow_module():
-            self._call_loss({}, self._to_tensors(probe))
+            losses = self._call_loss({}, self._to_tensors(probe))
+        self.returns_mean |= is_tensor(losses) and losses.ndim == 0
         point = TorchPoint(self._loss.module, lambda module: function(module, self._to_tensors(probe)))
         if type(point.tree) is type(self._loss.module):  # An unwrapped module would have other names.
             self._connect(point.tree, function)
