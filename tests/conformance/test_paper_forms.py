@@ -163,11 +163,12 @@ def test_passing_the_displayed_defaults_keeps_the_algorithm(factory):
 
 
 @pytest.mark.slow
-def test_a_named_method_of_phase_retrieval_is_replaced_only_to_resume_a_stored_run(tmp_path):
+def test_a_named_method_of_phase_retrieval_is_never_replaced(tmp_path):
     assert diffraction(method="truncated-amplitude").algorithm == "truncated amplitude flow"
 
-    stored = diffraction(checkpoint=tmp_path)
-    np.testing.assert_array_equal(diffraction(method="truncated-amplitude", checkpoint=tmp_path).x, stored.x)
+    diffraction(checkpoint=tmp_path)
+    with pytest.raises(fl.InputError, match="does not match this one"):
+        diffraction(method="truncated-amplitude", checkpoint=tmp_path)
 
 
 def test_pruning_names_the_papers_method_and_its_baselines():
