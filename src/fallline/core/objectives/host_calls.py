@@ -51,9 +51,13 @@ def pure_host_callback(function: Callable[..., PyTree], shapes: PyTree, *argumen
     thread, as on one core. A buffer callback needs no second thread, but would run once for each device of a mesh.
     """
     if _is_on_one_cpu():
-        # XLA reuses its buffers, and the function may keep its arguments.
-        return buffer_callback(_BufferCallback(function, np.array), shapes, vmap_method=vmap_method)(*arguments)
+        return buffer_callback(_BufferCallback(function, _copy_buffer), shapes, vmap_method=vmap_method)(*arguments)
     return jax.pure_callback(function, shapes, *arguments, vmap_method=vmap_method)
+
+
+def _copy_buffer(buffer: object) -> np.ndarray:
+    """Copy an argument, since XLA reuses its buffers and the user's function may keep it."""
+    return np.asarray(buffer).copy()
 
 
 def _is_on_one_cpu() -> bool:
