@@ -375,11 +375,11 @@ REFUSED = {
     "aux of an objective": (fl.Objective(square), {"has_aux": True}, "has_aux", "True", "False"),
     "problem of vectors": (Vector(), {}, "problem", r"Vector returning float32\[3\]", "one real scalar"),
     "problem without value": (Problem(), {}, "problem", "NotImplementedError", "a function that accepts x0"),
-    "mean loss": (
-        fl.FiniteSum(lambda x, b: jnp.mean(x * b), ROWS),
+    "matrix of losses": (
+        fl.FiniteSum(lambda x, b: x * b, ROWS),
         {},
         "loss",
-        r"float32\[\] from 4 rows",
+        r"float32\[4, ?3\] from 4 rows",
         "one real loss for each row",
     ),
     "integer losses": (

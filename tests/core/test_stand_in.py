@@ -242,7 +242,7 @@ def test_a_gradient_penalty_of_two_sets_of_weights_has_the_derivatives_of_jax(ha
     in_torch = Bridged(lambda first, second, x: ((first(x).tanh() * second(x))[0], x.argmax()), "loss")
     jax.tree.map(lambda *pair: assert_allclose(*pair, atol=1e-4), differentiate(in_torch), differentiate(in_jax))
     (call,) = in_torch._calls.values()
-    assert set(call.bridge._is_vmap_right.values()) == (set() if has_hook else {True})
+    assert set(call.bridge._is_vmap_right.values()) == {not has_hook}
 
 
 def test_each_worker_draws_its_own_dropout_masks():

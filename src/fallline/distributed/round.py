@@ -492,8 +492,6 @@ class Round(Solver):
         return type(self.worker) is Gradient and type(self.aggregator) is Mean and is_plain and is_reliable
 
     def is_mostly_products(self, problem: Problem, x: PyTree) -> bool:
-        if getattr(getattr(problem, "loss", None), "computes_in_pytorch", False):
-            return True
         return self._averages_gradients and isinstance(problem, Sharded) and problem.can_pool(x)
 
     def _pooled_step(self, problem: Sharded, broadcast: _Broadcast, server: PyTree) -> tuple[PyTree, PyTree, Array]:

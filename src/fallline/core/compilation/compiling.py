@@ -45,7 +45,7 @@ _OPTIMIZATION_LEVELS = {"quick": 0, "lean": 1, "medium": 2}
 # Up to so many array entries per operation, a lower effort is enough. Full effort costs some 4 ms more per operation.
 _MAX_LEAN_ENTRIES = 512  # starting an operation takes about as long as computing so many entries
 _MAX_LEAN_ENTRIES_IF_LONG = 4096
-_MAX_LEAN_ENTRIES_BESIDE_PASSES = 16_384  # PyTorch's passes of such a model take most of a step
+_MAX_LEAN_ENTRIES_BESIDE_PASSES = 16_384  # a step's own arithmetic is then a small part even of one pass
 _MAX_QUICK_ENTRIES_IF_RUN_ONCE = 200_000  # about 0.5 ms of unoptimized code
 _MAX_LEAN_ENTRIES_IF_RUN_ONCE = 10_000_000  # about 3 ms of code that is not vectorized
 # A program is long from so many operations on: full effort then costs seconds, which 10,000 steps do not repay.
@@ -100,10 +100,11 @@ def _choose_compile_effort(work: WorkEstimate, runs_once: bool, has_passes: bool
             return "lean"
         return "full"
 
+    if has_passes:  # PyTorch takes most of the time of such a program.
+        return "lean" if work.entries <= _MAX_LEAN_ENTRIES_BESIDE_PASSES * work.operations else "medium"
+
     is_long = work.operations >= _MIN_LONG_OPERATIONS
     max_entries = _MAX_LEAN_ENTRIES_IF_LONG if is_long else _MAX_LEAN_ENTRIES
-    if has_passes:
-        max_entries = _MAX_LEAN_ENTRIES_BESIDE_PASSES
     return "lean" if work.entries <= max_entries * work.operations else "full"
 
 

@@ -94,11 +94,6 @@ class TorchLoss:
         names = self._loss.statistic_names
         return {name: array.astype(np.float32) for name, array in zip(names, statistics, strict=True)}
 
-    @property
-    def computes_in_pytorch(self) -> bool:
-        """True: a compiled step with this loss spends its time outside the compiled code."""
-        return True
-
     def export_module(self, weights: TorchWeights) -> Module:
         """Return a copy of the module with these weights."""
         module = export_point(self._loss.module, weights.parameters)
