@@ -163,18 +163,22 @@ class FixedDraws:
 
     @np.errstate(all="ignore")
     def _evaluate(self, fit: NormalFit, noise: np.ndarray, x: np.ndarray) -> Point:
-        """Compute the objective after the move `x`, and its gradient. The value is ∞ unless both are finite."""
+        """Compute the objective after the move `x`, and its gradient. The value is ∞ unless both are finite.
+
+        `x` holds a shift, the logarithms of widths, and shears, as for `_move`. `noise` has a row for each draw.
+        """
         moved = _move(fit, x)
         dimension = len(fit.mean)
+        _, log_widths, _ = np.split(x, [dimension, 2 * dimension])
         is_diagonal = fit.factor.ndim == 1
         points = moved.mean + _multiply(noise, moved.factor.T)
         values, gradients = self._call_potential(points)
 
         by_shift = _multiply(gradients.mean(axis=0), fit.factor)
         by_shift[: len(fit.axes)] = gradients[:, : len(fit.axes)].mean(axis=0) @ fit.axes
-        gradients = _multiply(gradients, fit.factor)
-        by_widths = np.mean(gradients * noise, axis=0) * np.exp(x[dimension : 2 * dimension]) - 1
-        by_shears = [] if is_diagonal else (gradients.T @ noise)[np.tril_indices(dimension, -1)] / len(noise)
+        whitened_gradients = _multiply(gradients, fit.factor)
+        by_widths = np.mean(whitened_gradients * noise, axis=0) * np.exp(log_widths) - 1
+        by_shears = [] if is_diagonal else (whitened_gradients.T @ noise)[np.tril_indices(dimension, -1)] / len(noise)
         gradient = np.concatenate([by_shift, by_widths, by_shears])
         value = float(values.mean() - np.log(moved.factor if is_diagonal else np.diag(moved.factor)).sum())
         return Point(x, value if np.isfinite(value + gradient.sum()) else math.inf, gradient)

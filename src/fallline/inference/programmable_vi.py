@@ -362,17 +362,24 @@ class VariationalFit(Result):
     def _check_programs(self, uses_weights: bool) -> None:
         """Raise an `InputError` if the programs draw, or weigh their draws, otherwise than at the end of the fit."""
         with jax.core.eval_context():
-            original = self._probe
+            probe = self._probe
 
             # The automatic guide that was given to `load` may be new, and sets itself up in its first call.
             if getattr(self._programs.guide, "prototype_trace", True) is None:
                 programs = dataclasses.replace(self._programs, objective=elbo(), strategies={})
                 _initial_parameters(programs, jax.random.key(0))
         params = self._probed_params
-        if original is not None and params is not None:
-            parts = slice(2 if uses_weights else 1)
-            with jax.enable_x64(original[1].dtype == np.float64):  # The random numbers depend on the precision.
-                check_unchanged("model or guide", lambda: self._programs.trace_probe(params)()[parts], original[parts])
+        if probe is None or params is None:
+            return
+
+        def select(draw: dict[str, Array], log_weight: Array) -> PyTree:
+            return (draw, log_weight) if uses_weights else draw
+
+        draw, log_weight = probe
+        with jax.enable_x64(log_weight.dtype == np.float64):  # The random numbers depend on the precision.
+            check_unchanged(
+                "model or guide", lambda: select(*self._programs.trace_probe(params)()), select(draw, log_weight)
+            )
 
     def _algorithm_ids(self) -> tuple[str, ...]:
         if FIXED_DRAWS in self.status.algorithm_ids:
