@@ -66,7 +66,7 @@ PIP     = $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-
 
 # ---- what a newcomer runs ---------------------------------------------------------------------
 
-demo: .venv/library.stamp  ## a search for a better minimum, a diagnosis, a recovered image, a proof and a fit; writes a report to demo-report/
+demo: .venv/library.stamp  ## a search for a better minimum, a race of optimizers, a diagnosis, a proof and a fit; writes a report to demo-report/
 	@$(BIN)/python examples/demo.py
 
 # Tracing and compiling allocate many small objects. They are faster with mimalloc on huge pages, where it is installed.

@@ -1,4 +1,4 @@
-"""A short tour of fallline: a search for a better minimum, a diagnosis, a recovered image, a proof and a curve fit.
+"""A short tour of fallline: a search for a better minimum, a race of optimizers, a diagnosis, a proof and a fit.
 
     python examples/demo.py [FOLDER]
 
@@ -7,6 +7,7 @@ writes a report with pictures into FOLDER (by default `demo-report`). It needs s
 
 from __future__ import annotations
 
+import functools
 import inspect
 import itertools
 import sys
@@ -25,6 +26,8 @@ from fallline.report.figures import new_figure, to_svg
 from fallline.report.page import Section, write_page
 
 STARTS = 40
+EPOCHS = 10
+RATES = (0.003, 0.01, 0.03, 0.1, 0.3, 1)
 
 Layers = list[tuple[np.ndarray, np.ndarray]]
 
@@ -94,25 +97,32 @@ def diagnosed_training() -> Section:
     return Section("A bug, diagnosed", text, table, code=inspect.getsource(faulty_loss))
 
 
-def recovered_image() -> Section:
-    photograph = datasets.load_sample_image("china.jpg")[:426].mean(axis=2) / 255
-    photograph = photograph.reshape(213, 2, 320, 2).mean(axis=(1, 3))
-    is_lost = np.random.default_rng(0).random(photograph.shape) < 0.5
-    holed = np.where(is_lost, np.nan, photograph)
-    filled = fl.recovery.LowRankImputer(rank=12).fit_transform(holed)
+def cross_entropy(layers: Layers, batch: tuple[jax.Array, jax.Array]) -> jax.Array:
+    images, labels = batch
+    return optax.softmax_cross_entropy_with_integer_labels(forward(layers, images), labels)
 
-    figure = new_figure(9, 2.3)
-    pictures = {"half of the pixels": holed, "recovered": filled, "original": photograph}
-    for axis, (title, picture) in zip(figure.subplots(1, 3), pictures.items(), strict=True):
-        axis.imshow(picture, cmap="gray", vmin=0, vmax=1)
-        axis.set_title(title)
-        axis.set_axis_off()
-    guesses = {"LowRankImputer": filled, "mean of each column": np.nanmean(holed, axis=0)}
-    errors = {name: np.sqrt(np.mean((guess - photograph)[is_lost] ** 2)) for name, guess in guesses.items()}
-    table = [(name, f"error of the lost pixels {error:.3f}") for name, error in errors.items()]
-    text = "Matrix completion of rank 12 sees only a table with gaps, and knows nothing of neighboring pixels."
-    caption = "Photograph by danielbuechele, CC BY 2.0, as distributed with scikit-learn."
-    return Section("An image, recovered", text, table, figures=[(to_svg(figure), caption)])
+
+def raced_optimizers() -> Section:
+    images, labels = datasets.load_digits(return_X_y=True)
+    layers, inputs = jax.tree.map(np.float32, (make_layers(64, 32, 10), images / 16))
+    methods = {"PSGD": fl.descent.psgd_kron, "AdamW": optax.adamw, "SGD": functools.partial(optax.sgd, momentum=0.9)}
+    grids = {name: [fl.optimizer(method, learning_rate=rate) for rate in RATES] for name, method in methods.items()}
+    problem = fl.FiniteSum(cross_entropy, (inputs, labels), 64)
+    race = fl.race(problem, layers, grids, cost=EPOCHS, tuning_keys=[5], keys=range(3))
+    losses = {name: np.mean([float(run.value) for run in runs]) for name, runs in race.solutions.items()}
+    winner = min(losses, key=losses.get)
+    spectrum = fl.diagnosis.spectrum(cross_entropy, race.solutions[winner][0].x, [(inputs, labels)])
+
+    table = [(name, f"training loss {loss:.4f}") for name, loss in losses.items()]
+    table.append(("the winner's Hessian", f"eigenvalues from {spectrum.smallest[0]:.2g} to {spectrum.largest[0]:.2g}"))
+    density = new_figure(4.8, 3.3)
+    spectrum.plot(density.subplots())
+    figures = [
+        (to_svg(race.plot("value")), "The mean loss of three orders of the batches, with its standard error."),
+        (to_svg(density), "The density of the Hessian's eigenvalues where the winner has ended."),
+    ]
+    text = f"Three tuned optimizers train a classifier of digits for {EPOCHS} epochs, on the same batches."
+    return Section("A race, and its winner's Hessian", text, table, figures=figures, code=str(spectrum))
 
 
 def egg_holder(x: jax.Array) -> jax.Array:
@@ -159,7 +169,7 @@ def fit_with_errors() -> Section:
 
 def main(folder: Path) -> None:
     sections = []
-    for part in (better_minimum, diagnosed_training, recovered_image, proved_minimum, fit_with_errors):
+    for part in (better_minimum, raced_optimizers, diagnosed_training, proved_minimum, fit_with_errors):
         sections.append(section := part())
         print(f"== {section.heading} ==", *(f"  {name:25} {text}" for name, text in section.table), "", sep="\n")
     folder.mkdir(parents=True, exist_ok=True)

@@ -80,7 +80,7 @@ def test_the_demo_agrees_with_known_answers_and_warns_of_nothing(tmp_path, child
     assert all(words in done.stdout for words in known), done.stdout
     nearest, best = map(float, re.findall(r"local minimum with loss (\S+)", done.stdout))
     assert best < 1.0 and nearest > 1.2  # With one coin missed, the loss is 1.04 or more.
-    assert (tmp_path / "index.html").read_text("utf-8").count("<svg") == 4
+    assert (tmp_path / "index.html").read_text("utf-8").count("<svg") == 5
 
 
 def test_links_between_the_documents_lead_somewhere():
