@@ -69,7 +69,7 @@ class Bilevel(Problem):
 
     The metrics are `value`, which is f(x, y), and `lower_gradient_norm`, the norm of ∇_y g(x, y); with a set Y it is
     that of y − Π_Y(y − ∇_y g(x, y)). A point is feasible where the second one is 0. Both are computed with all data;
-    default records of a run on large data are estimates, as for `FiniteSum`.
+    default records of a run on minibatches may be estimates, as for `FiniteSum`.
 
     Calls of the oracles are counted by level: `upper_gradient`, `lower_gradient`, and `lower_product` for a product of
     a vector with second derivatives of g.

@@ -130,9 +130,9 @@ def minimize(
       default solver keeps only what is named here. A private solver measures only `model_norm`, unless `record` or
       `stop` names an exact metric.
     - `every`: steps between two records: 1 by default, or one pass over the data for minibatches. Metrics that the
-      solver does not compute are known at the records only, so stopping rules are checked only there. On large data
-      they are estimated from a fixed 1/32 of the rows, unless you give `every` or a rule that reads them; a
-      `call_budget` is then checked at every step.
+      solver does not compute are known at the records only, so stopping rules are checked only there. On minibatches
+      they are usually estimated from a fixed sample of the rows, at most every 16 steps, unless you give `every` or a
+      rule that reads them. Beside estimates, a `call_budget` is checked at every step.
     - `callback`: called with a `Progress` a few times a second and at the end, as a `Monitor` may be; a true answer
       ends the run.
     - `checkpoint`: a folder for this run alone, or a `Checkpoint`. The run is saved there every few seconds; the same

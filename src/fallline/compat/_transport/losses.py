@@ -43,7 +43,7 @@ def transport_loss(
     - `steps`: the limit on Newton's steps, which follow Sinkhorn's updates where these are slow.
 
     **Returns:** a scalar, or a value for each cloud of a batch, on the device of `x`. It has gradients for the points,
-    the weights and the parameters of `cost`. Second derivatives ignore the change of the plans.
+    the weights and the parameters of `cost`. Second derivatives are refused.
 
     **Raises:** `InputError` for points, weights and numbers that cannot be used.
     """
