@@ -1,8 +1,9 @@
-"""Models with many local minima that were written after the search was tuned, and chosen by runs of SciPy alone.
+"""Models with many local minima that were written after the search was tuned, and chosen before it ran on them.
 
 Like those of `flat_models`, each returns its loss and a function that draws a start. Each is written in one library.
 """
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import torch
@@ -75,4 +76,19 @@ def gabor(xp):
     return loss, draw
 
 
-MODELS = {"numpy": [galaxies, tree_rings], "torch": [terrain], "jax": [gabor]}
+def earthquakes(xp):
+    """Twenty normal laws, which can be exchanged, for the epicenters of 1,000 earthquakes near Fiji, in degrees."""
+    epicenters = read_table("datasets", "quakes")[["lat", "long"]].to_numpy(float)
+
+    def loss(p):
+        centers, log_deviations, logits = p[:40].reshape(20, 2), p[40:60], p[60:]
+        variances = (0.2 + jnp.exp(log_deviations)) ** 2
+        squared_distances = ((epicenters[:, None] - centers) ** 2).sum(2)
+        log_densities = -squared_distances / (2 * variances) - jnp.log(variances)
+        penalty = (p[40:] ** 2).sum() / 20
+        return penalty - jax.nn.logsumexp(log_densities + jax.nn.log_softmax(logits), 1).sum()
+
+    return loss, lambda random: np.r_[random.choice(epicenters, 20, replace=False).ravel(), np.zeros(40)]
+
+
+MODELS = {"numpy": [galaxies, tree_rings], "torch": [terrain], "jax": [gabor, earthquakes]}

@@ -10,7 +10,8 @@ twice the peer plus the allowance for a certificate: 4n² calls, or 1.5 s.
 
 With --search, `starts=10` races ten restarts from the user's draws, from one seed. It is level if it succeeds, its
 value is above their lowest by at most 2% of that one's distance from their median, and it costs at most as much as they
-plus twice the allowance. With --held-out, it runs on four models on which it was not tuned.
+plus twice the allowance. With --held-out, it runs from six seeds on five models on which it was not tuned. Ten further
+restarts are the control: they show how often one set of restarts beats another by luck.
 
 Our run is cut at four times its limit. Each mode is recorded unless names restrict it; the others keep their tables.
 """
@@ -18,6 +19,7 @@ Our run is cut at four times its limit. Each mode is recorded unless names restr
 import argparse
 import time
 import warnings
+from collections import Counter
 
 import jax
 import jax.numpy as jnp
@@ -31,8 +33,10 @@ from benchmarks.learning.flat_models import DEVELOPMENT, HELD_OUT, LIBRARIES
 from benchmarks.learning.restarts import TIE_FRACTION
 from benchmarks.recording import record_part
 
-SEEDS = (0, 1, 2)  # The search, and the held-out models, have only the first.
+SEEDS = (0, 1, 2)  # The search, and one descent on the held-out models, have only the first.
+HELD_OUT_SEARCH_SEEDS = range(6)
 RESTARTS = 10
+VALUE_TOLERANCE = 1e-5  # SciPy's defaults leave about this relative error in the value.
 
 
 class Cut(BaseException):
@@ -54,7 +58,16 @@ def make_peer(xp, loss):
     return lambda start: minimize(lambda x: tuple(map(np.asarray, evaluate(x))), start, jac=True, method="L-BFGS-B")
 
 
-def race(model, xp, seed, is_search):
+def compare(value, peer_values):
+    """Return whether a value is lower than the restarts' lowest, equal to it within a tie, or higher."""
+    lowest = np.nanmin(peer_values)
+    tie = TIE_FRACTION * (np.nanmedian(peer_values) - lowest) + VALUE_TOLERANCE * abs(lowest)
+    if value < lowest - tie:
+        return "lower"
+    return "equal" if value <= lowest + tie else "higher"
+
+
+def race(model, xp, seed, is_search, has_control):
     """Return the outcome of one run beside the peer's."""
     plain_loss, draw = model(xp)
     random = np.random.default_rng(seed)
@@ -84,6 +97,9 @@ def race(model, xp, seed, is_search):
     allowance = 4 * len(start) ** 2 if xp is np else 1.5
     limit = peer_cost + 2 * allowance if is_search else 2 * peer_cost + allowance
     row = {"level": False, "cut": False, "peer's value": peer_value, "peer's cost": peer_cost, "limit": limit}
+    if has_control:
+        control_values = [peer(draw(random)).fun for _ in range(RESTARTS)]
+        row["control"] = compare(np.nanmin(control_values), peer_values)
 
     began = clock()
     deadline = began + 4 * limit
@@ -92,15 +108,13 @@ def race(model, xp, seed, is_search):
     try:
         ours = fl.minimize(loss, torch.tensor(start) if xp is torch else start, callback=callback, **options)
     except Cut:
-        return row | {"cut": True, "cost": clock() - began}
+        return row | {"cut": True, "outcome": "higher", "cost": clock() - began}
     cost, deadline = clock() - began, np.inf
 
-    if is_search:
-        bound = peer_value + TIE_FRACTION * (np.nanmedian(peer_values) - peer_value)
-    else:
-        bound = peer(np.asarray(ours.x)).fun
-    is_level = bool(ours.success and ours.value <= bound + 1e-5 * abs(bound) and cost <= limit)
-    return row | {"level": is_level, "value": float(ours.value), "cost": cost, "success": bool(ours.success)}
+    outcome = compare(ours.value, peer_values if is_search else [peer(np.asarray(ours.x)).fun])
+    is_level = bool(ours.success and outcome != "higher" and cost <= limit)
+    row |= {"level": is_level, "value": float(ours.value), "cost": cost, "success": bool(ours.success)}
+    return row | {"outcome": outcome}
 
 
 def summarize(runs):
@@ -112,23 +126,26 @@ def summarize(runs):
     }
 
 
-def format_search(run):
-    """Return a search's row for a reader. Its values are text, since a table rounds numbers to three digits."""
+def count_outcomes(runs):
+    """Return how often the search and the control ended lower and higher than the restarts."""
+    ours = Counter(run["outcome"] for run in runs)
+    control = Counter(run["control"] for run in runs)
     return {
-        "level": "yes" if run["level"] else "no",
-        "success": "yes" if run.get("success") else "no",
-        "value": "cut" if run["cut"] else f"{run['value']:.6g}",
-        "restarts": format(run["peer's value"], ".6g"),
-        "cost": run["cost"],
-        "cost of the restarts": run["peer's cost"],
-        "limit": run["limit"],
+        "lower": ours["lower"],
+        "higher": ours["higher"],
+        "control: lower": control["lower"],
+        "control: higher": control["higher"],
     }
 
 
 def list_groups(arguments):
     """Return the library, the models and the seeds of each row in the summary."""
     if arguments.held_out:
-        return {library: (library, models, SEEDS[:1]) for library, models in held_out_searches.MODELS.items()}
+        return {
+            f"{library} {model.__name__.replace('_', ' ')}": (library, [model], HELD_OUT_SEARCH_SEEDS)
+            for library, models in held_out_searches.MODELS.items()
+            for model in models
+        }
     if arguments.search:
         return {library: (library, DEVELOPMENT, SEEDS[:1]) for library in LIBRARIES}
     groups = {library: (library, DEVELOPMENT, SEEDS) for library in LIBRARIES}
@@ -165,19 +182,19 @@ def main():
         for model in models:
             if library in libraries and (not model_names or model.__name__ in model_names):
                 for seed in seeds:
-                    case = f"{library} {model.__name__}" + ("" if arguments.search else f" {seed}")
-                    cases[case] = race(model, LIBRARIES[library], seed, arguments.search)
+                    case = f"{library} {model.__name__} {seed}"
+                    cases[case] = race(model, LIBRARIES[library], seed, arguments.search, arguments.held_out)
                     runs.append(cases[case])
                     print(case, cases[case], flush=True)
         if runs:
-            summary[title] = summarize(runs)
+            summary[title] = summarize(runs) | (count_outcomes(runs) if arguments.held_out else {})
     for title, row in summary.items():
         print(f"{title}: {row}")
 
     if arguments.names:
         return
     if arguments.held_out:
-        record_part({"search, held out": {case.replace("_", " "): format_search(run) for case, run in cases.items()}})
+        record_part({"search, held out": summary, "runs: each held-out search": cases})
     elif arguments.search:
         record_part({"search": summary, "runs: each search": cases})
     else:
