@@ -38,7 +38,8 @@ def test_each_marker_follows_a_cell_and_has_its_text(outputs: ModuleType, texts:
 
 
 def test_the_stored_pictures_are_those_that_pages_show(outputs: ModuleType, texts: dict[Path, str]) -> None:
-    shown = [(page.parent / file).resolve() for page, text in texts.items() for file in outputs.PICTURE.findall(text)]
+    texts = texts | {outputs.README: outputs.README.read_text("utf-8")}
+    shown = {(page.parent / file).resolve() for page, text in texts.items() for file in outputs.PICTURE.findall(text)}
     assert sorted(shown) == sorted((DOCS / "_static" / "outputs").iterdir()), "run `make outputs`, or delete a file"
     assert [file.name for file in shown if file.stat().st_size > LARGEST_PICTURE] == []
 
