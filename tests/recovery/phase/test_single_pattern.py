@@ -92,6 +92,15 @@ def test_ambiguous_data_are_no_success():
     assert found.misfit < 0.1 and not found.success
 
 
+def test_a_product_of_a_row_and_a_column_succeeds_only_if_they_are_unique():
+    grid = np.linspace(-1, 1, 16)
+    found, error = retrieve(np.outer(np.exp(-8 * grid**2), np.exp(-5 * grid**2)))
+    assert error > 0.05 and not found.success
+
+    found, error = retrieve(np.outer(abs(grid) < 0.5, abs(grid) < 0.8) * 1.0)
+    assert error < 1e-2 and found.success
+
+
 @pytest.mark.extended
 @pytest.mark.slow
 def test_a_wrong_picture_from_descent_is_no_success():

@@ -75,6 +75,12 @@ _SUSPICIOUS_RATIO = 0.75  # takes the place of the refuting ratio where no agree
 # A signal with more of its energy in the missing pixels changes the data so little that starts may agree in its error.
 _MAX_HIDDEN_FRACTION = 0.99
 
+# Near an ambiguous signal the misfit grows with the square of the distance, so an exact fit is only this accurate.
+_MIN_FACTOR_TOLERANCE = math.sqrt(_EXACT_MISFIT)
+
+# A root counts as on the unit circle if its powers change by less than a factor e^0.5 along the vector.
+_MAX_ROOT_DECAY = 0.5
+
 
 class _Search(NamedTuple):
     """The padded iterates of HIO, and the best signal of each start with its relative misfit, the best start first."""
@@ -279,7 +285,28 @@ def _find_objection(answer: _Answer, recording: Recording, op: OversampledFourie
     gain = _NOISE_GAIN / math.sqrt(1 - hidden_fraction)
     if gain * answer.misfit > noise:
         return f"the signal's error may be {gain:.2g} times the misfit {answer.misfit:.2g}, above noise={noise:g}"
+    factor_tolerance = np.clip(gain * answer.misfit, _MIN_FACTOR_TOLERANCE, _MAX_DISTANCE)
+    if _has_ambiguous_factor(answer.signal[0].squeeze(), factor_tolerance):
+        return "the signal is a product with a one-dimensional factor, so other signals fit the data as well"
     return ""
+
+
+def _has_ambiguous_factor(signal: np.ndarray, tolerance: float) -> bool:
+    """Whether a signal is an outer product, within a relative tolerance, with a vector that its spectrum does not fix.
+
+    Reflecting a root of the vector's polynomial in the unit circle keeps the magnitudes. So only a vector with all
+    roots on that circle, such as a slit, is unique.
+    """
+    for axis, length in enumerate(signal.shape):
+        unfolding = np.moveaxis(signal, axis, 0).reshape(length, -1)
+        vectors, singular_values, _ = np.linalg.svd(unfolding, full_matrices=False)
+        if np.linalg.norm(singular_values[1:]) > tolerance * singular_values[0]:
+            continue
+        support = np.flatnonzero(np.abs(vectors[:, 0]) > tolerance * np.abs(vectors[:, 0]).max())
+        roots = np.roots(vectors[support[0] : support[-1] + 1, 0])
+        if np.any(len(roots) * np.abs(np.log(np.abs(roots))) > _MAX_ROOT_DECAY):
+            return True
+    return False
 
 
 def _is_nonnegative(signal: Signals) -> bool:
