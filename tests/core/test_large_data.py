@@ -13,7 +13,7 @@ from fallline import distributed as fd
 from fallline.core.checkpoints import run_identity
 from fallline.core.objectives import _row_blocks
 from fallline.core.running import execution, pacing, progress
-from fallline.core.tracing._convolutions import with_fast_convolutions
+from fallline.core.tracing._cpu_rewrites import optimized_for_cpu
 from fallline.federated.clients import Clients, select_pooled_rows
 
 # blocks of 1,024 rows, of which the last overlaps
@@ -222,7 +222,7 @@ def test_transposed_convolutions_give_the_same_gradient(groups):
 
     gradient = jax.grad(loss, (0, 1))
     for found, known in zip(
-        jax.jit(with_fast_convolutions(gradient))(images, kernel), gradient(images, kernel), strict=True
+        jax.jit(optimized_for_cpu(gradient))(images, kernel), gradient(images, kernel), strict=True
     ):
         np.testing.assert_allclose(found, known, atol=1e-4)
 

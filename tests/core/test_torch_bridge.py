@@ -13,7 +13,7 @@ from devices.models import nn, torch
 from fallline.core.models import torch_model
 from fallline.core.models._torch_bridge import Bridge
 from fallline.core.models.entry import bridge_for, to_jax
-from fallline.core.tracing._convolutions import with_fast_convolutions
+from fallline.core.tracing._cpu_rewrites import optimized_for_cpu
 
 pytestmark = pytest.mark.slow
 F = nn.functional
@@ -112,7 +112,7 @@ def test_a_cotangent_that_depends_on_the_values_still_shares_their_forward_pass(
     function, passes = count_passes(lambda layer, rows: layer(rows))
     model = to_jax(identity())
     bridged = bridge_for(model, function, "loss")
-    evaluate = jax.jit(with_fast_convolutions(jax.value_and_grad(lambda model: jnp.sum(bridged(model, X) ** 2))))
+    evaluate = jax.jit(optimized_for_cpu(jax.value_and_grad(lambda model: jnp.sum(bridged(model, X) ** 2))))
     evaluate(model)
     passes.clear()
     value, gradient = jax.device_get(evaluate(model))
@@ -123,7 +123,7 @@ def test_a_cotangent_that_depends_on_the_values_still_shares_their_forward_pass(
 def test_a_merged_pass_can_be_differentiated_again():
     model = to_jax(identity())
     bridged = bridge_for(model, lambda layer, rows: layer(rows).square().sum(1), "loss")
-    evaluate = with_fast_convolutions(jax.value_and_grad(lambda model: jnp.sum(bridged(model, X))))
+    evaluate = optimized_for_cpu(jax.value_and_grad(lambda model: jnp.sum(bridged(model, X))))
     _, (slope, product) = jax.jit(lambda model: jax.jvp(evaluate, (model,), (model,)))(model)
     assert slope == pytest.approx(2 * np.sum(X**2))
     np.testing.assert_allclose(product.parameters["weight"], 2 * X.T @ X, rtol=1e-6)

@@ -23,7 +23,7 @@ from fallline.core.models._torch_call import recognize_torch_call
 from fallline.core.models._torch_private import list_function_modes
 from fallline.core.models.entry import bridge_for, from_jax, takes_modules, to_jax
 from fallline.core.models.torch_model import TorchModel
-from fallline.core.models.torch_state import read_random_state
+from fallline.core.models.torch_random import read_random_state
 from fallline.core.objectives._wide_integers import WordSplitter
 from fallline.core.objectives.stream import convert_batch
 from fallline.core.running._job import acting_together

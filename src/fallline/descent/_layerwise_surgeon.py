@@ -23,7 +23,8 @@ from ..core.errors import InputError
 from ..core.models._torch_gradients import compute_gradients
 from ..core.models.tensors import import_torch, is_tensor, without_tensors
 from ..core.models.torch_model import trainable_parameters
-from ..core.models.torch_state import preserving_module, preserving_random_state
+from ..core.models.torch_random import preserving_random_state
+from ..core.models.torch_state import preserving_module
 from ..parts._heap import trim_heap
 
 # PyTorch is optional, so its types cannot be named.

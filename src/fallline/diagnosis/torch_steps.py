@@ -15,7 +15,7 @@ from ..core.models._torch_private import get_hook_tables
 from ..core.models.model import Vector
 from ..core.models.tensors import import_torch
 from ..core.models.torch_model import TorchModel
-from ..core.models.torch_state import preserving_random_state
+from ..core.models.torch_random import preserving_random_state
 from ._torch_optimizer import NEGLIGIBLE_RATE_FRACTION, get_peak_rate, list_optimized_parameters, unwrap_optimizer
 from .optimizer_response import Response
 from .steps import Run

@@ -73,7 +73,7 @@ from ..core.errors import (
 )
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls, counts_as_int32
-from ..core.tracing._convolutions import with_fast_convolutions
+from ..core.tracing._cpu_rewrites import optimized_for_cpu
 from ..parts._paper import check_paper
 from ..parts.tuning.tuned import Default, TunedState, are_defaults
 from ._measured_round import tune_network_step_size
@@ -226,7 +226,7 @@ class CO2(Method):
         return self.apply(computed, mean)
 
     @eqx.filter_jit
-    @with_fast_convolutions
+    @optimized_for_cpu
     def compute(self, problem: Sharded, state: CO2State, key: Array | None) -> CO2State:
         """Let every worker take the local steps of a round, without any communication.
 
@@ -386,7 +386,7 @@ class CompressedCO2(CO2):
         )
 
     @eqx.filter_jit
-    @with_fast_convolutions
+    @optimized_for_cpu
     def compute(self, problem: Sharded, state: _CodecState, key: Array | None) -> _CodecState:  # type: ignore[override]
         """Let every worker take the local steps of a round and encode its next message.
 

@@ -33,7 +33,7 @@ from ..core.errors import InputError
 from ..core.objectives import model_state
 from ..core.objectives._row_blocks import row_count
 from ..core.results.calls import Calls
-from ..core.tracing._convolutions import with_fast_convolutions
+from ..core.tracing._cpu_rewrites import optimized_for_cpu
 from ..core.tracing.layer_inputs import Layer, layer_inputs
 from ..distributed._measured_round import MeasuredRound
 from ..distributed._numerics.example_gradients import (
@@ -599,7 +599,7 @@ def _cap_by_curvature(setup: ConditionedSetup, sample: Sample, step_size: float)
 
 
 @jit_run_once
-@with_fast_convolutions
+@optimized_for_cpu
 def _largest_curvature(problem: Clients, x: PyTree, batches: Batch) -> Float[Array, ""]:
     """Estimate the largest curvature among the clients from below. Estimates that are not finite do not count."""
     start = jnp.sin(jnp.arange(1, trees.flat_size(x) + 1, dtype=trees.real_dtype(x)) ** 1.5)  # irregular, without a key

@@ -14,7 +14,8 @@ from jaxtyping import Array, PyTree
 from ..core.arrays import inputs
 from ..core.errors import InputError, summarize_error
 from ..core.models.tensors import as_tensor, import_torch, is_tensor, map_arrays
-from ..core.models.torch_state import preserving_module, preserving_random_state
+from ..core.models.torch_random import preserving_random_state
+from ..core.models.torch_state import preserving_module
 from ..core.models.torch_translation import track_running_layer
 from ..core.tracing.marks import Operation, follow
 from ..parts.dense import as_network

@@ -29,7 +29,7 @@ from ..core.results.status import Ending, Status
 from ..core.running._host_loop import run_host_loop
 from ..core.running._job import accepts_run_options, current_stop_reason, is_stop_requested
 from ..core.running.options import WatchOptions, check_options
-from ..core.tracing._convolutions import with_fast_convolutions
+from ..core.tracing._cpu_rewrites import optimized_for_cpu
 from ..parts.column_causes import Causes, causes_in, has_correlated_columns
 from ..parts.endings import ended
 from ..parts.prox import Ball
@@ -428,7 +428,7 @@ def _play_in_chunks(
     return state, points, losses
 
 
-@with_fast_convolutions
+@optimized_for_cpu
 def _play_chunk(play_round: Partial, data: PyTree, state: PyTree, indices: Array) -> tuple[PyTree, PyTree]:
     """Play the rounds with these indices. Those beyond the end of the stream leave the state as it is."""
     length = len(jax.tree.leaves(data)[0])

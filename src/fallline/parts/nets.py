@@ -23,7 +23,7 @@ def convolve(
     """Convolve a grid with a kernel of odd size, channels last. The grid keeps its size.
 
     `mode` is that of `jnp.pad`, by default zeros. A compiled loop that takes derivatives of this function belongs under
-    `with_fast_convolutions`, as the library's loops are.
+    `optimized_for_cpu`, as the library's loops are.
     """
     *kernel_shape, in_channels, _ = weights.shape
     padding = [(width // 2, width // 2) for width in kernel_shape]

@@ -15,7 +15,7 @@ from ..core.errors import InputError, warn_user
 from ..core.models._torch_blocks import RowBlocks, read_rows
 from ..core.models._torch_point import find_first_parameter
 from ..core.models.tensors import Tensor, is_tensor, move_batch
-from ..core.models.torch_state import list_generators, preserving_random_state
+from ..core.models.torch_random import list_generators, preserving_random_state
 from ..core.objectives._epochs import shuffle_positions
 from ..core.objectives._passes import sum_bit_patterns
 from ..core.objectives._table_loss import read_exact_data

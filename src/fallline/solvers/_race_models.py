@@ -17,7 +17,7 @@ from ..core.models._torch_dropout import without_dropout
 from ..core.models._torch_point import TorchPoint, export_point
 from ..core.models.tensors import Module, Tensor, as_array, import_torch, is_tensor, is_torch_module
 from ..core.models.torch_model import call_user_function
-from ..core.models.torch_state import preserving_random_state
+from ..core.models.torch_random import preserving_random_state
 from ..core.objectives._epochs import visiting_epochs
 from ..core.objectives._passes import count_rows
 from ..core.objectives.model_state import has_running_statistics

@@ -21,7 +21,7 @@ from ..core.algorithms import optimizer as optax_solvers
 from ..core.algorithms.solver import Solver, State
 from ..core.errors import InputError, join_first_names, summarize_error
 from ..core.models.tensors import Tensor, import_torch
-from ..core.models.torch_state import preserving_random_state
+from ..core.models.torch_random import preserving_random_state
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..core.results.solution import Solution

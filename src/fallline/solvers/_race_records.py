@@ -14,7 +14,8 @@ from jaxtyping import PyTree
 from numpy.typing import ArrayLike
 
 from ..core.models.tensors import is_torch_module, without_tensors
-from ..core.models.torch_state import preserving_module, preserving_random_state
+from ..core.models.torch_random import preserving_random_state
+from ..core.models.torch_state import preserving_module
 from ..core.results.calls import Calls
 from ..core.results.solution import Solution
 from ..core.results.status import NO_STOPPING_RULE, Ending

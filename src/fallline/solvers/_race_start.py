@@ -16,7 +16,7 @@ from ..core.models._torch_point import find_first_parameter
 from ..core.models._torch_recognition import computes_in_pytorch
 from ..core.models._torch_row_mean import is_mean_of_rows
 from ..core.models.tensors import is_tensor, is_torch_module
-from ..core.models.torch_state import preserving_random_state
+from ..core.models.torch_random import preserving_random_state
 from ..core.objectives._sparse_arguments import with_sparse_tensors
 from ..core.objectives.problem import FiniteSum, Objective, Problem, refuse_group
 from ..core.objectives.stream import Stream

@@ -26,7 +26,7 @@ from ...core.objectives.losses import LOSSES
 from ...core.objectives.problem import EmpiricalRisk, Problem
 from ...core.objectives.residuals import Residuals
 from ...core.running.hosts import gather_full_array, is_sharded
-from ...core.tracing._convolutions import with_fast_convolutions
+from ...core.tracing._cpu_rewrites import optimized_for_cpu
 from ...core.tracing.pointwise import has_same_arithmetic
 from ...core.tracing.program import StaticPart
 from ..rounding import SUM_ERROR_IN_EPSILONS
@@ -333,7 +333,7 @@ def _compute_losses(problem: Problem, rows: PyTree, x: PyTree) -> Float[Array, "
     if batch_size in (None, row_count(rows)):
         return problem.losses(x, rows)
     batches = jax.tree.map(lambda array: array.reshape(-1, batch_size, *array.shape[1:]), rows)
-    return with_fast_convolutions(jax.lax.map)(lambda batch: problem.losses(x, batch), batches).ravel()
+    return optimized_for_cpu(jax.lax.map)(lambda batch: problem.losses(x, batch), batches).ravel()
 
 
 def _has_same_arithmetic(part: Problem, whole: Problem) -> bool:

@@ -26,7 +26,8 @@ from ._torch_ties import find_ties
 from ._torch_vmap import agree, evaluate_by_vmap, inner_product, replacing_parameters
 from .tensors import Module, Tensor, as_array, import_torch, promote_to_float32
 from .torch_model import TorchModel
-from .torch_state import read_random_state, without_fused_kernels
+from .torch_random import read_random_state
+from .torch_state import without_fused_kernels
 
 _MAX_MEMBERS_IN_TURN = 8  # The set-up of `torch.vmap` takes as long as so many small passes.
 _PROBED_MEMBERS = 2  # along each axis of a batch

@@ -26,7 +26,8 @@ from ._torch_sampled import HasLevels, compute_first_losses
 from .tensors import Module, Tensor, import_torch, is_tensor, is_torch_module, map_arrays
 from .torch_model import TorchModel, call_user_function, trainable_parameters
 from .torch_problem import TorchProblem
-from .torch_state import preserving_module, preserving_random_state
+from .torch_random import preserving_random_state
+from .torch_state import preserving_module
 
 __all__ = ["TorchCall", "recognize_torch_call"]
 

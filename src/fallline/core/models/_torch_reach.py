@@ -22,7 +22,8 @@ from ._torch_private import is_view_of_parameter, list_gradient_hooks
 from ._torch_ties import tie_copies
 from .tensors import Module, Tensor, as_array, import_torch, is_tensor, is_torch_module
 from .torch_model import TorchModel
-from .torch_state import copying_inference_tensors, preserving_module, preserving_random_state
+from .torch_random import preserving_random_state
+from .torch_state import copying_inference_tensors, preserving_module
 
 _MAX_NAMES_SHOWN = 3  # in a message
 _MAX_REMAINDER = 1e-4  # relative, of two gradients that cancel but for rounding errors

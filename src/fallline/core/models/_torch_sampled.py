@@ -33,7 +33,8 @@ from ._torch_point import (
 from ._torch_private import count_writes, is_batch_norm
 from .tensors import Tensor, import_torch, is_tensor, move_batch
 from .torch_model import TorchModel, call_user_function
-from .torch_state import list_generators, locking_module, preserving_random_state
+from .torch_random import list_generators, preserving_random_state
+from .torch_state import locking_module
 
 _STATISTICS_BATCHES = 50  # The mean of so many batches is more precise than PyTorch's moving average, of about 20.
 

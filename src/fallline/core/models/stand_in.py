@@ -25,7 +25,8 @@ from ._torch_products import intercept_torch_calls
 from ._torch_reach import choose_working_point
 from .tensors import Module, Tensor, as_array, as_tensor, import_torch, is_tensor, move_batch
 from .torch_model import call_user_function, trainable_parameters
-from .torch_state import locking_module, read_random_state, read_torch_random_state
+from .torch_random import read_random_state, read_torch_random_state
+from .torch_state import locking_module
 from .torch_translation import TranslatedModule, call_on_example
 
 __all__ = ["Bridged", "Form", "StandIn"]

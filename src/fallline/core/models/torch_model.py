@@ -25,14 +25,8 @@ from ._torch_gradients import find_backward_dtypes, find_leaves, has_node, searc
 from ._torch_ties import Ties
 from .model import Layer, Model, Vector
 from .tensors import Module, Tensor, arrays_by_path, as_tensor, import_torch, is_tensor, is_torch_module, map_arrays
-from .torch_state import (
-    copying_inference_tensors,
-    list_generators,
-    preserving_module,
-    preserving_random_state,
-    read_torch_random_state,
-    without_fused_kernels,
-)
+from .torch_random import list_generators, preserving_random_state, read_torch_random_state
+from .torch_state import copying_inference_tensors, preserving_module, without_fused_kernels
 
 __all__ = ["TorchModel", "assign_parameters", "copy_with_parameters", "trainable_parameters"]
 

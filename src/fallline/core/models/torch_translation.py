@@ -23,7 +23,8 @@ from ..errors import InputError, summarize_error
 from ._torch_flow import FollowedTensors, find_escape
 from ._torch_products import intercept_torch_calls
 from .tensors import Module, Tensor, as_array, as_tensor, first_tensor, import_torch, is_tensor
-from .torch_state import preserving_module, preserving_random_state
+from .torch_random import preserving_random_state
+from .torch_state import preserving_module
 
 __all__ = ["TranslatedModule", "track_running_layer", "translate_loss"]
 

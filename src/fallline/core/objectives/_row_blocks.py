@@ -19,7 +19,7 @@ from jaxtyping import Array, Float, Int, PyTree
 
 from ..arrays import trees
 from ..errors import InputError
-from ..tracing._convolutions import with_fast_convolutions
+from ..tracing._cpu_rewrites import optimized_for_cpu
 from ._host_rows import HostRows
 
 __all__ = [
@@ -147,7 +147,7 @@ def losses_in_blocks(compute_losses: Callable[[PyTree], Array], data: PyTree, bl
     evaluate_block = jax.checkpoint(lambda indices: compute_losses(_take_rows(data, indices)), prevent_cse=False)
 
     # This is `jax.lax.map`, with a layout of convolutions that is faster on a CPU.
-    map_over_blocks = with_fast_convolutions(jax.lax.map)
+    map_over_blocks = optimized_for_cpu(jax.lax.map)
     block_indices = _shuffle_into_blocks(num_rows, block_rows)  # The shape is (blocks, block_rows).
     shuffled_losses = map_over_blocks(evaluate_block, block_indices)
     if shuffled_losses.ndim == 1:
@@ -175,7 +175,7 @@ def _find_shuffled_positions(num_rows: int, block_rows: int) -> Int[Array, " row
     return padded_positions[:num_rows]
 
 
-@with_fast_convolutions
+@optimized_for_cpu
 def gradient_in_blocks(
     compute_losses: Callable[[PyTree, PyTree], Array], x: PyTree, data: PyTree, block_rows: int
 ) -> tuple[Float[Array, ""], PyTree]:

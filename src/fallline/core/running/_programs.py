@@ -19,7 +19,7 @@ from ..compilation._bounded_jit import BoundedCacheJit
 from ..compilation.compiling import AdaptiveEffortJit, MatmulHeavyJit, QuickCompileJit
 from ..results.calls import Calls, counts_as_int32, true_counts_as_floats
 from ..results.status import Ending
-from ..tracing._convolutions import with_fast_convolutions
+from ..tracing._cpu_rewrites import optimized_for_cpu
 from ..tracing.program import StaticPart
 from .chunk import (
     MAX_UNCHANGED_CHECKS,
@@ -52,7 +52,7 @@ __all__ = [
 
 
 @functools.partial(BoundedCacheJit, static=("static", "plan", "steps", "rows"))
-@with_fast_convolutions
+@optimized_for_cpu
 def compiled_run(
     leaves: list[PyTree], x: PyTree, *, static: StaticPart, plan: Plan, steps: int, rows: int
 ) -> tuple[RunOutcome, Array, Array]:
@@ -115,7 +115,7 @@ def _abstract_array(a: jax.ShapeDtypeStruct) -> jax.ShapeDtypeStruct:
     return jax.ShapeDtypeStruct(a.shape, a.dtype, sharding=a.sharding if is_explicit else None)
 
 
-@with_fast_convolutions
+@optimized_for_cpu
 def _init_carry_from_leaves(
     leaves: list[PyTree], x: PyTree, *, static: StaticPart, plan: Plan, capacity: int
 ) -> tuple[Carry, Array]:
@@ -127,7 +127,7 @@ def _init_carry_from_leaves(
 compiled_init_carry = AdaptiveEffortJit(_init_carry_from_leaves, ("static", "plan", "capacity"), runs_once=True)
 
 
-@with_fast_convolutions
+@optimized_for_cpu
 def _run_chunk_from_leaves(
     carry: Carry,
     leaves: list[PyTree],
@@ -170,7 +170,7 @@ def compiled_check_pause(leaves: list[PyTree], state: State, step: Array, *, sta
 
 
 @functools.partial(BoundedCacheJit, static=("static",))
-@with_fast_convolutions
+@optimized_for_cpu
 def compiled_confirm_convergence(
     leaves: list[PyTree], carry: Carry, seconds: Array, *, static: StaticPart
 ) -> tuple[Array, Calls]:
@@ -204,7 +204,7 @@ def compiled_confirm_convergence(
 
 
 @functools.partial(AdaptiveEffortJit, static=("static",), runs_once=True)
-@with_fast_convolutions
+@optimized_for_cpu
 def compiled_final_metrics(
     leaves: list[PyTree], state: PyTree, *, static: StaticPart
 ) -> tuple[dict[str, Array], PyTree, Calls]:
@@ -213,7 +213,7 @@ def compiled_final_metrics(
 
 
 @functools.partial(AdaptiveEffortJit, static=("static",), runs_once=True)
-@with_fast_convolutions
+@optimized_for_cpu
 def compiled_subsample_metrics(
     leaves: list[PyTree], state: PyTree, *, static: StaticPart
 ) -> tuple[dict[str, Array], None, Calls]:

@@ -41,7 +41,7 @@ from ..results.records import format_table
 from ..results.result import warn_if_diverged
 from ..results.solution import Solution
 from ..results.status import Ending, Status
-from ..tracing._convolutions import with_fast_convolutions
+from ..tracing._cpu_rewrites import optimized_for_cpu
 from ..tracing.program import StaticPart
 from . import pacing
 from ._host_loop import HostLoop, ProgressView
@@ -347,7 +347,7 @@ def _stack(argument: str, items: list[PyTree], repeats: int) -> PyTree:
 
 
 @functools.partial(BoundedCacheJit, static=("static", "plan"))
-@with_fast_convolutions
+@optimized_for_cpu
 def _init_all_runs(leaves: list[PyTree], xs: PyTree, *, static: StaticPart, plan: Plan) -> tuple[Carry, Array]:
     """Initialize all runs at their points `xs`, and return their stacked carries and first records."""
     problem, solver, settings = static.join(leaves)
@@ -359,7 +359,7 @@ def _init_all_runs(leaves: list[PyTree], xs: PyTree, *, static: StaticPart, plan
 
 
 @functools.partial(BoundedCacheJit, static=("static", "plan"), donate=("carry", "table"))
-@with_fast_convolutions
+@optimized_for_cpu
 def _advance_all_runs(
     carry: Carry,
     table: Array,
@@ -432,7 +432,7 @@ def _select_by_run(mask: Array, a: Array, b: Array) -> Array:
 
 
 @functools.partial(BoundedCacheJit, static=("static",))
-@with_fast_convolutions
+@optimized_for_cpu
 def _finalize_all_runs(leaves: list[PyTree], carry: Carry, *, static: StaticPart) -> RunOutcome:
     """Evaluate the final point of each run, or its last finite one."""
     problem = static.join(leaves)[0]

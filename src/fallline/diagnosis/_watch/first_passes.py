@@ -13,7 +13,8 @@ import numpy as np
 from ...core.models._torch_devices import AutocastState, using_autocast
 from ...core.models._torch_private import is_compiled_module, list_function_modes, set_function_modes
 from ...core.models.tensors import arrays_by_path, as_array, import_torch, is_tensor, map_arrays
-from ...core.models.torch_state import preserving_module, preserving_random_state
+from ...core.models.torch_random import preserving_random_state
+from ...core.models.torch_state import preserving_module
 from .._collectives import without_collectives
 from .._inspection import finite_checks, graph, torch_checks
 from .._inspection.flow_checks import ModelRerunner, check_prediction_dependence, find_random_evaluation

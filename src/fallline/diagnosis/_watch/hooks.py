@@ -18,7 +18,7 @@ from types import FrameType, ModuleType
 from typing import TYPE_CHECKING, SupportsFloat, cast
 
 from ...core.models.tensors import import_torch
-from ...core.models.torch_state import is_in_library_call
+from ...core.models.torch_random import is_in_library_call
 from .._inspection.graph import is_user_file
 from .._inspection.torch_trace import is_inside_torch_transform, iterate_tensors
 from .loop import LoopWatcher

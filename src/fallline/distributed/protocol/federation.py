@@ -35,7 +35,7 @@ from ...core.compilation.compiling import jit_run_once
 from ...core.errors import InputError
 from ...core.objectives.problem import Problem
 from ...core.results.calls import Calls, counts_as_int32
-from ...core.tracing._convolutions import with_fast_convolutions
+from ...core.tracing._cpu_rewrites import optimized_for_cpu
 from ...parts._number_types import Count, Scalar
 from ..cluster.sharded import Sharded
 from .client import Client
@@ -574,7 +574,7 @@ class Federation(Method):
 
 
 @jit_run_once
-@with_fast_convolutions
+@optimized_for_cpu
 def _finish(method: Federation, problem: Sharded, state: FederationState, key: Array) -> tuple[FederationState, PyTree]:
     """Run the method's `finish`. Return the state, without a copy of the clients' memories, and the personal models."""
     final_state = method.run_phase("finish", problem, state, key)

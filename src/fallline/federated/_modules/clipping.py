@@ -16,7 +16,7 @@ from ...core._warning_filters import recorded_warnings
 from ...core.errors import InputError
 from ...core.models._torch_gradients import needs_loss_scale, search_loss_scale
 from ...core.models.tensors import Tensor, import_torch
-from ...core.models.torch_state import preserving_random_state
+from ...core.models.torch_random import preserving_random_state
 from ...distributed.privacy import MIN_OUTWARD_DISTANCE
 
 Tensors: TypeAlias = dict[str, Tensor]  # by the name of a parameter

@@ -16,7 +16,7 @@ from ...core.arrays._columns import reorder_frame_columns
 from ...core.arrays.inputs import as_unrounded_arrays
 from ...core.errors import InputError
 from ...core.models.tensors import arrays_by_path, import_torch, is_tensor, map_arrays
-from ...core.models.torch_state import preserving_random_state
+from ...core.models.torch_random import preserving_random_state
 from ...core.objectives.batch_reader import BatchReader
 from .._training.streams import count_items
 from ..clients import count_examples, take_rows

@@ -28,7 +28,8 @@ from ...core.models.tensors import (
     promote_to_float32,
 )
 from ...core.models.torch_model import trainable_parameters
-from ...core.models.torch_state import locking_module, preserving_module, preserving_random_state, seed_host_generators
+from ...core.models.torch_random import preserving_random_state, seed_host_generators
+from ...core.models.torch_state import locking_module, preserving_module
 from ...core.tracing.fingerprint import fingerprint
 from .buffers import CarriedBuffers
 

@@ -17,7 +17,7 @@ from ...core.algorithms.solver import Solver
 from ...core.arrays import trees
 from ...core.compilation.compiling import jit_run_once
 from ...core.errors import warn_user
-from ...core.tracing._convolutions import with_fast_convolutions
+from ...core.tracing._cpu_rewrites import optimized_for_cpu
 from ...distributed.protocol.method import Method
 from ...parts.column_causes import Causes
 from ..clients import Clients
@@ -53,7 +53,7 @@ _OVERFITTING_CONFIDENCE = 0.975  # of a paired t-test over the clients: two stan
 
 
 @jit_run_once
-@with_fast_convolutions
+@optimized_for_cpu
 def _training_loss(problem: Clients, z: PyTree, is_personal: bool) -> Float[Array, ""]:
     """Compute the weighted mean of the clients' losses, for one model or for their stacked personal ones."""
     if not is_personal:

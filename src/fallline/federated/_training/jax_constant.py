@@ -14,7 +14,7 @@ from jaxtyping import Array, PyTree
 from ...core.arrays import trees
 from ...core.compilation.compiling import jit_adaptive_effort
 from ...core.objectives.model_state import Statistics
-from ...core.tracing._convolutions import with_fast_convolutions
+from ...core.tracing._cpu_rewrites import optimized_for_cpu
 from ...distributed.cluster.sharded import Batch
 from .._modules.loss import LARGE_MODEL_PARAMETERS
 from ..clients import Clients, take_rows
@@ -130,7 +130,7 @@ def _draw_constant_batch(pooled: Batch, model: ConstantModel) -> Batch:
 
 
 @jit_adaptive_effort
-@with_fast_convolutions
+@optimized_for_cpu
 def _differentiate(problem: Clients, z: PyTree, batch: Batch) -> tuple[tuple[Array, Array], PyTree]:
     """Return the mean loss with the rows' losses, and its gradient."""
 

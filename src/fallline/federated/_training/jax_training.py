@@ -27,7 +27,7 @@ from ...core.running import loop
 from ...core.running._job import using_point_transform
 from ...core.running._metric_log import MetricLog
 from ...core.running.options import LoopOptions
-from ...core.tracing._convolutions import with_fast_convolutions
+from ...core.tracing._cpu_rewrites import optimized_for_cpu
 from ...distributed._lasso.node_problems import LinearLoss
 from ...distributed.diff2 import explain_unfinished_descent
 from ...distributed.network_lasso import NetworkLasso
@@ -427,7 +427,7 @@ def _compute_final_losses(problem: Clients, models: _Models) -> np.ndarray:
 
 
 @jit_run_once
-@with_fast_convolutions
+@optimized_for_cpu
 def _compute_losses(
     problem: Clients, start: tuple[PyTree, Statistics | None] | None, models: _Models
 ) -> Float[Array, "2 clients"]:

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeAlias
 from ...core._warning_filters import recorded_warnings
 from ...core.models._hugging_face_private import BACKBONE_INDICES
 from ...core.models.tensors import import_torch, is_torch_module
-from ...core.models.torch_state import preserving_random_state
+from ...core.models.torch_random import preserving_random_state
 from .network import Model
 from .unit_groups import UnitGroup
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from ...core.models.tensors import import_torch
-from ...core.models.torch_state import preserving_random_state
+from ...core.models.torch_random import preserving_random_state
 from .network import Model
 from .torch_runner import BatchRunner
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from ...core.errors import InputError, summarize_error
 from ...core.models._torch_products import intercept_torch_calls
 from ...core.models.tensors import arrays_by_path, as_tensor, import_torch, is_tensor, map_arrays
-from ...core.models.torch_state import preserving_random_state
+from ...core.models.torch_random import preserving_random_state
 from .batches import batch_to_call_arguments
 from .network import Batch, Layer, Model, ModelOutput, OutputRole, OutputsByName, Tensor, promote_to_float32
 from .outputs import convert_probabilities, infer_role_from_name, infer_roles_from_data, select_task_outputs

@@ -16,7 +16,7 @@ from ...core.models._hugging_face_private import forget_adapters, is_offloaded
 from ...core.models._torch_copy import copy_module
 from ...core.models._torch_private import get_uncompiled_module, has_packed_weights
 from ...core.models.tensors import import_torch
-from ...core.models.torch_state import preserving_random_state
+from ...core.models.torch_random import preserving_random_state
 from .blocks import path_after_deletion
 from .network import Model, Tensor
 from .result import PrunedModel

@@ -17,7 +17,7 @@ from ...core.models._torch_bridge import Bridge
 from ...core.models._torch_gradients import compute_gradients, needs_loss_scale
 from ...core.models.tensors import import_torch
 from ...core.models.torch_model import TorchModel
-from ...core.models.torch_state import preserving_random_state
+from ...core.models.torch_random import preserving_random_state
 from ...core.objectives.host_calls import reraising_callback_errors
 
 if TYPE_CHECKING:

@@ -28,7 +28,8 @@ from ...core.compilation.compiling import jit_adaptive_effort, jit_run_once
 from ...core.errors import InputError, check_choice, check_count, check_flag, summarize_error
 from ...core.models import is_torch_module, without_tensors
 from ...core.models.tensors import as_tensor, first_tensor
-from ...core.models.torch_state import preserving_module, preserving_random_state
+from ...core.models.torch_random import preserving_random_state
+from ...core.models.torch_state import preserving_module
 from ...core.results._outcome import Outcome
 from ...core.running.setup import as_random_key
 from ...parts.attack import box_of, worst_inputs

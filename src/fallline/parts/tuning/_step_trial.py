@@ -20,7 +20,7 @@ from ...core.algorithms.solver import Solver
 from ...core.arrays import trees
 from ...core.compilation.compiling import jit_adaptive_effort
 from ...core.objectives._row_blocks import row_count
-from ...core.tracing._convolutions import with_fast_convolutions
+from ...core.tracing._cpu_rewrites import optimized_for_cpu
 from .tuned import Tuning
 
 __all__ = ["MIN_WIDE_NETWORK_PARAMETERS", "StepSizeTrial", "StepTuning", "find_stable_step_size", "step_size_by_trial"]
@@ -170,7 +170,7 @@ class _TrialLosses(NamedTuple):
 
 
 @jit_adaptive_effort
-@with_fast_convolutions
+@optimized_for_cpu
 def _run_sgd(
     problem: HasLosses,
     x: PyTree,

@@ -74,7 +74,7 @@ from ...core.running import loop
 from ...core.running._job import accepts_run_options, current_stop_reason
 from ...core.running.options import WatchOptions, check_options
 from ...core.running.setup import as_random_key
-from ...core.tracing._convolutions import with_fast_convolutions
+from ...core.tracing._cpu_rewrites import optimized_for_cpu
 from ...parts._final_steps import FINAL_FRACTION, take_final_steps
 from ...parts._ignored import differs_from_default, warn_of_ignored_options
 from ...parts._paper import check_paper
@@ -265,7 +265,7 @@ class LearnedProximal(eqx.Module, Result):
 
 
 @jit_adaptive_effort
-@with_fast_convolutions
+@optimized_for_cpu
 def _denoise_stack(potential: Potential, stack: Array) -> Array:
     """Denoise each signal of a stack, by taking the gradient of the potential there."""
     return jax.vmap(jax.grad(potential))(stack)

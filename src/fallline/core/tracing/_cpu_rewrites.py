@@ -1,4 +1,4 @@
-"""Keep convolutions inside compiled loops on the fast path of XLA's CPU backend.
+"""Rewrite a program for XLA's CPU backend: make its convolutions channels-last, and merge its passes in PyTorch.
 
 That backend calls its optimized kernels only for channels-last convolutions. It transposes other ones to this layout,
 but not in the body of a loop or a branch, where it emits nested scalar loops instead. The gradient of every
@@ -21,14 +21,14 @@ from jax import lax
 from ._merged_passes import merge_passes
 from ._traversal import Atom, array_type
 
-__all__ = ["with_fast_convolutions"]
+__all__ = ["optimized_for_cpu"]
 
 _Arguments = ParamSpec("_Arguments")
 _Result = TypeVar("_Result")
 
 
-def with_fast_convolutions(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
-    """Decorate a JAX function that returns arrays, so that on a CPU all its convolutions are channels-last.
+def optimized_for_cpu(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
+    """Decorate a JAX function that returns arrays, so that on a CPU its program gets these rewrites.
 
     Apply it outside of `grad` and `vmap`, which make new convolutions, and inside of `jit`.
     """
@@ -47,7 +47,7 @@ def with_fast_convolutions(function: Callable[_Arguments, _Result]) -> Callable[
 
 
 def _rewrite(value: object) -> object:
-    """Make the convolutions in a jaxpr, or in a parameter of an equation, channels-last.
+    """Merge the passes and transpose the convolutions in a jaxpr, or in a parameter of an equation.
 
     Without any, the very same object is returned, which keeps JAX's caches valid.
     """
