@@ -39,6 +39,9 @@ _FLOAT32_STEP = 5e-3  # relative, of its central differences: ε^(1/3) of float3
 _SECOND_DIFFERENCE_TO_NOISE = 500  # about ε^(−1/3) of float32, which balances the errors of a one-sided stencil
 _NOISE_MARGIN = 5.0  # the noise varies between points, and too low an estimate would shorten the steps
 _MAX_MOVE_OF_HESSIAN = 1e-3  # of its steps; over so short a move, a Hessian changes by about its own error
+_MIN_SAMPLED_VARIABLES = 50  # Below, a second Hessian costs less than the descent.
+_NUM_ERROR_SAMPLES = 50  # Even for an error of rank 1, their root mean square is within a factor of 2 of its norm.
+_MAX_SAMPLED_ERROR = 0.01  # of the least eigenvalue; a sharper estimate could then change no verdict
 
 
 class _DifferencedHessian(NamedTuple):
@@ -354,12 +357,35 @@ class Numerical(Function):
         return matrix if basis is None else basis.T @ (matrix @ basis)
 
     def curvature_error(self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None = None) -> Matrix | None:
-        """Return the change of the Hessian by differences when their steps are doubled; None for a given one."""
+        """Return a matrix as large as the error of the Hessian by differences; None for a given Hessian."""
         if not self.uses_differences:
             return None
         key = np.concatenate([x, weights, [] if basis is None else basis.ravel()])
         fine = self.curvature(x, weights, basis)
+        if self.is_scalar and self.given_jacobian is None and basis is None and len(x) >= _MIN_SAMPLED_VARIABLES:
+            bound = self._cached("sampled error", x, self._sample_hessian_error)
+            if np.isfinite(bound).all():
+                return weights[0] * np.diag(bound)
         return fine - self._cached("coarse", key, lambda _: self._differenced_curvature(x, weights, basis, 2.0))
+
+    def _sample_hessian_error(self, x: np.ndarray) -> np.ndarray:
+        """Return a diagonal that bounds the Hessian's error E, or NaN unless that is far below the least eigenvalue.
+
+        A second difference along a random v measures vᵀEv. If the entries of v are uniform between −2 and 2, its mean
+        square exceeds the squared Frobenius norm of E. The units are those in which the Hessian's diagonal is 1.
+        """
+        hessian = np.asarray(self.curvature(x, np.ones(1)))
+        steps = self.second_difference_steps(x)
+        can_move = steps > 0
+        if not (can_move.any() and np.isfinite(hessian).all() and np.all(hessian.diagonal()[can_move] > 0)):
+            return np.full(len(x), np.nan)
+        units = can_move / np.sqrt(np.where(can_move, hessian.diagonal(), 1))
+        length = np.min(steps[can_move] / units[can_move]) / 8  # These differences should be the more exact ones.
+        offsets = length * units * np.random.default_rng(0).uniform(-2, 2, (_NUM_ERROR_SAMPLES, 1, len(x)))
+        errors = [self._second_differences(x, np.ones(1), v, np.abs(v), [0]) - v @ hessian @ v.T for v in offsets]
+        error = 2 * np.sqrt(np.mean(np.square(errors))) / length**2
+        min_eigenvalue = np.linalg.eigvalsh((units[:, None] * hessian * units)[np.ix_(can_move, can_move)])[0]
+        return hessian.diagonal() * (error if error <= _MAX_SAMPLED_ERROR * min_eigenvalue else np.nan)
 
     def second_difference_noise(self, x: np.ndarray) -> np.ndarray:
         """Return the rounding error of each second difference of values, which a comparison of two steps may miss."""
