@@ -136,6 +136,88 @@ def test_a_component_that_was_dead_from_the_start_gets_its_group(seed):
     np.testing.assert_allclose(np.sort(solution.x["means"]), [55, 80], atol=2)
 
 
+COUNTS = np.random.default_rng(1).poisson(np.repeat([200, 300], [150, 100])).astype(float)
+
+
+def poisson_mixture(p):
+    log_densities = jax.scipy.stats.poisson.logpmf(COUNTS[:, None], jnp.exp(p[2:]))
+    return -jax.nn.logsumexp(jax.nn.log_softmax(p[:2]) + log_densities, axis=1).sum()
+
+
+@pytest.mark.parametrize("second_log_rate", [0.0, 1.0])
+def test_a_dead_component_finds_data_whose_range_is_narrow(second_log_rate):
+    solution = fl.minimize(poisson_mixture, np.array([0, 0, 0, second_log_rate]))
+    assert solution.success
+    np.testing.assert_allclose(np.sort(np.exp(solution.x[2:])), [200, 300], rtol=0.02)
+
+
+def test_a_dead_component_is_no_success_inside_jit(x32):
+    solution = jax.jit(lambda start: fl.minimize(poisson_mixture, start))(jnp.array([0.0, 0.0, 0.0, 5.0]))
+    assert not solution.success or solution.value < 1200
+
+
+def test_a_dead_component_whose_weight_is_on_its_bound_gets_its_group():
+    heights = np.random.default_rng(0).normal(np.repeat([160, 185], 100), 5)
+
+    def loss(p):
+        densities = jax.scipy.stats.norm.pdf(heights[:, None], p[1::2], p[2::2])
+        return -jnp.log(densities @ jnp.array([p[0], 1 - p[0]])).sum()
+
+    lower, upper = np.array([0, -np.inf, 0.1, -np.inf, 0.1]), np.array([1] + [np.inf] * 4)
+    solution = fl.minimize(loss, np.array([0.5, 170, 10, 0, 1]), lower=lower, upper=upper)
+
+    assert solution.success
+    np.testing.assert_allclose(np.sort(solution.x[1::2]), [160, 185], atol=2)
+
+
+@pytest.mark.parametrize("center", [80, 400])
+def test_a_second_peak_outside_the_data_is_moved_there(center):
+    def two_peaks(p, x, xp):
+        return p[0] * xp.exp(-(((x - p[1]) / p[2]) ** 2)) + p[3] * xp.exp(-(((x - p[4]) / p[5]) ** 2))
+
+    x = np.linspace(100, 200, 101)
+    y = two_peaks([5, 130, 6, 3, 170, 5], x, np) + noise(101)
+    solution, squares = fit_by("numpy", two_peaks, x, y, [4, 128, 5, 1, center, 3])
+    assert solution.success and squares <= np.sum(noise(101) ** 2)
+
+
+def test_a_sigmoid_that_has_become_a_line_is_no_success_although_its_valley_is_slow():
+    def sigmoid(p, t, xp):
+        return p[0] / (1 + xp.exp(-(t - p[1]) / p[2])) + p[3]
+
+    years = np.linspace(1950, 2020, 71)
+    solution, squares = fit_by("numpy", sigmoid, years, sigmoid([50, 1990, 6, 10], years, np) + noise(71), np.ones(4))
+    assert not solution.success or squares < 1
+
+
+def saturation(p, t, xp):
+    return p[0] * (1 - xp.exp(-p[1] * t)) + p[2]
+
+
+@pytest.mark.parametrize(("model", "truth"), [(saturation, [-2, -0.2, 5]), (power_law, [-8, -0.5, 9])])
+def test_a_valley_that_float32_cannot_follow_is_no_success_under_vmap(x32, model, truth):
+    y = model(truth, TIMES, np) + noise(40)
+    starts = jnp.array([[1, 1, 1], [1, 0.1, 0], truth])
+    solutions = jax.vmap(lambda start: fl.minimize(lambda p: jnp.sum((model(p, TIMES, jnp) - y) ** 2), start))(starts)
+    assert solutions.success.tolist() == (solutions.value < 0.2).tolist()
+
+
+def test_the_certificate_of_a_numpy_loss_takes_one_hessian_if_its_error_is_tiny():
+    n, calls = 80, []
+
+    def loss(x):
+        calls.append(None)
+        return np.sum(np.exp(np.asarray(x)) - x) + np.sum(np.diff(x) ** 2)
+
+    assert fl.certify(loss, np.zeros(n)).is_minimum
+    assert len(calls) < 1.5 * n**2
+
+
+@pytest.mark.parametrize("term", [lambda a, b: -3 * abs(a * b), lambda a, b: -3 * min(a, b, 0) * min(max(a, b), 0)])
+def test_a_sampled_error_of_the_hessian_hides_no_saddle_in_two_of_many_variables(term):
+    assert not fl.certify(lambda x: 1 + np.sum(np.asarray(x) ** 2) + term(x[3], x[40]), np.zeros(60)).is_minimum
+
+
 def test_a_separated_softmax_with_nonnegative_weights_is_no_success():
     random = np.random.default_rng(6)
     labels = np.arange(120) % 4

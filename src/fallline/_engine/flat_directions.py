@@ -22,7 +22,13 @@ from .problem.active_set import variable_sizes_of
 from .problem.feasible_moves import FeasibleMoves
 from .problem.problem import HostProblem
 
-__all__ = ["UnexplainedFlatness", "find_dormant_variables", "find_runaway_variables", "search_behind_edge"]
+__all__ = [
+    "MIN_TERM_GAIN",
+    "UnexplainedFlatness",
+    "find_dormant_variables",
+    "find_runaway_variables",
+    "search_behind_edge",
+]
 
 _PROBE_DISTANCES = 2.0 ** np.arange(-1, 21)  # in sizes; a larger ratio would step over the range of the data
 _ONSET_CHANGES = (1e3, 1e6)  # relative, in machine epsilons; the first is just measured to a few percent
@@ -32,17 +38,20 @@ _MIN_TAIL_FRACTION = 0.02  # of the change, two decay lengths earlier: e⁻² on
 _REACH_FACTOR = 8  # times the largest variable at the onset; a peak is felt from about seven widths away
 _MIN_MAGNITUDE = 0.01  # So small a weight lowers the value with one of its two signs.
 _NUM_SEARCHES, _SEARCH_VALUES = 6, 100  # A single search keeps to the first dip that it finds.
-_MIN_TERM_GAIN = 0.01  # relative; a spare term gains less than this by fitting the noise
+_MAX_SINGLE_MOVES = 12  # More dormant variables are weights of a network, or so many that a joint move finds an effect.
+_MAX_SHIFT = 16  # entries between a variable and its counterpart in another component
+_COPY_FRACTION = 0.999  # of the way to that counterpart; two equal components are a saddle
+MIN_TERM_GAIN = 0.01  # relative; a spare term gains less than this by fitting the noise
 _MIN_GROWTH = 1e3  # since the start; a valley that falls as 1/x looks level only after far more
 _MAX_FIRST_RISE = 1e3  # in negligible changes; a tenth of x has 100 times the excess on 1/x², and far more at a wall
 
 
 class UnexplainedFlatness(NamedTuple):
-    """Why a flat end is no minimum, and the point from which an aimed `restart` may find one."""
+    """Why a flat end is no minimum, and the points from which aimed `restarts` may find one."""
 
     reason: str
     obstacle: Literal["plateau", "asymptote"]
-    restart: np.ndarray
+    restarts: list[np.ndarray]
 
 
 @np.errstate(all="ignore")  # Far trial points overflow.
@@ -53,11 +62,14 @@ def find_dormant_variables(problem: HostProblem, run: Run, flatness: Flatness) -
         return None
     sizes = variable_sizes_of(start)
     tolerance = default_tolerance(problem.machine_epsilon)
-    origin = run.x
-    is_dormant = flatness.curvatures * variable_sizes_of(run.x) ** 2 <= tolerance * abs(run.value)
-    if edge := flatness.edge:  # Behind a weight of 0, nothing could have an effect.
-        origin, is_dormant = np.where(edge.signs != 0, start, run.x), edge.is_idle
     negligible = tolerance * min(abs(run.value), abs(run.first_value))
+    is_on_bound = np.isinf(flatness.curvatures) & (problem.lower < problem.upper)
+    origin = np.where(is_on_bound, start, run.x)  # A bound may hold a weight at 0.
+    is_dormant = flatness.curvatures * variable_sizes_of(run.x) ** 2 <= tolerance * abs(run.value)
+    if is_dormant.any() and is_on_bound.any():
+        is_dormant |= is_on_bound & (np.abs(objective.gradient(run.x)) * sizes <= negligible)
+    if edge := flatness.edge:  # Behind a weight of 0, nothing could have an effect.
+        origin, is_dormant = np.where(edge.signs != 0, start, origin), edge.is_idle
     if is_dormant.any():
         is_dormant = is_dormant & (np.abs(objective.gradient(start)) * sizes <= negligible)
     if not is_dormant.any():
@@ -67,7 +79,11 @@ def find_dormant_variables(problem: HostProblem, run: Run, flatness: Flatness) -
     move = is_dormant * np.random.default_rng(0).uniform(0.5, 1, len(start)) * sizes
     way_back = is_dormant * (start - origin)
     has_run_away = np.any(np.abs(way_back) > _MIN_GROWTH * sizes)
-    for direction in [way_back, move, -move] if has_run_away else [move, -move]:
+    copies = _copy_live_variables(moves, is_dormant)
+    directions = [move, -move, *(copy - origin for copy in copies)]
+    if 1 < np.count_nonzero(is_dormant) <= _MAX_SINGLE_MOVES:  # Together, a peak may narrow as fast as it approaches.
+        directions += [sign * move * (np.arange(len(move)) == i) for i in np.flatnonzero(move) for sign in (1, -1)]
+    for direction in [way_back, *directions] if has_run_away else directions:
         if onset := _find_onset(moves, direction):
             distance, is_tail = onset
             reach = _REACH_FACTOR * np.max(np.abs(origin) + distance * np.abs(direction))
@@ -76,8 +92,25 @@ def find_dormant_variables(problem: HostProblem, run: Run, flatness: Flatness) -
             # The lowest step of a staircase is a minimum, unless it is merely the last one that the numbers can hold.
             if is_tail or has_run_away or objective.value(restart) < objective.value(origin) - negligible:
                 reason = f"the loss has a plateau in {_join_names(problem, is_dormant)}: start where it has a slope"
-                return UnexplainedFlatness(reason, "plateau", restart)
+                return UnexplainedFlatness(reason, "plateau", sorted([restart, *copies], key=objective.value))
     return None
+
+
+def _copy_live_variables(moves: FeasibleMoves, is_dormant: np.ndarray) -> list[np.ndarray]:
+    """Return the lowest point, if any has an effect, at which the dormant variables take the values of nearby entries.
+
+    A live component lies among the data, whose range may be too narrow for any probe to hit.
+    """
+    problem, x = moves.problem, moves.x
+    max_shift = min(_MAX_SHIFT, len(x) // 2)
+    ways = (is_dormant * (np.roll(x, shift) - x) for shift in range(-max_shift, max_shift + 1) if shift)
+    points = [problem.clip_to_bounds(x + _COPY_FRACTION * way) for way in ways]
+    level = problem.objective.value(x)
+    values = np.array([_value_if_feasible(moves, point) for point in points])
+    has_effect = np.isfinite(values) & (
+        np.abs(values - level) > default_tolerance(problem.machine_epsilon) * abs(level)
+    )
+    return [points[np.argmin(np.where(has_effect, values, np.inf))]] if has_effect.any() else []
 
 
 def _find_onset(moves: FeasibleMoves, direction: np.ndarray) -> tuple[float, bool] | None:
@@ -110,7 +143,7 @@ def _find_onset(moves: FeasibleMoves, direction: np.ndarray) -> tuple[float, boo
 
 @np.errstate(all="ignore")
 def search_behind_edge(problem: HostProblem, run: Run, edge: Edge) -> list[np.ndarray]:
-    """Return a clearly lower point, if one is found, at which a term that the `edge` has switched off is used again.
+    """Return starts at which a term that the `edge` has switched off is used again: a lower point, or a live copy.
 
     The weight 0 is optimal only for the shape that its term happens to have, such as the rate b in exp(a + bt).
     """
@@ -124,7 +157,10 @@ def search_behind_edge(problem: HostProblem, run: Run, edge: Edge) -> list[np.nd
         return []
     reach = _REACH_FACTOR * np.max(variable_sizes_of(edge.near_x))
     searches = _list_searches(FeasibleMoves(problem, run.x), edge.is_undetermined, reach)
-    return next(([x] for x in searches if value_at(x) < run.value - _MIN_TERM_GAIN * abs(run.value)), [])
+    lower_points = next(([x] for x in searches if value_at(x) < run.value - MIN_TERM_GAIN * abs(run.value)), [])
+    if lower_points or run.start is None or not edge.is_idle.any():
+        return lower_points
+    return _copy_live_variables(FeasibleMoves(problem, np.where(edge.signs != 0, run.start, run.x)), edge.is_idle)
 
 
 def _value_if_feasible(moves: FeasibleMoves, x: np.ndarray) -> float:
@@ -170,7 +206,8 @@ def find_runaway_variables(
         lower, upper = np.where(is_leader, scaled, [problem.lower, problem.upper])
         floor = descend(dataclasses.replace(problem, lower=lower, upper=upper), scaled)
         is_feasible = problem.constraints is None or problem.infeasibility(floor.x) <= tolerance
-        return floor.x, floor.value - run.value if is_feasible and floor.status.ending is Ending.CONVERGED else np.nan
+        has_descended = floor.status.ending in (Ending.CONVERGED, Ending.STEP_LIMIT)  # Such a valley is slow to follow.
+        return floor.x, floor.value - run.value if is_feasible and has_descended else np.nan
 
     inner_x, rise = run.x, 0.0
     for _ in range(int(np.log10(growths.max())) if has_grown.any() else 0):
@@ -185,7 +222,7 @@ def find_runaway_variables(
     # A floor that falls as 1/x goes on falling beyond infinity, where the variables have the other sign.
     restart = np.where(has_grown & falls_outward, -inner_x, inner_x)
     reason = f"the loss levels off as {_join_names(problem, has_grown)} run away: bound them, or start elsewhere"
-    return UnexplainedFlatness(reason, "asymptote", restart)
+    return UnexplainedFlatness(reason, "asymptote", [restart])
 
 
 def _join_names(problem: HostProblem, mask: np.ndarray) -> str:

@@ -30,7 +30,13 @@ from .constrained.augmented_lagrangian import descend_under_constraints
 from .constrained.barrier_host import barrier_on_host
 from .constrained.interior_point_host import interior_point_on_host
 from .costly_hessian import can_finish_by_newton, descend_by_quasi_newton, finish_by_newton
-from .flat_directions import UnexplainedFlatness, find_dormant_variables, find_runaway_variables, search_behind_edge
+from .flat_directions import (
+    MIN_TERM_GAIN,
+    UnexplainedFlatness,
+    find_dormant_variables,
+    find_runaway_variables,
+    search_behind_edge,
+)
 from .journal import Journal
 from .kinks.method import solve_with_kinks
 from .loop import HostMethod, Pause, Run, RunOptions, StepCallback, run_on_host, view_of_point
@@ -322,7 +328,7 @@ class DefaultSolver:
             unexplained = self._find_unexplained_flatness(solved, examined.flatness) if lower_run is None else None
             if unexplained and has_converged:
                 restarts = Restarts(self.problem, self.steps, self.run_algorithm)
-                lower_run = restarts.try_starts(run, [unexplained.restart], certificate.tolerance)
+                lower_run = restarts.try_starts(run, unexplained.restarts, certificate.tolerance)
             if lower_run is None:
                 break
             run = lower_run
@@ -333,12 +339,19 @@ class DefaultSolver:
         return _explain_collapse(solved, self.problem)
 
     def _find_unexplained_flatness(self, solved: Solved, flatness: Flatness) -> UnexplainedFlatness | None:
-        """Test a flat end that would be a success for dormant and runaway variables. An exact fit needs no test."""
+        """Test a flat or undecided end for dormant and runaway variables. An exact fit needs no test."""
         problem, run = self.problem, solved.run
         is_exact_fit = abs(run.value) <= problem.machine_epsilon * min(abs(run.first_value), 1)
         is_exempt = is_exact_fit or problem.is_quadratic_program
-        if is_exempt or not _match_status_to_certificate(solved, problem).is_flat_minimum:
+        if is_exempt:
             return None
+        judged = _match_status_to_certificate(solved, problem)
+        if not judged.is_flat_minimum:
+            # Far in a tail, the derivatives may show a slope or a kink that no value confirms.
+            has_obstacle = solved.certificate is not None and solved.certificate.obstacle not in (None, "kink")
+            is_undecided = judged.termination is Ending.UNCERTIFIED and not has_obstacle
+            may_be_in_tail = is_undecided and not problem.route.descends_first
+            return find_dormant_variables(problem, run, flatness) if may_be_in_tail else None
 
         def descend(restricted: HostProblem, x: np.ndarray) -> Run:
             return dataclasses.replace(self, problem=restricted).run_algorithm(x, _FLOOR_STEPS, run, is_tentative=True)
@@ -374,7 +387,7 @@ class DefaultSolver:
         if lower_run is not None or edge is None:
             return lower_run
         starts = search_behind_edge(self.problem, run, edge)
-        return Restarts(self.problem, self.steps, self.run_algorithm).try_starts(run, starts, MIN_RELATIVE_DECREASE)
+        return Restarts(self.problem, self.steps, self.run_algorithm).try_starts(run, starts, MIN_TERM_GAIN)
 
     def _should_search_kinks(self, certificate: Certificate, num_escapes: int) -> bool:
         """Return whether to search across kinks from a certified point, after `num_escapes` escapes from other points.

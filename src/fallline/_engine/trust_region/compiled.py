@@ -27,7 +27,7 @@ from .spectral import Model, spectral_step
 from .step import VALUE_ROUNDINGS, Box, Iterate, TrialStep, accept_or_reject_step
 from .truncated import equilibrating_scale, truncated_cg_step
 
-__all__ = ["TrustRegion"]
+__all__ = ["TracedOracle", "TrustRegion"]
 
 _LANCZOS_STEPS = 48  # of Lanczos' method: they find an eigenvalue that is 1% of the spectrum's width below the rest
 _ESCAPE_HALVINGS = 24  # halvings of the step along negative curvature, down to the precision of float32
@@ -87,7 +87,7 @@ class TrustRegion(Solver):
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> TrustRegionState:
         """Evaluate the initial point, and return the first state. The first step will choose the radius."""
         flat_x = trees.flatten(x)
-        value, flat_gradient = _TracedOracle(problem, x).first_order(flat_x)
+        value, flat_gradient = TracedOracle(problem, x).first_order(flat_x)
         gradient_norm = jnp.linalg.norm(self.box.projected_gradient(flat_x, flat_gradient))
 
         # The set of counters must not change inside a compiled loop. A sum of squares will later count products with
@@ -122,7 +122,7 @@ class TrustRegion(Solver):
 
         A small problem has a dense model in its state. A large problem uses truncated conjugate gradients instead.
         """
-        oracle = _TracedOracle(problem, state.x)
+        oracle = TracedOracle(problem, state.x)
         box = self.box
         old = _iterate_from_state(state)
 
@@ -148,7 +148,7 @@ class TrustRegion(Solver):
         gradient_norm = jnp.linalg.norm(box.projected_gradient(new.x, new.gradient))
         return TrustRegionState(calls=state.calls + calls + Calls(gradient=1), gradient_norm=gradient_norm, **fields)
 
-    def _escape_saddle_if_done(self, oracle: _TracedOracle, current: Iterate) -> tuple[Iterate, Calls]:
+    def _escape_saddle_if_done(self, oracle: TracedOracle, current: Iterate) -> tuple[Iterate, Calls]:
         """Search for a lower point if the run has ended without positive curvature. Return the iterate and the cost."""
         model = current.model
         is_needed = current.done & (model is None or model.eigenvalues[0] <= model.eigenvalue_error)
@@ -167,7 +167,7 @@ class TrustRegion(Solver):
         not ended at a minimum. It has ended at an inflection point, as in x³, or on an asymptote, as in exp(−x).
         Without a dense model, the step goes along the gradient.
         """
-        oracle = _TracedOracle(problem, state.x)
+        oracle = TracedOracle(problem, state.x)
         flat_x = trees.flatten(state.x)
         gradient = self.box.projected_gradient(flat_x, state.gradient)
         model = state.model
@@ -199,7 +199,7 @@ class TrustRegion(Solver):
 
         If the search succeeds, return an iterate from which the run continues. Otherwise return `current` unchanged.
         """
-        oracle = _TracedOracle(problem, template)
+        oracle = TracedOracle(problem, template)
         x, model = current.x, current.model
         is_free = self.box.is_free(x, current.gradient)
         min_decrease = _ESCAPE_ROUNDINGS * oracle.machine_epsilon * jnp.abs(current.value)
@@ -241,7 +241,7 @@ class TrustRegion(Solver):
         return select_tree(has_succeeded, lower_iterate, current)
 
 
-def _propose_step(oracle: _TracedOracle, box: Box, current: Iterate) -> tuple[Model | None, TrialStep, Array, Calls]:
+def _propose_step(oracle: TracedOracle, box: Box, current: Iterate) -> tuple[Model | None, TrialStep, Array, Calls]:
     """Compute a trust-region step from a dense model if the iterate has one, and otherwise by conjugate gradients.
 
     Return the dense model or None, the trial step, the scale of the variables, and the calls that were made.
@@ -317,7 +317,7 @@ def _reported_radius(iterate: Iterate, is_stuck: Array) -> Array:
     return jnp.where(iterate.done & is_stuck, 0, radius)
 
 
-class _TracedOracle:
+class TracedOracle:
     """A problem as an `Oracle` for compiled code."""
 
     may_use_hessian = True

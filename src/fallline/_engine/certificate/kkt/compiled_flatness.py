@@ -1,4 +1,4 @@
-"""A looser form of `flat_directions.py` for `jit` and `vmap`, where no further descent can follow a valley."""
+"""A looser form of `flat_directions.py` for `jit` and `vmap`, where a few Newton steps replace further descents."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ from jaxtyping import Array, PyTree
 from ....core.arrays import trees
 from ....core.objectives.problem import Problem
 from ....core.tracing.smoothness import find_nonsmooth_operations
-from ...trust_region.compiled import TrustRegionState
-from ...trust_region.step import Box
+from ...trust_region.compiled import TracedOracle, TrustRegionState
+from ...trust_region.spectral import Model
+from ...trust_region.step import VALUE_ROUNDINGS, Box
 from ..rule import default_tolerance
 
 __all__ = ["has_unexplained_flatness"]
@@ -18,6 +19,8 @@ __all__ = ["has_unexplained_flatness"]
 _NUM_DOUBLINGS = 22  # of a probe's distance, from half a variable's size to a million sizes
 _MIN_ONSET_RATIO = 1e4  # of the changes at two successive distances; a minimum as flat as x¹⁰ has 1e3
 _MIN_GROWTH = 1e3  # since the start
+_MIN_VALLEY_GROWTH = 10  # In float32, a valley that falls as 1/x has a singular Hessian after little more.
+_FLOOR_STEPS = 8  # of Newton's method, which begins near the floor
 
 
 def has_unexplained_flatness(problem: Problem, state: TrustRegionState, start: Array, box: Box) -> Array:
@@ -37,6 +40,7 @@ def has_unexplained_flatness(problem: Problem, state: TrustRegionState, start: A
     has_huge_term = curvatures * x**2 > _MIN_GROWTH**2 * (jnp.abs(state.first_value) + jnp.abs(state.value))
     is_singular = model.eigenvalues[0] <= model.eigenvalue_error
     has_run_away = is_singular & (jnp.sum(has_grown & has_huge_term) > 1)
+    has_run_away |= _falls_along_valley(problem, state, model, sizes, box)
 
     # A variable behind a hinge, such as a dead ReLU, is at a minimum.
     if find_nonsmooth_operations(problem.value, state.x):
@@ -51,8 +55,49 @@ def has_unexplained_flatness(problem: Problem, state: TrustRegionState, start: A
     return (has_run_away & ~is_exact_fit) | _has_sudden_effect(problem, origin, is_dormant * sizes, box)
 
 
+def _falls_along_valley(problem: Problem, state: TrustRegionState, model: Model, sizes: Array, box: Box) -> Array:
+    """Return whether the value is clearly lower with the variable that has grown most doubled, and the others refitted.
+
+    Along such a valley each variable is about a power of that one. The flat direction gives the exponents.
+    """
+    x = trees.flatten(state.x)
+    machine_epsilon = float(jnp.finfo(x.dtype).eps)
+    growths = jnp.abs(x) / sizes
+    leader = jnp.argmax(growths)
+    is_suspect = (model.eigenvalues[0] <= model.eigenvalue_error) & (growths[leader] > _MIN_VALLEY_GROWTH)
+    rates = model.eigenvectors[:, 0] / model.scale / x
+    exponents = jnp.clip(jnp.nan_to_num(jnp.round(rates / rates[leader])), -2, 2)
+    is_refitted = box.is_free(x, state.gradient) & (jnp.arange(x.size) != leader)
+
+    # Rounding errors grow with the terms that cancel.
+    terms = jnp.sqrt(jnp.abs(model.eigenvectors**2 @ model.eigenvalues)) @ jnp.abs(model.scale * x)
+    noise = machine_epsilon * (terms * jnp.sqrt(jnp.abs(state.value)) + VALUE_ROUNDINGS * jnp.abs(state.first_value))
+    target = state.value - default_tolerance(machine_epsilon) * jnp.abs(state.value) - noise
+
+    def should_continue(carry: tuple[Array, Array, Array]) -> Array:
+        count, _, is_lower = carry
+        return is_suspect & (count < _FLOOR_STEPS) & ~is_lower
+
+    def newton_step(carry: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:
+        count, point, _ = carry
+        point = jnp.clip(point, box.lower, box.upper)
+        oracle = TracedOracle(problem, state.x)
+        value, gradient = oracle.first_order(point)
+        hessian = oracle.hessian(point)
+        units = jnp.where(is_refitted & (hessian.diagonal() > 0), jax.lax.rsqrt(hessian.diagonal()), 0)
+        damped = units[:, None] * hessian * units + VALUE_ROUNDINGS * machine_epsilon * jnp.eye(x.size, dtype=x.dtype)
+        return count + 1, point - units * jnp.linalg.solve(damped, units * gradient), value < target
+
+    first_carry = jnp.int32(0), x * 2**exponents, jnp.asarray(False)
+    _, _, is_lower = jax.lax.while_loop(should_continue, newton_step, first_carry)
+    return is_lower
+
+
 def _has_sudden_effect(problem: Problem, origin: PyTree, move: Array, box: Box) -> Array:
-    """Return whether the value is level along ±`move` at first, and then changes as suddenly as on the tail of e⁻ˣ."""
+    """Return whether the value is level along ±`move` at first, and then changes as suddenly as on the tail of e⁻ˣ.
+
+    The moving variables also go halfway and all the way to the values of other entries, such as a live component's.
+    """
     x = trees.flatten(origin)
     value = problem.value(origin)
     rounding_error = jnp.finfo(x.dtype).eps * jnp.abs(value)
@@ -60,13 +105,16 @@ def _has_sudden_effect(problem: Problem, origin: PyTree, move: Array, box: Box) 
 
     def should_continue(carry: tuple[Array, Array, Array]) -> Array:
         count, _, is_found = carry
-        return jnp.any(move != 0) & (count < 2 * _NUM_DOUBLINGS) & ~is_found
+        return jnp.any(move != 0) & (count < 2 * (_NUM_DOUBLINGS + x.size - 1)) & ~is_found
 
     def probe(carry: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:
         count, previous_change, _ = carry
         side, doublings = jnp.divmod(count, _NUM_DOUBLINGS)
-        distance = jnp.ldexp((0.5 - side).astype(x.dtype), doublings)
-        point = jnp.clip(x + distance * move, box.lower, box.upper)
+        is_copy = side > 1
+        doublings = jnp.where(is_copy, count % 2, doublings)
+        way_to_copy = (move != 0) * (jnp.roll(x, count // 2 - _NUM_DOUBLINGS + 1) - x)
+        direction = jnp.where(is_copy, way_to_copy, (1 - 2 * side) * move)
+        point = jnp.clip(x + jnp.ldexp(direction, doublings - 1), box.lower, box.upper)
         change = jnp.abs(problem.value(trees.unflatten(point, origin)) - value).astype(x.dtype)
         was_level = (doublings > 0) & (previous_change <= _MIN_ONSET_RATIO * rounding_error)
         return count + 1, change, was_level & (change > _MIN_ONSET_RATIO * (previous_change + rounding_error))
