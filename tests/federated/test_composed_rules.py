@@ -2,6 +2,7 @@
 
 import jax
 import numpy as np
+import optax
 import pytest
 from numpy.testing import assert_allclose
 
@@ -243,6 +244,20 @@ def test_a_coordinatewise_aggregator_of_sparse_messages_warns(library):
     with pytest.warns(UserWarning, match="Median.*TopK.*ClippedMean"):
         method = ff.fed_avg(STEP, codec=FEEDBACK, aggregator=fd.Median())
     assert any("ClippedMean" in warning for warning in train(library, method).warnings)
+
+
+def test_a_round_warns_of_that_pair_too_but_nothing_warns_of_an_own_aggregator():
+    class Halved(fd.aggregators.Aggregator):
+        def __call__(self, messages):
+            return messages.mean(0) / 2
+
+    with pytest.warns(UserWarning, match="TrimmedMean.*TopK.*ClippedMean"):
+        fd.Round(fd.Gradient(), FEEDBACK, fd.TrimmedMean(1), None, fd.Step(optax.sgd, learning_rate=0.1))
+    assert not ff.fed_avg(STEP, codec=FEEDBACK, aggregator=Halved()).describe_doubts()
+
+
+def test_the_clipped_mean_of_integers_is_not_rounded():
+    assert_allclose(fd.ClippedMean()(np.array([[1, 0], [0, 2], [30, 40]])), [2.2 / 3, 1.2], rtol=1e-6)
 
 
 class WithoutChange(ff.FedAvg):

@@ -144,7 +144,7 @@ class ClippedMean(Aggregator):
     coordinatewise: ClassVar[bool] = False
 
     def __call__(self, messages: Float[Array, "n m"]) -> Float[Array, " m"]:
-        return self.of_present(messages, jnp.ones(len(messages), bool))
+        return self.of_present(1.0 * jnp.asarray(messages), jnp.ones(len(messages), bool))  # Integers become floats.
 
     def of_present(self, messages: Float[Array, "n m"], is_present: Bool[Array, " n"]) -> Float[Array, " m"]:
         vectors = jnp.asarray(messages, jnp.promote_types(messages.dtype, jnp.float32))

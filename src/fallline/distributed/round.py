@@ -33,17 +33,17 @@ from jaxtyping import Array, Float, Int, PyTree
 
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
-from ..core.errors import InputError, check_choice, check_count
+from ..core.errors import InputError, check_choice, check_count, warn_user
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..core.running.stopping import StoppingRule
 from ..parts._number_types import Count
 from ._numerics.wire import from_words, to_words
-from .aggregators import Aggregator, Mean
+from .aggregators import Aggregator, Majority, Mean, Median, TrimmedMean
 from .attacks import Attack, Place
 from .channels import Channel, Delays, StaleReads
 from .cluster.sharded import Sharded
-from .codecs import Codec, Plain
+from .codecs import Codec, Plain, RandomK, Split, TopK
 from .feedback import ErrorFeedback
 from .rules import Gradient, ServerRule, WorkerRule, scale_by_step_size
 from .serverless.replicas import format_worker_list, stack_copies
@@ -52,6 +52,8 @@ __all__ = ["Account", "Round", "RoundState"]
 
 Link = Codec | ErrorFeedback
 _Blocks = TypeVar("_Blocks", bound=Array | None)
+
+_MAX_SPARSE_DENSITY = 0.5  # Below it, most workers send 0 in a typical coordinate.
 
 
 def _call_on_single_block(
@@ -209,6 +211,8 @@ class Round(Solver):
             raise InputError(
                 "downlink", got=None, expected='a codec, for exchange="sliced": the aggregates are sent too'
             )
+        for warning in describe_poor_pair(get_codec(uplink), aggregator):
+            warn_user(warning)
 
         self.worker = worker
         self.uplink = uplink
@@ -723,6 +727,23 @@ class Round(Solver):
 def get_codec(link: Link) -> Codec:
     """Return the codec of a link, which may have error feedback."""
     return link.codec if isinstance(link, ErrorFeedback) else link
+
+
+def unsplit(codec: Codec | None) -> Codec | None:
+    """Return the codec that encodes the pieces of a `Split`, or else the codec itself."""
+    return unsplit(codec.codec) if isinstance(codec, Split) else codec
+
+
+def describe_poor_pair(codec: Codec | None, aggregator: Aggregator | None) -> tuple[str, ...]:
+    """Return a warning if the aggregator loses most of the codec's messages."""
+    codec = unsplit(codec)
+    is_sparse = isinstance(codec, TopK | RandomK) and (codec.density or 0) < _MAX_SPARSE_DENSITY
+    if not (is_sparse and isinstance(aggregator, Majority | Median | TrimmedMean)):
+        return ()
+    return (
+        f"{type(aggregator).__name__} works coordinate by coordinate, where most of the sparse messages of "
+        f"{type(codec).__name__} are 0, so it loses most of what is sent; use aggregator=ClippedMean()",
+    )
 
 
 def check_part(argument: str, part: object, kind: type | UnionType, expected: str) -> None:

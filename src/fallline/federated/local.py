@@ -35,11 +35,11 @@ from ..distributed.protocol.client import Client, check_step_size, evaluate_sche
 from ..distributed.protocol.federation import AggregatedReplies, Federation, Network, Reply, Task
 from ..distributed.protocol.method import DEFAULT_STEP_SIZE, choose_tunable_settings
 from ..distributed.protocol.uplink import Uplink
-from ..distributed.round import Link
+from ..distributed.round import Link, describe_poor_pair
 from ..parts._number_types import Count, Scalar
 from ..parts.attack import box_of
 from ._local_optimizer import OptimizerFactory, TorchOptimizer, read_optimizer
-from ._uplink_options import describe_poor_pair, find_vote, has_units, read_uplink
+from ._uplink_options import find_vote, has_units, read_uplink
 
 __all__ = ["ClientContext", "FedAvg", "as_box", "fed_avg", "fed_nova", "fed_prox", "make_fed_avg_fields", "scaffold"]
 
@@ -114,11 +114,11 @@ class FedAvg(Federation):
             raise InputError("sampled", got=self.sampled, expected=f"at most the number of clients, {count}")
         if self.uplink is not None:
             self.uplink.check(x, count, self.sampled or count)
-        if self.uplink is not None and self.keeps_running_mean:  # The sums of all clients are aggregated too.
-            self.uplink.check(x, count, count)
+            if self.keeps_running_mean:  # The sums of all clients are aggregated too.
+                self.uplink.check(x, count, count)
 
     def describe_doubts(self) -> tuple[str, ...]:
-        return describe_poor_pair(self.uplink)
+        return () if self.uplink is None else describe_poor_pair(self.uplink.codec, self.uplink.aggregator)
 
     # ---- the server
 
@@ -403,8 +403,6 @@ def fed_avg(
     """
     optimizer = read_optimizer(optimizer)
     uplink = read_uplink(codec, aggregator, attack)
-    for warning in describe_poor_pair(uplink):
-        warn_user(warning)
     with_units = (uplink,) if uplink is not None and has_units(uplink) else ()
 
     # Name what `train` may still choose from the data: the step size, perhaps with a rescaling of the variables. The
@@ -429,7 +427,7 @@ def fed_avg(
         check_count("sampled", sampled, 1)
         sampled = int(sampled)
 
-    return FedAvg(
+    method = FedAvg(
         step_size=_as_float_or_schedule(step_size),
         server_step_size=_as_float_or_schedule(server_step_size),
         local_steps=int(local_steps),
@@ -439,6 +437,9 @@ def fed_avg(
         tunable=tunable_settings,
         uplink=uplink,
     )
+    for warning in method.describe_doubts():
+        warn_user(warning)
+    return method
 
 
 def make_fed_avg_fields(
