@@ -63,6 +63,12 @@ def test_the_table_has_means_with_standard_errors_and_the_cost_of_a_target(race)
     np.testing.assert_array_equal(table["epochs", "mean"], [1, np.nan])  # Starts from 1 to 2 need 4 halvings.
 
 
+def test_a_run_that_starts_beyond_a_target_has_reached_it(race):
+    result, starts = race
+    table = result.to_frame("means", target=("distance", float(starts.min() + 1e-9)))
+    assert table["reached", "mean"].tolist() == [1, 1]
+
+
 def test_the_figure_has_the_mean_in_a_band_of_one_standard_error(race):
     result, starts = race
     (axes,) = result.plot("distance").axes
@@ -118,6 +124,21 @@ def test_a_run_on_minibatches_counts_where_it_ended(width, x32):
     assert [line.get_marker() for line in result.plot("distance").axes[0].lines].count("x") == 1
     assert result.plot().axes[0].get_ylabel().startswith("value −")
     pyplot.close("all")
+
+
+def test_a_run_that_has_blown_up_leaves_the_picture(x64):
+    with pytest.warns(UserWarning, match="wild has blown up"):
+        result = fl.race(rows_of_zeros(), 1.0, {"wild": sgd(1000.0), "calm": sgd(0.1)}, cost=2)
+    for figure in result.plot(), result.plot("value"):
+        bottom, top = figure.axes[0].get_ylim()
+        assert bottom < 0.1 and 0.5 < top < 20
+    pyplot.close("all")
+
+
+def test_the_records_of_a_large_model_on_few_rows_are_left_to_the_pauses(x64):
+    problem = fl.FiniteSum(lambda x, rows: jnp.mean(x**2) + rows[:, 0], np.zeros((100, 10)), batch_size=2)
+    (run,) = fl.race(problem, np.ones(5000), {"sgd": sgd(0.1)}, cost=2).solutions["sgd"]
+    assert run.history["step"].tolist() == [0, 25, 50, 75, 100]
 
 
 def test_the_step_that_reaches_the_cost_counts(x64):

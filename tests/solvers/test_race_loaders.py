@@ -174,6 +174,15 @@ def test_a_run_that_has_blown_up_does_not_rank_first():
     assert [(row.name, row.status) for row in result.table()] == [("calm", "budget"), ("late", "blown up")]
 
 
+def test_a_run_has_not_blown_up_if_only_its_sample_was_easy():
+    targets = torch.cat([torch.zeros(160), torch.full((32,), 30.0)])
+    batches = list(zip(X.split(8), targets.split(8), strict=True))
+    problem = fl.Stream(lambda model, b: (model(b[0])[:, 0] - b[1]) ** 2, batches)
+    result = fl.race(problem, lambda key: nn.Linear(8, 1), {"still": partial(torch.optim.SGD, lr=0.0)}, cost=1)
+    (curve,) = result.curves["still"]
+    assert curve.value[-1] > 100 * curve.value[0] and result.table()[0].status == "budget"
+
+
 @pytest.mark.usefixtures("long_call")
 def test_ctrl_c_returns_the_runs_so_far():
     calls = itertools.count()

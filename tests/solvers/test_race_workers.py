@@ -94,6 +94,49 @@ def test_a_folder_takes_further_solvers_but_no_other_race(tmp_path):
         race_module(checkpoint=tmp_path)
 
 
+@pytest.mark.parametrize("changed", [None, "data set", "x0", "initial metric mean"])
+def test_a_folder_notices_other_files_and_other_settings_of_a_module(changed, tmp_path):
+    class Rows(torch.utils.data.Dataset):
+        def __len__(self):
+            return len(Y)
+
+        def __getitem__(self, row):
+            return np.load(tmp_path / "train.npy")[row], Y[row]
+
+    class Network(nn.Linear):
+        def forward(self, x):
+            return F.dropout(super().forward(x), self.rate, self.training)
+
+    def count_calls(_):
+        with (tmp_path / "log").open("a") as log:
+            log.write(".")
+            return log.tell()
+
+    def race(rate):
+        def make_model(_):
+            model = Network(8, 3)
+            model.rate = rate
+            return model
+
+        problem = fl.FiniteSum(lambda model, batch: F.cross_entropy(model(batch[0]), batch[1]), Rows(), 8)
+        metrics = {"mean": lambda _: np.load(tmp_path / "test.npy").mean(), "noisy": count_calls}
+        return fl.race(problem, make_model, {"sgd": torch.optim.SGD}, cost=1, metrics=metrics, checkpoint=tmp_path)
+
+    rows = X.numpy().copy()
+    np.save(tmp_path / "train.npy", rows)
+    np.save(tmp_path / "test.npy", rows)
+    first = race(0.1)
+    if changed is None:
+        assert_same(race(0.1), first)
+        return
+
+    rows[-1] += 1
+    if changed != "x0":
+        np.save(tmp_path / ("train.npy" if changed == "data set" else "test.npy"), rows)
+    with pytest.raises(fl.InputError, match=f"its {changed} is different"):
+        race(0.2 if changed == "x0" else 0.1)
+
+
 KILLED_RACE = """
 import functools, os, sys
 import torch

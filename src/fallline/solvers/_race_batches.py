@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import itertools
+import math
 from collections.abc import Generator, Iterable, Iterator, Sized
 
 import jax
@@ -104,18 +105,23 @@ class Batches:
         affordable = max(_MAX_SAMPLE_BATCHES, _FINAL_BATCHES_PER_STEP * steps)
         return itertools.islice(self.read_all(), min(affordable, int(self.per_epoch)))
 
+    def compute_checksums(self, epochs: float, steps: int) -> np.ndarray:
+        """Return a checksum of each batch in a pass over the data, as far as a run of this length reads them."""
+        with self.seeded(0):
+            batches = self.read_final_pass(min(steps, math.ceil(epochs * self.per_epoch)))
+            return np.array([sum_bit_patterns(batch) % 2**64 for batch in batches], np.uint64)
+
     def read_epochs(self, key: Array) -> Generator[PyTree]:
         """Yield the batch of each step. Those of a `FiniteSum` are the same as in a compiled run."""
         problem = self.problem
         if not self.is_random:
             yield from itertools.repeat(self.sample[0])
         while isinstance(problem, Stream):
-            batches = self.read_all()
-            for first_batch in itertools.islice(batches, 1):
-                yield first_batch
-                yield from batches
-                break
-            else:
+            is_empty = True
+            for batch in self.read_all():
+                is_empty = False
+                yield batch
+            if is_empty:
                 raise InputError("batches", got="none in a later pass", expected="an iterable that starts again")
 
         assert isinstance(problem, FiniteSum) and problem.batch_size

@@ -13,6 +13,7 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ..core.algorithms.solver import State
+from ..core.arrays import trees
 from ..core.arrays._arrays import is_finite
 from ..core.objectives import model_state
 from ..core.results.status import Ending
@@ -27,7 +28,11 @@ from ._race_records import FinishedRun, Recorder, Reporter, to_columns
 NO_RECORDS = 2**31 - 1  # as the interval of the loop's own records
 
 _MIN_RECORDS = 20  # of a run over cheap minibatches, if that is more than one for each pass over the data
-_MAX_CHEAP_ENTRIES = 10_000  # of data in JAX, over which a pass takes microseconds
+
+# A pass over so few entries of data in JAX, with so few products of an entry and a parameter, takes microseconds. That
+# is less than a pause would add to the seconds.
+_MAX_CHEAP_ENTRIES = 10_000
+_MAX_CHEAP_PRODUCTS = 10**6
 
 
 def choose_record_interval(setup: RunSetup, state: State, num_batches: float, *, is_in_jax: bool) -> int:
@@ -39,7 +44,9 @@ def choose_record_interval(setup: RunSetup, state: State, num_batches: float, *,
     if state_has_metrics(setup.problem, state):
         return 1
     steps_per_pass = int(setup.settings.every)
-    if is_in_jax and sum(map(np.size, jax.tree.leaves(setup.problem))) <= _MAX_CHEAP_ENTRIES:
+    num_entries = sum(map(np.size, jax.tree.leaves(setup.problem)))
+    is_cheap = num_entries <= min(_MAX_CHEAP_ENTRIES, _MAX_CHEAP_PRODUCTS / trees.flat_size(setup.x))
+    if is_in_jax and is_cheap:
         batches_per_step = getattr(setup.solver, "local_steps", None) or 1  # A step may be a federated round.
         return max(1, int(np.fmin(steps_per_pass, num_batches / batches_per_step / _MIN_RECORDS)))
     is_judged_by_end = setup.problem.random or hasattr(state, "bytes_up")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -34,45 +34,31 @@ def compute_standard_error(values: np.ndarray) -> np.ndarray:
         return np.std(values - values[0], axis=0, ddof=1) / np.sqrt(len(values))
 
 
-def align_runs(runs: Sequence[RunCurves], metric: str, axis: str) -> tuple[np.ndarray, np.ndarray]:
-    """Return positions on an axis, and each run's metric there. Runs of different lengths are cut to the shortest."""
-    if len({tuple(run.columns["cost"]) for run in runs}) == 1:
-        return np.mean([run.columns[axis] for run in runs], axis=0), np.array([run.columns[metric] for run in runs])
-    shortest = min((run.columns[axis] for run in runs), key=lambda positions: positions[-1])
-    return shortest, np.array([np.interp(shortest, run.columns[axis], run.columns[metric]) for run in runs])
-
-
-def tabulate_curves(runs: Sequence[RunCurves]) -> pd.DataFrame:
-    """Return a row for each record of each run."""
-    import pandas as pd
-
-    frames = [pd.DataFrame({"method": r.method, "solver": r.solver, "key": r.key, **r.columns}) for r in runs]
-    return pd.concat(frames, ignore_index=True)
-
-
 def tabulate_means(runs: Sequence[RunCurves], target: tuple[str, float] | None) -> pd.DataFrame:
     """Return for each solver the mean and the standard error of where its runs ended, or first reached a target."""
     import pandas as pd
 
-    table = {}
-    for solver in dict.fromkeys(run.solver for run in runs):
-        ends = pd.DataFrame([_summarize_run(run, target) for run in runs if run.solver == solver])
-        errors = compute_standard_error(ends.to_numpy(float))
-        means = ends.to_numpy(float).mean(0)
-        statistics = {"mean": dict(zip(ends, means, strict=True)), "sem": dict(zip(ends, errors, strict=True))}
-        table[solver] = {(name, kind): statistics[kind][name] for name in ends for kind in statistics}
-    return pd.DataFrame.from_dict(table, orient="index").rename_axis("solver")
+    solvers = pd.Index([run.solver for run in runs], name="solver")
+    ends = map(_read_end, runs) if target is None else _find_first_arrivals(runs, *target)
+    statistics = [
+        ("mean", lambda column: column.to_numpy().mean()),
+        ("sem", lambda column: float(compute_standard_error(column.to_numpy()))),
+    ]
+    return pd.DataFrame(ends, solvers, dtype=float).groupby("solver", sort=False).agg(statistics)
 
 
-def _summarize_run(run: RunCurves, target: tuple[str, float] | None) -> Mapping[str, float]:
-    """Return the last record of a run. With a target, return whether and when a record first reached it."""
-    if target is None:
-        return {
-            name: np.nan if run.has_diverged and name not in AXES else column[-1]
-            for name, column in run.columns.items()
-        }
-    metric, level = target
-    values = run.columns[metric]
-    has_reached = values >= level if values[0] < level else values <= level
-    first = {name: run.columns[name][has_reached.argmax()] for name in AXES if name in run.columns}
-    return {"reached": float(has_reached.any()), **(first if has_reached.any() else dict.fromkeys(first, np.nan))}
+def _read_end(run: RunCurves) -> dict[str, float]:
+    """Return the last record of a run. One that has diverged has no results."""
+    end = {name: column[-1] for name, column in run.columns.items()}
+    return end | {name: np.nan for name in end if run.has_diverged and name not in AXES}
+
+
+def _find_first_arrivals(runs: Sequence[RunCurves], metric: str, level: float) -> Iterator[dict[str, float]]:
+    """Yield for each run whether it has reached the level of a metric, and the `AXES` of the first record that did."""
+    # All runs go in one direction. Else one that starts beyond the level would reach it by getting worse.
+    must_rise = np.mean([run.columns[metric][0] for run in runs]) < level
+    for run in runs:
+        values = run.columns[metric]
+        has_reached = values >= level if must_rise else values <= level
+        first = {name: run.columns[name][has_reached.argmax()] for name in AXES if name in run.columns}
+        yield {"reached": float(has_reached.any()), **(first if has_reached.any() else dict.fromkeys(first, np.nan))}

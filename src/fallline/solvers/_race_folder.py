@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Generator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -13,7 +14,8 @@ from jaxtyping import PyTree
 
 from ..core.algorithms.solver import State
 from ..core.arrays import trees
-from ..core.checkpoints._identity import checkpoint_mismatch_error, first_differing_part
+from ..core.checkpoints._folder_lock import folder_in_use_error, lock_folder
+from ..core.checkpoints._identity import checkpoint_mismatch_error, first_differing_part, hash_arguments
 from ..core.checkpoints.array_file import (
     leaves_by_path,
     map_by_path,
@@ -22,12 +24,16 @@ from ..core.checkpoints.array_file import (
     reporting_damaged_file,
     write_arrays,
 )
+from ..core.checkpoints.checkpoint import Checkpoint
 from ..core.errors import warn_user
+from ..core.models.tensors import is_torch_module
+from ..core.objectives.stream import Stream
 from ..core.results.calls import Calls
 from ..core.results.solution import Solution
 from ..core.results.status import Status
 from ..core.tracing.fingerprint import fingerprint
 from ._race_records import FinishedRun
+from ._race_runs import RaceRunner, Task
 
 _FILE_NAME = r"[0-9a-f]{32}\.race-run"
 
@@ -81,30 +87,77 @@ def unpack_run(packed: PackedRun, state: State) -> FinishedRun:
     return FinishedRun(solution, tables["trace"])
 
 
-class RunFile:
-    """The file of one solver and key in a `folder`. `hashes` are those of the arguments on which the run depends."""
+class RaceFolder:
+    """The finished runs of a `runner`, with a file for each solver and key. So a race may later gain more of both."""
 
-    def __init__(self, folder: str | Path, name: str, key: jax.Array, hashes: Mapping[str, str]):
-        self._path = Path(folder) / f"{fingerprint(name, key)}.race-run"
-        self._hashes = hashes
+    def __init__(self, path: Path, runner: RaceRunner):
+        """Hash the arguments now, before a step can change the user's objects."""
+        self._path = path
+        self._runner = runner
+        arguments = runner.arguments
+        names = ("problem", "args", "has_aux", "cost", "weights", "steps", "stop", "metrics")
+        shared = {name: getattr(arguments, name) for name in names}
+        if isinstance(arguments.problem, Stream):
+            shared["loader"] = arguments.problem.source()
+        if runner.batches is not None:  # A data set may read files, which its own hash does not cover.
+            shared["data set"] = runner.batches.compute_checksums(arguments.cost, arguments.steps)
+        self._shared_hashes = hash_arguments(shared) | {"precision": str(jax.dtypes.canonicalize_dtype(float))}
+        self._point_hashes = [hash_arguments({"x0": (point, _describe_layers(point))}) for point in arguments.points]
+        self._solver_hashes = {name: hash_arguments({f"solver {name!r}": s}) for name, s in runner.solvers.items()}
 
-    def load(self) -> PackedRun | None:
+    def _identify(self, task: Task) -> tuple[Path, dict[str, str]]:
+        """Return the file of a run, and the hashes of the arguments on which the run depends."""
+        file = self._path / f"{fingerprint(task.name, self._runner.arguments.keys[task.key_index])}.race-run"
+        return file, self._shared_hashes | self._point_hashes[task.key_index] | self._solver_hashes[task.name]
+
+    def load(self, task: Task) -> FinishedRun | None:
         """Return the stored run, if any. Raise `InputError` if it belongs to another race."""
-        if not self._path.exists():
+        file, hashes = self._identify(task)
+        if not file.exists():
             return None
-        arrays, header = read_arrays(self._path)
-        with reporting_damaged_file(self._path):
-            differing_part = first_differing_part(header["arguments"], self._hashes, self._hashes)
+        arrays, header = read_arrays(file)
+        with reporting_damaged_file(file):
+            differing_part = first_differing_part(header["arguments"], hashes, hashes)
         if differing_part is not None:
-            raise checkpoint_mismatch_error(self._path.parent, differing_part)
-        return PackedRun(dict(zip(header["paths"], arrays.values(), strict=True)), header)
+            raise checkpoint_mismatch_error(self._path, differing_part)
 
-    def save(self, run: PackedRun) -> None:
+        packed = PackedRun(dict(zip(header["paths"], arrays.values(), strict=True)), header)
+        run = unpack_run(packed, self._runner.make_state_template(task))
+        if differing_column := self._runner.find_other_start(task, run, with_metrics=True):
+            raise checkpoint_mismatch_error(self._path, f"initial {differing_column}")
+        return run
+
+    def save(self, task: Task, run: FinishedRun) -> None:
         """Write a run. If that fails, only warn."""
-        header = {**run.header, "arguments": self._hashes, "paths": list(run.arrays)}
+        file, hashes = self._identify(task)
+        arrays, header = pack_run(run)
         try:
-            remove_partial_files(self._path.parent, _FILE_NAME)
-            write_arrays(self._path, list(run.arrays.values()), header)
+            remove_partial_files(self._path, _FILE_NAME)
+            write_arrays(file, list(arrays.values()), {**header, "arguments": hashes, "paths": list(arrays)})
         except OSError as error:
-            reason = f"{self._path} cannot be written ({error.strerror or error})"
+            reason = f"{file} cannot be written ({error.strerror or error})"
             warn_user(f"checkpoint: {reason}; the race continues without this run being saved")
+
+
+@contextlib.contextmanager
+def open_folder(checkpoint: Checkpoint | str | Path | None, runner: RaceRunner) -> Generator[RaceFolder | None]:
+    """Reserve the folder of a race for a block."""
+    if checkpoint is None:
+        yield None
+        return
+    path = Path(Checkpoint.of(checkpoint).folder)
+    with lock_folder(path) as is_available:
+        if not is_available:
+            raise folder_in_use_error(path)
+        yield RaceFolder(path, runner)
+
+
+def _describe_layers(point: PyTree) -> list[PyTree]:
+    """Describe what the weights of a point's modules leave open: their code, settings, modes and frozen parameters."""
+    layers = [layer for module in filter(is_torch_module, jax.tree.leaves(point)) for layer in module.modules()]
+    descriptions = []
+    for layer in layers:
+        settings = {name: value for name, value in vars(layer).items() if isinstance(value, int | float | str)}
+        are_trainable = [parameter.requires_grad for parameter in layer.parameters(recurse=False)]
+        descriptions.append((fingerprint(type(layer)), layer.extra_repr(), settings, are_trainable))
+    return descriptions

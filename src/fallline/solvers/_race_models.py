@@ -52,16 +52,14 @@ class ModelInTorch:
         self._batches = batches
         self._key = key
         self._seed = derive_torch_seed(key)
-
-        def compute_first_loss(point: PyTree) -> Tensor:
-            return batches.compute_loss(point, copy.deepcopy(batches.sample[0]))
-
-        self._copy = TorchPoint(start, compute_first_loss)
+        self._copy = TorchPoint(start, self._compute_first_loss)
         self.holder: Module = self._copy.holder
         self.warnings = self._copy.warnings
         self.parameters = _order_like(start, dict(_name_parameters(self._copy.tree)))
-        self._buffer_names = _name_buffers(self._copy.tree)
-        self._compute_first_loss = compute_first_loss
+        self._buffer_names = [name for name, b in self.holder.named_buffers() if b.layout is import_torch().strided]
+
+    def _compute_first_loss(self, point: PyTree) -> Tensor:
+        return self._batches.compute_loss(point, copy.deepcopy(self._batches.sample[0]))
 
     def check_loss(self) -> None:
         """Raise `InputError` unless autograd leads from the loss to the parameters."""
@@ -111,12 +109,17 @@ class ModelInTorch:
         return loss.detach()
 
     def measure(self, *, is_exact: bool, with_gradient: bool) -> dict[str, float]:
-        """Return the mean loss without dropout, on all data or on a sample, and on request its gradient's norm."""
+        """Return the mean loss without dropout, on all data or on a sample, and on request its gradient's norm.
+
+        On minibatches, the result also has the `sample_value`. The sample consists of the first batches of all data.
+        """
         torch = import_torch()
         total_loss = 0.0
         total_rows = 0
+        running_means = []
+        sample = self._batches.sample
         with self._batches.seeded(0), without_dropout(self._copy.tree):
-            batches = map(copy.deepcopy, self._batches.sample) if self.is_random else self._batches.sample
+            batches = map(copy.deepcopy, sample) if self.is_random else sample
             if is_exact and self.is_random:
                 batches = self._batches.read_final_pass(self._step)
             for batch in batches:
@@ -126,7 +129,10 @@ class ModelInTorch:
                     loss.backward(inputs=self.parameters)
                 total_loss += loss.item()
                 total_rows += num_rows
-        measures = {"value": total_loss / total_rows}
+                running_means.append(total_loss / total_rows)
+        measures = {"value": running_means[-1]}
+        if self.is_random:
+            measures["sample_value"] = running_means[: len(sample)][-1]
         if with_gradient:
             norms = [float(torch.linalg.norm(p.grad.to_dense().ravel())) for p in self.parameters if p.grad is not None]
             measures["gradient_norm"] = float(np.linalg.norm(norms)) / total_rows
@@ -149,21 +155,11 @@ class ModelInTorch:
         """Return a result of `read` in the form of the start."""
         arrays, buffers = x
         point = export_point(self._copy.tree, arrays)
-        modules = _hold_modules(point)
-        for name, array in buffers.items():
-            buffer = modules.get_buffer(name)
+        for path, array in buffers.items():
+            position, name = path.split(".", 1)  # The holder has a child for each leaf.
+            buffer = jax.tree.leaves(point)[int(position)].get_buffer(name)
             buffer.data = buffer.new_tensor(np.asarray(array))
         return point
-
-
-def _hold_modules(point: PyTree) -> Module:
-    """Return a module whose children have the positions of a point's leaves."""
-    nn = import_torch().nn
-    return nn.ModuleList(leaf if is_torch_module(leaf) else nn.Identity() for leaf in jax.tree.leaves(point))
-
-
-def _name_buffers(point: PyTree) -> list[str]:
-    return [name for name, buffer in _hold_modules(point).named_buffers() if buffer.layout is import_torch().strided]
 
 
 class ModelInJax:

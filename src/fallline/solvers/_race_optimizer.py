@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import dataclasses
 import inspect
@@ -71,12 +72,11 @@ class TorchSolver(Solver):
         optim = import_torch().optim
         expected = "a fallline solver, or a function from parameters to optimizers of PyTorch or to their schedulers"
         try:
-            parts = jax.tree.leaves(
-                self.factory(Parameters(parameters.named_parameters())), is_leaf=lambda part: part is None
-            )
+            result = self.factory(Parameters(parameters.named_parameters()))  # It may change the list that it gets.
         except Exception as error:
             raise InputError("solvers", f"a function that fails with {summarize_error(error)}", expected) from error
 
+        parts = jax.tree.leaves(result, is_leaf=lambda part: part is None)
         for part in parts:
             if isinstance(part, optim.lr_scheduler.ReduceLROnPlateau):
                 raise InputError("solvers", "ReduceLROnPlateau, which needs a metric", "a scheduler that counts steps")
@@ -179,18 +179,15 @@ class TorchRun:
                 getattr(optimizer, mode)()
 
     @property
-    def _calls(self) -> Calls:
+    def _counts(self) -> dict[str, int]:
+        """The calls of each oracle. `Calls` are too slow to build in each step."""
         if self._model.is_random:
-            return Calls(minibatch=self._num_gradients + _HVP_MINIBATCHES * self._num_products)
-        return Calls(gradient=self._num_gradients, hvp=self._num_products)
+            return {"minibatch": self._num_gradients + _HVP_MINIBATCHES * self._num_products}
+        return {"gradient": self._num_gradients, "hvp": self._num_products}
 
     @property
-    def _spent(self) -> float:
-        """The cost of `_calls`, which are too slow to build in each step."""
-        prices = self._recorder.terms.prices
-        if self._model.is_random:
-            return prices["minibatch"] * (self._num_gradients + _HVP_MINIBATCHES * self._num_products)
-        return prices["gradient"] * self._num_gradients + prices["hvp"] * self._num_products
+    def _calls(self) -> Calls:
+        return Calls(**self._counts)
 
     def _is_at_last_evaluation(self) -> bool:
         if self._last_evaluation is None:
@@ -246,18 +243,17 @@ class TorchRun:
             return False
 
         # A product with the Hessian is a backward pass through the gradients.
-        passes = [0] * len(gradients)
-        if self._keeps_graph:
-            for index, gradient in enumerate(gradients):
-                if gradient.requires_grad:
-                    gradient.register_hook(lambda _, index=index: passes.__setitem__(index, passes[index] + 1))
+        passes = collections.Counter[int]()
+        for index, gradient in enumerate(gradients if self._keeps_graph else ()):
+            if gradient.requires_grad:
+                gradient.register_hook(lambda _, index=index: passes.update([index]))
 
         self._has_called_closure = False
         for optimizer, takes_closure in zip(self._optimizers, self._takes_closure, strict=True):
             optimizer.step(*([self._closure] if takes_closure else []))
         for scheduler in self._schedulers:
             scheduler.step()
-        self._num_products += max(passes, default=0)
+        self._num_products += max(passes.values(), default=0)
 
         # A plain loop also pays for a step that does not move. If it were free, the budget would never end the run.
         if self._last_evaluation is first_evaluation and self._is_at_last_evaluation():
@@ -286,11 +282,11 @@ class TorchRun:
             is_finite = all(map(math.isfinite, measures.values()))
             if is_finite or not self._history:
                 self._x = x
-                self._measures = measures
+                self._measures = {name: value for name, value in measures.items() if name != "sample_value"}
                 counts = {f"calls.{oracle}": int(count) for oracle, count in self._calls.counts.items()}
                 self._history[self._step] = {"step": self._step, **measures, **counts}
                 if is_due:
-                    self._recorder.add(self._step, self._calls, measures, self._model.get_point)
+                    self._recorder.add(self._step, self._calls, self._measures, self._model.get_point)
             self._set_mode("train")
         return is_finite
 
@@ -306,8 +302,8 @@ class TorchRun:
         if not self._record(is_due=True, is_last=False):
             return diverged
         ending, rule_index = recorder.find_ending(self._calls, self._measures)
-        counts_calls = any(rule.counts_calls for rule in terms.rules[:-1])
-        budget = terms.rules[-1].cost  # pyright: ignore[reportAttributeAccessIssue]
+        *user_rules, budget = terms.rules
+        counts_calls = any(rule.counts_calls for rule in user_rules)
         next_report = time.perf_counter()
 
         while ending is Ending.RUNNING and self._step < terms.steps:
@@ -319,9 +315,10 @@ class TorchRun:
             if time.perf_counter() >= next_report:
                 is_interrupted = report(self._step, self._measures)
                 next_report = time.perf_counter() + _REPORT_SECONDS
-            is_last = self._step == terms.steps or self._spent >= budget
+            spent = sum(terms.prices[oracle] * count for oracle, count in self._counts.items())
+            is_last = self._step == terms.steps or spent >= budget.cost  # pyright: ignore[reportAttributeAccessIssue]
             is_last = is_last or (counts_calls and recorder.find_ending(self._calls, None)[0] is not Ending.RUNNING)
-            is_due = recorder.is_due(self._step, self._spent) or is_last or is_interrupted
+            is_due = recorder.is_due(self._step, spent) or is_last or is_interrupted
             if is_random and not is_due:
                 continue
 

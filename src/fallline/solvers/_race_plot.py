@@ -17,7 +17,7 @@ from ..core.results._plots import (
     open_figure,
     suits_log_axis,
 )
-from ._race_curves import RunCurves, align_runs, compute_standard_error
+from ._race_curves import RunCurves, compute_standard_error
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -27,6 +27,7 @@ _LINE_STYLES = ("-", "--", "-.")  # take turns once the colors are used up
 _RACE_POINTS = 300  # of a curve in a race; enough for a smooth line
 _MIN_RELATIVE_VALUE = 1e-16  # values below this fraction of the largest one are rounding errors, and are not shown
 _MIN_LOG_RATIO = 10  # of the largest value to the smallest, from which a loss or the bytes get a logarithmic axis
+_MAX_RISE = 10  # times the initial loss. A line above that leaves the picture, since it would flatten all others.
 _MAX_MARKED_RECORDS = 25  # More markers would hide the line.
 _MARKERS = "os^Dv"  # tell the lines apart in gray print
 
@@ -43,6 +44,8 @@ class _Row(Protocol):
 class _Curve(Protocol):
     @property
     def cost(self) -> np.ndarray: ...
+    @property
+    def value(self) -> np.ndarray: ...
 
 
 class _Race(Protocol):
@@ -79,7 +82,8 @@ def plot_race(result: _Race, lower_bound: float | None, new_figure: FigureMaker 
     # An excess of exactly 0 has reached the baseline. It does not rule out a log axis, where it is clipped.
     if suits_log_axis(finite_excesses[finite_excesses != 0]):
         axes.set_yscale("log", nonpositive="clip")
-        top = finite_excesses.max()
+        highest_start = max(curve.value[0] for curves in result.curves.values() for curve in curves) - baseline
+        top = min(finite_excesses.max(), _MAX_RISE * highest_start if highest_start > 0 else np.inf)
         bottom = max(finite_excesses[finite_excesses > 0].min(), _MIN_RELATIVE_VALUE * top)
         axes.set_ylim(bottom / 2, 2 * top)
 
@@ -102,27 +106,16 @@ def _find_lowest(values: Mapping[str, np.ndarray]) -> float:
 
 
 def _draw_solver(axes: Axes, row: _Row, rank: int, costs: np.ndarray, values: np.ndarray) -> None:
-    """Plot one solver of a race: the median of `values`, of shape (seeds, costs), and a band for their range.
-
-    `row` is the solver's row in the table of results, and `row.cost` the cost at which it stopped. `rank`, its position
-    in that table, selects the color and the line style.
-    """
+    """Plot the median of a solver's `values`, of shape (seeds, costs), and a band for their range."""
     has_value = np.isfinite(values).any(axis=0)
     costs = costs[has_value]
     values = values[:, has_value]
     median = np.nanmedian(values, axis=0)
 
-    color = LINE_COLORS[rank % len(LINE_COLORS)]
-    style = _LINE_STYLES[rank // len(LINE_COLORS) % len(_LINE_STYLES)]
+    color, style = _choose_line(rank)
     is_running = costs <= row.cost
-    axes.plot(
-        costs[is_running],
-        median[is_running],
-        linestyle=style,
-        label=escape_math_text(row.name),
-        color=color,
-        linewidth=1.5,
-    )
+    label = escape_math_text(row.name)
+    axes.plot(costs[is_running], median[is_running], linestyle=style, label=label, color=color, linewidth=1.5)
 
     has_ended_early = is_running.any() and not is_running.all()
     if has_ended_early:
@@ -133,6 +126,12 @@ def _draw_solver(axes: Axes, row: _Row, rank: int, costs: np.ndarray, values: np
         lowest = np.nanmin(values, axis=0)
         highest = np.nanmax(values, axis=0)
         axes.fill_between(costs, lowest, highest, color=color, alpha=0.25, linewidth=0)
+
+
+def _choose_line(index: int) -> tuple[str, str]:
+    """Return the color and the style of a line."""
+    turn, color_index = divmod(index, len(LINE_COLORS))
+    return LINE_COLORS[color_index], _LINE_STYLES[turn % len(_LINE_STYLES)]
 
 
 def _choose_costs(result: _Race) -> np.ndarray:
@@ -160,14 +159,13 @@ def plot_metric(runs: Sequence[RunCurves], metric: str, axis: str, label: str, *
     by_solver = {run.solver: [other for other in runs if other.solver == run.solver] for run in runs}
     has_one_solver_each = len({run.method for run in runs}) == len(by_solver)
     for index, (solver, solver_runs) in enumerate(by_solver.items()):
-        positions, values = align_runs(solver_runs, metric, axis)
+        positions, values = _align_runs(solver_runs, metric, axis)
         positions = positions / 1e6 if axis == "bytes" else positions
         values = mask_diverged(values)
         mean = values.mean(axis=0)
         error = compute_standard_error(values)
 
-        color = LINE_COLORS[index % len(LINE_COLORS)]
-        style = _LINE_STYLES[index // len(LINE_COLORS) % len(_LINE_STYLES)]
+        color, style = _choose_line(index)
         marker = _MARKERS[index % len(_MARKERS)] if len(positions) <= _MAX_MARKED_RECORDS else ""
         name = escape_math_text(solver_runs[0].method if has_one_solver_each else solver)
         axes.plot(positions, mean, linestyle=style, marker=marker, markersize=3.5, color=color, label=name)
@@ -179,6 +177,9 @@ def plot_metric(runs: Sequence[RunCurves], metric: str, axis: str, label: str, *
     drawn_values = drawn[np.isfinite(drawn[:, 1]), 1]
     if is_loss and len(drawn_values) and 0 < _MIN_LOG_RATIO * drawn_values.min() < drawn_values.max():
         axes.set_yscale("log")
+        top = _MAX_RISE * max(run.columns[metric][0] for run in runs)
+        if drawn_values.max() > top:
+            axes.set_ylim(drawn_values.min() / 2, top)
     ends = [run.columns[axis][-1] for run in runs]
     if axis == "bytes" and 0 < _MIN_LOG_RATIO / 2 * min(ends) < max(ends):
         axes.set_xscale("log", nonpositive="mask")
@@ -194,3 +195,11 @@ def plot_metric(runs: Sequence[RunCurves], metric: str, axis: str, label: str, *
     lines = [line for line in axes.get_lines() if line.get_marker() != "x"]
     axes.legend(lines, [str(line.get_label()) for line in lines], frameon=False, fontsize="small")
     return figure
+
+
+def _align_runs(runs: Sequence[RunCurves], metric: str, axis: str) -> tuple[np.ndarray, np.ndarray]:
+    """Return positions on an axis, and each run's metric there. Runs of different lengths are cut to the shortest."""
+    if len({tuple(run.columns["cost"]) for run in runs}) == 1:
+        return np.mean([run.columns[axis] for run in runs], axis=0), np.array([run.columns[metric] for run in runs])
+    shortest = min((run.columns[axis] for run in runs), key=lambda positions: positions[-1])
+    return shortest, np.array([np.interp(shortest, run.columns[axis], run.columns[metric]) for run in runs])

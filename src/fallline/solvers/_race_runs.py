@@ -6,7 +6,6 @@ import contextlib
 import dataclasses
 import functools
 import math
-import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import ClassVar, NamedTuple
 
@@ -29,18 +28,17 @@ from ..core.results.solution import Solution
 from ..core.running.setup import RunSetup, parse_stopping_rules, prepare_run, state_shapes
 from ..core.running.stopping import OwnBudget, StoppingRule
 from ..core.running.sweep import minibatch_fraction
+from ..parts.workers import values_agree
 from ._race_batches import Batches
 from ._race_compiled import CompiledRun, choose_record_interval, rebuild_point
-from ._race_folder import PackedRun, pack_run, unpack_run
 from ._race_grids import Entry, expand_solvers
 from ._race_models import ModelInJax, ModelInTorch, Parameters
 from ._race_optimizer import TorchRun, TorchSolver, wrap_optax
-from ._race_records import FinishedRun, Metric, Recorder, Reporter, Terms, evaluate_metrics
-from ._race_start import Start, convert_start, find_torch_problem, has_torch_parts
+from ._race_records import METRIC_PREFIX, FinishedRun, Metric, Recorder, Reporter, Terms, evaluate_metrics
+from ._race_start import Start, convert_start, find_torch_problem
 
 _BUDGET_ROUNDING = 3e-7  # Without it, the fractions of an epoch could add up to just below 1 in float32.
-
-_torch_generator_lock = threading.RLock()  # Threads would share the global generator, so their runs take turns.
+_EPSILON = float(np.finfo(np.float32).eps)  # Even a run in 64 bits may compute its loss or a metric in 32.
 
 
 class Task(NamedTuple):
@@ -82,18 +80,18 @@ class RaceRunner:
 
         x0 = arguments.points[0]
         torch_problem = find_torch_problem(arguments.problem, x0, arguments.args, arguments.has_aux)
-        self._batches = None if torch_problem is None else Batches(torch_problem, x0, arguments.steps)
+        self.batches = None if torch_problem is None else Batches(torch_problem, x0, arguments.steps)
         with self._keep_precision():
             self.grids = expand_solvers(arguments.solvers, lambda: self._parameters)
             self.solvers = {name: solver for grid in self.grids.values() for name, solver in grid.items()}
-            if self._batches is None:
+            if self.batches is None:
                 problem = self._prepare(next(iter(self.solvers.values())), 0).problem
                 self.is_random = problem.random
                 self.batch_fraction = minibatch_fraction(problem)
             else:
-                problem = self._batches.problem
-                self.is_random = self._batches.is_random
-                self.batch_fraction = 1 / self._batches.per_epoch
+                problem = self.batches.problem
+                self.is_random = self.batches.is_random
+                self.batch_fraction = 1 / self.batches.per_epoch
                 inputs.check_finite("data", problem.data if isinstance(problem, FiniteSum) else None)
             self.measure = problem.measures[0]
             self.weights = complete_oracle_costs(arguments.weights, problem.prices)
@@ -118,7 +116,7 @@ class RaceRunner:
         leaves = jax.tree.leaves(self.arguments.points[0])
         tensors = [tensor for leaf in leaves for tensor in (leaf.parameters() if is_torch_module(leaf) else [leaf])]
         has_float64 = any(str(getattr(tensor, "dtype", "")) == "torch.float64" for tensor in tensors)
-        is_in_torch = self._batches is not None or any(map(is_torch_module, leaves))
+        is_in_torch = self.batches is not None or any(map(is_torch_module, leaves))
         return jax.enable_x64(True) if has_float64 and is_in_torch else contextlib.nullcontext()
 
     def _get_start(self, key_index: int) -> Start:
@@ -137,9 +135,9 @@ class RaceRunner:
     def _open_model(self, key_index: int) -> ModelInTorch | ModelInJax:
         """Return a new copy of an initial point, for an optimizer of PyTorch."""
         point = self.arguments.points[key_index]
-        if self._batches is None:
+        if self.batches is None:
             return ModelInJax(self._prepare(_AnyTorchOptimizer(), key_index), point, self._get_start(key_index).export)
-        return ModelInTorch(self._batches, point, self.arguments.keys[key_index])
+        return ModelInTorch(self.batches, point, self.arguments.keys[key_index])
 
     @functools.cached_property
     def _parameters(self) -> Parameters:
@@ -158,7 +156,7 @@ class RaceRunner:
             return
 
         reason = "it is no optimizer(...), or the point is not one module"
-        if self._batches is not None and is_module and type(solver) is Optimizer:
+        if self.batches is not None and is_module and type(solver) is Optimizer:
             parameters = self._parameters
             try:
                 wrapped = TorchSolver(functools.partial(wrap_optax, solver), parameters)
@@ -194,7 +192,7 @@ class RaceRunner:
         point = self.arguments.points[task.key_index]
         if id(point) not in self._initial_metrics and self.arguments.metrics:
             start = point
-            if self._batches is None:
+            if self.batches is None:
                 setup = self._prepare(self.solvers[task.name], task.key_index)
                 start = self._get_start(task.key_index).export(setup.rebuild(setup.x))
             self._initial_metrics[id(point)] = evaluate_metrics(self.arguments.metrics, start)
@@ -217,12 +215,10 @@ class RaceRunner:
             torch_solver, keeps_graph = self._torch_solvers[task.name]
             model = self._open_model(task.key_index)
             solution, trace = TorchRun(torch_solver, model, recorder, keeps_graph=keeps_graph).run(report)
-            if torch_solver is not solver:
-                status = dataclasses.replace(
-                    solution.status, solver=solver.name, algorithm_ids=get_algorithm_ids(solver)
-                )
-                solution = dataclasses.replace(solution, status=status)
-            return FinishedRun(solution, trace)
+            status = solution.status
+            if torch_solver is not solver:  # One of Optax keeps its name.
+                status = dataclasses.replace(status, solver=solver.name, algorithm_ids=get_algorithm_ids(solver))
+            return FinishedRun(dataclasses.replace(solution, status=status), trace)
 
     def _prepare_compiled(self, task: Task, steps: int) -> RunSetup:
         first_setup = self._setups[task.name]
@@ -236,12 +232,27 @@ class RaceRunner:
         )
         return dataclasses.replace(setup, plan=dataclasses.replace(setup.plan, visits_epochs=self.is_random))
 
-    def unpack(self, task: Task, packed: PackedRun) -> FinishedRun:
-        """Rebuild a run that a worker or a file has held."""
+    def make_state_template(self, task: Task) -> State:
+        """Return a state with the structure that the one of this run has."""
+        if task.name in self._states:
+            return self._states[task.name]
         with self._keep_precision():
-            if task.name in self._setups:
-                return unpack_run(packed, self._states[task.name])
-            return unpack_run(packed, State(self._get_template(task.key_index).read(), Calls()))
+            return State(self._get_template(task.key_index).read(), Calls())
+
+    def find_other_start(self, task: Task, run: FinishedRun, *, with_metrics: bool) -> str | None:
+        """Name a column in which the first record of a run from elsewhere differs from what it would be here."""
+
+        def measure(column: str) -> float:
+            self._initial_metrics.clear()  # A repetition must show the noise of a metric.
+            return self.run(task, lambda *_: False, steps=0).trace[column][0]
+
+        start = self.run(task, lambda *_: False, steps=0).trace
+        metrics = [METRIC_PREFIX + name for name in self.arguments.metrics if with_metrics]
+        for column in (self.measure, *metrics):
+            value = run.trace[column][0]
+            if value != start[column][0] and not values_agree(value, functools.partial(measure, column), _EPSILON):
+                return column
+        return None
 
     def export(self, task: Task, solution: Solution) -> Solution:
         """Give a solution its point in the user's form."""
@@ -263,19 +274,6 @@ class RaceRunner:
         leaves = [jax.tree.leaves(inputs.split_parameters(start.x0)[0]) for start in (first, second)]
         is_equal = first.problem is second.problem and all(map(np.array_equal, *leaves))
         return Task(task.name, first_key_index) if is_equal else task
-
-
-class WorkerTask:
-    """The function of a worker, which prepares the race for itself at its first call."""
-
-    def __init__(self, arguments: RaceArguments):
-        self._arguments = arguments
-        self._runner: RaceRunner | None = None
-
-    def __call__(self, task: Task, check_wanted: Callable[[], None]) -> PackedRun:
-        with _torch_generator_lock if has_torch_parts(self._arguments.points[0]) else contextlib.nullcontext():
-            self._runner = self._runner or RaceRunner(self._arguments)
-            return pack_run(self._runner.run(task, lambda *_: bool(check_wanted())))
 
 
 class _AnyTorchOptimizer(Solver):

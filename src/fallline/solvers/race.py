@@ -48,7 +48,8 @@ from ..core.running.progress import ProgressBar, check_progress_option, deferrin
 from ..core.running.setup import as_random_key
 from ..core.running.stopping import StoppingRule
 from ..parts.workers import Workers, check_workers
-from ._race_curves import AXES, RunCurves, compute_standard_error, tabulate_curves, tabulate_means
+from ._race_curves import AXES, RunCurves, compute_standard_error, tabulate_means
+from ._race_folder import open_folder
 from ._race_grids import Entry, describe_edges
 from ._race_plot import plot_metric, plot_race
 from ._race_records import METRIC_PREFIX, FinishedRun, Metric, Trace
@@ -170,7 +171,11 @@ class Race(Outcome):
     @property
     def columns(self) -> tuple[str, ...]:
         """The column headings of the table."""
-        return (*COLUMNS, *next(iter(self.metrics.values()), {}))
+        return (*COLUMNS, *self._metric_names)
+
+    @property
+    def _metric_names(self) -> tuple[str, ...]:
+        return tuple(next(iter(self.metrics.values()), {}))
 
     @functools.cached_property
     def curves(self) -> dict[str, tuple[Curve, ...]]:
@@ -210,7 +215,7 @@ class Race(Outcome):
         if metric is None:
             results = self.at(self.cost)
         else:
-            check_choice("metric", metric, self.columns[len(COLUMNS) :])
+            check_choice("metric", metric, self._metric_names)
             results = {name: np.array(values[metric]) for name, values in self.metrics.items()}
         by_method = {self._find_method(name): values for name, values in results.items()}
         if len(by_method) == len(results):  # A tuning has several solvers of each method.
@@ -230,8 +235,8 @@ class Race(Outcome):
           gives a row for each record of the final runs. "means" gives a row for each solver, with the `mean` over the
           keys and its standard error `sem` for each column of the last record.
         - `target`: a metric's name and a level, such as `("accuracy", 0.9)`, for "means". The columns are then the
-          fraction of the runs that `reached` it from their start, and the cost of the first record that did. That is
-          NaN unless all runs did.
+          fraction of the runs that `reached` it, from the side of their mean start, and the cost of the first record
+          that did. That is NaN unless all runs did.
         """
         import pandas as pd
 
@@ -241,12 +246,12 @@ class Race(Outcome):
                 raise InputError("target", repr(target), expected='a name and a level, with the kind "means"')
             check_finite_number("target", target[1])
             target = self._find_column("target", target[0]), target[1]
-        if kind != "runs":
-            return (
-                tabulate_curves(self._list_curves())
-                if kind == "curves"
-                else tabulate_means(self._list_curves(), target)
-            )
+        if kind == "means":
+            return tabulate_means(self._list_curves(), target)
+        if kind == "curves":
+            runs = self._list_curves()
+            frames = [pd.DataFrame({"method": r.method, "solver": r.solver, "key": r.key, **r.columns}) for r in runs]
+            return pd.concat(frames, ignore_index=True)
 
         rows = list(self._describe_runs("final"))
         if self.tuning is not None:
@@ -265,7 +270,7 @@ class Race(Outcome):
                     "status": self._describe_status(name)[index],
                     "steps": int(run.steps),
                     "cost": self._cost_of_run(run),
-                    "seconds": (run.seconds or 0.0) - (run.compile_seconds or 0.0),
+                    "seconds": _training_seconds(run),
                     self.measure: lowest_values[index],
                 }
                 for metric, values in self.metrics.get(name, {}).items():
@@ -278,12 +283,13 @@ class Race(Outcome):
 
     def _describe_status(self, name: str) -> list[str]:
         """Name the ending of each run of a solver."""
-        return [
-            "blown up"
-            if self.judges_end and run.status.ending is not Ending.DIVERGED and _has_blown_up(curve)
-            else run.status.name
-            for run, curve in zip(self.solutions[name], self.curves[name], strict=True)
-        ]
+        statuses = []
+        for run, curve in zip(self.solutions[name], self.curves[name], strict=True):
+            # The last value on all data may lie far above the estimates before it, although nothing has changed.
+            values = run.history.get("sample_value", curve.value)
+            has_blown_up = self.judges_end and run.status.ending is not Ending.DIVERGED and _has_blown_up(values)
+            statuses.append("blown up" if has_blown_up else run.status.name)
+        return statuses
 
     def _list_curves(self) -> list[RunCurves]:
         """List the records of all runs, in the user's terms."""
@@ -301,18 +307,15 @@ class Race(Outcome):
                     **({"bytes": trace["bytes_up"]} if is_federated else {}),
                     self.measure: trace[self.measure],
                 }
-                columns |= {
-                    self._find_column("metric", m): trace[METRIC_PREFIX + m] for m in self.metrics.get(name, ())
-                }
+                columns |= {self._find_column("metric", m): trace[METRIC_PREFIX + m] for m in self._metric_names}
                 has_diverged = run.status.ending is Ending.DIVERGED
                 curves.append(RunCurves(self._find_method(name), name, _key_as_integer(key), columns, has_diverged))
         return curves
 
     def _find_column(self, argument: str, metric: str) -> str:
         """Return the column of a metric, or of the race's `measure`, in the frame of the curves."""
-        metrics = self.columns[len(COLUMNS) :]
-        check_choice(argument, metric, (*metrics, self.measure))
-        is_taken = metric in metrics and metric in (*AXES, "method", "solver", "key", self.measure)
+        check_choice(argument, metric, (*self._metric_names, self.measure))
+        is_taken = metric in self._metric_names and metric in (*AXES, "method", "solver", "key", self.measure)
         return METRIC_PREFIX + metric if is_taken else metric
 
     def plot(self, metric: str | None = None, *, against: str | None = None) -> Figure:
@@ -371,11 +374,6 @@ class Race(Outcome):
         return float(jax.device_get(run.state.calls).cost(self._prices))
 
     def _build_curve(self, run: Solution) -> Curve:
-        """Return a run's curve: at each record the step, the solver's calls so far, their cost, and the value.
-
-        `run.state.calls` counts only the solver's own calls, and `self._prices` has the cost of one call of each
-        oracle.
-        """
         steps = np.asarray(run.history["step"])
         values = np.asarray(run.history[self.measure], np.float64)
         final_counts = run.state.calls.counts
@@ -391,17 +389,13 @@ class Race(Outcome):
         return Curve(steps, calls, costs, values)
 
     def _summarize_solver(self, name: str, values: Float[np.ndarray, " keys"]) -> Row:
-        """Summarize the runs of the solver `name` as a row of the table, mostly by medians over the random keys.
-
-        `values` has the result of each key's run. The time of a run excludes compiling, which is summed separately.
-        """
+        """Summarize the runs of a solver, which have ended with these `values`, as a row of the table."""
         runs = self.solutions[name]
         known_values = values[~np.isnan(values)] if not np.isnan(values).all() else values
         median_calls = {
             oracle: _median_count(run.state.calls.counts[oracle] for run in runs)
             for oracle in runs[0].state.calls.counts
         }
-        run_seconds = [(run.seconds or 0.0) - (run.compile_seconds or 0.0) for run in runs]
 
         # The first solver of a grid compiles for all, and several keys may share one run.
         trials = {} if self.tuning is None else self.tuning.solutions
@@ -417,18 +411,17 @@ class Race(Outcome):
             steps=_median_count(run.steps for run in runs),
             calls=Calls(**median_calls),
             cost=float(np.median([self._cost_of_run(run) for run in runs])),
-            seconds=float(np.median(run_seconds)),
+            seconds=float(np.median([_training_seconds(run) for run in runs])),
             compile_seconds=sum(run.compile_seconds or 0.0 for run in distinct_runs),
             metrics={metric: float(np.median(by_key)) for metric, by_key in self.metrics.get(name, {}).items()},
         )
 
     def __str__(self) -> str:
         """Return the table of results, below a heading with the budget, the costs of calls, and the number of seeds."""
-        # Each solver runs once for each random key. After an interruption, some solvers have fewer runs.
-        num_random_keys = max(len(runs) for runs in self.solutions.values())
-        random_keys_text = "1 key" if num_random_keys == 1 else f"{num_random_keys} keys"
+        num_keys = max(len(runs) for runs in self.solutions.values())  # After an interruption, some have fewer runs.
+        keys_text = "1 key" if num_keys == 1 else f"{num_keys} keys"
         subject = f"{'last' if self.judges_end else 'lowest'} {self.measure}"
-        heading = f"{subject} within cost {self.cost:g} ({self._describe_call_costs()}), {random_keys_text}"
+        heading = f"{subject} within cost {self.cost:g} ({self._describe_call_costs()}), {keys_text}"
         if self.interrupted:
             heading += "; the benchmark was interrupted before all runs had ended"
 
@@ -438,28 +431,20 @@ class Race(Outcome):
 
     def _format_differences(self) -> list[str]:
         """Return a table of the paired differences, unless the keys have had no effect."""
-        metrics = self.columns[len(COLUMNS) :]
-        columns = [self.differences(metric) for metric in (None, *metrics)]
+        columns = [self.differences(metric) for metric in (None, *self._metric_names)]
         if not any(difference.standard_error > 0 for column in columns for difference in column.values()):
             return []
         baseline = escape_unprintable(next(iter(self.solutions)))
         rows = [(name, *(str(column[name]) for column in columns)) for name in columns[0]]
-        table = format_table([("solver", self.measure, *metrics), *rows], text_columns=(0,))
+        table = format_table([("solver", self.measure, *self._metric_names), *rows], text_columns=(0,))
         return ["", f"paired differences from {baseline} (mean ± standard error)", *table]
 
     def _describe_call_costs(self) -> str:
         """Describe the cost of one call of each oracle that was used, such as "gradient 1, hvp 2"."""
-        cost_by_oracle = self.weights
-        batch_fraction_of_data = self.minibatch_share
-        descriptions = []
-        for oracle, cost in cost_by_oracle.items():
-            if oracle not in self.oracles:
-                continue
-            description = f"{oracle} {cost:g}"
-            if oracle == "minibatch" and batch_fraction_of_data != 1:
-                description += f" times its fraction of the data, {batch_fraction_of_data:.4g}"
-            descriptions.append(description)
-        return ", ".join(descriptions)
+        descriptions = {oracle: f"{oracle} {cost:g}" for oracle, cost in self.weights.items() if oracle in self.oracles}
+        if "minibatch" in descriptions and self.minibatch_share != 1:
+            descriptions["minibatch"] += f" times its fraction of the data, {self.minibatch_share:.4g}"
+        return ", ".join(descriptions.values())
 
     def __repr__(self) -> str:
         return f"<Race: {', '.join(f'{row.name} {row.value:.6g}' for row in self.table())} at cost {self.cost:g}>"
@@ -477,11 +462,11 @@ def _read_latest(curve: Curve, cost: ArrayLike, budget: float, *, has_diverged: 
     return np.where(has_diverged & (np.asarray(cost) > curve.cost[-1]), np.inf, values)
 
 
-def _has_blown_up(curve: Curve) -> bool:
+def _has_blown_up(values: np.ndarray) -> bool:
     """Whether the last value lies far above the lowest one, and has lost most of what the run had gained."""
-    lowest = curve.value.min()
-    rise = curve.value[-1] - lowest
-    return bool(rise > max(_BLOW_UP_RISE * abs(lowest), (curve.value[0] - lowest) / 2))
+    lowest = values.min()
+    rise = values[-1] - lowest
+    return bool(rise > max(_BLOW_UP_RISE * abs(lowest), (values[0] - lowest) / 2))
 
 
 def _subtract(values: np.ndarray, baseline: np.ndarray) -> Difference:
@@ -496,6 +481,10 @@ def _key_as_integer(key: int | Array) -> int:
     if isinstance(key, int | np.integer):
         return int(key)
     return int.from_bytes(np.asarray(jax.random.key_data(as_random_key(key, "the benchmark"))).astype(">u4").tobytes())
+
+
+def _training_seconds(run: Solution) -> float:
+    return (run.seconds or 0.0) - (run.compile_seconds or 0.0)
 
 
 def _median_count(counts: Iterable[SupportsInt]) -> int:
@@ -622,9 +611,8 @@ def race(
         raise InputError("keys", got=None, expected=expected)
     tuned_names = [name for grid in grids.values() if len(grid) > 1 for name in grid]
     is_tuned_separately = bool(separate_keys and tuned_names)
-    run_count = len(grids if is_tuned_separately else entrants) * len(checked_keys) + len(tuned_names) * len(
-        separate_keys
-    )
+    num_final_solvers = len(grids if is_tuned_separately else entrants)
+    run_count = num_final_solvers * len(checked_keys) + len(tuned_names) * len(separate_keys)
 
     def must_end() -> bool:
         return interrupted() or time.perf_counter() >= deadline
@@ -636,7 +624,8 @@ def race(
     with (
         deferring_interrupts() as interrupted,
         closing(ProgressBar("race", run_count, progress)) as bar,
-        Schedule(runner, workers, bar, must_end).opened(checkpoint) as schedule,
+        open_folder(checkpoint, runner) as folder,
+        (schedule := Schedule(runner, workers, folder, bar, must_end)).pool,
     ):
         if is_tuned_separately:
             trials = run_stage(tuned_names, range(len(checked_keys), len(all_keys)))
