@@ -21,7 +21,8 @@ pytestmark = pytest.mark.slow
 
 def race_module(rates=(0.1,), cost=2, labels=Y, **options):
     def losses(model, batch):
-        return F.cross_entropy(model(batch[0]), batch[1], reduction="none")
+        augmented = batch[0] + 0.1 * np.random.random()  # noqa: NPY002
+        return F.cross_entropy(model(augmented), batch[1], reduction="none")
 
     def make_model(_):
         return nn.Sequential(nn.Linear(8, 6), nn.BatchNorm1d(6), nn.Dropout(0.3), nn.Linear(6, 3))

@@ -105,8 +105,9 @@ def has_other_user_thread() -> bool:
     if threading.active_count() == 1:
         return False
     current = threading.current_thread()
+    ignored = {thread.ident for thread in threading.enumerate() if thread is current or thread.name == "fallline"}
     frames = sys._current_frames()  # pyright: ignore[reportPrivateUsage]
-    stacks = (traceback.walk_stack(frame) for thread, frame in frames.items() if thread != current.ident)
+    stacks = (traceback.walk_stack(frame) for thread, frame in frames.items() if thread not in ignored)
     count = sum(any(_is_user_module(frame.f_globals.get("__name__")) for frame, _ in stack) for stack in stacks)
 
     # XLA may run a callback in a thread of its own, for which the user's thread is waiting.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
@@ -28,9 +29,14 @@ class _WorkerTask:
     def __init__(self, arguments: RaceArguments):
         self._arguments = arguments
         self._runner: RaceRunner | None = None
+        self._caller_pid = os.getpid()
 
-    def __call__(self, task: Task, check_wanted: Callable[[], None]) -> PackedRun:
-        with _torch_generator_lock if has_torch_parts(self._arguments.points[0]) else contextlib.nullcontext():
+    def __call__(self, task: Task, check_wanted: Callable[[], None]) -> PackedRun | None:
+        """Return a run, or None to leave it to the caller, beside whose thread NumPy's generator cannot be seeded."""
+        is_in_torch = has_torch_parts(self._arguments.points[0])
+        if is_in_torch and os.getpid() == self._caller_pid:
+            return None
+        with _torch_generator_lock if is_in_torch else contextlib.nullcontext():
             self._runner = self._runner or RaceRunner(self._arguments)
             return pack_run(self._runner.run(task, lambda *_: bool(check_wanted())))
 
@@ -114,6 +120,8 @@ class Schedule:
                 if reply.error is not None:
                     self.pool.note_failure(reply.error)
                     return
+                if reply.value is None:
+                    continue
                 run = unpack_run(reply.value, self._runner.make_state_template(task))
                 if reply.is_from_other_process and not self._has_confirmed_workers:
                     if self._runner.find_other_start(task, run, with_metrics=False):

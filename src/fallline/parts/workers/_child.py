@@ -32,7 +32,8 @@ def _end_with_caller(caller_pid: int) -> None:
             time.sleep(_WATCH_SECONDS)
         os.killpg(os.getpid(), signal.SIGKILL)
 
-    threading.Thread(target=watch_caller, daemon=True).start()
+    # Without this name, a thread in `__main__` would count as the user's, and NumPy's generator would not be seeded.
+    threading.Thread(target=watch_caller, name="fallline", daemon=True).start()
 
 
 def _serve(connection: Connection) -> None:
