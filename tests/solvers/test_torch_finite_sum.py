@@ -152,7 +152,7 @@ def test_sequences_of_different_lengths_train_one_at_a_time():
 
 
 REFUSALS = {
-    'reduction="none"': lambda: train(network(), loss=lambda module, batch: losses(module, batch).mean()),
+    'reduction="none"': lambda: train(network(), fl.descent.adadagrad(), lambda *a: losses(*a).mean()),
     "does not depend": lambda: train(network(), loss=lambda _, batch: losses(network(), batch)),
     "cannot be multiplied": lambda: train(network(), data=(X[:, :2], Y)),
     "complex": lambda: train(torch.ones(3) * 1j, loss=lambda x, batch: torch.abs(x * batch[0]).sum(1)),

@@ -98,7 +98,7 @@ REFUSALS = {
     "other rows": lambda: fl.minimize(stream(Pairs(noise=1e-6)), line()),
     "dropout": lambda: fl.minimize(stream(Pairs()), torch.nn.Sequential(torch.nn.Dropout(), line())),
     "does not depend": lambda: fl.minimize(fl.FiniteSum(lambda _, batch: squares(line(), batch), (X, Y)), line()),
-    "reduction": lambda: fl.minimize(fl.FiniteSum(lambda *a: squares(*a).mean(), (X, Y)), line()),
+    "or their mean": lambda: fl.minimize(fl.FiniteSum(lambda *a: squares(*a)[:2], (X, Y)), line()),
     "process group": lambda: fl.FiniteSum(squares, (X, Y), group="world"),
 }
 

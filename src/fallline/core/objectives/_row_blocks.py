@@ -98,7 +98,7 @@ def choose_subsample_size(num_rows: int, block_rows: int, *, may_be_rough: bool 
     size = block_rows * math.ceil(max(num_rows / _SUBSAMPLE_DIVISOR, _MIN_SUBSAMPLE) / block_rows)
     if _MIN_SAVING * size <= num_rows:
         return size
-    if not may_be_rough:
+    if not may_be_rough or num_rows <= _MIN_ROUGH_SUBSAMPLE:
         return None
 
     size = num_rows // _MIN_SAVING
