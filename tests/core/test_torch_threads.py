@@ -72,6 +72,30 @@ def test_another_thread_does_not_repeat_its_random_draws(run, library):
     assert len(set(draws)) == len(draws) > 10
 
 
+@pytest.mark.parametrize("seed", [0, 1])
+def test_a_loss_without_dropout_is_not_seeded_while_another_thread_draws_from_pytorch(seed):
+    with calling_in_another_thread(DRAWS["torch"]) as (draw, draws):
+        model = TorchModel(network(0.0), lambda net, _: draw() and losses(net, X).mean())
+        for _ in range(10):
+            model.loss(model.x, None, seed)
+    assert len(set(draws[1:])) == 9  # The first two passes show who draws.
+
+
+def test_a_method_of_networks_is_not_seeded_while_another_thread_draws_from_pytorch():
+    with calling_in_another_thread(DRAWS["torch"]) as (draw, draws):
+        fl.descent.noise_variance(lambda net, rows: draw() and losses(net, rows), network(0.0), X, probes=1, steps=3)
+    assert len(set(draws[2:])) == len(draws[2:]) > 2
+
+
+def test_a_loss_that_begins_to_draw_late_is_seeded_beside_an_idle_thread():
+    calls = itertools.count()
+    model = TorchModel(nn.Linear(1, 1), lambda net, _: net.bias.sum() + (next(calls) >= 2 and DRAWS["torch"]()))
+    with calling_in_another_thread(int) as (call, _):
+        call()
+        values = [model.loss(model.x, None, seed) for seed in (1, 2, 3, 3, 3, 4)]
+    assert values[2] == values[3] == values[4] != values[5]
+
+
 @pytest.mark.parametrize("library", DRAWS)
 def test_passes_with_one_seed_agree_if_the_loss_begins_to_draw_late(library):
     calls = itertools.count()

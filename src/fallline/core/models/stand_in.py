@@ -21,11 +21,10 @@ from ._torch_bridge import Bridge
 from ._torch_copy import copy_module, share_frozen_parameters
 from ._torch_point import export_point
 from ._torch_private import is_dropout
-from ._torch_products import intercept_torch_calls
 from ._torch_reach import choose_working_point
 from .tensors import Module, Tensor, as_array, as_tensor, import_torch, is_tensor, move_batch
 from .torch_model import call_user_function, trainable_parameters
-from .torch_random import read_random_state, read_torch_random_state
+from .torch_random import read_host_random_state, recording_draws
 from .torch_state import locking_module
 from .torch_translation import TranslatedModule, call_on_example
 
@@ -202,27 +201,16 @@ class _Call:
 
     def _run_checked(self, arrays: dict[int, np.ndarray]) -> PyTree:
         """Run the function, and refuse it unless it is pure. A derivative repeats the call, and must see the same."""
-        draws = []
-
-        def note_draws(operation: Callable[..., object], args: tuple, kwargs: dict) -> object:
-            """Note an operation that moves the generator. Its state alone would show the draws of other threads too."""
-            if import_torch().Tag.nondeterministic_seeded not in getattr(operation, "tags", ()):
-                return operation(*args, **kwargs)
-            state = read_torch_random_state()
-            result = operation(*args, **kwargs)
-            draws.extend([operation] if read_torch_random_state() != state else [])
-            return result
-
         with self.bridge.model.using_parameters(self.bridge.model.x.copy()):
             tensors = jax.tree.map(as_tensor, arrays)
             self._run(tensors)  # The first pass may fill caches.
             buffers = {name: buffer.to_dense().clone() for name, buffer in self._holder.named_buffers()}
-            random_state = read_random_state()
-            with intercept_torch_calls(note_draws, at_dispatch=True):
+            random_state = read_host_random_state()
+            with recording_draws() as draws:
                 result = self._run(tensors)
             if draws:
                 raise InputError(self._argument, "a pass that draws random numbers, as dropout does", _EXPECTED_PASS)
-            self.bridge.model.is_deterministic = read_random_state() == random_state
+            self.bridge.model.is_deterministic = read_host_random_state() == random_state
             for name, values in buffers.items():
                 if not self._holder.get_buffer(name).to_dense().equal(values):
                     got = f"a pass that changes the buffer {name.partition('.')[2]}"

@@ -25,7 +25,7 @@ from ._torch_gradients import find_backward_dtypes, find_leaves, has_node, searc
 from ._torch_ties import Ties
 from .model import Layer, Model, Vector
 from .tensors import Module, Tensor, arrays_by_path, as_tensor, import_torch, is_tensor, is_torch_module, map_arrays
-from .torch_random import list_generators, preserving_random_state, read_torch_random_state
+from .torch_random import PassSeeder, list_generators, preserving_random_state
 from .torch_state import copying_inference_tensors, preserving_module, without_fused_kernels
 
 __all__ = ["TorchModel", "assign_parameters", "copy_with_parameters", "trainable_parameters"]
@@ -122,7 +122,6 @@ class TorchModel(Model):
     narrow: TorchModel | None = None  # the original of a model from `in_float64`
     is_deterministic = False  # whether the loss is known to draw no random numbers, so that it needs no seed
     _widening: contextlib.AbstractContextManager[object] = contextlib.nullcontext()
-    _has_drawn: bool | None = None  # unknown until a pass with a seed other than 0
     _views: tuple[Vector, list[Tensor]] | None = None  # a vector from `make_buffer`, and its tensors
     _uses_float16: bool | None = None  # unknown until a loss has been computed
 
@@ -162,6 +161,7 @@ class TorchModel(Model):
         self._is_in_inference_mode = torch.is_inference_mode_enabled()
         self.flushes_subnormals = flushes_subnormals()
         self._seed = None if key is None else _derive_seed(key)
+        self._seeder = PassSeeder(self._devices)
 
         # Whether the loss accepts NumPy arrays. This is None until the first evaluation of the loss.
         self._takes_arrays: bool | None = None
@@ -329,7 +329,7 @@ class TorchModel(Model):
         return preserving_random_state(None, self._devices, list_generators(loader))
 
     def kept(self, batch: PyTree, name: str) -> PyTree:
-        return _clone_batch(batch)
+        return clone_batch(batch)
 
     def check(self, batch: PyTree, name: str) -> None:
         """Evaluate the loss on the first batch, to find out whether the loss accepts NumPy arrays.
@@ -357,7 +357,7 @@ class TorchModel(Model):
     def _prepare_batch(self, batch: PyTree) -> PyTree:
         """Copy a batch for the loss, which may change it, as `batch.pop("labels")` does."""
         if self._takes_arrays is not False:
-            return _clone_batch(batch)
+            return clone_batch(batch)
 
         def convert(_: str, a: Tensor) -> Tensor:
             """Convert a NumPy array of numbers to a tensor, with floats in the precision of the parameters."""
@@ -365,7 +365,7 @@ class TorchModel(Model):
                 return a
             return self._torch.tensor(np.asarray(a), dtype=self._dtype if a.dtype.kind == "f" else None)
 
-        return map_arrays(convert, _clone_batch(batch))
+        return map_arrays(convert, clone_batch(batch))
 
     # ---- the loss and its derivatives --------------------------------------------------------------
 
@@ -388,19 +388,11 @@ class TorchModel(Model):
                 _lightning.disable_logging(self.module)
             yield
 
-    @contextlib.contextmanager
-    def using_seed(self, seed: int) -> Generator[None]:
-        """Return a context in which random numbers follow `seed`. Only a loss that draws waits for other threads."""
-        start = None if self._seed is None or self.is_deterministic else self._seed + seed
-        waits = start is not None and self._has_drawn is not False
-        with preserving_random_state(start, self._devices, waits=waits, only_torch=self.is_deterministic):
-            is_watched = start is not None and not self._has_drawn
-            state = read_torch_random_state() if is_watched else None
-            yield
-            if is_watched and read_torch_random_state() != state:
-                self._has_drawn = True
-            elif is_watched and seed:  # A `Bridge` turns dropout off for the seed 0.
-                self._has_drawn = False
+    def using_seed(self, seed: int) -> contextlib.AbstractContextManager[None]:
+        """Return a context in which random numbers follow `seed`. A `Bridge` turns dropout off for the seed 0."""
+        if self._seed is None or self.is_deterministic:
+            return preserving_random_state(None, self._devices, waits=False, only_torch=self.is_deterministic)
+        return self._seeder.seeding(self._seed + seed, is_training=seed != 0)
 
     def loss_tensor(self, batch: PyTree, function: Callable[..., Tensor] | None = None) -> Tensor:
         """Return the loss as a scalar tensor, or another `function` in its place. Call it inside `using_parameters`."""
@@ -637,7 +629,7 @@ def _derive_seed(key: PRNGKeyArray | int) -> int:
     return int(np.random.default_rng(np.asarray(jax.random.key_data(as_random_key(key, "the loss")))).integers(2**62))
 
 
-def _clone_batch(batch: PyTree) -> PyTree:
+def clone_batch(batch: PyTree) -> PyTree:
     """Copy the arrays of a batch. A tensor leaves its graph, but still requires a gradient if it did."""
 
     def clone(_: str, a: Tensor) -> Tensor:

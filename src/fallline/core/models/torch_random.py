@@ -13,6 +13,7 @@ import numpy as np
 
 from .._threads import borrowing, has_other_user_thread, restoring
 from ._torch_devices import list_accelerators
+from ._torch_products import intercept_torch_calls
 from .tensors import import_torch
 
 if TYPE_CHECKING:
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
     from torch import device as Device  # pyright: ignore[reportMissingImports]
 
 __all__ = ["is_in_library_call", "preserving_random_state"]
+
+_WATCHED_PASSES = 64  # after an unexplained draw; watching each operation slows a pass down, so it must end
 
 _NUMPY_RANDOM: Any = np.random  # the global generator, which some models and many data sets draw from
 _IN_LIBRARY_CALL = contextvars.ContextVar("is_measuring", default=False)
@@ -35,16 +38,79 @@ def is_in_library_call() -> bool:
 
 
 def read_random_state() -> bytes:
-    """Return the states of PyTorch's global generators, and without another user thread those of NumPy and Python."""
-    others = () if has_other_user_thread() else (_NUMPY_RANDOM.get_state(False), random.getstate())
-    return pickle.dumps((read_torch_random_state(), others))
+    """Return the states of the global generators of PyTorch, and those of `read_host_random_state`."""
+    return _read_torch_random_state() + read_host_random_state()
 
 
-def read_torch_random_state() -> bytes:
-    """Return the states of PyTorch's global generators."""
+def read_host_random_state() -> bytes:
+    """Return the states of the generators of NumPy and Python, or nothing if the user runs another thread."""
+    return b"" if has_other_user_thread() else pickle.dumps((_NUMPY_RANDOM.get_state(False), random.getstate()))
+
+
+def _read_torch_random_state() -> bytes:
     torch = import_torch()
     states = [torch.get_device_module(device).get_rng_state(device) for device in list_accelerators()]
     return b"".join(state.numpy().tobytes() for state in (torch.default_generator.get_state(), *states))
+
+
+@contextlib.contextmanager
+def recording_draws() -> Generator[list[Callable[..., object]]]:
+    """List the operations of this thread that move PyTorch's generators, whose states show other threads' draws too."""
+    draws: list[Callable[..., object]] = []
+
+    def call(operation: Callable[..., object], args: tuple, kwargs: dict) -> object:
+        if import_torch().Tag.nondeterministic_seeded not in getattr(operation, "tags", ()):
+            return operation(*args, **kwargs)
+        state = _read_torch_random_state()
+        result = operation(*args, **kwargs)
+        if _read_torch_random_state() != state:
+            draws.append(operation)
+        return result
+
+    with intercept_torch_calls(call, at_dispatch=True):
+        yield draws
+
+
+class PassSeeder:
+    """Seeds the passes of one loss, and learns from them whether the loss draws from PyTorch's generators.
+
+    Only a loss that draws waits for the passes of other threads. One that does not is no longer seeded once another
+    thread has been seen to draw, since that thread would get the same numbers during all passes with one seed.
+    """
+
+    def __init__(self, devices: Iterable[Device]):
+        self._devices = devices
+        self._has_drawn: bool | None = None  # unknown until a pass in training
+        self._passes_to_watch = 0
+        self._unseeded_modes = set[bool]()  # values of `is_training`
+
+    @contextlib.contextmanager
+    def seeding(self, seed: int, *, is_training: bool) -> Generator[None]:
+        """Run one pass. Unless it `is_training`, it may have no dropout, and then says nothing about the others."""
+        if self._has_drawn:
+            with preserving_random_state(seed, self._devices):
+                yield
+            return
+
+        is_seeded = is_training not in self._unseeded_modes or not has_other_user_thread()
+        is_watched = self._passes_to_watch > 0
+        with (
+            preserving_random_state(seed if is_seeded else None, self._devices, waits=self._has_drawn is None),
+            recording_draws() if is_watched else contextlib.nullcontext([]) as draws,
+        ):
+            state = _read_torch_random_state()
+            yield
+            has_moved = _read_torch_random_state() != state
+
+        self._passes_to_watch = _WATCHED_PASSES if has_moved else self._passes_to_watch - 1
+        if draws or (has_moved and not has_other_user_thread()):
+            self._has_drawn = True
+        elif has_moved and is_watched:
+            self._unseeded_modes.add(is_training)
+        elif has_moved:
+            self._has_drawn = None
+        elif is_training and not self._has_drawn:
+            self._has_drawn = False
 
 
 def list_generators(loader: object) -> list[object]:
