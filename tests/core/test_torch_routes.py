@@ -24,10 +24,9 @@ from fallline.core.models._torch_private import list_function_modes
 from fallline.core.models.entry import bridge_for, from_jax, takes_modules, to_jax
 from fallline.core.models.torch_model import TorchModel
 from fallline.core.models.torch_random import read_random_state
-from fallline.core.objectives._wide_integers import WordSplitter
-from fallline.core.objectives.stream import convert_batch
 from fallline.core.running._job import acting_together
 from fallline.core.running._ranks import find_ranks
+from fallline.core.running.stream_run import find_host_batches
 from fallline.distributed.cluster.sharded import Batch
 from fallline.solvers._module_problems import bridge_for_solvers
 
@@ -252,7 +251,9 @@ def mean_of_parameters(bridged):
 
 def stream(module, losses, data):
     bridged = bridge_for_solvers(fl.Stream(losses, iter([data])), module)
-    batch = convert_batch(WordSplitter()(data))
+    host_batches = find_host_batches(bridged.problem)
+    host_batches.start(data)
+    batch = host_batches.placeholder
     return differentiate(lambda x: mean_of_parameters(bridged)(x, batch), bridged.x0.parameters)
 
 
@@ -573,13 +574,20 @@ def test_a_run_gets_the_last_digit_of_a_time(kind, offset):
     assert fl.minimize(problem, nn.Linear(1, 1, bias=False), SGD, steps=3, key=0).x.weight.item() == pytest.approx(3)
 
 
-def test_integers_that_outgrow_32_bits_in_a_stream_need_the_64_bits_of_jax():
+def test_integers_that_outgrow_32_bits_in_a_sharded_stream_need_the_64_bits_of_jax():
+    problem = fl.distributed.ShardedStream(last_digit_losses, [torch.arange(4), TIMES], workers=2)
+    module = nn.Linear(1, 1, bias=False)
+    solver = fl.distributed.topk_sparsified(0.5, density=1.0)
+    with pytest.raises(fl.InputError, match="jax_enable_x64"):
+        fl.minimize(problem, module, solver, steps=2, key=0)
+    with jax.enable_x64(True):
+        assert fl.minimize(problem, module, solver, steps=2, key=0).x.weight.item() == pytest.approx(3)
+
+
+def test_integers_may_outgrow_32_bits_in_a_stream():
     problem = fl.Stream(lambda net, times: (net.weight[0] - times % 10) ** 2, [torch.arange(4), TIMES])
     module = nn.Linear(1, 1, bias=False)
-    with pytest.raises(fl.InputError, match="jax_enable_x64"):
-        fl.minimize(problem, module, SGD, steps=2, key=0)
-    with jax.enable_x64(True):
-        assert fl.minimize(problem, module, SGD, steps=2, key=0).x.weight.item() == pytest.approx(3)
+    assert fl.minimize(problem, module, SGD, steps=2, key=0).x.weight.item() == pytest.approx(3)
 
 
 def test_a_method_that_takes_a_network_gets_the_last_digit_of_a_time():

@@ -26,6 +26,7 @@ from ..core.models._torch_sampled import (
     HasLevels,
     compute_first_losses,
 )
+from ..core.models._torch_stream import HostBatches
 from ..core.models.entry import HasFunctions, bridge_fields, from_jax, to_jax
 from ..core.models.tensors import Module, Tensor, as_array, is_tensor, is_torch_module
 from ..core.models.torch_model import TorchModel
@@ -128,7 +129,10 @@ def _bridge_batches(problem: Any, module: Module, *, is_private: bool) -> Bridge
         return None
     if isinstance(problem, Sharded):
         problem = problem._with_exact_integers()  # pyright: ignore[reportPrivateUsage]
-    loss = LossInCopy(module, joining_words(problem.loss) if isinstance(problem, Stream) else problem.loss)
+    function = problem.loss
+    if isinstance(problem, Stream):  # Workers divide a batch in JAX.
+        function = joining_words(function) if hasattr(problem, "workers") else HostBatches(function, module)
+    loss = LossInCopy(module, function)
     loss.returns_mean = isinstance(problem, Stream)
     if isinstance(problem, Sharded):
         rows = problem.rows if isinstance(problem, Clients) else jax.tree.map(_first_local_rows, problem.data)
@@ -138,9 +142,14 @@ def _bridge_batches(problem: Any, module: Module, *, is_private: bool) -> Bridge
             warn_user(f"the run does not carry the buffers {', '.join(names)}, which keep their initial values")
     bridged = copy.copy(problem)
     object.__setattr__(bridged, "loss", loss)
-    return BridgedProblem(
-        bridged, loss.initial_weights, loss.export_module, collect_warnings=lambda: loss.warnings or ()
-    )
+    export = loss.export_module
+    if isinstance(function, HostBatches):
+        vars(loss)["host_batches"] = function  # for `open_stream`
+
+        def export(weights: PyTree) -> Module:
+            return function.export_buffers(loss.export_module(weights))
+
+    return BridgedProblem(bridged, loss.initial_weights, export, collect_warnings=lambda: loss.warnings or ())
 
 
 def _first_local_rows(array: PyTree) -> PyTree:

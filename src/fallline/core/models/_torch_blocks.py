@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import jax
 import numpy as np
@@ -13,17 +14,42 @@ from jaxtyping import PyTree
 from ..arrays._exact_integers import recall_integers
 from ..objectives._host_rows import HostRows
 from ..objectives._row_blocks import golden_ratio_stride, row_count
-from .tensors import Tensor, arrays_by_path, import_torch, move_batch
+from ._torch_gradients import find_leaves
+from .tensors import Placement, Tensor, arrays_by_path, import_torch, is_tensor, move_batch
+from .torch_model import clone_batch
+from .torch_random import preserving_random_state
 
-__all__ = ["RowBlocks", "read_rows"]
+__all__ = ["RowBlocks", "choose_placement", "read_rows"]
 
 _BLOCK_ENTRIES = 2**18  # The activations of a convolutional network are up to a few hundred times its inputs.
 _MIN_BLOCK_ROWS = 64  # With fewer, PyTorch's kernels lose their speed.
 _MAX_BLOCK_ROWS = 8192  # From here on, the time to start PyTorch's operations hardly counts.
 
 
-def read_rows(data: PyTree, indices: np.ndarray, parameter: Tensor) -> PyTree:
-    """Return these rows of arrays or of a `Dataset` as one batch of tensors, on the device of a `parameter`."""
+def choose_placement(batch: PyTree, parameter: Tensor, loss: Callable[..., Tensor], *arguments: PyTree) -> Placement:
+    """Choose whether the floats of batches get a parameter's dtype, by trying `loss(*arguments, batch)`.
+
+    They are rounded only if the loss needs that: it may subtract an offset from times in float64, for example. They are
+    widened unless the loss refuses that, as one of mixed precision may.
+    """
+    converted = Placement(parameter.device, parameter.dtype)
+    unconverted = Placement(parameter.device, None)
+    tensors = filter(is_tensor, arrays_by_path(move_batch(batch, unconverted)).values())
+    other_dtypes = {tensor.dtype for tensor in tensors if tensor.is_floating_point()} - {parameter.dtype}
+    if not other_dtypes:
+        return converted
+
+    would_round = any(dtype.itemsize >= parameter.dtype.itemsize for dtype in other_dtypes)
+    for placement in (unconverted, converted) if would_round else (converted, unconverted):
+        with contextlib.suppress(Exception), preserving_random_state(), import_torch().enable_grad():
+            total = loss(*arguments, clone_batch(move_batch(batch, placement))).sum()
+            import_torch().autograd.grad(total, list(find_leaves(total).values()))  # It may refuse mixed dtypes too.
+            return placement
+    return converted
+
+
+def read_rows(data: PyTree, indices: np.ndarray, like: Tensor | Placement) -> PyTree:
+    """Return these rows of arrays or of a `Dataset` as one batch of tensors, which `move_batch` places."""
     if isinstance(data, HostRows):
         # A loader draws a seed. Single rows share a pass only if they leave the global generator alone.
         generator = import_torch().Generator() if len(indices) == 1 else None
@@ -33,32 +59,32 @@ def read_rows(data: PyTree, indices: np.ndarray, parameter: Tensor) -> PyTree:
     else:
         arrays, structure = jax.tree.flatten(recall_integers(data))
         batch = structure.unflatten(np.asarray(array).take(indices, axis=0) for array in arrays)
-    return move_batch(batch, parameter)
+    return move_batch(batch, like)
 
 
 @dataclasses.dataclass(frozen=True)
 class RowBlocks:
-    """The rows of `data`, shuffled and cut into `num_blocks` blocks of nearly equal size, for the `parameter`'s device.
+    """The rows of `data`, shuffled and cut into `num_blocks` blocks of nearly equal size, placed by `like`.
 
     An iteration yields the `selected` blocks, or all of them. No permutation is stored: position j has the row
     j · stride modulo the number of rows.
     """
 
     data: PyTree
-    parameter: Tensor
+    like: Tensor | Placement
     num_blocks: int
     selected: range | None = None
     is_shuffled: bool = True
 
     @staticmethod
-    def of_size(data: PyTree, parameter: Tensor, max_rows: int | None) -> RowBlocks:
+    def of_size(data: PyTree, like: Tensor | Placement, max_rows: int | None) -> RowBlocks:
         """Cut the data into blocks of at most `max_rows` rows, or with None of a size that suits the width of a row."""
         num_rows = row_count(data)
         if num_rows and max_rows is None:
-            first_row = read_rows(data, np.arange(1), parameter)
+            first_row = read_rows(data, np.arange(1), like)
             row_entries = sum(math.prod(array.shape) for array in arrays_by_path(first_row).values())
             max_rows = int(np.clip(_BLOCK_ENTRIES // max(row_entries, 1), _MIN_BLOCK_ROWS, _MAX_BLOCK_ROWS))
-        return RowBlocks(data, parameter, math.ceil(num_rows / (max_rows or 1)))
+        return RowBlocks(data, like, math.ceil(num_rows / (max_rows or 1)))
 
     def joined(self) -> RowBlocks:
         """Return the same rows as one block."""
@@ -78,4 +104,4 @@ class RowBlocks:
 
     def read(self, indices: np.ndarray) -> PyTree:
         """Return these rows as one batch."""
-        return read_rows(self.data, indices, self.parameter)
+        return read_rows(self.data, indices, self.like)

@@ -8,13 +8,14 @@ from __future__ import annotations
 import contextlib
 import math
 import threading
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Generator, Hashable, Sequence
 from typing import NamedTuple
 
 import jax
 import numpy as np
 from jaxtyping import Array, ArrayLike, PyTree
 
+from .._threads import restoring
 from .._warning_filters import recorded_warnings
 from ..arrays._generic_points import perturb
 from ._torch_function import Operands, Request, call_from_jax
@@ -25,7 +26,7 @@ from ._torch_private import has_backward_hooks, list_gradient_hooks
 from ._torch_ties import find_ties
 from ._torch_vmap import agree, evaluate_by_vmap, inner_product, replacing_parameters
 from .tensors import Module, Tensor, as_array, import_torch, promote_to_float32
-from .torch_model import TorchModel
+from .torch_model import TorchModel, clone_batch
 from .torch_random import read_random_state
 from .torch_state import without_fused_kernels
 
@@ -243,12 +244,29 @@ class Bridge:
 
         types = (jax.ShapeDtypeStruct(np.broadcast_to(0, t.shape)[corner].shape, t.dtype) for t in request.types)
         probe_request = request._replace(types=tuple(types))
-        actual = self._evaluate_together(probe_request, probe)
-        expected = self._evaluate_in_turn(probe_request, probe)
+        with self._repeating_rows():
+            actual = self._evaluate_together(probe_request, probe)
+            expected = self._evaluate_in_turn(probe_request, probe)
 
         # The backward passes have shown whether they need 16 bits, for which the shortcut has no loss scale.
         epsilon = max(model.machine_epsilon for model in (self.model, *(v.model for v in self._variables.values())))
         return epsilon <= float(np.finfo(np.float32).eps) and agree(actual, expected, epsilon)
+
+    @contextlib.contextmanager
+    def _repeating_rows(self) -> Generator[None]:
+        """Run a block in which rows are read only once. No seed reaches a data set that has a generator of its own."""
+        read = self.read
+        rows_by_indices: dict[bytes, PyTree] = {}
+
+        def read_once(indices: np.ndarray) -> PyTree:
+            key = indices.tobytes()
+            if read and key not in rows_by_indices:
+                rows_by_indices[key] = read(indices)
+            return clone_batch(rows_by_indices[key])
+
+        with restoring(lambda: setattr(self, "read", read)):
+            self.read = read and read_once
+            yield
 
 
 def _differentiate(

@@ -27,9 +27,9 @@ from ..objectives.trial_errors import evaluate_trial
 from ..running._job import check_interruption, current_team
 from ..running._ranks import RankTeam
 from ..tracing._derivative_work import DerivativeWork
-from ._torch_blocks import RowBlocks
+from ._torch_blocks import RowBlocks, choose_placement
 from ._torch_recognition import computes_in_pytorch
-from ._torch_sampled import call_checked, refuse_unusable_pass
+from ._torch_sampled import call_checked, read_first_block, refuse_unusable_pass
 from .model import Vector
 from .tensors import Module, Tensor, is_tensor, is_torch_module, move_batch
 from .torch_model import TorchModel, Wrapper
@@ -55,15 +55,20 @@ class RowMeanModel(TorchModel):
         team = current_team()
         self.ranks = team if isinstance(team, RankTeam) else None
 
-        parameter = next(iter(self.parameters.values())).detach()  # It keeps its dtype if the model is widened.
+        if isinstance(problem, FiniteSum):
+            inputs.check_finite("data", problem.data)
+        parameter = next(iter(self.parameters.values()))
+        with self.using_parameters(self.x.copy()):
+            block = read_first_block(problem, parameter)
+            placement = choose_placement(block, parameter, problem.loss, self.point_of_loss)
+
         self.blocks: RowBlocks | StreamPasses
         if isinstance(problem, Stream):
-            self.blocks = StreamPasses(problem, lambda batch: move_batch(batch, parameter), self._probe_losses)
+            self.blocks = StreamPasses(problem, lambda batch: move_batch(batch, placement), self._probe_losses)
             return
-        inputs.check_finite("data", problem.data)
         self.batch_size = problem.batch_size
         with self.using_parameters(self.x):  # A `Dataset` may draw random numbers.
-            self.blocks = RowBlocks.of_size(read_exact_data(problem, for_jax=False), parameter, problem.batch_size)
+            self.blocks = RowBlocks.of_size(read_exact_data(problem, for_jax=False), placement, problem.batch_size)
 
         # Without a batch size, the loss was promised all rows at once.
         if problem.batch_size is None and self.blocks.num_blocks > 1 and not self._accepts_blocks(self.blocks):

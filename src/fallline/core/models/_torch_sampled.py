@@ -20,7 +20,7 @@ from ..objectives._wide_integers import keeping_wide_integers
 from ..objectives.host_calls import reraising_callback_errors
 from ..objectives.problem import FiniteSum, Problem
 from ..objectives.stream import Stream
-from ._torch_blocks import RowBlocks, read_rows
+from ._torch_blocks import RowBlocks, choose_placement, read_rows
 from ._torch_bridge import Bridge
 from ._torch_dropout import without_dropout
 from ._torch_point import (
@@ -31,7 +31,7 @@ from ._torch_point import (
     measure_running_statistics,
 )
 from ._torch_private import count_writes, is_batch_norm
-from .tensors import Tensor, import_torch, is_tensor, move_batch
+from .tensors import Placement, Tensor, import_torch, is_tensor, move_batch
 from .torch_model import TorchModel, call_user_function
 from .torch_random import list_generators, preserving_random_state
 from .torch_state import locking_module
@@ -70,6 +70,9 @@ class BridgedLoss:
         self._bridge = Bridge(point.holder, self._compute, self._set_mode, identity, self._read_batch)
         self.model = self._bridge.model
         with self.model.using_parameters(self.model.x):
+            self._placement = Placement(point.first_parameter.device, None)
+            first_batch = self._read_batch(self._batches[0])
+            self._placement = choose_placement(first_batch, point.first_parameter, lambda b: self._compute(b)[0])
             result = refuse_unusable_pass(name, self.model, lambda: self._call_on_rows(self._batches[0]))
             self._is_averaged = data is not None and (name != "loss" or result.ndim == 0)
             self._shape = () if self._is_averaged else tuple(result.shape)
@@ -99,7 +102,7 @@ class BridgedLoss:
         """Return the arguments that follow the point: these rows on the point's device, or nothing without data."""
         # The last block of a pass may have one row, which batch normalization refuses. Two copies have the same mean.
         indices = np.tile(indices, 2 if self._has_batch_norm and len(indices) == 1 else 1)
-        return [] if self._data is None else [read_rows(self._data, indices, self.point.first_parameter)]
+        return [] if self._data is None else [read_rows(self._data, indices, self._placement)]
 
     def _compute(self, batch: list[PyTree]) -> list[Tensor]:
         point = self.point.read_holder()
@@ -144,15 +147,22 @@ def refuse_unusable_pass(name: str, model: TorchModel, run_pass: Callable[[], Te
     return result
 
 
+def read_first_block(problem: FiniteSum | Stream, parameter: Tensor) -> PyTree:
+    """Return one block of a problem's rows in their own precision, on a parameter's device. None without rows."""
+    placement = Placement(parameter.device, None)
+    if isinstance(problem, FiniteSum):
+        blocks = RowBlocks.of_size(read_exact_data(problem, for_jax=False), placement, problem.batch_size)
+    else:
+        blocks = StreamPasses(problem, lambda batch: move_batch(batch, placement))
+    with preserving_random_state(None, extra_generators=list_generators(getattr(blocks, "loader", None))):
+        return next(iter(blocks), None)
+
+
 def compute_first_losses(problem: FiniteSum | Stream, point: PyTree) -> Tensor:
     """Return the losses of one block of a problem's rows."""
     parameter = find_first_parameter(point)
-    if isinstance(problem, FiniteSum):
-        blocks = RowBlocks.of_size(read_exact_data(problem, for_jax=False), parameter, problem.batch_size)
-        return problem.loss(point, next(iter(blocks)))
-    blocks = StreamPasses(problem, lambda batch: move_batch(batch, parameter))
-    with preserving_random_state(None, extra_generators=list_generators(blocks.loader)):
-        return problem.loss(point, next(iter(blocks)))
+    block = read_first_block(problem, parameter)
+    return problem.loss(point, move_batch(block, choose_placement(block, parameter, problem.loss, point)))
 
 
 @dataclasses.dataclass(frozen=True)

@@ -7,12 +7,16 @@ import dataclasses
 import importlib
 import sys
 from collections.abc import Callable, Mapping, MutableMapping
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import jax
 import numpy as np
 import numpy.typing as npt
 from jaxtyping import PyTree
+
+if TYPE_CHECKING:
+    from torch import device as Device  # pyright: ignore[reportMissingImports]
+    from torch import dtype as DType  # pyright: ignore[reportMissingImports]
 
 __all__ = [
     "arrays_by_path",
@@ -127,8 +131,15 @@ def without_tensors(thing: PyTree) -> PyTree:
     return map_arrays(lambda _, a: as_array(a) if is_tensor(a) else a, thing)
 
 
-def move_batch(batch: PyTree, parameter: Tensor) -> PyTree:
-    """Convert a batch to tensors on a parameter's device: floats to its dtype, and int32 to PyTorch's int64."""
+class Placement(NamedTuple):
+    """The `device` of batches, and the `dtype` of their floats, which with None keep their own."""
+
+    device: Device
+    dtype: DType | None
+
+
+def move_batch(batch: PyTree, like: Tensor | Placement) -> PyTree:
+    """Convert a batch to tensors on the device of `like`: floats to its dtype, and int32 to PyTorch's int64."""
     torch = import_torch()
 
     def convert(_: str, array: PyTree) -> Tensor:
@@ -136,11 +147,11 @@ def move_batch(batch: PyTree, parameter: Tensor) -> PyTree:
             return array
         tensor = array if is_tensor(array) else as_tensor(array)
         if tensor.is_floating_point():
-            return tensor.to(parameter.device, parameter.dtype)
-        return tensor.to(parameter.device, torch.int64 if tensor.dtype == torch.int32 else tensor.dtype)
+            return tensor.to(like.device, like.dtype)
+        return tensor.to(like.device, torch.int64 if tensor.dtype == torch.int32 else tensor.dtype)
 
     if hasattr(batch, "to") and not arrays_by_path(batch):  # an object that hides its tensors, but can move them
-        return batch.to(parameter.device)
+        return batch.to(like.device)
     return map_arrays(convert, batch)
 
 

@@ -15,7 +15,7 @@ from jaxtyping import PyTree
 from ..errors import InputError
 from ..models.tensors import as_tensor, is_tensor
 
-__all__ = ["BatchReader"]
+__all__ = ["BatchReader", "from_json", "to_json"]
 
 _END_OF_BATCHES = object()  # stands for the batch after the last one
 
@@ -98,10 +98,10 @@ class BatchReader:
             self._count = position["index"]
             self._iterator = map(loader.__getitem__, range(self._count, len(loader)))
         elif "loader" in position:
-            loader.load_state_dict(_from_json(position["loader"]))
+            loader.load_state_dict(from_json(position["loader"]))
             self._iterator = iter(loader)
         else:
-            self._iterator.set_state(_from_json(position["iterator"]))  # type: ignore[attr-defined]
+            self._iterator.set_state(from_json(position["iterator"]))  # type: ignore[attr-defined]
 
         # Drop the batches that were read from the old position.
         self._ready.clear()
@@ -154,10 +154,10 @@ class BatchReader:
         loader: Any = self._batches
         try:
             if hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict"):
-                return {"loader": _as_json(loader.state_dict())}
+                return {"loader": to_json(loader.state_dict())}
             if hasattr(self._iterator, "get_state") and hasattr(self._iterator, "set_state"):
                 state = self._iterator.get_state()  # type: ignore[attr-defined]
-                return None if state is None else {"iterator": _as_json(state)}
+                return None if state is None else {"iterator": to_json(state)}
         except _NotSerializableError:
             return None
         return {"index": self._count} if isinstance(loader, Sequence) else None
@@ -167,7 +167,7 @@ class _NotSerializableError(Exception):
     """A loader's state has an object that only pickle could store."""
 
 
-def _as_json(value: PyTree) -> PyTree:
+def to_json(value: PyTree) -> PyTree:
     """Encode a loader's state for JSON. Scalars and strings stay as they are; all else becomes `{type: content}`.
 
     A mapping becomes a flat list in which keys and values alternate, since JSON allows only strings as keys. A numeric
@@ -178,27 +178,27 @@ def _as_json(value: PyTree) -> PyTree:
     if isinstance(value, bytes):
         return {"bytes": base64.b64encode(value).decode()}
     if isinstance(value, Mapping):
-        return {"dict": [_as_json(part) for part in itertools.chain(*value.items())]}
+        return {"dict": [to_json(part) for part in itertools.chain(*value.items())]}
     if type(value) in (list, tuple):
-        return {type(value).__name__: [_as_json(part) for part in value]}
+        return {type(value).__name__: [to_json(part) for part in value]}
 
     if is_tensor(value) or isinstance(value, np.ndarray | np.generic):
         array = np.asarray(value)
         if array.dtype.kind in "biuf":
             kind = "tensor" if is_tensor(value) else "array"
-            return {kind: [array.dtype.str, _as_json(array.shape), _as_json(array.tobytes())]}
+            return {kind: [array.dtype.str, to_json(array.shape), to_json(array.tobytes())]}
     raise _NotSerializableError
 
 
-def _from_json(value: PyTree) -> PyTree:
-    """Decode a loader's state that `_as_json` has encoded as nested `{type: content}`."""
+def from_json(value: PyTree) -> PyTree:
+    """Decode a loader's state that `to_json` has encoded as nested `{type: content}`."""
     if not isinstance(value, dict):
         return value
     ((kind, content),) = value.items()
     if kind == "bytes":
         return base64.b64decode(content)
 
-    parts = [_from_json(part) for part in content]
+    parts = [from_json(part) for part in content]
     if kind in ("array", "tensor"):
         dtype, shape, data = parts
         array = np.frombuffer(data, dtype).reshape(shape).copy()

@@ -42,7 +42,7 @@ class Stream(Problem):
     **Arguments:**
     - `loss`: `loss(x, batch)` returns the loss of each row, or their mean. It may take a `key` too, as for `FiniteSum`.
     - `batches`: such as a PyTorch `DataLoader`; each is a pytree of arrays or tensors. It starts again when it is
-      exhausted; an iterator ends the run instead. Each new shape of a batch compiles the step once more.
+      exhausted; an iterator ends the run instead. In JAX, each new shape of a batch compiles the step again.
     - `prefetch`: the number of batches that a background thread prepares for an `optimizer`. With 0, and for a PyTorch
       module, each batch is read just before its step; the workers of a `DataLoader` still read ahead.
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from typing import Any
 
 import jax
@@ -15,7 +16,7 @@ from jaxtyping import Array, PyTree
 
 from ..algorithms.solver import Solver, State
 from ..arrays import trees
-from ..checkpoints._identity import checkpoint_mismatch_error, has_arrays, reproduces_values
+from ..checkpoints._identity import checkpoint_mismatch_error, has_arrays, reproduces_values, summarize_arrays
 from ..checkpoints.array_file import reporting_damaged_file
 from ..checkpoints.checkpoint import CheckpointManager
 from ..checkpoints.resume import VerifiedCheckpoint
@@ -30,9 +31,11 @@ from ..checkpoints.stream_identity import (
 )
 from ..compilation._bounded_jit import BoundedCacheJit
 from ..errors import InputError, warn_user
+from ..models._torch_stream import HostBatches
+from ..models.tensors import arrays_by_path, without_tensors
 from ..objectives import model_state
 from ..objectives._wide_integers import WordSplitter
-from ..objectives.batch_reader import BatchReader
+from ..objectives.batch_reader import BatchReader, from_json, to_json
 from ..objectives.binding import trace_problem
 from ..objectives.prepared import PreparedProblem
 from ..objectives.problem import Problem
@@ -48,7 +51,7 @@ from .execution import RunExecutor, copy_to_device
 from .hosts import ProcessTeam
 from .setup import RunSetup
 
-__all__ = ["StreamRun", "open_stream"]
+__all__ = ["StreamRun", "TorchStreamRun", "find_host_batches", "open_stream"]
 
 _ROUNDING_UNITS = 10  # units of rounding of the initial loss, which a loss near 0 may have as an absolute error
 
@@ -80,14 +83,25 @@ def open_stream(
 
     # A loader in another thread would draw from PyTorch's generator while a pass has seeded that for its dropout.
     prefetch = 0 if is_in_pytorch else stream.prefetch
-    reader = BatchReader(stream.source(), convert, prefetch, tracks_position=tracks_position)
+    host_batches = find_host_batches(stream)
+    prepare_batch = convert if host_batches is None else host_batches.copy_batch
+    reader = BatchReader(stream.source(), prepare_batch, prefetch, tracks_position=tracks_position)
     reader.loaders = stream.list_loaders()
-    batch_problem = trace_problem(stream.problem_of(reader.first_batch), prepared.x, prepared.rebuild)
+    data = reader.first_batch
+    if host_batches is not None:
+        host_batches.start(reader.first_batch)
+        data = host_batches.placeholder
+    batch_problem = trace_problem(stream.problem_of(data), prepared.x, prepared.rebuild)
 
     # `_Streamed` extends the solver's state by the loss of the last batch and by a network's running statistics.
     tracks_loss_and_statistics = stream.follows_steps
     batch_solver = _Streamed(solver) if tracks_loss_and_statistics else solver
     return dataclasses.replace(prepared, problem=batch_problem), batch_solver, reader
+
+
+def find_host_batches(stream: Stream) -> HostBatches | None:
+    """Return the holder of the batches if these go to a loss in PyTorch directly."""
+    return getattr(stream.loss, "host_batches", None)
 
 
 class StreamState(State):
@@ -183,19 +197,17 @@ class StreamRun(RunExecutor):
         """
         run_until = self._bind_compiled_loop(int(carry.step), seconds)
 
-        # These are the arrays that the compiled loop takes. The entries at `_batch_slice` are the current batch.
-        loop_arguments = list(self._device_leaves)
         position_by_step = {}
         for step in range(int(carry.step) + 1, last_step + 1):
             batch = self._reader.next_batch()
             if batch is None:
                 self.steps = step - 1
                 break
-            loop_arguments[self._batch_slice] = self._flatten_batch(batch, step)
             position_by_step[step] = self._reader.position
-            carry = run_until(carry, loop_arguments, step)
-            if not self._reader.num_prefetched:  # The loader may change what the loss computes.
-                carry.step.block_until_ready()
+            with self._using_batch(batch, step, is_step=True) as loop_arguments:
+                carry = run_until(carry, loop_arguments, step)
+                if not self._reader.num_prefetched:  # The loader may change what the loss computes.
+                    carry.step.block_until_ready()
 
         # If the run has ended early, the later calls of `run_until` did nothing, but their batches were still read. A
         # checkpoint needs the reader's position after the last step that was really taken, so go back to that.
@@ -229,13 +241,16 @@ class StreamRun(RunExecutor):
 
         return run_until
 
-    def _flatten_batch(self, batch: PyTree, step: int) -> list[PyTree]:
-        """Return the arrays of the batch for this step. Raise `InputError` if the first batch had another structure."""
+    @contextlib.contextmanager
+    def _using_batch(self, batch: PyTree, step: int, *, is_step: bool) -> Generator[list[PyTree]]:
+        """Yield the arguments of the compiled loop with this batch, which must have the structure of the first."""
         arrays, structure = jax.tree.flatten(batch)
         if structure != self._batch_structure:
             expected = f"the form of the first: {self._batch_structure}"
             raise InputError("batches", got=f"{structure} at step {step}", expected=expected)
-        return arrays
+        arguments = list(self._device_leaves)
+        arguments[self._batch_slice] = arrays
+        yield arguments
 
     @functools.cached_property
     def _device_leaves(self) -> list[PyTree]:
@@ -268,15 +283,13 @@ class StreamRun(RunExecutor):
             stored = dict(saved.about.get("stream", {}))  # Releases up to 0.10.0 stored none of this.
             stored_rows = [np.array(summary, float) for summary in stored.get("rows", ())]
             last_loss = float(stored.get("last_loss", math.nan))
-            stored_arrays = saved.about["summaries"]["data"]
         history = saved.history.get("value", np.zeros(0)).tolist()
 
         # Each process may have a loader of its own, and the checkpoint describes that of the first one.
         team = ProcessTeam((self.leaves_and_static[0], self.x))
-        first_batch = self.leaves_and_static[0][self._batch_slice]
         has_new_rows, has_same_batch = team.max_over_processes(
             team.is_primary and any(map(has_other_rows, stored_rows, self._row_summaries)),
-            team.is_primary and has_arrays(stored_arrays, first_batch),
+            team.is_primary and self._has_same_first_batch(saved),
         )
         if has_new_rows:
             return "data set"
@@ -301,11 +314,20 @@ class StreamRun(RunExecutor):
         stored = saved.about.get("stream", {})  # Up to 0.10.0, only the first batch was summarized.
         knows_rows = all(np.size(summary) for summary in (*stored.get("rows", ()), *self._row_summaries))
         has_same_rows = knows_rows and stored.get("selections") == self._selections
-        has_same_batch = has_arrays(saved.about["summaries"]["data"], self.leaves_and_static[0][self._batch_slice])
+        has_same_batch = self._has_same_first_batch(saved)
 
         team = ProcessTeam((self.leaves_and_static[0], self.x))
         (is_confirmed,) = team.max_over_processes(team.is_primary and (has_same_rows or has_same_batch))
         return bool(is_confirmed)
+
+    def _has_same_first_batch(self, saved: SavedRun) -> bool:
+        with reporting_damaged_file(saved.path):
+            stored_arrays = saved.about["summaries"]["data"]
+        arrays = self._list_first_arrays()
+        return bool(arrays) and has_arrays(stored_arrays, arrays)
+
+    def _list_first_arrays(self) -> list[PyTree]:
+        return jax.tree.leaves(self._reader.first_batch)
 
     def _reproduces_losses(self, history: list[float], last_loss: float, x: PyTree) -> bool:
         """Whether the first batch has its losses of the checkpoint, at the start and at the stored point `x`."""
@@ -325,15 +347,13 @@ class StreamRun(RunExecutor):
         """Yield the loss at `x` of one batch after the other, and leave them to be read again."""
         for index in range(MAX_TESTED_BATCHES):
             for batch in self._reader.peek(index + 1)[index:]:
-                yield self._compute_loss(x, self._flatten_batch(batch, index + 1))
+                yield self._compute_loss(x, batch, index + 1)
 
-    def _compute_loss(self, x: PyTree, batch_arrays: list[PyTree] | None = None) -> float:
-        """Compute the loss of a batch, by default of the first one."""
-        leaves, static = self.leaves_and_static
-        arguments = list(leaves)
-        if batch_arrays is not None:
-            arguments[self._batch_slice] = batch_arrays
-        return float(_compiled_loss(arguments, x, static=static))
+    def _compute_loss(self, x: PyTree, batch: PyTree = None, step: int = 1) -> float:
+        """Compute the loss of the batch of a step, by default of the first one."""
+        _, static = self.leaves_and_static
+        with self._using_batch(self._reader.first_batch if batch is None else batch, step, is_step=False) as arguments:
+            return float(_compiled_loss(arguments, x, static=static))
 
     @functools.cached_property
     def _row_summaries(self) -> list[np.ndarray]:
@@ -373,6 +393,37 @@ class StreamRun(RunExecutor):
         if checkpoint_manager is not None:
             _ = self._row_summaries, self._selections, self._program_hash  # Steps may change the user's objects.
         return super()._load_checkpoint(checkpoint_manager, loop)
+
+
+class TorchStreamRun(StreamRun):
+    """A run whose batches stay outside JAX, and so do the module's buffers except for its running statistics."""
+
+    def __init__(self, setup: RunSetup, reader: BatchReader, host_batches: HostBatches):
+        super().__init__(setup, reader)
+        self._host_batches = host_batches
+
+    @contextlib.contextmanager
+    def _using_batch(self, batch: PyTree, step: int, *, is_step: bool) -> Generator[list[PyTree]]:
+        with self._host_batches.using_batch(batch, is_step=is_step):
+            yield self._device_leaves
+
+    def _list_first_arrays(self) -> list[PyTree]:
+        arrays = arrays_by_path(without_tensors(self._reader.first_batch)).values()
+        return [array for array in arrays if array.ndim and array.dtype.kind in "biufc"]
+
+    def _extra_header_fields(self, x: PyTree) -> dict[str, object]:
+        summaries = {
+            "data": summarize_arrays(self._list_first_arrays()),
+            "x0": summarize_arrays(jax.tree.leaves(self.x)),
+        }
+        buffers = to_json(self._host_batches.list_changed_buffers())
+        return super()._extra_header_fields(x) | {"summaries": summaries, "buffers": buffers}
+
+    def _verify_checkpoint(self, saved: SavedRun, run_header: Mapping[str, Any]) -> VerifiedCheckpoint:
+        resumed = super()._verify_checkpoint(saved, run_header)
+        with reporting_damaged_file(saved.path):
+            self._host_batches.load_buffers(from_json(saved.about.get("buffers")) or {})
+        return resumed
 
 
 @functools.partial(BoundedCacheJit, static=("static",))
