@@ -202,6 +202,7 @@ def size_of(codec, n):
 @settings(
     max_examples=7, deadline=None, derandomize=True, phases=[Phase.generate], suppress_health_check=list(HealthCheck)
 )
+@pytest.mark.filterwarnings("ignore:.*works coordinate by coordinate")  # Some compositions are poor.
 @given(solver=rounds(), batch_size=st.sampled_from([None, 2]))
 def test_any_composition(solver, batch_size):
     solution = run(solver, 3, batch_size=batch_size)

@@ -50,8 +50,8 @@ DATA = DRAWN.normal(size=(WORKERS * ROWS, D)).astype(np.float32), DRAWN.normal(s
 START = {"w": DRAWN.normal(size=(3, 4)).astype(np.float32), "b": np.float32(0.5)}  # 13 numbers, which 4 does not divide
 SGD = Step(optax.sgd, learning_rate=0.1)
 
-RUNS = {
-    "gathered": Round(
+with pytest.warns(UserWarning, match="works coordinate by coordinate"):
+    GATHERED = Round(
         Momentum(0.5),
         ErrorFeedback(TopK(2)),
         TrimmedMean(2),
@@ -61,7 +61,10 @@ RUNS = {
         channel=Drops(0.3),
         reads=StaleReads(2),
         blocks=3,
-    ),
+    )
+
+RUNS = {
+    "gathered": GATHERED,
     "sliced": Round(
         Gradient(),
         ErrorFeedback(QSGD(7)),
