@@ -190,6 +190,16 @@ def test_a_sigmoid_that_has_become_a_line_is_no_success_although_its_valley_is_s
     assert not solution.success or squares < 1
 
 
+@pytest.mark.parametrize("seed", [1, 4])
+def test_an_exponential_that_has_become_a_line_in_rounding_noise_is_no_success(seed):
+    """PyTorch computes in the float32 of the data, although the parameters have float64."""
+    torch = pytest.importorskip("torch")
+    times = torch.linspace(0, 8, 30)
+    y = 2 * torch.exp(times / 4) + 0.05 * torch.randn(30, generator=torch.Generator().manual_seed(seed))
+    solution = fl.minimize(lambda p: ((exponential(p, times, torch) - y) ** 2).sum(), torch.ones(3).double())
+    assert not solution.success or solution.value < 1
+
+
 def saturation(p, t, xp):
     return p[0] * (1 - xp.exp(-p[1] * t)) + p[2]
 

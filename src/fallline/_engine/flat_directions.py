@@ -43,6 +43,8 @@ _MAX_SHIFT = 16  # entries between a variable and its counterpart in another com
 _COPY_FRACTION = 0.999  # of the way to that counterpart; two equal components are a saddle
 MIN_TERM_GAIN = 0.01  # relative; a spare term gains less than this by fitting the noise
 _MIN_GROWTH = 1e3  # since the start; a valley that falls as 1/x looks level only after far more
+_NOISE_SCALES = 1 + 3e-7 * np.array([-2, -1, 1, 2])  # Each is a few units of rounding in float32.
+_MAX_NOISE = 0.01  # relative; a larger change over so short a move belongs to a variable with a far origin
 _MAX_FIRST_RISE = 1e3  # in negligible changes; a tenth of x has 100 times the excess on 1/x², and far more at a wall
 
 
@@ -200,6 +202,10 @@ def find_runaway_variables(
     is_leader = np.arange(len(growths)) == np.argmax(growths)
     tolerance = default_tolerance(problem.machine_epsilon)
     negligible = tolerance * abs(run.value)
+    if has_grown.any():  # Huge terms that cancel leave noise, above all if a part of the loss is computed in float32.
+        nearby = (problem.clip_to_bounds(np.where(has_grown, scale * run.x, run.x)) for scale in _NOISE_SCALES)
+        noise = np.ptp([run.value, *(_value_if_feasible(FeasibleMoves(problem, run.x), x) for x in nearby)])
+        negligible += 2 * noise if noise < _MAX_NOISE * abs(run.value) else 0
 
     def descend_to_floor(x: np.ndarray, factor: float) -> tuple[np.ndarray, float]:
         scaled = problem.clip_to_bounds(np.where(has_grown, factor * x, x))
