@@ -101,3 +101,9 @@ def test_a_noisy_weekday_has_wider_intervals_and_paths_also_after_saving(lags, t
     ahead = fl.load(tmp_path / "forecast")
     np.testing.assert_allclose(ahead.std(), deviations[:7], rtol=0.3)
     np.testing.assert_allclose(ahead.rvs(4000).std(axis=0), ahead.std(), rtol=0.1)
+
+
+def test_the_noise_may_have_a_season_that_the_mean_lacks():
+    deviations = np.where(np.arange(24 * 41) % 24 >= 20, 6.0, 1.0)
+    errors = 20 + deviations * np.random.default_rng(2).normal(size=len(deviations))
+    np.testing.assert_allclose(forecast(errors[:-24], 24).std(), deviations[-24:], rtol=0.4)
