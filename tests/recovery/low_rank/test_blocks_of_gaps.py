@@ -86,6 +86,19 @@ def test_the_held_out_error_shows_that_a_block_is_hard_to_predict():
     assert 0.5 * error < imputer.held_out_error_ < 2 * error
 
 
+def test_the_held_out_error_is_that_of_the_inside_of_a_block():
+    """The stores drift apart, so the error grows with the distance from a store's last known month."""
+    ratios = []
+    for seed in range(6):
+        random = np.random.default_rng(seed)
+        sales = 2.0 * MONTHS + random.normal(size=MONTHS.shape).cumsum(axis=0)
+        table = np.where(GAPS["block"], np.nan, sales)
+        imputer = LowRankImputer().fit(table)
+        errors = (imputer.transform(table) - sales) / sales.std(axis=0)
+        ratios.append(imputer.held_out_error_ / np.sqrt(np.mean(errors[GAPS["block"]] ** 2)))
+    assert 0.8 < np.mean(ratios) < 1.25
+
+
 @pytest.mark.parametrize("shape", [(48, 60), (1000, 5), (20, 300)])
 @pytest.mark.parametrize("fraction", [0.001, 0.05, 0.5])
 def test_random_gaps_have_no_pattern(shape, fraction):

@@ -12,7 +12,7 @@ from jaxtyping import Bool
 from ._factorizations import truncated_svd
 from ._known_entries import KnownEntries
 
-__all__ = ["MIN_ENTRIES", "draw_held_out_mask", "has_patterned_gaps"]
+__all__ = ["MIN_ENTRIES", "draw_held_out_mask", "has_patterned_gaps", "mark_shifted_gaps"]
 
 MIN_ENTRIES = 200  # entries; a tenth of fewer says too little about a model
 _MAX_HELD_OUT = 5000  # entries, which measure an error to about 1%
@@ -70,10 +70,21 @@ def draw_held_out_mask(
     return is_held
 
 
+def mark_shifted_gaps(known: KnownEntries) -> list[np.ndarray]:
+    """Return two masks of the entries: those that the gaps cover if they move up or down, and if they move sideways."""
+    is_gap = np.isnan(known.to_dense_table())
+    tables = _roll_gaps(is_gap).any(axis=0), _roll_gaps(is_gap.T).any(axis=0).T
+    return [table[known.rows, known.columns] for table in tables]
+
+
+def _roll_gaps(is_gap: Bool[np.ndarray, "n d"]) -> Bool[np.ndarray, "2 n d"]:
+    shift = max(round(_SHIFT_FRACTION * len(is_gap)), 1)
+    return np.array([np.roll(is_gap, offset, axis=0) & ~is_gap for offset in (shift, -shift)])
+
+
 def _shift_gaps(is_gap: Bool[np.ndarray, "n d"], budget: int, rng: np.random.Generator) -> Bool[np.ndarray, "n d"]:
     """Move the gaps up or down, and mark the known entries that they cover, in as many rows as the `budget` allows."""
-    shift = max(round(_SHIFT_FRACTION * len(is_gap)), 1)
-    candidates = np.array([np.roll(is_gap, offset, axis=0) & ~is_gap for offset in (shift, -shift)])
+    candidates = _roll_gaps(is_gap)
     counts = candidates.sum(axis=2)
 
     # Each row takes the direction that covers more of it. A row that would take the whole budget is left alone.

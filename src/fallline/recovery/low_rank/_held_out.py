@@ -31,6 +31,10 @@ class HeldOut(NamedTuple):
         baseline = np.linalg.norm(self.means - self.values)
         return float(error / baseline) if baseline else float("inf" if error else 0)
 
+    def list_errors(self, shrinkage_factor: float) -> Values:
+        """Return the errors of the predictions after their deviations from the means are shrunk by this factor."""
+        return self.means + shrinkage_factor * (self.predictions - self.means) - self.values
+
     def is_better_than_means_by(self, standard_errors: float) -> bool:
         """Return whether the mean squared error is below that of the means by so many of its standard errors."""
         gains = (self.means - self.values) ** 2 - (self.predictions - self.values) ** 2

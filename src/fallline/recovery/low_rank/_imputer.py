@@ -22,9 +22,9 @@ from ._column_types import (
     list_indicators,
     restore_types,
 )
-from ._completion import choose_column_scales, select_normal_model
+from ._completion import choose_column_scales, rms, select_normal_model
 from ._factor_model import FactorModel, compute_row_posteriors, fit_factors, grow_initial_model
-from ._gap_patterns import MIN_ENTRIES, draw_held_out_mask, has_patterned_gaps
+from ._gap_patterns import MIN_ENTRIES, draw_held_out_mask, has_patterned_gaps, mark_shifted_gaps
 from ._held_out import HeldOut
 from ._known_entries import KnownEntries, column_means
 from ._model_choice import (
@@ -44,6 +44,7 @@ __all__ = ["LowRankImputer"]
 _OUTLIER_DISTANCE = 30  # times the range of the central 90% of a column; one such entry in 10,000 doubles its variance
 _FOLDS = 5
 _MIN_CROSS_VALIDATED = 50  # entries; fewer cannot show that a model beats the means
+_MIN_GROUP_SIZE = 20  # held-out entries, which measure an error to about 15%
 _MIN_SIGNED_ENTRIES = 20  # known entries of one sign, after which the next has the other one with a chance below 5%
 
 # Rows of a long table on which models are compared. With k rows for each column, estimating the covariance raises the
@@ -243,6 +244,12 @@ class LowRankImputer(CitableEstimator, TableTransformer):
         if is_held_out.any():
             validation = HeldOut(held_out.values, predictions, means=column_means(training)[held_out.columns])
             self._shrinkage_factor, self.held_out_error_ = trust_and_error(validation)
+
+            # Random entries and the rim of a block are easier than its inside, so the harder copy of the gaps counts.
+            groups = [mask[is_held_out] for mask in mark_shifted_gaps(known)] if is_patterned else []
+            errors = validation.list_errors(self._shrinkage_factor)
+            group_errors = [rms(errors[mask]) for mask in groups if mask.sum() >= _MIN_GROUP_SIZE]
+            self.held_out_error_ = max(group_errors, default=self.held_out_error_)
 
     def _fit_default_model(self, standardized: Table, known: KnownEntries, random: np.random.Generator) -> None:
         """Fit a normal model without comparing models. `known` has the known entries of a sample of the rows."""

@@ -41,8 +41,7 @@ def trust_and_error(trial: HeldOut, compression: Compression | None = None) -> t
         return 1.0, rms(trial.predictions - trial.values)
     if not trial.beats_means:
         warn_user(f"X: {NO_BETTER_THAN_MEANS}, so the predictions stay near these")
-    predictions = trial.means + trial.shrinkage_factor * (trial.predictions - trial.means)
-    return trial.shrinkage_factor, rms(predictions - trial.values)
+    return trial.shrinkage_factor, rms(trial.list_errors(trial.shrinkage_factor))
 
 
 def check_settings_and_seed(rank: int | None, max_iter: int, seed: Seed, shape: tuple[int, ...]) -> np.random.Generator:
