@@ -147,3 +147,12 @@ def test_first_derivatives_work_in_every_mode_and_second_ones_are_refused(loss_f
         torch.autograd.grad((gradient * direction).sum(), points)
     with pytest.raises(fl.InputError, match="second derivative"):
         torch.func.jvp(torch.func.grad(loss), (points.detach(),), (direction,))
+
+
+def test_minimize_takes_differences_for_the_second_derivatives_of_a_transport_loss():
+    points, targets = torch.randn(2, 6, 2, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+    offset = torch.tensor([1.0, -2.0], dtype=torch.float64)
+    solution = fl.minimize(
+        lambda shift: ft.transport_loss(points + shift, targets, epsilon=1.0, tolerance=1e-10), offset
+    )
+    torch.testing.assert_close(solution.x, targets.mean(0) - points.mean(0), atol=1e-4, rtol=0)

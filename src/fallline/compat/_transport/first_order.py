@@ -22,9 +22,13 @@ def differentiable_once(value: Tensor) -> Tensor:
     return _define_function()(value)
 
 
+class _SecondDerivativeError(InputError, RuntimeError):
+    """PyTorch raises a `RuntimeError` for a missing derivative, after which the solvers take finite differences."""
+
+
 def _refuse(*_: object) -> NoReturn:
     expected = "only first derivatives, since the optimal plan is held fixed"
-    raise InputError("loss", got="a second derivative of a transport loss", expected=expected)
+    raise _SecondDerivativeError("loss", got="a second derivative of a transport loss", expected=expected)
 
 
 @functools.cache
