@@ -409,3 +409,9 @@ def test_an_option_of_one_group_is_used(options):
 
     expected = descend(lambda groups: torch.optim.SGD(groups, lr=0.1))
     torch.testing.assert_close(descend(lambda groups: ft.OptaxOptimizer(groups, optax.sgd, lr=0.1)), expected)
+
+
+@pytest.mark.parametrize("options", [{"betas": (0.5, 0.9)}, {"maximize": True}])
+def test_an_option_of_pytorch_that_a_group_cannot_use_is_refused(options):
+    with pytest.raises(fl.InputError, match=next(iter(options))):
+        ft.OptaxOptimizer([{"params": torch.nn.Linear(1, 1).parameters(), **options}], optax.adam)

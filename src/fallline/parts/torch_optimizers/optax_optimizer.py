@@ -34,6 +34,19 @@ __all__ = ["Factory", "OptaxOptimizer", "incompatible_state_error"]
 
 torch = import_torch()
 
+_TORCH_OPTIONS = (
+    "alpha",
+    "amsgrad",
+    "betas",
+    "centered",
+    "dampening",
+    "eps",
+    "maximize",
+    "momentum",
+    "nesterov",
+    "rho",
+)
+
 
 class OptaxOptimizer(Citable, Optimizer):  # pyright: ignore[reportUntypedBaseClass]
     """Any Optax transformation as a PyTorch optimizer, with parameter groups, schedulers and `state_dict`.
@@ -91,6 +104,13 @@ class OptaxOptimizer(Citable, Optimizer):  # pyright: ignore[reportUntypedBaseCl
 
         check_nonnegative("lr", float(group["lr"]))
         check_nonnegative("weight_decay", group["weight_decay"] or 0)
+
+        # A group may hold any other key, such as its name, but these would silently have no effect.
+        known_names = (*self.defaults, *_list_option_names(self.factory))
+        for name in _TORCH_OPTIONS:
+            if group.get(name) and name not in known_names:
+                expected = f"only options of this optimizer: {', '.join(dict.fromkeys(known_names))}"
+                raise InputError("params", got=f"a group with the option {name!r}", expected=expected)
 
         # The other options are checked by calling the factory of the Optax transformation with them.
         try:
