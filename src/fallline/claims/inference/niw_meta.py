@@ -276,7 +276,7 @@ SINE_LINE = Claim(
     precision=32,
     effects=_effects_of_sine_line,
     finding="The error is {measured/error:.3f}, and that of MAML {measured/error of MAML:.3f}. Five runs cannot "
-    "establish so slight a lead. Both are above the paper's. The 90% intervals of the first run hold only "
+    "establish so slight a difference. Both are above the paper's. The 90% intervals of the first run hold only "
     "{measured/share inside the 90% intervals/0:.0%} of the targets.",
 )
 
