@@ -97,7 +97,7 @@ def borrowing(ids: Set[int], *, waits: bool = True, preempts: bool = False) -> G
 
 def _is_waiting(thread: int) -> bool:
     frame = sys._current_frames().get(thread)  # pyright: ignore[reportPrivateUsage]
-    return frame is None or (frame.f_globals is vars(threading) and frame.f_code.co_name in _WAITING_FUNCTIONS)
+    return frame is None or (frame.f_globals is threading.__dict__ and frame.f_code.co_name in _WAITING_FUNCTIONS)
 
 
 def has_other_user_thread() -> bool:

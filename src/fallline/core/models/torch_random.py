@@ -113,12 +113,13 @@ class PassSeeder:
             self._has_drawn = False
 
 
-def list_generators(loader: object) -> list[object]:
+def list_generators(loader: object) -> list[TorchGenerator]:
     """List the random generators of a data loader and of its samplers."""
     batch_sampler = getattr(loader, "batch_sampler", None)
     owners = (loader, getattr(loader, "sampler", None), getattr(batch_sampler, "sampler", None))
+    generator_type: type[TorchGenerator] = import_torch().Generator
     candidates = (getattr(owner, "generator", None) for owner in owners)
-    return [candidate for candidate in candidates if isinstance(candidate, import_torch().Generator)]
+    return [candidate for candidate in candidates if isinstance(candidate, generator_type)]
 
 
 @contextlib.contextmanager

@@ -116,7 +116,7 @@ def preserving_module(module: Module, *, in_eval_mode: bool = False) -> Generato
 def _snapshot_module(parts: list[Module], parameters: list[Tensor]) -> Callable[[], None]:
     """Save a module's attributes, buffers, parameter values and gradients, and return a function that restores them."""
     # Each submodule has a dictionary of attributes and a dictionary of buffers. Both are saved as shallow copies.
-    saved_attributes = [(table, table.copy()) for table in map(vars, parts)]
+    saved_attributes = [(part.__dict__, part.__dict__.copy()) for part in parts]
     saved_buffers = [(table, dict(table.items())) for table in map(get_buffer_table, parts)]
     saved_parameters = [(parameter, parameter.data, parameter.grad) for parameter in parameters]
 

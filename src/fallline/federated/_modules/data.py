@@ -16,7 +16,7 @@ from ...core.arrays._columns import reorder_frame_columns
 from ...core.arrays.inputs import as_unrounded_arrays
 from ...core.errors import InputError
 from ...core.models.tensors import arrays_by_path, import_torch, is_tensor, map_arrays
-from ...core.models.torch_random import preserving_random_state
+from ...core.models.torch_random import list_generators, preserving_random_state
 from ...core.objectives.batch_reader import BatchReader
 from .._training.streams import count_items
 from ..clients import count_examples, take_rows
@@ -100,8 +100,7 @@ class LoaderData:
 
         # A custom batch sampler may use only some rows, so count the indices that it yields in one pass.
         # The counting runs with a 32-bit seed and restores the random generators afterward.
-        generator = getattr(batch_sampler, "generator", None)
-        generators = [generator] if isinstance(generator, torch.Generator) else []
+        generators = list_generators(batch_sampler)
         with preserving_random_state(self.position["seed"] % 2**32, extra_generators=generators):
             return sum(len(indices) for indices in itertools.islice(batch_sampler, self.batches_per_pass))
 
