@@ -16,14 +16,12 @@ import equinox as eqx
 import jax
 import numpy as np
 import optax
-from jaxtyping import Array, PyTree
 
 from ..core.algorithms import optimizer as optax_solvers
 from ..core.algorithms.solver import Solver, State
 from ..core.errors import InputError, join_first_names, summarize_error
 from ..core.models.tensors import Tensor, import_torch
 from ..core.models.torch_random import preserving_random_state
-from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..core.results.solution import Solution
 from ..core.results.status import NO_STOPPING_RULE, Ending, Status
@@ -50,10 +48,18 @@ def is_torch_factory(entry: object) -> TypeGuard[TorchFactory]:
     return callable(entry) and "torch" in sys.modules
 
 
-class TorchSolver(Solver):
-    """Stands for a `factory` of optimizers while a race is prepared. `TorchRun` takes the steps."""
+class AnyTorchSolver(Solver):
+    """Stands for an optimizer of PyTorch while a race is prepared. `TorchRun` takes the steps."""
 
     random: ClassVar[bool] = True  # An optimizer may draw from PyTorch's generator.
+
+    @property
+    def name(self) -> str:
+        return "an optimizer of PyTorch"
+
+
+class TorchSolver(AnyTorchSolver):
+    """A `factory` of optimizers, with the `settings` of their groups."""
 
     factory: TorchFactory = eqx.field(static=True)
     settings: dict[str, object] = eqx.field(static=True)
@@ -61,7 +67,6 @@ class TorchSolver(Solver):
     def __init__(self, factory: TorchFactory, parameters: Parameters):
         """Try the factory on `parameters` like those of the runs, and read its settings, which label a grid."""
         self.factory = factory
-        self.settings = {}
         with preserving_random_state(0):
             optimizers, _ = self.make(parameters)
         groups = [group for optimizer in optimizers for group in optimizer.param_groups if group["params"]]
@@ -89,9 +94,6 @@ class TorchSolver(Solver):
         if {id(p) for group in groups for p in group["params"]}.isdisjoint(map(id, parameters)):
             raise InputError("solvers", "a function that does not use the parameters that it is given", expected)
         return optimizers, schedulers
-
-    def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> State:
-        return State(x, Calls())
 
 
 def _read_settings(group: Mapping[str, object]) -> dict[str, object]:

@@ -72,7 +72,8 @@ def plot_race(result: _Race, lower_bound: float | None, new_figure: FigureMaker 
 
     # For each solver's name, an array of shape (seeds, costs).
     values_by_solver = result.at(costs)
-    baseline = _find_lowest(values_by_solver) if lower_bound is None else lower_bound
+    finite_values = np.concatenate([values[np.isfinite(values)] for values in values_by_solver.values()])
+    baseline = min(finite_values, default=0.0) if lower_bound is None else lower_bound
     excesses = {name: mask_diverged(solver_values - baseline) for name, solver_values in values_by_solver.items()}
 
     figure = new_figure(7.2, 4.2)
@@ -97,12 +98,6 @@ def plot_race(result: _Race, lower_bound: float | None, new_figure: FigureMaker 
     add_grid(axes)
     axes.legend(frameon=False)
     return figure
-
-
-def _find_lowest(values: Mapping[str, np.ndarray]) -> float:
-    """Return the lowest finite value that any solver has reached, or 0 if there is none."""
-    finite = np.concatenate([solver_values[np.isfinite(solver_values)] for solver_values in values.values()])
-    return float(finite.min()) if len(finite) else 0.0
 
 
 def _draw_solver(axes: Axes, row: _Row, rank: int, costs: np.ndarray, values: np.ndarray) -> None:

@@ -7,7 +7,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import ClassVar, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -33,7 +33,7 @@ from ._race_batches import Batches
 from ._race_compiled import CompiledRun, choose_record_interval, rebuild_point
 from ._race_grids import Entry, expand_solvers
 from ._race_models import ModelInJax, ModelInTorch, Parameters
-from ._race_optimizer import TorchRun, TorchSolver, wrap_optax
+from ._race_optimizer import AnyTorchSolver, TorchRun, TorchSolver, wrap_optax
 from ._race_records import METRIC_PREFIX, FinishedRun, Metric, Recorder, Reporter, Terms, evaluate_metrics
 from ._race_start import Start, convert_start, find_torch_problem
 
@@ -136,7 +136,7 @@ class RaceRunner:
         """Return a new copy of an initial point, for an optimizer of PyTorch."""
         point = self.arguments.points[key_index]
         if self.batches is None:
-            return ModelInJax(self._prepare(_AnyTorchOptimizer(), key_index), point, self._get_start(key_index).export)
+            return ModelInJax(self._prepare(AnyTorchSolver(), key_index), point, self._get_start(key_index).export)
         return ModelInTorch(self.batches, point, self.arguments.keys[key_index])
 
     @functools.cached_property
@@ -274,16 +274,6 @@ class RaceRunner:
         leaves = [jax.tree.leaves(inputs.split_parameters(start.x0)[0]) for start in (first, second)]
         is_equal = first.problem is second.problem and all(map(np.array_equal, *leaves))
         return Task(task.name, first_key_index) if is_equal else task
-
-
-class _AnyTorchOptimizer(Solver):
-    """Stands for the optimizers of PyTorch while a problem in JAX is prepared for them."""
-
-    random: ClassVar[bool] = True
-
-    @property
-    def name(self) -> str:
-        return "an optimizer of PyTorch"
 
 
 def oracle_prices(weights: Mapping[str, float], minibatch_fraction: float) -> dict[str, float]:

@@ -556,11 +556,9 @@ def race(
     - `checkpoint`: a folder that keeps each finished run. The same call then takes only the missing runs, also those
       of further solvers and keys.
 
-    A run on minibatches is judged by its last value, and any other run by its lowest. The minibatches of a `FiniteSum`
-    visit each row once in an epoch, unless a method draws samples of its own.
-
-    A module and optimizers of PyTorch or Optax train in a plain PyTorch loop. It estimates the loss on a few batches
-    until the last record. Where neither solver nor problem is random, keys with the same initial point share one run.
+    A run on minibatches is judged by its last value, and any other run by its lowest. A module and optimizers of
+    PyTorch or Optax train in a plain PyTorch loop, which estimates the loss on a few batches until the last record.
+    Where neither solver nor problem is random, keys with the same initial point share one run.
 
     **Returns:** a `Race`. After the first Ctrl-C it has the runs that had started.
 
