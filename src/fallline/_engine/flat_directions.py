@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import math
 from collections.abc import Callable, Iterator
 from typing import Literal, NamedTuple
 
@@ -43,7 +44,7 @@ _MAX_SHIFT = 16  # entries between a variable and its counterpart in another com
 _COPY_FRACTION = 0.999  # of the way to that counterpart; two equal components are a saddle
 MIN_TERM_GAIN = 0.01  # relative; a spare term gains less than this by fitting the noise
 _MIN_GROWTH = 1e3  # since the start; a valley that falls as 1/x looks level only after far more
-_NOISE_SCALES = 1 + 3e-7 * np.array([-2, -1, 1, 2])  # Each is a few units of rounding in float32.
+_NOISE_SCALES = 1 + 1e-3 * np.arange(-6, 7)  # Nearer points would round e⁻ˣ alike for a tiny x.
 _MAX_NOISE = 0.01  # relative; a larger change over so short a move belongs to a variable with a far origin
 _MAX_FIRST_RISE = 1e3  # in negligible changes; a tenth of x has 100 times the excess on 1/x², and far more at a wall
 
@@ -188,6 +189,7 @@ def _search_at_random(moves: FeasibleMoves, mask: np.ndarray, reach: float, seed
     return x
 
 
+@np.errstate(all="ignore")
 def find_runaway_variables(
     problem: HostProblem, run: Run, flatness: Flatness, descend: Callable[[HostProblem, np.ndarray], Run]
 ) -> UnexplainedFlatness | None:
@@ -204,8 +206,10 @@ def find_runaway_variables(
     negligible = tolerance * abs(run.value)
     if has_grown.any():  # Huge terms that cancel leave noise, above all if a part of the loss is computed in float32.
         nearby = (problem.clip_to_bounds(np.where(has_grown, scale * run.x, run.x)) for scale in _NOISE_SCALES)
-        noise = np.ptp([run.value, *(_value_if_feasible(FeasibleMoves(problem, run.x), x) for x in nearby)])
-        negligible += 2 * noise if noise < _MAX_NOISE * abs(run.value) else 0
+        moves = FeasibleMoves(problem, run.x)
+        differences = np.diff([_value_if_feasible(moves, x) for x in nearby], 6)
+        noise = np.sqrt(np.mean(differences**2) / math.comb(12, 6))  # the standard deviation, after Moré and Wild
+        negligible += 4 * noise if noise < _MAX_NOISE * abs(run.value) else 0
 
     def descend_to_floor(x: np.ndarray, factor: float) -> tuple[np.ndarray, float]:
         scaled = problem.clip_to_bounds(np.where(has_grown, factor * x, x))
