@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import math
 from collections.abc import Callable, Hashable, Sequence
 
 import jax
@@ -12,7 +11,7 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ..arrays import trees
-from ..arrays._exact_integers import recall_narrowed
+from ..arrays._exact_integers import recall_integers, recall_narrowed
 from ..arrays._generic_points import perturb
 from ..arrays.inputs import needs_64_bits
 from ..errors import InputError, is_traced
@@ -29,8 +28,9 @@ _Traced = tuple[Program, Sequence[PyTree]]  # a program, and the arrays that it 
 _ROUNDING = 1e-5  # of the largest result; NumPy and JAX add numbers in float32 in different orders
 _MAX_ORDINARY = 2**20  # Labels and tokens are smaller, but only one in 2,000 integers that have wrapped around is.
 
-# The smallest integer whose square wraps around. Sums and small multiples of it, as of labels and indices, do not.
-_PUBLIC_INTEGER = math.isqrt(2**31) + 1
+# Any sum or multiple of such integers wraps around, but an ordinary offset, as in `year - 2000`, does not.
+_MAX_MADE_UP = 2**31 - _MAX_ORDINARY
+_NUM_MADE_UP = 1009  # entries, which then repeat; as a prime, it gives the columns of a table different ones
 
 
 class IntegerOverflowError(InputError):
@@ -91,11 +91,11 @@ class IntegerCheck:
             return
         arrays, static = StaticPart.split(data)
         arrays = recall_narrowed(arrays)
+        if self._is_private:  # Whether integers have become floats depends on their values too.
+            arrays = [_make_up_entries(array, seed) for seed, array in enumerate(recall_integers(arrays))]
         is_narrowed = [self._is_table or has_64_bit_integers(array) for array in arrays]
         if not any(is_narrowed) and not (traced and _has_large_integers(traced[1])):
             return
-        if self._is_private:
-            arrays = list(map(_make_up_entries, arrays))
 
         def call(x: PyTree, arrays: list[PyTree]) -> PyTree:
             return self._function(x, static.join(arrays))
@@ -161,7 +161,7 @@ class IntegerCheck:
         got = f"{self._label}, whose arithmetic on 64-bit integers wraps around in the 32 bits of JAX"
         expected = "these integers as floats, or jax.config.update('jax_enable_x64', True) first"
         if self._is_private:
-            got += f" if they are {_PUBLIC_INTEGER} (a private run does not look at their values)"
+            got += " if they are large (a private run does not look at their values)"
             expected += ", or as int32 if no result exceeds 2³¹"
         return IntegerOverflowError(self._argument, got, expected)
 
@@ -172,9 +172,17 @@ def _has_large_integers(arrays: Sequence[PyTree]) -> bool:
     return any(array.max(initial=0) > _MAX_ORDINARY or array.min(initial=0) < -_MAX_ORDINARY for array in integers)
 
 
-def _make_up_entries(array: PyTree) -> PyTree:
+def _make_up_entries(array: PyTree, seed: int) -> PyTree:
     """Return an array of the same shape and type whose entries do not depend on the given ones."""
     if np.ndim(array) == 0 or trees.is_random_key(array):  # These are no rows of data.
         return array
-    entry = _PUBLIC_INTEGER if has_64_bit_integers(array) else 1
-    return np.broadcast_to(np.asarray(entry, array.dtype), jnp.shape(array))
+    if not has_64_bit_integers(array):
+        return np.broadcast_to(np.asarray(1, array.dtype), jnp.shape(array))
+
+    # Half of the entries are as large as possible. The others have any magnitude, for a loss that selects by size.
+    random = np.random.default_rng(seed)
+    max_entry = 2 * _MAX_MADE_UP if array.dtype == np.uint64 else _MAX_MADE_UP
+    entries = (max_entry ** np.minimum(random.uniform(0, 2, _NUM_MADE_UP), 1)).astype(array.dtype)
+    if array.dtype == np.int64:
+        entries *= random.choice([-1, 1], _NUM_MADE_UP)
+    return np.resize(entries, jnp.shape(array))

@@ -30,6 +30,7 @@ class Site:
 
     def __init__(self, agreement: Agreement, data: PyTree):
         self._agreement = agreement
+        self._original = data
         (self._data,) = convert_client_data([data], "load")
         inputs.check_finite("load", self._data)
         training_indices, _ = held_out_indices(count_examples(self._data), agreement.held_out, 0)
@@ -37,7 +38,8 @@ class Site:
 
     def describe_data(self) -> dict[str, object]:
         """Return what the server must know of the data. Raise `InputError` if they do not fit the loss."""
-        problem = Clients(self._agreement.loss, [self._data]).of_arrays(self._agreement.x, self._agreement.rebuild)
+        data = self._original if self._agreement.method.is_private else self._data  # Large integers have become floats.
+        problem = Clients(self._agreement.loss, [data]).of_arrays(self._agreement.x, self._agreement.rebuild)
         call_or_raise_input_error("loss", problem.label, lambda: jax.eval_shape(problem.value, self._agreement.x))
         check_integers(problem, self._agreement.x, is_private=self._agreement.method.is_private, argument="loss")
         if isinstance(self._agreement.user_model, UserModel):
