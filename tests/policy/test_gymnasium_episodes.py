@@ -181,3 +181,16 @@ def test_an_environment_keeps_the_settings_made_after_its_construction(wrap):
     _, state = environment.reset(key)
     _, _, reward, _ = environment.step(key, state, jnp.int32(1))
     assert reward == 3
+
+
+def test_copies_of_an_environment_with_many_settings_are_equal():
+    """Python reuses the address of a freed object, which must not pass for that of a setting that was copied."""
+    from fallline.policy.gymnasium_episodes import _copy_environment
+
+    guess = Guess()
+    vars(guess).update({f"setting_{i}": {"values": [i]} for i in range(20)})
+    duplicate = gym.wrappers.TimeLimit(guess, 7)
+    for _ in range(20):
+        duplicate = _copy_environment(duplicate)
+    assert duplicate.unwrapped.setting_19 == {"values": [19]}
+    assert duplicate.unwrapped.setting_19 is not guess.setting_19

@@ -6,7 +6,6 @@ host. An episode for which no copy is waiting is played again from its seed.
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import itertools
 import math
@@ -53,13 +52,15 @@ def _copy_environment(env: Env) -> Env:
         return copy.deepcopy(env)
 
     # Such a copy is built anew from the constructor's arguments, since a simulator like Box2D cannot be copied.
-    duplicate = copy.deepcopy(original)
-    copies: dict[int, object] = {id(original): duplicate}
+    copies: dict[int, object] = {}
+    duplicate = copy.deepcopy(original, copies)
     for name, value in vars(original).items():
-        with contextlib.suppress(TypeError, pickle.PicklingError):  # The new simulator stays.
-            more_copies = dict(copies)  # A failure would leave incomplete objects in it.
-            vars(duplicate)[name] = copy.deepcopy(value, more_copies)
-            copies = more_copies
+        num_complete = len(copies)
+        try:
+            vars(duplicate)[name] = copy.deepcopy(value, copies)
+        except (TypeError, pickle.PicklingError):  # The new simulator stays, and the incomplete copies are forgotten.
+            for key in list(copies)[num_complete:]:
+                del copies[key]
     return copy.deepcopy(env, copies)
 
 
