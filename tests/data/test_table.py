@@ -468,3 +468,9 @@ def test_surplus_names_are_used_and_a_title_is_not(tmp_path, line, delimiter, na
     path = tmp_path / "table.txt"
     path.write_text(line + "\n1 2.5\n2 3.5\n4 4.5\n".replace(" ", delimiter))
     assert read_table(path).names == list(names)
+
+
+def test_the_evenly_spaced_levels_of_a_parquet_index_keep_their_order(tmp_path):
+    index = pd.MultiIndex.from_arrays([range(8), range(5, 13)], names=["time", "dose"])
+    pd.DataFrame({"y": Y}, index).to_parquet(tmp_path / "a.parquet")
+    assert list(read_table(tmp_path / "a.parquet", {}).names) == ["time", "dose", "y"]

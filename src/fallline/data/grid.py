@@ -432,14 +432,15 @@ def _apply_pandas_metadata(table: pyarrow.Table) -> pyarrow.Table:
 
     # Evenly spaced integers are stored as a range. An unnamed one from 0 is only the default, and one of another
     # length is left over from before the rows were filtered.
-    for level in index_levels:
+    for position, level in enumerate(index_levels):
         if isinstance(level, dict):
             labels = range(level["start"], level["stop"], level["step"])
             is_default = level["name"] is None and labels == range(len(table))
             if len(labels) == len(table) and not is_default:
                 name = "" if level["name"] is None else str(level["name"])
                 if name not in names:  # `set_index(drop=False)` keeps the column too.
-                    table = table.add_column(0, name, pa.array(np.arange(labels.start, labels.stop, labels.step)))
+                    column = pa.array(np.arange(labels.start, labels.stop, labels.step))
+                    table = table.add_column(min(position, table.num_columns), name, column)
     return table
 
 
