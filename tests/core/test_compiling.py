@@ -22,7 +22,7 @@ def iterated(x):
 )
 def test_the_effort_grows_with_the_arrays_and_the_turns_of_a_loop(size, once, repeated):
     work = estimate_work(jax.make_jaxpr(iterated)(jax.ShapeDtypeStruct((size,), "float32")).jaxpr)
-    assert work == (1, size, 100 * size)
+    assert work[:3] == (1, size, 100 * size)
     assert (compiling._choose_compile_effort(work, True), compiling._choose_compile_effort(work, False)) == (
         once,
         repeated,
@@ -36,6 +36,12 @@ def test_a_long_loop_on_arrays_of_a_middle_size_is_not_worth_full_effort():
         for size in (2000, 20_000)
     ]
     assert efforts == ["full", "full", "lean", "full"]
+
+
+@pytest.mark.parametrize(("size", "effort"), [(100, "lean"), (10_000, "full")])
+def test_square_roots_of_many_weights_are_vectorized_beside_passes_in_pytorch(size, effort):
+    program = jax.make_jaxpr(lambda v: 1 / jax.numpy.sqrt(v))(jax.ShapeDtypeStruct((size,), "float32"))
+    assert compiling._choose_compile_effort(estimate_work(program.jaxpr), False, has_passes=True) == effort
 
 
 def test_keys_of_set_up_code_are_those_of_jax():

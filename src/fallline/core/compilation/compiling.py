@@ -46,6 +46,8 @@ _OPTIMIZATION_LEVELS = {"quick": 0, "lean": 1, "medium": 2}
 _MAX_LEAN_ENTRIES = 512  # starting an operation takes about as long as computing so many entries
 _MAX_LEAN_ENTRIES_IF_LONG = 4096
 _MAX_LEAN_ENTRIES_BESIDE_PASSES = 16_384  # a step's own arithmetic is then a small part even of one pass
+# Only full effort vectorizes Adam's update, which then takes a fifth of the time. So many repay it in 2,000 steps.
+_MAX_SQUARE_ROOTS_BESIDE_PASSES = 256
 _MAX_QUICK_ENTRIES_IF_RUN_ONCE = 200_000  # about 0.5 ms of unoptimized code
 _MAX_LEAN_ENTRIES_IF_RUN_ONCE = 10_000_000  # about 3 ms of code that is not vectorized
 # A program is long from so many operations on: full effort then costs seconds, which 10,000 steps do not repay.
@@ -101,6 +103,8 @@ def _choose_compile_effort(work: WorkEstimate, runs_once: bool, has_passes: bool
         return "full"
 
     if has_passes:  # PyTorch takes most of the time of such a program.
+        if work.square_roots > _MAX_SQUARE_ROOTS_BESIDE_PASSES * work.operations:
+            return "full"
         return "lean" if work.entries <= _MAX_LEAN_ENTRIES_BESIDE_PASSES * work.operations else "medium"
 
     is_long = work.operations >= _MIN_LONG_OPERATIONS

@@ -107,15 +107,20 @@ class Bridge:
 
     def _evaluate_in_turn(self, request: Request, operands: Operands) -> list[np.ndarray]:
         """Compute a batch by one plain pass for each member. Along an axis of length 1, their results are added."""
+        batch_shape = _find_batch_shape(request, operands)
+        are_sums = [kind.shape[: request.batch_rank] != batch_shape for kind in request.types]
         totals = [np.zeros(kind.shape, kind.dtype) for kind in request.types]
         arrays, structure = jax.tree.flatten(operands)
-        for index in np.ndindex(_find_batch_shape(request, operands)):
+        for index in np.ndindex(batch_shape):
             member = structure.unflatten(_select(arrays, index))
             if _is_zero_product(member):
                 continue
             results = self._evaluate_plainly(request, member)
-            for total, result in zip(_select(totals, index), results, strict=False):
-                total += result.reshape(total.shape).astype(total.dtype, copy=False)
+            for total, result, is_sum in zip(_select(totals, index), results, are_sums, strict=False):
+                if is_sum:
+                    total += result.reshape(total.shape).astype(total.dtype, copy=False)
+                else:
+                    total[...] = result.reshape(total.shape)
         return totals
 
     def _evaluate_plainly(self, request: Request, operands: Operands) -> list[np.ndarray]:

@@ -30,6 +30,7 @@ from ..checkpoints.stream_identity import (
     unconfirmed_data_error,
 )
 from ..compilation._bounded_jit import BoundedCacheJit
+from ..compilation.compiling import jit_run_once
 from ..errors import InputError, warn_user
 from ..models._torch_stream import HostBatches
 from ..models.tensors import arrays_by_path, without_tensors
@@ -432,4 +433,4 @@ def _compiled_loss(leaves: list[PyTree], x: PyTree, *, static: StaticPart) -> Ar
     return problem.value(x)
 
 
-_is_finite = jax.jit(trees.all_finite)
+_is_finite = jit_run_once(trees.all_finite)

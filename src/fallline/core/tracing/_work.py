@@ -18,11 +18,15 @@ _PARTIAL_WRITES = ("dynamic_update_slice", "scatter")  # as prefixes of the prim
 
 
 class WorkEstimate(NamedTuple):
-    """The number of operations, the array entries that they handle, and those entries with every iteration counted."""
+    """The number of operations, the array entries that they handle, and those entries with every iteration counted.
+
+    `square_roots` counts the entries whose square root is taken.
+    """
 
     operations: int
     entries: int
     repeated_entries: int
+    square_roots: int = 0
 
 
 def estimate_work(jaxpr: jex.Jaxpr) -> WorkEstimate:
@@ -35,6 +39,7 @@ def _add_up(parts: list[WorkEstimate]) -> WorkEstimate:
         operations=sum(part.operations for part in parts),
         entries=sum(part.entries for part in parts),
         repeated_entries=sum(part.repeated_entries for part in parts),
+        square_roots=sum(part.square_roots for part in parts),
     )
 
 
@@ -46,7 +51,7 @@ def count_iterations(eqn: jex.JaxprEqn) -> int:
 def estimate_equation(eqn: jex.JaxprEqn) -> WorkEstimate:
     """Estimate the work of an equation: that of its inner programs, or else the size of its largest array.
 
-    The estimate has three counts:
+    The main counts of the estimate are:
     - `operations`: the number of operations.
     - `entries`: the array entries that they handle, with the body of a loop counted once.
     - `repeated_entries`: the same, but with the body of a loop counted once for each iteration.
@@ -71,4 +76,5 @@ def estimate_equation(eqn: jex.JaxprEqn) -> WorkEstimate:
     else:
         arrays = [*eqn.invars, *eqn.outvars]
     entries = max((math.prod(getattr(array.aval, "shape", ())) for array in arrays), default=0)
-    return WorkEstimate(operations=1, entries=entries, repeated_entries=entries)
+    square_roots = entries if name == "sqrt" else 0
+    return WorkEstimate(operations=1, entries=entries, repeated_entries=entries, square_roots=square_roots)

@@ -20,6 +20,7 @@ from numpy.typing import ArrayLike
 from ...core.arrays import trees
 from ...core.arrays._exact_integers import reduce_with_integers, remember_integers
 from ...core.arrays.inputs import as_arrays, as_floats, as_unrounded_arrays
+from ...core.compilation.compiling import jit_run_once
 from ...core.errors import InputError, check_count, check_finite_number, check_flag
 from ...core.models.entry import bridge_fields
 from ...core.objectives import model_state
@@ -346,7 +347,7 @@ class Sharded(Problem):
         initial = model_state.get_running_statistics(self.rebuild(x))
         return model_state.estimate_statistics(advance, initial, jax.random.key(0))
 
-    @eqx.filter_jit
+    @jit_run_once
     def statistics(self, x: PyTree) -> model_state.Statistics:
         def on_device(data: PyTree, x: PyTree) -> tuple[None, PyTree]:
             return None, self.workers.gather(jax.lax.map(lambda own: self.local_statistics(x, own), data))
