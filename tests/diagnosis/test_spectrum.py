@@ -234,6 +234,7 @@ BAD_CALLS = {
     "directions: .*`to`": lambda: loss_surface(quadratic, ONES, [ONES], 1, to=ONES),
     "grid": lambda: loss_surface(quadratic, ONES, [ONES], grid=21),
     "to: .*other arrays": lambda: loss_surface(quadratic, ONES, [ONES], to=np.ones(3)),
+    "to: .*same form": lambda: loss_surface(lambda w, _: w["a"] ** 2, {"a": ONES}, [ONES], to={"b": ONES}),
     "to: .*not finite": lambda: loss_surface(quadratic, ONES, [ONES], to=1e30 * ONES),
 }
 

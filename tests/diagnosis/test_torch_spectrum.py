@@ -156,3 +156,11 @@ def test_diagnose_takes_one_loss_for_each_row_and_still_finds_a_fault():
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     by_rows, by_mean = (fl.diagnose(loss, model, batches, optimizer, steps=5) for loss in (losses, mean_loss))
     assert by_rows.verdict == by_mean.verdict == "activation before the loss" and by_rows.remedies == by_mean.remedies
+
+
+def test_a_detached_loss_is_refused_and_a_linear_one_has_no_curvature():
+    model = nn.Linear(3, 1)
+    batches = [torch.ones(2, 3)]
+    with pytest.raises(fl.InputError, match="does not detach"):
+        spectrum(lambda model, rows: model(rows).square().detach(), model, batches)
+    assert spectrum(lambda model, rows: model(rows), model, batches).largest == 0

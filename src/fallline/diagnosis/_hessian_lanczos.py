@@ -91,6 +91,8 @@ class HessianLanczos:
             is_accurate = _SAFETY_FACTOR * residuals <= np.maximum(tolerance * scales, self.rounding_error)
             has_converged = bool(is_accurate[-num_largest:].all() and is_accurate[:num_smallest].all())
             if must_stop or has_converged:
+                if norm == 0 and isinstance(self._landscape.model, TorchModel):
+                    self._landscape.model.refuse_detached_loss("loss", self._landscape.batches[0])
                 self._lanczos = self._lanczos._replace(previous=None, current=None)  # frees two vectors
                 return has_converged
 

@@ -199,14 +199,14 @@ def _connect_models(landscape: Landscape, other: PyTree) -> Callable[[float], fl
         return _connect_modules(landscape, landscape.model, other)
 
     # The second part of a split model has its other arrays, such as the running statistics of Flax.
-    first, structure = jax.tree.flatten(split_parameters(landscape.user_model, training=True))
-    last = jax.tree.leaves(split_parameters(other, name="to", training=True))
-    if list(map(np.shape, first)) != list(map(np.shape, last)):
+    first, structure = jax.tree.flatten_with_path(split_parameters(landscape.user_model, training=True))
+    last = jax.tree.leaves_with_path(split_parameters(other, name="to", training=True))
+    if [(path, np.shape(a)) for path, a in first] != [(path, np.shape(b)) for path, b in last]:
         raise InputError("to", got="a model with other arrays", expected="one of the same form as `model`")
 
     def compute_loss(t: float) -> float:
-        leaves = ((1 - t) * a + t * b if eqx.is_inexact_array(a) else a for a, b in zip(first, last, strict=True))
-        x, rebuild = structure.unflatten(leaves)
+        pairs = ((a, b) for (_, a), (_, b) in zip(first, last, strict=True))
+        x, rebuild = structure.unflatten((1 - t) * a + t * b if eqx.is_inexact_array(a) else a for a, b in pairs)
         adapter = adapt(rebuild(x), landscape.user_loss, landscape.key)
         return landscape.with_model(adapter).mean_loss(adapter.x)
 

@@ -24,7 +24,7 @@ from ._torch_recognition import computes_in_pytorch
 from ._torch_row_mean import RowMeanModel, build_row_mean, is_mean_of_rows
 from ._torch_sampled import HasLevels, compute_first_losses
 from .tensors import Module, Tensor, import_torch, is_tensor, is_torch_module, map_arrays
-from .torch_model import TorchModel, call_user_function, trainable_parameters
+from .torch_model import call_user_function, trainable_parameters
 from .torch_problem import TorchProblem
 from .torch_random import preserving_random_state
 from .torch_state import preserving_module
@@ -162,7 +162,7 @@ def recognize_torch_call(
     if is_torch_module(x):
         torch_problem = TorchProblem(module, objective.value, lower_bound=objective.lower_bound)
         if copies_module:
-            _refuse_detached_loss(torch_problem.model)
+            torch_problem.model.refuse_detached_loss("problem", batch=None)
         return TorchCall(objective, x, torch_problem, warnings)
 
     def loss(parameters: Module) -> Tensor:
@@ -225,15 +225,6 @@ def _call_on_rows(
     structure = None if is_torch_module(x) else jax.tree.structure(x)
     mean = build_row_mean(problem, module, structure, may_overwrite=copies_module and is_copy)
     return TorchCall(Objective(mean.model.run_all_blocks), start, mean, warnings)
-
-
-def _refuse_detached_loss(model: TorchModel) -> None:
-    """Raise an `InputError` if autograd leads from the loss to none of the parameters."""
-    with model.using_parameters(model.x):
-        value = model.loss_tensor(None)
-        if not model.reaches_parameters(value):
-            got = "a loss that does not depend on the module that it is given"
-            raise InputError("problem", got, expected="a function that uses its first argument, and does not detach")
 
 
 def _copy_as_floats(tensor: Tensor) -> Tensor:

@@ -457,6 +457,13 @@ class TorchModel(Model):
         is_connected = not find_leaves(value).keys().isdisjoint(map(id, self.parameters.values()))
         return is_connected or self._has_reentrant_checkpoint(value)
 
+    def refuse_detached_loss(self, argument: str, batch: PyTree) -> None:
+        """Raise an `InputError` if autograd leads from the loss to none of the parameters."""
+        with self.using_parameters(self.x):
+            if not self.reaches_parameters(self.loss_tensor(batch)):
+                got = "a loss that does not depend on the module that it is given"
+                raise InputError(argument, got, expected="a function that uses its first argument, and does not detach")
+
     def _has_reentrant_checkpoint(self, value: Tensor) -> bool:
         """Whether the loss uses reentrant activation checkpointing, which rules out exact Hessian products."""
         if self._is_reentrant is None:
