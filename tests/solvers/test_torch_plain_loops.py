@@ -130,5 +130,7 @@ def test_adadagrad_batches_the_examples_of_a_data_set_with_its_own_generator():
             return X[index] + generator.normal()
 
     problem = fl.FiniteSum(lambda net, rows: passes.append(1) or squares(net, rows), Noisy(), batch_size=24)
-    solution = fl.minimize(problem, nn.Linear(3, 1), fl.descent.adadagrad(0.1, max_batch_size=24), steps=8, key=0)
+    solution = fl.minimize(
+        problem, nn.Linear(3, 1), fl.descent.adadagrad(0.1, batch_size=16, test_interval=1), steps=8, key=0
+    )
     assert len(passes) < int(solution.state.samples)

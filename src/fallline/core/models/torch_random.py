@@ -80,14 +80,17 @@ class PassSeeder:
 
     def __init__(self, devices: Iterable[Device]):
         self._devices = devices
-        self._has_drawn: bool | None = None  # unknown until a pass in training
+        self._may_draw = True  # until a pass in training has left the generators alone
         self._passes_to_watch = 0
-        self._unseeded_modes = set[bool]()  # values of `is_training`
+
+        # These hold values of `is_training`.
+        self._drawing_modes = set[bool]()
+        self._unseeded_modes = set[bool]()
 
     @contextlib.contextmanager
     def seeding(self, seed: int, *, is_training: bool) -> Generator[None]:
         """Run one pass. Unless it `is_training`, it may have no dropout, and then says nothing about the others."""
-        if self._has_drawn:
+        if is_training in self._drawing_modes:
             with preserving_random_state(seed, self._devices):
                 yield
             return
@@ -95,7 +98,7 @@ class PassSeeder:
         is_seeded = is_training not in self._unseeded_modes or not has_other_user_thread()
         is_watched = self._passes_to_watch > 0
         with (
-            preserving_random_state(seed if is_seeded else None, self._devices, waits=self._has_drawn is None),
+            preserving_random_state(seed if is_seeded else None, self._devices, waits=self._may_draw),
             recording_draws() if is_watched else contextlib.nullcontext([]) as draws,
         ):
             state = _read_torch_random_state()
@@ -104,13 +107,11 @@ class PassSeeder:
 
         self._passes_to_watch = _WATCHED_PASSES if has_moved else self._passes_to_watch - 1
         if draws or (has_moved and not has_other_user_thread()):
-            self._has_drawn = True
+            self._drawing_modes.add(is_training)
         elif has_moved and is_watched:
             self._unseeded_modes.add(is_training)
-        elif has_moved:
-            self._has_drawn = None
-        elif is_training and not self._has_drawn:
-            self._has_drawn = False
+        elif has_moved or is_training:
+            self._may_draw = has_moved
 
 
 def list_generators(loader: object) -> list[TorchGenerator]:
