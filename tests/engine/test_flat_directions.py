@@ -212,6 +212,16 @@ def test_a_valley_that_float32_cannot_follow_is_no_success_under_vmap(x32, model
     assert solutions.success.tolist() == (solutions.value < 0.2).tolist()
 
 
+def test_a_decay_that_has_become_a_constant_is_no_success_under_vmap(x32):
+    times = np.linspace(1, 10, 30)
+
+    def solve(y):
+        return fl.minimize(lambda p: jnp.sum((p[0] * p[1] * jnp.exp(-times / p[2]) - y) ** 2), jnp.array([1.0, 2, 3]))
+
+    solutions = jax.vmap(solve)(jnp.array(10.0 ** np.arange(6)[:, None] * (np.exp(-times / 4) + noise(30) / 5)))
+    assert solutions.success.tolist() == (abs(solutions.x[:, 2] - 4) < 0.2).tolist()
+
+
 def test_the_certificate_of_a_numpy_loss_takes_one_hessian_if_its_error_is_tiny():
     n, calls = 80, []
 

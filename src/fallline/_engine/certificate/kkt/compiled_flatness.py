@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import jax
 import jax.numpy as jnp
+from jax.scipy.linalg import cho_factor, cho_solve
 from jaxtyping import Array, PyTree
 
 from ....core.arrays import trees
@@ -20,6 +21,7 @@ _NUM_DOUBLINGS = 22  # of a probe's distance, from half a variable's size to a m
 _MIN_ONSET_RATIO = 1e4  # of the changes at two successive distances; a minimum as flat as x¹⁰ has 1e3
 _MIN_GROWTH = 1e3  # since the start
 _MIN_VALLEY_GROWTH = 10  # In float32, a valley that falls as 1/x has a singular Hessian after little more.
+_MIRROR_FACTOR = -0.01  # On a floor that falls as 1/x, it gains a hundred times as much as all the way to infinity.
 _FLOOR_STEPS = 8  # of Newton's method, which begins near the floor
 
 
@@ -58,7 +60,8 @@ def has_unexplained_flatness(problem: Problem, state: TrustRegionState, start: A
 def _falls_along_valley(problem: Problem, state: TrustRegionState, model: Model, sizes: Array, box: Box) -> Array:
     """Return whether the value is clearly lower with the variable that has grown most doubled, and the others refitted.
 
-    Along such a valley each variable is about a power of that one. The flat direction gives the exponents.
+    Along such a valley each variable is about a power of that one. The flat direction gives the exponents. Then the
+    grown variables are tried beyond infinity, where they have the other sign.
     """
     x = trees.flatten(state.x)
     machine_epsilon = float(jnp.finfo(x.dtype).eps)
@@ -67,6 +70,7 @@ def _falls_along_valley(problem: Problem, state: TrustRegionState, model: Model,
     is_suspect = (model.eigenvalues[0] <= model.eigenvalue_error) & (growths[leader] > _MIN_VALLEY_GROWTH)
     rates = model.eigenvectors[:, 0] / model.scale / x
     exponents = jnp.clip(jnp.nan_to_num(jnp.round(rates / rates[leader])), -2, 2)
+    mirrored = jnp.where(growths > _MIN_GROWTH, _MIRROR_FACTOR * x, x)
     is_refitted = box.is_free(x, state.gradient) & (jnp.arange(x.size) != leader)
 
     # Rounding errors grow with the terms that cancel.
@@ -76,17 +80,17 @@ def _falls_along_valley(problem: Problem, state: TrustRegionState, model: Model,
 
     def should_continue(carry: tuple[Array, Array, Array]) -> Array:
         count, _, is_lower = carry
-        return is_suspect & (count < _FLOOR_STEPS) & ~is_lower
+        return is_suspect & (count < 2 * _FLOOR_STEPS) & ~is_lower
 
     def newton_step(carry: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:
         count, point, _ = carry
-        point = jnp.clip(point, box.lower, box.upper)
+        point = jnp.clip(jnp.where(count == _FLOOR_STEPS, mirrored, point), box.lower, box.upper)
         oracle = TracedOracle(problem, state.x)
         value, gradient = oracle.first_order(point)
         hessian = oracle.hessian(point)
         units = jnp.where(is_refitted & (hessian.diagonal() > 0), jax.lax.rsqrt(hessian.diagonal()), 0)
         damped = units[:, None] * hessian * units + VALUE_ROUNDINGS * machine_epsilon * jnp.eye(x.size, dtype=x.dtype)
-        return count + 1, point - units * jnp.linalg.solve(damped, units * gradient), value < target
+        return count + 1, point - units * cho_solve(cho_factor(damped), units * gradient), value < target
 
     first_carry = jnp.int32(0), x * 2**exponents, jnp.asarray(False)
     _, _, is_lower = jax.lax.while_loop(should_continue, newton_step, first_carry)
