@@ -11,6 +11,7 @@ from jaxtyping import Array, ArrayLike, PyTree
 
 from ..core.arrays import trees
 from ..core.checkpoints.checkpoint import Checkpoint
+from ..core.compilation.compiling import jit_adaptive_effort
 from ..core.errors import is_inside_jax_transform, is_traced
 from ..core.objectives.constrained import Constrained
 from ..core.objectives.prepared import PreparedProblem
@@ -23,7 +24,7 @@ from .certificate.kkt.compiled_flatness import has_unexplained_flatness
 from .constrained.interior_point import InteriorPoint
 from .implicit_derivatives import attach_implicit_derivatives
 from .loop import RunOptions
-from .trust_region.compiled import TrustRegion
+from .trust_region.compiled import TrustRegion, TrustRegionState
 
 __all__ = ["DEFAULT_STEPS", "CompiledSolver"]
 
@@ -95,12 +96,15 @@ class CompiledSolver:
             is_refuted = _has_converged_by_own_test(solution) & ~meets_conditions
             return _set_termination_where(solution, is_refuted, Ending.UNCERTIFIED)
 
-        # If the value keeps falling beyond Newton's step, the point is no minimum. It may be an inflection point.
-        keeps_falling = method.falls_beyond_newton_step(problem, solution.state)
-        keeps_falling |= has_falling_variable(problem, solution.state, method.box)
-        is_on_flat = has_unexplained_flatness(problem, solution.state, trees.flatten(start), method.box)
-        is_false_minimum = _has_converged_by_own_test(solution) & (keeps_falling | is_on_flat)
+        is_false_minimum = _has_converged_by_own_test(solution) & _is_refuted(method, problem, solution.state, start)
         return _set_termination_where(solution, is_false_minimum, Ending.UNCERTIFIED)
+
+
+@jit_adaptive_effort  # Under `vmap` alone, each of these many operations would be compiled separately.
+def _is_refuted(method: TrustRegion, problem: Problem, state: TrustRegionState, start: PyTree) -> Array:
+    """Return whether the value still falls from the end of a run, as on x³, or is flat without a reason."""
+    keeps_falling = method.falls_beyond_newton_step(problem, state) | has_falling_variable(problem, state, method.box)
+    return keeps_falling | has_unexplained_flatness(problem, state, trees.flatten(start), method.box)
 
 
 def _has_converged_by_own_test(solution: Solution) -> Array:
