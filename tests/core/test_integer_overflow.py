@@ -14,6 +14,8 @@ import fallline as fl
 from fallline.core.objectives._narrowed_integers import IntegerCheck
 from fallline.core.objectives.prepared import prepare_problem
 from fallline.core.tracing import _integer_overflow
+from fallline.federated._deployment.agreement import Agreement
+from fallline.federated._deployment.site import Site
 
 pytestmark = pytest.mark.filterwarnings("ignore:64-bit numbers are converted")
 
@@ -254,44 +256,24 @@ def test_the_refusal_of_a_private_run_does_not_depend_on_the_rows(x32):
     assert len(messages) == 1
 
 
-def prepare_privately(feature, first, second):
-    def loss(w, batch):
-        return (w - feature(*batch)) ** 2
-
-    problem = fl.distributed.Sharded(loss, fl.distributed.shard((first, second), 2))
-    return prepare_problem(problem, START, is_private=True).problem
-
-
-@pytest.mark.parametrize("outlier", [1, 2**31 - 1, 2**40])
-@pytest.mark.parametrize(
-    "feature",
-    [lambda a, b: 3600 * a, lambda a, b: a + b, lambda a, b: a - b, lambda a, b: (abs(a) < 1e8) * a * 3600],
-)
-def test_a_private_run_refuses_sums_and_multiples_whatever_the_values(x32, feature, outlier):
-    with pytest.raises(fl.InputError, match="as int32"):
-        prepare_privately(feature, np.r_[outlier, 1:100], np.arange(100))
+@pytest.mark.parametrize("feature", [lambda a, b: 3600 * a, lambda a, b: a + b])
+def test_a_private_run_refuses_sums_and_multiples_that_wrap_around(x32, feature):
+    seconds = 1_700_000_000 + np.arange(100)
+    shards = fl.distributed.shard((seconds, seconds), 2)
+    with pytest.raises(fl.InputError, match="wraps around"):
+        prepare_problem(fl.distributed.Sharded(lambda w, b: (w - feature(*b)) ** 2, shards), START, is_private=True)
+    with pytest.raises(fl.InputError, match="wraps around"):
+        clients = [(seconds, seconds)] * 2
+        fl.federated.train(lambda w, b: (w - feature(*b)) ** 2, START, clients, fl.distributed.diff2())
 
 
-@pytest.mark.parametrize("outlier", [1, 2**31 - 1, 2**40])
-def test_a_private_federation_refuses_a_multiple_whatever_the_values(x32, outlier):
-    clients = [np.r_[outlier, 1:50], np.arange(50)]
-    with pytest.raises(fl.InputError, match="as int32"):
-        fl.federated.train(lambda w, hours: (w - 3600 * hours) ** 2, START, clients, fl.distributed.diff2())
+def test_a_node_does_not_tell_whether_its_integers_exceed_32_bits(x32):
+    agreement = Agreement(fl.distributed.diff2(), lambda w, rows: (w - rows) ** 2, START, 2, None, 0.0, None, None)
+    small, large = (Site(agreement, np.array([0, n])).describe_data() for n in (1, 2**40))
+    assert small == large
 
 
-@pytest.mark.parametrize("outlier", [1, 2**31 - 1])
-@pytest.mark.parametrize(
-    "feature",
-    [
-        lambda a, b: jnp.where(a == b, 1.0, -1.0),
-        lambda a, b: jnp.arange(3.0)[a + 1] + jax.nn.one_hot(b, 3)[:, 0],
-        lambda a, b: (a - 2000) / 10 + 2.0 * b,
-    ],
-)
-def test_a_private_run_accepts_labels_and_offsets_whatever_the_values(x32, feature, outlier):
-    assert prepare_privately(feature, np.r_[outlier, 1:100], np.arange(100)).size == 50
-
-
-def test_a_private_run_accepts_multiples_of_int32(x32):
-    labels = np.arange(100, dtype=np.int32) % 2
-    assert prepare_privately(lambda a, b: 2 * a - 1, labels, labels).size == 50
+def test_a_private_run_accepts_labels(x32):
+    labels = np.array([0, 1, 0, 1])
+    problem = fl.distributed.Sharded(lambda w, y: (w - (2 * y - 1)) ** 2, fl.distributed.shard(labels, 2))
+    assert prepare_problem(problem, START, is_private=True).problem.size == 2

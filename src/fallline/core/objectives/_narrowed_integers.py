@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Hashable, Sequence
 
 import jax
@@ -11,7 +12,7 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ..arrays import trees
-from ..arrays._exact_integers import recall_integers, recall_narrowed
+from ..arrays._exact_integers import recall_narrowed
 from ..arrays._generic_points import perturb
 from ..arrays.inputs import needs_64_bits
 from ..errors import InputError, is_traced
@@ -28,9 +29,8 @@ _Traced = tuple[Program, Sequence[PyTree]]  # a program, and the arrays that it 
 _ROUNDING = 1e-5  # of the largest result; NumPy and JAX add numbers in float32 in different orders
 _MAX_ORDINARY = 2**20  # Labels and tokens are smaller, but only one in 2,000 integers that have wrapped around is.
 
-# Any sum or multiple of such integers wraps around, but an ordinary offset, as in `year - 2000`, does not.
-_MAX_MADE_UP = 2**31 - _MAX_ORDINARY
-_NUM_MADE_UP = 1009  # entries, which then repeat; as a prime, it gives the columns of a table different ones
+# The smallest integer whose square wraps around. Sums and small multiples of it, as of labels and indices, do not.
+_PUBLIC_INTEGER = math.isqrt(2**31) + 1
 
 
 class IntegerOverflowError(InputError):
@@ -63,7 +63,8 @@ class IntegerCheck:
     **Arguments:**
     - `argument`, `label`: the names of the argument and of the function in the message.
     - `is_table`: whether the data include the matrix of a frame, which may hold 64-bit integers as floats.
-    - `is_private`: whether to judge made-up data of the same shapes, since a refusal would tell of the rows.
+    - `is_private`: whether to judge made-up data of the same shapes first, so that the refusal of a product tells
+        nothing of the rows. A sum or a multiple, as in `2 * y - 1`, is refused only if it does wrap around.
     """
 
     def __init__(
@@ -91,8 +92,11 @@ class IntegerCheck:
             return
         arrays, static = StaticPart.split(data)
         arrays = recall_narrowed(arrays)
-        if self._is_private:  # Whether integers have become floats depends on their values too.
-            arrays = [_make_up_entries(array, seed) for seed, array in enumerate(recall_integers(arrays))]
+        if self._is_private:
+            self._check_arrays(list(map(_make_up_entries, arrays)), static, traced)
+        self._check_arrays(arrays, static, traced)
+
+    def _check_arrays(self, arrays: list[PyTree], static: StaticPart, traced: _Traced | None) -> None:
         is_narrowed = [self._is_table or has_64_bit_integers(array) for array in arrays]
         if not any(is_narrowed) and not (traced and _has_large_integers(traced[1])):
             return
@@ -161,7 +165,7 @@ class IntegerCheck:
         got = f"{self._label}, whose arithmetic on 64-bit integers wraps around in the 32 bits of JAX"
         expected = "these integers as floats, or jax.config.update('jax_enable_x64', True) first"
         if self._is_private:
-            got += " if they are large (a private run does not look at their values)"
+            got += f", or would if they were {_PUBLIC_INTEGER}"
             expected += ", or as int32 if no result exceeds 2³¹"
         return IntegerOverflowError(self._argument, got, expected)
 
@@ -172,17 +176,9 @@ def _has_large_integers(arrays: Sequence[PyTree]) -> bool:
     return any(array.max(initial=0) > _MAX_ORDINARY or array.min(initial=0) < -_MAX_ORDINARY for array in integers)
 
 
-def _make_up_entries(array: PyTree, seed: int) -> PyTree:
+def _make_up_entries(array: PyTree) -> PyTree:
     """Return an array of the same shape and type whose entries do not depend on the given ones."""
     if np.ndim(array) == 0 or trees.is_random_key(array):  # These are no rows of data.
         return array
-    if not has_64_bit_integers(array):
-        return np.broadcast_to(np.asarray(1, array.dtype), jnp.shape(array))
-
-    # Half of the entries are as large as possible. The others have any magnitude, for a loss that selects by size.
-    random = np.random.default_rng(seed)
-    max_entry = 2 * _MAX_MADE_UP if array.dtype == np.uint64 else _MAX_MADE_UP
-    entries = (max_entry ** np.minimum(random.uniform(0, 2, _NUM_MADE_UP), 1)).astype(array.dtype)
-    if array.dtype == np.int64:
-        entries *= random.choice([-1, 1], _NUM_MADE_UP)
-    return np.resize(entries, jnp.shape(array))
+    entry = _PUBLIC_INTEGER if has_64_bit_integers(array) else 1
+    return np.broadcast_to(np.asarray(entry, array.dtype), jnp.shape(array))

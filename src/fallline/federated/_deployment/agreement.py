@@ -295,7 +295,7 @@ def _init_state(method: Federation, problem: Clients, x: PyTree, key: Array) -> 
 def describe_data_layout(data: PyTree) -> dict[str, list]:
     """Describe the containers of some data, and the dtype and the shape of a row of each array, for JSON."""
     if isinstance(data, np.ndarray):
-        return {"array": [data.shape[1:], data.dtype.name]}
+        return {"array": [data.shape[1:], jax.dtypes.canonicalize_dtype(data.dtype).name]}
     if type(data) not in (dict, list, tuple):
         raise InputError(
             "load", got=f"data in a {type(data).__name__}", expected="arrays in tuples, lists or dictionaries"

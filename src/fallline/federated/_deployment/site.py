@@ -14,6 +14,7 @@ from jaxtyping import Array, PyTree
 from ...core.arrays import inputs
 from ...core.checkpoints.stream_identity import summarize_rows
 from ...core.errors import call_or_raise_input_error
+from ...core.models.tensors import without_tensors
 from ...core.objectives._narrowed_integers import check_integers
 from ...distributed.protocol.client import Client
 from ...distributed.protocol.federation import Request, make_client
@@ -30,21 +31,22 @@ class Site:
 
     def __init__(self, agreement: Agreement, data: PyTree):
         self._agreement = agreement
-        self._original = data
         (self._data,) = convert_client_data([data], "load")
         inputs.check_finite("load", self._data)
+
+        # The converted types would tell the server whether some integer exceeds 32 bits.
+        self._layout = describe_data_layout(jax.tree.map(np.asarray, inputs.as_unrounded_arrays(without_tensors(data))))
         training_indices, _ = held_out_indices(count_examples(self._data), agreement.held_out, 0)
         self.size = len(training_indices)
 
     def describe_data(self) -> dict[str, object]:
         """Return what the server must know of the data. Raise `InputError` if they do not fit the loss."""
-        data = self._original if self._agreement.method.is_private else self._data  # Large integers have become floats.
-        problem = Clients(self._agreement.loss, [data]).of_arrays(self._agreement.x, self._agreement.rebuild)
+        problem = Clients(self._agreement.loss, [self._data]).of_arrays(self._agreement.x, self._agreement.rebuild)
         call_or_raise_input_error("loss", problem.label, lambda: jax.eval_shape(problem.value, self._agreement.x))
         check_integers(problem, self._agreement.x, is_private=self._agreement.method.is_private, argument="loss")
         if isinstance(self._agreement.user_model, UserModel):
             self._agreement.user_model.check_buffers(self._data, is_private=self._agreement.method.is_private)
-        return {"size": self.size, "form": describe_data_layout(self._data)}
+        return {"size": self.size, "form": self._layout}
 
     def summarize_data(self) -> np.ndarray:
         """Summarize all rows of the node, in any order."""

@@ -190,11 +190,7 @@ def _pose_problem(
     problem = cast(Clients, problem.of_arrays(user_model.x, user_model.rebuild))
 
     call_or_raise_input_error("loss", problem.label, lambda: jax.eval_shape(problem.losses, user_model.x, rows[0]))
-    checked = problem
-    if method.is_private:  # Only the original data have types that do not depend on the size of their integers.
-        largest_client = data.original[int(np.argmax(problem.sizes))]
-        checked = Clients(user_model.loss, [largest_client]).of_arrays(user_model.x, user_model.rebuild)
-    check_integers(checked, user_model.x, is_private=method.is_private, argument="loss")
+    check_integers(problem, user_model.x, is_private=method.is_private, argument="loss")
     if is_evaluated and data.has_test_rows:
         test_problem = _pose_test_problem(user_model, list(filter(count_examples, data.testing)), data.batch_size)
         check_integers(test_problem, user_model.x, is_private=method.is_private, argument="loss")
