@@ -134,3 +134,57 @@ def test_adadagrad_batches_the_examples_of_a_data_set_with_its_own_generator():
         problem, nn.Linear(3, 1), fl.descent.adadagrad(0.1, batch_size=16, test_interval=1), steps=8, key=0
     )
     assert len(passes) < int(solution.state.samples)
+
+
+def make_clamped():
+    def loss(net, rows):
+        net[0].weight.data.clamp_(-0.1, 0.1)
+        return squares(net, rows)
+
+    return nn.Sequential(nn.Linear(3, 1)), loss, X
+
+
+def make_renormalized():
+    module = nn.Sequential(nn.Embedding(6, 3, max_norm=0.5), nn.Linear(3, 1))
+    return module, lambda net, tokens: (net(tokens)[:, 0] - tokens) ** 2, torch.arange(24) % 6
+
+
+PROBLEMS = {
+    "sum": fl.FiniteSum,
+    "stream": lambda loss, data: fl.Stream(loss, [data]),
+    "workers": lambda loss, data: fl.distributed.Sharded(loss, data.unflatten(0, (2, -1))),
+}
+
+
+@pytest.mark.parametrize("kind", PROBLEMS)
+@pytest.mark.parametrize("make", [make_clamped, make_renormalized])
+def test_a_solver_refuses_a_pass_that_overwrites_trained_weights(make, kind):
+    module, loss, data = make()
+    initial = copy.deepcopy(module)
+    with pytest.raises(fl.InputError, match=r"parameter 0\.weight is overwritten"):
+        fl.minimize(PROBLEMS[kind](loss, data), module, SGD, steps=2, key=0)
+    assert_same_state(module, initial)
+
+
+@pytest.mark.parametrize("kind", PROBLEMS)
+def test_a_frozen_embedding_with_max_norm_is_left_alone(kind):
+    module, loss, data = make_renormalized()
+    module[0].requires_grad_(False)
+    initial = copy.deepcopy(module)
+    trained = fl.minimize(PROBLEMS[kind](loss, data), module, SGD, steps=2, key=0).x
+    assert_same_state(trained[1], train_plainly(module, loss, 2 * [data])[1])
+    assert_same_state(module, initial)
+
+
+def train_one_client(module, loss, data):
+    method = fl.federated.fed_avg(0.1, local_steps=2)
+    return fl.federated.train(loss, module, [data], method, rounds=1, batch_size=None, held_out=0).x
+
+
+@pytest.mark.parametrize("make", [make_clamped, make_renormalized])
+def test_local_steps_carry_the_writes_of_a_pass_and_leave_the_module_alone(make):
+    module, loss, data = make()
+    initial = copy.deepcopy(module)
+    trained = train_one_client(module, loss, data)
+    assert_same_state(module, initial)
+    torch.testing.assert_close(loss(trained, data), loss(train_plainly(module, loss, 2 * [data]), data))

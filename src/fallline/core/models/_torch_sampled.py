@@ -34,7 +34,7 @@ from ._torch_private import count_writes, is_batch_norm
 from .tensors import Placement, Tensor, import_torch, is_tensor, move_batch
 from .torch_model import TorchModel, call_user_function
 from .torch_random import list_generators, preserving_random_state
-from .torch_state import locking_module
+from .torch_state import locking_module, refusing_writes
 
 _STATISTICS_BATCHES = 50  # The mean of so many batches is more precise than PyTorch's moving average, of about 20.
 
@@ -113,8 +113,11 @@ class BridgedLoss:
     def _call_on_rows(self, indices: np.ndarray) -> Tensor:
         return self._compute(self._read_batch(indices))[0]
 
-    def _set_mode(self, _: np.ndarray, seed: int) -> contextlib.AbstractContextManager[None]:
-        return contextlib.nullcontext() if seed else without_dropout(self.point.tree)
+    @contextlib.contextmanager
+    def _set_mode(self, _: np.ndarray, seed: int) -> Generator[None]:
+        dropout = contextlib.nullcontext() if seed else without_dropout(self.point.tree)
+        with dropout, refusing_writes(self.model.parameters):
+            yield
 
 
 def call_checked(name: str, function: Callable[..., Tensor], arguments: Sequence[PyTree], rows: int | None) -> Tensor:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Mapping
 
 from .._threads import borrowing, restoring, shared_by_threads
+from ..errors import InputError
 from ._torch_private import get_buffer_table, get_child_table, get_parameter_table, is_compiler_loaded
 from ._torch_products import intercept_torch_calls
 from .tensors import Module, Tensor, arrays_by_path, import_torch, is_tensor, map_arrays
@@ -105,12 +106,34 @@ def preserving_module(module: Module, *, in_eval_mode: bool = False) -> Generato
         contexts.enter_context(restoring(_snapshot_module(parts, parameters)))
 
         _replace_buffers_by_copies(parts)
+        for part in parts:
+            is_renormalized = vars(part).get("max_norm") is not None and hasattr(part, "num_embeddings")
+            if is_renormalized and not part.weight.requires_grad:  # Its callers replace only the trained weights.
+                part.weight.data = part.weight.data.clone()
         for parameter in parameters:
             parameter.grad = None
         if in_eval_mode:
             module.eval()
         torch.clear_autocast_cache()  # The cache may hold casts of the old weights.
         yield
+
+
+@contextlib.contextmanager
+def refusing_writes(parameters: Mapping[str, Tensor]) -> Generator[None]:
+    """Run a pass for a solver that holds the weights itself. Raise `InputError` if the pass has changed one."""
+    checksums = list(map(_sum_bits, parameters.values()))
+    yield
+    for (path, parameter), checksum in zip(parameters.items(), checksums, strict=True):
+        if _sum_bits(parameter) != checksum:
+            got = f"a module whose parameter {path.partition('.')[2]} is overwritten in a pass, which a run would lose"
+            expected = "one that computes with a changed copy, such as `weight * mask`, and has no `max_norm`"
+            raise InputError("x0", got, expected)
+
+
+def _sum_bits(tensor: Tensor) -> int:
+    """Compute an exact checksum. PyTorch's own count of writes misses those through `.data`."""
+    integer_type = getattr(import_torch(), f"int{8 * tensor.element_size()}")
+    return tensor.data.view(integer_type).sum(dtype=integer_type).item()
 
 
 def _snapshot_module(parts: list[Module], parameters: list[Tensor]) -> Callable[[], None]:

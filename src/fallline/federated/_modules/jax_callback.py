@@ -24,7 +24,7 @@ from ...core.models._torch_point import TorchPoint, export_point
 from ...core.models._torch_private import count_writes, has_user_hooks
 from ...core.models._torch_vmap import agree, replacing_parameters
 from ...core.models.tensors import Module, Tensor, as_array, import_torch, is_tensor
-from ...core.models.torch_state import locking_module
+from ...core.models.torch_state import locking_module, refusing_writes
 from ...core.objectives.host_calls import call_with_all_bits
 from ...core.objectives.model_state import Buffers
 from ...distributed.cluster.sharded import Batch
@@ -262,7 +262,7 @@ class TorchLoss:
     @contextlib.contextmanager
     def _set_mode(self, inputs: _Inputs, _seed: int) -> Generator[None]:
         """Put the module into a mode, with these running statistics."""
-        with self._loss.using_mode(inputs.mode):
+        with self._loss.using_mode(inputs.mode), refusing_writes(self._bridge.model.parameters):
             self._loss.write_statistics([inputs.statistics[name] for name in self._loss.statistic_names])
             yield
 
@@ -321,7 +321,8 @@ class LossInCopy(TorchLoss):
         function = self._loss.function
         probe = jax.tree.map(lambda array: np.full(array.shape, fill_value, array.dtype), batch)
         with self._loss.borrow_module():
-            losses = self._call_loss({}, self._to_tensors(probe))
+            copies = self._to_parameters(self.initial_weights.parameters)  # A pass may write to them.
+            losses = self._call_loss(copies, self._to_tensors(probe))
         self.returns_mean |= is_tensor(losses) and losses.ndim == 0
         point = TorchPoint(self._loss.module, lambda module: function(module, self._to_tensors(probe)))
         if type(point.tree) is type(self._loss.module):  # An unwrapped module would have other names.

@@ -90,7 +90,9 @@ class ModuleLoss:
         """
         self.parameters = dict(sorted(trainable_parameters(module, "x0").items()))
         self._original_data = {name: p.detach() for name, p in self.parameters.items()}
-        self.x = {name: promote_to_float32(data) for name, data in self._original_data.items()}
+
+        # These are copies, since a pass may write to its weights, as an embedding with `max_norm` does.
+        self.x = {name: promote_to_float32(data.clone()) for name, data in self._original_data.items()}
         self.unused_gradients = arrays.zeros_like(self.x)  # the gradient of what the loss does not use
         self.is_large = sum(p.numel() for p in module.parameters()) >= LARGE_MODEL_PARAMETERS
         self._first_parameter = next(p for p in module.parameters() if p.is_floating_point())
