@@ -56,5 +56,13 @@ def test_runs_on_a_quadratic_explode_beyond_it(update, x64):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("steps", [1, 3])
+def test_the_rates_of_adam_are_exact_in_its_first_steps(steps, x64):
+    schedule = optax.linear_schedule(0, RATE, 10)
+    found = measured(optax.adam(schedule, b2=0.95), steps)
+    np.testing.assert_allclose(found.rates, schedule(steps) * (1 - BETA) / (1 - BETA**steps), rtol=1e-6)
+
+
+@pytest.mark.slow
 def test_sign_descent_is_no_filter(x64):
     assert not measured(optax.lion(RATE)).is_linear

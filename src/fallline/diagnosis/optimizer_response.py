@@ -60,6 +60,7 @@ def optimizer_response(update: optax.GradientTransformation, state: PyTree, x: P
         # Three steps suffice to measure the rate, the weight of the momentum, and the momentum's decay.
         for step in range(3):
             gradient_tangent = impulse if step == at_step else jnp.zeros_like(impulse)
+            current_state = jax.tree.map(_hold_count, current_state, state, is_leaf=_has_count)
             derivative, current_state, state_tangent = _differentiate_update(
                 update, current_state, state_tangent, x, gradient_tangent
             )
@@ -77,6 +78,19 @@ def optimizer_response(update: optax.GradientTransformation, state: PyTree, x: P
         compute_impulse_response(ones, at_step=2),
         response_to_signs=compute_impulse_response(alternating_signs, at_step=0)[0],
     )
+
+
+def _has_count(node: PyTree) -> bool:
+    """Whether this is the state of a schedule, or of second moments with a bias correction."""
+    fields = getattr(node, "_fields", ())
+    return fields == ("count",) or {"count", "nu"} <= set(fields)
+
+
+def _hold_count(node: PyTree, initial: PyTree) -> PyTree:
+    """Keep a schedule at its present rate, and a bias correction at that of the last step, which raised its count."""
+    if not _has_count(node):
+        return node
+    return node._replace(count=jnp.maximum(initial.count - ("nu" in node._fields), 0))
 
 
 @jax.jit
@@ -107,8 +121,8 @@ def _fit_linear_filter(
     c1 = jnp.where(jnp.abs(measured_c1) < _MIN_MOMENTUM, 0, measured_c1)
     rho = jnp.where(c1 == 0, 0, c2 / jnp.where(c1 == 0, 1, c1))
 
-    # The measured steps 0, 1 and 2 lie in the future, so the current rate is R(−1). R changes by about the same factor
-    # in each step, which gives R(−1) = R(0)² / R(1) = −(−R(0))² / (−R(1)).
+    # The measured steps 0, 1 and 2 lie in the future, so the current rate is R(−1). With the counts held, R changes by
+    # the same factor in each step, which gives R(−1) = R(0)² / R(1) = −(−R(0))² / (−R(1)).
     rates = -(minus_r0**2) / minus_r1
     is_valid = jnp.isfinite(rates) & (rates > 0)
 
