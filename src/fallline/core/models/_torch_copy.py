@@ -38,7 +38,7 @@ def copy_module(module: Module, replacements: Mapping[int, object] = {}, argumen
 
     # `deepcopy` does not copy functions, so a hook that captures the module would keep using the original module. Find
     # such functions, strip `torch.compile` from them, and copy them in two stages.
-    references = _ModuleReferenceFinder(module)
+    references = ModuleReferenceFinder(module)
     original_functions_by_id = {
         id(function): _uncompile(function) for function in references.find_functions(attributes)
     }
@@ -128,7 +128,7 @@ def forbid_original_weights(module: Module, argument: str = "model") -> contextl
     return intercept_torch_calls(check_call)
 
 
-class _ModuleReferenceFinder:
+class ModuleReferenceFinder:
     """Tells which Python objects refer to a module, to one of its submodules, or to one of its tensors."""
 
     def __init__(self, module: Module):

@@ -15,6 +15,7 @@ from jaxtyping import PyTree
 from ..arrays import inputs
 from ._torch_blocks import choose_placement
 from ._torch_point import find_first_parameter
+from ._torch_settings import SettingsMirror
 from .tensors import Module, Placement, Tensor, arrays_by_path, as_array, as_tensor, is_tensor, move_batch
 from .torch_model import clone_batch
 
@@ -24,7 +25,8 @@ _STATISTICS = ("running_mean", "running_var")  # The solver's state holds these 
 class HostBatches:
     """The user's `loss` on the current `batch`, in the place of which JAX passes the `placeholder`.
 
-    Each pass begins with the buffers that the last step has left, such as the vectors of spectral normalization.
+    Each pass begins with the buffers that the last step has left, such as the vectors of spectral normalization, and
+    with the attributes that the loader has given to the user's `module`.
     """
 
     placeholder = np.zeros(1, np.int32)
@@ -33,6 +35,8 @@ class HostBatches:
         functools.update_wrapper(self, loss, updated=())
         self._loss = loss
         self._placement: Placement | None = None  # until the first pass
+        self._mirror = SettingsMirror(module)
+        self._working_module = module  # the one that the passes get, which is usually a copy
 
         # A buffer that the `state_dict` leaves out is a cache.
         stored_names = module.state_dict(keep_vars=True).keys()
@@ -54,6 +58,7 @@ class HostBatches:
 
     def __call__(self, module: Module, _placeholder: Tensor) -> Tensor:
         """Call the loss on a module whose buffers are copies."""
+        self._working_module = module
         if self._placement is None:
             self._placement = choose_placement(self.batch, find_first_parameter(module), self._loss, module)
         for name, values in self._buffers.items():
@@ -69,7 +74,10 @@ class HostBatches:
         outer_batch = self.batch
         self.batch = batch
         self._next_buffers = None
-        yield
+        with self._mirror.updating(self._working_module) as changed_names:
+            for name in changed_names:
+                self._buffers.pop(name, None)
+            yield
         self.batch = outer_batch
         if is_step and self._next_buffers is not None:
             self._buffers = self._next_buffers
