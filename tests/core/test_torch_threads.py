@@ -87,6 +87,26 @@ def test_a_method_of_networks_is_not_seeded_while_another_thread_draws_from_pyto
     assert len(set(draws[2:])) == len(draws[2:]) > 2
 
 
+def train_federated(loss, module):
+    method = fl.federated.fed_avg(0.01, local_steps=2)
+    return fl.federated.train(loss, module, list(X.split(32)), method, rounds=2).x
+
+
+def test_federated_training_does_not_repeat_the_draws_of_another_thread():
+    with calling_in_another_thread(DRAWS["torch"]) as (draw, draws):
+        train_federated(lambda net, rows: draw() and losses(net, rows), network(0.0))
+    assert len(set(draws[2:])) == len(draws[2:]) > 10  # The first two passes show who draws.
+
+
+def test_federated_training_has_the_same_dropout_beside_another_thread():
+    module = network(0.5)
+    expected = train_federated(losses, module)
+    with calling_in_another_thread(int) as (call, _):
+        call()
+        actual = train_federated(losses, module)
+    torch.testing.assert_close(actual.state_dict(), expected.state_dict())
+
+
 def test_a_loss_that_begins_to_draw_late_is_seeded_beside_an_idle_thread():
     calls = itertools.count()
     model = TorchModel(nn.Linear(1, 1), lambda net, _: net.bias.sum() + (next(calls) >= 2 and DRAWS["torch"]()))

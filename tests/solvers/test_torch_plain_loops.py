@@ -188,3 +188,58 @@ def test_local_steps_carry_the_writes_of_a_pass_and_leave_the_module_alone(make)
     trained = train_one_client(module, loss, data)
     assert_same_state(module, initial)
     torch.testing.assert_close(loss(trained, data), loss(train_plainly(module, loss, 2 * [data]), data))
+
+
+@pytest.mark.parametrize("make", [make_times, make_wide_first_parameter])
+def test_floats_keep_their_precision_in_a_race_and_on_clients(make):
+    module, loss, data = make()
+    expected = train_plainly(module, loss, 2 * [data])
+    assert_same_state(train_one_client(module, loss, data), expected)
+    for problem in (fl.FiniteSum(loss, data), fl.Stream(loss, [data])):
+        race = fl.race(problem, module, {"sgd": lambda weights: torch.optim.SGD(weights, 0.1)}, steps=2)
+        assert_same_state(race.solutions["sgd"][0].x, expected)
+
+
+SCHEDULES = {
+    "attribute": lambda net, step: setattr(net, "beta", step / 10),
+    "entry": lambda net, step: net.config.weights.update(beta=step / 10),
+    "buffer": lambda net, step: net.scale.data.fill_(step / 10),
+    "new buffer": lambda net, step: setattr(net, "scale", torch.tensor(step / 10)),
+    "submodule": lambda net, step: setattr(net[1], "negative_slope", step / 10),
+    "mode": lambda net, step: net.train(step < 2),
+}
+
+
+@pytest.mark.parametrize("schedule", SCHEDULES)
+def test_the_loss_sees_what_the_loader_sets_in_the_module(schedule):
+    def loss(net, rows):
+        return (net.beta + net.config.weights["beta"] + net.scale + net.training) * squares(net, rows)
+
+    def load(net):
+        for step, rows in enumerate(X.split(6)):
+            SCHEDULES[schedule](net, step)
+            yield rows
+
+    module = nn.Sequential(nn.Linear(3, 4), nn.LeakyReLU(), nn.Linear(4, 1))
+    module.beta = 0.1
+    module.config = types.SimpleNamespace(weights={"beta": 0.1})
+    module.register_buffer("scale", torch.tensor(0.1))
+    expected = copy.deepcopy(module)
+    optimizer = torch.optim.SGD(expected.parameters(), 0.1)
+    for rows in load(expected):
+        optimizer.zero_grad()
+        loss(expected, rows).mean().backward()
+        optimizer.step()
+    assert_same_state(fl.minimize(fl.Stream(loss, load(module)), module, SGD, steps=4, key=0).x, expected)
+
+
+def test_a_loader_that_freezes_a_parameter_is_refused():
+    module = nn.Linear(3, 1)
+
+    def load():
+        yield X
+        module.bias.requires_grad_(False)
+        yield X
+
+    with pytest.raises(fl.InputError, match="changes the module's bias"):
+        fl.minimize(fl.Stream(squares, load()), module, SGD, steps=2, key=0)

@@ -13,15 +13,16 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ..core.errors import InputError, warn_user
-from ..core.models._torch_blocks import RowBlocks, read_rows
-from ..core.models._torch_point import find_first_parameter
-from ..core.models.tensors import Tensor, is_tensor, move_batch
+from ..core.models._torch_blocks import RowBlocks, choose_placement, read_rows
+from ..core.models._torch_point import TorchPoint, find_first_parameter
+from ..core.models.tensors import Placement, Tensor, import_torch, is_tensor, is_torch_module, move_batch
 from ..core.models.torch_random import list_generators, preserving_random_state
 from ..core.objectives._epochs import shuffle_positions
 from ..core.objectives._passes import sum_bit_patterns
 from ..core.objectives._table_loss import read_exact_data
 from ..core.objectives.problem import FiniteSum, Objective
 from ..core.objectives.stream import Stream
+from ._race_records import using_copies
 
 # The loss between the first and the last step is estimated on some batches, at a few percent of the cost of training.
 _MIN_SAMPLE_BATCHES = 8
@@ -33,12 +34,13 @@ _SHUFFLED_STEPS = 64  # whose rows are computed at once
 
 
 class Batches:
-    """The batches of a problem in PyTorch, with the dtype and the device of the `start`. A function has None."""
+    """The batches of a problem in PyTorch, on the device of the `start`. A function has None."""
 
     def __init__(self, problem: Objective | FiniteSum | Stream, start: PyTree, steps: int):
         self.problem = problem
         self.is_random = isinstance(problem, Stream) or problem.random
-        self._parameter = find_first_parameter(jax.tree.map(lambda a: 1.0 * a if is_tensor(a) else a, start))
+        parameter = find_first_parameter(jax.tree.map(lambda a: 1.0 * a if is_tensor(a) else a, start))
+        self._placement = Placement(parameter.device, None)
         self._data = read_exact_data(problem, for_jax=False) if isinstance(problem, FiniteSum) else None
         self.per_epoch: float = 1
         if isinstance(problem, Stream):
@@ -48,7 +50,15 @@ class Batches:
 
         sample_size = np.clip(self.per_epoch // _SAMPLE_DIVISOR, _MIN_SAMPLE_BATCHES, _MAX_SAMPLE_BATCHES)
         with self.seeded(0):
-            self.sample = [copy.deepcopy(batch) for batch in itertools.islice(self.read_all(), int(sample_size))]
+            sample = [copy.deepcopy(batch) for batch in itertools.islice(self.read_all(), int(sample_size))]
+        self._placement = choose_placement(sample[0], parameter, self._try_loss, start)
+        self.sample = [move_batch(batch, self._placement) for batch in sample]
+
+    def _try_loss(self, start: PyTree, batch: PyTree) -> Tensor:
+        """Return the loss of a copy of the start. The loss may also call the user's own modules, which are restored."""
+        point = TorchPoint(start).tree
+        with using_copies(import_torch().nn.ModuleList(filter(is_torch_module, jax.tree.leaves((start, point))))):
+            return self.compute_loss(point, batch)
 
     def _inspect_loader(self, loader: Iterable[PyTree], steps: int) -> int:
         """Return the number of a loader's batches, and warn if a seed does not decide them."""
@@ -89,14 +99,14 @@ class Batches:
         """Yield the batches of one pass over the data."""
         problem = self.problem
         if isinstance(problem, FiniteSum):
-            return iter(RowBlocks.of_size(self._data, self._parameter, problem.batch_size or problem.size))
+            return iter(RowBlocks.of_size(self._data, self._placement, problem.batch_size or problem.size))
         if not isinstance(problem, Stream):
             return iter([None])
         loader = problem.source()
         if getattr(loader, "persistent_workers", False):  # They would carry their random state into the next run.
             loader = copy.copy(loader)
             vars(loader)["persistent_workers"] = False
-        return (move_batch(batch, self._parameter) for batch in loader)
+        return (move_batch(batch, self._placement) for batch in loader)
 
     def read_final_pass(self, steps: int) -> Iterator[PyTree]:
         """Yield the batches of the last record. A loader may hold far more than a run of so many steps has seen."""
@@ -130,7 +140,7 @@ class Batches:
         for first in itertools.count(0, count):
             rows = shuffle_positions(np.arange(first, first + count).astype(np.uint32), problem.size, key_words)
             for indices in rows.astype(int).reshape(_SHUFFLED_STEPS, -1):
-                yield read_rows(self._data, indices, self._parameter)
+                yield read_rows(self._data, indices, self._placement)
 
     def compute_loss(self, point: PyTree, batch: PyTree) -> Tensor:
         """Return the mean loss of a batch."""

@@ -23,7 +23,7 @@ from ...core.models._torch_devices import using_subnormal_mode
 from ...core.models._torch_point import TorchPoint, export_point
 from ...core.models._torch_private import count_writes, has_user_hooks
 from ...core.models._torch_vmap import agree, replacing_parameters
-from ...core.models.tensors import Module, Tensor, as_array, import_torch, is_tensor
+from ...core.models.tensors import Module, Tensor, as_array, import_torch, is_tensor, move_batch
 from ...core.models.torch_state import locking_module, refusing_writes
 from ...core.objectives.host_calls import call_with_all_bits
 from ...core.objectives.model_state import Buffers
@@ -272,7 +272,7 @@ class TorchLoss:
 
     def _to_tensors(self, batch: PyTree) -> PyTree:
         """Copy a batch to the module's device. It must not share JAX's memory, which a stored graph outlives."""
-        return jax.tree.map(lambda array: self._loss.to_device(np.array(array)), batch)
+        return jax.tree.map(lambda array: move_batch(np.array(array), self._loss.first_parameter), batch)
 
     def _call_loss(self, parameters: dict[str, Tensor], tensors: PyTree) -> Tensor:
         """Call the user's loss on a batch of `tensors`, with these `parameters` in the place of the module's own."""
@@ -287,7 +287,7 @@ class TorchLoss:
 
     def _compute_losses(self, inputs: _Inputs) -> list[Tensor]:
         """Return the user's loss of each row of a batch of tensors, and then the new running statistics."""
-        losses = self._call_loss({}, self._loss.to_device(inputs.batch))
+        losses = self._call_loss({}, move_batch(inputs.batch, self._loss.first_parameter))
         row_count = len(jax.tree.leaves(inputs.batch)[0])
         if self.returns_mean and is_tensor(losses):
             losses = losses.mean()
@@ -321,8 +321,9 @@ class LossInCopy(TorchLoss):
         function = self._loss.function
         probe = jax.tree.map(lambda array: np.full(array.shape, fill_value, array.dtype), batch)
         with self._loss.borrow_module():
-            copies = self._to_parameters(self.initial_weights.parameters)  # A pass may write to them.
-            losses = self._call_loss(copies, self._to_tensors(probe))
+            for parameter in self._loss.parameters.values():
+                parameter.data = parameter.data.clone()  # A pass may write to it.
+            losses = self._call_loss({}, self._to_tensors(probe))
         self.returns_mean |= is_tensor(losses) and losses.ndim == 0
         point = TorchPoint(self._loss.module, lambda module: function(module, self._to_tensors(probe)))
         if type(point.tree) is type(self._loss.module):  # An unwrapped module would have other names.

@@ -10,13 +10,16 @@ from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 import numpy as np
 from jaxtyping import PyTree
 
+from ...core._threads import has_other_user_thread
 from ...core.arrays import _arrays as arrays
 from ...core.errors import InputError, summarize_error
+from ...core.models._torch_blocks import choose_placement
 from ...core.models._torch_copy import copy_module, share_frozen_parameters
 from ...core.models._torch_gradients import needs_loss_scale, search_loss_scale
 from ...core.models._torch_private import is_batch_norm
 from ...core.models.tensors import (
     Module,
+    Placement,
     Tensor,
     arrays_by_path,
     as_array,
@@ -28,7 +31,7 @@ from ...core.models.tensors import (
     promote_to_float32,
 )
 from ...core.models.torch_model import trainable_parameters
-from ...core.models.torch_random import preserving_random_state, seed_host_generators
+from ...core.models.torch_random import PassSeeder, preserving_random_state, seed_host_generators
 from ...core.models.torch_state import locking_module, preserving_module
 from ...core.tracing.fingerprint import fingerprint
 from .buffers import CarriedBuffers
@@ -69,6 +72,8 @@ class ModuleLoss:
     """
 
     _needs_loss_scale: bool | None = None  # unknown until the first gradient
+    _placement: Placement | None = None  # unknown until the first batch
+    _is_block_seeded = False  # whether `borrow_module` has seeded the global generators, and will restore them
 
     def __init__(self, function: Callable[..., Tensor], module: Module):
         if not callable(function):
@@ -95,9 +100,10 @@ class ModuleLoss:
         self.x = {name: promote_to_float32(data.clone()) for name, data in self._original_data.items()}
         self.unused_gradients = arrays.zeros_like(self.x)  # the gradient of what the loss does not use
         self.is_large = sum(p.numel() for p in module.parameters()) >= LARGE_MODEL_PARAMETERS
-        self._first_parameter = next(p for p in module.parameters() if p.is_floating_point())
-        self.device = self._first_parameter.device
+        self.first_parameter = next(p for p in module.parameters() if p.is_floating_point())
+        self.device = self.first_parameter.device
         self._devices = {p.device for p in module.parameters() if not p.is_cpu}
+        self._seeder = PassSeeder(self._devices)
 
         self.statistic_names = _find_statistics(module)
         owner_names = {name.rpartition(".")[0] for name in self.statistic_names}
@@ -113,19 +119,29 @@ class ModuleLoss:
         self.statistics: PyTree = self.read_statistics() or None
 
     @contextlib.contextmanager
-    def borrow_module(self, client: str = "", *, mode: str = "training", seed: int = 0) -> Generator[None]:
+    def borrow_module(self, client: str = "", *, mode: str = "training", seed: int | None = None) -> Generator[None]:
         """Lock the user's module, so that the code in the `with` block can change it temporarily.
 
         On entry, the module gets the `mode` and the current values of `self.buffers`, and the random generators get the
         `seed`. On exit, both are restored. Errors of the loss within the block name the given `client`.
+
+        The default seed is 0. But another thread would then repeat its draws, so beside one only single passes are
+        seeded, if they draw.
         """
+        if seed is None and not has_other_user_thread():
+            seed = 0
         with (
             preserving_module(self.module),
             preserving_random_state(seed, self._devices),
             self.attribute_errors_to(client),
             self.using_mode(mode),
         ):
-            yield
+            was_seeded = self._is_block_seeded
+            self._is_block_seeded = seed is not None
+            try:
+                yield
+            finally:
+                self._is_block_seeded = was_seeded
 
     @contextlib.contextmanager
     def using_mode(self, mode: str) -> Generator[None]:
@@ -149,13 +165,18 @@ class ModuleLoss:
             self._client_name = outer
 
     def seed_all(self, seed: int) -> None:
-        """Seed the global generators, inside `borrow_module`."""
-        self._seed(seed)
-        seed_host_generators(seed)
+        """Seed the global generators, inside a `borrow_module` that has seeded them."""
+        if self._is_block_seeded:
+            self._seed(seed)
+            seed_host_generators(seed)
 
     def to_device(self, batch: PyTree) -> PyTree:
-        """Convert a batch to tensors on the module's device: floats to its dtype, and int32 to PyTorch's int64."""
-        return move_batch(batch, self._first_parameter)
+        """Convert a batch to tensors on the module's device: floats to its dtype if the loss needs that."""
+        if self._placement is None:
+            with preserving_module(self.module):
+                self._bind_weights(self.x)
+                self._placement = choose_placement(batch, self.first_parameter, self._call_user_loss)
+        return move_batch(batch, self._placement)
 
     def losses(self, x: Weights, batch: PyTree, mode: str, seed: int | None = None) -> Tensor:
         """Evaluate the user's loss on a batch at the weights x. The module keeps these weights afterward.
@@ -173,12 +194,16 @@ class ModuleLoss:
         """
         self._bind_weights(x)
         self._set_mode(mode)
-        if seed is not None:
+        seeding = contextlib.nullcontext()
+        if not self._is_block_seeded:
+            seeding = self._seeder.seeding(seed or 0, is_training=mode == "training")
+        elif seed is not None:
             self._seed(seed)
 
         client_clause = f" on a batch of {self._client_name}" if self._client_name else ""
         try:
-            losses = self._call_user_loss(batch)
+            with seeding:
+                losses = self._call_user_loss(batch)
         except import_torch().OutOfMemoryError:
             raise
         except Exception as error:
