@@ -6,7 +6,7 @@ import numpy as np
 import optax
 import pytest
 from scipy import stats
-from scipy.optimize import LinearConstraint
+from scipy.optimize import LinearConstraint, NonlinearConstraint
 
 import fallline as fl
 
@@ -306,3 +306,51 @@ def test_a_term_that_is_switched_off_is_tried_with_another_shape(start):
 
     assert found.success
     np.testing.assert_allclose(found.x, [np.log(2), -0.5, 1], rtol=1e-4)
+
+
+def clusters(num_clusters, dimension):
+    """Return the k-means loss of separate clusters far from the origin, and its value at their means."""
+    random = np.random.default_rng(0)
+    points = random.normal(random.uniform(50, 100, (num_clusters, 1, dimension)), 1, (num_clusters, 30, dimension))
+
+    def loss(centers):
+        return ((points.reshape(-1, 1, dimension) - centers) ** 2).sum(axis=2).min(axis=1).sum()
+
+    return loss, loss(points.mean(axis=1))
+
+
+@pytest.mark.parametrize(("route", "shape"), [("jax", (2, 2)), ("numpy", (2, 2)), ("jax", (3, 20))])
+def test_a_center_of_k_means_that_was_dead_from_the_start_gets_its_cluster(route, shape):
+    loss, least = clusters(*shape)
+    start = np.arange(shape[0])[:, None] * np.ones(shape)
+    solution = fl.minimize(loss if route == "jax" else lambda centers: loss(np.asarray(centers)), start)
+    assert solution.success
+    assert solution.value == pytest.approx(least)
+
+
+def test_a_dead_center_of_k_means_is_no_success_under_vmap(x32):
+    loss, _ = clusters(2, 2)
+    starts = jnp.array([[[0.0, 0], [1, 1]], [[80, 65], [50, 50]]])
+    assert jax.vmap(lambda start: fl.minimize(loss, start).success)(starts).tolist() == [False, True]
+
+
+def test_a_dead_unit_keeps_its_success_inside_jit_although_it_could_lower_the_value(x64):
+    y = TIMES + np.maximum(TIMES - 5, 0) + noise(40)
+
+    def loss(p):
+        return jnp.sum((p[0] * TIMES + p[1] * jax.nn.relu(p[2] * TIMES + p[3]) - y) ** 2)
+
+    assert jax.jit(lambda start: fl.minimize(loss, start))(jnp.array([1.0, 1, -1, -5])).success
+
+
+def test_a_peak_outside_the_data_is_no_success_under_vmap_unless_a_constraint_keeps_it_there(x64):
+    y = 3 * np.exp(-((TIMES - 5) ** 2)) + 1 + noise(40)
+
+    def loss(p):
+        return jnp.sum((p[0] * jnp.exp(-((TIMES - p[1]) ** 2)) + p[2] - y) ** 2)
+
+    def solve(center, min_center):
+        limits = NonlinearConstraint(lambda p: jnp.array([p[0] + p[2], p[1] - min_center]), [-100, 0], [100, 200])
+        return fl.minimize(loss, jnp.array([1, center, 0]), constraints=limits).success
+
+    assert jax.vmap(solve)(jnp.array([40.0, 4, 40]), jnp.array([-50.0, -50, 30])).tolist() == [False, True, True]

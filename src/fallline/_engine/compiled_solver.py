@@ -20,11 +20,13 @@ from ..core.results.solution import Solution
 from ..core.results.status import NO_STOPPING_RULE, Ending
 from ..core.running import loop
 from .certificate.kkt.compiled_check import has_falling_variable, meets_first_order_conditions
-from .certificate.kkt.compiled_flatness import has_unexplained_flatness
+from .certificate.kkt.compiled_flatness import has_unexplained_flatness, is_on_feasible_plateau
 from .constrained.interior_point import InteriorPoint
+from .constrained.interior_point_state import InteriorPointState
 from .implicit_derivatives import attach_implicit_derivatives
 from .loop import RunOptions
 from .trust_region.compiled import TrustRegion, TrustRegionState
+from .trust_region.step import Box
 
 __all__ = ["DEFAULT_STEPS", "CompiledSolver"]
 
@@ -92,12 +94,10 @@ class CompiledSolver:
             solution = _mark_infeasible(solution)
             assert isinstance(problem, Constrained)
             bounds = jax.lax.stop_gradient(method.bounds(problem, trees.flatten(solution.state.x)))
-            meets_conditions = meets_first_order_conditions(solution.state, trees.flatten(start), *bounds)
-            is_refuted = _has_converged_by_own_test(solution) & ~meets_conditions
-            return _set_termination_where(solution, is_refuted, Ending.UNCERTIFIED)
-
-        is_false_minimum = _has_converged_by_own_test(solution) & _is_refuted(method, problem, solution.state, start)
-        return _set_termination_where(solution, is_false_minimum, Ending.UNCERTIFIED)
+            is_refuted = _is_refuted_under_constraints(problem, solution.state, trees.flatten(start), *bounds)
+        else:
+            is_refuted = _is_refuted(method, problem, solution.state, start)
+        return _set_termination_where(solution, _has_converged_by_own_test(solution) & is_refuted, Ending.UNCERTIFIED)
 
 
 @jit_adaptive_effort  # Under `vmap` alone, each of these many operations would be compiled separately.
@@ -105,6 +105,16 @@ def _is_refuted(method: TrustRegion, problem: Problem, state: TrustRegionState, 
     """Return whether the value still falls from the end of a run, as on x³, or is flat without a reason."""
     keeps_falling = method.falls_beyond_newton_step(problem, state) | has_falling_variable(problem, state, method.box)
     return keeps_falling | has_unexplained_flatness(problem, state, trees.flatten(start), method.box)
+
+
+@jit_adaptive_effort
+def _is_refuted_under_constraints(
+    problem: Constrained, state: InteriorPointState, start: Array, lower: Array, upper: Array
+) -> Array:
+    """Return whether the end of a run fails the first-order conditions, or is on a plateau. Bounds cover the slacks."""
+    box = Box(lower[: start.size], upper[: start.size])
+    meets_conditions = meets_first_order_conditions(state, start, lower, upper)
+    return ~meets_conditions | is_on_feasible_plateau(problem, state, start, box)
 
 
 def _has_converged_by_own_test(solution: Solution) -> Array:

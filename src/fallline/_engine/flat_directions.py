@@ -26,6 +26,7 @@ from .problem.problem import HostProblem
 __all__ = [
     "MIN_TERM_GAIN",
     "UnexplainedFlatness",
+    "find_descent_behind_hinge",
     "find_dormant_variables",
     "find_runaway_variables",
     "search_behind_edge",
@@ -94,9 +95,38 @@ def find_dormant_variables(problem: HostProblem, run: Run, flatness: Flatness) -
 
             # The lowest step of a staircase is a minimum, unless it is merely the last one that the numbers can hold.
             if is_tail or has_run_away or objective.value(restart) < objective.value(origin) - negligible:
-                reason = f"the loss has a plateau in {_join_names(problem, is_dormant)}: start where it has a slope"
-                return UnexplainedFlatness(reason, "plateau", sorted([restart, *copies], key=objective.value))
+                return _report_plateau(problem, is_dormant, sorted([restart, *copies], key=objective.value))
     return None
+
+
+@np.errstate(all="ignore")
+def find_descent_behind_hinge(problem: HostProblem, run: Run, flatness: Flatness) -> UnexplainedFlatness | None:
+    """Test whether the variables that never had any effect can only lower the value, as a dead center of k-means can.
+
+    A hinge is a reason only if the value can rise behind it, as it does for a dead ReLU unit.
+    """
+    objective = problem.objective
+    if run.start is None or flatness.curvatures is None or flatness.curvatures.all():
+        return None
+    is_dormant = (flatness.curvatures == 0) & (objective.gradient(run.start) == 0)
+    if not is_dormant.any():
+        return None
+
+    moves = FeasibleMoves(problem, run.x)
+    level = objective.value(run.x)
+    negligible = default_tolerance(problem.machine_epsilon) * abs(level)
+    copies = _copy_live_variables(moves, is_dormant)
+    if not any(objective.value(copy) < level - negligible for copy in copies):
+        return None
+    move = is_dormant * np.random.default_rng(0).uniform(0.5, 1, len(run.x)) * variable_sizes_of(run.x)
+    ways = (distance * way for way in (move, -move, copies[0] - run.x) for distance in _PROBE_DISTANCES)
+    can_rise = any(_value_if_feasible(moves, problem.clip_to_bounds(run.x + way)) > level + negligible for way in ways)
+    return None if can_rise else _report_plateau(problem, is_dormant, copies)
+
+
+def _report_plateau(problem: HostProblem, is_dormant: np.ndarray, restarts: list[np.ndarray]) -> UnexplainedFlatness:
+    reason = f"the loss has a plateau in {_join_names(problem, is_dormant)}: start where it has a slope"
+    return UnexplainedFlatness(reason, "plateau", restarts)
 
 
 def _copy_live_variables(moves: FeasibleMoves, is_dormant: np.ndarray) -> list[np.ndarray]:
@@ -106,7 +136,10 @@ def _copy_live_variables(moves: FeasibleMoves, is_dormant: np.ndarray) -> list[n
     """
     problem, x = moves.problem, moves.x
     max_shift = min(_MAX_SHIFT, len(x) // 2)
-    ways = (is_dormant * (np.roll(x, shift) - x) for shift in range(-max_shift, max_shift + 1) if shift)
+    shifts = [shift for shift in range(-max_shift, max_shift + 1) if shift]
+    if (num_dormant := np.count_nonzero(is_dormant)) > _MAX_SHIFT:  # They may be whole rows of a wide matrix.
+        shifts += [-num_dormant, num_dormant]
+    ways = (is_dormant * (np.roll(x, shift) - x) for shift in shifts)
     points = [problem.clip_to_bounds(x + _COPY_FRACTION * way) for way in ways]
     level = problem.objective.value(x)
     values = np.array([_value_if_feasible(moves, point) for point in points])

@@ -33,6 +33,7 @@ from .costly_hessian import can_finish_by_newton, descend_by_quasi_newton, finis
 from .flat_directions import (
     MIN_TERM_GAIN,
     UnexplainedFlatness,
+    find_descent_behind_hinge,
     find_dormant_variables,
     find_runaway_variables,
     search_behind_edge,
@@ -301,9 +302,14 @@ class DefaultSolver:
                 asymptote_reason = certificate.reason
             solved = Solved(run, certificate, examined.model, examined.flatness.edge)
             remaining_steps = self.steps - run.steps
-            if remaining_steps <= 0 or num_escapes == _MAX_ESCAPES or solved.passes_tests_of_minimum:
+            is_last = remaining_steps <= 0 or num_escapes == _MAX_ESCAPES
+            if is_last or solved.passes_tests_of_minimum:
                 unexplained = self._find_unexplained_flatness(solved, examined.flatness)
-                break
+                lower_run = None if is_last else self._restart_as_aimed(run, unexplained, certificate)
+                if lower_run is None:
+                    break
+                run = lower_run
+                continue
 
             limited = dataclasses.replace(self, max_work=choose_max_work(self.problem, run))
             if before_noise := limited._solve_before_noise(solved):
@@ -326,9 +332,7 @@ class DefaultSolver:
             if lower_run is None and has_converged and self.restarts_nearby:
                 lower_run = limited._restart_nearby(run, examined)
             unexplained = self._find_unexplained_flatness(solved, examined.flatness) if lower_run is None else None
-            if unexplained and has_converged:
-                restarts = Restarts(self.problem, self.steps, self.run_algorithm)
-                lower_run = restarts.try_starts(run, unexplained.restarts, certificate.tolerance)
+            lower_run = lower_run or self._restart_as_aimed(run, unexplained, certificate)
             if lower_run is None:
                 break
             run = lower_run
@@ -345,6 +349,8 @@ class DefaultSolver:
         is_exempt = is_exact_fit or problem.is_quadratic_program
         if is_exempt:
             return None
+        if solved.passes_tests_of_minimum:
+            return find_descent_behind_hinge(problem, run, flatness)
         judged = _match_status_to_certificate(solved, problem)
         if not judged.is_flat_minimum:
             # Far in a tail, the derivatives may show a slope or a kink that no value confirms.
@@ -356,8 +362,17 @@ class DefaultSolver:
         def descend(restricted: HostProblem, x: np.ndarray) -> Run:
             return dataclasses.replace(self, problem=restricted).run_algorithm(x, _FLOOR_STEPS, run, is_tentative=True)
 
-        dormant = find_dormant_variables(problem, run, flatness)
+        dormant = find_dormant_variables(problem, run, flatness) or find_descent_behind_hinge(problem, run, flatness)
         return dormant or find_runaway_variables(problem, run, flatness, descend)
+
+    def _restart_as_aimed(
+        self, run: Run, unexplained: UnexplainedFlatness | None, certificate: Certificate
+    ) -> Run | None:
+        """Return an aimed restart that ends lower than a run that has converged in unexplained flatness, or None."""
+        if unexplained is None or not _has_converged_by_own_test(run):
+            return None
+        restarts = Restarts(self.problem, self.steps, self.run_algorithm)
+        return restarts.try_starts(run, unexplained.restarts, certificate.tolerance)
 
     def _solve_before_noise(self, solved: Solved) -> Solved | None:
         """If a run has ended in rounding noise, return the optimum before that noise. Otherwise return None."""
