@@ -354,3 +354,19 @@ def test_a_peak_outside_the_data_is_no_success_under_vmap_unless_a_constraint_ke
         return fl.minimize(loss, jnp.array([1, center, 0]), constraints=limits).success
 
     assert jax.vmap(solve)(jnp.array([40.0, 4, 40]), jnp.array([-50.0, -50, 30])).tolist() == [False, True, True]
+
+
+def test_one_separated_class_is_no_success_under_vmap_but_an_edge_is(x64):
+    random = np.random.default_rng(1)
+    labels = np.arange(150) % 3
+    overlapping = np.c_[random.normal(size=(150, 4)) + 0.6 * random.normal(size=(3, 4))[labels], np.ones(150)]
+    separated = overlapping + np.outer(labels == 0, [8, -8, 8, 8, 0])
+    with_pure_dummy = np.c_[(labels == 0) & (np.arange(150) < 30), overlapping[:, 1:]]
+
+    def solve(features):
+        def loss(weights):
+            return optax.softmax_cross_entropy_with_integer_labels(features @ weights, labels).mean()
+
+        return fl.minimize(loss, jnp.zeros((5, 3))).success
+
+    assert jax.vmap(solve)(jnp.array([separated, overlapping, with_pure_dummy])).tolist() == [False, True, True]

@@ -305,7 +305,7 @@ class DefaultSolver:
             is_last = remaining_steps <= 0 or num_escapes == _MAX_ESCAPES
             if is_last or solved.passes_tests_of_minimum:
                 unexplained = self._find_unexplained_flatness(solved, examined.flatness)
-                lower_run = None if is_last else self._restart_as_aimed(run, unexplained, certificate)
+                lower_run = None if is_last else self._restart_as_aimed(run, unexplained, certificate.tolerance)
                 if lower_run is None:
                     break
                 run = lower_run
@@ -332,7 +332,7 @@ class DefaultSolver:
             if lower_run is None and has_converged and self.restarts_nearby:
                 lower_run = limited._restart_nearby(run, examined)
             unexplained = self._find_unexplained_flatness(solved, examined.flatness) if lower_run is None else None
-            lower_run = lower_run or self._restart_as_aimed(run, unexplained, certificate)
+            lower_run = lower_run or self._restart_as_aimed(run, unexplained, certificate.tolerance)
             if lower_run is None:
                 break
             run = lower_run
@@ -365,14 +365,11 @@ class DefaultSolver:
         dormant = find_dormant_variables(problem, run, flatness) or find_descent_behind_hinge(problem, run, flatness)
         return dormant or find_runaway_variables(problem, run, flatness, descend)
 
-    def _restart_as_aimed(
-        self, run: Run, unexplained: UnexplainedFlatness | None, certificate: Certificate
-    ) -> Run | None:
+    def _restart_as_aimed(self, run: Run, unexplained: UnexplainedFlatness | None, min_gain: float) -> Run | None:
         """Return an aimed restart that ends lower than a run that has converged in unexplained flatness, or None."""
         if unexplained is None or not _has_converged_by_own_test(run):
             return None
-        restarts = Restarts(self.problem, self.steps, self.run_algorithm)
-        return restarts.try_starts(run, unexplained.restarts, certificate.tolerance)
+        return Restarts(self.problem, self.steps, self.run_algorithm).try_starts(run, unexplained.restarts, min_gain)
 
     def _solve_before_noise(self, solved: Solved) -> Solved | None:
         """If a run has ended in rounding noise, return the optimum before that noise. Otherwise return None."""

@@ -27,11 +27,15 @@ _COPY_FRACTION = 0.999  # of the way to another entry; an exact copy of a center
 _MIN_GROWTH = 1e3  # since the start
 _MIN_VALLEY_GROWTH = 10  # In float32, a valley that falls as 1/x has a singular Hessian after little more.
 _MIRROR_FACTOR = -0.01  # On a floor that falls as 1/x, it gains a hundred times as much as all the way to infinity.
+_MIN_ASYMPTOTE_STEP = 1e-3  # of a variable's size; Newton's step on e⁻ˣ stays 1, and a run ends before x is 1,000
+_STEP_MULTIPLES = (8, 16, 32, 64, 128, 256)  # of that step; the way back from the rounding errors takes a few dozen
+_MIN_INWARD_RISE = 1e3  # in tolerances; a minimum rises about equally on both sides
+_EDGE_DISTANCE = 30  # in sizes of a variable, which is far beyond the margin between separated classes
 _FLOOR_STEPS = 8  # of Newton's method, which begins near the floor
 
 
 def has_unexplained_flatness(problem: Problem, state: TrustRegionState, start: Array, box: Box) -> Array:
-    """Return whether a run from the flat `start` has ended with dormant variables, or with runaway ones that cancel."""
+    """Return whether a run from the flat `start` has ended with dormant variables, or with runaway ones."""
     model = state.model
     if model is None:  # The variables are too many for a dense Hessian.
         return jnp.bool_(False)
@@ -45,6 +49,8 @@ def has_unexplained_flatness(problem: Problem, state: TrustRegionState, start: A
     is_singular = model.eigenvalues[0] <= model.eigenvalue_error
     has_run_away = is_singular & (jnp.sum(has_grown & has_huge_term) > 1)
     has_run_away |= _falls_along_valley(problem, state, model, sizes, box)
+    if not find_nonsmooth_operations(problem.value, state.x):  # A hinge is level on one side too.
+        has_run_away |= _is_on_joint_asymptote(problem, state, model, box)
 
     return (has_run_away & ~_is_exact_fit(state)) | _has_dormant_variables(problem, state, curvatures, start, box)
 
@@ -53,12 +59,19 @@ def is_on_feasible_plateau(problem: Constrained, state: InteriorPointState, star
     """Return whether a run with constraints has ended with dormant variables that have an effect at feasible points."""
     x = trees.flatten(state.x)
     curvatures = jnp.abs(TracedOracle(problem, state.x).hessian(x).diagonal())
-    return _has_dormant_variables(problem, state, curvatures, start, box)
+
+    # A variable that a constraint holds against a slope has an effect, and counts as infinitely stiff.
+    slopes = jnp.abs(state.point.gradient[: x.size])
+    is_held = slopes * jnp.maximum(jnp.abs(start), 1) > _tolerance_for(state) * jnp.abs(state.value)
+    return _has_dormant_variables(problem, state, jnp.where(is_held, jnp.inf, curvatures), start, box)
+
+
+def _tolerance_for(state: TrustRegionState | InteriorPointState) -> float:
+    return default_tolerance(float(jnp.finfo(trees.real_dtype(state.x)).eps))
 
 
 def _is_exact_fit(state: TrustRegionState | InteriorPointState) -> Array:
-    tolerance = default_tolerance(float(jnp.finfo(trees.real_dtype(state.x)).eps))
-    return jnp.abs(state.value) <= tolerance**2 * jnp.abs(state.first_value)
+    return jnp.abs(state.value) <= _tolerance_for(state) ** 2 * jnp.abs(state.first_value)
 
 
 def _has_dormant_variables(
@@ -66,26 +79,43 @@ def _has_dormant_variables(
 ) -> Array:
     """Return whether variables had no effect at either end of a run, but have one farther away."""
     x = trees.flatten(state.x)
-    tolerance = default_tolerance(float(jnp.finfo(x.dtype).eps))
     sizes = jnp.maximum(jnp.abs(start), 1)
-    negligible = tolerance * jnp.minimum(jnp.abs(state.value), jnp.abs(state.first_value))
+    negligible = _tolerance_for(state) * jnp.minimum(jnp.abs(state.value), jnp.abs(state.first_value))
     is_flat = curvatures * sizes**2 <= negligible
     first_gradient = problem.gradient(trees.unflatten(start, state.x))
     is_dormant = is_flat & (jnp.abs(trees.flatten(first_gradient)) * sizes <= negligible) & ~_is_exact_fit(state)
-
-    def value_at(point: Array) -> Array:
-        return _value_if_feasible(problem, trees.unflatten(jnp.clip(point, box.lower, box.upper), state.x), state.x)
-
-    if find_nonsmooth_operations(problem.value, state.x):
-        return _can_only_fall(value_at, x, is_dormant * sizes)
+    num_probes = is_dormant.any() * 2 * (_NUM_DOUBLINGS + x.size - 1)
 
     # Behind a weight that has gone to 0 nothing could have an effect, so the flat variables return to the start.
-    return _has_sudden_effect(value_at, jnp.where(is_flat, start, x), is_dormant * sizes)
+    has_hinges = bool(find_nonsmooth_operations(problem.value, state.x))
+    origin = x if has_hinges else jnp.where(is_flat, start, x)
+    level = _value_if_feasible(problem, origin, state.x, box)
+    rounding_error = jnp.finfo(x.dtype).eps * jnp.abs(level)
+
+    def change_at(index: Array) -> Array:
+        point, _ = _locate_probe(origin, is_dormant * sizes, index)
+        return _value_if_feasible(problem, point, state.x, box) - level
+
+    def is_sudden(index: Array) -> Array:
+        """Return whether a ray is level before this probe, and then changes as suddenly as on the tail of e⁻ˣ."""
+        _, doublings = _locate_probe(origin, is_dormant * sizes, index)
+        previous_change, change = jnp.abs(jax.lax.map(change_at, jnp.stack([index - 1, index])))
+        was_level = (doublings > 0) & (previous_change <= _MIN_ONSET_RATIO * rounding_error)
+        return was_level & (change > _MIN_ONSET_RATIO * (previous_change + rounding_error))
+
+    if not has_hinges:
+        return _holds_for_any(is_sudden, num_probes)
+
+    # A hinge is a reason if the value can rise behind it, as for a dead ReLU unit but not for a dead center of k-means.
+    min_change = _tolerance_for(state) * jnp.abs(level)
+    can_rise = _holds_for_any(lambda index: change_at(index) > min_change, num_probes)
+    return _holds_for_any(lambda index: change_at(index) < -min_change, ~can_rise * num_probes)
 
 
-def _value_if_feasible(problem: Problem, point: PyTree, end: PyTree) -> Array:
+def _value_if_feasible(problem: Problem, flat_point: Array, end: PyTree, box: Box) -> Array:
     """Return the value at a point, or NaN if it violates a constraint more than the `end` of the run does."""
-    value = problem.value(point).astype(trees.real_dtype(point))
+    point = trees.unflatten(jnp.clip(flat_point, box.lower, box.upper), end)
+    value = problem.value(point).astype(flat_point.dtype)
     if not isinstance(problem, Constrained):
         return value
     at_point, at_end = problem.constraint(point), problem.constraint(end)
@@ -135,49 +165,44 @@ def _falls_along_valley(problem: Problem, state: TrustRegionState, model: Model,
     return is_lower
 
 
-def _has_sudden_effect(value_at: Callable[[Array], Array], x: Array, move: Array) -> Array:
-    """Return whether the value is level along a probe's ray at first, and then changes as suddenly as e⁻ˣ does."""
-    value = value_at(x)
-    rounding_error = jnp.finfo(x.dtype).eps * jnp.abs(value)
+def _is_on_joint_asymptote(problem: Problem, state: TrustRegionState, model: Model, box: Box) -> Array:
+    """Return whether the value is level along Newton's step and rises against it, as for one separated class.
 
-    def should_continue(carry: tuple[Array, Array, Array]) -> Array:
-        count, _, is_found = carry
-        return (count < _count_probes(move)) & ~is_found
+    If a variable can go on alone, the point may be an optimum at the edge of a range, and the result is false.
+    """
+    x = trees.flatten(state.x)
+    tolerance = _tolerance_for(state)
+    negligible = tolerance * jnp.abs(state.value)
+    min_rise = _MIN_INWARD_RISE * tolerance * (jnp.abs(state.value) + jnp.abs(state.first_value))
+    sizes = jnp.maximum(jnp.abs(x), 1)
+    step = model.newton_step(model.to_coordinates(box.projected_gradient(x, state.gradient) / model.scale))
 
-    def probe(carry: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:
-        count, previous_change, _ = carry
-        point, doublings = _locate_probe(x, move, count)
-        change = jnp.abs(value_at(point) - value)
-        was_level = (doublings > 0) & (previous_change <= _MIN_ONSET_RATIO * rounding_error)
-        return count + 1, change, was_level & (change > _MIN_ONSET_RATIO * (previous_change + rounding_error))
+    def change_after(move: Array) -> Array:
+        return _value_if_feasible(problem, x + move, state.x, box) - state.value
 
-    first_carry = jnp.int32(0), jnp.zeros((), x.dtype), jnp.asarray(False)
-    _, _, is_found = jax.lax.while_loop(should_continue, probe, first_carry)
-    return is_found
+    def is_one_sided(index: Array) -> Array:
+        move = jnp.asarray(_STEP_MULTIPLES, x.dtype)[index] * step
+        is_within_bounds = jnp.all(jnp.clip(x + move, box.lower, box.upper) == x + move)
+        outward, inward = jax.lax.map(change_after, jnp.stack([move, -move]))
+        return is_within_bounds & (outward <= negligible) & (inward > min_rise)
 
+    def can_go_alone(index: Array) -> Array:
+        variable, side = jnp.divmod(index, 2)
+        change = change_after((jnp.arange(x.size) == variable) * (1 - 2 * side) * _EDGE_DISTANCE * sizes)
+        return (change <= negligible) | ~jnp.isfinite(change)  # The limit itself may overflow.
 
-def _can_only_fall(value_at: Callable[[Array], Array], x: Array, move: Array) -> Array:
-    """Return whether a probe is lower and none is higher, as for a dead center of k-means but not for a dead ReLU."""
-    value = value_at(x)
-    negligible = default_tolerance(float(jnp.finfo(x.dtype).eps)) * jnp.abs(value)
-
-    def should_continue(carry: tuple[Array, Array, Array]) -> Array:
-        count, _, has_risen = carry
-        return (count < _count_probes(move)) & ~has_risen
-
-    def probe(carry: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:
-        count, has_fallen, _ = carry
-        point, _ = _locate_probe(x, move, count)
-        change = value_at(point) - value
-        return count + 1, has_fallen | (change < -negligible), change > negligible
-
-    first_carry = jnp.int32(0), jnp.asarray(False), jnp.asarray(False)
-    _, has_fallen, has_risen = jax.lax.while_loop(should_continue, probe, first_carry)
-    return has_fallen & ~has_risen
+    is_step_long = jnp.any(jnp.abs(step) > _MIN_ASYMPTOTE_STEP * sizes)
+    is_on_asymptote = _holds_for_any(is_one_sided, is_step_long * len(_STEP_MULTIPLES))
+    return is_on_asymptote & ~_holds_for_any(can_go_alone, is_on_asymptote * 2 * x.size)
 
 
-def _count_probes(move: Array) -> Array:
-    return jnp.where(jnp.any(move != 0), 2 * (_NUM_DOUBLINGS + move.size - 1), 0)
+def _holds_for_any(test: Callable[[Array], Array], count: Array) -> Array:
+    """Return whether a test holds for an index below `count`. No index after the first such one is tested."""
+
+    def advance(index: Array) -> Array:  # An index beyond `count` marks a success.
+        return jnp.where(test(index), count + 1, index + 1).astype(index.dtype)
+
+    return jax.lax.while_loop(lambda index: index < count, advance, jnp.int32(0)) > count
 
 
 def _locate_probe(x: Array, move: Array, index: Array) -> tuple[Array, Array]:
