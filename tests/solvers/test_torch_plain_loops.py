@@ -167,6 +167,19 @@ def test_a_solver_refuses_a_pass_that_overwrites_trained_weights(make, kind):
 
 
 @pytest.mark.parametrize("kind", PROBLEMS)
+def test_a_pass_may_mask_its_weights_in_place(kind):
+    def loss(net, rows):
+        net[0].weight.data *= torch.tensor([1.0, 0.0, 1.0])
+        return squares(net, rows)
+
+    module = nn.Sequential(nn.Linear(3, 1))
+    initial = copy.deepcopy(module)
+    trained = fl.minimize(PROBLEMS[kind](loss, X), module, SGD, steps=3, key=0).x
+    assert_same_state(module, initial)
+    torch.testing.assert_close(loss(trained, X), loss(train_plainly(module, loss, 3 * [X]), X))
+
+
+@pytest.mark.parametrize("kind", PROBLEMS)
 def test_a_frozen_embedding_with_max_norm_is_left_alone(kind):
     module, loss, data = make_renormalized()
     module[0].requires_grad_(False)

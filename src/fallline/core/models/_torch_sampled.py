@@ -57,6 +57,7 @@ class BridgedLoss:
         self._function = function
         self.point = point
         self._data = data
+        self._masks: dict[str, Tensor] = {}
         row_count = 1 if data is None else len(jax.tree.leaves(data)[0])
         self.rows = None if data is None else number_rows((row_count,))
         self._has_batch_norm = any(part.training and is_batch_norm(part) for part in point.holder.modules())
@@ -116,7 +117,7 @@ class BridgedLoss:
     @contextlib.contextmanager
     def _set_mode(self, _: np.ndarray, seed: int) -> Generator[None]:
         dropout = contextlib.nullcontext() if seed else without_dropout(self.point.tree)
-        with dropout, refusing_writes(self.model.parameters):
+        with dropout, refusing_writes(self.model.parameters, self._masks):
             yield
 
 

@@ -119,21 +119,23 @@ def preserving_module(module: Module, *, in_eval_mode: bool = False) -> Generato
 
 
 @contextlib.contextmanager
-def refusing_writes(parameters: Mapping[str, Tensor]) -> Generator[None]:
-    """Run a pass for a solver that holds the weights itself. Raise `InputError` if the pass has changed one."""
-    checksums = list(map(_sum_bits, parameters.values()))
+def refusing_writes(parameters: Mapping[str, Tensor], masks: dict[str, Tensor]) -> Generator[None]:
+    """Run a pass for a solver that holds the weights itself. Raise `InputError` if the pass has changed one.
+
+    A pass may set the same entries to 0 each time, as a masked convolution does, since it then needs no earlier write.
+    `masks` collects these entries.
+    """
+    originals = [parameter.data.clone() for parameter in parameters.values()]  # PyTorch counts no write to `.data`.
     yield
-    for (path, parameter), checksum in zip(parameters.items(), checksums, strict=True):
-        if _sum_bits(parameter) != checksum:
+    for (path, parameter), original in zip(parameters.items(), originals, strict=True):
+        if original.equal(parameter):
+            continue
+        is_zero = parameter == 0
+        is_masked = masks.setdefault(path, is_zero) & is_zero
+        if not (is_masked | (parameter == original) | original.isnan()).all():
             got = f"a module whose parameter {path.partition('.')[2]} is overwritten in a pass, which a run would lose"
-            expected = "one that computes with a changed copy, such as `weight * mask`, and has no `max_norm`"
+            expected = "one that computes with a changed copy, such as `weight.clamp(0)`, and has no `max_norm`"
             raise InputError("x0", got, expected)
-
-
-def _sum_bits(tensor: Tensor) -> int:
-    """Compute an exact checksum. PyTorch's own count of writes misses those through `.data`."""
-    integer_type = getattr(import_torch(), f"int{8 * tensor.element_size()}")
-    return tensor.data.view(integer_type).sum(dtype=integer_type).item()
 
 
 def _snapshot_module(parts: list[Module], parameters: list[Tensor]) -> Callable[[], None]:

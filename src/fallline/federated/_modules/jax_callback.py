@@ -75,6 +75,7 @@ class TorchLoss:
     def _connect(self, module: Module, loss: Callable[..., Tensor]) -> None:
         self._loss = ModuleLoss(loss, module)
         self._is_vmap_right: bool | None = None  # for clipped gradients; unknown until the first ones
+        self._masks: dict[str, Tensor] = {}
         holder = import_torch().nn.ModuleList([module])
         with locking_module(module):
             self._bridge = Bridge(holder, self._compute_losses, self._set_mode, identity=(loss, str(module)))
@@ -262,7 +263,7 @@ class TorchLoss:
     @contextlib.contextmanager
     def _set_mode(self, inputs: _Inputs, _seed: int) -> Generator[None]:
         """Put the module into a mode, with these running statistics."""
-        with self._loss.using_mode(inputs.mode), refusing_writes(self._bridge.model.parameters):
+        with self._loss.using_mode(inputs.mode), refusing_writes(self._bridge.model.parameters, self._masks):
             self._loss.write_statistics([inputs.statistics[name] for name in self._loss.statistic_names])
             yield
 
