@@ -40,7 +40,7 @@ BY_ANNOTATION = {
     r"None": {"None"},
     r"\bint\b": {"zero"},
     r"float|Any|Array|PyTree|Scalar|Baseline|ParameterValues|_Start|Schedule|Grid": {"zero", "half"},
-    r"Callable|Level|_Loss|Schedule|Program": {"function"},  # what it returns shows when it is called
+    r"Callable|Level|_Loss|Schedule|Program|Workers": {"function"},  # what it returns shows when it is called
 }
 # The same by its name. Empty containers and ragged lists are pytrees, and 10⁴⁰ is a number.
 NUMBER = {"negative", "huge"}
