@@ -251,8 +251,8 @@ def sgd_round():
 @pytest.mark.parametrize(
     ("loss", "words"),
     [
-        (lambda x, batch: jnp.sum(batch @ x), r"loss: got float32\[\] from 3 rows; expected one real loss a row"),
-        (lambda x, batch: batch @ x > 0, r"loss: got bool\[3\] from 3 rows; expected one real loss a row: float\[3\]"),
+        (lambda x, batch: batch * x, r"loss: got float32\[3,2\] from 3 rows; expected one real loss for each row"),
+        (lambda x, batch: batch @ x > 0, r"loss: got bool\[3\] from 3 rows; expected one real loss for each row"),
         (lambda x, batch: batch @ x[:1], "problem: got Sharded.* which fails at x0 with TypeError"),
     ],
 )
