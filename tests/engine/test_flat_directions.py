@@ -9,6 +9,7 @@ from scipy import stats
 from scipy.optimize import LinearConstraint, NonlinearConstraint
 
 import fallline as fl
+from fallline._engine.flat_directions import search_behind_edge
 
 pytestmark = pytest.mark.slow
 
@@ -306,6 +307,28 @@ def test_a_term_that_is_switched_off_is_tried_with_another_shape(start):
 
     assert found.success
     np.testing.assert_allclose(found.x, [np.log(2), -0.5, 1], rtol=1e-4)
+
+
+def test_the_search_behind_an_edge_of_a_softmax_is_short(monkeypatch):
+    """Several logits switch off the same probabilities, which have no shape that a search could improve."""
+    calls, costs = [], []
+
+    def loss(p):
+        calls.append(None)
+        weights = np.exp(np.asarray(p[1:]) - np.max(p[1:]))
+        return (p[0] - 1) ** 2 + weights @ [1, 2, 3] / weights.sum()
+
+    def counted_search(*arguments):
+        calls.clear()
+        starts = search_behind_edge(*arguments)
+        costs.append(len(calls))
+        return starts
+
+    monkeypatch.setattr("fallline._engine.solver.search_behind_edge", counted_search)
+    solution = fl.minimize(loss, np.zeros(4))
+
+    assert solution.success and solution.value == pytest.approx(1)
+    assert 0 < sum(costs) <= 250
 
 
 def clusters(num_clusters, dimension):

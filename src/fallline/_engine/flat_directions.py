@@ -40,6 +40,7 @@ _MIN_TAIL_FRACTION = 0.02  # of the change, two decay lengths earlier: e⁻² on
 _REACH_FACTOR = 8  # times the largest variable at the onset; a peak is felt from about seven widths away
 _MIN_MAGNITUDE = 0.01  # So small a weight lowers the value with one of its two signs.
 _NUM_SEARCHES, _SEARCH_VALUES = 6, 100  # A single search keeps to the first dip that it finds.
+_MAX_FRUITLESS_SEARCHES = 2  # If a term has a useful shape, nearly every search gains at least a little.
 _MAX_SINGLE_MOVES = 12  # More dormant variables are weights of a network, or so many that a joint move finds an effect.
 _MAX_SHIFT = 16  # entries between a variable and its counterpart in another component
 _COPY_FRACTION = 0.999  # of the way to that counterpart; two equal components are a saddle
@@ -193,9 +194,16 @@ def search_behind_edge(problem: HostProblem, run: Run, edge: Edge) -> list[np.nd
         return []
     reach = _REACH_FACTOR * np.max(variable_sizes_of(edge.near_x))
     searches = _list_searches(FeasibleMoves(problem, run.x), edge.is_undetermined, reach)
-    lower_points = next(([x] for x in searches if value_at(x) < run.value - MIN_TERM_GAIN * abs(run.value)), [])
-    if lower_points or run.start is None or not edge.is_idle.any():
-        return lower_points
+    may_gain = edge.is_idle.any()  # Without idle variables, the shape may be mere logits of a softmax.
+    for count, x in enumerate(searches, 1):
+        gain = run.value - value_at(x)
+        if gain > MIN_TERM_GAIN * abs(run.value):
+            return [x]
+        may_gain |= gain > negligible
+        if count == _MAX_FRUITLESS_SEARCHES and not may_gain:
+            break
+    if run.start is None or not edge.is_idle.any():
+        return []
     return _copy_live_variables(FeasibleMoves(problem, np.where(edge.signs != 0, run.start, run.x)), edge.is_idle)
 
 
