@@ -393,3 +393,30 @@ def test_one_separated_class_is_no_success_under_vmap_but_an_edge_is(x64):
         return fl.minimize(loss, jnp.zeros((5, 3))).success
 
     assert jax.vmap(solve)(jnp.array([separated, overlapping, with_pure_dummy])).tolist() == [False, True, True]
+
+
+@pytest.mark.parametrize("precision", ["x32", "x64"])
+def test_a_separated_class_is_no_success_under_vmap_although_newtons_step_leaves_its_asymptote(request, precision):
+    request.getfixturevalue(precision)
+    labels = np.arange(150) % 3
+
+    def draw_features(seed):
+        random = np.random.default_rng(seed)
+        features = random.normal(size=(150, 4)) + 0.6 * random.normal(size=(3, 4))[labels]
+        features[labels == 0] += 8 * random.choice([-1, 1], 4)
+        return np.c_[features, np.ones(150)]
+
+    def solve(features):
+        def loss(weights):
+            return optax.softmax_cross_entropy_with_integer_labels(features @ weights, labels).mean()
+
+        return fl.minimize(loss, jnp.zeros((5, 3))).success
+
+    assert not jax.vmap(solve)(jnp.array([draw_features(seed) for seed in (2, 6, 7)])).any()
+
+
+def test_peanos_saddle_is_no_success_under_vmap_but_a_level_parabola_is(x32):
+    def solve(factor):
+        return fl.minimize(lambda p: (p[1] - p[0] ** 2) * (p[1] - factor * p[0] ** 2), jnp.zeros(2)).success
+
+    assert jax.vmap(solve)(jnp.array([2.0, 1.0])).tolist() == [False, True]

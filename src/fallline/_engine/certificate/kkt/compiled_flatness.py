@@ -32,10 +32,13 @@ _STEP_MULTIPLES = (8, 16, 32, 64, 128, 256)  # of that step; the way back from t
 _MIN_INWARD_RISE = 1e3  # in tolerances; a minimum rises about equally on both sides
 _EDGE_DISTANCE = 30  # in sizes of a variable, which is far beyond the margin between separated classes
 _FLOOR_STEPS = 8  # of Newton's method, which begins near the floor
+_SADDLE_DIRECTIONS = 8  # More flat directions are mostly symmetries, and each costs 20 gradients.
+_SADDLE_LENGTHS = 10  # each half the one before, down to where x⁴ is near the rounding errors
+_SADDLE_RATIOS = (3, 300)  # of the gains at two successive lengths, which fall as x² to x⁸, unlike those on a tail
 
 
 def has_unexplained_flatness(problem: Problem, state: TrustRegionState, start: Array, box: Box) -> Array:
-    """Return whether a run from the flat `start` has ended with dormant variables, or with runaway ones."""
+    """Return whether a run from the flat `start` has ended with dormant or runaway variables, or at a flat saddle."""
     model = state.model
     if model is None:  # The variables are too many for a dense Hessian.
         return jnp.bool_(False)
@@ -49,10 +52,12 @@ def has_unexplained_flatness(problem: Problem, state: TrustRegionState, start: A
     is_singular = model.eigenvalues[0] <= model.eigenvalue_error
     has_run_away = is_singular & (jnp.sum(has_grown & has_huge_term) > 1)
     has_run_away |= _falls_along_valley(problem, state, model, sizes, box)
+    is_unexplained = _has_dormant_variables(problem, state, curvatures, start, box)
     if not find_nonsmooth_operations(problem.value, state.x):  # A hinge is level on one side too.
         has_run_away |= _is_on_joint_asymptote(problem, state, model, box)
+        is_unexplained |= _is_curved_saddle(problem, state, model, box)
 
-    return (has_run_away & ~_is_exact_fit(state)) | _has_dormant_variables(problem, state, curvatures, start, box)
+    return is_unexplained | (has_run_away & ~_is_exact_fit(state))
 
 
 def is_on_feasible_plateau(problem: Constrained, state: InteriorPointState, start: Array, box: Box) -> Array:
@@ -166,9 +171,10 @@ def _falls_along_valley(problem: Problem, state: TrustRegionState, model: Model,
 
 
 def _is_on_joint_asymptote(problem: Problem, state: TrustRegionState, model: Model, box: Box) -> Array:
-    """Return whether the value is level along Newton's step and rises against it, as for one separated class.
+    """Return whether the value is level along a move and rises against it, as for one separated class.
 
-    If a variable can go on alone, the point may be an optimum at the edge of a range, and the result is false.
+    The moves are the part of the point that lies in flat directions, and multiples of Newton's step. If a variable can
+    go on alone, the point may be an optimum at the edge of a range, and the result is false.
     """
     x = trees.flatten(state.x)
     tolerance = _tolerance_for(state)
@@ -177,11 +183,15 @@ def _is_on_joint_asymptote(problem: Problem, state: TrustRegionState, model: Mod
     sizes = jnp.maximum(jnp.abs(x), 1)
     step = model.newton_step(model.to_coordinates(box.projected_gradient(x, state.gradient) / model.scale))
 
+    coordinates = model.to_coordinates(model.scale * x)
+    flat_part = model.to_step(coordinates * (model.eigenvalues * coordinates**2 <= negligible))
+    moves = jnp.stack([flat_part, *(multiple * step for multiple in _STEP_MULTIPLES)])
+
     def change_after(move: Array) -> Array:
         return _value_if_feasible(problem, x + move, state.x, box) - state.value
 
     def is_one_sided(index: Array) -> Array:
-        move = jnp.asarray(_STEP_MULTIPLES, x.dtype)[index] * step
+        move = moves[index]
         is_within_bounds = jnp.all(jnp.clip(x + move, box.lower, box.upper) == x + move)
         outward, inward = jax.lax.map(change_after, jnp.stack([move, -move]))
         return is_within_bounds & (outward <= negligible) & (inward > min_rise)
@@ -192,8 +202,45 @@ def _is_on_joint_asymptote(problem: Problem, state: TrustRegionState, model: Mod
         return (change <= negligible) | ~jnp.isfinite(change)  # The limit itself may overflow.
 
     is_step_long = jnp.any(jnp.abs(step) > _MIN_ASYMPTOTE_STEP * sizes)
-    is_on_asymptote = _holds_for_any(is_one_sided, is_step_long * len(_STEP_MULTIPLES))
+    is_on_asymptote = _holds_for_any(is_one_sided, 1 + is_step_long * len(_STEP_MULTIPLES))
     return is_on_asymptote & ~_holds_for_any(can_go_alone, is_on_asymptote * 2 * x.size)
+
+
+def _is_curved_saddle(problem: Problem, state: TrustRegionState, model: Model, box: Box) -> Array:
+    """Return whether the value falls as a power along a parabola that begins in a flat direction, as at Peano's saddle.
+
+    Each step along a flat direction is corrected by one Newton step in the curved ones.
+    """
+    x = trees.flatten(state.x)
+    oracle = TracedOracle(problem, state.x)
+    tolerance = _tolerance_for(state)
+    is_free = box.is_free(x, state.gradient)
+
+    # The model's scale hides a variable without curvature, so the directions are compared in the variables' sizes.
+    directions = model.eigenvectors.T / model.scale
+    norms = jnp.max(jnp.abs(directions) / jnp.maximum(jnp.abs(x), 1), axis=1)
+    curvatures = jnp.where(model.eigenvalues > model.eigenvalue_error, model.eigenvalues / norms**2, 0)
+    is_flat = curvatures <= tolerance * curvatures.max()
+    flattest = jnp.argsort(curvatures)
+    lengths = 2.0 ** -jnp.arange(_SADDLE_LENGTHS, dtype=x.dtype)
+
+    def gain_after(move: Array) -> Array:
+        """Return by how much the value falls beyond its errors."""
+        point = jnp.clip(x + move, box.lower, box.upper)
+        _, gradient = oracle.first_order(point)
+        point += is_free * model.newton_step(~is_flat * model.to_coordinates(is_free * gradient / model.scale))
+        terms = jnp.sum(jnp.abs(model.scale * point)) ** 2 * model.eigenvalues[-1] + jnp.abs(state.first_value)
+        error = tolerance * jnp.abs(state.value) + VALUE_ROUNDINGS * oracle.machine_epsilon * terms
+        return state.value - _value_if_feasible(problem, point, state.x, box) - error
+
+    def falls_as_power(index: Array) -> Array:
+        rank, side = jnp.divmod(index, 2)
+        direction = (1 - 2 * side) * directions[flattest[rank]] / norms[flattest[rank]]
+        gains = jax.lax.map(gain_after, lengths[:, None] * direction)
+        far, near = gains[:-1], gains[1:]
+        return jnp.any((near > 0) & (far > _SADDLE_RATIOS[0] * near) & (far < _SADDLE_RATIOS[1] * near))
+
+    return _holds_for_any(falls_as_power, 2 * jnp.minimum(is_flat.sum(), _SADDLE_DIRECTIONS))
 
 
 def _holds_for_any(test: Callable[[Array], Array], count: Array) -> Array:
