@@ -392,7 +392,8 @@ def test_one_separated_class_is_no_success_under_vmap_but_an_edge_is(x64):
 
         return fl.minimize(loss, jnp.zeros((5, 3))).success
 
-    assert jax.vmap(solve)(jnp.array([separated, overlapping, with_pure_dummy])).tolist() == [False, True, True]
+    tables = jnp.array([separated, overlapping, with_pure_dummy, separated * [0, 1, 1, 1, 1]])
+    assert jax.vmap(solve)(tables).tolist() == [False, True, True, False]
 
 
 @pytest.mark.parametrize("precision", ["x32", "x64"])

@@ -197,13 +197,14 @@ def _is_on_joint_asymptote(problem: Problem, state: TrustRegionState, model: Mod
         return is_within_bounds & (outward <= negligible) & (inward > min_rise)
 
     def can_go_alone(index: Array) -> Array:
-        variable, side = jnp.divmod(index, 2)
-        change = change_after((jnp.arange(x.size) == variable) * (1 - 2 * side) * _EDGE_DISTANCE * sizes)
-        return (change <= negligible) | ~jnp.isfinite(change)  # The limit itself may overflow.
+        move = (jnp.arange(x.size) == index) * _EDGE_DISTANCE * sizes
+        changes = jax.lax.map(change_after, jnp.stack([move, -move]))
+        is_unused = jnp.all(jnp.abs(changes) <= negligible)
+        return ~is_unused & jnp.any((changes <= negligible) | ~jnp.isfinite(changes))  # The limit itself may overflow.
 
     is_step_long = jnp.any(jnp.abs(step) > _MIN_ASYMPTOTE_STEP * sizes)
     is_on_asymptote = _holds_for_any(is_one_sided, 1 + is_step_long * len(_STEP_MULTIPLES))
-    return is_on_asymptote & ~_holds_for_any(can_go_alone, is_on_asymptote * 2 * x.size)
+    return is_on_asymptote & ~_holds_for_any(can_go_alone, is_on_asymptote * x.size)
 
 
 def _is_curved_saddle(problem: Problem, state: TrustRegionState, model: Model, box: Box) -> Array:
