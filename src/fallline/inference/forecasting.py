@@ -435,7 +435,8 @@ def _add_seasonal_noise(y: Observations, residuals: Series, short_period: int, l
     noise_period = short_period
     magnitudes = np.abs(residuals)
     if short_period == 1 and len(np.unique(magnitudes)) > 2:  # The noise may have a season that the mean lacks.
-        noise_period = find_clear_period(np.nan_to_num(magnitudes, nan=np.nanmean(magnitudes)), MAX_SHORT_PERIOD) or 1
+        filled_magnitudes = np.where(np.isnan(magnitudes), np.nanmean(magnitudes), magnitudes)
+        noise_period = find_clear_period(filled_magnitudes, MAX_SHORT_PERIOD) or 1
     periods = [period for period in (noise_period, *longer_seasons.periods) if period > 1]
     steps = len(y.noise) - len(y.values)
     pattern = longer_seasons.pattern + compute_short_season(y.values, short_period, steps)

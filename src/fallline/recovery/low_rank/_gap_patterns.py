@@ -73,7 +73,7 @@ def draw_held_out_mask(
 def mark_shifted_gaps(known: KnownEntries) -> list[np.ndarray]:
     """Return two masks of the entries: those that the gaps cover if they move up or down, and if they move sideways."""
     is_gap = np.isnan(known.to_dense_table())
-    tables = _roll_gaps(is_gap).any(axis=0), _roll_gaps(is_gap.T).any(axis=0).T
+    tables = np.logical_or(*_roll_gaps(is_gap)), np.logical_or(*_roll_gaps(is_gap.T)).T
     return [table[known.rows, known.columns] for table in tables]
 
 
