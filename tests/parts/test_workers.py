@@ -263,7 +263,14 @@ def test_the_iterators_of_a_map_are_released_before_the_search_returns():
 
 
 @pytest.mark.parametrize("name", ["minimize", "search"])
-def test_each_process_gets_the_data_once(name):
+def test_each_process_gets_the_data_once(name, monkeypatch):
+    close = WorkerPool.close
+
+    def close_after_start(pool):  # So short a search may end before its processes have read the data.
+        wait_until(lambda: not pool.is_starting)
+        close(pool)
+
+    monkeypatch.setattr(WorkerPool, "close", close_after_start)
     data = np.random.default_rng(0).normal(size=1_000_000)
     ripples = make_ripples()
     before = psutil.Process().io_counters().write_chars
