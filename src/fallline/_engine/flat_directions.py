@@ -74,7 +74,8 @@ def find_dormant_variables(problem: HostProblem, run: Run, flatness: Flatness) -
     if is_dormant.any() and is_on_bound.any():
         is_dormant |= is_on_bound & (np.abs(objective.gradient(run.x)) * sizes <= negligible)
     if edge := flatness.edge:  # Behind a weight of 0, nothing could have an effect.
-        origin, is_dormant = np.where(edge.signs != 0, start, origin), edge.is_idle
+        origin = np.where(edge.signs != 0, start, origin)
+        is_dormant = edge.is_idle
     if is_dormant.any():
         is_dormant = is_dormant & (np.abs(objective.gradient(start)) * sizes <= negligible)
     if not is_dormant.any():

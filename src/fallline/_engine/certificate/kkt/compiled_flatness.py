@@ -123,7 +123,8 @@ def _value_if_feasible(problem: Problem, flat_point: Array, end: PyTree, box: Bo
     value = problem.value(point).astype(flat_point.dtype)
     if not isinstance(problem, Constrained):
         return value
-    at_point, at_end = problem.constraint(point), problem.constraint(end)
+    at_point = problem.constraint(point)
+    at_end = problem.constraint(end)
     rounding_error = VALUE_ROUNDINGS * jnp.finfo(value.dtype).eps * jnp.abs(at_end)
     lower = jnp.minimum(jnp.asarray(problem.lower_limits, at_end.dtype), at_end) - rounding_error
     upper = jnp.maximum(jnp.asarray(problem.upper_limits, at_end.dtype), at_end) + rounding_error
