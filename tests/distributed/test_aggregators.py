@@ -41,7 +41,7 @@ CODECS = [Plain(), TopK(5), RandomK(5), Signs("l1"), Signs("l2"), Signs("none"),
     ("codec", "n"), [*((codec, 6) for codec in CODECS), (Signs("l1"), 70), (TopK(5), 70)], ids=repr
 )
 def test_of_payloads_is_the_aggregate_of_what_they_say(codec, n):
-    robust = (Median(), Majority(), Majority("zero")) if n == 6 else (Majority("zero"),)
+    robust = (Median(), Majority("plus"), Majority("zero")) if n == 6 else (Majority("zero"),)
 
     @jax.jit
     def aggregates(messages, keys):
@@ -108,8 +108,8 @@ def test_the_majority_counts_signs_and_ties():
     )
     # Sums of signs: 2, 0, −4, 0, 0, and with NaN for a vote against 0.
     np.testing.assert_array_equal(Majority("zero")(messages), [1, 0, -1, 0, 0, 0])
-    np.testing.assert_array_equal(Majority()(messages), [1, 1, -1, 1, 1, 1])
-    assert Majority()(jnp.asarray(messages, jnp.bfloat16)).dtype == jnp.bfloat16
+    np.testing.assert_array_equal(Majority("plus")(messages), [1, 1, -1, 1, 1, 1])
+    assert Majority("plus")(jnp.asarray(messages, jnp.bfloat16)).dtype == jnp.bfloat16
 
 
 @pytest.mark.extended
@@ -122,7 +122,7 @@ def test_packed_votes_are_counted_as_unpacked_ones(n, m):
     votes = np.where(messages >= 0, 1, -1).sum(axis=0)
     plus, zero = (
         jax.jit(lambda p, rule=rule: rule.of_payloads(p, Signs("none"), m))(payloads)
-        for rule in (Majority(), Majority("zero"))
+        for rule in (Majority("plus"), Majority("zero"))
     )
     np.testing.assert_array_equal(plus, np.where(votes >= 0, 1, -1))
     np.testing.assert_array_equal(zero, np.sign(votes))
@@ -226,7 +226,7 @@ def test_filtering_turns_with_the_coordinates():
 
 
 def test_tolerances():
-    for rule in (Median(), Majority(), IterativeFiltering(1.0)):
+    for rule in (Median(), Majority("plus"), IterativeFiltering(1.0)):
         assert [rule.tolerates(n)[0] for n in (1, 2, 3, 10, 11)] == [0, 0, 1, 4, 5]
     assert TrimmedMean(3).tolerates(10)[0] == 3
     assert Mean().tolerates(10) is None and Total().tolerates(10) is None
@@ -257,7 +257,7 @@ def test_clipped_mean_shortens_messages_to_the_median_norm():
     np.testing.assert_array_equal(ClippedMean()(np.zeros((3, 2), np.float32)), 0)
 
 
-@pytest.mark.parametrize("rule", [Median(), TrimmedMean(1), ClippedMean(), Majority(), IterativeFiltering(1.0)])
+@pytest.mark.parametrize("rule", [Median(), TrimmedMean(1), ClippedMean(), Majority("plus"), IterativeFiltering(1.0)])
 def test_absent_messages_play_no_part(rule):
     messages = np.random.default_rng(0).normal(size=(7, 6)).astype(np.float32)
     is_present = np.array([1, 0, 1, 1, 0, 1, 0], bool)

@@ -3,17 +3,12 @@
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 import pytest
 from scipy import stats
 
 import fallline as fl
-from fallline.distributed.aggregators import Majority
 from fallline.distributed.attacks import RandomSigns, SignFlip
 from fallline.distributed.cluster.sharded import Sharded
-from fallline.distributed.codecs import Plain
-from fallline.distributed.round import Round
-from fallline.distributed.rules import Gradient, Step
 from fallline.distributed.sign_sgd_majority_vote import (
     density,
     sign_failure_bound,
@@ -52,7 +47,7 @@ def falling(t):
 
 
 def by_hand(beta, step_size, decay, workers=5, flipped=0):
-    """Algorithm 1, a zero and an even tie counted as +1."""
+    """Algorithm 1, with zeros and ties counted as +1 and −1 in turn."""
     x = START
     v = np.zeros((workers, D))
     for t in range(STEPS):
@@ -63,9 +58,9 @@ def by_hand(beta, step_size, decay, workers=5, flipped=0):
             a = FEATURES[m, rows]
             b = TARGETS[m, rows]
             v[m] = beta * v[m] + (1 - beta) * a.T @ (a @ x - b) / BATCH
-            sign = np.where(v[m] >= 0, 1, -1)
+            sign = np.where(v[m] == 0, (-1) ** t, np.sign(v[m]))
             votes += -sign if m >= workers - flipped else sign
-        x = x - step_size(t) * (np.where(votes >= 0, 1, -1) + decay * x)
+        x = x - step_size(t) * (np.where(votes == 0, (-1) ** t, np.sign(votes)) + decay * x)
     return x
 
 
@@ -81,20 +76,16 @@ def test_it_is_the_algorithm_of_the_paper(x64, beta, decay, flipped):
     np.testing.assert_allclose(run(solver).x, by_hand(beta, lambda t: 0.03, decay, flipped=flipped), rtol=1e-12)
 
 
-def test_an_even_tie_is_a_vote_for_plus(x64):
+def test_ties_are_plus_and_minus_in_turn(x64):
     problem = Sharded(squares, (FEATURES[:4], TARGETS[:4]), BATCH)
     found = run(sign_sgd_majority_vote(falling, 0.0, weight_decay=0.1), problem).x
     np.testing.assert_allclose(found, by_hand(0.0, falling, 0.1, workers=4), rtol=1e-12)
 
 
-@pytest.mark.extended
-@pytest.mark.slow
-def test_where_all_gradients_vanish_every_coordinate_moves(x64):
-    """sign(0) = 1, as the authors pack it; with no vote for zeros the point would stay."""
-    problem = Sharded(points, np.zeros((2, 1, 3)))
-    assert np.array_equal(run(sign_sgd_majority_vote(0.25), problem, np.zeros(3), 1).x, np.full(3, -0.25))
-    silent = Round(Gradient(), Plain(), Majority("zero"), Plain(), Step(optax.sgd, learning_rate=0.25))
-    assert np.array_equal(run(silent, problem, np.zeros(3), 1).x, np.zeros(3))
+def test_neither_a_zero_gradient_nor_a_tie_lets_a_coordinate_drift(x64):
+    gradients = np.array([[[0.0, 1.0, 1.0]], [[0.0, -1.0, 1.0]]])
+    problem = Sharded(lambda x, rows: rows @ x, gradients)
+    assert np.array_equal(run(sign_sgd_majority_vote(0.25), problem, np.zeros(3), 4).x, [0, 0, -1])
 
 
 @pytest.mark.extended

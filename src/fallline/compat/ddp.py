@@ -40,6 +40,7 @@ from ..core.running.setup import as_random_key
 from ..distributed.aggregators import Aggregator, Majority, Mean
 from ..distributed.codecs import Codec, Signs, TopK
 from ..distributed.feedback import ErrorFeedback
+from ..distributed.round import alternates_zeros
 from ._hooks.segment import ExchangeMethod, GradientSegment, Link, segment_sizes
 from ._hooks.vote_check import VoteCheck
 from ._lazy_classes import list_loadable_classes
@@ -299,7 +300,8 @@ class CompressionHook:
         segment.add_gradient(start, gradient)
         if segment.missing_entries == 0:
             # All processes must begin their exchanges in one order, so a segment is aggregated after the next is sent.
-            self.bytes_sent += segment.send_gradient(self._seed(segment, "send"), self._backward_pass.has_joined)
+            seed = self._seed(segment, "send")
+            self.bytes_sent += segment.send_gradient(seed, self.steps, self._backward_pass.has_joined)
             self._aggregate_latest()
             self._backward_pass.sent_segments.append(segment)
 
@@ -307,7 +309,7 @@ class CompressionHook:
         """Aggregate this process's block of the segment that was sent last, and begin to send the result to all."""
         if self._backward_pass.sent_segments:
             latest = self._backward_pass.sent_segments[-1]
-            self.bytes_sent += latest.send_aggregate(self._seed(latest, "serve"))
+            self.bytes_sent += latest.send_aggregate(self._seed(latest, "serve"), self.steps)
 
     def _seed(self, segment: GradientSegment, stage: str) -> int:
         """Derive a different seed for each key, process, step, segment and stage."""
@@ -432,6 +434,14 @@ class _VoteHook(CompressionHook):
         self._scale = 1.0
         self._vote_check = VoteCheck(self._parameters)
 
+    def state_dict(self) -> dict[str, PyTree]:
+        return super().state_dict() | {"alternates": alternates_zeros(self._method.uplink, self._method.aggregator)}
+
+    def load_state_dict(self, state: Mapping[str, PyTree]) -> None:
+        tie = "zero" if state.get("alternates") else "plus"  # A run of 0.10.0 continues as it began.
+        self._method = self._method._replace(aggregator=Majority(tie))
+        super().load_state_dict(state)
+
     def _on_bucket(self, bucket: GradBucket) -> Future[Tensor]:
         """Begin the majority vote on a bucket of gradients, and return a future for the result.
 
@@ -457,8 +467,8 @@ def majority_vote(
 ) -> CompressionHook:
     """signSGD or Signum with majority vote: one bit for each parameter in both directions, and gradients of ±1.
 
-    Use `torch.optim.SGD` without momentum, and a learning rate as small as for Adam. A gradient of 0 votes for +1, so
-    freeze embeddings whose rows are rarely used. The first step warns if the votes reach the optimizer much smaller
+    Use `torch.optim.SGD` without momentum, and a learning rate as small as for Adam. Zeros and ties are +1 and −1 in
+    turn. The first step warns if the votes reach the optimizer much smaller
     than ±1, as they do after gradient clipping or with a `GradScaler` that is not passed here.
     See `fallline.distributed.sign_sgd_majority_vote`.
 

@@ -159,15 +159,16 @@ class ClippedMean(Aggregator):
 
 
 class Majority(Aggregator):
-    """The sign that most workers have: ±1.
+    """The sign that most workers have.
 
-    **Arguments:** `tie` — the result for equal numbers of both signs: `"plus"`, as for packed bits, or `"zero"`. A zero
-    in a message is no vote, unless its codec sends a sign for it.
+    **Arguments:** `tie` — the result for equal numbers of both signs: `"zero"`, or `"plus"`, which lets the weights
+    drift. A zero in a message is no vote, unless its codec sends a sign for it. With `"zero"`, a `Round` sends a zero
+    through `Signs("none")` as +1 and −1 in turn.
     """
 
     tie: str = eqx.field(static=True)
 
-    def __init__(self, tie: str = "plus"):
+    def __init__(self, tie: str = "zero"):
         check_choice("tie", tie, ("plus", "zero"))
         self.tie = tie
 
@@ -183,9 +184,14 @@ class Majority(Aggregator):
 
     def of_payloads(self, payloads: PyTree, codec: Codec, m: int) -> Float[Array, " m"]:
         are_packed_votes = isinstance(codec, Signs) and codec.scale == "none"
-        if are_packed_votes and self.tie == "plus":  # they can be counted without unpacking
-            return codec.decode((majority(payloads[0]),), m)
-        return super().of_payloads(payloads, codec, m)
+        if not are_packed_votes:
+            return super().of_payloads(payloads, codec, m)
+
+        # The bits are counted without unpacking. A tie counts as +1, also among the inverted votes.
+        result = codec.decode((majority(payloads[0]),), m)
+        if self.tie == "plus" or len(payloads[0]) % 2:
+            return result
+        return (result - codec.decode((majority(~payloads[0]),), m)) / 2
 
 
 class IterativeFiltering(Aggregator):

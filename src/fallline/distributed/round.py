@@ -43,7 +43,7 @@ from .aggregators import Aggregator, Majority, Mean, Median, TrimmedMean
 from .attacks import Attack, Place
 from .channels import Channel, Delays, StaleReads
 from .cluster.sharded import Sharded
-from .codecs import Codec, Plain, RandomK, Split, TopK
+from .codecs import Codec, Plain, RandomK, Signs, Split, TopK
 from .feedback import ErrorFeedback
 from .rules import Gradient, ServerRule, WorkerRule, scale_by_step_size
 from .serverless.replicas import format_worker_list, stack_copies
@@ -537,9 +537,8 @@ class Round(Solver):
 
             # With error feedback, the encoder adds the old compression errors and returns the new ones. Errors in the
             # padding of the last block are discarded.
-            payload, padded_errors = _encode_blocks(
-                self.uplink, self._split_into_blocks(message), old_compression_errors, codec_key
-            )
+            blocks = self._split_into_blocks(self._choose_signs_of_zeros(self.uplink, message, broadcast.round))
+            payload, padded_errors = _encode_blocks(self.uplink, blocks, old_compression_errors, codec_key)
             new_compression_errors = self._zero_padding(padded_errors, first_block=0, size=message.size)
 
             if self.channel is not None:  # The channel may lose, delay or corrupt each block.
@@ -553,6 +552,12 @@ class Round(Solver):
         ids_and_data = workers.local_worker_ids(), data
         (payloads, losses), new_memories = workers.map_with_memory(send, ids_and_data, memories, broadcast)
         return payloads, new_memories, losses
+
+    def _choose_signs_of_zeros(self, link: Link, message: Array, round_: Int[Array, ""]) -> Array:
+        """Replace zeros by −1 in every other round, if the link would send them as +1."""
+        if not alternates_zeros(link, self.aggregator):
+            return message
+        return jnp.where((message == 0) & (round_ % 2 == 1), -1, message)
 
     def _exchange(self, problem: Sharded, payloads: PyTree) -> tuple[PyTree, Count]:
         """Collect all workers' payloads for the blocks that this device aggregates. Also return its first block."""
@@ -577,10 +582,10 @@ class Round(Solver):
         """
         model = trees.flatten(broadcast.x)
 
-        def aggregate_block(number_and_payloads: PyTree, block_errors: Array | None, model_and_key: PyTree) -> PyTree:
+        def aggregate_block(number_and_payloads: PyTree, block_errors: Array | None, shared: PyTree) -> PyTree:
             """Return the aggregate of all workers' payloads for one block, and the block's new errors."""
             block_number, honest_payloads = number_and_payloads
-            model_blocks, key = model_and_key
+            model_blocks, key, round_ = shared
             _, block_size = model_blocks.shape
             attack_key, codec_key = _server_keys(key, problem.workers.count, block_number)
 
@@ -594,10 +599,11 @@ class Round(Solver):
             )
             if self.downlink is None:
                 return aggregate, None
+            aggregate = self._choose_signs_of_zeros(self.downlink, aggregate, round_)
             encoded_aggregate, new_errors = _encode(self.downlink, aggregate, block_errors, codec_key)
             return encoded_aggregate, self._zero_padding(new_errors, first_block=block_number, size=model.size)
 
-        shared = self._split_into_blocks(model), broadcast.key
+        shared = self._split_into_blocks(model), broadcast.key, broadcast.round
         if self.blocks == 1:
             return _call_on_single_block(aggregate_block, payloads, errors, shared)
 
@@ -732,6 +738,13 @@ def get_codec(link: Link) -> Codec:
 def unsplit(codec: Codec | None) -> Codec | None:
     """Return the codec that encodes the pieces of a `Split`, or else the codec itself."""
     return unsplit(codec.codec) if isinstance(codec, Split) else codec
+
+
+def alternates_zeros(link: Link | None, aggregator: Aggregator) -> bool:
+    """Whether zeros and ties are sent as +1 and −1 in turn. One bit has no zero, and a fixed sign is a drift."""
+    codec = None if isinstance(link, ErrorFeedback) else unsplit(link)  # Error feedback corrects the drift itself.
+    sends_votes = isinstance(codec, Signs) and codec.scale == "none"
+    return sends_votes and isinstance(aggregator, Majority) and aggregator.tie == "zero"
 
 
 def describe_poor_pair(codec: Codec | None, aggregator: Aggregator | None) -> tuple[str, ...]:

@@ -5,7 +5,7 @@
     all:        x ← x − η (sign(Σ_m sign(v_m)) + λ x)
 
 β = 0 is signSGD, otherwise Signum: the momentum is the worker's, before the sign, and the decay λ x is outside of it.
-Bits are really packed, 32 a word, and votes counted on the packed words. sign(0) = 1, and an even tie of votes is 1.
+Bits are really packed, 32 a word, and votes counted on the packed words. Zeros and ties are +1 and −1 in turn.
 
 | paper | here           |
 |-------|----------------|
@@ -25,12 +25,12 @@ standard deviations σ, and a fraction α < 1/2 of workers that invert their sig
 
 with η = √((f_0 − f*)/(‖L‖₁ K)). A fixed η ends in a box of its size: let it fall to converge to a point.
 
-Departures: none. Zeros and ties are as in the authors' code; the paper leaves them open.
+Departures: none. The paper leaves zeros and ties open. The authors' code always counts them as +1, which lets the
+weights drift if the number of workers is even.
 
 Use it where communication is slow or some workers are faulty. The vote is the sign of a median: if the workers have
 different data, it converges to a kind of median of their solutions, not to the minimizer of the mean. The theorem does
-not cover workers that cooperate and know all messages. Clipping or scaling gradients has no effect. A gradient that is
-exactly zero, as for an inactive ReLU unit, votes for +1 and changes the model: then use smooth units or momentum.
+not cover workers that cooperate and know all messages. Clipping or scaling gradients has no effect.
 """
 
 from __future__ import annotations

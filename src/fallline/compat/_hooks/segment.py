@@ -14,7 +14,7 @@ from ...distributed._torch_codecs import DeviceCodec, aggregate_messages, fits_a
 from ...distributed.aggregators import Aggregator, Mean, Total
 from ...distributed.codecs import Codec
 from ...distributed.feedback import ErrorFeedback
-from ...distributed.round import get_codec
+from ...distributed.round import alternates_zeros, get_codec
 
 if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
@@ -139,7 +139,7 @@ class GradientSegment:
             self._torch.lerp(memory, gradient.to(memory), 1 - self._method.beta, out=outgoing)
         self.missing_entries -= len(gradient)
 
-    def send_gradient(self, seed: int, has_joined: bool) -> int:
+    def send_gradient(self, seed: int, step: int, has_joined: bool) -> int:
         """Encode this process's segment of the gradient, start sending it, and return the number of bytes sent.
 
         The segment is normally one block, which goes to all processes. If the aggregate is compressed too, there is a
@@ -155,7 +155,8 @@ class GradientSegment:
         has_feedback = isinstance(self._method.uplink, ErrorFeedback)
         messages: list[Tensor] = []
         for index, block in enumerate(self._outgoing):
-            messages.append(self._encode(self._gradient_codec, block, has_feedback=has_feedback, seed=seed + index))
+            vector = self._choose_signs_of_zeros(self._method.uplink, block, step)
+            messages.append(self._encode(self._gradient_codec, vector, has_feedback=has_feedback, seed=seed + index))
             if self._abstains:
                 messages[-1][-1] |= _ABSTAINS
 
@@ -173,7 +174,7 @@ class GradientSegment:
             return self._start_exchange(messages[0])
         return self._start_exchange(self._torch.stack(messages))
 
-    def send_aggregate(self, seed: int) -> int:
+    def send_aggregate(self, seed: int, step: int) -> int:
         """Aggregate this process's block of the gradient, and start sending the encoded result to all processes.
 
         Each process is responsible for one block, and has received that block from all other processes. `seed` is for a
@@ -196,7 +197,8 @@ class GradientSegment:
         previous_error = self.downlink_memory
         if previous_error is not None:
             block.add_(previous_error)
-        message = self._encode(self._aggregate_codec, block, has_feedback=previous_error is not None, seed=seed)
+        vector = self._choose_signs_of_zeros(self._method.downlink, block, step)
+        message = self._encode(self._aggregate_codec, vector, has_feedback=previous_error is not None, seed=seed)
 
         # With error feedback, `_encode` has overwritten the buffer with the new error. Compression may have put an
         # error into the padding, so clear the padding again.
@@ -226,6 +228,11 @@ class GradientSegment:
             self.uplink_memory, self._outgoing = self._outgoing, self.uplink_memory
         if self.downlink_memory is not None:
             self.downlink_memory, self._aggregate = self._aggregate, self.downlink_memory
+
+    def _choose_signs_of_zeros(self, link: Link | None, vector: Tensor, step: int) -> Tensor:
+        """Return a copy with −1 for zeros in every other step, if the link would send them as +1."""
+        is_negative = step % 2 == 1 and alternates_zeros(link, self._method.aggregator)
+        return vector.masked_fill(vector == 0, -1) if is_negative else vector
 
     def _encode(self, codec: DeviceCodec, vector: Tensor, has_feedback: bool, seed: int) -> Tensor:
         """Return the message for a vector. With feedback the vector is then replaced by the error of its encoding."""
