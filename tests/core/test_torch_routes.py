@@ -26,7 +26,6 @@ from fallline.core.models.torch_model import TorchModel
 from fallline.core.models.torch_random import read_random_state
 from fallline.core.running._job import acting_together
 from fallline.core.running._ranks import find_ranks
-from fallline.core.running.stream_run import find_host_batches
 from fallline.distributed.cluster.sharded import Batch
 from fallline.solvers._module_problems import bridge_for_solvers
 
@@ -251,7 +250,7 @@ def mean_of_parameters(bridged):
 
 def stream(module, losses, data):
     bridged = bridge_for_solvers(fl.Stream(losses, iter([data])), module)
-    host_batches = find_host_batches(bridged.problem)
+    host_batches = bridged.problem.loss.mirrored_loss
     host_batches.start(data)
     batch = host_batches.placeholder
     return differentiate(lambda x: mean_of_parameters(bridged)(x, batch), bridged.x0.parameters)
@@ -572,6 +571,52 @@ def test_a_run_gets_the_last_digit_of_a_time(kind, offset):
     if kind != "stream":
         problem = pickle.loads(pickle.dumps(problem))
     assert fl.minimize(problem, nn.Linear(1, 1, bias=False), SGD, steps=3, key=0).x.weight.item() == pytest.approx(3)
+
+
+def seconds_losses(net, times):
+    return (net.weight[0] - (times - 1.7e9).float()) ** 2
+
+
+def layer_losses(net, times):
+    """The layer refuses float64, and the rounded times are 1.7e9."""
+    return (net(times[:, None] / 1.7e9)[:, 0] - 3) ** 2
+
+
+@pytest.mark.filterwarnings("ignore:64-bit numbers")
+@pytest.mark.parametrize("losses", [seconds_losses, layer_losses])
+@pytest.mark.parametrize("kind", ["workers", "default solver", "clients", "stream", "train", "train on loaders"])
+def test_workers_get_float64_data_unrounded_if_the_loss_takes_them(kind, losses):
+    times = np.full((2, 12), 1.7e9 + 3)
+    module = nn.Linear(1, 1, bias=False)
+    solver = fl.distributed.topk_sparsified(0.5, density=1.0)
+    if kind.startswith("train"):
+        clients = list(times) if kind == "train" else [torch.utils.data.DataLoader(rows, 4) for rows in times]
+        trained = fl.federated.train(losses, module, clients, solver, rounds=2).x
+    else:
+        problem = {
+            "clients": lambda: fl.federated.Clients(losses, list(times)),
+            "stream": lambda: fl.distributed.ShardedStream(losses, list(times), workers=2),
+        }.get(kind, lambda: pickle.loads(pickle.dumps(fl.distributed.Sharded(losses, times, batch_size=4))))()
+        options = {} if kind == "default solver" else {"solver": solver, "steps": 2, "key": 0}
+        trained = fl.minimize(problem, module, **options).x
+    assert trained.weight.dtype == torch.float32
+    assert trained.weight.item() == pytest.approx(3, abs=1e-4)
+
+
+def test_the_workers_of_a_stream_see_an_attribute_that_the_loader_sets():
+    module = nn.Linear(1, 1, bias=False)
+    module.target = 0.0
+
+    def read_batches():
+        for step in range(4):
+            module.target = float(step)
+            yield torch.zeros(4)
+
+    problem = fl.distributed.ShardedStream(
+        lambda net, rows: (net.weight[0] - net.target - rows) ** 2, read_batches(), 2
+    )
+    solver = fl.distributed.topk_sparsified(0.5, density=1.0)
+    assert fl.minimize(problem, module, solver, steps=4, key=0).x.weight.item() == pytest.approx(3)
 
 
 def test_integers_that_outgrow_32_bits_in_a_sharded_stream_need_the_64_bits_of_jax():

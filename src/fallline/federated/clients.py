@@ -20,13 +20,12 @@ from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
 from ..core.arrays._columns import reorder_frame_columns
-from ..core.arrays._exact_integers import remember_integers
+from ..core.arrays._exact_integers import remember_floats, remember_integers
 from ..core.arrays.inputs import as_arrays, as_floats, cast_to_run_precision
 from ..core.arrays.memory import is_oversized_batch
 from ..core.errors import InputError, check_choice, check_count, check_fraction, check_positive
 from ..core.models.tensors import without_tensors
 from ..core.objectives._row_blocks import choose_subsample_size, evenly_spread_rows
-from ..core.objectives._wide_integers import keeping_wide_integers
 from ..core.objectives.model_state import Statistics, has_running_statistics, mean_statistics
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
@@ -116,7 +115,7 @@ class Clients(Sharded):
             if any(base.__module__.startswith("torch.utils.data") for base in type(client).__mro__):
                 expected = "arrays or tensors, such as `dataset[:]` of a TensorDataset; `train` also takes loaders"
                 raise InputError("clients", got=f"a {type(client).__name__}", expected=expected)
-        with keeping_wide_integers(clients):
+        with jax.enable_x64(True):
             client_arrays = convert_client_data(clients)
         sizes = np.array([count_examples(client) for client in client_arrays], np.int32)
         first_rows = np.cumsum(sizes, dtype=np.int32) - sizes
@@ -131,6 +130,7 @@ class Clients(Sharded):
         exact_rows = jax.tree.map(_concatenate, *client_arrays)
         self.rows = jax.device_put(cast_to_run_precision(exact_rows))
         remember_integers(self.rows, exact_rows)
+        remember_floats(self.rows, exact_rows)
         self.normalized_weights = normalize_client_weights(weights, sizes)
 
     @property

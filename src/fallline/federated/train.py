@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Unpack, cast
 
+import jax
 from jaxtyping import Array, PyTree
 from numpy.typing import ArrayLike
 
@@ -151,21 +152,24 @@ def train(
         )
 
     user = UserModel(loss, x0, method)
-    data = read_clients(
-        clients, method, batch_size=batch_size, held_out=held_out, weights=weights, checkpoint=checkpoint
-    )
-    return train_in_jax(
-        user,
-        data,
-        method,
-        run_key,
-        rounds=rounds,
-        is_evaluated=is_evaluated,
-        has_local_statistics=statistics == "local",
-        caveats=privacy_caveats(method, is_seeded=not is_key_secret, is_evaluated=is_evaluated),
-        metrics=metric_log,
-        options=options,
-    )
+    has_64_bits = jax.config.read("jax_enable_x64")
+    with jax.enable_x64(has_64_bits or user.is_torch):
+        data = read_clients(
+            clients, method, batch_size=batch_size, held_out=held_out, weights=weights, checkpoint=checkpoint
+        )
+    with jax.enable_x64(user.choose_precision(data) or has_64_bits):
+        return train_in_jax(
+            user,
+            data,
+            method,
+            run_key,
+            rounds=rounds,
+            is_evaluated=is_evaluated,
+            has_local_statistics=statistics == "local",
+            caveats=privacy_caveats(method, is_seeded=not is_key_secret, is_evaluated=is_evaluated),
+            metrics=metric_log,
+            options=options,
+        )
 
 
 def _is_evaluated(method: Solver, evaluate: bool | None, options: LoopOptions) -> bool:

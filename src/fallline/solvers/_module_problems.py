@@ -26,6 +26,7 @@ from ..core.models._torch_sampled import (
     HasLevels,
     compute_first_losses,
 )
+from ..core.models._torch_settings import MirroredLoss
 from ..core.models._torch_stream import HostBatches
 from ..core.models.entry import HasFunctions, bridge_fields, from_jax, to_jax
 from ..core.models.tensors import Module, Tensor, as_array, is_tensor, is_torch_module
@@ -127,15 +128,17 @@ def _bridge_batches(problem: Any, module: Module, *, is_private: bool) -> Bridge
 
     if not isinstance(problem, Stream | Sharded):
         return None
-    if isinstance(problem, Sharded):
-        problem = problem._with_exact_integers()  # pyright: ignore[reportPrivateUsage]
-    function = problem.loss
+    function = joining_words(problem.loss) if hasattr(problem, "workers") else problem.loss
     if isinstance(problem, Stream):  # Workers divide a batch in JAX.
-        function = joining_words(function) if hasattr(problem, "workers") else HostBatches(function, module)
+        function = MirroredLoss(function, module) if hasattr(problem, "workers") else HostBatches(function, module)
     loss = LossInCopy(module, function)
     loss.returns_mean = isinstance(problem, Stream)
     if isinstance(problem, Sharded):
-        rows = problem.rows if isinstance(problem, Clients) else jax.tree.map(_first_local_rows, problem.data)
+        has_clients = isinstance(problem, Clients)
+        exact = recall_integers(problem.rows if has_clients else problem.data)
+        rows = jax.device_get(exact) if has_clients else jax.tree.map(_first_local_rows, exact)
+        keeps_floats = loss.choose_precision(jax.tree.map(lambda a: a[: problem.batch_size or problem.size], rows))
+        problem = problem._with_exact_numbers(includes_floats=keeps_floats)  # pyright: ignore[reportPrivateUsage]
         if is_private:
             loss.refuse_changing_frozen_parameters(rows)
         if names := loss.find_changing_buffers(rows):
@@ -144,7 +147,6 @@ def _bridge_batches(problem: Any, module: Module, *, is_private: bool) -> Bridge
     object.__setattr__(bridged, "loss", loss)
     export = loss.export_module
     if isinstance(function, HostBatches):
-        vars(loss)["host_batches"] = function  # for `open_stream`
 
         def export(weights: PyTree) -> Module:
             return function.export_buffers(loss.export_module(weights))

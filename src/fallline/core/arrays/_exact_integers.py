@@ -1,11 +1,12 @@
 """The 64-bit integers behind a problem's arrays, which are floats if they exceed 32 bits, and int32 on a device.
 
-A loss in PyTorch needs their exact values, and the check for overflows their original type. They are no fields of the
-problem, since its fields go to the device and identify a stored run.
+A loss in PyTorch needs their exact values, as it does those of float64 data, and the check for overflows their original
+type. They are no fields of the problem, since its fields go to the device and identify a stored run.
 """
 
 from __future__ import annotations
 
+import sys
 import weakref
 from collections.abc import Sequence
 from typing import TypeVar
@@ -16,7 +17,7 @@ from jaxtyping import PyTree
 
 from .inputs import needs_64_bits
 
-__all__ = ["recall_integers", "recall_narrowed", "reduce_with_integers", "remember_integers"]
+__all__ = ["recall_integers", "recall_narrowed", "reduce_with_integers", "remember_floats", "remember_integers"]
 
 _T = TypeVar("_T")
 
@@ -35,6 +36,13 @@ def remember_integers(rounded: PyTree, exact: PyTree) -> None:
             _remember(_integers_by_id_of_narrowed, array, original)
 
 
+def remember_floats(rounded: PyTree, exact: PyTree) -> None:
+    """Keep float64 data as `remember_integers` keeps integers. Without PyTorch, their memory would be wasted."""
+    for array, original in zip(jax.tree.leaves(rounded), jax.tree.leaves(exact), strict=True):
+        if sys.modules.get("torch") and needs_64_bits(original) and np.result_type(original) == np.float64:
+            _remember(_integers_by_id_of_floats, array, np.array(original))
+
+
 def _remember(integers_by_id: dict[int, np.ndarray], array: object, integers: np.ndarray) -> None:
     integers_by_id[id(array)] = integers
     weakref.finalize(array, integers_by_id.pop, id(array), None)
@@ -46,7 +54,7 @@ def recall_narrowed(arrays: Sequence[PyTree]) -> list[PyTree]:
 
 
 def recall_integers(data: PyTree) -> PyTree:
-    """Replace the arrays that hold rounded integers by the exact ones."""
+    """Replace the arrays that hold rounded integers or remembered floats by the exact ones."""
     return jax.tree.map(lambda array: _integers_by_id_of_floats.get(id(array), array), data)
 
 

@@ -34,7 +34,8 @@ def choose_placement(batch: PyTree, parameter: Tensor, loss: Callable[..., Tenso
     """
     converted = Placement(parameter.device, parameter.dtype)
     unconverted = Placement(parameter.device, None)
-    tensors = filter(is_tensor, arrays_by_path(move_batch(batch, unconverted)).values())
+    on_host = move_batch(batch, Placement(import_torch().device("cpu"), None))  # A device may have no float64.
+    tensors = filter(is_tensor, arrays_by_path(on_host).values())
     other_dtypes = {tensor.dtype for tensor in tensors if tensor.is_floating_point()} - {parameter.dtype}
     if not other_dtypes:
         return converted

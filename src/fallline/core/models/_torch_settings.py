@@ -1,10 +1,11 @@
-"""`SettingsMirror`: what a loader changes in the user's module between two steps, passed on to the module's copy."""
+"""`MirroredLoss`: what a loader changes in the user's module between two steps, passed on to the module's copy."""
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 
 import numpy as np
 from jaxtyping import PyTree
@@ -12,7 +13,7 @@ from jaxtyping import PyTree
 from ..errors import InputError
 from ._torch_copy import ModuleReferenceFinder
 from ._torch_private import count_writes, get_buffer_table, get_child_table, get_parameter_table
-from .tensors import Module, import_torch, is_tensor
+from .tensors import Module, Tensor, import_torch, is_tensor
 from .torch_state import locking_module
 
 _MAX_ENTRIES = 256  # compared in one container or NumPy array; a larger one, such as a vocabulary, holds data
@@ -22,18 +23,25 @@ _MAX_DEPTH = 2  # of containers, as in `model.config.weights["penalty"]`
 _Settings = dict[tuple[str, str], tuple[object, object]]
 
 
-class SettingsMirror:
-    """Watches the attributes, modes and buffers of the `original`."""
+class MirroredLoss:
+    """The user's `loss`, whose module follows the attributes, modes and buffers of the `original`."""
 
-    def __init__(self, original: Module):
+    def __init__(self, loss: Callable[[Module, PyTree], Tensor], original: Module):
+        functools.update_wrapper(self, loss, updated=())
+        self._loss = loss
         self._original = original
+        self._working_module = original  # the one that the passes get, which is usually a copy
         self._parts = dict(original.named_modules())
         self._internal_names = vars(import_torch().nn.Module()).keys() - {"training"}
         self._settings = self._read()
 
+    def __call__(self, module: Module, batch: PyTree) -> Tensor:
+        self._working_module = module
+        return self._loss(module, batch)
+
     @contextlib.contextmanager
-    def updating(self, duplicate: Module) -> Generator[list[str]]:
-        """Give a `duplicate` what has changed since the last block, and yield the names. Changes within it are ignored.
+    def updating(self) -> Generator[list[str]]:
+        """Pass on what has changed since the last block, and yield the names. Changes within the block are ignored.
 
         **Raises:** `InputError` for a change of the layers or of the set of trained parameters.
         """
@@ -48,8 +56,8 @@ class SettingsMirror:
                 raise InputError(
                     "batches", got, expected="fixed layers and `requires_grad`; start a new run for others"
                 )
-            if duplicate is not self._original:
-                part = duplicate.get_submodule(path)
+            if self._working_module is not self._original:
+                part = self._working_module.get_submodule(path)
                 (get_buffer_table(part) if is_buffer else vars(part))[name] = value
         yield names
         self._settings = self._read()

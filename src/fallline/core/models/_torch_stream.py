@@ -6,7 +6,6 @@ So they keep their types, their precision and their text, and a step is compiled
 from __future__ import annotations
 
 import contextlib
-import functools
 from collections.abc import Callable, Generator, Mapping
 
 import numpy as np
@@ -15,14 +14,14 @@ from jaxtyping import PyTree
 from ..arrays import inputs
 from ._torch_blocks import choose_placement
 from ._torch_point import find_first_parameter
-from ._torch_settings import SettingsMirror
+from ._torch_settings import MirroredLoss
 from .tensors import Module, Placement, Tensor, arrays_by_path, as_array, as_tensor, is_tensor, move_batch
 from .torch_model import clone_batch
 
 _STATISTICS = ("running_mean", "running_var")  # The solver's state holds these buffers.
 
 
-class HostBatches:
+class HostBatches(MirroredLoss):
     """The user's `loss` on the current `batch`, in the place of which JAX passes the `placeholder`.
 
     Each pass begins with the buffers that the last step has left, such as the vectors of spectral normalization, and
@@ -32,11 +31,8 @@ class HostBatches:
     placeholder = np.zeros(1, np.int32)
 
     def __init__(self, loss: Callable[[Module, PyTree], Tensor], module: Module):
-        functools.update_wrapper(self, loss, updated=())
-        self._loss = loss
+        super().__init__(loss, module)
         self._placement: Placement | None = None  # until the first pass
-        self._mirror = SettingsMirror(module)
-        self._working_module = module  # the one that the passes get, which is usually a copy
 
         # A buffer that the `state_dict` leaves out is a cache.
         stored_names = module.state_dict(keep_vars=True).keys()
@@ -56,14 +52,13 @@ class HostBatches:
         has_tensors = any(map(is_tensor, arrays_by_path(batch).values()))
         return clone_batch(batch if has_tensors else inputs.as_unrounded_arrays(batch))
 
-    def __call__(self, module: Module, _placeholder: Tensor) -> Tensor:
-        """Call the loss on a module whose buffers are copies."""
-        self._working_module = module
+    def __call__(self, module: Module, batch: PyTree) -> Tensor:
+        """Call the loss on a module whose buffers are copies. The `batch` is only the placeholder."""
         if self._placement is None:
             self._placement = choose_placement(self.batch, find_first_parameter(module), self._loss, module)
         for name, values in self._buffers.items():
             module.get_buffer(name).data = values.clone()
-        losses = self._loss(module, clone_batch(move_batch(self.batch, self._placement)))
+        losses = super().__call__(module, clone_batch(move_batch(self.batch, self._placement)))
         if self._next_buffers is None:
             self._next_buffers = {name: module.get_buffer(name).detach() for name in self._initial_buffers}
         return losses
@@ -74,7 +69,7 @@ class HostBatches:
         outer_batch = self.batch
         self.batch = batch
         self._next_buffers = None
-        with self._mirror.updating(self._working_module) as changed_names:
+        with self.updating() as changed_names:
             for name in changed_names:
                 self._buffers.pop(name, None)
             yield

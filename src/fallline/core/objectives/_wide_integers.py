@@ -1,4 +1,4 @@
-"""Integers beyond 32 bits, such as times and hashes, on their way through JAX to a loss in PyTorch."""
+"""Numbers beyond 32 bits, such as times and hashes, on their way through JAX to a loss in PyTorch."""
 
 from __future__ import annotations
 
@@ -20,11 +20,15 @@ __all__ = ["WordSplitter", "joining_words", "keeping_wide_integers", "recall_wor
 
 
 class _Words(NamedTuple):
-    """The halves of 64-bit integers. Both have the shape of the whole, so that any selection of rows applies."""
+    """The halves of 64-bit numbers. Both have the shape of the whole, so that any selection of rows applies."""
 
     high: Tensor  # It is unsigned if the whole is.
     low: Tensor
     rounded: Tensor | None = None  # A checkpoint of an earlier release recognizes its data by these floats.
+
+
+class _FloatWords(_Words):
+    """The halves of the bits of float64 numbers."""
 
 
 def _to_numpy(array: PyTree) -> np.ndarray:
@@ -37,8 +41,15 @@ def _is_wide(leaf: object) -> bool:
     return has_64_bits and not jax.config.read("jax_enable_x64") and needs_64_bits(_to_numpy(leaf))
 
 
-def _split(integers: PyTree) -> _Words:
-    array = _to_numpy(integers)
+def _is_float64(leaf: object) -> bool:
+    """Tell whether this is an array or a tensor of floats that JAX would round in its current precision."""
+    return str(getattr(leaf, "dtype", None)).endswith("float64") and not jax.config.read("jax_enable_x64")
+
+
+def _split(numbers: PyTree) -> _Words:
+    array = _to_numpy(numbers)
+    if array.dtype == np.float64:
+        return _FloatWords(*_split(array.view(np.int64)))
     is_unsigned = array.dtype == np.uint64
     bits = array.view(np.int64) if is_unsigned else array.astype(np.int64, casting="safe")
     return _Words(np.asarray(bits >> 32).astype(np.uint32 if is_unsigned else np.int32), bits.astype(np.int32))
@@ -50,34 +61,41 @@ def keeping_wide_integers(tree: PyTree) -> contextlib.AbstractContextManager[obj
 
 
 class WordSplitter:
-    """Replaces the integers of a stream's batches that JAX cannot hold by pairs of arrays that it can.
+    """Replaces the numbers of a stream's batches that JAX cannot hold by pairs of arrays that it can.
 
-    All batches must have one form, so the first decides which arrays are split.
+    All batches must have one form, so the first decides which arrays are split. Floats are split if the loss
+    `keeps_floats` of that batch.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, keeps_floats: Callable[[PyTree], bool]):
+        self._keeps_floats = keeps_floats
+        self._splits_floats = False
         self._is_split_by_path: dict[str, bool] = {}
 
     def __call__(self, batch: PyTree) -> PyTree:
+        if not self._is_split_by_path:
+            self._splits_floats = self._keeps_floats(batch)
         return map_arrays(self._convert, batch)
 
     def _convert(self, path: str, array: PyTree) -> PyTree:
-        is_wide = _is_wide(array)
+        is_wide = _is_wide(array) or (self._splits_floats and _is_float64(array))
         if self._is_split_by_path.setdefault(path, is_wide):
             return _split(array)
         if is_wide:
-            expected = "such integers from the first batch on, or jax.config.update('jax_enable_x64', True) first"
-            raise InputError("batches", got=f"integers beyond 32 bits in a later batch{path}", expected=expected)
+            expected = "such numbers from the first batch on, or jax.config.update('jax_enable_x64', True) first"
+            raise InputError("batches", got=f"numbers beyond 32 bits in a later batch{path}", expected=expected)
         return array
 
 
 def joining_words(loss: Callable[[Module, PyTree], Tensor]) -> Callable[[Module, PyTree], Tensor]:
-    """Return a loss in PyTorch for batches whose integers may be split into words."""
+    """Return a loss in PyTorch for batches whose numbers may be split into words."""
 
     def join(node: PyTree) -> PyTree:
         if not isinstance(node, _Words):
             return node
         bits = (node.high.long() << 32) + node.low.long() % 2**32
+        if isinstance(node, _FloatWords):
+            return bits.view(import_torch().float64)
         return bits if node.high.dtype.is_signed else bits.view(import_torch().uint64)
 
     @functools.wraps(loss, updated=())
@@ -87,11 +105,13 @@ def joining_words(loss: Callable[[Module, PyTree], Tensor]) -> Callable[[Module,
     return call
 
 
-def recall_words(data: PyTree, place: Callable[[PyTree], PyTree]) -> PyTree:
-    """Replace rounded integers by their remembered words, which `place` puts on their devices."""
+def recall_words(data: PyTree, place: Callable[[PyTree], PyTree], *, includes_floats: bool) -> PyTree:
+    """Replace rounded numbers by their remembered words, which `place` puts on their devices."""
 
     def recall(array: PyTree) -> PyTree:
         exact = recall_integers(array)
-        return array if exact is array else place(_split(exact))._replace(rounded=array)
+        if exact is array or (exact.dtype == np.float64 and not includes_floats):
+            return array
+        return place(_split(exact))._replace(rounded=array)
 
     return jax.tree.map(recall, data)

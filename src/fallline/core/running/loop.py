@@ -29,7 +29,7 @@ from .private_key import choose_private_key
 from .progress import Progress
 from .setup import RunSetup, prepare_run, with_spaced_records, with_subsampled_records
 from .stopping import StoppingRule
-from .stream_run import StreamRun, TorchStreamRun, find_host_batches, open_stream
+from .stream_run import make_stream_run, open_stream
 
 __all__ = ["execute_run", "run"]
 
@@ -101,8 +101,7 @@ def run(
                 every=1 if record_interval is None else record_interval,
             )
             setup = restart_solver_if_changed(setup, is_stream=True)
-            host_batches = find_host_batches(user_problem)
-            executor = StreamRun(setup, reader) if host_batches is None else TorchStreamRun(setup, reader, host_batches)
+            executor = make_stream_run(user_problem, setup, reader)
             return execute_run(executor, start_time, throw, is_key_secret=is_key_secret)
 
     setup = prepare_run(

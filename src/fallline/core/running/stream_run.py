@@ -7,7 +7,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable, Generator, Iterator, Mapping
-from typing import Any
+from typing import Any, Protocol, cast
 
 import jax
 import jax.numpy as jnp
@@ -15,7 +15,7 @@ import numpy as np
 from jaxtyping import Array, PyTree
 
 from ..algorithms.solver import Solver, State
-from ..arrays import trees
+from ..arrays import inputs, trees
 from ..checkpoints._identity import checkpoint_mismatch_error, has_arrays, reproduces_values, summarize_arrays
 from ..checkpoints.array_file import reporting_damaged_file
 from ..checkpoints.checkpoint import CheckpointManager
@@ -32,6 +32,7 @@ from ..checkpoints.stream_identity import (
 from ..compilation._bounded_jit import BoundedCacheJit
 from ..compilation.compiling import jit_run_once
 from ..errors import InputError, warn_user
+from ..models._torch_settings import MirroredLoss
 from ..models._torch_stream import HostBatches
 from ..models.tensors import arrays_by_path, without_tensors
 from ..objectives import model_state
@@ -52,7 +53,7 @@ from .execution import RunExecutor, copy_to_device
 from .hosts import ProcessTeam
 from .setup import RunSetup
 
-__all__ = ["StreamRun", "TorchStreamRun", "find_host_batches", "open_stream"]
+__all__ = ["StreamRun", "make_stream_run", "open_stream"]
 
 _ROUNDING_UNITS = 10  # units of rounding of the initial loss, which a loss near 0 may have as an absolute error
 
@@ -73,7 +74,7 @@ def open_stream(
     place_on_device = stream.placed
     uses_64_bits = jax.config.read("jax_enable_x64")
     is_in_pytorch = getattr(stream.loss, "is_in_pytorch", False)
-    split_into_words = WordSplitter()
+    split_into_words = WordSplitter(lambda batch: _choose_precision(stream, batch))
     convert_for_jax = make_batch_converter(stream, prepared.x, prepared.rebuild)
 
     def convert(batch: PyTree) -> PyTree:
@@ -84,7 +85,8 @@ def open_stream(
 
     # A loader in another thread would draw from PyTorch's generator while a pass has seeded that for its dropout.
     prefetch = 0 if is_in_pytorch else stream.prefetch
-    host_batches = find_host_batches(stream)
+    mirrored_loss = _find_mirrored_loss(stream)
+    host_batches = mirrored_loss if isinstance(mirrored_loss, HostBatches) else None
     prepare_batch = convert if host_batches is None else host_batches.copy_batch
     reader = BatchReader(stream.source(), prepare_batch, prefetch, tracks_position=tracks_position)
     reader.loaders = stream.list_loaders()
@@ -100,9 +102,24 @@ def open_stream(
     return dataclasses.replace(prepared, problem=batch_problem), batch_solver, reader
 
 
-def find_host_batches(stream: Stream) -> HostBatches | None:
-    """Return the holder of the batches if these go to a loss in PyTorch directly."""
-    return getattr(stream.loss, "host_batches", None)
+def make_stream_run(stream: Stream, setup: RunSetup, reader: BatchReader) -> StreamRun:
+    """Return the executor for a stream that `open_stream` has opened."""
+    loss = _find_mirrored_loss(stream)
+    return TorchStreamRun(setup, reader, loss) if isinstance(loss, HostBatches) else StreamRun(setup, reader, loss)
+
+
+def _find_mirrored_loss(stream: Stream) -> MirroredLoss | None:
+    return getattr(stream.loss, "mirrored_loss", None)
+
+
+def _choose_precision(stream: Stream, batch: PyTree) -> bool:
+    """Return whether a stream's loss in PyTorch takes the floats of this batch unrounded."""
+    rows = inputs.as_unrounded_arrays(without_tensors(dict(batch) if isinstance(batch, Mapping) else batch))
+    return cast("_LossInPyTorch", stream.loss).choose_precision(rows)
+
+
+class _LossInPyTorch(Protocol):
+    def choose_precision(self, rows: PyTree) -> bool: ...
 
 
 class StreamState(State):
@@ -166,8 +183,9 @@ def _unwrap_state(state: Any) -> Any:
 class StreamRun(RunExecutor):
     """A run on a stream. Batches cannot be read twice, so after a divergence the result is the last snapshot."""
 
-    def __init__(self, setup: RunSetup, reader: BatchReader):
+    def __init__(self, setup: RunSetup, reader: BatchReader, mirrored_loss: MirroredLoss | None = None):
         super().__init__(setup, lambda x: setup.problem.value(x))
+        self._mirrored_loss = mirrored_loss
         self._reader = reader
         self._requested_steps = setup.steps
 
@@ -251,7 +269,8 @@ class StreamRun(RunExecutor):
             raise InputError("batches", got=f"{structure} at step {step}", expected=expected)
         arguments = list(self._device_leaves)
         arguments[self._batch_slice] = arrays
-        yield arguments
+        with contextlib.nullcontext() if self._mirrored_loss is None else self._mirrored_loss.updating():
+            yield arguments
 
     @functools.cached_property
     def _device_leaves(self) -> list[PyTree]:

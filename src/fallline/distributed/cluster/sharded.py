@@ -18,7 +18,7 @@ from jaxtyping import Array, Float, Int, PyTree
 from numpy.typing import ArrayLike
 
 from ...core.arrays import trees
-from ...core.arrays._exact_integers import reduce_with_integers, remember_integers
+from ...core.arrays._exact_integers import reduce_with_integers, remember_floats, remember_integers
 from ...core.arrays.inputs import as_arrays, as_floats, as_unrounded_arrays
 from ...core.compilation.compiling import jit_run_once
 from ...core.errors import InputError, check_count, check_finite_number, check_flag
@@ -135,6 +135,7 @@ class Sharded(Problem):
         self.workers = Workers(worker_count, mesh, exact=exact)
         self.data = self.workers.put_on_devices(data)
         remember_integers(self.data, exact_data)
+        remember_floats(self.data, exact_data)
 
         # If the model is split into arrays and other parts, a copy of the problem stores here how to reassemble it.
         self.rebuild = None
@@ -190,12 +191,12 @@ class Sharded(Problem):
         return f"Sharded({getattr(self.loss, '__name__', type(self.loss).__name__)})"
 
     def _bridge_functions(self) -> Sharded:
-        return bridge_fields(self._with_exact_integers(), "loss")
+        return bridge_fields(self._with_exact_numbers(includes_floats=False), "loss")
 
-    def _with_exact_integers(self) -> Sharded:
-        """Return the problem for a loss in PyTorch, which gets integers beyond 32 bits as they were given."""
+    def _with_exact_numbers(self, *, includes_floats: bool) -> Sharded:
+        """Return the problem for a loss in PyTorch, which gets numbers beyond 32 bits as they were given."""
         rounded = getattr(self, self._field_of_examples)
-        exact = recall_words(rounded, self.workers.put_on_devices)
+        exact = recall_words(rounded, self.workers.put_on_devices, includes_floats=includes_floats)
         if jax.tree.structure(exact) == jax.tree.structure(rounded):
             return self
         problem = copy.copy(self)

@@ -18,12 +18,14 @@ from jaxtyping import Array, PyTree
 
 from ...core.arrays._generic_points import perturb
 from ...core.errors import InputError, summarize_error
+from ...core.models._torch_blocks import choose_placement
 from ...core.models._torch_bridge import Bridge
 from ...core.models._torch_devices import using_subnormal_mode
 from ...core.models._torch_point import TorchPoint, export_point
 from ...core.models._torch_private import count_writes, has_user_hooks
+from ...core.models._torch_settings import MirroredLoss
 from ...core.models._torch_vmap import agree, replacing_parameters
-from ...core.models.tensors import Module, Tensor, as_array, import_torch, is_tensor, move_batch
+from ...core.models.tensors import Module, Placement, Tensor, as_array, import_torch, is_tensor, move_batch
 from ...core.models.torch_state import locking_module, refusing_writes
 from ...core.objectives.host_calls import call_with_all_bits
 from ...core.objectives.model_state import Buffers
@@ -71,6 +73,7 @@ class TorchLoss:
 
     def __init__(self, module: Module, loss: Callable[..., Tensor]):
         self._connect(module, loss)
+        self._placement = Placement(self._loss.device, self._loss.first_parameter.dtype)
 
     def _connect(self, module: Module, loss: Callable[..., Tensor]) -> None:
         self._loss = ModuleLoss(loss, module)
@@ -101,6 +104,14 @@ class TorchLoss:
         for name, array in weights.buffers.arrays.items():
             module.get_buffer(name).copy_(import_torch().tensor(np.asarray(array)))
         return module
+
+    def choose_precision(self, rows: PyTree) -> bool:
+        """Try on these rows whether the loss takes floats in the precision of the data, and return whether it does."""
+        with self._loss.borrow_module():
+            copies = {name: parameter.clone() for name, parameter in self._loss.parameters.items()}
+            call = functools.partial(self._call_loss, copies)
+            self._placement = choose_placement(rows, self._loss.first_parameter, call)
+        return self._placement.dtype is None
 
     def find_changing_buffers(self, rows: PyTree) -> list[str]:
         """Return the names of the floating buffers whose values or shapes change during training.
@@ -273,7 +284,7 @@ class TorchLoss:
 
     def _to_tensors(self, batch: PyTree) -> PyTree:
         """Copy a batch to the module's device. It must not share JAX's memory, which a stored graph outlives."""
-        return jax.tree.map(lambda array: move_batch(np.array(array), self._loss.first_parameter), batch)
+        return jax.tree.map(lambda array: move_batch(np.array(array), self._placement), batch)
 
     def _call_loss(self, parameters: dict[str, Tensor], tensors: PyTree) -> Tensor:
         """Call the user's loss on a batch of `tensors`, with these `parameters` in the place of the module's own."""
@@ -288,7 +299,7 @@ class TorchLoss:
 
     def _compute_losses(self, inputs: _Inputs) -> list[Tensor]:
         """Return the user's loss of each row of a batch of tensors, and then the new running statistics."""
-        losses = self._call_loss({}, move_batch(inputs.batch, self._loss.first_parameter))
+        losses = self._call_loss({}, move_batch(inputs.batch, self._placement))
         row_count = len(jax.tree.leaves(inputs.batch)[0])
         if self.returns_mean and is_tensor(losses):
             losses = losses.mean()
@@ -307,6 +318,10 @@ class LossInCopy(TorchLoss):
 
     warnings: tuple[str, ...] | None = None  # until the first call
     is_in_pytorch = True  # A stream asks for this.
+
+    def __init__(self, module: Module, loss: Callable[..., Tensor]):
+        super().__init__(module, loss)
+        self.mirrored_loss = loss if isinstance(loss, MirroredLoss) else None  # that of a stream
 
     def __call__(self, weights: TorchWeights, batch: PyTree, key: Array | None = None) -> tuple[Array, Buffers]:
         if self.warnings is None:

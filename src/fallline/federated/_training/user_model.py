@@ -13,14 +13,19 @@ from jaxtyping import Array, PyTree
 
 from ...core.algorithms.solver import Solver
 from ...core.arrays import trees
+from ...core.arrays.inputs import needs_64_bits
 from ...core.errors import InputError, warn_user
 from ...core.models.tensors import is_torch_module
 from ...core.objectives import model_state
 from ...core.objectives.host_calls import call_on_host
 from ...distributed.protocol.method import Method
 from .._modules.jax_callback import TorchLoss
+from ..clients import take_rows
+from .client_data import ClientData
 
 __all__ = ["UserModel"]
+
+_PROBED_ROWS = 64  # without a batch size; a client's rows may not fit in one pass
 
 
 def _check_method_suits_pytorch(method: Solver) -> None:
@@ -99,6 +104,15 @@ class UserModel:
 
         has_statistics = model_state.has_running_statistics(self.rebuild)
         self.statistics = model_state.get_running_statistics(model) if has_statistics else None
+
+    def choose_precision(self, data: ClientData) -> bool:
+        """Let a loss in PyTorch choose the precision of its floats. Return whether its numbers need JAX's 64 bits."""
+        if not self.is_torch:
+            return False
+        rows = data.training[int(np.argmax(data.is_finite))]
+        keeps_floats = self.loss.choose_precision(take_rows(rows, slice(data.batch_size or _PROBED_ROWS)))
+        arrays = jax.tree.leaves((data.training, data.testing))
+        return any(needs_64_bits(array) for array in arrays if keeps_floats or array.dtype.kind in "iu")
 
     def check_buffers(self, rows: PyTree, *, is_private: bool) -> tuple[str, ...]:
         """Return a warning if training on these rows changes buffers of a PyTorch module, which JAX does not carry.
