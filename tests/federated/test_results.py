@@ -70,6 +70,31 @@ def test_a_network_that_memorizes_noise_is_no_success(torch):
     assert not fit.success and "held-out" in fit.shortfalls[0]
 
 
+@pytest.mark.parametrize("held_out", [None, 0])
+@pytest.mark.parametrize("library", ["jax", "torch"])
+def test_a_linear_model_must_gain_more_than_its_weights_explain(library, held_out, request):
+    rng = np.random.default_rng(0)
+    inputs = rng.standard_normal((120, 10), np.float32)
+    noise = rng.standard_normal((120, 1), np.float32)
+    loss, model = lambda w, batch: (batch[0] @ w[1:] + w[0] - batch[1][:, 0]) ** 2, np.zeros(11, np.float32)
+    if library == "torch":
+        loss, model = mean_square, request.getfixturevalue("torch").nn.Linear(10, 1)
+
+    def run(targets):
+        return train(loss, model, [(inputs, targets)], fed_avg(0.02, local_steps=5), rounds=20, held_out=held_out)
+
+    on_noise = run(noise)
+    assert not on_noise.success and "chance" in on_noise.shortfalls[0]
+    assert run(noise + inputs[:, :1]).success
+
+
+def test_more_weights_than_rows_succeed_by_held_out_rows(torch):
+    nn = torch.nn
+    model = nn.Sequential(nn.Linear(3, 64), nn.ReLU(), nn.Linear(64, 1))
+    inputs = torch.randn(100, 3)
+    assert train(mean_square, model, [(inputs, inputs[:, :1].abs())], fed_avg(0.03), rounds=10).success
+
+
 @pytest.mark.parametrize(("classes", "clients", "sampled"), [(10, 20, 5), (70, 70, 35)])
 def test_the_baseline_of_sampled_loaders_knows_the_classes_of_all(torch, classes, clients, sampled):
     def loss(model, batch):

@@ -108,7 +108,8 @@ def test_a_callback_gets_the_whole_model(monkeypatch):
 @pytest.mark.extended
 @pytest.mark.slow
 def test_success_rests_on_the_final_model(regressions):
-    perfect, early = (regressions.train(fed_avg(0.3, local_steps=1), rounds) for rounds in (400, 1))
+    clients = [(rows, noise + 5 * rows[:, 1]) for rows, noise in regressions.clients]
+    perfect, early = (regressions.train(fed_avg(0.3, local_steps=1), rounds, clients=clients) for rounds in (400, 1))
     assert perfect.success and perfect.status.ending is Ending.STEP_LIMIT and not perfect.warnings
     assert "success: True" in str(perfect) and "a constant prediction" in str(perfect)
     far = train(root, 1e3, CLIENTS, fed_avg(0.8, local_steps=1), rounds=3, batch_size=None, held_out=0)

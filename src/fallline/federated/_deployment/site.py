@@ -31,11 +31,12 @@ class Site:
 
     def __init__(self, agreement: Agreement, data: PyTree):
         self._agreement = agreement
-        (self._data,) = convert_client_data([data], "load")
+        unrounded = inputs.as_unrounded_arrays(without_tensors(data))
+        (self._data,) = convert_client_data([unrounded], "load")
         inputs.check_finite("load", self._data)
 
         # The converted types would tell the server whether some integer exceeds 32 bits.
-        self._layout = describe_data_layout(jax.tree.map(np.asarray, inputs.as_unrounded_arrays(without_tensors(data))))
+        self._layout = describe_data_layout(jax.tree.map(np.asarray, unrounded))
         training_indices, _ = held_out_indices(count_examples(self._data), agreement.held_out, 0)
         self.size = len(training_indices)
 

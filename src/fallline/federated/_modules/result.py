@@ -11,12 +11,19 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ...core.arrays import _arrays as arrays
+from ...core.models.tensors import arrays_by_path, as_array, is_tensor
 from ...core.results.result import warn_if_diverged
 from ...distributed.cluster.sharded import Sharded
 from ...distributed.protocol.client import Client
 from ...distributed.protocol.federation import FederationState
 from ...distributed.protocol.uplink import rule_memory
-from .._training.assessment import explain_held_out_failure, explain_loss_failure
+from .._training.assessment import (
+    Gain,
+    count_effective_rows,
+    explain_chance_gain,
+    explain_held_out_failure,
+    explain_loss_failure,
+)
 from .._training.result import Evaluation, find_data_warnings, mark_diverged, report_excluded_clients
 from ..trained import Trained, mean_ignoring_nan
 from .client import ModuleClient
@@ -146,7 +153,9 @@ def _evaluate(simulation: Simulation, run: RoundLoop, models: Sequence[Model], c
                 constant_loss = loss
                 constant_losses = _test_models(simulation, [(weights, None)] * len(clients), transform)
 
-    failure_reasons = _check_training_loss(simulation, run, models, transform, constant_loss)
+    test_sizes = [data.size for data in simulation.test_data] or [0] * len(clients)
+    held_out = Gain.on_held_out_rows(final_losses, constant_losses, test_sizes)
+    failure_reasons = _check_training_loss(simulation, run, models, transform, constant_loss, held_out)
     evaluation = Evaluation(initial_losses, final_losses, constant_losses, failure_reasons)
     if simulation.test_data and not failure_reasons:
         failure_reasons = explain_held_out_failure(mean_ignoring_nan(final_losses), evaluation.baseline)
@@ -178,6 +187,7 @@ def _check_training_loss(
     models: Sequence[Model],
     transform: BatchTransform | None,
     constant_loss: float | None,
+    held_out: Gain | None,
 ) -> tuple[str, ...]:
     """Compare the final training loss with the initial loss, and with the loss of a constant prediction.
 
@@ -199,7 +209,17 @@ def _check_training_loss(
             initial_loss = estimate(lambda _: simulation.loss.x)
     final_loss = estimate(weights_of)
     ablated_loss = None if transform is None else estimate(weights_of, transform)
-    return explain_loss_failure(final_loss, initial_loss, constant_loss, ablated=ablated_loss)
+    failures = explain_loss_failure(final_loss, initial_loss, constant_loss, ablated=ablated_loss)
+    if failures or constant_loss is None:
+        return failures
+
+    sizes = np.array([simulation.training_data[client].size for client in clients])
+    training = Gain(final_loss, constant_loss, count_effective_rows(simulation.problem.weights[clients], sizes))
+    shapes = [tensor.shape for tensor in simulation.loss.x.values()]
+    copies = len({id(weights_of(client)) for client in clients})
+    batch = simulation.loss.to_device(simulation.training_data[clients[0]].sample(1)[0])
+    columns = [as_array(array) for array in arrays_by_path(batch).values() if is_tensor(array) and array.ndim > 0]
+    return explain_chance_gain(training, held_out, shapes, copies, columns)
 
 
 def _export_client_model(export: Callable[..., PyTree], models: Sequence[Model], client: int) -> PyTree:

@@ -1,17 +1,21 @@
 """Whether a training run worked, judged at its final model.
 
 A small model is tested by a step along its whitened gradient: if that lowers the training loss much, the model is no
-minimum. Any model must be better than a constant prediction or its start, and no worse than the start. On large data
-these losses are those of a subsample.
+minimum. Any model must be no worse than its start, and beat a constant prediction by more than chance and its number of
+parameters explain. On large data these losses are those of a subsample.
 """
 
 from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
-from scipy.special import stdtrit
+from scipy.special import betaincinv, stdtrit
 
 from ...core.algorithms.solver import Solver
 from ...core.arrays import trees
@@ -22,6 +26,7 @@ from ...distributed.protocol.method import Method
 from ...parts.column_causes import Causes
 from ..clients import Clients
 from ..conditioning import NO_DERIVATIVE_ERRORS, ConditionedSetup, Sample, find_whitening_basis, is_small_model
+from .constant_fit import MAX_FITTED_ROWS
 from .jax_constant import ConstantModel
 
 __all__ = ["find_failure_reasons"]
@@ -51,6 +56,37 @@ _MIN_ROWS_PER_CLASS = 10
 
 _OVERFITTING_CONFIDENCE = 0.975  # of a paired t-test over the clients: two standard errors if they are many
 
+_GAIN_CONFIDENCE = 0.99  # of the F-test against a constant prediction, which noise then passes once in a hundred runs
+
+
+class Gain(NamedTuple):
+    """A model's `loss` and that of a `constant` prediction, as means over so many `rows`."""
+
+    loss: float
+    constant: float
+    rows: float
+
+    @staticmethod
+    def on_held_out_rows(losses: np.ndarray, constant_losses: np.ndarray, sizes: Sequence[int]) -> Gain | None:
+        """Pool the clients' losses, which are means over `sizes` rows. Return None if no client has both."""
+        rows = np.where(np.isnan(losses) | np.isnan(constant_losses), 0, sizes)
+        if not rows.any():
+            return None
+        loss, constant = (np.average(a[rows > 0], weights=rows[rows > 0]) for a in (losses, constant_losses))
+
+        # More rows would expose the error of the constant, which is fitted to a sample.
+        return Gain(float(loss), float(constant), min(rows.sum(), MAX_FITTED_ROWS))
+
+    def exceeds_chance(self, parameters: int, *, has_classes: bool) -> bool:
+        """Apply the F-test of least squares to a model whose `parameters` were fitted to these rows."""
+        if self.constant <= 0:  # The loss has an arbitrary offset, so a fraction of it says nothing.
+            return self.loss < self.constant
+        rows = self.rows
+        if has_classes:  # Chance lowers a cross-entropy by 1 / (2 rows) for each parameter, also if a class is rare.
+            rows = max(rows * min(2 * self.constant, 1), 2 * parameters)
+        chance_fraction = betaincinv(parameters / 2, (rows - parameters) / 2, _GAIN_CONFIDENCE)
+        return self.loss < (1 - chance_fraction) * self.constant
+
 
 @jit_run_once
 @optimized_for_cpu
@@ -62,7 +98,13 @@ def _training_loss(problem: Clients, z: PyTree, is_personal: bool) -> Float[Arra
 
 
 def find_failure_reasons(
-    setup: ConditionedSetup, z: PyTree, sample: Sample, *, is_personal: bool, constant: ConstantModel | None = None
+    setup: ConditionedSetup,
+    z: PyTree,
+    sample: Sample,
+    *,
+    is_personal: bool,
+    constant: ConstantModel | None,
+    held_out: Gain | None,
 ) -> tuple[str, ...]:
     """Check whether the training has worked, by the training loss of the final model z.
 
@@ -73,6 +115,7 @@ def find_failure_reasons(
     - `setup`: the problem and the start, in the same variables as z.
     - `is_personal`: whether z is a stack with a model for each client.
     - `constant`: the best constant prediction, if it is known.
+    - `held_out`: the gain over that prediction on the held-out rows, if there are any.
 
     Return a tuple with one sentence that explains the failure, or an empty tuple if the training has worked.
     """
@@ -90,29 +133,67 @@ def find_failure_reasons(
     ablated_problem = problem.with_mean_inputs() if constant is None else constant.replace_inputs(problem)
     ablated_value = None if ablated_problem is None else float(_training_loss(ablated_problem, z, is_personal))
 
-    # A constant prediction is a weak test: if the inputs say nothing about the targets, even the best model cannot beat
-    # it. So beating it is required only if the better test, the line search, is unavailable.
-    must_beat_constant = search_direction is None
+    # At a minimum even a tiny gain is all that the data allow, so it need only be more than chance.
     failures = explain_loss_failure(
-        final_value, start_value, constant_value, ablated=ablated_value, must_gain=must_beat_constant
+        final_value, start_value, constant_value, ablated=ablated_value, must_gain=search_direction is None
     )
-    if failures or search_direction is None:
+    if failures:
         return failures
 
-    # The model is no minimum if the line search still lowers the loss notably. The tolerance is a fraction of the total
-    # decrease, measured from the constant prediction or else from the start.
-    trial_values = _evaluate_along_line(problem, z, search_direction)
-    best_value = np.fmin.reduce([final_value, *trial_values])
-    constant_value = _lowest_known(constant_value, ablated_value)
-    if constant_value is None:  # A poor start inflates the total decrease, so this fraction is tiny.
-        tolerated_decrease = _START_GAIN_TOLERANCE * (start_value - best_value)
+    trivial_value = _lowest_known(constant_value, ablated_value)
+    if search_direction is not None:
+        # The model is no minimum if the line search still lowers the loss notably. The tolerance is a fraction of the
+        # total decrease, measured from the constant prediction or else from the start.
+        best_value = np.fmin.reduce([final_value, *_evaluate_along_line(problem, z, search_direction)])
+        if trivial_value is None:  # A poor start inflates the total decrease, so this fraction is tiny.
+            tolerated_decrease = _START_GAIN_TOLERANCE * (start_value - best_value)
+        else:
+            tolerated_decrease = _gain_tolerance(setup.method, sample) * (trivial_value - best_value)
+        if _is_clearly_above(final_value, best_value, tolerated_decrease):
+            decrease = f"{final_value:.4g} to {best_value:.4g}"
+            return (f"no minimum: one step on all clients' data lowers the training loss {decrease}",)
+
+    if constant is None or trivial_value is None:
+        return ()
+    _, sizes = problem.data
+    training = Gain(final_value, trivial_value, count_effective_rows(np.asarray(problem.weights), np.asarray(sizes)))
+    shapes = [array.shape for array in jax.tree.leaves(setup.start)]
+    copies = len(sizes) if is_personal else 1
+    return explain_chance_gain(training, held_out, shapes, copies, sample.pooled_batch.rows)
+
+
+def count_effective_rows(weights: np.ndarray, sizes: np.ndarray) -> float:
+    """Return the number of rows whose plain mean varies as much as the weighted mean of the clients' means."""
+    return float(weights.sum() ** 2 / np.sum(weights**2 / np.maximum(sizes, 1)))
+
+
+def explain_chance_gain(
+    training: Gain, held_out: Gain | None, shapes: Sequence[Sequence[int]], copies: int, batch: PyTree
+) -> tuple[str, ...]:
+    """Return a sentence if neither the training rows nor the held-out rows show a gain beyond chance.
+
+    The run has trained so many `copies` of a model with arrays of these `shapes`. `batch` has some rows of the data.
+    """
+    has_classes = _has_classes(batch)
+
+    # No fixed prediction gains more on new rows than the best multiple of it, which is a fit of one parameter.
+    if held_out is not None and held_out.exceeds_chance(1, has_classes=has_classes):
+        return ()
+
+    # The count says what a model gains on noise only for one layer with two rows for each parameter. Any other model
+    # must show its gain on held-out rows. If there are none, only the chance of one parameter can be ruled out.
+    parameters = copies * sum(map(math.prod, shapes))
+    is_count_valid = sum(len(shape) > 1 for shape in shapes) <= 1 and 2 * parameters <= training.rows
+    if held_out is not None and not is_count_valid:
+        name, gain = "held-out", held_out
+    elif training.exceeds_chance(parameters if is_count_valid else 1, has_classes=has_classes):
+        return ()
     else:
-        tolerated_decrease = _gain_tolerance(setup.method, sample) * (constant_value - best_value)
-    if _is_clearly_above(final_value, best_value, tolerated_decrease):
-        return (
-            f"no minimum: one step on all clients' data lowers the training loss {final_value:.4g} to {best_value:.4g}",
-        )
-    return ()
+        name, gain = "training", training
+    return (
+        f"the {name} loss {gain.loss:.4g} is not below that of a constant prediction, {gain.constant:.4g}, by more "
+        "than chance explains: the inputs may not predict the targets, or the rows are too few to show it",
+    )
 
 
 def find_overfitting(final_losses: np.ndarray, initial_losses: np.ndarray) -> tuple[str, ...]:

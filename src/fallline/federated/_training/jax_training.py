@@ -38,7 +38,7 @@ from .._modules.rounds import DEFAULT_RECORD_INTERVAL
 from ..clients import Clients, SealedClients, count_examples, take_rows
 from ..conditioning import ConditionedSetup, Sample, condition_problem, draw_row_sample, is_small_model
 from ..trained import Trained, mean_ignoring_nan
-from .assessment import explain_held_out_failure, find_failure_reasons, find_overfitting
+from .assessment import Gain, explain_held_out_failure, find_failure_reasons, find_overfitting
 from .client_data import ClientData
 from .jax_constant import ConstantModel, fit_constant_model
 from .restarts import read_step_size, refuse_other_privacy_plan, start_in_jax
@@ -96,9 +96,6 @@ def train_in_jax(
 
     answer_in_solver_variables, status = _finish_run(plan, run, key, trees.real_dtype(user_model.x))
     constant = _fit_baseline(plan, run, answer_in_solver_variables, user_model) if is_evaluated else None
-    failure_reasons = _find_failure_reasons(
-        plan, answer_in_solver_variables, status, constant, is_evaluated=is_evaluated
-    )
 
     # The steps may have run in other variables, such as weights for standardized inputs. Map the models back.
     to_model_variables = plan.conditioning.variables
@@ -106,19 +103,26 @@ def train_in_jax(
     models = _add_statistics(problem, user_model, answer, is_local=has_local_statistics)
 
     evaluation = Evaluation.unknown(len(data.training))
+    if is_evaluated:
+        evaluation = _test_models(user_model, data, models, constant, to_model_variables)
+    test_sizes = [count_examples(rows) for rows in data.testing]
+    held_out = Gain.on_held_out_rows(evaluation.final_losses, evaluation.constant_losses, test_sizes)
+    failure_reasons = _find_failure_reasons(
+        plan, answer_in_solver_variables, status, constant, held_out, is_evaluated=is_evaluated
+    )
+
     data_warnings = ()
     if is_evaluated:
         advice = None if _handles_units(method, to_model_variables) else _SCALING_ADVICE
         data_warnings = find_data_warnings(
             data.original, trees.real_dtype(user_model.x), advice, failure_reasons, status
         )
-        evaluation = _test_models(user_model, data, models, constant, to_model_variables)
         if models.personal is not None and data.has_test_rows and not failure_reasons:
             failure_reasons = find_overfitting(evaluation.final_losses, evaluation.initial_losses)
         if data.has_test_rows and not failure_reasons:
             no_gain = explain_held_out_failure(mean_ignoring_nan(evaluation.final_losses), evaluation.baseline)
 
-            # A small model is judged by its distance from a minimum, since even the best one may have nothing to gain.
+            # A small model has shown its gain already, and a few held-out rows can hide it.
             if no_gain and not is_small_model(plan.conditioning.problem, plan.conditioning.start, plan.sample):
                 failure_reasons = no_gain
     loader_warnings = run.warnings if data.loaders else ()
@@ -324,7 +328,13 @@ def _fit_baseline(plan: _Plan, run: Solution, answer: Answer, user_model: UserMo
 
 
 def _find_failure_reasons(
-    plan: _Plan, answer: Answer, status: Status, constant: ConstantModel | None, *, is_evaluated: bool
+    plan: _Plan,
+    answer: Answer,
+    status: Status,
+    constant: ConstantModel | None,
+    held_out: Gain | None,
+    *,
+    is_evaluated: bool,
 ) -> tuple[str, ...]:
     """Say why the trained models cannot be used. Return nothing if they can."""
     if isinstance(plan.solver, NetworkLasso):  # it has its own test, of its own objective
@@ -333,7 +343,9 @@ def _find_failure_reasons(
         return explain_unfinished_descent(plan.solver, plan.conditioning.problem, answer.state)
     is_personal = answer.personal is not None
     models = answer.personal if is_personal else answer.common
-    return find_failure_reasons(plan.conditioning, models, plan.sample, is_personal=is_personal, constant=constant)
+    return find_failure_reasons(
+        plan.conditioning, models, plan.sample, is_personal=is_personal, constant=constant, held_out=held_out
+    )
 
 
 def _handles_units(method: Solver, variables: Variables) -> bool:
