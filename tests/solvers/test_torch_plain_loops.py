@@ -166,6 +166,45 @@ def test_a_solver_refuses_a_pass_that_overwrites_trained_weights(make, kind):
     assert_same_state(module, initial)
 
 
+def make_nonnegative():
+    """One weight is negative from the start, so that the clamp zeroes the same entry as a mask would."""
+
+    def loss(net, rows):
+        net[0].weight.data = net[0].weight.data.clamp(min=0)
+        return (net(rows)[:, 0] - rows @ torch.tensor([-1.0, 1.0, 1.0])) ** 2
+
+    module = nn.Sequential(nn.Linear(3, 1))
+    module[0].weight.data = torch.tensor([[-1.0, 1.0, 1.0]])
+    return module, loss, X
+
+
+RUNS = {
+    "named solver": lambda module, loss, data: fl.minimize(fl.FiniteSum(loss, data), module, SGD, steps=2, key=0),
+    "default solver": lambda module, loss, data: fl.minimize(lambda net: loss(net, data).mean(), module),
+    "default solver on rows": lambda module, loss, data: fl.minimize(fl.FiniteSum(loss, data, 8), module),
+    "private": lambda module, loss, data: fl.minimize(
+        PROBLEMS["workers"](loss, data), module, fl.distributed.diff2(0.1, rounds=2), steps=2, key=0
+    ),
+}
+
+
+@pytest.mark.parametrize("run", RUNS)
+@pytest.mark.parametrize("make", [make_nonnegative, make_renormalized])
+def test_no_kind_of_run_drops_a_write_silently(make, run):
+    with pytest.raises(fl.InputError, match=r"parameter 0\.weight is overwritten"):
+        RUNS[run](*make())
+
+
+@pytest.mark.parametrize("run", RUNS)
+def test_each_kind_of_run_takes_a_mask(run):
+    def loss(net, rows):
+        with torch.no_grad():
+            net[0].weight *= torch.tensor([1.0, 0.0, 1.0])
+        return squares(net, rows)
+
+    assert RUNS[run](nn.Sequential(nn.Linear(3, 1)), loss, X).x[0].weight.isfinite().all()
+
+
 @pytest.mark.parametrize("kind", PROBLEMS)
 def test_a_pass_may_mask_its_weights_in_place(kind):
     def loss(net, rows):

@@ -63,6 +63,7 @@ class Bridge:
         if not any(p.requires_grad for p in module.parameters()):  # A `TorchModel` needs a parameter.
             module = torch.nn.ModuleList([module, hold_tensors([torch.zeros(1, requires_grad=True, device="cpu")])])
         self.model = TorchModel(module, lambda _, compute_scalar: compute_scalar(), argument="x0")
+        self.model.refuses_writes = True
         self.model.ties = find_ties(list(self.model.parameters.values()))
         self.may_vectorize = self.model.ties is None and not has_backward_hooks(module)
         self.compute = compute
@@ -142,6 +143,10 @@ class Bridge:
             tensors = [variables[i].clone() if i in variables else _copy_to_tensor(array) for i, array in numbered]
             return self.compute(structure.unflatten(tensors))
 
+        def repeat() -> None:
+            self._open_pass = None  # Another write to a parameter would invalidate its graph.
+            forward()
+
         def identify_pass() -> Hashable:
             others = [array.tobytes() for i, array in arguments.items() if i not in slices]
             return request.signature, id(model), *others
@@ -153,7 +158,7 @@ class Bridge:
         self._open_pass = None  # Two graphs would double the memory.
 
         np.concatenate([arguments[i].ravel() for i in slices], out=x)
-        with model.using_parameters(x, int(seed)), self.set_mode(inputs, int(seed)):
+        with model.using_parameters(x, int(seed)), self.set_mode(inputs, int(seed)), model.refusing_writes(repeat):
             u = list(map(_copy_to_tensor, operands.cotangent))
             if operands.directions:
                 directions = [_flatten_direction(v, slices, like=x) for v in operands.directions]

@@ -161,6 +161,7 @@ def recognize_torch_call(
     start, module, warnings = _choose_module(x, objective.value, functions, copies_module=copies_module)
     if is_torch_module(x):
         torch_problem = TorchProblem(module, objective.value, lower_bound=objective.lower_bound)
+        torch_problem.model.refuses_writes = copies_module
         if copies_module:
             torch_problem.model.refuse_detached_loss("problem", batch=None)
         return TorchCall(objective, x, torch_problem, warnings)
@@ -224,6 +225,7 @@ def _call_on_rows(
     is_copy = {p.data_ptr() for p in originals}.isdisjoint(p.data_ptr() for p in module.parameters() if p.requires_grad)
     structure = None if is_torch_module(x) else jax.tree.structure(x)
     mean = build_row_mean(problem, module, structure, may_overwrite=copies_module and is_copy)
+    mean.model.refuses_writes = copies_module
     return TorchCall(Objective(mean.model.run_all_blocks), start, mean, warnings)
 
 

@@ -170,7 +170,7 @@ class RowMeanModel(TorchModel):
         sums = np.zeros(math.prod(shape) + 1)  # The last entry counts the rows.
 
         def add_blocks() -> np.ndarray:
-            with self.reading_blocks(x, seed):
+            with self.reading_blocks(x, seed), self.refusing_writes(lambda: self.run_all_blocks(self.point_of_loss)):
                 for block in self.blocks:
                     if self.ranks is None:  # Ranks stop by a joint decision, and have unequal numbers of blocks.
                         check_interruption()

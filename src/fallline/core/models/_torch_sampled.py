@@ -34,7 +34,7 @@ from ._torch_private import count_writes, is_batch_norm
 from .tensors import Placement, Tensor, import_torch, is_tensor, move_batch
 from .torch_model import TorchModel, call_user_function
 from .torch_random import list_generators, preserving_random_state
-from .torch_state import locking_module, refusing_writes
+from .torch_state import locking_module
 
 _STATISTICS_BATCHES = 50  # The mean of so many batches is more precise than PyTorch's moving average, of about 20.
 
@@ -57,7 +57,6 @@ class BridgedLoss:
         self._function = function
         self.point = point
         self._data = data
-        self._masks: dict[str, Tensor] = {}
         row_count = 1 if data is None else len(jax.tree.leaves(data)[0])
         self.rows = None if data is None else number_rows((row_count,))
         self._has_batch_norm = any(part.training and is_batch_norm(part) for part in point.holder.modules())
@@ -114,11 +113,8 @@ class BridgedLoss:
     def _call_on_rows(self, indices: np.ndarray) -> Tensor:
         return self._compute(self._read_batch(indices))[0]
 
-    @contextlib.contextmanager
-    def _set_mode(self, _: np.ndarray, seed: int) -> Generator[None]:
-        dropout = contextlib.nullcontext() if seed else without_dropout(self.point.tree)
-        with dropout, refusing_writes(self.model.parameters, self._masks):
-            yield
+    def _set_mode(self, _: np.ndarray, seed: int) -> contextlib.AbstractContextManager[object]:
+        return contextlib.nullcontext() if seed else without_dropout(self.point.tree)
 
 
 def call_checked(name: str, function: Callable[..., Tensor], arguments: Sequence[PyTree], rows: int | None) -> Tensor:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from typing import Any, Protocol, Self
 
 import jax
@@ -118,6 +118,7 @@ class TorchModel(Model):
     """
 
     uses_full_precision = False
+    refuses_writes = False
     ties: Ties | None = None
     narrow: TorchModel | None = None  # the original of a model from `in_float64`
     is_deterministic = False  # whether the loss is known to draw no random numbers, so that it needs no seed
@@ -157,6 +158,7 @@ class TorchModel(Model):
         self.has_exact_hvp = True  # until Hessian products turn out to need finite differences
         self.loss_scale: float | None = None
         self.gradient_layouts: dict[str, object] = {}
+        self._masks: dict[str, Tensor] = {}  # the entries of a parameter that each pass sets to 0
         self._is_lightning = _lightning.is_lightning_module(module)
         self._is_in_inference_mode = torch.is_inference_mode_enabled()
         self.flushes_subnormals = flushes_subnormals()
@@ -176,6 +178,7 @@ class TorchModel(Model):
         """Return the model of a module whose parameters begin with those of this one."""
         model = TorchModel(module, self.loss_function)
         model.ties = self.ties
+        model.refuses_writes = self.refuses_writes
         model.is_deterministic = self.is_deterministic
         model.flushes_subnormals = self.flushes_subnormals
         return model
@@ -388,6 +391,36 @@ class TorchModel(Model):
                 _lightning.disable_logging(self.module)
             yield
 
+    @contextlib.contextmanager
+    def refusing_writes(self, repeat: Callable[[], object], tensors: Sequence[Tensor] = ()) -> Generator[None]:
+        """Run a pass. With `refuses_writes`, refuse one that changes the parameters, or the `tensors` in their place.
+
+        A pass may set the same entries to 0 each time, as a masked convolution does, since it then needs no earlier
+        write. To tell that from a clamp at 0, `repeat` runs the pass again with other signs in these entries.
+        """
+        tensors = tensors or (list(self.parameters.values()) if self.refuses_writes else [])
+        originals = [tensor.data.clone() for tensor in tensors]  # PyTorch counts no write to `.data`.
+        yield
+        for name, tensor, original in zip(self.parameters, tensors, originals, strict=False):
+            if original.equal(tensor):
+                continue
+            is_kept = (tensor == original) | original.isnan()
+            is_zero = tensor == 0
+            if name not in self._masks and (is_kept | is_zero).all():
+                written = tensor.data
+                with preserving_module(self.module), preserving_random_state():
+                    tensor.data = original.where(is_kept, -original)
+                    with contextlib.suppress(InputError):  # Only its writes count.
+                        repeat()
+                    self._masks[name] = is_zero & (tensor == 0)
+                tensor.data = written
+            if not (is_kept | (is_zero & self._masks.get(name, False))).all():
+                is_held = type(self.module) is self._torch.nn.ModuleList  # as by a `Bridge`
+                path = name.partition(".")[2] or name if is_held else name
+                got = f"a module whose parameter {path} is overwritten in a pass, which a run would lose"
+                expected = "one that computes with a changed copy, such as `weight.clamp(0)`, and has no `max_norm`"
+                raise InputError("x0", got, expected)
+
     def using_seed(self, seed: int) -> contextlib.AbstractContextManager[None]:
         """Return a context in which random numbers follow `seed`. A `Bridge` turns dropout off for the seed 0."""
         if self._seed is None or self.is_deterministic:
@@ -413,12 +446,12 @@ class TorchModel(Model):
             self.machine_epsilon = max([self.machine_epsilon, *(torch.finfo(dtype).eps for dtype in dtypes)])
 
     def loss(self, x: Vector, batch: PyTree, seed: int) -> float:
-        with self.using_parameters(x, seed):
+        with self.using_parameters(x, seed), self.refusing_writes(lambda: self.loss_tensor(batch)):
             return float(self.loss_tensor(batch).detach())
 
     def gradient(self, x: Vector, batch: PyTree, seed: int) -> tuple[float, Vector]:
         """Return the loss on a batch and its gradient at `x`. The loss is scaled up for the backward pass alone."""
-        with self.using_parameters(x, seed):
+        with self.using_parameters(x, seed), self.refusing_writes(lambda: self.loss_tensor(batch)):
             value = self.loss_tensor(batch)
             return float(value.detach()), self.flat_gradient_of(value)
 

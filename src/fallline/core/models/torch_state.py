@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator
 
 from .._threads import borrowing, restoring, shared_by_threads
-from ..errors import InputError
 from ._torch_private import get_buffer_table, get_child_table, get_parameter_table, is_compiler_loaded
 from ._torch_products import intercept_torch_calls
 from .tensors import Module, Tensor, arrays_by_path, import_torch, is_tensor, map_arrays
@@ -116,26 +115,6 @@ def preserving_module(module: Module, *, in_eval_mode: bool = False) -> Generato
             module.eval()
         torch.clear_autocast_cache()  # The cache may hold casts of the old weights.
         yield
-
-
-@contextlib.contextmanager
-def refusing_writes(parameters: Mapping[str, Tensor], masks: dict[str, Tensor]) -> Generator[None]:
-    """Run a pass for a solver that holds the weights itself. Raise `InputError` if the pass has changed one.
-
-    A pass may set the same entries to 0 each time, as a masked convolution does, since it then needs no earlier write.
-    `masks` collects these entries.
-    """
-    originals = [parameter.data.clone() for parameter in parameters.values()]  # PyTorch counts no write to `.data`.
-    yield
-    for (path, parameter), original in zip(parameters.items(), originals, strict=True):
-        if original.equal(parameter):
-            continue
-        is_zero = parameter == 0
-        is_masked = masks.setdefault(path, is_zero) & is_zero
-        if not (is_masked | (parameter == original) | original.isnan()).all():
-            got = f"a module whose parameter {path.partition('.')[2]} is overwritten in a pass, which a run would lose"
-            expected = "one that computes with a changed copy, such as `weight.clamp(0)`, and has no `max_norm`"
-            raise InputError("x0", got, expected)
 
 
 def _snapshot_module(parts: list[Module], parameters: list[Tensor]) -> Callable[[], None]:

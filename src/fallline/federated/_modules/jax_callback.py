@@ -26,7 +26,7 @@ from ...core.models._torch_private import count_writes, has_user_hooks
 from ...core.models._torch_settings import MirroredLoss
 from ...core.models._torch_vmap import agree, replacing_parameters
 from ...core.models.tensors import Module, Placement, Tensor, as_array, import_torch, is_tensor, move_batch
-from ...core.models.torch_state import locking_module, refusing_writes
+from ...core.models.torch_state import locking_module
 from ...core.objectives.host_calls import call_with_all_bits
 from ...core.objectives.model_state import Buffers
 from ...distributed.cluster.sharded import Batch
@@ -78,7 +78,6 @@ class TorchLoss:
     def _connect(self, module: Module, loss: Callable[..., Tensor]) -> None:
         self._loss = ModuleLoss(loss, module)
         self._is_vmap_right: bool | None = None  # for clipped gradients; unknown until the first ones
-        self._masks: dict[str, Tensor] = {}
         holder = import_torch().nn.ModuleList([module])
         with locking_module(module):
             self._bridge = Bridge(holder, self._compute_losses, self._set_mode, identity=(loss, str(module)))
@@ -108,8 +107,9 @@ class TorchLoss:
     def choose_precision(self, rows: PyTree) -> bool:
         """Try on these rows whether the loss takes floats in the precision of the data, and return whether it does."""
         with self._loss.borrow_module():
-            copies = {name: parameter.clone() for name, parameter in self._loss.parameters.items()}
-            call = functools.partial(self._call_loss, copies)
+            for parameter in self._loss.parameters.values():
+                parameter.data = parameter.data.clone()  # A pass may write to it.
+            call = functools.partial(self._call_loss, {})
             self._placement = choose_placement(rows, self._loss.first_parameter, call)
         return self._placement.dtype is None
 
@@ -200,7 +200,11 @@ class TorchLoss:
         examples, example_weights = self._select_examples(rows, weights)
         uses_vmap = self._may_use_vmap(examples, example_weights)
         clipper = self._make_clipper(tensor_points, float(radius), float(each_radius), uses_vmap)
-        with self._loss.borrow_module(mode=mode, seed=int(seed)):
+        tensors = [tensor_points[0][name] for name in self._parameter_names]  # `vmap` passes these themselves.
+        refusing_writes = self._bridge.model.refusing_writes(
+            lambda: self._call_loss(tensor_points[0], examples), tensors
+        )
+        with self._loss.borrow_module(mode=mode, seed=int(seed)), refusing_writes:
             return jax.tree.map(_as_float32, clipper.weighted_sum(examples, example_weights))
 
     def example_losses(self, x: PyTree, batch: Batch) -> Array:
@@ -257,7 +261,8 @@ class TorchLoss:
         """Compute a gradient by a plain pass, in which the module's own parameters have copies of these values."""
         model = self._bridge.model
         x = model.join_into_vector([parameters[name] for name in self._parameter_names])
-        with model.using_parameters(x, seed=int(import_torch().randint(2**31, ()))):
+        seed = int(import_torch().randint(2**31, ()))
+        with model.using_parameters(x, seed), model.refusing_writes(lambda: loss({})):
             return self._to_parameters(self._split_by_name(model.unscaled_gradient_of(loss({}))))
 
     def _split_by_name(self, vector: np.ndarray) -> dict[str, np.ndarray]:
@@ -274,7 +279,7 @@ class TorchLoss:
     @contextlib.contextmanager
     def _set_mode(self, inputs: _Inputs, _seed: int) -> Generator[None]:
         """Put the module into a mode, with these running statistics."""
-        with self._loss.using_mode(inputs.mode), refusing_writes(self._bridge.model.parameters, self._masks):
+        with self._loss.using_mode(inputs.mode):
             self._loss.write_statistics([inputs.statistics[name] for name in self._loss.statistic_names])
             yield
 
