@@ -94,9 +94,23 @@ def test_the_held_out_error_is_that_of_the_inside_of_a_block():
         sales = 2.0 * MONTHS + random.normal(size=MONTHS.shape).cumsum(axis=0)
         table = np.where(GAPS["block"], np.nan, sales)
         imputer = LowRankImputer().fit(table)
-        errors = (imputer.transform(table) - sales) / sales.std(axis=0)
+        errors = (imputer.transform(table) - sales) / np.nanstd(table, axis=0)
         ratios.append(imputer.held_out_error_ / np.sqrt(np.mean(errors[GAPS["block"]] ** 2)))
     assert 0.8 < np.mean(ratios) < 1.25
+
+
+@pytest.mark.filterwarnings("ignore:X. held-out entries are predicted no better")
+def test_the_held_out_error_is_that_of_series_that_begin_late():
+    """Random walks were far from their later range, and say nothing about each other."""
+    ratios = []
+    for seed in range(6):
+        walks = np.random.default_rng(seed).normal(size=(120, 12)).cumsum(axis=0)
+        table = walks.copy()
+        table[:40, :3] = np.nan
+        imputer = LowRankImputer().fit(table)
+        errors = (imputer.transform(table) - walks) / np.nanstd(table, axis=0)
+        ratios.append(imputer.held_out_error_ / np.sqrt(np.mean(errors[:40, :3] ** 2)))
+    assert 0.67 < np.median(ratios) < 1.5
 
 
 @pytest.mark.parametrize("shape", [(48, 60), (1000, 5), (20, 300)])

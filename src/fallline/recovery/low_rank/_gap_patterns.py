@@ -12,7 +12,7 @@ from jaxtyping import Bool
 from ._factorizations import truncated_svd
 from ._known_entries import KnownEntries
 
-__all__ = ["MIN_ENTRIES", "draw_held_out_mask", "has_patterned_gaps", "mark_shifted_gaps"]
+__all__ = ["MIN_ENTRIES", "copy_gaps", "draw_held_out_mask", "has_patterned_gaps"]
 
 MIN_ENTRIES = 200  # entries; a tenth of fewer says too little about a model
 _MAX_HELD_OUT = 5000  # entries, which measure an error to about 1%
@@ -20,6 +20,8 @@ _MIN_HELD_OUT = 100  # entries; beside a small block of gaps, random ones make u
 _PATTERN_P_VALUE = 1e-3  # for all rows or all columns together
 _MAX_NORM_RATIO = 1.15  # The spectral norm of a random mask seldom exceeds its limit for large tables by so much.
 _SHIFT_FRACTION = 0.1  # of the rows or columns; about this fraction of the entries is held out
+_MAX_COPIED_FRACTION = 0.75  # of a column's known entries, so that a fit still has some
+_MIN_REMAINING = 3  # known entries of a column; a line fits fewer exactly
 
 
 def has_patterned_gaps(known: KnownEntries) -> bool:
@@ -70,21 +72,30 @@ def draw_held_out_mask(
     return is_held
 
 
-def mark_shifted_gaps(known: KnownEntries) -> list[np.ndarray]:
-    """Return two masks of the entries: those that the gaps cover if they move up or down, and if they move sideways."""
+def copy_gaps(known: KnownEntries) -> list[np.ndarray]:
+    """Return two masks of the entries: those that each column's gaps cover if they move up, and if they move down.
+
+    The copy of a block takes the same fraction of the known entries as the block takes of its column. So a model must
+    extrapolate as far, relative to what it has seen.
+    """
     is_gap = np.isnan(known.to_dense_table())
-    tables = np.logical_or(*_roll_gaps(is_gap)), np.logical_or(*_roll_gaps(is_gap.T)).T
-    return [table[known.rows, known.columns] for table in tables]
-
-
-def _roll_gaps(is_gap: Bool[np.ndarray, "n d"]) -> Bool[np.ndarray, "2 n d"]:
-    shift = max(round(_SHIFT_FRACTION * len(is_gap)), 1)
-    return np.array([np.roll(is_gap, offset, axis=0) & ~is_gap for offset in (shift, -shift)])
+    length, width = is_gap.shape
+    _, counts = known.count_entries()
+    shifts = np.ceil(counts * np.minimum(1 - counts / length, _MAX_COPIED_FRACTION)).astype(int)
+    masks = []
+    for offsets in (shifts, -shifts):
+        # The gaps do not wrap around, since the other end of a growing series is quite unlike them.
+        rows = known.rows + offsets[known.columns]
+        is_covered = (rows >= 0) & (rows < length) & is_gap[rows % length, known.columns]
+        remaining_counts = np.bincount(known.columns[~is_covered], minlength=width)
+        masks.append(is_covered & (remaining_counts[known.columns] >= _MIN_REMAINING))
+    return masks
 
 
 def _shift_gaps(is_gap: Bool[np.ndarray, "n d"], budget: int, rng: np.random.Generator) -> Bool[np.ndarray, "n d"]:
     """Move the gaps up or down, and mark the known entries that they cover, in as many rows as the `budget` allows."""
-    candidates = _roll_gaps(is_gap)
+    shift = max(round(_SHIFT_FRACTION * len(is_gap)), 1)
+    candidates = np.array([np.roll(is_gap, offset, axis=0) & ~is_gap for offset in (shift, -shift)])
     counts = candidates.sum(axis=2)
 
     # Each row takes the direction that covers more of it. A row that would take the whole budget is left alone.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 
 import numpy as np
 import pandas as pd
@@ -24,7 +25,7 @@ from ._column_types import (
 )
 from ._completion import choose_column_scales, rms, select_normal_model
 from ._factor_model import FactorModel, compute_row_posteriors, fit_factors, grow_initial_model
-from ._gap_patterns import MIN_ENTRIES, draw_held_out_mask, has_patterned_gaps, mark_shifted_gaps
+from ._gap_patterns import MIN_ENTRIES, copy_gaps, draw_held_out_mask, has_patterned_gaps
 from ._held_out import HeldOut
 from ._known_entries import KnownEntries, column_means
 from ._model_choice import (
@@ -82,7 +83,7 @@ class LowRankImputer(CitableEstimator, TableTransformer):
     "02100" or truth values gets the most probable of its 50 commonest values, and enters the model as their indicators.
 
     After `fit`: `rank_`, the number of columns for the full covariance; `n_iter_`; `held_out_error_`, in standard
-    deviations of the columns, or NaN if there are too few entries. Held-out entries resemble the gaps, blocks too.
+    deviations of a column's known entries, or NaN for too few. Held-out entries resemble the gaps, blocks too.
 
     **Example:**
 
@@ -245,11 +246,19 @@ class LowRankImputer(CitableEstimator, TableTransformer):
             validation = HeldOut(held_out.values, predictions, means=column_means(training)[held_out.columns])
             self._shrinkage_factor, self.held_out_error_ = trust_and_error(validation)
 
-            # Random entries and the rim of a block are easier than its inside, so the harder copy of the gaps counts.
-            groups = [mask[is_held_out] for mask in mark_shifted_gaps(known)] if is_patterned else []
-            errors = validation.list_errors(self._shrinkage_factor)
-            group_errors = [rms(errors[mask]) for mask in groups if mask.sum() >= _MIN_GROUP_SIZE]
-            self.held_out_error_ = max(group_errors, default=self.held_out_error_)
+        def refit_and_predict(training: KnownEntries, held_out: KnownEntries) -> np.ndarray:
+            if normal_trial and isinstance(self._model, NormalModel):
+                table = training.to_dense_table()
+                filled = fill_conditional_means(table, fit_normal_model(table, normal_trial.shrinkage))
+                return filled[held_out.rows, held_out.columns]
+            model = fit(training, self.rank_)
+            return held_out.product_at_entries(model.left.means, model.right.means) - levels[held_out.columns]
+
+        # The entries that chose the model cover only the rim of a block of gaps, which is easier than its inside.
+        if is_patterned:
+            errors = _list_errors_in_copied_gaps(known, refit_and_predict, self._shrinkage_factor)
+            if len(errors) >= _MIN_GROUP_SIZE:
+                self.held_out_error_ = rms(errors)
 
     def _fit_default_model(self, standardized: Table, known: KnownEntries, random: np.random.Generator) -> None:
         """Fit a normal model without comparing models. `known` has the known entries of a sample of the rows."""
@@ -307,6 +316,25 @@ class LowRankImputer(CitableEstimator, TableTransformer):
         has_fixed_sign = ~np.isnan(self._nearest_to_zero)
         has_wrong_sign = (np.sign(predictions) != np.sign(self._means)) & has_fixed_sign
         return np.where(has_wrong_sign, self._nearest_to_zero, predictions)
+
+
+def _list_errors_in_copied_gaps(
+    known: KnownEntries, predict: Callable[[KnownEntries, KnownEntries], np.ndarray], shrinkage_factor: float
+) -> np.ndarray:
+    """Hold out each copy of the gaps in turn, and return the errors of `predict(training, held_out)`."""
+    errors = []
+    for mask in filter(np.any, copy_gaps(known)):
+        training = known.subset(~mask)
+        held_out = known.subset(mask)
+        trial = HeldOut(held_out.values, predict(training, held_out), column_means(training)[held_out.columns])
+
+        # The unit must not depend on the held-out entries, just as it does not on the gaps, where a series may drift.
+        # But it shrinks no faster than the deviation of a random walk, since a trend adds nothing to the errors.
+        scales, _ = choose_column_scales(training, standardize=True)
+        remaining_fractions = training.count_entries()[1][held_out.columns] / known.count_entries()[1][held_out.columns]
+        unit = max(rms(scales[held_out.columns]), np.sqrt(remaining_fractions.mean()))
+        errors.extend(trial.list_errors(shrinkage_factor) / unit)
+    return np.array(errors)
 
 
 def _cross_validate(known: KnownEntries, shrinkage: float, random: np.random.Generator) -> HeldOut:

@@ -54,7 +54,7 @@ class KnownEntries(NamedTuple):
         """Return the product left rightᵀ at the known entries."""
         if self.is_dense:
             return (left @ right.T)[self.rows, self.columns]
-        block_length = max(_BLOCK_SIZE // left.shape[1], 1)
+        block_length = max(_BLOCK_SIZE // max(left.shape[1], 1), 1)
         left = np.ascontiguousarray(left)
         right = np.ascontiguousarray(right)
         products = []
