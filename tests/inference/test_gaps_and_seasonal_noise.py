@@ -103,6 +103,19 @@ def test_a_noisy_weekday_has_wider_intervals_and_paths_also_after_saving(lags, t
     np.testing.assert_allclose(ahead.rvs(4000).std(axis=0), ahead.std(), rtol=0.1)
 
 
+@pytest.mark.slow
+def test_intervals_of_a_multiplicative_season_cover_the_busy_months():
+    pattern = 100 * np.exp(0.25 * np.sin(2 * np.pi * np.arange(132) / 12))
+    coverages = []
+    for seed in range(20):
+        sales = pattern[:120] * (1 + 0.05 * np.random.default_rng(seed).normal(size=120))
+        low, high = scipy.stats.norm.cdf(
+            forecast(sales, 12, draws=500).interval(0.9), pattern[120:], pattern[120:] / 20
+        )
+        coverages.append((high - low)[2:5])
+    assert 0.86 < np.mean(coverages) < 0.94
+
+
 def test_the_noise_may_have_a_season_that_the_mean_lacks():
     deviations = np.where(np.arange(24 * 41) % 24 >= 20, 6.0, 1.0)
     errors = 20 + deviations * np.random.default_rng(2).normal(size=len(deviations))

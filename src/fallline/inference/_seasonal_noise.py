@@ -24,6 +24,8 @@ _BANDWIDTHS = (1e-6, 0.02, 0.06)  # of the smoothing over phases or heights, as 
 _PRIOR_COUNTS = (0.5, 3.0, 15.0)  # residuals of average size that each mean includes
 _MAX_FACTORS = 3  # for a day, a week and a year
 _MIN_LOG_LIKELIHOOD_GAIN = 4.0  # about the logarithm of the number of candidates, so that chance seldom reaches it
+_SLOPES = (0.15, 0.3, 0.45, 0.6, 0.8)  # of the log variance, for each standard deviation of the pattern
+_MIN_SLOPE_GAIN = 1.0  # in log likelihood, which is Akaike's price of one parameter
 _TAIL_DEGREES = 8  # of the t distribution that scores a candidate; under a normal one, outliers would decide
 
 
@@ -53,6 +55,13 @@ def estimate_seasonal_noise(residuals: Series, seasons: Seasons) -> Float[np.nda
         if _score(unexplained, best[times]) < _score(unexplained, np.ones(len(times))) + _MIN_LOG_LIKELIHOOD_GAIN:
             break
         variances *= best
+
+    # A few cycles are too few to tell the phases apart, but can show that the noise grows with the pattern.
+    if np.ptp(variances) == 0 and np.ptp(seasons.pattern) > 0:
+        heights = (seasons.pattern - seasons.pattern.mean()) / seasons.pattern.std()
+        best = max((np.exp(slope * heights) for slope in _SLOPES), key=lambda factor: _score(squares, factor[times]))
+        if _score(squares, best[times]) > _score(squares, variances[times]) + _MIN_SLOPE_GAIN:
+            variances = best
     return np.sqrt(variances / variances[times].mean())
 
 
