@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import contextlib
+import functools
 import itertools
 import random
 import threading
@@ -85,6 +86,26 @@ def test_a_method_of_networks_is_not_seeded_while_another_thread_draws_from_pyto
     with calling_in_another_thread(DRAWS["torch"]) as (draw, draws):
         fl.descent.noise_variance(lambda net, rows: draw() and losses(net, rows), network(0.0), X, probes=1, steps=3)
     assert len(set(draws[2:])) == len(draws[2:]) > 2
+
+
+def race(loss, module):
+    optimizers = {str(rate): functools.partial(torch.optim.SGD, lr=rate) for rate in (0.01, 0.02)}
+    return fl.race(fl.FiniteSum(loss, X, 8), module, optimizers, cost=2).solutions["0.02"][0].x
+
+
+def test_a_race_does_not_repeat_the_draws_of_another_thread():
+    with calling_in_another_thread(DRAWS["torch"]) as (draw, draws):
+        race(lambda net, rows: draw() and losses(net, rows), network(0.0))
+    assert len(set(draws[4:])) == len(draws[4:]) > 32  # The first passes show who draws.
+
+
+def test_a_race_has_the_same_dropout_beside_another_thread():
+    module = network(0.5)
+    expected = race(losses, module)
+    with calling_in_another_thread(int) as (call, _):
+        call()
+        actual = race(losses, module)
+    torch.testing.assert_close(actual.state_dict(), expected.state_dict())
 
 
 def train_federated(loss, module):

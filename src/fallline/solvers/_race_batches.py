@@ -12,11 +12,12 @@ import jax
 import numpy as np
 from jaxtyping import Array, PyTree
 
+from ..core._threads import has_other_user_thread
 from ..core.errors import InputError, warn_user
 from ..core.models._torch_blocks import RowBlocks, choose_placement, read_rows
 from ..core.models._torch_point import TorchPoint, find_first_parameter
 from ..core.models.tensors import Placement, Tensor, import_torch, is_tensor, is_torch_module, move_batch
-from ..core.models.torch_random import list_generators, preserving_random_state
+from ..core.models.torch_random import list_generators, preserving_random_state, read_random_state, recording_draws
 from ..core.objectives._epochs import shuffle_positions
 from ..core.objectives._passes import sum_bit_patterns
 from ..core.objectives._table_loss import read_exact_data
@@ -34,7 +35,13 @@ _SHUFFLED_STEPS = 64  # whose rows are computed at once
 
 
 class Batches:
-    """The batches of a problem in PyTorch, on the device of the `start`. A function has None."""
+    """The batches of a problem in PyTorch, on the device of the `start`. A function has None.
+
+    Seeding lets another thread repeat its draws. So it ends once one is seen to draw, unless the data or the loss draw.
+    """
+
+    is_seeded = True
+    _may_draw = True
 
     def __init__(self, problem: Objective | FiniteSum | Stream, start: PyTree, steps: int):
         self.problem = problem
@@ -53,6 +60,10 @@ class Batches:
             sample = [copy.deepcopy(batch) for batch in itertools.islice(self.read_all(), int(sample_size))]
         self._placement = choose_placement(sample[0], parameter, self._try_loss, start)
         self.sample = [move_batch(batch, self._placement) for batch in sample]
+        if has_other_user_thread():
+            with contextlib.suppress(Exception), self.seeded(0), recording_draws() as draws:  # A run raises it again.
+                self._try_loss(start, copy.deepcopy(next(self.read_all())))
+                self._may_draw = bool(draws)
 
     def _try_loss(self, start: PyTree, batch: PyTree) -> Tensor:
         """Return the loss of a copy of the start. The loss may also call the user's own modules, which are restored."""
@@ -90,7 +101,7 @@ class Batches:
     def seeded(self, seed: int) -> Generator[None]:
         """Run a block in which the global generators, and those of a `DataLoader`, begin from a seed."""
         generators: list[PyTree] = list_generators(self.problem.source()) if isinstance(self.problem, Stream) else []
-        with preserving_random_state(seed, extra_generators=generators):
+        with preserving_random_state(seed if self.is_seeded else None, extra_generators=generators):
             for generator in generators:
                 generator.manual_seed(seed)
             yield
@@ -145,7 +156,10 @@ class Batches:
     def compute_loss(self, point: PyTree, batch: PyTree) -> Tensor:
         """Return the mean loss of a batch."""
         problem = self.problem
+        random_state = read_random_state() if self.is_seeded and not self._may_draw else None
         losses: Tensor = problem.value(point) if isinstance(problem, Objective) else problem.loss(point, batch)
+        if random_state is not None and has_other_user_thread():
+            self.is_seeded = read_random_state() == random_state
         is_one_loss = is_tensor(losses) and losses.numel() == 1
         if not is_tensor(losses) or (isinstance(problem, Objective) and not is_one_loss):
             got = f"a tensor of shape {tuple(losses.shape)}" if is_tensor(losses) else type(losses).__name__

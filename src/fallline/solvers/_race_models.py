@@ -11,6 +11,7 @@ import jax
 import numpy as np
 from jaxtyping import Array, PyTree
 
+from ..core._threads import has_other_user_thread
 from ..core.compilation._bounded_jit import BoundedCacheJit
 from ..core.errors import InputError
 from ..core.models._torch_dropout import without_dropout
@@ -88,6 +89,8 @@ class ModelInTorch:
 
     def _seed_torch(self, count: int) -> None:
         """Seed PyTorch anew, so that what an optimizer draws changes neither the batches nor the dropout."""
+        if not self._batches.is_seeded:
+            return
         torch = import_torch()
         generators = torch.default_generator if self.parameters[0].is_cpu else torch  # Seeding all devices is slow.
         generators.manual_seed((self._seed + count) % 2**32)
@@ -187,8 +190,8 @@ class ModelInJax:
         self.holder: Module = torch.nn.ParameterList(self.parameters)
 
     def training(self) -> contextlib.AbstractContextManager[None]:
-        """Run a block of steps, in which the key has seeded what an optimizer draws."""
-        return preserving_random_state(derive_torch_seed(self._setup.settings.key))
+        """Run a block of steps, in which the key has seeded what an optimizer draws, unless another thread runs."""
+        return preserving_random_state(None if has_other_user_thread() else derive_torch_seed(self._setup.settings.key))
 
     def begin_step(self, step: int) -> None:
         """Choose the batch of a step."""

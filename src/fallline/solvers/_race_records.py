@@ -13,6 +13,7 @@ import numpy as np
 from jaxtyping import PyTree
 from numpy.typing import ArrayLike
 
+from ..core._threads import has_other_user_thread
 from ..core.models.tensors import is_torch_module, without_tensors
 from ..core.models.torch_random import preserving_random_state
 from ..core.models.torch_state import preserving_module
@@ -156,7 +157,7 @@ def evaluate_metrics(metrics: Mapping[str, Metric], point: PyTree) -> dict[str, 
     """Evaluate the user's metrics at a point. Its modules are in evaluation mode, and no change to them remains."""
     with contextlib.ExitStack() as undo:
         if has_torch_parts(point):
-            undo.enter_context(preserving_random_state(0))
+            undo.enter_context(preserving_random_state(None if has_other_user_thread() else 0))
         for module in filter(is_torch_module, jax.tree.leaves(point)):
             undo.enter_context(using_copies(module, in_eval_mode=True))
         detached = {name: lambda x, metric=metric: without_tensors(metric(x)) for name, metric in metrics.items()}
