@@ -10,14 +10,15 @@ from collections.abc import Callable, Generator
 import numpy as np
 from jaxtyping import PyTree
 
+from .._threads import borrowing
 from ..errors import InputError
 from ._torch_copy import ModuleReferenceFinder
 from ._torch_private import count_writes, get_buffer_table, get_child_table, get_parameter_table
 from .tensors import Module, Tensor, import_torch, is_tensor
-from .torch_state import locking_module
 
 _MAX_ENTRIES = 256  # compared in one container or NumPy array; a larger one, such as a vocabulary, holds data
 _MAX_DEPTH = 2  # of containers, as in `model.config.weights["penalty"]`
+_SCALARS = (int, bool, float, str, type(None))
 
 # Each setting has the path of its submodule and its own name as the key, and is stored with its summary.
 _Settings = dict[tuple[str, str], tuple[object, object]]
@@ -32,6 +33,7 @@ class MirroredLoss:
         self._original = original
         self._working_module = original  # the one that the passes get, which is usually a copy
         self._parts = dict(original.named_modules())
+        self._part_ids = set(map(id, self._parts.values()))
         self._internal_names = vars(import_torch().nn.Module()).keys() - {"training"}
         self._settings = self._read()
 
@@ -47,7 +49,7 @@ class MirroredLoss:
         """
         names = []
         for (path, name), (value, summary) in self._read().items():
-            if (path, name) in self._settings and self._settings[path, name][1] == summary:
+            if self._settings.get((path, name), (None, None))[1] == summary:
                 continue
             names.append(f"{path}.{name}".lstrip("."))
             is_buffer = name in get_buffer_table(self._parts[path])
@@ -64,11 +66,11 @@ class MirroredLoss:
 
     def _read(self) -> _Settings:
         settings: _Settings = {}
-        with locking_module(self._original):
+        with borrowing(self._part_ids):
             for path, part in self._parts.items():
-                attributes = {name: vars(part)[name] for name in vars(part).keys() - self._internal_names}
-                for name, value in (*attributes.items(), *get_buffer_table(part).items()):
-                    settings[path, name] = value, _summarize(value, _MAX_DEPTH)
+                for name, value in (*vars(part).items(), *get_buffer_table(part).items()):
+                    if name not in self._internal_names:
+                        settings[path, name] = value, _summarize(value, _MAX_DEPTH)
                 for name, value in (*get_parameter_table(part).items(), *get_child_table(part).items()):
                     settings[path, name] = value, (id(value), is_tensor(value) and value.requires_grad)
         return settings
@@ -76,7 +78,7 @@ class MirroredLoss:
 
 def _summarize(value: PyTree, depth: int) -> object:
     """Return something that is no longer equal once the value has been replaced, or changed in place."""
-    if value is None or isinstance(value, int | float | str):
+    if isinstance(value, _SCALARS) or (type(value) is tuple and set(map(type, value)).issubset(_SCALARS)):
         return (value,)  # In a tuple, NaN equals itself.
     if isinstance(value, np.ndarray):
         return id(value), value.flat[:_MAX_ENTRIES].tobytes()

@@ -33,6 +33,7 @@ __all__ = ["TorchModel", "assign_parameters", "copy_with_parameters", "trainable
 _TRANSPOSED_LAYER_TYPES = ("Conv1D", "ConvTranspose1d", "ConvTranspose2d", "ConvTranspose3d")
 _MAX_PRODUCT_ERROR = 0.1  # relative distance from a difference of gradients at which a product is wrong
 _MIN_PART_OF_PRODUCT = 0.01  # of its norm; a parameter's smaller part is mostly rounding errors
+_MAX_SHORT_SIZE = 4096  # Comparing so many entries takes as long as handing two tensors to NumPy.
 _MAX_SMALL_SIZE = 2**22  # Up to 16 MB, a second copy of a gradient costs less than the hooks that would save it.
 
 
@@ -402,7 +403,7 @@ class TorchModel(Model):
         originals = [tensor.data.clone() for tensor in tensors]  # PyTorch counts no write to `.data`.
         yield
         for name, tensor, original in zip(self.parameters, tensors, originals, strict=False):
-            if original.equal(tensor):
+            if _are_equal(original, tensor):
                 continue
             is_kept = (tensor == original) | original.isnan()
             is_zero = tensor == 0
@@ -676,6 +677,13 @@ def clone_batch(batch: PyTree) -> PyTree:
         return a.detach().clone().requires_grad_(a.requires_grad) if is_tensor(a) else copy.copy(a)
 
     return map_arrays(clone, batch)
+
+
+def _are_equal(first: Tensor, second: Tensor) -> bool:
+    """Compare two tensors. For long ones on the CPU, NumPy takes a fifth of PyTorch's time."""
+    if first.numel() > _MAX_SHORT_SIZE and first.is_cpu and first.element_size() >= 4:
+        return np.array_equal(first.numpy(), second.numpy(force=True))
+    return first.equal(second)
 
 
 def _norm(v: Vector) -> float:
