@@ -421,3 +421,97 @@ def test_peanos_saddle_is_no_success_under_vmap_but_a_level_parabola_is(x32):
         return fl.minimize(lambda p: (p[1] - p[0] ** 2) * (p[1] - factor * p[0] ** 2), jnp.zeros(2)).success
 
     assert jax.vmap(solve)(jnp.array([2.0, 1.0])).tolist() == [False, True]
+
+
+def peano(p, factor):
+    return 1 + (p[1] - p[0] ** 2) * (p[1] - factor * p[0] ** 2)
+
+
+def test_peanos_saddle_is_no_success_under_vmap_beside_a_kink(x64):
+    def solve(factor):
+        return fl.minimize(lambda p: peano(p, factor) + optax.huber_loss(p[2] - TIMES).mean(), jnp.zeros(3)).success
+
+    assert jax.vmap(solve)(jnp.array([2.0, 1.0])).tolist() == [False, True]
+
+
+def test_a_flat_saddle_along_a_curved_constraint_is_no_success_under_vmap(x64):
+    parabola = NonlinearConstraint(lambda p: p[1] - p[0] ** 2, 0, 0)
+
+    def solve(cubic, quartic, first):
+        def loss(p):
+            return 1 + p[1] - p[0] ** 2 + cubic * p[0] ** 3 + quartic * p[0] ** 4 + p[2] ** 2
+
+        return fl.minimize(loss, jnp.array([first, first**2, 1]), constraints=parabola).success
+
+    successes = jax.vmap(solve)(jnp.array([0.0, 0, 1]), jnp.array([-1.0, 1, 0]), jnp.array([0.0, 0, 1]))
+    assert successes.tolist() == [False, True, False]
+
+
+@pytest.mark.parametrize("obstacle", ["constraints", "kink"])
+def test_a_separated_class_is_no_success_under_vmap_with_constraints_or_a_kink(x64, obstacle):
+    random = np.random.default_rng(0)
+    labels = np.arange(150) % 3
+    overlapping = np.c_[random.normal(size=(150, 4)) + 0.6 * random.normal(size=(3, 4))[labels], np.ones(150)]
+    separated = overlapping + np.outer(labels == 0, [8, -8, 8, 8, 0])
+    zero_sums = LinearConstraint(np.c_[np.kron(np.eye(5), np.ones(3)), np.zeros(5)], 0, 0)
+    options = {"constraints": zero_sums} if obstacle == "constraints" else {}
+    penalty = optax.huber_loss if obstacle == "kink" else jnp.square
+
+    def solve(features):
+        def loss(p):
+            losses = optax.softmax_cross_entropy_with_integer_labels(features @ p[:15].reshape(5, 3), labels)
+            return losses.mean() + penalty(p[15] - TIMES).mean()
+
+        return fl.minimize(loss, jnp.zeros(16), **options).success
+
+    assert jax.vmap(solve)(jnp.array([separated, overlapping])).tolist() == [False, True]
+
+
+def test_a_repeated_eigenvalue_keeps_its_success_on_the_sphere_under_vmap(x32):
+    sphere = NonlinearConstraint(lambda x: x @ x, 1, 1)
+
+    def solve(eigenvalues):
+        return fl.minimize(lambda x: eigenvalues @ x**2, jnp.arange(1.0, 5), constraints=sphere)
+
+    solutions = jax.vmap(solve)(jnp.array([[1.0, 1, 2, 3], [1, 1, 1, 3]]))
+    assert solutions.success.all()
+    np.testing.assert_allclose(solutions.value, 1, rtol=1e-4)
+
+
+@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize("unit", [1e-7, 1e-19, 1e9])
+def test_a_time_constant_of_one_finds_a_decay_in_other_units(unit, route):
+    y = exponential([5, 2, 1], TIMES, np)
+    solution, _ = fit_by(route, exponential, unit * TIMES, y, np.ones(3))
+    assert solution.success
+    np.testing.assert_allclose(solution.x, [5, 2 * unit, 1], rtol=1e-4)
+
+
+@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize("unit", [1e-7, 1e-19, 1e9])
+def test_a_peak_with_a_width_of_one_ends_at_a_minimum_among_data_in_other_units(unit, route):
+    y = peak([5, 3, 0.7, 1], TIMES, np) + noise(40)
+    solution, _ = fit_by(route, peak, unit * TIMES, y, np.ones(4))
+    assert solution.success
+    assert 0 < solution.x[1] / unit < 10
+    assert 0.1 < abs(solution.x[2]) / unit < 10
+
+
+def test_a_peak_far_wider_than_the_data_is_no_success_under_vmap(x32):
+    y = peak([5, 3, 0.7, 1], TIMES, np) + noise(40)
+
+    def solve(unit):
+        start = jnp.array([1.0, 2, 1, 1])
+        return fl.minimize(lambda p: jnp.sum((peak(p, unit * TIMES, jnp) - y) ** 2), start).success
+
+    assert jax.vmap(solve)(jnp.array([1e-7, 1e-12, 1])).tolist() == [False, False, True]
+
+
+@pytest.mark.parametrize("route", ROUTES)
+def test_a_vector_that_is_normalized_with_a_small_constant_keeps_its_success(route):
+    def wave(p, t, xp):
+        return p[2] * (p[0] * xp.cos(t) + p[1] * xp.sin(t)) / (xp.sqrt(p[0] ** 2 + p[1] ** 2) + 1e-6)
+
+    solution, squares = fit_by(route, wave, TIMES, np.sin(TIMES + 1) + noise(40), [1, 1, 1])
+    assert solution.success
+    assert squares <= np.sum(noise(40) ** 2)

@@ -20,13 +20,14 @@ from ..core.results.solution import Solution
 from ..core.results.status import NO_STOPPING_RULE, Ending
 from ..core.running import loop
 from .certificate.kkt.compiled_check import has_falling_variable, meets_first_order_conditions
-from .certificate.kkt.compiled_flatness import has_unexplained_flatness, is_on_feasible_plateau
+from .certificate.kkt.compiled_flatness import has_unexplained_flatness
+from .certificate.rule import default_tolerance
 from .constrained.interior_point import InteriorPoint
-from .constrained.interior_point_state import InteriorPointState
+from .constrained.interior_point_state import Bounds, InteriorPointState
+from .constrained.reduced_problem import eliminate_active_constraints
 from .implicit_derivatives import attach_implicit_derivatives
 from .loop import RunOptions
 from .trust_region.compiled import TrustRegion, TrustRegionState
-from .trust_region.step import Box
 
 __all__ = ["DEFAULT_STEPS", "CompiledSolver"]
 
@@ -104,17 +105,26 @@ class CompiledSolver:
 def _is_refuted(method: TrustRegion, problem: Problem, state: TrustRegionState, start: PyTree) -> Array:
     """Return whether the value still falls from the end of a run, as on x³, or is flat without a reason."""
     keeps_falling = method.falls_beyond_newton_step(problem, state) | has_falling_variable(problem, state, method.box)
-    return keeps_falling | has_unexplained_flatness(problem, state, trees.flatten(start), method.box)
+    return keeps_falling | has_unexplained_flatness(problem, problem, state, trees.flatten(start), method.box)
 
 
 @jit_adaptive_effort
 def _is_refuted_under_constraints(
     problem: Constrained, state: InteriorPointState, start: Array, lower: Array, upper: Array
 ) -> Array:
-    """Return whether the end of a run fails the first-order conditions, or is on a plateau. Bounds cover the slacks."""
-    box = Box(lower[: start.size], upper[: start.size])
-    meets_conditions = meets_first_order_conditions(state, start, lower, upper)
-    return ~meets_conditions | is_on_feasible_plateau(problem, state, start, box)
+    """Return whether the end of a run fails the first-order conditions, or the tests of `_is_refuted`.
+
+    The bounds cover the slacks too.
+    """
+    reduced = eliminate_active_constraints(problem, state, Bounds(lower, upper))
+    method = TrustRegion(*reduced.box)
+    end = method.examine(reduced, state.x, state.first_value)
+
+    # The barrier method stops at its tolerance, where a weight on its way to 0 can still gain a little.
+    tolerance = default_tolerance(float(jnp.finfo(start.dtype).eps))
+    keeps_falling = method.falls_beyond_newton_step(reduced, end, min_gain=tolerance * jnp.abs(state.value))
+    is_unexplained = has_unexplained_flatness(reduced, problem, end, start, reduced.box)
+    return keeps_falling | is_unexplained | ~meets_first_order_conditions(state, start, lower, upper)
 
 
 def _has_converged_by_own_test(solution: Solution) -> Array:

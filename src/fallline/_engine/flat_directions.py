@@ -24,11 +24,15 @@ from .problem.feasible_moves import FeasibleMoves
 from .problem.problem import HostProblem
 
 __all__ = [
+    "COPY_FRACTION",
+    "MIN_GROWTH",
     "MIN_TERM_GAIN",
     "UnexplainedFlatness",
     "find_descent_behind_hinge",
     "find_dormant_variables",
     "find_runaway_variables",
+    "is_still_in_valley",
+    "join_names",
     "search_behind_edge",
 ]
 
@@ -43,12 +47,13 @@ _NUM_SEARCHES, _SEARCH_VALUES = 6, 100  # A single search keeps to the first dip
 _MAX_FRUITLESS_SEARCHES = 2  # If a term has a useful shape, nearly every search gains at least a little.
 _MAX_SINGLE_MOVES = 12  # More dormant variables are weights of a network, or so many that a joint move finds an effect.
 _MAX_SHIFT = 16  # entries between a variable and its counterpart in another component
-_COPY_FRACTION = 0.999  # of the way to that counterpart; two equal components are a saddle
+COPY_FRACTION = 0.999  # of the way to that counterpart; two equal components are a saddle
 MIN_TERM_GAIN = 0.01  # relative; a spare term gains less than this by fitting the noise
-_MIN_GROWTH = 1e3  # since the start; a valley that falls as 1/x looks level only after far more
+MIN_GROWTH = 1e3  # since the start; a valley that falls as 1/x looks level only after far more
 _NOISE_SCALES = 1 + 1e-3 * np.arange(-6, 7)  # Nearer points would round e⁻ˣ alike for a tiny x.
 _MAX_NOISE = 0.01  # relative; a larger change over so short a move belongs to a variable with a far origin
 _MAX_FIRST_RISE = 1e3  # in negligible changes; a tenth of x has 100 times the excess on 1/x², and far more at a wall
+_MAX_VALLEY_GAIN = 1e-4  # relative; a floor that looks level has about a certificate's tolerance left to gain
 
 
 class UnexplainedFlatness(NamedTuple):
@@ -82,9 +87,9 @@ def find_dormant_variables(problem: HostProblem, run: Run, flatness: Flatness) -
         return None
 
     moves = FeasibleMoves(problem, origin)
-    move = is_dormant * np.random.default_rng(0).uniform(0.5, 1, len(start)) * sizes
+    move = _draw_move(is_dormant * sizes)
     way_back = is_dormant * (start - origin)
-    has_run_away = np.any(np.abs(way_back) > _MIN_GROWTH * sizes)
+    has_run_away = np.any(np.abs(way_back) > MIN_GROWTH * sizes)
     copies = _copy_live_variables(moves, is_dormant)
     directions = [move, -move, *(copy - origin for copy in copies)]
     if 1 < np.count_nonzero(is_dormant) <= _MAX_SINGLE_MOVES:  # Together, a peak may narrow as fast as it approaches.
@@ -120,14 +125,19 @@ def find_descent_behind_hinge(problem: HostProblem, run: Run, flatness: Flatness
     copies = _copy_live_variables(moves, is_dormant)
     if not any(objective.value(copy) < level - negligible for copy in copies):
         return None
-    move = is_dormant * np.random.default_rng(0).uniform(0.5, 1, len(run.x)) * variable_sizes_of(run.x)
+    move = _draw_move(is_dormant * variable_sizes_of(run.x))
     ways = (distance * way for way in (move, -move, copies[0] - run.x) for distance in _PROBE_DISTANCES)
-    can_rise = any(_value_if_feasible(moves, problem.clip_to_bounds(run.x + way)) > level + negligible for way in ways)
+    can_rise = any(moves.value_if_feasible(problem.clip_to_bounds(run.x + way)) > level + negligible for way in ways)
     return None if can_rise else _report_plateau(problem, is_dormant, copies)
 
 
+def _draw_move(sizes: np.ndarray) -> np.ndarray:
+    """Return a move of about these sizes. Equal moves could cancel."""
+    return np.random.default_rng(0).uniform(0.5, 1, len(sizes)) * sizes
+
+
 def _report_plateau(problem: HostProblem, is_dormant: np.ndarray, restarts: list[np.ndarray]) -> UnexplainedFlatness:
-    reason = f"the loss has a plateau in {_join_names(problem, is_dormant)}: start where it has a slope"
+    reason = f"the loss has a plateau in {join_names(problem, is_dormant)}: start where it has a slope"
     return UnexplainedFlatness(reason, "plateau", restarts)
 
 
@@ -142,9 +152,9 @@ def _copy_live_variables(moves: FeasibleMoves, is_dormant: np.ndarray) -> list[n
     if (num_dormant := np.count_nonzero(is_dormant)) > _MAX_SHIFT:  # They may be whole rows of a wide matrix.
         shifts += [-num_dormant, num_dormant]
     ways = (is_dormant * (np.roll(x, shift) - x) for shift in shifts)
-    points = [problem.clip_to_bounds(x + _COPY_FRACTION * way) for way in ways]
+    points = [problem.clip_to_bounds(x + COPY_FRACTION * way) for way in ways]
     level = problem.objective.value(x)
-    values = np.array([_value_if_feasible(moves, point) for point in points])
+    values = np.array([moves.value_if_feasible(point) for point in points])
     has_effect = np.isfinite(values) & (
         np.abs(values - level) > default_tolerance(problem.machine_epsilon) * abs(level)
     )
@@ -158,7 +168,7 @@ def _find_onset(moves: FeasibleMoves, direction: np.ndarray) -> tuple[float, boo
 
     @functools.cache
     def change_at(distance: float) -> float:
-        return abs(_value_if_feasible(moves, problem.clip_to_bounds(origin + distance * direction)) - value)
+        return abs(moves.value_if_feasible(problem.clip_to_bounds(origin + distance * direction)) - value)
 
     def locate(change: float) -> float | None:
         level, beyond = 0.0, next((far for far in _PROBE_DISTANCES.tolist() if not change_at(far) <= change), None)
@@ -208,10 +218,6 @@ def search_behind_edge(problem: HostProblem, run: Run, edge: Edge) -> list[np.nd
     return _copy_live_variables(FeasibleMoves(problem, np.where(edge.signs != 0, run.start, run.x)), edge.is_idle)
 
 
-def _value_if_feasible(moves: FeasibleMoves, x: np.ndarray) -> float:
-    return moves.problem.objective.value(x) if moves.may_reach(x) else np.nan
-
-
 def _list_searches(moves: FeasibleMoves, mask: np.ndarray, reach: float) -> Iterator[np.ndarray]:
     return (_search_at_random(moves, mask, reach, seed) for seed in range(_NUM_SEARCHES))
 
@@ -226,7 +232,7 @@ def _search_at_random(moves: FeasibleMoves, mask: np.ndarray, reach: float, seed
         magnitudes = random.uniform(0, reach, n), np.exp(random.uniform(np.log(_MIN_MAGNITUDE), np.log(reach), n))
         draws = random.choice([-1, 1], n) * np.where(random.random(n) < 1 / 3, *magnitudes)
         trial = problem.clip_to_bounds(np.where(mask & (random.random(n) < 0.5), draws, x))
-        if -np.inf < (value := _value_if_feasible(moves, trial)) < lowest and value != level:
+        if -np.inf < (value := moves.value_if_feasible(trial)) < lowest and value != level:
             x, lowest = trial, value
     return x
 
@@ -242,14 +248,14 @@ def find_runaway_variables(
     growths = np.abs(run.x) / variable_sizes_of(run.x if run.start is None else run.start)
     if flatness.edge:
         growths[flatness.edge.is_undetermined] = 0
-    has_grown = growths > _MIN_GROWTH
+    has_grown = growths > MIN_GROWTH
     is_leader = np.arange(len(growths)) == np.argmax(growths)
     tolerance = default_tolerance(problem.machine_epsilon)
     negligible = tolerance * abs(run.value)
     if has_grown.any():  # Huge terms that cancel leave noise, above all if a part of the loss is computed in float32.
         nearby = (problem.clip_to_bounds(np.where(has_grown, scale * run.x, run.x)) for scale in _NOISE_SCALES)
         moves = FeasibleMoves(problem, run.x)
-        differences = np.diff([_value_if_feasible(moves, x) for x in nearby], 6)
+        differences = np.diff([moves.value_if_feasible(x) for x in nearby], 6)
         noise = np.sqrt(np.mean(differences**2) / math.comb(12, 6))  # the standard deviation, after Moré and Wild
         negligible += 4 * noise if noise < _MAX_NOISE * abs(run.value) else 0
 
@@ -273,9 +279,16 @@ def find_runaway_variables(
 
     # A floor that falls as 1/x goes on falling beyond infinity, where the variables have the other sign.
     restart = np.where(has_grown & falls_outward, -inner_x, inner_x)
-    reason = f"the loss levels off as {_join_names(problem, has_grown)} run away: bound them, or start elsewhere"
+    reason = f"the loss levels off as {join_names(problem, has_grown)} run away: bound them, or start elsewhere"
     return UnexplainedFlatness(reason, "asymptote", [restart])
 
 
-def _join_names(problem: HostProblem, mask: np.ndarray) -> str:
+def is_still_in_valley(run: Run, runaway: Run) -> bool:
+    """Return whether a `run` that went on from a `runaway` one has huge variables too, and has hardly gained."""
+    has_grown = run.start is not None and np.any(np.abs(run.x) > MIN_GROWTH * variable_sizes_of(run.start))
+    return bool(has_grown and runaway.value - run.value <= _MAX_VALLEY_GAIN * abs(run.value))
+
+
+def join_names(problem: HostProblem, mask: np.ndarray) -> str:
+    """Name the masked variables in a message."""
     return join_first_names([problem.names[index] for index in np.flatnonzero(mask)], 4)

@@ -36,6 +36,7 @@ from .flat_directions import (
     find_descent_behind_hinge,
     find_dormant_variables,
     find_runaway_variables,
+    is_still_in_valley,
     search_behind_edge,
 )
 from .journal import Journal
@@ -52,6 +53,7 @@ from .problem.problem import HostProblem
 from .restarts import MIN_RELATIVE_DECREASE, SHORT_RUN_STEPS, Restarts
 from .rounding import NEAR_UNDERFLOW
 from .trust_region.host import trust_region_on_host
+from .wrong_units import find_variables_in_wrong_units, rescale_start
 
 __all__ = ["DEFAULT_STEPS", "GIVEN_SOLVER_STEPS", "MIN_RELATIVE_DECREASE", "SHORT_RUN_STEPS", "DefaultSolver", "Solved"]
 
@@ -285,7 +287,7 @@ class DefaultSolver:
             before_noise = self._solve_before_noise(Solved(run))
             return Solved(_mark_if_infeasible(before_noise.run if before_noise else run, self.problem))
         solved = Solved(run)
-        examined = unexplained = None
+        examined = unexplained = valley = None
         asymptote_reason = None
         may_finish_by_newton = True
         may_search_kinks = not self.problem.route.descends_first
@@ -332,10 +334,14 @@ class DefaultSolver:
             if lower_run is None and has_converged and self.restarts_nearby:
                 lower_run = limited._restart_nearby(run, examined)
             unexplained = self._find_unexplained_flatness(solved, examined.flatness) if lower_run is None else None
+            if unexplained and unexplained.obstacle == "asymptote":
+                valley = unexplained, run
             lower_run = lower_run or self._restart_as_aimed(run, unexplained, certificate.tolerance)
             if lower_run is None:
                 break
             run = lower_run
+        if valley and not unexplained and solved.is_flat_minimum and is_still_in_valley(solved.run, valley[1]):
+            unexplained = valley[0]
         if unexplained and solved.certificate:
             changes = {"verdict": Verdict.INCONCLUSIVE, "reason": unexplained.reason, "obstacle": unexplained.obstacle}
             solved = Solved(solved.run, dataclasses.replace(solved.certificate, **changes), solved.model)
@@ -363,7 +369,8 @@ class DefaultSolver:
             return dataclasses.replace(self, problem=restricted).run_algorithm(x, _FLOOR_STEPS, run, is_tentative=True)
 
         dormant = find_dormant_variables(problem, run, flatness) or find_descent_behind_hinge(problem, run, flatness)
-        return dormant or find_runaway_variables(problem, run, flatness, descend)
+        unexplained = dormant or find_runaway_variables(problem, run, flatness, descend)
+        return unexplained or find_variables_in_wrong_units(problem, run, flatness)
 
     def _restart_as_aimed(self, run: Run, unexplained: UnexplainedFlatness | None, min_gain: float) -> Run | None:
         """Return an aimed restart that ends lower than a run that has converged in unexplained flatness, or None."""
@@ -396,10 +403,10 @@ class DefaultSolver:
         edge = examined.flatness.edge
         solver = self if edge is None else dataclasses.replace(self, problem=edge.bound_variables(self.problem, run.x))
         lower_run = Restarts(solver.problem, self.steps, solver.run_algorithm).find_lower_run(run, examined)
-        if lower_run is not None or edge is None:
-            return lower_run
-        starts = search_behind_edge(self.problem, run, edge)
-        return Restarts(self.problem, self.steps, self.run_algorithm).try_starts(run, starts, MIN_TERM_GAIN)
+        restarts = Restarts(self.problem, self.steps, self.run_algorithm)
+        if lower_run is None and edge is not None:
+            lower_run = restarts.try_starts(run, search_behind_edge(self.problem, run, edge), MIN_TERM_GAIN)
+        return lower_run or restarts.try_starts(run, rescale_start(self.problem, run), MIN_TERM_GAIN)
 
     def _should_search_kinks(self, certificate: Certificate, num_escapes: int) -> bool:
         """Return whether to search across kinks from a certified point, after `num_escapes` escapes from other points.

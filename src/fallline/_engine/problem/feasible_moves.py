@@ -28,6 +28,10 @@ class FeasibleMoves:
         constraints = self.problem.constraints
         return constraints is None or bool(np.all(np.abs(constraints.excess(point)) <= self._max_violations))
 
+    def value_if_feasible(self, point: np.ndarray) -> float:
+        """Return the value at a `point` that a move may reach, and otherwise NaN."""
+        return self.problem.objective.value(point) if self.may_reach(point) else np.nan
+
     def make_tangent(self, direction: np.ndarray) -> np.ndarray:
         """Project a direction onto the tangent space of the equations, or return 0 if it is nearly normal to it.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable
 from typing import Any, ClassVar
 
@@ -23,7 +24,7 @@ from ..certificate.rule import default_tolerance, is_gain_negligible, is_step_sh
 from ..constrained.batched_cond import step_where
 from ..problem.functions import MAX_DENSE_VARIABLES
 from ..rounding import POINT_ERROR_IN_EPSILONS
-from .spectral import Model, spectral_step
+from .spectral import Model, newton_model, spectral_step
 from .step import VALUE_ROUNDINGS, Box, Iterate, TrialStep, accept_or_reject_step
 from .truncated import equilibrating_scale, truncated_cg_step
 
@@ -112,6 +113,13 @@ class TrustRegion(Solver):
             done=jnp.bool_(False),
         )
 
+    def examine(self, problem: Problem, x: PyTree, first_value: Array) -> TrustRegionState:
+        """Return the state with Newton's model at `x`, where another method has ended."""
+        state = self.init(problem, x, key=None)
+        end = _iterate_from_state(state)
+        model = newton_model(TracedOracle(problem, x), end, self.box.is_free(end.x, end.gradient))
+        return dataclasses.replace(state, model=model, first_value=first_value)
+
     def step(self, problem: Problem, state: TrustRegionState, *, key: Array | None) -> TrustRegionState:
         if self.is_in_batch:
             return step_where(~jnp.asarray(state.done), TrustRegion._step, state, self, problem)
@@ -160,12 +168,16 @@ class TrustRegion(Solver):
             return step_where(is_needed, TrustRegion._escape_saddle, current, *parts), calls
         return jax.lax.cond(is_needed, lambda: TrustRegion._escape_saddle(*parts, current), lambda: current), calls
 
-    def falls_beyond_newton_step(self, problem: Problem, state: TrustRegionState) -> Bool[Array, ""]:
+    def falls_beyond_newton_step(
+        self, problem: Problem, state: TrustRegionState, min_gain: ArrayLike = 0.0
+    ) -> Bool[Array, ""]:
         """Return whether the value keeps falling along Newton's step from a final state.
 
         The value is tested at two multiples of the step, one near and one far. If both values are lower, the run has
         not ended at a minimum. It has ended at an inflection point, as in x³, or on an asymptote, as in exp(−x).
         Without a dense model, the step goes along the gradient.
+
+        A fall that levels off counts only if it exceeds `min_gain`.
         """
         oracle = TracedOracle(problem, state.x)
         flat_x = trees.flatten(state.x)
@@ -188,7 +200,9 @@ class TrustRegion(Solver):
         values = jax.vmap(lambda point: problem.value(oracle.unflatten(point)))(points)
 
         value_error = VALUE_ROUNDINGS * oracle.machine_epsilon * jnp.abs(state.value)
-        return jnp.all(values < state.value - value_error)
+        near_gain, far_gain = state.value - values
+        is_accelerating = far_gain * _NEAR_PROBE_IN_STEPS > 2 * near_gain * far_multiple
+        return (near_gain > value_error) & (far_gain > value_error) & (is_accelerating | (far_gain > min_gain))
 
     def _project(self, x: Array) -> Array:
         """Return the nearest point within the bounds."""

@@ -31,6 +31,7 @@ __all__ = [
     "min_eigenvalue_error",
     "needs_acceleration",
     "needs_projection",
+    "newton_model",
     "newton_scale",
     "propose_step",
     "search_projected_steps",
@@ -284,10 +285,10 @@ def _choose_model(oracle: Oracle, current: Iterate, is_free: Array) -> tuple[Mod
     """Return the model at a new point, and whether it has the exact Hessian."""
     xp, _, cond, _ = backend_of(current.x)
     if not oracle.is_least_squares:
-        return _newton_model(oracle, current, is_free), xp.bool_(True)
+        return newton_model(oracle, current, is_free), xp.bool_(True)
     model = _gauss_newton_model(oracle, current, is_free)
     is_exact = needs_exact_hessian(oracle, current.value, model.gain(model.gradient_coordinates))
-    return cond(is_exact, lambda: _newton_model(oracle, current, is_free, model.scale), lambda: model), is_exact
+    return cond(is_exact, lambda: newton_model(oracle, current, is_free, model.scale), lambda: model), is_exact
 
 
 def newton_scale(diagonal: Array, x: Array, gradient: Array, machine_epsilon: float) -> Array:
@@ -323,7 +324,7 @@ def _complete_diagonal(hessian: Array, x: Array, gradient: Array) -> Array:
     return xp.where(is_idle, xp.maximum(diagonal, implied), diagonal)
 
 
-def _newton_model(oracle: Oracle, current: Iterate, is_free: Array, scale: Array | None = None) -> Model:
+def newton_model(oracle: Oracle, current: Iterate, is_free: Array, scale: Array | None = None) -> Model:
     """Return the quadratic model with the exact Hessian at the iterate, scaled and diagonalized.
 
     `is_free` masks the variables that can move. By default the variables' `scale` comes from the Hessian's diagonal.

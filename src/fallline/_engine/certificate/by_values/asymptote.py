@@ -74,9 +74,7 @@ class _Ray:
     def change_at(self, factor: float) -> float:
         """Return the change of the value, or NaN where a constraint is violated more than at `x`."""
         if factor not in self._changes:
-            point = self.point_at(factor)
-            value = self.problem.objective.value(point) if self.moves.may_reach(point) else np.nan
-            self._changes[factor] = value - self.value
+            self._changes[factor] = self.moves.value_if_feasible(self.point_at(factor)) - self.value
         return self._changes[factor]
 
     def point_at(self, factor: float) -> np.ndarray:

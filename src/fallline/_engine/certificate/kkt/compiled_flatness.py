@@ -6,25 +6,25 @@ from collections.abc import Callable
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax.scipy.linalg import cho_factor, cho_solve
 from jaxtyping import Array, PyTree
 
 from ....core.arrays import trees
-from ....core.objectives.constrained import Constrained
 from ....core.objectives.problem import Problem
+from ....core.tracing.pieces import Pieces
 from ....core.tracing.smoothness import find_nonsmooth_operations
-from ...constrained.interior_point_state import InteriorPointState
+from ...flat_directions import COPY_FRACTION, MIN_GROWTH
 from ...trust_region.compiled import TracedOracle, TrustRegionState
 from ...trust_region.spectral import Model
 from ...trust_region.step import VALUE_ROUNDINGS, Box
+from ...wrong_units import MAX_SCALINGS, Ends, Scaling, find_level_scalings
 from ..rule import default_tolerance
 
-__all__ = ["has_unexplained_flatness", "is_on_feasible_plateau"]
+__all__ = ["has_unexplained_flatness"]
 
 _NUM_DOUBLINGS = 22  # of a probe's distance, from half a variable's size to a million sizes
 _MIN_ONSET_RATIO = 1e4  # of the changes at two successive distances; a minimum as flat as x¹⁰ has 1e3
-_COPY_FRACTION = 0.999  # of the way to another entry; an exact copy of a center of k-means gains nothing
-_MIN_GROWTH = 1e3  # since the start
 _MIN_VALLEY_GROWTH = 10  # In float32, a valley that falls as 1/x has a singular Hessian after little more.
 _MIRROR_FACTOR = -0.01  # On a floor that falls as 1/x, it gains a hundred times as much as all the way to infinity.
 _MIN_ASYMPTOTE_STEP = 1e-3  # of a variable's size; Newton's step on e⁻ˣ stays 1, and a run ends before x is 1,000
@@ -36,9 +36,16 @@ _SADDLE_DIRECTIONS = 8  # More flat directions are mostly symmetries, and each c
 _SADDLE_LENGTHS = 10  # each half the one before, down to where x⁴ is near the rounding errors
 _SADDLE_RATIOS = (3, 300)  # of the gains at two successive lengths, which fall as x² to x⁸, unlike those on a tail
 
+_PieceTest = Callable[[Array, Array], Array]
 
-def has_unexplained_flatness(problem: Problem, state: TrustRegionState, start: Array, box: Box) -> Array:
-    """Return whether a run from the flat `start` has ended with dormant or runaway variables, or at a flat saddle."""
+
+def has_unexplained_flatness(
+    problem: Problem, objective: Problem, state: TrustRegionState, start: Array, box: Box
+) -> Array:
+    """Return whether a run from the flat `start` has ended with dormant or runaway variables, or at a flat saddle.
+
+    With constraints, `problem` is the reduced problem of the user's `objective`. Otherwise they are the same.
+    """
     model = state.model
     if model is None:  # The variables are too many for a dense Hessian.
         return jnp.bool_(False)
@@ -47,59 +54,74 @@ def has_unexplained_flatness(problem: Problem, state: TrustRegionState, start: A
     curvatures = model.scale**2 * jnp.abs(model.eigenvectors**2 @ model.eigenvalues)
 
     # Along a symmetry, such as that of collinear columns, the terms stay about as large as the data that they fit.
-    has_grown = jnp.abs(x) > _MIN_GROWTH * sizes
-    has_huge_term = curvatures * x**2 > _MIN_GROWTH**2 * (jnp.abs(state.first_value) + jnp.abs(state.value))
+    has_grown = jnp.abs(x) > MIN_GROWTH * sizes
+    has_huge_term = curvatures * x**2 > MIN_GROWTH**2 * (jnp.abs(state.first_value) + jnp.abs(state.value))
     is_singular = model.eigenvalues[0] <= model.eigenvalue_error
     has_run_away = is_singular & (jnp.sum(has_grown & has_huge_term) > 1)
     has_run_away |= _falls_along_valley(problem, state, model, sizes, box)
-    is_unexplained = _has_dormant_variables(problem, state, curvatures, start, box)
-    if not find_nonsmooth_operations(problem.value, state.x):  # A hinge is level on one side too.
-        has_run_away |= _is_on_joint_asymptote(problem, state, model, box)
-        is_unexplained |= _is_curved_saddle(problem, state, model, box)
+    has_hinges = bool(find_nonsmooth_operations(objective.value, state.x))
+    first_gradient = trees.flatten(objective.gradient(trees.unflatten(start, state.x)))
 
-    return is_unexplained | (has_run_away & ~_is_exact_fit(state))
+    def share_piece(first: Array, second: Array) -> Array:
+        return _share_smooth_piece(objective, state.x, first, second) if has_hinges else jnp.bool_(True)
 
-
-def is_on_feasible_plateau(problem: Constrained, state: InteriorPointState, start: Array, box: Box) -> Array:
-    """Return whether a run with constraints has ended with dormant variables that have an effect at feasible points."""
-    x = trees.flatten(state.x)
-    curvatures = jnp.abs(TracedOracle(problem, state.x).hessian(x).diagonal())
-
-    # A variable that a constraint holds against a slope has an effect, and counts as infinitely stiff.
-    slopes = jnp.abs(state.point.gradient[: x.size])
-    is_held = slopes * jnp.maximum(jnp.abs(start), 1) > _tolerance_for(state) * jnp.abs(state.value)
-    return _has_dormant_variables(problem, state, jnp.where(is_held, jnp.inf, curvatures), start, box)
+    has_run_away |= _is_on_joint_asymptote(problem, state, model, box, share_piece)
+    is_unexplained = _has_dormant_variables(problem, state, curvatures, start, first_gradient, box, has_hinges)
+    is_unexplained |= _is_curved_saddle(problem, state, model, box, share_piece)
+    has_wrong_units = _has_variables_in_wrong_units(problem, state, model, start, first_gradient, box)
+    return is_unexplained | ((has_run_away | has_wrong_units) & ~_is_exact_fit(state))
 
 
-def _tolerance_for(state: TrustRegionState | InteriorPointState) -> float:
+def _share_smooth_piece(objective: Problem, template: PyTree, first: Array, second: Array) -> Array:
+    """Return whether two flat points are known to lie on the same side of each kink."""
+
+    def find_sides(point: Array) -> Array:
+        pieces = Pieces()
+        gaps = pieces.gaps(objective, trees.unflatten(point, template))
+        return jnp.sign(jnp.concatenate(gaps)) if gaps and not pieces.unlocated_kinks else jnp.array([jnp.nan])
+
+    first_sides, second_sides = jax.lax.map(find_sides, jnp.stack([first, second]))
+    return jnp.all(first_sides == second_sides)
+
+
+def _value_within(box: Box, problem: Problem, flat_point: Array, template: PyTree) -> Array:
+    point = jnp.clip(flat_point, box.lower, box.upper)
+    return problem.value(trees.unflatten(point, template)).astype(point.dtype)
+
+
+def _tolerance_for(state: TrustRegionState) -> float:
     return default_tolerance(float(jnp.finfo(trees.real_dtype(state.x)).eps))
 
 
-def _is_exact_fit(state: TrustRegionState | InteriorPointState) -> Array:
+def _is_exact_fit(state: TrustRegionState) -> Array:
     return jnp.abs(state.value) <= _tolerance_for(state) ** 2 * jnp.abs(state.first_value)
 
 
 def _has_dormant_variables(
-    problem: Problem, state: TrustRegionState | InteriorPointState, curvatures: Array, start: Array, box: Box
+    problem: Problem,
+    state: TrustRegionState,
+    curvatures: Array,
+    start: Array,
+    first_gradient: Array,
+    box: Box,
+    has_hinges: bool,
 ) -> Array:
     """Return whether variables had no effect at either end of a run, but have one farther away."""
     x = trees.flatten(state.x)
     sizes = jnp.maximum(jnp.abs(start), 1)
     negligible = _tolerance_for(state) * jnp.minimum(jnp.abs(state.value), jnp.abs(state.first_value))
     is_flat = curvatures * sizes**2 <= negligible
-    first_gradient = problem.gradient(trees.unflatten(start, state.x))
-    is_dormant = is_flat & (jnp.abs(trees.flatten(first_gradient)) * sizes <= negligible) & ~_is_exact_fit(state)
+    is_dormant = is_flat & (jnp.abs(first_gradient) * sizes <= negligible) & ~_is_exact_fit(state)
     num_probes = is_dormant.any() * 2 * (_NUM_DOUBLINGS + x.size - 1)
 
     # Behind a weight that has gone to 0 nothing could have an effect, so the flat variables return to the start.
-    has_hinges = bool(find_nonsmooth_operations(problem.value, state.x))
     origin = x if has_hinges else jnp.where(is_flat, start, x)
-    level = _value_if_feasible(problem, origin, state.x, box)
+    level = _value_within(box, problem, origin, state.x)
     rounding_error = jnp.finfo(x.dtype).eps * jnp.abs(level)
 
     def change_at(index: Array) -> Array:
         point, _ = _locate_probe(origin, is_dormant * sizes, index)
-        return _value_if_feasible(problem, point, state.x, box) - level
+        return _value_within(box, problem, point, state.x) - level
 
     def is_sudden(index: Array) -> Array:
         """Return whether a ray is level before this probe, and then changes as suddenly as on the tail of e⁻ˣ."""
@@ -117,18 +139,26 @@ def _has_dormant_variables(
     return _holds_for_any(lambda index: change_at(index) < -min_change, ~can_rise * num_probes)
 
 
-def _value_if_feasible(problem: Problem, flat_point: Array, end: PyTree, box: Box) -> Array:
-    """Return the value at a point, or NaN if it violates a constraint more than the `end` of the run does."""
-    point = trees.unflatten(jnp.clip(flat_point, box.lower, box.upper), end)
-    value = problem.value(point).astype(flat_point.dtype)
-    if not isinstance(problem, Constrained):
-        return value
-    at_point = problem.constraint(point)
-    at_end = problem.constraint(end)
-    rounding_error = VALUE_ROUNDINGS * jnp.finfo(value.dtype).eps * jnp.abs(at_end)
-    lower = jnp.minimum(jnp.asarray(problem.lower_limits, at_end.dtype), at_end) - rounding_error
-    upper = jnp.maximum(jnp.asarray(problem.upper_limits, at_end.dtype), at_end) + rounding_error
-    return jnp.where(jnp.all((lower <= at_point) & (at_point <= upper)), value, jnp.nan)
+def _has_variables_in_wrong_units(
+    problem: Problem, state: TrustRegionState, model: Model, start: Array, first_gradient: Array, box: Box
+) -> Array:
+    """Return whether variables would have an effect only at another order of magnitude."""
+    x = trees.flatten(state.x)
+    ends = Ends(start, state.first_value, x, state.value)
+    is_level = find_level_scalings(start, first_gradient, state.first_value)
+    pairs = jnp.argwhere(is_level, size=MAX_SCALINGS)
+    is_flat = model.eigenvalues <= _tolerance_for(state) * model.eigenvalues[-1]
+    flat_direction = model.to_step(is_flat * np.random.default_rng(0).standard_normal(x.size).astype(x.dtype))
+
+    def is_in_wrong_units(index: Array) -> Array:
+        pair, side = jnp.divmod(index, 2)
+        scaling = Scaling(pairs[pair, 0], pairs[pair, 1], 1 - 2 * side)
+        probes = jnp.stack(scaling.list_probes(ends))
+        values = jax.lax.map(lambda point: _value_within(box, problem, point, state.x), probes)
+        return scaling.has_distant_effect(values, ends) & scaling.explains_end(values, ends, flat_direction)
+
+    num_pairs = is_level.sum()
+    return _holds_for_any(is_in_wrong_units, (is_flat.any() & (num_pairs <= MAX_SCALINGS)) * 2 * num_pairs)
 
 
 def _falls_along_valley(problem: Problem, state: TrustRegionState, model: Model, sizes: Array, box: Box) -> Array:
@@ -144,7 +174,7 @@ def _falls_along_valley(problem: Problem, state: TrustRegionState, model: Model,
     is_suspect = (model.eigenvalues[0] <= model.eigenvalue_error) & (growths[leader] > _MIN_VALLEY_GROWTH)
     rates = model.eigenvectors[:, 0] / model.scale / x
     exponents = jnp.clip(jnp.nan_to_num(jnp.round(rates / rates[leader])), -2, 2)
-    mirrored = jnp.where(growths > _MIN_GROWTH, _MIRROR_FACTOR * x, x)
+    mirrored = jnp.where(growths > MIN_GROWTH, _MIRROR_FACTOR * x, x)
     is_refitted = box.is_free(x, state.gradient) & (jnp.arange(x.size) != leader)
 
     # Rounding errors grow with the terms that cancel.
@@ -171,7 +201,9 @@ def _falls_along_valley(problem: Problem, state: TrustRegionState, model: Model,
     return is_lower
 
 
-def _is_on_joint_asymptote(problem: Problem, state: TrustRegionState, model: Model, box: Box) -> Array:
+def _is_on_joint_asymptote(
+    problem: Problem, state: TrustRegionState, model: Model, box: Box, share_piece: _PieceTest
+) -> Array:
     """Return whether the value is level along a move and rises against it, as for one separated class.
 
     The moves are the part of the point that lies in flat directions, and multiples of Newton's step. If a variable can
@@ -189,13 +221,14 @@ def _is_on_joint_asymptote(problem: Problem, state: TrustRegionState, model: Mod
     moves = jnp.stack([flat_part, *(multiple * step for multiple in _STEP_MULTIPLES)])
 
     def change_after(move: Array) -> Array:
-        return _value_if_feasible(problem, x + move, state.x, box) - state.value
+        return _value_within(box, problem, x + move, state.x) - state.value
 
     def is_one_sided(index: Array) -> Array:
         move = moves[index]
         is_within_bounds = jnp.all(jnp.clip(x + move, box.lower, box.upper) == x + move)
         outward, inward = jax.lax.map(change_after, jnp.stack([move, -move]))
-        return is_within_bounds & (outward <= negligible) & (inward > min_rise)
+        is_smooth = share_piece(x + move, x - move)  # A hinge is level on one side too.
+        return is_within_bounds & is_smooth & (outward <= negligible) & (inward > min_rise)
 
     def can_go_alone(index: Array) -> Array:
         move = (jnp.arange(x.size) == index) * _EDGE_DISTANCE * sizes
@@ -208,7 +241,9 @@ def _is_on_joint_asymptote(problem: Problem, state: TrustRegionState, model: Mod
     return is_on_asymptote & ~_holds_for_any(can_go_alone, is_on_asymptote * x.size)
 
 
-def _is_curved_saddle(problem: Problem, state: TrustRegionState, model: Model, box: Box) -> Array:
+def _is_curved_saddle(
+    problem: Problem, state: TrustRegionState, model: Model, box: Box, share_piece: _PieceTest
+) -> Array:
     """Return whether the value falls as a power along a parabola that begins in a flat direction, as at Peano's saddle.
 
     Each step along a flat direction is corrected by one Newton step in the curved ones.
@@ -233,7 +268,8 @@ def _is_curved_saddle(problem: Problem, state: TrustRegionState, model: Model, b
         point += is_free * model.newton_step(~is_flat * model.to_coordinates(is_free * gradient / model.scale))
         terms = jnp.sum(jnp.abs(model.scale * point)) ** 2 * model.eigenvalues[-1] + jnp.abs(state.first_value)
         error = tolerance * jnp.abs(state.value) + VALUE_ROUNDINGS * oracle.machine_epsilon * terms
-        return state.value - _value_if_feasible(problem, point, state.x, box) - error
+        gain = state.value - _value_within(box, problem, point, state.x) - error
+        return jnp.where(share_piece(x, point), gain, jnp.nan)  # Behind a kink, a dead unit may gain too.
 
     def falls_as_power(index: Array) -> Array:
         rank, side = jnp.divmod(index, 2)
@@ -264,6 +300,6 @@ def _locate_probe(x: Array, move: Array, index: Array) -> tuple[Array, Array]:
     side, doublings = jnp.divmod(index, _NUM_DOUBLINGS)
     is_copy = side > 1
     doublings = jnp.where(is_copy, index % 2, doublings)
-    way_to_copy = _COPY_FRACTION * (move != 0) * (jnp.roll(x, index // 2 - _NUM_DOUBLINGS + 1) - x)
+    way_to_copy = COPY_FRACTION * (move != 0) * (jnp.roll(x, index // 2 - _NUM_DOUBLINGS + 1) - x)
     direction = jnp.where(is_copy, way_to_copy, (1 - 2 * side) * move)
     return x + jnp.ldexp(direction, doublings - 1), doublings
