@@ -127,6 +127,8 @@ def list_settings(solver):
 def test_a_pickled_solver_runs_as_a_new_one_with_its_settings(name):
     case = CASES[name]
     new = case.solver()
+    if name == "sign-sgd-majority-vote":  # The pickles hold this setting, which was the default up to 0.10.0.
+        object.__setattr__(new, "aggregator", fl.distributed.Majority("plus"))
     expected = case.run(new, "float32", steps=3)
     for release in RELEASES:
         if f"solver.{name}" not in json.loads(read(release, "numbers.json")):

@@ -76,9 +76,13 @@ class MirroredLoss:
         return settings
 
 
+def _is_tuple_of_scalars(value: object) -> bool:
+    return type(value) is tuple and set(map(type, value)).issubset(_SCALARS)
+
+
 def _summarize(value: PyTree, depth: int) -> object:
     """Return something that is no longer equal once the value has been replaced, or changed in place."""
-    if isinstance(value, _SCALARS) or (type(value) is tuple and set(map(type, value)).issubset(_SCALARS)):
+    if isinstance(value, _SCALARS) or _is_tuple_of_scalars(value):
         return (value,)  # In a tuple, NaN equals itself.
     if isinstance(value, np.ndarray):
         return id(value), value.flat[:_MAX_ENTRIES].tobytes()
