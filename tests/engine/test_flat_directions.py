@@ -515,3 +515,16 @@ def test_a_vector_that_is_normalized_with_a_small_constant_keeps_its_success(rou
     solution, squares = fit_by(route, wave, TIMES, np.sin(TIMES + 1) + noise(40), [1, 1, 1])
     assert solution.success
     assert squares <= np.sum(noise(40) ** 2)
+
+
+def test_a_rate_with_a_weak_effect_is_not_tried_at_sizes_that_would_stall_an_integrator():
+    y = 100 * np.exp(-0.2 * TIMES) + noise(40)
+    rates = []
+
+    def loss(p):
+        rates.append(float(p[2]))
+        return np.sum((p[0] * p[1] * np.exp(-p[2] * TIMES) - y) ** 2)
+
+    with np.errstate(all="ignore"):
+        assert fl.minimize(loss, np.array([5, 5, 1e-4])).success
+    assert max(rates) <= 1e5

@@ -7,8 +7,8 @@ are scaled too. The tests take NumPy's arrays or JAX's.
 
 from __future__ import annotations
 
-import bisect
 import itertools
+import time
 from typing import NamedTuple
 
 import numpy as np
@@ -22,17 +22,25 @@ from .problem.functions import MAX_DENSE_VARIABLES
 from .problem.problem import HostProblem
 from .trust_region.step import Array
 
-__all__ = ["MAX_SCALINGS", "Ends", "Scaling", "find_level_scalings", "find_variables_in_wrong_units", "rescale_start"]
+__all__ = [
+    "MAX_SCALINGS",
+    "Ends",
+    "Scaling",
+    "find_level_scalings",
+    "find_variables_in_wrong_units",
+    "max_decades",
+    "rescale_start",
+]
 
 MAX_SCALINGS = 12  # More such variables are weights of a network.
 _LEVEL_DECADES = 0.5  # A descent finds an effect that is nearer.
 _HINGE_DECADES = 2  # A dead ReLU unit has come back to life with its whole effect by then.
 _SMALL_SHARE = 0.1  # of the far change; a variable in the right units makes more of it at once
 _MIN_FAR_CHANGE = 1e-4  # relative; less is within the tolerance of float32
-_MAX_FAR_CHANGE = (
-    1e6  # relative; a shape saturates, unlike a coefficient, whose units are no obstacle to Newton's method
-)
+_MAX_FAR_CHANGE = 1e3  # relative; a shape saturates, unlike a coefficient, whose units do not hinder a descent
 _MIN_FLAT_SHARE = 0.01  # of a random flat direction's largest entry; less is an error of the eigenvectors
+_SETTLING_DECADES = 4  # from the first effect; a peak that has changed the value by 1% has passed the data by then
+_MAX_SLOWDOWN, _MIN_SECONDS = 30, 0.01  # of a far call; the time of a quick one varies by more
 _MAX_RESCALED_STARTS = 3  # One variable in the right units gives a lower value, and the next end is tested again.
 _DECADES_BEYOND_ONSET = (0.5, 1, 0, -1, 2)  # At its onset, a shape may be a straight line over the data.
 
@@ -61,9 +69,9 @@ class Scaling(NamedTuple):
         scaled = xp.where(is_small, xp.copysign(1, x), x) * 10.0 ** xp.asarray(self.sign * decades, x.dtype)
         return xp.where((indices == self.first) | (indices == self.second), scaled, x)
 
-    def list_probes(self, run: Ends) -> list[Array]:
+    def list_probes(self, run: Ends, far_decades: int) -> list[Array]:
         """Return the points whose values the two tests below need."""
-        from_start = [self.apply(run.start, step) for step in (_LEVEL_DECADES, _HINGE_DECADES, _max_decades(run.x))]
+        from_start = [self.apply(run.start, step) for step in (_LEVEL_DECADES, _HINGE_DECADES, far_decades)]
         return [*from_start, self.apply(run.x, _LEVEL_DECADES)]
 
     def has_distant_effect(self, probe_values: Array, run: Ends) -> Array:
@@ -96,6 +104,14 @@ class Scaling(NamedTuple):
         return is_undetermined & was_level & (is_level | (is_pair & has_stayed))
 
 
+class _DistantEffect(NamedTuple):
+    """A scaling, the power of ten at which its effect sets in, and the values at its probes."""
+
+    scaling: Scaling
+    onset: int
+    probe_values: np.ndarray
+
+
 def find_level_scalings(start: Array, gradient: Array, value: Array) -> Array:
     """Return the mask of the pairs i ≤ j whose joint scaling leaves the `value` at the `start` level to first order.
 
@@ -115,19 +131,10 @@ def rescale_start(problem: HostProblem, run: Run) -> list[np.ndarray]:
     if run.start is None:
         return []
     ends = Ends(run.start, run.first_value, run.x, run.value)
-    moves = FeasibleMoves(problem, run.x)
-
-    def locate_onset(scaling: Scaling) -> int:
-        def change_after(decades: int) -> float:
-            return abs(_value_at(moves, scaling.apply(ends.start, decades)) - ends.first_value)
-
-        max_decades = _max_decades(ends.x)
-        min_change = _SMALL_SHARE * change_after(max_decades)
-        return bisect.bisect_left(range(max_decades), True, lo=1, key=lambda step: change_after(step) > min_change)
-
-    scalings = [scaling for scaling, _ in _find_distant_effects(moves, ends)[:_MAX_RESCALED_STARTS]]
-    onsets = [(scaling, locate_onset(scaling)) for scaling in scalings]
-    starts = (scaling.apply(ends.start, onset + extra) for extra in _DECADES_BEYOND_ONSET for scaling, onset in onsets)
+    effects = _find_distant_effects(FeasibleMoves(problem, run.x), ends)[:_MAX_RESCALED_STARTS]
+    starts = (
+        scaling.apply(run.start, onset + extra) for extra in _DECADES_BEYOND_ONSET for scaling, onset, _ in effects
+    )
     return [problem.clip_to_bounds(point) for point in starts]
 
 
@@ -137,7 +144,7 @@ def find_variables_in_wrong_units(problem: HostProblem, run: Run, flatness: Flat
     if run.start is None or flatness.flat_direction is None:
         return None
     ends = Ends(run.start, run.first_value, run.x, run.value)
-    for scaling, probe_values in _find_distant_effects(FeasibleMoves(problem, run.x), ends):
+    for scaling, _, probe_values in _find_distant_effects(FeasibleMoves(problem, run.x), ends):
         if scaling.explains_end(probe_values, ends, flatness.flat_direction):
             names = join_names(problem, np.isin(np.arange(len(run.x)), scaling[:2]))
             reason = f"the loss has a plateau in {names}: start at the order of magnitude of the data"
@@ -145,24 +152,40 @@ def find_variables_in_wrong_units(problem: HostProblem, run: Run, flatness: Flat
     return None
 
 
-def _find_distant_effects(moves: FeasibleMoves, run: Ends) -> list[tuple[Scaling, np.ndarray]]:
-    """Return the scalings of the start that have an effect only far away, each with the values at its probes."""
+def _find_distant_effects(moves: FeasibleMoves, run: Ends) -> list[_DistantEffect]:
+    """Return the scalings of the start that have an effect only far away."""
     problem = moves.problem
     if len(run.x) > MAX_DENSE_VARIABLES or problem.route.descends_first:
         return []
     pairs = np.argwhere(find_level_scalings(run.start, problem.objective.gradient(run.start), run.first_value))
     if len(pairs) > MAX_SCALINGS:
         return []
-    found = []
-    for (first, second), sign in itertools.product(pairs, (-1, 1)):
-        scaling = Scaling(first, second, sign)
-        probe_values = np.array([_value_at(moves, point) for point in scaling.list_probes(run)])
-        if scaling.has_distant_effect(probe_values, run):
-            found.append((scaling, probe_values))
-    return found
+    scalings = (Scaling(first, second, sign) for (first, second), sign in itertools.product(pairs, (-1, 1)))
+    return [effect for scaling in scalings if (effect := _follow_scaling(moves, run, scaling))]
 
 
-def _max_decades(x: Array) -> int:
+def _follow_scaling(moves: FeasibleMoves, run: Ends, scaling: Scaling) -> _DistantEffect | None:
+    """Scale the start by one power of ten after the other, until a little beyond the first effect.
+
+    A jump to the farthest point could hang: the steps of a differential equation's solver grow with its rates.
+    """
+    changes: list[float] = []
+    max_seconds = np.inf
+    for decades in range(1, max_decades(run.x) + 1):
+        start_time = time.process_time()
+        changes.append(abs(_value_at(moves, scaling.apply(run.start, decades)) - run.first_value))
+        seconds = time.process_time() - start_time
+        max_seconds = min(max_seconds, _MAX_SLOWDOWN * max(seconds, _MIN_SECONDS))
+        if not np.isfinite(changes[-1]) or seconds > max_seconds:
+            return None
+        if decades > _SETTLING_DECADES and changes[-1 - _SETTLING_DECADES] > MIN_TERM_GAIN * abs(run.first_value):
+            break
+    probe_values = np.array([_value_at(moves, point) for point in scaling.list_probes(run, len(changes))])
+    onset = 1 + int(np.argmax(np.array(changes) > _SMALL_SHARE * changes[-1]))
+    return _DistantEffect(scaling, onset, probe_values) if scaling.has_distant_effect(probe_values, run) else None
+
+
+def max_decades(x: Array) -> int:
     """Return the farthest scaling. SI prefixes reach no farther, and in float32 a squared width must not vanish."""
     return 30 if x.dtype == np.float64 else 18
 

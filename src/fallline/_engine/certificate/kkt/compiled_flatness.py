@@ -18,7 +18,7 @@ from ...flat_directions import COPY_FRACTION, MIN_GROWTH
 from ...trust_region.compiled import TracedOracle, TrustRegionState
 from ...trust_region.spectral import Model
 from ...trust_region.step import VALUE_ROUNDINGS, Box
-from ...wrong_units import MAX_SCALINGS, Ends, Scaling, find_level_scalings
+from ...wrong_units import MAX_SCALINGS, Ends, Scaling, find_level_scalings, max_decades
 from ..rule import default_tolerance
 
 __all__ = ["has_unexplained_flatness"]
@@ -153,7 +153,7 @@ def _has_variables_in_wrong_units(
     def is_in_wrong_units(index: Array) -> Array:
         pair, side = jnp.divmod(index, 2)
         scaling = Scaling(pairs[pair, 0], pairs[pair, 1], 1 - 2 * side)
-        probes = jnp.stack(scaling.list_probes(ends))
+        probes = jnp.stack(scaling.list_probes(ends, max_decades(x)))
         values = jax.lax.map(lambda point: _value_within(box, problem, point, state.x), probes)
         return scaling.has_distant_effect(values, ends) & scaling.explains_end(values, ends, flat_direction)
 
