@@ -528,3 +528,27 @@ def test_a_rate_with_a_weak_effect_is_not_tried_at_sizes_that_would_stall_an_int
     with np.errstate(all="ignore"):
         assert fl.minimize(loss, np.array([5, 5, 1e-4])).success
     assert max(rates) <= 1e5
+
+
+def cutoff(p, frequencies, xp):
+    return p[0] / xp.sqrt(1 + (frequencies / p[1]) ** 2)
+
+
+@pytest.mark.parametrize(("unit", "height"), [(1e-6, 1e5), (1e-9, 1e-12)])
+@pytest.mark.parametrize(("model", "truth"), [(peak, [5, 4, 0.8, 1]), (cutoff, [5, 2])])
+def test_a_constant_is_no_success_if_the_heights_have_other_units_too(model, truth, unit, height):
+    y = height * (model(truth, TIMES, np) + noise(40))
+    solution, squares = fit_by("numpy", model, unit * TIMES, y, np.ones(len(truth)))
+    assert not solution.success or squares < 0.9 * np.sum((y - y.mean()) ** 2)
+
+
+def test_a_width_that_the_fit_determines_is_not_scaled_although_the_first_height_is_zero():
+    y = peak([5, 4, 0.8, 0], TIMES, np) + noise(40)
+    widths = []
+
+    def loss(p):
+        widths.append(abs(float(p[2])))
+        return np.sum((peak([p[0], 4, p[2], p[1] + p[3]], TIMES, np) - y) ** 2)
+
+    assert fl.minimize(loss, np.array([0, 0, 1.0, 0])).success
+    assert max(widths) < 1e5

@@ -53,7 +53,7 @@ from .problem.problem import HostProblem
 from .restarts import MIN_RELATIVE_DECREASE, SHORT_RUN_STEPS, Restarts
 from .rounding import NEAR_UNDERFLOW
 from .trust_region.host import trust_region_on_host
-from .wrong_units import find_variables_in_wrong_units, rescale_start
+from .wrong_units import find_variables_in_wrong_units
 
 __all__ = ["DEFAULT_STEPS", "GIVEN_SOLVER_STEPS", "MIN_RELATIVE_DECREASE", "SHORT_RUN_STEPS", "DefaultSolver", "Solved"]
 
@@ -349,15 +349,16 @@ class DefaultSolver:
         return _explain_collapse(solved, self.problem)
 
     def _find_unexplained_flatness(self, solved: Solved, flatness: Flatness) -> UnexplainedFlatness | None:
-        """Test a flat or undecided end for dormant and runaway variables. An exact fit needs no test."""
+        """Test a flat or undecided end for dormant and runaway variables, and for those in wrong units."""
         problem, run = self.problem, solved.run
         is_exact_fit = abs(run.value) <= problem.machine_epsilon * min(abs(run.first_value), 1)
-        is_exempt = is_exact_fit or problem.is_quadratic_program
-        if is_exempt:
+        if problem.is_quadratic_program:
             return None
         if solved.passes_tests_of_minimum:
-            return find_descent_behind_hinge(problem, run, flatness)
+            return None if is_exact_fit else find_descent_behind_hinge(problem, run, flatness)
         judged = _match_status_to_certificate(solved, problem)
+        if is_exact_fit:  # Any fit of tiny data looks exact beside a start of ones.
+            return find_variables_in_wrong_units(problem, run, flatness)[1] if judged.is_flat_minimum else None
         if not judged.is_flat_minimum:
             # Far in a tail, the derivatives may show a slope or a kink that no value confirms.
             has_obstacle = solved.certificate is not None and solved.certificate.obstacle not in (None, "kink")
@@ -370,7 +371,7 @@ class DefaultSolver:
 
         dormant = find_dormant_variables(problem, run, flatness) or find_descent_behind_hinge(problem, run, flatness)
         unexplained = dormant or find_runaway_variables(problem, run, flatness, descend)
-        return unexplained or find_variables_in_wrong_units(problem, run, flatness)
+        return unexplained or find_variables_in_wrong_units(problem, run, flatness)[1]
 
     def _restart_as_aimed(self, run: Run, unexplained: UnexplainedFlatness | None, min_gain: float) -> Run | None:
         """Return an aimed restart that ends lower than a run that has converged in unexplained flatness, or None."""
@@ -406,7 +407,10 @@ class DefaultSolver:
         restarts = Restarts(self.problem, self.steps, self.run_algorithm)
         if lower_run is None and edge is not None:
             lower_run = restarts.try_starts(run, search_behind_edge(self.problem, run, edge), MIN_TERM_GAIN)
-        return lower_run or restarts.try_starts(run, rescale_start(self.problem, run), MIN_TERM_GAIN)
+        if lower_run is None:
+            starts, _ = find_variables_in_wrong_units(self.problem, run, examined.flatness)
+            lower_run = restarts.try_starts(run, starts, MIN_TERM_GAIN)
+        return lower_run
 
     def _should_search_kinks(self, certificate: Certificate, num_escapes: int) -> bool:
         """Return whether to search across kinks from a certified point, after `num_escapes` escapes from other points.

@@ -144,21 +144,21 @@ def _has_variables_in_wrong_units(
 ) -> Array:
     """Return whether variables would have an effect only at another order of magnitude."""
     x = trees.flatten(state.x)
-    ends = Ends(start, state.first_value, x, state.value)
-    is_level = find_level_scalings(start, first_gradient, state.first_value)
-    pairs = jnp.argwhere(is_level, size=MAX_SCALINGS)
     is_flat = model.eigenvalues <= _tolerance_for(state) * model.eigenvalues[-1]
     flat_direction = model.to_step(is_flat * np.random.default_rng(0).standard_normal(x.size).astype(x.dtype))
+    ends = Ends(start, x, state.value, flat_direction)
+    is_level = find_level_scalings(ends, first_gradient, state.first_value)
+    pairs = jnp.argwhere(is_level, size=MAX_SCALINGS)
 
     def is_in_wrong_units(index: Array) -> Array:
-        pair, side = jnp.divmod(index, 2)
-        scaling = Scaling(pairs[pair, 0], pairs[pair, 1], 1 - 2 * side)
+        pair, side, keeps_fit = jnp.unravel_index(index, (MAX_SCALINGS, 2, 2))
+        scaling = Scaling(pairs[pair, 0], pairs[pair, 1], 1 - 2 * side, keeps_fit == 1)
         probes = jnp.stack(scaling.list_probes(ends, max_decades(x)))
         values = jax.lax.map(lambda point: _value_within(box, problem, point, state.x), probes)
-        return scaling.has_distant_effect(values, ends) & scaling.explains_end(values, ends, flat_direction)
+        return scaling.has_distant_effect(values, ends) & scaling.explains_end(values, ends)
 
     num_pairs = is_level.sum()
-    return _holds_for_any(is_in_wrong_units, (is_flat.any() & (num_pairs <= MAX_SCALINGS)) * 2 * num_pairs)
+    return _holds_for_any(is_in_wrong_units, (num_pairs <= MAX_SCALINGS) * 4 * num_pairs)
 
 
 def _falls_along_valley(problem: Problem, state: TrustRegionState, model: Model, sizes: Array, box: Box) -> Array:
