@@ -21,7 +21,7 @@ __all__ = ["recall_integers", "recall_narrowed", "reduce_with_integers", "rememb
 
 _T = TypeVar("_T")
 
-_integers_by_id_of_floats: dict[int, np.ndarray] = {}
+_exact_by_id_of_rounded: dict[int, np.ndarray] = {}
 _integers_by_id_of_narrowed: dict[int, np.ndarray] = {}
 
 
@@ -31,7 +31,7 @@ def remember_integers(rounded: PyTree, exact: PyTree) -> None:
         if not isinstance(original, np.ndarray) or original.dtype.kind not in "iu":
             continue
         if needs_64_bits(original):
-            _remember(_integers_by_id_of_floats, array, original.copy())
+            _remember(_exact_by_id_of_rounded, array, original.copy())
         elif array.dtype != original.dtype:
             _remember(_integers_by_id_of_narrowed, array, original)
 
@@ -40,12 +40,12 @@ def remember_floats(rounded: PyTree, exact: PyTree) -> None:
     """Keep float64 data as `remember_integers` keeps integers. Without PyTorch, their memory would be wasted."""
     for array, original in zip(jax.tree.leaves(rounded), jax.tree.leaves(exact), strict=True):
         if sys.modules.get("torch") and needs_64_bits(original) and np.result_type(original) == np.float64:
-            _remember(_integers_by_id_of_floats, array, np.array(original))
+            _remember(_exact_by_id_of_rounded, array, np.array(original))
 
 
-def _remember(integers_by_id: dict[int, np.ndarray], array: object, integers: np.ndarray) -> None:
-    integers_by_id[id(array)] = integers
-    weakref.finalize(array, integers_by_id.pop, id(array), None)
+def _remember(exact_by_id: dict[int, np.ndarray], array: object, exact: np.ndarray) -> None:
+    exact_by_id[id(array)] = exact
+    weakref.finalize(array, exact_by_id.pop, id(array), None)
 
 
 def recall_narrowed(arrays: Sequence[PyTree]) -> list[PyTree]:
@@ -55,13 +55,13 @@ def recall_narrowed(arrays: Sequence[PyTree]) -> list[PyTree]:
 
 def recall_integers(data: PyTree) -> PyTree:
     """Replace the arrays that hold rounded integers or remembered floats by the exact ones."""
-    return jax.tree.map(lambda array: _integers_by_id_of_floats.get(id(array), array), data)
+    return jax.tree.map(lambda array: _exact_by_id_of_rounded.get(id(array), array), data)
 
 
 def reduce_with_integers(problem: object) -> tuple[object, ...] | None:
     """Return a recipe by which `pickle` stores a problem with its exact integers, or None if it has none."""
     leaves = jax.tree.leaves(vars(problem))
-    rounded = [leaf for leaf in leaves if id(leaf) in _integers_by_id_of_floats]
+    rounded = [leaf for leaf in leaves if id(leaf) in _exact_by_id_of_rounded]
     narrowed = [leaf for leaf in leaves if id(leaf) in _integers_by_id_of_narrowed]
     if not rounded and not narrowed:
         return None
@@ -73,7 +73,7 @@ def create_with_integers(
 ) -> _T:
     """Remember the integers of a problem that is being unpickled, and return it without fields. Pickles name this."""
     for floats, integers in zip(rounded, exact, strict=True):
-        _remember(_integers_by_id_of_floats, floats, integers)
+        _remember(_exact_by_id_of_rounded, floats, integers)
     for array in narrowed:
         _remember(_integers_by_id_of_narrowed, array, np.asarray(array).astype(f"{array.dtype.kind}8"))
     return cls.__new__(cls)
