@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.scipy.linalg import cho_factor, cho_solve
-from jaxtyping import Array, PyTree
+from jaxtyping import Array
 
 from ....core.arrays import trees
 from ....core.objectives.problem import Problem
@@ -36,8 +36,6 @@ _SADDLE_DIRECTIONS = 8  # More flat directions are mostly symmetries, and each c
 _SADDLE_LENGTHS = 10  # each half the one before, down to where x⁴ is near the rounding errors
 _SADDLE_RATIOS = (3, 300)  # of the gains at two successive lengths, which fall as x² to x⁸, unlike those on a tail
 
-_PieceTest = Callable[[Array, Array], Array]
-
 
 def has_unexplained_flatness(
     problem: Problem, objective: Problem, state: TrustRegionState, start: Array, box: Box
@@ -49,236 +47,215 @@ def has_unexplained_flatness(
     model = state.model
     if model is None:  # The variables are too many for a dense Hessian.
         return jnp.bool_(False)
-    x = trees.flatten(state.x)
-    sizes = jnp.maximum(jnp.abs(start), 1)
-    curvatures = model.scale**2 * jnp.abs(model.eigenvectors**2 @ model.eigenvalues)
+    end = _EndOfRun(problem, objective, state, model, start, box)
 
     # Along a symmetry, such as that of collinear columns, the terms stay about as large as the data that they fit.
-    has_grown = jnp.abs(x) > MIN_GROWTH * sizes
-    has_huge_term = curvatures * x**2 > MIN_GROWTH**2 * (jnp.abs(state.first_value) + jnp.abs(state.value))
+    has_grown = jnp.abs(end.x) > MIN_GROWTH * end.start_sizes
+    has_huge_term = end.curvatures * end.x**2 > MIN_GROWTH**2 * (jnp.abs(state.first_value) + jnp.abs(state.value))
     is_singular = model.eigenvalues[0] <= model.eigenvalue_error
     has_run_away = is_singular & (jnp.sum(has_grown & has_huge_term) > 1)
-    has_run_away |= _falls_along_valley(problem, state, model, sizes, box)
-    has_hinges = bool(find_nonsmooth_operations(objective.value, state.x))
-    first_gradient = trees.flatten(objective.gradient(trees.unflatten(start, state.x)))
-
-    def share_piece(first: Array, second: Array) -> Array:
-        return _share_smooth_piece(objective, state.x, first, second) if has_hinges else jnp.bool_(True)
-
-    has_run_away |= _is_on_joint_asymptote(problem, state, model, box, share_piece)
-    is_unexplained = _has_dormant_variables(problem, state, curvatures, start, first_gradient, box, has_hinges)
-    is_unexplained |= _is_curved_saddle(problem, state, model, box, share_piece)
-    has_wrong_units = _has_variables_in_wrong_units(problem, state, model, start, first_gradient, box)
-    return is_unexplained | ((has_run_away | has_wrong_units) & ~_is_exact_fit(state))
+    has_run_away |= end.falls_along_valley() | end.is_on_joint_asymptote()
+    is_unexplained = end.has_dormant_variables() | end.is_curved_saddle()
+    return is_unexplained | ((has_run_away | end.has_variables_in_wrong_units()) & ~end.is_exact_fit)
 
 
-def _share_smooth_piece(objective: Problem, template: PyTree, first: Array, second: Array) -> Array:
-    """Return whether two flat points are known to lie on the same side of each kink."""
+class _EndOfRun:
+    """The flat point `x` at which a run from `start` has ended, with the tests of its flat directions."""
 
-    def find_sides(point: Array) -> Array:
-        pieces = Pieces()
-        gaps = pieces.gaps(objective, trees.unflatten(point, template))
-        return jnp.sign(jnp.concatenate(gaps)) if gaps and not pieces.unlocated_kinks else jnp.array([jnp.nan])
+    def __init__(
+        self, problem: Problem, objective: Problem, state: TrustRegionState, model: Model, start: Array, box: Box
+    ):
+        self.oracle = TracedOracle(problem, state.x)
+        self.objective = objective
+        self.state = state
+        self.model = model
+        self.start = start
+        self.box = box
+        self.x = trees.flatten(state.x)
+        self.start_sizes = jnp.maximum(jnp.abs(start), 1)
+        self.curvatures = model.scale**2 * jnp.abs(model.eigenvectors**2 @ model.eigenvalues)
+        self.tolerance = default_tolerance(self.oracle.machine_epsilon)
+        self.is_exact_fit = jnp.abs(state.value) <= self.tolerance**2 * jnp.abs(state.first_value)
+        self.has_hinges = bool(find_nonsmooth_operations(objective.value, state.x))
+        self.first_gradient = trees.flatten(objective.gradient(self.oracle.unflatten(start)))
 
-    first_sides, second_sides = jax.lax.map(find_sides, jnp.stack([first, second]))
-    return jnp.all(first_sides == second_sides)
+    def _share_piece(self, first: Array, second: Array) -> Array:
+        """Return whether two flat points are known to lie on the same side of each kink."""
+        if not self.has_hinges:
+            return jnp.bool_(True)
 
+        def find_sides(point: Array) -> Array:
+            pieces = Pieces()
+            gaps = pieces.gaps(self.objective, self.oracle.unflatten(point))
+            return jnp.sign(jnp.concatenate(gaps)) if gaps and not pieces.unlocated_kinks else jnp.array([jnp.nan])
 
-def _value_within(box: Box, problem: Problem, flat_point: Array, template: PyTree) -> Array:
-    point = jnp.clip(flat_point, box.lower, box.upper)
-    return problem.value(trees.unflatten(point, template)).astype(point.dtype)
+        first_sides, second_sides = jax.lax.map(find_sides, jnp.stack([first, second]))
+        return jnp.all(first_sides == second_sides)
 
+    def _value_within_bounds(self, flat_point: Array) -> Array:
+        point = jnp.clip(flat_point, self.box.lower, self.box.upper)
+        return self.oracle.problem.value(self.oracle.unflatten(point)).astype(point.dtype)
 
-def _tolerance_for(state: TrustRegionState) -> float:
-    return default_tolerance(float(jnp.finfo(trees.real_dtype(state.x)).eps))
+    def has_dormant_variables(self) -> Array:
+        """Return whether variables had no effect at either end of a run, but have one farther away."""
+        x, state = self.x, self.state
+        negligible = self.tolerance * jnp.minimum(jnp.abs(state.value), jnp.abs(state.first_value))
+        is_flat = self.curvatures * self.start_sizes**2 <= negligible
+        is_dormant = is_flat & (jnp.abs(self.first_gradient) * self.start_sizes <= negligible) & ~self.is_exact_fit
+        num_probes = is_dormant.any() * 2 * (_NUM_DOUBLINGS + x.size - 1)
 
+        # Behind a weight that has gone to 0 nothing could have an effect, so the flat variables return to the start.
+        origin = x if self.has_hinges else jnp.where(is_flat, self.start, x)
+        level = self._value_within_bounds(origin)
+        rounding_error = jnp.finfo(x.dtype).eps * jnp.abs(level)
 
-def _is_exact_fit(state: TrustRegionState) -> Array:
-    return jnp.abs(state.value) <= _tolerance_for(state) ** 2 * jnp.abs(state.first_value)
+        def change_at(index: Array) -> Array:
+            point, _ = _locate_probe(origin, is_dormant * self.start_sizes, index)
+            return self._value_within_bounds(point) - level
 
+        def is_sudden(index: Array) -> Array:
+            """Return whether a ray is level before this probe, and then changes as suddenly as on the tail of e⁻ˣ."""
+            _, doublings = _locate_probe(origin, is_dormant * self.start_sizes, index)
+            previous_change, change = jnp.abs(jax.lax.map(change_at, jnp.stack([index - 1, index])))
+            was_level = (doublings > 0) & (previous_change <= _MIN_ONSET_RATIO * rounding_error)
+            return was_level & (change > _MIN_ONSET_RATIO * (previous_change + rounding_error))
 
-def _has_dormant_variables(
-    problem: Problem,
-    state: TrustRegionState,
-    curvatures: Array,
-    start: Array,
-    first_gradient: Array,
-    box: Box,
-    has_hinges: bool,
-) -> Array:
-    """Return whether variables had no effect at either end of a run, but have one farther away."""
-    x = trees.flatten(state.x)
-    sizes = jnp.maximum(jnp.abs(start), 1)
-    negligible = _tolerance_for(state) * jnp.minimum(jnp.abs(state.value), jnp.abs(state.first_value))
-    is_flat = curvatures * sizes**2 <= negligible
-    is_dormant = is_flat & (jnp.abs(first_gradient) * sizes <= negligible) & ~_is_exact_fit(state)
-    num_probes = is_dormant.any() * 2 * (_NUM_DOUBLINGS + x.size - 1)
+        if not self.has_hinges:
+            return _holds_for_any(is_sudden, num_probes)
 
-    # Behind a weight that has gone to 0 nothing could have an effect, so the flat variables return to the start.
-    origin = x if has_hinges else jnp.where(is_flat, start, x)
-    level = _value_within(box, problem, origin, state.x)
-    rounding_error = jnp.finfo(x.dtype).eps * jnp.abs(level)
+        # A hinge is a reason if the value can rise behind it, as for a dead ReLU unit but not a dead k-means center.
+        min_change = self.tolerance * jnp.abs(level)
+        can_rise = _holds_for_any(lambda index: change_at(index) > min_change, num_probes)
+        return _holds_for_any(lambda index: change_at(index) < -min_change, ~can_rise * num_probes)
 
-    def change_at(index: Array) -> Array:
-        point, _ = _locate_probe(origin, is_dormant * sizes, index)
-        return _value_within(box, problem, point, state.x) - level
+    def has_variables_in_wrong_units(self) -> Array:
+        """Return whether variables would have an effect only at another order of magnitude."""
+        x, state, model = self.x, self.state, self.model
+        is_flat = model.eigenvalues <= self.tolerance * model.eigenvalues[-1]
+        flat_direction = model.to_step(is_flat * np.random.default_rng(0).standard_normal(x.size).astype(x.dtype))
+        ends = Ends(self.start, x, state.value, flat_direction)
+        is_level = find_level_scalings(ends, self.first_gradient, state.first_value)
+        pairs = jnp.argwhere(is_level, size=MAX_SCALINGS)
 
-    def is_sudden(index: Array) -> Array:
-        """Return whether a ray is level before this probe, and then changes as suddenly as on the tail of e⁻ˣ."""
-        _, doublings = _locate_probe(origin, is_dormant * sizes, index)
-        previous_change, change = jnp.abs(jax.lax.map(change_at, jnp.stack([index - 1, index])))
-        was_level = (doublings > 0) & (previous_change <= _MIN_ONSET_RATIO * rounding_error)
-        return was_level & (change > _MIN_ONSET_RATIO * (previous_change + rounding_error))
+        def is_in_wrong_units(index: Array) -> Array:
+            pair, side, keeps_fit = jnp.unravel_index(index, (MAX_SCALINGS, 2, 2))
+            scaling = Scaling(pairs[pair, 0], pairs[pair, 1], 1 - 2 * side, keeps_fit == 1)
+            probes = jnp.stack(scaling.list_probes(ends, max_decades(x)))
+            values = jax.lax.map(self._value_within_bounds, probes)
+            return scaling.has_distant_effect(values, ends) & scaling.explains_end(values, ends)
 
-    if not has_hinges:
-        return _holds_for_any(is_sudden, num_probes)
+        num_pairs = is_level.sum()
+        return _holds_for_any(is_in_wrong_units, (num_pairs <= MAX_SCALINGS) * 4 * num_pairs)
 
-    # A hinge is a reason if the value can rise behind it, as for a dead ReLU unit but not for a dead center of k-means.
-    min_change = _tolerance_for(state) * jnp.abs(level)
-    can_rise = _holds_for_any(lambda index: change_at(index) > min_change, num_probes)
-    return _holds_for_any(lambda index: change_at(index) < -min_change, ~can_rise * num_probes)
+    def falls_along_valley(self) -> Array:
+        """Return whether doubling the variable that has grown most, and refitting the rest, clearly lowers the value.
 
+        Along such a valley each variable is about a power of that one. The flat direction gives the exponents. Then the
+        grown variables are tried beyond infinity, where they have the other sign.
+        """
+        x, state, model = self.x, self.state, self.model
+        eps = float(jnp.finfo(x.dtype).eps)
+        growths = jnp.abs(x) / self.start_sizes
+        leader = jnp.argmax(growths)
+        is_suspect = (model.eigenvalues[0] <= model.eigenvalue_error) & (growths[leader] > _MIN_VALLEY_GROWTH)
+        rates = model.eigenvectors[:, 0] / model.scale / x
+        exponents = jnp.clip(jnp.nan_to_num(jnp.round(rates / rates[leader])), -2, 2)
+        mirrored = jnp.where(growths > MIN_GROWTH, _MIRROR_FACTOR * x, x)
+        is_refitted = self.box.is_free(x, state.gradient) & (jnp.arange(x.size) != leader)
 
-def _has_variables_in_wrong_units(
-    problem: Problem, state: TrustRegionState, model: Model, start: Array, first_gradient: Array, box: Box
-) -> Array:
-    """Return whether variables would have an effect only at another order of magnitude."""
-    x = trees.flatten(state.x)
-    is_flat = model.eigenvalues <= _tolerance_for(state) * model.eigenvalues[-1]
-    flat_direction = model.to_step(is_flat * np.random.default_rng(0).standard_normal(x.size).astype(x.dtype))
-    ends = Ends(start, x, state.value, flat_direction)
-    is_level = find_level_scalings(ends, first_gradient, state.first_value)
-    pairs = jnp.argwhere(is_level, size=MAX_SCALINGS)
+        # Rounding errors grow with the terms that cancel.
+        terms = jnp.sqrt(jnp.abs(model.eigenvectors**2 @ model.eigenvalues)) @ jnp.abs(model.scale * x)
+        noise = eps * (terms * jnp.sqrt(jnp.abs(state.value)) + VALUE_ROUNDINGS * jnp.abs(state.first_value))
+        target = state.value - default_tolerance(eps) * jnp.abs(state.value) - noise
 
-    def is_in_wrong_units(index: Array) -> Array:
-        pair, side, keeps_fit = jnp.unravel_index(index, (MAX_SCALINGS, 2, 2))
-        scaling = Scaling(pairs[pair, 0], pairs[pair, 1], 1 - 2 * side, keeps_fit == 1)
-        probes = jnp.stack(scaling.list_probes(ends, max_decades(x)))
-        values = jax.lax.map(lambda point: _value_within(box, problem, point, state.x), probes)
-        return scaling.has_distant_effect(values, ends) & scaling.explains_end(values, ends)
+        def should_continue(carry: tuple[Array, Array, Array]) -> Array:
+            count, _, is_lower = carry
+            return is_suspect & (count < 2 * _FLOOR_STEPS) & ~is_lower
 
-    num_pairs = is_level.sum()
-    return _holds_for_any(is_in_wrong_units, (num_pairs <= MAX_SCALINGS) * 4 * num_pairs)
+        def newton_step(carry: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:
+            count, point, _ = carry
+            point = jnp.clip(jnp.where(count == _FLOOR_STEPS, mirrored, point), self.box.lower, self.box.upper)
+            value, gradient = self.oracle.first_order(point)
+            hessian = self.oracle.hessian(point)
+            units = jnp.where(is_refitted & (hessian.diagonal() > 0), jax.lax.rsqrt(hessian.diagonal()), 0)
+            damped = units[:, None] * hessian * units + VALUE_ROUNDINGS * eps * jnp.eye(x.size, dtype=x.dtype)
+            return count + 1, point - units * cho_solve(cho_factor(damped), units * gradient), value < target
 
+        first_carry = jnp.int32(0), x * 2**exponents, jnp.asarray(False)
+        _, _, is_lower = jax.lax.while_loop(should_continue, newton_step, first_carry)
+        return is_lower
 
-def _falls_along_valley(problem: Problem, state: TrustRegionState, model: Model, sizes: Array, box: Box) -> Array:
-    """Return whether the value is clearly lower with the variable that has grown most doubled, and the others refitted.
+    def is_on_joint_asymptote(self) -> Array:
+        """Return whether the value is level along a move and rises against it, as for one separated class.
 
-    Along such a valley each variable is about a power of that one. The flat direction gives the exponents. Then the
-    grown variables are tried beyond infinity, where they have the other sign.
-    """
-    x = trees.flatten(state.x)
-    machine_epsilon = float(jnp.finfo(x.dtype).eps)
-    growths = jnp.abs(x) / sizes
-    leader = jnp.argmax(growths)
-    is_suspect = (model.eigenvalues[0] <= model.eigenvalue_error) & (growths[leader] > _MIN_VALLEY_GROWTH)
-    rates = model.eigenvectors[:, 0] / model.scale / x
-    exponents = jnp.clip(jnp.nan_to_num(jnp.round(rates / rates[leader])), -2, 2)
-    mirrored = jnp.where(growths > MIN_GROWTH, _MIRROR_FACTOR * x, x)
-    is_refitted = box.is_free(x, state.gradient) & (jnp.arange(x.size) != leader)
+        The moves are the part of the point that lies in flat directions, and multiples of Newton's step. If a variable
+        can go on alone, the point may be an optimum at the edge of a range, and the result is false.
+        """
+        x, state, model = self.x, self.state, self.model
+        negligible = self.tolerance * jnp.abs(state.value)
+        min_rise = _MIN_INWARD_RISE * self.tolerance * (jnp.abs(state.value) + jnp.abs(state.first_value))
+        sizes = jnp.maximum(jnp.abs(x), 1)
+        step = model.newton_step(model.to_coordinates(self.box.projected_gradient(x, state.gradient) / model.scale))
 
-    # Rounding errors grow with the terms that cancel.
-    terms = jnp.sqrt(jnp.abs(model.eigenvectors**2 @ model.eigenvalues)) @ jnp.abs(model.scale * x)
-    noise = machine_epsilon * (terms * jnp.sqrt(jnp.abs(state.value)) + VALUE_ROUNDINGS * jnp.abs(state.first_value))
-    target = state.value - default_tolerance(machine_epsilon) * jnp.abs(state.value) - noise
+        coordinates = model.to_coordinates(model.scale * x)
+        flat_part = model.to_step(coordinates * (model.eigenvalues * coordinates**2 <= negligible))
+        moves = jnp.stack([flat_part, *(multiple * step for multiple in _STEP_MULTIPLES)])
 
-    def should_continue(carry: tuple[Array, Array, Array]) -> Array:
-        count, _, is_lower = carry
-        return is_suspect & (count < 2 * _FLOOR_STEPS) & ~is_lower
+        def change_after(move: Array) -> Array:
+            return self._value_within_bounds(x + move) - state.value
 
-    def newton_step(carry: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:
-        count, point, _ = carry
-        point = jnp.clip(jnp.where(count == _FLOOR_STEPS, mirrored, point), box.lower, box.upper)
-        oracle = TracedOracle(problem, state.x)
-        value, gradient = oracle.first_order(point)
-        hessian = oracle.hessian(point)
-        units = jnp.where(is_refitted & (hessian.diagonal() > 0), jax.lax.rsqrt(hessian.diagonal()), 0)
-        damped = units[:, None] * hessian * units + VALUE_ROUNDINGS * machine_epsilon * jnp.eye(x.size, dtype=x.dtype)
-        return count + 1, point - units * cho_solve(cho_factor(damped), units * gradient), value < target
+        def is_one_sided(index: Array) -> Array:
+            move = moves[index]
+            is_within_bounds = jnp.all(jnp.clip(x + move, self.box.lower, self.box.upper) == x + move)
+            outward, inward = jax.lax.map(change_after, jnp.stack([move, -move]))
+            is_smooth = self._share_piece(x + move, x - move)  # A hinge is level on one side too.
+            return is_within_bounds & is_smooth & (outward <= negligible) & (inward > min_rise)
 
-    first_carry = jnp.int32(0), x * 2**exponents, jnp.asarray(False)
-    _, _, is_lower = jax.lax.while_loop(should_continue, newton_step, first_carry)
-    return is_lower
+        def can_go_alone(index: Array) -> Array:
+            move = (jnp.arange(x.size) == index) * _EDGE_DISTANCE * sizes
+            changes = jax.lax.map(change_after, jnp.stack([move, -move]))
+            is_unused = jnp.all(jnp.abs(changes) <= negligible)
+            is_no_higher = (changes <= negligible) | ~jnp.isfinite(changes)  # The limit itself may overflow.
+            return ~is_unused & jnp.any(is_no_higher)
 
+        is_step_long = jnp.any(jnp.abs(step) > _MIN_ASYMPTOTE_STEP * sizes)
+        is_on_asymptote = _holds_for_any(is_one_sided, 1 + is_step_long * len(_STEP_MULTIPLES))
+        return is_on_asymptote & ~_holds_for_any(can_go_alone, is_on_asymptote * x.size)
 
-def _is_on_joint_asymptote(
-    problem: Problem, state: TrustRegionState, model: Model, box: Box, share_piece: _PieceTest
-) -> Array:
-    """Return whether the value is level along a move and rises against it, as for one separated class.
+    def is_curved_saddle(self) -> Array:
+        """Return whether the value falls as a power on a parabola tangent to a flat direction, as at Peano's saddle.
 
-    The moves are the part of the point that lies in flat directions, and multiples of Newton's step. If a variable can
-    go on alone, the point may be an optimum at the edge of a range, and the result is false.
-    """
-    x = trees.flatten(state.x)
-    tolerance = _tolerance_for(state)
-    negligible = tolerance * jnp.abs(state.value)
-    min_rise = _MIN_INWARD_RISE * tolerance * (jnp.abs(state.value) + jnp.abs(state.first_value))
-    sizes = jnp.maximum(jnp.abs(x), 1)
-    step = model.newton_step(model.to_coordinates(box.projected_gradient(x, state.gradient) / model.scale))
+        Each step along a flat direction is corrected by one Newton step in the curved ones.
+        """
+        x, state, model = self.x, self.state, self.model
+        is_free = self.box.is_free(x, state.gradient)
 
-    coordinates = model.to_coordinates(model.scale * x)
-    flat_part = model.to_step(coordinates * (model.eigenvalues * coordinates**2 <= negligible))
-    moves = jnp.stack([flat_part, *(multiple * step for multiple in _STEP_MULTIPLES)])
+        # The model's scale hides a variable without curvature, so the directions are compared in the variables' sizes.
+        directions = model.eigenvectors.T / model.scale
+        norms = jnp.max(jnp.abs(directions) / jnp.maximum(jnp.abs(x), 1), axis=1)
+        curvatures = jnp.where(model.eigenvalues > model.eigenvalue_error, model.eigenvalues / norms**2, 0)
+        is_flat = curvatures <= self.tolerance * curvatures.max()
+        flattest = jnp.argsort(curvatures)
+        lengths = 2.0 ** -jnp.arange(_SADDLE_LENGTHS, dtype=x.dtype)
 
-    def change_after(move: Array) -> Array:
-        return _value_within(box, problem, x + move, state.x) - state.value
+        def gain_after(move: Array) -> Array:
+            """Return by how much the value falls beyond its errors."""
+            point = jnp.clip(x + move, self.box.lower, self.box.upper)
+            _, gradient = self.oracle.first_order(point)
+            point += is_free * model.newton_step(~is_flat * model.to_coordinates(is_free * gradient / model.scale))
+            terms = jnp.sum(jnp.abs(model.scale * point)) ** 2 * model.eigenvalues[-1] + jnp.abs(state.first_value)
+            error = self.tolerance * jnp.abs(state.value) + VALUE_ROUNDINGS * self.oracle.machine_epsilon * terms
+            gain = state.value - self._value_within_bounds(point) - error
+            return jnp.where(self._share_piece(x, point), gain, jnp.nan)  # Behind a kink, a dead unit may gain too.
 
-    def is_one_sided(index: Array) -> Array:
-        move = moves[index]
-        is_within_bounds = jnp.all(jnp.clip(x + move, box.lower, box.upper) == x + move)
-        outward, inward = jax.lax.map(change_after, jnp.stack([move, -move]))
-        is_smooth = share_piece(x + move, x - move)  # A hinge is level on one side too.
-        return is_within_bounds & is_smooth & (outward <= negligible) & (inward > min_rise)
+        def falls_as_power(index: Array) -> Array:
+            rank, side = jnp.divmod(index, 2)
+            direction = (1 - 2 * side) * directions[flattest[rank]] / norms[flattest[rank]]
+            gains = jax.lax.map(gain_after, lengths[:, None] * direction)
+            far, near = gains[:-1], gains[1:]
+            return jnp.any((near > 0) & (far > _SADDLE_RATIOS[0] * near) & (far < _SADDLE_RATIOS[1] * near))
 
-    def can_go_alone(index: Array) -> Array:
-        move = (jnp.arange(x.size) == index) * _EDGE_DISTANCE * sizes
-        changes = jax.lax.map(change_after, jnp.stack([move, -move]))
-        is_unused = jnp.all(jnp.abs(changes) <= negligible)
-        return ~is_unused & jnp.any((changes <= negligible) | ~jnp.isfinite(changes))  # The limit itself may overflow.
-
-    is_step_long = jnp.any(jnp.abs(step) > _MIN_ASYMPTOTE_STEP * sizes)
-    is_on_asymptote = _holds_for_any(is_one_sided, 1 + is_step_long * len(_STEP_MULTIPLES))
-    return is_on_asymptote & ~_holds_for_any(can_go_alone, is_on_asymptote * x.size)
-
-
-def _is_curved_saddle(
-    problem: Problem, state: TrustRegionState, model: Model, box: Box, share_piece: _PieceTest
-) -> Array:
-    """Return whether the value falls as a power along a parabola that begins in a flat direction, as at Peano's saddle.
-
-    Each step along a flat direction is corrected by one Newton step in the curved ones.
-    """
-    x = trees.flatten(state.x)
-    oracle = TracedOracle(problem, state.x)
-    tolerance = _tolerance_for(state)
-    is_free = box.is_free(x, state.gradient)
-
-    # The model's scale hides a variable without curvature, so the directions are compared in the variables' sizes.
-    directions = model.eigenvectors.T / model.scale
-    norms = jnp.max(jnp.abs(directions) / jnp.maximum(jnp.abs(x), 1), axis=1)
-    curvatures = jnp.where(model.eigenvalues > model.eigenvalue_error, model.eigenvalues / norms**2, 0)
-    is_flat = curvatures <= tolerance * curvatures.max()
-    flattest = jnp.argsort(curvatures)
-    lengths = 2.0 ** -jnp.arange(_SADDLE_LENGTHS, dtype=x.dtype)
-
-    def gain_after(move: Array) -> Array:
-        """Return by how much the value falls beyond its errors."""
-        point = jnp.clip(x + move, box.lower, box.upper)
-        _, gradient = oracle.first_order(point)
-        point += is_free * model.newton_step(~is_flat * model.to_coordinates(is_free * gradient / model.scale))
-        terms = jnp.sum(jnp.abs(model.scale * point)) ** 2 * model.eigenvalues[-1] + jnp.abs(state.first_value)
-        error = tolerance * jnp.abs(state.value) + VALUE_ROUNDINGS * oracle.machine_epsilon * terms
-        gain = state.value - _value_within(box, problem, point, state.x) - error
-        return jnp.where(share_piece(x, point), gain, jnp.nan)  # Behind a kink, a dead unit may gain too.
-
-    def falls_as_power(index: Array) -> Array:
-        rank, side = jnp.divmod(index, 2)
-        direction = (1 - 2 * side) * directions[flattest[rank]] / norms[flattest[rank]]
-        gains = jax.lax.map(gain_after, lengths[:, None] * direction)
-        far, near = gains[:-1], gains[1:]
-        return jnp.any((near > 0) & (far > _SADDLE_RATIOS[0] * near) & (far < _SADDLE_RATIOS[1] * near))
-
-    return _holds_for_any(falls_as_power, 2 * jnp.minimum(is_flat.sum(), _SADDLE_DIRECTIONS))
+        return _holds_for_any(falls_as_power, 2 * jnp.minimum(is_flat.sum(), _SADDLE_DIRECTIONS))
 
 
 def _holds_for_any(test: Callable[[Array], Array], count: Array) -> Array:
