@@ -21,7 +21,7 @@ from ...core.objectives.host_functions import Flattener
 from .compiled import Compiled
 from .differences import Numerical
 from .faithfulness import trace_matches_plain_calls
-from .functions import MAX_DENSE_VARIABLES, Function, Linear, Stacked
+from .functions import MAX_DENSE_VARIABLES, Function, Linear
 from .matrices import Matrix, dense
 from .problem import Constraints, HostProblem
 from .torch_constraints import TorchConstraint
@@ -71,17 +71,9 @@ def host_constraints(
     n = len(variables.lower)
     specs = parse_constraints(constraints, n)
     converted = [_convert_constraint(spec, variables, args, n, traces=traces) for spec in specs]
-
-    functions = [constraint.function for constraint in converted]
-    sizes = [len(constraint.lower_limits) for constraint in converted]
-    if not any(sizes):
+    if not any(len(constraint.lower_limits) for constraint in converted):
         return None
-    function = functions[0] if len(functions) == 1 else Stacked(functions, sizes)
-    lower_limits = np.concatenate([constraint.lower_limits for constraint in converted])
-    upper_limits = np.concatenate([constraint.upper_limits for constraint in converted])
-    keep_feasible = np.concatenate([constraint.keep_feasible for constraint in converted])
-
-    combined = Constraints(function, lower_limits, upper_limits, keep_feasible)
+    combined = Constraints.join(converted)
     _check_initial_point(combined, variables.flat_start)
     return combined
 
@@ -94,7 +86,8 @@ def _convert_constraint(
     `args` are the extra arguments of the user's function, and `traces` says whether JAX may compile that function.
     """
     if constraint.matrix is not None:
-        function, shapes = _linear_constraint(constraint.matrix, n)
+        matrix = as_matrix(constraint.matrix, n)
+        function, shapes = Linear(matrix), [jax.ShapeDtypeStruct(matrix.shape[:1], np.float64)]
     elif variables.in_torch is not None and variables.in_torch.is_in_pytorch(lambda x: constraint.evaluate(x, *args)):
         function, shapes = _torch_constraint(constraint, variables, variables.in_torch, args)
     elif traces and (compiled := _compile_constraint(constraint, variables, args)) is not None:
@@ -136,11 +129,6 @@ def as_matrix(matrix: Any, n: int) -> Matrix:
     if hasattr(matrix, "matvec"):  # SciPy's LinearOperator
         return matrix @ np.eye(n)
     return np.asarray(matrix, np.float64).reshape(-1, n)
-
-
-def _linear_constraint(matrix: Matrix, n: int) -> tuple[Function, _Shapes]:
-    matrix = as_matrix(matrix, n)
-    return Linear(matrix), [jax.ShapeDtypeStruct(matrix.shape[:1], np.float64)]
 
 
 def _flat_values(traced: Callable[[PyTree], PyTree], x: PyTree) -> Array:

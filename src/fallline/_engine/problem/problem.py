@@ -7,7 +7,7 @@ import functools
 import math
 import sys
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 import jax
 import numpy as np
@@ -55,6 +55,18 @@ class Constraints:
     lower_limits: np.ndarray
     upper_limits: np.ndarray
     keep_feasible: np.ndarray
+
+    @staticmethod
+    def join(parts: Sequence[Constraints]) -> Constraints:
+        """Return the constraints of all `parts`, in their order."""
+        functions = [part.function for part in parts]
+        sizes = [len(part.lower_limits) for part in parts]
+        return Constraints(
+            function=functions[0] if len(parts) == 1 else Stacked(functions, sizes),
+            lower_limits=np.concatenate([part.lower_limits for part in parts]),
+            upper_limits=np.concatenate([part.upper_limits for part in parts]),
+            keep_feasible=np.concatenate([part.keep_feasible for part in parts]),
+        )
 
     def excess(self, x: np.ndarray) -> np.ndarray:
         """How far each constraint is beyond its limits."""

@@ -12,7 +12,7 @@ from ...constrained.multipliers import move_onto_nearby_bounds
 from ...kinks.face import Face, locate_kinks, solve_kink_conditions
 from ...kinks.relaxation import Relaxation, draw_nearby_points, rounding_length_scales
 from ...problem.active_set import ActiveSetModel, variable_sizes_of
-from ...problem.functions import MAX_DENSE_VARIABLES, Function, Linear, Stacked
+from ...problem.functions import MAX_DENSE_VARIABLES, Function, Linear
 from ...problem.matrices import Matrix, as_csr, dense, submatrix
 from ...problem.objectives import Scalar
 from ...problem.problem import Constraints, HostProblem
@@ -176,7 +176,7 @@ def _restrict_to_kinks(smooth_problem: HostProblem, x: np.ndarray, face: Face) -
     constraints = smooth_problem.constraints
     if remaining_normals.shape[0]:
         equations = _make_tangent_equations(remaining_normals, x)
-        constraints = equations if constraints is None else _join_constraints(constraints, equations)
+        constraints = equations if constraints is None else Constraints.join([constraints, equations])
     return dataclasses.replace(smooth_problem, lower=lower, upper=upper, constraints=constraints)
 
 
@@ -188,14 +188,6 @@ def _make_tangent_equations(normals: Matrix, x: np.ndarray) -> Constraints:
         normals = row_basis(rows / np.where(column_sizes > 0, column_sizes, 1), _RANK_TOLERANCE) * column_sizes
     right_side = normals @ x
     return Constraints(Linear(normals), right_side, right_side, keep_feasible=np.zeros(len(right_side), bool))
-
-
-def _join_constraints(first: Constraints, second: Constraints) -> Constraints:
-    function = Stacked([first.function, second.function], [len(first.lower_limits), len(second.lower_limits)])
-    fields = (
-        (getattr(first, name), getattr(second, name)) for name in ("lower_limits", "upper_limits", "keep_feasible")
-    )
-    return Constraints(function, *map(np.concatenate, fields))
 
 
 class _FreeBlockCurvature(Function):
