@@ -167,7 +167,7 @@ def _solve_stationarity(
 def _linearize_kinks(relaxation: Relaxation, location: KinkLocation) -> RelaxationState:
     """Return the state that replaces each kink σ(z) by θ·z, with a subgradient θ at the point of `location`."""
     layout = relaxation.layout
-    arguments = _snap_gaps(layout, location)
+    arguments = np.where(location.is_on_kink, 0, layout.map_blocks(SubgradientSet.ascent_direction, location.gaps))
     subgradients = layout.map_blocks(SubgradientSet.subgradient, arguments)
 
     # The penalty 0 makes a kink linear. A norm away from 0 has curvature, which a huge penalty preserves.
@@ -186,11 +186,6 @@ def _select_held_equations(
     is_inside = layout.map_blocks(SubgradientSet.distance_to_boundary, slopes) > min_margin
     is_held = location.is_on_kink & (weights > 0) & is_inside
     return layout.held_kink_equations(is_held)[:, np.flatnonzero(location.is_on_kink)]
-
-
-def _snap_gaps(layout: KinkLayout, location: KinkLocation) -> np.ndarray:
-    """Return the gaps, with those at a kink set to exactly 0."""
-    return np.where(location.is_on_kink, 0, layout.map_blocks(SubgradientSet.ascent_direction, location.gaps))
 
 
 def _allowed_multiplier_signs(problem: HostProblem, x: np.ndarray, tolerance: float) -> np.ndarray:

@@ -148,7 +148,7 @@ def _should_start_relaxed(relaxation: Relaxation, x: np.ndarray) -> bool:
 
     # In a large problem, the smooth method's steps are too costly to try on a function that is known to be nonsmooth.
     if len(x) > MAX_DENSE_VARIABLES:
-        return not all(function.is_smooth for function in problem.functions)
+        return problem.has_kinks
 
     # A model fit starts with Gauss–Newton steps, which cope well with a poor start. Only a fit has `statistics`.
     is_model_fit = problem.statistics is not None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 import jax
@@ -86,31 +86,29 @@ class _FunctionWithKinks:
             Compiled, _ProgramMethod(self.program, "gaps"), self.generic_parameters, self.layout.size
         )
 
-    def value_function(self, kind: type[Compiled]) -> Compiled:
+    def value_function(self) -> Compiled:
+        kind = _RelaxedFunction if self.function.is_scalar else Compiled
         return self.function.derive_function(kind, _ProgramMethod(self.program, "values"), self.generic_parameters)
 
-    def _with_offsets(self, parameters: Parameters, offsets: np.ndarray) -> Parameters:
-        """Add the offsets by which the values of the kinks are raised, one for each kink."""
+    def _evaluate_with_offsets(
+        self, output: str, size: int, x: np.ndarray, parameters: Parameters, offsets: np.ndarray
+    ) -> np.ndarray:
+        """Return the program's `output` of this `size`, where each kink's value is raised by its entries' offset."""
         is_first = np.diff(self.layout.kink_of_entry, prepend=-1) > 0
-        return parameters._replace(offsets=offsets[is_first].astype(self.function.dtype))
+        parameters = parameters._replace(offsets=offsets[is_first].astype(self.function.dtype))
+        function = self.function.derive_function(Compiled, _ProgramMethod(self.program, output), parameters, size)
+        return function.values_without_derivatives(x)
 
     def kink_weights(
         self, x: np.ndarray, state: RelaxationState, cotangent: np.ndarray, offsets: np.ndarray
     ) -> np.ndarray:
         """Return the derivative of `cotangent` · outputs with respect to the value of each entry's kink."""
         count = int(self.layout.kink_of_entry[-1]) + 1
-        parameters = self._with_offsets(self.program_parameters(state, cotangent), offsets)
-        weights = self.function.derive_function(
-            Compiled, _ProgramMethod(self.program, "kink_weights"), parameters, count
-        )
-        return weights.values_without_derivatives(x)[self.layout.kink_of_entry]
+        parameters = self.program_parameters(state, cotangent)
+        return self._evaluate_with_offsets("kink_weights", count, x, parameters, offsets)[self.layout.kink_of_entry]
 
     def offset_gaps(self, x: np.ndarray, state: RelaxationState, offsets: np.ndarray, output: str) -> np.ndarray:
-        parameters = self._with_offsets(self.program_parameters(state), offsets)
-        gaps = self.function.derive_function(
-            Compiled, _ProgramMethod(self.program, output), parameters, self.layout.size
-        )
-        return gaps.values_without_derivatives(x)
+        return self._evaluate_with_offsets(output, self.layout.size, x, self.program_parameters(state), offsets)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -176,10 +174,8 @@ def _trace_function_kinks(function: Function, problem: HostProblem, x: np.ndarra
     trace = _shared_trace(function.signature, data_types, point_type)
 
     # Limit the memory by the total number of the kinks' arguments, which are also called gaps.
-    num_arguments = 0
-    for operation in trace.program.kink_candidates.values():
-        num_arguments += operation.block.num_kinks * operation.block.gap_length
-    if num_arguments > _MAX_GAPS:
+    blocks = [operation.block for operation in trace.program.kink_candidates.values()]
+    if sum(block.num_kinks * block.gap_length for block in blocks) > _MAX_GAPS:
         return None
 
     # A hinge `where(a > b, p, q)` counts as a kink only if it is continuous. Its orientation is +1 if it then equals
@@ -304,12 +300,8 @@ class Relaxation:
 
         The iterates could violate a constraint with `keep_feasible` if only its smoothed form were enforced.
         """
-        for function in problem.functions:
-            takes_subsets_of_variables = isinstance(function, Stacked) and function.variable_indices is not None
-            if takes_subsets_of_variables:
-                return False
-        has_keep_feasible = problem.constraints is not None and problem.constraints.keep_feasible.any()
-        return not has_keep_feasible
+        takes_subsets = (isinstance(f, Stacked) and f.variable_indices is not None for f in problem.functions)
+        return not (any(takes_subsets) or problem.must_stay_feasible)
 
     @property
     def has_hinges(self) -> bool:
@@ -326,10 +318,7 @@ class Relaxation:
     @functools.cached_property
     def _relaxed_functions(self) -> dict[Function, Compiled]:
         """The relaxed form of each function with kinks. All states share its code and its sparsity pattern."""
-        functions: dict[Function, Compiled] = {
-            part.function: part.value_function(_RelaxedFunction if part.function.is_scalar else Compiled)
-            for part in self._parts
-        }
+        functions: dict[Function, Compiled] = {part.function: part.value_function() for part in self._parts}
         for function in functions.values():
             function.has_hessian_jumps = True
             function.detect_sparsity(self._pattern_point)
@@ -344,9 +333,6 @@ class Relaxation:
 
         smoothed_versions = self._smooth_functions(state)
 
-        def smooth(function: Function) -> Function:
-            return _substitute_parts(function, substitute=smoothed_versions.get)
-
         # A shallow copy of a sum of squares would keep cached factorizations of the original residuals.
         original_objective = problem.objective
         if isinstance(original_objective, Squares) and original_objective.function in smoothed_versions:
@@ -354,11 +340,12 @@ class Relaxation:
             objective.calls = original_objective.calls
         else:
             objective = copy.copy(original_objective)
-        objective.function = smooth(original_objective.function)
+        objective.function = _substitute_parts(original_objective.function, smoothed_versions)
 
         constraints = None
         if problem.constraints is not None:
-            constraints = dataclasses.replace(problem.constraints, function=smooth(problem.constraints.function))
+            function = _substitute_parts(problem.constraints.function, smoothed_versions)
+            constraints = dataclasses.replace(problem.constraints, function=function)
 
         # `traced` returns the JAX form of a problem, which the smoothed problem lacks.
         smoothed = dataclasses.replace(problem, objective=objective, constraints=constraints, traced=lambda: None)
@@ -526,10 +513,10 @@ class Relaxation:
         return _Sum(output=original_outputs, parameters=function.data)
 
 
-def _substitute_parts(function: Function, substitute: Callable[[Function], Function | None]) -> Function:
+def _substitute_parts(function: Function, substitutes: Mapping[Function, Function]) -> Function:
     """Replace a function, or each part of a stacked one, by its substitute if it has one."""
     if not isinstance(function, Stacked):
-        return substitute(function) or function
+        return substitutes.get(function, function)
     result = copy.copy(function)
-    result.parts = [substitute(part) or part for part in function.parts]
+    result.parts = [substitutes.get(part, part) for part in function.parts]
     return result

@@ -6,6 +6,7 @@ import dataclasses
 
 import numpy as np
 
+from ...core.checkpoints.fields import import_fields
 from ...core.tracing._relaxed_program import INFINITY_SUBSTITUTE
 from ...core.tracing._slope_sets import SubgradientSet
 from ..named_arrays import NamedArrays
@@ -104,18 +105,8 @@ class SmoothingStage:
     @staticmethod
     def from_checkpoint(state: NamedArrays) -> SmoothingStage:
         """Rebuild a stage from its fields in a checkpoint."""
-        return SmoothingStage(
-            x=state["x"],
-            slopes=state["slopes"],
-            widths=state["widths"],
-            multipliers=state["multipliers"],
-            penalties=state["penalties"],
-            best_point=state["best"],
-            proximal_weight=float(state["anchor"]),
-            best_value=float(state["best_value"]),
-            index=int(state["number"]),
-            retries=int(state["retries"]),
-        )
+        fields = import_fields(SmoothingStage, state)
+        return SmoothingStage(**{name: array if array.ndim else array.item() for name, array in fields.items()})
 
 
 def _finite_mean(_: SubgradientSet, rows: np.ndarray) -> float:
