@@ -72,6 +72,7 @@ class _PenaltyBFGS:
         self.monitor = monitor
         is_free = problem.lower < problem.upper
         self.variable_sizes = np.where(is_free, variable_sizes_of(x), 0.0)
+        self._nonzero_sizes = np.where(is_free, self.variable_sizes, 1)
         self.units = self.variable_sizes  # BFGS works in the scaled variables x / units, and adapts the units later.
         self.difference_steps = np.full(len(x), _DIFFERENCE_STEP)
 
@@ -148,9 +149,7 @@ class _PenaltyBFGS:
         """Return the objective plus the penalties for the constraints and the bounds."""
         problem = self.problem
         inside = problem.clip_to_bounds(x)
-        bound_violations = np.abs(x - np.clip(x, problem.lower, problem.upper)) / np.where(
-            self.variable_sizes, self.variable_sizes, 1
-        )
+        bound_violations = np.abs(x - np.clip(x, problem.lower, problem.upper)) / self._nonzero_sizes
         penalty = self.penalties @ np.abs(self._violations(inside)) + self.objective_change * bound_violations.sum()
         return problem.objective.value(inside) + float(penalty)
 
@@ -176,8 +175,7 @@ class _PenaltyBFGS:
         # Beyond a bound, a variable affects the merit only through the penalty of that bound:
         #     objective_change · (distance to the bound) / (the variable's size).
         violated_side = np.sign(x - np.clip(x, problem.lower, problem.upper))  # +1 above, −1 below, 0 within
-        nonzero_sizes = np.where(self.variable_sizes != 0, self.variable_sizes, 1)
-        bound_gradient = violated_side * self.objective_change / nonzero_sizes
+        bound_gradient = violated_side * self.objective_change / self._nonzero_sizes
         merit_gradient = np.where(violated_side != 0, bound_gradient, gradient)
         return _MeritPoint(x=x, merit=merit, gradient=merit_gradient * self.units)
 

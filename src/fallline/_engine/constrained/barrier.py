@@ -180,12 +180,7 @@ class BarrierMethod:
 
     def _restart_state(self) -> dict[str, np.ndarray | float]:
         """Return the named arrays from which `resume` can continue this run bit for bit."""
-        past_barriers = []
-        past_hessians = {}
-        for i, (barrier, hessian) in enumerate(self.past_barriers_and_hessians):
-            past_barriers.append(barrier)
-            past_hessians[_HESSIAN_KEY.format(i)] = hessian
-
+        past = self.past_barriers_and_hessians
         last_hessian = self.slack_problem.last_hessian
         return {
             **join_sections({"last_hessian": last_hessian._asdict()} if last_hessian else {}),
@@ -198,8 +193,8 @@ class BarrierMethod:
             "bound_multipliers": self.bound_multipliers,
             "filter": np.array(self.filter.entries),
             "restored_violations": np.array(self.violations_after_restoration),
-            "barriers": np.array(past_barriers),
-            **past_hessians,
+            "barriers": np.array([barrier for barrier, _ in past]),
+            **{_HESSIAN_KEY.format(i): hessian for i, (_, hessian) in enumerate(past)},
         }
 
     def _report(self, point: SlackPoint) -> bool:
@@ -218,7 +213,7 @@ class BarrierMethod:
 
         Return True if that phase fails or repeats in a cycle. Return False for any other end, including convergence.
         """
-        while not self.monitor.has_ended and self._is_below_divergence_threshold():
+        while not self.monitor.has_ended and np.max(np.abs(self.current.v)) < DIVERGENCE_THRESHOLD:
             self._lower_barrier()
             if self.controls.is_subproblem_solved:  # and there is no lower barrier
                 return False
@@ -241,10 +236,6 @@ class BarrierMethod:
             if has_moved and not has_ended:
                 self.monitor.mark_restart_point(self._restart_state)
         return False
-
-    def _is_below_divergence_threshold(self) -> bool:
-        """Return whether all variables and slacks of the iterate are small enough to count as finite."""
-        return bool(np.max(np.abs(self.current.v)) < DIVERGENCE_THRESHOLD)
 
     def _try_newton_step(self, solve_newton_system: NewtonSolver) -> tuple[bool, bool]:
         """Compute Newton's step for the barrier problem, test for convergence, and search along the step.

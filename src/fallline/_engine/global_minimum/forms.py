@@ -34,10 +34,8 @@ def is_compiled(problem: HostProblem) -> bool:
     return not any(isinstance(part, Numerical) for part in problem.unstacked_functions) and problem.traced() is not None
 
 
-def _make_flat_function(
-    problem: HostProblem, *, for_intervals: bool = False
-) -> tuple[Callable[[Array], list[Array]], Interval]:
-    """Return a JAX function from a flat point to [objective, constraints], and the limits of the constraints.
+def _make_flat_function(problem: HostProblem, *, for_intervals: bool = False) -> Callable[[Array], list[Array]]:
+    """Return a JAX function from a flat point to [objective, constraints].
 
     The objective has the shape (1,). The m constraints have the shape (m,), where m may be 0. With `for_intervals`, the
     objective is written in a form that suits interval arithmetic. JAX must be able to trace the problem.
@@ -54,10 +52,7 @@ def _make_flat_function(
         constraint_values = jax_problem.constraint(x) if isinstance(jax_problem, Constrained) else empty_vector
         return [jnp.reshape(value, 1), constraint_values]
 
-    if problem.constraints is None:
-        return function, Interval(np.zeros(0), np.zeros(0))
-    lower_limits, upper_limits = problem.constraints.lower_limits, problem.constraints.upper_limits
-    return function, Interval(lower_limits, upper_limits)
+    return function
 
 
 def _exact_value(objective: Problem, x: PyTree) -> Array:
@@ -81,10 +76,13 @@ def make_interval_bounder(problem: HostProblem) -> IntervalBounder:
         culprit = "the objective" if is_objective else "a constraint, or it has keep_feasible"
         needs = "jax.numpy, jnp.where in the place of if and try, and no noise"
         raise Untranslatable(f"JAX cannot trace {culprit} (a proof needs {needs})")
-    function, limits = _make_flat_function(problem, for_intervals=True)
+    function = _make_flat_function(problem, for_intervals=True)
     translation = translate_to_graph(function, jax.ShapeDtypeStruct(problem.lower.shape, problem.dtype))
     compare_with_jax(translation, Interval(problem.lower, problem.upper))
     objective, constraints = translation.results
+    limits = Interval(np.zeros(0), np.zeros(0))
+    if problem.constraints is not None:
+        limits = Interval(problem.constraints.lower_limits, problem.constraints.upper_limits)
     return IntervalBounder(translation.graph, objective[0], constraints, limits)
 
 
@@ -97,7 +95,7 @@ class BatchEvaluator:
         self._compiled: Callable[[Points], np.ndarray] | None = None
         self._penalties: np.ndarray | None = None
         if objective is None and is_compiled(problem):
-            function = _make_flat_function(problem)[0]
+            function = _make_flat_function(problem)
             self._compiled = compile_in_blocks(lambda flat: jnp.concatenate(function(flat)))
 
     def __call__(self, points: Points) -> tuple[Values, np.ndarray]:

@@ -110,8 +110,7 @@ class Incumbent:
             converged = [solved for solved in candidates if solved.termination is Ending.CONVERGED]
             return (converged or candidates)[0]
         if self.x is not None:
-            run_of_zero_steps = self.result_without_steps(self.x, self.value)
-            return Solved(run=run_of_zero_steps, certificate=None)
+            return Solved(self.result_without_steps(self.x, self.value))
         return min(
             self._infeasible_results, key=lambda solved: float(solved.run.measures["infeasibility"]), default=None
         )

@@ -145,11 +145,8 @@ class _GlobalRun:
     def _elapsed_seconds(self) -> float:
         return time.perf_counter() - self._start_time
 
-    def _must_stop(self) -> bool:
-        return self._is_interrupted() or self._elapsed_seconds > self._options.seconds
-
-    def _is_overdue(self) -> bool:
-        return self._elapsed_seconds > self._options.seconds + _OVERTIME_SECONDS
+    def _must_stop(self, overtime: float = 0.0) -> bool:
+        return self._is_interrupted() or self._elapsed_seconds > self._options.seconds + overtime
 
     @property
     def _allowed_gap(self) -> float:
@@ -273,7 +270,7 @@ class _GlobalRun:
         if meter is not None:
             calls_spent = self._search_calls
             meter.max_calls = math.inf if options.calls is None else options.calls - calls_spent - _NOISE_CALLS
-            meter.should_stop = lambda: self._is_interrupted() or self._is_overdue()
+            meter.should_stop = lambda: self._must_stop(_OVERTIME_SECONDS)
         with contextlib.suppress(CallsExhausted):
             if self._problem.constraints is not None:  # Short runs come first, to find feasible points.
                 self._run_short_descents(starts[:_NUM_FIRST_STARTS])
@@ -331,8 +328,7 @@ class _GlobalRun:
             return why_stopped_early
 
         # The gap is closed, so only rounding errors can still void the proof.
-        why_proof_is_void = self._find_rounding_flaw(bounder)
-        return why_proof_is_void
+        return self._find_rounding_flaw(bounder)
 
     @property
     def _is_gap_closed(self) -> bool:
@@ -400,7 +396,7 @@ class _GlobalRun:
         """
         if not len(candidates):
             return
-        value_to_beat = self._incumbent.value - self._allowed_gap
+        value_to_beat = self._cutoff
         points = np.clip(candidates, self._problem.lower, self._problem.upper)
         values, violations = self._evaluator(points)
         self._update_incumbent(points, values, violations)
@@ -512,8 +508,7 @@ class _GlobalRun:
         if self._best_of_first_search is None:
             got = f"NaN or infinity at all of the {self._search_calls} points that were tried"
             raise InputError("problem", got, expected="a function with a value somewhere between the bounds")
-        run_of_zero_steps = self._incumbent.result_without_steps(self._best_of_first_search, value=np.nan)
-        return Solved(run=run_of_zero_steps, certificate=None)
+        return Solved(self._incumbent.result_without_steps(self._best_of_first_search, value=np.nan))
 
 
 def _box_widened_for_rounding(problem: HostProblem) -> tuple[np.ndarray, np.ndarray]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import dataclasses
 import functools
 import math
 from collections.abc import Callable
@@ -71,19 +70,10 @@ _MAX_SHORT_COLUMN = 40  # entries; the widest common stencil has 27
 _NUM_PROBED_COLUMNS = 5  # their median is that of a typical column, also if one is dense
 
 
-@dataclasses.dataclass
-class _SparsityStructure:
-    """The colorings of the Jacobian and of the curvature, each None where that matrix is dense."""
-
-    is_known: bool = False
-    jacobian: Coloring | None = None
-    curvature: Coloring | None = None
-
-
 @functools.lru_cache(maxsize=16)
-def _shared_structure(signature: ProgramSignature, data_digest: str) -> _SparsityStructure:
-    """The place for the structure of a function with these data."""
-    return _SparsityStructure()
+def _shared_colorings(signature: ProgramSignature, data_digest: str) -> list[tuple[Coloring | None, Coloring | None]]:
+    """The place for the colorings, which are detected once for all functions with the same code and the same data."""
+    return []
 
 
 @functools.lru_cache(maxsize=32)
@@ -777,21 +767,16 @@ class Compiled(Function):
         if self._colorings is None:
             if not self._may_detect_sparsity:
                 return None, None
-            structure = self._find_structure(x)
+            cache = _shared_colorings(self.signature, fingerprint(*self.data))
+            if not cache:
+                cache.append(self._detect_colorings(x))
+            jacobian, curvature = cache[0]
             eps = float(np.finfo(self.dtype).eps)
             self._colorings = (
-                structure.jacobian and VerifiedColoring(structure.jacobian, eps, is_symmetric=False),
-                structure.curvature and VerifiedColoring(structure.curvature, eps, is_symmetric=True),
+                jacobian and VerifiedColoring(jacobian, eps, is_symmetric=False),
+                curvature and VerifiedColoring(curvature, eps, is_symmetric=True),
             )
         return self._colorings
-
-    def _find_structure(self, x: np.ndarray) -> _SparsityStructure:
-        """Return the colorings, which are detected once for all functions with the same code and the same data."""
-        shared = _shared_structure(self.signature, fingerprint(*self.data))
-        if not shared.is_known:
-            shared.jacobian, shared.curvature = self._detect_colorings(x)
-            shared.is_known = True
-        return shared
 
     @property
     def has_large_fill_in(self) -> bool:

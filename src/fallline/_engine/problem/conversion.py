@@ -400,7 +400,9 @@ def _compile_fit(
     `declared_problem` is the fit as the user gave it, and `traced_problem` is the same fit after tracing by JAX.
     """
     # Pad the data to a standard length, so that fits of similar length share their compiled code.
-    padded_problem = _pad_data(declared_problem, traced_problem, x, rebuild)
+    num_points = np.size(traced_problem.targets)
+    padded_length = next((length for length in _PADDED_LENGTHS if length >= num_points), num_points)
+    padded_problem = _resize_data(declared_problem, traced_problem, x, rebuild, padded_length)
     residual_function = Compiled(
         _flat_residuals,
         padded_problem,
@@ -456,18 +458,6 @@ def _blocked_objective(
         return None
     data = {name: getattr(function.problem_on_device, name) for name in _DATA_FIELDS}
     return BlockedSquares(function, function.magnitude, Blocks(block, data), x)
-
-
-def _pad_data(declared_problem: Residuals, traced_problem: Residuals, x: PyTree, rebuild: _Rebuild) -> Residuals:
-    """The traced problem at the next of the lengths that fits share."""
-    count = np.size(traced_problem.targets)
-    return _resize_data(
-        declared_problem,
-        traced_problem,
-        x,
-        rebuild,
-        next((length for length in _PADDED_LENGTHS if length >= count), count),
-    )
 
 
 def _resize_data(

@@ -12,7 +12,7 @@ import numpy as np
 
 from ...core.tracing._derivative_work import DerivativeWork
 from ..named_arrays import NamedArrays, extract_section, join_sections
-from .matrices import Matrix, dense, is_dense, stacked, summed
+from .matrices import Matrix, dense, stacked, summed
 
 __all__ = ["MAX_DENSE_VARIABLES", "Function", "Linear", "Stacked"]
 
@@ -274,11 +274,8 @@ class Stacked(Function):
         """
         # Only if every part takes all of `x` can the parts apply the basis themselves.
         part_basis = basis if self.variable_indices is None else None
-        blocks = []
-
-        for (part, part_x), part_weights in zip(self._split_point(x), np.split(weights, self.part_ends), strict=True):
-            compute_block = getattr(part, method_name)
-            blocks.append(compute_block(part_x, part_weights, part_basis))
+        parts = zip(self._split_point(x), np.split(weights, self.part_ends), strict=True)
+        blocks = [getattr(part, method_name)(part_x, own_weights, part_basis) for (part, part_x), own_weights in parts]
 
         nonzero_parts = [i for i, block in enumerate(blocks) if block is not None]
         if not nonzero_parts:
@@ -320,7 +317,7 @@ def _assemble_blocks(
     blocks: Sequence[Matrix], rows: Sequence[np.ndarray], columns: Sequence[np.ndarray], shape: tuple[int, int]
 ) -> Matrix:
     """The sum of blocks, each in its rows and columns."""
-    data = np.concatenate([(block if is_dense(block) else dense(block)).ravel() for block in blocks])
+    data = np.concatenate([dense(block).ravel() for block in blocks])
     row = np.concatenate([np.repeat(r, len(c)) for r, c in zip(rows, columns, strict=True)])
     column = np.concatenate([np.tile(c, len(r)) for r, c in zip(rows, columns, strict=True)])
     if shape[1] <= MAX_DENSE_VARIABLES:

@@ -162,7 +162,8 @@ def _first_iterate(oracle: _HostOracle, box: Box, x: np.ndarray, monitor: Iterat
 
     The point is reported to the `monitor`, unless an earlier method of the same run has begun the history.
     """
-    _calibrate_finite_differences(oracle, x)
+    oracle.objective.function.noise(x)  # This resets any steps of finite differences from an earlier run.
+
     # The oracle skips the gradient if the value exceeds `above`, so an infinite limit always gives the gradient.
     value, gradient = oracle.first_order(x, above=np.inf)
     gradient_norm = np.linalg.norm(box.projected_gradient(x, gradient))
@@ -190,11 +191,6 @@ def _first_iterate(oracle: _HostOracle, box: Box, x: np.ndarray, monitor: Iterat
         first_gradient_norm=gradient_norm,
         done=np.False_,
     )
-
-
-def _calibrate_finite_differences(oracle: _HostOracle, x: np.ndarray) -> None:
-    """Measure the objective's noise at `x`, which resets any steps of finite differences from an earlier run."""
-    oracle.objective.function.noise(x)
 
 
 def _restart_state(current: Iterate, steps_at_zero: int) -> dict[str, np.ndarray | float]:
