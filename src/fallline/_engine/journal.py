@@ -345,9 +345,7 @@ def _entry_arrays(entry: _JournalEntry) -> dict[str, np.ndarray]:
 def _choose_identifying_points(problem: HostProblem, start: np.ndarray) -> list[np.ndarray]:
     """Return the start and a generic point beside it. At a start such as 0, many data have no effect on the value."""
     start = problem.clip_to_bounds(start)
-    if (
-        problem.constraints is not None and problem.constraints.keep_feasible.any()
-    ):  # the objective is not defined beyond them
+    if problem.must_stay_feasible:  # The objective is not defined beyond such constraints.
         return [start]
     return [start, next(draw_nearby_points(problem, start, 0.1 * variable_sizes_of(start)))]
 

@@ -472,8 +472,7 @@ class IterationMonitor:
         - No optimality error has halved, and the run is stuck: its value hardly changes, or many steps are rejected.
         - The run oscillates.
         """
-        uses_finite_differences = any(function.uses_differences for function in self.problem.functions)
-        if len(self.history_rows) <= _STALL_WINDOW or not uses_finite_differences:
+        if len(self.history_rows) <= _STALL_WINDOW or not self.problem.uses_differences:
             return False
 
         # Column 0 has the value. The next columns have the optimality errors, such as the gradient's norm.

@@ -88,7 +88,7 @@ class ProblemTraits:
             self.n + (len(problem.constraints.lower_limits) if problem.constraints else 0) <= MAX_SMALL_PROBLEM_SIZE
         )
         self.is_float32 = problem.dtype != np.float64
-        self.has_kinks = not all(function.is_smooth for function in problem.functions)
+        self.has_kinks = problem.has_kinks
         self.descends_first = problem.route.descends_first
 
     @functools.cached_property

@@ -55,7 +55,7 @@ def _gains_only_rounding_errors(problem: HostProblem, values: Sequence[float]) -
 
 def _creeps_along_kinks(problem: HostProblem, values: Sequence[float]) -> bool:
     """Return whether the latest steps have gained hardly anything, beside all steps after the first fast descent."""
-    may_have_kinks = problem.route.cost.program.has_norm or not all(part.is_smooth for part in problem.functions)
+    may_have_kinks = problem.route.cost.program.has_norm or problem.has_kinks
     if not may_have_kinks or len(values) <= 2 * _KINK_WINDOW:
         return False
     return recent_decrease(values, _KINK_WINDOW) <= _MIN_KINK_DECREASE * (values[_KINK_WINDOW] - values[-1])

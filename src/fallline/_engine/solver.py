@@ -426,13 +426,12 @@ class DefaultSolver:
     def _may_be_on_kink(self, certificate: Certificate) -> bool:
         """Whether a small problem may have stopped on a kink that the method of multipliers does not know."""
         problem = self.problem
-        is_unresolved = _is_unresolved(certificate)
         may_have_kinks = any(
             isinstance(part, Numerical) or part.uses_differences or not part.is_smooth
             for part in problem.unstacked_functions
         )
-        must_stay_feasible = problem.constraints is not None and problem.constraints.keep_feasible.any()
-        return is_unresolved and may_have_kinks and not must_stay_feasible and len(problem.lower) <= MAX_DENSE_VARIABLES
+        is_small = len(problem.lower) <= MAX_DENSE_VARIABLES
+        return _is_unresolved(certificate) and may_have_kinks and not problem.must_stay_feasible and is_small
 
     def _search_across_kinks(self, run: Run) -> Run | None:
         """Continue a run by BFGS for nonsmooth functions. Return the continued run, or None if it is of no use.

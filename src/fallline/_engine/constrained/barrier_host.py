@@ -38,10 +38,11 @@ def barrier_on_host(problem: HostProblem, x: np.ndarray, monitor: IterationMonit
             return multipliers
 
         attempt = int(run.controls.attempt)
+        is_scaling_stale = np.any(run.slack_problem.scaling.sizes > _MAX_SCALING_ERROR * variable_sizes_of(final_x))
         if has_ended_infeasible and attempt == 0:
             # The point may be a maximum or a saddle of the violation, so the next attempt starts beside it.
             next_start = _perturb_within_bounds(problem, final_x)
-        elif run.slack_problem.is_scaling_stale(final_x, _MAX_SCALING_ERROR) and attempt < _MAX_RESTARTS:
+        elif is_scaling_stale and attempt < _MAX_RESTARTS:
             next_start = final_x  # The next attempt scales the problem anew at this point.
         else:
             break

@@ -92,24 +92,17 @@ def _estimate_objective_change(problem: HostProblem, x: np.ndarray, sizes: np.nd
     # At a stationary point the gradient gives no scale. So the value itself, and its rise toward a pseudorandom point
     # nearby, set a lower limit. A constraint with `keep_feasible` may forbid evaluating that point.
     nearby = problem.clip_to_bounds(x + _PROBE_DISTANCE * sizes * np.cos(np.arange(len(x)) ** 2))
-    rise = problem.objective.value(nearby) - value if _meets_kept_constraints(problem, nearby) else 0.0
+    rise = problem.objective.value(nearby) - value if problem.may_evaluate(nearby) else 0.0
     finite_rise = abs(rise) if np.isfinite(rise) else 0.0
     min_change = max(1e-6 * abs(value), finite_rise) / len(x)
     return max(linear_change, min_change) if np.isfinite(value) else 1.0
-
-
-def _meets_kept_constraints(problem: HostProblem, x: np.ndarray) -> bool:
-    """Whether a point meets the constraints that have `keep_feasible`."""
-    constraints = problem.constraints
-    assert constraints is not None
-    return not constraints.keep_feasible.any() or not constraints.excess(x)[constraints.keep_feasible].any()
 
 
 def _move_off_bounds(problem: HostProblem, x: np.ndarray) -> np.ndarray:
     """The point strictly inside its bounds, as far as the constraints allow that must be kept feasible."""
     moved = _move_strictly_inside(x, problem.lower, problem.upper)
     nearer = (problem.clip_to_bounds(x + (moved - x) * 10.0**-k) for k in range(8))
-    return next((point for point in nearer if _meets_kept_constraints(problem, point)), x)
+    return next((point for point in nearer if problem.may_evaluate(point)), x)
 
 
 def _move_strictly_inside(v: np.ndarray, lower: np.ndarray, upper: np.ndarray) -> np.ndarray:
@@ -134,22 +127,17 @@ class SlackProblem:
         self.n = len(problem.lower)
         self.last_hessian: DifferencedHessian | None = None
 
-        lower_limits, upper_limits, keep_feasible = (
-            constraints.lower_limits,
-            constraints.upper_limits,
-            constraints.keep_feasible,
-        )
-        inequality_indices = np.flatnonzero(lower_limits < upper_limits)
+        inequality_indices = np.flatnonzero(constraints.lower_limits < constraints.upper_limits)
         self.inequality_indices = inequality_indices
-        self._keep_feasible_slack_indices = np.flatnonzero(keep_feasible[inequality_indices])
+        self._keep_feasible_slack_indices = np.flatnonzero(constraints.keep_feasible[inequality_indices])
 
         # Scale x by dividing by `self.units`. The units are the sizes from `scaling`, except that a fixed variable has
         # the size 0 and gets the unit 1. Scale each slack by the same factor as its constraint.
         self.units = np.where(scaling.sizes > 0, scaling.sizes, 1)
         slack_units = 1 / scaling.constraint_factors[inequality_indices]
 
-        lower = np.concatenate([problem.lower, lower_limits[inequality_indices]])
-        upper = np.concatenate([problem.upper, upper_limits[inequality_indices]])
+        lower = np.concatenate([problem.lower, constraints.lower_limits[inequality_indices]])
+        upper = np.concatenate([problem.upper, constraints.upper_limits[inequality_indices]])
         self.bounds = np.array([lower, upper]) / np.concatenate([self.units, slack_units])
 
         # Only the finite bounds of variables that are not fixed need a barrier. Like `bounds`, the mask has a row for
@@ -157,14 +145,6 @@ class SlackProblem:
         scaled_lower, scaled_upper = self.bounds
         self.is_bounded = np.isfinite(self.bounds) & (scaled_lower < scaled_upper)
         self.num_bounds = int(self.is_bounded.sum())
-
-    def meets_kept_constraints(self, x: np.ndarray) -> bool:
-        """Whether a point meets the constraints that have `keep_feasible`."""
-        return _meets_kept_constraints(self.problem, x)
-
-    def is_scaling_stale(self, x: np.ndarray, factor: float) -> bool:
-        """Whether the variables at another point are so many times smaller than their units."""
-        return bool(np.any(self.scaling.sizes > factor * variable_sizes_of(x)))
 
     def initial_variables(self, x: np.ndarray) -> np.ndarray:
         """v for a point, strictly inside all bounds."""
@@ -223,7 +203,7 @@ class SlackProblem:
         targets[self.inequality_indices] = v[self.n :]
 
         # The objective may be called only where the `keep_feasible` constraints hold.
-        may_evaluate_objective = self.meets_kept_constraints(x)
+        may_evaluate_objective = self.problem.may_evaluate(x)
         value = self.scaling.objective_factor * self.problem.objective.value(x) if may_evaluate_objective else np.inf
         return SlackPoint(v, value, violation=constraint_values - targets)
 

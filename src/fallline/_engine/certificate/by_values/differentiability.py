@@ -35,7 +35,7 @@ def is_differentiable_along(ray: FeasibleRay, gradient: np.ndarray) -> bool:
     neighborhood = ray.neighborhood
     if neighborhood.problem.constraints is not None and not _constraints_follow_linear_model(ray):
         return False
-    if not neighborhood.may_evaluate(ray.point_in_bounds(PROBE_DISTANCES[0])):
+    if not neighborhood.problem.may_evaluate(ray.point_in_bounds(PROBE_DISTANCES[0])):
         return True
 
     # The value has its own rounding error, and inherits one from the rounding of the point.

@@ -87,14 +87,8 @@ class Neighborhood:
         """Return f(point) − f(x). It is NaN beyond a constraint that the user wants kept, where f is not called."""
         key = point.tobytes()
         if key not in self._values:
-            self._values[key] = self.problem.objective.value(point) if self.may_evaluate(point) else np.nan
+            self._values[key] = self.problem.objective.value(point) if self.problem.may_evaluate(point) else np.nan
         return self._values[key] - self.value
-
-    def may_evaluate(self, point: np.ndarray) -> bool:
-        """Whether the point meets the constraints with `keep_feasible`."""
-        if not self.problem.must_stay_feasible:
-            return True
-        return not np.any(self.constraints.excess(point)[self.constraints.keep_feasible])
 
     # ---- constraints -------------------------------------------------------------------------------
 

@@ -234,7 +234,6 @@ class FirstOrderCheck:
         if constraints is not None:
             changes = constraints.function.values(trial) - point.constraint_values
             remainder += float(multipliers @ (changes - point.jacobian @ step))
-        may_evaluate = constraints is None or not constraints.excess(trial)[constraints.keep_feasible].any()
-        if may_evaluate:
+        if self.problem.may_evaluate(trial):
             remainder += self.problem.objective.value(trial) - point.value - float(point.gradient @ step)
         return predicted, predicted - remainder
