@@ -603,6 +603,20 @@ def test_workers_get_float64_data_unrounded_if_the_loss_takes_them(kind, losses)
     assert trained.weight.item() == pytest.approx(3, abs=1e-4)
 
 
+@pytest.mark.filterwarnings("ignore:64-bit numbers")
+@pytest.mark.parametrize("later_dtype", [np.float32, np.float64])
+def test_a_later_batch_of_workers_may_have_floats_of_another_precision(later_dtype):
+    def losses(net, batch):
+        return (net(batch[0])[:, 0] - batch[1]) ** 2
+
+    first = np.ones((4, 1), np.float32), np.full(4, 2.0)
+    later = np.ones((4, 1), later_dtype), np.full(4, 3, later_dtype)
+    problem = fl.distributed.ShardedStream(losses, [first, later], workers=2)
+    solver = fl.distributed.topk_sparsified(0.5, density=1.0)
+    trained = fl.minimize(problem, nn.Linear(1, 1, bias=False), solver, steps=2, key=0).x
+    assert trained.weight.item() == pytest.approx(3)
+
+
 def test_the_workers_of_a_stream_see_an_attribute_that_the_loader_sets():
     module = nn.Linear(1, 1, bias=False)
     module.target = 0.0

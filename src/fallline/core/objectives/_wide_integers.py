@@ -14,7 +14,7 @@ from jaxtyping import PyTree
 from ..arrays._exact_integers import recall_integers
 from ..arrays.inputs import needs_64_bits
 from ..errors import InputError
-from ..models.tensors import Module, Tensor, as_array, import_torch, is_tensor, map_arrays
+from ..models.tensors import Module, Tensor, arrays_by_path, as_array, import_torch, is_tensor, map_arrays
 
 __all__ = ["WordSplitter", "joining_words", "keeping_wide_integers", "recall_words"]
 
@@ -63,27 +63,30 @@ def keeping_wide_integers(tree: PyTree) -> contextlib.AbstractContextManager[obj
 class WordSplitter:
     """Replaces the numbers of a stream's batches that JAX cannot hold by pairs of arrays that it can.
 
-    All batches must have one form, so the first decides which arrays are split. Floats are split if the loss
-    `keeps_floats` of that batch.
+    All batches must have one form, so the first decides which arrays are split. Its float64 arrays are split if
+    the loss `keeps_floats` of that batch, and later floats get the precision that their array has there.
     """
 
     def __init__(self, keeps_floats: Callable[[PyTree], bool]):
         self._keeps_floats = keeps_floats
-        self._splits_floats = False
+        self._float64_paths: set[str] | None = None  # until the first batch
         self._is_split_by_path: dict[str, bool] = {}
 
     def __call__(self, batch: PyTree) -> PyTree:
-        if not self._is_split_by_path:
-            self._splits_floats = self._keeps_floats(batch)
+        if self._float64_paths is None:
+            arrays = arrays_by_path(batch) if self._keeps_floats(batch) else {}
+            self._float64_paths = {path for path, array in arrays.items() if _is_float64(array)}
         return map_arrays(self._convert, batch)
 
     def _convert(self, path: str, array: PyTree) -> PyTree:
-        is_wide = _is_wide(array) or (self._splits_floats and _is_float64(array))
+        if self._float64_paths and path in self._float64_paths:
+            return _split(_to_numpy(array).astype(np.float64))
+        is_wide = _is_wide(array)
         if self._is_split_by_path.setdefault(path, is_wide):
             return _split(array)
         if is_wide:
-            expected = "such numbers from the first batch on, or jax.config.update('jax_enable_x64', True) first"
-            raise InputError("batches", got=f"numbers beyond 32 bits in a later batch{path}", expected=expected)
+            expected = "such integers from the first batch on, or jax.config.update('jax_enable_x64', True) first"
+            raise InputError("batches", got=f"integers beyond 32 bits in a later batch{path}", expected=expected)
         return array
 
 
