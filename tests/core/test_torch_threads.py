@@ -108,6 +108,20 @@ def test_a_race_has_the_same_dropout_beside_another_thread():
     torch.testing.assert_close(actual.state_dict(), expected.state_dict())
 
 
+@pytest.mark.parametrize("sign", [-1, 1])
+def test_a_race_repeats_the_draws_of_some_batches_beside_another_thread(sign):
+    def loss(net, rows):
+        """With one of the signs, the first batch draws nothing."""
+        return losses(net, rows + torch.randn_like(rows) if sign * rows.mean() > sign * X.mean() else rows)
+
+    module = network(0.0)
+    expected = race(loss, module)
+    with calling_in_another_thread(int) as (call, _):
+        call()
+        actual = race(loss, module)
+    torch.testing.assert_close(actual.state_dict(), expected.state_dict())
+
+
 def train_federated(loss, module):
     method = fl.federated.fed_avg(0.01, local_steps=2)
     return fl.federated.train(loss, module, list(X.split(32)), method, rounds=2).x

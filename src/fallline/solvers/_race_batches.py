@@ -42,6 +42,7 @@ class Batches:
 
     is_seeded = True
     _may_draw = True
+    _watches_operations = False  # That slows a pass down, so it begins only after a draw.
 
     def __init__(self, problem: Objective | FiniteSum | Stream, start: PyTree, steps: int):
         self.problem = problem
@@ -153,13 +154,23 @@ class Batches:
             for indices in rows.astype(int).reshape(_SHUFFLED_STEPS, -1):
                 yield read_rows(self._data, indices, self._placement)
 
+    @contextlib.contextmanager
+    def _attributing_draws(self) -> Generator[None]:
+        """Run a pass, and learn who draws in it: another thread, or a loss that draws only for some batches."""
+        random_state = read_random_state()
+        with recording_draws() if self._watches_operations else contextlib.nullcontext([]) as draws:
+            yield
+        if draws:
+            self._may_draw = True
+        elif has_other_user_thread() and read_random_state() != random_state:
+            self.is_seeded = not self._watches_operations
+            self._watches_operations = True
+
     def compute_loss(self, point: PyTree, batch: PyTree) -> Tensor:
         """Return the mean loss of a batch."""
         problem = self.problem
-        random_state = read_random_state() if self.is_seeded and not self._may_draw else None
-        losses: Tensor = problem.value(point) if isinstance(problem, Objective) else problem.loss(point, batch)
-        if random_state is not None and has_other_user_thread():
-            self.is_seeded = read_random_state() == random_state
+        with self._attributing_draws() if self.is_seeded and not self._may_draw else contextlib.nullcontext():
+            losses: Tensor = problem.value(point) if isinstance(problem, Objective) else problem.loss(point, batch)
         is_one_loss = is_tensor(losses) and losses.numel() == 1
         if not is_tensor(losses) or (isinstance(problem, Objective) and not is_one_loss):
             got = f"a tensor of shape {tuple(losses.shape)}" if is_tensor(losses) else type(losses).__name__
