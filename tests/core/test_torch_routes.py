@@ -617,6 +617,14 @@ def test_a_later_batch_of_workers_may_have_floats_of_another_precision(later_dty
     assert trained.weight.item() == pytest.approx(3)
 
 
+def test_the_workers_of_a_stream_get_a_series_unrounded():
+    times = pytest.importorskip("pandas").Series(np.full(4, 1.7e9 + 3))
+    problem = fl.distributed.ShardedStream(seconds_losses, [times, times], workers=2)
+    solver = fl.distributed.topk_sparsified(0.5, density=1.0)
+    trained = fl.minimize(problem, nn.Linear(1, 1, bias=False), solver, steps=2, key=0).x
+    assert trained.weight.item() == pytest.approx(3)
+
+
 def test_the_workers_of_a_stream_see_an_attribute_that_the_loader_sets():
     module = nn.Linear(1, 1, bias=False)
     module.target = 0.0

@@ -74,14 +74,17 @@ def open_stream(
     place_on_device = stream.placed
     uses_64_bits = jax.config.read("jax_enable_x64")
     is_in_pytorch = getattr(stream.loss, "is_in_pytorch", False)
-    split_into_words = WordSplitter(lambda batch: _choose_precision(stream, batch))
+    split_into_words = WordSplitter(lambda rows: cast("_LossInPyTorch", stream.loss).choose_precision(rows))
     convert_for_jax = make_batch_converter(stream, prepared.x, prepared.rebuild)
 
     def convert(batch: PyTree) -> PyTree:
         """Turn a batch from the user's loader into numeric arrays on their devices."""
         # This function may run in another thread, and JAX's precision is set for each thread separately.
         with jax.enable_x64(uses_64_bits):
-            return place_on_device(convert_batch(split_into_words(batch)) if is_in_pytorch else convert_for_jax(batch))
+            if not is_in_pytorch:
+                return place_on_device(convert_for_jax(batch))
+            rows = inputs.as_unrounded_arrays(without_tensors(dict(batch) if isinstance(batch, Mapping) else batch))
+            return place_on_device(convert_batch(split_into_words(rows)))
 
     # A loader in another thread would draw from PyTorch's generator while a pass has seeded that for its dropout.
     prefetch = 0 if is_in_pytorch else stream.prefetch
@@ -110,12 +113,6 @@ def make_stream_run(stream: Stream, setup: RunSetup, reader: BatchReader) -> Str
 
 def _find_mirrored_loss(stream: Stream) -> MirroredLoss | None:
     return getattr(stream.loss, "mirrored_loss", None)
-
-
-def _choose_precision(stream: Stream, batch: PyTree) -> bool:
-    """Return whether a stream's loss in PyTorch takes the floats of this batch unrounded."""
-    rows = inputs.as_unrounded_arrays(without_tensors(dict(batch) if isinstance(batch, Mapping) else batch))
-    return cast("_LossInPyTorch", stream.loss).choose_precision(rows)
 
 
 class _LossInPyTorch(Protocol):
