@@ -88,6 +88,43 @@ def test_a_linear_model_must_gain_more_than_its_weights_explain(library, held_ou
     assert run(noise + inputs[:, :1]).success
 
 
+@pytest.mark.parametrize("library", ["jax", "torch"])
+def test_the_additive_constant_of_a_log_likelihood_hides_no_gain(library, request):
+    rng = np.random.default_rng(0)
+    inputs = rng.standard_normal((120, 10), np.float32)
+    noise = rng.standard_normal((120, 1), np.float32)
+    squares, model = lambda w, batch: (batch[0] @ w[1:] + w[0] - batch[1][:, 0]) ** 2, np.zeros(11, np.float32)
+    if library == "torch":
+        squares, model = mean_square, request.getfixturevalue("torch").nn.Linear(10, 1)
+
+    def succeeds(targets):
+        method = fed_avg(0.02, local_steps=5)
+        return train(lambda x, batch: squares(x, batch) + 30, model, [(inputs, targets)], method, rounds=20).success
+
+    assert succeeds(noise + 1.5 * inputs[:, :1])
+    assert not succeeds(noise)
+
+
+def test_a_few_held_out_rows_do_not_deny_a_network_its_success(torch):
+    nn = torch.nn
+    model = nn.Sequential(nn.Linear(3, 64), nn.ReLU(), nn.Linear(64, 1))
+    inputs = torch.randn(100, 3)
+    assert train(mean_square, model, [(inputs, inputs[:, :1])], fed_avg(0.03), rounds=10, held_out=0.02).success
+
+
+def test_held_out_rows_may_have_more_bits_than_the_training_rows(torch):
+    inputs = np.random.default_rng(0).standard_normal((64, 3))
+    targets = inputs[:, :1]
+    clients = [(inputs.astype(np.float32), targets)] * 2
+    method = fd.topk_sparsified(0.1, density=1.0)
+
+    def squares(model, batch):
+        return (model(batch[0]) - batch[1])[:, 0] ** 2
+
+    fit = train(squares, torch.nn.Linear(3, 1), clients, method, rounds=100, held_out=[(inputs, targets)] * 2)
+    assert np.all(fit.losses < 1e-3)
+
+
 def test_more_weights_than_rows_succeed_by_held_out_rows(torch):
     nn = torch.nn
     model = nn.Sequential(nn.Linear(3, 64), nn.ReLU(), nn.Linear(64, 1))

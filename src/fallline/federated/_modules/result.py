@@ -25,6 +25,7 @@ from .._training.assessment import (
     explain_loss_failure,
 )
 from .._training.result import Evaluation, find_data_warnings, mark_diverged, report_excluded_clients
+from ..clients import take_rows
 from ..trained import Trained, mean_ignoring_nan
 from .client import ModuleClient
 from .constant import BatchTransform, fit_constant_weights, make_constant_input_transforms
@@ -34,6 +35,8 @@ from .rounds import RoundLoop
 from .simulation import Simulation
 
 Model = tuple[Weights, PyTree]  # with its running statistics, or None
+
+_SPREAD_ROWS = 100  # They give the standard deviation of squared errors to a fifth.
 
 
 def build_training_result(
@@ -138,6 +141,7 @@ def _evaluate(simulation: Simulation, run: RoundLoop, models: Sequence[Model], c
     transform = candidates[0] if candidates else None
     constant_losses = np.full(len(clients), np.nan)
     constant_loss = None  # on the training data
+    constant_weights = simulation.loss.x
     state = run.carry.state
     read_clients = simulation.list_read_clients()
     with _using_initial_buffers(simulation):
@@ -151,11 +155,14 @@ def _evaluate(simulation: Simulation, run: RoundLoop, models: Sequence[Model], c
             if constant_loss is None or loss > constant_loss:  # The lower loss is that of constant targets.
                 transform = candidate
                 constant_loss = loss
+                constant_weights = weights
                 constant_losses = _test_models(simulation, [(weights, None)] * len(clients), transform)
 
     test_sizes = [data.size for data in simulation.test_data] or [0] * len(clients)
     held_out = Gain.on_held_out_rows(final_losses, constant_losses, test_sizes)
-    failure_reasons = _check_training_loss(simulation, run, models, transform, constant_loss, held_out)
+    failure_reasons = _check_training_loss(
+        simulation, run, models, transform, constant_weights, constant_loss, held_out
+    )
     evaluation = Evaluation(initial_losses, final_losses, constant_losses, failure_reasons)
     if simulation.test_data and not failure_reasons:
         failure_reasons = explain_held_out_failure(mean_ignoring_nan(final_losses), evaluation.baseline)
@@ -186,6 +193,7 @@ def _check_training_loss(
     run: RoundLoop,
     models: Sequence[Model],
     transform: BatchTransform | None,
+    constant_weights: Weights,
     constant_loss: float | None,
     held_out: Gain | None,
 ) -> tuple[str, ...]:
@@ -210,7 +218,7 @@ def _check_training_loss(
     final_loss = estimate(weights_of)
     ablated_loss = None if transform is None else estimate(weights_of, transform)
     failures = explain_loss_failure(final_loss, initial_loss, constant_loss, ablated=ablated_loss)
-    if failures or constant_loss is None:
+    if failures or constant_loss is None or transform is None:
         return failures
 
     sizes = np.array([simulation.training_data[client].size for client in clients])
@@ -219,7 +227,24 @@ def _check_training_loss(
     copies = len({id(weights_of(client)) for client in clients})
     batch = simulation.loss.to_device(simulation.training_data[clients[0]].sample(1)[0])
     columns = [as_array(array) for array in arrays_by_path(batch).values() if is_tensor(array) and array.ndim > 0]
-    return explain_chance_gain(training, held_out, shapes, copies, columns)
+    explain = functools.partial(explain_chance_gain, training, held_out, shapes, copies, columns)
+    return explain(np.nan) and explain(
+        _measure_spread(simulation, clients, constant_weights, transform)
+    )  # That takes more passes.
+
+
+def _measure_spread(
+    simulation: Simulation, clients: Sequence[int], weights: Weights, transform: BatchTransform
+) -> float:
+    """Return the standard deviation of a constant prediction's losses on single rows, or NaN for loaders."""
+    tables = [data for client in clients if isinstance(data := simulation.training_data[client], ArrayData)]
+    if not tables:
+        return np.nan
+    random = np.random.default_rng(0)
+    chosen = (tables[index] for index in random.integers(len(tables), size=_SPREAD_ROWS))
+    rows = [transform(take_rows(data.rows, random.integers(data.size, size=1))) for data in chosen]
+    with _using_initial_buffers(simulation), simulation.loss.borrow_module():
+        return float(np.std([simulation.loss.mean_value(weights, [row], "testing") for row in rows]))
 
 
 def _export_client_model(export: Callable[..., PyTree], models: Sequence[Model], client: int) -> PyTree:

@@ -57,6 +57,11 @@ _MIN_ROWS_PER_CLASS = 10
 _OVERFITTING_CONFIDENCE = 0.975  # of a paired t-test over the clients: two standard errors if they are many
 
 _GAIN_CONFIDENCE = 0.99  # of the F-test against a constant prediction, which noise then passes once in a hundred runs
+_MIN_HELD_OUT_ROWS = 20  # Fewer can hide even a large gain, so the training rows decide.
+
+# Squared deviations have a mean of at most so many standard deviations, unless the tails are lighter than uniform ones.
+# The rest of a larger mean is an additive constant, as a log likelihood has one.
+_MAX_MEAN_IN_SPREADS = 1.5
 
 
 class Gain(NamedTuple):
@@ -68,24 +73,28 @@ class Gain(NamedTuple):
 
     @staticmethod
     def on_held_out_rows(losses: np.ndarray, constant_losses: np.ndarray, sizes: Sequence[int]) -> Gain | None:
-        """Pool the clients' losses, which are means over `sizes` rows. Return None if no client has both."""
+        """Pool the clients' losses, which are means over `sizes` rows. Return None if too few rows have both."""
         rows = np.where(np.isnan(losses) | np.isnan(constant_losses), 0, sizes)
-        if not rows.any():
+        if rows.sum() < _MIN_HELD_OUT_ROWS:
             return None
         loss, constant = (np.average(a[rows > 0], weights=rows[rows > 0]) for a in (losses, constant_losses))
 
         # More rows would expose the error of the constant, which is fitted to a sample.
         return Gain(float(loss), float(constant), min(rows.sum(), MAX_FITTED_ROWS))
 
-    def exceeds_chance(self, parameters: int, *, has_classes: bool) -> bool:
-        """Apply the F-test of least squares to a model whose `parameters` were fitted to these rows."""
+    def exceeds_chance(self, parameters: int, spread: float, *, has_classes: bool) -> bool:
+        """Apply the F-test of least squares to a model whose `parameters` were fitted to these rows.
+
+        `spread` is the standard deviation of the constant prediction's losses over the rows, or NaN.
+        """
         if self.constant <= 0:  # The loss has an arbitrary offset, so a fraction of it says nothing.
             return self.loss < self.constant
         rows = self.rows
         if has_classes:  # Chance lowers a cross-entropy by 1 / (2 rows) for each parameter, also if a class is rare.
             rows = max(rows * min(2 * self.constant, 1), 2 * parameters)
         chance_fraction = betaincinv(parameters / 2, (rows - parameters) / 2, _GAIN_CONFIDENCE)
-        return self.loss < (1 - chance_fraction) * self.constant
+        scale = self.constant if has_classes else np.fmin(self.constant, _MAX_MEAN_IN_SPREADS * spread)
+        return self.constant - self.loss > chance_fraction * scale
 
 
 @jit_run_once
@@ -159,7 +168,7 @@ def find_failure_reasons(
     training = Gain(final_value, trivial_value, count_effective_rows(np.asarray(problem.weights), np.asarray(sizes)))
     shapes = [array.shape for array in jax.tree.leaves(setup.start)]
     copies = len(sizes) if is_personal else 1
-    return explain_chance_gain(training, held_out, shapes, copies, sample.pooled_batch.rows)
+    return explain_chance_gain(training, held_out, shapes, copies, sample.pooled_batch.rows, constant.spread)
 
 
 def count_effective_rows(weights: np.ndarray, sizes: np.ndarray) -> float:
@@ -168,7 +177,7 @@ def count_effective_rows(weights: np.ndarray, sizes: np.ndarray) -> float:
 
 
 def explain_chance_gain(
-    training: Gain, held_out: Gain | None, shapes: Sequence[Sequence[int]], copies: int, batch: PyTree
+    training: Gain, held_out: Gain | None, shapes: Sequence[Sequence[int]], copies: int, batch: PyTree, spread: float
 ) -> tuple[str, ...]:
     """Return a sentence if neither the training rows nor the held-out rows show a gain beyond chance.
 
@@ -177,7 +186,7 @@ def explain_chance_gain(
     has_classes = _has_classes(batch)
 
     # No fixed prediction gains more on new rows than the best multiple of it, which is a fit of one parameter.
-    if held_out is not None and held_out.exceeds_chance(1, has_classes=has_classes):
+    if held_out is not None and held_out.exceeds_chance(1, spread, has_classes=has_classes):
         return ()
 
     # The count says what a model gains on noise only for one layer with two rows for each parameter. Any other model
@@ -186,7 +195,7 @@ def explain_chance_gain(
     is_count_valid = sum(len(shape) > 1 for shape in shapes) <= 1 and 2 * parameters <= training.rows
     if held_out is not None and not is_count_valid:
         name, gain = "held-out", held_out
-    elif training.exceeds_chance(parameters if is_count_valid else 1, has_classes=has_classes):
+    elif training.exceeds_chance(parameters if is_count_valid else 1, spread, has_classes=has_classes):
         return ()
     else:
         name, gain = "training", training

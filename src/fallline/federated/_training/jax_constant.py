@@ -34,6 +34,7 @@ class ConstantModel(NamedTuple):
     statistics: Statistics | None
     input_index: int
     input_row: Array
+    spread: float = np.nan  # the standard deviation of its losses over the rows
 
     def replace_inputs(self, problem: Clients) -> Clients:
         """Return the problem with the model's input in all rows, for which an array of one row stands."""
@@ -116,8 +117,8 @@ def _fit_candidate(
         return None
     if not (fitted and has_targets):
         return None
-    value, _ = value_and_gradient(fitted)
-    return value, model._replace(z=build_model(fitted))
+    (value, losses), _ = jax.device_get(_differentiate(problem, build_model(fitted), batch))
+    return float(value), model._replace(z=build_model(fitted), spread=float(np.std(losses)))
 
 
 def _draw_constant_batch(pooled: Batch, model: ConstantModel) -> Batch:

@@ -109,8 +109,9 @@ class UserModel:
         """Let a loss in PyTorch choose the precision of its floats. Return whether its numbers need JAX's 64 bits."""
         if not self.is_torch:
             return False
-        rows = data.training[int(np.argmax(data.is_finite))]
-        keeps_floats = self.loss.choose_precision(take_rows(rows, slice(data.batch_size or _PROBED_ROWS)))
+        rows = take_rows(data.training[int(np.argmax(data.is_finite))], slice(data.batch_size or _PROBED_ROWS))
+        widest = jax.tree.map(lambda own, *held_out: own.astype(np.result_type(own, *held_out)), rows, *data.testing)
+        keeps_floats = self.loss.choose_precision(widest)
         arrays = jax.tree.leaves((data.training, data.testing))
         return any(needs_64_bits(array) for array in arrays if keeps_floats or array.dtype.kind in "iu")
 
