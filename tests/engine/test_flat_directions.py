@@ -552,3 +552,14 @@ def test_a_width_that_the_fit_determines_is_not_scaled_although_the_first_height
 
     assert fl.minimize(loss, np.array([0, 0, 1.0, 0])).success
     assert max(widths) < 1e5
+
+
+@pytest.mark.parametrize("route", [*ROUTES, "jit"])
+def test_a_peak_outside_tiny_data_is_no_exact_fit(route, x64):
+    y = 1e-12 * (peak([5, 550, 12, 1], WAVELENGTHS, np) + noise(151))
+    if route == "jit":
+        solve = jax.jit(lambda start: fl.minimize(lambda p: jnp.sum((peak(p, WAVELENGTHS, jnp) - y) ** 2), start))
+        assert not solve(jnp.ones(4)).success
+    else:
+        solution, squares = fit_by(route, peak, WAVELENGTHS, y, np.ones(4))
+        assert not solution.success or squares < 0.95 * np.sum((y - y.mean()) ** 2)

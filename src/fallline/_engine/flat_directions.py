@@ -31,6 +31,7 @@ __all__ = [
     "find_descent_behind_hinge",
     "find_dormant_variables",
     "find_runaway_variables",
+    "is_exact_fit",
     "is_still_in_valley",
     "join_names",
     "search_behind_edge",
@@ -281,6 +282,14 @@ def find_runaway_variables(
     restart = np.where(has_grown & falls_outward, -inner_x, inner_x)
     reason = f"the loss levels off as {join_names(problem, has_grown)} run away: bound them, or start elsewhere"
     return UnexplainedFlatness(reason, "asymptote", [restart])
+
+
+def is_exact_fit(problem: HostProblem, run: Run, flatness: Flatness) -> bool:
+    """Return whether the value has vanished beside the first one, and beside its own terms, as tiny data have not."""
+    tolerance = default_tolerance(problem.machine_epsilon)
+    curvatures = flatness.curvatures
+    terms = np.inf if curvatures is None else np.nan_to_num(curvatures, posinf=0) @ run.x**2
+    return abs(run.value) <= min(problem.machine_epsilon * min(abs(run.first_value), 1), tolerance**2 * terms)
 
 
 def is_still_in_valley(run: Run, runaway: Run) -> bool:

@@ -36,6 +36,7 @@ from .flat_directions import (
     find_descent_behind_hinge,
     find_dormant_variables,
     find_runaway_variables,
+    is_exact_fit,
     is_still_in_valley,
     search_behind_edge,
 )
@@ -351,14 +352,11 @@ class DefaultSolver:
     def _find_unexplained_flatness(self, solved: Solved, flatness: Flatness) -> UnexplainedFlatness | None:
         """Test a flat or undecided end for dormant and runaway variables, and for those in wrong units."""
         problem, run = self.problem, solved.run
-        is_exact_fit = abs(run.value) <= problem.machine_epsilon * min(abs(run.first_value), 1)
-        if problem.is_quadratic_program:
+        if problem.is_quadratic_program or is_exact_fit(problem, run, flatness):
             return None
         if solved.passes_tests_of_minimum:
-            return None if is_exact_fit else find_descent_behind_hinge(problem, run, flatness)
+            return find_descent_behind_hinge(problem, run, flatness)
         judged = _match_status_to_certificate(solved, problem)
-        if is_exact_fit:  # Any fit of tiny data looks exact beside a start of ones.
-            return find_variables_in_wrong_units(problem, run, flatness)[1] if judged.is_flat_minimum else None
         if not judged.is_flat_minimum:
             # Far in a tail, the derivatives may show a slope or a kink that no value confirms.
             has_obstacle = solved.certificate is not None and solved.certificate.obstacle not in (None, "kink")

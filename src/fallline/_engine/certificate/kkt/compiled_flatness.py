@@ -75,7 +75,8 @@ class _EndOfRun:
         self.start_sizes = jnp.maximum(jnp.abs(start), 1)
         self.curvatures = model.scale**2 * jnp.abs(model.eigenvectors**2 @ model.eigenvalues)
         self.tolerance = default_tolerance(self.oracle.machine_epsilon)
-        self.is_exact_fit = jnp.abs(state.value) <= self.tolerance**2 * jnp.abs(state.first_value)
+        terms = self.curvatures @ self.x**2  # Beside a start of ones, any fit of tiny data would look exact.
+        self.is_exact_fit = jnp.abs(state.value) <= self.tolerance**2 * jnp.minimum(jnp.abs(state.first_value), terms)
         self.has_hinges = bool(find_nonsmooth_operations(objective.value, state.x))
         self.first_gradient = trees.flatten(objective.gradient(self.oracle.unflatten(start)))
 
