@@ -59,14 +59,18 @@ def test_a_peak_that_widens_without_bound_is_no_minimum():
     t = np.linspace(0, 5, 60)
     peak = np.exp(-((t - 2) ** 2))
 
-    def loss(p):
-        return jnp.sum((jnp.exp(-((t - p[0]) ** 2) / p[1] ** 2) - peak) ** 2)
+    def loss(p, data):
+        return jnp.sum((jnp.exp(-((t - p[0]) ** 2) / p[1] ** 2) - data) ** 2)
 
-    # With some processors' rounding, the first run finds the true peak, where the loss is 0.
-    runs = [fl.minimize(loss, start) for start in ([300.0, 0.5], [301.0, 0.5], [3000.0, 3000.0])]
-    lost = [run for run in runs if run.value > 1e-12]
-    assert len(lost) >= 2
-    assert all(not run.success and "growing without bound" in run.certificate.reason for run in lost)
+    # With some processors' rounding a run may miss the true peak, where the loss is 0.
+    starts = [300.0, 0.5], [301.0, 0.5], [3000.0, 3000.0]
+    runs = [fl.minimize(loss, start, args=(peak,)) for start in starts]
+    assert all(run.success == (run.value <= 1e-12) for run in runs)
+
+    # These data curve upward, so the peak widens into a constant.
+    lost = [fl.minimize(loss, start, args=(0.3 + 0.02 * (t - 2.7) ** 2,)) for start in starts]
+    assert not any(run.success for run in lost)
+    assert sum("growing without bound" in run.certificate.reason for run in lost) >= 2
 
     ratio = fl.minimize(lambda p: 1 + (p[0] / p[1] - 2) ** 2, [3e12, 1e12])
     assert ratio.success and ratio.value == pytest.approx(1)

@@ -228,6 +228,7 @@ def _search_at_random(moves: FeasibleMoves, mask: np.ndarray, reach: float, seed
     problem, x = moves.problem, moves.x
     random, n = np.random.default_rng(seed), len(x)
     level, lowest = problem.objective.value(x), np.inf
+    reach = max(reach, _MIN_MAGNITUDE)
     for _ in range(_SEARCH_VALUES):
         # A position is about uniform among the data, while a weight or a width may have any order of magnitude.
         magnitudes = random.uniform(0, reach, n), np.exp(random.uniform(np.log(_MIN_MAGNITUDE), np.log(reach), n))

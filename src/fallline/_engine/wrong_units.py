@@ -109,12 +109,15 @@ class Scaling(NamedTuple):
         rates = run.flat_direction / run.x
         has_free_ratio = abs(rates[self.first] - rates[self.second]) > run.min_flat_rate
         was_level = abs(near_value - origin_value) <= _SMALL_SHARE * abs(run.value)
-        is_level = abs(value_near_end - run.value) <= MIN_TERM_GAIN * abs(run.value)
 
-        # With a huge height, a peak that is still far too wide acts as a straight line.
-        has_stayed = self.sign * (abs(run.x) - abs(self.apply(run.start, 1)))[self.second] < 0
+        def has_moved(decades: float) -> Array:
+            return self.sign * (abs(run.x) - abs(self.apply(run.start, decades)))[self.second] >= 0
+
+        # A variable that has gone all the way to an edge is level too. With a huge height, a peak that is still far too
+        # wide acts as a straight line, and is not level.
+        is_level = (abs(value_near_end - run.value) <= MIN_TERM_GAIN * abs(run.value)) & ~has_moved(_HINGE_DECADES)
         is_inexact_fit = abs(far_value - origin_value) < _MAX_FAR_CHANGE**2 * abs(run.value)
-        return is_inexact_fit & was_level & ((is_single & is_level) | (has_free_ratio & (is_level | has_stayed)))
+        return is_inexact_fit & was_level & ((is_single & is_level) | (has_free_ratio & (is_level | ~has_moved(1))))
 
 
 class _DistantEffect(NamedTuple):
