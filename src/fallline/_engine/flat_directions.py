@@ -285,6 +285,7 @@ def find_runaway_variables(
     return UnexplainedFlatness(reason, "asymptote", [restart])
 
 
+@np.errstate(all="ignore")  # A run without a minimum ends near overflow.
 def is_exact_fit(problem: HostProblem, run: Run, flatness: Flatness) -> bool:
     """Return whether the value has vanished beside the first one, and beside its own terms, as tiny data have not."""
     tolerance = default_tolerance(problem.machine_epsilon)
