@@ -563,3 +563,15 @@ def test_a_peak_outside_tiny_data_is_no_exact_fit(route, x64):
     else:
         solution, squares = fit_by(route, peak, WAVELENGTHS, y, np.ones(4))
         assert not solution.success or squares < 0.95 * np.sum((y - y.mean()) ** 2)
+
+
+def test_the_logit_of_a_rare_component_is_not_in_the_wrong_units():
+    random = np.random.default_rng(0)
+    data = np.r_[random.normal(0, 1, 96), random.normal(20, 1, 4)]
+
+    def loss(p):
+        return 1e4 - jax.nn.logsumexp(jax.nn.log_softmax(p[:2]) - (data[:, None] - p[2:]) ** 2 / 2, axis=1).sum()
+
+    solution = fl.minimize(loss, np.array([0.0, 0, 1, 19]))
+    assert solution.success
+    np.testing.assert_allclose(jax.nn.softmax(solution.x[:2]), [0.96, 0.04], rtol=1e-3)

@@ -25,9 +25,7 @@ from .trust_region.step import Array
 __all__ = ["MAX_SCALINGS", "Ends", "Scaling", "find_level_scalings", "find_variables_in_wrong_units", "max_decades"]
 
 MAX_SCALINGS = 12  # More such variables are weights of a network.
-_MAX_NET_RATE = (
-    0.03  # of a pair's two rates; a position and a width cancel so well if they are a hundred times too large
-)
+_MAX_NET_RATE = 0.01  # of a pair's rates; a position and a width cancel so well if they are a hundred times too large
 _LEVEL_DECADES = 0.5  # A descent finds an effect that is nearer.
 _HINGE_DECADES = 2  # A dead ReLU unit has come back to life with its whole effect by then.
 _SMALL_SHARE = 0.1  # of the far change; a variable in the right units makes more of it at once
@@ -94,7 +92,10 @@ class Scaling(NamedTuple):
         origin_value, near_value, middle_value, far_value, _ = probe_values
         far_change = abs(far_value - origin_value)
         is_level = abs(near_value - origin_value) <= _SMALL_SHARE * far_change
-        is_distant = abs(far_value - middle_value) > _SMALL_SHARE * far_change
+
+        # A logit of a mixture acts weakly at first too, but has much of its effect at the middle distance.
+        begins_late = (self.first != self.second) | (abs(middle_value - origin_value) <= _SMALL_SHARE * far_change)
+        is_distant = begins_late & (abs(far_value - middle_value) > _SMALL_SHARE * far_change)
         has_settled = far_change < _MAX_FAR_CHANGE * (abs(origin_value) + abs(run.value))
         return is_level & is_distant & has_settled & (far_change > _MIN_FAR_CHANGE * abs(run.value))
 
