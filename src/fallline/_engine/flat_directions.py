@@ -290,7 +290,7 @@ def is_exact_fit(problem: HostProblem, run: Run, flatness: Flatness) -> bool:
     """Return whether the value has vanished beside the first one, and beside its own terms, as tiny data have not."""
     tolerance = default_tolerance(problem.machine_epsilon)
     curvatures = flatness.curvatures
-    terms = np.inf if curvatures is None else np.nan_to_num(curvatures, posinf=0) @ run.x**2
+    terms = np.inf if curvatures is None else float(np.nan_to_num(curvatures, posinf=0) @ run.x**2)
     return abs(run.value) <= min(problem.machine_epsilon * min(abs(run.first_value), 1), tolerance**2 * terms)
 
 
