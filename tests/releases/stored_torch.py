@@ -8,6 +8,7 @@ A file has the module and the `state_dict` after `BEFORE` steps, and the weights
 """
 
 import copy
+import functools
 import sys
 from pathlib import Path
 
@@ -21,7 +22,7 @@ from torch import nn
 import fallline as fl
 import fallline.compat.torch as ft
 from fallline.compat import ddp
-from fallline.distributed import RandomK, TopK
+from fallline.distributed import Majority, RandomK, Signs, TopK
 
 # CO2 is then within a round, and has an exchange pending
 BEFORE = 7
@@ -49,6 +50,17 @@ HOOKS = {
     "double_squeeze": ddp.double_squeeze,
     "double_squeeze_top_k": lambda model: ddp.double_squeeze(model, TopK(3)),
 }
+TIES_COUNTED_AS_PLUS = (
+    "7c39463",
+    "7a1f4e5",
+    "52d5664",
+    "fa6809c",
+    "0a47f28",
+    "55a992f",
+    "8809dd3",
+    "03efb92",
+    "398cef3",
+)
 LOCAL_STEPS = {
     "co2": {"clip": 2.0},
     "co2_coordinates": {"penalty": "coordinates"},
@@ -166,12 +178,12 @@ OTHER_DATA_IN_0_8_0 = {"float64_rows": fit_float64_rows, "sparse_arguments": fit
 class Process:
     """One process's part of a distributed run. `stateful` is the hook or the CO2."""
 
-    def __init__(self, name, rank):
+    def __init__(self, name, rank, hooks=HOOKS):
         self.module = network()
         self.rank = rank
         if name in HOOKS:
             self.model = nn.parallel.DistributedDataParallel(self.module)
-            self.optimizer, self.stateful = torch.optim.SGD(self.module.parameters(), 0.02), HOOKS[name](self.model)
+            self.optimizer, self.stateful = torch.optim.SGD(self.module.parameters(), 0.02), hooks[name](self.model)
         else:
             inner = torch.optim.SGD(self.module.parameters(), 0.02, momentum=0.5)
             self.model = self.module
@@ -196,11 +208,27 @@ def store(process, file):
     torch.save({**stored, "later": process.end()}, file)
 
 
-def resume(process, file):
-    stored = torch.load(file, weights_only=True)
+def resume(process, stored):
     process.module.load_state_dict(stored["module"])
     process.stateful.load_state_dict(stored["state"])
-    torch.testing.assert_close(process.end(), stored["later"], rtol=0, atol=1e-5, msg=lambda m: f"{file}: {m}")
+    return process.end()
+
+
+def resume_votes(tie, rank, stored):
+    def hook(model):
+        return ddp.CompressionHook(model, Signs("none"), Majority(tie), Signs("none"), beta=0.9)
+
+    return resume(Process("majority_vote", rank, {"majority_vote": hook}), stored)
+
+
+def check_resumption(name, rank, file):
+    stored = torch.load(file, weights_only=True)
+    expected = stored["later"]
+    assert_close = functools.partial(torch.testing.assert_close, rtol=0, atol=1e-5, msg=lambda m: f"{file}: {m}")
+    if name == "majority_vote" and file.parent.name.startswith(TIES_COUNTED_AS_PLUS):
+        assert_close(resume_votes("plus", rank, stored), expected)
+        expected = resume_votes("zero", rank, stored)
+    assert_close(resume(Process(name, rank), stored), expected)
 
 
 def store_all(folder, rank):
@@ -214,7 +242,7 @@ def resume_all(folder, rank):
         files = sorted(folder.glob(f"*_torch/{name}.{rank}.pt"))
         assert files, name
         for file in files:
-            resume(Process(name, rank), file)
+            check_resumption(name, rank, file)
 
 
 def distributed(action, folder, scratch, rank):

@@ -40,7 +40,6 @@ from ..core.running.setup import as_random_key
 from ..distributed.aggregators import Aggregator, Majority, Mean
 from ..distributed.codecs import Codec, Signs, TopK
 from ..distributed.feedback import ErrorFeedback
-from ..distributed.round import alternates_zeros
 from ._hooks.segment import ExchangeMethod, GradientSegment, Link, segment_sizes
 from ._hooks.vote_check import VoteCheck
 from ._lazy_classes import list_loadable_classes
@@ -434,14 +433,6 @@ class _VoteHook(CompressionHook):
         self._scale = 1.0
         self._vote_check = VoteCheck(self._parameters)
 
-    def state_dict(self) -> dict[str, PyTree]:
-        return super().state_dict() | {"alternates": alternates_zeros(self._method.uplink, self._method.aggregator)}
-
-    def load_state_dict(self, state: Mapping[str, PyTree]) -> None:
-        tie = "zero" if state.get("alternates") else "plus"  # A run of 0.10.0 continues as it began.
-        self._method = self._method._replace(aggregator=Majority(tie))
-        super().load_state_dict(state)
-
     def _on_bucket(self, bucket: GradBucket) -> Future[Tensor]:
         """Begin the majority vote on a bucket of gradients, and return a future for the result.
 
@@ -468,9 +459,8 @@ def majority_vote(
     """signSGD or Signum with majority vote: one bit for each parameter in both directions, and gradients of ±1.
 
     Use `torch.optim.SGD` without momentum, and a learning rate as small as for Adam. Zeros and ties are +1 and −1 in
-    turn. The first step warns if the votes reach the optimizer much smaller
-    than ±1, as they do after gradient clipping or with a `GradScaler` that is not passed here.
-    See `fallline.distributed.sign_sgd_majority_vote`.
+    turn. The first step warns if the votes reach the optimizer much smaller than ±1, as they do after gradient clipping
+    or with a `GradScaler` that is not passed here. See `fallline.distributed.sign_sgd_majority_vote`.
 
     **Arguments:** `model` — a `DistributedDataParallel`; `beta` — the momentum of each process, 0 for signSGD;
     `scaler` — the `GradScaler` of the training, if it has one.
