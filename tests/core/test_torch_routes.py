@@ -563,7 +563,6 @@ PROBLEMS_OF_TIMES = {
 }
 
 
-@pytest.mark.filterwarnings("ignore:64-bit numbers lose")  # The constructors do not know that the loss is in PyTorch.
 @pytest.mark.parametrize("offset", [np.int64(0), pytest.param(np.uint64(10**19), marks=pytest.mark.extended)])
 @pytest.mark.parametrize("kind", PROBLEMS_OF_TIMES)
 def test_a_run_gets_the_last_digit_of_a_time(kind, offset):
@@ -582,12 +581,23 @@ def layer_losses(net, times):
     return (net(times[:, None] / 1.7e9)[:, 0] - 3) ** 2
 
 
-@pytest.mark.filterwarnings("ignore:64-bit numbers")
-@pytest.mark.parametrize("losses", [seconds_losses, layer_losses])
+def double_losses(net, times):
+    return (net(times[:, None] ** 0)[:, 0] - (times - 1.7e9)) ** 2
+
+
+LOSSES_OF_FLOAT64 = [
+    pytest.param(seconds_losses, marks=pytest.mark.filterwarnings("error:64-bit numbers")),
+    pytest.param(double_losses, marks=pytest.mark.filterwarnings("error:64-bit numbers")),
+    pytest.param(layer_losses, marks=pytest.mark.filterwarnings("ignore:64-bit numbers")),
+]
+
+
+@pytest.mark.parametrize("losses", LOSSES_OF_FLOAT64)
 @pytest.mark.parametrize("kind", ["workers", "default solver", "clients", "stream", "train", "train on loaders"])
 def test_workers_get_float64_data_unrounded_if_the_loss_takes_them(kind, losses):
     times = np.full((2, 12), 1.7e9 + 3)
-    module = nn.Linear(1, 1, bias=False)
+    dtype = torch.float64 if losses is double_losses else torch.float32
+    module = nn.Linear(1, 1, bias=False, dtype=dtype)
     solver = fl.distributed.topk_sparsified(0.5, density=1.0)
     if kind.startswith("train"):
         clients = list(times) if kind == "train" else [torch.utils.data.DataLoader(rows, 4) for rows in times]
@@ -599,7 +609,7 @@ def test_workers_get_float64_data_unrounded_if_the_loss_takes_them(kind, losses)
         }.get(kind, lambda: pickle.loads(pickle.dumps(fl.distributed.Sharded(losses, times, batch_size=4))))()
         options = {} if kind == "default solver" else {"solver": solver, "steps": 2, "key": 0}
         trained = fl.minimize(problem, module, **options).x
-    assert trained.weight.dtype == torch.float32
+    assert trained.weight.dtype == dtype
     assert trained.weight.item() == pytest.approx(3, abs=1e-4)
 
 

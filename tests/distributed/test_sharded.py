@@ -283,7 +283,9 @@ def test_64_bit_data_are_cast_and_nan_is_refused(x32):
     wide = ROWS.astype(np.float64)
     for mesh in (None, mesh_of()):
         with pytest.warns(UserWarning, match="32 bits"):
-            assert Sharded(ones, wide, mesh=mesh).data.dtype == np.float32
+            problem = Sharded(ones, wide, mesh=mesh)
+            minimize(problem, np.ones(2, np.float32), sgd_round(), steps=0)
+        assert problem.data.dtype == np.float32
     bad = np.where(np.arange(24).reshape(4, 3, 2) == 7, np.nan, ROWS)
     for mesh in (None, mesh_of()):
         with pytest.raises(InputError, match="with 1 NaN"):

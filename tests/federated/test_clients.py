@@ -73,4 +73,5 @@ def test_data_do_not_silently_become_other_numbers(x32):
     with pytest.raises(InputError, match=r"clients\[0\]: .*masked"):
         Clients(np.dot, [np.ma.masked_equal([1.0, -999.0], -999)])
     with pytest.warns(UserWarning, match="converted to 32 bits"):
-        np.testing.assert_allclose(Clients(np.dot, [np.array([1, 2**33 + 5])]).rows, [1, 2**33 + 5], rtol=1e-7)
+        problem = Clients(np.dot, [np.array([1, 2**33 + 5])]).of_arrays(np.ones(1), lambda x: x)
+    np.testing.assert_allclose(problem.rows, [1, 2**33 + 5], rtol=1e-7)

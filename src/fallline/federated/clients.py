@@ -20,8 +20,8 @@ from numpy.typing import ArrayLike
 
 from ..core.arrays import trees
 from ..core.arrays._columns import reorder_frame_columns
-from ..core.arrays._exact_integers import remember_floats, remember_integers
-from ..core.arrays.inputs import as_arrays, as_floats, cast_to_run_precision
+from ..core.arrays._exact_integers import remember_unrounded
+from ..core.arrays.inputs import as_arrays, as_floats, round_to_run_precision
 from ..core.arrays.memory import is_oversized_batch
 from ..core.errors import InputError, check_choice, check_count, check_fraction, check_positive
 from ..core.models.tensors import without_tensors
@@ -128,9 +128,8 @@ class Clients(Sharded):
         self.data = (first_rows, sizes)
         self.max_client_size = int(sizes.max())
         exact_rows = jax.tree.map(_concatenate, *client_arrays)
-        self.rows = jax.device_put(cast_to_run_precision(exact_rows))
-        remember_integers(self.rows, exact_rows)
-        remember_floats(self.rows, exact_rows)
+        self.rows = jax.device_put(round_to_run_precision(exact_rows))
+        remember_unrounded(self.rows, exact_rows)
         self.normalized_weights = normalize_client_weights(weights, sizes)
 
     @property

@@ -13,7 +13,7 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
-from ..core.arrays._exact_integers import recall_integers
+from ..core.arrays._exact_integers import recall_unrounded
 from ..core.errors import InputError, warn_user
 from ..core.models._torch_bridge import Bridge
 from ..core.models._torch_dropout import without_dropout
@@ -49,7 +49,7 @@ def bridge_for_solvers(problem: object, x0: PyTree, *, is_private: bool = False)
     if isinstance(problem, HasFunctions) and any(map(is_torch_module, jax.tree.leaves(x0))):
         bridged = problem._bridge_functions()  # pyright: ignore[reportPrivateUsage]
         if isinstance(bridged, FiniteSum):
-            bridged = recall_integers(bridged)
+            bridged = recall_unrounded(bridged)
         return BridgedProblem(bridged, to_jax(x0, "x0"), from_jax)
     if isinstance(problem, Constrained) and is_torch_module(x0):
         return BridgedProblem(bridge_fields(problem, "objective", "constraints"), to_jax(x0, "x0"), from_jax)
@@ -72,7 +72,7 @@ def pool_workers(problem: PyTree, x0: PyTree) -> PyTree:
         expected = "one such as optimizer(optax.adam, learning_rate=1e-3); the default takes a FiniteSum of the rows"
         raise InputError("solver", got=f"None for {problem.label} and a PyTorch module", expected=expected)
 
-    data = jax.device_get(recall_integers(problem.data))
+    data = jax.device_get(recall_unrounded(problem.data))
     shards = [jax.tree.map(operator.itemgetter(worker), data) for worker in range(problem.workers.count)]
     if problem.batch_size is None:  # The loss was promised all rows of a worker at once.
         return Stream(problem.loss, shards)
@@ -135,7 +135,7 @@ def _bridge_batches(problem: Any, module: Module, *, is_private: bool) -> Bridge
     loss.returns_mean = isinstance(problem, Stream)
     if isinstance(problem, Sharded):
         has_clients = isinstance(problem, Clients)
-        exact = recall_integers(problem.rows if has_clients else problem.data)
+        exact = recall_unrounded(problem.rows if has_clients else problem.data)
         rows = jax.device_get(exact) if has_clients else jax.tree.map(_first_local_rows, exact)
         keeps_floats = loss.choose_precision(jax.tree.map(lambda a: a[: problem.batch_size or problem.size], rows))
         problem = problem._with_exact_numbers(includes_floats=keeps_floats)  # pyright: ignore[reportPrivateUsage]

@@ -6,7 +6,7 @@ type. They are no fields of the problem, since its fields go to the device and i
 
 from __future__ import annotations
 
-import sys
+import importlib.util
 import weakref
 from collections.abc import Sequence
 from typing import TypeVar
@@ -15,9 +15,9 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
-from .inputs import needs_64_bits
+from .inputs import needs_64_bits, warn_if_cast_to_32_bits
 
-__all__ = ["recall_integers", "recall_narrowed", "reduce_with_integers", "remember_floats", "remember_integers"]
+__all__ = ["recall_narrowed", "recall_unrounded", "reduce_with_integers", "remember_integers", "remember_unrounded"]
 
 _T = TypeVar("_T")
 
@@ -36,11 +36,16 @@ def remember_integers(rounded: PyTree, exact: PyTree) -> None:
             _remember(_integers_by_id_of_narrowed, array, original)
 
 
-def remember_floats(rounded: PyTree, exact: PyTree) -> None:
-    """Keep float64 data as `remember_integers` keeps integers. Without PyTorch, their memory would be wasted."""
+def remember_unrounded(rounded: PyTree, exact: PyTree) -> None:
+    """Keep float64 data as well as integers, and warn about the rounded numbers that are not kept."""
+    remember_integers(rounded, exact)
     for array, original in zip(jax.tree.leaves(rounded), jax.tree.leaves(exact), strict=True):
-        if sys.modules.get("torch") and needs_64_bits(original) and np.result_type(original) == np.float64:
+        if not needs_64_bits(original) or id(array) in _exact_by_id_of_rounded:
+            continue
+        if original.dtype == np.float64 and importlib.util.find_spec("torch"):  # No other loss could read them.
             _remember(_exact_by_id_of_rounded, array, np.array(original))
+        else:
+            warn_if_cast_to_32_bits(original)
 
 
 def _remember(exact_by_id: dict[int, np.ndarray], array: object, exact: np.ndarray) -> None:
@@ -53,7 +58,7 @@ def recall_narrowed(arrays: Sequence[PyTree]) -> list[PyTree]:
     return [_integers_by_id_of_narrowed.get(id(array), array) for array in arrays]
 
 
-def recall_integers(data: PyTree) -> PyTree:
+def recall_unrounded(data: PyTree) -> PyTree:
     """Replace the arrays that hold rounded integers or remembered floats by the exact ones."""
     return jax.tree.map(lambda array: _exact_by_id_of_rounded.get(id(array), array), data)
 
@@ -65,7 +70,7 @@ def reduce_with_integers(problem: object) -> tuple[object, ...] | None:
     narrowed = [leaf for leaf in leaves if id(leaf) in _integers_by_id_of_narrowed]
     if not rounded and not narrowed:
         return None
-    return create_with_integers, (type(problem), rounded, recall_integers(rounded), narrowed), problem.__getstate__()
+    return create_with_integers, (type(problem), rounded, recall_unrounded(rounded), narrowed), problem.__getstate__()
 
 
 def create_with_integers(

@@ -35,6 +35,7 @@ __all__ = [
     "is_float64",
     "is_nnx_module",
     "is_nnx_optimizer",
+    "round_to_run_precision",
     "split_parameters",
     "warn_if_cast_to_32_bits",
     "warn_if_int32_overflows",
@@ -186,12 +187,17 @@ def cast_to_run_precision(tree: PyTree) -> PyTree:
 
     Integers that do not fit become floats.
     """
+    warn_if_cast_to_32_bits(tree)
+    return round_to_run_precision(tree)
+
+
+def round_to_run_precision(tree: PyTree) -> PyTree:
+    """Convert a pytree as `cast_to_run_precision` does, but without a warning."""
 
     def to_32_bits(leaf: PyTree) -> PyTree:
         array = np.asarray(float(leaf)) if type(leaf) is int else leaf
         return array.astype(np.complex64 if np.iscomplexobj(array) else np.float32)
 
-    warn_if_cast_to_32_bits(tree)
     return jax.tree.map(lambda leaf: to_32_bits(leaf) if needs_64_bits(leaf) else leaf, tree)
 
 

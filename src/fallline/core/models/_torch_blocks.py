@@ -11,7 +11,7 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
-from ..arrays._exact_integers import recall_integers
+from ..arrays._exact_integers import recall_unrounded
 from ..objectives._host_rows import HostRows
 from ..objectives._row_blocks import golden_ratio_stride, row_count
 from ._torch_gradients import find_leaves
@@ -58,7 +58,7 @@ def read_rows(data: PyTree, indices: np.ndarray, like: Tensor | Placement) -> Py
             data.dataset, batch_sampler=[indices.tolist()], generator=generator
         )
     else:
-        arrays, structure = jax.tree.flatten(recall_integers(data))
+        arrays, structure = jax.tree.flatten(recall_unrounded(data))
         batch = structure.unflatten(np.asarray(array).take(indices, axis=0) for array in arrays)
     return move_batch(batch, like)
 

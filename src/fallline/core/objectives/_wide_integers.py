@@ -11,7 +11,7 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
-from ..arrays._exact_integers import recall_integers
+from ..arrays._exact_integers import recall_unrounded
 from ..arrays.inputs import needs_64_bits
 from ..errors import InputError
 from ..models.tensors import Module, Tensor, arrays_by_path, as_array, import_torch, is_tensor, map_arrays
@@ -112,7 +112,7 @@ def recall_words(data: PyTree, place: Callable[[PyTree], PyTree], *, includes_fl
     """Replace rounded numbers by their remembered words, which `place` puts on their devices."""
 
     def recall(array: PyTree) -> PyTree:
-        exact = recall_integers(array)
+        exact = recall_unrounded(array)
         if exact is array or (exact.dtype == np.float64 and not includes_floats):
             return array
         return place(_split(exact))._replace(rounded=array)

@@ -18,11 +18,17 @@ from jaxtyping import Array, Float, Int, PyTree
 from numpy.typing import ArrayLike
 
 from ...core.arrays import trees
-from ...core.arrays._exact_integers import reduce_with_integers, remember_floats, remember_integers
-from ...core.arrays.inputs import as_arrays, as_floats, as_unrounded_arrays
+from ...core.arrays._exact_integers import recall_unrounded, reduce_with_integers, remember_unrounded
+from ...core.arrays.inputs import (
+    as_floats,
+    as_unrounded_arrays,
+    round_to_run_precision,
+    warn_if_cast_to_32_bits,
+)
 from ...core.compilation.compiling import jit_run_once
 from ...core.errors import InputError, check_count, check_finite_number, check_flag
 from ...core.models.entry import bridge_fields
+from ...core.models.stand_in import Bridged
 from ...core.objectives import model_state
 from ...core.objectives._row_blocks import (
     check_losses_or_mean,
@@ -116,7 +122,7 @@ class Sharded(Problem):
         # All arrays must have the same two leading axes, (workers, examples). So all workers have equally many
         # examples.
         exact_data = as_unrounded_arrays(data)
-        data = as_arrays(exact_data)
+        data = round_to_run_precision(exact_data)
         leading_shape = _common_leading_shape(data, axes=2)
         if leading_shape is None or 0 in leading_shape:
             expected = "arrays (workers, examples, …) that share both axes, of equal shards"
@@ -134,8 +140,7 @@ class Sharded(Problem):
         self.declared_bound = lower_bound
         self.workers = Workers(worker_count, mesh, exact=exact)
         self.data = self.workers.put_on_devices(data)
-        remember_integers(self.data, exact_data)
-        remember_floats(self.data, exact_data)
+        remember_unrounded(self.data, exact_data)
 
         # If the model is split into arrays and other parts, a copy of the problem stores here how to reassemble it.
         self.rebuild = None
@@ -205,6 +210,9 @@ class Sharded(Problem):
         return problem
 
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Sharded:
+        is_in_pytorch = isinstance(self.loss, Bridged) or getattr(self.loss, "is_in_pytorch", False)
+        if not is_in_pytorch:
+            warn_if_cast_to_32_bits(recall_unrounded(getattr(self, self._field_of_examples)))
         return eqx.tree_at(lambda p: p.rebuild, self, rebuild, is_leaf=lambda leaf: leaf is None)
 
     def in_mode(self, key: Array | None = None, statistics: model_state.Statistics | None = None) -> Sharded:

@@ -111,7 +111,7 @@ class TorchLoss:
                 parameter.data = parameter.data.clone()  # A pass may write to it.
             call = functools.partial(self._call_loss, {})
             self._placement = choose_placement(rows, self._loss.first_parameter, call)
-        return self._placement.dtype is None
+        return self._placement.dtype in (None, import_torch().float64)
 
     def find_changing_buffers(self, rows: PyTree) -> list[str]:
         """Return the names of the floating buffers whose values or shapes change during training.
