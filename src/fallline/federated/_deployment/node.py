@@ -19,6 +19,7 @@ from .._modules.loss import ModuleLoss
 from .._modules.party import ModuleSite
 from ..clients import list_column_names
 from .agreement import Agreement, NodeMessage
+from .baseline import NodeBaseline, may_compare
 from .site import Site
 
 __all__ = ["handle_message"]
@@ -332,7 +333,19 @@ class _Node:
 
         self.use_model(user_model.export(model, running_statistics))
         loss = self._report_loss(model, running_statistics)
-        return NodeMessage({"loss": loss, "is_personal": is_personal, "has_loader": self.site.has_loader})
+        header = {"loss": loss, "is_personal": is_personal, "has_loader": self.site.has_loader}
+        if may_compare(self.agreement):
+            header |= self._make_baseline(node_message).compare(model, running_statistics)
+        return NodeMessage(header)
+
+    def constant(self, node_message: NodeMessage) -> NodeMessage:
+        """Answer with the loss and the gradient of a constant prediction, unless the run is private or unmeasured."""
+        if not may_compare(self.agreement):
+            raise InputError("kind", got="constant", expected="no such request, since this run keeps it secret")
+        return self._make_baseline(node_message).answer(node_message)
+
+    def _make_baseline(self, node_message: NodeMessage) -> NodeBaseline:
+        return NodeBaseline(self.agreement, self.site, is_held_out=bool(node_message.header.get("is_held_out")))
 
     def _forget_memories(self, before: int) -> None:
         """Delete the memories after fewer replies than this, to which the server can no longer go back."""

@@ -12,6 +12,7 @@ from ...core.running.privacy import privacy_caveats
 from ...distributed.diff2 import explain_unfinished_descent
 from ..trained import Trained
 from .agreement import NodeMessage
+from .baseline import explain_missing_gain
 from .messenger import Messenger
 from .replies import as_number
 from .roster import NO_ANSWER
@@ -41,6 +42,8 @@ def build_result(
     failure_reasons = [status.cause] if status.cause else []
     if agreement.is_evaluated and not _has_improved(initial_losses, judged_losses):
         failure_reasons.append("the nodes report no lower loss than at the start")
+    if agreement.is_evaluated and not failure_reasons:
+        failure_reasons += explain_missing_gain(messenger, answers)
     if not agreement.is_evaluated:
         failure_reasons += explain_unfinished_descent(messenger.party.method, messenger.party.problem, state)
 

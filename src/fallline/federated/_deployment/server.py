@@ -23,6 +23,7 @@ from .._modules.party import ModuleParty
 from .._modules.rounds import DEFAULT_RECORD_INTERVAL
 from ..trained import Trained
 from .agreement import Agreement, NodeMessage
+from .baseline import has_enough_held_out_rows
 from .checkpoints import ServerCheckpoints
 from .messenger import Messenger
 from .remote_network import RemoteNetwork
@@ -216,6 +217,7 @@ class Server(Messenger):
         rounds = int(self.state.rounds)
         running_statistics = self._collect_statistics()
         message = NodeMessage.pack((self.state.x, self.state.server, running_statistics), kind="end", round=rounds)
+        message.header["is_held_out"] = has_enough_held_out_rows(self)
         answers = self.send_to_clients(message)
 
         status = Status(

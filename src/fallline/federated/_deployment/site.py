@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping, Sequence
 from typing import cast
 
@@ -19,8 +20,17 @@ from ...core.objectives._narrowed_integers import check_integers
 from ...distributed.protocol.client import Client
 from ...distributed.protocol.federation import Request, make_client
 from ...distributed.protocol.uplink import rule_memory
+from .._training.constant_fit import MAX_FITTED_ROWS
 from .._training.user_model import UserModel
-from ..clients import Clients, convert_client_data, count_examples, held_out_indices, split_held_out_rows, take_rows
+from ..clients import (
+    Clients,
+    convert_client_data,
+    count_examples,
+    held_out_indices,
+    split_held_out_rows,
+    take_rows,
+    with_mean_inputs,
+)
 from .agreement import Agreement, NodeMessage, Party, describe_data_layout
 
 
@@ -62,6 +72,7 @@ class Site:
         """Become the client with this number."""
         training, testing = split_held_out_rows(self._data, self._agreement.held_out, number)
         self._number = cast(Array, np.int32(number))  # so that it is traced, and all nodes share their programs
+        self._training_rows = training
         self._test_rows = testing if self._agreement.held_out else training
         self._party = Party(self._agreement, training, sizes)
         return self._party
@@ -96,14 +107,57 @@ class Site:
         """Compute the held-out loss, or the training loss if the run holds nothing out. Without rows, return None."""
         if not count_examples(self._test_rows):
             return None
-        return float(
-            eqx.filter_jit(self._party.problem.in_mode(statistics=statistics).mean_loss)(model, self._test_rows)
-        )
+        return self.compute_batch_loss(model, self._test_rows, statistics)
+
+    def sample_batches(self, *, is_held_out: bool, single_rows: int = 0) -> list[PyTree]:
+        """Return one batch of held-out or training rows, or up to so many `single_rows`."""
+        rows = self._test_rows if is_held_out else self._training_rows
+        indices = np.random.default_rng(0).permutation(count_examples(rows))[: single_rows or MAX_FITTED_ROWS]
+        if not indices.size:
+            return []
+        return [take_rows(rows, part) for part in np.split(indices, indices.size if single_rows else 1)]
+
+    def list_columns(self) -> list[np.ndarray]:
+        """Return the arrays of the training rows."""
+        return jax.tree.leaves(self._training_rows)
+
+    def replace_inputs(self, batch: PyTree) -> list[PyTree]:
+        """For each array that may hold the inputs, return the batch with ones in its place."""
+        leaves, structure = jax.tree.flatten(batch)
+        return [
+            jax.tree.unflatten(structure, [*leaves[:i], np.ones_like(leaves[i]), *leaves[i + 1 :]])
+            for i in self._input_indices
+        ]
+
+    @functools.cached_property
+    def _input_indices(self) -> list[int]:
+        leaves = self.list_columns()
+        replaced = with_mean_inputs(leaves)
+        if replaced is None:
+            return []
+        indices = [i for i, (new, old) in enumerate(zip(replaced, leaves, strict=True)) if new is not old]
+        may_be_first = 0 not in indices and leaves[0].ndim > 1 and jnp.issubdtype(leaves[0].dtype, jnp.floating)
+        return [*indices, 0] if may_be_first else indices
+
+    def compute_batch_loss(self, model: PyTree, batch: PyTree, statistics: PyTree) -> float:
+        """Compute the mean loss of a batch, with these running statistics."""
+        return float(eqx.filter_jit(self._party.problem.in_mode(statistics=statistics).mean_loss)(model, batch))
+
+    def differentiate(self, model: PyTree, batch: PyTree) -> tuple[float, PyTree]:
+        """Compute the mean loss of a batch and its gradient, with the initial running statistics."""
+        problem = self._party.problem.in_mode(statistics=self._agreement.user_model.statistics)
+        value, gradient = _differentiate(problem, model, batch)
+        return float(value), gradient
 
     def _client_and_memory(self, round_: int, memory: NodeMessage) -> tuple[Client, PyTree]:
         """Return the node as a `Client` in this round, and its memory as a pytree."""
         like = jax.eval_shape(lambda table: take_rows(table, 0), self._party.state_template.clients)
         return make_client(self._party.problem, self._number, jnp.int32(round_)), memory.unpack(like)
+
+
+@eqx.filter_jit
+def _differentiate(problem: Clients, model: PyTree, batch: PyTree) -> tuple[Array, PyTree]:
+    return jax.value_and_grad(problem.mean_loss)(model, batch)
 
 
 @eqx.filter_jit

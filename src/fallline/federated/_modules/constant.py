@@ -16,7 +16,7 @@ from .simulation import MAX_AVERAGED_CLIENTS, Simulation
 
 BatchTransform = Callable[[PyTree], PyTree]
 
-_MAX_FITTED_BATCHES = 32  # A small batch costs nearly as much as a usual one.
+MAX_FITTED_BATCHES = 32  # A small batch costs nearly as much as a usual one.
 
 
 def fit_constant_weights(
@@ -67,7 +67,7 @@ def _sample_weighted_batches(simulation: Simulation) -> tuple[list[PyTree], np.n
     Each client may have its own classes. So many clients share batches, rather than some being left out.
     """
     clients = simulation.list_read_clients()
-    groups = np.array_split(clients, min(len(clients), _MAX_FITTED_BATCHES))
+    groups = np.array_split(clients, min(len(clients), MAX_FITTED_BATCHES))
     batches = []
     weights = []
     for group in groups:
@@ -77,7 +77,7 @@ def _sample_weighted_batches(simulation: Simulation) -> tuple[list[PyTree], np.n
             chosen = [_mix_rows(first_batches, client_weights)]
         else:
             data = simulation.training_data[group[0]]
-            batch_count = min(MAX_FITTED_ROWS / count_rows(data.sample(1)[0]), _MAX_FITTED_BATCHES)
+            batch_count = min(MAX_FITTED_ROWS / count_rows(data.sample(1)[0]), MAX_FITTED_BATCHES)
             chosen = simulation.sample_batches(group[0])[: math.ceil(batch_count / len(groups))]
         sizes = np.array([count_rows(batch) for batch in chosen])
         batches.extend(chosen)
@@ -114,15 +114,25 @@ def make_constant_input_transforms(simulation: Simulation) -> list[BatchTransfor
     clients = simulation.list_read_clients()[:MAX_AVERAGED_CLIENTS]
     first_batches = [simulation.training_data[client].sample(1)[0] for client in clients]
     batches = [arrays_by_path(to_device(batch)) for batch in first_batches]
-    input_path = _find_input_path(batches[0])
+    return [_make_transform(batches, path, to_device) for path in list_input_paths(batches[0])]
+
+
+def list_columns(batch: PyTree) -> list[np.ndarray]:
+    """Return the tensors of a batch that have rows, as arrays."""
+    return [as_array(array) for array in arrays_by_path(batch).values() if is_tensor(array) and array.ndim > 0]
+
+
+def list_input_paths(array_by_path: dict[str, PyTree]) -> list[str]:
+    """List the paths of the arrays that may hold a batch's inputs."""
+    input_path = _find_input_path(array_by_path)
     if input_path is None:
         return []
 
     paths = [input_path]
-    first_path, first = next((path, array) for path, array in batches[0].items() if is_tensor(array))
+    first_path, first = next((path, array) for path, array in array_by_path.items() if is_tensor(array))
     if first_path != input_path and first.ndim > 1 and first.is_floating_point() and not first.is_sparse:
         paths.append(first_path)
-    return [_make_transform(batches, path, to_device) for path in paths]
+    return paths
 
 
 def _make_transform(batches: list[dict[str, PyTree]], input_path: str, to_device: BatchTransform) -> BatchTransform:

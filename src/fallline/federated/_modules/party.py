@@ -18,6 +18,7 @@ from ...core.checkpoints.array_file import map_by_path
 from ...core.checkpoints.fields import export_fields
 from ...core.checkpoints.stream_identity import summarize_rows
 from ...core.errors import InputError
+from ...core.models.tensors import arrays_by_path, import_torch, map_arrays
 from ...core.results.calls import Calls
 from ...core.tracing.layer_inputs import Layer
 from ...distributed.cluster.sharded import Sharded
@@ -25,13 +26,15 @@ from ...distributed.protocol.client import Client
 from ...distributed.protocol.federation import Federation, FederationState, Reply, Request
 from ...distributed.protocol.uplink import rule_memory
 from .._deployment.agreement import Agreement, NodeMessage, describe_data_layout
+from .._training.constant_fit import MAX_FITTED_ROWS
 from .._training.streams import is_loader
 from .._training.tally import HostNetwork, ReplyAccumulator
 from ..clients import convert_client_data, held_out_indices, normalize_client_weights, split_held_out_rows
 from . import methods
 from .client import IdleClient, ModuleClient, ModuleClients
+from .constant import MAX_FITTED_BATCHES, list_columns, list_input_paths
 from .data import MAX_SAMPLE_BATCHES, ArrayData, LoaderData, as_pytree
-from .loss import ModuleLoss, Weights
+from .loss import ModuleLoss, Weights, count_rows
 from .network import run_task
 from .probe import probe_loss
 from .step_trial import choose_step_size
@@ -271,6 +274,41 @@ class ModuleSite:
         with self._loss.borrow_module():
             value = self._loss.mean_value(model, batches, "testing", statistics)
         return None if math.isnan(value) else value
+
+    def sample_batches(self, *, is_held_out: bool, single_rows: int = 0) -> list[PyTree]:
+        """Return batches of held-out or training rows, or up to so many `single_rows` unless the data are a loader."""
+        data = (self._test_data if is_held_out else None) or self._data
+        if single_rows and isinstance(data, ArrayData):
+            batches = ArrayData(data.rows, 1, _DATA_NAME).sample(single_rows)
+        else:
+            batch_rows = count_rows(self._data.sample(1)[0])
+            batches = data.sample(min(math.ceil(MAX_FITTED_ROWS / batch_rows), MAX_FITTED_BATCHES))
+        return [self._loss.to_device(batch) for batch in batches]
+
+    def list_columns(self) -> list[np.ndarray]:
+        """Return the arrays of some training rows."""
+        return list_columns(self._loss.to_device(self._data.sample(1)[0]))
+
+    def replace_inputs(self, batch: PyTree) -> list[PyTree]:
+        """For each array that may hold the inputs, return the batch with ones in its place."""
+
+        def replace(input_path: str, path: str, array: PyTree) -> PyTree:
+            return import_torch().ones_like(array) if path == input_path else array
+
+        return [map_arrays(functools.partial(replace, path), batch) for path in self._input_paths]
+
+    @functools.cached_property
+    def _input_paths(self) -> list[str]:
+        return list_input_paths(arrays_by_path(self._loss.to_device(self._data.sample(1)[0])))
+
+    def compute_batch_loss(self, model: Weights, batch: PyTree, statistics: PyTree) -> float:
+        with self._loss.borrow_module():
+            return self._loss.mean_value(model, [batch], "testing", statistics)
+
+    def differentiate(self, model: Weights, batch: PyTree) -> tuple[float, Weights]:
+        with self._loss.borrow_module():
+            value, gradient = self._loss.gradient(model, batch, "testing", 0)
+        return float(value), gradient
 
     def _make_client(self, round_: int) -> ModuleClient:
         return ModuleClient(self._party.clients, self._data, self._number, round_)

@@ -11,7 +11,6 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ...core.arrays import _arrays as arrays
-from ...core.models.tensors import arrays_by_path, as_array, is_tensor
 from ...core.results.result import warn_if_diverged
 from ...distributed.cluster.sharded import Sharded
 from ...distributed.protocol.client import Client
@@ -23,20 +22,20 @@ from .._training.assessment import (
     explain_chance_gain,
     explain_held_out_failure,
     explain_loss_failure,
+    has_class_targets,
 )
+from .._training.constant_fit import SPREAD_ROWS
 from .._training.result import Evaluation, find_data_warnings, mark_diverged, report_excluded_clients
 from ..clients import take_rows
 from ..trained import Trained, mean_ignoring_nan
 from .client import ModuleClient
-from .constant import BatchTransform, fit_constant_weights, make_constant_input_transforms
+from .constant import BatchTransform, fit_constant_weights, list_columns, make_constant_input_transforms
 from .data import ArrayData, as_pytree
 from .loss import Weights
 from .rounds import RoundLoop
 from .simulation import Simulation
 
 Model = tuple[Weights, PyTree]  # with its running statistics, or None
-
-_SPREAD_ROWS = 100  # They give the standard deviation of squared errors to a fifth.
 
 
 def build_training_result(
@@ -226,11 +225,9 @@ def _check_training_loss(
     shapes = [tensor.shape for tensor in simulation.loss.x.values()]
     copies = len({id(weights_of(client)) for client in clients})
     batch = simulation.loss.to_device(simulation.training_data[clients[0]].sample(1)[0])
-    columns = [as_array(array) for array in arrays_by_path(batch).values() if is_tensor(array) and array.ndim > 0]
-    explain = functools.partial(explain_chance_gain, training, held_out, shapes, copies, columns)
-    return explain(np.nan) and explain(
-        _measure_spread(simulation, clients, constant_weights, transform)
-    )  # That takes more passes.
+    has_classes = has_class_targets(list_columns(batch))
+    spread = np.nan if has_classes else _measure_spread(simulation, clients, constant_weights, transform)
+    return explain_chance_gain(training, held_out, shapes, copies, spread, has_classes=has_classes)
 
 
 def _measure_spread(
@@ -241,7 +238,7 @@ def _measure_spread(
     if not tables:
         return np.nan
     random = np.random.default_rng(0)
-    chosen = (tables[index] for index in random.integers(len(tables), size=_SPREAD_ROWS))
+    chosen = (tables[index] for index in random.integers(len(tables), size=SPREAD_ROWS))
     rows = [transform(take_rows(data.rows, random.integers(data.size, size=1))) for data in chosen]
     with _using_initial_buffers(simulation), simulation.loss.borrow_module():
         return float(np.std([simulation.loss.mean_value(weights, [row], "testing") for row in rows]))

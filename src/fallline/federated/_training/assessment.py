@@ -57,7 +57,7 @@ _MIN_ROWS_PER_CLASS = 10
 _OVERFITTING_CONFIDENCE = 0.975  # of a paired t-test over the clients: two standard errors if they are many
 
 _GAIN_CONFIDENCE = 0.99  # of the F-test against a constant prediction, which noise then passes once in a hundred runs
-_MIN_HELD_OUT_ROWS = 20  # Fewer can hide even a large gain, so the training rows decide.
+MIN_HELD_OUT_ROWS = 20  # Fewer can hide even a large gain, so the training rows decide.
 
 # Squared deviations have a mean of at most so many standard deviations, unless the tails are lighter than uniform ones.
 # The rest of a larger mean is an additive constant, as a log likelihood has one.
@@ -75,7 +75,7 @@ class Gain(NamedTuple):
     def on_held_out_rows(losses: np.ndarray, constant_losses: np.ndarray, sizes: Sequence[int]) -> Gain | None:
         """Pool the clients' losses, which are means over `sizes` rows. Return None if too few rows have both."""
         rows = np.where(np.isnan(losses) | np.isnan(constant_losses), 0, sizes)
-        if rows.sum() < _MIN_HELD_OUT_ROWS:
+        if rows.sum() < MIN_HELD_OUT_ROWS:
             return None
         loss, constant = (np.average(a[rows > 0], weights=rows[rows > 0]) for a in (losses, constant_losses))
 
@@ -168,7 +168,8 @@ def find_failure_reasons(
     training = Gain(final_value, trivial_value, count_effective_rows(np.asarray(problem.weights), np.asarray(sizes)))
     shapes = [array.shape for array in jax.tree.leaves(setup.start)]
     copies = len(sizes) if is_personal else 1
-    return explain_chance_gain(training, held_out, shapes, copies, sample.pooled_batch.rows, constant.spread)
+    has_classes = has_class_targets(sample.pooled_batch.rows)
+    return explain_chance_gain(training, held_out, shapes, copies, constant.spread, has_classes=has_classes)
 
 
 def count_effective_rows(weights: np.ndarray, sizes: np.ndarray) -> float:
@@ -177,14 +178,18 @@ def count_effective_rows(weights: np.ndarray, sizes: np.ndarray) -> float:
 
 
 def explain_chance_gain(
-    training: Gain, held_out: Gain | None, shapes: Sequence[Sequence[int]], copies: int, batch: PyTree, spread: float
+    training: Gain | None,
+    held_out: Gain | None,
+    shapes: Sequence[Sequence[int]],
+    copies: int,
+    spread: float,
+    *,
+    has_classes: bool,
 ) -> tuple[str, ...]:
     """Return a sentence if neither the training rows nor the held-out rows show a gain beyond chance.
 
-    The run has trained so many `copies` of a model with arrays of these `shapes`. `batch` has some rows of the data.
+    The run has trained so many `copies` of a model with arrays of these `shapes`. One gain may be unknown.
     """
-    has_classes = _has_classes(batch)
-
     # No fixed prediction gains more on new rows than the best multiple of it, which is a fit of one parameter.
     if held_out is not None and held_out.exceeds_chance(1, spread, has_classes=has_classes):
         return ()
@@ -192,10 +197,13 @@ def explain_chance_gain(
     # The count says what a model gains on noise only for one layer with two rows for each parameter. Any other model
     # must show its gain on held-out rows. If there are none, only the chance of one parameter can be ruled out.
     parameters = copies * sum(map(math.prod, shapes))
-    is_count_valid = sum(len(shape) > 1 for shape in shapes) <= 1 and 2 * parameters <= training.rows
+    has_one_layer = sum(len(shape) > 1 for shape in shapes) <= 1
+    is_count_valid = has_one_layer and training is not None and 2 * parameters <= training.rows
     if held_out is not None and not is_count_valid:
         name, gain = "held-out", held_out
-    elif training.exceeds_chance(parameters if is_count_valid else 1, spread, has_classes=has_classes):
+    elif training is None or training.exceeds_chance(
+        parameters if is_count_valid else 1, spread, has_classes=has_classes
+    ):
         return ()
     else:
         name, gain = "training", training
@@ -273,7 +281,7 @@ def _allows_minimum_test(method: Method) -> bool:
 
 def _gain_tolerance(method: Solver, sample: Sample) -> float:
     """Return the fraction of its gain over a constant prediction that a usable model may leave."""
-    if _has_classes(sample.pooled_batch.rows):
+    if has_class_targets(sample.pooled_batch.rows):
         return _CLASSIFIER_GAIN_TOLERANCE
     aims_elsewhere = isinstance(method, Method) and not method.minimizes
     return _LOOSE_GAIN_TOLERANCE if aims_elsewhere else _GAIN_TOLERANCE
@@ -341,7 +349,7 @@ def _is_clearly_above(value: float, other: float, allowed: float) -> bool:
     return value - other > np.fmax(_LOSS_TOLERANCE * abs(other), allowed)
 
 
-def _has_classes(rows: PyTree) -> bool:
+def has_class_targets(rows: PyTree) -> bool:
     """Whether the targets, which are the smallest array of the data, are a few different whole numbers."""
     leaves = jax.tree.leaves(rows)
     targets = min(reversed(leaves), key=np.size)  # the last one among equals

@@ -19,6 +19,7 @@ import numpy as np
 from ...core.errors import InputError
 
 MAX_FITTED_ROWS = 1024  # The mean of so many targets has a squared error within 0.1% of the best.
+SPREAD_ROWS = 100  # They give the standard deviation of squared errors to a fifth.
 
 _MAX_EVALUATIONS = 30
 _MIN_EVALUATIONS = 5  # Fewer would leave the prediction near the initial one.

@@ -1,0 +1,96 @@
+"""A real federation succeeds only if its model beats a constant prediction."""
+
+import json
+
+import numpy as np
+import optax
+import pytest
+
+from fallline import InputError
+from fallline import distributed as fd
+from fallline.federated import fed_avg
+from fallline.federated._deployment.agreement import Agreement, NodeMessage
+from fallline.federated._deployment.node import handle_message
+from fallline.federated._deployment.server import Server
+
+pytestmark = pytest.mark.slow
+
+RNG = np.random.default_rng(0)
+X = RNG.standard_normal((200, 3), np.float32)
+NOISE = 5 + RNG.standard_normal(200, np.float32)
+LABELS = np.arange(200) // 100  # Each of two nodes has one class.
+
+
+def run(loss, model, inputs, targets, held_out=0.2, method=None, wrap=tuple):
+    """Return the result, an answer to each kind of message, and the server."""
+    agreement = Agreement(method or fed_avg(0.1, local_steps=5), loss, model, 4, 50, held_out, None, 0, evaluate=True)
+    data = [wrap((inputs[:100], targets[:100])), wrap((inputs[100:], targets[100:]))]
+    storages = [{}, {}]
+    answers = {}
+
+    def deliver(messages):
+        replies = {i: handle_message(agreement, data[i], message, storages[i], id) for i, message in messages.items()}
+        answers.update({messages[i].header["kind"]: json.loads(json.dumps(r.header)) for i, r in replies.items()})
+        return replies
+
+    server = Server(agreement, range(2), deliver, print)
+    return server.train(None), answers, server
+
+
+def linear(library, outputs, jax_loss, torch_loss):
+    if library == "jax":
+        return lambda w, batch: jax_loss(batch[0] @ w[1:] + w[0], batch[1]), np.zeros((4, outputs), np.float32)
+    torch = pytest.importorskip("torch")
+    torch.manual_seed(0)
+    return lambda model, batch: torch_loss(model(batch[0]), batch[1]), torch.nn.Linear(3, outputs)
+
+
+def squares(outputs, targets):
+    return (outputs[:, 0] - targets) ** 2
+
+
+@pytest.mark.parametrize("held_out", [0.2, 0])
+@pytest.mark.parametrize("library", ["jax", "torch"])
+def test_a_lower_loss_on_noise_is_no_success(library, held_out):
+    loss, model = linear(library, 1, squares, squares)
+    fit, _, _ = run(loss, model, X, NOISE, held_out)
+    assert fit.mean_loss < 0.1 * fit.losses_before.mean()
+    assert not fit.success and "chance" in fit.shortfalls[0]
+
+    fit, answers, _ = run(loss, model, X, NOISE + 2 * X[:, 0], held_out)
+    assert fit.success and "constant" not in answers
+
+
+@pytest.mark.parametrize("library", ["jax", "torch"])
+def test_nodes_with_one_class_each_are_judged_by_a_common_constant(library):
+    def cross_entropy(scores, labels):
+        return scores.logsumexp(1) - scores[range(len(labels)), labels]
+
+    loss, model = linear(library, 2, optax.softmax_cross_entropy_with_integer_labels, cross_entropy)
+    assert run(loss, model, X + np.float32(2 * LABELS[:, None] - 1), LABELS)[0].success
+    assert not run(loss, model, X, LABELS)[0].success
+
+
+def test_noise_in_loaders_of_one_batch_is_no_success():
+    loss, model = linear("torch", 1, squares, squares)
+    torch = pytest.importorskip("torch")
+
+    def as_loader(rows):
+        return torch.utils.data.DataLoader(torch.utils.data.TensorDataset(*map(torch.tensor, rows)), 100)
+
+    assert not run(loss, model, X, NOISE, wrap=as_loader)[0].success
+    assert run(loss, model, X, NOISE + X[:, 0], wrap=as_loader)[0].success
+
+
+def test_a_loss_without_targets_needs_no_gain_on_a_constant():
+    def reconstruction(weights, batch):
+        return ((batch[0] @ weights - batch[0]) ** 2).mean(1)
+
+    assert run(reconstruction, np.zeros((3, 3), np.float32), X, LABELS)[0].success
+
+
+def test_a_private_node_tells_nothing_about_a_constant():
+    _, answers, server = run(*linear("jax", 1, squares, squares), X, NOISE, method=fd.diff2())
+    assert set(answers["end"]) == {"loss", "is_personal", "has_loader"} and "constant" not in answers
+    with pytest.raises(InputError, match="secret"):
+        server.send_to_clients(NodeMessage({"kind": "constant"}))
