@@ -82,6 +82,16 @@ def test_noise_in_loaders_of_one_batch_is_no_success():
     assert run(loss, model, X, NOISE + X[:, 0], wrap=as_loader)[0].success
 
 
+def test_a_loss_may_refuse_constant_inputs():
+    loss, model = linear("torch", 1, squares, squares)
+
+    def checked_loss(model, batch):
+        assert not (batch[0] == 1).all()
+        return loss(model, batch)
+
+    assert run(checked_loss, model, X, NOISE + 2 * X[:, 0])[0].success
+
+
 def test_a_loss_without_targets_needs_no_gain_on_a_constant():
     def reconstruction(weights, batch):
         return ((batch[0] @ weights - batch[0]) ** 2).mean(1)

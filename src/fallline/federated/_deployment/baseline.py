@@ -29,7 +29,6 @@ from .._training.constant_fit import (
     count_affordable_evaluations,
     fit_constant,
 )
-from ..conditioning import NO_DERIVATIVE_ERRORS
 from .agreement import Agreement, NodeMessage
 from .messenger import Messenger
 from .replies import as_number
@@ -93,7 +92,7 @@ class NodeBaseline:
             objective = functools.partial(self._differentiate, candidate)
             try:
                 fitted = fit_constant(objective, *starts, max_evaluations, is_large=is_large)
-            except (*NO_DERIVATIVE_ERRORS, RuntimeError):  # cuDNN's recurrent layers have none in evaluation mode.
+            except Exception:  # The user's loss may have no derivative, or refuse inputs of 1 in any way.
                 return {}
             if fitted is None:
                 return {}

@@ -146,7 +146,7 @@ class Site:
     def differentiate(self, model: PyTree, batch: PyTree) -> tuple[float, PyTree]:
         """Compute the mean loss of a batch and its gradient, with the initial running statistics."""
         problem = self._party.problem.in_mode(statistics=self._agreement.user_model.statistics)
-        value, gradient = _differentiate(problem, model, batch)
+        value, gradient = _differentiate(cast(Clients, problem), model, batch)
         return float(value), gradient
 
     def _client_and_memory(self, round_: int, memory: NodeMessage) -> tuple[Client, PyTree]:
