@@ -38,6 +38,9 @@ _NOISE_STEPS = (1e-10, 1e-7)  # relative; the longer one resolves a function tha
 _DISTANT_STEP = 1e-6  # relative; eight of them reach the usual step of a central difference
 _REPEATED_STEP = 0.73e-10  # relative; no multiple of the first step, whose samples may have aliased the noise
 _REPEATED_SAMPLES = 17  # seven samples miss a rounding that flips at every third point one time in ten
+_MAX_STEP_IN_LENGTHS = 10  # Near an exact fit of ordinary data, a shorter step would seldom pass its check.
+_SHORT_STEP_IN_LENGTHS = 1e-3  # It leaves ten digits of a second difference.
+_MAX_CURVATURE_MISMATCH = 1e-6  # relative; noise that was not measured spoils more digits at the short step
 _MAX_UNEXPLAINED_RATIO = 100  # of the roughness to the known noise; two estimates of one noise differ far less
 
 # Limits within which the high-order differences of samples count as noise.
@@ -200,6 +203,7 @@ def estimate_partial_derivative(
 
     best = DerivativeEstimate(value=np.full(len(value_at_x), np.nan), step=step, error=np.inf)
     best_relative_error = np.inf
+    curvature = 0.0
     for _ in range(_MAX_TRIALS):
         # Round the step so that the variable plus the step is exactly representable.
         step = (magnitude + max(step, min_step)) - magnitude
@@ -228,10 +232,21 @@ def estimate_partial_derivative(
             absolute_error = (rounding_error + _extrapolate_truncation_error(relative_errors, exponent)) / step
             best = DerivativeEstimate(value=terms[0] / step, step=proposed_step, error=absolute_error)
             best_relative_error = relative_errors.total
+            curvature = term_norms[1] / step**2
 
         if relative_errors.total <= _ACCEPTED_ERROR or _is_similar_step(max(proposed_step, min_step), step):
             break
         step = proposed_step
+
+    # A linear coefficient shows no truncation error, and so would keep its first step while it shrinks to the size of
+    # tiny data. Mixed differences need a step within the length over which the variable or the value doubles.
+    length = max(magnitude, math.sqrt(np.linalg.norm(value_at_x) / curvature)) if curvature else np.inf
+    if uses_five_points and 0 < _MAX_STEP_IN_LENGTHS * length < best.step:
+        step = (magnitude + _SHORT_STEP_IN_LENGTHS * length) - magnitude
+        terms = _taylor_terms(function, x, value_at_x, index, step, half_width, bounds)
+        if math.isclose(np.linalg.norm(terms[1]), curvature * step**2, rel_tol=_MAX_CURVATURE_MISMATCH):
+            rounding_error = max(noise, FLOAT64_EPS * magnitude * float(np.linalg.norm(terms[0])) / step)
+            return DerivativeEstimate(value=terms[0] / step, step=step, error=rounding_error / step)
     return best
 
 
