@@ -542,6 +542,57 @@ def test_a_constant_is_no_success_if_the_heights_have_other_units_too(model, tru
     assert not solution.success or squares < 0.9 * np.sum((y - y.mean()) ** 2)
 
 
+def decay(p, t, xp):
+    return p[0] * xp.exp(-p[1] * t) + p[2]
+
+
+def saturation(p, t, xp):
+    return p[0] * t / (p[1] + t)
+
+
+def hill(p, t, xp):
+    return p[0] * t**2 / (p[1] ** 2 + t**2)
+
+
+def logistic(p, t, xp):
+    return p[0] * (1 + xp.tanh((t - p[1]) * p[2] / 2)) / 2
+
+
+@pytest.mark.parametrize(
+    ("model", "truth", "unit", "height"),
+    [
+        (decay, [5, 0.5, 1], 1e-9, 1e-12),
+        (decay, [5, 0.5, 1], 1e9, 1e-12),
+        (saturation, [5, 2], 1e-9, 1e-12),
+        (cutoff, [5, 2], 1e-9, 1e-12),
+        (hill, [3, 2], 1e-8, 1e-11),
+    ],
+)
+def test_a_numpy_fit_of_tiny_data_is_found_from_ones(model, truth, unit, height):
+    y = height * (model(truth, TIMES, np) + noise(40))
+    solution, squares = fit_by("numpy", model, unit * TIMES, y, np.ones(len(truth)))
+    assert solution.success
+    assert squares <= height**2 * np.sum(noise(40) ** 2)
+
+
+@pytest.mark.parametrize("height", [1e-12, 1])
+def test_a_position_and_a_rate_in_other_units_do_not_succeed_as_a_constant(height):
+    y = height * (logistic([5, 4, 1.2], TIMES, np) + noise(40))
+    solution, squares = fit_by("numpy", logistic, 1e-9 * TIMES, y, np.ones(3))
+    assert not solution.success or squares <= height**2 * np.sum(noise(40) ** 2)
+
+
+def test_a_peak_outside_the_data_is_no_success_in_jit_beside_hundreds_of_variables(x64):
+    y = peak([5, 550, 12, 1], WAVELENGTHS, np) + noise(151)
+
+    def loss(p):
+        return jnp.sum((peak(p[:4], WAVELENGTHS, jnp) - y) ** 2) + jnp.sum((p[4:] - 2) ** 2)
+
+    solve = jax.jit(lambda start: fl.minimize(loss, start).success)
+    assert not solve(jnp.ones(300))
+    assert solve(jnp.ones(300).at[1:3].set(jnp.array([545.0, 10])))
+
+
 def test_a_width_that_the_fit_determines_is_not_scaled_although_the_first_height_is_zero():
     y = peak([5, 4, 0.8, 0], TIMES, np) + noise(40)
     widths = []

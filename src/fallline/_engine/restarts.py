@@ -121,6 +121,7 @@ class Restarts:
         # The limit applies to all runs together, and the `steps` of a run include those of its previous runs.
         trial_steps = min(self.steps - run.steps, steps, SHORT_RUN_STEPS)
         for start in starts:
+            self.problem.forget_measurements()  # The steps of finite differences may not suit a distant start.
             restart = self.run_algorithm(start, trial_steps, previous_run=run, is_tentative=True)
             is_lower = restart.value < run.value - min_relative_gain * abs(run.value)
             is_feasible = restart.measures.get("infeasibility", 0) <= max_infeasibility

@@ -6,7 +6,7 @@ import contextlib
 import dataclasses
 import functools
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from typing import NamedTuple
 
 import numpy as np
@@ -54,7 +54,7 @@ from .problem.problem import HostProblem
 from .restarts import MIN_RELATIVE_DECREASE, SHORT_RUN_STEPS, Restarts
 from .rounding import NEAR_UNDERFLOW
 from .trust_region.host import trust_region_on_host
-from .wrong_units import find_variables_in_wrong_units
+from .wrong_units import WrongUnits, find_variables_in_wrong_units
 
 __all__ = ["DEFAULT_STEPS", "GIVEN_SOLVER_STEPS", "MIN_RELATIVE_DECREASE", "SHORT_RUN_STEPS", "DefaultSolver", "Solved"]
 
@@ -122,6 +122,13 @@ class Solved(NamedTuple):
         """
         tolerance = _SAME_VALUE_FRACTION * (self.certificate.tolerance if self.certificate else 0)
         return self.is_flat_minimum and abs(value - self.run.value) <= tolerance * max(abs(value), tolerance)
+
+
+class _Runaway(NamedTuple):
+    """A run that has ended on an asymptote, with that finding."""
+
+    run: Run
+    finding: UnexplainedFlatness
 
 
 @dataclasses.dataclass(frozen=True)
@@ -288,7 +295,7 @@ class DefaultSolver:
             before_noise = self._solve_before_noise(Solved(run))
             return Solved(_mark_if_infeasible(before_noise.run if before_noise else run, self.problem))
         solved = Solved(run)
-        examined = unexplained = valley = None
+        examined = unexplained = runaway = None
         asymptote_reason = None
         may_finish_by_newton = True
         may_search_kinks = not self.problem.route.descends_first
@@ -303,11 +310,13 @@ class DefaultSolver:
             certificate = examined.certificate
             if certificate.obstacle == "asymptote":
                 asymptote_reason = certificate.reason
-            solved = Solved(run, certificate, examined.model, examined.flatness.edge)
+            flatness = examined.flatness
+            solved = Solved(run, certificate, examined.model, flatness.edge)
+            probe_units = functools.cache(functools.partial(find_variables_in_wrong_units, self.problem, run, flatness))
             remaining_steps = self.steps - run.steps
             is_last = remaining_steps <= 0 or num_escapes == _MAX_ESCAPES
             if is_last or solved.passes_tests_of_minimum:
-                unexplained = self._find_unexplained_flatness(solved, examined.flatness)
+                unexplained = self._find_unexplained_flatness(solved, flatness, probe_units)
                 lower_run = None if is_last else self._restart_as_aimed(run, unexplained, certificate.tolerance)
                 if lower_run is None:
                     break
@@ -333,23 +342,25 @@ class DefaultSolver:
                 escape_point = self._choose_escape_point(run, certificate)
                 lower_run = self.run_algorithm(escape_point, remaining_steps, previous_run=run)
             if lower_run is None and has_converged and self.restarts_nearby:
-                lower_run = limited._restart_nearby(run, examined)
-            unexplained = self._find_unexplained_flatness(solved, examined.flatness) if lower_run is None else None
+                lower_run = limited._restart_nearby(run, examined) or self._restart_in_other_units(run, probe_units())
+            unexplained = self._find_unexplained_flatness(solved, flatness, probe_units) if lower_run is None else None
             if unexplained and unexplained.obstacle == "asymptote":
-                valley = unexplained, run
+                runaway = _Runaway(run, unexplained)
             lower_run = lower_run or self._restart_as_aimed(run, unexplained, certificate.tolerance)
             if lower_run is None:
                 break
             run = lower_run
-        if valley and not unexplained and solved.is_flat_minimum and is_still_in_valley(solved.run, valley[1]):
-            unexplained = valley[0]
+        if runaway and not unexplained and solved.is_flat_minimum and is_still_in_valley(solved.run, runaway.run):
+            unexplained = runaway.finding
         if unexplained and solved.certificate:
             changes = {"verdict": Verdict.INCONCLUSIVE, "reason": unexplained.reason, "obstacle": unexplained.obstacle}
             solved = Solved(solved.run, dataclasses.replace(solved.certificate, **changes), solved.model)
         solved = _explain_underflow(_match_status_to_certificate(solved, self.problem), asymptote_reason)
         return _explain_collapse(solved, self.problem)
 
-    def _find_unexplained_flatness(self, solved: Solved, flatness: Flatness) -> UnexplainedFlatness | None:
+    def _find_unexplained_flatness(
+        self, solved: Solved, flatness: Flatness, probe_units: Callable[[], WrongUnits]
+    ) -> UnexplainedFlatness | None:
         """Test a flat or undecided end for dormant and runaway variables, and for those in wrong units."""
         problem, run = self.problem, solved.run
         if problem.is_quadratic_program or is_exact_fit(problem, run, flatness):
@@ -368,14 +379,13 @@ class DefaultSolver:
             return dataclasses.replace(self, problem=restricted).run_algorithm(x, _FLOOR_STEPS, run, is_tentative=True)
 
         dormant = find_dormant_variables(problem, run, flatness) or find_descent_behind_hinge(problem, run, flatness)
-        unexplained = dormant or find_runaway_variables(problem, run, flatness, descend)
-        return unexplained or find_variables_in_wrong_units(problem, run, flatness)[1]
+        return dormant or find_runaway_variables(problem, run, flatness, descend) or probe_units().finding
 
     def _restart_as_aimed(self, run: Run, unexplained: UnexplainedFlatness | None, min_gain: float) -> Run | None:
         """Return an aimed restart that ends lower than a run that has converged in unexplained flatness, or None."""
         if unexplained is None or not _has_converged_by_own_test(run):
             return None
-        return Restarts(self.problem, self.steps, self.run_algorithm).try_starts(run, unexplained.restarts, min_gain)
+        return self._try_starts(run, unexplained.restarts, min_gain)
 
     def _solve_before_noise(self, solved: Solved) -> Solved | None:
         """If a run has ended in rounding noise, return the optimum before that noise. Otherwise return None."""
@@ -402,13 +412,17 @@ class DefaultSolver:
         edge = examined.flatness.edge
         solver = self if edge is None else dataclasses.replace(self, problem=edge.bound_variables(self.problem, run.x))
         lower_run = Restarts(solver.problem, self.steps, solver.run_algorithm).find_lower_run(run, examined)
-        restarts = Restarts(self.problem, self.steps, self.run_algorithm)
         if lower_run is None and edge is not None:
-            lower_run = restarts.try_starts(run, search_behind_edge(self.problem, run, edge), MIN_TERM_GAIN)
-        if lower_run is None:
-            starts, _ = find_variables_in_wrong_units(self.problem, run, examined.flatness)
-            lower_run = restarts.try_starts(run, starts, MIN_TERM_GAIN)
+            return self._try_starts(run, search_behind_edge(self.problem, run, edge), MIN_TERM_GAIN)
         return lower_run
+
+    def _restart_in_other_units(self, run: Run, wrong_units: WrongUnits) -> Run | None:
+        """Return a restart from rescaled variables that ends lower, or None. These restarts have their own budget."""
+        limited = dataclasses.replace(self, max_work=choose_max_work(self.problem, run))
+        return limited._try_starts(run, wrong_units.starts, MIN_TERM_GAIN)
+
+    def _try_starts(self, run: Run, starts: list[np.ndarray], min_gain: float) -> Run | None:
+        return Restarts(self.problem, self.steps, self.run_algorithm).try_starts(run, starts, min_gain)
 
     def _should_search_kinks(self, certificate: Certificate, num_escapes: int) -> bool:
         """Return whether to search across kinks from a certified point, after `num_escapes` escapes from other points.

@@ -1,14 +1,16 @@
 """Starts in other units than the data, such as a width of 1 for wavelengths in meters.
 
 Tripling such a variable changes little, so the run ends flat as if on a symmetry of scale. Unlike a symmetry, the value
-changes after further powers of ten. A position and its width act only through their ratio, so pairs are scaled too.
-`Scaling` and `find_level_scalings` take NumPy's arrays or JAX's.
+changes after further powers of ten. A position acts only through its ratio to a width, or its product with a rate, so
+pairs are scaled too. `Scaling` and `find_level_scalings` take NumPy's arrays or JAX's.
 """
 
 from __future__ import annotations
 
+import functools
 import itertools
 import time
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 import numpy as np
@@ -22,7 +24,15 @@ from .problem.functions import MAX_DENSE_VARIABLES
 from .problem.problem import HostProblem
 from .trust_region.step import Array
 
-__all__ = ["MAX_SCALINGS", "Ends", "Scaling", "find_level_scalings", "find_variables_in_wrong_units", "max_decades"]
+__all__ = [
+    "MAX_SCALINGS",
+    "Ends",
+    "Scaling",
+    "WrongUnits",
+    "find_level_scalings",
+    "find_variables_in_wrong_units",
+    "max_decades",
+]
 
 MAX_SCALINGS = 12  # More such variables are weights of a network.
 _MAX_NET_RATE = 0.01  # of a pair's rates; a position and a width cancel so well if they are a hundred times too large
@@ -54,10 +64,10 @@ class Ends(NamedTuple):
 
 
 class Scaling(NamedTuple):
-    """The indices of two variables that grow or shrink together, or twice the same index. `sign` is 1 for growing.
+    """The indices of two variables that are scaled, or twice the same index. `sign` is 1 if the `second` grows.
 
-    They are scaled from their initial values. If the scaling `keeps_fit`, the others have their final values, since an
-    initial amplitude may be too small to show any effect.
+    A pair keeps its ratio, or its product if `first` is the larger index. It is scaled from its initial values. If the
+    scaling `keeps_fit`, the others have their final values, since an initial amplitude may be too small to act.
     """
 
     first: Array
@@ -65,11 +75,17 @@ class Scaling(NamedTuple):
     sign: Array
     keeps_fit: Array
 
+    @property
+    def first_power(self) -> Array:
+        """The power of the second variable's factor by which the first is scaled."""
+        return 1 - 2 * (self.first > self.second)
+
     def apply(self, x: Array, decades: float) -> Array:
         """Scale a point by so many powers of ten. A single variable grows from a magnitude of at least 1."""
         xp = backend_of(x).xp
         is_small = (self.first == self.second) & (self.sign > 0) & (xp.abs(x) < 1)
-        scaled = xp.where(is_small, xp.copysign(1, x), x) * 10.0 ** xp.asarray(self.sign * decades, x.dtype)
+        exponents = self.sign * decades * xp.where(xp.arange(len(x)) == self.first, self.first_power, 1)
+        scaled = xp.where(is_small, xp.copysign(1, x), x) * 10.0 ** exponents.astype(x.dtype)
         return xp.where(self.to_mask(x), scaled, x)
 
     def to_mask(self, x: Array) -> Array:
@@ -108,7 +124,7 @@ class Scaling(NamedTuple):
         origin_value, near_value, _, far_value, value_near_end = probe_values
         is_single = self.first == self.second
         rates = run.flat_direction / run.x
-        has_free_ratio = abs(rates[self.first] - rates[self.second]) > run.min_flat_rate
+        has_free_ratio = abs(rates[self.first] - self.first_power * rates[self.second]) > run.min_flat_rate
         was_level = abs(near_value - origin_value) <= _SMALL_SHARE * abs(run.value)
 
         def has_moved(decades: float) -> Array:
@@ -121,6 +137,13 @@ class Scaling(NamedTuple):
         return is_inexact_fit & was_level & ((is_single & is_level) | (has_free_ratio & (is_level | ~has_moved(1))))
 
 
+class WrongUnits(NamedTuple):
+    """The starts at which undetermined variables have an effect, and a finding if the end is flat without them."""
+
+    starts: list[np.ndarray]
+    finding: UnexplainedFlatness | None = None
+
+
 class _DistantEffect(NamedTuple):
     """A scaling, the power of ten at which its effect sets in, and whether it explains the flat end."""
 
@@ -130,16 +153,14 @@ class _DistantEffect(NamedTuple):
 
 
 def find_level_scalings(run: Ends, first_gradient: Array, first_value: Array) -> Array:
-    """Return the mask of the pairs i ≤ j with an undetermined variable whose scaling was level at the start.
-
-    The diagonal stands for single variables.
-    """
+    """Return the mask of the index pairs of `Scaling` that have an undetermined variable, and began level."""
     xp = backend_of(run.x).xp
     is_flat = xp.abs(run.flat_direction) > run.min_flat_rate * xp.abs(run.x)
     rates = first_gradient * run.start  # with respect to the logarithms
-    do_rates_cancel = xp.abs(rates + rates[:, None]) < _MAX_NET_RATE * xp.abs(rates)
+    net_rates = xp.triu(rates + rates[:, None]) + xp.tril(rates - rates[:, None])
+    do_rates_cancel = xp.abs(net_rates) < _MAX_NET_RATE * xp.abs(rates)
     has_no_effect = xp.abs(rates) <= MIN_TERM_GAIN * abs(first_value)
-    return (xp.triu(do_rates_cancel, 1) | xp.diag(has_no_effect)) & (is_flat | is_flat[:, None])
+    return (do_rates_cancel | xp.diag(has_no_effect)) & (is_flat | is_flat[:, None])
 
 
 def max_decades(x: Array) -> int:
@@ -148,17 +169,15 @@ def max_decades(x: Array) -> int:
 
 
 @np.errstate(all="ignore")  # Far trial points overflow.
-def find_variables_in_wrong_units(
-    problem: HostProblem, run: Run, flatness: Flatness
-) -> tuple[list[np.ndarray], UnexplainedFlatness | None]:
-    """Return starts at which undetermined variables have an effect, and a finding if the end is flat without them."""
+def find_variables_in_wrong_units(problem: HostProblem, run: Run, flatness: Flatness) -> WrongUnits:
+    """Scale the undetermined variables by many powers of ten, and test whether they then have an effect."""
     is_costly = len(run.x) > MAX_DENSE_VARIABLES or problem.route.descends_first
     if run.start is None or flatness.flat_direction is None or is_costly:
-        return [], None
+        return WrongUnits([])
     ends = Ends(run.start, run.x, run.value, flatness.flat_direction)
     pairs = np.argwhere(find_level_scalings(ends, problem.objective.gradient(run.start), run.first_value))
     if len(pairs) > MAX_SCALINGS:
-        return [], None
+        return WrongUnits([])
 
     moves = FeasibleMoves(problem, run.x)
     choices = itertools.product((False, True), pairs, (-1, 1))
@@ -168,38 +187,57 @@ def find_variables_in_wrong_units(
         problem.clip_to_bounds(scaling.apply(scaling.origin(ends), onset + decades))
         for decades in _DECADES_BEYOND_ONSET
         for scaling, onset, _ in effects[:_MAX_RESCALED_STARTS]
-    ]
+    ] or list(_find_valley_exits(moves, ends))
     cause = next((effect.scaling for effect in effects if effect.explains_end), None)
     if cause is None:
-        return starts, None
+        return WrongUnits(starts)
     names = join_names(problem, cause.to_mask(run.x))
     reason = f"the loss has a plateau in {names}: start at the order of magnitude of the data"
-    return starts, UnexplainedFlatness(reason, "plateau", [])
+    return WrongUnits(starts, UnexplainedFlatness(reason, "plateau", []))
 
 
 def _follow(moves: FeasibleMoves, run: Ends, scaling: Scaling) -> _DistantEffect | None:
-    """Scale by one power of ten after the other, until a little beyond the first effect.
+    """Return the effect that a scaling has only after many powers of ten, if it has one."""
+    changes = _measure_changes(moves, functools.partial(scaling.apply, scaling.origin(run)))
+    if not changes.size:
+        return None
+    probe_values = np.array([_value_at(moves, point) for point in scaling.list_probes(run, len(changes))])
+    if not scaling.has_distant_effect(probe_values, run):
+        return None
+    onset = 1 + int(np.argmax(changes > _SMALL_SHARE * changes[-1]))
+    return _DistantEffect(scaling, onset, bool(scaling.explains_end(probe_values, run)))
+
+
+def _find_valley_exits(moves: FeasibleMoves, run: Ends) -> Iterator[np.ndarray]:
+    """Yield the far ends of a level valley along which each variable is a power of the others, as in a/b²."""
+    rates = np.where(run.x != 0, run.flat_direction / run.x, 0)
+    for powers in np.outer((-1, 1), rates / np.abs(rates).max()):
+        changes = _measure_changes(moves, lambda decades, powers=powers: run.x * 10 ** (decades * powers))
+        onset = int(np.argmax(np.append(0, changes) > MIN_TERM_GAIN * abs(run.value)))
+
+        # An error of the powers changes the value gradually.
+        if onset > _HINGE_DECADES and changes[onset - 1 - _HINGE_DECADES] < _SMALL_SHARE * changes[onset - 1]:
+            yield moves.problem.clip_to_bounds(run.x * 10 ** (onset * powers))
+
+
+def _measure_changes(moves: FeasibleMoves, point_at: Callable[[int], np.ndarray]) -> np.ndarray:
+    """Return the value's change after each power of ten, until a little beyond the first effect, or none on a failure.
 
     A jump to the farthest point could hang: the steps of a differential equation's solver grow with its rates.
     """
-
-    def value_at(point: np.ndarray) -> float:
-        return moves.value_if_feasible(moves.problem.clip_to_bounds(point))
-
-    origin = scaling.origin(run)
     start_time = time.process_time()
-    origin_value = value_at(origin)
+    origin_value = _value_at(moves, point_at(0))
     max_seconds = _MAX_SLOWDOWN * max(time.process_time() - start_time, _MIN_SECONDS)
     changes: list[float] = []
-    for decades in range(1, max_decades(run.x) + 1):
+    for decades in range(1, max_decades(moves.x) + 1):
         start_time = time.process_time()
-        changes.append(abs(value_at(scaling.apply(origin, decades)) - origin_value))
+        changes.append(abs(_value_at(moves, point_at(decades)) - origin_value))
         if not np.isfinite(changes[-1]) or time.process_time() - start_time > max_seconds:
-            return None
+            return np.zeros(0)
         if decades > _SETTLING_DECADES and changes[-1 - _SETTLING_DECADES] > MIN_TERM_GAIN * abs(origin_value):
             break
-    probe_values = np.array([value_at(point) for point in scaling.list_probes(run, len(changes))])
-    if not scaling.has_distant_effect(probe_values, run):
-        return None
-    onset = 1 + int(np.argmax(np.array(changes) > _SMALL_SHARE * changes[-1]))
-    return _DistantEffect(scaling, onset, bool(scaling.explains_end(probe_values, run)))
+    return np.array(changes)
+
+
+def _value_at(moves: FeasibleMoves, point: np.ndarray) -> float:
+    return moves.value_if_feasible(moves.problem.clip_to_bounds(point))

@@ -242,6 +242,10 @@ class HostProblem:
         self.earlier_calls.subtract(credit or {})
         self.objective.calls.clear()
         self.objective.calls.update(credit or {})
+        self.forget_measurements()
+
+    def forget_measurements(self) -> None:
+        """Clear all that the functions have cached or measured at earlier points."""
         for function in self.unstacked_functions:
             function.forget_measurements()
 

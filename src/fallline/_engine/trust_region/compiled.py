@@ -177,7 +177,8 @@ class TrustRegion(Solver):
         not ended at a minimum. It has ended at an inflection point, as in x³, or on an asymptote, as in exp(−x).
         Without a dense model, the step goes along the gradient.
 
-        A fall that levels off counts only if it exceeds `min_gain`.
+        A fall that levels off counts only if it exceeds `min_gain`. One that gains twice as much as a straight line
+        would, as beside a saddle, counts however small it is.
         """
         oracle = TracedOracle(problem, state.x)
         flat_x = trees.flatten(state.x)

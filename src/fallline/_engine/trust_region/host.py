@@ -162,7 +162,7 @@ def _first_iterate(oracle: _HostOracle, box: Box, x: np.ndarray, monitor: Iterat
 
     The point is reported to the `monitor`, unless an earlier method of the same run has begun the history.
     """
-    oracle.objective.function.noise(x)  # This resets any steps of finite differences from an earlier run.
+    oracle.objective.function.noise(x)  # The noise of an earlier run may not hold here.
 
     # The oracle skips the gradient if the value exceeds `above`, so an infinite limit always gives the gradient.
     value, gradient = oracle.first_order(x, above=np.inf)

@@ -203,7 +203,7 @@ def estimate_partial_derivative(
 
     best = DerivativeEstimate(value=np.full(len(value_at_x), np.nan), step=step, error=np.inf)
     best_relative_error = np.inf
-    curvature = 0.0
+    unit_length = np.inf  # over which the quadratic term is 1
     for _ in range(_MAX_TRIALS):
         # Round the step so that the variable plus the step is exactly representable.
         step = (magnitude + max(step, min_step)) - magnitude
@@ -232,7 +232,7 @@ def estimate_partial_derivative(
             absolute_error = (rounding_error + _extrapolate_truncation_error(relative_errors, exponent)) / step
             best = DerivativeEstimate(value=terms[0] / step, step=proposed_step, error=absolute_error)
             best_relative_error = relative_errors.total
-            curvature = term_norms[1] / step**2
+            unit_length = step / math.sqrt(term_norms[1]) if term_norms[1] else np.inf
 
         if relative_errors.total <= _ACCEPTED_ERROR or _is_similar_step(max(proposed_step, min_step), step):
             break
@@ -240,11 +240,11 @@ def estimate_partial_derivative(
 
     # A linear coefficient shows no truncation error, and so would keep its first step while it shrinks to the size of
     # tiny data. Mixed differences need a step within the length over which the variable or the value doubles.
-    length = max(magnitude, math.sqrt(np.linalg.norm(value_at_x) / curvature)) if curvature else np.inf
+    length = max(unit_length * math.sqrt(np.linalg.norm(value_at_x)), magnitude)
     if uses_five_points and 0 < _MAX_STEP_IN_LENGTHS * length < best.step:
         step = (magnitude + _SHORT_STEP_IN_LENGTHS * length) - magnitude
         terms = _taylor_terms(function, x, value_at_x, index, step, half_width, bounds)
-        if math.isclose(np.linalg.norm(terms[1]), curvature * step**2, rel_tol=_MAX_CURVATURE_MISMATCH):
+        if math.isclose(np.linalg.norm(terms[1]), (step / unit_length) ** 2, rel_tol=_MAX_CURVATURE_MISMATCH):
             rounding_error = max(noise, FLOAT64_EPS * magnitude * float(np.linalg.norm(terms[0])) / step)
             return DerivativeEstimate(value=terms[0] / step, step=step, error=rounding_error / step)
     return best

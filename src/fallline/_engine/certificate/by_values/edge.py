@@ -18,6 +18,7 @@ from ...problem.feasible_moves import FeasibleMoves
 from ...problem.problem import HostProblem
 from ..budget import Budget
 from ..measurements import Edge, Finding, LowerPoint, Measurements, Shape
+from ..rule import default_tolerance
 from .axis import MIN_FAR_POSITION, Axis, Stretch
 
 __all__ = ["describe_edge", "find_edge"]
@@ -36,6 +37,7 @@ _OVERFLOW_FACTOR = 1.25  # Terms with e⁻ˣ underflow before eˣ overflows: in 
 _DECAY_LENGTHS = 4
 _MAX_REMAINING_FRACTION = 0.5  # of the excess after those lengths: 0.02 on e⁻ˣ, and 0.2 on 1/x
 _MIN_REMAINING_FRACTION = 1e-3
+_MAX_ZERO_FRACTION = 0.01  # of the value, for a limit that counts as 0; 1/x has a thousandth at the farthest distance
 _MAX_POWER = 6  # A tail x⁻ᵖ has the decay length x/p. That of a peak is far shorter.
 _MAX_ASYMMETRY = 1e-6  # relative; an even power gives the same value to the bit
 _NUM_POSITIONS_TO_BOUND = 8  # enough for one of them to lie among the data
@@ -251,7 +253,12 @@ def _join_escapes(escapes: list[_Escape], others: list[int], start: np.ndarray, 
     if np.isnan(limit):  # Together they may underflow to 0/0.
         far_x, limit = x, axis.value
     max_change = len(escapes) * axis.negligible
-    if not abs(limit - axis.value) <= max_change:
+
+    # A change that is small only beside the first value must lead to 0, since every change of tiny data is that small.
+    terms = np.nan_to_num(curvatures, posinf=0) @ x**2
+    tolerance = default_tolerance(problem.machine_epsilon)
+    is_zero = abs(limit) <= max(_MAX_ZERO_FRACTION * abs(axis.value), tolerance**2 * terms)
+    if not abs(limit - axis.value) <= (max_change if is_zero else len(escapes) * tolerance * abs(axis.value)):
         return None
 
     # A variable in a tiny unit seems to have no effect either, but Newton's step would gain from it.
