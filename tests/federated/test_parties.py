@@ -44,7 +44,7 @@ def agreement(method, start=START, key=0):
     return Agreement(method, loss, start, 2, 4, 0.2, None, key, evaluate=True)
 
 
-def run(agreements, on_the_way=lambda node, asked, reply: reply):
+def run(agreements, on_the_way=lambda node, asked, reply: reply, clients=CLIENTS):
     """The result, the model that each node gets, and what the server said."""
     kept = [{} for _ in agreements]
     models = {}
@@ -57,7 +57,7 @@ def run(agreements, on_the_way=lambda node, asked, reply: reply):
         replies = {}
         for i, letter in letters.items():
             reply = handle_message(
-                agreements[i], CLIENTS[i], carried(letter), kept[i], lambda x, i=i: models.update({i: x})
+                agreements[i], clients[i], carried(letter), kept[i], lambda x, i=i: models.update({i: x})
             )
             if reply := on_the_way(i, letter.header, carried(reply)):
                 replies[i] = reply
@@ -102,6 +102,20 @@ def test_replies_that_are_lost_or_spoiled_count_on_neither_side(x64):
         state = eqx.filter_jit(method.step)(problem, state, key=jax.random.fold_in(key, t))
     for fit, *_ in runs:
         assert_allclose(fit.x[0], state.x[0], atol=1e-12)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("times", [np.full(6, 1.7e9 + 3), np.full(6, 17 * 10**17 + 3)], ids=["float64", "int64"])
+def test_a_loss_in_pytorch_gets_the_data_of_a_node_unrounded(times, x32):
+    torch = pytest.importorskip("torch")
+
+    def losses(net, times):
+        return (net(torch.ones(len(times), 1).double())[:, 0] - times % 10) ** 2
+
+    module = torch.nn.Linear(1, 1, bias=False).double()
+    method = fd.decentralized_noise(0.5, threshold=0.0)
+    fit, *_ = run([Agreement(method, losses, module, 1, 4, 0.2, None, 0)] * 2, clients=[times, times])
+    assert fit.x.weight.item() == pytest.approx(3)
 
 
 def test_a_node_with_another_method_or_model_is_refused_and_silence_interrupts_the_run(x64):

@@ -27,7 +27,8 @@ from ...core.checkpoints.array_file import leaves_by_path
 from ...core.checkpoints.checkpoint import restore_leaves
 from ...core.checkpoints.fields import format_settings
 from ...core.errors import InputError, check_choice, check_count, check_flag, check_fraction
-from ...core.models.tensors import is_tensor
+from ...core.models.tensors import is_tensor, is_torch_module
+from ...core.objectives._wide_integers import joining_words
 from ...core.results.calls import Calls
 from ...core.results.records import matches_schema
 from ...core.running.setup import as_random_key
@@ -165,6 +166,8 @@ class Agreement:
         self.statistics = statistics
 
         is_in_pytorch = runs_in_pytorch(loss, x0, method)
+        if is_torch_module(x0) and not is_in_pytorch:
+            loss = joining_words(loss)
         self.user_model = ModuleLoss(loss, x0) if is_in_pytorch else UserModel(loss, x0, method)
         self.x = self.user_model.x
         if isinstance(self.user_model, UserModel):

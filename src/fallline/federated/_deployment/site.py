@@ -42,8 +42,12 @@ class Site:
     def __init__(self, agreement: Agreement, data: PyTree):
         self._agreement = agreement
         unrounded = inputs.as_unrounded_arrays(without_tensors(data))
-        (self._data,) = convert_client_data([unrounded], "load")
-        inputs.check_finite("load", self._data)
+        user_model = cast(UserModel, agreement.user_model)
+        with jax.enable_x64(user_model.is_torch or jax.config.read("jax_enable_x64")):
+            (converted,) = convert_client_data([unrounded], "load")
+        self._rounded_data = inputs.round_to_run_precision(converted)  # A stored run recognizes its data by these.
+        inputs.check_finite("load", self._rounded_data)
+        self._data = user_model.split_wide_numbers(converted, agreement.batch_size)
 
         # The converted types would tell the server whether some integer exceeds 32 bits.
         self._layout = describe_data_layout(jax.tree.map(np.asarray, unrounded))
@@ -61,12 +65,13 @@ class Site:
 
     def summarize_data(self) -> np.ndarray:
         """Summarize all rows of the node, in any order."""
-        return summarize_rows([self._data])
+        return summarize_rows([self._rounded_data])
 
     def probe_loss(self) -> tuple[np.ndarray, float]:
         """Return a summary of some rows, and the initial model's loss on them."""
         loss = self.compute_test_loss(self._agreement.x, self._agreement.user_model.statistics)
-        return summarize_rows([self._test_rows]), np.nan if loss is None else loss
+        training, testing = split_held_out_rows(self._rounded_data, self._agreement.held_out, int(self._number))
+        return summarize_rows([testing if self._agreement.held_out else training]), np.nan if loss is None else loss
 
     def join(self, number: int, sizes: Sequence[int], node_info: Mapping[str, PyTree]) -> Party:
         """Become the client with this number."""

@@ -13,10 +13,12 @@ from jaxtyping import Array, PyTree
 
 from ...core.algorithms.solver import Solver
 from ...core.arrays import trees
-from ...core.arrays.inputs import needs_64_bits
+from ...core.arrays._exact_integers import remember_unrounded
+from ...core.arrays.inputs import needs_64_bits, round_to_run_precision
 from ...core.errors import InputError, warn_user
 from ...core.models.tensors import is_torch_module
 from ...core.objectives import model_state
+from ...core.objectives._wide_integers import recall_words
 from ...core.objectives.host_calls import call_on_host
 from ...distributed.protocol.method import Method
 from .._modules.jax_callback import TorchLoss
@@ -114,6 +116,15 @@ class UserModel:
         keeps_floats = self.loss.choose_precision(widest)
         arrays = jax.tree.leaves((data.training, data.testing))
         return any(needs_64_bits(array) for array in arrays if keeps_floats or array.dtype.kind in "iu")
+
+    def split_wide_numbers(self, rows: PyTree, batch_size: int | None) -> PyTree:
+        """Return rows that JAX can hold, from which a loss in PyTorch gets numbers beyond 32 bits as they were."""
+        if not self.is_torch:
+            return rows
+        keeps_floats = self.loss.choose_precision(take_rows(rows, slice(batch_size or _PROBED_ROWS)))
+        rounded = round_to_run_precision(rows)
+        remember_unrounded(rounded, rows)
+        return recall_words(rounded, jax.device_get, includes_floats=keeps_floats)
 
     def check_buffers(self, rows: PyTree, *, is_private: bool) -> tuple[str, ...]:
         """Return a warning if training on these rows changes buffers of a PyTorch module, which JAX does not carry.
