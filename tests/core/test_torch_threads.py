@@ -99,6 +99,32 @@ def test_a_race_does_not_repeat_the_draws_of_another_thread():
     assert len(set(draws[4:])) == len(draws[4:]) > 32  # The first passes show who draws.
 
 
+@pytest.mark.parametrize("dropout", [0.0, 0.5])
+def test_a_race_on_a_loader_keeps_its_batches_and_masks_while_another_thread_draws(dropout):
+    module = network(dropout)
+
+    def run(draw):
+        def loss(net, rows):
+            if not (dropout and net[1].training):  # A pass with dropout needs the global generator.
+                draw()
+            return losses(net, rows)
+
+        def make_optimizer(parameters):
+            optimizer = torch.optim.SGD(parameters, lr=0.02)
+            optimizer.register_step_post_hook(lambda *_: draw() and None)
+            return optimizer
+
+        stream = fl.Stream(loss, torch.utils.data.DataLoader(X, 8, shuffle=True))
+        solutions = fl.race(stream, module, {"a": make_optimizer, "b": make_optimizer}, cost=3).solutions
+        return [runs[0].x.state_dict() for runs in solutions.values()]
+
+    expected = run(int)
+    with calling_in_another_thread(DRAWS["torch"]) as (draw, draws):
+        actual = run(draw)
+    torch.testing.assert_close(actual, expected, rtol=0, atol=0)
+    assert len(set(draws[4:])) == len(draws[4:]) > 48  # The first passes show who draws.
+
+
 def test_a_race_has_the_same_dropout_beside_another_thread():
     module = network(0.5)
     expected = race(losses, module)

@@ -6,7 +6,7 @@ import contextlib
 import copy
 import itertools
 import math
-from collections.abc import Generator, Iterable, Iterator, Sized
+from collections.abc import Callable, Generator, Iterable, Iterator, Sized
 
 import jax
 import numpy as np
@@ -17,7 +17,7 @@ from ..core.errors import InputError, warn_user
 from ..core.models._torch_blocks import RowBlocks, choose_placement, read_rows
 from ..core.models._torch_point import TorchPoint, find_first_parameter
 from ..core.models.tensors import Placement, Tensor, import_torch, is_tensor, is_torch_module, move_batch
-from ..core.models.torch_random import list_generators, preserving_random_state, read_random_state, recording_draws
+from ..core.models.torch_random import PassSeeder, list_generators, preserving_random_state
 from ..core.objectives._epochs import shuffle_positions
 from ..core.objectives._passes import sum_bit_patterns
 from ..core.objectives._table_loss import read_exact_data
@@ -32,23 +32,23 @@ _SAMPLE_DIVISOR = 32  # of an epoch
 _FINAL_BATCHES_PER_STEP = 3  # So many forward passes cost about as much as a step.
 _MAX_COUNTED_BATCHES = 10_000  # of a loader without a length
 _SHUFFLED_STEPS = 64  # whose rows are computed at once
+_END_OF_PASS = object()
 
 
 class Batches:
     """The batches of a problem in PyTorch, on the device of the `start`. A function has None.
 
-    Seeding lets another thread repeat its draws. So it ends once one is seen to draw, unless the data or the loss draw.
+    A run is seeded as a whole, which would let another thread repeat its draws. So once one is seen to draw, only those
+    reads and passes are seeded that draw themselves.
     """
-
-    is_seeded = True
-    _may_draw = True
-    _watches_operations = False  # That slows a pass down, so it begins only after a draw.
 
     def __init__(self, problem: Objective | FiniteSum | Stream, start: PyTree, steps: int):
         self.problem = problem
         self.is_random = isinstance(problem, Stream) or problem.random
         parameter = find_first_parameter(jax.tree.map(lambda a: 1.0 * a if is_tensor(a) else a, start))
         self._placement = Placement(parameter.device, None)
+        self._pass_seeder = PassSeeder([parameter.device])
+        self._read_seeder = PassSeeder([parameter.device])
         self._data = read_exact_data(problem, for_jax=False) if isinstance(problem, FiniteSum) else None
         self.per_epoch: float = 1
         if isinstance(problem, Stream):
@@ -61,10 +61,11 @@ class Batches:
             sample = [copy.deepcopy(batch) for batch in itertools.islice(self.read_all(), int(sample_size))]
         self._placement = choose_placement(sample[0], parameter, self._try_loss, start)
         self.sample = [move_batch(batch, self._placement) for batch in sample]
-        if has_other_user_thread():
-            with contextlib.suppress(Exception), self.seeded(0), recording_draws() as draws:  # A run raises it again.
-                self._try_loss(start, copy.deepcopy(next(self.read_all())))
-                self._may_draw = bool(draws)
+
+    @property
+    def seeds_whole_runs(self) -> bool:
+        """Whether no other thread has been seen to draw from PyTorch's generators."""
+        return not self._pass_seeder.unseeded_modes
 
     def _try_loss(self, start: PyTree, batch: PyTree) -> Tensor:
         """Return the loss of a copy of the start. The loss may also call the user's own modules, which are restored."""
@@ -102,13 +103,24 @@ class Batches:
     def seeded(self, seed: int) -> Generator[None]:
         """Run a block in which the global generators, and those of a `DataLoader`, begin from a seed."""
         generators: list[PyTree] = list_generators(self.problem.source()) if isinstance(self.problem, Stream) else []
-        with preserving_random_state(seed if self.is_seeded else None, extra_generators=generators):
+        with preserving_random_state(seed if self.seeds_whole_runs else None, extra_generators=generators):
             for generator in generators:
                 generator.manual_seed(seed)
             yield
 
-    def read_all(self) -> Iterator[PyTree]:
-        """Yield the batches of one pass over the data."""
+    def read_all(self, get_seed: Callable[[], int] | None = None) -> Iterator[PyTree]:
+        """Yield the batches of one pass over the data. A read's default seed is the index of its batch."""
+        batches: Iterator[PyTree] | None = None
+        for index in itertools.count():
+            may_shuffle = index == 0 and isinstance(self.problem, Stream)
+            with self._seeding_read(get_seed() if get_seed else index, may_shuffle=may_shuffle):
+                batches = batches or self._open_pass()
+                batch = next(batches, _END_OF_PASS)
+            if batch is _END_OF_PASS:
+                return
+            yield batch
+
+    def _open_pass(self) -> Iterator[PyTree]:
         problem = self.problem
         if isinstance(problem, FiniteSum):
             return iter(RowBlocks.of_size(self._data, self._placement, problem.batch_size or problem.size))
@@ -133,14 +145,14 @@ class Batches:
             batches = self.read_final_pass(min(steps, math.ceil(epochs * self.per_epoch)))
             return np.array([sum_bit_patterns(batch) % 2**64 for batch in batches], np.uint64)
 
-    def read_epochs(self, key: Array) -> Generator[PyTree]:
+    def read_epochs(self, key: Array, get_seed: Callable[[], int]) -> Generator[PyTree]:
         """Yield the batch of each step. Those of a `FiniteSum` are the same as in a compiled run."""
         problem = self.problem
         if not self.is_random:
             yield from itertools.repeat(self.sample[0])
         while isinstance(problem, Stream):
             is_empty = True
-            for batch in self.read_all():
+            for batch in self.read_all(get_seed):
                 is_empty = False
                 yield batch
             if is_empty:
@@ -152,25 +164,26 @@ class Batches:
         for first in itertools.count(0, count):
             rows = shuffle_positions(np.arange(first, first + count).astype(np.uint32), problem.size, key_words)
             for indices in rows.astype(int).reshape(_SHUFFLED_STEPS, -1):
-                yield read_rows(self._data, indices, self._placement)
+                with self._seeding_read(get_seed(), may_shuffle=False):
+                    batch = read_rows(self._data, indices, self._placement)
+                yield batch
 
-    @contextlib.contextmanager
-    def _attributing_draws(self) -> Generator[None]:
-        """Run a pass, and learn who draws in it: another thread, or a loss that draws only for some batches."""
-        random_state = read_random_state()
-        with recording_draws() if self._watches_operations else contextlib.nullcontext([]) as draws:
-            yield
-        if draws:
-            self._may_draw = True
-        elif has_other_user_thread() and read_random_state() != random_state:
-            self.is_seeded = not self._watches_operations
-            self._watches_operations = True
+    def seeding_pass(self, seed: int, *, is_training: bool) -> contextlib.AbstractContextManager[None]:
+        """Return the context of a pass, which shows who draws. The `seed` applies unless whole runs are seeded."""
+        if self.seeds_whole_runs and not has_other_user_thread():
+            return contextlib.nullcontext()
+        return self._pass_seeder.seeding(None if self.seeds_whole_runs else seed, is_training=is_training)
+
+    def _seeding_read(self, seed: int, *, may_shuffle: bool) -> contextlib.AbstractContextManager[None]:
+        """Return the context in which a batch is read. A loader shuffles too rarely for a `PassSeeder` to notice."""
+        if self.seeds_whole_runs:
+            return contextlib.nullcontext()
+        return preserving_random_state(seed) if may_shuffle else self._read_seeder.seeding(seed, is_training=True)
 
     def compute_loss(self, point: PyTree, batch: PyTree) -> Tensor:
         """Return the mean loss of a batch."""
         problem = self.problem
-        with self._attributing_draws() if self.is_seeded and not self._may_draw else contextlib.nullcontext():
-            losses: Tensor = problem.value(point) if isinstance(problem, Objective) else problem.loss(point, batch)
+        losses: Tensor = problem.value(point) if isinstance(problem, Objective) else problem.loss(point, batch)
         is_one_loss = is_tensor(losses) and losses.numel() == 1
         if not is_tensor(losses) or (isinstance(problem, Objective) and not is_one_loss):
             got = f"a tensor of shape {tuple(losses.shape)}" if is_tensor(losses) else type(losses).__name__

@@ -60,7 +60,8 @@ class ModelInTorch:
         self._buffer_names = [name for name, b in self.holder.named_buffers() if b.layout is import_torch().strided]
 
     def _compute_first_loss(self, point: PyTree) -> Tensor:
-        return self._batches.compute_loss(point, copy.deepcopy(self._batches.sample[0]))
+        with self._batches.seeding_pass(self._seed, is_training=True):
+            return self._batches.compute_loss(point, copy.deepcopy(self._batches.sample[0]))
 
     def check_loss(self) -> None:
         """Raise `InputError` unless autograd leads from the loss to the parameters."""
@@ -75,7 +76,7 @@ class ModelInTorch:
     @contextlib.contextmanager
     def training(self) -> Generator[None]:
         """Run a block of steps. A loss may need the user's own module, which is therefore restored afterward."""
-        self._epochs = self._batches.read_epochs(self._key)
+        self._epochs = self._batches.read_epochs(self._key, lambda: self._derive_seed(is_pass=False))
         self._batch = self._batches.sample[0]
         self._step = 0
         with self._batches.seeded(self._seed), using_copies(self.holder), contextlib.closing(self._epochs):
@@ -84,24 +85,29 @@ class ModelInTorch:
     def begin_step(self, step: int) -> None:
         """Read the batch of a step."""
         self._step = step
-        self._seed_torch(2 * step)
+        self._seed_torch(self._derive_seed(is_pass=False))
         self._batch = next(self._epochs)
 
-    def _seed_torch(self, count: int) -> None:
+    def _derive_seed(self, *, is_pass: bool) -> int:
+        """Return the seed for the pass of the present step, or for reading its batch."""
+        return (self._seed + 2 * self._step + is_pass) % 2**32
+
+    def _seed_torch(self, seed: int) -> None:
         """Seed PyTorch anew, so that what an optimizer draws changes neither the batches nor the dropout."""
-        if not self._batches.is_seeded:
+        if not self._batches.seeds_whole_runs:
             return
         torch = import_torch()
         generators = torch.default_generator if self.parameters[0].is_cpu else torch  # Seeding all devices is slow.
-        generators.manual_seed((self._seed + count) % 2**32)
+        generators.manual_seed(seed)
 
     def compute_gradients(self, *, keeps_graph: bool) -> Tensor:
         """Set the gradients of the present batch, and return its loss."""
         torch = import_torch()
-        self._seed_torch(2 * self._step + 1)
+        seed = self._derive_seed(is_pass=True)
+        self._seed_torch(seed)
         for parameter in self.parameters:
             parameter.grad = None
-        with torch.enable_grad():
+        with torch.enable_grad(), self._batches.seeding_pass(seed, is_training=True):
             loss = self._batches.compute_loss(self._copy.tree, self._batch)
             if keeps_graph:
                 gradients = torch.autograd.grad(loss, self.parameters, create_graph=True, allow_unused=True)
@@ -125,9 +131,10 @@ class ModelInTorch:
             batches = map(copy.deepcopy, sample) if self.is_random else sample
             if is_exact and self.is_random:
                 batches = self._batches.read_final_pass(self._step)
-            for batch in batches:
+            for index, batch in enumerate(batches):
                 num_rows = count_rows(batch)
-                loss = num_rows * self._compute_loss(batch, with_gradient)
+                with self._batches.seeding_pass(index, is_training=False):
+                    loss = num_rows * self._compute_loss(batch, with_gradient)
                 if with_gradient:
                     loss.backward(inputs=self.parameters)
                 total_loss += loss.item()

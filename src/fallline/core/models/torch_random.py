@@ -85,17 +85,17 @@ class PassSeeder:
 
         # These hold values of `is_training`.
         self._drawing_modes = set[bool]()
-        self._unseeded_modes = set[bool]()
+        self.unseeded_modes = set[bool]()
 
     @contextlib.contextmanager
-    def seeding(self, seed: int, *, is_training: bool) -> Generator[None]:
+    def seeding(self, seed: int | None, *, is_training: bool) -> Generator[None]:
         """Run one pass. Unless it `is_training`, it may have no dropout, and then says nothing about the others."""
         if is_training in self._drawing_modes:
             with preserving_random_state(seed, self._devices):
                 yield
             return
 
-        is_seeded = is_training not in self._unseeded_modes or not has_other_user_thread()
+        is_seeded = is_training not in self.unseeded_modes or not has_other_user_thread()
         is_watched = self._passes_to_watch > 0
         with (
             preserving_random_state(seed if is_seeded else None, self._devices, waits=self._may_draw),
@@ -109,7 +109,7 @@ class PassSeeder:
         if draws or (has_moved and not has_other_user_thread()):
             self._drawing_modes.add(is_training)
         elif has_moved and is_watched:
-            self._unseeded_modes.add(is_training)
+            self.unseeded_modes.add(is_training)
         elif has_moved or is_training:
             self._may_draw = has_moved
 
