@@ -613,6 +613,18 @@ def test_workers_get_float64_data_unrounded_if_the_loss_takes_them(kind, losses)
     assert trained.weight.item() == pytest.approx(3, abs=1e-4)
 
 
+@pytest.mark.parametrize("losses", [seconds_losses, layer_losses, double_losses])
+@pytest.mark.parametrize("has_clients", [False, True])
+def test_modules_in_a_container_get_float64_data_unrounded_if_the_loss_takes_them(has_clients, losses):
+    times = np.full((2, 12), 1.7e9 + 3)
+    module = nn.Linear(1, 1, bias=False, dtype=torch.float64 if losses is double_losses else torch.float32)
+    make_problem = fl.federated.Clients if has_clients else fl.distributed.Sharded
+    problem = make_problem(lambda nets, rows: losses(nets["net"], rows), list(times) if has_clients else times)
+    solver = fl.distributed.topk_sparsified(0.5, density=1.0)
+    trained = fl.minimize(problem, {"net": module}, solver, steps=2, key=0).x["net"]
+    assert trained.weight.item() == pytest.approx(3, abs=1e-4)
+
+
 @pytest.mark.filterwarnings("ignore:64-bit numbers")
 @pytest.mark.parametrize("later_dtype", [np.float32, np.float64])
 def test_a_later_batch_of_workers_may_have_floats_of_another_precision(later_dtype):

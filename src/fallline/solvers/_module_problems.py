@@ -7,14 +7,16 @@ import dataclasses
 import functools
 import operator
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
+import equinox as eqx
 import jax
 import numpy as np
 from jaxtyping import PyTree
 
 from ..core.arrays._exact_integers import recall_unrounded
 from ..core.errors import InputError, warn_user
+from ..core.models._torch_blocks import choose_placement
 from ..core.models._torch_bridge import Bridge
 from ..core.models._torch_dropout import without_dropout
 from ..core.models._torch_point import TorchPoint
@@ -29,7 +31,7 @@ from ..core.models._torch_sampled import (
 from ..core.models._torch_settings import MirroredLoss
 from ..core.models._torch_stream import HostBatches
 from ..core.models.entry import HasFunctions, bridge_fields, from_jax, to_jax
-from ..core.models.tensors import Module, Tensor, as_array, is_tensor, is_torch_module
+from ..core.models.tensors import Module, Tensor, as_array, import_torch, is_tensor, is_torch_module, move_batch
 from ..core.models.torch_model import TorchModel
 from ..core.objectives._table_loss import read_exact_data
 from ..core.objectives._tensor_meaning import needs_tensors
@@ -39,6 +41,9 @@ from ..core.objectives.constraint_forms import ConstraintSpec, parse_constraints
 from ..core.objectives.problem import FiniteSum, refuse_group
 from ..core.objectives.stream import Stream
 
+if TYPE_CHECKING:
+    from ..distributed import Sharded
+
 __all__ = ["bridge_constraints", "bridge_for_solvers", "pool_workers"]
 
 
@@ -47,6 +52,8 @@ def bridge_for_solvers(problem: object, x0: PyTree, *, is_private: bool = False)
     if is_torch_module(x0) and (isinstance(problem, Stream) or hasattr(problem, "workers")):
         return _bridge_batches(problem, x0, is_private=is_private)
     if isinstance(problem, HasFunctions) and any(map(is_torch_module, jax.tree.leaves(x0))):
+        if hasattr(problem, "workers"):
+            return _bridge_workers(cast("Sharded", problem), to_jax(x0, "x0"))
         bridged = problem._bridge_functions()  # pyright: ignore[reportPrivateUsage]
         if isinstance(bridged, FiniteSum):
             bridged = recall_unrounded(bridged)
@@ -124,7 +131,6 @@ def _bridge_batches(problem: Any, module: Module, *, is_private: bool) -> Bridge
     """Convert a `Stream`, a `Sharded` problem or `Clients`, whose loss gets batches of arrays."""
     from ..distributed import Sharded  # These packages take long to import.
     from ..federated._modules.jax_callback import LossInCopy
-    from ..federated.clients import Clients
 
     if not isinstance(problem, Stream | Sharded):
         return None
@@ -134,10 +140,8 @@ def _bridge_batches(problem: Any, module: Module, *, is_private: bool) -> Bridge
     loss = LossInCopy(module, function)
     loss.returns_mean = isinstance(problem, Stream)
     if isinstance(problem, Sharded):
-        has_clients = isinstance(problem, Clients)
-        exact = recall_unrounded(problem.rows if has_clients else problem.data)
-        rows = jax.device_get(exact) if has_clients else jax.tree.map(_first_local_rows, exact)
-        keeps_floats = loss.choose_precision(jax.tree.map(lambda a: a[: problem.batch_size or problem.size], rows))
+        rows = _read_local_rows(problem)
+        keeps_floats = loss.choose_precision(_take_first_batch(problem, rows))
         problem = problem._with_exact_numbers(includes_floats=keeps_floats)  # pyright: ignore[reportPrivateUsage]
         if is_private:
             loss.refuse_changing_frozen_parameters(rows)
@@ -152,6 +156,31 @@ def _bridge_batches(problem: Any, module: Module, *, is_private: bool) -> Bridge
             return function.export_buffers(loss.export_module(weights))
 
     return BridgedProblem(bridged, loss.initial_weights, export, collect_warnings=lambda: loss.warnings or ())
+
+
+def _bridge_workers(problem: Sharded, stand_ins: PyTree) -> BridgedProblem:
+    """Convert a `Sharded` problem or `Clients` for a container of modules."""
+    point = from_jax(stand_ins)
+    holder = import_torch().nn.ModuleList(filter(is_torch_module, jax.tree.leaves(point)))
+    parameter = next((p for p in holder.parameters() if p.is_floating_point()), import_torch().zeros(()))
+    point = jax.tree.map(lambda leaf: move_batch(np.array(leaf), parameter) if eqx.is_array(leaf) else leaf, point)
+    placement = choose_placement(_take_first_batch(problem, _read_local_rows(problem)), parameter, problem.loss, point)
+    keeps_floats = placement.dtype in (None, import_torch().float64)
+    exact = problem._with_exact_numbers(includes_floats=keeps_floats)  # pyright: ignore[reportPrivateUsage]
+    return BridgedProblem(bridge_fields(exact, "loss"), stand_ins, from_jax)
+
+
+def _read_local_rows(problem: Sharded) -> PyTree:
+    """Return the unrounded rows of all clients, or of this process's first worker."""
+    from ..federated.clients import Clients  # This package takes long to import.
+
+    if isinstance(problem, Clients):
+        return jax.device_get(recall_unrounded(problem.rows))
+    return jax.tree.map(_first_local_rows, recall_unrounded(problem.data))
+
+
+def _take_first_batch(problem: Sharded, rows: PyTree) -> PyTree:
+    return jax.tree.map(lambda array: array[: problem.batch_size or problem.size], rows)
 
 
 def _first_local_rows(array: PyTree) -> PyTree:

@@ -17,6 +17,7 @@ from jaxtyping import Array, PyTree
 
 from ..arrays import inputs
 from ..errors import InputError, is_traced, warn_user
+from ..objectives._wide_integers import has_float_words
 from ._torch_bridge import Bridge
 from ._torch_copy import copy_module, share_frozen_parameters
 from ._torch_point import export_point
@@ -149,7 +150,7 @@ class Bridged:
             for i, node in stand_ins.items():
                 names = [name for name, _ in node.module.named_parameters() if name in node.parameters]
                 own = [jnp.asarray(node.parameters[name]) for name in names]
-                nodes[i] = self._choose_module(node.module, own, nodes[:i])
+                nodes[i] = self._choose_module(node.module, own, nodes[:i], has_float_words(arguments))
                 parameters += own
             static = tuple(None if i in arrays else node for i, node in enumerate(nodes))
             key = structure, static, tuple((array.shape, array.dtype) for array in arrays.values())
@@ -158,10 +159,12 @@ class Bridged:
         call = self._calls[key]
         return call.result_structure.unflatten(call.bridge.apply(parameters, arrays, call.result_types))
 
-    def _choose_module(self, module: Module, parameters: list[Array], earlier: list[object]) -> Module:
+    def _choose_module(self, module: Module, parameters: list[Array], earlier: list[object], is_wide: bool) -> Module:
         """Return the module, or a copy if it has another precision or holds the weights of an `earlier` argument."""
         dtype = getattr(import_torch(), parameters[0].dtype.name) if parameters else None
         dtypes = {t.dtype for t in (*module.parameters(), *module.buffers()) if t.is_floating_point()}
+        if is_wide and dtypes == {import_torch().float64}:  # The data have kept their 64 bits for this module.
+            dtype = import_torch().float64
         if not parameters or (dtypes == {dtype} and not any(node is module for node in earlier)):
             return module
         key = module, dtype, len(earlier)

@@ -16,7 +16,7 @@ from ..arrays.inputs import needs_64_bits
 from ..errors import InputError
 from ..models.tensors import Module, Tensor, arrays_by_path, as_array, import_torch, is_tensor, map_arrays
 
-__all__ = ["WordSplitter", "joining_words", "keeping_wide_integers", "recall_words"]
+__all__ = ["WordSplitter", "has_float_words", "joining_words", "keeping_wide_integers", "recall_words"]
 
 
 class _Words(NamedTuple):
@@ -53,6 +53,12 @@ def _split(numbers: PyTree) -> _Words:
     is_unsigned = array.dtype == np.uint64
     bits = array.view(np.int64) if is_unsigned else array.astype(np.int64, casting="safe")
     return _Words(np.asarray(bits >> 32).astype(np.uint32 if is_unsigned else np.int32), bits.astype(np.int32))
+
+
+def has_float_words(tree: PyTree) -> bool:
+    """Tell whether a pytree carries float64 numbers as words."""
+    nodes = jax.tree.leaves(tree, is_leaf=lambda node: isinstance(node, _FloatWords))
+    return any(isinstance(node, _FloatWords) for node in nodes)
 
 
 def keeping_wide_integers(tree: PyTree) -> contextlib.AbstractContextManager[object]:
